@@ -115,6 +115,14 @@ impl StateRead for Records<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ReadFault> {
         self.0.get(key).map_err(|error| ReadFault(error.into()))
     }
+
+    fn get_with<T>(
+        &self,
+        key: &[u8],
+        read: impl FnOnce(&[u8]) -> T,
+    ) -> Result<Option<T>, ReadFault> {
+        self.0.get_with(key, read).map_err(|error| ReadFault(error.into()))
+    }
 }
 
 /// Each fetch of a user has another caller, because rate limits are per caller.

@@ -12,6 +12,16 @@ pub trait StateRead {
     ///
     /// Fails with [`ReadFault`] when the engine fails; the node must stop.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ReadFault>;
+
+    /// Calls `read` with the value of `key`, if there is one. An engine can implement this without copying the
+    /// value. Fails like [`get`](Self::get).
+    fn get_with<T>(
+        &self,
+        key: &[u8],
+        read: impl FnOnce(&[u8]) -> T,
+    ) -> Result<Option<T>, ReadFault> {
+        Ok(self.get(key)?.as_deref().map(read))
+    }
 }
 
 /// The records of one shard, ordered by key.

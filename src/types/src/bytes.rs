@@ -39,10 +39,10 @@ mod encoding {
     use alloc::string::String;
 
     use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-    use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     use super::ByteString;
-    use crate::octets;
+    use crate::{octets, text::StrVisitor};
 
     impl ByteString {
         /// The bytes in base64url.
@@ -71,9 +71,10 @@ mod encoding {
             if !from.is_human_readable() {
                 return octets::deserialize(from).map(Self);
             }
-            let text = String::deserialize(from)?;
             // The text itself stays out of the message: it may be a key.
-            Self::from_text(&text).ok_or_else(|| D::Error::custom("not base64url without padding"))
+            from.deserialize_str(StrVisitor(|text| {
+                Self::from_text(text).ok_or("not base64url without padding")
+            }))
         }
     }
 }

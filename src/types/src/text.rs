@@ -22,6 +22,23 @@ pub enum TextError {
     DotSegment,
 }
 
+/// A serde visitor that parses a string without copying it.
+#[cfg(feature = "serde")]
+pub(crate) struct StrVisitor<T, E>(pub(crate) fn(&str) -> Result<T, E>);
+
+#[cfg(feature = "serde")]
+impl<T, E: fmt::Display> serde::de::Visitor<'_> for StrVisitor<T, E> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<D: serde::de::Error>(self, text: &str) -> Result<T, D> {
+        self.0(text).map_err(D::custom)
+    }
+}
+
 macro_rules! text_id {
     ($(#[$doc:meta])* $name:ident, $limit:expr, $check:expr) => {
         $(#[$doc])*
@@ -68,7 +85,7 @@ macro_rules! text_id {
         #[cfg(feature = "serde")]
         impl<'de> serde::Deserialize<'de> for $name {
             fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                Self::new(String::deserialize(from)?).map_err(serde::de::Error::custom)
+                from.deserialize_str(StrVisitor(Self::from_str))
             }
         }
 

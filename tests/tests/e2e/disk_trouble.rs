@@ -56,6 +56,32 @@ async fn a_failed_sync_stops_the_node_and_not_the_cluster() -> Result<()> {
     trouble(cluster, "Input/output error", begin, || Ok(fs::remove_file(&trigger)?)).await
 }
 
+/// The node has one worker thread: a sync on it would block both responses and heartbeats.
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_answers_while_a_sync_of_its_identity_file_hangs() -> Result<()> {
+    use oncekey_local::wait::{Seen, until};
+
+    let dir = TempDir::new()?;
+    let shim = shim::compile("stall_sync", dir.path())?;
+    let trigger = dir.path().join("trigger");
+    let cluster = small()
+        .variable(NODE, "TOKIO_WORKER_THREADS", "1")
+        .variable(NODE, "LD_PRELOAD", shim.display().to_string())
+        .variable(NODE, "ONCEKEY_TEST_STALL_SYNC", trigger.display().to_string())
+        .start()
+        .await?;
+    let bob = Bob::publish(&cluster, "bob", 1, 10).await?;
+    fs::write(&trigger, [])?;
+    // The node saves its peers' log positions only when they change.
+    bob.replenish(20).await?;
+    let hangs = async || Ok(Seen::when(fs::metadata(&trigger)?.len() > 0, || "no sync".into()));
+    until(LIMIT, "a sync that hangs", hangs).await?;
+    cluster.status(NODE).await?;
+    fs::remove_file(&trigger)?;
+    cluster.finish().await
+}
+
 /// Has the trouble `begin` under load, and `end` once the node is gone.
 async fn trouble(
     mut cluster: Cluster,

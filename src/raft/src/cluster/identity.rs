@@ -22,7 +22,7 @@ use std::{
 
 use oncekey_storage::{disk::Disk, wal::Wal};
 use oncekey_types::NodeId;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -111,7 +111,7 @@ pub(crate) struct Identity {
     pub(crate) shards: u16,
     pub(crate) incarnation: Incarnation,
     disk: Arc<dyn Disk>,
-    record: Mutex<Record>,
+    record: RwLock<Record>,
     /// What the others reported.
     peer_progress: Mutex<BTreeMap<u64, LogProgress>>,
     run: u64,
@@ -203,7 +203,7 @@ impl Identity {
             run,
             proved: Mutex::new(LogPosition { written: 0, proof: secret.prove(run, 0) }),
             secret,
-            record: Mutex::new(record),
+            record: RwLock::new(record),
             log: OnceLock::new(),
         }
     }
@@ -211,7 +211,7 @@ impl Identity {
     /// The same disk under the next id of its place. It must be [new](Self::is_new), so that it has
     /// not voted under this id.
     pub(crate) fn with_next_id(&self) -> io::Result<Self> {
-        let mut record = self.record.lock();
+        let mut record = self.record.upgradable_read();
         self.update(&mut record, |record| record.node = self.node.next().0)?;
         let next = Self::of(Arc::clone(&self.disk), record.clone());
         if let Some((log, at_start)) = self.log.get() {
@@ -245,53 +245,59 @@ impl Identity {
             && earlier.written > at_start
     }
 
-    /// Writes the changed record before it takes effect.
-    fn update(&self, record: &mut Record, change: impl FnOnce(&mut Record)) -> io::Result<()> {
+    /// Writes the changed record before it takes effect. Readers do not wait for the disk.
+    fn update(
+        &self,
+        record: &mut RwLockUpgradableReadGuard<'_, Record>,
+        change: impl FnOnce(&mut Record),
+    ) -> io::Result<()> {
         let mut next = record.clone();
         change(&mut next);
         write(&*self.disk, &next)?;
-        *record = next;
+        record.with_upgraded(|record| *record = next);
         Ok(())
     }
 
     /// The other members that this node has connected to.
     pub(crate) fn known_peers(&self) -> Vec<u64> {
-        self.record.lock().peers.keys().copied().collect()
+        self.record.read().peers.keys().copied().collect()
     }
 
     pub(crate) fn incarnation_of(&self, node: u64) -> Option<Incarnation> {
         match node == self.node.0 {
             true => Some(self.incarnation),
-            false => self.record.lock().peers.get(&node).copied(),
+            false => self.record.read().peers.get(&node).copied(),
         }
     }
 
-    /// Checks the member `node` against what is known of it. Blocks for one sync the first time, to
-    /// store its incarnation.
+    /// Checks the member `node` against what is known of it. Blocks for one sync the first time.
     pub(crate) fn check_peer(
         &self,
         node: NodeId,
         incarnation: Incarnation,
         progress: LogProgress,
     ) -> Result<(), PeerError> {
-        let mut record = self.record.lock();
-        match record.peers.get(&node.0) {
-            Some(known) if *known == incarnation => {
-                let before = self.peer_progress.lock().get(&node.0).copied();
-                if let Some(before) = before
-                    && before.run != progress.run
-                    && progress.at_start < before.written
-                {
-                    return Err(PeerError::DiskRolledBack { node, now: progress.at_start, before });
-                }
-                self.note_progress(node, progress);
-                Ok(())
-            }
-            Some(_) => Err(PeerError::OtherIncarnation(node)),
-            None => Ok(self.update(&mut record, |record| {
-                record.peers.insert(node.0, incarnation);
-            })?),
+        let known = self.record.read().peers.get(&node.0).copied();
+        let known = known.map_or_else(|| self.add_peer(node, incarnation), Ok)?;
+        if known != incarnation {
+            return Err(PeerError::OtherIncarnation(node));
         }
+        if let Some(&before) = self.peer_progress.lock().get(&node.0)
+            && before.run != progress.run
+            && progress.at_start < before.written
+        {
+            return Err(PeerError::DiskRolledBack { node, now: progress.at_start, before });
+        }
+        self.note_progress(node, progress);
+        Ok(())
+    }
+
+    /// Stores the incarnation of `node`, unless another connection was first. Returns the stored one.
+    fn add_peer(&self, node: NodeId, incarnation: Incarnation) -> io::Result<Incarnation> {
+        let mut record = self.record.upgradable_read();
+        let first = record.peers.get(&node.0).copied().unwrap_or(incarnation);
+        self.update(&mut record, |record| record.peers.extend([(node.0, first)]))?;
+        Ok(first)
     }
 
     /// Keeps in memory what `node` reported.
@@ -306,7 +312,7 @@ impl Identity {
     /// Writes what the others reported since the last call. Blocks for a sync if there is anything.
     pub(crate) fn save_progress(&self) -> io::Result<()> {
         let reported = self.peer_progress.lock().clone();
-        let mut record = self.record.lock();
+        let mut record = self.record.upgradable_read();
         if record.progress == reported {
             return Ok(());
         }
@@ -315,21 +321,20 @@ impl Identity {
 
     /// Whether this disk has never been part of a cluster.
     pub(crate) fn is_new(&self) -> bool {
-        self.record.lock().is_new()
+        self.record.read().is_new()
     }
 
     /// The nodes with which an operator formed the cluster.
     pub(crate) fn initial_members(&self) -> Option<InitialMembers> {
-        self.record.lock().initial_members.clone()
+        self.record.read().initial_members.clone()
     }
 
-    /// Stores the nodes with which an operator forms the cluster. False when others were stored
-    /// before.
+    /// Stores the nodes with which an operator forms the cluster. False if others were stored before.
     pub(crate) fn save_initial_members(
         &self,
         initial_members: &InitialMembers,
     ) -> io::Result<bool> {
-        let mut record = self.record.lock();
+        let mut record = self.record.upgradable_read();
         if let Some(known) = &record.initial_members {
             return Ok(known == initial_members);
         }
@@ -339,12 +344,12 @@ impl Identity {
 
     /// Makes sure that the node does not start with this disk again.
     pub(crate) fn exclude(&self, why: Exclusion) -> io::Result<()> {
-        self.update(&mut self.record.lock(), |record| record.excluded = Some(why))
+        self.update(&mut self.record.upgradable_read(), |record| record.excluded = Some(why))
     }
 
     /// Why the node may not start with this disk.
     pub(crate) fn excluded(&self) -> Option<Exclusion> {
-        self.record.lock().excluded
+        self.record.read().excluded
     }
 }
 
@@ -495,7 +500,7 @@ mod tests {
         let disk = SimDisk::new();
         let first = open(&disk);
         for version in [VERSION - 1, VERSION + 1] {
-            let other = Record { version, ..first.record.lock().clone() };
+            let other = Record { version, ..first.record.read().clone() };
             write(&disk.mount(), &other).unwrap();
             let mount = Arc::new(disk.mount());
             let opened = Identity::open(Path::new("/data"), mount, "test", NodeId(1), 4);

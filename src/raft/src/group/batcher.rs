@@ -117,15 +117,16 @@ impl Batcher {
     }
 
     /// Proposes `command` in the next entry and waits for its outcome.
-    pub(crate) async fn submit(
+    pub(crate) fn submit(
         &self,
         command: Command,
         trace: Option<TraceContext>,
-    ) -> Result<(Outcome, LogIndex), LeaderError> {
-        let traces = trace.into_iter().collect();
-        let (outcomes, index) = self.submit_all(vec![command], traces).await?;
-        let outcome = outcomes.into_iter().next().ok_or(LeaderError::Unknown)?;
-        Ok((outcome, index))
+    ) -> impl Future<Output = Result<(Outcome, LogIndex), LeaderError>> {
+        // Not `async`: the future would store `command`, which is large.
+        self.submit_all(vec![command], trace.into_iter().collect()).map(|reply| {
+            let (mut outcomes, index) = reply?;
+            Ok((outcomes.pop().ok_or(LeaderError::Unknown)?, index))
+        })
     }
 
     /// Proposes `commands` together in the next entry and waits for their outcomes. `traces` has

@@ -49,7 +49,7 @@ pub(crate) struct Forwarder {
 struct Waiting {
     leader: u64,
     timeout: Duration,
-    command: Command,
+    command: Box<Command>,
     trace: Option<TraceContext>,
     answer: oneshot::Sender<Answer>,
 }
@@ -66,7 +66,7 @@ impl Forwarder {
     pub(crate) async fn submit(
         &self,
         leader: u64,
-        command: Command,
+        command: Box<Command>,
         trace: Option<TraceContext>,
         timeout: Duration,
     ) -> Answer {
@@ -120,7 +120,7 @@ async fn forward(shard: ShardId, leader: u64, pool: Arc<PeerPool>, group: Vec<Wa
     let timeout = group.iter().map(|waiting| waiting.timeout).max().unwrap_or_default();
     let traces = group.iter().filter_map(|waiting| waiting.trace).collect();
     let (commands, callers): (Vec<_>, Vec<_>) =
-        group.into_iter().map(|waiting| (waiting.command, waiting.answer)).unzip();
+        group.into_iter().map(|waiting| (*waiting.command, waiting.answer)).unzip();
     let request = Submit { shard, commands, traces };
     let reply = pool.call(leader, request, timeout).await.unwrap_or_else(|error| Err(error.into()));
     // Callers may have stopped waiting.

@@ -2,16 +2,18 @@
 
 use std::sync::Arc;
 
+use oncekey_storage::state::ShardReader;
 use oncekey_store::{
     query::{self, Answer, Query},
     snapshot::state_digest,
 };
 use oncekey_types::{LogIndex, ShardId, TimestampMs};
+use tokio::sync::Semaphore;
 
 use crate::{
     environment::{
-        Clock,
-        fault::{Fault, FaultSink, chain},
+        Blocking, Clock,
+        fault::{BoxError, Fault, FaultSink, chain},
     },
     group::{
         batcher::{Batcher, LeaderError},
@@ -25,6 +27,9 @@ use crate::{
     },
 };
 
+/// Queries of a shard that read from the disk at the same time. Each takes a thread.
+pub(crate) const DISK_READS_MAX: usize = 8;
+
 /// Exists on every node, also where there is no replica.
 pub(crate) struct Shard {
     pub(crate) group: Arc<Group>,
@@ -33,6 +38,9 @@ pub(crate) struct Shard {
     pub(crate) clock: Clock,
     pub(crate) watchers: Watchers,
     pub(crate) faults: FaultSink,
+    pub(crate) blocking: Blocking,
+    /// Has [`DISK_READS_MAX`] permits.
+    pub(crate) disk_reads: Arc<Semaphore>,
 }
 
 impl Shard {
@@ -54,7 +62,7 @@ impl Shard {
         query: &Query,
     ) -> Result<(Answer, LogIndex), LeaderError> {
         self.read_index().await?;
-        self.query_replica(query).map_err(|_| LeaderError::Unknown)
+        self.query_replica(query).await.map_err(|_| LeaderError::Unknown)
     }
 
     /// The index of an applied entry after all commands that were answered before, if this node
@@ -72,22 +80,37 @@ impl Shard {
     }
 
     /// Reads from this replica, and returns the index of the last entry in the same state.
-    pub(crate) fn query_replica(&self, query: &Query) -> Result<(Answer, LogIndex), Fault> {
-        let reader = self.group.space.read();
-        let header = reader.header().map(decode_header).transpose();
-        let header = header.map_err(|error| self.fault(&error))?.unwrap_or_default();
-        match query::answer(&Records(&reader), query) {
-            Ok(answer) => Ok((answer, LogIndex(header.applied_index()))),
-            Err(error) => Err(self.fault(&error)),
-        }
+    pub(crate) async fn query_replica(&self, query: &Query) -> Result<(Answer, LogIndex), Fault> {
+        let query = query.clone();
+        self.read(move |reader| {
+            let header = reader.header().map(decode_header).transpose()?.unwrap_or_default();
+            Ok((query::answer(&Records(reader), &query)?, LogIndex(header.applied_index())))
+        })
+        .await
     }
 
     /// Whether there are idempotency records whose time is over.
-    pub(crate) fn has_expired(&self) -> bool {
-        // A fault of the disk stops the node elsewhere.
-        let next =
-            query::log_time(&Records(&self.group.space.read())).ok().and_then(|(_, due)| due);
-        next.is_some_and(|due| due <= self.group.log_clock.now())
+    pub(crate) async fn has_expired(&self) -> bool {
+        let due = self.read(|reader| Ok(query::log_time(&Records(reader))?.1)).await;
+        matches!(due, Ok(Some(due)) if due <= self.group.log_clock.now())
+    }
+
+    /// Tries `read` in memory first. If that fails, or a writer has the lock, runs it on a blocking thread.
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl Fn(&ShardReader<'_>) -> Result<T, BoxError> + Send + 'static,
+    ) -> Result<T, Fault> {
+        if let Some(Ok(value)) = self.group.space.read_cached().map(|reader| read(&reader)) {
+            return Ok(value);
+        }
+        let permit = Arc::clone(&self.disk_reads).acquire_owned().await;
+        let (space, faults) = (self.group.space.clone(), self.faults.clone());
+        let result = self.blocking.run(move || {
+            let _permit = permit;
+            // Raised here, because the caller may have stopped waiting.
+            read(&space.read()).map_err(|error| raise(&faults, space.id(), &*error))
+        });
+        result.await.map_err(|error| self.fault(&error))?
     }
 
     /// The hash of this replica's state, and the index of the last entry in it.
@@ -101,8 +124,12 @@ impl Shard {
     }
 
     pub(crate) fn fault(&self, error: &dyn std::error::Error) -> Fault {
-        let fault = Fault::new(format!("shard {}: {}", self.id(), chain(error)));
-        self.faults.raise(&fault);
-        fault
+        raise(&self.faults, self.id(), error)
     }
+}
+
+fn raise(faults: &FaultSink, shard: ShardId, error: &dyn std::error::Error) -> Fault {
+    let fault = Fault::new(format!("shard {shard}: {}", chain(error)));
+    faults.raise(&fault);
+    fault
 }

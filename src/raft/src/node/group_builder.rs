@@ -10,7 +10,10 @@ use std::{
 use oncekey_types::{ShardId, SlotMap};
 use openraft::SnapshotPolicy;
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{Semaphore, watch},
+    time::Instant,
+};
 
 use crate::{
     cluster::state::MEMBERSHIP_GROUP,
@@ -24,7 +27,7 @@ use crate::{
         forwarder::Forwarder,
         liveness::Liveness,
         raft_group::Group,
-        shard::Shard,
+        shard::{DISK_READS_MAX, Shard},
     },
     membership::{group::Membership, groups::Groups, join::JOIN_PAUSE},
     node::{config::NodeConfig, disk::OpenedDisk, error::StartError},
@@ -107,7 +110,9 @@ impl GroupBuilder<'_> {
         });
         let forwarder = Forwarder::start(id, Arc::clone(self.pool));
         let (clock, faults) = (environment.clock.clone(), self.faults.clone());
-        Ok(Shard { group, batcher, forwarder, clock, watchers, faults })
+        let blocking = environment.blocking.clone();
+        let disk_reads = Arc::new(Semaphore::new(DISK_READS_MAX));
+        Ok(Shard { group, batcher, forwarder, clock, watchers, faults, blocking, disk_reads })
     }
 
     async fn group(

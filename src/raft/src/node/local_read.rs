@@ -5,7 +5,7 @@ use std::time::Duration;
 use oncekey_store::query::{Answer, Query};
 use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::{
     environment::fault::Fault, group::shard::Shard, membership::groups::Groups, node::running::Node,
@@ -34,9 +34,10 @@ impl Node {
     /// # Errors
     ///
     /// A [`Fault`] of the disk, which stops the node.
-    pub fn query_local(&self, query: &Query) -> Result<Option<LocalRead>, Fault> {
+    pub async fn query_local(&self, query: &Query) -> Result<Option<LocalRead>, Fault> {
         let groups = &self.inner.groups;
-        groups.shard_for(query).map_or(Ok(None), |shard| read(groups, shard, query))
+        let Ok(shard) = groups.shard_for(query) else { return Ok(None) };
+        read(groups, shard, query).await
     }
 
     /// Reads from this node's replica, or from another node's if it has none. None if no replica
@@ -50,7 +51,10 @@ impl Node {
         query: &Query,
         deadline: Instant,
     ) -> Result<Option<LocalRead>, Fault> {
-        if let Some(read) = self.query_local(query)? {
+        let Ok(local) = timeout_at(deadline, self.query_local(query)).await else {
+            return Ok(None);
+        };
+        if let Some(read) = local? {
             return Ok(Some(read));
         }
         let groups = &self.inner.groups;
@@ -72,7 +76,7 @@ impl Node {
 }
 
 /// Reads from this node's replica, if it has one and still belongs to the cluster.
-pub(crate) fn read(
+pub(crate) async fn read(
     groups: &Groups,
     shard: &Shard,
     query: &Query,
@@ -81,7 +85,7 @@ pub(crate) fn read(
         return Ok(None);
     }
     let as_of = shard.current_as_of();
-    let (answer, index) = shard.query_replica(query)?;
+    let (answer, index) = shard.query_replica(query).await?;
     let leader = groups.leader_of(&shard.group).map(NodeId);
     Ok(Some(LocalRead { answer, shard: shard.id(), index, as_of, leader }))
 }

@@ -13,11 +13,17 @@ use futures_util::future::join_all;
 use oncekey_storage::wal::Wal;
 use oncekey_types::ShardId;
 use openraft::async_runtime::WatchReceiver;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, MissedTickBehavior, interval, timeout},
+};
 
 use crate::{
     cluster::identity::Identity,
-    environment::fault::{Fault, FaultSink},
+    environment::{
+        Blocking,
+        fault::{Fault, FaultSink},
+    },
     group::raft_group::Group,
     membership::groups::Groups,
     replication::transfer::SnapshotTransfers,
@@ -41,11 +47,13 @@ pub(crate) async fn run(
     groups: Arc<Groups>,
     transfers: SnapshotTransfers,
     faults: FaultSink,
+    blocking: Blocking,
     retry_window: Duration,
 ) {
     // An entry is purged after one to two of these.
     let mut retention =
         Retention { every: retry_window / 2, marks: BTreeMap::new(), is_erasing_due: false };
+    let mut saving = None;
     let mut ticks = interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for round in 1u64.. {
@@ -55,10 +63,14 @@ pub(crate) async fn run(
             groups.pool.known_members.recheck_connections();
             groups.pool.close_invalid();
         }
-        if round % PROGRESS_EVERY == 0
-            && let Err(error) = identity.save_progress()
-        {
-            faults.raise(&Fault::new(format!("cannot write identity.json: {error}")));
+        if round % PROGRESS_EVERY == 0 && saving.as_ref().is_none_or(JoinHandle::is_finished) {
+            // In the background: on a busy disk, the sync takes longer than the heartbeat timeout.
+            let (identity, faults) = (Arc::clone(&identity), faults.clone());
+            saving = Some(blocking.spawn(move || {
+                if let Err(error) = identity.save_progress() {
+                    faults.raise(&Fault::new(format!("cannot write identity.json: {error}")));
+                }
+            }));
         }
         for group in groups.all() {
             if let Some(why) = group.stopped() {
@@ -123,9 +135,12 @@ fn all_follow(groups: &Groups, group: &Group) -> bool {
 /// Deletes expired records of the shards that this node leads. In a busy shard, its commands do so.
 async fn delete_expired(groups: &Groups) {
     let led = groups.shards.values().filter(|shard| shard.group.leader() == Some(groups.me));
-    let due = led.filter(|shard| shard.has_expired());
     // The next round tries again.
-    let batches = due.map(|shard| shard.batcher.submit_all(Vec::new(), Vec::new()));
+    let batches = led.map(|shard| async move {
+        if shard.has_expired().await {
+            let _ = shard.batcher.submit_all(Vec::new(), Vec::new()).await;
+        }
+    });
     let _ = timeout(EVERY, join_all(batches)).await;
 }
 

@@ -49,7 +49,7 @@ pub(crate) async fn answer(
     let (Ok(shard), Some(user)) = (groups.shard_for(&query), query.user()) else { return Ok(None) };
     let mut watch = shard.watchers.watch(user);
     loop {
-        let read = local_read::read(groups, shard, &query)?;
+        let read = local_read::read(groups, shard, &query).await?;
         let answer = read.map(|read| read.answer);
         if answer.as_ref() != Some(&known) || Instant::now() >= until {
             return Ok(answer);

@@ -48,13 +48,13 @@ pub struct Read {
     pub leader: NodeId,
 }
 
-/// What is submitted to a shard.
+/// What is submitted to a shard. Commands are boxed to keep the futures of requests small.
 #[derive(Clone)]
 enum Payload {
-    Command(Command),
+    Command(Box<Command>),
     /// A client's or operator's request. The leader derives the command from it, unless it is this node and has
     /// done so.
-    Request(Bytes, Option<Command>),
+    Request(Bytes, Option<Box<Command>>),
 }
 
 /// Asks a shard's leader to derive a command from a client's request and propose it.
@@ -83,7 +83,7 @@ impl Node {
     /// See [`SubmitError`]. Bundles may have been handed out, unless the error says otherwise.
     pub async fn fetch(&self, fetch: Fetch, deadline: Instant) -> Result<Committed, SubmitError> {
         let shard = self.inner.groups.shard_of(&fetch.user);
-        self.submit(shard, Payload::Command(Command::Fetch(fetch)), deadline).await
+        self.submit(shard, Payload::Command(Box::new(Command::Fetch(fetch))), deadline).await
     }
 
     /// Applies the command of a client's `request` to the shard of `user`, once. Only the leader derives the
@@ -103,7 +103,7 @@ impl Node {
         let shard = groups.shard_of(user);
         let command = if groups.leader_of(&shard.group) == Some(groups.me) {
             let derived = derive.await;
-            Some(derived.map_err(|answer| SubmitError::RefusedByLeader { answer })?)
+            Some(Box::new(derived.map_err(|answer| SubmitError::RefusedByLeader { answer })?))
         } else {
             None
         };
@@ -123,8 +123,8 @@ impl Node {
         let shards = &self.inner.groups.shards;
         let shard = shards.get(&shard).ok_or(SubmitError::NoQuorum(shard))?;
         let payload = match request {
-            Some(request) => Payload::Request(request, Some(Command::Restore(step))),
-            None => Payload::Command(Command::Restore(step)),
+            Some(request) => Payload::Request(request, Some(Box::new(Command::Restore(step)))),
+            None => Payload::Command(Box::new(Command::Restore(step))),
         };
         Ok(self.submit(shard, payload, deadline).await?.outcome)
     }
@@ -193,10 +193,10 @@ impl Node {
                 Payload::Request(request, None) => {
                     let requests = &self.inner.environment.requests;
                     let derived = requests.command(request.clone(), NodeId(leader)).await;
-                    derived.map_err(|answer| LeaderError::Refused { answer })?
+                    Box::new(derived.map_err(|answer| LeaderError::Refused { answer })?)
                 }
             };
-            shard.batcher.submit(command, trace::current()).await
+            shard.batcher.submit(*command, trace::current()).await
         };
         let ((outcome, index), leader) = self.ask_leader(shard, deadline, attempt).await?;
         failpoint::BEFORE_REPLY.reach();
@@ -213,7 +213,8 @@ impl Node {
         let send = async |trace| match payload {
             Payload::Request(request, _) => {
                 let write = Write { shard: shard.id(), request, trace };
-                self.inner.groups.pool.call(leader, write, left).await?
+                // Boxed to keep the future of a fetch small.
+                Box::pin(self.inner.groups.pool.call(leader, write, left)).await?
             }
             Payload::Command(command) => shard.forwarder.submit(leader, command, trace, left).await,
         };

@@ -165,10 +165,9 @@ impl Started {
             ReadIndex::KIND => request.answer(|ReadIndex { shard }| async move {
                 Ok(self.shard(shard)?.read_index().await)
             }),
-            ReadReplica::KIND => request.answer(|ReadReplica(query)| {
-                let shard = self.groups.shard_for(&query).map_err(unknown_shard);
-                let read = |shard: &Arc<Shard>| local_read::read(&self.groups, shard, &query);
-                ready(shard.and_then(|shard| read(shard).map_err(|fault| chain(&fault))))
+            ReadReplica::KIND => request.answer(|ReadReplica(query)| async move {
+                let shard = self.groups.shard_for(&query).map_err(unknown_shard)?;
+                local_read::read(&self.groups, shard, &query).await.map_err(|fault| chain(&fault))
             }),
             AwaitChange::KIND => request.answer(|request| async move {
                 let answer = remote_watch::answer(&self.held, &self.groups, request).await;

@@ -203,5 +203,6 @@ fn spawn_tasks(
     let faults = node.faults.clone();
     let retry_window = Duration::from_millis(config.policy.retry_window_ms);
     let groups = Arc::clone(groups);
-    tasks.spawn(maintenance::run(identity, wal, groups, transfers, faults, retry_window));
+    let blocking = config.environment.blocking.clone();
+    tasks.spawn(maintenance::run(identity, wal, groups, transfers, faults, blocking, retry_window));
 }

@@ -14,6 +14,14 @@ impl StateRead for Records<'_, ShardReader<'_>> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ReadFault> {
         self.0.get(key).map_err(read_fault)
     }
+
+    fn get_with<T>(
+        &self,
+        key: &[u8],
+        read: impl FnOnce(&[u8]) -> T,
+    ) -> Result<Option<T>, ReadFault> {
+        self.0.get_with(key, read).map_err(read_fault)
+    }
 }
 
 impl StateRead for Records<'_, ShardView> {

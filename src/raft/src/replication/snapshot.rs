@@ -31,9 +31,8 @@ pub(crate) struct Fetched {
 
 impl Fetched {
     /// Replaces the current state, durably, and returns the new header. Blocks.
-    pub(crate) fn install(self) -> Result<StateHeader, BoxError> {
-        self.staging.install(&encode_header(&self.header)?)?;
-        Ok(self.header)
+    pub(crate) fn install(self) -> Result<(), BoxError> {
+        Ok(self.staging.install(&encode_header(&self.header)?)?)
     }
 }
 

@@ -17,6 +17,7 @@ use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder,
     storage::{EntryResponder, RaftStateMachine, Snapshot},
 };
+use parking_lot::Mutex;
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
 
 use crate::{
@@ -49,71 +50,40 @@ pub(crate) enum GroupKind {
     Membership(Published),
 }
 
-impl GroupKind {
-    /// Reads the requests that a shard remembers, which may take seconds.
-    fn read_requests(
-        &self,
-        space: &ShardStore,
-    ) -> impl FnOnce() -> Result<RequestIndex, BoxError> + Send + 'static {
-        let space = matches!(self, Self::Shard(..)).then(|| space.clone());
-        move || match space {
-            Some(space) => Ok(RequestIndex::of(&Records(&space.read()))?),
-            None => Ok(RequestIndex::default()),
-        }
-    }
-}
-
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 pub(crate) struct StateMachine {
     space: ShardStore,
-    header: StateHeader,
-    /// For a shard.
-    requests: RequestIndex,
+    /// Not contended: the state machine awaits the blocking task that locks it.
+    applier: Arc<Mutex<Applier>>,
     /// The last flush; there is one at a time.
     flush: Option<JoinHandle<()>>,
     blocking: Blocking,
     faults: FaultSink,
+}
+
+/// The part of the state machine that may wait for the disk.
+struct Applier {
+    space: ShardStore,
+    header: StateHeader,
+    /// For a shard.
+    requests: RequestIndex,
     measures: Arc<ShardMetrics>,
     kind: GroupKind,
     /// For a shard.
     is_origin_noted: bool,
 }
 
-impl StateMachine {
-    pub(crate) async fn open(
-        space: ShardStore,
-        blocking: Blocking,
-        faults: FaultSink,
-        measures: Arc<ShardMetrics>,
-        kind: GroupKind,
-    ) -> Result<Self, io::Error> {
-        let header = read_header(&space).map_err(|error| faults.raise_io(&*error))?;
-        let read = kind.read_requests(&space);
-        let requests = blocking.run(read).await.map_err(io::Error::other)?;
-        let requests = requests.map_err(|error| faults.raise_io(&*error))?;
-        let mut machine = Self {
-            space,
-            header,
-            requests,
-            flush: None,
-            blocking,
-            faults,
-            measures,
-            kind,
-            is_origin_noted: false,
-        };
-        machine.publish_all().map_err(|error| machine.faults.raise_io(&*error))?;
-        Ok(machine)
-    }
-
-    /// Notifies everyone that the whole state may have changed.
-    fn publish_all(&mut self) -> Result<(), BoxError> {
+impl Applier {
+    /// Loads the state at startup or after a snapshot, and notifies all watchers. May take seconds.
+    fn load(&mut self) -> Result<(), BoxError> {
+        self.header = read_header(&self.space)?;
         if self.header.applied.is_some() {
             self.note_origin()?;
         }
         match &self.kind {
             GroupKind::Shard(watchers, _, clock) => {
+                self.requests = RequestIndex::of(&Records(&self.space.read()))?;
                 clock.observe(query::log_time(&Records(&self.space.read()))?.0);
                 watchers.wake_all();
             }
@@ -197,20 +167,44 @@ impl StateMachine {
                 }
             }
         }
-        if self.space.is_flush_due() && self.flush.as_ref().is_none_or(JoinHandle::is_finished) {
-            self.flush = Some(self.begin_flush());
-        }
         Ok(reply)
     }
+}
 
-    /// Waits for a flush if there is no room for changes, without blocking the thread: a node that is silent for
-    /// too long loses its shards.
-    async fn wait_for_room(&mut self) {
-        while self.space.is_full() && self.faults.current().is_none() {
-            let flush = self.flush.take().filter(|flush| !flush.is_finished());
-            // The state is read-only if it fails, and the node stops.
-            let _ = flush.unwrap_or_else(|| self.begin_flush()).await;
-        }
+impl StateMachine {
+    pub(crate) async fn open(
+        space: ShardStore,
+        blocking: Blocking,
+        faults: FaultSink,
+        measures: Arc<ShardMetrics>,
+        kind: GroupKind,
+    ) -> Result<Self, io::Error> {
+        let applier = Arc::new(Mutex::new(Applier {
+            space: space.clone(),
+            header: StateHeader::default(),
+            requests: RequestIndex::default(),
+            measures,
+            kind,
+            is_origin_noted: false,
+        }));
+        let machine = Self { space, applier, flush: None, blocking, faults };
+        machine.run_blocking(Applier::load).await?;
+        Ok(machine)
+    }
+
+    /// Runs `work` on another thread. On a busy disk, one read can take longer than other nodes wait for a
+    /// heartbeat. An error stops the node.
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Applier) -> Result<T, BoxError> + Send + 'static,
+    ) -> Result<T, io::Error> {
+        let applier = Arc::clone(&self.applier);
+        let result = self.blocking.run(move || work(&mut applier.lock())).await;
+        result.map_err(io::Error::other)?.map_err(|error| self.faults.raise_io(&*error))
+    }
+
+    fn header(&self) -> StateHeader {
+        self.applier.lock().header.clone()
     }
 
     /// Writes committed changes to the engine in the background.
@@ -229,7 +223,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        Ok((self.header.applied, self.header.membership.clone()))
+        let StateHeader { applied, membership } = self.header();
+        Ok((applied, membership))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
@@ -237,14 +232,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            self.wait_for_room().await;
             failpoint::BEFORE_APPLY.reach();
-            let reply = self
-                .apply_entry(&entry, responder.is_some())
-                .map_err(|error| self.faults.raise_io(&*error))?;
+            let is_own = responder.is_some();
+            let reply =
+                self.run_blocking(move |applier| applier.apply_entry(&entry, is_own)).await?;
             failpoint::BEFORE_OUTCOME.reach();
             if let Some(responder) = responder {
                 responder.send(reply);
+            }
+            if self.space.is_flush_due() && self.flush.as_ref().is_none_or(JoinHandle::is_finished)
+            {
+                self.flush = Some(self.begin_flush());
             }
         }
         Ok(())
@@ -262,21 +260,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), io::Error> {
         failpoint::BEFORE_INSTALL.reach();
         let fetched = snapshot.ok_or_else(|| io::Error::other("a snapshot without a state"))?;
-        let read_requests = self.kind.read_requests(&self.space);
-        let install = move || -> Result<_, BoxError> { Ok((fetched.install()?, read_requests()?)) };
-        match self.blocking.run(install).await.map_err(io::Error::other)? {
-            Ok((header, requests)) => {
-                (self.header, self.requests) = (header, requests);
-                self.publish_all().map_err(|error| self.faults.raise_io(&*error))
-            }
-            Err(error) => Err(self.faults.raise_io(&*error)),
-        }
+        self.run_blocking(|applier| {
+            fetched.install()?;
+            applier.load()
+        })
+        .await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf>, io::Error> {
         // openraft purges the log up to this snapshot, also after a restart, when it has applied
         // the log again and nothing of that is durable yet.
-        match self.header.applied {
+        match self.header().applied {
             None => Ok(None),
             Some(_) => self.get_snapshot_builder().await.build_snapshot().await.map(Some),
         }
@@ -320,6 +314,9 @@ fn snapshot_of(header: StateHeader) -> SnapshotOf {
 
 #[cfg(test)]
 mod tests {
+    use std::{sync::mpsc, thread, time::Duration};
+
+    use futures_util::stream;
     use oncekey_storage::state::{MemoryState, StateEngine};
     use oncekey_types::ShardId;
     use openraft::vote::leader_id_adv::LeaderId;
@@ -346,12 +343,31 @@ mod tests {
         let mut machine = open(&state).await;
         assert!(machine.get_current_snapshot().await.unwrap().is_none(), "there is no state yet");
         let applied = LogId::new(LeaderId { term: 3, node_id: 1 }, 7);
-        machine.header.applied = Some(applied);
-        let header = encode_header(&machine.header).unwrap();
+        machine.applier.lock().header.applied = Some(applied);
+        let header = encode_header(&machine.header()).unwrap();
         machine.space.commit([], &header).unwrap();
         let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();
         assert_eq!(snapshot.meta.last_log_id, Some(applied));
         state.power_cut(0);
-        assert_eq!(open(&state).await.header.applied, Some(applied));
+        assert_eq!(open(&state).await.header().applied, Some(applied));
+    }
+
+    /// The test has one thread. A reader on another one blocks the commit, as if it waited for the disk.
+    #[tokio::test]
+    async fn other_tasks_run_while_an_entry_waits_to_be_applied() {
+        let mut machine = open(&MemoryState::new()).await;
+        let space = machine.space.clone();
+        let ((locked, is_locked), (release, is_released)) = (mpsc::channel(), mpsc::channel());
+        let reader = thread::spawn(move || {
+            let _reader = space.read();
+            locked.send(()).unwrap();
+            is_released.recv_timeout(Duration::from_secs(30))
+        });
+        is_locked.recv().unwrap();
+        let log_id = LogId::new(LeaderId { term: 1, node_id: 1 }, 0);
+        let entries = stream::iter([Ok((Entry { log_id, payload: EntryPayload::Blank }, None))]);
+        let (applied, _) = tokio::join!(biased; machine.apply(entries), async { release.send(()) });
+        applied.unwrap();
+        assert_eq!(reader.join().unwrap(), Ok(()), "applying has blocked the thread");
     }
 }

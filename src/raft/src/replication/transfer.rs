@@ -133,7 +133,7 @@ pub(crate) async fn restore(
                 Ok(fetched) if fetched.header.applied >= purged => {
                     let installed = blocking.run(move || fetched.install()).await;
                     let installed = installed.map_err(|error| fault(&error))?;
-                    return installed.map(drop).map_err(|error| fault(&*error));
+                    return installed.map_err(|error| fault(&*error));
                 }
                 Ok(_) => tracing::debug!(%shard, node, "the node's state is too old"),
                 Err(error) => tracing::debug!(%shard, node, %error, "no snapshot from this node"),

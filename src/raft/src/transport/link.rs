@@ -30,6 +30,8 @@ use crate::{
 
 /// Maximum number of frames that wait to be written.
 const WRITE_QUEUE_MAX: usize = 4096;
+/// Frames that wait together are written with one system call, up to about this size.
+const WRITE_BUFFER_BYTES: usize = 256 * 1024;
 
 pub(crate) type FrameReader = FramedRead<ReadHalf, LengthDelimitedCodec>;
 pub(crate) type FrameWriter = FramedWrite<WriteHalf, LengthDelimitedCodec>;
@@ -156,6 +158,7 @@ impl Drop for Waiter<'_> {
 /// Writes queued frames, with one flush for all that wait. Ends when the sender is dropped or the
 /// connection breaks.
 pub(crate) async fn write_frames(mut writer: FrameWriter, mut queue: mpsc::Receiver<Bytes>) {
+    writer.set_backpressure_boundary(WRITE_BUFFER_BYTES);
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, WRITE_QUEUE_MAX).await > 0 {
         for frame in batch.drain(..) {

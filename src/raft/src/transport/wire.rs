@@ -10,6 +10,7 @@
 
 use bincode::{
     config::{Configuration, Limit, LittleEndian, Varint},
+    enc::write::SizeWriter,
     error::{DecodeError, EncodeError},
 };
 use bytes::Bytes;
@@ -109,11 +110,16 @@ pub(crate) fn frames() -> LengthDelimitedCodec {
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, EncodeError> {
-    bincode::serde::encode_to_vec(message, bincode::config::standard()).map(Into::into)
+    // Measuring is cheaper than growing the buffer: most of a message is long byte strings.
+    let (config, mut size) = (bincode::config::standard(), SizeWriter::default());
+    bincode::serde::encode_into_writer(message, &mut size, config)?;
+    let mut bytes = Vec::with_capacity(size.bytes_written);
+    bincode::serde::encode_into_std_write(message, &mut bytes, config)?;
+    Ok(bytes.into())
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    let (message, used) = bincode::serde::decode_from_slice(bytes, LIMITED)?;
+    let (message, used) = bincode::serde::borrow_decode_from_slice(bytes, LIMITED)?;
     if used == bytes.len() {
         Ok(message)
     } else {

@@ -113,9 +113,8 @@ async fn a_removal_whose_answer_is_lost_with_its_leader_is_answered_by_the_next(
     answers.send_replace(false);
     let change_leader = async {
         let is_removed = |node: &Node| {
-            let read = node
-                .query_local(&Query::Summary { user: bob(), device, now: UnixSeconds(0) })
-                .unwrap();
+            let read =
+                read_replica(node, &Query::Summary { user: bob(), device, now: UnixSeconds(0) });
             read.is_some_and(|read| read.answer == Answer::Summary(None))
         };
         cluster.wait("the device is removed", is_removed).await;

@@ -26,8 +26,8 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, join_all, ready};
 use oncekey_raft::{
-    ChangeError, EngineKind, Environment, Location, Member, MemberState, Node, NodeConfig,
-    Protocols, ShardStatus, StartError, SubmitError, Timing,
+    ChangeError, EngineKind, Environment, LocalRead, Location, Member, MemberState, Node,
+    NodeConfig, Protocols, ShardStatus, StartError, SubmitError, Timing,
     environment::{MembershipChange, Requests},
 };
 use oncekey_store::{
@@ -40,6 +40,8 @@ use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpSocket,
+    runtime::Handle,
+    task::block_in_place,
     time::Instant,
 };
 
@@ -184,6 +186,11 @@ fn hold_port() -> (Member, TcpSocket) {
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let peer = socket.local_addr().unwrap().to_string();
     (Member { peer, public: String::new() }, socket)
+}
+
+/// [`Node::query_local`] for the conditions of [`Cluster::wait`], which are not async.
+fn read_replica(node: &Node, query: &Query) -> Option<LocalRead> {
+    block_in_place(|| Handle::current().block_on(node.query_local(query))).unwrap()
 }
 
 fn bob() -> UserId {

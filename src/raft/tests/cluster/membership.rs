@@ -52,7 +52,7 @@ async fn a_node_without_a_replica_is_notified_when_records_change() {
     submit(&cluster.nodes[&NodeId(2)], register()).await;
     let query =
         Query::Summary { user: bob(), device: DeviceId(1), now: oncekey_types::UnixSeconds(0) };
-    let holds = |node: &&Node| node.query_local(&query).unwrap().is_some();
+    let holds = |node: &&Node| read_replica(node, &query).is_some();
     let without = cluster.nodes.values().find(|node| !holds(node)).unwrap();
     let read = without.query_any_replica(&query, deadline()).await.unwrap().unwrap();
     assert!(read.as_of.is_some(), "another node's replica knows its age: {read:?}");
@@ -104,7 +104,10 @@ async fn a_drained_node_ends_and_does_not_start_again() {
         Err(error) => error.to_string(),
         Ok(again) => {
             let fault = timeout(DEADLINE, again.faulted()).await.unwrap();
-            assert!(again.query_local(&status_of_bob()).unwrap().is_none(), "it answers clients");
+            assert!(
+                again.query_local(&status_of_bob()).await.unwrap().is_none(),
+                "it answers clients"
+            );
             again.shutdown().await;
             fault.to_string()
         }

@@ -346,7 +346,7 @@ async fn a_member_that_claims_to_lead_changes_neither_log_time_nor_how_current_r
     cluster.wait("its claim is heard", is_alive).await;
     let heard = Clock::system().now();
     let query = Query::status(bob(), DeviceId(1));
-    let as_of = |node: &Node| node.query_local(&query).unwrap().unwrap().as_of;
+    let as_of = |node: &Node| read_replica(node, &query).unwrap().as_of;
     cluster.wait("the replicas are current", |node| as_of(node) > Some(heard)).await;
     let again = submit(&cluster.nodes[&NodeId(1)], fetch_command(1)).await;
     assert_eq!(issued(&again), 1, "the retry window is not over");

@@ -57,7 +57,7 @@ async fn a_replica_that_lags_does_not_claim_to_be_current() {
     let id = led_by(&cluster, LEADER).await;
     let read = || {
         let query = Query::status(bob(), DeviceId(1));
-        let read = late.query_local(&query).unwrap().unwrap();
+        let read = read_replica(late, &query).unwrap();
         let Answer::Status(status) = read.answer else { panic!("no status") };
         (status.map(|status| status.pool.count), read.as_of)
     };

@@ -121,7 +121,7 @@ impl Stream {
             *now = self.app.now().to_seconds();
         }
         // A fault ends the node, and with it the stream.
-        let (answer, index) = match self.app.node.query_local(&self.query).ok()? {
+        let (answer, index) = match self.app.node.query_local(&self.query).await.ok()? {
             Some(read) => (read.answer, read.index),
             None => match self.app.node.query(&self.query, self.app.write_deadline()).await {
                 Ok(read) => {

@@ -1,5 +1,6 @@
 //! The state in fjall.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,8 +16,9 @@ use super::{EngineError, EngineKind, Record};
 /// Maximum size of all journals. They must hold all memtables that are not flushed yet.
 const JOURNAL_BYTES: u64 = 256 << 20;
 /// Size of a memtable of fjall. Writers stall while four of them are full, and the only worker
-/// flushes none while it compacts, so they are large enough to outlast most compactions.
-const MEMTABLE_BYTES: u64 = 64 << 20;
+/// flushes none while it compacts, so they are large enough to outlast most compactions. Each node
+/// picks its own size, so that replicas flush and compact at different times.
+const MEMTABLE_BYTES: Range<u64> = (48 << 20)..(64 << 20);
 /// Size of a table that a compaction writes. fjall syncs a whole table at once, which delays the
 /// syncs of the log on the same disk.
 const TABLE_BYTES: u64 = 16 << 20;
@@ -51,9 +53,11 @@ impl Fjall {
             .open()
             .map_err(fault("opening"))?;
         let tuning = || {
-            KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES).compaction_strategy(
-                Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES)),
-            )
+            KeyspaceCreateOptions::default()
+                .max_memtable_size(rand::random_range(MEMTABLE_BYTES))
+                .compaction_strategy(Arc::new(
+                    Leveled::default().with_table_target_size(TABLE_BYTES),
+                ))
         };
         let records = database.keyspace("state", tuning).map_err(fault("opening"))?;
         Ok(Self { database, records, unsynced: AtomicUsize::new(0) })

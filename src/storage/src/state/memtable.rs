@@ -4,14 +4,16 @@
 //! them; the log restores them.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use ahash::RandomState;
 
 use super::Change;
 
-/// Size of the active memtable at which it should be flushed.
-pub(super) const FLUSH_BYTES: usize = 4 << 20;
+/// Size of the active memtable at which it should be flushed. It is random, so that the replicas of a shard do not
+/// all flush at the same entry: the others are a quorum while one disk is busy.
+const FLUSH_BYTES: Range<usize> = (3 << 20)..(6 << 20);
 /// Size of the active memtable at which commits wait for a flush.
 pub(super) const ACTIVE_MAX_BYTES: usize = 16 << 20;
 /// Approximate memory of a change besides its key and value.
@@ -34,6 +36,7 @@ pub(super) struct Memtables {
     /// Receives commits.
     active: Memtable,
     active_bytes: usize,
+    flush_bytes: usize,
     /// Whether there were commits since the last flush.
     is_dirty: bool,
     /// Written by the last flush. Readers use it until the next one.
@@ -49,6 +52,7 @@ impl Memtables {
             header,
             active: Memtable::default(),
             active_bytes: 0,
+            flush_bytes: rand::random_range(FLUSH_BYTES),
             is_dirty: false,
             immutable: Arc::default(),
             is_flushed: true,
@@ -67,8 +71,13 @@ impl Memtables {
     }
 
     pub(super) fn insert(&mut self, (key, value): Change) {
-        self.active_bytes += CHANGE_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Vec::len);
-        self.active.insert(key, value);
+        let bytes = |value: &Option<Vec<u8>>| value.as_ref().map_or(0, Vec::len);
+        let key_bytes = CHANGE_OVERHEAD_BYTES + key.len();
+        self.active_bytes += bytes(&value);
+        match self.active.insert(key, value) {
+            Some(replaced) => self.active_bytes -= bytes(&replaced),
+            None => self.active_bytes += key_bytes,
+        }
         self.is_dirty = true;
     }
 
@@ -79,9 +88,13 @@ impl Memtables {
         self.is_dirty = true;
     }
 
-    /// Approximate size of the active memtable, counting overwritten changes too.
+    /// Approximate size of the active memtable.
     pub(super) fn active_bytes(&self) -> usize {
         self.active_bytes
+    }
+
+    pub(super) fn is_flush_due(&self) -> bool {
+        self.active_bytes >= self.flush_bytes
     }
 
     /// Whether a flush is in progress or has failed.
@@ -99,6 +112,7 @@ impl Memtables {
         let full = Arc::new(std::mem::replace(&mut self.active, next));
         let previous = std::mem::replace(&mut self.immutable, full);
         self.active_bytes = 0;
+        self.flush_bytes = rand::random_range(FLUSH_BYTES);
         self.is_dirty = false;
         self.is_flushed = false;
         Some(Flush { changes: self.immutable.clone(), header, _previous: previous })

@@ -77,7 +77,8 @@ impl std::fmt::Display for EngineKind {
     }
 }
 
-/// An error of the state. Except for [`ViewExpired`](Self::ViewExpired), the node must stop.
+/// An error of the state. Except for [`ViewExpired`](Self::ViewExpired) and
+/// [`NotCached`](Self::NotCached), the node must stop.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EngineError {
@@ -98,6 +99,9 @@ pub enum EngineError {
     /// The view is too old for an engine without snapshots. The caller can open a new one.
     #[error("the view of the state has expired: too much has changed since it was opened")]
     ViewExpired,
+    /// See [`ShardStore::read_cached`].
+    #[error("the record is not in memory")]
+    NotCached,
     #[error("the state is damaged: {0}")]
     Damaged(&'static str),
 }

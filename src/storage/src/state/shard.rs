@@ -16,7 +16,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use super::cache::{Namespace, RecordCache};
 use super::engine::Engine;
 use super::key::{self, Generation};
-use super::memtable::{ACTIVE_MAX_BYTES, FLUSH_BYTES, Memtables};
+use super::memtable::{ACTIVE_MAX_BYTES, Memtables};
 use super::view::{ShardView, Views};
 use super::{Change, EngineError, Record, StateTimes, checkpoint};
 
@@ -40,13 +40,24 @@ impl ShardStore {
 
     /// The header of the last commit; `None` when there was none.
     pub fn header(&self) -> Option<Vec<u8>> {
-        self.shard.current.read().memtables.header().map(<[u8]>::to_vec)
+        self.shard.read_unfair().memtables.header().map(<[u8]>::to_vec)
     }
 
     /// Opens a reader of the current state, which blocks commits: use it only for a few reads. The
     /// thread must not commit while it holds the reader.
     pub fn read(&self) -> ShardReader<'_> {
-        ShardReader { shard: &self.shard, current: self.shard.current.read() }
+        ShardReader {
+            shard: &self.shard,
+            current: self.shard.current.read(),
+            is_memory_only: false,
+        }
+    }
+
+    /// Like [`read`](Self::read), but never waits for the disk: the reader fails with
+    /// [`EngineError::NotCached`] instead. `None` while a writer is active or waiting.
+    pub fn read_cached(&self) -> Option<ShardReader<'_>> {
+        let current = self.shard.current.try_read()?;
+        Some(ShardReader { shard: &self.shard, current, is_memory_only: true })
     }
 
     /// Applies the changes, at most one per key, and replaces the header, atomically. They are in
@@ -59,7 +70,7 @@ impl ShardStore {
         changes: impl IntoIterator<Item = Change>,
         header: &[u8],
     ) -> Result<(), EngineError> {
-        if self.is_full() {
+        if self.shard.read_unfair().memtables.active_bytes() >= ACTIVE_MAX_BYTES {
             self.flush()?;
         }
         let mut current = self.shard.current.write();
@@ -71,12 +82,7 @@ impl ShardStore {
 
     /// Whether the caller should [flush](Self::flush) now.
     pub fn is_flush_due(&self) -> bool {
-        self.shard.current.read().memtables.active_bytes() >= FLUSH_BYTES
-    }
-
-    /// Whether the next [commit](Self::commit) would wait for a flush.
-    pub fn is_full(&self) -> bool {
-        self.shard.current.read().memtables.active_bytes() >= ACTIVE_MAX_BYTES
+        self.shard.read_unfair().memtables.is_flush_due()
     }
 
     /// Writes all commits to the engine. Blocks, but not other commits. After an error the shard can
@@ -117,6 +123,7 @@ impl ShardStore {
 pub struct ShardReader<'a> {
     shard: &'a Shard,
     current: RwLockReadGuard<'a, Current>,
+    is_memory_only: bool,
 }
 
 impl ShardReader<'_> {
@@ -126,19 +133,31 @@ impl ShardReader<'_> {
     }
 
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+        self.get_with(key, <[u8]>::to_vec)
+    }
+
+    /// Calls `read` with the value of `key`, if there is one. Does not copy a value that is in memory.
+    pub fn get_with<T>(
+        &self,
+        key: &[u8],
+        read: impl FnOnce(&[u8]) -> T,
+    ) -> Result<Option<T>, EngineError> {
         if let Some(value) = self.current.memtables.get(key) {
-            return Ok(value.map(<[u8]>::to_vec));
+            return Ok(value.map(read));
         }
         let (shard, generation) = (self.shard.id, self.current.generation);
         let namespace = Namespace { shard, generation };
         if let Some(value) = self.shard.cache.get(namespace, key) {
-            return Ok(Some(value.to_vec()));
+            return Ok(Some(read(&value)));
+        }
+        if self.is_memory_only {
+            return Err(EngineError::NotCached);
         }
         let value = self.shard.engine.get(&key::record(shard, generation, key))?;
         if let Some(value) = &value {
             self.shard.cache.insert(namespace, key, value);
         }
-        Ok(value)
+        Ok(value.as_deref().map(read))
     }
 }
 
@@ -244,6 +263,11 @@ impl Shard {
         }
         shard.delete(Generation(generation.0 + 1), Generation::LAST)?;
         Ok(shard)
+    }
+
+    /// Takes the read lock ahead of waiting writers, which may be blocked by a disk read. Hold it only briefly.
+    fn read_unfair(&self) -> RwLockReadGuard<'_, Current> {
+        self.current.read_recursive()
     }
 
     fn next_generation(&self) -> Generation {

@@ -2,7 +2,7 @@
 
 use oncekey_types::{DeviceId, PreKeyKind};
 
-use super::{CommandError, Machine, Observation, check, overlay::Slot};
+use super::{CommandError, Machine, Observation, check};
 use crate::{
     ApplyFault,
     command::Fetch,
@@ -21,8 +21,8 @@ impl<S: StateRead> Machine<'_, S> {
         check::fetch(command)?;
         let tag = digest::request(&command.caller, &command.request);
         let before = self.taken_before(command, tag)?;
-        let slot = self.records.find(&AccountKey(&command.user))?;
-        let mut account = self.records.value(slot)?.unwrap_or_default();
+        let key = AccountKey(&command.user);
+        let mut account = self.records.read(&key)?.unwrap_or_default();
         require_devices(command, &account)?;
         let is_left = |issued: &Issued| account.has(issued.device);
         if let Some(before) = before.filter(|(taken, _)| taken.issued.iter().any(is_left)) {
@@ -30,9 +30,9 @@ impl<S: StateRead> Machine<'_, S> {
         }
         let has_expired = self.delete_expired(command, &mut account)?;
         if has_expired {
-            self.records.set(slot, &account)?;
+            self.records.write(&key, &account)?;
         }
-        match self.hand_out(command, account, slot, tag) {
+        match self.hand_out(command, account, tag) {
             // It has written: the expired keys are gone.
             Err(CommandError::Refused(refusal)) if has_expired => Ok(Outcome::Refused(refusal)),
             outcome => outcome,
@@ -63,16 +63,16 @@ impl<S: StateRead> Machine<'_, S> {
         &mut self,
         command: &Fetch,
         mut account: Account,
-        slot: Slot<Account>,
         tag: RequestTag,
     ) -> Result<Outcome, CommandError> {
+        let key = AccountKey(&command.user);
         let mut issued = self.issue(command, &mut account);
         let mut results = issued.iter().flat_map(|issued| &issued.one_time_prekeys);
         let takes_keys =
             results.any(|(_, result)| matches!(result, OneTimePreKeyResult::Issued(_)));
         let tokens = if takes_keys { self.tokens(command, &account) } else { None };
         if takes_keys && tokens.is_none() {
-            account = self.records.value(slot)?.unwrap_or_default();
+            account = self.records.read(&key)?.unwrap_or_default();
             let results = issued.iter_mut().flat_map(|issued| &mut issued.one_time_prekeys);
             results.for_each(|(_, result)| *result = OneTimePreKeyResult::Withheld);
         }
@@ -83,7 +83,7 @@ impl<S: StateRead> Machine<'_, S> {
         // From here on the command is accepted.
         if let Some(tokens) = tokens {
             self.take(&mut account, &tokens);
-            self.records.set(slot, &account)?;
+            self.records.write(&key, &account)?;
         }
         for Issued { device, one_time_prekeys, .. } in &issued {
             for &(kind, _) in one_time_prekeys {

@@ -103,14 +103,17 @@ impl<S: StateRead> Machine<'_, S> {
     /// Builds the bundles, unless no caller on this node waits for them.
     fn bundles(&mut self, user: &UserId, issued: &[Issued]) -> Result<Vec<Bundle>, ApplyFault> {
         let issued = if self.has_callers { issued } else { &[] };
-        issued.iter().map(|issued| self.bundle(user, issued)).collect()
+        let mut bundles = Vec::with_capacity(issued.len());
+        for issued in issued {
+            bundles.push(self.bundle(user, issued)?);
+        }
+        Ok(bundles)
     }
 
     fn bundle(&mut self, user: &UserId, issued: &Issued) -> Result<Bundle, ApplyFault> {
         let Issued { device, registration, ref one_time_prekeys } = *issued;
-        let slot = self.records.find(&DeviceKey(user, device))?;
-        let bytes = self.records.bytes(slot).ok_or_else(|| missing(Kind::Device))?;
-        let info = Device::info_of(bytes)?;
+        let info = self.records.read_with(&DeviceKey(user, device), Device::info_of)?;
+        let info = info.ok_or_else(|| missing(Kind::Device))?;
         let one_time_prekeys = one_time_prekeys.iter().map(|&(kind, ref result)| {
             let result = match *result {
                 OneTimePreKeyResult::Issued(position) => {
@@ -167,9 +170,9 @@ impl<S: StateRead> Machine<'_, S> {
         let (head, deleted) = (queue.head + 1, record.taken.len());
         let mut expires = None;
         if head < queue.tail {
-            let next = self.records.find(&IdempotencyRecordKey(head))?;
-            let next = self.records.bytes(next).ok_or_else(|| missing(Kind::Idempotency))?;
-            expires = Some(IdempotencyRecord::expires_of(next)?);
+            let next = IdempotencyRecordKey(head);
+            let next = self.records.read_with(&next, IdempotencyRecord::expires_of)?;
+            expires = Some(next.ok_or_else(|| missing(Kind::Idempotency))?);
         }
         let fetches = queue.fetches.saturating_sub(deleted as u64);
         self.meta.idempotency_queue = IdempotencyQueue { head, expires, fetches, ..queue };

@@ -159,9 +159,10 @@ fn apply_within(
     requests: &mut RequestIndex,
     has_callers: bool,
 ) -> Result<Applied, ApplyFault> {
-    let mut records = Overlay::new(state, batch.commands.len() * RECORDS_PER_COMMAND);
-    let slot = records.find(&MetaKey)?;
-    let stored = records.value(slot)?;
+    let commands = batch.commands.len();
+    // One account per fetch, plus the meta record and the idempotency record.
+    let mut records = Overlay::new(state, commands + 2);
+    let stored = records.read(&MetaKey)?;
     let mut meta = stored.unwrap_or_default();
     if !requests.is_of(meta.idempotency_queue) {
         *requests = RequestIndex::of(state)?;
@@ -179,25 +180,27 @@ fn apply_within(
         bounds,
         requests,
         has_callers,
-        record: IdempotencyRecord { expires, requests: Vec::new(), taken: Vec::new(), index },
+        record: IdempotencyRecord {
+            expires,
+            requests: Vec::with_capacity(commands),
+            taken: Vec::with_capacity(commands),
+            index,
+        },
         retried: HashMap::new(),
-        observations: Vec::new(),
+        observations: Vec::with_capacity(2 * commands),
     };
-    let mut outcomes = Vec::with_capacity(batch.commands.len());
+    let mut outcomes = Vec::with_capacity(commands);
     for command in &batch.commands {
         outcomes.push(machine.apply(command)?);
     }
-    machine.end_batch(batch.commands.len())?;
+    machine.end_batch(commands)?;
     if stored != Some(machine.meta) {
-        machine.records.set(slot, &machine.meta)?;
+        machine.records.write(&MetaKey, &machine.meta)?;
     }
     machine.requests.end(machine.meta.idempotency_queue);
     let Machine { records, observations, meta: Meta { time, .. }, .. } = machine;
     Ok(Applied { outcomes, changes: records.into_changes(), observations, time })
 }
-
-/// Estimated number of records that a command reads or writes.
-const RECORDS_PER_COMMAND: usize = 8;
 
 struct Machine<'a, S> {
     records: Overlay<'a, S>,

@@ -1,10 +1,7 @@
 //! The state with the uncommitted changes of the current batch.
 //!
-//! Each record is read from the engine at most once per batch. Changes are in the order of first
-//! access, which is the same on every replica. There is no rollback: a command must not write
-//! before it is accepted.
-
-use core::marker::PhantomData;
+//! Changes are in the order of the first write of each record, which is the same on every replica. There is no
+//! rollback: a command must not write before it is accepted.
 
 use ahash::RandomState;
 use indexmap::IndexMap;
@@ -12,44 +9,26 @@ use indexmap::IndexMap;
 use crate::{
     ApplyFault,
     record::{CorruptRecord, Key, Value},
-    state::{Changes, ReadFault, StateRead},
+    state::{Changes, StateRead},
 };
 
 pub(super) struct Overlay<'a, S> {
     base: &'a S,
-    entries: IndexMap<Vec<u8>, Entry, RandomState>,
-    /// Buffer for the key of a lookup or the value of a write.
+    /// `None` for a deleted record.
+    changes: IndexMap<Vec<u8>, Option<Vec<u8>>, RandomState>,
+    /// Buffer for encoding keys and values.
     scratch: Vec<u8>,
     /// Number of writes and deletions, to check that a refused command made none.
     writes: u64,
 }
 
-struct Entry {
-    value: Option<Vec<u8>>,
-    changed: bool,
-}
-
-/// Position of a record in the overlay, to look its key up only once.
-pub(super) struct Slot<V> {
-    place: usize,
-    value: PhantomData<fn() -> V>,
-}
-
-impl<V> Clone for Slot<V> {
-    fn clone(&self) -> Self {
-        *self
-    }
-}
-
-impl<V> Copy for Slot<V> {}
-
 impl<'a, S: StateRead> Overlay<'a, S> {
-    /// An overlay with capacity for `records` records.
+    /// An overlay with capacity for changes of `records` records.
     pub(super) fn new(base: &'a S, records: usize) -> Self {
         Self {
             base,
-            entries: IndexMap::with_capacity_and_hasher(records, RandomState::new()),
-            scratch: Vec::with_capacity(512),
+            changes: IndexMap::with_capacity_and_hasher(records, RandomState::new()),
+            scratch: Vec::with_capacity(4096),
             writes: 0,
         }
     }
@@ -58,96 +37,48 @@ impl<'a, S: StateRead> Overlay<'a, S> {
         self.writes
     }
 
-    /// Looks up the record under `key`, reading it from the engine if necessary.
-    pub(super) fn find<K: Key>(&mut self, key: &K) -> Result<Slot<K::Value>, ReadFault> {
-        let place = match self.known(key) {
-            Some(place) => place,
-            None => {
-                let value = self.base.get(&self.scratch)?;
-                self.insert(value)
-            }
-        };
-        Ok(Slot { place, value: PhantomData })
-    }
-
-    /// The encoded value of a record, if it exists.
-    pub(super) fn bytes<V>(&self, slot: Slot<V>) -> Option<&[u8]> {
-        self.entries[slot.place].value.as_deref()
-    }
-
-    /// The value of a record, if it exists.
-    pub(super) fn value<V: Value>(&self, slot: Slot<V>) -> Result<Option<V>, CorruptRecord> {
-        self.bytes(slot).map(V::from_bytes).transpose()
-    }
-
     /// The value of the record under `key`, if it exists.
     pub(super) fn read<K: Key>(&mut self, key: &K) -> Result<Option<K::Value>, ApplyFault> {
-        let slot = self.find(key)?;
-        Ok(self.value(slot)?)
+        self.read_with(key, K::Value::from_bytes)
     }
 
-    pub(super) fn set<V: Value>(&mut self, slot: Slot<V>, value: &V) -> Result<(), ApplyFault> {
-        match &mut self.entries[slot.place].value {
-            Some(bytes) => {
-                bytes.clear();
-                value.append_to(bytes)?;
-            }
-            none => {
-                self.scratch.clear();
-                value.append_to(&mut self.scratch)?;
-                *none = Some(self.scratch.clone());
-            }
-        }
-        self.change(slot);
+    /// Like [`read`](Self::read), for callers that `decode` only a part of the value.
+    pub(super) fn read_with<T>(
+        &mut self,
+        key: &impl Key,
+        decode: impl FnOnce(&[u8]) -> Result<T, CorruptRecord>,
+    ) -> Result<Option<T>, ApplyFault> {
+        self.encode_key(key);
+        let decoded = match self.changes.get(&self.scratch) {
+            Some(changed) => changed.as_deref().map(decode),
+            None => self.base.get_with(&self.scratch, decode)?,
+        };
+        Ok(decoded.transpose()?)
+    }
+
+    pub(super) fn write<K: Key>(&mut self, key: &K, value: &K::Value) -> Result<(), ApplyFault> {
+        self.scratch.clear();
+        value.append_to(&mut self.scratch)?;
+        self.change(key, Some(self.scratch.clone()));
         Ok(())
     }
 
-    pub(super) fn remove<V>(&mut self, slot: Slot<V>) {
-        self.change(slot);
-        self.entries[slot.place].value = None;
-    }
-
-    /// Writes the record under `key` without reading it.
-    pub(super) fn write<K: Key>(&mut self, key: &K, value: &K::Value) -> Result<(), ApplyFault> {
-        let slot = self.find_unread(key);
-        self.set(slot, value)
-    }
-
-    /// Deletes the record under `key` without reading it.
-    pub(super) fn delete<K: Key>(&mut self, key: &K) {
-        let slot = self.find_unread(key);
-        self.remove(slot);
-    }
-
-    /// Position of the record under `key`, without reading it. The caller writes or deletes it, or
-    /// knows that there is none.
-    pub(super) fn find_unread<K: Key>(&mut self, key: &K) -> Slot<K::Value> {
-        let place = match self.known(key) {
-            Some(place) => place,
-            None => self.insert(None),
-        };
-        Slot { place, value: PhantomData }
+    pub(super) fn delete(&mut self, key: &impl Key) {
+        self.change(key, None);
     }
 
     pub(super) fn into_changes(self) -> Changes {
-        let changed = self.entries.into_iter().filter(|(_, entry)| entry.changed);
-        Changes(changed.map(|(key, entry)| (key, entry.value)).collect())
+        Changes(self.changes.into_iter().collect())
     }
 
-    /// Position of the record, if it was accessed before. Leaves the encoded key in `scratch`.
-    fn known<K: Key>(&mut self, key: &K) -> Option<usize> {
+    fn change(&mut self, key: &impl Key, value: Option<Vec<u8>>) {
+        self.encode_key(key);
+        self.changes.insert(self.scratch.clone(), value);
+        self.writes += 1;
+    }
+
+    fn encode_key(&mut self, key: &impl Key) {
         self.scratch.clear();
         key.append_to(&mut self.scratch);
-        self.entries.get_index_of(self.scratch.as_slice())
-    }
-
-    /// Inserts an unchanged value under the key in `scratch`.
-    fn insert(&mut self, value: Option<Vec<u8>>) -> usize {
-        self.entries.insert_full(self.scratch.clone(), Entry { value, changed: false }).0
-    }
-
-    fn change<V>(&mut self, slot: Slot<V>) {
-        self.writes += 1;
-        self.entries[slot.place].changed = true;
     }
 }

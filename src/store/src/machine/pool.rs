@@ -88,9 +88,10 @@ impl<S: StateRead> Machine<'_, S> {
         kind: PreKeyKind,
         position: u64,
     ) -> Result<OneTimePreKey, ApplyFault> {
-        let chunk = self.records.find(&PreKeyChunkKey::at(user, registration, kind, position))?;
-        let bytes = self.records.bytes(chunk).ok_or_else(|| missing(Kind::PreKeyChunk))?;
-        Ok(PreKeyChunk::key_at(bytes, position % chunk_keys(kind))?)
+        let chunk = PreKeyChunkKey::at(user, registration, kind, position);
+        let place = position % chunk_keys(kind);
+        let key = self.records.read_with(&chunk, |bytes| PreKeyChunk::key_at(bytes, place))?;
+        Ok(key.ok_or_else(|| missing(Kind::PreKeyChunk))?)
     }
 
     /// Empties all pools of a device. The caller writes the entry.

@@ -15,14 +15,14 @@ use crate::{
     state::StateRead,
 };
 
-/// Fewest and most requests in a part of the index.
-const PART_MIN: usize = if cfg!(test) { 4 } else { 1 << 12 };
+/// Fewest and most requests in a part of the index. A lookup costs a cache miss for each part.
+const PART_MIN: usize = if cfg!(test) { 4 } else { 1 << 17 };
 const PART_MAX: usize = (1 << 22) - 1;
 
 /// The requests in the idempotency records of a shard. A node keeps it from one entry to the next.
 ///
-/// It takes about 6 to 18 bytes for each fetch that can be retried. It is in memory only and never changes a
-/// result: a node that starts reads it from the records.
+/// It takes about 6 to 18 bytes for each fetch that can be retried, and at least 768 KiB if there is one. It is
+/// in memory only and never changes a result: a node that starts reads it from the records.
 #[derive(Debug, Default)]
 pub struct RequestIndex {
     /// The queue after the last batch.

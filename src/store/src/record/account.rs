@@ -41,6 +41,7 @@ pub(crate) struct Account {
     /// The log time at which the user's own bucket is full again.
     pub(crate) full_at: TimestampMs,
     /// The buckets of recent callers.
+    #[serde(with = "oncekey_types::octets")]
     pub(crate) callers: CallerBuckets,
 }
 

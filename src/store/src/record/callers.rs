@@ -1,8 +1,7 @@
 //! The token buckets of the callers of one user; a part of the account. A caller without a bucket has a
 //! full one.
 
-use oncekey_types::{ByteString, TimestampMs};
-use serde::{Deserialize, Serialize};
+use oncekey_types::TimestampMs;
 
 /// A short hash of a caller. Callers with the same tag share a bucket, which is very unlikely among
 /// the few callers of one user.
@@ -17,49 +16,62 @@ pub(crate) struct CallerBucket {
     pub(crate) full_at: TimestampMs,
 }
 
-/// Encoded as one byte string: each fetch decodes and encodes them all.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(try_from = "ByteString", into = "ByteString")]
-pub(crate) struct CallerBuckets(pub(crate) Vec<CallerBucket>);
+/// The tag, then the time, both big-endian.
+type Encoded = [u8; 16];
 
-impl From<CallerBuckets> for ByteString {
-    fn from(buckets: CallerBuckets) -> Self {
-        let numbers =
-            |bucket: &CallerBucket| [bucket.caller.0, bucket.full_at.0].map(u64::to_be_bytes);
-        let buckets: Vec<_> = buckets.0.iter().map(numbers).collect();
-        Self(buckets.into_flattened().into_flattened())
+impl CallerBucket {
+    fn encode(self) -> Encoded {
+        (u128::from(self.caller.0) << 64 | u128::from(self.full_at.0)).to_be_bytes()
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "takes the lower half")]
+    fn decode(bytes: &Encoded) -> Self {
+        let both = u128::from_be_bytes(*bytes);
+        Self { caller: CallerTag((both >> 64) as u64), full_at: TimestampMs(both as u64) }
     }
 }
 
-impl TryFrom<ByteString> for CallerBuckets {
-    type Error = &'static str;
+/// The buckets stay encoded in memory: each fetch loads and stores all of them.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct CallerBuckets(Vec<Encoded>);
 
-    fn try_from(bytes: ByteString) -> Result<Self, Self::Error> {
-        let (numbers, rest) = bytes.0.as_chunks();
-        let (buckets, half) = numbers.as_chunks();
-        if !rest.is_empty() || !half.is_empty() {
-            return Err("the buckets of callers have 16 bytes each");
-        }
-        let bucket = |numbers: &[[u8; 8]; 2]| {
-            let [caller, full_at] = numbers.map(u64::from_be_bytes);
-            CallerBucket { caller: CallerTag(caller), full_at: TimestampMs(full_at) }
-        };
-        Ok(Self(buckets.iter().map(bucket).collect()))
+impl AsRef<[u8]> for CallerBuckets {
+    fn as_ref(&self) -> &[u8] {
+        self.0.as_flattened()
+    }
+}
+
+impl TryFrom<&[u8]> for CallerBuckets {
+    type Error = ();
+
+    fn try_from(bytes: &[u8]) -> Result<Self, ()> {
+        let (stored, []) = bytes.as_chunks() else { return Err(()) };
+        // With room for a new caller.
+        let mut buckets = Vec::with_capacity(stored.len() + 1);
+        buckets.extend_from_slice(stored);
+        Ok(Self(buckets))
     }
 }
 
 impl CallerBuckets {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = CallerBucket> {
+        self.0.iter().map(CallerBucket::decode)
+    }
+
     pub(crate) fn find(&self, caller: CallerTag) -> Option<CallerBucket> {
-        self.0.iter().find(|bucket| bucket.caller == caller).copied()
+        self.iter().find(|bucket| bucket.caller == caller)
     }
 
     /// Replaces the caller's bucket and drops full ones. If more than `max` are left, drops the one
     /// that is full soonest.
     pub(crate) fn put(&mut self, bucket: CallerBucket, now: TimestampMs, max: usize) {
-        self.0.retain(|old| old.full_at > now && old.caller != bucket.caller);
-        self.0.push(bucket);
+        self.0.retain(|old| {
+            let old = CallerBucket::decode(old);
+            old.full_at > now && old.caller != bucket.caller
+        });
+        self.0.push(bucket.encode());
         if self.0.len() > max {
-            let soonest = self.0.iter().enumerate().min_by_key(|(_, bucket)| bucket.full_at);
+            let soonest = self.iter().enumerate().min_by_key(|(_, bucket)| bucket.full_at);
             if let Some((place, _)) = soonest {
                 self.0.remove(place);
             }
@@ -90,7 +102,7 @@ mod tests {
                 buckets.put(bucket, TimestampMs(now), 6);
                 map.retain(|_, full_at| *full_at > now);
                 map.insert(caller, full_at);
-                let found = buckets.0.iter().map(|bucket| (bucket.caller.0, bucket.full_at.0));
+                let found = buckets.iter().map(|bucket| (bucket.caller.0, bucket.full_at.0));
                 prop_assert_eq!(found.collect::<BTreeMap<_, _>>(), map.clone());
                 prop_assert_eq!(buckets.0.len(), map.len());
             }
@@ -104,7 +116,7 @@ mod tests {
             let bucket = CallerBucket { caller: CallerTag(caller), full_at: TimestampMs(full_at) };
             buckets.put(bucket, TimestampMs(0), 2);
         }
-        let left: Vec<u64> = buckets.0.iter().map(|bucket| bucket.caller.0).collect();
+        let left: Vec<u64> = buckets.iter().map(|bucket| bucket.caller.0).collect();
         assert_eq!(left, [1, 3]);
     }
 }

@@ -151,7 +151,7 @@ fn every_caller_of_a_user_has_one_bucket_and_they_are_bounded(
     bounds: &Bounds,
 ) {
     for (user, account) in accounts(state) {
-        let buckets = &account.callers.0;
+        let buckets: Vec<_> = account.callers.iter().collect();
         let callers: BTreeSet<_> = buckets.iter().map(|bucket| bucket.caller.0).collect();
         assert_eq!(callers.len(), buckets.len(), "{user:?}: {buckets:?}");
         assert!(callers.len() <= bounds.callers, "{user:?}: {} buckets", callers.len());
