@@ -75,6 +75,9 @@ impl Addresses {
     /// first address that is not a trusted proxy's.
     fn client(&self, from: IpAddr, headers: &HeaderMap) -> IpAddr {
         let mut client = from.to_canonical();
+        if !self.is_proxy(client) {
+            return client;
+        }
         let mut hops = hops(self.limits.forwarded_header, headers).into_iter().rev();
         while self.is_proxy(client) {
             // Entries before one that is no address may be forged.

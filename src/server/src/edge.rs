@@ -6,18 +6,20 @@
 //! no user, device, caller or key.
 
 use std::{
-    sync::Arc,
+    pin::{Pin, pin},
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
 use axum::{
     Extension, Router,
     body::{Body, Bytes, HttpBody as _},
-    extract::{Request, State},
+    extract::Request,
     http::{HeaderValue, Method, header, request::Parts, uri::Authority},
-    middleware::{Next, from_fn, from_fn_with_state},
     response::{IntoResponse as _, Response},
+    routing::{MethodFilter, on},
 };
+use futures_util::future::{BoxFuture, FutureExt as _};
 use oncekey_api::{Code, Problem, path};
 use tokio::{sync::SemaphorePermit, time::timeout};
 use tracing::Instrument as _;
@@ -31,41 +33,76 @@ use crate::{
     extract::{buffered, check_json, read},
     fair_limit::Share,
     forward, host, openapi,
-    operations::{OPERATIONS, Operation},
-    reply::{Rejection, add_epoch},
+    operations::{Handler, OPERATIONS, Operation, handler},
+    reply::{Rejection, add_epoch, internal},
+    trace::Traced,
 };
 
 /// Time on top of what the parts of a request may take; only a bug uses it up.
 const SLACK: Duration = Duration::from_secs(1);
 
+/// What a request is routed to.
+#[derive(Clone, Copy)]
+struct Endpoint {
+    /// The position in [`OPERATIONS`]; none for failpoints and for an unknown path or method.
+    position: Option<usize>,
+    handler: Handler,
+}
+
+impl Endpoint {
+    fn operation(self) -> Option<&'static Operation> {
+        OPERATIONS.get(self.position?)
+    }
+
+    fn call(self, request: Request, app: &Arc<App>) -> BoxFuture<'static, Response> {
+        match self.operation().is_some_and(|operation| operation.is_forwarded) {
+            true => Box::pin(forward::keep(self.handler, request, Arc::clone(app))),
+            false => (self.handler)(request, Arc::clone(app)),
+        }
+    }
+}
+
+type Route = (&'static str, MethodFilter, Endpoint);
+
 /// The routes of the operations that are `included`.
-fn routes(included: impl Fn(&Operation) -> bool) -> Router<Arc<App>> {
-    let included = OPERATIONS.iter().filter(|operation| included(operation));
-    included.fold(Router::new(), |router, operation| {
-        let handler = (operation.handler)();
-        let handler = match operation.is_forwarded {
-            true => handler.route_layer(from_fn(forward::keep)),
-            false => handler,
-        };
-        router.route(operation.path, handler)
+fn routes(included: fn(&Operation) -> bool) -> impl Iterator<Item = Route> {
+    OPERATIONS.iter().enumerate().filter(move |(_, it)| included(it)).map(|(position, it)| {
+        (it.path, it.method_filter(), Endpoint { position: Some(position), handler: it.handler })
     })
 }
 
-fn with_fallbacks(routes: Router<Arc<App>>) -> Router<Arc<App>> {
-    let not_found = || async {
-        let detail = "no such path; if the user's name contains a slash, or is . or .., check that no proxy \
-                      decodes the path";
-        Rejection(Problem::new(Code::NotFound, detail))
+/// A router that passes every request to `receive`. It uses no layers, because each would cost every request
+/// several allocations.
+fn router<F: Future<Output = Response> + Send + 'static>(
+    routes: impl Iterator<Item = Route>,
+    receive: impl FnOnce(Endpoint, Request) -> F + Clone + Send + Sync + 'static,
+) -> Router {
+    let handler_for = |endpoint| {
+        let receive = receive.clone();
+        move |request: Request| receive(endpoint, request)
     };
-    let other_method =
-        || async { Rejection(Problem::new(Code::MethodNotAllowed, "see the Allow header")) };
-    routes.fallback(not_found).method_not_allowed_fallback(other_method)
+    let unknown = |handler| handler_for(Endpoint { position: None, handler });
+    routes
+        .fold(Router::new(), |all, (path, method, it)| all.route(path, on(method, handler_for(it))))
+        .fallback(unknown(handler!(not_found)))
+        .method_not_allowed_fallback(unknown(handler!(method_not_allowed)))
+        // Builds the services now, not for each request.
+        .with_state(())
+}
+
+async fn not_found() -> Rejection {
+    let detail = "no such path; if the user's name contains a slash, or is . or .., check that no proxy \
+                  decodes the path";
+    Problem::new(Code::NotFound, detail).into()
+}
+
+async fn method_not_allowed() -> Rejection {
+    Problem::new(Code::MethodNotAllowed, "see the Allow header").into()
 }
 
 pub(crate) fn public(app: Arc<App>, addresses: Arc<Addresses>) -> Router {
-    // One layer: each costs every request several allocations.
-    let layer = from_fn_with_state((Arc::clone(&app), addresses), receive);
-    with_fallbacks(routes(|it| !it.is_for_operators())).layer(layer).with_state(app)
+    let routes = routes(|it| !it.is_for_operators());
+    router(routes, |endpoint, request| receive(app, addresses, endpoint, request))
 }
 
 pub(crate) fn admin(app: Arc<App>) -> Router {
@@ -73,35 +110,36 @@ pub(crate) fn admin(app: Arc<App>) -> Router {
     #[cfg(feature = "failpoints")]
     let routes = {
         use crate::handlers::failpoints::{arm, disarm, list};
-        use axum::routing::{get, put};
-        routes.route(path::FAILPOINTS, get(list)).route(path::FAILPOINT, put(arm).delete(disarm))
+        let endpoint = |handler| Endpoint { position: None, handler };
+        routes.chain([
+            (path::FAILPOINTS, MethodFilter::GET, endpoint(handler!(list))),
+            (path::FAILPOINT, MethodFilter::PUT, endpoint(handler!(arm))),
+            (path::FAILPOINT, MethodFilter::DELETE, endpoint(handler!(disarm))),
+        ])
     };
-    with_fallbacks(routes)
-        .layer(Extension(Arc::new(openapi::document(app.required))))
-        .layer(from_fn_with_state(Arc::clone(&app), receive_of_operator))
-        .with_state(app)
+    let description = Extension(Arc::new(openapi::document(app.required)));
+    router(routes, |endpoint, request| receive_of_operator(app, endpoint, request))
+        .layer(description)
 }
 
-/// The routes for requests that another node has forwarded.
-pub(crate) fn forwarded(app: Arc<App>) -> Router {
-    let layer = from_fn_with_state(Arc::clone(&app), receive_forwarded);
-    with_fallbacks(routes(|it| it.is_forwarded)).layer(layer).with_state(app)
+/// The routes for requests that another node has forwarded. The app owns this router, so the reference is weak.
+pub(crate) fn forwarded(app: Weak<App>) -> Router {
+    router(routes(|it| it.is_forwarded), |endpoint, request| {
+        receive_forwarded(app, endpoint, request)
+    })
 }
 
-async fn receive_of_operator(
-    State(app): State<Arc<App>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let app = &*app;
-    let serve = |operation, request: Request| async move {
+async fn receive_of_operator(app: Arc<App>, endpoint: Endpoint, request: Request) -> Response {
+    let (app, operation) = (&app, endpoint.operation());
+    let traced = app.tracing.begin(request.headers());
+    let answer = pin!(async move {
         let admitted = match check_site(&request, app.required) {
             Ok(()) => admit_operator(app, operation, request).await,
             Err(problem) => Err(problem.into()),
         };
         match admitted {
             Ok((request, in_use)) => {
-                let response = next.run(request).await;
+                let response = endpoint.call(request, app).await;
                 match in_use {
                     Some(in_use) => in_use.until_sent(response),
                     None => response,
@@ -109,8 +147,8 @@ async fn receive_of_operator(
             }
             Err(rejection) => rejection.into_response(),
         }
-    };
-    observe(app, request, serve).await
+    });
+    observe(app, endpoint, traced, answer).await
 }
 
 /// Refuses cross-site requests of browsers. Where operators need no token, `Host` must also be a
@@ -180,18 +218,19 @@ async fn read_json(
 }
 
 /// Checks a request again that another node has forwarded.
-async fn receive_forwarded(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
-    let admitted = match Operation::of(&request) {
-        Some((_, operation)) if !operation.is_for_operators() => {
+async fn receive_forwarded(app: Weak<App>, endpoint: Endpoint, request: Request) -> Response {
+    let Some(app) = app.upgrade() else { return Rejection(internal()).into_response() };
+    let admitted = match endpoint.operation() {
+        Some(operation) if !operation.is_for_operators() => {
             admit_forwarded(&app, operation, request).await
         }
         operation => {
-            let admitted = admit_operator(&app, operation.map(|(_, it)| it), request).await;
+            let admitted = admit_operator(&app, operation, request).await;
             admitted.map(|(request, _)| request)
         }
     };
     match admitted {
-        Ok(request) => next.run(request).await,
+        Ok(request) => endpoint.call(request, &app).await,
         Err(rejection) => rejection.into_response(),
     }
 }
@@ -218,29 +257,31 @@ async fn admit_forwarded(
 }
 
 async fn receive(
-    State((app, addresses)): State<(Arc<App>, Arc<Addresses>)>,
+    app: Arc<App>,
+    addresses: Arc<Addresses>,
+    endpoint: Endpoint,
     request: Request,
-    next: Next,
 ) -> Response {
-    let (app, addresses) = (&*app, &*addresses);
-    let serve = |operation, request: Request| async move {
-        let (mut head, mut body) = request.into_parts();
-        match admit(app, addresses, operation, &mut head, &mut body).await {
-            Ok((bytes, _place)) => {
-                let origin = head.extensions.get().cloned();
-                // A write reads what is known of the device and commits.
-                let limit = app.http.fetch_timeout.max(2 * app.http.write_timeout) + SLACK;
-                let served = timeout(limit, next.run(Request::from_parts(head, bytes.into())));
-                let response = served.await.unwrap_or_else(|_| {
-                    let detail = "whether a write was carried out is unknown";
-                    Rejection(Problem::new(Code::Timeout, detail)).into_response()
-                });
-                limit_unread(app, origin, response).await.unwrap_or_else(|it| it.into_response())
-            }
-            Err(rejection) => rejection.into_response(),
-        }
-    };
-    observe(app, request, serve).await
+    let traced = app.tracing.begin(request.headers());
+    let answer = pin!(serve(&app, &addresses, endpoint, request).map(Result::into_response));
+    observe(&app, endpoint, traced, answer).await
+}
+
+async fn serve(
+    app: &Arc<App>,
+    addresses: &Addresses,
+    endpoint: Endpoint,
+    request: Request,
+) -> Result<Response, Rejection> {
+    let (mut head, mut body) = request.into_parts();
+    let (bytes, _places) =
+        admit(app, addresses, endpoint.operation(), &mut head, &mut body).await?;
+    let origin = head.extensions.get().cloned();
+    // A write reads what is known of the device and commits.
+    let limit = app.http.fetch_timeout.max(2 * app.http.write_timeout) + SLACK;
+    let served = timeout(limit, endpoint.call(Request::from_parts(head, bytes.into()), app));
+    let timed_out = |_| Problem::new(Code::Timeout, "whether a write was carried out is unknown");
+    limit_unread(app, origin, served.await.map_err(timed_out)?).await
 }
 
 /// The places that a request holds while it is served.
@@ -320,30 +361,30 @@ impl AsRef<[u8]> for Unread {
     }
 }
 
-/// Has `serve` answer a request, and counts, traces and logs it.
-async fn observe<F: Future<Output = Response>>(
+/// Waits for the `answer` to a request, and counts, traces and logs it. The caller pins `answer`, so that the
+/// future is not stored twice.
+async fn observe(
     app: &App,
-    request: Request,
-    serve: impl FnOnce(Option<&'static Operation>, Request) -> F,
+    endpoint: Endpoint,
+    traced: Option<Traced>,
+    answer: Pin<&mut impl Future<Output = Response>>,
 ) -> Response {
-    let (position, operation) = Operation::of(&request).unzip();
-    let name = operation.map_or("other", |operation| operation.name);
+    let name = endpoint.operation().map_or("other", |operation| operation.name);
     let started = Instant::now();
     let in_flight = app.metrics.in_flight();
     let span = tracing::debug_span!("request", endpoint = name);
-    let traced = app.tracing.begin(request.headers());
-    let answer = serve(operation, request).instrument(span.clone());
+    let answer = answer.instrument(span.clone());
     let mut response = match &traced {
         None => answer.await,
         Some(traced) => oncekey_raft::trace::within(traced.context, answer).await,
     };
     drop(in_flight);
     let cached = response.headers_mut().entry(header::CACHE_CONTROL);
-    cached.or_insert(HeaderValue::from_static("no-store"));
+    cached.or_insert(const { HeaderValue::from_static("no-store") });
     add_epoch(app.node.epoch(), response.headers_mut());
     let code = response.extensions().get::<Code>().copied();
     let took = started.elapsed();
-    app.metrics.replied(position, code, took);
+    app.metrics.replied(endpoint.position, code, took);
     let status = response.status().as_u16();
     if let Some(traced) = &traced {
         app.tracing.end(traced, name, status, code);

@@ -14,7 +14,6 @@ use axum::{
     body::{Body, Bytes},
     extract::Request,
     http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header, request::Parts},
-    middleware::Next,
     response::{IntoResponse as _, Response},
 };
 use futures_util::future::TryFutureExt as _;
@@ -30,6 +29,7 @@ use tokio::time::Instant;
 use crate::{
     app::App,
     extract::buffered,
+    operations::Handler,
     reply::{Rejection, internal},
 };
 
@@ -70,15 +70,15 @@ pub(crate) enum Change {
     Membership(MembershipChange),
 }
 
-/// Keeps the request for [`commit`] and [`change_membership`].
-pub(crate) async fn keep(request: Request, next: Next) -> Response {
+/// Calls `handler`, and keeps the request for [`commit`] and [`change_membership`].
+pub(crate) async fn keep(handler: Handler, request: Request, app: Arc<App>) -> Response {
     let (head, body) = request.into_parts();
     let body = match buffered(body).await {
         Ok(body) => body,
         Err(problem) => return Rejection(problem).into_response(),
     };
     let original = Original::of(&head, body.clone());
-    ORIGINAL.scope(original, next.run(Request::from_parts(head, body.into()))).await
+    ORIGINAL.scope(original, handler(Request::from_parts(head, body.into()), app)).await
 }
 
 /// Commits the write that `derive` gets from the request, and says where in the log it is.

@@ -8,6 +8,7 @@ mod addresses;
 mod app;
 pub mod auth;
 mod budget;
+mod bundle_json;
 mod check;
 pub mod config;
 mod connections;

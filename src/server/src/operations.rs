@@ -3,11 +3,8 @@
 
 use std::sync::Arc;
 
-use axum::{
-    extract::{MatchedPath, Request},
-    http::Method,
-    routing::{MethodRouter, delete, get, post, put},
-};
+use axum::{extract::Request, response::Response, routing::MethodFilter};
+use futures_util::future::BoxFuture;
 use oncekey_api::{
     Code::{self, *},
     backup as backup_types, bundle, cluster as cluster_types, device,
@@ -34,13 +31,23 @@ use crate::{
     },
 };
 
+pub(crate) type Handler = fn(Request, Arc<App>) -> BoxFuture<'static, Response>;
+
+/// Makes a [`Handler`] of a function that takes axum's extractors.
+macro_rules! handler {
+    ($function:path) => {
+        |request, app| axum::handler::Handler::call($function, request, app)
+    };
+}
+pub(crate) use handler;
+
 /// One method of one path.
 pub(crate) struct Operation {
     pub(crate) method: HttpMethod,
     pub(crate) path: &'static str,
     /// For metrics, traces and the OpenAPI description.
     pub(crate) name: &'static str,
-    pub(crate) handler: fn() -> MethodRouter<Arc<App>>,
+    pub(crate) handler: Handler,
     pub(crate) summary: &'static str,
     pub(crate) access: Access,
     /// Whether a leader on another node gets the request itself; see [`forward`](crate::forward).
@@ -83,7 +90,7 @@ const fn operation(
     method: HttpMethod,
     path: &'static str,
     name: &'static str,
-    handler: fn() -> MethodRouter<Arc<App>>,
+    handler: Handler,
 ) -> Operation {
     Operation {
         method,
@@ -101,17 +108,14 @@ const fn operation(
 }
 
 impl Operation {
-    /// The operation that a request was routed to, and its position in the table.
-    pub(crate) fn of(request: &Request) -> Option<(usize, &'static Self)> {
-        let path = request.extensions().get::<MatchedPath>()?.as_str();
-        let method = match *request.method() {
-            Method::GET | Method::HEAD => Get,
-            Method::PUT => Put,
-            Method::POST => Post,
-            Method::DELETE => Delete,
-            _ => return None,
-        };
-        OPERATIONS.iter().enumerate().find(|(_, it)| it.path == path && it.method == method)
+    pub(crate) fn method_filter(&self) -> MethodFilter {
+        match self.method {
+            Put => MethodFilter::PUT,
+            Post => MethodFilter::POST,
+            Delete => MethodFilter::DELETE,
+            Get => MethodFilter::GET,
+            _ => unreachable!("no operation uses this method"),
+        }
     }
 
     pub(crate) fn is_for_operators(&self) -> bool {
@@ -161,12 +165,12 @@ const DEVICE_LIST: &[Code] = &[
 ];
 
 pub(crate) static OPERATIONS: &[Operation] = &[
-    operation(Get, path::USER, "user", || get(users::user))
+    operation(Get, path::USER, "user", handler!(users::user))
         .does("The devices of a user and its device list. Takes no key.")
         .by(Access::ReadUser)
         .replies(Routed(json::<user::User>))
         .or(&[&[UnknownUser]]),
-    operation(Put, path::DEVICE, "register", || put(devices::register))
+    operation(Put, path::DEVICE, "register", handler!(devices::register))
         .does("Register a device, or replace its registration.")
         .by(Access::Register)
         .forwarded()
@@ -178,16 +182,14 @@ pub(crate) static OPERATIONS: &[Operation] = &[
             ONE_TIME_PREKEYS,
             SIGNED_PREKEY,
         ]),
-    operation(Delete, path::DEVICE, "remove", || delete(devices::remove))
+    operation(Delete, path::DEVICE, "remove", handler!(devices::remove))
         .does("Remove a device and all its keys.")
         .by(Access::Remove)
         .forwarded()
         .query(Query::Removal)
         .replies(RoutedEmpty)
         .or(&[&[UnknownUser, UnknownDevice, SeqMissing, StaleSeq, RegistrationChanged]]),
-    operation(Put, path::SIGNED_PREKEY, "replace_signed_prekey", || {
-        put(devices::replace_signed_prekey)
-    })
+    operation(Put, path::SIGNED_PREKEY, "replace_signed_prekey", handler!(devices::replace_signed_prekey))
     .does("Replace the signed prekey of a device.")
     .by(Access::Device)
     .forwarded()
@@ -204,9 +206,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         ],
         SIGNED_PREKEY,
     ]),
-    operation(Post, path::ONE_TIME_PREKEYS, "add_one_time_prekeys", || {
-        post(devices::add_one_time_prekeys)
-    })
+    operation(Post, path::ONE_TIME_PREKEYS, "add_one_time_prekeys", handler!(devices::add_one_time_prekeys))
     .does("Add one-time prekeys to the pool of a device.")
     .by(Access::Device)
     .forwarded()
@@ -216,20 +216,20 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         &[UnknownUser, UnknownDevice, StaleSeq, EpochChanged, RegistrationChanged],
         ONE_TIME_PREKEYS,
     ]),
-    operation(Get, path::PREKEYS, "status", || get(devices::status))
+    operation(Get, path::PREKEYS, "status", handler!(devices::status))
         .does("The keys of a device that the server has.")
         .by(Access::Device)
         .query(Query::PreKeyKind)
         .replies(Routed(json::<device::Status>))
         .or(&[&[UnknownUser, UnknownDevice]]),
-    operation(Put, path::DEVICE_LIST, "put_device_list", || put(users::put_device_list))
+    operation(Put, path::DEVICE_LIST, "put_device_list", handler!(users::put_device_list))
         .does("Store the next signed device list of a user.")
         .by(Access::DeviceList)
         .forwarded()
         .takes(json::<key::DeviceList>)
         .replies(Routed(json::<user::DeviceListPut>))
         .or(&[&[UnknownUser], DEVICE_LIST]),
-    operation(Post, path::USER_BUNDLES, "fetch", || post(bundles::fetch))
+    operation(Post, path::USER_BUNDLES, "fetch", handler!(bundles::fetch))
         .does("A bundle for each device of a user, each with a one-time prekey.")
         .by(Access::Fetch)
         .takes(json::<bundle::Fetch>)
@@ -241,116 +241,116 @@ pub(crate) static OPERATIONS: &[Operation] = &[
             LimitExceeded,
             IdempotencyKeyReused,
         ]]),
-    operation(Post, path::BUNDLES, "fetch_many", || post(bundles::fetch_many))
+    operation(Post, path::BUNDLES, "fetch_many", handler!(bundles::fetch_many))
         .does("Bundles of several users, each a fetch of its own.")
         .by(Access::Fetch)
         .takes(json::<bundle::FetchMany>)
         .replies(Json(json::<bundle::FetchedMany>))
         .or(&[&[LimitExceeded]]),
-    operation(Get, path::EVENTS, "events", || get(events::events))
+    operation(Get, path::EVENTS, "events", handler!(events::events))
         .does("Notifies a device of changes, as they happen.")
         .by(Access::Events)
         .query(Query::Device)
         .replies(Other(EVENT_STREAM))
         .or(&[&[UnknownUser, UnknownDevice, NoQuorum]]),
-    operation(Post, path::REPORTS, "report", || post(reports::report))
+    operation(Post, path::REPORTS, "report", handler!(reports::report))
         .does("Report why handshakes failed, in numbers.")
         .by(Access::Report)
         .takes(json::<report::Report>)
         .or(&[&[LimitExceeded, TooManyReports]]),
-    operation(Get, path::TLOG_CHECKPOINT, "tlog_checkpoint", || get(tlog::checkpoint))
+    operation(Get, path::TLOG_CHECKPOINT, "tlog_checkpoint", handler!(tlog::checkpoint))
         .does("The head of the transparency log of a shard, with its signatures (c2sp.org/tlog-tiles).")
         .by(Access::Public)
         .replies(Other(tlog::CHECKPOINT))
         .or(&[&[UnknownShard, NotFound, NoQuorum]]),
-    operation(Get, path::TLOG_TILE, "tlog_tile", || get(tlog::tile))
+    operation(Get, path::TLOG_TILE, "tlog_tile", handler!(tlog::tile))
         .does("A part of the transparency log of a shard (c2sp.org/tlog-tiles).")
         .by(Access::Public)
         .replies(Other(tlog::TILE))
         .or(&[&[UnknownShard, NotFound, NoQuorum]]),
-    operation(Get, path::LIVEZ, "livez", || get(admin::livez))
+    operation(Get, path::LIVEZ, "livez", handler!(admin::livez))
         .does("Whether the process runs.")
         .by(Access::Anyone)
         .query(Query::Any)
         .replies(Json(json::<cluster_types::Health>)),
-    operation(Get, path::READYZ, "readyz", || get(admin::readyz))
+    operation(Get, path::READYZ, "readyz", handler!(admin::readyz))
         .does("Whether the node can serve all shards.")
         .by(Access::Anyone)
         .query(Query::Any)
         .replies(Json(json::<cluster_types::Health>))
         .or(&[&[NotReady]]),
-    operation(Get, path::METRICS, "metrics", || get(metrics::metrics))
+    operation(Get, path::METRICS, "metrics", handler!(metrics::metrics))
         .does("Metrics for Prometheus.")
         .by(Access::Anyone)
         .query(Query::Any)
         .replies(Other(CONTENT_TYPE)),
-    operation(Get, path::OPENAPI, "openapi", || get(admin::openapi))
+    operation(Get, path::OPENAPI, "openapi", handler!(admin::openapi))
         .does("This description.")
         .replies(Other("application/json")),
-    operation(Get, path::CLUSTER, "cluster", || get(cluster::cluster))
+    operation(Get, path::CLUSTER, "cluster", handler!(cluster::cluster))
         .does("The cluster as this node sees it.")
         .query(Query::State)
         .replies(Json(json::<cluster_types::Cluster>)),
-    operation(Get, path::STATUS_PAGE, "status_page", || get(status_page::page))
+    operation(Get, path::STATUS_PAGE, "status_page", handler!(status_page::page))
         .does("A page that shows the cluster. It asks for a token itself.")
         .by(Access::Anyone)
         .replies(Other("text/html")),
-    operation(Post, path::CLUSTER_REPLACE, "replace", || post(cluster::replace))
+    operation(Post, path::CLUSTER_REPLACE, "replace", handler!(cluster::replace))
         .does("Replace a lost node by a new one.")
         .forwarded()
         .takes(json::<cluster_types::Replace>)
         .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
-    operation(Post, path::CLUSTER_INIT, "init", || post(cluster::init))
+    operation(Post, path::CLUSTER_INIT, "init", handler!(cluster::init))
         .does("Form a cluster of this node and others, all of them new.")
         .takes(json::<cluster_types::Init>)
         .or(&[&[LimitExceeded, MembershipConflict]]),
-    operation(Post, path::CLUSTER_JOIN, "join", || post(cluster::join))
+    operation(Post, path::CLUSTER_JOIN, "join", handler!(cluster::join))
         .does("Admit a node that has asked to join, or keep one that is draining.")
         .forwarded()
         .takes(json::<cluster_types::Join>)
         .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
-    operation(Post, path::CLUSTER_DRAIN, "drain", || post(cluster::drain))
+    operation(Post, path::CLUSTER_DRAIN, "drain", handler!(cluster::drain))
         .does("Move everything away from a node, then remove it.")
         .forwarded()
         .takes(json::<cluster_types::Drain>)
         .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
-    operation(Post, path::CLUSTER_PAUSE, "pause", || post(cluster::pause))
+    operation(Post, path::CLUSTER_PAUSE, "pause", handler!(cluster::pause))
         .does("Pause a node, so that it leads no shard while another node can, or resume it.")
         .forwarded()
         .takes(json::<cluster_types::Pause>)
         .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
-    operation(Post, path::CLUSTER_TRANSFER, "transfer", || post(cluster::transfer))
+    operation(Post, path::CLUSTER_TRANSFER, "transfer", handler!(cluster::transfer))
         .does("Choose the leader of a shard.")
         .forwarded()
         .takes(json::<cluster_types::Transfer>)
         .or(&[&[MembershipConflict, NoQuorum]]),
-    operation(Get, path::BACKUP, "backup_plan", || get(backup::plan))
+    operation(Get, path::BACKUP, "backup_plan", handler!(backup::plan))
         .does("What there is to back up.")
         .replies(Json(json::<backup_types::Plan>))
         .or(&[&[NotReady]]),
-    operation(Post, path::BACKUP, "record_backup", || post(backup::record))
+    operation(Post, path::BACKUP, "record_backup", handler!(backup::record))
         .does("Record that a backup is complete.")
         .forwarded()
         .takes(json::<backup_types::Completed>)
         .or(&[&[NoQuorum]]),
-    operation(Get, path::SHARD_BACKUP, "backup_shard", || get(backup::shard))
+    operation(Get, path::SHARD_BACKUP, "backup_shard", handler!(backup::shard))
         .does("The backup of one shard, as frames: a length of four bytes and a chunk.")
         .replies(Other("application/octet-stream"))
         .or(&[&[UnknownShard, NotReady, NoQuorum]]),
-    operation(Get, path::REPLICA_BACKUP, "backup_replica", || get(backup::replica))
+    operation(Get, path::REPLICA_BACKUP, "backup_replica", handler!(backup::replica))
         .does("The same from this node's replica, without a quorum. May lack the newest entries.")
         .replies(Other("application/octet-stream"))
         .or(&[&[UnknownShard, NotReady]]),
-    operation(Post, path::RESTORE, "restore", || post(backup::begin_restore))
+    operation(Post, path::RESTORE, "restore", handler!(backup::begin_restore))
         .does("Begin to fill a new cluster from a backup. If the reply has another epoch, ask for that one.")
         .forwarded()
         .takes(json::<backup_types::Restore>)
         .replies(Json(json::<backup_types::Restored>))
         .or(&[&[ClusterNotNew, NoQuorum]]),
-    operation(Post, path::RESTORE_RECORDS, "restore_records", || post(backup::restore_records))
+    operation(Post, path::RESTORE_RECORDS, "restore_records", handler!(backup::restore_records))
         .does("Add a chunk of a shard's backup, which is the body, to the new cluster.")
         .or(&[&[ClusterNotNew, EpochChanged, InvalidBody, LimitExceeded, BodyTooLarge, NoQuorum]]),
-    operation(Post, path::RESTORE_END, "restore_end", || post(backup::end_restore))
+    operation(Post, path::RESTORE_END, "restore_end", handler!(backup::end_restore))
         .does("Finish the restore. The cluster serves clients from then on.")
         .replies(Json(json::<backup_types::Restored>))
         .or(&[&[ClusterNotNew, EpochChanged, NoQuorum]]),

@@ -1,8 +1,8 @@
 //! Derives commands from requests that other nodes forward; see [`forward`](crate::forward).
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 
-use axum::body::Bytes;
+use axum::{Router, body::Bytes};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use oncekey_raft::environment::{MembershipChange, Requests};
 use oncekey_store::command::Command;
@@ -10,24 +10,22 @@ use oncekey_types::NodeId;
 use tower_service::Service as _;
 
 use crate::{
-    app::App,
-    edge,
     extract::buffered,
     forward::{Change, Forwarded, decode},
 };
 
 /// Empty until the server has started.
 #[derive(Default)]
-pub(crate) struct Relay(pub(crate) OnceLock<Weak<App>>);
+pub(crate) struct Relay(pub(crate) OnceLock<Router>);
 
 impl Relay {
     /// What `request` asks for; or the error response.
     async fn derive(&self, request: &Bytes, by: NodeId) -> Result<Change, Bytes> {
-        let app = self.0.get().and_then(Weak::upgrade).ok_or_else(Bytes::new)?;
+        let mut router = self.0.get().cloned().ok_or_else(Bytes::new)?;
         let mut request = decode(request).ok_or_else(Bytes::new)?;
         let change = Arc::new(OnceLock::new());
         request.extensions_mut().insert(Forwarded { by, change: Arc::clone(&change) });
-        let Ok(response) = edge::forwarded(app).call(request).await;
+        let Ok(response) = router.call(request).await;
         let answer = buffered(response.into_body()).await.unwrap_or_default();
         Arc::into_inner(change).and_then(OnceLock::into_inner).ok_or(answer)
     }

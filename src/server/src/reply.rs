@@ -13,6 +13,8 @@ use serde::Serialize;
 
 /// Default of `Retry-After`, in seconds.
 const RETRY_AFTER_S: u64 = 1;
+/// Capacity for the headers of a response to a fetch.
+const TYPICAL_HEADERS: usize = 8;
 
 /// A problem as a response. Metrics and logs read its [`Code`] from the extensions.
 #[derive(Debug)]
@@ -94,7 +96,7 @@ fn add_challenge(code: Code, headers: &mut HeaderMap) {
 /// Adds the epoch of the cluster, and the operator's signature if it was restored with one.
 pub(crate) fn add_epoch(status: EpochStatus, headers: &mut HeaderMap) {
     if let Some(epoch) = status.epoch {
-        headers.insert(names::EPOCH, HeaderValue::from(epoch.0));
+        headers.insert(const { HeaderName::from_static(names::EPOCH) }, HeaderValue::from(epoch.0));
     }
     if let Some(signature) = status.signature {
         let text = ByteString(signature.as_bytes().to_vec()).to_text();
@@ -113,16 +115,28 @@ impl<T: Serialize> IntoResponse for Routed<T> {
     }
 }
 
+/// A response with a body that is JSON already.
+pub(crate) fn json_response(body: Vec<u8>) -> Response {
+    let mut response = Response::new(body.into());
+    *response.headers_mut() = HeaderMap::with_capacity(TYPICAL_HEADERS);
+    let content_type = const { HeaderValue::from_static("application/json") };
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
+}
+
 pub(crate) fn with_route(route: &Route, mut response: Response) -> Response {
     let leader = route.leader.as_deref().and_then(|leader| HeaderValue::from_str(leader).ok());
     let values = [
-        (names::SHARD, Some(HeaderValue::from(route.shard.0))),
-        (names::LEADER, leader),
-        (names::INDEX, route.index.map(|index| HeaderValue::from(index.0))),
+        (const { HeaderName::from_static(names::SHARD) }, Some(HeaderValue::from(route.shard.0))),
+        (const { HeaderName::from_static(names::LEADER) }, leader),
+        (
+            const { HeaderName::from_static(names::INDEX) },
+            route.index.map(|index| HeaderValue::from(index.0)),
+        ),
     ];
     for (name, value) in values {
         if let Some(value) = value {
-            response.headers_mut().insert(HeaderName::from_static(name), value);
+            response.headers_mut().insert(name, value);
         }
     }
     response

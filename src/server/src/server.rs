@@ -116,7 +116,7 @@ impl Server {
             None => {}
         }
         // A server starts once.
-        let _ = relay.0.set(Arc::downgrade(&app));
+        let _ = relay.0.set(edge::forwarded(Arc::downgrade(&app)));
         let handshake_timeout = config.tls.handshake_timeout;
         let for_clients = HttpListener {
             router: edge::public(Arc::clone(&app), Arc::clone(&addresses)),

@@ -41,23 +41,22 @@ pub(super) fn signed_prekey(
     signed(identity, "/signed_prekey/kem", &kem.key, &kem.signature)
 }
 
-/// Checks a one-time prekey at `pointer`. Returns what must be signed, and the signature, if there is one.
+/// Checks a one-time prekey. Returns what must be signed, and the signature, if there is one. JSON pointers
+/// in errors are relative to the prekey.
 pub(super) fn one_time_prekey(
     kind: PreKeyKind,
     given: &key::OneTimePreKey,
-    pointer: &str,
 ) -> Result<Option<(Vec<u8>, Signature)>, Problem> {
-    let (at_key, at_signature) = (format!("{pointer}/key"), format!("{pointer}/signature"));
     if kind == PreKeyKind::MlKem1024 {
-        kem_key(&at_key, &given.key)?;
-        return Ok(Some((given.key.0.clone(), signature(&at_signature, &given.signature.0)?)));
+        kem_key("/key", &given.key)?;
+        return Ok(Some((given.key.0.clone(), signature("/signature", &given.signature.0)?)));
     }
-    valid_key(&at_key, OneTimePreKeyPublic::from_bytes(bare(&at_key, &given.key, CURVE25519)?))?;
+    valid_key("/key", OneTimePreKeyPublic::from_bytes(bare("/key", &given.key, CURVE25519)?))?;
     if given.signature.0.is_empty() {
         return Ok(None);
     }
     let detail = "libsignal's one-time prekeys of kind x25519 have no signature";
-    Err(Problem::with(Code::InvalidSignature, detail, at(at_signature)))
+    Err(Problem::with(Code::InvalidSignature, detail, at("/signature")))
 }
 
 fn kem_key(pointer: &str, key: &ByteString) -> Result<(), Problem> {

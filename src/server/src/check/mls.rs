@@ -32,7 +32,7 @@ pub(super) fn key_package(
     };
     let problem = if package.suite != suite {
         format!("its cipher suite is {}, not {suite}", package.suite)
-    } else if package.signature_key != owner.identity.key {
+    } else if package.signature_key != owner.identity_key.key {
         "its signature key is not the device's identity key".to_owned()
     } else if package.is_last_resort && !is_last_resort {
         "it has the extension last_resort; upload it as last_resort".to_owned()

@@ -7,7 +7,7 @@ mod libsignal;
 mod mls;
 mod native;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::OnceLock};
 
 use oncekey_api::{Code, Problem, device, problem::Members};
 use oncekey_store::command;
@@ -69,10 +69,25 @@ impl Identity {
 
 /// Whose keys are checked.
 pub(crate) struct Owner {
-    pub(crate) address: Address,
-    pub(crate) identity: key::IdentityKey,
+    address: Address,
+    identity_key: key::IdentityKey,
+    /// The same key, parsed only once: that takes as long as verifying a signature.
+    identity: OnceLock<Result<Identity, Problem>>,
     /// False for a retry: only signatures in KeyPackages are verified again.
     pub(crate) verifies: bool,
+}
+
+impl Owner {
+    pub(crate) fn new(address: Address, identity_key: key::IdentityKey, verifies: bool) -> Self {
+        Self { address, identity_key, identity: OnceLock::new(), verifies }
+    }
+
+    fn identity(&self) -> Result<&Identity, Problem> {
+        self.identity
+            .get_or_init(|| Identity::of(&self.identity_key))
+            .as_ref()
+            .map_err(Problem::clone)
+    }
 }
 
 pub(crate) fn register(
@@ -83,8 +98,8 @@ pub(crate) fn register(
     now: UnixSeconds,
 ) -> Result<command::Register, Problem> {
     let address = Address::new(&user, device);
-    let owner = Owner { address, identity: body.identity_key, verifies: true };
-    let identity = Identity::of(&owner.identity)?;
+    let owner = Owner::new(address, body.identity_key, true);
+    let identity = owner.identity()?;
     if !(body.authentication_key.0.is_empty() && body.authentication_signature.0.is_empty()) {
         let authentication = authentication_key(&body.authentication_key)?;
         let pointer = "/authentication_signature";
@@ -104,7 +119,7 @@ pub(crate) fn register(
     let device_list = body.device_list.map(|list| device_list(&user, list, "/device_list"));
     Ok(command::Register {
         info: command::DeviceInfo {
-            identity_key: owner.identity,
+            identity_key: owner.identity_key,
             signed_prekey,
             last_resort: Vec::new(),
         },
@@ -129,7 +144,7 @@ pub(crate) fn signed_prekey(
         let detail = "the signed prekey has expired, or expires before it was created";
         return Err(Problem::with(Code::InvalidValidity, detail, at("/signed_prekey/expires")));
     }
-    let identity = Identity::of(&owner.identity)?;
+    let identity = owner.identity()?;
     let public = Some(identity.public("/signed_prekey")?).filter(|_| owner.verifies);
     match identity {
         Identity::Libsignal(_) => libsignal::signed_prekey(public, &given)?,
@@ -154,7 +169,7 @@ pub(crate) fn upload(
     now: UnixSeconds,
 ) -> Result<Upload, Problem> {
     growing_and_distinct(&one_time)?;
-    let identity = Identity::of(&owner.identity)?;
+    let identity = owner.identity()?;
     let pointer = |place| format!("/one_time_prekeys/{place}");
     if let PreKeyKind::KeyPackage(suite) = kind {
         let all = one_time.iter().enumerate();
@@ -182,13 +197,11 @@ pub(crate) fn upload(
     let public = identity.public("/one_time_prekeys")?;
     let mut signed = Vec::with_capacity(one_time.len());
     for (place, given) in one_time.iter().enumerate() {
-        let pointer = pointer(place);
-        match identity {
-            Identity::Libsignal(_) => {
-                signed.extend(libsignal::one_time_prekey(kind, given, &pointer)?);
-            }
-            _ => signed.push(native::one_time_prekey(owner, public, kind, given, &pointer)?),
-        }
+        let checked = match identity {
+            Identity::Libsignal(_) => libsignal::one_time_prekey(kind, given),
+            _ => native::one_time_prekey(owner, public, kind, given).map(Some),
+        };
+        signed.extend(checked.map_err(|problem| prefix_pointer(&pointer(place), problem))?);
     }
     if owner.verifies && public.verify_all(&signed).is_err() {
         for (place, (message, signature)) in signed.iter().enumerate() {
@@ -257,6 +270,12 @@ pub(crate) fn device_list(
             .collect(),
         signed: given,
     })
+}
+
+/// Puts `parent` in front of the pointer of `problem`.
+fn prefix_pointer(parent: &str, mut problem: Problem) -> Problem {
+    problem.members.pointer.get_or_insert_default().insert_str(0, parent);
+    problem
 }
 
 fn signature(pointer: &str, bytes: &[u8]) -> Result<Signature, Problem> {

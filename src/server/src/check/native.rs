@@ -43,28 +43,27 @@ pub(super) fn signed_prekey(
     }
 }
 
-/// Checks a one-time prekey at `pointer`. Returns what must be signed, and the signature.
+/// Checks a one-time prekey. Returns what must be signed, and the signature. JSON pointers in errors are
+/// relative to the prekey.
 pub(super) fn one_time_prekey(
     owner: &Owner,
     identity: &IdentityPublic,
     kind: PreKeyKind,
     given: &key::OneTimePreKey,
-    pointer: &str,
 ) -> Result<(Vec<u8>, Signature), Problem> {
-    let at_key = format!("{pointer}/key");
-    let signature = signature(&format!("{pointer}/signature"), &given.signature.0)?;
+    let signature = signature("/signature", &given.signature.0)?;
     let message = if kind == PreKeyKind::MlKem1024 {
         let parsed = KemPreKey {
             id: KemPreKeyId::one_time(given.id),
             kind: KemPreKeyKind::OneTime,
-            key: valid_key(&at_key, KemPreKeyPublic::from_bytes(&given.key.0))?,
+            key: valid_key("/key", KemPreKeyPublic::from_bytes(&given.key.0))?,
             signature,
         };
         parsed.message(identity, &owner.address)
     } else {
         let parsed = OneTimePreKey {
             id: given.id,
-            key: valid_key(&at_key, OneTimePreKeyPublic::from_bytes(&given.key.0))?,
+            key: valid_key("/key", OneTimePreKeyPublic::from_bytes(&given.key.0))?,
             signature,
         };
         parsed.message(identity, &owner.address)

@@ -32,8 +32,9 @@ use unicode_normalization::is_nfc;
 use crate::{
     app::App,
     budget::{RequestBudgets, overloaded},
+    bundle_json,
     extract::{Idempotency, JsonBody, NOT_NFC, Params},
-    reply::{Rejection, Routed, at, internal, over_limit, unanswered, with_route},
+    reply::{Rejection, at, internal, json_response, over_limit, unanswered, with_route},
 };
 
 /// `POST /v1/users/{user}/bundles`
@@ -55,10 +56,8 @@ pub(crate) async fn fetch(
         require_one_time_prekey: body.require_opk,
     };
     let (route, outcome) = answer(&app, fetch).await;
-    Ok(match outcome {
-        Ok(fetched) => Routed(route, fetched).into_response(),
-        Err(problem) => with_route(&route, Rejection(problem).into_response()),
-    })
+    let body = outcome.and_then(|fetched| bundle_json::encode(&fetched).map_err(|_| internal()));
+    Ok(with_route(&route, body.map(json_response).map_err(Rejection).into_response()))
 }
 
 /// `POST /v1/bundles`
@@ -102,7 +101,10 @@ async fn answer(app: &App, fetch: command::Fetch) -> (Route, Result<Fetched, Pro
     let user = fetch.user.clone();
     let (route, outcome) = match app.node.fetch(fetch.clone(), deadline).await {
         Ok(committed) => committed_answer(app, user, committed),
-        Err(error @ SubmitError::NoQuorum { .. }) => local_answer(app, fetch, &error).await,
+        Err(error @ SubmitError::NoQuorum { .. }) => {
+            // Boxed, because it is rare and would make the future of every fetch large.
+            Box::pin(local_answer(app, fetch, &error)).await
+        }
         Err(error) => {
             let route = app.route(app.node.shard_of(&user), None, None);
             (route, Err(unanswered(&error)))

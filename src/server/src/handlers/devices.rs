@@ -177,12 +177,9 @@ async fn owner(
         let detail = "the write is for another registration than the current one, or names none";
         return Err(Problem::with(Code::RegistrationChanged, detail, members).into());
     }
-    let owner = check::Owner {
-        address: Address::new(&permission.user, permission.device),
-        identity: registered.identity,
-        verifies: seq > registered.last_write.seq,
-    };
-    Ok((current, owner))
+    let address = Address::new(&permission.user, permission.device);
+    let verifies = seq > registered.last_write.seq;
+    Ok((current, check::Owner::new(address, registered.identity, verifies)))
 }
 
 async fn registered(app: &App, user: &UserId, device: DeviceId) -> Result<Registered, Problem> {

@@ -44,12 +44,14 @@ impl IdentityPublic {
             parts.push((CompressedEdwardsY(r), s, if sign == 0 { hash } else { -hash }));
         }
         let seed = all.finalize();
-        let weight = |place: u64| {
+        let four_weights = |block: u64| {
             let hash =
-                Sha512::new().chain_update(seed).chain_update(place.to_be_bytes()).finalize();
-            Scalar::from(u128::from_be_bytes(core::array::from_fn(|byte| hash[byte])))
+                Sha512::new().chain_update(seed).chain_update(block.to_be_bytes()).finalize();
+            let weight =
+                |start| u128::from_be_bytes(core::array::from_fn(|byte| hash[start + byte]));
+            [0, 16, 32, 48].map(weight).map(Scalar::from)
         };
-        let weights: Vec<Scalar> = (0..).take(parts.len()).map(weight).collect();
+        let weights: Vec<Scalar> = (0..).flat_map(four_weights).take(parts.len()).collect();
         let (mut of_base, mut of_key) = (Scalar::ZERO, Scalar::ZERO);
         for ((_, s, hash), weight) in parts.iter().zip(&weights) {
             of_base -= s * weight;
