@@ -81,7 +81,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 
 async fn bench(arguments: &Arguments) -> Result<Report> {
     let cluster = if arguments.local { Some(start_nodes(arguments).await?) } else { None };
-    let sync_ms = cluster.as_ref().map(|cluster| sync_ms(cluster.dir())).transpose()?;
+    let sync_ms = cluster.as_ref().map(|cluster| sync_ms(cluster.dir(), NODES)).transpose()?;
     let mut bench = Bench {
         target: Target::new(arguments, cluster.as_ref())?,
         cluster,

@@ -18,7 +18,7 @@ pub(super) struct Report {
     pub(super) version: &'static str,
     pub(super) cpus: usize,
     pub(super) debug_build: bool,
-    /// Time of a small write with its sync, on the disk of local nodes.
+    /// Time of a small write with its sync, when all local nodes write at once.
     pub(super) sync_ms: Option<f64>,
     pub(super) stored: Vec<Stored>,
     pub(super) steps: Vec<Step>,
@@ -142,7 +142,10 @@ impl fmt::Display for Report {
         }
         writeln!(f, "\n{table}")?;
         if let Some(sync_ms) = self.sync_ms {
-            writeln!(f, "\na small write with its sync takes {sync_ms:.2} ms on this disk")?;
+            writeln!(
+                f,
+                "\na small write with its sync takes {sync_ms:.2} ms when all nodes write to this disk at once"
+            )?;
         }
         let failovers = || self.failovers.iter();
         if let (Some(gap), Some(worst)) = (

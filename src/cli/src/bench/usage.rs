@@ -3,8 +3,10 @@
 use std::{
     fs, io,
     os::unix::fs::{FileExt as _, MetadataExt as _},
+    panic::resume_unwind,
     path::Path,
-    time::Instant,
+    thread::{self, ScopedJoinHandle},
+    time::{Duration, Instant},
 };
 
 /// The most memory that the process `id` has had resident.
@@ -32,12 +34,27 @@ pub(super) fn disk_bytes(dir: &Path) -> io::Result<u64> {
     Ok(sum)
 }
 
-/// Median time of a small write with its sync, to a file in `dir` that does not grow, like a node's log.
-pub(super) fn sync_ms(dir: &Path) -> io::Result<f64> {
+/// Median time of a small write with its sync, while `writers` threads write to `dir` at once.
+pub(super) fn sync_ms(dir: &Path, writers: u16) -> io::Result<f64> {
+    let mut took = thread::scope(|scope| {
+        let probe =
+            |writer| scope.spawn(move || time_syncs(&dir.join(format!("sync-probe-{writer}"))));
+        let probes: Vec<_> = (0..writers).map(probe).collect();
+        let join = |probe: ScopedJoinHandle<'_, _>| {
+            probe.join().unwrap_or_else(|panic| resume_unwind(panic))
+        };
+        probes.into_iter().map(join).collect::<io::Result<Vec<_>>>()
+    })?
+    .concat();
+    took.sort_unstable();
+    Ok(took[took.len() / 2].as_secs_f64() * 1e3)
+}
+
+/// Times of small writes with their syncs, to a file that does not grow, like a node's log.
+fn time_syncs(path: &Path) -> io::Result<Vec<Duration>> {
     const TIMES: u64 = 300;
     const BLOCK: [u8; 512] = [7; 512];
-    let path = dir.join("sync-probe");
-    let file = fs::File::create(&path)?;
+    let file = fs::File::create(path)?;
     file.write_all_at(&BLOCK.repeat(300), 0)?;
     file.sync_all()?;
     let mut took = Vec::new();
@@ -47,7 +64,6 @@ pub(super) fn sync_ms(dir: &Path) -> io::Result<f64> {
         file.sync_data()?;
         took.push(started.elapsed());
     }
-    fs::remove_file(&path)?;
-    took.sort_unstable();
-    Ok(took[took.len() / 2].as_secs_f64() * 1e3)
+    fs::remove_file(path)?;
+    Ok(took)
 }

@@ -8,7 +8,7 @@ mod postgres;
 mod redis;
 mod servers;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use anyhow::{Result, bail};
 use axum::{
@@ -75,6 +75,8 @@ async fn pop(
 /// A reply like a node's; what surrounds the one-time prekey is constant.
 fn reply(user: &str, value: Option<&[u8]>) -> Option<String> {
     const KEY: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+    static KEM_KEY: LazyLock<String> = LazyLock::new(|| URL_SAFE_NO_PAD.encode([0; 1568]));
+    let kem_key = &*KEM_KEY;
     let (key, status) = match value {
         None => ("null".to_owned(), "exhausted"),
         Some(value) => {
@@ -86,7 +88,7 @@ fn reply(user: &str, value: Option<&[u8]>) -> Option<String> {
         }
     };
     Some(format!(
-        r#"{{"user":"{user}","device_list_seq":1,"bundles":[{{"device":1,"registration":1,"identity_key":{{"kind":"ed25519","key":"{KEY}"}},"signed_prekey":{{"id":1,"key":"{KEY}","created":1797600000,"expires":1800192000,"signature":"{KEY}{KEY}"}},"one_time_prekeys":[{{"kind":"x25519","status":"{status}","prekey":{key}}}]}}],"repeated":false,"as_of":null}}"#
+        r#"{{"user":"{user}","device_list_seq":1,"bundles":[{{"device":1,"registration":1,"identity_key":{{"kind":"ed25519","key":"{KEY}"}},"signed_prekey":{{"id":1,"key":"{KEY}","created":1797600000,"expires":1800192000,"signature":"{KEY}{KEY}","kem":{{"key":"{kem_key}","signature":"{KEY}{KEY}"}}}},"one_time_prekeys":[{{"kind":"x25519","status":"{status}","prekey":{key}}}]}}],"repeated":false,"as_of":null}}"#
     ))
 }
 
