@@ -59,6 +59,7 @@ enum Undo {
     Release(String, String),
     Latency(String, String),
     Disk(NodeId),
+    Clock(NodeId),
 }
 
 impl Faults {
@@ -199,6 +200,8 @@ impl Faults {
                     let offset = self.rng.random_range(-CLOCK_MAX_MS..=CLOCK_MAX_MS);
                     machine.clock_offset_ms.store(offset, Ordering::Relaxed);
                     world.event("clock", Some(id), &format!("{offset} ms off"));
+                    // Until the faults end: with most clocks wrong, the witness's cosignatures look expired.
+                    self.undo.push((Duration::MAX, Undo::Clock(id)));
                 }
             }
         }
@@ -327,6 +330,11 @@ impl Faults {
             Undo::Release(a, b) => world.network(|sim| sim.release(a.as_str(), b.as_str())),
             Undo::Latency(a, b) => world
                 .network(|sim| sim.set_link_max_message_latency(a.as_str(), b.as_str(), normal)),
+            Undo::Clock(id) => {
+                if let Some(machine) = world.machine(id) {
+                    machine.clock_offset_ms.store(0, Ordering::Relaxed);
+                }
+            }
             Undo::Disk(id) => {
                 if let Some(machine) = world.machine(id) {
                     machine.disk_max_ms.store(self.plan.disk_max_ms, Ordering::Relaxed);

@@ -187,6 +187,9 @@ impl Publisher<'_> {
             }
         }
         if is_cosigned(&note).is_err() {
+            if failed.is_empty() && asked.is_empty() {
+                failed.push("their clocks differ from those of the nodes; check both".to_owned());
+            }
             return Err(format!(
                 "too few witnesses cosign it: {}. New users and device lists wait; after a day, clients warn their users",
                 failed.join("; ")
