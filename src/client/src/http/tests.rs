@@ -274,7 +274,8 @@ async fn without_a_reachable_node_nothing_was_changed() {
     let endpoint = closed.local_addr().unwrap().to_string().parse().unwrap();
     drop(closed);
     let mut config = Config::new(vec![endpoint], CallerId::new("alice").unwrap()).unwrap();
-    config.deadline = Duration::from_millis(100);
+    // Runs out of attempts, not of time: the outcome of an attempt that times out is unknown.
+    config.backoff = Backoff { first: Duration::from_millis(1), cap: Duration::from_millis(1) };
     let error = call(&HttpTransport::new(config)).await.unwrap_err();
     assert!(
         matches!(error, CallError::Unavailable { failure: AttemptFailure::Connect, .. }),
