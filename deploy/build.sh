@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Builds `oncekey` for production into FILE: deploy/build.sh FILE
 #
-# Uses profile-guided optimisation: builds the program twice, with a short benchmark in between. It hands out
-# 1.3 to 1.5 times as many keys per second as with `cargo build --release`. Needs llvm-profdata:
+# Uses link-time and profile-guided optimisation: builds the program twice, with a short benchmark in between.
+# It hands out 1.3 to 1.5 times as many keys per second as with `cargo build --release`. Needs llvm-profdata:
 # `rustup component add llvm-tools`.
 set -euo pipefail
 file=$(realpath "$1")
@@ -18,6 +18,7 @@ profile=$(mktemp -d)
 trap 'rm -rf "$profile"' EXIT
 # Builds with other flags would only fill the usual folder.
 export CARGO_TARGET_DIR=$profile/target
+export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 
 # With --target, the flags do not apply to build scripts.
 build() {
@@ -26,7 +27,10 @@ build() {
 program=$CARGO_TARGET_DIR/$host/release/oncekey
 
 build "-Cprofile-generate=$profile"
-LLVM_PROFILE_FILE=$profile/%p.profraw "$program" bench --local --runs 1 --stored 20000
+export LLVM_PROFILE_FILE=$profile/%p.profraw
+"$program" bench --local --runs 1 --stored 20000 --clients 1,64,256
+# Profile TLS and tokens too: code that is missing from the profile is optimised for size.
+"$program" bench --local --runs 1 --stored 20000 --clients 64 --tls --tokens
 "$profdata" merge --output "$profile/merged" "$profile"/*.profraw
 build "-Cprofile-use=$profile/merged"
 cp "$program" "$file"
