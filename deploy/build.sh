@@ -2,7 +2,7 @@
 # Builds `oncekey` for production into FILE: deploy/build.sh FILE
 #
 # Uses link-time and profile-guided optimisation: builds the program twice, with a short benchmark in between.
-# It hands out 1.3 to 1.5 times as many keys per second as with `cargo build --release`. Needs llvm-profdata:
+# It hands out about 1.3 times as many keys per second as with `cargo build --release`. Needs llvm-profdata:
 # `rustup component add llvm-tools`.
 set -euo pipefail
 file=$(realpath "$1")
