@@ -6,8 +6,9 @@ use oncekey_types::UserId;
 use crate::{
     command::DeviceList,
     record::{
-        Kind, Value, account::Account, device::Device, idempotency::IdempotencyRecord, meta::Meta,
-        pool::PreKeyChunk, tlog::Tlog, used_keys::UsedKeys,
+        Kind, Value, account::Account, callers::CallerOverflow, device::Device,
+        idempotency::IdempotencyRecord, meta::Meta, pool::PreKeyChunk, tlog::Tlog,
+        used_keys::UsedKeys,
     },
 };
 
@@ -29,6 +30,7 @@ pub fn record_again(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         Kind::TlogTree => again::<Hash>(value),
         Kind::TlogMap => again::<Branch>(value),
         Kind::TlogListed => again::<Listed>(value),
+        Kind::CallerOverflow => again::<CallerOverflow>(value),
     }
 }
 

@@ -70,7 +70,7 @@ impl<S: StateRead> Machine<'_, S> {
         let mut results = issued.iter().flat_map(|issued| &issued.one_time_prekeys);
         let takes_keys =
             results.any(|(_, result)| matches!(result, OneTimePreKeyResult::Issued(_)));
-        let tokens = if takes_keys { self.tokens(command, &account) } else { None };
+        let tokens = if takes_keys { self.tokens(command, &account)? } else { None };
         if takes_keys && tokens.is_none() {
             account = self.records.read(&key)?.unwrap_or_default();
             let results = issued.iter_mut().flat_map(|issued| &mut issued.one_time_prekeys);
@@ -82,7 +82,7 @@ impl<S: StateRead> Machine<'_, S> {
 
         // From here on the command is accepted.
         if let Some(tokens) = tokens {
-            self.take(&mut account, &tokens);
+            self.take(&command.user, &mut account, &tokens)?;
             self.records.write(&key, &account)?;
         }
         for Issued { device, one_time_prekeys, .. } in &issued {

@@ -1,23 +1,28 @@
 //! Rate limits: token buckets by the generic cell rate algorithm (GCRA, ITU-T I.371).
 //!
 //! A bucket is one number: the time at which it is full again. Taking a token moves that time by
-//! `refill_ms`, to at most `capacity × refill_ms` from now. The buckets are part of the target
-//! user's account; full ones are not stored. When more than `callers` callers of one user have a
-//! bucket, the one that is full soonest is dropped, and only the target's own bucket limits them
-//! all.
+//! `refill_ms`, to at most `capacity × refill_ms` from now. The buckets are stored with the target
+//! user, except for full ones. When too many callers of one user have a bucket, those that are full
+//! soonest are dropped, and only the target's own bucket limits these callers.
 //!
 //! Each pool has a bucket, too. The fewer keys are left, the more tokens the next one costs: callers get
 //! three quarters of a pool at once, and the rest lasts until the device is back.
 
-use core::time::Duration;
+use core::{mem, time::Duration};
 
-use oncekey_types::TimestampMs;
+use oncekey_types::{TimestampMs, UserId};
 
-use super::Machine;
+use super::{Machine, missing};
 use crate::{
+    ApplyFault,
     command::{BucketPolicy, Fetch},
     digest,
-    record::{account::Account, callers::CallerBucket, pool::Cursor},
+    record::{
+        Kind,
+        account::Account,
+        callers::{CallerBucket, CallerBuckets, CallerOverflow, CallerOverflowKey},
+        pool::Cursor,
+    },
     state::StateRead,
 };
 
@@ -40,19 +45,41 @@ pub(super) struct Tokens {
 
 impl<S: StateRead> Machine<'_, S> {
     /// The tokens for one fetch; `None` when a bucket is empty. Does not take them.
-    pub(super) fn tokens(&self, request: &Fetch, account: &Account) -> Option<Tokens> {
+    pub(super) fn tokens(
+        &mut self,
+        request: &Fetch,
+        account: &Account,
+    ) -> Result<Option<Tokens>, ApplyFault> {
         let (now, policy) = (self.now(), self.policy);
         let mut tokens = Tokens { caller: None, target: None };
+        if is_enabled(policy.per_target) {
+            let Some(full_at) = take_token(account.full_at, policy.per_target, now) else {
+                return Ok(None);
+            };
+            tokens.target = Some(full_at);
+        }
         if is_enabled(policy.per_caller) {
             let caller = digest::caller(&request.caller);
-            let full_at = account.callers.find(caller).map_or(now, |bucket| bucket.full_at);
-            let full_at = take_token(full_at, policy.per_caller, now)?;
+            let bucket = match account.callers.find(caller) {
+                Some(bucket) => Some(bucket),
+                None => self.overflow(&request.user, account)?.find(caller),
+            };
+            let full_at = bucket.map_or(now, |bucket| bucket.full_at);
+            let Some(full_at) = take_token(full_at, policy.per_caller, now) else {
+                return Ok(None);
+            };
             tokens.caller = Some(CallerBucket { caller, full_at });
         }
-        if is_enabled(policy.per_target) {
-            tokens.target = Some(take_token(account.full_at, policy.per_target, now)?);
+        Ok(Some(tokens))
+    }
+
+    /// The buckets in the user's overflow record; none if all of them are full.
+    fn overflow(&mut self, user: &UserId, account: &Account) -> Result<CallerBuckets, ApplyFault> {
+        if account.overflow_full_at.is_none_or(|at| at <= self.now()) {
+            return Ok(CallerBuckets::default());
         }
-        Some(tokens)
+        let overflow = self.records.read(&CallerOverflowKey(user))?;
+        Ok(overflow.ok_or_else(|| missing(Kind::CallerOverflow))?.0)
     }
 
     /// When the bucket of a pool is full again after one key more; `None` when it has too few tokens.
@@ -71,14 +98,37 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// Takes the tokens. The caller writes the account.
-    pub(super) fn take(&self, account: &mut Account, tokens: &Tokens) {
-        let Tokens { caller, target } = *tokens;
-        if let Some(full_at) = target {
+    pub(super) fn take(
+        &mut self,
+        user: &UserId,
+        account: &mut Account,
+        tokens: &Tokens,
+    ) -> Result<(), ApplyFault> {
+        let (Tokens { caller, target }, now) = (tokens, self.now());
+        if let Some(full_at) = *target {
             account.full_at = full_at;
         }
-        if let Some(bucket) = caller {
-            account.callers.put(bucket, self.now(), self.bounds.callers);
+        if let Some(bucket) = *caller {
+            account.callers.put(bucket, now);
         }
+        if account.overflow_full_at.take_if(|at| *at <= now).is_some() {
+            self.records.delete(&CallerOverflowKey(user));
+        }
+        if account.callers.len() > self.bounds.callers_in_account {
+            self.move_to_overflow(user, account)?;
+        }
+        Ok(())
+    }
+
+    /// Moves all callers' buckets from the account to the overflow record.
+    fn move_to_overflow(&mut self, user: &UserId, account: &mut Account) -> Result<(), ApplyFault> {
+        let mut overflow = self.overflow(user, account)?;
+        for bucket in mem::take(&mut account.callers).iter() {
+            overflow.put(bucket, self.now());
+        }
+        overflow.truncate(self.bounds.callers_in_overflow);
+        account.overflow_full_at = overflow.iter().map(|bucket| bucket.full_at).max();
+        self.records.write(&CallerOverflowKey(user), &CallerOverflow(overflow))
     }
 }
 

@@ -132,7 +132,9 @@ struct Bounds {
     devices_per_user: u32,
     pool: u32,
     idempotent_fetches: u64,
-    callers: usize,
+    /// Callers' buckets of one user.
+    callers_in_account: usize,
+    callers_in_overflow: usize,
     /// Uploaded keys in one record.
     used_keys: u64,
     /// Device lists that a user may put at once.
@@ -145,7 +147,9 @@ impl Bounds {
         devices_per_user: DEVICES_PER_USER_MAX as u32,
         pool: POOL_MAX as u32,
         idempotent_fetches: IDEMPOTENT_FETCHES_PER_SHARD_MAX,
-        callers: CALLERS_PER_USER_MAX,
+        // Writes the fewest bytes for a user whose overflow record is full.
+        callers_in_account: 10,
+        callers_in_overflow: CALLERS_PER_USER_MAX,
         used_keys: CHUNK_TAGS_MAX as u64,
         lists: 32,
     };

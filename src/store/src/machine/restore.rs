@@ -24,6 +24,7 @@ use crate::{
     record::{
         account::{Account, AccountKey, DeviceListKey},
         backup::{self, BackupRecord},
+        callers::CallerBuckets,
         device::{Device, DeviceKey},
         pool::Cursor,
     },
@@ -125,6 +126,9 @@ fn without_pools(mut account: Account, epoch: Epoch) -> Account {
     }
     // The hashes of used keys are not in a backup.
     account.keys_uploaded = 0;
+    // Nor is the overflow record, so all callers start with full buckets.
+    account.callers = CallerBuckets::default();
+    account.overflow_full_at = None;
     // The other devices may have objected since.
     account.start_over = None;
     account.is_queued_for_tlog = false;

@@ -1,6 +1,6 @@
 //! A user: the account and its signed device list.
 //!
-//! The account has everything that a fetch changes about the user: the cursors of the pools and
+//! The account has what every fetch changes about the user: the cursors of the pools and
 //! the rate limits. So a fetch reads and writes it once, however many devices there are. The
 //! device list has its own record, because a fetch needs only its position.
 //!
@@ -40,9 +40,11 @@ pub(crate) struct Account {
     pub(crate) lists_full_at: TimestampMs,
     /// The log time at which the user's own bucket is full again.
     pub(crate) full_at: TimestampMs,
-    /// The buckets of recent callers.
+    /// The buckets of the last few callers.
     #[serde(with = "oncekey_types::octets")]
     pub(crate) callers: CallerBuckets,
+    /// The log time at which all buckets in the overflow record are full again; `None` without that record.
+    pub(crate) overflow_full_at: Option<TimestampMs>,
 }
 
 /// A registered device with the cursors of its pools.
@@ -164,6 +166,7 @@ impl Default for Account {
             lists_full_at: TimestampMs(0),
             full_at: TimestampMs(0),
             callers: CallerBuckets::default(),
+            overflow_full_at: None,
         }
     }
 }

@@ -1,7 +1,12 @@
-//! The token buckets of the callers of one user; a part of the account. A caller without a bucket has a
-//! full one.
+//! The token buckets of the callers of one user. A caller without a bucket has a full one.
+//!
+//! Every fetch rewrites the account, so that has only the buckets of the last few callers. The others are in an
+//! overflow record, which most users never need. If a caller is in both, the bucket in the account is the newer.
 
-use oncekey_types::TimestampMs;
+use oncekey_types::{TimestampMs, UserId};
+use serde::{Deserialize, Serialize};
+
+use super::{BincodeValue, Key, KeyWriter, Kind};
 
 /// A short hash of a caller. Callers with the same tag share a bucket, which is very unlikely among
 /// the few callers of one user.
@@ -31,7 +36,7 @@ impl CallerBucket {
     }
 }
 
-/// The buckets stay encoded in memory: each fetch loads and stores all of them.
+/// At most one bucket for each caller. They stay encoded in memory.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct CallerBuckets(Vec<Encoded>);
 
@@ -62,21 +67,41 @@ impl CallerBuckets {
         self.iter().find(|bucket| bucket.caller == caller)
     }
 
-    /// Replaces the caller's bucket and drops full ones. If more than `max` are left, drops the one
-    /// that is full soonest.
-    pub(crate) fn put(&mut self, bucket: CallerBucket, now: TimestampMs, max: usize) {
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Replaces the caller's bucket and drops full ones.
+    pub(crate) fn put(&mut self, bucket: CallerBucket, now: TimestampMs) {
         self.0.retain(|old| {
             let old = CallerBucket::decode(old);
             old.full_at > now && old.caller != bucket.caller
         });
         self.0.push(bucket.encode());
-        if self.0.len() > max {
-            let soonest = self.iter().enumerate().min_by_key(|(_, bucket)| bucket.full_at);
-            if let Some((place, _)) = soonest {
-                self.0.remove(place);
-            }
-        }
     }
+
+    /// Keeps the `max` buckets that take longest to fill.
+    pub(crate) fn truncate(&mut self, max: usize) {
+        self.0.sort_by_key(|bucket| CallerBucket::decode(bucket).full_at);
+        self.0.drain(..self.0.len().saturating_sub(max));
+    }
+}
+
+pub(crate) struct CallerOverflowKey<'a>(pub(crate) &'a UserId);
+
+impl Key for CallerOverflowKey<'_> {
+    type Value = CallerOverflow;
+
+    fn write(&self, bytes: &mut KeyWriter<'_>) {
+        bytes.name(self.0.as_str());
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct CallerOverflow(#[serde(with = "oncekey_types::octets")] pub(crate) CallerBuckets);
+
+impl BincodeValue for CallerOverflow {
+    const KIND: Kind = Kind::CallerOverflow;
 }
 
 #[cfg(test)]
@@ -99,7 +124,7 @@ mod tests {
                 let caller = u64::MAX - caller;
                 let full_at = now + more;
                 let bucket = CallerBucket { caller: CallerTag(caller), full_at: TimestampMs(full_at) };
-                buckets.put(bucket, TimestampMs(now), 6);
+                buckets.put(bucket, TimestampMs(now));
                 map.retain(|_, full_at| *full_at > now);
                 map.insert(caller, full_at);
                 let found = buckets.iter().map(|bucket| (bucket.caller.0, bucket.full_at.0));
@@ -114,9 +139,10 @@ mod tests {
         let mut buckets = CallerBuckets::default();
         for (caller, full_at) in [(1, 30), (2, 10), (3, 20), (4, 15)] {
             let bucket = CallerBucket { caller: CallerTag(caller), full_at: TimestampMs(full_at) };
-            buckets.put(bucket, TimestampMs(0), 2);
+            buckets.put(bucket, TimestampMs(0));
         }
+        buckets.truncate(2);
         let left: Vec<u64> = buckets.iter().map(|bucket| bucket.caller.0).collect();
-        assert_eq!(left, [1, 3]);
+        assert_eq!(left, [3, 1]);
     }
 }

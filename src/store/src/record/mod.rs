@@ -18,6 +18,7 @@
 //! | 0x0b | tlog tree | level, index | the hash of a complete subtree |
 //! | 0x0c | tlog map | depth, prefix | a branch of the map |
 //! | 0x0d | tlog listed | label | what the map commits to |
+//! | 0x0e | caller overflow | user | the callers' token buckets that do not fit in the account |
 
 pub(crate) mod account;
 pub(crate) mod backup;
@@ -41,7 +42,7 @@ use crate::{
 };
 
 /// Start (inclusive) and end (exclusive) of all keys.
-pub(crate) const KEY_RANGE: (&[u8], &[u8]) = (&[0x01], &[0x0e]);
+pub(crate) const KEY_RANGE: (&[u8], &[u8]) = (&[0x01], &[0x0f]);
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the state has a corrupt {kind} record: its {part} {reason}")]
@@ -73,10 +74,12 @@ pub enum Kind {
     TlogTree = 0x0b,
     TlogMap = 0x0c,
     TlogListed = 0x0d,
+    /// Token buckets of a user's callers that do not fit in the account.
+    CallerOverflow = 0x0e,
 }
 
 impl Kind {
-    const ALL: [Self; 13] = [
+    const ALL: [Self; 14] = [
         Self::Meta,
         Self::Account,
         Self::DeviceList,
@@ -90,6 +93,7 @@ impl Kind {
         Self::TlogTree,
         Self::TlogMap,
         Self::TlogListed,
+        Self::CallerOverflow,
     ];
 
     /// The kind of the record under `key`; `None` when it is unknown.
@@ -116,6 +120,9 @@ impl Kind {
             Self::TlogTree => check::<Hash>(key, value, tlog::read_subtree),
             Self::TlogMap => check::<Branch>(key, value, tlog::read_place),
             Self::TlogListed => check::<Listed>(key, value, tlog::read_label),
+            Self::CallerOverflow => {
+                check::<callers::CallerOverflow>(key, value, |key| key.user().map(drop))
+            }
         }
     }
 }
@@ -136,6 +143,7 @@ impl fmt::Display for Kind {
             Self::TlogTree => "tlog tree",
             Self::TlogMap => "tlog map",
             Self::TlogListed => "tlog listed",
+            Self::CallerOverflow => "caller overflow",
         })
     }
 }
@@ -295,6 +303,6 @@ pub(crate) mod tests {
             assert!(KEY_RANGE.0 <= &[kind as u8][..] && &[kind as u8][..] < KEY_RANGE.1);
         }
         assert_eq!(Kind::of(&[]), None);
-        assert_eq!(Kind::of(&[0x0e]), None);
+        assert_eq!(Kind::of(&[0x0f]), None);
     }
 }

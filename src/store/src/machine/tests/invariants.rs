@@ -12,6 +12,7 @@ use crate::{
     record::{
         Key, Kind, Value,
         account::{Account, AccountKey, DeviceEntry, DeviceListKey},
+        callers::CallerOverflowKey,
         device::DeviceKey,
         idempotency::{IdempotencyRecord, IdempotencyRecordKey},
         meta::{Meta, MetaKey},
@@ -58,7 +59,7 @@ pub(super) fn check(history: &mut History, state: &MemoryState, bounds: &Bounds)
     time_never_falls(history, state);
     every_record_belongs_to_an_account(state, bounds);
     the_idempotency_records_form_a_queue(state, bounds);
-    every_caller_of_a_user_has_one_bucket_and_they_are_bounded(state, bounds);
+    the_buckets_in_a_record_are_unique_and_bounded(state, bounds);
 }
 
 /// Every record is encoded in the one valid way, and its key has exactly its parts.
@@ -108,6 +109,9 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
         if account.list.is_some() {
             owned.insert(DeviceListKey(&user).to_bytes());
         }
+        if account.overflow_full_at.is_some() {
+            owned.insert(CallerOverflowKey(&user).to_bytes());
+        }
         if let Some(before_last) = account.keys_uploaded.checked_sub(1) {
             let last = before_last / bounds.used_keys;
             let first = last.saturating_sub(CHUNKS_MAX - 1);
@@ -127,7 +131,8 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
             }
         }
     }
-    let kinds = [Kind::DeviceList, Kind::Device, Kind::PreKeyChunk, Kind::UsedKeys];
+    let kinds =
+        [Kind::DeviceList, Kind::Device, Kind::PreKeyChunk, Kind::UsedKeys, Kind::CallerOverflow];
     let found: BTreeSet<Vec<u8>> =
         kinds.into_iter().flat_map(|kind| of_kind(state, kind)).collect();
     assert_eq!(found, owned, "records without an account, or missing records");
@@ -146,15 +151,16 @@ fn the_idempotency_records_form_a_queue(state: &MemoryState, bounds: &Bounds) {
     assert_eq!(of_kind(state, Kind::Idempotency), queued, "a record would never expire");
 }
 
-fn every_caller_of_a_user_has_one_bucket_and_they_are_bounded(
-    state: &MemoryState,
-    bounds: &Bounds,
-) {
+fn the_buckets_in_a_record_are_unique_and_bounded(state: &MemoryState, bounds: &Bounds) {
     for (user, account) in accounts(state) {
-        let buckets: Vec<_> = account.callers.iter().collect();
-        let callers: BTreeSet<_> = buckets.iter().map(|bucket| bucket.caller.0).collect();
-        assert_eq!(callers.len(), buckets.len(), "{user:?}: {buckets:?}");
-        assert!(callers.len() <= bounds.callers, "{user:?}: {} buckets", callers.len());
+        let overflow = read(state, &CallerOverflowKey(&user)).unwrap_or_default();
+        for (buckets, max) in
+            [(account.callers, bounds.callers_in_account), (overflow.0, bounds.callers_in_overflow)]
+        {
+            let callers: BTreeSet<_> = buckets.iter().map(|bucket| bucket.caller.0).collect();
+            assert_eq!(callers.len(), buckets.len(), "{user:?}: {buckets:?}");
+            assert!(callers.len() <= max, "{user:?}: {} buckets", callers.len());
+        }
     }
 }
 

@@ -180,6 +180,7 @@ impl Model {
     /// forgotten what it answered.
     pub(super) fn restored(&self, epoch: Epoch) -> Self {
         let mut new = Self { epoch, answers: Vec::new(), ..self.clone() };
+        new.deficits.retain(|(_, caller), _| caller.is_none());
         for user in new.users.values_mut() {
             user.uploaded.clear();
             let skipped = user.registrations + RESTORE_REGISTRATIONS_SKIPPED;

@@ -3,8 +3,8 @@
 use oncekey_types::{
     ByteString, DeviceId, LogIndex, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, TimestampMs,
     limits::{
-        DEVICE_LIST_MAX_BYTES, DEVICES_PER_USER_MAX, PUBLIC_KEY_MAX_BYTES, REMOVED_DEVICES_MAX,
-        SEQ_JUMP_MAX, UPLOAD_MAX,
+        CALLERS_PER_USER_MAX, DEVICE_LIST_MAX_BYTES, DEVICES_PER_USER_MAX, PUBLIC_KEY_MAX_BYTES,
+        REMOVED_DEVICES_MAX, SEQ_JUMP_MAX, UPLOAD_MAX,
     },
 };
 
@@ -147,6 +147,20 @@ fn a_fetch_over_the_limit_is_served_without_a_key() {
     shard.time += 100;
     assert_eq!(shard.fetch("alice", "c"), [0], "a retry gets the first answer");
     assert_eq!(shard.fetch("alice", "d"), [4], "one token is refilled");
+}
+
+#[test]
+fn a_caller_stays_limited_while_many_others_fetch() {
+    let mut shard = Shard::new();
+    shard.policy.per_caller = BucketPolicy { capacity: 1, refill_ms: 100 };
+    shard.register(1, 1, &(1..=100).collect::<Vec<_>>());
+    assert_eq!(shard.fetch("alice", "first"), [1]);
+    for other in 1..CALLERS_PER_USER_MAX {
+        assert_ne!(shard.fetch(&other.to_string(), "a"), [0]);
+        assert_eq!(shard.fetch("alice", &other.to_string()), [0], "after {other} others");
+    }
+    shard.time += 100;
+    assert_ne!(shard.fetch("alice", "last"), [0], "her token is refilled");
 }
 
 #[test]

@@ -30,7 +30,8 @@ const BOUNDS: Bounds = Bounds {
     devices_per_user: 2,
     pool: 12,
     idempotent_fetches: 6,
-    callers: 1000,
+    callers_in_account: 1,
+    callers_in_overflow: 1000,
     used_keys: 5,
     lists: 1_000_000,
 };
