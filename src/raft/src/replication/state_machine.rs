@@ -83,7 +83,8 @@ impl Applier {
         }
         match &self.kind {
             GroupKind::Shard(watchers, _, clock) => {
-                self.requests = RequestIndex::of(&Records(&self.space.read()))?;
+                // A view bypasses the cache, which these records would fill.
+                self.requests = RequestIndex::of(&Records(&self.space.view()?))?;
                 clock.observe(query::log_time(&Records(&self.space.read()))?.0);
                 watchers.wake_all();
             }
