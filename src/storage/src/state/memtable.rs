@@ -3,31 +3,104 @@
 //! They save most of the engine's work: many commits change the same few records. A crash loses
 //! them; the log restores them.
 
-use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use ahash::RandomState;
+use hashbrown::{HashTable, hash_table::Entry};
 
-use super::Change;
+/// Size at which the active memtables should be flushed, divided among the open shards. It is random, so that the
+/// replicas of a shard do not all flush at the same entry: the others are a quorum while one disk is busy.
+const FLUSH_BYTES: Range<usize> = (32 << 20)..(48 << 20);
+/// Size at which commits wait for a flush, divided in the same way.
+const FULL_BYTES: usize = 64 << 20;
+/// With more shards than this, their memtables get no smaller.
+const DIVISOR_MAX: usize = 10;
 
-/// Size of the active memtable at which it should be flushed. It is random, so that the replicas of a shard do not
-/// all flush at the same entry: the others are a quorum while one disk is busy.
-const FLUSH_BYTES: Range<usize> = (3 << 20)..(6 << 20);
-/// Size of the active memtable at which commits wait for a flush.
-pub(super) const ACTIVE_MAX_BYTES: usize = 16 << 20;
-/// Approximate memory of a change besides its key and value.
-const CHANGE_OVERHEAD_BYTES: usize = 64;
+/// The new values of some keys.
+///
+/// Keys and values are copied into one arena. As allocations of their own they would fragment the heap, and slow
+/// down all others.
+#[derive(Default)]
+pub(super) struct Memtable {
+    arena: Vec<u8>,
+    slots: HashTable<Slot>,
+    hasher: RandomState,
+}
 
-/// New values by key; `None` for a deleted key.
-pub(super) type Memtable = HashMap<Vec<u8>, Option<Vec<u8>>, RandomState>;
+/// A part of the arena: a key, followed by room for its value.
+struct Slot {
+    key: Range<usize>,
+    /// `None` for a deleted key.
+    value_len: Option<usize>,
+    value_capacity: usize,
+}
+
+impl Slot {
+    fn append(arena: &mut Vec<u8>, key: &[u8], value_capacity: usize) -> Self {
+        let start = arena.len();
+        arena.extend_from_slice(key);
+        let key = start..arena.len();
+        arena.resize(key.end + value_capacity, 0);
+        Self { key, value_len: None, value_capacity }
+    }
+
+    fn key<'a>(&self, arena: &'a [u8]) -> &'a [u8] {
+        &arena[self.key.clone()]
+    }
+
+    fn value<'a>(&self, arena: &'a [u8]) -> Option<&'a [u8]> {
+        self.value_len.map(|len| &arena[self.key.end..][..len])
+    }
+}
+
+impl Memtable {
+    /// An empty memtable that can grow a little larger than `other` without moving.
+    fn with_capacity_of(other: &Self) -> Self {
+        Self {
+            arena: Vec::with_capacity(2 * other.arena.len()),
+            slots: HashTable::with_capacity(other.slots.len()),
+            hasher: RandomState::new(),
+        }
+    }
+
+    /// `Some(None)` for a deleted key.
+    fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
+        let slot = self.slots.find(self.hasher.hash_one(key), |slot| slot.key(&self.arena) == key);
+        slot.map(|slot| slot.value(&self.arena))
+    }
+
+    fn insert(&mut self, key: &[u8], value: Option<&[u8]>) {
+        let Self { arena, slots, hasher } = self;
+        let bytes = value.unwrap_or_default();
+        let hash = |slot: &Slot| hasher.hash_one(slot.key(arena));
+        let slot = match slots.entry(hasher.hash_one(key), |slot| slot.key(arena) == key, hash) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(Slot::append(arena, key, bytes.len())).into_mut(),
+        };
+        if slot.value_capacity < bytes.len() {
+            // A value that has grown will probably grow again.
+            *slot = Slot::append(arena, key, bytes.len() + bytes.len() / 2);
+        }
+        arena[slot.key.end..][..bytes.len()].copy_from_slice(bytes);
+        slot.value_len = value.map(<[u8]>::len);
+    }
+
+    /// The keys and their values, in no order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+        self.slots.iter().map(|slot| (slot.key(&self.arena), slot.value(&self.arena)))
+    }
+
+    /// Approximate memory.
+    fn bytes(&self) -> usize {
+        self.arena.len() + self.slots.len() * size_of::<Slot>()
+    }
+}
 
 /// The changes that a flush writes to the engine, with the header of the last commit.
 pub(super) struct Flush {
     pub(super) changes: Arc<Memtable>,
     pub(super) header: Vec<u8>,
-    /// The memtable of the previous flush, to be freed outside the lock.
-    _previous: Arc<Memtable>,
 }
 
 /// The active and the immutable memtable of a shard, and its header.
@@ -35,14 +108,11 @@ pub(super) struct Memtables {
     header: Option<Vec<u8>>,
     /// Receives commits.
     active: Memtable,
-    active_bytes: usize,
     flush_bytes: usize,
     /// Whether there were commits since the last flush.
     is_dirty: bool,
-    /// Written by the last flush. Readers use it until the next one.
-    immutable: Arc<Memtable>,
-    /// Whether the last flush has succeeded.
-    is_flushed: bool,
+    /// Is being flushed, or its flush has failed.
+    immutable: Option<Arc<Memtable>>,
 }
 
 impl Memtables {
@@ -51,11 +121,9 @@ impl Memtables {
         Self {
             header,
             active: Memtable::default(),
-            active_bytes: 0,
             flush_bytes: rand::random_range(FLUSH_BYTES),
             is_dirty: false,
-            immutable: Arc::default(),
-            is_flushed: true,
+            immutable: None,
         }
     }
 
@@ -66,18 +134,11 @@ impl Memtables {
     /// The value of `key`: `None` when only the engine knows, `Some(None)` when the record is
     /// deleted.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        let value = self.active.get(key).or_else(|| self.immutable.get(key))?;
-        Some(value.as_deref())
+        self.active.get(key).or_else(|| self.immutable.as_ref()?.get(key))
     }
 
-    pub(super) fn insert(&mut self, (key, value): Change) {
-        let bytes = |value: &Option<Vec<u8>>| value.as_ref().map_or(0, Vec::len);
-        let key_bytes = CHANGE_OVERHEAD_BYTES + key.len();
-        self.active_bytes += bytes(&value);
-        match self.active.insert(key, value) {
-            Some(replaced) => self.active_bytes -= bytes(&replaced),
-            None => self.active_bytes += key_bytes,
-        }
+    pub(super) fn insert(&mut self, key: &[u8], value: Option<&[u8]>) {
+        self.active.insert(key, value);
         self.is_dirty = true;
     }
 
@@ -88,37 +149,59 @@ impl Memtables {
         self.is_dirty = true;
     }
 
-    /// Approximate size of the active memtable.
-    pub(super) fn active_bytes(&self) -> usize {
-        self.active_bytes
+    pub(super) fn is_flush_due(&self, open_shards: usize) -> bool {
+        self.active.bytes() * open_shards.min(DIVISOR_MAX) >= self.flush_bytes
     }
 
-    pub(super) fn is_flush_due(&self) -> bool {
-        self.active_bytes >= self.flush_bytes
+    /// Whether commits must wait for a flush.
+    pub(super) fn is_full(&self, open_shards: usize) -> bool {
+        self.active.bytes() * open_shards.min(DIVISOR_MAX) >= FULL_BYTES
     }
 
     /// Whether a flush is in progress or has failed.
     pub(super) fn is_flushing(&self) -> bool {
-        !self.is_flushed
+        self.immutable.is_some()
     }
 
     /// Makes the active memtable immutable and returns what to write; `None` without new commits.
     /// Must not be called while [`is_flushing`](Self::is_flushing).
     pub(super) fn begin_flush(&mut self) -> Option<Flush> {
-        debug_assert!(self.is_flushed, "two flushes at once");
+        debug_assert!(!self.is_flushing(), "two flushes at once");
         let header = self.header.clone().filter(|_| self.is_dirty)?;
-        // The next memtable will probably grow as large.
-        let next = Memtable::with_capacity_and_hasher(self.active.len(), RandomState::default());
-        let full = Arc::new(std::mem::replace(&mut self.active, next));
-        let previous = std::mem::replace(&mut self.immutable, full);
-        self.active_bytes = 0;
+        let next = Memtable::with_capacity_of(&self.active);
+        let changes = Arc::new(std::mem::replace(&mut self.active, next));
+        self.immutable = Some(changes.clone());
         self.flush_bytes = rand::random_range(FLUSH_BYTES);
         self.is_dirty = false;
-        self.is_flushed = false;
-        Some(Flush { changes: self.immutable.clone(), header, _previous: previous })
+        Some(Flush { changes, header })
     }
 
     pub(super) fn end_flush(&mut self) {
-        self.is_flushed = true;
+        self.immutable = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::{collection::vec, option, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn values_grow_and_shrink_without_changing_others(
+            changes in vec((vec(0u8..3, 0..3), option::of(vec(any::<u8>(), 0..20))), 1..100),
+        ) {
+            let (mut memtable, mut map) = (Memtable::default(), BTreeMap::new());
+            for (key, value) in &changes {
+                prop_assert_eq!(memtable.get(key), map.insert(&key[..], value.as_deref()));
+                memtable.insert(key, value.as_deref());
+            }
+            let mut all: Vec<_> = memtable.iter().collect();
+            all.sort_unstable();
+            prop_assert_eq!(all, Vec::from_iter(map));
+        }
     }
 }

@@ -27,6 +27,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use oncekey_types::ShardId;
@@ -119,6 +120,8 @@ pub struct StateEngine {
     cache: Arc<RecordCache>,
     times: Arc<StateTimes>,
     shards: Arc<Mutex<BTreeMap<ShardId, Arc<Shard>>>>,
+    /// The length of `shards`, whose lock is held while one is opened.
+    open_shards: Arc<AtomicUsize>,
 }
 
 /// Latencies of the engine in microseconds.
@@ -164,6 +167,7 @@ impl StateEngine {
             cache: Arc::new(RecordCache::new(cache_bytes)),
             times: Arc::new(StateTimes { flush, checkpoint }),
             shards: Arc::default(),
+            open_shards: Arc::default(),
         })
     }
 
@@ -173,9 +177,9 @@ impl StateEngine {
         if let Some(shard) = shards.get(&id) {
             return Ok(ShardStore::new(shard.clone()));
         }
-        let (engine, cache, times) = (self.engine.clone(), self.cache.clone(), self.times.clone());
-        let shard = Arc::new(Shard::open(engine, cache, times, id)?);
+        let shard = Arc::new(Shard::open(self, id)?);
         shards.insert(id, shard.clone());
+        self.open_shards.store(shards.len(), Ordering::Relaxed);
         Ok(ShardStore::new(shard))
     }
 

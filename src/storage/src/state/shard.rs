@@ -4,10 +4,10 @@
 //! tries the memtables, then the [`RecordCache`], then the engine.
 //!
 //! The cache is never out of date: a reader inserts a record only while it holds `current`, when
-//! there are no commits, and a flush updates the cache before its memtable is replaced.
+//! there are no commits, and a flush updates the cache before its memtable is dropped.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use oncekey_types::ShardId;
@@ -16,9 +16,9 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use super::cache::{Namespace, RecordCache};
 use super::engine::Engine;
 use super::key::{self, Generation};
-use super::memtable::{ACTIVE_MAX_BYTES, Memtables};
+use super::memtable::Memtables;
 use super::view::{ShardView, Views};
-use super::{Change, EngineError, Record, StateTimes, checkpoint};
+use super::{Change, EngineError, Record, StateEngine, StateTimes, checkpoint};
 
 /// Records in one batch when an old generation is deleted.
 const DELETE_BATCH: usize = 4096;
@@ -70,19 +70,19 @@ impl ShardStore {
         changes: impl IntoIterator<Item = Change>,
         header: &[u8],
     ) -> Result<(), EngineError> {
-        if self.shard.read_unfair().memtables.active_bytes() >= ACTIVE_MAX_BYTES {
+        if self.shard.read_unfair().memtables.is_full(self.shard.open_shards()) {
             self.flush()?;
         }
         let mut current = self.shard.current.write();
         let memtables = &mut current.memtables;
-        changes.into_iter().for_each(|change| memtables.insert(change));
+        changes.into_iter().for_each(|(key, value)| memtables.insert(&key, value.as_deref()));
         memtables.set_header(header);
         Ok(())
     }
 
     /// Whether the caller should [flush](Self::flush) now.
     pub fn is_flush_due(&self) -> bool {
-        self.shard.read_unfair().memtables.is_flush_due()
+        self.shard.read_unfair().memtables.is_flush_due(self.shard.open_shards())
     }
 
     /// Writes all commits to the engine. Blocks, but not other commits. After an error the shard can
@@ -212,6 +212,8 @@ pub(super) struct Shard {
     engine: Arc<dyn Engine>,
     cache: Arc<RecordCache>,
     times: Arc<StateTimes>,
+    /// Number of the engine's open shards.
+    open_shards: Arc<AtomicUsize>,
     id: ShardId,
     next_generation: AtomicU32,
     /// Held during a flush and while the generation changes. Lock order: `flushing`, `current`,
@@ -231,12 +233,8 @@ struct Current {
 
 impl Shard {
     /// Opens a shard and deletes all generations except for the current one.
-    pub(super) fn open(
-        engine: Arc<dyn Engine>,
-        cache: Arc<RecordCache>,
-        times: Arc<StateTimes>,
-        id: ShardId,
-    ) -> Result<Self, EngineError> {
+    pub(super) fn open(state: &StateEngine, id: ShardId) -> Result<Self, EngineError> {
+        let StateEngine { engine, cache, times, open_shards, .. } = state.clone();
         let generation = match engine.get(&key::pointer(id))? {
             None => Generation::FIRST,
             Some(bytes) => {
@@ -252,6 +250,7 @@ impl Shard {
             engine,
             cache,
             times,
+            open_shards,
             id,
             next_generation: AtomicU32::new(generation.0 + 1),
             flushing: Mutex::default(),
@@ -268,6 +267,10 @@ impl Shard {
     /// Takes the read lock ahead of waiting writers, which may be blocked by a disk read. Hold it only briefly.
     fn read_unfair(&self) -> RwLockReadGuard<'_, Current> {
         self.current.read_recursive()
+    }
+
+    fn open_shards(&self) -> usize {
+        self.open_shards.load(Ordering::Relaxed)
     }
 
     fn next_generation(&self) -> Generation {
@@ -291,16 +294,15 @@ impl Shard {
         let mut changes: Vec<_> = flush.changes.iter().collect();
         // Sorted writes are faster.
         changes.sort_unstable_by_key(|(key, _)| *key);
-        let changes = changes
-            .into_iter()
-            .map(|(key, value)| (key::record(self.id, generation, key), value.as_deref()));
+        let changes =
+            changes.into_iter().map(|(key, value)| (key::record(self.id, generation, key), value));
         let header = (key::header(self.id), Some(&flush.header[..]));
         let start = Instant::now();
         self.views.apply(&*self.engine, &mut changes.chain([header]))?;
         self.times.flush.record_since(start);
         let namespace = Namespace { shard: self.id, generation };
         for (key, value) in flush.changes.iter() {
-            self.cache.update(namespace, key, value.as_deref());
+            self.cache.update(namespace, key, value);
         }
         self.current.write().memtables.end_flush();
         Ok(())

@@ -334,7 +334,7 @@ fn read(view: &ShardView) -> State {
 fn overwriting_a_record_does_not_fill_the_memtable() {
     let test = TestState::new(EngineKind::Fjall);
     let store = test.shard(0);
-    for n in 0..10 {
+    for n in 0..100 {
         store.commit([(vec![1], Some(vec![n; 1 << 20]))], &[n]).unwrap();
         assert!(!store.is_flush_due());
     }
@@ -345,11 +345,11 @@ fn a_reader_of_the_cache_does_not_mistake_a_record_on_disk_for_a_missing_one() {
     let test = TestState::new(EngineKind::Fjall);
     let store = test.shard(0);
     for n in [1, 2] {
-        store.commit([(vec![n], Some(vec![n]))], &[n]).unwrap();
         store.flush().unwrap();
+        store.commit([(vec![n], Some(vec![n]))], &[n]).unwrap();
     }
     let cached = |n| store.read_cached().unwrap().get(&[n]);
-    assert_eq!(cached(2).unwrap(), Some(vec![2]), "it is in the last memtable");
+    assert_eq!(cached(2).unwrap(), Some(vec![2]), "it is in the memtable");
     assert!(matches!(cached(1), Err(EngineError::NotCached)));
     store.read().get(&[1]).unwrap();
     assert_eq!(cached(1).unwrap(), Some(vec![1]));
@@ -358,6 +358,7 @@ fn a_reader_of_the_cache_does_not_mistake_a_record_on_disk_for_a_missing_one() {
 fn a_writer_waits_for_a_flush_when_the_memtable_is_full(kind: EngineKind) {
     let test = TestState::new(kind);
     let store = test.shard(0);
+    let _others = [1, 2, 3].map(|id| test.shard(id));
     let value = vec![7; 300 << 10];
     let mut was_due = false;
     for n in 0..100u8 {

@@ -1,5 +1,7 @@
 //! The state in fjall.
 
+mod incremental_sync;
+
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,17 +12,19 @@ use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Sn
 
 use rustix::process::{Resource, getrlimit};
 
+use self::incremental_sync::IncrementalSync;
 use super::engine::{ChangeRef, Engine, Reader};
 use super::{EngineError, EngineKind, Record};
 
 /// Maximum size of all journals. They must hold all memtables that are not flushed yet.
 const JOURNAL_BYTES: u64 = 256 << 20;
-/// Size of a memtable of fjall. Writers stall while four of them are full, and the only worker
+/// Size of a memtable of fjall, which the last batch exceeds.
+///
+/// Writers stall while four of them are full, and the only worker
 /// flushes none while it compacts, so they are large enough to outlast most compactions. Each node
 /// picks its own size, so that replicas flush and compact at different times.
-const MEMTABLE_BYTES: Range<u64> = (48 << 20)..(64 << 20);
-/// Size of a table that a compaction writes. fjall syncs a whole table at once, which delays the
-/// syncs of the log on the same disk.
+const MEMTABLE_BYTES: Range<u64> = (32 << 20)..(48 << 20);
+/// Size of a table that a compaction writes. Small ones keep compactions short.
 const TABLE_BYTES: u64 = 16 << 20;
 /// Number of bytes after which the journal is synced. Durability does not need this before a
 /// checkpoint, but fjall syncs the rest of the journal before it flushes a memtable, and blocks all
@@ -45,7 +49,10 @@ impl Fjall {
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let open_tables = (files / 8).clamp(16, OPEN_TABLES_MAX);
+        let sync = IncrementalSync::default();
+        let factory = sync.clone();
         let database = Database::builder(dir)
+            .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::new(factory.clone()))))
             .max_cached_files(usize::try_from(open_tables).ok())
             .cache_size(cache_bytes)
             .max_journaling_size(JOURNAL_BYTES)
@@ -60,6 +67,7 @@ impl Fjall {
                 ))
         };
         let records = database.keyspace("state", tuning).map_err(fault("opening"))?;
+        sync.attach(&records);
         Ok(Self { database, records, unsynced: AtomicUsize::new(0) })
     }
 }
