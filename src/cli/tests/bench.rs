@@ -52,7 +52,6 @@ fn a_local_cluster_is_measured_loses_its_leader_and_issues_no_key_twice() {
     // The nodes and the no-op server, with two numbers of clients and of keys.
     assert_eq!(report["steps"].as_array().map(Vec::len), Some(8), "{report:#}");
     for figure in [
-        "/stored/1/state_bytes_per_key",
         "/steps/0/median/per_second",
         "/steps/7/median/p999_ms",
         "/steps/7/oncekey_over_it",

@@ -87,7 +87,8 @@ pub(crate) struct Arguments {
           value_parser = clap::value_parser!(u64).range(100..=600_000))]
     pub(super) duration_ms: u64,
     /// One-time prekeys that the nodes hold before the measurements, in total; of several numbers,
-    /// everything is measured at each, from the least to the most. More follow when they run low.
+    /// everything is measured at each, from the least to the most. More are added if a run
+    /// might use them up. From two million, their size on disk is reported.
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "300000",
           value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub(super) stored: Vec<u64>,

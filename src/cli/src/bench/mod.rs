@@ -58,6 +58,8 @@ const CONCURRENT_USERS: usize = 16;
 /// Time without a change after which a state engine has written everything to disk.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// With fewer keys, the size on disk is not reported: too many of them are only in the log and the memtables.
+const DISK_SIZE_KEYS_MIN: u64 = 2_000_000;
 /// Keys that the no-op server can hand out: more than it will.
 const NO_OP_USERS: u64 = 100_000;
 
@@ -183,7 +185,7 @@ impl Bench {
             let nodes = cluster.nodes();
             #[expect(clippy::cast_precision_loss, reason = "exact to 2^53")]
             let per_key = settled_bytes(cluster).await? as f64 / (keys * nodes.len() as u64) as f64;
-            stored.state_bytes_per_key = Some(per_key);
+            stored.state_bytes_per_key = (keys >= DISK_SIZE_KEYS_MIN).then_some(per_key);
             let ids = nodes.iter().filter_map(|node| cluster.process_id(*node));
             stored.peak_memory_bytes = ids.filter_map(peak_memory_bytes).max();
         }

@@ -35,7 +35,7 @@ pub(super) struct Stored {
     pub(super) published_s: f64,
     /// CPU time of all local nodes meanwhile.
     pub(super) server_cpu_s: Option<f64>,
-    /// Size of the state on the disk of a local node, on average.
+    /// Size of the state on the disk of a local node, on average. None with few keys.
     pub(super) state_bytes_per_key: Option<f64>,
     pub(super) peak_memory_bytes: Option<u64>,
 }
