@@ -74,9 +74,8 @@ pub const PROPOSAL_QUEUE_MAX: usize = 8 * 1024;
 /// Fetches that a shard remembers for retries; beyond, the oldest are forgotten early. Enough for ten minutes
 /// with 28,000 fetches per second.
 pub const IDEMPOTENT_FETCHES_PER_SHARD_MAX: u64 = 1 << 24;
-/// Callers whose rate limits are stored per user, besides the last few; beyond, those whose buckets are full
-/// soonest are dropped.
-pub const CALLERS_PER_USER_MAX: usize = 64;
+/// Callers' token buckets in a user's overflow record. Above this limit, those that refill soonest are dropped.
+pub const OVERFLOW_CALLERS_MAX: usize = 64;
 
 /// The latest epoch that a restore may start, in the year 2065: registration ids continue from there in
 /// seconds, and a wrong clock must not use them up.

@@ -9,18 +9,21 @@ use std::sync::Arc;
 use ahash::RandomState;
 use hashbrown::{HashTable, hash_table::Entry};
 
-/// Size at which the active memtables should be flushed, divided among the open shards. It is random, so that the
-/// replicas of a shard do not all flush at the same entry: the others are a quorum while one disk is busy.
+/// Flush threshold, divided equally among the open shards. The membership group counts as one, so a single shard of
+/// users gets half.
+///
+/// It is random, so that the replicas of a shard do not all flush at the same entry: the others are a quorum while
+/// one disk is busy.
 const FLUSH_BYTES: Range<usize> = (32 << 20)..(48 << 20);
 /// Size at which commits wait for a flush, divided in the same way.
-const FULL_BYTES: usize = 64 << 20;
+const WRITE_STALL_BYTES: usize = 64 << 20;
 /// With more shards than this, their memtables get no smaller.
-const DIVISOR_MAX: usize = 10;
+const SHARES_MAX: usize = 10;
 
-/// The new values of some keys.
+/// Writes and deletes that are not flushed yet.
 ///
-/// Keys and values are copied into one arena. As allocations of their own they would fragment the heap, and slow
-/// down all others.
+/// Keys and values are copied into one arena. Allocating each one separately would fragment the heap and slow
+/// down the allocator.
 #[derive(Default)]
 pub(super) struct Memtable {
     arena: Vec<u8>,
@@ -55,7 +58,7 @@ impl Slot {
 }
 
 impl Memtable {
-    /// An empty memtable that can grow a little larger than `other` without moving.
+    /// An empty memtable with room for as many keys as `other` and twice its bytes.
     fn with_capacity_of(other: &Self) -> Self {
         Self {
             arena: Vec::with_capacity(2 * other.arena.len()),
@@ -111,7 +114,7 @@ pub(super) struct Memtables {
     flush_bytes: usize,
     /// Whether there were commits since the last flush.
     is_dirty: bool,
-    /// Is being flushed, or its flush has failed.
+    /// `Some` during a flush and after a failed one.
     immutable: Option<Arc<Memtable>>,
 }
 
@@ -150,12 +153,12 @@ impl Memtables {
     }
 
     pub(super) fn is_flush_due(&self, open_shards: usize) -> bool {
-        self.active.bytes() * open_shards.min(DIVISOR_MAX) >= self.flush_bytes
+        self.active.bytes() * open_shards.min(SHARES_MAX) >= self.flush_bytes
     }
 
     /// Whether commits must wait for a flush.
     pub(super) fn is_full(&self, open_shards: usize) -> bool {
-        self.active.bytes() * open_shards.min(DIVISOR_MAX) >= FULL_BYTES
+        self.active.bytes() * open_shards.min(SHARES_MAX) >= WRITE_STALL_BYTES
     }
 
     /// Whether a flush is in progress or has failed.

@@ -120,7 +120,7 @@ pub struct StateEngine {
     cache: Arc<RecordCache>,
     times: Arc<StateTimes>,
     shards: Arc<Mutex<BTreeMap<ShardId, Arc<Shard>>>>,
-    /// The length of `shards`, whose lock is held while one is opened.
+    /// `shards.len()`, kept separately so that commits do not wait for the lock while a shard opens.
     open_shards: Arc<AtomicUsize>,
 }
 

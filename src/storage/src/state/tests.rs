@@ -358,6 +358,7 @@ fn a_reader_of_the_cache_does_not_mistake_a_record_on_disk_for_a_missing_one() {
 fn a_writer_waits_for_a_flush_when_the_memtable_is_full(kind: EngineKind) {
     let test = TestState::new(kind);
     let store = test.shard(0);
+    // With four open shards, a memtable is full at 16 MiB.
     let _others = [1, 2, 3].map(|id| test.shard(id));
     let value = vec![7; 300 << 10];
     let mut was_due = false;

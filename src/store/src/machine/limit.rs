@@ -62,7 +62,7 @@ impl<S: StateRead> Machine<'_, S> {
             let caller = digest::caller(&request.caller);
             let bucket = match account.callers.find(caller) {
                 Some(bucket) => Some(bucket),
-                None => self.overflow(&request.user, account)?.find(caller),
+                None => self.read_overflow(&request.user, account)?.find(caller),
             };
             let full_at = bucket.map_or(now, |bucket| bucket.full_at);
             let Some(full_at) = take_token(full_at, policy.per_caller, now) else {
@@ -74,7 +74,11 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// The buckets in the user's overflow record; none if all of them are full.
-    fn overflow(&mut self, user: &UserId, account: &Account) -> Result<CallerBuckets, ApplyFault> {
+    fn read_overflow(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+    ) -> Result<CallerBuckets, ApplyFault> {
         if account.overflow_full_at.is_none_or(|at| at <= self.now()) {
             return Ok(CallerBuckets::default());
         }
@@ -122,11 +126,11 @@ impl<S: StateRead> Machine<'_, S> {
 
     /// Moves all callers' buckets from the account to the overflow record.
     fn move_to_overflow(&mut self, user: &UserId, account: &mut Account) -> Result<(), ApplyFault> {
-        let mut overflow = self.overflow(user, account)?;
+        let mut overflow = self.read_overflow(user, account)?;
         for bucket in mem::take(&mut account.callers).iter() {
             overflow.put(bucket, self.now());
         }
-        overflow.truncate(self.bounds.callers_in_overflow);
+        overflow.evict_to(self.bounds.callers_in_overflow);
         account.overflow_full_at = overflow.iter().map(|bucket| bucket.full_at).max();
         self.records.write(&CallerOverflowKey(user), &CallerOverflow(overflow))
     }

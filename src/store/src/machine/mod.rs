@@ -53,7 +53,7 @@ use std::{collections::HashMap, time::Duration};
 use oncekey_types::{
     DeviceId, LogIndex, PreKeyKind, TimestampMs, UserId,
     limits::{
-        CALLERS_PER_USER_MAX, DEVICES_PER_USER_MAX, IDEMPOTENT_FETCHES_PER_SHARD_MAX, POOL_MAX,
+        DEVICES_PER_USER_MAX, IDEMPOTENT_FETCHES_PER_SHARD_MAX, OVERFLOW_CALLERS_MAX, POOL_MAX,
     },
 };
 
@@ -132,7 +132,6 @@ struct Bounds {
     devices_per_user: u32,
     pool: u32,
     idempotent_fetches: u64,
-    /// Callers' buckets of one user.
     callers_in_account: usize,
     callers_in_overflow: usize,
     /// Uploaded keys in one record.
@@ -147,9 +146,9 @@ impl Bounds {
         devices_per_user: DEVICES_PER_USER_MAX as u32,
         pool: POOL_MAX as u32,
         idempotent_fetches: IDEMPOTENT_FETCHES_PER_SHARD_MAX,
-        // Writes the fewest bytes for a user whose overflow record is full.
+        // Minimizes the bytes written per fetch when the overflow record has its maximum size.
         callers_in_account: 10,
-        callers_in_overflow: CALLERS_PER_USER_MAX,
+        callers_in_overflow: OVERFLOW_CALLERS_MAX,
         used_keys: CHUNK_TAGS_MAX as u64,
         lists: 32,
     };

@@ -97,7 +97,7 @@ impl<S: StateRead> Machine<'_, S> {
                 BackupRecord::Account(user, account) => {
                     self.records.write(
                         &AccountKey(&user),
-                        &without_pools(account, self.meta.origin.epoch()),
+                        &restored_account(account, self.meta.origin.epoch()),
                     )?;
                 }
                 BackupRecord::DeviceList(user, list) => {
@@ -120,13 +120,13 @@ impl<S: StateRead> Machine<'_, S> {
 }
 
 /// The account with empty pools and with registration ids that no cluster has used.
-fn without_pools(mut account: Account, epoch: Epoch) -> Account {
+fn restored_account(mut account: Account, epoch: Epoch) -> Account {
     for entry in &mut account.devices {
         entry.pools.iter_mut().for_each(|pool| *pool = Cursor::empty(pool.kind));
     }
     // The hashes of used keys are not in a backup.
     account.keys_uploaded = 0;
-    // Nor is the overflow record, so all callers start with full buckets.
+    // A backup has no overflow records, so all callers start with full buckets.
     account.callers = CallerBuckets::default();
     account.overflow_full_at = None;
     // The other devices may have objected since.

@@ -1,7 +1,7 @@
 //! The records in a backup: meta, accounts, device lists and devices.
 //!
-//! A restored cluster must not use one-time prekeys or idempotency records of the old one. Their
-//! kinds have the highest prefixes, so a backup is the first part of a snapshot.
+//! A restored cluster must not use one-time prekeys or idempotency records of the old one. The
+//! kinds in a backup have the lowest prefixes, so a backup is the first part of a snapshot.
 
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The token buckets of the callers of one user. A caller without a bucket has a full one.
 //!
-//! Every fetch rewrites the account, so that has only the buckets of the last few callers. The others are in an
-//! overflow record, which most users never need. If a caller is in both, the bucket in the account is the newer.
+//! Every fetch rewrites the account, so it holds only the buckets of the last few callers. The others are in an
+//! overflow record, which most users never need. If a caller is in both, the bucket in the account takes precedence.
 
 use oncekey_types::{TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
@@ -81,7 +81,7 @@ impl CallerBuckets {
     }
 
     /// Keeps the `max` buckets that take longest to fill.
-    pub(crate) fn truncate(&mut self, max: usize) {
+    pub(crate) fn evict_to(&mut self, max: usize) {
         self.0.sort_by_key(|bucket| CallerBucket::decode(bucket).full_at);
         self.0.drain(..self.0.len().saturating_sub(max));
     }
@@ -141,7 +141,7 @@ mod tests {
             let bucket = CallerBucket { caller: CallerTag(caller), full_at: TimestampMs(full_at) };
             buckets.put(bucket, TimestampMs(0));
         }
-        buckets.truncate(2);
+        buckets.evict_to(2);
         let left: Vec<u64> = buckets.iter().map(|bucket| bucket.caller.0).collect();
         assert_eq!(left, [3, 1]);
     }

@@ -1,6 +1,6 @@
 //! Syncs the output of a compaction while it is written, like `bytes_per_sync` of RocksDB.
 //!
-//! fjall syncs a table only when it is complete, and the syncs of the log on the same disk wait for all of it. It
+//! fjall syncs a table only when it is complete, and that large sync delays those of the log on the same disk. fjall
 //! has no option to change that, but it calls a compaction filter for each record. This filter keeps all records,
 //! and now and then syncs the newest table. Durability does not depend on it.
 
@@ -17,10 +17,10 @@ use fjall::compaction::filter::{
 /// Bytes of records between two syncs. A disk writes them in a few milliseconds.
 const BYTES_PER_SYNC: usize = 512 << 10;
 
-/// Creates the filter for each compaction. Clones share it.
+/// Creates the filter for each compaction. Clones share `tables_dir`.
 #[derive(Clone, Default)]
 pub(super) struct IncrementalSync {
-    /// fjall needs the factory before it opens the keyspace, which knows this directory.
+    /// Set by `attach`: fjall needs the factory before the keyspace's path is known.
     tables_dir: Arc<OnceLock<PathBuf>>,
 }
 

@@ -18,7 +18,7 @@ use super::{EngineError, EngineKind, Record};
 
 /// Maximum size of all journals. They must hold all memtables that are not flushed yet.
 const JOURNAL_BYTES: u64 = 256 << 20;
-/// Size of a memtable of fjall, which the last batch exceeds.
+/// Size at which fjall rotates its memtable, which can overshoot by one batch.
 ///
 /// Writers stall while four of them are full, and the only worker
 /// flushes none while it compacts, so they are large enough to outlast most compactions. Each node

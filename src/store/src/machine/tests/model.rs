@@ -176,8 +176,7 @@ impl Model {
         self.wall = wall;
     }
 
-    /// The cluster that is made from a backup of this one: it has nothing to hand out, and has
-    /// forgotten what it answered.
+    /// The cluster restored from a backup: without one-time prekeys, idempotency records or callers' buckets.
     pub(super) fn restored(&self, epoch: Epoch) -> Self {
         let mut new = Self { epoch, answers: Vec::new(), ..self.clone() };
         new.deficits.retain(|(_, caller), _| caller.is_none());

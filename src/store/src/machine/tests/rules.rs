@@ -3,7 +3,7 @@
 use oncekey_types::{
     ByteString, DeviceId, LogIndex, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, TimestampMs,
     limits::{
-        CALLERS_PER_USER_MAX, DEVICE_LIST_MAX_BYTES, DEVICES_PER_USER_MAX, PUBLIC_KEY_MAX_BYTES,
+        DEVICE_LIST_MAX_BYTES, DEVICES_PER_USER_MAX, OVERFLOW_CALLERS_MAX, PUBLIC_KEY_MAX_BYTES,
         REMOVED_DEVICES_MAX, SEQ_JUMP_MAX, UPLOAD_MAX,
     },
 };
@@ -155,7 +155,7 @@ fn a_caller_stays_limited_while_many_others_fetch() {
     shard.policy.per_caller = BucketPolicy { capacity: 1, refill_ms: 100 };
     shard.register(1, 1, &(1..=100).collect::<Vec<_>>());
     assert_eq!(shard.fetch("alice", "first"), [1]);
-    for other in 1..CALLERS_PER_USER_MAX {
+    for other in 1..OVERFLOW_CALLERS_MAX {
         assert_ne!(shard.fetch(&other.to_string(), "a"), [0]);
         assert_eq!(shard.fetch("alice", &other.to_string()), [0], "after {other} others");
     }
