@@ -9,7 +9,7 @@ use oncekey_types::{BackupId, ByteString, Epoch, LogIndex, ShardId, TimestampMs,
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-pub(crate) const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 2;
 
 /// A backup. Unknown fields are ignored; another format version is an error.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -174,9 +174,9 @@ pub(crate) mod tests {
 
     #[test]
     fn another_format_version_is_refused() {
-        let (_, bytes) = Manifest { format: 2, ..manifest() }.encode(&operator()).unwrap();
+        let (_, bytes) = Manifest { format: 99, ..manifest() }.encode(&operator()).unwrap();
         let decode = |bytes: &[u8]| Manifest::decode(bytes, operator().public());
-        assert!(matches!(decode(&bytes), Err(ManifestError::Format(2))));
+        assert!(matches!(decode(&bytes), Err(ManifestError::Format(99))));
         assert!(matches!(decode(b"{}"), Err(ManifestError::Malformed(_))));
     }
 

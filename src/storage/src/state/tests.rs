@@ -148,13 +148,13 @@ fn a_checkpoint_is_in_a_copy_of_the_files(kind: EngineKind) {
 
 fn the_state_of_another_version_is_refused(kind: EngineKind) {
     let mut test = TestState::new(kind);
-    let version = 2u32.to_be_bytes();
+    let version = 99u32.to_be_bytes();
     let mut future = std::iter::once((key::format(), Some(&version[..])));
     test.engine().engine.apply(&mut future).unwrap();
     test.engine().checkpoint().unwrap();
     test.engine = None;
     let refused = open(test.dir.path(), kind).err().unwrap();
-    assert!(matches!(refused, EngineError::Format(2)), "{refused}");
+    assert!(matches!(refused, EngineError::Format(99)), "{refused}");
 }
 
 fn every_history_equals_that_of_a_map(kind: EngineKind) {
