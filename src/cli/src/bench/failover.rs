@@ -31,11 +31,11 @@ pub(super) struct Failover {
 /// Kills the node that leads most shards, and restarts it.
 pub(super) async fn kill_leader(
     cluster: &mut Cluster,
-    target: &Target,
+    target: &Arc<Target>,
     population: &Arc<Population>,
     plan: Plan,
 ) -> Result<Failover> {
-    let load = Load::start(target, population, plan)?;
+    let load = Load::start(target, population, plan);
     load.wait_until(plan.warm_up).await;
     let mut leaders = Vec::new();
     for node in cluster.running() {

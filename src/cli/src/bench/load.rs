@@ -1,7 +1,6 @@
-//! Clients that fetch one-time prekeys, and how fast they get them.
+//! Many clients at once, and how fast they get their keys.
 //!
-//! Each client sends its next fetch after the response to the last one. It retries a fetch under the same
-//! idempotency key until it gets an answer, so a timeout never counts as a failure.
+//! Each client sends its next fetch after the response to the last one.
 
 use std::{
     sync::Arc,
@@ -9,23 +8,11 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use oncekey_api::{bundle::OneTimePreKeyStatus, path};
-use oncekey_client::{
-    http::{Config, HttpTransport},
-    transport::{Call, Credentials, Method, Transport as _},
-};
 use oncekey_server::process::cpu_time;
-use oncekey_types::{OneTimePreKeyId, Slot};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::{task::JoinSet, time::sleep_until};
 
-use super::{
-    population::{Claim, KEYS_PER_USER, Population},
-    target::Target,
-};
-
-/// Time after which a fetch counts as unanswered.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+use super::{client::Client, population::Population, target::Target};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Plan {
@@ -68,25 +55,18 @@ pub(super) struct Load {
 
 impl Load {
     /// Starts clients that send fetches for the length of `plan`.
-    pub(super) fn start(target: &Target, population: &Arc<Population>, plan: Plan) -> Result<Self> {
-        // Rate limits are per caller and user, so another caller fetches each key of a user.
-        let callers = |first| -> Result<Arc<[Arc<Config>]>> {
-            let caller = |key| Ok(Arc::new(target.config(&format!("bench-{key}"), first)?));
-            (0..KEYS_PER_USER).map(caller).collect()
-        };
-        let callers = (0..target.endpoints()).map(callers).collect::<Result<Vec<_>>>()?;
+    pub(super) fn start(target: &Arc<Target>, population: &Arc<Population>, plan: Plan) -> Self {
         let started = Instant::now();
         let mut clients = JoinSet::new();
-        for (number, callers) in (0..plan.clients.into()).zip(callers.iter().cycle()) {
-            let nodes = target.connect("bench", number)?;
-            let (callers, population) = (Arc::clone(callers), Arc::clone(population));
+        for number in 0..plan.clients.into() {
+            let mut client = Client::new(target, population, number);
+            let population = Arc::clone(population);
             clients.spawn(async move {
                 let mut samples = Vec::new();
                 while started.elapsed() < plan.length() {
                     let Some(claim) = population.claim() else { break };
                     let sent = started.elapsed();
-                    let nodes = nodes.with_config(Arc::clone(&callers[claim.number as usize]));
-                    if fetch(&nodes, &population, claim).await?.is_some() {
+                    if client.fetch(claim).await?.is_some() {
                         let at = started.elapsed();
                         samples.push(Sample { at_us: micros(at), took_us: micros(at - sent) });
                     }
@@ -94,7 +74,7 @@ impl Load {
                 Ok(samples)
             });
         }
-        Ok(Self { started, clients })
+        Self { started, clients }
     }
 
     pub(super) async fn wait_until(&self, time: Duration) {
@@ -106,77 +86,14 @@ impl Load {
     }
 }
 
-/// Fetches a key and notes what came of it.
-pub(super) async fn fetch(
-    nodes: &HttpTransport,
-    population: &Population,
-    claim: Claim,
-) -> Result<Option<OneTimePreKeyId>> {
-    /// The part of a reply that matters here.
-    #[derive(Deserialize)]
-    struct Fetched {
-        bundles: [Bundle; 1],
-    }
-    #[derive(Deserialize)]
-    struct Bundle {
-        one_time_prekeys: [OneTime; 1],
-    }
-    #[derive(Deserialize)]
-    struct OneTime {
-        status: OneTimePreKeyStatus,
-        prekey: Option<Key>,
-    }
-    #[derive(Deserialize)]
-    struct Key {
-        id: OneTimePreKeyId,
-    }
-    let (user, request) = population.request(claim)?;
-    let call = Call {
-        method: Method::Post,
-        path: path::user_bundles(&user),
-        body: "{}".into(),
-        idempotency_key: Some(request),
-        slot: Slot::of(&user),
-        credentials: Credentials::Token,
-    };
-    let started = Instant::now();
-    while started.elapsed() < FETCH_TIMEOUT {
-        match nodes.call::<Fetched>(&call).await {
-            Ok(answer) => {
-                let retries = u64::try_from(answer.attempts.retries())?;
-                if retries > 0 {
-                    population.count(|audit| audit.retries += retries);
-                }
-                let [Bundle { one_time_prekeys: [one_time] }] = answer.reply.bundles;
-                if let Some(Key { id }) = one_time.prekey {
-                    population.receive(claim, id);
-                    return Ok(Some(id));
-                }
-                if one_time.status != OneTimePreKeyStatus::Unavailable {
-                    population.count(|audit| audit.without_key += 1);
-                    return Ok(None);
-                }
-            }
-            Err(error) if error.is_retryable() => {}
-            Err(_) => {
-                population.count(|audit| audit.refused += 1);
-                return Ok(None);
-            }
-        }
-        population.count(|audit| audit.retries += 1);
-    }
-    population.count(|audit| audit.unanswered += 1);
-    Ok(None)
-}
-
 /// Measures the servers of `target`. CPU time is read at both ends of the measurement, without the warm-up.
 pub(super) async fn measure(
-    target: &Target,
+    target: &Arc<Target>,
     population: &Arc<Population>,
     plan: Plan,
     server_cpu: impl Fn() -> Option<Duration>,
 ) -> Result<Figures> {
-    let load = Load::start(target, population, plan)?;
+    let load = Load::start(target, population, plan);
     let cpu = || (server_cpu(), cpu_time("self"));
     load.wait_until(plan.warm_up).await;
     let before = cpu();

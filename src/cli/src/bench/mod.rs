@@ -1,11 +1,13 @@
 //! `oncekey bench`: how fast one-time prekeys are handed out, what a killed leader costs, and whether
 //! each key reached exactly one client.
 //!
-//! The clients are those of the client library and often share the machine with the nodes, so the report
+//! The clients often share the machine with the nodes, so the report
 //! shows the CPU time of both. Other servers (`--noop`, `--rivals`) are measured right before the nodes in
 //! each run: ratios compare neighbours in time.
 
 mod args;
+mod client;
+mod connection;
 mod failover;
 mod load;
 mod population;
@@ -25,7 +27,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use oncekey_client::{Client, NewDevice, SqliteKeyStore};
+use oncekey_client::{NewDevice, SqliteKeyStore};
 use oncekey_local::Cluster;
 use oncekey_server::{config::LogFormat, process::cpu_time};
 use oncekey_types::NodeId;
@@ -34,7 +36,8 @@ use tokio::{runtime::Handle, task::JoinSet, time::sleep};
 pub(crate) use self::args::Arguments;
 use self::{
     args::Rival,
-    load::{Figures, Plan, fetch, measure},
+    client::Client,
+    load::{Figures, Plan, measure},
     population::{Audit, KEYS_PER_USER, POOL_KEYS, Population},
     report::{Report, Step, Stored},
     server::Server,
@@ -53,7 +56,8 @@ const RATE_ASSUMED: f64 = if cfg!(debug_assertions) { 1_000.0 } else { 20_000.0 
 /// How much faster than the fastest run so far the next one may be.
 const RATE_MARGIN: f64 = 1.5;
 const FAILOVER_CLIENTS: u16 = 64;
-/// Users that are published or checked at the same time.
+const AUDIT_CLIENTS: usize = 64;
+/// Users that are published at the same time.
 const CONCURRENT_USERS: usize = 16;
 /// Time without a change after which a state engine has written everything to disk.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
@@ -85,7 +89,7 @@ async fn bench(arguments: &Arguments) -> Result<Report> {
     let cluster = if arguments.local { Some(start_nodes(arguments).await?) } else { None };
     let sync_ms = cluster.as_ref().map(|cluster| sync_ms(cluster.dir(), NODES)).transpose()?;
     let mut bench = Bench {
-        target: Target::new(arguments, cluster.as_ref())?,
+        target: Arc::new(Target::nodes(arguments, cluster.as_ref())?),
         cluster,
         population: Arc::new(Population::new(0, arguments.pool)),
         fastest: RATE_ASSUMED / RATE_MARGIN,
@@ -159,7 +163,7 @@ async fn start_nodes(arguments: &Arguments) -> Result<Cluster> {
 }
 
 struct Bench {
-    target: Target,
+    target: Arc<Target>,
     cluster: Option<Cluster>,
     population: Arc<Population>,
     /// Keys per second of the fastest run so far.
@@ -194,7 +198,7 @@ impl Bench {
 
     async fn publish(&mut self, users: u64) -> Result<()> {
         let first = self.population.users();
-        let nodes = self.target.connect("bench", 0)?;
+        let nodes = self.target.transport()?;
         let pool = self.population.pool as usize;
         let devices = (first..first + usize::try_from(users)?).map(|number| {
             let name = self.population.name(number)?;
@@ -202,7 +206,7 @@ impl Bench {
             Ok((nodes.with_config(config), NewDevice::new(name, 1)))
         });
         for_each("publishing users", devices, move |(nodes, device)| async move {
-            let client = Client::create(SqliteKeyStore::in_memory()?, nodes, device)?;
+            let client = oncekey_client::Client::create(SqliteKeyStore::in_memory()?, nodes, device)?;
             let published = client.publish(pool).await;
             published.context("cannot publish. Nodes that require tokens need --token-key; nodes beyond this machine need this \
                  address in http.exempt_addresses")?;
@@ -265,20 +269,27 @@ impl Bench {
     /// Fetches one more key of each user. Keys are handed out in order, so its id shows whether a key was
     /// used up that no client received.
     async fn audit(&self) -> Result<Audit> {
-        let nodes = self.target.connect("bench", 0)?;
-        let visited = self.population.visited().into_iter().map(|(claim, received)| {
-            let config = self.target.config(&format!("bench-{}", claim.number), claim.user)?;
-            Ok((nodes.with_config(config), Arc::clone(&self.population), claim, received))
-        });
-        for_each("checking users", visited, |(nodes, population, claim, received)| async move {
-            let next = fetch(&nodes, &population, claim).await?;
-            if let Some(position) = next.and_then(|id| population.position(id)) {
-                let lost = u64::from(position.saturating_sub(received));
-                population.count(|audit| audit.undelivered += lost);
-            }
-            Ok(())
-        })
-        .await?;
+        let visited = self.population.visited();
+        let progress = Progress::new("checking users", visited.len());
+        let mut tasks = JoinSet::new();
+        for (number, part) in visited.chunks(visited.len() / AUDIT_CLIENTS + 1).enumerate() {
+            let mut client = Client::new(&self.target, &self.population, number);
+            let (part, population) = (part.to_vec(), Arc::clone(&self.population));
+            let progress = progress.clone();
+            tasks.spawn(async move {
+                for (claim, received) in part {
+                    let next = client.fetch(claim).await?;
+                    if let Some(position) = next.and_then(|id| population.position(id)) {
+                        let lost = u64::from(position.saturating_sub(received));
+                        population.count(|audit| audit.undelivered += lost);
+                    }
+                    progress.advance(1);
+                }
+                anyhow::Ok(())
+            });
+        }
+        tasks.join_all().await.into_iter().collect::<Result<()>>()?;
+        progress.finish();
         Ok(self.population.audit())
     }
 }
@@ -322,7 +333,7 @@ async fn measure_rival(rival: Rival, keys: u64, plan: Plan) -> Result<Figures> {
     #[cfg(not(feature = "rivals"))]
     let port = 0;
     let server = Server::start(rival, port).await?;
-    let target = Target::server(server.address)?;
+    let target = Arc::new(Target::server(server.address)?);
     let population = Arc::new(Population::new(users, POOL_KEYS));
     // That of a store is not known.
     let cpu = || if is_no_op { cpu_time(server.id()?) } else { None };

@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use anyhow::Result;
-use oncekey_types::{IdempotencyKey, OneTimePreKeyId, UserId, limits};
+use oncekey_types::{OneTimePreKeyId, UserId, limits};
 use serde::Serialize;
 
 /// Most one-time prekeys that each user publishes, with the ids from 1.
@@ -114,12 +114,6 @@ impl Population {
         }
     }
 
-    pub(super) fn request(&self, claim: Claim) -> Result<(UserId, IdempotencyKey)> {
-        let user = self.name(claim.user)?;
-        let request = IdempotencyKey::new(format!("{user}-{}", claim.number))?;
-        Ok((user, request))
-    }
-
     /// The position of the key `id` in the pool that a user published. The ids start at 1, or one pool later:
     /// in a restored cluster, a new device first makes prekeys for the wrong epoch.
     pub(super) fn position(&self, id: OneTimePreKeyId) -> Option<u32> {
@@ -170,14 +164,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_is_claimed_once_under_its_own_idempotency_key() {
+    fn every_key_is_claimed_once() {
         let mut population = Population::new(3, 8);
         population.claim().unwrap();
         population.grow(2);
         let claims: Vec<_> = std::iter::from_fn(|| population.claim()).collect();
-        let requests = claims.iter().map(|claim| population.request(*claim).unwrap().1);
-        let requests: BTreeSet<_> = requests.collect();
-        assert_eq!(requests.len(), 5 * 6 - 1);
+        let keys: BTreeSet<_> = claims.iter().map(|claim| (claim.user, claim.number)).collect();
+        assert_eq!(keys.len(), 5 * 6 - 1);
         assert_eq!((population.unclaimed(), population.visited()), (0, Vec::new()));
     }
 

@@ -1,34 +1,46 @@
-//! Where a benchmark sends its requests.
+//! Where a benchmark sends its requests, and as whom.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io::{self, Write as _},
+    net::SocketAddr,
+    path::PathBuf,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
-use oncekey_client::http::{Backoff, Config, Endpoint, HttpTransport, Tls, Token};
+use hyper::Uri;
+use oncekey_api::{header, path};
+use oncekey_client::http::{Config, Connector, Endpoint, HttpTransport, Tls, Token};
 use oncekey_local::{
     Certs, Cluster,
     issuer::{Claims, Issuer, KEY_FILE},
 };
+use oncekey_types::{Slot, UserId};
 
-use super::args::Arguments;
+use super::{args::Arguments, connection::Connection, population::KEYS_PER_USER};
 use crate::credentials::tls;
 
-/// Longer than a node takes to give up.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Short, so that a failover is measured exactly.
-const BACKOFF: Duration = Duration::from_millis(2);
 /// Longer than a benchmark.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(super) struct Target {
     endpoints: Vec<Endpoint>,
+    /// The same as URLs.
+    uris: Vec<Uri>,
     tls: Tls,
-    leader_first: bool,
     issuer: Option<(Issuer, Claims)>,
+    /// The header that identifies each caller. Rate limits are per caller and user, so each key of a user is
+    /// fetched by another caller.
+    callers: Vec<String>,
+    /// With `--leader-first`: the endpoints that lead the shards.
+    leaders: Option<Mutex<BTreeMap<Slot, usize>>>,
 }
 
 impl Target {
     /// The nodes of a local cluster, or those that the command line names.
-    pub(super) fn new(arguments: &Arguments, cluster: Option<&Cluster>) -> Result<Self> {
+    pub(super) fn nodes(arguments: &Arguments, cluster: Option<&Cluster>) -> Result<Self> {
         let (endpoints, ca, key): (_, _, Option<PathBuf>) = match cluster {
             None => {
                 (arguments.endpoints.clone(), arguments.ca.clone(), arguments.token_key.clone())
@@ -39,7 +51,6 @@ impl Target {
                 cluster.issuer().map(|_| cluster.dir().join(KEY_FILE)),
             ),
         };
-        let parse = |text: &String| text.parse().with_context(|| format!("the endpoint {text:?}"));
         let claims = || Claims {
             device: None,
             issuer: arguments.token_issuer.clone(),
@@ -47,39 +58,97 @@ impl Target {
             lifetime: TOKEN_LIFETIME,
             ..Claims::new("")
         };
-        Ok(Self {
-            endpoints: endpoints.iter().map(parse).collect::<Result<_>>()?,
-            tls: tls(ca.as_deref())?,
-            leader_first: arguments.leader_first,
-            issuer: key.map(|key| anyhow::Ok((Issuer::open(&key)?, claims()))).transpose()?,
-        })
+        let issuer = key.map(|key| anyhow::Ok((Issuer::open(&key)?, claims()))).transpose()?;
+        let target = Self::new(&endpoints, tls(ca.as_deref())?, issuer)?;
+        Ok(Self { leaders: arguments.leader_first.then(Mutex::default), ..target })
     }
 
     /// One server, without TLS and tokens.
     pub(super) fn server(address: SocketAddr) -> Result<Self> {
-        let endpoints = vec![address.to_string().parse()?];
-        Ok(Self { endpoints, tls: Tls::public(), leader_first: false, issuer: None })
+        Self::new(&[address.to_string()], Tls::public(), None)
+    }
+
+    fn new(endpoints: &[String], tls: Tls, issuer: Option<(Issuer, Claims)>) -> Result<Self> {
+        let parse = |text: &String| {
+            let endpoint =
+                text.parse::<Endpoint>().with_context(|| format!("the endpoint {text:?}"));
+            let scheme = if text.contains("://") { "" } else { "http://" };
+            anyhow::Ok((endpoint?, format!("{scheme}{text}").parse::<Uri>()?))
+        };
+        let (endpoints, uris) = endpoints.iter().map(parse).collect::<Result<_>>()?;
+        let mut target = Self { endpoints, uris, tls, issuer, callers: Vec::new(), leaders: None };
+        for caller in (0..KEYS_PER_USER).map(|number| format!("bench-{number}")) {
+            target.callers.push(match target.token(&caller) {
+                Some(token) => format!("authorization: Bearer {token}"),
+                None => format!("{}: {caller}", header::CALLER),
+            });
+        }
+        Ok(target)
+    }
+
+    fn token(&self, user: &str) -> Option<String> {
+        let (issuer, claims) = self.issuer.as_ref()?;
+        Some(issuer.token(&Claims { subject: user.to_owned(), ..claims.clone() }))
     }
 
     pub(super) fn endpoints(&self) -> usize {
         self.endpoints.len()
     }
 
-    /// A client of `user` that starts with endpoint number `first`.
+    /// The configuration of the client library for `user`, which starts with endpoint number `first`.
     pub(super) fn config(&self, user: &str, first: usize) -> Result<Config> {
         let mut endpoints = self.endpoints.clone();
         endpoints.rotate_left(first % self.endpoints.len().max(1));
-        let mut config = Config::new(endpoints, user.parse()?)?;
-        config.attempt_timeout = ATTEMPT_TIMEOUT;
-        config.backoff = Backoff { first: BACKOFF, cap: BACKOFF };
-        config.leader_first = self.leader_first;
-        let Some((issuer, claims)) = &self.issuer else { return Ok(config) };
-        let claims = Claims { subject: user.to_owned(), ..claims.clone() };
-        Ok(config.with_tokens(Arc::new(issuer.token(&claims).parse::<Token>()?)))
+        let config = Config::new(endpoints, user.parse()?)?;
+        let Some(token) = self.token(user) else { return Ok(config) };
+        Ok(config.with_tokens(Arc::new(token.parse::<Token>()?)))
     }
 
-    /// The same over new connections.
-    pub(super) fn connect(&self, user: &str, first: usize) -> Result<HttpTransport> {
-        Ok(HttpTransport::with_tls(self.config(user, first)?, self.tls.clone()))
+    /// New connections of the client library.
+    pub(super) fn transport(&self) -> Result<HttpTransport> {
+        Ok(HttpTransport::with_tls(self.config("bench", 0)?, self.tls.clone()))
     }
+
+    pub(super) async fn open(&self, endpoint: usize) -> io::Result<Connection> {
+        Connection::open(Connector::with_tls(self.tls.clone()), self.uris[endpoint].clone()).await
+    }
+
+    /// Replaces `request` with the fetch of key `number` of `user`. Each has its own idempotency key.
+    pub(super) fn write_fetch(
+        &self,
+        request: &mut Vec<u8>,
+        endpoint: usize,
+        user: &UserId,
+        number: u32,
+    ) -> io::Result<()> {
+        request.clear();
+        write!(
+            request,
+            "POST {path} HTTP/1.1\r\nhost: {host}\r\n{caller}\r\n{idempotency_key}: {user}-{number}\r\n\
+             content-type: application/json\r\ncontent-length: 2\r\n\r\n{{}}",
+            path = path::user_bundles(user),
+            host = authority(&self.uris[endpoint]),
+            caller = self.callers[number as usize],
+            idempotency_key = header::IDEMPOTENCY_KEY,
+        )
+    }
+
+    /// With `--leader-first`: the endpoint that last led the shard of `user`.
+    pub(super) fn leader(&self, user: &UserId) -> Option<usize> {
+        self.leaders.as_ref()?.lock().ok()?.get(&Slot::of(user)).copied()
+    }
+
+    pub(super) fn set_leader(&self, user: &UserId, address: &str) {
+        if let Some(Ok(mut leaders)) = self.leaders.as_ref().map(Mutex::lock)
+            && let Ok(leader) = address.parse()
+            && let Some(endpoint) =
+                self.uris.iter().position(|it| authority(it) == authority(&leader))
+        {
+            leaders.insert(Slot::of(user), endpoint);
+        }
+    }
+}
+
+fn authority(uri: &Uri) -> &str {
+    uri.authority().map_or("", |authority| authority.as_str())
 }

@@ -1,0 +1,117 @@
+//! A client that fetches one-time prekeys.
+//!
+//! It retries a fetch at the next endpoint, with the same idempotency key, until it gets an answer. So a timeout
+//! never counts as a failure.
+
+use std::{io, sync::Arc, time::Duration};
+
+use anyhow::Result;
+use oncekey_api::bundle::OneTimePreKeyStatus;
+use oncekey_client::transport::{Verdict, decode};
+use oncekey_types::{OneTimePreKeyId, UserId};
+use serde::Deserialize;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    connection::{Connection, Response},
+    population::{Claim, Population},
+    target::Target,
+};
+
+/// Longer than a node takes to give up.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Short, so that a failover is measured exactly.
+const BACKOFF: Duration = Duration::from_millis(2);
+/// Time after which a fetch counts as unanswered.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The part of a response that matters here.
+#[derive(Deserialize)]
+struct Fetched {
+    bundles: [Bundle; 1],
+}
+
+#[derive(Deserialize)]
+struct Bundle {
+    one_time_prekeys: [OneTime; 1],
+}
+
+#[derive(Deserialize)]
+struct OneTime {
+    status: OneTimePreKeyStatus,
+    prekey: Option<Key>,
+}
+
+#[derive(Deserialize)]
+struct Key {
+    id: OneTimePreKeyId,
+}
+
+pub(super) struct Client {
+    target: Arc<Target>,
+    population: Arc<Population>,
+    /// The endpoint that it asks first, unless it knows the leader.
+    home: usize,
+    /// One for each endpoint.
+    connections: Vec<Option<Connection>>,
+    request: Vec<u8>,
+}
+
+impl Client {
+    /// Clients with consecutive numbers are spread over the endpoints.
+    pub(super) fn new(target: &Arc<Target>, population: &Arc<Population>, number: usize) -> Self {
+        Self {
+            target: Arc::clone(target),
+            population: Arc::clone(population),
+            home: number % target.endpoints(),
+            connections: (0..target.endpoints()).map(|_| None).collect(),
+            request: Vec::new(),
+        }
+    }
+
+    /// Fetches a key and records the result in the population's audit.
+    pub(super) async fn fetch(&mut self, claim: Claim) -> Result<Option<OneTimePreKeyId>> {
+        let user = self.population.name(claim.user)?;
+        let mut endpoint = self.target.leader(&user).unwrap_or(self.home);
+        let deadline = Instant::now() + FETCH_TIMEOUT;
+        loop {
+            self.target.write_fetch(&mut self.request, endpoint, &user, claim.number)?;
+            match timeout(ATTEMPT_TIMEOUT, self.attempt(endpoint, &user)).await {
+                Ok(Ok(Some(OneTime { prekey: Some(Key { id }), .. }))) => {
+                    self.population.receive(claim, id);
+                    return Ok(Some(id));
+                }
+                Ok(Ok(Some(OneTime { status: OneTimePreKeyStatus::Unavailable, .. }))) => {}
+                Ok(Ok(Some(_))) => break self.population.count(|audit| audit.without_key += 1),
+                Ok(Ok(None)) => break self.population.count(|audit| audit.refused += 1),
+                Ok(Err(_)) | Err(_) => self.connections[endpoint] = None,
+            }
+            if Instant::now() >= deadline {
+                break self.population.count(|audit| audit.unanswered += 1);
+            }
+            self.population.count(|audit| audit.retries += 1);
+            endpoint = (endpoint + 1) % self.connections.len();
+            sleep(BACKOFF).await;
+        }
+        Ok(None)
+    }
+
+    /// Sends the request. `None` if it is refused, an error if another attempt may succeed.
+    async fn attempt(&mut self, endpoint: usize, user: &UserId) -> io::Result<Option<OneTime>> {
+        let connection = match &mut self.connections[endpoint] {
+            Some(connection) => connection,
+            closed => closed.insert(self.target.open(endpoint).await?),
+        };
+        let Response { status, leader, body } = connection.send(&self.request).await?;
+        if let Some(leader) = leader {
+            self.target.set_leader(user, &leader);
+        }
+        match decode(status, body) {
+            Ok(Fetched { bundles: [Bundle { one_time_prekeys: [one_time] }] }) => {
+                Ok(Some(one_time))
+            }
+            Err(failure) if failure.verdict() == Verdict::Refused => Ok(None),
+            Err(failure) => Err(io::Error::other(failure)),
+        }
+    }
+}
