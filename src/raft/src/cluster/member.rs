@@ -88,7 +88,7 @@ impl Protocols {
 
 impl Default for Protocols {
     fn default() -> Self {
-        Self { newest: 1, oldest: 1 }
+        Self { newest: 2, oldest: 2 }
     }
 }
 
