@@ -7,7 +7,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use oncekey_api::bundle::OneTimePreKeyStatus;
-use oncekey_client::transport::{Verdict, decode};
+use oncekey_client::transport::{AttemptFailure, Verdict, decode};
 use oncekey_types::{OneTimePreKeyId, UserId};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,6 +17,7 @@ use super::{
     population::{Claim, Population},
     target::Target,
 };
+use crate::output;
 
 /// Longer than a node takes to give up.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -76,28 +77,47 @@ impl Client {
         let deadline = Instant::now() + FETCH_TIMEOUT;
         loop {
             self.target.write_fetch(&mut self.request, endpoint, &user, claim.number)?;
-            match timeout(ATTEMPT_TIMEOUT, self.attempt(endpoint, &user)).await {
-                Ok(Ok(Some(OneTime { prekey: Some(Key { id }), .. }))) => {
+            let attempt = timeout(ATTEMPT_TIMEOUT, self.attempt(endpoint, &user)).await;
+            let failure = match attempt.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Ok(Ok(OneTime { prekey: Some(Key { id }), .. })) => {
                     self.population.receive(claim, id);
                     return Ok(Some(id));
                 }
-                Ok(Ok(Some(OneTime { status: OneTimePreKeyStatus::Unavailable, .. }))) => {}
-                Ok(Ok(Some(_))) => break self.population.count(|audit| audit.without_key += 1),
-                Ok(Ok(None)) => break self.population.count(|audit| audit.refused += 1),
-                Ok(Err(_)) | Err(_) => self.connections[endpoint] = None,
-            }
+                Ok(Ok(OneTime { status: OneTimePreKeyStatus::Unavailable, .. })) => {
+                    "the shard has no quorum".to_owned()
+                }
+                Ok(Ok(_)) => {
+                    self.population.count(|audit| audit.without_key += 1);
+                    return Ok(None);
+                }
+                Ok(Err(failure)) if failure.verdict() == Verdict::Refused => {
+                    self.population.count(|audit| audit.refused += 1);
+                    return Ok(None);
+                }
+                Ok(Err(failure)) => failure.to_string(),
+                Err(error) => {
+                    self.connections[endpoint] = None;
+                    self.target.forget_leader(endpoint);
+                    error.to_string()
+                }
+            };
             if Instant::now() >= deadline {
-                break self.population.count(|audit| audit.unanswered += 1);
+                output::warn(format_args!("a fetch got no answer in {FETCH_TIMEOUT:?}: {failure}"));
+                self.population.count(|audit| audit.unanswered += 1);
+                return Ok(None);
             }
             self.population.count(|audit| audit.retries += 1);
             endpoint = (endpoint + 1) % self.connections.len();
             sleep(BACKOFF).await;
         }
-        Ok(None)
     }
 
-    /// Sends the request. `None` if it is refused, an error if another attempt may succeed.
-    async fn attempt(&mut self, endpoint: usize, user: &UserId) -> io::Result<Option<OneTime>> {
+    /// Sends the request. After the outer error, the connection is unusable.
+    async fn attempt(
+        &mut self,
+        endpoint: usize,
+        user: &UserId,
+    ) -> io::Result<Result<OneTime, AttemptFailure>> {
         let connection = match &mut self.connections[endpoint] {
             Some(connection) => connection,
             closed => closed.insert(self.target.open(endpoint).await?),
@@ -106,12 +126,7 @@ impl Client {
         if let Some(leader) = leader {
             self.target.set_leader(user, &leader);
         }
-        match decode(status, body) {
-            Ok(Fetched { bundles: [Bundle { one_time_prekeys: [one_time] }] }) => {
-                Ok(Some(one_time))
-            }
-            Err(failure) if failure.verdict() == Verdict::Refused => Ok(None),
-            Err(failure) => Err(io::Error::other(failure)),
-        }
+        let one_time = |Fetched { bundles: [Bundle { one_time_prekeys: [it] }] }| it;
+        Ok(decode(status, body).map(one_time))
     }
 }

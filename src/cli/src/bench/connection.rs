@@ -55,7 +55,8 @@ impl Connection {
                 str::from_utf8(header.value).ok()
             };
             let length = value(CONTENT_LENGTH.as_str()).and_then(|length| length.parse().ok());
-            let length = length.ok_or_else(|| io::Error::other("no Content-Length"))?;
+            let length =
+                length.ok_or_else(|| io::Error::other("the response has no Content-Length"))?;
             let leader = value(header::LEADER).map(str::to_owned);
             break (head.code.unwrap_or_default(), leader, start..start.saturating_add(length));
         };

@@ -147,6 +147,12 @@ impl Target {
             leaders.insert(Slot::of(user), endpoint);
         }
     }
+
+    pub(super) fn forget_leader(&self, endpoint: usize) {
+        if let Some(Ok(mut leaders)) = self.leaders.as_ref().map(Mutex::lock) {
+            leaders.retain(|_, leader| *leader != endpoint);
+        }
+    }
 }
 
 fn authority(uri: &Uri) -> &str {
