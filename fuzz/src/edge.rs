@@ -124,7 +124,7 @@ type Check = fn(&[u8]) -> Option<Command>;
 
 const UPLOADS: &[Check] = &[
     |body| {
-        fuzzing::register(&bob(), DeviceId(1), body, NOW.to_seconds()).ok().map(Command::Register)
+        fuzzing::register(&bob(), DeviceId(1), body, NOW.to_seconds()).ok().map(Box::new).map(Command::Register)
     },
     |body| {
         let identity = key::IdentityKey {

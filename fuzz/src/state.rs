@@ -56,7 +56,7 @@ fn fetch(request: &str) -> Command {
 fn batches() -> Vec<Batch> {
     let now = NOW.to_seconds();
     let register = fuzzing::register(&bob(), DeviceId(1), &examples::register(), now);
-    let register = Command::Register(register.expect("it is genuine"));
+    let register = Command::Register(register.expect("it is genuine").into());
     let gone = RemoveDevice {
         user: bob(),
         device: DeviceId(2),

@@ -104,7 +104,7 @@ mod tests {
             let user = format!("user-{id}-{number}").parse().unwrap();
             let mut register = Register::sample(user, DeviceId(1), [1, 2]);
             edit(&mut register);
-            let register = Command::Register(register);
+            let register = Command::Register(register.into());
             let time = TimestampMs(number);
             let batch =
                 Batch { time, wall: time, policy: Policy::default(), commands: vec![register] };

@@ -71,11 +71,8 @@ impl Replica {
         if self.fetches.is_multiple_of(FETCHES) {
             for place in 0..USERS {
                 let user = user_id(self.fetches + place);
-                self.apply(vec![Command::Register(Register::sample(
-                    user,
-                    DeviceId(1),
-                    1..=KEYS_PER_USER,
-                ))]);
+                let register = Register::sample(user, DeviceId(1), 1..=KEYS_PER_USER);
+                self.apply(vec![Command::Register(register.into())]);
             }
         }
         let numbers = self.fetches..self.fetches + size;
@@ -93,7 +90,7 @@ impl Replica {
         let (requests, is_leader) = (&mut self.requests, self.is_leader);
         let applied = apply_next(&records, index, &batch, requests, is_leader).unwrap();
         drop(records);
-        self.shard.commit(applied.changes.0, &[]).unwrap();
+        self.shard.commit(&applied.changes.0, &[]).unwrap();
         if self.shard.is_flush_due() {
             self.shard.flush().unwrap();
         }

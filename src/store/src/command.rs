@@ -51,14 +51,10 @@ pub struct BucketPolicy {
 }
 
 /// One write to the state machine.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "commands are rarely moved, and most of their data is on the heap"
-)]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// Register a device, or replace its registration.
-    Register(Register),
+    /// Register a device, or replace its registration. Boxed, because it would double the size of every command.
+    Register(Box<Register>),
     ReplaceSignedPreKey(ReplaceSignedPreKey),
     AddOneTimePreKeys(AddOneTimePreKeys),
     RemoveDevice(RemoveDevice),

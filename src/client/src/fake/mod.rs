@@ -321,7 +321,7 @@ impl Inner {
         let signature = wire::signature(&write.authentication_signature).unwrap();
         let owner = Address::new(&user, device);
         identity.verify_authentication_key(&owner, &key, &signature).unwrap();
-        self.write(Command::Register(command::Register {
+        self.write(Command::Register(Box::new(command::Register {
             user,
             device,
             tag: tag(write.seq, &write),
@@ -336,7 +336,7 @@ impl Inner {
             one_time_prekeys: write.one_time_prekeys,
             device_list: write.device_list.map(linked),
             epoch: write.epoch,
-        }))
+        })))
     }
 
     fn rotate(&mut self, (user, device): Owner, write: device::ReplaceSignedPreKey) -> Body {

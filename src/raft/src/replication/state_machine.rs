@@ -128,7 +128,7 @@ impl Applier {
                         self.measures.applied(&applied.outcomes, &applied.observations);
                     }
                     reply = Reply::Outcomes(applied.outcomes, None);
-                    changes.extend(applied.changes.0);
+                    changes = applied.changes.0;
                     commands = batch.commands;
                 }
                 GroupKind::Membership(published) => {
@@ -147,7 +147,7 @@ impl Applier {
         }
         self.header.applied = Some(entry.log_id);
         let header = encode_header(&self.header)?;
-        self.space.commit(changes, &header)?;
+        self.space.commit(&changes, &header)?;
         let ended = Instant::now();
         self.measures.node.apply.record_duration(ended - began);
         if let Reply::Outcomes(_, times) = &mut reply {
@@ -346,7 +346,7 @@ mod tests {
         let applied = LogId::new(LeaderId { term: 3, node_id: 1 }, 7);
         machine.applier.lock().header.applied = Some(applied);
         let header = encode_header(&machine.header()).unwrap();
-        machine.space.commit([], &header).unwrap();
+        machine.space.commit(&[], &header).unwrap();
         let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();
         assert_eq!(snapshot.meta.last_log_id, Some(applied));
         state.power_cut(0);

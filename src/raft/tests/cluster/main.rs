@@ -198,7 +198,7 @@ fn bob() -> UserId {
 }
 
 fn register() -> Command {
-    Command::Register(Register::sample(bob(), DeviceId(1), 1..=KEYS))
+    Command::Register(Register::sample(bob(), DeviceId(1), 1..=KEYS).into())
 }
 
 fn fetch(request: u32) -> Fetch {

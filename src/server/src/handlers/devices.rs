@@ -75,7 +75,7 @@ pub(crate) async fn register(
     let DevicePermission { user, device, .. } = permission;
     let (owner, now) = (user.clone(), app.now().to_seconds());
     let check = move || check::register(owner, device, digest, body, now);
-    let derive = async { app.verify(signatures, check).await.map(Command::Register) };
+    let derive = async { Ok(Command::Register(app.verify(signatures, check).await?.into())) };
     match commit(&app, &user, derive).await? {
         (route, Outcome::Registered(registered)) => {
             let pool = convert::pool(registered.pool, app.low_watermark);

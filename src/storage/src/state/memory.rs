@@ -164,7 +164,7 @@ mod tests {
     }
 
     fn commit(store: &ShardStore, number: u8) {
-        store.commit([(vec![number], Some(vec![number]))], &[number]).unwrap();
+        store.commit(&[(vec![number], Some(vec![number]))], &[number]).unwrap();
         store.flush().unwrap();
     }
 
@@ -190,7 +190,7 @@ mod tests {
         let state = MemoryState::new();
         let store = open(&state);
         commit(&store, 1);
-        store.commit([], &[2]).unwrap();
+        store.commit(&[], &[2]).unwrap();
         state.kill();
         assert_eq!(open(&state).header(), Some(vec![1]));
         state.power_cut(0);

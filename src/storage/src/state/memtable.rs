@@ -9,6 +9,8 @@ use std::sync::Arc;
 use ahash::RandomState;
 use hashbrown::{HashTable, hash_table::Entry};
 
+use super::Change;
+
 /// Flush threshold, divided equally among the open shards. The membership group counts as one, so a single shard of
 /// users gets half.
 ///
@@ -140,12 +142,10 @@ impl Memtables {
         self.active.get(key).or_else(|| self.immutable.as_ref()?.get(key))
     }
 
-    pub(super) fn insert(&mut self, key: &[u8], value: Option<&[u8]>) {
-        self.active.insert(key, value);
-        self.is_dirty = true;
-    }
-
-    pub(super) fn set_header(&mut self, header: &[u8]) {
+    pub(super) fn commit(&mut self, changes: &[Change], header: &[u8]) {
+        for (key, value) in changes {
+            self.active.insert(key, value.as_deref());
+        }
         let to = self.header.get_or_insert_default();
         to.clear();
         to.extend_from_slice(header);

@@ -65,18 +65,11 @@ impl ShardStore {
     /// writer at a time.
     ///
     /// Waits for a flush when the active memtable is full.
-    pub fn commit(
-        &self,
-        changes: impl IntoIterator<Item = Change>,
-        header: &[u8],
-    ) -> Result<(), EngineError> {
+    pub fn commit(&self, changes: &[Change], header: &[u8]) -> Result<(), EngineError> {
         if self.shard.read_unfair().memtables.is_full(self.shard.open_shards()) {
             self.flush()?;
         }
-        let mut current = self.shard.current.write();
-        let memtables = &mut current.memtables;
-        changes.into_iter().for_each(|(key, value)| memtables.insert(&key, value.as_deref()));
-        memtables.set_header(header);
+        self.shard.current.write().memtables.commit(changes, header);
         Ok(())
     }
 

@@ -75,7 +75,7 @@ fn a_range_keeps_its_bounds_and_its_limit(kind: EngineKind) {
     let test = TestState::new(kind);
     let store = test.shard(0);
     let keys = ["a", "ab", "b", "c"];
-    store.commit(keys.map(|key| put(key, "")), b"").unwrap();
+    store.commit(&keys.map(|key| put(key, "")), b"").unwrap();
     let view = store.view().unwrap();
     let range = |from: &str, to: Option<&str>, limit| {
         let records = view.range(from.as_bytes(), to.map(str::as_bytes), limit).unwrap();
@@ -90,7 +90,7 @@ fn a_range_keeps_its_bounds_and_its_limit(kind: EngineKind) {
 fn a_view_survives_the_installation_of_a_snapshot(kind: EngineKind) {
     let test = TestState::new(kind);
     let store = test.shard(0);
-    store.commit([put("old", "1")], b"h1").unwrap();
+    store.commit(&[put("old", "1")], b"h1").unwrap();
     let keys = test.raw_keys();
     let view = store.view().unwrap();
     for header in [b"h2", b"h3"] {
@@ -110,7 +110,7 @@ fn a_view_survives_the_installation_of_a_snapshot(kind: EngineKind) {
 fn an_unfinished_snapshot_leaves_nothing_behind(kind: EngineKind) {
     let mut test = TestState::new(kind);
     let store = test.shard(7);
-    store.commit([put("old", "1")], b"h1").unwrap();
+    store.commit(&[put("old", "1")], b"h1").unwrap();
     let keys = test.raw_keys();
     let mut dropped = store.stage();
     dropped.put([record("x", "2")]).unwrap();
@@ -132,12 +132,12 @@ fn a_checkpoint_is_in_a_copy_of_the_files(kind: EngineKind) {
     let mut test = TestState::new(kind);
     let store = test.shard(0);
     for n in 0..50u32 {
-        store.commit([put(&n.to_string(), "value")], &n.to_be_bytes()).unwrap();
+        store.commit(&[put(&n.to_string(), "value")], &n.to_be_bytes()).unwrap();
     }
     test.engine().checkpoint().unwrap();
     let copy = tempfile::tempdir().unwrap();
     copy_files(test.dir.path(), copy.path());
-    store.commit([put("late", "value")], b"late").unwrap();
+    store.commit(&[put("late", "value")], b"late").unwrap();
     drop(store);
     test.engine = None;
     let copied = open(copy.path(), kind).unwrap();
@@ -269,9 +269,9 @@ fn apply(test: &mut TestState, model: &mut Model, step: Step) {
                 };
             }
             *model_header = Some(vec![header]);
-            let changes =
-                changes.into_iter().map(|(key, value)| (vec![key], value.map(|value| vec![value])));
-            test.shard(shard).commit(changes, &[header]).unwrap();
+            let change = |(key, value): (u8, Option<u8>)| (vec![key], value.map(|it| vec![it]));
+            let changes: Vec<_> = changes.into_iter().map(change).collect();
+            test.shard(shard).commit(&changes, &[header]).unwrap();
         }
         Step::Flush { shard } => {
             test.shard(shard).flush().unwrap();
@@ -335,7 +335,7 @@ fn overwriting_a_record_does_not_fill_the_memtable() {
     let test = TestState::new(EngineKind::Fjall);
     let store = test.shard(0);
     for n in 0..100 {
-        store.commit([(vec![1], Some(vec![n; 1 << 20]))], &[n]).unwrap();
+        store.commit(&[(vec![1], Some(vec![n; 1 << 20]))], &[n]).unwrap();
         assert!(!store.is_flush_due());
     }
 }
@@ -346,7 +346,7 @@ fn a_reader_of_the_cache_does_not_mistake_a_record_on_disk_for_a_missing_one() {
     let store = test.shard(0);
     for n in [1, 2] {
         store.flush().unwrap();
-        store.commit([(vec![n], Some(vec![n]))], &[n]).unwrap();
+        store.commit(&[(vec![n], Some(vec![n]))], &[n]).unwrap();
     }
     let cached = |n| store.read_cached().unwrap().get(&[n]);
     assert_eq!(cached(2).unwrap(), Some(vec![2]), "it is in the memtable");
@@ -363,7 +363,7 @@ fn a_writer_waits_for_a_flush_when_the_memtable_is_full(kind: EngineKind) {
     let value = vec![7; 300 << 10];
     let mut was_due = false;
     for n in 0..100u8 {
-        store.commit([(vec![n], Some(value.clone()))], &[n]).unwrap();
+        store.commit(&[(vec![n], Some(value.clone()))], &[n]).unwrap();
         was_due |= store.is_flush_due();
     }
     assert!(was_due);

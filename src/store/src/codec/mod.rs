@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn a_truncated_or_extended_batch_is_refused() {
         let register = Register::sample(UserId::new("bob").unwrap(), DeviceId(1), 1..3);
-        let commands = vec![Command::Register(register)];
+        let commands = vec![Command::Register(register.into())];
         let batch = Batch {
             time: TimestampMs(1),
             wall: TimestampMs(1),

@@ -290,7 +290,7 @@ fn a_key_that_is_empty_or_too_long_is_malformed_in_every_field() {
         for len in too_short.into_iter().chain([PUBLIC_KEY_MAX_BYTES + 1]) {
             let mut command = Register::sample(user(), DeviceId(1), [1]);
             *field(&mut command) = ByteString(vec![1; len]);
-            let outcome = Shard::new().apply(Command::Register(command));
+            let outcome = Shard::new().apply(Command::Register(command.into()));
             assert_eq!(outcome, malformed(Malformed::Key), "field {place}, {len} bytes");
         }
     }

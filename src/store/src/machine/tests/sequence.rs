@@ -376,7 +376,7 @@ impl Run {
                     After::First => Some(RegistrationId(1)),
                 };
                 let register = self.register(*owner, *seq, keys, list.as_ref());
-                Command::Register(Register { follows, ..register })
+                Command::Register(Register { follows, ..register }.into())
             }
             Act::Replace { owner, seq, id_step } => {
                 let current = self.device(*owner).map_or(0, |device| device.signed_id());

@@ -93,7 +93,7 @@ pub(super) fn tag(seq: u64, digest: u8) -> WriteTag {
 pub(super) fn register(device: u32, seq: u64, ids: &[u32]) -> Command {
     let device = DeviceId(device);
     let first = Register::sample(user(), device, ids.iter().copied());
-    Command::Register(Register { tag: tag(seq, seq as u8), ..first })
+    Command::Register(Register { tag: tag(seq, seq as u8), ..first }.into())
 }
 
 pub(super) fn add(registration: u32, seq: u64, digest: u8, ids: &[u32]) -> Command {
