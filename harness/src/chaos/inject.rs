@@ -247,6 +247,10 @@ impl Round<'_> {
     }
 
     async fn arm(&mut self, node: NodeId, point: &str, count: u32) -> Result<()> {
+        ensure!(
+            self.has_failpoints,
+            "this fault needs a server with the feature failpoints: omit --server, or choose other --faults"
+        );
         let url = self.failpoint(node, point);
         wait::until(READY_LIMIT, &format!("node {node} to arm {point}"), async || {
             // Packets to it may be lost.
