@@ -88,7 +88,7 @@ pub(crate) struct Arguments {
     pub(super) duration_ms: u64,
     /// One-time prekeys that the nodes hold before the measurements, in total; of several numbers,
     /// everything is measured at each, from the least to the most. More are added if a run
-    /// might use them up. From two million, their size on disk is reported.
+    /// might use them up. Their size on disk is reported if there are at least two million.
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "300000",
           value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub(super) stored: Vec<u64>,

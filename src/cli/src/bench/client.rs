@@ -1,9 +1,8 @@
 //! A client that fetches one-time prekeys.
 //!
-//! It retries a fetch at the next endpoint, with the same idempotency key, until it gets an answer. So a timeout
-//! never counts as a failure.
+//! It retries a fetch at the next endpoint, with the same idempotency key, for up to [`FETCH_TIMEOUT`].
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
 use oncekey_api::bundle::OneTimePreKeyStatus;
@@ -19,32 +18,32 @@ use super::{
 };
 use crate::output;
 
-/// Longer than a node takes to give up.
+/// Longer than a node's own timeout.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Short, so that a failover is measured exactly.
+/// Short, so that it adds little to the measured time of a failover.
 const BACKOFF: Duration = Duration::from_millis(2);
 /// Time after which a fetch counts as unanswered.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The part of a response that matters here.
 #[derive(Deserialize)]
-struct Fetched {
+struct FetchResponse {
     bundles: [Bundle; 1],
 }
 
 #[derive(Deserialize)]
 struct Bundle {
-    one_time_prekeys: [OneTime; 1],
+    one_time_prekeys: [OneTimeResult; 1],
 }
 
 #[derive(Deserialize)]
-struct OneTime {
+struct OneTimeResult {
     status: OneTimePreKeyStatus,
-    prekey: Option<Key>,
+    prekey: Option<PreKey>,
 }
 
 #[derive(Deserialize)]
-struct Key {
+struct PreKey {
     id: OneTimePreKeyId,
 }
 
@@ -52,8 +51,8 @@ pub(super) struct Client {
     target: Arc<Target>,
     population: Arc<Population>,
     /// The endpoint that it asks first, unless it knows the leader.
-    home: usize,
-    /// One for each endpoint.
+    default_endpoint: usize,
+    /// Indexed by endpoint; opened on first use.
     connections: Vec<Option<Connection>>,
     request: Vec<u8>,
 }
@@ -64,8 +63,8 @@ impl Client {
         Self {
             target: Arc::clone(target),
             population: Arc::clone(population),
-            home: number % target.endpoints(),
-            connections: (0..target.endpoints()).map(|_| None).collect(),
+            default_endpoint: number % target.endpoint_count(),
+            connections: (0..target.endpoint_count()).map(|_| None).collect(),
             request: Vec::new(),
         }
     }
@@ -73,36 +72,37 @@ impl Client {
     /// Fetches a key and records the result in the population's audit.
     pub(super) async fn fetch(&mut self, claim: Claim) -> Result<Option<OneTimePreKeyId>> {
         let user = self.population.name(claim.user)?;
-        let mut endpoint = self.target.leader(&user).unwrap_or(self.home);
+        let mut endpoint = self.target.leader(&user).unwrap_or(self.default_endpoint);
         let deadline = Instant::now() + FETCH_TIMEOUT;
         loop {
             self.target.write_fetch(&mut self.request, endpoint, &user, claim.number)?;
             let attempt = timeout(ATTEMPT_TIMEOUT, self.attempt(endpoint, &user)).await;
-            let failure = match attempt.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                Ok(Ok(OneTime { prekey: Some(Key { id }), .. })) => {
+            let reason = match attempt.unwrap_or(Err(AttemptFailure::Timeout)) {
+                Ok(OneTimeResult { prekey: Some(PreKey { id }), .. }) => {
                     self.population.receive(claim, id);
                     return Ok(Some(id));
                 }
-                Ok(Ok(OneTime { status: OneTimePreKeyStatus::Unavailable, .. })) => {
+                Ok(OneTimeResult { status: OneTimePreKeyStatus::Unavailable, .. }) => {
                     "the shard has no quorum".to_owned()
                 }
-                Ok(Ok(_)) => {
+                Ok(_) => {
                     self.population.count(|audit| audit.without_key += 1);
                     return Ok(None);
                 }
-                Ok(Err(failure)) if failure.verdict() == Verdict::Refused => {
+                Err(failure) if failure.verdict() == Verdict::Refused => {
                     self.population.count(|audit| audit.refused += 1);
                     return Ok(None);
                 }
-                Ok(Err(failure)) => failure.to_string(),
-                Err(error) => {
-                    self.connections[endpoint] = None;
-                    self.target.forget_leader(endpoint);
-                    error.to_string()
+                Err(failure) => {
+                    if !matches!(failure, AttemptFailure::Problem(_) | AttemptFailure::Status(_)) {
+                        self.connections[endpoint] = None;
+                        self.target.forget_leader(endpoint);
+                    }
+                    failure.to_string()
                 }
             };
             if Instant::now() >= deadline {
-                output::warn(format_args!("a fetch got no answer in {FETCH_TIMEOUT:?}: {failure}"));
+                output::warn(format_args!("a fetch got no answer in {FETCH_TIMEOUT:?}: {reason}"));
                 self.population.count(|audit| audit.unanswered += 1);
                 return Ok(None);
             }
@@ -112,12 +112,11 @@ impl Client {
         }
     }
 
-    /// Sends the request. After the outer error, the connection is unusable.
     async fn attempt(
         &mut self,
         endpoint: usize,
         user: &UserId,
-    ) -> io::Result<Result<OneTime, AttemptFailure>> {
+    ) -> Result<OneTimeResult, AttemptFailure> {
         let connection = match &mut self.connections[endpoint] {
             Some(connection) => connection,
             closed => closed.insert(self.target.open(endpoint).await?),
@@ -126,7 +125,8 @@ impl Client {
         if let Some(leader) = leader {
             self.target.set_leader(user, &leader);
         }
-        let one_time = |Fetched { bundles: [Bundle { one_time_prekeys: [it] }] }| it;
-        Ok(decode(status, body).map(one_time))
+        let FetchResponse { bundles: [bundle] } = decode(status, body)?;
+        let [result] = bundle.one_time_prekeys;
+        Ok(result)
     }
 }

@@ -1,13 +1,15 @@
-//! A connection that sends prepared HTTP/1.1 requests.
+//! A minimal HTTP/1.1 client.
 //!
-//! The clients of a benchmark often share the machine with the nodes. With the client library, they would take a
-//! third of its CPU time.
+//! A benchmark often shares a machine with the nodes, and the client library would use a third of that machine's CPU.
 
-use std::io;
+use std::ops::Range;
 
 use hyper::{Uri, header::CONTENT_LENGTH};
 use oncekey_api::header;
-use oncekey_client::http::{Connector, NodeConnection};
+use oncekey_client::{
+    http::{Connector, NodeConnection},
+    transport::AttemptFailure,
+};
 use oncekey_types::limits::REPLY_MAX_BYTES;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tower_service::Service as _;
@@ -30,8 +32,12 @@ pub(super) struct Response<'a> {
 }
 
 impl Connection {
-    pub(super) async fn open(mut connector: Connector, endpoint: Uri) -> io::Result<Self> {
-        Ok(Self::new(connector.call(endpoint).await.map_err(io::Error::other)?.into_inner()))
+    pub(super) async fn open(
+        mut connector: Connector,
+        endpoint: Uri,
+    ) -> Result<Self, AttemptFailure> {
+        let stream = connector.call(endpoint).await.map_err(|_| AttemptFailure::Connect)?;
+        Ok(Self::new(stream.into_inner()))
     }
 
     fn new(stream: Box<dyn NodeConnection>) -> Self {
@@ -40,40 +46,57 @@ impl Connection {
 
     /// Sends `request` and reads the response, which must have a `Content-Length`. Drop the connection after an
     /// error.
-    pub(super) async fn send(&mut self, request: &[u8]) -> io::Result<Response<'_>> {
-        self.stream.write_all(request).await?;
-        self.stream.flush().await?;
+    pub(super) async fn send(&mut self, request: &[u8]) -> Result<Response<'_>, AttemptFailure> {
+        self.stream.write_all(request).await.map_err(|_| AttemptFailure::Lost)?;
+        self.stream.flush().await.map_err(|_| AttemptFailure::Lost)?;
         self.received.clear();
-        let (status, leader, body) = loop {
+        let Head { status, leader, body_range } = loop {
             self.read().await?;
-            let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-            let mut head = httparse::Response::new(&mut headers);
-            let parsed = head.parse(&self.received).map_err(io::Error::other)?;
-            let httparse::Status::Complete(start) = parsed else { continue };
-            let value = |name: &str| {
-                let header = head.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name))?;
-                str::from_utf8(header.value).ok()
-            };
-            let length = value(CONTENT_LENGTH.as_str()).and_then(|length| length.parse().ok());
-            let length =
-                length.ok_or_else(|| io::Error::other("the response has no Content-Length"))?;
-            let leader = value(header::LEADER).map(str::to_owned);
-            break (head.code.unwrap_or_default(), leader, start..start.saturating_add(length));
+            if let Some(head) = Head::parse(&self.received)? {
+                break head;
+            }
         };
-        while self.received.len() < body.end {
+        while self.received.len() < body_range.end {
             self.read().await?;
         }
-        Ok(Response { status, leader, body: &self.received[body] })
+        Ok(Response { status, leader, body: &self.received[body_range] })
     }
 
-    async fn read(&mut self) -> io::Result<()> {
+    async fn read(&mut self) -> Result<(), AttemptFailure> {
         if self.received.len() > REPLY_MAX_BYTES {
-            return Err(io::Error::other("the response is too large"));
+            return Err(AttemptFailure::ReplyTooLarge);
         }
-        match self.stream.read_buf(&mut self.received).await? {
-            0 => Err(io::ErrorKind::UnexpectedEof.into()),
-            _ => Ok(()),
+        match self.stream.read_buf(&mut self.received).await {
+            Ok(0) | Err(_) => Err(AttemptFailure::Lost),
+            Ok(_) => Ok(()),
         }
+    }
+}
+
+struct Head {
+    status: u16,
+    leader: Option<String>,
+    body_range: Range<usize>,
+}
+
+impl Head {
+    /// `None` if the head is incomplete.
+    fn parse(bytes: &[u8]) -> Result<Option<Self>, AttemptFailure> {
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut response = httparse::Response::new(&mut headers);
+        let parsed = response.parse(bytes).map_err(|_| AttemptFailure::ReplyMalformed)?;
+        let httparse::Status::Complete(head_bytes) = parsed else { return Ok(None) };
+        let value = |name: &str| {
+            let header = response.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name))?;
+            str::from_utf8(header.value).ok()
+        };
+        let body_bytes = value(CONTENT_LENGTH.as_str()).and_then(|length| length.parse().ok());
+        let body_bytes = body_bytes.ok_or(AttemptFailure::ReplyMalformed)?;
+        Ok(Some(Self {
+            status: response.code.unwrap_or_default(),
+            leader: value(header::LEADER).map(str::to_owned),
+            body_range: head_bytes..head_bytes.saturating_add(body_bytes),
+        }))
     }
 }
 
@@ -96,7 +119,6 @@ mod tests {
             let wanted = Response { status: 200, leader: Some("a:1".into()), body: b"hello" };
             assert_eq!(connection.send(b"?").await.unwrap(), wanted);
         }
-        let error = connection.send(b"?").await.unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(connection.send(b"?").await, Err(AttemptFailure::Lost));
     }
 }

@@ -89,7 +89,7 @@ async fn bench(arguments: &Arguments) -> Result<Report> {
     let cluster = if arguments.local { Some(start_nodes(arguments).await?) } else { None };
     let sync_ms = cluster.as_ref().map(|cluster| sync_ms(cluster.dir(), NODES)).transpose()?;
     let mut bench = Bench {
-        target: Arc::new(Target::nodes(arguments, cluster.as_ref())?),
+        target: Arc::new(Target::for_cluster(arguments, cluster.as_ref())?),
         cluster,
         population: Arc::new(Population::new(0, arguments.pool)),
         fastest: RATE_ASSUMED / RATE_MARGIN,
@@ -272,7 +272,9 @@ impl Bench {
         let visited = self.population.visited();
         let progress = Progress::new("checking users", visited.len());
         let mut tasks = JoinSet::new();
-        for (number, part) in visited.chunks(visited.len() / AUDIT_CLIENTS + 1).enumerate() {
+        for (number, part) in
+            visited.chunks(visited.len().div_ceil(AUDIT_CLIENTS).max(1)).enumerate()
+        {
             let mut client = Client::new(&self.target, &self.population, number);
             let (part, population) = (part.to_vec(), Arc::clone(&self.population));
             let progress = progress.clone();
@@ -333,7 +335,7 @@ async fn measure_rival(rival: Rival, keys: u64, plan: Plan) -> Result<Figures> {
     #[cfg(not(feature = "rivals"))]
     let port = 0;
     let server = Server::start(rival, port).await?;
-    let target = Arc::new(Target::server(server.address)?);
+    let target = Arc::new(Target::for_server(server.address)?);
     let population = Arc::new(Population::new(users, POOL_KEYS));
     // That of a store is not known.
     let cpu = || if is_no_op { cpu_time(server.id()?) } else { None };

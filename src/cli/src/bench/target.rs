@@ -12,7 +12,10 @@ use std::{
 use anyhow::{Context, Result};
 use hyper::Uri;
 use oncekey_api::{header, path};
-use oncekey_client::http::{Config, Connector, Endpoint, HttpTransport, Tls, Token};
+use oncekey_client::{
+    http::{Config, Connector, Endpoint, HttpTransport, Tls, Token},
+    transport::AttemptFailure,
+};
 use oncekey_local::{
     Certs, Cluster,
     issuer::{Claims, Issuer, KEY_FILE},
@@ -27,20 +30,19 @@ const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(super) struct Target {
     endpoints: Vec<Endpoint>,
-    /// The same as URLs.
+    /// The same endpoints, parsed for [`Connection`].
     uris: Vec<Uri>,
     tls: Tls,
     issuer: Option<(Issuer, Claims)>,
-    /// The header that identifies each caller. Rate limits are per caller and user, so each key of a user is
-    /// fetched by another caller.
-    callers: Vec<String>,
-    /// With `--leader-first`: the endpoints that lead the shards.
+    /// Rate limits are per caller and user, so each fetch from a user has a different caller.
+    caller_headers: Vec<String>,
+    /// With `--leader-first`: the last known leader of each slot, as an index into `endpoints`.
     leaders: Option<Mutex<BTreeMap<Slot, usize>>>,
 }
 
 impl Target {
     /// The nodes of a local cluster, or those that the command line names.
-    pub(super) fn nodes(arguments: &Arguments, cluster: Option<&Cluster>) -> Result<Self> {
+    pub(super) fn for_cluster(arguments: &Arguments, cluster: Option<&Cluster>) -> Result<Self> {
         let (endpoints, ca, key): (_, _, Option<PathBuf>) = match cluster {
             None => {
                 (arguments.endpoints.clone(), arguments.ca.clone(), arguments.token_key.clone())
@@ -64,21 +66,22 @@ impl Target {
     }
 
     /// One server, without TLS and tokens.
-    pub(super) fn server(address: SocketAddr) -> Result<Self> {
+    pub(super) fn for_server(address: SocketAddr) -> Result<Self> {
         Self::new(&[address.to_string()], Tls::public(), None)
     }
 
     fn new(endpoints: &[String], tls: Tls, issuer: Option<(Issuer, Claims)>) -> Result<Self> {
         let parse = |text: &String| {
             let endpoint =
-                text.parse::<Endpoint>().with_context(|| format!("the endpoint {text:?}"));
+                text.parse::<Endpoint>().with_context(|| format!("invalid endpoint {text:?}"));
             let scheme = if text.contains("://") { "" } else { "http://" };
             anyhow::Ok((endpoint?, format!("{scheme}{text}").parse::<Uri>()?))
         };
         let (endpoints, uris) = endpoints.iter().map(parse).collect::<Result<_>>()?;
-        let mut target = Self { endpoints, uris, tls, issuer, callers: Vec::new(), leaders: None };
+        let mut target =
+            Self { endpoints, uris, tls, issuer, caller_headers: Vec::new(), leaders: None };
         for caller in (0..KEYS_PER_USER).map(|number| format!("bench-{number}")) {
-            target.callers.push(match target.token(&caller) {
+            target.caller_headers.push(match target.token(&caller) {
                 Some(token) => format!("authorization: Bearer {token}"),
                 None => format!("{}: {caller}", header::CALLER),
             });
@@ -91,7 +94,7 @@ impl Target {
         Some(issuer.token(&Claims { subject: user.to_owned(), ..claims.clone() }))
     }
 
-    pub(super) fn endpoints(&self) -> usize {
+    pub(super) fn endpoint_count(&self) -> usize {
         self.endpoints.len()
     }
 
@@ -104,16 +107,16 @@ impl Target {
         Ok(config.with_tokens(Arc::new(token.parse::<Token>()?)))
     }
 
-    /// New connections of the client library.
+    /// A transport of the client library, with its own connection pool.
     pub(super) fn transport(&self) -> Result<HttpTransport> {
         Ok(HttpTransport::with_tls(self.config("bench", 0)?, self.tls.clone()))
     }
 
-    pub(super) async fn open(&self, endpoint: usize) -> io::Result<Connection> {
+    pub(super) async fn open(&self, endpoint: usize) -> Result<Connection, AttemptFailure> {
         Connection::open(Connector::with_tls(self.tls.clone()), self.uris[endpoint].clone()).await
     }
 
-    /// Replaces `request` with the fetch of key `number` of `user`. Each has its own idempotency key.
+    /// Writes the request for fetch `number` from `user`. Its retries get the same idempotency key.
     pub(super) fn write_fetch(
         &self,
         request: &mut Vec<u8>,
@@ -128,7 +131,7 @@ impl Target {
              content-type: application/json\r\ncontent-length: 2\r\n\r\n{{}}",
             path = path::user_bundles(user),
             host = authority(&self.uris[endpoint]),
-            caller = self.callers[number as usize],
+            caller = self.caller_headers[number as usize],
             idempotency_key = header::IDEMPOTENCY_KEY,
         )
     }

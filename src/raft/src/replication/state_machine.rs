@@ -83,7 +83,7 @@ impl Applier {
         }
         match &self.kind {
             GroupKind::Shard(watchers, _, clock) => {
-                // A view bypasses the cache, which these records would fill.
+                // Through a view, so that this scan does not pollute the record cache.
                 self.requests = RequestIndex::of(&Records(&self.space.view()?))?;
                 clock.observe(query::log_time(&Records(&self.space.read()))?.0);
                 watchers.wake_all();

@@ -11,8 +11,8 @@ use hashbrown::{HashTable, hash_table::Entry};
 
 use super::Change;
 
-/// Flush threshold, divided equally among the open shards. The membership group counts as one, so a single shard of
-/// users gets half.
+/// Flush threshold, divided equally among the open shards. The membership group counts as one, so a single data
+/// shard gets half.
 ///
 /// It is random, so that the replicas of a shard do not all flush at the same entry: the others are a quorum while
 /// one disk is busy.
@@ -20,7 +20,7 @@ const FLUSH_BYTES: Range<usize> = (32 << 20)..(48 << 20);
 /// Size at which commits wait for a flush, divided in the same way.
 const WRITE_STALL_BYTES: usize = 64 << 20;
 /// With more shards than this, their memtables get no smaller.
-const SHARES_MAX: usize = 10;
+const DIVISOR_MAX: usize = 10;
 
 /// Writes and deletes that are not flushed yet.
 ///
@@ -153,12 +153,12 @@ impl Memtables {
     }
 
     pub(super) fn is_flush_due(&self, open_shards: usize) -> bool {
-        self.active.bytes() * open_shards.min(SHARES_MAX) >= self.flush_bytes
+        self.active.bytes() * open_shards.min(DIVISOR_MAX) >= self.flush_bytes
     }
 
     /// Whether commits must wait for a flush.
     pub(super) fn is_full(&self, open_shards: usize) -> bool {
-        self.active.bytes() * open_shards.min(SHARES_MAX) >= WRITE_STALL_BYTES
+        self.active.bytes() * open_shards.min(DIVISOR_MAX) >= WRITE_STALL_BYTES
     }
 
     /// Whether a flush is in progress or has failed.

@@ -82,7 +82,7 @@ impl<S: StateRead> Machine<'_, S> {
 
         // From here on the command is accepted.
         if let Some(tokens) = tokens {
-            self.take(&command.user, &mut account, &tokens)?;
+            self.take_tokens(&command.user, &mut account, &tokens)?;
             self.records.write(&key, &account)?;
         }
         for Issued { device, one_time_prekeys, .. } in &issued {

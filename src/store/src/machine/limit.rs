@@ -101,8 +101,8 @@ impl<S: StateRead> Machine<'_, S> {
         take(account.lists_full_at, LIST_REFILL_MS, capacity_ms, self.now())
     }
 
-    /// Takes the tokens. The caller writes the account.
-    pub(super) fn take(
+    /// Takes the tokens. Does not write the account.
+    pub(super) fn take_tokens(
         &mut self,
         user: &UserId,
         account: &mut Account,

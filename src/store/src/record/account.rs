@@ -40,7 +40,7 @@ pub(crate) struct Account {
     pub(crate) lists_full_at: TimestampMs,
     /// The log time at which the user's own bucket is full again.
     pub(crate) full_at: TimestampMs,
-    /// The buckets of the last few callers.
+    /// The callers' buckets that have not moved to the overflow record yet.
     #[serde(with = "oncekey_types::octets")]
     pub(crate) callers: CallerBuckets,
     /// The log time at which all buckets in the overflow record are full again; `None` without that record.

@@ -1,6 +1,6 @@
 //! The token buckets of the callers of one user. A caller without a bucket has a full one.
 //!
-//! Every fetch rewrites the account, so it holds only the buckets of the last few callers. The others are in an
+//! Every fetch rewrites the account. To keep it small, new buckets collect there and move in batches to an
 //! overflow record, which most users never need. If a caller is in both, the bucket in the account takes precedence.
 
 use oncekey_types::{TimestampMs, UserId};

@@ -79,7 +79,7 @@ impl CompactionFilter for Filter {
         self.unsynced_bytes += item.key().len() + item.value()?.len();
         if self.unsynced_bytes >= BYTES_PER_SYNC {
             self.unsynced_bytes = 0;
-            // Fails the compaction: the kernel may not report the error again when fjall syncs.
+            // An error must fail the compaction: the kernel may report a failed sync only once.
             self.sync()?;
         }
         Ok(Verdict::Keep)
