@@ -29,7 +29,8 @@ Examples:
   oncekey bench --endpoints https://10.0.0.1:8080,https://10.0.0.2:8080 --ca ca.pem \\
     --token-key issuer/issuer.jwk")]
 pub(crate) struct Arguments {
-    /// The nodes, by the URLs that serve clients; the clients are spread over all of them.
+    /// The nodes, by the URLs that serve clients; the clients are spread over all of them. Nodes on other
+    /// machines must list the address of this one in http.exempt_addresses.
     #[arg(
         long,
         value_name = "URL,…",

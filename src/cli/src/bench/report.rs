@@ -116,7 +116,7 @@ impl fmt::Display for Report {
             writeln!(f, "\nThis is a debug build; the figures mean nothing.")?;
         }
         let head = ["server", "clients", "stored", "keys/s", "min..max", "p50 ms", "p99 ms"];
-        let more = ["p99.9 ms", "server CPU s/1k", "client CPU s/1k", "Oncekey over it"];
+        let more = ["p99.9 ms", "server CPU µs/key", "client CPU µs/key", "Oncekey / server"];
         let mut table = Table::new(&[&head[..], &more].concat());
         let optional = |value: Option<f64>, digits: usize| {
             value.map_or_else(|| "-".to_owned(), |value| format!("{value:.digits$}"))
@@ -135,8 +135,8 @@ impl fmt::Display for Report {
                 format!("{p50_ms:.2}"),
                 format!("{p99_ms:.2}"),
                 format!("{p999_ms:.2}"),
-                optional(step.median.server_cpu_s, 3),
-                optional(step.median.client_cpu_s, 3),
+                optional(step.median.server_cpu_s.map(|per_1000| per_1000 * 1e3), 0),
+                optional(step.median.client_cpu_s.map(|per_1000| per_1000 * 1e3), 0),
                 optional(step.oncekey_over_it, 2),
             ]);
         }

@@ -5,7 +5,7 @@ use std::{
     io::{self, Write as _},
     net::SocketAddr,
     path::PathBuf,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Once},
     time::Duration,
 };
 
@@ -23,7 +23,7 @@ use oncekey_local::{
 use oncekey_types::{Slot, UserId};
 
 use super::{args::Arguments, connection::Connection, population::KEYS_PER_USER};
-use crate::credentials::tls;
+use crate::{credentials::tls, output};
 
 /// Longer than a benchmark.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -32,6 +32,8 @@ pub(super) struct Target {
     endpoints: Vec<Endpoint>,
     /// The same endpoints, parsed for [`Connection`].
     uris: Vec<Uri>,
+    /// One for each endpoint.
+    unreachable_warnings: Vec<Once>,
     tls: Tls,
     issuer: Option<(Issuer, Claims)>,
     /// Rate limits are per caller and user, so each fetch from a user has a different caller.
@@ -77,9 +79,17 @@ impl Target {
             let scheme = if text.contains("://") { "" } else { "http://" };
             anyhow::Ok((endpoint?, format!("{scheme}{text}").parse::<Uri>()?))
         };
+        let unreachable_warnings = endpoints.iter().map(|_| Once::new()).collect();
         let (endpoints, uris) = endpoints.iter().map(parse).collect::<Result<_>>()?;
-        let mut target =
-            Self { endpoints, uris, tls, issuer, caller_headers: Vec::new(), leaders: None };
+        let mut target = Self {
+            endpoints,
+            uris,
+            unreachable_warnings,
+            tls,
+            issuer,
+            caller_headers: Vec::new(),
+            leaders: None,
+        };
         for caller in (0..KEYS_PER_USER).map(|number| format!("bench-{number}")) {
             target.caller_headers.push(match target.token(&caller) {
                 Some(token) => format!("authorization: Bearer {token}"),
@@ -113,7 +123,15 @@ impl Target {
     }
 
     pub(super) async fn open(&self, endpoint: usize) -> Result<Connection, AttemptFailure> {
-        Connection::open(Connector::with_tls(self.tls.clone()), self.uris[endpoint].clone()).await
+        let (connector, uri) = (Connector::with_tls(self.tls.clone()), self.uris[endpoint].clone());
+        Connection::open(connector, uri).await.inspect_err(|_| {
+            self.unreachable_warnings[endpoint].call_once(|| {
+                let endpoint = &self.endpoints[endpoint];
+                output::warn(format_args!(
+                    "cannot connect to {endpoint}; trying the other endpoints"
+                ));
+            });
+        })
     }
 
     /// Writes the request for fetch `number` from `user`. Its retries get the same idempotency key.
