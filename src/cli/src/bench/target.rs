@@ -1,4 +1,4 @@
-//! Where a benchmark sends its requests, and as whom.
+//! The endpoints and credentials of a benchmark.
 
 use std::{
     collections::BTreeMap,
