@@ -22,6 +22,8 @@ use crate::failpoint;
 
 /// Every batch leaves this space in its segment for the seal.
 const SEAL_BYTES: u64 = BATCH_HEADER_BYTES as u64;
+/// Size of a page on most systems.
+const PAGE_BYTES: u64 = 4096;
 
 pub(super) struct Committer {
     pub(super) disk: Arc<dyn Disk>,
@@ -195,7 +197,9 @@ impl Committer {
             // Not below `end`, even if the capacity in the header is wrong.
             allocated = (end + self.options.preallocate_bytes).min(self.active.capacity).max(end);
         }
-        let written = if allocated > self.active.allocated { allocated } else { end };
+        // Pads to a page boundary: the kernel first reads an uncached page that is only partly written.
+        let page_end = end.next_multiple_of(PAGE_BYTES).min(allocated);
+        let written = if allocated > self.active.allocated { allocated } else { page_end };
         self.buffer.resize(to_usize(written - self.active.position), 0);
         let start = Instant::now();
         self.active
