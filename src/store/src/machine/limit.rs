@@ -18,9 +18,9 @@ use crate::{
     command::{BucketPolicy, Fetch},
     digest,
     record::{
-        Kind,
+        CorruptRecord, Kind, Value as _,
         account::Account,
-        callers::{CallerBucket, CallerBuckets, CallerOverflow, CallerOverflowKey},
+        callers::{CallerBucket, CallerOverflow, CallerOverflowKey},
         pool::Cursor,
     },
     state::StateRead,
@@ -62,7 +62,10 @@ impl<S: StateRead> Machine<'_, S> {
             let caller = digest::caller(&request.caller);
             let bucket = match account.callers.find(caller) {
                 Some(bucket) => Some(bucket),
-                None => self.read_overflow(&request.user, account)?.find(caller),
+                None => {
+                    let find = |bytes: &[u8]| CallerOverflow::find(bytes, caller);
+                    self.read_overflow(&request.user, account, find)?
+                }
             };
             let full_at = bucket.map_or(now, |bucket| bucket.full_at);
             let Some(full_at) = take_token(full_at, policy.per_caller, now) else {
@@ -73,17 +76,18 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(Some(tokens))
     }
 
-    /// The buckets in the user's overflow record; none if all of them are full.
-    fn read_overflow(
+    /// Decodes the user's overflow record with `decode`; the default if all its buckets are full.
+    fn read_overflow<T: Default>(
         &mut self,
         user: &UserId,
         account: &Account,
-    ) -> Result<CallerBuckets, ApplyFault> {
+        decode: impl FnOnce(&[u8]) -> Result<T, CorruptRecord>,
+    ) -> Result<T, ApplyFault> {
         if account.overflow_full_at.is_none_or(|at| at <= self.now()) {
-            return Ok(CallerBuckets::default());
+            return Ok(T::default());
         }
-        let overflow = self.records.read(&CallerOverflowKey(user))?;
-        Ok(overflow.ok_or_else(|| missing(Kind::CallerOverflow))?.0)
+        let overflow = self.records.read_with(&CallerOverflowKey(user), decode)?;
+        Ok(overflow.ok_or_else(|| missing(Kind::CallerOverflow))?)
     }
 
     /// When the bucket of a pool is full again after one key more; `None` when it has too few tokens.
@@ -126,7 +130,7 @@ impl<S: StateRead> Machine<'_, S> {
 
     /// Moves all callers' buckets from the account to the overflow record.
     fn move_to_overflow(&mut self, user: &UserId, account: &mut Account) -> Result<(), ApplyFault> {
-        let mut overflow = self.read_overflow(user, account)?;
+        let mut overflow = self.read_overflow(user, account, CallerOverflow::from_bytes)?.0;
         for bucket in mem::take(&mut account.callers).iter() {
             overflow.put(bucket, self.now());
         }

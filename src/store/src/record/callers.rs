@@ -6,7 +6,7 @@
 use oncekey_types::{TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
 
-use super::{BincodeValue, Key, KeyWriter, Kind};
+use super::{BincodeValue, CorruptRecord, Key, KeyWriter, Kind, corrupt, first_fields};
 
 /// A short hash of a caller. Callers with the same tag share a bucket, which is very unlikely among
 /// the few callers of one user.
@@ -99,6 +99,19 @@ impl Key for CallerOverflowKey<'_> {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CallerOverflow(#[serde(with = "oncekey_types::octets")] pub(crate) CallerBuckets);
+
+impl CallerOverflow {
+    /// The bucket of `caller` in an encoded record. Searches without copying the record.
+    pub(crate) fn find(
+        bytes: &[u8],
+        caller: CallerTag,
+    ) -> Result<Option<CallerBucket>, CorruptRecord> {
+        let (buckets, []) = first_fields::<Self, &[u8]>(bytes)?.as_chunks() else {
+            return Err(corrupt(Kind::CallerOverflow, "value", "has an incomplete bucket"));
+        };
+        Ok(buckets.iter().map(CallerBucket::decode).find(|bucket| bucket.caller == caller))
+    }
+}
 
 impl BincodeValue for CallerOverflow {
     const KIND: Kind = Kind::CallerOverflow;
