@@ -23,9 +23,9 @@ points! {
     BEFORE_LOG_SYNC = "before_log_sync",
     /// After a batch of the log is synced, before it is acknowledged.
     BEFORE_LOG_ACK = "before_log_ack",
-    /// Before a committed entry is applied.
+    /// Before committed entries are applied.
     BEFORE_APPLY = "before_apply",
-    /// After an entry is applied, before its outcomes are returned.
+    /// After entries are applied, before their outcomes are returned.
     BEFORE_OUTCOME = "before_outcome",
     /// After an outcome reached the node that received the request, before it replies to the client.
     BEFORE_REPLY = "before_reply",

@@ -1,13 +1,21 @@
 //! Work that blocks a thread.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, mpsc},
+    thread,
+    time::Duration,
+};
 
-use tokio::task::{JoinError, JoinHandle, spawn_blocking};
+use tokio::{
+    sync::oneshot,
+    task::{JoinError, JoinHandle, spawn_blocking},
+};
 
 /// Where work runs that waits for a disk or takes long.
 #[derive(Clone)]
 pub enum Blocking {
-    /// On threads for blocking work: the log has its own, the rest use tokio's.
+    /// On threads for blocking work: the log and each state machine have their own, the rest use tokio's.
     Threads,
     /// On the calling thread, after a pause that the function returns. For simulations: the pause
     /// is the time that the disk takes, and every run does everything in the same order.
@@ -57,5 +65,55 @@ impl Blocking {
                 })
             }
         }
+    }
+}
+
+/// Like [`Blocking`], but always on the same thread, whose CPU and allocator caches stay warm; tokio's pool rotates
+/// its threads. The thread ends when this is dropped. Nothing waits for that, so its work must be safe to interrupt.
+pub(crate) enum DedicatedThread {
+    Thread(mpsc::Sender<Box<dyn FnOnce() + Send>>),
+    Inline(Blocking),
+}
+
+impl DedicatedThread {
+    /// Fails when the system cannot start a thread.
+    pub(crate) fn start(blocking: &Blocking, name: String) -> io::Result<Self> {
+        if let Blocking::Inline(_) = blocking {
+            return Ok(Self::Inline(blocking.clone()));
+        }
+        let (queue, jobs) = mpsc::channel::<Box<dyn FnOnce() + Send>>();
+        thread::Builder::new().name(name).spawn(move || jobs.into_iter().for_each(|job| job()))?;
+        Ok(Self::Thread(queue))
+    }
+
+    /// Runs `work` and waits for its result. Fails when this or earlier work panicked.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
+        match self {
+            Self::Thread(queue) => {
+                let (sender, result) = oneshot::channel();
+                // If the thread has ended, this drops `sender`.
+                drop(queue.send(Box::new(move || drop(sender.send(work())))));
+                result.await.map_err(|_| io::Error::other("its thread has panicked"))
+            }
+            Self::Inline(blocking) => blocking.run(work).await.map_err(io::Error::other),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn work_stays_on_one_thread_and_a_panic_is_reported() {
+        let dedicated = DedicatedThread::start(&Blocking::Threads, "test".to_owned()).unwrap();
+        let id = || thread::current().id();
+        assert_eq!(dedicated.run(id).await.unwrap(), dedicated.run(id).await.unwrap());
+        assert_ne!(dedicated.run(id).await.unwrap(), id());
+        dedicated.run::<()>(|| panic!("on purpose")).await.unwrap_err();
+        dedicated.run(id).await.unwrap_err();
     }
 }

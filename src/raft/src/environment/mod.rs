@@ -3,7 +3,7 @@
 //! A simulation replaces the whole [`Environment`]. Timers are tokio's, and randomness is the
 //! operating system's.
 
-mod blocking;
+pub(crate) mod blocking;
 mod clock;
 pub(crate) mod cluster_clock;
 pub(crate) mod fault;

@@ -7,7 +7,7 @@
 //! purged ahead of the disk. A fault of the engine or a damaged record ends the node and never
 //! becomes an outcome.
 
-use std::{io, sync::Arc};
+use std::{io, mem, sync::Arc};
 
 use futures_util::{Stream, TryStreamExt};
 use oncekey_storage::{failpoint, state::ShardStore};
@@ -15,7 +15,7 @@ use oncekey_store::{RequestIndex, codec::entry, command::Command, query};
 use oncekey_types::LogIndex;
 use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder,
-    storage::{EntryResponder, RaftStateMachine, Snapshot},
+    storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot},
 };
 use parking_lot::Mutex;
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
@@ -24,6 +24,7 @@ use crate::{
     cluster::state::{self, State},
     environment::{
         Blocking,
+        blocking::DedicatedThread,
         fault::{BoxError, FaultSink},
     },
     replication::{
@@ -37,6 +38,10 @@ use crate::{
         watchers::Watchers,
     },
 };
+
+/// Approximate maximum size of the entries in one job of the apply thread. Only entries that nobody waits for
+/// share a job, as on a follower or after a restart.
+const JOB_BYTES: usize = 256 << 10;
 
 /// Receives the state of the membership whenever it changes.
 pub(crate) type Published = watch::Sender<Arc<State>>;
@@ -54,8 +59,9 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 pub(crate) struct StateMachine {
     space: ShardStore,
-    /// Not contended: the state machine awaits the blocking task that locks it.
+    /// Not contended: the state machine awaits its thread, which locks it.
     applier: Arc<Mutex<Applier>>,
+    thread: DedicatedThread,
     /// The last flush; there is one at a time.
     flush: Option<JoinHandle<()>>,
     blocking: Blocking,
@@ -188,20 +194,47 @@ impl StateMachine {
             kind,
             is_origin_noted: false,
         }));
-        let machine = Self { space, applier, flush: None, blocking, faults };
+        let thread = DedicatedThread::start(&blocking, format!("apply-{}", space.id()))?;
+        let machine = Self { space, applier, thread, flush: None, blocking, faults };
         machine.run_blocking(Applier::load).await?;
         Ok(machine)
     }
 
-    /// Runs `work` on another thread. On a busy disk, one read can take longer than other nodes wait for a
+    /// Runs `work` on the apply thread. On a busy disk, one read can take longer than other nodes wait for a
     /// heartbeat. An error stops the node.
     async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Applier) -> Result<T, BoxError> + Send + 'static,
     ) -> Result<T, io::Error> {
         let applier = Arc::clone(&self.applier);
-        let result = self.blocking.run(move || work(&mut applier.lock())).await;
-        result.map_err(io::Error::other)?.map_err(|error| self.faults.raise_io(&*error))
+        let result = self.thread.run(move || work(&mut applier.lock())).await?;
+        result.map_err(|error| self.faults.raise_io(&*error))
+    }
+
+    /// Applies `entries` in order. The `responder` gets the reply of the last one.
+    async fn apply_entries(
+        &mut self,
+        mut entries: Vec<Entry>,
+        responder: Option<ApplyResponder<TypeConfig>>,
+    ) -> Result<(), io::Error> {
+        let Some(last) = entries.pop() else { return Ok(()) };
+        let is_own = responder.is_some();
+        failpoint::BEFORE_APPLY.reach();
+        let applying = self.run_blocking(move |applier| {
+            for entry in &entries {
+                applier.apply_entry(entry, false)?;
+            }
+            applier.apply_entry(&last, is_own)
+        });
+        let reply = applying.await?;
+        failpoint::BEFORE_OUTCOME.reach();
+        if let Some(responder) = responder {
+            responder.send(reply);
+        }
+        if self.space.is_flush_due() && self.flush.as_ref().is_none_or(JoinHandle::is_finished) {
+            self.flush = Some(self.begin_flush());
+        }
+        Ok(())
     }
 
     fn header(&self) -> StateHeader {
@@ -232,21 +265,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
+        let (mut pending, mut bytes) = (Vec::new(), 0);
         while let Some((entry, responder)) = entries.try_next().await? {
-            failpoint::BEFORE_APPLY.reach();
-            let is_own = responder.is_some();
-            let reply =
-                self.run_blocking(move |applier| applier.apply_entry(&entry, is_own)).await?;
-            failpoint::BEFORE_OUTCOME.reach();
-            if let Some(responder) = responder {
-                responder.send(reply);
+            if let EntryPayload::Normal(proposal) = &entry.payload {
+                bytes += proposal.0.len();
             }
-            if self.space.is_flush_due() && self.flush.as_ref().is_none_or(JoinHandle::is_finished)
-            {
-                self.flush = Some(self.begin_flush());
+            pending.push(entry);
+            if responder.is_some() || bytes >= JOB_BYTES {
+                self.apply_entries(mem::take(&mut pending), responder).await?;
+                bytes = 0;
             }
         }
-        Ok(())
+        self.apply_entries(pending, None).await
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
