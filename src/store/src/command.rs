@@ -236,6 +236,13 @@ pub struct Fetch {
     pub require_one_time_prekey: bool,
 }
 
+impl Fetch {
+    /// Whether it asks for the bundle of `device`.
+    pub(crate) fn includes(&self, device: DeviceId) -> bool {
+        self.devices.as_ref().is_none_or(|named| named.binary_search(&device).is_ok())
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Restore {
     pub backup: BackupId,

@@ -10,7 +10,9 @@ use oncekey_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ApplyFault, digest,
+    ApplyFault,
+    command::Fetch,
+    digest,
     machine::{pool_state, tlog},
     origin::Origin,
     outcome::{
@@ -20,6 +22,7 @@ use crate::{
     record::{
         CorruptRecord, Key, Kind, Value,
         account::{Account, AccountKey, DeviceEntry, DeviceListKey},
+        callers::CallerOverflowKey,
         corrupt,
         device::{Device, DeviceKey},
         meta::MetaKey,
@@ -140,6 +143,26 @@ pub fn origin(state: &impl StateRead) -> Result<Origin, ApplyFault> {
 pub fn log_time(state: &impl StateRead) -> Result<(TimestampMs, Option<TimestampMs>), ApplyFault> {
     let meta = read(state, &MetaKey)?.unwrap_or_default();
     Ok((meta.time, meta.idempotency_queue.expires))
+}
+
+/// Reads the records that `fetch` will probably need, so that `state` can cache them.
+///
+/// Fails with [`ApplyFault`] when the state cannot be read.
+pub fn read_ahead(state: &impl StateRead, fetch: &Fetch) -> Result<(), ApplyFault> {
+    let user = &fetch.user;
+    let Some(account) = account(state, user)? else { return Ok(()) };
+    let touch = |key: Vec<u8>| state.get_with(&key, |_| ());
+    if account.overflow_full_at.is_some() {
+        touch(CallerOverflowKey(user).to_bytes())?;
+    }
+    for entry in account.devices.iter().filter(|entry| fetch.includes(entry.device)) {
+        touch(DeviceKey(user, entry.device).to_bytes())?;
+        let pools = fetch.kinds.iter().filter_map(|kind| entry.pool(*kind));
+        for pool in pools.filter(|pool| pool.count() > 0) {
+            touch(PreKeyChunkKey::at(user, entry.registration, pool.kind, pool.head).to_bytes())?;
+        }
+    }
+    Ok(())
 }
 
 /// Digest of a signed prekey and a pool, for a device to compare with its own keys.
@@ -339,8 +362,7 @@ pub(crate) fn read<K: Key>(
     state: &impl StateRead,
     key: &K,
 ) -> Result<Option<K::Value>, ApplyFault> {
-    let value = state.get(&key.to_bytes())?;
-    Ok(value.map(|value| K::Value::from_bytes(&value)).transpose()?)
+    Ok(state.get_with(&key.to_bytes(), K::Value::from_bytes)?.transpose()?)
 }
 
 #[cfg(test)]

@@ -43,6 +43,7 @@ use crate::{
         fault::{Fault, FaultSink},
         trace::{Attribute, Span, SpanKind, SpanSink, TraceContext},
     },
+    group::read_ahead::ReadAhead,
     replication::{
         log_clock::LogClock,
         measures::ShardMetrics,
@@ -258,6 +259,7 @@ impl InFlight {
 pub(crate) struct Proposer {
     pub(crate) shard: ShardId,
     pub(crate) raft: Raft,
+    pub(crate) read_ahead: Arc<ReadAhead>,
     pub(crate) policy: Policy,
     pub(crate) log_clock: Arc<LogClock>,
     pub(crate) clock: Clock,
@@ -298,8 +300,9 @@ impl Proposer {
     async fn propose(&self, gathered: Gathered) {
         let Gathered { commands, replies, traces, .. } = gathered;
         let (time, wall) = (self.log_clock.now(), self.clock.now());
-        let batch = Batch { time, wall, policy: self.policy, commands };
+        let batch = Arc::new(Batch { time, wall, policy: self.policy, commands });
         failpoint::BEFORE_PROPOSE.reach();
+        self.read_ahead.start_if_slow(&batch);
         let proposed = Instant::now();
         let result = match entry::encode(&batch) {
             Ok(bytes) => self.write(bytes).await,
@@ -316,6 +319,7 @@ impl Proposer {
                 for (trace, queued) in traces {
                     self.trace(trace, queued, &steps, index, outcomes.len());
                 }
+                self.read_ahead.note_applied(outcomes.len(), applied - committed);
                 debug_assert_eq!(outcomes.len(), batch.commands.len());
                 let mut outcomes = outcomes.into_iter();
                 for (count, reply) in replies {

@@ -7,5 +7,6 @@ pub(crate) mod forwarder;
 pub(crate) mod leadership;
 pub(crate) mod liveness;
 pub(crate) mod raft_group;
+pub(crate) mod read_ahead;
 pub(crate) mod shard;
 pub(crate) mod voters;

@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// Queries of a shard that read from the disk at the same time. Each takes a thread.
+/// Threads of a shard that read from the disk at the same time, for queries or to read ahead.
 pub(crate) const DISK_READS_MAX: usize = 8;
 
 /// Exists on every node, also where there is no replica.

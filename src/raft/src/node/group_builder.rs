@@ -27,6 +27,7 @@ use crate::{
         forwarder::Forwarder,
         liveness::Liveness,
         raft_group::Group,
+        read_ahead::ReadAhead,
         shard::{DISK_READS_MAX, Shard},
     },
     membership::{group::Membership, groups::Groups, join::JOIN_PAUSE},
@@ -98,9 +99,14 @@ impl GroupBuilder<'_> {
             GroupKind::Shard(watchers.clone(), Arc::clone(&self.origins), Arc::clone(&log_clock));
         let group = self.group(id, kind, Arc::clone(&log_clock)).await?;
         let environment = &self.config.environment;
+        let blocking = environment.blocking.clone();
+        let disk_reads = Arc::new(Semaphore::new(DISK_READS_MAX));
+        let read_ahead =
+            ReadAhead::new(group.space.clone(), blocking.clone(), Arc::clone(&disk_reads));
         let batcher = Batcher::start(Proposer {
             shard: id,
             raft: group.raft.clone(),
+            read_ahead: Arc::new(read_ahead),
             policy: self.config.policy,
             log_clock,
             clock: environment.clock.clone(),
@@ -110,8 +116,6 @@ impl GroupBuilder<'_> {
         });
         let forwarder = Forwarder::start(id, Arc::clone(self.pool));
         let (clock, faults) = (environment.clock.clone(), self.faults.clone());
-        let blocking = environment.blocking.clone();
-        let disk_reads = Arc::new(Semaphore::new(DISK_READS_MAX));
         Ok(Shard { group, batcher, forwarder, clock, watchers, faults, blocking, disk_reads })
     }
 

@@ -1,6 +1,6 @@
 //! Hands out bundles. A refused fetch pops no key.
 
-use oncekey_types::{DeviceId, PreKeyKind};
+use oncekey_types::PreKeyKind;
 
 use super::{CommandError, Machine, Observation, check};
 use crate::{
@@ -47,7 +47,7 @@ impl<S: StateRead> Machine<'_, S> {
         account: &mut Account,
     ) -> Result<bool, ApplyFault> {
         let mut has_expired = false;
-        let requested = |entry: &&mut DeviceEntry| is_requested(command, entry.device);
+        let requested = |entry: &&mut DeviceEntry| command.includes(entry.device);
         for entry in account.devices.iter_mut().filter(requested) {
             let registration = entry.registration;
             for pool in entry.pools.iter_mut().filter(|pool| command.kinds.contains(&pool.kind)) {
@@ -100,7 +100,7 @@ impl<S: StateRead> Machine<'_, S> {
         let mut issued = Vec::with_capacity(account.devices.len());
         for entry in &mut account.devices {
             let (device, registration) = (entry.device, entry.registration);
-            if !is_requested(command, device) {
+            if !command.includes(device) {
                 continue;
             }
             let pop = |&kind: &PreKeyKind| {
@@ -123,10 +123,6 @@ impl<S: StateRead> Machine<'_, S> {
         }
         issued
     }
-}
-
-fn is_requested(command: &Fetch, device: DeviceId) -> bool {
-    command.devices.as_ref().is_none_or(|named| named.binary_search(&device).is_ok())
 }
 
 /// Refuses when the user has no device or not all of the requested ones.

@@ -161,7 +161,8 @@ pub(crate) trait Key {
     }
 
     fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
+        // Avoids reallocation for most keys.
+        let mut bytes = Vec::with_capacity(64);
         self.append_to(&mut bytes);
         bytes
     }
