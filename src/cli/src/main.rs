@@ -32,7 +32,7 @@ use clap_complete::Shell;
 
 // A node allocates on many threads at once; glibc's arenas contend there.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const AFTER_HELP: &str = "\
 Exit codes:
