@@ -68,8 +68,10 @@ impl Blocking {
     }
 }
 
-/// Like [`Blocking`], but always on the same thread, whose CPU and allocator caches stay warm; tokio's pool rotates
-/// its threads. The thread ends when this is dropped. Nothing waits for that, so its work must be safe to interrupt.
+/// Like [`Blocking`], but always on the same thread, whose CPU and allocator caches stay warm; tokio may use a
+/// different one each time.
+///
+/// On drop, the thread finishes its jobs and exits. It is not joined, so the end of the process can cut a job short.
 pub(crate) enum DedicatedThread {
     Thread(mpsc::Sender<Box<dyn FnOnce() + Send>>),
     Inline(Blocking),
@@ -96,7 +98,7 @@ impl DedicatedThread {
                 let (sender, result) = oneshot::channel();
                 // If the thread has ended, this drops `sender`.
                 drop(queue.send(Box::new(move || drop(sender.send(work())))));
-                result.await.map_err(|_| io::Error::other("its thread has panicked"))
+                result.await.map_err(|_| io::Error::other("the dedicated thread panicked"))
             }
             Self::Inline(blocking) => blocking.run(work).await.map_err(io::Error::other),
         }

@@ -1,7 +1,8 @@
 //! Loads the records for the fetches of an entry into the cache, while the entry is being replicated.
 //!
 //! Applying reads one record after the other, so each disk read delays all commands of the shard. Reading ahead
-//! uses several threads. It only warms the cache and costs CPU time, so it is on only while reads are slow.
+//! uses several threads. It only warms the cache and costs CPU time, so it runs only after slow reads or
+//! entries that were slow to apply.
 
 use std::{
     sync::{
@@ -23,12 +24,12 @@ use crate::{environment::Blocking, replication::records::Records};
 
 /// A read that takes longer has probably waited for the disk.
 const SLOW_READ: Duration = Duration::from_micros(100);
-/// Time in which a fetch is applied if its records are in memory.
+/// Expected time to apply a command whose records are in memory.
 const TIME_PER_COMMAND: Duration = Duration::from_micros(30);
-/// Overhead of applying an entry.
+/// Expected overhead of applying an entry.
 const TIME_PER_ENTRY: Duration = Duration::from_micros(200);
-/// Limits how long reading ahead goes on after reads have become fast.
-const DELAY_MAX: Duration = Duration::from_millis(100);
+/// Caps the excess time, so that reading ahead stops soon after reads become fast.
+const EXCESS_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Reads ahead for the entries that the leader of one shard proposes.
 pub(crate) struct ReadAhead {
@@ -36,13 +37,13 @@ pub(crate) struct ReadAhead {
     blocking: Blocking,
     /// Each reader takes a permit.
     disk_reads: Arc<Semaphore>,
-    /// Grows with slow reads and slow entries, and shrinks with fast entries. Reading ahead is off at zero.
-    delay: Mutex<Duration>,
+    /// Accumulated time of reads and entries above the expected time. Reading ahead is off at zero.
+    excess_time: Mutex<Duration>,
 }
 
 impl ReadAhead {
     pub(crate) fn new(space: ShardStore, blocking: Blocking, disk_reads: Arc<Semaphore>) -> Self {
-        Self { space, blocking, disk_reads, delay: Mutex::default() }
+        Self { space, blocking, disk_reads, excess_time: Mutex::default() }
     }
 
     /// Notes how long it `took` to apply an entry with this many `commands`.
@@ -52,13 +53,13 @@ impl ReadAhead {
     }
 
     fn note_time(&self, took: Duration, expected: Duration) {
-        let mut delay = self.delay.lock();
-        *delay = (*delay + took).saturating_sub(expected).min(DELAY_MAX);
+        let mut excess_time = self.excess_time.lock();
+        *excess_time = (*excess_time + took).saturating_sub(expected).min(EXCESS_TIME_MAX);
     }
 
-    /// If recent reads were slow, reads ahead in the background, until that is done or `batch` is dropped.
+    /// If there is excess time, reads ahead in the background, until that is done or `batch` is dropped.
     pub(crate) fn start_if_slow(self: &Arc<Self>, batch: &Arc<Batch>) {
-        let is_slow = !self.delay.lock().is_zero();
+        let is_slow = !self.excess_time.lock().is_zero();
         if is_slow && batch.commands.iter().any(|command| matches!(command, Command::Fetch(_))) {
             self.spawn_reader(&Arc::downgrade(batch), &Arc::default());
         }
@@ -80,7 +81,7 @@ impl ReadAhead {
             && let Some(command) = pending.commands.get(next.fetch_add(1, Ordering::Relaxed))
         {
             let Command::Fetch(fetch) = command else { continue };
-            // The read lock blocks commits, so it is released after each fetch.
+            // The read lock blocks the apply thread's writes, so it is released after each fetch.
             let (reader, began) = (self.space.read(), Instant::now());
             // Applying reads the same records, and reports errors.
             let _ = query::read_ahead(&Records(&reader), fetch);

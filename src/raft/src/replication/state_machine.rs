@@ -39,8 +39,8 @@ use crate::{
     },
 };
 
-/// Approximate maximum size of the entries in one job of the apply thread. Only entries that nobody waits for
-/// share a job, as on a follower or after a restart.
+/// Approximate maximum size of the entries in one job of the apply thread. A job also ends at the first entry
+/// that a client waits for.
 const JOB_BYTES: usize = 256 << 10;
 
 /// Receives the state of the membership whenever it changes.
@@ -59,7 +59,7 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 pub(crate) struct StateMachine {
     space: ShardStore,
-    /// Not contended: the state machine awaits its thread, which locks it.
+    /// Not contended: the state machine waits while the apply thread has it locked.
     applier: Arc<Mutex<Applier>>,
     thread: DedicatedThread,
     /// The last flush; there is one at a time.

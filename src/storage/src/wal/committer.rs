@@ -197,7 +197,7 @@ impl Committer {
             // Not below `end`, even if the capacity in the header is wrong.
             allocated = (end + self.options.preallocate_bytes).min(self.active.capacity).max(end);
         }
-        // Pads to a page boundary: the kernel first reads an uncached page that is only partly written.
+        // Pads to a page boundary: a partial write to an uncached page makes the kernel read it first.
         let page_end = end.next_multiple_of(PAGE_BYTES).min(allocated);
         let written = if allocated > self.active.allocated { allocated } else { page_end };
         self.buffer.resize(to_usize(written - self.active.position), 0);

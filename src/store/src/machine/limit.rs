@@ -76,7 +76,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(Some(tokens))
     }
 
-    /// Decodes the user's overflow record with `decode`; the default if all its buckets are full.
+    /// Decodes the user's overflow record with `decode`. Returns the default if all its buckets have refilled.
     fn read_overflow<T: Default>(
         &mut self,
         user: &UserId,
