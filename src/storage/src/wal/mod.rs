@@ -5,7 +5,7 @@
 //! - Requests of a group are written, and their [`Done`]s called, in the order of submission.
 //! - An entry can be read as soon as it is appended, durable or not.
 //! - A failed write or sync is never retried: the node is notified first, then every pending and
-//!   every later request fails with the [`WalFault`].
+//!   every later request or read fails with the [`WalFault`].
 //!
 //! One thread, the committer, writes for all groups, so that one sync serves all pending requests.
 //! The log consists of segment files. A segment is reused when every entry in it is purged.
@@ -285,7 +285,12 @@ impl Wal {
         range: Range<u64>,
         max_bytes: usize,
     ) -> Result<Vec<(u64, Bytes)>, WalFault> {
-        let existing = self.inner.shared.state.lock().index.entries(group);
+        let existing = {
+            let state = self.inner.shared.state.lock();
+            // A failed log refuses truncations and appends, so its entries may not be those that the caller expects.
+            state.check()?;
+            state.index.entries(group)
+        };
         let mut entries = Vec::new();
         let mut left = max_bytes;
         for index in range.start.max(existing.start)..range.end.min(existing.end) {

@@ -235,6 +235,14 @@ impl State {
         !self.closing && self.stopped.is_none()
     }
 
+    /// Fails if a fault has stopped the log.
+    pub(super) fn check(&self) -> Result<(), WalFault> {
+        match &self.stopped {
+            None | Some(WalFault::Closed) => Ok(()),
+            Some(fault) => Err(fault.clone()),
+        }
+    }
+
     pub(super) fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }

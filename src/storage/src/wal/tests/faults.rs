@@ -33,6 +33,19 @@ fn after_a_failed_operation_nothing_is_retried_and_nothing_acknowledged_is_lost(
 }
 
 #[test]
+fn a_failed_log_does_not_return_entries_that_it_could_not_truncate() {
+    let (disk, group) = (SimDisk::new(), ShardId(1));
+    let (wal, _) = Wal::open(Arc::new(disk.mount()), options(), |_| ()).unwrap();
+    let append = |index| result_of(|done| wal.append(group, index, vec![Bytes::from("old")], done));
+    append(0).unwrap();
+    disk.fail_at(disk.operations());
+    append(1).unwrap_err();
+    wal.truncate(group, 0, None);
+    let read = wal.read(group, 0..1);
+    assert!(matches!(read, Err(WalFault::Io { .. })), "{read:?}");
+}
+
+#[test]
 fn the_node_is_notified_of_a_fault_before_any_caller() {
     let disk = SimDisk::new();
     let notified = Arc::new(Mutex::new(Vec::new()));
