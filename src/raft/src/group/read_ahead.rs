@@ -101,6 +101,7 @@ impl ReadAhead {
 mod tests {
     use oncekey_storage::state::{MemoryState, StateEngine};
     use oncekey_store::{
+        RequestIndex,
         command::{Fetch, Policy, Register},
         outcome::Outcome,
     };
@@ -133,7 +134,8 @@ mod tests {
         let space = engine.shard(ShardId(0)).unwrap();
         let registers =
             batch(|user| Command::Register(Register::sample(user, DeviceId(1), 1..3).into()));
-        let applied = oncekey_store::apply(&Records(&space.read()), LogIndex(1), &registers);
+        let applied =
+            oncekey_store::apply(&Records(&space.view().unwrap()), LogIndex(1), &registers);
         space.commit(&applied.unwrap().changes.0, b"header").unwrap();
         space.flush().unwrap();
         // Every entry reads this record, so it is in the cache of a running node.
@@ -146,7 +148,8 @@ mod tests {
             ahead.note_applied(1, previous_took);
             ahead.start_if_slow(&fetches);
             drop(permit.acquire().await);
-            oncekey_store::apply(&Records(&space.read_cached().unwrap()), LogIndex(2), &fetches)
+            let (cached, requests) = (space.read_cached().unwrap(), &mut RequestIndex::default());
+            oncekey_store::apply_next(&Records(&cached), LogIndex(2), &fetches, requests, true)
         };
         apply_from_memory(TIME_PER_ENTRY).await.unwrap_err();
         let outcomes = apply_from_memory(Duration::from_millis(1)).await.unwrap().outcomes;

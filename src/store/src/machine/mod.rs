@@ -71,7 +71,7 @@ use crate::{
         pool::Cursor,
         used_keys::CHUNK_TAGS_MAX,
     },
-    state::{Changes, ReadFault, StateRead},
+    state::{Changes, ReadFault, StateRead, StateScan},
 };
 use overlay::Overlay;
 pub use requests::RequestIndex;
@@ -106,7 +106,7 @@ pub enum Observation {
 /// Fails with [`ApplyFault`] when the state cannot be read or written. The node must stop without
 /// committing anything.
 pub fn apply(
-    state: &impl StateRead,
+    state: &impl StateScan,
     index: LogIndex,
     batch: &Batch,
 ) -> Result<Applied, ApplyFault> {
@@ -116,6 +116,8 @@ pub fn apply(
 /// Like [`apply`], with the same changes, for a node that applies one entry after the other and
 /// keeps the `requests` of the state. Unless the node `has_callers` that wait for the outcomes,
 /// these have no bundles, which saves reading the devices.
+///
+/// Fails like [`apply`], and when `requests` belongs to another state.
 pub fn apply_next(
     state: &impl StateRead,
     index: LogIndex,
@@ -168,7 +170,7 @@ fn apply_within(
     let stored = records.read(&MetaKey)?;
     let mut meta = stored.unwrap_or_default();
     if !requests.is_of(meta.idempotency_queue) {
-        *requests = RequestIndex::of(state)?;
+        return Err(ApplyFault::OutdatedIndex);
     }
     meta.time = meta.time.max(batch.time);
     let is_new = stored.is_none();

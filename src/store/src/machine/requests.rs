@@ -4,20 +4,23 @@ use std::collections::VecDeque;
 
 use ahash::RandomState;
 
+use super::missing;
 use crate::{
     ApplyFault,
     query::read,
     record::{
-        Key as _, Kind, corrupt,
+        Key as _, Kind,
         idempotency::{IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, RequestTag},
         meta::MetaKey,
     },
-    state::StateRead,
+    state::StateScan,
 };
 
 /// Fewest and most requests in a part of the index. A lookup costs a cache miss for each part.
 const PART_MIN: usize = if cfg!(test) { 4 } else { 1 << 17 };
 const PART_MAX: usize = (1 << 22) - 1;
+/// Records in one read from the state.
+const READ_RECORDS: usize = if cfg!(test) { 3 } else { 256 };
 
 /// The requests in the idempotency records of a shard. A node keeps it from one entry to the next.
 ///
@@ -48,18 +51,25 @@ struct Part {
 }
 
 impl RequestIndex {
-    /// The index for this state of a shard. Takes a second for a few million fetches.
+    /// The index for this state of a shard. Takes a second for about ten million fetches.
     ///
     /// Fails with [`ApplyFault`] when the state cannot be read; the node must stop.
-    pub fn of(state: &impl StateRead) -> Result<Self, ApplyFault> {
+    pub fn of(state: &impl StateScan) -> Result<Self, ApplyFault> {
         let queue = read(state, &MetaKey)?.unwrap_or_default().idempotency_queue;
         let mut index = Self { queue, ..Self::default() };
-        for number in queue.head..queue.tail {
-            let record = state.get(&IdempotencyRecordKey(number).to_bytes())?;
-            let record =
-                record.ok_or_else(|| corrupt(Kind::Idempotency, "record", "is missing"))?;
-            for request in IdempotencyRecord::requests_of(&record)? {
-                index.insert(request, number);
+        let key = |number| IdempotencyRecordKey(number).to_bytes();
+        let mut number = queue.head;
+        while number < queue.tail {
+            let records = state.range(&key(number), &key(queue.tail), READ_RECORDS)?;
+            let last = key(number + records.len().saturating_sub(1) as u64);
+            if records.last().is_none_or(|(key, _)| *key != last) {
+                return Err(missing(Kind::Idempotency).into());
+            }
+            for (_, record) in records {
+                for request in IdempotencyRecord::requests_of(&record)? {
+                    index.insert(request, number);
+                }
+                number += 1;
             }
         }
         Ok(index)

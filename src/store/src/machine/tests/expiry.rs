@@ -9,11 +9,15 @@ use super::{
     shard::{Shard, fetch, register, remove},
 };
 use crate::{
-    apply_next,
+    ApplyFault, RequestIndex, apply_next,
     command::*,
     outcome::{OneTimePreKeyResult, Outcome},
-    record::{Kind, idempotency::IdempotencyQueue, meta::MetaKey},
-    state::{MemoryState, ReadFault, StateRead},
+    record::{
+        Key as _, Kind,
+        idempotency::{IdempotencyQueue, IdempotencyRecordKey},
+        meta::MetaKey,
+    },
+    state::{Changes, MemoryState, ReadFault, StateRead},
 };
 
 const MINUTE_MS: u64 = 60 * 1_000;
@@ -137,4 +141,24 @@ fn a_new_record_does_not_expire_with_an_old_one_of_the_same_key() {
         assert_eq!(outcome.bundles, first.bundles);
         assert!(outcome.repeated);
     }
+}
+
+/// In both cases a retry would get a second key.
+#[test]
+fn a_missing_record_or_an_outdated_index_is_a_fault() {
+    let mut shard = shard(8);
+    for pop in pops(8, "a") {
+        shard.apply(pop);
+    }
+    for number in 0..8 {
+        let mut state = shard.state.clone();
+        state.commit(Changes(vec![(IdempotencyRecordKey(number).to_bytes(), None)]));
+        let index = RequestIndex::of(&state);
+        assert!(matches!(index, Err(ApplyFault::Corrupt(_))), "record {number}: {index:?}");
+    }
+    let time = TimestampMs(shard.time);
+    let retry = Batch { time, wall: time, policy: shard.policy, commands: pops(1, "a") };
+    let applied =
+        apply_next(&shard.state, LogIndex(10), &retry, &mut RequestIndex::default(), true);
+    assert!(matches!(applied, Err(ApplyFault::OutdatedIndex)), "{applied:?}");
 }

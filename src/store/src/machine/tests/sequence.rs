@@ -203,9 +203,8 @@ fn act() -> impl Strategy<Value = Act> {
 struct Run {
     model: Model,
     state: MemoryState,
-    /// Of the node that has the state, and of the one that gets the next snapshot. The copy reads its own for
-    /// each batch.
-    requests: [RequestIndex; 2],
+    /// Of `state`. The copy reads its own for each batch.
+    requests: RequestIndex,
     twin: MemoryState,
     history: History,
     commands: Vec<Command>,
@@ -232,7 +231,7 @@ impl Run {
         Self {
             model: Model::new(BOUNDS),
             state: MemoryState::default(),
-            requests: Default::default(),
+            requests: RequestIndex::default(),
             twin: MemoryState::default(),
             history: History::default(),
             commands: Vec::new(),
@@ -250,7 +249,7 @@ impl Run {
         match step {
             Step::Snapshot => {
                 self.state = through_snapshot(&self.state);
-                self.requests.reverse();
+                self.requests = RequestIndex::of(&self.state).unwrap();
             }
             Step::Backup => {
                 let chunks = chunks(&self.state, Content::Backup);
@@ -287,7 +286,7 @@ impl Run {
         }
         let batch = Batch { time, wall, policy, commands };
         let batch = entry::decode(&entry::encode(&batch).unwrap()).unwrap();
-        let requests = &mut self.requests[0];
+        let requests = &mut self.requests;
         let applied = apply_within(&self.state, index, &batch, &BOUNDS, requests, true).unwrap();
         assert_eq!(applied.outcomes.len(), expected.len());
         let all = batch.commands.iter().zip(&applied.outcomes).zip(&expected);
@@ -298,8 +297,8 @@ impl Run {
             self.history.record(command, outcome);
             self.outcomes.push(format!("{outcome:?}, displaced: {displaced:?}"));
         }
-        let none = &mut RequestIndex::default();
-        let followed = apply_within(&self.twin, index, &batch, &BOUNDS, none, false).unwrap();
+        let rebuilt = &mut RequestIndex::of(&self.twin).unwrap();
+        let followed = apply_within(&self.twin, index, &batch, &BOUNDS, rebuilt, false).unwrap();
         self.twin.commit(followed.changes);
         self.state.commit(applied.changes);
     }
