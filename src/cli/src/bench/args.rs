@@ -19,6 +19,9 @@ use super::population::POOL_KEYS;
 /// and no user is fetched more than 150 times, so the default rate limits withhold nothing. Exits
 /// with 0 only if no key was handed out twice, every fetch got its key, and no key was used up
 /// without reaching a client.
+///
+/// The table shows medians of the runs. `stored` is the number of one-time prekeys before the first run.
+/// `Oncekey / server` compares keys per second with another server, such as that of `--noop`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -259,8 +259,9 @@ impl Bench {
         let mut steps: Vec<_> = others.collect();
         let Figures { per_second, p50_ms, p99_ms, .. } = Figures::median(&oncekey);
         output::line(format_args!(
-            "{} clients: {per_second:.0} keys/s, p50 {p50_ms:.2} ms, p99 {p99_ms:.2} ms",
-            plan.clients
+            "{} {}: {per_second:.0} keys/s, p50 {p50_ms:.2} ms, p99 {p99_ms:.2} ms",
+            plan.clients,
+            if plan.clients == 1 { "client" } else { "clients" }
         ));
         steps.insert(0, Step::new("oncekey".to_owned(), load, oncekey, None));
         Ok(steps)
