@@ -20,7 +20,7 @@ use crate::{
 const PART_MIN: usize = if cfg!(test) { 4 } else { 1 << 17 };
 const PART_MAX: usize = (1 << 22) - 1;
 /// Records in one read from the state.
-const READ_RECORDS: usize = if cfg!(test) { 3 } else { 256 };
+const READ_RECORDS: usize = if cfg!(test) { 3 } else { 64 };
 
 /// The requests in the idempotency records of a shard. A node keeps it from one entry to the next.
 ///
