@@ -51,7 +51,7 @@ struct Part {
 }
 
 impl RequestIndex {
-    /// The index for this state of a shard. Takes a second for about ten million fetches.
+    /// The index for this state of a shard. Takes a second for several million fetches.
     ///
     /// Fails with [`ApplyFault`] when the state cannot be read; the node must stop.
     pub fn of(state: &impl StateScan) -> Result<Self, ApplyFault> {
