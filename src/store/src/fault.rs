@@ -15,6 +15,8 @@ pub enum ApplyFault {
     Corrupt(#[from] CorruptRecord),
     #[error("a record cannot be encoded")]
     Encode(#[from] EncodeError),
-    #[error("the index of idempotency records does not match the state; a restart rebuilds it")]
-    OutdatedIndex,
+    #[error(
+        "the in-memory index of idempotency records does not match the state; a restart rebuilds it"
+    )]
+    StaleRequestIndex,
 }

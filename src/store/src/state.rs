@@ -1,8 +1,8 @@
 //! The storage interface of the state machine.
 //!
 //! The state machine reads single records through [`StateRead`] and returns its writes as
-//! [`Changes`], which the caller must commit in one atomic batch. Only snapshots and
-//! [`RequestIndex::of`](crate::RequestIndex::of) need [`StateScan`].
+//! [`Changes`], which the caller must commit in one atomic batch. Snapshots and building
+//! a [`RequestIndex`](crate::RequestIndex) need [`StateScan`].
 
 use std::{collections::BTreeMap, ops::Bound};
 

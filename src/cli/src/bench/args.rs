@@ -20,8 +20,8 @@ use super::population::POOL_KEYS;
 /// with 0 only if no key was handed out twice, every fetch got its key, and no key was used up
 /// without reaching a client.
 ///
-/// The table shows medians of the runs. `stored` is the number of one-time prekeys before the first run.
-/// `Oncekey / server` compares keys per second with another server, such as that of `--noop`.
+/// The table shows medians of the runs. `stored` is the number of one-time prekeys that the nodes held before the
+/// row's first run. `Oncekey / server` is the throughput of Oncekey divided by that of the row's server (see `--noop`).
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

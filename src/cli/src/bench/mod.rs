@@ -243,7 +243,7 @@ impl Bench {
         for _ in 0..runs {
             self.keep_ready(plan.length()).await?;
             let keys = self.population.unclaimed();
-            stored.get_or_insert(keys);
+            stored.get_or_insert(self.population.stored());
             for (rival, runs) in &mut others {
                 let run = measure_rival(*rival, keys, plan).await;
                 runs.push(run.with_context(|| rival.name())?);

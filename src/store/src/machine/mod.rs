@@ -117,7 +117,8 @@ pub fn apply(
 /// keeps the `requests` of the state. Unless the node `has_callers` that wait for the outcomes,
 /// these have no bundles, which saves reading the devices.
 ///
-/// Fails like [`apply`], and when `requests` belongs to another state.
+/// Build `requests` with [`RequestIndex::of`] at startup and after installing a snapshot. Fails like [`apply`], and
+/// with [`ApplyFault::StaleRequestIndex`] when `requests` has missed a change of the idempotency records.
 pub fn apply_next(
     state: &impl StateRead,
     index: LogIndex,
@@ -170,7 +171,7 @@ fn apply_within(
     let stored = records.read(&MetaKey)?;
     let mut meta = stored.unwrap_or_default();
     if !requests.is_of(meta.idempotency_queue) {
-        return Err(ApplyFault::OutdatedIndex);
+        return Err(ApplyFault::StaleRequestIndex);
     }
     meta.time = meta.time.max(batch.time);
     let is_new = stored.is_none();

@@ -20,7 +20,7 @@ use crate::{
 const PART_MIN: usize = if cfg!(test) { 4 } else { 1 << 17 };
 const PART_MAX: usize = (1 << 22) - 1;
 /// Records in one read from the state.
-const READ_RECORDS: usize = if cfg!(test) { 3 } else { 64 };
+const SCAN_RECORDS: usize = if cfg!(test) { 3 } else { 64 };
 
 /// The requests in the idempotency records of a shard. A node keeps it from one entry to the next.
 ///
@@ -51,7 +51,7 @@ struct Part {
 }
 
 impl RequestIndex {
-    /// The index for this state of a shard. Takes a second for several million fetches.
+    /// Builds the index by scanning the idempotency records. Takes about a second for seven million fetches.
     ///
     /// Fails with [`ApplyFault`] when the state cannot be read; the node must stop.
     pub fn of(state: &impl StateScan) -> Result<Self, ApplyFault> {
@@ -60,7 +60,7 @@ impl RequestIndex {
         let key = |number| IdempotencyRecordKey(number).to_bytes();
         let mut number = queue.head;
         while number < queue.tail {
-            let records = state.range(&key(number), &key(queue.tail), READ_RECORDS)?;
+            let records = state.range(&key(number), &key(queue.tail), SCAN_RECORDS)?;
             let last = key(number + records.len().saturating_sub(1) as u64);
             if records.last().is_none_or(|(key, _)| *key != last) {
                 return Err(missing(Kind::Idempotency).into());

@@ -143,7 +143,7 @@ fn a_new_record_does_not_expire_with_an_old_one_of_the_same_key() {
     }
 }
 
-/// In both cases a retry would get a second key.
+/// If either went undetected, a retry would get a second key.
 #[test]
 fn a_missing_record_or_an_outdated_index_is_a_fault() {
     let mut shard = shard(8);
@@ -160,5 +160,5 @@ fn a_missing_record_or_an_outdated_index_is_a_fault() {
     let retry = Batch { time, wall: time, policy: shard.policy, commands: pops(1, "a") };
     let applied =
         apply_next(&shard.state, LogIndex(10), &retry, &mut RequestIndex::default(), true);
-    assert!(matches!(applied, Err(ApplyFault::OutdatedIndex)), "{applied:?}");
+    assert!(matches!(applied, Err(ApplyFault::StaleRequestIndex)), "{applied:?}");
 }

@@ -203,7 +203,7 @@ fn act() -> impl Strategy<Value = Act> {
 struct Run {
     model: Model,
     state: MemoryState,
-    /// Of `state`. The copy reads its own for each batch.
+    /// The index of `state`. That of `twin` is rebuilt for each batch.
     requests: RequestIndex,
     twin: MemoryState,
     history: History,
