@@ -62,7 +62,7 @@ fn a_local_cluster_is_measured_loses_its_leader_and_issues_no_key_twice() {
     }
     assert!(number(&report, "/stored/1/keys") >= 3000.0);
     if cfg!(target_os = "linux") {
-        assert!(number(&report, "/steps/2/median/server_cpu_s") > 0.0);
+        assert!(number(&report, "/steps/2/median/server_cpu_ms_per_key") > 0.0);
         assert!(number(&report, "/stored/0/peak_memory_bytes") > 0.0);
     }
 }

@@ -20,8 +20,10 @@ use super::population::POOL_KEYS;
 /// with 0 only if no key was handed out twice, every fetch got its key, and no key was used up
 /// without reaching a client.
 ///
-/// The table shows medians of the runs. `stored` is the number of one-time prekeys that the nodes held before the
-/// row's first run. `Oncekey / server` is the throughput of Oncekey divided by that of the row's server (see `--noop`).
+/// The table shows medians of the runs; `min..max` is the range of their throughput. `stored` counts the unused
+/// one-time prekeys of this benchmark before the row's first run. `server CPU` is summed over the three nodes of
+/// `--local`. `Oncekey / server` is the throughput of Oncekey divided by that of the row's server (see `--noop`).
+/// The counts below the table include the warm-ups.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -42,10 +42,9 @@ pub(super) struct Figures {
     pub(super) p50_ms: f64,
     pub(super) p99_ms: f64,
     pub(super) p999_ms: f64,
-    /// CPU time of the servers for 1,000 keys.
-    pub(super) server_cpu_s: Option<f64>,
-    /// CPU time of the clients for 1,000 keys.
-    pub(super) client_cpu_s: Option<f64>,
+    /// Summed over all nodes; only known for local ones.
+    pub(super) server_cpu_ms_per_key: Option<f64>,
+    pub(super) client_cpu_ms_per_key: Option<f64>,
 }
 
 pub(super) struct Load {
@@ -122,14 +121,14 @@ fn figures(
         f64::from(latencies[rank.saturating_sub(1)]) / 1e3
     };
     let keys = f64::from(u32::try_from(latencies.len())?);
-    let per_1000 = |cpu: Duration| cpu.as_secs_f64() * 1e3 / keys;
+    let ms_per_key = |cpu: Duration| cpu.as_secs_f64() * 1e3 / keys;
     Ok(Figures {
         per_second: keys * 1e6 / f64::from(end - start),
         p50_ms: percentile(500),
         p99_ms: percentile(990),
         p999_ms: percentile(999),
-        server_cpu_s: server_cpu.map(per_1000),
-        client_cpu_s: client_cpu.map(per_1000),
+        server_cpu_ms_per_key: server_cpu.map(ms_per_key),
+        client_cpu_ms_per_key: client_cpu.map(ms_per_key),
     })
 }
 
@@ -142,8 +141,8 @@ impl Figures {
             p50_ms: of(|run| run.p50_ms),
             p99_ms: of(|run| run.p99_ms),
             p999_ms: of(|run| run.p999_ms),
-            server_cpu_s: optional(|run| run.server_cpu_s),
-            client_cpu_s: optional(|run| run.client_cpu_s),
+            server_cpu_ms_per_key: optional(|run| run.server_cpu_ms_per_key),
+            client_cpu_ms_per_key: optional(|run| run.client_cpu_ms_per_key),
         }
     }
 }

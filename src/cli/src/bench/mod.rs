@@ -227,7 +227,13 @@ impl Bench {
         )]
         let needed = (self.fastest * RATE_MARGIN * length.as_secs_f64()) as u64;
         let missing = needed.saturating_sub(self.population.unclaimed());
-        self.publish(missing.div_ceil(self.population.keys_per_user().into())).await
+        let users = missing.div_ceil(self.population.keys_per_user().into());
+        if users > 0 {
+            output::line(format_args!(
+                "adding {users} users, so that the next run has enough keys"
+            ));
+        }
+        self.publish(users).await
     }
 
     fn cpu(&self) -> Option<Duration> {

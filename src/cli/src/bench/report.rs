@@ -135,8 +135,8 @@ impl fmt::Display for Report {
                 format!("{p50_ms:.2}"),
                 format!("{p99_ms:.2}"),
                 format!("{p999_ms:.2}"),
-                optional(step.median.server_cpu_s.map(|per_1000| per_1000 * 1e3), 0),
-                optional(step.median.client_cpu_s.map(|per_1000| per_1000 * 1e3), 0),
+                optional(step.median.server_cpu_ms_per_key.map(|ms| ms * 1e3), 0),
+                optional(step.median.client_cpu_ms_per_key.map(|ms| ms * 1e3), 0),
                 optional(step.oncekey_over_it, 2),
             ]);
         }
@@ -179,8 +179,8 @@ mod tests {
             p50_ms: 1.0,
             p99_ms: 1.0,
             p999_ms: 1.0,
-            server_cpu_s: None,
-            client_cpu_s: None,
+            server_cpu_ms_per_key: None,
+            client_cpu_ms_per_key: None,
         };
         let oncekey = [10.0, 30.0, 20.0].map(run);
         let other = [20.0, 40.0, 25.0].map(run).to_vec();
