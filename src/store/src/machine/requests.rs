@@ -58,18 +58,15 @@ impl RequestIndex {
         let queue = read(state, &MetaKey)?.unwrap_or_default().idempotency_queue;
         let mut index = Self { queue, ..Self::default() };
         let key = |number| IdempotencyRecordKey(number).to_bytes();
-        let mut number = queue.head;
-        while number < queue.tail {
-            let records = state.range(&key(number), &key(queue.tail), SCAN_RECORDS)?;
-            let last = key(number + records.len().saturating_sub(1) as u64);
-            if records.last().is_none_or(|(key, _)| *key != last) {
-                return Err(missing(Kind::Idempotency).into());
+        let mut page = VecDeque::new();
+        for number in queue.head..queue.tail {
+            if page.is_empty() {
+                page = state.range(&key(number), &key(queue.tail), SCAN_RECORDS)?.into();
             }
-            for (_, record) in records {
-                for request in IdempotencyRecord::requests_of(&record)? {
-                    index.insert(request, number);
-                }
-                number += 1;
+            let next = page.pop_front().filter(|(found, _)| *found == key(number));
+            let (_, record) = next.ok_or_else(|| missing(Kind::Idempotency))?;
+            for request in IdempotencyRecord::requests_of(&record)? {
+                index.insert(request, number);
             }
         }
         Ok(index)

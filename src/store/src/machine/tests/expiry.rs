@@ -145,7 +145,7 @@ fn a_new_record_does_not_expire_with_an_old_one_of_the_same_key() {
 
 /// If either went undetected, a retry would get a second key.
 #[test]
-fn a_missing_record_or_an_outdated_index_is_a_fault() {
+fn a_missing_record_or_a_stale_index_is_a_fault() {
     let mut shard = shard(8);
     for pop in pops(8, "a") {
         shard.apply(pop);
