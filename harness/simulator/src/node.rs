@@ -219,6 +219,7 @@ impl Machine {
         let others: Vec<_> = others.map(|id| format!("\"{}:{PEER}\"", Host::Node(id))).collect();
         let settings = Overrides::default()
             .set("node.id", self.id.to_string())
+            .set("node.region", self.plan.region(self.id.0))
             .set("node.data_dir", "/simulated")
             .set("cluster.name", "simulation")
             .set("cluster.shards", self.plan.shards.to_string())

@@ -20,6 +20,8 @@ pub(crate) struct Plan {
     pub(crate) nodes: u64,
     pub(crate) replicas: u16,
     pub(crate) shards: u16,
+    /// The nodes take so many regions in turn. With more than one, an operator keeps changing which of them vote.
+    pub(crate) regions: u64,
     pub(crate) users: usize,
     pub(crate) devices: u32,
     /// Devices of the user who sends the largest requests.
@@ -137,6 +139,7 @@ impl Plan {
             kill_every_max_ms: 2_400 + 20 * farthest,
             fault_every_max_ms: rng.random_range(1_500..=6_000),
             recovers_first: rng.random(),
+            regions: one_of(rng, [1, 2, nodes, nodes]),
         };
         // One device's pool is too small for a large state. Many devices take long to register at a distance, and
         // together they overload a narrow link.
@@ -145,6 +148,10 @@ impl Plan {
             plan.large_devices = 4;
         }
         plan
+    }
+
+    pub(crate) fn region(&self, node: u64) -> String {
+        format!("region-{}", node % self.regions)
     }
 
     pub(crate) fn has(&self, kind: Kind) -> bool {
@@ -171,8 +178,11 @@ impl Plan {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { nodes, shards, replicas, jitter_max_ms, megabits_per_s, .. } = *self;
-        write!(f, "{nodes} nodes, {shards} shards of {replicas} replicas; round trips in ms:")?;
+        let Self { nodes, regions, shards, replicas, jitter_max_ms, megabits_per_s, .. } = *self;
+        write!(
+            f,
+            "{nodes} nodes in {regions} regions, {shards} shards of {replicas} replicas; round trips in ms:"
+        )?;
         let last = nodes + u64::from(self.has(Kind::Replacement));
         for (a, b) in (1..=last).flat_map(|a| (a + 1..=last).map(move |b| (a, b))) {
             write!(f, " {a}-{b} {},", self.round_trip(NodeId(a), NodeId(b)).as_millis())?;

@@ -112,7 +112,9 @@ impl Replicas {
             }
         }
         let mut placements = self.0.values().flat_map(|status| &status.placement);
-        if let Some((shard, to)) = placements.find_map(|it| Some((it.shard, it.target.as_ref()?))) {
+        if let Some((shard, (to, _))) =
+            placements.find_map(|it| Some((it.shard, it.target.as_ref()?)))
+        {
             return Some(format!("shard {shard} is still moving to {}", names(to)));
         }
         (!world.is_whole()).then(|| "not all nodes know the current members".to_owned())

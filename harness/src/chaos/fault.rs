@@ -48,6 +48,8 @@ pub(super) enum Fault {
     OldDisk,
     /// A node loses its disk and is replaced by a new one
     Replace,
+    /// The voting regions get another order, so that all leaders move
+    Regions,
 }
 
 impl Fault {
@@ -61,6 +63,7 @@ impl Fault {
                 | Self::Loss
                 | Self::Delay
                 | Self::Clock
+                | Self::Regions
         )
     }
 

@@ -78,10 +78,11 @@ impl Hosts {
 
     pub(super) fn host(&self, node: NodeId) -> Result<Host> {
         let host = self.host_of(node)?;
-        let environment = match &self.clocks {
+        let mut environment = match &self.clocks {
             Some(clocks) => clocks.environment(host)?,
             None => Vec::new(),
         };
+        environment.push(("ONCEKEY_NODE_REGION".into(), region(host).into()));
         Ok(Host {
             address: network::address(host),
             enter: network::enter(host),
@@ -89,4 +90,9 @@ impl Hosts {
             environment,
         })
     }
+}
+
+/// Each host is in a region of its own.
+pub(super) fn region(host: HostId) -> String {
+    format!("region-{host}")
 }

@@ -21,7 +21,7 @@ use rand::{RngExt as _, seq::SliceRandom as _};
 
 use super::{
     fault::{Fault, Queue},
-    report,
+    hosts, report,
     round::{LOG_ENTRIES_MAX, READY_LIMIT, Round, SHARDS},
     tools,
 };
@@ -161,6 +161,12 @@ impl Round<'_> {
             Fault::PowerCutAll => self.cut_power(&self.cluster.running())?,
             Fault::DiskFull => self.fill_disk().await?,
             Fault::Clock => is_injected = self.move_clocks()?,
+            Fault::Regions => {
+                let mut regions: Vec<_> = self.hosts.network.hosts().map(hosts::region).collect();
+                regions.shuffle(&mut self.rng);
+                self.event("regions", None, regions.join(" "));
+                self.cluster.set_regions(&regions).await?;
+            }
             Fault::OldState => {
                 let node = self.any_node()?;
                 let state = self.hosts.disk_of(node)?.data_dir().join("state");

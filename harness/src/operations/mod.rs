@@ -29,6 +29,8 @@ const HEAD: &str = "\
 | operation | took | fetches | errors | without one-time prekey | longest wait |
 |---|---:|---:|---:|---:|---:|";
 
+/// Of the first three nodes.
+const REGIONS: [&str; 3] = ["a", "b", "c"];
 const LIMIT: Duration = Duration::from_secs(120);
 /// How long there is no quorum.
 const OUTAGE: Duration = Duration::from_secs(10);
@@ -55,8 +57,8 @@ enum Operation {
     Certificates,
     /// Pause a node, and resume it
     Pause,
-    /// Choose another leader for a shard
-    Transfer,
+    /// Let each region lead in turn
+    Regions,
     /// Add a node
     Add,
     /// Remove a node
@@ -102,7 +104,12 @@ async fn measure(operations: &[Operation]) -> Result<()> {
 
 /// Three nodes as in production, without limits that the load would reach.
 fn production() -> crate::Builder {
-    builder()
+    let place = |builder: crate::Builder, (node, region)| {
+        builder.variable(NodeId(node), "ONCEKEY_NODE_REGION", region)
+    };
+    (1..)
+        .zip(REGIONS)
+        .fold(builder(), place)
         .exposed()
         .set("tls.poll_ms", 500)
         .set("policy.per_caller_capacity", 0)
@@ -135,12 +142,13 @@ impl Operation {
                 operate(cluster, &["cluster", "pause", &first.to_string()]).await?;
                 operate(cluster, &["cluster", "resume", &first.to_string()]).await?;
             }
-            Self::Transfer => {
-                for node in nodes {
-                    let node = node.to_string();
-                    operate(cluster, &["cluster", "transfer", "0", &node]).await?;
+            Self::Regions => {
+                let mut regions = REGIONS;
+                for _ in REGIONS {
+                    regions.rotate_left(1);
+                    operate(cluster, &[&["cluster", "regions"], &regions[..]].concat()).await?;
                 }
-                operate(cluster, &["cluster", "transfer", "0"]).await?;
+                operate(cluster, &["cluster", "regions", "--all"]).await?;
             }
             Self::Add => {
                 let node = cluster.launch_joining()?;

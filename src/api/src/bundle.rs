@@ -173,7 +173,7 @@ pub enum UserOutcome {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Route {
     pub shard: ShardId,
-    /// Public address of the node that leads it, when known.
+    /// Public address of the node that leads it, if that is known and in the region of the node that answers.
     pub leader: Option<String>,
     /// Log index of the commit, when there was one.
     pub index: Option<LogIndex>,

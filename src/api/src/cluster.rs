@@ -23,6 +23,8 @@ pub struct Cluster {
     pub shards: Vec<Shard>,
     /// Where all shards are, in order; none until there is a cluster.
     pub placement: Vec<Placement>,
+    /// See [`Regions`].
+    pub voting_regions: Vec<String>,
     /// Whether replicas are moving, or will.
     pub rebalancing: bool,
     /// The leader of the Raft group that decides on members and placement.
@@ -90,11 +92,14 @@ pub enum MemberState {
 pub struct Placement {
     pub shard: ShardId,
     pub leader: Option<NodeId>,
+    /// The replicas that vote.
     pub replicas: Vec<NodeId>,
-    /// The replicas after the change that is in progress.
+    /// The replicas that only get the log.
+    pub learners: Vec<NodeId>,
+    /// The replicas that vote after the change that is in progress.
     pub target: Option<Vec<NodeId>>,
-    /// The node that should lead it, if an operator has chosen one.
-    pub preferred_leader: Option<NodeId>,
+    /// The learners after it.
+    pub target_learners: Option<Vec<NodeId>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -141,8 +146,8 @@ pub struct Path {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Trouble {
-    /// `log_stalled`, `state_stalled`, `unreachable`, `entries_refused`, `no_quorum`, `no_leader` or
-    /// `token_keys`.
+    /// `log_stalled`, `state_stalled`, `unreachable`, `entries_refused`, `no_quorum`, `no_leader`,
+    /// `behind`, `token_keys` or `requests_fail`.
     pub kind: String,
     /// What is wrong and what to do, for people.
     pub detail: String,
@@ -257,7 +262,7 @@ pub struct Replace {
 }
 
 /// `POST` [`CLUSTER_INIT`](crate::path::CLUSTER_INIT): form a cluster of the asked node and others, none of
-/// which has data. The reply has no body.
+/// which has data. The reply has no body and comes when every shard has a leader.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -299,16 +304,14 @@ pub struct Pause {
     pub paused: bool,
 }
 
-/// `POST` [`CLUSTER_TRANSFER`](crate::path::CLUSTER_TRANSFER): let a node lead a shard whenever it can. The
-/// reply has no body and comes when this is committed.
+/// `POST` [`CLUSTER_REGIONS`](crate::path::CLUSTER_REGIONS): choose the regions that vote. Every other region gets a
+/// learner of each shard. The reply has no body and comes when this is committed; [`Cluster`] shows how far it is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-pub struct Transfer {
-    pub shard: ShardId,
-    /// The node, which must have a replica. Default: whichever node balances the load.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<NodeId>,
+pub struct Regions {
+    /// Values of `node.region`, in the order in which they should lead. With none, all regions vote alike.
+    pub voting: Vec<String>,
 }
 
 /// `PUT` [`FAILPOINT`](crate::path::FAILPOINT): crash at this point.

@@ -1,6 +1,9 @@
 //! `oncekey serve`: runs one node until a signal stops it.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueHint};
@@ -10,10 +13,12 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{exit, logging, runtime};
 
-/// File descriptors for the log and operators, and four for each other node. The state engine uses another eighth
+/// File descriptors for the log and operators, and six for each other node. The state engine uses another eighth
 /// of all.
-const RESERVED_DESCRIPTORS: u64 = 128 + 4 * oncekey_types::limits::NODES_MAX as u64;
+const RESERVED_DESCRIPTORS: u64 = 128 + 6 * oncekey_types::limits::NODES_MAX as u64;
 const DESCRIPTORS_MIN: u64 = 256;
+/// Time for threads to end after the node has.
+const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Run one node of a cluster.
 ///
@@ -79,7 +84,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         );
         config.http.connections_max = possible;
     }
-    runtime::new()?.block_on(serve(config))
+    let runtime = runtime::new()?;
+    let served = runtime.block_on(serve(config));
+    // Dropping the runtime would wait for threads that a disk may block for ever.
+    runtime.shutdown_timeout(THREADS_TIMEOUT);
+    served
 }
 
 /// How many connections of clients fit into the limit of open files, which is raised as far as allowed.

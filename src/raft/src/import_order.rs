@@ -39,6 +39,10 @@ fn modules_import_only_what_is_below_them() {
     for folder in FOLDERS {
         for file in fs::read_dir(source.join(folder)).unwrap() {
             let path = file.unwrap().path();
+            // Folders hold only tests.
+            if path.is_dir() {
+                continue;
+            }
             let name = path.file_stem().unwrap().to_str().unwrap();
             let text = fs::read_to_string(&path).unwrap();
             modules.insert(format!("{folder}::{name}"), imports(&text));

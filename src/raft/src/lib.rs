@@ -44,7 +44,7 @@ pub use node::{
     config::NodeConfig,
     error::{StartError, SubmitError},
     local_read::LocalRead,
-    reports::{NodeHealth, NodeReport, ShardReport, Totals, TroubleReport},
+    reports::{NodeHealth, NodeReport, ServerTroubles, ShardReport, Totals, TroubleReport},
     requests::{Committed, Read},
     running::Node,
     status::{MemberStatus, NodeStatus, PlacementStatus, ShardStatus},

@@ -149,7 +149,8 @@ impl App {
         leader: Option<NodeId>,
         index: Option<LogIndex>,
     ) -> Route {
-        let leader = leader.and_then(|leader| self.node.member(leader)).map(|member| member.public);
+        // A client that turned to a distant leader would save nothing, and pay for a new connection.
+        let leader = leader.and_then(|leader| self.node.neighbour_address(leader));
         Route { shard, leader, index }
     }
 

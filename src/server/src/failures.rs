@@ -6,7 +6,7 @@
 use std::{array, collections::BTreeMap, sync::Arc, time::Duration};
 
 use oncekey_api::Code;
-use oncekey_raft::{MemberState, measure::Counter};
+use oncekey_raft::{MemberState, ServerTroubles, measure::Counter};
 use tokio::time::{Instant, sleep};
 
 use crate::{app::App, handlers::admin::why_not_ready};
@@ -14,6 +14,8 @@ use crate::{app::App, handlers::admin::why_not_ready};
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Time between two lines while clients suffer.
 const LOG_EVERY: Duration = Duration::from_secs(10);
+/// How long the node's report shows a failure.
+const REPORTED_FOR: Duration = Duration::from_secs(5);
 /// Most reasons in one line. There may be one for each shard.
 const REASONS_MAX: usize = 8;
 /// Stands beside the codes of failed requests in the log.
@@ -47,33 +49,54 @@ fn is_failure(code: Code) -> bool {
     code.status() >= 500
 }
 
-/// Warns while requests fail or bundles lack a one-time prekey for lack of a quorum, and says when that is over.
-/// Also passes trouble with the token keys on to the node's report.
+/// Logs while requests fail or bundles lack a one-time prekey for lack of a quorum, and says when that is
+/// over. Also passes this, and trouble with the token keys, on to the node's report.
 pub(crate) async fn watch(app: Arc<App>) {
-    let mut logged = BTreeMap::new();
-    let mut warned: Option<Instant> = None;
+    let (mut logged, mut reported) = (Totals::new(), Totals::new());
+    let mut logged_at: Option<Instant> = None;
+    let mut failure: Option<(Instant, String)> = None;
     loop {
         sleep(CHECK_EVERY).await;
-        app.node.report_token_trouble(app.authenticator.key_trouble().map(|it| it.to_string()));
-        if warned.is_some_and(|at| at.elapsed() < LOG_EVERY) {
+        if let Some(new) = new_failures(&app, &mut reported) {
+            let text = format!("requests of its clients fail ({new} in a second): {}", why(&app));
+            failure = Some((Instant::now(), text));
+        }
+        failure.take_if(|(at, _)| at.elapsed() >= REPORTED_FOR);
+        app.node.report_troubles(ServerTroubles {
+            token_keys: app.authenticator.key_trouble().map(|it| it.to_string()),
+            failures: failure.as_ref().map(|(_, text)| text.clone()),
+        });
+        if logged_at.is_some_and(|at| at.elapsed() < LOG_EVERY) {
             continue;
         }
-        let without_quorum = (WITHOUT_QUORUM, &app.metrics.unavailable);
-        let counters = app.metrics.client_failures.by_code().chain([without_quorum]);
-        let new = counters.filter_map(|(name, counter)| {
-            let total = counter.total();
-            let new = total - logged.insert(name, total).unwrap_or(0);
-            (new > 0).then(|| format!("{new} {name}"))
-        });
-        let new = new.collect::<Vec<_>>().join(", ");
-        if !new.is_empty() {
-            let why = why(&app);
-            tracing::warn!(new, why, "requests of clients fail or get no one-time prekey");
-        } else if warned.is_some() {
+        let new = new_failures(&app, &mut logged);
+        if let Some(new) = &new {
+            let (why, what) = (why(&app), "requests of clients fail or get no one-time prekey");
+            // What has ended by itself before the second line needs nobody at night.
+            match logged_at {
+                None => tracing::warn!(new, why, "{what}"),
+                Some(_) => tracing::error!(new, why, "{what}"),
+            }
+        } else if logged_at.is_some() {
             tracing::info!("no request of a client has failed for {} s", LOG_EVERY.as_secs());
         }
-        warned = (!new.is_empty()).then(Instant::now);
+        logged_at = new.map(|_| Instant::now());
     }
+}
+
+/// The number of failures of each kind.
+type Totals<'a> = BTreeMap<&'a str, u64>;
+
+/// The failures since the totals were `seen`, in words, if there are any.
+fn new_failures<'a>(app: &'a App, seen: &mut Totals<'a>) -> Option<String> {
+    let without_quorum = (WITHOUT_QUORUM, &app.metrics.unavailable);
+    let counters = app.metrics.client_failures.by_code().chain([without_quorum]);
+    let new = counters.filter_map(|(name, counter)| {
+        let total = counter.total();
+        let new = total - seen.insert(name, total).unwrap_or(0);
+        (new > 0).then(|| format!("{new} {name}"))
+    });
+    Some(new.collect::<Vec<_>>().join(", ")).filter(|new| !new.is_empty())
 }
 
 fn why(app: &App) -> String {
@@ -91,7 +114,8 @@ fn why(app: &App) -> String {
     });
     let mut reasons: Vec<_> = lost.chain(troubled).chain(keys).chain(why_not_ready(app)).collect();
     if reasons.is_empty() {
-        return "this node sees no fault now; it was short, or a node is overloaded".to_owned();
+        let guess = "no node reports a fault, so it was short, or a link, a disk or a processor is too slow for the load";
+        return guess.to_owned();
     }
     if reasons.len() > REASONS_MAX {
         let more = reasons.split_off(REASONS_MAX).len();

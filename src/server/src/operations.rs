@@ -310,7 +310,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Post, path::CLUSTER_INIT, "init", handler!(cluster::init))
         .does("Form a cluster of this node and others, all of them new.")
         .takes(json::<cluster_types::Init>)
-        .or(&[&[LimitExceeded, MembershipConflict]]),
+        .or(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_JOIN, "join", handler!(cluster::join))
         .does("Admit a node that has asked to join, or keep one that is draining.")
         .forwarded()
@@ -326,11 +326,11 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .forwarded()
         .takes(json::<cluster_types::Pause>)
         .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
-    operation(Post, path::CLUSTER_TRANSFER, "transfer", handler!(cluster::transfer))
-        .does("Choose the leader of a shard.")
+    operation(Post, path::CLUSTER_REGIONS, "regions", handler!(cluster::regions))
+        .does("Choose the regions that vote, in the order in which they should lead.")
         .forwarded()
-        .takes(json::<cluster_types::Transfer>)
-        .or(&[&[MembershipConflict, NoQuorum]]),
+        .takes(json::<cluster_types::Regions>)
+        .or(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
     operation(Get, path::BACKUP, "backup_plan", handler!(backup::plan))
         .does("What there is to back up.")
         .replies(Json(json::<backup_types::Plan>))

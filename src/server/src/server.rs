@@ -1,12 +1,13 @@
 //! A running node: consensus behind two listeners.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::Router;
 use oncekey_raft::{Fault, Node, environment::Network};
 use tokio::{
     sync::{Notify, watch},
     task::{JoinHandle, JoinSet},
+    time::timeout,
 };
 
 #[cfg(feature = "otlp")]
@@ -28,6 +29,8 @@ use crate::{
 };
 
 const ADMIN_CONNECTIONS_MAX: usize = 32;
+/// Time for a node to hand over its shards and close its files. Kubernetes kills it after thirty seconds.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -55,10 +58,20 @@ impl StartError {
     }
 }
 
-/// The node ended because of a local fault: the disk is full or lost a write, or a record is damaged.
+/// Why a node did not stop in good order.
 #[derive(Debug, thiserror::Error)]
-#[error(transparent)]
-pub struct RunError(#[from] pub Fault);
+pub enum RunError {
+    /// A local fault: the disk is full or lost a write, or a record is damaged.
+    #[error(transparent)]
+    Fault(#[from] Fault),
+    /// Threads may still wait for the disk, so the process must end without waiting for them.
+    #[error(
+        "the disk did not finish its writes within {} s of the shutdown; check it before you start the node again. \
+         Nothing that was acknowledged is lost",
+        SHUTDOWN_TIMEOUT.as_secs()
+    )]
+    DiskHangs,
+}
 
 pub struct Server {
     app: Arc<App>,
@@ -176,7 +189,12 @@ impl Server {
         tracing::info!("shutting down");
         self.app.drain();
         self.public.stop().await;
-        self.app.node.shutdown().await;
+        if timeout(SHUTDOWN_TIMEOUT, self.app.node.shutdown()).await.is_err() {
+            self.admin.task.abort();
+            // Dropping the node would close its log, and wait for the disk again.
+            std::mem::forget(self.app);
+            return Err(RunError::DiskHangs);
+        }
         self.admin.stop().await;
         tracing::info!("shut down");
         Ok(())

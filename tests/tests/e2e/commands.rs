@@ -31,8 +31,12 @@ async fn times_out(cluster: &Cluster, command: &str, why: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn init_and_pause_succeed_only_with_their_effect() -> Result<()> {
-    let mut cluster = small().shards(3).prepare()?;
+async fn init_pause_and_regions_succeed_only_with_their_effect() -> Result<()> {
+    let mut builder = small().shards(3);
+    for (node, region) in (1..).map(NodeId).zip(["a", "b", "c"]) {
+        builder = builder.variable(node, "ONCEKEY_NODE_REGION", region);
+    }
+    let mut cluster = builder.prepare()?;
     for node in cluster.nodes() {
         cluster.launch(node)?;
         wait::until(LIMIT, "an answer", async || Ok(cluster.status(node).await.into())).await?;
@@ -46,10 +50,21 @@ async fn init_and_pause_succeed_only_with_their_effect() -> Result<()> {
     }
     let why = "waiting: node 1 still leads shard 0: node 2 is paused, node 3 is paused";
     times_out(&cluster, "pause 1 --timeout-s 2", why).await?;
-    let why = "not complete after 1 s: node 2 does not lead shard 0 yet: node 2 is paused";
-    times_out(&cluster, "transfer 0 2 --timeout-s 1", why).await?;
+    program::fails(
+        &arguments(&cluster, "regions b mars"),
+        r#"no active node has node.region = "mars""#,
+    )
+    .await?;
+    program::fails(&arguments(&cluster, "regions b"), "name more regions, or add nodes").await?;
+    let why = "still leads shard 0: node 2 is paused";
+    times_out(&cluster, "regions b a c --timeout-s 2", why).await?;
+    succeeds(&cluster, "regions --all").await?;
     succeeds(&cluster, "resume 2").await?;
     pause(&cluster, NodeId(1)).await?;
+    succeeds(&cluster, "resume 3").await?;
+    succeeds(&cluster, "regions c b a").await?;
+    let placement = cluster.status(ASKED).await?.placement;
+    ensure!(placement.iter().all(|it| it.leader == Some(NodeId(3))), "{placement:?}");
     cluster.finish().await
 }
 

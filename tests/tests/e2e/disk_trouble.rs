@@ -60,26 +60,51 @@ async fn a_failed_sync_stops_the_node_and_not_the_cluster() -> Result<()> {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_answers_while_a_sync_of_its_identity_file_hangs() -> Result<()> {
-    use oncekey_local::wait::{Seen, until};
+    let dir = TempDir::new()?;
+    let (cluster, trigger) = stall(dir.path(), "identity.json").await?;
+    cluster.status(NODE).await?;
+    fs::remove_file(&trigger)?;
+    cluster.finish().await
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_log_hangs_ends_on_sigterm_and_names_the_disk() -> Result<()> {
+    use rustix::process::{Pid, Signal, kill_process};
 
     let dir = TempDir::new()?;
-    let shim = shim::compile("stall_sync", dir.path())?;
-    let trigger = dir.path().join("trigger");
+    let (mut cluster, _) = stall(dir.path(), "/log/").await?;
+    let process = cluster.process_id(NODE).and_then(|id| Pid::from_raw(id.try_into().ok()?));
+    kill_process(process.context("the node does not run")?, Signal::TERM)?;
+    let status = cluster.wait_exit(NODE, LIMIT).await?;
+    let log = cluster.log_tail(NODE, 5)?;
+    ensure!(
+        status.code() == Some(FAULT) && log.contains("the disk did not finish"),
+        "{status}: {log}"
+    );
+    cluster.finish().await
+}
+
+/// Starts a cluster in which [`NODE`] hangs in a sync of a file with this `name`, until the returned file is removed.
+#[cfg(target_os = "linux")]
+async fn stall(dir: &Path, name: &str) -> Result<(Cluster, std::path::PathBuf)> {
+    use oncekey_local::wait::{Seen, until};
+
+    let (shim, trigger) = (shim::compile("stall_sync", dir)?, dir.join("trigger"));
     let cluster = small()
         .variable(NODE, "TOKIO_WORKER_THREADS", "1")
         .variable(NODE, "LD_PRELOAD", shim.display().to_string())
+        .variable(NODE, "ONCEKEY_TEST_STALL_PATH", name)
         .variable(NODE, "ONCEKEY_TEST_STALL_SYNC", trigger.display().to_string())
         .start()
         .await?;
     let bob = Bob::publish(&cluster, "bob", 1, 10).await?;
     fs::write(&trigger, [])?;
-    // The node saves its peers' log positions only when they change.
+    // Something must be written: the node saves its peers' log positions only when they change.
     bob.replenish(20).await?;
     let hangs = async || Ok(Seen::when(fs::metadata(&trigger)?.len() > 0, || "no sync".into()));
     until(LIMIT, "a sync that hangs", hangs).await?;
-    cluster.status(NODE).await?;
-    fs::remove_file(&trigger)?;
-    cluster.finish().await
+    Ok((cluster, trigger))
 }
 
 /// Has the trouble `begin` under load, and `end` once the node is gone.

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use oncekey_api::{
     bundle::{Bundle, Fetch, Fetched},
-    cluster::{Init, Replace},
+    cluster::{Init, Regions, Replace},
     device::{Pool, Registered, Status},
     path,
     user::{DeviceListPut, User},
@@ -60,6 +60,8 @@ const UPLOAD_TIME: Duration = Duration::from_secs(1);
 const ATTEMPTS: u32 = 4;
 /// Longest pause before a call without an outcome is sent again.
 const PAUSE_MAX_MS: u64 = 60;
+/// Longest time between two changes of the voting regions.
+const REGIONS_EVERY_MAX_MS: u64 = 10_000;
 
 /// What the clients do.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -170,6 +172,7 @@ pub(crate) async fn run(
     }
     tasks.spawn(clients.clone().send_large(large));
     tasks.spawn(clients.clone().administer());
+    tasks.spawn(clients.clone().change_regions());
     tasks.spawn(clients.clone().probe_all(probed_owners));
     while let Some(ended) = tasks.join_next().await {
         ended??;
@@ -403,6 +406,29 @@ impl Clients {
                 sleep(Duration::from_millis(100)).await;
             }
         }
+    }
+
+    /// Names other voting regions again and again, so that voters and learners change places during the faults.
+    async fn change_regions(self) -> Result<()> {
+        let mut rng = self.rng("regions");
+        while self.plan.regions > 1 && !self.is_ending() {
+            let mut voting: Vec<_> =
+                (0..self.plan.regions).map(|it| self.plan.region(it)).collect();
+            voting.shuffle(&mut rng);
+            // Some of these have too few nodes and are refused.
+            voting.truncate(if rng.random_ratio(1, 8) { 0 } else { rng.random_range(2..=4) });
+            let mut admins: Vec<_> = self
+                .shared
+                .members
+                .lock()
+                .iter()
+                .map(|id| format!("{}:{ADMIN}", Host::Node(*id)))
+                .collect();
+            admins.shuffle(&mut rng);
+            self.change_cluster(&admins, path::CLUSTER_REGIONS, &Regions { voting }, 1).await?;
+            sleep(Duration::from_millis(rng.random_range(0..=REGIONS_EVERY_MAX_MS))).await;
+        }
+        Ok(())
     }
 
     /// Asks the nodes at `admins` for a change of the cluster, with `patience` times the usual timeout. False if it

@@ -4,12 +4,12 @@
 //! shows the change itself; otherwise a cluster that has not begun would look like one that is done.
 
 use oncekey_api::cluster::{Cluster, MemberState, MemberStatus, Placement};
-use oncekey_types::{NodeId, ShardId};
+use oncekey_types::NodeId;
 
-use super::view::{is_lost, nodes};
+use super::view::{is_lost, replicas};
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Effect {
+pub(super) enum Effect<'a> {
     /// Every shard has a leader that commits.
     Formed,
     /// The node is an active member, answers, and has its share of the replicas.
@@ -18,11 +18,11 @@ pub(super) enum Effect {
     /// The node leads neither a shard nor the membership.
     Paused(NodeId),
     Resumed(NodeId),
-    /// This node leads the shard, or none is preferred.
-    Led(ShardId, Option<NodeId>),
+    /// These regions have the voters, the first one has the leaders, and the others have learners.
+    Placed(&'a [String]),
 }
 
-impl Effect {
+impl Effect<'_> {
     /// One sentence for each thing that is missing in `cluster`; none when the effect is there.
     pub(super) fn missing(self, cluster: &Cluster) -> Vec<String> {
         if cluster.placement.is_empty() {
@@ -53,10 +53,9 @@ impl Effect {
             }
             Self::Resumed(node) if member(cluster, node).is_some_and(|it| !it.paused) => Vec::new(),
             Self::Paused(_) | Self::Resumed(_) => not_applied(cluster),
-            Self::Led(shard, node) => {
-                let shards = shards.filter(|placed| placed.shard == shard);
-                shards.flat_map(|placed| not_transferred(cluster, placed, node)).collect()
-            }
+            Self::Placed(regions) if regions != cluster.voting_regions => not_applied(cluster),
+            Self::Placed(_) if cluster.rebalancing => moves(cluster),
+            Self::Placed(_) => shards.filter_map(|placed| misplaced(cluster, placed)).collect(),
         }
     }
 }
@@ -90,9 +89,10 @@ fn unserved(cluster: &Cluster, placed: &Placement) -> Option<String> {
 /// The replicas that move, or that are about to.
 fn moves(cluster: &Cluster) -> Vec<String> {
     let line = |placed: &Placement| {
-        let target = placed.target.as_deref()?;
-        let (shard, from, to) = (placed.shard, nodes(&placed.replicas), nodes(target));
-        let why = among(cluster, &[&placed.replicas, target].concat());
+        let (voters, learners) = (placed.target.as_deref()?, placed.target_learners.as_deref()?);
+        let (shard, from) = (placed.shard, replicas(&placed.replicas, &placed.learners));
+        let (to, why) =
+            (replicas(voters, learners), among(cluster, &[&placed.replicas, voters].concat()));
         Some(format!("shard {shard} moves from the nodes {from} to {to}{why}"))
     };
     let lines: Vec<_> = cluster.placement.iter().filter_map(line).collect();
@@ -126,16 +126,29 @@ fn still_led(cluster: &Cluster, node: NodeId) -> Vec<String> {
     shards.chain(membership).collect()
 }
 
-fn not_transferred(cluster: &Cluster, placed: &Placement, to: Option<NodeId>) -> Vec<String> {
-    match to {
-        _ if placed.preferred_leader != to => not_applied(cluster),
-        None => Vec::new(),
-        Some(_) if placed.leader == to => unserved(cluster, placed).into_iter().collect(),
-        Some(node) => {
-            let why = cannot_lead(cluster, node).map(|why| format!(": {why}")).unwrap_or_default();
-            vec![format!("node {node} does not lead shard {} yet{why}", placed.shard)]
-        }
+/// What a shard whose replicas do not move still lacks of what the voting regions ask for.
+fn misplaced(cluster: &Cluster, placed: &Placement) -> Option<String> {
+    let shard = placed.shard;
+    let has_replica = |node: NodeId| {
+        let state = cluster.nodes.iter().find(|it| it.id == node && it.alive);
+        let report = state.and_then(|it| it.report.as_ref());
+        report.is_some_and(|report| report.shards.iter().any(|it| it.shard == shard))
+    };
+    if let Some(node) = placed.learners.iter().find(|node| !has_replica(**node)) {
+        let why = among(cluster, &[*node]);
+        return Some(format!("node {node} has not caught up as a learner of shard {shard}{why}"));
     }
+    let is_first = |node: &NodeId| {
+        let first = cluster.voting_regions.first();
+        first.is_none_or(|first| member(cluster, *node).is_some_and(|it| it.region == *first))
+    };
+    let Some(leader) = placed.leader.filter(|leader| !is_first(leader)) else {
+        return unserved(cluster, placed);
+    };
+    let wanted = placed.replicas.iter().filter(|node| is_first(node));
+    let why: Option<Vec<_>> = wanted.map(|node| cannot_lead(cluster, *node)).collect();
+    let why = why.filter(|why| !why.is_empty()).map(|why| format!(": {}", why.join(", ")));
+    Some(format!("node {leader} still leads shard {shard}{}", why.unwrap_or_default()))
 }
 
 fn cannot_lead(cluster: &Cluster, node: NodeId) -> Option<String> {

@@ -9,11 +9,11 @@ use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use oncekey_api::{
-    cluster::{Cluster, Drain, Init, Join, MemberState, MemberStatus, Pause, Replace, Transfer},
+    cluster::{Cluster, Drain, Init, Join, Pause, Regions, Replace},
     path,
 };
 use oncekey_local::http::Http;
-use oncekey_types::{NodeId, ShardId, limits};
+use oncekey_types::{NodeId, limits};
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -45,7 +45,7 @@ Examples:
   oncekey cluster drain 2
   oncekey cluster replace 3 4
   oncekey cluster pause 2
-  oncekey cluster transfer 0 2
+  oncekey cluster regions us-east us-central us-west
   oncekey cluster --admin https://10.0.0.1:9080 --ca ca.pem --token-file operator.jwt status
   oncekey cluster status --json | jq .placement")]
 pub(crate) struct Arguments {
@@ -63,7 +63,7 @@ pub(crate) struct Arguments {
     /// Print what the node answers, as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// How many seconds to wait for a change. Default: 60, and 3600 for join, drain and replace.
+    /// How many seconds to wait for a change. Default: 60, and 3600 for join, drain, replace and regions.
     #[arg(long, global = true, value_name = "S",
           value_parser = clap::value_parser!(u64).range(1..=7 * 24 * 3600))]
     timeout_s: Option<u64>,
@@ -119,21 +119,30 @@ enum Command {
         /// The node.
         node: NodeId,
     },
-    /// Choose the leader of a shard, until the next `transfer` of it.
+    /// Choose the regions that vote, in the order in which they should lead.
     ///
-    /// Another node leads while this one is down or paused.
-    Transfer {
-        /// The shard.
-        shard: ShardId,
-        /// A node with a replica of the shard. Default: the cluster balances the load again.
-        node: Option<NodeId>,
+    /// Voters move to these regions. Leaders move to the first one that is available, and return
+    /// to it after a failure. Every region without a voter gets a learner of each shard: it delays
+    /// nobody, and serves bundles without one-time prekeys while it is cut off.
+    Regions {
+        /// Values of node.region.
+        #[arg(value_name = "REGION", required_unless_present = "all")]
+        voting: Vec<String>,
+        /// Let all regions vote and lead alike, as in a new cluster.
+        #[arg(long, conflicts_with = "voting")]
+        all: bool,
     },
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let Arguments { admin, access, json, timeout_s, watch, command } = arguments;
-    let moves_replicas =
-        matches!(command, Command::Join { .. } | Command::Drain { .. } | Command::Replace { .. });
+    let moves_replicas = matches!(
+        command,
+        Command::Join { .. }
+            | Command::Drain { .. }
+            | Command::Replace { .. }
+            | Command::Regions { .. }
+    );
     let default = if moves_replicas { MOVE_TIMEOUT } else { TIMEOUT };
     let timeout = timeout_s.map_or(default, Duration::from_secs);
     let http = Http::default().through(access.connector()?).authorized(access.authorization()?);
@@ -158,14 +167,13 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
             format!("node {node} is a member, and the replicas are balanced")
         }
         Command::Drain { node } => {
-            let drained = Effect::Removed(node);
-            let after = operator.change(path::CLUSTER_DRAIN, &Drain { node }, drained).await?;
-            let is_active = |member: &&MemberStatus| member.state == MemberState::Active;
-            let warning = match after.members.iter().filter(is_active).count() {
-                3.. => "",
-                _ => ". Too few nodes are left: if one more is lost, the cluster stops",
-            };
-            format!("node {node} is removed and stops{warning}")
+            for warning in view::after_drain(&before, node) {
+                output::warn(format!(
+                    "warning: {warning}. `oncekey cluster join {node}` cancels the drain"
+                ));
+            }
+            operator.change(path::CLUSTER_DRAIN, &Drain { node }, Effect::Removed(node)).await?;
+            format!("node {node} is removed and stops")
         }
         Command::Replace { old, new } => {
             let request = Replace { old, new };
@@ -182,12 +190,15 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
             operator.change(path::CLUSTER_PAUSE, &request, Effect::Resumed(node)).await?;
             format!("node {node} may lead shards again")
         }
-        Command::Transfer { shard, node } => {
-            let request = Transfer { shard, node };
-            operator.change(path::CLUSTER_TRANSFER, &request, Effect::Led(shard, node)).await?;
-            let leader =
-                node.map_or("any node may lead".to_owned(), |it| format!("node {it} leads"));
-            format!("{leader} shard {shard}")
+        Command::Regions { voting, .. } => {
+            let request = Regions { voting: voting.clone() };
+            operator.change(path::CLUSTER_REGIONS, &request, Effect::Placed(&voting)).await?;
+            match voting.first() {
+                Some(first) => {
+                    format!("the voters are in {}, and {first} leads", voting.join(", "))
+                }
+                None => "all regions vote and lead alike".to_owned(),
+            }
         }
     };
     if !json {
@@ -241,17 +252,21 @@ impl Operator {
         }
     }
 
-    /// Asks for a change, and returns the cluster once it shows the `effect`.
-    async fn change(&self, path: &str, body: &impl Serialize, effect: Effect) -> Result<Cluster> {
+    /// Asks for a change, and returns once the cluster shows the `effect`.
+    async fn change(&self, path: &str, body: &impl Serialize, effect: Effect<'_>) -> Result<()> {
         let unconfirmed = RefCell::new(Some("the cluster has not confirmed the change".to_owned()));
         let missing = RefCell::new(format!("{} has not answered", self.admin));
         // Both run at once, because a replacement is confirmed only when it is complete.
         let both = async {
             let submit = self.submit(path, body, &unconfirmed);
-            tokio::try_join!(submit, async { Ok(self.wait(effect, &unconfirmed, &missing).await) })
+            let wait = async {
+                self.wait(effect, &unconfirmed, &missing).await;
+                Ok(())
+            };
+            tokio::try_join!(submit, wait)
         };
         if let Ok(result) = timeout(self.timeout, both).await {
-            return result.map(|((), cluster)| cluster);
+            return result.map(drop);
         }
         let goes_on = if unconfirmed.borrow().is_some() { "may go" } else { "goes" };
         bail!(
@@ -289,10 +304,10 @@ impl Operator {
     /// Waits for the `effect` of a change that is confirmed. Meanwhile it shows what is `missing`.
     async fn wait(
         &self,
-        effect: Effect,
+        effect: Effect<'_>,
         unconfirmed: &RefCell<Option<String>>,
         missing: &RefCell<String>,
-    ) -> Cluster {
+    ) {
         let (mut shown, mut shown_at) = (String::new(), Instant::now());
         loop {
             // It is read first, so that only a status from after the confirmation ends the wait.
@@ -302,7 +317,7 @@ impl Operator {
                 Ok(cluster) => {
                     reasons.extend(effect.missing(&cluster));
                     if reasons.is_empty() {
-                        return cluster;
+                        return;
                     }
                     troubles.extend(view::troubles(&cluster).take(REASONS_MAX));
                 }

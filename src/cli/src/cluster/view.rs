@@ -15,10 +15,15 @@ pub(super) fn table(cluster: &Cluster) -> String {
         return not_a_member.clone();
     }
     let mut text = format!("{}\n\n{}", members(cluster), shards(cluster));
+    if !cluster.voting_regions.is_empty() {
+        text += &format!("\n\nvoting regions: {}", cluster.voting_regions.join(", "));
+    }
     if reports(cluster).next().is_some() && cluster.members.len() > 1 {
         text += &format!("\n\n{}", round_trips(cluster));
     }
-    for problem in lost(cluster).chain(troubles(cluster)).chain(cuts(cluster)) {
+    for problem in
+        lost(cluster).chain(troubles(cluster)).chain(cuts(cluster)).chain(outside(cluster))
+    {
         text += &format!("\n\nproblem: {problem}");
     }
     let is_short = |placed: &&Placement| {
@@ -47,7 +52,9 @@ fn members(cluster: &Cluster) -> Table {
         ["node", "state", "health", "leaders", "replicas", "location", "version", "peer", "client"];
     let mut table = Table::new(&head);
     for member in &cluster.members {
-        let holds = |placed: &&Placement| placed.replicas.contains(&member.id);
+        let holds = |placed: &&Placement| {
+            placed.replicas.contains(&member.id) || placed.learners.contains(&member.id)
+        };
         let leads = |placed: &&Placement| placed.leader == Some(member.id);
         let this = if member.id == cluster.node { "*" } else { "" };
         table.row([
@@ -74,12 +81,12 @@ fn shards(cluster: &Cluster) -> Table {
     let mut table = Table::new(&["shard", "leader", "replicas", "moving to"]);
     for placed in &cluster.placement {
         let leader = placed.leader.filter(|leader| !is_lost(cluster, *leader));
-        let mut leader = leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
-        if let Some(preferred) = placed.preferred_leader {
-            leader += &format!(" ({preferred} preferred)");
-        }
-        let target = placed.target.as_deref().map(nodes).unwrap_or_default();
-        table.row([placed.shard.to_string(), leader, nodes(&placed.replicas), target]);
+        let leader = leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
+        let target = placed.target.as_deref().zip(placed.target_learners.as_deref());
+        let target =
+            target.map(|(voters, learners)| replicas(voters, learners)).unwrap_or_default();
+        let now = replicas(&placed.replicas, &placed.learners);
+        table.row([placed.shard.to_string(), leader, now, target]);
     }
     table
 }
@@ -135,6 +142,40 @@ fn cuts(cluster: &Cluster) -> impl Iterator<Item = String> {
     })
 }
 
+fn is_outside(cluster: &Cluster, member: &MemberStatus) -> bool {
+    !cluster.voting_regions.is_empty() && !cluster.voting_regions.contains(&member.region)
+}
+
+/// The nodes that have to vote outside the voting regions.
+fn outside(cluster: &Cluster) -> impl Iterator<Item = String> {
+    let votes = |node| cluster.placement.iter().any(|placed| placed.replicas.contains(&node));
+    let outside = cluster.members.iter().filter(move |it| is_outside(cluster, it) && votes(it.id));
+    outside.filter(|_| !cluster.rebalancing).map(|it| {
+        format!("node {} votes outside the voting regions, because they have too few nodes; add one there", it.id)
+    })
+}
+
+/// What the cluster will lack without `node`.
+pub(super) fn after_drain(cluster: &Cluster, node: NodeId) -> Vec<&'static str> {
+    let is_active = |member: &&MemberStatus| member.state == MemberState::Active;
+    let (drained, left): (Vec<_>, Vec<_>) =
+        cluster.members.iter().filter(is_active).partition(|it| it.id == node);
+    let voters = cluster.placement.iter().map(|it| it.replicas.len()).max().unwrap_or_default();
+    let inside = left.iter().filter(|it| !is_outside(cluster, it)).count();
+    let warnings = [
+        (left.len() < 3, "too few nodes will be left: if one more is lost, the cluster stops"),
+        (
+            inside < voters.min(left.len()),
+            "the voting regions will have too few nodes, so one of another region will vote",
+        ),
+    ];
+    warnings
+        .into_iter()
+        .filter(|(applies, _)| *applies && !drained.is_empty())
+        .map(|(_, text)| text)
+        .collect()
+}
+
 pub(super) fn is_lost(cluster: &Cluster, node: NodeId) -> bool {
     cluster.members.iter().any(|member| member.id == node && !member.alive)
 }
@@ -157,7 +198,14 @@ fn place(member: &MemberStatus) -> String {
     }
 }
 
-pub(super) fn nodes(nodes: &[NodeId]) -> String {
+pub(super) fn replicas(voters: &[NodeId], learners: &[NodeId]) -> String {
+    match learners {
+        [] => nodes(voters),
+        _ => format!("{} (learners {})", nodes(voters), nodes(learners)),
+    }
+}
+
+fn nodes(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" ")
 }
 
@@ -197,16 +245,19 @@ mod tests {
                     leader: Some(NodeId(1)),
                     replicas: ids(&[1, 2]),
                     target: Some(ids(&[1, 3])),
-                    preferred_leader: Some(NodeId(2)),
+                    learners: Vec::new(),
+                    target_learners: Some(Vec::new()),
                 },
                 Placement {
                     shard: ShardId(1),
                     leader: None,
                     replicas: ids(&[1]),
                     target: None,
-                    preferred_leader: None,
+                    learners: ids(&[3]),
+                    target_learners: None,
                 },
             ],
+            voting_regions: Vec::new(),
             rebalancing: true,
             membership_leader: None,
             nodes: Vec::new(),
@@ -220,11 +271,11 @@ mod tests {
 node     state  health  leaders  replicas  location  version           peer         client
 1*      active   alive        1         2        eu    0.1.0  10.0.0.1:7080  10.0.0.1:8080
 2     draining   alive        0         1        eu    0.1.0  10.0.0.2:7080  10.0.0.2:8080
-3       paused    lost        0         0        eu    0.1.0  10.0.0.3:7080  10.0.0.3:8080
+3       paused    lost        0         1        eu    0.1.0  10.0.0.3:7080  10.0.0.3:8080
 
-shard           leader  replicas  moving to
-0      1 (2 preferred)       1 2        1 3
-1                 none         1
+shard  leader        replicas  moving to
+0           1             1 2        1 3
+1        none  1 (learners 3)
 
 problem: node 3 does not answer; start or replace it before you stop another";
         assert_eq!(table(&cluster()), want);
@@ -237,7 +288,7 @@ problem: node 3 does not answer; start or replace it before you stop another";
         let text = table(&cluster);
         let line = "problem: most nodes of the shards 0, 1 are lost, so they hand out no one-time prekeys.";
         assert!(text.lines().last().unwrap().starts_with(line), "{text}");
-        assert!(text.contains("none (2 preferred)"), "a lost node leads nothing: {text}");
+        assert!(text.contains("0        none"), "a lost node leads nothing: {text}");
     }
 
     #[test]
@@ -261,6 +312,20 @@ problem: node 1 (shard 0, membership): check the disk
 problem: node 1 reaches node 2 only through node 4; check the network between them";
         let text = table(&Cluster { nodes, ..cluster() });
         assert!(text.ends_with(want), "{text}");
+    }
+
+    #[test]
+    fn too_few_nodes_in_the_voting_regions_are_announced_and_then_a_problem() {
+        let mut cluster =
+            Cluster { voting_regions: vec!["eu".to_owned()], rebalancing: false, ..cluster() };
+        cluster.members[1] = MemberStatus {
+            region: "us".to_owned(),
+            state: MemberState::Active,
+            ..cluster.members[1].clone()
+        };
+        let line = "problem: node 2 votes outside the voting regions, because they have too few nodes; add one there";
+        assert_eq!(table(&cluster).lines().last(), Some(line));
+        assert_eq!([1, 2, 9].map(|node| after_drain(&cluster, NodeId(node)).len()), [2, 1, 0]);
     }
 
     #[test]

@@ -62,6 +62,20 @@ impl<R: NodeRecorder> Cluster<R> {
         self.plan.write(self.dir())
     }
 
+    /// Lets `regions` vote, and lead in this order. Returns when that is decided; replicas and leaders move afterwards.
+    pub async fn set_regions(&self, regions: &[impl AsRef<str>]) -> Result<()> {
+        let request =
+            api::Regions { voting: regions.iter().map(|it| it.as_ref().to_owned()).collect() };
+        let node = *self.running().first().context("no node runs")?;
+        let url = format!("{}{}", self.admin(node), path::CLUSTER_REGIONS);
+        // It is refused until the nodes have announced their regions.
+        wait::until(self.ready_limit, "the voting regions to be accepted", async || {
+            let reply = self.http.json(Method::POST, &url, &[], &request).await;
+            Ok(reply.and_then(|reply| reply.expect_success()).into())
+        })
+        .await
+    }
+
     /// Starts the process of `node` and does not wait for it.
     pub fn launch(&mut self, node: NodeId) -> Result<()> {
         let state = self.node(node)?;

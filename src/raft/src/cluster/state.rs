@@ -28,8 +28,9 @@ pub(crate) struct State {
     pub(crate) shards: BTreeMap<u16, Placement>,
     /// Members that lead no group while another can.
     pub(crate) paused: BTreeSet<u64>,
-    /// For some shards, the node that an operator wants to lead it.
-    pub(crate) preferred_leaders: BTreeMap<u16, u64>,
+    /// The regions that vote, in the order in which they should lead; every other one gets learners. If there are
+    /// none, all regions vote alike.
+    pub(crate) voting_regions: Vec<String>,
     /// Ids that cannot be used again.
     pub(crate) removed: BTreeSet<u64>,
     /// Grows with every command that was not refused.
@@ -89,20 +90,48 @@ pub enum MemberState {
 /// Which nodes hold a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Placement {
-    /// The voters of its group, as of the last finished change.
-    pub(crate) replicas: BTreeSet<u64>,
-    /// The voters after the change that is in progress.
-    pub(crate) target: Option<BTreeSet<u64>>,
+    /// As of the last finished change.
+    pub(crate) current: Replicas,
+    /// After the change that is in progress.
+    pub(crate) target: Option<Replicas>,
+}
+
+/// The members of a Raft group.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Replicas {
+    pub(crate) voters: BTreeSet<u64>,
+    /// They get the log, but never vote, lead, or count towards a quorum.
+    pub(crate) learners: BTreeSet<u64>,
+}
+
+impl Replicas {
+    pub(crate) fn of_voters(voters: impl IntoIterator<Item = u64>) -> Self {
+        Self { voters: voters.into_iter().collect(), learners: BTreeSet::new() }
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = u64> {
+        self.voters.iter().chain(&self.learners).copied()
+    }
+
+    pub(crate) fn contains(&self, node: u64) -> bool {
+        self.voters.contains(&node) || self.learners.contains(&node)
+    }
 }
 
 impl Placement {
-    /// The voters after the change that is in progress, or the current ones.
-    pub(crate) fn wanted(&self) -> &BTreeSet<u64> {
-        self.target.as_ref().unwrap_or(&self.replicas)
+    /// The replicas after the change that is in progress, or the current ones.
+    pub(crate) fn wanted(&self) -> &Replicas {
+        self.target.as_ref().unwrap_or(&self.current)
     }
 
+    /// Whether `node` has a replica or will have one.
     pub(crate) fn includes(&self, node: u64) -> bool {
-        self.replicas.contains(&node) || self.wanted().contains(&node)
+        self.current.contains(node) || self.wanted().contains(node)
+    }
+
+    /// Whether `node` votes or will vote.
+    pub(crate) fn has_voter(&self, node: u64) -> bool {
+        self.current.voters.contains(&node) || self.wanted().voters.contains(&node)
     }
 }
 
@@ -125,12 +154,12 @@ pub(crate) enum Command {
     Replace { old: u64, new: u64 },
     /// Let a node lead no group while another can, or no longer.
     Pause { node: u64, is_paused: bool },
-    /// Prefer a node as the leader of a shard, or none again.
-    Transfer { shard: u16, to: Option<u64> },
-    /// Change the voters of a shard, if its placement is still `from`.
-    Move { shard: u16, from: Placement, to: BTreeSet<u64> },
-    /// Record that the voters of a shard have changed.
-    FinishMove { shard: u16, to: BTreeSet<u64> },
+    /// Set [`State::voting_regions`].
+    SetVotingRegions { regions: Vec<String> },
+    /// Change the replicas of a shard, if its placement is still `from`.
+    Move { shard: u16, from: Placement, to: Replicas },
+    /// Record that the replicas of a shard have changed.
+    FinishMove { shard: u16, to: Replicas },
     /// Remove a draining node that holds nothing any more.
     Remove { node: u64 },
     /// Record that a backup was completed.
@@ -143,9 +172,7 @@ impl From<MembershipChange> for Command {
             MembershipChange::Activate { node } => Self::Activate { node: node.0 },
             MembershipChange::Drain { node } => Self::Drain { node: node.0 },
             MembershipChange::Pause { node, is_paused } => Self::Pause { node: node.0, is_paused },
-            MembershipChange::Transfer { shard, to } => {
-                Self::Transfer { shard: shard.0, to: to.map(|to| to.0) }
-            }
+            MembershipChange::SetVotingRegions { regions } => Self::SetVotingRegions { regions },
             MembershipChange::Replace { old, new } => Self::Replace { old: old.0, new: new.0 },
             MembershipChange::RecordBackup { at } => Self::RecordBackup { at },
         }
@@ -175,8 +202,15 @@ pub enum Refusal {
     TooManyNodes,
     #[error("the placement of shard {0} has changed in the meantime")]
     PlacementConflict(ShardId),
-    #[error("node {node} has no replica of shard {shard}")]
-    NoReplica { shard: ShardId, node: NodeId },
+    #[error("no active node has node.region = {region:?}; the active nodes have {known:?}")]
+    UnknownRegion { region: String, known: Vec<String> },
+    #[error("the region {0:?} is named twice")]
+    RepeatedRegion(String),
+    #[error(
+        "each shard has {replicas} voters, but the active nodes in these regions are only {nodes}: name more regions, \
+         or add nodes first"
+    )]
+    TooFewVoters { nodes: usize, replicas: u16 },
     #[error("node {0} still holds replicas")]
     StillHolds(NodeId),
 }
@@ -197,11 +231,11 @@ fn apply_command(state: &mut State, command: Command) -> Verdict {
         Command::Drain { node } => drain(state, node, None),
         Command::Replace { old, new } => replace(state, old, new),
         Command::Pause { node, is_paused } => state.pause(node, is_paused),
-        Command::Transfer { shard, to } => state.transfer(shard, to),
+        Command::SetVotingRegions { regions } => state.set_voting_regions(regions),
         Command::Move { shard, from, to } => {
             let conflict = Refusal::PlacementConflict(ShardId(shard));
             let placement = state.shards.get_mut(&shard).ok_or(conflict.clone())?;
-            if *placement != from || to.is_empty() {
+            if *placement != from || to.voters.is_empty() {
                 return Err(conflict);
             }
             placement.target = Some(to);
@@ -213,7 +247,7 @@ fn apply_command(state: &mut State, command: Command) -> Verdict {
             if *placement.wanted() != to {
                 return Err(conflict);
             }
-            *placement = Placement { replicas: to, target: None };
+            *placement = Placement { current: to, target: None };
             Ok(())
         }
         Command::Remove { node } => remove(state, node),
@@ -244,6 +278,28 @@ impl State {
         self.shards.values().any(|placement| placement.includes(node))
     }
 
+    /// The region of `node`; empty if it has none.
+    pub(crate) fn region(&self, node: u64) -> &str {
+        let info = self.nodes.get(&node).and_then(|node| node.info.as_ref());
+        info.map_or("", |info| &info.location.region)
+    }
+
+    /// The regions that have an active node.
+    pub(crate) fn regions(&self) -> BTreeSet<&str> {
+        self.active().map(|node| self.region(node)).filter(|region| !region.is_empty()).collect()
+    }
+
+    /// The position of the region of `node` among the voting regions; after all of them if it is none. Lower ranks lead
+    /// first.
+    pub(crate) fn rank(&self, node: u64) -> usize {
+        self.voting_regions.iter().take_while(|it| *it != self.region(node)).count()
+    }
+
+    /// Whether voting regions are named, and that of `node` is not among them.
+    pub(crate) fn is_outside(&self, node: u64) -> bool {
+        !self.voting_regions.is_empty() && self.rank(node) == self.voting_regions.len()
+    }
+
     fn known(&mut self, node: u64) -> Result<&mut Node, Refusal> {
         if self.removed.contains(&node) {
             return Err(Refusal::Removed(NodeId(node)));
@@ -271,16 +327,25 @@ impl State {
         Ok(())
     }
 
-    fn transfer(&mut self, shard: u16, to: Option<u64>) -> Verdict {
-        let Some(to) = to else {
-            self.preferred_leaders.remove(&shard);
-            return Ok(());
-        };
-        let has_replica = |placement: &Placement| placement.wanted().contains(&to);
-        if !self.admits(to) || !self.shards.get(&shard).is_some_and(has_replica) {
-            return Err(Refusal::NoReplica { shard: ShardId(shard), node: NodeId(to) });
+    fn set_voting_regions(&mut self, regions: Vec<String>) -> Verdict {
+        let replicas = self.cluster.as_ref().ok_or(Refusal::NotFormed)?.replicas;
+        let known = self.regions();
+        for (position, region) in regions.iter().enumerate() {
+            if regions[..position].contains(region) {
+                return Err(Refusal::RepeatedRegion(region.clone()));
+            }
+            if !known.contains(region.as_str()) {
+                let known = known.into_iter().map(str::to_owned).collect();
+                return Err(Refusal::UnknownRegion { region: region.clone(), known });
+            }
         }
-        self.preferred_leaders.insert(shard, to);
+        let nodes = self.active().filter(|node| regions.iter().any(|it| it == self.region(*node)));
+        // A certificate never has two votes.
+        let nodes = nodes.map(|node| NodeId(node).place()).collect::<BTreeSet<_>>().len();
+        if !regions.is_empty() && nodes < usize::from(replicas) {
+            return Err(Refusal::TooFewVoters { nodes, replicas });
+        }
+        self.voting_regions = regions;
         Ok(())
     }
 
@@ -288,7 +353,6 @@ impl State {
     fn remove_for_good(&mut self, id: u64) {
         self.nodes.remove(&id);
         self.paused.remove(&id);
-        self.preferred_leaders.retain(|_, leader| *leader != id);
         self.removed.insert(id);
         while self.removed.len() > limits::NODES_REMOVED_MAX {
             self.removed.pop_first();
@@ -325,7 +389,7 @@ fn bootstrap(
             Node { member_state: MemberState::Active, member, incarnation, info: None, since };
         state.nodes.insert(id, node);
     }
-    let placed = |replicas| Placement { replicas, target: None };
+    let placed = |voters| Placement { current: Replicas::of_voters(voters), target: None };
     state.shards = shards.into_iter().map(|(shard, nodes)| (shard, placed(nodes))).collect();
     Ok(())
 }
@@ -407,169 +471,4 @@ fn remove(state: &mut State, id: u64) -> Verdict {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-    use serde::de::DeserializeOwned;
-
-    use super::*;
-    use crate::cluster::member::{Location, Protocols};
-
-    fn node_info() -> NodeInfo {
-        NodeInfo {
-            location: Location::default(),
-            protocols: Protocols::default(),
-            program: "1.0.0".to_owned(),
-        }
-    }
-
-    fn formed() -> State {
-        let mut state = State::default();
-        let cluster = Cluster { name: "test".to_owned(), id: 7, replicas: 3 };
-        let nodes = (1..=3).map(|id| (id, (Member::default(), Incarnation(1)))).collect();
-        let shards = (0..2).map(|shard| (shard, BTreeSet::from([1, 2, 3]))).collect();
-        apply(&mut state, Command::Bootstrap { cluster, nodes, shards }).unwrap();
-        state
-    }
-
-    fn announce_with(node: u64, incarnation: u64) -> Command {
-        let (member, incarnation) = (Member::default(), Incarnation(incarnation));
-        Command::Announce {
-            node,
-            announcement: Announcement { member, incarnation, info: node_info() },
-        }
-    }
-
-    #[test]
-    fn a_node_that_asks_to_join_waits_until_it_is_activated() {
-        let mut state = formed();
-        apply(&mut state, announce_with(4, 1)).unwrap();
-        assert_eq!(state.nodes[&4].member_state, MemberState::Joining);
-        apply(&mut state, Command::Activate { node: 4 }).unwrap();
-        assert_eq!(state.active().collect::<Vec<_>>(), [1, 2, 3, 4]);
-        apply(&mut state, announce_with(4, 1)).unwrap();
-        assert_eq!(
-            state.nodes[&4].member_state,
-            MemberState::Active,
-            "a repeated announcement changes no member_state"
-        );
-    }
-
-    #[test]
-    fn another_disk_under_a_known_id_is_refused() {
-        let mut state = formed();
-        apply(&mut state, announce_with(3, 1)).unwrap();
-        let refusal = apply(&mut state, announce_with(3, 2)).unwrap_err();
-        assert_eq!(refusal, Refusal::OtherIncarnation(NodeId(3)));
-    }
-
-    #[test]
-    fn a_waiting_node_owns_no_id_and_uses_no_place_of_others() {
-        let mut state = formed();
-        apply(&mut state, announce_with(4, 1)).unwrap();
-        apply(&mut state, announce_with(4, 2)).unwrap();
-        assert_eq!(state.nodes[&4].incarnation, Incarnation(2), "the first one was not activated");
-        for stranger in 100..200 {
-            apply(&mut state, announce_with(stranger, 1)).unwrap();
-            assert!(state.nodes.len() <= 3 + WAITING_MAX);
-        }
-        apply(&mut state, announce_with(4, 2)).unwrap();
-        apply(&mut state, Command::Activate { node: 4 }).unwrap();
-        assert_eq!(state.admitted().collect::<Vec<_>>(), [1, 2, 3, 4]);
-        apply(&mut state, Command::Drain { node: 199 }).unwrap();
-        assert!(!state.nodes.contains_key(&199) && state.removed.contains(&199));
-        apply(&mut state, announce_with(1198, 1)).unwrap();
-        assert!(!state.nodes.contains_key(&198), "a certificate waits once");
-    }
-
-    #[test]
-    fn a_node_is_removed_only_when_it_holds_nothing_and_never_comes_back() {
-        let mut state = formed();
-        let replace = Command::Replace { old: 3, new: 4 };
-        let refusal = apply(&mut state, replace.clone()).unwrap_err();
-        assert_eq!(refusal, Refusal::UnknownNode(NodeId(4)), "it has not asked to join");
-        apply(&mut state, announce_with(4, 1)).unwrap();
-        apply(&mut state, replace).unwrap();
-        let refusal = apply(&mut state, Command::Remove { node: 3 }).unwrap_err();
-        assert_eq!(refusal, Refusal::StillHolds(NodeId(3)));
-        for shard in 0..2 {
-            let from = state.shards[&shard].clone();
-            let to = BTreeSet::from([1, 2, 4]);
-            apply(&mut state, Command::Move { shard, from, to: to.clone() }).unwrap();
-            apply(&mut state, Command::FinishMove { shard, to }).unwrap();
-        }
-        apply(&mut state, Command::Remove { node: 3 }).unwrap();
-        let refusal = apply(&mut state, announce_with(3, 1)).unwrap_err();
-        assert_eq!(refusal, Refusal::Removed(NodeId(3)));
-        assert!(apply(&mut state, Command::Activate { node: 3 }).is_err());
-    }
-
-    #[test]
-    fn the_last_active_node_cannot_be_drained() {
-        let mut state = formed();
-        for node in [1, 2] {
-            apply(&mut state, Command::Drain { node }).unwrap();
-        }
-        let refusal = apply(&mut state, Command::Drain { node: 3 }).unwrap_err();
-        assert_eq!(refusal, Refusal::LastActive(NodeId(3)));
-    }
-
-    #[test]
-    fn of_two_moves_of_a_shard_the_second_is_refused() {
-        let mut state = formed();
-        let from = state.shards[&0].clone();
-        let to = |last| BTreeSet::from([1, 2, last]);
-        apply(&mut state, Command::Move { shard: 0, from: from.clone(), to: to(4) }).unwrap();
-        assert!(apply(&mut state, Command::Move { shard: 0, from, to: to(5) }).is_err());
-        assert!(apply(&mut state, Command::FinishMove { shard: 0, to: to(5) }).is_err());
-    }
-
-    fn encoded_and_decoded<T: Serialize + DeserializeOwned>(value: &T) -> T {
-        let bytes = bincode::serde::encode_to_vec(value, bincode::config::standard()).unwrap();
-        bincode::serde::decode_from_slice(&bytes, bincode::config::standard()).unwrap().0
-    }
-
-    fn command() -> impl Strategy<Value = Command> {
-        let node = || 1..6u64;
-        let set = || prop::collection::btree_set(1..6u64, 1..4);
-        prop_oneof![
-            (node(), 1..3u64).prop_map(|(node, disk)| announce_with(node, disk)),
-            node().prop_map(|node| Command::Activate { node }),
-            node().prop_map(|node| Command::Drain { node }),
-            (node(), any::<bool>())
-                .prop_map(|(node, is_paused)| Command::Pause { node, is_paused }),
-            (0..2u16, prop::option::of(node()))
-                .prop_map(|(shard, to)| Command::Transfer { shard, to }),
-            (node(), node()).prop_map(|(old, new)| Command::Replace { old, new }),
-            (0..2u16, set(), set()).prop_map(|(shard, from, to)| Command::Move {
-                shard,
-                from: Placement { replicas: from, target: None },
-                to
-            }),
-            (0..2u16, set()).prop_map(|(shard, to)| Command::FinishMove { shard, to }),
-            node().prop_map(|node| Command::Remove { node }),
-            any::<u64>().prop_map(|at| Command::RecordBackup { at: TimestampMs(at) }),
-        ]
-    }
-
-    proptest! {
-        #[test]
-        fn a_refused_command_changes_nothing_and_removed_nodes_stay_removed(
-            commands in prop::collection::vec(command(), 0..60),
-        ) {
-            let mut state = formed();
-            for command in commands {
-                let before = state.clone();
-                prop_assert_eq!(&encoded_and_decoded(&command), &command);
-                if apply(&mut state, command.clone()).is_err() {
-                    prop_assert_eq!(&state, &before, "refused: {:?}", command);
-                }
-                prop_assert!(state.removed.is_superset(&before.removed));
-                prop_assert!(state.removed.iter().all(|node| !state.nodes.contains_key(node)));
-                prop_assert!(state.active().next().is_some(), "no node is active: {:?}", state);
-                let mut named = state.paused.iter().chain(state.preferred_leaders.values());
-                prop_assert!(named.all(|node| state.admits(*node)));
-                prop_assert_eq!(&encoded_and_decoded(&state), &state);
-            }
-        }
-    }
-}
+mod tests;

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, ready};
 use oncekey_store::command::Command;
-use oncekey_types::{NodeId, ShardId, TimestampMs};
+use oncekey_types::{NodeId, TimestampMs};
 
 /// Derives commands from forwarded requests.
 pub trait Requests: Send + Sync + 'static {
@@ -25,7 +25,7 @@ pub trait Requests: Send + Sync + 'static {
 }
 
 /// A change of the membership's state that an operator asks for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MembershipChange {
     /// Let a node hold replicas that has asked to join, or that is draining.
     Activate { node: NodeId },
@@ -33,8 +33,8 @@ pub enum MembershipChange {
     Drain { node: NodeId },
     /// Let a node lead no shard while another can, or no longer.
     Pause { node: NodeId, is_paused: bool },
-    /// Let a node lead a shard whenever it can; `None` leaves it to the rebalancer again.
-    Transfer { shard: ShardId, to: Option<NodeId> },
+    /// Let only these regions vote, and lead in this order. With none, all regions vote alike.
+    SetVotingRegions { regions: Vec<String> },
     /// Move everything from one node to another, which has asked to join; then remove the first.
     Replace { old: NodeId, new: NodeId },
     /// Record that a backup was completed at this time.

@@ -1,13 +1,17 @@
 //! Batches commands into log entries.
 //!
-//! At most two entries of a shard are in flight: while one is replicated, the clients of the other
-//! get their responses and send again. Other commands wait for the next entry, so the number of
-//! entries depends on round trips and syncs, not on requests. Under load, an entry waits for about
-//! half of the clients: until the entry in flight is applied, then a little longer.
+//! Only a few entries of a shard are in flight: two on one network, and more the farther the voters are apart. While
+//! one is replicated, the clients of another get their responses and send again. Other commands wait for the next
+//! entry, so the number of entries depends on round trips and syncs, not on requests. Under load, an entry waits for
+//! its share of the clients: until an entry in flight is applied, then a little longer.
 //!
-//! Entries and the queue are bounded by the number of their commands and by their encoded bytes. A command whose caller stops waiting may still be applied.
+//! An entry commits only after all earlier ones, so on a slow link a fetch would wait for every upload before it.
+//! That is why uploads have a [queue](crate::group::queue) of their own, and only as many are in flight as the shard
+//! has lately committed in a second.
+//!
+//! A command whose caller stops waiting may still be applied.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -17,16 +21,15 @@ use oncekey_store::{
     command::{Command, Policy},
     outcome::Outcome,
 };
-use oncekey_types::{LogIndex, ShardId, limits};
+use oncekey_types::{LogIndex, ShardId};
 use openraft::{
     ReadPolicy,
+    async_runtime::WatchReceiver as _,
     errors::{ClientWriteError, RaftError},
     raft::ClientWriteResponse,
 };
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
-    sync::{mpsc, oneshot},
     task::JoinSet,
     time::{Instant, sleep},
 };
@@ -36,7 +39,11 @@ use crate::{
         Clock,
         trace::{Attribute, Span, SpanKind, SpanSink, TraceContext},
     },
-    group::read_ahead::ReadAhead,
+    group::{
+        liveness::Liveness,
+        queue::{self, Gathered, Receiver, Sender},
+        read_ahead::ReadAhead,
+    },
     replication::{
         log_clock::LogClock,
         measures::ShardMetrics,
@@ -50,8 +57,13 @@ use crate::{
 const GATHER_MIN: usize = 4;
 /// Maximum time of that wait.
 const GATHER_MAX: Duration = Duration::from_millis(4);
-/// Entries that are replicated at the same time.
-const IN_FLIGHT_MAX: usize = 2;
+/// Entries that are replicated at the same time, on one network and at most.
+const IN_FLIGHT_MIN: usize = 2;
+const IN_FLIGHT_MAX: usize = 16;
+/// One more entry may be in flight for each such time in the round trip between the voters.
+const ENTRY_EVERY: Duration = Duration::from_millis(5);
+/// How long the uploads that are in flight may delay a fetch.
+const UPLOADS_DELAY_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum LeaderError {
@@ -87,37 +99,19 @@ pub(crate) type Reply = Result<(Vec<Outcome>, LogIndex), LeaderError>;
 /// Accepts commands for a shard that this node leads. Clones share the queue.
 #[derive(Clone)]
 pub(crate) struct Batcher {
-    queue: mpsc::UnboundedSender<Waiting>,
-    queued: Arc<Mutex<Queued>>,
-}
-
-/// How much is in the queue.
-#[derive(Clone, Copy, Default)]
-struct Queued {
-    commands: usize,
-    bytes: usize,
-}
-
-/// Commands that came together. They go into the same entry.
-struct Waiting {
-    commands: Commands,
-    /// Of those that are traced, with the time of arrival.
-    traces: Vec<(TraceContext, Instant)>,
-    reply: oneshot::Sender<Reply>,
+    queue: Sender<Reply>,
 }
 
 impl Batcher {
     /// Runs `proposer` until the last clone is dropped.
     pub(crate) fn start(proposer: Proposer) -> Self {
-        let (queue, waiting) = mpsc::unbounded_channel();
-        let queued = Arc::default();
-        let source = Source { waiting, queued: Arc::clone(&queued), carried: None };
-        tokio::spawn(proposer.run(source));
-        Self { queue, queued }
+        let (queue, receiver) = queue::new();
+        tokio::spawn(proposer.run(receiver));
+        Self { queue }
     }
 
     pub(crate) fn queued(&self) -> usize {
-        self.queued.lock().commands
+        self.queue.commands()
     }
 
     /// Proposes `command` in the next entry and waits for its outcome.
@@ -140,121 +134,66 @@ impl Batcher {
         commands: Vec<Command>,
         traces: Vec<TraceContext>,
     ) -> Reply {
-        let commands = Commands::new(commands)?;
-        self.queued.lock().add(&commands)?;
-        let (reply, outcomes) = oneshot::channel();
-        let traces = traces.into_iter().map(|trace| (trace, Instant::now())).collect();
-        let waiting = Waiting { commands, traces, reply };
-        self.queue.send(waiting).map_err(|_| LeaderError::Unknown)?;
+        let outcomes = self.queue.push(Commands::new(commands)?, traces);
+        let outcomes = outcomes.ok_or(LeaderError::Overloaded)?;
         outcomes.await.unwrap_or(Err(LeaderError::Unknown))
-    }
-}
-
-impl Queued {
-    /// Counts `new` commands, unless the queue has no room for them.
-    fn add(&mut self, new: &Commands) -> Result<(), LeaderError> {
-        let (commands, bytes) = (self.commands + new.count(), self.bytes + new.bytes());
-        if commands > limits::PROPOSAL_QUEUE_MAX || bytes > limits::PROPOSAL_QUEUE_MAX_BYTES {
-            return Err(LeaderError::Overloaded);
-        }
-        *self = Self { commands, bytes };
-        Ok(())
-    }
-}
-
-/// The receiving end of the queue.
-struct Source {
-    waiting: mpsc::UnboundedReceiver<Waiting>,
-    queued: Arc<Mutex<Queued>>,
-    /// Taken from the queue, but did not fit into the last entry.
-    carried: Option<Waiting>,
-}
-
-/// The commands for one entry.
-#[derive(Default)]
-struct Gathered {
-    commands: Commands,
-    /// The callers, each with its number of commands.
-    replies: Vec<(usize, oneshot::Sender<Reply>)>,
-    traces: Vec<(TraceContext, Instant)>,
-}
-
-impl Source {
-    /// Waits for commands. False when there will be no more.
-    async fn wait(&mut self) -> bool {
-        if self.carried.is_none() {
-            self.carried = self.waiting.recv().await;
-        }
-        self.carried.is_some()
-    }
-
-    /// Moves waiting commands to `gathered` until it is full.
-    fn gather(&mut self, gathered: &mut Gathered) {
-        while let Some(mut next) = self.carried.take().or_else(|| self.waiting.try_recv().ok()) {
-            let (count, bytes) = (next.commands.count(), next.commands.bytes());
-            if gathered.commands.append(&mut next.commands).is_err() {
-                self.carried = Some(next);
-                return;
-            }
-            let mut queued = self.queued.lock();
-            *queued = Queued { commands: queued.commands - count, bytes: queued.bytes - bytes };
-            gathered.traces.extend(next.traces);
-            gathered.replies.push((count, next.reply));
-        }
-    }
-
-    /// Waits until `gathered` has `expected` commands, or until `end`.
-    async fn gather_until(
-        &mut self,
-        gathered: &mut Gathered,
-        expected: usize,
-        end: impl Future<Output = ()>,
-    ) {
-        let mut end = pin!(end);
-        while gathered.commands.count() < expected && self.carried.is_none() {
-            tokio::select! {
-                biased;
-                next = self.waiting.recv() => match next {
-                    Some(next) => self.carried = Some(next),
-                    None => return,
-                },
-                () = &mut end => return,
-            }
-            self.gather(gathered);
-        }
     }
 }
 
 /// The entries that are being replicated.
 #[derive(Default)]
 struct InFlight {
-    /// Each returns its number of commands, and how long it took.
-    entries: JoinSet<(usize, Duration)>,
+    entries: JoinSet<Finished>,
     commands: usize,
+    upload_bytes: usize,
+    /// The bytes of uploads that are committed in [`UPLOADS_DELAY_MAX`], at the rate of the last entry that had any.
+    upload_bytes_max: usize,
     /// How long the last one took.
+    took: Duration,
+}
+
+/// An entry that is no longer in flight.
+struct Finished {
+    commands: usize,
+    upload_bytes: usize,
+    /// Its own bytes of uploads, and those of the entries that it had to wait for.
+    awaited_bytes: usize,
     took: Duration,
 }
 
 impl InFlight {
     /// Waits until one is applied.
     async fn next(&mut self) {
-        if let Some(Ok((commands, took))) = self.entries.join_next().await {
-            self.commands -= commands;
-            self.took = took;
+        let Some(Ok(entry)) = self.entries.join_next().await else { return };
+        self.commands -= entry.commands;
+        self.upload_bytes -= entry.upload_bytes;
+        self.took = entry.took;
+        if entry.upload_bytes > 0 {
+            let bytes = entry.awaited_bytes as u128 * UPLOADS_DELAY_MAX.as_micros();
+            let bytes = bytes / entry.took.as_micros().max(1);
+            self.upload_bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
         }
     }
 
+    /// Another upload joins the next entry while that has fewer bytes of uploads than this. One may always be in
+    /// flight.
+    fn room(&self) -> usize {
+        self.upload_bytes_max.max(1).saturating_sub(self.upload_bytes)
+    }
+
     /// Proposes `gathered`.
-    fn propose(&mut self, proposer: &Arc<Proposer>, gathered: Gathered) {
-        let (proposer, commands) = (Arc::clone(proposer), gathered.commands.count());
+    fn propose(&mut self, proposer: &Arc<Proposer>, gathered: Gathered<Reply>) {
+        let (commands, upload_bytes) = (gathered.commands.count(), gathered.upload_bytes);
+        let (proposer, awaited_bytes) = (Arc::clone(proposer), self.upload_bytes + upload_bytes);
         let mut proposing = Box::pin(async move {
             let began = Instant::now();
             proposer.propose(gathered).await;
-            (commands, began.elapsed())
+            Finished { commands, upload_bytes, awaited_bytes, took: began.elapsed() }
         });
         // The first poll happens here, so that entries are proposed in order.
         if proposing.as_mut().now_or_never().is_none() {
             self.commands += commands;
+            self.upload_bytes += upload_bytes;
             self.entries.spawn(proposing);
         }
     }
@@ -264,6 +203,7 @@ impl InFlight {
 pub(crate) struct Proposer {
     pub(crate) shard: ShardId,
     pub(crate) raft: Raft,
+    pub(crate) liveness: Arc<Liveness>,
     pub(crate) read_ahead: Arc<ReadAhead>,
     pub(crate) policy: Policy,
     pub(crate) log_clock: Arc<LogClock>,
@@ -273,35 +213,51 @@ pub(crate) struct Proposer {
 }
 
 impl Proposer {
-    async fn run(self, mut source: Source) {
+    async fn run(self, mut queue: Receiver<Reply>) {
         let proposer = Arc::new(self);
         let mut in_flight = InFlight::default();
         // Commands in flight after each of the last two proposals.
         let mut recent = [0; 2];
-        while source.wait().await {
-            while in_flight.entries.len() >= IN_FLIGHT_MAX {
+        loop {
+            let in_flight_max = proposer.in_flight_max();
+            while in_flight.entries.len() >= in_flight_max {
                 in_flight.next().await;
             }
-            let mut gathered = Gathered::default();
-            source.gather(&mut gathered);
+            let (mut gathered, room) = (Gathered::default(), in_flight.room());
+            queue.gather(&mut gathered, room);
+            if gathered.replies.is_empty() {
+                tokio::select! {
+                    biased;
+                    true = queue.receive() => continue,
+                    () = in_flight.next(), if !in_flight.entries.is_empty() => continue,
+                    else => return,
+                }
+            }
             // Clients that get their answers together send again at nearly the same time.
-            let expected = recent[0].max(recent[1]) / IN_FLIGHT_MAX;
+            let expected = recent[0].max(recent[1]) / in_flight_max;
             if !in_flight.entries.is_empty() {
-                source.gather_until(&mut gathered, expected, in_flight.next()).await;
+                queue.gather_until(&mut gathered, room, expected, in_flight.next()).await;
             }
             if in_flight.entries.is_empty() && expected >= GATHER_MIN {
                 let end = sleep((in_flight.took / 2).min(GATHER_MAX));
-                source.gather_until(&mut gathered, expected, end).await;
+                queue.gather_until(&mut gathered, in_flight.room(), expected, end).await;
             }
             in_flight.propose(&proposer, gathered);
             recent = [recent[1], in_flight.commands];
         }
-        while !in_flight.entries.is_empty() {
-            in_flight.next().await;
-        }
     }
 
-    async fn propose(&self, gathered: Gathered) {
+    /// The number of entries that may be in flight.
+    fn in_flight_max(&self) -> usize {
+        let metrics = self.raft.metrics();
+        let voters = Arc::clone(&metrics.borrow_watched().membership_config);
+        let round_trip = self.liveness.round_trip_among(voters.voter_ids());
+        let more = round_trip.as_micros() / ENTRY_EVERY.as_micros();
+        usize::try_from(more)
+            .map_or(IN_FLIGHT_MAX, |more| (IN_FLIGHT_MIN + more).min(IN_FLIGHT_MAX))
+    }
+
+    async fn propose(&self, gathered: Gathered<Reply>) {
         let Gathered { commands, replies, traces, .. } = gathered;
         let (time, wall) = (self.log_clock.now(), self.clock.now());
         let (batch, bytes) = commands.encode(time, wall, self.policy);

@@ -2,8 +2,8 @@
 //! when a group starts and cannot follow the measured round trips.
 //!
 //! When the leader of a group is lost, the live voters campaign one after another: the first at
-//! once, the others a step later each. The order differs between groups, so that the groups of a
-//! lost node spread over the others. A campaign begins with a pre-vote, which changes nothing (Ongaro, *Consensus:
+//! once, the others a step later each. The voting regions come in their order. Among equals, the
+//! order differs between groups, so that the groups of a lost node spread over the others. A campaign begins with a pre-vote, which changes nothing (Ongaro, *Consensus:
 //! Bridging Theory and Practice*, section 9.6).
 //!
 //! A node that sees a live leader votes for no other, and follows no other that it has not voted
@@ -74,7 +74,8 @@ impl ElectionTimer {
         let yields = yields || group.current_at().is_none();
         // In this time, the request for a vote arrives from a voter whose turn it was.
         let step = election / 2;
-        let mut turn = *self.turns_from.get_or_insert(now) + step * rank(group, metrics, yields);
+        let mut turn =
+            *self.turns_from.get_or_insert(now) + step * position(group, metrics, yields);
         if group.liveness.leader_of(group.id).is_some() {
             turn += CLAIM_TIME;
         }
@@ -115,7 +116,7 @@ async fn campaign(group: Arc<Group>, last: Vote) {
 }
 
 /// This node's position among the live voters, in the order of this group. After all of them if it `yields`.
-fn rank(group: &Group, metrics: &RaftMetrics<TypeConfig>, yields: bool) -> u32 {
+fn position(group: &Group, metrics: &RaftMetrics<TypeConfig>, yields: bool) -> u32 {
     let can_lead = |voter: &u64| {
         *voter == group.me || group.liveness.is_alive(*voter) && !group.liveness.cannot_lead(*voter)
     };
@@ -123,9 +124,10 @@ fn rank(group: &Group, metrics: &RaftMetrics<TypeConfig>, yields: bool) -> u32 {
     living.sort_unstable();
     let first = usize::from(group.id.0) % living.len().max(1);
     living.rotate_left(first);
+    living.sort_by_key(|voter| group.rank(*voter));
     let place = living.iter().position(|voter| *voter == group.me).unwrap_or_default();
-    let rank = if yields { living.len() + place } else { place };
-    u32::try_from(rank).unwrap_or(u32::MAX)
+    let position = if yields { living.len() + place } else { place };
+    u32::try_from(position).unwrap_or(u32::MAX)
 }
 
 /// Whether the group has a live leader other than `node`, as far as this node knows.

@@ -34,7 +34,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of entries that a node may be behind when it becomes the leader. It gets them
 /// before it campaigns.
-const LAG_MAX: u64 = 100;
+pub(super) const LAG_MAX: u64 = 100;
 
 /// Asks a node for the index of the last entry that it has applied.
 #[derive(Serialize, Deserialize)]

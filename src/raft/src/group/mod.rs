@@ -8,6 +8,7 @@ pub(crate) mod leadership;
 pub(crate) mod liveness;
 pub(crate) mod monitor;
 pub(crate) mod pings;
+mod queue;
 pub(crate) mod raft_group;
 pub(crate) mod read_ahead;
 pub(crate) mod replica;

@@ -94,6 +94,7 @@ struct Monitor {
     writes: Stall,
     applies: Stall,
     commits: Stall,
+    lags: Stall,
     /// When a live leader was last seen, or else when the node started.
     leader_seen: Instant,
     /// Since when this node is a member, as far as it knows.
@@ -107,7 +108,7 @@ struct Monitor {
 
 impl Monitor {
     fn new(group: Arc<Group>) -> Self {
-        let (elections, writes, applies, commits, led, troubled) = Default::default();
+        let (elections, writes, applies, commits, lags, led, troubled) = Default::default();
         let [leader_seen, joined, heartbeat_at] = [Instant::now(); 3];
         Self {
             group,
@@ -115,6 +116,7 @@ impl Monitor {
             writes,
             applies,
             commits,
+            lags,
             leader_seen,
             joined,
             heartbeat_at,
@@ -140,7 +142,8 @@ impl Monitor {
         let own = if is_log_stalled { Some(Trouble::LogStalled) } else { self.own_trouble() };
         let trouble = own.or_else(|| match is_elected {
             true => self.leader_trouble(&metrics),
-            false => self.is_without_leader().then_some(Trouble::NoLeader),
+            false if self.is_without_leader() => Some(Trouble::NoLeader),
+            false => self.is_behind().then_some(Trouble::Behind),
         });
         if trouble.as_ref().is_some_and(Trouble::is_own) {
             self.troubled = Some(Instant::now());
@@ -215,6 +218,17 @@ impl Monitor {
         }
         let is_outage = *group.destination.borrow() == Destination::Outage;
         is_outage && self.joined.elapsed() > group.outage_after()
+    }
+
+    /// Whether this replica has not been up to date for a while, although it follows a leader. A new learner is left
+    /// out until it has caught up once, because it serves nobody before.
+    fn is_behind(&mut self) -> bool {
+        let group = &self.group;
+        let is_old = |at: Instant| at.elapsed() > group.outage_after();
+        let is_behind = group.followed_leader().is_some()
+            && group.is_member()
+            && group.current_at().map_or_else(|| group.has_voter(group.me), is_old);
+        self.lags.check(is_behind, 0) > self.stall_max()
     }
 
     /// While a lost leader is replaced, requests still go to it: it may come back first.

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    cluster::state::MEMBERSHIP_GROUP,
+    cluster::state::{MEMBERSHIP_GROUP, State},
     environment::fault::chain,
     group::{
         liveness::{Liveness, ReadPoint},
@@ -62,6 +62,8 @@ pub(crate) struct Group {
     pub(crate) pool: Arc<PeerPool>,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) followers: Arc<Followers>,
+    /// The state of the membership on this node.
+    pub(crate) cluster: watch::Receiver<Arc<State>>,
     /// The leader that this replica follows, and when that last said that it leads.
     pub(crate) leader_contact: Mutex<Option<(u64, Instant)>>,
     /// When this replica last stopped taking entries, so that another voter can be elected.
@@ -198,6 +200,11 @@ impl Group {
         self.trouble.lock().clone()
     }
 
+    /// See [`State::rank`].
+    pub(super) fn rank(&self, node: u64) -> usize {
+        self.cluster.borrow().rank(node)
+    }
+
     /// How long a healthy node may pause.
     pub(super) fn node_timeout(&self) -> Duration {
         Duration::from_millis(self.liveness.timing.node_timeout_ms)
@@ -244,6 +251,22 @@ impl Group {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.voter_ids().any(|voter| voter == node)
+    }
+
+    /// Whether this node is a voter or a learner, as far as it knows.
+    pub(crate) fn is_member(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let is_listed =
+            metrics.borrow_watched().membership_config.membership().get_node(&self.me).is_some();
+        is_listed && !self.replica.is_discarded()
+    }
+
+    /// Whether this replica has applied the entry that made it a member. Before that, it would not know users that
+    /// have been there for long.
+    pub(crate) fn has_joined(&self) -> bool {
+        let joined = *self.raft.metrics().borrow_watched().membership_config.log_id();
+        // The members may be changing again, and then `joined` is a later entry.
+        self.is_member() && (self.applied() >= joined || self.current_at().is_some())
     }
 
     pub(crate) fn members(&self) -> Members {

@@ -30,17 +30,22 @@ pub enum Trouble {
     NoQuorum,
     #[error("it reaches no leader; check the processes, disks and network of the voters")]
     NoLeader,
+    #[error(
+        "its replica is seconds behind the leader; unless it has just come back, check its disk and the bandwidth to the leader"
+    )]
+    Behind,
 }
 
 impl Trouble {
     /// The values of [`Self::name`].
-    pub const NAMES: [&str; 6] = [
+    pub const NAMES: [&str; 7] = [
         "log_stalled",
         "state_stalled",
         "unreachable",
         "entries_refused",
         "no_quorum",
         "no_leader",
+        "behind",
     ];
 
     /// Its name in metrics and in the API.
@@ -52,12 +57,13 @@ impl Trouble {
             Self::EntriesRefused(_) => 3,
             Self::NoQuorum => 4,
             Self::NoLeader => 5,
+            Self::Behind => 6,
         }]
     }
 
     /// Whether the cause is probably on this node, so that it should neither lead nor get clients.
     pub fn is_own(&self) -> bool {
-        !matches!(self, Self::NoQuorum | Self::NoLeader)
+        !matches!(self, Self::NoQuorum | Self::NoLeader | Self::Behind)
     }
 }
 

@@ -8,7 +8,7 @@
 //! Leadership is transferred only to a node that can take over, and only once per request: until
 //! there is a new leader, the group accepts no writes.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -18,7 +18,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    cluster::state::Refusal, environment::fault::chain, group::raft_group::Group,
+    cluster::state::{Refusal, Replicas},
+    environment::fault::chain,
+    group::{leadership::LAG_MAX, raft_group::Group},
+    replication::types::LogId,
     transport::pool::ListPeers,
 };
 
@@ -32,8 +35,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Change {
-    /// Make these nodes the members of the group, and no others.
-    SetMembers { voters: BTreeSet<u64>, learners: BTreeSet<u64> },
+    /// Make these nodes the members of the group, and no others. Old members stay until the `awaited` learners have
+    /// caught up or are lost.
+    SetMembers { to: Replicas, awaited: BTreeSet<u64> },
     /// Make the voter `to` the leader.
     TransferLeadership { to: u64 },
 }
@@ -57,7 +61,7 @@ pub(crate) enum ChangeFailure {
         node: u64,
         by: u64,
     },
-    /// A new node is not ready to vote yet.
+    /// A new member has not caught up yet.
     Behind {
         node: u64,
         is_progressing: bool,
@@ -113,7 +117,7 @@ pub enum ChangeError {
 }
 
 impl Group {
-    /// Asks the leader to make the change. Retries until `deadline`, which starts again whenever a new voter has made
+    /// Asks the leader to make the change. Retries until `deadline`, which starts again whenever a new member has made
     /// progress.
     pub(crate) async fn change(
         &self,
@@ -199,24 +203,19 @@ impl Group {
             return Err(ChangeFailure::NotLeader { leader: None });
         }
         match change {
-            Change::SetMembers { voters, learners } => self.set_members(voters, learners).await,
+            Change::SetMembers { to, awaited } => self.set_members(to, awaited).await,
             Change::TransferLeadership { to } => self.hand_over_to(*to).await,
         }
     }
 
     async fn set_members(
         &self,
-        wanted: &BTreeSet<u64>,
-        learners: &BTreeSet<u64>,
+        Replicas { voters: wanted, learners }: &Replicas,
+        awaited: &BTreeSet<u64>,
     ) -> Result<(), ChangeFailure> {
         let not_connected = |node| ChangeFailure::NotConnected { node, by: self.me };
         let member = |node| self.pool.member(node).ok_or(not_connected(node));
-        if !wanted.contains(&self.me)
-            && let Some(target) = self.transfer_target(wanted)
-        {
-            self.hand_over_to(target).await?;
-            return Err(ChangeFailure::NotLeader { leader: Some(target) });
-        }
+        self.hand_over_unless_among(wanted).await?;
         let current = self.members().voters;
         for new in wanted.difference(&current) {
             for voter in wanted.iter().filter(|voter| *voter != new) {
@@ -235,12 +234,20 @@ impl Group {
                 return Err(ChangeFailure::Other("most of the new voters are down".to_owned()));
             }
             let change = ChangeMembers::ReplaceAllVoters(wanted.clone());
-            self.raft.change_membership(change, false).await.map_err(other)?;
+            // A voter that becomes a learner keeps its replica, and gets entries all the time.
+            let retains = !current.is_disjoint(learners);
+            self.raft.change_membership(change, retains).await.map_err(other)?;
             tracing::info!(shard = %self.name(), voters = ?wanted, "the voters have changed");
+            if retains {
+                self.hand_over_unless_among(wanted).await?;
+            }
         }
         let nodes = self.members().all;
         for node in learners.difference(&nodes) {
             self.raft.add_learner(*node, member(*node)?, false).await.map_err(other)?;
+        }
+        for node in awaited.iter().filter(|node| self.liveness.is_alive(**node)) {
+            self.wait_until_caught_up(*node).await?;
         }
         let is_member = |node: &u64| wanted.contains(node) || learners.contains(node);
         let removed: BTreeSet<u64> = nodes.into_iter().filter(|node| !is_member(node)).collect();
@@ -249,6 +256,15 @@ impl Group {
             self.raft.change_membership(change, false).await.map_err(other)?;
         }
         Ok(())
+    }
+
+    /// Lets one of the `wanted` voters lead if this node is none of them, and one of them votes already. Then the change
+    /// must go on there.
+    async fn hand_over_unless_among(&self, wanted: &BTreeSet<u64>) -> Result<(), ChangeFailure> {
+        let target = self.transfer_target(wanted).filter(|_| !wanted.contains(&self.me));
+        let Some(target) = target else { return Ok(()) };
+        self.hand_over_to(target).await?;
+        Err(ChangeFailure::NotLeader { leader: Some(target) })
     }
 
     /// Waits only for a moment, so that the caller learns of the progress, and a change that is no longer wanted ends.
@@ -312,14 +328,20 @@ impl Group {
         replication.get(&node)?.as_ref().map(|last| last.index)
     }
 
-    /// The voter among `wanted`, other than this node, that has most of the log. Known only to the
-    /// leader.
+    /// The voter among `wanted`, other than this node, that should lead next: of those that could at once, the one in
+    /// the best region; else the one that has most of the log. Known only to the leader.
     pub(crate) fn transfer_target(&self, wanted: &BTreeSet<u64>) -> Option<u64> {
         let metrics = self.metrics();
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
         let may = |node: &u64| *node != self.me && voters.contains(node) && wanted.contains(node);
         let replicas = metrics.replication.into_iter().flatten().filter(|(node, _)| may(node));
-        replicas.max_by_key(|(_, matched)| *matched).map(|(node, _)| node)
+        let last = metrics.last_log_index.unwrap_or(0);
+        let fitness = |(node, matched): &(u64, Option<LogId>)| {
+            let is_near = last.saturating_sub(matched.map_or(0, |it| it.index)) <= LAG_MAX;
+            let is_able = is_near && self.liveness.is_alive(*node);
+            (is_able.then(|| Reverse(self.rank(*node))), *matched)
+        };
+        replicas.max_by_key(fitness).map(|(node, _)| node)
     }
 
     async fn reaches_most_of(&self, voters: &BTreeSet<u64>) -> bool {

@@ -22,7 +22,7 @@ use tokio::{
 use crate::{
     cluster::{
         member::Announcement,
-        state::{Command, State, Verdict},
+        state::{Command, Replicas, State, Verdict},
     },
     environment::{Requests, throttle::Throttle},
     group::{batcher::LeaderError, raft_group::Group, voters::ChangeError},
@@ -186,10 +186,10 @@ impl Membership {
         }
     }
 
-    /// Whether it is decided that the shard `group` gets these voters.
-    pub(crate) fn wants(&self, group: ShardId, voters: &BTreeSet<u64>) -> bool {
+    /// Whether it is decided that the shard `group` gets these replicas.
+    pub(crate) fn wants(&self, group: ShardId, replicas: &Replicas) -> bool {
         let state = self.state();
-        state.shards.get(&group.0).is_some_and(|placement| placement.wanted() == voters)
+        state.shards.get(&group.0).is_some_and(|placement| placement.wanted() == replicas)
     }
 
     pub(crate) fn leads(&self) -> bool {

@@ -7,7 +7,7 @@ use oncekey_types::{ShardId, SlotMap, UserId};
 use tokio::time::Instant;
 
 use crate::{
-    cluster::state::MEMBERSHIP_GROUP,
+    cluster::state::{MEMBERSHIP_GROUP, Placement},
     environment::cluster_clock::ClusterClock,
     group::{
         liveness::{Leads, Liveness, ReadPoint},
@@ -71,14 +71,13 @@ impl Groups {
         }
     }
 
-    /// Whether `node` may lead `group` or campaign for it, because it has a replica or will have
-    /// one.
+    /// Whether `node` may lead `group` or campaign for it, because it votes or will vote.
     pub(crate) fn may_lead(&self, node: u64, group: &Group) -> bool {
         if group.id == MEMBERSHIP_GROUP || group.leader() == Some(node) || group.has_voter(node) {
             return true;
         }
         let state = self.membership.state();
-        state.shards.get(&group.id.0).is_none_or(|placement| placement.includes(node))
+        state.shards.get(&group.id.0).is_none_or(|placement| placement.has_voter(node))
     }
 
     /// Whether `node` leads no group while another can, because its clock is wrong, it has trouble of its own,
@@ -97,9 +96,12 @@ impl Groups {
         match self.membership.state().shards.get(&group.id.0) {
             // After a power cut, the membership on this node may be older than the move.
             _ if group.replica.is_discarded() => false,
-            Some(placement) => {
-                placement.replicas.contains(&self.me) && placement.wanted().contains(&self.me)
+            Some(placement) if !placement.wanted().contains(self.me) => false,
+            // A move ends without a learner that is lost, so only the replica itself knows whether it is complete.
+            Some(Placement { current, .. }) if current.learners.contains(&self.me) => {
+                group.has_joined()
             }
+            Some(Placement { current, .. }) => current.voters.contains(&self.me),
             None => group.has_voter(self.me),
         }
     }

@@ -1,42 +1,51 @@
 //! Carries out what the membership group has decided. Runs on the leader of that group.
 //!
-//! The voters of at most [`plan::MOVES_MAX`] shards change at a time, one replica each. Leadership
+//! The voters of at most [`plan::MOVES_MAX`] shards change at a time, one voter each. Leadership
 //! moves one shard at a time, and never to a node that has just started. Two rebalancers may run
 //! for a moment, after a change of leader. This is harmless, because both only ask for what was
 //! decided.
 //!
 //! A change that fails is retried until an operator decides otherwise.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use oncekey_types::ShardId;
 use tokio::{
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval},
+    time::{Instant, MissedTickBehavior, interval, timeout},
 };
 
 use crate::{
     cluster::{
         identity::Identity,
         state::{
-            Cluster, Command, MEMBERSHIP_GROUP, MemberState, Placement, Refusal, State, Verdict,
+            Cluster, Command, MEMBERSHIP_GROUP, MemberState, Placement, Refusal, Replicas, State,
+            Verdict,
         },
     },
     group::{
         raft_group::Members,
         voters::{Change, ChangeError},
     },
-    membership::{group::Membership, groups::Groups, plan},
+    membership::{
+        group::Membership,
+        groups::Groups,
+        plan::{self, Reason, Transfer},
+    },
 };
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// Time without progress after which a change of voters is reported as failed. Then it is retried.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum time between two transfers of leadership.
+/// Minimum time after a transfer of leadership that only balances the load.
 const TRANSFER_EVERY: Duration = Duration::from_secs(2);
-/// How long a node must have been alive before it becomes a leader, and the pause of transfers
-/// after a failed change.
+/// How long a node must have been alive before it becomes a leader, and the pause before a transfer that has
+/// failed is tried again.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 pub(crate) struct Rebalancer {
@@ -45,22 +54,25 @@ pub(crate) struct Rebalancer {
     /// Running changes, and the groups that they change.
     changes: JoinSet<Changed>,
     busy: BTreeSet<ShardId>,
+    /// The transfer of leadership that is running. It returns its shard.
+    transfer: JoinSet<(ShardId, Result<(), ChangeError>)>,
     /// When leadership may move again.
     next_transfer: Instant,
+    /// When the last transfer of each shard has failed.
+    failed_transfers: BTreeMap<u16, Instant>,
 }
 
 struct Changed {
     group: ShardId,
-    /// The new voters, if it was a move of replicas.
-    moved: Option<BTreeSet<u64>>,
+    to: Replicas,
     result: Result<(), ChangeError>,
 }
 
 impl Rebalancer {
     pub(crate) fn new(groups: Arc<Groups>, identity: Arc<Identity>) -> Self {
-        let (changes, busy) = (JoinSet::new(), BTreeSet::new());
+        let (changes, busy, transfer, failed_transfers) = Default::default();
         let next_transfer = Instant::now() + TRANSFER_EVERY;
-        Self { groups, identity, changes, busy, next_transfer }
+        Self { groups, identity, changes, busy, transfer, next_transfer, failed_transfers }
     }
 
     pub(crate) async fn run(mut self) {
@@ -76,6 +88,7 @@ impl Rebalancer {
             };
             if !membership.leads() {
                 self.changes.abort_all();
+                self.transfer.abort_all();
                 self.busy.clear();
                 continue;
             }
@@ -97,16 +110,18 @@ impl Rebalancer {
         self.update_membership_group(membership, &state);
         for (shard, placement) in &state.shards {
             if let Some(target) = &placement.target {
-                let learners = BTreeSet::new();
-                let change = Change::SetMembers { voters: target.clone(), learners };
-                self.start(ShardId(*shard), change, Some(target.clone()), CHANGE_TIMEOUT);
+                // A move of voters never waits for a learner.
+                let is_of_learners = target.voters == placement.current.voters;
+                let new = target.learners.difference(&placement.current.learners);
+                let awaited = new.copied().filter(|_| is_of_learners).collect();
+                self.start(ShardId(*shard), target.clone(), awaited);
             }
         }
         if let Some(plan::Move { shard, from, to }) = plan::next_move(&state) {
-            tracing::info!(shard, ?to, "changing the voters of a shard");
+            tracing::info!(shard, voters = ?to.voters, learners = ?to.learners, "changing the replicas of a shard");
             decide(membership, Command::Move { shard, from, to }).await;
         }
-        self.balance_leaders(&state);
+        self.move_leaders(&state);
         self.finish_drains(membership, &state).await;
     }
 
@@ -128,64 +143,56 @@ impl Rebalancer {
         let all: BTreeSet<u64> = state.admitted().collect();
         if is_joint || voters != current || nodes != all {
             let learners = all.difference(&voters).copied().collect();
-            let change = Change::SetMembers { voters, learners };
-            self.start(MEMBERSHIP_GROUP, change, None, CHANGE_TIMEOUT);
+            self.start(MEMBERSHIP_GROUP, Replicas { voters, learners }, BTreeSet::new());
         }
     }
 
-    /// Starts a change, unless the group is changing already. `moved` are the new voters of a shard.
-    fn start(
-        &mut self,
-        id: ShardId,
-        change: Change,
-        moved: Option<BTreeSet<u64>>,
-        limit: Duration,
-    ) {
+    /// Starts to change the members of a group, unless it is changing already.
+    fn start(&mut self, id: ShardId, to: Replicas, awaited: BTreeSet<u64>) {
         if !self.busy.insert(id) {
             return;
         }
         let groups = Arc::clone(&self.groups);
         self.changes.spawn(async move {
-            let deadline = Instant::now() + limit;
-            let change = async {
-                let group = groups.get(id).ok_or(ChangeError::UnknownShard)?;
-                group.change(&change, deadline).await
-            };
+            let change = Change::SetMembers { to: to.clone(), awaited };
             // A change that waits for a lost node ends when that is replaced.
             let mut states = groups.membership.watch();
             let is_outdated = |state: &State| {
-                let wanted = state.shards.get(&id.0).map(Placement::wanted);
-                moved.is_some() && wanted != moved.as_ref()
+                state.shards.get(&id.0).map(Placement::wanted).is_some_and(|it| *it != to)
             };
             let result = tokio::select! {
-                result = change => result,
+                result = change_group(&groups, id, change, CHANGE_TIMEOUT) => result,
                 Ok(_) = states.wait_for(|state| is_outdated(state)) => {
                     Err(Refusal::PlacementConflict(id).into())
                 }
             };
-            Changed { group: id, moved, result }
+            Changed { group: id, to, result }
         });
     }
 
-    async fn finish(&mut self, membership: &Membership, changed: Changed) {
-        let Changed { group, moved, result } = changed;
+    async fn finish(&mut self, membership: &Membership, Changed { group, to, result }: Changed) {
         self.busy.remove(&group);
-        match (result, moved) {
-            (Ok(()), Some(to)) => {
-                tracing::info!(shard = %group, voters = ?to, "the voters of a shard have changed");
+        match result {
+            Ok(()) if group == MEMBERSHIP_GROUP => {}
+            Ok(()) => {
+                let Replicas { voters, learners } = &to;
+                tracing::info!(shard = %group, ?voters, ?learners, "the replicas of a shard have changed");
                 decide(membership, Command::FinishMove { shard: group.0, to }).await;
             }
-            (Ok(()), None) => {}
-            (Err(error), _) => {
-                tracing::warn!(%group, %error, "a change failed and will be retried");
-                self.next_transfer = self.next_transfer.max(Instant::now() + SETTLE_TIME);
-            }
+            // Another move has replaced it.
+            Err(ChangeError::Refused(Refusal::PlacementConflict(_))) => {}
+            Err(error) => tracing::warn!(%group, %error, "a change failed and will be retried"),
         }
     }
 
-    /// Moves the leadership of one shard if some node leads too many.
-    fn balance_leaders(&mut self, state: &State) {
-        if Instant::now() < self.next_transfer {
+    /// Moves the leadership of one shard if another node should have it.
+    fn move_leaders(&mut self, state: &State) {
+        if let Some(Ok((shard, Err(error)))) = self.transfer.try_join_next() {
+            tracing::warn!(%shard, %error, "a transfer of leadership failed and will be retried");
+            self.failed_transfers.insert(shard.0, Instant::now());
+        }
+        self.failed_transfers.retain(|_, at| at.elapsed() < SETTLE_TIME);
+        if !self.transfer.is_empty() || Instant::now() < self.next_transfer {
             return;
         }
         let shards = self.groups.shards.values();
@@ -200,12 +207,26 @@ impl Rebalancer {
             alive_for.is_some_and(|time| time >= SETTLE_TIME) && !self.groups.is_on_standby(*node)
         };
         let ready = state.active().filter(is_ready).collect();
-        let Some((shard, to)) = plan::next_transfer(state, &leaders, &ready) else { return };
-        if !self.busy.contains(&ShardId(shard)) {
-            tracing::info!(shard, to, "transferring leadership to balance the load");
+        let may_change = |shard| !self.failed_transfers.contains_key(&shard);
+        let next = plan::next_transfer(state, &leaders, &ready, may_change);
+        let Some(Transfer { shard, to, reason }) = next else { return };
+        tracing::info!(shard, to, ?reason, "transferring leadership");
+        if reason == Reason::Balance {
             self.next_transfer = Instant::now() + TRANSFER_EVERY;
-            self.start(ShardId(shard), Change::TransferLeadership { to }, None, TRANSFER_TIMEOUT);
         }
+        let (groups, shard) = (Arc::clone(&self.groups), ShardId(shard));
+        self.transfer.spawn(async move {
+            let transfer = Change::TransferLeadership { to };
+            let result = change_group(&groups, shard, transfer, TRANSFER_TIMEOUT).await;
+            // The next plan must see the new leader, or it would move the same shard again.
+            if let Some(group) = groups.get(shard).filter(|_| result.is_ok()) {
+                let mut destinations = group.destination.subscribe();
+                let _ =
+                    timeout(TRANSFER_EVERY, destinations.wait_for(|it| it.leader() == Some(to)))
+                        .await;
+            }
+            (shard, result)
+        });
     }
 
     /// Removes draining nodes that hold nothing any more.
@@ -217,6 +238,15 @@ impl Rebalancer {
             }
         }
     }
+}
+
+async fn change_group(
+    groups: &Groups,
+    id: ShardId,
+    change: Change,
+    limit: Duration,
+) -> Result<(), ChangeError> {
+    groups.get(id).ok_or(ChangeError::UnknownShard)?.change(&change, Instant::now() + limit).await
 }
 
 async fn decide(membership: &Membership, command: Command) -> Option<Verdict> {

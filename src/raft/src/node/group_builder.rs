@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    cluster::state::MEMBERSHIP_GROUP,
+    cluster::state::{MEMBERSHIP_GROUP, State},
     environment::{
         cluster_clock::ClusterClock,
         fault::{FaultSink, chain},
@@ -57,6 +57,7 @@ struct GroupBuilder<'a> {
     measures: Arc<NodeMetrics>,
     origins: Arc<Origins>,
     liveness: Arc<Liveness>,
+    cluster: watch::Receiver<Arc<State>>,
 }
 
 /// Starts the membership group, then the groups of all shards.
@@ -71,10 +72,20 @@ pub(crate) async fn start(
     let raft_config = Arc::new(raft_config(config)?);
     let (measures, origins) = (Arc::new(NodeMetrics::new()), Arc::default());
     let liveness = Arc::new(Liveness::new(config.timing));
-    let builder =
-        GroupBuilder { config, disk, pool, faults, raft_config, measures, origins, liveness };
-
     let (published, state) = watch::channel(Arc::default());
+    let cluster = state.clone();
+    let builder = GroupBuilder {
+        config,
+        disk,
+        pool,
+        faults,
+        raft_config,
+        measures,
+        origins,
+        liveness,
+        cluster,
+    };
+
     let membership = Arc::new(Membership {
         group: builder
             .group(MEMBERSHIP_GROUP, GroupKind::Membership(published), Arc::default())
@@ -109,6 +120,7 @@ impl GroupBuilder<'_> {
         let batcher = Batcher::start(Proposer {
             shard: id,
             raft: group.raft.clone(),
+            liveness: Arc::clone(&self.liveness),
             read_ahead: Arc::new(read_ahead),
             policy: self.config.policy,
             log_clock,
@@ -205,6 +217,7 @@ impl GroupBuilder<'_> {
             pool: Arc::clone(pool),
             liveness: Arc::clone(&self.liveness),
             followers,
+            cluster: self.cluster.clone(),
             leader_contact: Mutex::default(),
             log_held_since: Mutex::default(),
             vote_requests: AtomicU64::default(),

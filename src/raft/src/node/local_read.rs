@@ -40,7 +40,7 @@ impl Node {
         read(groups, shard, query).await
     }
 
-    /// Reads from this node's replica, or from another node's if it has none. None if no replica
+    /// Reads from this node's replica, or from the nearest one if it has none. None if no replica
     /// can be reached.
     ///
     /// # Errors
@@ -60,10 +60,14 @@ impl Node {
         let groups = &self.inner.groups;
         let Ok(shard) = groups.shard_for(query) else { return Ok(None) };
         let placement = groups.membership.state().shards.get(&shard.id().0).cloned();
-        for node in placement.into_iter().flat_map(|placement| placement.replicas) {
+        let has_replica =
+            |node: u64| placement.as_ref().is_some_and(|it| it.current.contains(node));
+        let mut paths = Vec::from_iter(groups.liveness.paths());
+        paths.sort_by_key(|(_, path)| path.round_trip);
+        for node in paths.into_iter().map(|(node, _)| node.0).filter(|node| has_replica(*node)) {
             let left = deadline.saturating_duration_since(Instant::now());
-            if !groups.liveness.is_alive(node) || left == Duration::ZERO {
-                continue;
+            if left == Duration::ZERO {
+                break;
             }
             let reply = groups.pool.call(node, ReadReplica(query.clone()), left).await;
             if let Ok(Some(read)) = reply {

@@ -9,7 +9,7 @@ use crate::{
     environment::MembershipChange,
     group::voters::{Change, ChangeError},
     membership::{group::Propose, plan},
-    node::running::Node,
+    node::{reports::ServerTroubles, running::Node},
 };
 
 impl Node {
@@ -29,6 +29,25 @@ impl Node {
         self.inner.bootstrap.form_cluster(peers, replicas).await
     }
 
+    /// Waits until the cluster is formed, so that it survives the loss of a node: the membership knows the shards, and
+    /// each has a leader.
+    ///
+    /// # Errors
+    ///
+    /// [`ChangeError::Unfinished`] at the `deadline`.
+    pub async fn formed(&self, deadline: Instant) -> Result<(), ChangeError> {
+        let groups = &self.inner.groups;
+        let formed = async {
+            let _ = groups.membership.watch().wait_for(|state| state.cluster.is_some()).await;
+            for group in groups.all() {
+                let _ = group.destination.subscribe().wait_for(|it| it.leader().is_some()).await;
+            }
+        };
+        let why =
+            "the nodes have not all connected to each other and elected leaders; see their logs";
+        timeout_at(deadline, formed).await.map_err(|_| ChangeError::Unfinished(why.to_owned()))
+    }
+
     /// Submits `change` to the membership group. A leader on another node derives it again from the
     /// operator's `request`; see [`Requests`](crate::environment::Requests). Returns when it is
     /// committed, or for a replacement when the old node is removed. The change continues even if
@@ -40,7 +59,7 @@ impl Node {
         deadline: Instant,
     ) -> Result<(), ChangeError> {
         let membership = &self.inner.groups.membership;
-        membership.propose(&change.into(), &Propose::Request(request), deadline).await?;
+        membership.propose(&change.clone().into(), &Propose::Request(request), deadline).await?;
         let MembershipChange::Replace { old, .. } = change else { return Ok(()) };
         let mut states = membership.watch();
         let is_done = |state: &State| state.removed.contains(&old.0);
@@ -64,13 +83,13 @@ impl Node {
         self.inner.groups.membership.group.leader().map(NodeId)
     }
 
-    /// Sets [`NodeReport::token_trouble`](crate::NodeReport::token_trouble), so that every node can show it.
-    pub fn report_token_trouble(&self, trouble: Option<String>) {
-        *self.inner.reporter.token_trouble.lock() = trouble;
+    /// Sets [`NodeReport::server_troubles`](crate::NodeReport::server_troubles), so that every node can show them.
+    pub fn report_troubles(&self, troubles: ServerTroubles) {
+        *self.inner.reporter.server_troubles.lock() = troubles;
     }
 
     /// Transfers leadership of `shard` to `to`, one of its voters. For tests: the rebalancer may transfer it
-    /// again, unless an operator [prefers](MembershipChange::Transfer) a leader.
+    /// again.
     pub async fn transfer_leader(
         &self,
         shard: ShardId,

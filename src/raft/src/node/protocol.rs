@@ -77,7 +77,7 @@ requests! {
     12: Data, Join => JoinReply,
     13: Data, Propose => Result<Verdict, LeaderError>,
     14: Data, ReadReplica => Option<LocalRead>,
-    15: Data, Write => Result<(Outcome, LogIndex), LeaderError>,
+    15: Writes, Write => Result<(Outcome, LogIndex), LeaderError>,
     16: Data, ReadLeader => Result<(Answer, LogIndex), LeaderError>,
     17: Data, ReadIndex => Result<LogIndex, LeaderError>,
     18: Data, AwaitChange => Option<Answer>,

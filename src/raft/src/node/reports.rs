@@ -54,15 +54,23 @@ pub struct NodeReport {
     pub pools: Vec<u64>,
     /// Total and free space on its disk in bytes, if known.
     pub disk: Option<(u64, u64)>,
-    /// The shards in which it votes, in order.
+    /// The shards in which it is a voter or a learner, in order.
     pub shards: Vec<ShardReport>,
     /// Its settings that must be the same on all nodes, by name.
     pub shared_settings: BTreeMap<String, i64>,
     /// How it reaches each node that it sees alive.
     pub paths: BTreeMap<NodeId, Path>,
     pub troubles: Vec<TroubleReport>,
-    /// Why its server refuses tokens that may be valid, if it does.
-    pub token_trouble: Option<String>,
+    pub server_troubles: ServerTroubles,
+}
+
+/// What the server above a node has noticed.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ServerTroubles {
+    /// Why it refuses tokens that may be valid, if it does.
+    pub token_keys: Option<String>,
+    /// Which requests of its clients have failed in the last seconds and why, if any have.
+    pub failures: Option<String>,
 }
 
 /// A trouble of a node, and the groups in which it has it.
@@ -122,7 +130,7 @@ pub(crate) struct Reporter {
     folder: Option<PathBuf>,
     shared_settings: BTreeMap<String, i64>,
     groups: Arc<Groups>,
-    pub(crate) token_trouble: Mutex<Option<String>>,
+    pub(crate) server_troubles: Mutex<ServerTroubles>,
 }
 
 impl Reporter {
@@ -133,8 +141,8 @@ impl Reporter {
             Disks::Simulated(_) => None,
         };
         let shared_settings = config.shared_settings.clone();
-        let (groups, token_trouble) = (Arc::clone(groups), Mutex::default());
-        Self { started: clock.now(), clock, folder, shared_settings, groups, token_trouble }
+        let (groups, server_troubles) = (Arc::clone(groups), Mutex::default());
+        Self { started: clock.now(), clock, folder, shared_settings, groups, server_troubles }
     }
 
     pub(crate) fn report(&self) -> NodeReport {
@@ -148,7 +156,7 @@ impl Reporter {
             }
             totals.repeated += measures.repeated.total();
             let metrics = shard.group.metrics();
-            if !shard.group.has_voter(metrics.id) {
+            if !shard.group.has_voter(metrics.id) && !self.groups.hosts(&shard.group) {
                 return None;
             }
             let last_log = metrics.last_log_index.unwrap_or(0);
@@ -177,7 +185,7 @@ impl Reporter {
             shared_settings: self.shared_settings.clone(),
             paths: self.groups.liveness.paths(),
             troubles: troubles(&self.groups),
-            token_trouble: self.token_trouble.lock().clone(),
+            server_troubles: self.server_troubles.lock().clone(),
         }
     }
 

@@ -101,6 +101,14 @@ impl Node {
         self.inner.groups.pool.member(node.0)
     }
 
+    /// The address of `node` for clients, if it is in the region of this node.
+    pub fn neighbour_address(&self, node: NodeId) -> Option<String> {
+        let groups = &self.inner.groups;
+        let state = groups.membership.state();
+        (state.region(node.0) == state.region(groups.me))
+            .then(|| Some(self.member(node)?.public))?
+    }
+
     /// What this node knows about itself and its cluster.
     pub fn status(&self) -> NodeStatus {
         let Inner { groups, identity, wal, .. } = &*self.inner;
@@ -179,8 +187,8 @@ impl Node {
         }
     }
 
-    /// For each group that this node leads, transfers leadership to the voter that has most of its
-    /// log, on standby only if there is no other.
+    /// For each group that this node leads, transfers leadership to the best voter, to one on standby
+    /// only if there is no other.
     async fn transfer_leadership(&self) {
         let (groups, me) = (&self.inner.groups, self.inner.identity.node.0);
         let mut waiting = Vec::new();

@@ -234,10 +234,10 @@ impl Started {
     ) -> Result<Result<(), ChangeFailure>, String> {
         let groups = &self.groups;
         // The sender may only ask for what the membership group has decided.
-        if let Change::SetMembers { voters, .. } = &change
-            && !groups.membership.wants(group, voters)
+        if let Change::SetMembers { to, .. } = &change
+            && !groups.membership.wants(group, to)
         {
-            let what = "the membership group has not decided on these voters".to_owned();
+            let what = "the membership group has not decided on these replicas".to_owned();
             return Ok(Err(ChangeFailure::Other(what)));
         }
         let group = groups.get(group).ok_or_else(|| unknown_shard(group))?;

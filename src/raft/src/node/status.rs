@@ -32,6 +32,8 @@ pub struct NodeStatus {
     pub shards: Vec<ShardStatus>,
     /// The placement of all shards, in order; empty until the cluster is formed.
     pub placement: Vec<PlacementStatus>,
+    /// The regions that vote, in the order in which they should lead; none if all vote alike.
+    pub voting_regions: Vec<String>,
     /// When the last backup was completed; 0 if there was none.
     pub last_backup: TimestampMs,
     pub wal: WalStats,
@@ -59,11 +61,11 @@ pub struct MemberStatus {
 pub struct PlacementStatus {
     pub shard: ShardId,
     pub leader: Option<NodeId>,
+    /// The voters.
     pub replicas: Vec<NodeId>,
-    /// The nodes that will hold it, during a change.
-    pub target: Option<Vec<NodeId>>,
-    /// The node that an operator wants to lead it.
-    pub preferred_leader: Option<NodeId>,
+    pub learners: Vec<NodeId>,
+    /// The voters and the learners that it will have, during a change.
+    pub target: Option<(Vec<NodeId>, Vec<NodeId>)>,
 }
 
 /// A replica on this node.
@@ -118,9 +120,9 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
             .get(&ShardId(*shard))
             .and_then(|shard| shard.group.destination())
             .map(NodeId),
-        replicas: ids(&placement.replicas),
-        target: placement.target.as_ref().map(ids),
-        preferred_leader: state.preferred_leaders.get(shard).copied().map(NodeId),
+        replicas: ids(&placement.current.voters),
+        learners: ids(&placement.current.learners),
+        target: placement.target.as_ref().map(|to| (ids(&to.voters), ids(&to.learners))),
     };
     NodeStatus {
         cluster: identity.cluster.clone(),
@@ -135,6 +137,7 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
             .map(|shard| hosted(shard))
             .collect(),
         placement: state.shards.iter().map(placed).collect(),
+        voting_regions: state.voting_regions.clone(),
         last_backup: state.last_backup,
         wal,
         troubles: reports::troubles(groups),

@@ -206,7 +206,7 @@ impl Network {
         }
         let append = Append { group: self.group, rpc };
         let response = match self.class {
-            Class::Data => link.call(append, APPEND_TIMEOUT).await,
+            Class::Data | Class::Writes => link.call(append, APPEND_TIMEOUT).await,
             Class::Heartbeats => link.call(Heartbeat(append), APPEND_TIMEOUT).await,
         };
         if has_entries {

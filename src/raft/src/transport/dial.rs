@@ -2,7 +2,7 @@
 
 use std::{io::ErrorKind, sync::Arc, time::Duration};
 
-use futures_util::{SinkExt, StreamExt, future::try_join};
+use futures_util::{SinkExt, StreamExt, future::try_join3};
 use oncekey_types::NodeId;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -163,19 +163,18 @@ impl PeerPool {
 
     /// Opens a link to the member `node` at `address`.
     async fn open(&self, node: u64, address: &str, route: Route) -> Result<(Link, Proof), String> {
-        let ((data, greeted, proof), (heartbeats, greeted_too, _)) = try_join(
-            self.open_connection(node, address, &route, Class::Data),
-            self.open_connection(node, address, &route, Class::Heartbeats),
-        )
-        .await?;
+        let open = |class| self.open_connection(node, address, &route, class);
+        let ((data, greeted, proof), (heartbeats, second, _), (writes, third, _)) =
+            try_join3(open(Class::Data), open(Class::Heartbeats), open(Class::Writes)).await?;
         // The log positions in replies count for the run that has greeted.
-        if greeted.run != greeted_too.run {
+        if greeted.run != second.run || greeted.run != third.run {
             return Err(format!("node {node} has restarted while this node connected"));
         }
         tracing::debug!(node, address, ?route, "connected to peer");
         let identity = Arc::clone(&self.identity);
         let positions = PeerPositions { identity, peer: NodeId(node), greeted };
-        Ok((Link::new(data, heartbeats, Arc::new(positions), route, self.node_timeout), proof))
+        let connections = [data, heartbeats, writes];
+        Ok((Link::new(connections, Arc::new(positions), route, self.node_timeout), proof))
     }
 
     /// Opens one connection to the member `target` at `address`. Each relay of `route` is greeted through those before

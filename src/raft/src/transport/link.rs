@@ -1,12 +1,12 @@
-//! The two connections to another node, one of each [`Class`], with many requests at a time.
+//! The connections to another node, one of each [`Class`], with many requests at a time.
 //!
 //! The requests of a class are written in the order of their calls. Requests and replies carry the log position
-//! of their sender; that of a reply is stored before the caller gets the reply. When either connection
+//! of their sender; that of a reply is stored before the caller gets the reply. When any connection
 //! ends, every pending call ends with [`CallError::Closed`]. The `pool` connects again.
 //!
 //! A network may drop packets silently, and only a new connection shows when that is over. So a link also ends
-//! when either connection is silent. The pings of `group::liveness` test the one for heartbeats. The one for data gets
-//! a [`KeepAlive`] twice a second, and counts as silent only if no byte arrives: on a slow network, one large frame can
+//! when any connection is silent. The pings of `group::liveness` test the one for heartbeats. The others get
+//! a [`KeepAlive`] twice a second, and count as silent only if no byte arrives: on a slow network, one large frame can
 //! take many seconds.
 
 use std::{
@@ -46,7 +46,7 @@ use crate::{
 pub(super) const KEEP_ALIVE_EVERY: Duration = Duration::from_millis(500);
 /// The number of a request or reply that only shows that the connection works. No call has it.
 pub(super) const KEEP_ALIVE_ID: u64 = u64::MAX;
-/// Time without a byte that the connection for data survives, besides a pause of the other node. It covers two
+/// Time without a byte that a connection with [`KeepAlive`] survives, besides a pause of the other node. It covers two
 /// retransmissions between continents.
 const SILENCE_MAX: Duration = Duration::from_millis(2200);
 
@@ -99,6 +99,7 @@ struct Calls {
     positions: Arc<PeerPositions>,
     data: WriteQueue,
     heartbeats: WriteQueue,
+    writes: WriteQueue,
     /// `None` once the link has ended.
     waiting: Waiting,
     /// Whether it has ended because nothing arrived.
@@ -107,10 +108,10 @@ struct Calls {
 }
 
 impl Link {
-    /// Takes over the connections after their greetings. The other node may stop for up to `pause` at any time.
+    /// Takes over the connections after their greetings, in the order of [`Class`]. The other node may stop for up to
+    /// `pause` at any time.
     pub(crate) fn new(
-        data: Halves,
-        heartbeats: Halves,
+        [data, heartbeats, writes]: [Halves; 3],
         positions: Arc<PeerPositions>,
         route: Route,
         pause: Duration,
@@ -125,19 +126,21 @@ impl Link {
             positions,
             data: connection(data.1),
             heartbeats: connection(heartbeats.1),
+            writes: connection(writes.1),
             waiting: Mutex::new(Some(HashMap::new())),
             is_silent: AtomicBool::new(false),
             next_id: AtomicU64::new(0),
         });
         tasks.spawn(Arc::clone(&calls).read(data.0, Some(SILENCE_MAX + pause)));
         tasks.spawn(Arc::clone(&calls).read(heartbeats.0, None));
+        tasks.spawn(Arc::clone(&calls).read(writes.0, Some(SILENCE_MAX + pause)));
         tasks.spawn(Arc::clone(&calls).keep_alive());
         Self { route, neighbours: Mutex::default(), calls, _tasks: tasks }
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        let Calls { data, heartbeats, waiting, .. } = &*self.calls;
-        data.is_closed() || heartbeats.is_closed() || waiting.lock().is_none()
+        let Calls { data, heartbeats, writes, waiting, .. } = &*self.calls;
+        data.is_closed() || heartbeats.is_closed() || writes.is_closed() || waiting.lock().is_none()
     }
 
     /// Ends all pending calls and refuses new ones.
@@ -181,6 +184,7 @@ impl Calls {
         match class {
             Class::Data => &self.data,
             Class::Heartbeats => &self.heartbeats,
+            Class::Writes => &self.writes,
         }
     }
 
@@ -262,7 +266,7 @@ impl Calls {
         self.close();
     }
 
-    /// Keeps replies coming on the connection for data. Only their arrival matters, so nobody waits for them.
+    /// Keeps replies coming on the connections without pings. Only their arrival matters, so nobody waits for them.
     async fn keep_alive(self: Arc<Self>) {
         while self.waiting.lock().is_some() {
             sleep(KEEP_ALIVE_EVERY).await;
@@ -273,7 +277,7 @@ impl Calls {
             };
             if let Ok(frame) = wire::encode(&(head, KeepAlive)) {
                 // If the queue is full, its requests do the same.
-                let _ = self.data.push(frame);
+                let _ = (self.data.push(frame.clone()), self.writes.push(frame));
             }
         }
     }
@@ -372,7 +376,18 @@ mod tests {
             script.read(reply);
         }
         let (stream, handle) = script.build_with_handle();
-        (Link::new(halves(stream), silent(), positions, Route::new(), Duration::ZERO), handle)
+        (link_over(halves(stream), positions), handle)
+    }
+
+    /// A link with this connection for `data`. The one for writes always shows that it works.
+    fn link_over(data: Halves, positions: Arc<PeerPositions>) -> Link {
+        let (writes, mut far) = tokio::io::duplex(1 << 16);
+        tokio::spawn(async move {
+            while far.write_all(&reply(KEEP_ALIVE_ID, 0)).await.is_ok() {
+                sleep(KEEP_ALIVE_EVERY).await;
+            }
+        });
+        Link::new([data, silent(), halves(writes)], positions, Route::new(), Duration::ZERO)
     }
 
     fn halves(stream: impl AsyncRead + AsyncWrite + Send + 'static) -> Halves {
@@ -390,7 +405,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_request_ends_no_link_but_a_dead_connection_for_data_does() {
-        let link = Link::new(silent(), silent(), positions(), Route::new(), Duration::ZERO);
+        let link = link_over(silent(), positions());
         assert!(matches!(link.call(Ask, KEEP_ALIVE_EVERY).await, Err(CallError::Timeout)));
         assert!(!link.is_closed());
         assert!(matches!(link.call(Ask, PATIENCE).await, Err(CallError::Closed)));
@@ -400,7 +415,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_reply_that_trickles_in_keeps_the_link_open() {
         let (near, mut far) = tokio::io::duplex(1 << 16);
-        let link = Link::new(halves(near), silent(), positions(), Route::new(), Duration::ZERO);
+        let link = link_over(halves(near), positions());
         let trickle = async {
             for byte in reply(0, 7) {
                 sleep(2 * KEEP_ALIVE_EVERY).await;

@@ -29,17 +29,19 @@ pub(crate) trait Request: Serialize + DeserializeOwned + Send + 'static {
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 }
 
-/// Which of the two connections to a member it is. Ordinals are stable, never reuse.
+/// Which of the connections to a member it is. Ordinals are stable, never reuse.
 ///
 /// TCP delivers in order, so a heartbeat behind megabytes of entries, bundles or snapshot would be late, and its
 /// node would count as lost. A queue with priorities would not help, because most of these bytes already wait in
 /// the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) enum Class {
-    /// Everything whose size or number depends on clients.
+    /// Entries, snapshots, fetches and reads: their size or number depends on clients.
     Data,
     /// The small requests that decide who is alive and who leads.
     Heartbeats,
+    /// The writes of clients on their way to a leader. On a slow link, fetches would wait for seconds behind them.
+    Writes,
 }
 
 /// The first frame of the side that dials.

@@ -124,3 +124,21 @@ async fn a_leader_whose_entries_never_arrive_gives_up_although_its_pings_do() {
     assert_eq!(key, 1);
     assert_ne!(shard(&linked.cluster.nodes[&OTHERS[0]], linked.shard).leader, Some(LEADER));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fetch_does_not_wait_behind_an_upload_on_its_way_to_the_leader() {
+    // No node gives up on a connection, so the upload stays where it is.
+    let (cluster, links) = linked(&[LEADER, OTHERS[0], OTHERS[1]]).await;
+    submit(&cluster.nodes[&LEADER], register()).await;
+    led_by(&cluster, LEADER).await;
+    let follower = &cluster.nodes[&OTHERS[0]];
+    assert_eq!(issued(&submit(follower, fetch_command(1)).await), 1);
+    let link = links[&OTHERS[0]].to(&cluster.members[&LEADER]);
+    link.packet_max_bytes.store(2000, Ordering::Relaxed);
+    let upload = Command::Register(Register::sample(bob(), DeviceId(2), 1..=KEYS).into());
+    tokio::select! {
+        biased;
+        outcome = try_submit(follower, upload) => panic!("the upload has ended: {outcome:?}"),
+        outcome = submit(follower, fetch_command(2)) => assert_eq!(issued(&outcome), 2),
+    }
+}

@@ -16,6 +16,7 @@ mod moved;
 mod old_disk;
 mod paused_leader;
 mod peers;
+mod regions;
 mod replicas;
 mod time;
 
@@ -250,7 +251,8 @@ impl Requests for AcceptAll {
         request: Bytes,
         _: NodeId,
     ) -> BoxFuture<'_, Result<MembershipChange, Bytes>> {
-        let mut words = std::str::from_utf8(&request).unwrap_or_default().split(' ');
+        let text = std::str::from_utf8(&request).unwrap_or_default();
+        let mut words = text.split(' ');
         let mut next = || words.next()?.parse().ok().map(NodeId);
         let order = match (next(), next(), next()) {
             (Some(NodeId(1)), Some(node), None) => MembershipChange::Activate { node },
@@ -259,8 +261,9 @@ impl Requests for AcceptAll {
             (Some(NodeId(4)), Some(node), Some(NodeId(is_paused))) => {
                 MembershipChange::Pause { node, is_paused: is_paused == 1 }
             }
-            (Some(NodeId(5)), Some(NodeId(shard)), to) => {
-                MembershipChange::Transfer { shard: ShardId(shard.try_into().unwrap()), to }
+            (Some(NodeId(5)), ..) => {
+                let regions = text.split(' ').skip(1).map(str::to_owned).collect();
+                MembershipChange::SetVotingRegions { regions }
             }
             _ => return ready(Err(Bytes::new())).boxed(),
         };
@@ -270,14 +273,12 @@ impl Requests for AcceptAll {
 
 /// Changes the members through `node`, as an operator would.
 async fn change_membership(node: &Node, change: MembershipChange) -> Result<(), ChangeError> {
-    let request = match change {
+    let request = match &change {
         MembershipChange::Activate { node } => format!("1 {node}"),
         MembershipChange::Drain { node } => format!("2 {node}"),
         MembershipChange::Replace { old, new } => format!("3 {old} {new}"),
-        MembershipChange::Pause { node, is_paused } => format!("4 {node} {}", u8::from(is_paused)),
-        MembershipChange::Transfer { shard, to } => {
-            format!("5 {shard} {}", to.map_or_else(String::new, |to| to.to_string()))
-        }
+        MembershipChange::Pause { node, is_paused } => format!("4 {node} {}", u8::from(*is_paused)),
+        MembershipChange::SetVotingRegions { regions } => format!("5 {}", regions.join(" ")),
         MembershipChange::RecordBackup { .. } => panic!("no test makes backups"),
     };
     node.change_membership(change, request.into(), Instant::now() + DEADLINE).await

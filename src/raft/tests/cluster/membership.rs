@@ -207,25 +207,3 @@ async fn a_paused_node_leads_nothing_while_another_can() {
     let by_the_first = Some(BTreeSet::from([NodeId(1)]));
     cluster.wait("the one that is not paused leads", |node| leaders(node) == by_the_first).await;
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_chosen_leader_leads_again_after_its_restart() {
-    let mut cluster = Cluster::start(1000).await;
-    let chosen = NodeId(2);
-    let status = cluster.nodes[&chosen].status();
-    for shard in status.shards.iter().map(|shard| shard.shard) {
-        let change = MembershipChange::Transfer { shard, to: Some(chosen) };
-        change_membership(&cluster.nodes[&NodeId(3)], change).await.unwrap();
-    }
-    let leads_all =
-        |node: &Node| node.status().shards.iter().all(|shard| shard.leader == Some(chosen));
-    cluster.wait("the chosen node leads", leads_all).await;
-    cluster.stop(chosen).await;
-    let is_led_by_others = |node: &Node| {
-        let is_led = |shard: &ShardStatus| shard.leader.is_some_and(|leader| leader != chosen);
-        node.status().shards.iter().all(is_led)
-    };
-    cluster.wait("others lead", is_led_by_others).await;
-    cluster.start_node(chosen).await;
-    cluster.wait("the chosen node leads again", leads_all).await;
-}

@@ -367,6 +367,20 @@ async fn a_member_can_send_requests_only_for_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_learner_cannot_campaign() {
+    let mut cluster = regions::in_five_regions().await;
+    regions::vote_in(&cluster.nodes[&NodeId(1)], &["eu", "west", "asia"]).await.unwrap();
+    regions::placed(&cluster, [1, 2, 3], &[4, 5]).await;
+    for (node, answer) in [(NodeId(4), reply::REFUSED), (TAKEN, reply::ANSWERED)] {
+        cluster.stop(node).await;
+        let mut stream = Speaker::member(&cluster, node).served(&cluster.nodes[&NodeId(1)]).await;
+        let pre_vote = (0u16, true, (((1000u64, node.0), false), 0u8, false));
+        let reply = ask(&mut stream, kind::ASK_FOR_VOTE, pre_vote).await;
+        assert_begins(reply.as_ref(), answer, &format!("a pre-vote for node {node}"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_claims_to_lead_changes_neither_log_time_nor_how_current_replicas_are() {
     let mut cluster = Cluster::start(1000).await;
     submit(&cluster.nodes[&NodeId(1)], register()).await;

@@ -10,13 +10,13 @@ use axum::{
 use oncekey_api::{
     Code, Problem,
     cluster::{
-        self as api, Cluster, DifferingSetting, Drain, Init, Join, Pause, Replace, SettingValue,
-        Transfer, WITH_STATE,
+        self as api, Cluster, DifferingSetting, Drain, Init, Join, Pause, Regions, Replace,
+        SettingValue, WITH_STATE,
     },
 };
 use oncekey_raft::{
     MemberState, MemberStatus, NodeHealth, NodeReport, POOL_SIZES, Path, PlacementStatus,
-    ShardStatus, TroubleReport, environment::MembershipChange,
+    ServerTroubles, ShardStatus, TroubleReport, environment::MembershipChange,
 };
 use oncekey_types::{LogIndex, NodeId, limits};
 use tokio::time::Instant;
@@ -67,6 +67,7 @@ pub(crate) async fn cluster(
         members: status.members.into_iter().map(member).collect(),
         shards: status.shards.into_iter().map(shard).collect(),
         placement: status.placement.into_iter().map(placement).collect(),
+        voting_regions: status.voting_regions,
         // It is read after the members, so that it covers every change that they show.
         rebalancing: app.node.is_rebalancing(),
         membership_leader: app.node.membership_leader(),
@@ -113,13 +114,17 @@ fn shard(status: ShardStatus, digest: Option<(LogIndex, [u8; 32])>) -> api::Shar
 }
 
 fn placement(status: PlacementStatus) -> api::Placement {
-    let PlacementStatus { shard, leader, replicas, target, preferred_leader, .. } = status;
-    api::Placement { shard, leader, replicas, target, preferred_leader }
+    let PlacementStatus { shard, leader, replicas, learners, target } = status;
+    let (target, target_learners) = target.unzip();
+    api::Placement { shard, leader, replicas, learners, target, target_learners }
 }
 
 fn node((id, NodeHealth { alive, report }): (NodeId, NodeHealth)) -> api::NodeState {
     let report = report.map(|(report, age)| {
-        let of_tokens = report.token_trouble.as_deref().map(token_trouble);
+        let ServerTroubles { token_keys, failures } = report.server_troubles.clone();
+        let of_server = [("token_keys", token_keys), ("requests_fail", failures)];
+        let of_server =
+            of_server.into_iter().filter_map(|(kind, it)| Some(server_trouble(kind, &it?)));
         let NodeReport {
             version, started, now, totals, pools, disk, shards, paths, troubles, ..
         } = report;
@@ -148,7 +153,7 @@ fn node((id, NodeHealth { alive, report }): (NodeId, NodeHealth)) -> api::NodeSt
             disk: disk.map(|(total, free)| api::Disk { total, free }),
             shards: shards.collect(),
             paths: paths.into_iter().map(path).collect(),
-            troubles: troubles.into_iter().map(trouble).chain(of_tokens).collect(),
+            troubles: troubles.into_iter().map(trouble).chain(of_server).collect(),
         }
     });
     api::NodeState { id, alive, report }
@@ -165,8 +170,8 @@ fn trouble(TroubleReport { trouble, shards, membership }: TroubleReport) -> api:
     api::Trouble { kind: trouble.name().to_owned(), detail, shards, membership }
 }
 
-fn token_trouble(detail: &str) -> api::Trouble {
-    let (kind, detail) = ("token_keys".to_owned(), detail.replace(char::is_control, " "));
+fn server_trouble(kind: &str, detail: &str) -> api::Trouble {
+    let (kind, detail) = (kind.to_owned(), detail.replace(char::is_control, " "));
     api::Trouble { kind, detail, shards: Vec::new(), membership: false }
 }
 
@@ -224,6 +229,7 @@ pub(crate) async fn init(
     }
     tracing::info!(?peers, "forming a cluster");
     app.node.bootstrap(&peers, replicas).await?;
+    app.node.formed(app.write_deadline()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -243,9 +249,11 @@ pub(crate) async fn pause(
     submit(&app, MembershipChange::Pause { node, is_paused: paused }).await
 }
 
-pub(crate) async fn transfer(
-    State(app): Shared,
-    JsonBody(Transfer { shard, node }): JsonBody<Transfer>,
-) -> Done {
-    submit(&app, MembershipChange::Transfer { shard, to: node }).await
+pub(crate) async fn regions(State(app): Shared, JsonBody(body): JsonBody<Regions>) -> Done {
+    let (max, max_bytes) = (limits::NODES_MAX, limits::NODE_TEXT_MAX_BYTES);
+    if body.voting.len() > max || body.voting.iter().any(|region| region.len() > max_bytes) {
+        let detail = format!("at most {max} regions are allowed, each of up to {max_bytes} bytes");
+        return Err(Problem::new(Code::LimitExceeded, detail).into());
+    }
+    submit(&app, MembershipChange::SetVotingRegions { regions: body.voting }).await
 }

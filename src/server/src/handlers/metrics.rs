@@ -141,7 +141,7 @@ fn shards(app: &App, page: &mut Page) {
         page.values(name, status.shards.iter().map(|it| (shard(it.shard), value(it))));
     };
     each("oncekey_shard_leader", &|it| (it.leader == Some(status.node)).into());
-    each("oncekey_shard_has_leader", &|it| it.leader.is_some().into());
+    each("oncekey_shard_has_leader", &|it| (it.leader.is_some() && it.in_contact).into());
     each("oncekey_shard_in_contact", &|it| it.in_contact.into());
     each("oncekey_shard_term", &|it| it.term);
     each("oncekey_shard_last_log_index", &|it| it.last_log.0);

@@ -1,0 +1,187 @@
+use proptest::prelude::*;
+use serde::de::DeserializeOwned;
+
+use super::*;
+use crate::cluster::member::{Location, Protocols};
+
+/// Nodes with odd ids are in one region, the others in another.
+fn node_info(node: u64) -> NodeInfo {
+    let region = if node % 2 == 1 { "eu" } else { "us" };
+    NodeInfo {
+        location: Location { region: region.to_owned(), zone: String::new() },
+        protocols: Protocols::default(),
+        program: "1.0.0".to_owned(),
+    }
+}
+
+fn formed() -> State {
+    let mut state = State::default();
+    let cluster = Cluster { name: "test".to_owned(), id: 7, replicas: 3 };
+    let nodes = (1..=3).map(|id| (id, (Member::default(), Incarnation(1)))).collect();
+    let shards = (0..2).map(|shard| (shard, BTreeSet::from([1, 2, 3]))).collect();
+    apply(&mut state, Command::Bootstrap { cluster, nodes, shards }).unwrap();
+    state
+}
+
+fn announce_with(node: u64, incarnation: u64) -> Command {
+    let (member, incarnation) = (Member::default(), Incarnation(incarnation));
+    Command::Announce {
+        node,
+        announcement: Announcement { member, incarnation, info: node_info(node) },
+    }
+}
+
+#[test]
+fn a_node_that_asks_to_join_waits_until_it_is_activated() {
+    let mut state = formed();
+    apply(&mut state, announce_with(4, 1)).unwrap();
+    assert_eq!(state.nodes[&4].member_state, MemberState::Joining);
+    apply(&mut state, Command::Activate { node: 4 }).unwrap();
+    assert_eq!(state.active().collect::<Vec<_>>(), [1, 2, 3, 4]);
+    apply(&mut state, announce_with(4, 1)).unwrap();
+    assert_eq!(
+        state.nodes[&4].member_state,
+        MemberState::Active,
+        "a repeated announcement changes no member_state"
+    );
+}
+
+#[test]
+fn another_disk_under_a_known_id_is_refused() {
+    let mut state = formed();
+    apply(&mut state, announce_with(3, 1)).unwrap();
+    let refusal = apply(&mut state, announce_with(3, 2)).unwrap_err();
+    assert_eq!(refusal, Refusal::OtherIncarnation(NodeId(3)));
+}
+
+#[test]
+fn a_waiting_node_owns_no_id_and_uses_no_place_of_others() {
+    let mut state = formed();
+    apply(&mut state, announce_with(4, 1)).unwrap();
+    apply(&mut state, announce_with(4, 2)).unwrap();
+    assert_eq!(state.nodes[&4].incarnation, Incarnation(2), "the first one was not activated");
+    for stranger in 100..200 {
+        apply(&mut state, announce_with(stranger, 1)).unwrap();
+        assert!(state.nodes.len() <= 3 + WAITING_MAX);
+    }
+    apply(&mut state, announce_with(4, 2)).unwrap();
+    apply(&mut state, Command::Activate { node: 4 }).unwrap();
+    assert_eq!(state.admitted().collect::<Vec<_>>(), [1, 2, 3, 4]);
+    apply(&mut state, Command::Drain { node: 199 }).unwrap();
+    assert!(!state.nodes.contains_key(&199) && state.removed.contains(&199));
+    apply(&mut state, announce_with(1198, 1)).unwrap();
+    assert!(!state.nodes.contains_key(&198), "a certificate waits once");
+}
+
+#[test]
+fn a_node_is_removed_only_when_it_holds_nothing_and_never_comes_back() {
+    let mut state = formed();
+    let replace = Command::Replace { old: 3, new: 4 };
+    let refusal = apply(&mut state, replace.clone()).unwrap_err();
+    assert_eq!(refusal, Refusal::UnknownNode(NodeId(4)), "it has not asked to join");
+    apply(&mut state, announce_with(4, 1)).unwrap();
+    apply(&mut state, replace).unwrap();
+    let refusal = apply(&mut state, Command::Remove { node: 3 }).unwrap_err();
+    assert_eq!(refusal, Refusal::StillHolds(NodeId(3)));
+    for shard in 0..2 {
+        let from = state.shards[&shard].clone();
+        let to = Replicas::of_voters([1, 2, 4]);
+        apply(&mut state, Command::Move { shard, from, to: to.clone() }).unwrap();
+        apply(&mut state, Command::FinishMove { shard, to }).unwrap();
+    }
+    apply(&mut state, Command::Remove { node: 3 }).unwrap();
+    let refusal = apply(&mut state, announce_with(3, 1)).unwrap_err();
+    assert_eq!(refusal, Refusal::Removed(NodeId(3)));
+    assert!(apply(&mut state, Command::Activate { node: 3 }).is_err());
+}
+
+#[test]
+fn the_last_active_node_cannot_be_drained() {
+    let mut state = formed();
+    for node in [1, 2] {
+        apply(&mut state, Command::Drain { node }).unwrap();
+    }
+    let refusal = apply(&mut state, Command::Drain { node: 3 }).unwrap_err();
+    assert_eq!(refusal, Refusal::LastActive(NodeId(3)));
+}
+
+#[test]
+fn of_two_moves_of_a_shard_the_second_is_refused() {
+    let mut state = formed();
+    let from = state.shards[&0].clone();
+    let to = |last| Replicas::of_voters([1, 2, last]);
+    apply(&mut state, Command::Move { shard: 0, from: from.clone(), to: to(4) }).unwrap();
+    assert!(apply(&mut state, Command::Move { shard: 0, from, to: to(5) }).is_err());
+    assert!(apply(&mut state, Command::FinishMove { shard: 0, to: to(5) }).is_err());
+}
+
+#[test]
+fn voting_regions_must_exist_and_have_a_node_for_each_voter() {
+    let mut state = formed();
+    for node in [1, 2, 3, 5] {
+        apply(&mut state, announce_with(node, 1)).unwrap();
+    }
+    let set = |state: &mut State, regions: &[&str]| {
+        let regions = regions.iter().copied().map(str::to_owned).collect();
+        apply(state, Command::SetVotingRegions { regions }).map_err(|refusal| refusal.to_string())
+    };
+    let unknown = r#"no active node has node.region = "asia"; the active nodes have ["eu", "us"]"#;
+    assert_eq!(set(&mut state, &["eu", "asia"]).unwrap_err(), unknown);
+    assert!(set(&mut state, &["eu", "us", "eu"]).unwrap_err().contains("named twice"));
+    assert!(set(&mut state, &["eu"]).unwrap_err().contains("are only 2"), "node 5 is not active");
+    set(&mut state, &["us", "eu"]).unwrap();
+    assert_eq!([1, 2].map(|node| state.rank(node)), [1, 0]);
+    apply(&mut state, Command::Activate { node: 5 }).unwrap();
+    set(&mut state, &["eu"]).unwrap();
+    assert_eq!([1, 2].map(|node| state.is_outside(node)), [false, true]);
+    set(&mut state, &[]).unwrap();
+    assert_eq!((state.rank(2), state.is_outside(2)), (0, false));
+}
+
+fn encoded_and_decoded<T: Serialize + DeserializeOwned>(value: &T) -> T {
+    let bytes = bincode::serde::encode_to_vec(value, bincode::config::standard()).unwrap();
+    bincode::serde::decode_from_slice(&bytes, bincode::config::standard()).unwrap().0
+}
+
+fn command() -> impl Strategy<Value = Command> {
+    let node = || 1..6u64;
+    let set = || prop::collection::btree_set(1..6u64, 1..4).prop_map(Replicas::of_voters);
+    prop_oneof![
+        (node(), 1..3u64).prop_map(|(node, disk)| announce_with(node, disk)),
+        node().prop_map(|node| Command::Activate { node }),
+        node().prop_map(|node| Command::Drain { node }),
+        (node(), any::<bool>()).prop_map(|(node, is_paused)| Command::Pause { node, is_paused }),
+        prop::collection::vec("eu|us|", 0..3)
+            .prop_map(|regions| Command::SetVotingRegions { regions }),
+        (node(), node()).prop_map(|(old, new)| Command::Replace { old, new }),
+        (0..2u16, set(), set()).prop_map(|(shard, from, to)| Command::Move {
+            shard,
+            from: Placement { current: from, target: None },
+            to
+        }),
+        (0..2u16, set()).prop_map(|(shard, to)| Command::FinishMove { shard, to }),
+        node().prop_map(|node| Command::Remove { node }),
+        any::<u64>().prop_map(|at| Command::RecordBackup { at: TimestampMs(at) }),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn a_refused_command_changes_nothing_and_removed_nodes_stay_removed(
+        commands in prop::collection::vec(command(), 0..60),
+    ) {
+        let mut state = formed();
+        for command in commands {
+            let before = state.clone();
+            prop_assert_eq!(&encoded_and_decoded(&command), &command);
+            if apply(&mut state, command.clone()).is_err() {
+                prop_assert_eq!(&state, &before, "refused: {:?}", command);
+            }
+            prop_assert!(state.removed.is_superset(&before.removed));
+            prop_assert!(state.removed.iter().all(|node| !state.nodes.contains_key(node)));
+            prop_assert!(state.active().next().is_some(), "no node is active: {:?}", state);
+            prop_assert!(state.paused.iter().all(|node| state.admits(*node)));
+            prop_assert_eq!(&encoded_and_decoded(&state), &state);
+        }
+    }
+}

@@ -1,0 +1,287 @@
+use proptest::prelude::*;
+
+use super::*;
+use crate::cluster::{
+    member::{Incarnation, Member, NodeInfo, Protocols},
+    state::{Cluster, Command, Node, apply},
+};
+
+fn node(member_state: MemberState, region: &str, zone: &str) -> Node {
+    let location = Location { region: region.to_owned(), zone: zone.to_owned() };
+    let info = NodeInfo { location, protocols: Protocols::default(), program: String::new() };
+    let (member, incarnation) = (Member::default(), Incarnation(1));
+    Node { member_state, member, incarnation, info: Some(info), since: 0 }
+}
+
+fn cluster(nodes: &[(u64, MemberState, &str, &str)], shards: &[&[u64]]) -> State {
+    let cluster = Cluster { name: String::new(), id: 1, replicas: 3 };
+    let placed = |nodes: &&[u64]| Placement { current: replicas(nodes, &[]), target: None };
+    State {
+        cluster: Some(cluster),
+        nodes: nodes
+            .iter()
+            .map(|(id, member_state, region, zone)| (*id, node(*member_state, region, zone)))
+            .collect(),
+        shards: (0u16..).zip(shards.iter().map(placed)).collect(),
+        ..State::default()
+    }
+}
+
+/// Makes all planned moves and returns their number. No step may take away more than one
+/// replica.
+fn settle(state: &mut State) -> usize {
+    for moves in 0..1000 {
+        let Some(Move { shard, from, to }) = next_move(state) else { return moves };
+        assert!(from.wanted().voters.difference(&to.voters).count() <= 1, "{from:?} to {to:?}");
+        assert!(to.voters.difference(&from.wanted().voters).count() <= 1, "{from:?} to {to:?}");
+        let places: BTreeSet<_> = to.voters.iter().map(|node| NodeId(*node).place()).collect();
+        assert_eq!(places.len(), to.voters.len(), "a certificate has two votes: {to:?}");
+        apply(state, Command::Move { shard, from, to: to.clone() }).unwrap();
+        apply(state, Command::FinishMove { shard, to }).unwrap();
+    }
+    panic!("planning does not end: {state:#?}");
+}
+
+const ACTIVE: MemberState = MemberState::Active;
+const ALL: &[u64] = &[1, 2, 3];
+
+#[test]
+fn a_new_node_gets_its_share_and_no_more() {
+    let nodes: Vec<_> = (1..=4).map(|id| (id, ACTIVE, "", "")).collect();
+    let mut state = cluster(&nodes, &[ALL; 4]);
+    assert_eq!(settle(&mut state), 3, "three of the twelve replicas move");
+    let held = state.shards.values().filter(|placement| placement.includes(4)).count();
+    assert_eq!(held, 3);
+}
+
+#[test]
+fn a_node_with_a_new_disk_never_votes_beside_the_old_one() {
+    let draining = |replacement| MemberState::Draining { replacement };
+    let nodes = [
+        (1, ACTIVE, "", ""),
+        (2, draining(None), "", ""),
+        (3, draining(Some(NodeId(1003))), "", ""),
+        (1003, ACTIVE, "", ""),
+    ];
+    // Node 1003 holds nothing yet, and would be the best for the first shard.
+    let mut state = cluster(&nodes, &[&[2, 3], ALL]);
+    settle(&mut state);
+    assert!(state.shards.values().all(|it| it.current.voters == BTreeSet::from([1, 1003])));
+}
+
+#[test]
+fn two_active_nodes_with_one_certificate_share_no_shard() {
+    let nodes = [1, 2, 3, 1003].map(|id| (id, ACTIVE, "", ""));
+    let mut state = cluster(&nodes, &[ALL; 4]);
+    assert_eq!(settle(&mut state), 2, "node 1003 takes over half of what node 3 holds");
+}
+
+#[test]
+fn a_replacement_gets_every_replica_of_the_old_node() {
+    let draining = MemberState::Draining { replacement: Some(oncekey_types::NodeId(4)) };
+    let nodes =
+        [(1, ACTIVE, "", ""), (2, ACTIVE, "", ""), (3, draining, "", ""), (4, ACTIVE, "", "")];
+    let mut state = cluster(&nodes, &[ALL; 2]);
+    assert_eq!(settle(&mut state), 2);
+    assert!(
+        state
+            .shards
+            .values()
+            .all(|placement| placement.current.voters == BTreeSet::from([1, 2, 4]))
+    );
+}
+
+#[test]
+fn replicas_go_to_different_regions_then_to_different_zones() {
+    let nodes = [
+        (1, ACTIVE, "eu", "a"),
+        (2, ACTIVE, "eu", "a"),
+        (3, ACTIVE, "eu", "b"),
+        (4, ACTIVE, "us", "a"),
+        (5, ACTIVE, "us", "b"),
+    ];
+    let mut state = cluster(&nodes, &[ALL; 3]);
+    settle(&mut state);
+    let view = View::of(&state, |it| &it.voters);
+    for placement in state.shards.values() {
+        let Cost { same_region, same_zone, .. } = view.cost(&placement.current.voters);
+        assert_eq!((same_region, same_zone), (1, 0), "{placement:?}");
+    }
+}
+
+/// Makes all planned transfers to the nodes `ready`, and returns the leaders of the shards in order.
+fn lead(state: &State, leaders: &[u64], ready: &[u64]) -> Vec<u64> {
+    let (mut leaders, ready) =
+        ((0..).zip(leaders.iter().copied()).collect(), ready.iter().copied().collect());
+    for _ in 0..1000 {
+        let Some(Transfer { shard, to, .. }) = next_transfer(state, &leaders, &ready, |_| true)
+        else {
+            return leaders.into_values().collect();
+        };
+        leaders.insert(shard, to);
+    }
+    panic!("leaders move back and forth: {leaders:?}");
+}
+
+#[test]
+fn leadership_moves_from_the_node_with_most_leaders_to_the_one_with_fewest() {
+    let nodes: Vec<_> = (1..=3).map(|id| (id, ACTIVE, "", "")).collect();
+    let state = cluster(&nodes, &[ALL; 4]);
+    assert_eq!(lead(&state, &[1, 1, 1, 2], ALL), [3, 1, 1, 2]);
+    assert_eq!(lead(&state, &[1, 1], &[]), [1, 1]);
+}
+
+#[test]
+fn leadership_first_leaves_a_draining_node() {
+    let draining = MemberState::Draining { replacement: None };
+    let nodes = [(1, draining, "", ""), (2, ACTIVE, "", ""), (3, ACTIVE, "", "")];
+    assert_eq!(lead(&cluster(&nodes, &[ALL; 2]), &[1, 2], &[2, 3]), [3, 2]);
+}
+
+/// Active nodes from 1 on in these `regions`, and so many `shards` on the first three.
+fn in_regions(regions: &[&str], shards: usize, voting: &[&str]) -> State {
+    let nodes: Vec<_> = (1..).zip(regions).map(|(id, region)| (id, ACTIVE, *region, "")).collect();
+    let voting_regions = voting.iter().copied().map(str::to_owned).collect();
+    State { voting_regions, ..cluster(&nodes, &vec![ALL; shards]) }
+}
+
+fn replicas(voters: &[u64], learners: &[u64]) -> Replicas {
+    Replicas {
+        voters: voters.iter().copied().collect(),
+        learners: learners.iter().copied().collect(),
+    }
+}
+
+#[test]
+fn leaders_go_to_the_first_region_that_is_ready_and_are_balanced_only_there() {
+    let mut state = in_regions(&["eu", "us", "us", "asia"], 4, &["us", "eu"]);
+    assert_eq!(lead(&state, &[1, 1, 2, 2], ALL), [3, 3, 2, 2]);
+    assert_eq!(lead(&state, &[1, 1, 2, 2], &[1, 2]), [2, 2, 2, 2]);
+    assert_eq!(lead(&state, &[1; 4], &[1, 4]), [1; 4]);
+    for placement in state.shards.values_mut() {
+        placement.target = Some(replicas(&[1, 2, 4], &[]));
+    }
+    assert_eq!(lead(&state, &[1; 4], ALL), [2; 4], "a move that is stuck does not hold them back");
+}
+
+#[test]
+fn voters_move_to_the_voting_regions_and_those_that_leave_stay_as_learners() {
+    let regions = ["eu", "east", "asia", "central", "west"];
+    let mut state = in_regions(&regions, 1, &["east", "central", "west"]);
+    assert_eq!(settle(&mut state), 2, "no learner is copied again");
+    assert_eq!(state.shards[&0].current, replicas(&[2, 4, 5], &[1, 3]));
+    assert_eq!(voters(&state, &BTreeSet::from([1, 2, 3, 4, 5])), BTreeSet::from([2, 4, 5]));
+
+    state.nodes.insert(5, node(ACTIVE, "eu", ""));
+    assert_eq!(settle(&mut state), 1);
+    assert_eq!(state.shards[&0].current, replicas(&[2, 4, 5], &[3]), "a moved node goes on voting");
+
+    state.voting_regions.clear();
+    settle(&mut state);
+    assert_eq!(state.shards[&0].current, replicas(&[2, 4, 5], &[]));
+}
+
+#[test]
+fn learners_that_never_catch_up_keep_no_shard_from_its_voters() {
+    let mut state = in_regions(&["us", "us", "us", "us", "eu"], 4, &["us"]);
+    settle(&mut state);
+    state.nodes.insert(6, node(ACTIVE, "asia", ""));
+    while let Some(Move { shard, from, to }) = next_move(&state) {
+        apply(&mut state, Command::Move { shard, from, to }).unwrap();
+    }
+    assert_eq!(state.shards.values().filter(|it| it.target.is_some()).count(), MOVES_MAX);
+    apply(&mut state, Command::Drain { node: 1 }).unwrap();
+    while let Some(Move { shard, from, to }) = next_move(&state) {
+        apply(&mut state, Command::Move { shard, from, to: to.clone() }).unwrap();
+        if !to.contains(6) {
+            apply(&mut state, Command::FinishMove { shard, to }).unwrap();
+        }
+    }
+    assert!(!state.holds_any(1), "{state:#?}");
+}
+
+#[test]
+fn the_membership_has_an_odd_number_of_voters_and_keeps_those_it_has() {
+    let nodes: Vec<_> = (1..=6).map(|id| (id, ACTIVE, "", "")).collect();
+    let sizes = [1, 2, 3, 3, 5, 5];
+    for (count, size) in (1..=6).zip(sizes) {
+        let state = cluster(&nodes[..count], &[]);
+        let voters = voters(&state, &BTreeSet::new());
+        assert_eq!(voters.len(), size, "of {count}");
+    }
+    let state = cluster(&nodes, &[]);
+    let current = BTreeSet::from([2, 4, 5, 6]);
+    assert!(voters(&state, &current).is_superset(&current));
+}
+
+proptest! {
+    #[test]
+    fn whatever_the_regions_each_has_a_replica_and_the_voting_ones_have_the_voters(
+        regions in prop::collection::vec("[a-d]?", 3..9),
+        voting in prop::sample::subsequence(vec!["a", "b", "c", "d"], 1..4).prop_shuffle(),
+        shards in 1..6usize,
+        moved in (1..4u64, "[a-d]"),
+    ) {
+        let regions: Vec<_> = regions.iter().map(String::as_str).collect();
+        let mut state = in_regions(&regions, shards, &voting);
+        settle(&mut state);
+        state.nodes.insert(moved.0, node(ACTIVE, &moved.1, ""));
+        settle(&mut state);
+        let active: Vec<_> = state.active().collect();
+        let inside = active.iter().filter(|node| !state.is_outside(**node)).count();
+        let outside = |voters: &BTreeSet<u64>| voters.iter().filter(|it| state.is_outside(**it)).count();
+        for Placement { current, .. } in state.shards.values() {
+            prop_assert_eq!((current.voters.len(), outside(&current.voters)), (3, 3 - inside.min(3)));
+            for region in state.regions() {
+                let count = |nodes: &BTreeSet<u64>| nodes.iter().filter(|it| state.region(**it) == region).count();
+                prop_assert_eq!(count(&current.learners), usize::from(count(&current.voters) == 0));
+            }
+        }
+        let leaders: Vec<_> = state.shards.values().filter_map(|it| it.current.voters.last().copied()).collect();
+        let best = active.iter().map(|node| state.rank(*node)).min();
+        prop_assert!(lead(&state, &leaders, &active).iter().all(|it| Some(state.rank(*it)) == best));
+        let settled = (0..10).fold(BTreeSet::from([1, 2, 3]), |now, _| voters(&state, &now));
+        prop_assert_eq!(&voters(&state, &settled), &settled);
+        prop_assert_eq!(outside(&settled), 3 - inside.min(3));
+    }
+
+    #[test]
+    fn planning_ends_with_every_shard_whole_and_every_node_with_its_share(
+        standings in prop::collection::vec(0..4u8, 1..8),
+        zones in prop::collection::vec(0..4usize, 8),
+        shards in prop::collection::vec(prop::collection::btree_set(1..8u64, 1..4), 1..12),
+    ) {
+        let zone = |position: usize| ["", "a", "b", "c"][zones[position]];
+        let nodes: Vec<_> = standings
+            .iter()
+            .enumerate()
+            .map(|(position, member_state)| {
+                let id = u64::try_from(position).unwrap() + 1;
+                // The first is active, so that there is one.
+                let member_state = match member_state {
+                    _ if position == 0 => ACTIVE,
+                    0 => MemberState::Draining { replacement: None },
+                    1 => MemberState::Joining,
+                    _ => ACTIVE,
+                };
+                (id, member_state, "", zone(position))
+            })
+            .collect();
+        let shards: Vec<Vec<u64>> =
+            shards.iter().map(|nodes| nodes.iter().copied().collect()).collect();
+        let shards: Vec<&[u64]> = shards.iter().map(Vec::as_slice).collect();
+        let mut state = cluster(&nodes, &shards);
+        settle(&mut state);
+        let active: BTreeSet<u64> = state.active().collect();
+        let labelled = nodes.iter().any(|(.., zone)| !zone.is_empty());
+        let view = View::of(&state, |it| &it.voters);
+        for placement in state.shards.values() {
+            prop_assert!(placement.current.voters.is_subset(&active), "{:?}", placement);
+            prop_assert_eq!(placement.current.voters.len(), active.len().min(3));
+        }
+        if !labelled {
+            let (least, most) = (view.load.values().min(), view.load.values().max());
+            prop_assert!(most.unwrap() - least.unwrap() <= 1, "{:?}", view.load);
+        }
+    }
+}
