@@ -14,16 +14,18 @@ use futures_util::{
 use http_body_util::{BodyExt as _, Limited};
 use oncekey_store::{
     command::{TlogList, TlogStep},
-    outcome::{Outcome, Refusal, TlogHead, TlogProof, TlogQueued},
+    outcome::{Outcome, Refusal, TlogHead, TlogQueued},
     query::{Answer, Query, TlogQuery},
 };
-use oncekey_tlog::{Note, Party, Policy, label_of, origin};
+use oncekey_tlog::{FRESH_FOR, Note, Party, Policy, label_of, origin};
 use oncekey_types::{ShardId, UserId};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
 use crate::{app::App, config::Tlog, https::HttpsClient};
 
-/// Maximum age of the cosignatures of a quorum; after that, the head is cosigned again. Clients accept 24 hours.
+/// Age of the cosignatures of a quorum after which the head is cosigned again, so that proofs stay fresh.
+const COSIGN_AFTER: Duration = Duration::from_secs(FRESH_FOR.as_secs() / 2);
+/// Maximum age of new cosignatures by this node's clock. Clients accept 24 hours.
 const COSIGNATURE_AGE_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the other witnesses after a quorum has cosigned.
@@ -158,7 +160,8 @@ impl Publisher<'_> {
         if head.vrf_key.is_some_and(|fixed| fixed != vrf_key) {
             return Err(Refusal::TlogOtherSecret.to_string());
         }
-        let is_current = old == head.size && published.is_some_and(|it| is_cosigned(&it).is_ok());
+        let is_recent = |note: Note| self.witnesses.check_quorum(&note, now, COSIGN_AFTER).is_ok();
+        let is_current = old == head.size && published.is_some_and(is_recent);
         // An empty log is not published: after the write, the cluster could not be restored from a backup.
         if is_current || head.size == 0 {
             return Ok(());
@@ -261,15 +264,9 @@ impl Publisher<'_> {
     }
 }
 
-/// What the log says about a user. None without a log, and if it cannot be read now.
-pub(crate) async fn proof(app: &App, user: &UserId) -> Option<TlogProof> {
-    let (output, vrf) = app.tlog.as_ref()?.secret.vrf().prove(user.as_str().as_bytes());
-    let query = TlogQuery::Proof { label: label_of(&output), vrf: vrf.into() };
-    let query = Query::Tlog(app.node.shard_of(user), query);
-    // The answer does not wait for the proof of a shard without a leader.
-    let read = app.node.query(&query, app.nearby_deadline()).await;
-    match read.ok()?.answer {
-        Answer::TlogProof(proof) => proof,
-        _ => None,
-    }
+/// The query for a user, with what the log says about the user if there is a log.
+pub(crate) fn user_query(app: &App, user: UserId) -> Query {
+    let Some(tlog) = &app.tlog else { return Query::User { user } };
+    let (output, vrf) = tlog.secret.vrf().prove(user.as_str().as_bytes());
+    Query::UserWithProof { user, label: label_of(&output), vrf: vrf.into() }
 }

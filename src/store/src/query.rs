@@ -48,6 +48,8 @@ pub enum Query {
     Tlog(ShardId, TlogQuery),
     /// The state of a device that is pushed to it when it changes. Of the pools it reads only what has expired.
     Summary { user: UserId, device: DeviceId, now: UnixSeconds },
+    /// [`User`](Self::User) and [`TlogQuery::Proof`] from one state, so that the proof is never newer than the list.
+    UserWithProof { user: UserId, label: Hash, vrf: ByteString },
 }
 
 impl Query {
@@ -61,6 +63,7 @@ impl Query {
         match self {
             Self::Status { user, .. }
             | Self::User { user }
+            | Self::UserWithProof { user, .. }
             | Self::Peek { user, .. }
             | Self::Summary { user, .. } => Some(user),
             Self::Tlog(..) => None,
@@ -100,6 +103,7 @@ pub enum Answer {
     TlogProof(Option<TlogProof>),
     /// A tile or a bundle; none if the log is too short for it.
     TlogTile(Option<ByteString>),
+    UserWithProof(Option<UserView>, Option<Box<TlogProof>>),
 }
 
 /// Answers `query` from `state`.
@@ -111,6 +115,10 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<Answer, ApplyFaul
             Answer::Status(status(state, user, *device, *kind, *now)?)
         }
         Query::User { user } => Answer::User(user_view(state, user)?),
+        Query::UserWithProof { user, label, vrf } => {
+            let proof = tlog::proof(state, label, vrf)?.map(Box::new);
+            Answer::UserWithProof(user_view(state, user)?, proof)
+        }
         Query::Peek { user, devices } => Answer::Peek(peek(state, user, devices.as_deref())?),
         Query::Summary { user, device, now } => {
             Answer::Summary(summary(state, user, *device, *now)?)

@@ -4,10 +4,13 @@ use std::{str::FromStr, time::Duration};
 
 use oncekey_types::{SlotMap, UnixSeconds, UserId};
 
-use crate::{Checkpoint, Note, Policy, PolicyError, ProofError, keys::VRF_LINE, vrf};
+use crate::{Checkpoint, Note, Policy, PolicyError, Proof, ProofError, keys::VRF_LINE, vrf};
 
 /// Clients reject older cosignatures.
 const COSIGNATURE_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long after its cosignatures a proof can take the place of a second node's answer.
+pub const FRESH_FOR: Duration = Duration::from_secs(5 * 60);
 
 /// The transparency logs of a cluster, and the witnesses that must have cosigned them.
 ///
@@ -46,6 +49,13 @@ impl TlogPolicy {
         note.verify(log)?;
         self.policy.check_quorum(note, now, COSIGNATURE_AGE_MAX)?;
         Ok(checkpoint)
+    }
+
+    /// Whether a quorum of the witnesses has cosigned the checkpoint of `proof` less than [`FRESH_FOR`] before `now`.
+    /// It does not [verify](Proof::verify) the proof.
+    pub fn is_fresh(&self, proof: &Proof, now: UnixSeconds) -> bool {
+        let note = proof.checkpoint.parse::<Note>();
+        note.is_ok_and(|note| self.policy.check_quorum(&note, now, FRESH_FOR).is_ok())
     }
 }
 

@@ -12,6 +12,7 @@ mod examples;
 mod formation;
 mod import_walls;
 mod kubernetes;
+mod lagging;
 mod leader_killed;
 mod membership;
 mod moved;

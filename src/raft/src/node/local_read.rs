@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use oncekey_store::query::{Answer, Query};
-use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs};
+use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
@@ -38,6 +38,13 @@ impl Node {
         let groups = &self.inner.groups;
         let Ok(shard) = groups.shard_for(query) else { return Ok(None) };
         read(groups, shard, query).await
+    }
+
+    /// Whether this node leads the shard of `user` and has applied all entries of earlier leaders. Then its replica
+    /// reflects every answered request, unless another leader was elected, and in that case it commits nothing more.
+    /// So a command can be prepared from the replica without a round to the quorum.
+    pub fn leads_with_current_state(&self, user: &UserId) -> bool {
+        self.inner.groups.shard_of(user).group.read_point().is_some()
     }
 
     /// Reads from this node's replica, or from the nearest one if it has none. None if no replica

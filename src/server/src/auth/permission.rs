@@ -15,10 +15,10 @@ use oncekey_types::{DeviceId, RegistrationId, UnixSeconds, UserId, key};
 use oncekey_x3dh::keys::{AuthenticationPublic, KeyError};
 use tokio::time::Instant;
 
-use super::signature::SignedRequest;
+use super::signature::{SignedRequest, wrong_key};
 use crate::{
     extract::Params,
-    reply::{Rejection, internal, unanswered},
+    reply::{Rejection, internal, unanswered, unknown_device},
 };
 
 /// Who may use an operation.
@@ -108,10 +108,38 @@ pub(crate) struct AccountPermission {
 pub(crate) struct DevicePermission {
     pub(crate) user: UserId,
     pub(crate) device: DeviceId,
-    /// The registration that the permission is for; none at a node without authentication.
+    /// The registration that the permission is for; none at a node without authentication. For a write of keys it may
+    /// come from a replica that lags, so the leader goes by [`current`](Self::current).
     pub(crate) registered: Option<Registered>,
     /// When the token expires that came with the request, if a valid one did.
     pub(crate) token_expires: Option<UnixSeconds>,
+}
+
+impl DevicePermission {
+    /// The registration for which the leader may commit a write. The state machine refuses the write if the device has
+    /// another one by then.
+    pub(crate) async fn current(
+        &self,
+        node: &Node,
+        deadline: Instant,
+    ) -> Result<Registered, Problem> {
+        let known = match &self.registered {
+            Some(known) => Some(known.clone()),
+            None => Registered::read_local(node, &self.user, self.device).await,
+        };
+        if let Some(known) = known.filter(|known| known.is_current) {
+            return Ok(known);
+        }
+        match (Registered::read(node, &self.user, self.device, deadline).await?, &self.registered) {
+            (Some(now), Some(then)) if now.authentication != then.authentication => {
+                Err(wrong_key())
+            }
+            (Some(now), _) => Ok(now),
+            // Without a token, nobody learns who is registered.
+            (None, Some(_)) if self.token_expires.is_none() => Err(wrong_key()),
+            (None, _) => Err(unknown_device(self.device)),
+        }
+    }
 }
 
 /// A device as it was registered when its request came.
@@ -124,6 +152,8 @@ pub(crate) struct Registered {
     pub(crate) last_write: WriteTag,
     /// The request that registered it.
     pub(super) registered_with: WriteTag,
+    /// Whether it was read linearizably or from the state of the leader. If not, it may have been replaced long ago.
+    is_current: bool,
 }
 
 impl Registered {
@@ -136,13 +166,26 @@ impl Registered {
     ) -> Result<Option<Self>, Problem> {
         let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
         let read = node.query(&query, deadline).await.map_err(|error| unanswered(&error))?;
-        let Answer::Peek(peeked) = read.answer else { return Err(internal()) };
-        let stored = peeked.as_ref().and_then(|peeked| peeked.devices.first());
-        // Fails only when the state is damaged: keys are checked before they are stored.
-        stored.map(|stored| Self::of(stored).map_err(|_| internal())).transpose()
+        Self::in_answer(&read.answer, true)
     }
 
-    fn of(stored: &DeviceView) -> Result<Self, KeyError> {
+    /// Reads this node's replica, which takes no round trip. None if there is none, or it lacks the device.
+    pub(crate) async fn read_local(node: &Node, user: &UserId, device: DeviceId) -> Option<Self> {
+        let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
+        let is_current = node.leads_with_current_state(user);
+        // A fault stops the node, which the linearizable read reports.
+        let read = node.query_local(&query).await.ok()??;
+        Self::in_answer(&read.answer, is_current).ok()?
+    }
+
+    fn in_answer(answer: &Answer, is_current: bool) -> Result<Option<Self>, Problem> {
+        let Answer::Peek(peeked) = answer else { return Err(internal()) };
+        let stored = peeked.as_ref().and_then(|peeked| peeked.devices.first());
+        // Fails only when the state is damaged: keys are checked before they are stored.
+        stored.map(|stored| Self::of(stored, is_current).map_err(|_| internal())).transpose()
+    }
+
+    fn of(stored: &DeviceView, is_current: bool) -> Result<Self, KeyError> {
         Ok(Self {
             registration: stored.registration,
             identity: stored.info.identity_key.clone(),
@@ -152,6 +195,7 @@ impl Registered {
             },
             last_write: stored.last_write,
             registered_with: stored.registered_with,
+            is_current,
         })
     }
 

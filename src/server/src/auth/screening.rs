@@ -1,7 +1,8 @@
 //! Decides who pays for checking a signed request, before the check costs a round of Raft.
 //!
 //! A signature is checked against a linearizable read, because a replica may still have the key of a removed
-//! device. But the nearest replica is good enough to decide who pays for that read:
+//! device; only a write of keys is checked by its commit instead. But the nearest replica is good enough to decide who
+//! pays for that round:
 //!
 //! - **A new signature of the device** is paid by the device.
 //! - **A signature that this node has seen before** is a replay, and anyone may have sent it. It is still
@@ -165,7 +166,7 @@ impl Screening {
     }
 
     /// The device that has signed, as far as the nearest replica knows.
-    async fn signer(&self, signed: &SignedRequest) -> Option<(UserId, DeviceId)> {
+    pub(super) async fn signer(&self, signed: &SignedRequest) -> Option<(UserId, DeviceId)> {
         let (user, device) = path::device_of_key_id(&signed.key_id)?;
         let key = self.key(&user, device).await;
         let is_verified = signed.verify(key.as_ref().unwrap_or(&self.dummy_key));

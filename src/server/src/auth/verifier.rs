@@ -163,11 +163,20 @@ impl Verifier {
         user: UserId,
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
+        // The leader checks a write again, so this node's replica is enough to pass it on. It is never enough to refuse.
+        let local = match head.method {
+            Method::GET | Method::HEAD => None,
+            _ => Registered::read_local(&self.node, &user, device).await,
+        };
         let (known, identified, identity) = match self.by_token(head, &user, device).await? {
             Some((identified, identity)) => {
                 // The read is paid even if the request is refused, like that for a signature.
                 identified.budget.iter().try_for_each(|budget| budget.spend(1))?;
-                match self.registered(&user, device).await? {
+                let known = match local.filter(Registered::uses_tokens) {
+                    None => self.registered(&user, device).await?,
+                    local => local,
+                };
+                match known {
                     Some(known) if known.uses_tokens() => (known, identified, Some(identity)),
                     Some(_) => return Err(Refusal::AccountSigns.into()),
                     None => return Err(unknown_device(device)),
@@ -175,7 +184,10 @@ impl Verifier {
             }
             None => {
                 let signed = self.signed_by(head, &user, device)?;
-                let known = self.signer(head, &signed, &user, device).await?;
+                let known = match local.filter(|local| local.has_signed(&signed)) {
+                    Some(known) => known,
+                    None => self.signer(head, &signed, &user, device).await?,
+                };
                 let identity = self.bearer(head).await.ok().map(|bearer| bearer.identity);
                 (known, self.by_device(&user, device, signed), identity)
             }
@@ -205,9 +217,8 @@ impl Verifier {
         let (proof, identified) = match bearer {
             Ok(Bearer { mut budget, .. }) => {
                 let signed = signed?;
-                if let Some(known) = self.registered(&user, device).await?
-                    && known.has_signed(&signed)
-                {
+                // This only decides who pays, so the nearest replica is good enough.
+                if self.screening.signer(&signed).await.is_some() {
                     budget = self.budgets.of(&BudgetOwner::Device(user.clone(), device));
                 }
                 let digest = Some(signed.digest.clone());

@@ -79,7 +79,7 @@ pub(crate) struct Owner {
     /// The same key, parsed only once: that takes as long as verifying a signature.
     identity: OnceLock<Result<Identity, Problem>>,
     /// False for a retry: only signatures in KeyPackages are verified again.
-    pub(crate) verifies: bool,
+    verifies: bool,
 }
 
 impl Owner {

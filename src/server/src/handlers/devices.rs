@@ -95,24 +95,26 @@ pub(crate) async fn replace_signed_prekey(
     Extension(budgets): Budgets,
     Write { digest, bytes, body }: Write<device::ReplaceSignedPreKey>,
 ) -> Result<Routed<device::Pool>, Rejection> {
-    let (registration, owner) = owner(&app, &permission, body.seq, body.registration).await?;
-    let DevicePermission { user, device, .. } = permission;
     let signatures = 1 + usize::from(body.signed_prekey.kem.is_some());
-    let signatures = if owner.verifies { signatures } else { 0 };
+    let signatures = if is_new(&permission, body.seq) { signatures } else { 0 };
     budgets.spend(signatures)?;
     let now = app.now().to_seconds();
-    let check = move || check::signed_prekey(&owner, body.signed_prekey, now);
+    let check = |owner| {
+        app.verify(bytes, signatures, move || check::signed_prekey(&owner, body.signed_prekey, now))
+    };
     let derive = async {
+        let (registration, signed_prekey) =
+            check_keys(&app, &permission, body.seq, body.registration, check).await?;
         Ok(Command::ReplaceSignedPreKey(ReplaceSignedPreKey {
-            signed_prekey: app.verify(bytes, signatures, check).await?,
-            user: user.clone(),
-            device,
+            signed_prekey,
+            user: permission.user.clone(),
+            device: permission.device,
             tag: WriteTag { seq: body.seq, digest },
             registration,
             epoch: body.epoch,
         }))
     };
-    change_keys(&app, &user, derive).await
+    change_keys(&app, &permission.user, derive).await
 }
 
 pub(crate) async fn add_one_time_prekeys(
@@ -121,32 +123,36 @@ pub(crate) async fn add_one_time_prekeys(
     Extension(budgets): Budgets,
     Write { digest, bytes, body }: Write<device::AddOneTimePreKeys>,
 ) -> Result<Routed<device::Pool>, Rejection> {
-    let (registration, owner) = owner(&app, &permission, body.seq, body.registration).await?;
-    let DevicePermission { user, device, .. } = permission;
     let (kind, keys) = (body.kind, body.one_time_prekeys.len());
     let signatures = match kind {
         PreKeyKind::KeyPackage(_) => 2 * (keys + usize::from(body.last_resort.is_some())),
-        _ if owner.verifies => keys,
+        _ if is_new(&permission, body.seq) => keys,
         _ => 0,
     };
     budgets.spend(signatures)?;
     let now = app.now().to_seconds();
-    let check = move || check::upload(&owner, kind, body.one_time_prekeys, body.last_resort, now);
+    let (one_time, last_resort) = (body.one_time_prekeys, body.last_resort);
+    let check = |owner| {
+        app.verify(bytes, signatures, move || {
+            check::upload(&owner, kind, one_time, last_resort, now)
+        })
+    };
     let derive = async {
-        let upload = app.verify(bytes, signatures, check).await?;
+        let (registration, upload) =
+            check_keys(&app, &permission, body.seq, body.registration, check).await?;
         Ok(Command::AddOneTimePreKeys(AddOneTimePreKeys {
             kind,
             one_time_prekeys: upload.one_time,
             last_resort: upload.last_resort,
             expires: upload.expires,
-            user: user.clone(),
-            device,
+            user: permission.user.clone(),
+            device: permission.device,
             tag: WriteTag { seq: body.seq, digest },
             registration,
             epoch: body.epoch,
         }))
     };
-    change_keys(&app, &user, derive).await
+    change_keys(&app, &permission.user, derive).await
 }
 
 async fn change_keys(
@@ -162,30 +168,47 @@ async fn change_keys(
     }
 }
 
-/// The current registration of the device, and whose keys to check. The state machine refuses keys that were
-/// checked for an older registration. It accepts nothing new under a `seq` that was used before, so signatures
-/// are not checked then.
-async fn owner(
+/// Whether `seq` is unused as far as this node knows. Otherwise no signatures of the write are checked or paid.
+fn is_new(permission: &DevicePermission, seq: Seq) -> bool {
+    permission.registered.as_ref().is_none_or(|registered| seq > registered.last_write.seq)
+}
+
+/// Has the leader `check` the keys of a write for the current registration of the device, which it returns, too.
+///
+/// The leader reads the registration from its own state, without asking the quorum: the state machine refuses keys that
+/// were checked for another one. That accepts nothing new under a `seq` that was used before, so signatures are not
+/// checked then.
+async fn check_keys<T, F: Future<Output = Result<T, Problem>>>(
     app: &App,
     permission: &DevicePermission,
     seq: Seq,
     named: Option<RegistrationId>,
-) -> Result<(RegistrationId, check::Owner), Rejection> {
-    let registered = match &permission.registered {
-        Some(registered) => registered.clone(),
-        None => registered(app, &permission.user, permission.device).await?,
-    };
-    let current = registered.registration;
+    check: impl FnOnce(check::Owner) -> F,
+) -> Result<(RegistrationId, T), Problem> {
+    let DevicePermission { user, device, .. } = permission;
+    let known = permission.current(&app.node, app.write_deadline()).await?;
+    let current = known.registration;
     // Nothing else ties a token to a registration.
     let must_name = permission.registered.as_ref().is_some_and(Registered::uses_tokens);
-    if named.map_or(must_name, |named| named != current) {
+    let problem = if named.map_or(must_name, |named| named != current) {
         let members = Members { registration: Some(current), ..Members::default() };
         let detail = "the write is for another registration than the current one, or names none";
-        return Err(Problem::with(Code::RegistrationChanged, detail, members).into());
+        Problem::with(Code::RegistrationChanged, detail, members)
+    } else {
+        let verifies = seq > known.last_write.seq;
+        match check(check::Owner::new(Address::new(user, *device), known.identity, verifies)).await
+        {
+            Ok(checked) => return Ok((current, checked)),
+            Err(problem) => problem,
+        }
+    };
+    // A refusal does not pass through the log, and a leader that was deposed may have judged by an old registration.
+    let now = Registered::read(&app.node, user, *device, app.write_deadline()).await?;
+    if now.is_some_and(|now| now.registration == current) {
+        return Err(problem);
     }
-    let address = Address::new(&permission.user, permission.device);
-    let verifies = seq > registered.last_write.seq;
-    Ok((current, check::Owner::new(address, registered.identity, verifies)))
+    let detail = "the device's registration changed while the write was checked; send it again";
+    Err(Problem::new(Code::NotReady, detail))
 }
 
 async fn registered(app: &App, user: &UserId, device: DeviceId) -> Result<Registered, Problem> {

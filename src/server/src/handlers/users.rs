@@ -29,12 +29,11 @@ pub(crate) async fn user(
     params: Params,
 ) -> Result<Routed<user::User>, Rejection> {
     let user: UserId = params.get("user")?;
-    // Read first: the log may lack the newest list, but never has a newer one than is shown.
-    let tlog = tlog::proof(&app, &user).await;
-    let query = Query::User { user };
+    let query = tlog::user_query(&app, user.clone());
     let (route, answer, as_of) = match app.node.query(&query, app.write_deadline()).await {
         Ok(read) => (app.route(read.shard, Some(read.leader), Some(read.index)), read.answer, None),
         Err(error @ SubmitError::NoQuorum { .. }) => {
+            let query = Query::User { user };
             let read = app.node.query_any_replica(&query, app.nearby_deadline()).await;
             // A replica that lags may not know the user yet.
             let knows = |read: &LocalRead| !matches!(read.answer, Answer::User(None));
@@ -46,14 +45,14 @@ pub(crate) async fn user(
         }
         Err(error) => return Err(error.into()),
     };
-    match answer {
-        Answer::User(Some(view)) => Ok(Routed(route, convert::user(view, as_of, tlog))),
-        Answer::User(None) => {
-            let detail = "the user has no registered device and no device list";
-            Err(Problem::new(Code::UnknownUser, detail).into())
-        }
-        _ => Err(internal().into()),
-    }
+    let (view, proof) = match answer {
+        Answer::User(view) => (view, None),
+        Answer::UserWithProof(view, proof) => (view, proof.map(|proof| *proof)),
+        _ => return Err(internal().into()),
+    };
+    let detail = "the user has no registered device and no device list";
+    let view = view.ok_or_else(|| Problem::new(Code::UnknownUser, detail))?;
+    Ok(Routed(route, convert::user(view, as_of, proof)))
 }
 
 pub(crate) async fn put_device_list(

@@ -600,7 +600,9 @@ impl Model {
                     digest: pool_digest(Some(&device.signed), &shown(device)),
                 }))
             }
-            Query::Tlog(..) => unreachable!("the tests of the log ask"),
+            Query::Tlog(..) | Query::UserWithProof { .. } => {
+                unreachable!("the tests of the log ask")
+            }
             Query::Summary { user, device, .. } => {
                 let found = known(user).and_then(|user| {
                     let list = user.lists.last().map(|list| list.seq);
