@@ -22,6 +22,12 @@ pub trait Transport: Send + Sync + 'static {
         call: &Call,
     ) -> impl Future<Output = Result<Answer<R>, CallError>> + Send;
 
+    /// The node that [`call`](Self::call) would try first now, named as in an [`Attempt`]. With it, the client asks
+    /// [others](Self::call_others) at the same time; without, afterwards.
+    fn first_node(&self, _call: &Call) -> Option<String> {
+        None
+    }
+
     /// Sends the call to nodes other than `asked`, which are named as in an [`Attempt`], to confirm an
     /// answer. Tries each of them once. None when there are no others.
     fn call_others<R: DeserializeOwned + Send>(
@@ -95,6 +101,11 @@ impl Call {
     pub fn new(method: Method, path: String, body: Bytes, user: &UserId) -> Self {
         let (slot, credentials) = (Slot::of(user), Credentials::Token);
         Self { method, path, body, idempotency_key: None, slot, credentials }
+    }
+
+    /// Whether it is neither a read nor a fetch.
+    pub(crate) fn is_write(&self) -> bool {
+        self.method != Method::Get && self.idempotency_key.is_none()
     }
 }
 

@@ -64,6 +64,7 @@ pub(crate) struct Own {
 }
 
 /// What servers say about a user.
+#[derive(Clone)]
 pub(crate) struct Said {
     pub(crate) shown: Result<Shown, DeviceListRefused>,
     /// Two nodes say the same, or the device knows only one.
@@ -101,6 +102,24 @@ pub(crate) fn check(
         None => check.pins(),
     };
     (user, check.findings)
+}
+
+/// Whether a second node could tell a sender nothing more than one has `shown`.
+///
+/// That is so if a fresh proof shows that the log has exactly this list, because the list alone decides which bundles
+/// are the user's. It must also be the first thing that this device learns of the user, or what it has pinned, so that
+/// one node raises no question. A receiver cannot use this: the log does not say which devices are still registered.
+pub(crate) fn is_proven(known: &Known, shown: &Shown, rules: &Rules) -> bool {
+    let is_no_change = match &known.list {
+        Some(pinned) => shown.list.as_ref() == Some(pinned),
+        None => shown.list.is_some() && known.identities.is_empty(),
+    };
+    let is_logged = shown.is_fresh && shown.agreement() == Some(Agreement::Same);
+    if !(is_no_change && is_logged && shown.is_current && rules.own.is_none()) {
+        return false;
+    }
+    let said = Said { shown: Ok(shown.clone()), is_agreed: false };
+    check(known, Some(said), rules).0.is_ok_and(|user| user.unconfirmed_since.is_none())
 }
 
 impl Known {

@@ -1,11 +1,14 @@
 //! Parses what one node shows of a user. A part that is there must be valid, or the whole answer is refused.
 
-use oncekey_api::user::User;
+use oncekey_api::{bundle::Fetched, user::User};
 use oncekey_tlog::{Agreement, Proof, ProofError, TlogPolicy};
 use oncekey_types::{DeviceId, TimestampMs, UserId, key::IdentityKey};
 
 use super::{Unconfirmed, log};
-use crate::machine::{DeviceListRefused, PinnedDeviceList};
+use crate::{
+    machine::{DeviceListRefused, PinnedDeviceList},
+    wire,
+};
 
 /// A well-formed answer about a user. It may still be a lie.
 #[derive(Clone)]
@@ -15,6 +18,8 @@ pub(crate) struct Shown {
     pub(super) list: Option<PinnedDeviceList>,
     /// A valid proof, or why there is none.
     pub(super) proof: Result<Proof, Unconfirmed>,
+    /// The proof is valid and [fresh](TlogPolicy::is_fresh).
+    pub(super) is_fresh: bool,
     /// The node has a quorum.
     pub(super) is_current: bool,
 }
@@ -47,7 +52,22 @@ impl Shown {
             },
         };
         let devices = devices.into_iter().map(|it| (it.device, it.identity_key)).collect();
-        Ok(Self { devices, list, proof, is_current: as_of.is_none() })
+        let is_fresh = (logs.zip(proof.as_ref().ok()))
+            .is_some_and(|(logs, proof)| logs.is_fresh(proof, now.to_seconds()));
+        Ok(Self { devices, list, proof, is_fresh, is_current: as_of.is_none() })
+    }
+
+    /// Whether the user is no older than the bundles of `reply` say, and has all their keys.
+    pub(crate) fn covers(&self, reply: &Fetched) -> bool {
+        let has = |device: DeviceId, key: &IdentityKey| match &self.list {
+            Some(list) => list
+                .devices()
+                .iter()
+                .any(|it| it.device == device && wire::identity(&it.identity) == *key),
+            None => self.devices.iter().any(|(number, shown)| (*number, shown) == (device, key)),
+        };
+        self.list.as_ref().map(PinnedDeviceList::seq) >= reply.device_list_seq
+            && reply.bundles.iter().all(|bundle| has(bundle.device, &bundle.identity_key))
     }
 
     /// Whether two nodes say the same. Their checkpoints may differ.

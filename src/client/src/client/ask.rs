@@ -1,4 +1,4 @@
-//! Asks until two nodes give the same answer.
+//! Asks two nodes at once, and more until two give the same answer.
 //!
 //! While a device can reach two honest nodes, no third one deceives it. A write goes to two nodes too,
 //! because one may acknowledge it and drop it; it is the same write, so it is carried out once.
@@ -6,11 +6,21 @@
 //! Two nodes that lie together are believed, and so is the only node that a device can reach. But a write
 //! that only one of several nodes acknowledges counts as unknown, so it is sent again later.
 
+use std::pin::pin;
+
 use bytes::Bytes;
+use futures_util::{
+    StreamExt as _,
+    future::{Either, maybe_done, select},
+    stream,
+};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::Client;
-use crate::transport::{Call, CallError, Credentials, Method, Transport};
+use crate::transport::{Answer, Call, CallError, Credentials, Method, Transport};
+
+/// Most users that are read at the same time. By default, a node serves one caller twice as many requests at once.
+pub(super) const READS_MAX: usize = 32;
 
 pub(super) struct CheckedAnswer<V> {
     pub(super) value: V,
@@ -25,8 +35,8 @@ impl<T: Transport> Client<T> {
         Call { credentials, ..Call::new(method, path, body, self.user()) }
     }
 
-    /// Asks one node after the other until two agree. If no two do, the answer with the highest `rank`
-    /// counts, and among equals the last. `view` extracts the relevant part of an answer or a refusal.
+    /// Asks until two nodes agree. If no two do, the answer with the highest `rank` counts, and among equals the
+    /// last. `view` extracts the relevant part of an answer or a refusal.
     pub(super) async fn ask_two<R, V, K: Ord>(
         &self,
         call: &Call,
@@ -38,10 +48,37 @@ impl<T: Transport> Client<T> {
         R: DeserializeOwned + Send,
         V: Send,
     {
+        self.ask_two_unless(call, view, rank, is_same, |_| false).await
+    }
+
+    /// The same, but it does not wait for a second node if the first answer `is_proven`.
+    pub(super) async fn ask_two_unless<R, V, K: Ord>(
+        &self,
+        call: &Call,
+        view: impl Fn(Result<R, CallError>) -> Result<V, CallError> + Send,
+        rank: impl Fn(&V) -> K + Send,
+        is_same: impl Fn(&V, &V) -> bool + Send,
+        is_proven: impl Fn(&V) -> bool + Send,
+    ) -> Result<CheckedAnswer<V>, CallError>
+    where
+        R: DeserializeOwned + Send,
+        V: Send,
+    {
         // The transport has asked a second node about a refusal.
         let confirmed =
             |error| view(Err(error)).map(|value| CheckedAnswer { value, is_confirmed: true });
-        let mut answer = match self.transport.call::<R>(call).await {
+        let expected = Vec::from_iter(self.transport.first_node(call));
+        let mut beside = pin!(maybe_done(async {
+            match expected.is_empty() {
+                true => Ok(None),
+                false => self.transport.call_others::<R>(call, &expected).await,
+            }
+        }));
+        let first = match select(pin!(self.transport.call::<R>(call)), beside.as_mut()).await {
+            Either::Left((first, _)) => first,
+            Either::Right(((), first)) => first.await,
+        };
+        let mut answer = match first {
             Ok(answer) => answer,
             Err(error) => return confirmed(error),
         };
@@ -54,8 +91,25 @@ impl<T: Transport> Client<T> {
             if values.iter().any(|other| is_same(other, &value)) {
                 return Ok(CheckedAnswer { value, is_confirmed: true });
             }
+            if values.is_empty() && is_proven(&value) {
+                return Ok(CheckedAnswer { value, is_confirmed: false });
+            }
             values.push(value);
-            answer = match self.transport.call_others(call, &asked).await {
+            let mut next = None;
+            if values.len() == 1 {
+                // Nodes that failed before the first one answered may be back.
+                let has_ended = beside.as_mut().output_mut().is_some();
+                beside.as_mut().await;
+                next = beside.as_mut().take_output().filter(|second| match second {
+                    Ok(second) => second.as_ref().is_some_and(|it| is_of_another(it, &asked)),
+                    Err(_) => !has_ended && asked == expected,
+                });
+            }
+            let next = match next {
+                Some(next) => next,
+                None => self.transport.call_others(call, &asked).await,
+            };
+            answer = match next {
                 Ok(Some(next)) => next,
                 // Nodes that answered without a quorum count, too: they did not agree.
                 Ok(None) => break asked.len() == 1,
@@ -64,7 +118,7 @@ impl<T: Transport> Client<T> {
                 Err(
                     CallError::Unavailable { failure, attempts }
                     | CallError::Unknown { failure, attempts },
-                ) if values.len() == 1 && call.method != Method::Get && attempts.nodes() > 1 => {
+                ) if values.len() == 1 && call.is_write() && attempts.nodes() > 1 => {
                     return Err(CallError::Unknown { failure, attempts });
                 }
                 Err(_) => break false,
@@ -81,6 +135,16 @@ impl<T: Transport> Client<T> {
     {
         Ok(self.ask_two(call, |answer| answer, |_| false, R::eq).await?.value)
     }
+}
+
+/// Whether `answer` is from none of the nodes that were `asked`. After a failure, two calls may end at the same node.
+fn is_of_another<R>(answer: &Answer<R>, asked: &[String]) -> bool {
+    answer.attempts.answered().last().is_some_and(|node| asked.iter().all(|other| other != node))
+}
+
+/// Runs `reads`, [`READS_MAX`] at a time, and returns their results in order.
+pub(super) async fn at_once<F: Future>(reads: Vec<F>) -> Vec<F::Output> {
+    stream::iter(reads).buffered(READS_MAX).collect().await
 }
 
 pub(super) fn json(body: &impl Serialize) -> Bytes {

@@ -3,6 +3,7 @@
 //! Every bundle is verified at this device's time, against the [checked user](crate::check) and the pinned identity
 //! key. A fetch pins no identity key; the first handshake does.
 
+use futures_util::{FutureExt as _, future::try_join};
 use oncekey_api::{
     Problem,
     bundle::{
@@ -23,9 +24,13 @@ use oncekey_x3dh::{
 use rand_core::Rng as _;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{CheckedBundle, Client, ListError, ask::json, os_random};
+use super::{
+    CheckedBundle, Client, ListError,
+    ask::{READS_MAX, at_once, json},
+    os_random,
+};
 use crate::{
-    check::{CheckedUser, Standing},
+    check::{CheckedUser, Said, Standing},
     keystore::{self, SqliteKeyStore},
     machine::PinnedDeviceList,
     transport::{Answer, Attempts, Call, CallError, Method, Route, Transport},
@@ -169,12 +174,11 @@ impl<T: Transport> Client<T> {
         options: &FetchOptions,
     ) -> Result<Fetched, FetchError> {
         let request = named(options.request.as_ref());
-        if self.config.require_tlog {
+        let early = match self.config.require_tlog {
             // Before a one-time prekey is used up.
-            self.confirm(user)
-                .await
-                .map_err(|error| FetchError::DeviceList { request: request.clone(), error })?;
-        }
+            true => Some(vec![self.ask_first(user).await.map_err(list_error(&request))?]),
+            false => None,
+        };
         let devices = options.devices.clone().map(|mut devices| {
             devices.sort_unstable();
             devices.dedup();
@@ -185,7 +189,8 @@ impl<T: Transport> Client<T> {
         let call = fetch_call(path::user_bundles(user), &body, &request, user);
         let part = UserFetch { user: user.clone(), devices };
         let split = |answer: Answer<WireFetched>| vec![Ok((answer.route, answer.reply))];
-        let mut fetched = self.fetch_parts(&call, &request, require_opk, &[part], split).await?;
+        let mut fetched =
+            self.fetch_parts(&call, &request, require_opk, &[part], early, split).await?;
         fetched.pop().map_or(Err(FetchError::OtherAnswer), |fetched| fetched.outcome)
     }
 
@@ -202,10 +207,26 @@ impl<T: Transport> Client<T> {
         let mut users = users.to_vec();
         users.sort_unstable();
         users.dedup();
-        let (Some(first), 1..=limits::USERS_PER_FETCH_MAX) = (users.first(), users.len()) else {
+        if !(1..=limits::USERS_PER_FETCH_MAX).contains(&users.len()) {
             return Err(FetchError::Users { users: users.len() });
-        };
+        }
         let request = named(request);
+        let (mut refused, mut early) = (Vec::new(), None);
+        if self.config.require_tlog {
+            // Before one-time prekeys are used up.
+            let lists = at_once(users.iter().map(|user| self.ask_first(user)).collect()).await;
+            let early = early.insert(Vec::new());
+            for (user, list) in std::mem::take(&mut users).into_iter().zip(lists) {
+                match list.map_err(list_error(&request)) {
+                    Ok(said) => {
+                        users.push(user);
+                        early.push(said);
+                    }
+                    Err(error) => refused.push(UserFetched { user, outcome: Err(error) }),
+                }
+            }
+        }
+        let Some(first) = users.first() else { return Ok(refused) };
         let require_opk = require_opk || self.config.require_opk;
         let parts = users.iter().map(|user| UserFetch { user: user.clone(), devices: None });
         let Fetch { kinds, .. } = Fetch::default();
@@ -226,7 +247,28 @@ impl<T: Transport> Client<T> {
             });
             split.collect()
         };
-        self.fetch_parts(&call, &request, require_opk, &body.users, split).await
+        let mut fetched =
+            self.fetch_parts(&call, &request, require_opk, &body.users, early, split).await?;
+        fetched.append(&mut refused);
+        fetched.sort_by(|one, two| one.user.cmp(&two.user));
+        Ok(fetched)
+    }
+
+    /// Sends a fetch, and beside it asks about the users of `parts`, unless that was done `early`.
+    async fn fetch_with_users<R: DeserializeOwned + Send>(
+        &self,
+        call: &Call,
+        parts: &[UserFetch],
+        early: Option<Vec<Option<Said>>>,
+    ) -> Result<(Answer<R>, Vec<Option<Said>>), CallError> {
+        let fetch = self.transport.call::<R>(call);
+        let users = at_once(parts.iter().map(|part| self.ask_early(&part.user)).collect());
+        match early {
+            Some(early) => Ok((fetch.await?, early)),
+            // A node counts a fetch as one request for each user, and would refuse the reads beside a larger one.
+            None if parts.len() > READS_MAX => Ok((fetch.await?, users.await)),
+            None => try_join(fetch, users.map(Ok)).await,
+        }
     }
 
     /// Sends a fetch for `parts` to one node after the other, until each part has valid bundles or two
@@ -237,10 +279,11 @@ impl<T: Transport> Client<T> {
         request: &IdempotencyKey,
         require_opk: bool,
         parts: &[UserFetch],
+        early: Option<Vec<Option<Said>>>,
         split: impl Fn(Answer<R>) -> Vec<Result<(Route, WireFetched), FetchError>> + Send,
     ) -> Result<Vec<UserFetched>, FetchError> {
-        let answer = self.transport.call::<R>(call).await;
-        let mut answer =
+        let answer = self.fetch_with_users::<R>(call, parts, early).await;
+        let (mut answer, mut early) =
             answer.map_err(|error| FetchError::Call { request: request.clone(), error })?;
         let mut attempts = Attempts::default();
         let mut asked = Vec::new();
@@ -249,30 +292,32 @@ impl<T: Transport> Client<T> {
             asked.extend(answer.attempts.answered().map(str::to_owned));
             attempts.0.append(&mut answer.attempts.0);
             let mut split = split(answer).into_iter();
-            for (part, verdicts) in parts.iter().zip(&mut verdicts) {
+            let mut judging = Vec::new();
+            for ((part, verdicts), early) in parts.iter().zip(&mut verdicts).zip(&mut early) {
                 let reply = split.next().unwrap_or(Err(FetchError::OtherAnswer));
                 if verdicts.is_final {
                     continue;
                 }
-                verdicts.push(match reply {
-                    Ok((route, reply)) => {
-                        let (request, attempts) = (request.clone(), attempts.clone());
-                        let WireFetched { repeated, as_of, .. } = reply;
+                let attempts = &attempts;
+                judging.push(async move {
+                    let judged = async {
+                        let (route, reply) = reply?;
                         let fetched = Fetched {
-                            request,
+                            request: request.clone(),
                             bundles: Vec::new(),
                             hidden: Vec::new(),
                             unconfirmed_since: None,
-                            repeated,
-                            as_of,
+                            repeated: reply.repeated,
+                            as_of: reply.as_of,
                             route,
-                            attempts,
+                            attempts: attempts.clone(),
                         };
-                        self.judge(part, require_opk, &reply, fetched).await
-                    }
-                    Err(error) => Err(error),
+                        self.judge(part, require_opk, &reply, early.take(), fetched).await
+                    };
+                    verdicts.push(judged.await);
                 });
             }
+            at_once(judging).await;
             if verdicts.iter().all(|verdicts| verdicts.is_final) {
                 break;
             }
@@ -296,16 +341,15 @@ impl<T: Transport> Client<T> {
         UserFetch { user, devices }: &UserFetch,
         require_opk: bool,
         reply: &WireFetched,
+        early: Option<Said>,
         mut fetched: Fetched,
     ) -> Result<Fetched, FetchError> {
         let asked = devices.as_deref();
         if !answers(reply, user, asked) {
             return Err(FetchError::OtherAnswer);
         }
-        let checked = self.recipient(user, reply, fetched.route.epoch).await;
-        let request = &fetched.request;
-        let checked =
-            checked.map_err(|error| FetchError::DeviceList { request: request.clone(), error })?;
+        let checked = self.recipient(user, reply, fetched.route.epoch, early).await;
+        let checked = checked.map_err(list_error(&fetched.request))?;
         fetched.unconfirmed_since = checked.unconfirmed_since();
         let list = checked.list().map(PinnedDeviceList::list);
         for wire in &reply.bundles {
@@ -437,6 +481,10 @@ impl Verdicts {
         let conclusion = if self.is_final { given.next_back() } else { given.next() };
         conclusion.unwrap_or(Err(FetchError::OtherAnswer))
     }
+}
+
+fn list_error(request: &IdempotencyKey) -> impl FnOnce(ListError) -> FetchError {
+    |error| FetchError::DeviceList { request: request.clone(), error }
 }
 
 /// The idempotency key, or a new one: 128 random bits in hexadecimal.

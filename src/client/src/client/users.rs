@@ -3,14 +3,19 @@
 //! A user is read for every first message that arrives. For a fetch, the pins are enough while they cover all its
 //! bundles and the [transparency log](super::Config::tlog_policy) has confirmed them in the last day.
 //! [`maintain`](Client::maintain) rereads unconfirmed users, and once a day this device's own account.
+//!
+//! If the pins cannot be enough, the user is read beside the fetch. That *early* answer may be older than the bundles,
+//! so nothing of it is stored until they are there. It counts only if it covers them and passes the check; otherwise
+//! the user is read again, and so an early answer never raises an alarm.
 
 use oncekey_api::{bundle::Fetched, user::User};
 use oncekey_types::{Epoch, UserId};
 
-use super::{Client, status::user_call};
+use super::{Client, ask::at_once, status::user_call};
 use crate::{
     check::{
-        CheckedUser, Known, Own, Refusal, Rules, Said, Shown, Unconfirmed, behind, is_day_over,
+        CheckedUser, Known, Own, Refusal, Rules, Said, Shown, Unconfirmed, behind, check,
+        is_day_over, is_proven,
     },
     keystore::{self, SqliteKeyStore},
     machine::{DeviceListRefused, PinnedDeviceList},
@@ -81,8 +86,14 @@ impl<T: Transport> Client<T> {
 
     /// Asks two nodes about `user`, and checks what they say.
     pub(super) async fn read_user(&self, user: &UserId) -> Result<CheckedUser, ListError> {
+        let said = self.ask_about(&self.known(user).await?, false).await?;
+        self.check(user, Some(said)).await
+    }
+
+    /// Asks two nodes about a user. If the answer is only `for_bundles`, one may [prove](is_proven) it.
+    async fn ask_about(&self, known: &Known, for_bundles: bool) -> Result<Said, CallError> {
         type Parsed = Result<Shown, DeviceListRefused>;
-        let logs = self.config.tlog_policy.as_ref();
+        let (user, logs) = (&known.user, self.config.tlog_policy.as_ref());
         let parse = |reply: Result<User, _>| Ok(Shown::parse(reply?, user, logs, self.now()));
         let is_same = |one: &Parsed, two: &Parsed| match (one, two) {
             (Ok(one), Ok(two)) => one.is_same(two),
@@ -90,14 +101,46 @@ impl<T: Transport> Client<T> {
         };
         // If no two nodes agree, an answer that contradicts nothing is better than one that does. Best is a new list
         // that the log or the pinned account key proves: one node must not be able to hide it.
-        let (known, rules) = (self.known(user).await?, self.rules(user));
+        let rules = self.rules(user);
         let rank = |shown: &Parsed| {
             let said = Said { shown: shown.clone(), is_agreed: false };
-            let (checked, findings) = crate::check::check(&known, Some(said), &rules);
+            let (checked, findings) = check(known, Some(said), &rules);
             (checked.is_ok(), findings.list_to_pin.is_some())
         };
-        let answer = self.ask_two(&user_call(user), parse, rank, is_same).await?;
-        self.check(user, Some(Said { shown: answer.value, is_agreed: answer.is_confirmed })).await
+        let is_proven = |shown: &Parsed| {
+            for_bundles && shown.as_ref().is_ok_and(|shown| is_proven(known, shown, &rules))
+        };
+        let answer = self.ask_two_unless(&user_call(user), parse, rank, is_same, is_proven).await?;
+        Ok(Said { shown: answer.value, is_agreed: answer.is_confirmed })
+    }
+
+    /// Asks about `user` before the bundles are there, unless the pins may be enough for them. Stores nothing. None
+    /// also after an error, which the read after the fetch reports if it lasts.
+    pub(super) async fn ask_early(&self, user: &UserId) -> Option<Said> {
+        let known = self.known(user).await.ok()?;
+        let has_pins = known.list.is_some() || !known.verified.is_empty();
+        if has_pins && self.is_confirmed(&known) {
+            return None;
+        }
+        self.ask_about(&known, true).await.ok()
+    }
+
+    /// Like [`ask_early`](Self::ask_early), but fails if the bundles of `user` would be refused.
+    pub(super) async fn ask_first(&self, user: &UserId) -> Result<Option<Said>, ListError> {
+        // Without an answer, the fetch has the same error, or goes by the pins.
+        let Some(said) = self.ask_early(user).await else { return Ok(None) };
+        if self.passes(&self.known(user).await?, &said) {
+            return Ok(Some(said));
+        }
+        match self.check(user, Some(said)).await {
+            Ok(_) | Err(ListError::Refused(DeviceListRefused::Behind { .. })) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether the check would accept what is `said`.
+    fn passes(&self, known: &Known, said: &Said) -> bool {
+        check(known, Some(said.clone()), &self.rules(&known.user)).0.is_ok()
     }
 
     /// Checks the user whose bundles are in `reply`, which came from a node in `epoch`.
@@ -109,6 +152,7 @@ impl<T: Transport> Client<T> {
         user: &UserId,
         reply: &Fetched,
         epoch: Option<Epoch>,
+        early: Option<Said>,
     ) -> Result<CheckedUser, ListError> {
         let known = self.known(user).await?;
         let (pinned, named) =
@@ -118,6 +162,10 @@ impl<T: Transport> Client<T> {
         let is_covered = reply.bundles.iter().all(|it| known.has(it.device, &it.identity_key));
         if is_pin_current && is_covered && self.is_confirmed(&known) {
             return self.check(user, None).await;
+        }
+        let covers = |said: &Said| said.shown.as_ref().is_ok_and(|shown| shown.covers(reply));
+        if let Some(said) = early.filter(|said| covers(said) && self.passes(&known, said)) {
+            return self.check(user, Some(said)).await;
         }
         let checked = match self.read_user(user).await {
             Err(error) if is_pin_current && error.is_outage() => self.check(user, None).await?,
@@ -131,20 +179,6 @@ impl<T: Transport> Client<T> {
         }
     }
 
-    /// Fails if the transparency log would refuse the bundles of `user`.
-    pub(super) async fn confirm(&self, user: &UserId) -> Result<(), ListError> {
-        if self.is_confirmed(&self.known(user).await?) {
-            return Ok(());
-        }
-        match self.read_user(user).await {
-            // The fetch has the same error, or goes by the pins.
-            Err(ListError::Call(_) | ListError::Refused(DeviceListRefused::Behind { .. })) => {
-                Ok(())
-            }
-            checked => checked.map(drop),
-        }
-    }
-
     /// Rereads the users whom the log has not confirmed yet, and once a day this device's own account.
     pub(super) async fn check_lists(&self) -> Result<(), keystore::Error> {
         if self.config.tlog_policy.is_none() {
@@ -155,12 +189,16 @@ impl<T: Transport> Client<T> {
         if is_day_over(checked, self.now()) && !users.contains(self.user()) {
             users.push(self.user().clone());
         }
+        let reread = async |user: UserId| match self.read_user(&user).await {
+            // Time without an answer counts as unconfirmed.
+            Err(ListError::Call(_)) => self.check(&user, None).await,
+            checked => checked,
+        };
+        let mut reads = Vec::new();
         for user in users {
-            let checked = match self.read_user(&user).await {
-                // Time without an answer counts as unconfirmed.
-                Err(ListError::Call(_)) => self.check(&user, None).await,
-                checked => checked,
-            };
+            reads.push(reread(user));
+        }
+        for checked in at_once(reads).await {
             // Other errors are pending trust changes, or will be after a day.
             if let Err(ListError::Store(error)) = checked {
                 return Err(error);

@@ -38,7 +38,10 @@ impl Node {
     }
 }
 
-async fn answer(request: Request<Incoming>, server: FakeServer) -> Response<Full<Bytes>> {
+pub(super) async fn answer(
+    request: Request<Incoming>,
+    server: FakeServer,
+) -> Response<Full<Bytes>> {
     let (head, body) = request.into_parts();
     let key = head.headers.get(header::IDEMPOTENCY_KEY).map(|key| key.to_str().unwrap());
     let method = match head.method {

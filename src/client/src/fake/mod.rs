@@ -7,6 +7,7 @@
 mod events;
 mod http;
 mod lies;
+mod regions;
 mod tlog;
 mod transport;
 
@@ -51,6 +52,7 @@ use sha2::{Digest as _, Sha256};
 
 pub(crate) use http::{Node, serve};
 pub(crate) use lies::{Lie, Reply, another_world, fetched, shown, status};
+pub(crate) use regions::{Region, Regions};
 
 use crate::{
     transport::{Call, Credentials, Method},
@@ -289,10 +291,12 @@ impl Inner {
 
     fn handle(&mut self, call: &Call) -> Body {
         let (path, query) = call.path.split_once('?').unwrap_or((&call.path, ""));
-        let parts: Vec<_> = path.trim_start_matches("/v1/").split('/').collect();
+        let parts: Vec<_> =
+            path.trim_start_matches("/v1").trim_start_matches('/').split('/').collect();
         let user = || user_id(parts[1]);
         let owner = || (user(), parts[3].parse().unwrap());
         match (call.method, &parts[..]) {
+            (Method::Get, ["healthz"]) => Ok(Vec::new()),
             (Method::Post, ["reports"]) => {
                 self.reports.push(parse(call));
                 Ok(Vec::new())

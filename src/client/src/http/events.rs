@@ -45,7 +45,7 @@ impl Subscribe for HttpTransport {
         let mut attempts = Attempts::default();
         let mut last = AttemptFailure::Connect;
         let mut refusal = None;
-        for endpoint in &self.config.endpoints {
+        for endpoint in self.ranked() {
             let started = Instant::now();
             let result = self.open(endpoint, call, called.elapsed()).await;
             attempts.record(endpoint.to_string(), &result, started.elapsed());

@@ -6,6 +6,9 @@
 //! reached, so one lying node cannot block a request. An answer without a quorum is accepted only when no other
 //! endpoint has a better one. Calls have a deadline, and replies a size limit.
 //!
+//! The nearest node is asked first, and nodes that have just failed last. A read or a fetch that has an answer does not
+//! wait for those again.
+//!
 //! Endpoints with `https` need the cargo feature `tls`, which is on by default. For client certificates, use a
 //! [`Dial`] of your own.
 
@@ -13,6 +16,7 @@ mod connect;
 mod endpoint;
 mod epochs;
 mod events;
+mod nodes;
 mod pool;
 mod retry;
 #[cfg(feature = "tls")]
@@ -31,11 +35,12 @@ use tokio::time::{Instant, timeout_at};
 pub use connect::{Connector, Dial, Dialing, NodeConnection};
 pub use endpoint::{Endpoint, EndpointError};
 pub use events::EventStream;
+pub use nodes::Measurements;
 pub use retry::Backoff;
 #[cfg(feature = "tls")]
 pub use tls::{Tls, TlsError};
 
-use self::{epochs::Epochs, pool::Pool};
+use self::{epochs::Epochs, nodes::Nodes, pool::Pool};
 pub use crate::token::{Token, TokenError, TokenFile, TokenFuture, TokenSource};
 use crate::transport::{
     Answer, AttemptFailure, Attempts, Call, CallError, Credentials, Route, SignedEpoch, Transport,
@@ -57,7 +62,8 @@ pub struct Config {
     /// Longest time for a call, all attempts and pauses together.
     pub deadline: Duration,
     pub backoff: Backoff,
-    /// Whether to ask the leader of a shard first, when it is known and among the endpoints.
+    /// Whether to ask the leader of a shard first, when it is known and among the endpoints, and with
+    /// [`ask_others`](Self::ask_others) the nearest nodes next. If not, the configured order holds.
     pub leader_first: bool,
     /// Whether to ask other endpoints before accepting a refusal, and, for up to a second, before
     /// accepting an answer without a quorum. The latter does not apply to a fetch for many users, as
@@ -76,7 +82,7 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Asks `endpoints`, in this order, as `caller`.
+    /// Asks `endpoints` as `caller`, in this order until their distances are measured.
     pub fn new(endpoints: Vec<Endpoint>, caller: CallerId) -> Result<Self, ConfigError> {
         if !(1..=limits::ENDPOINTS_MAX).contains(&endpoints.len()) {
             return Err(ConfigError::Endpoints { endpoints: endpoints.len() });
@@ -124,6 +130,7 @@ pub struct HttpTransport {
 #[derive(Debug)]
 struct Shared {
     pool: Pool,
+    nodes: Arc<Nodes>,
     /// The endpoints that led the shards of slots when last heard of.
     leaders: Mutex<BTreeMap<Slot, Endpoint>>,
     epochs: Epochs,
@@ -152,6 +159,7 @@ impl HttpTransport {
     fn over(config: Config, connector: Connector) -> Self {
         let shared = Shared {
             pool: Pool::new(connector),
+            nodes: Arc::default(),
             leaders: Mutex::default(),
             epochs: Epochs::default(),
             date: Mutex::default(),
@@ -165,16 +173,49 @@ impl HttpTransport {
         Self { config: config.into(), shared: Arc::clone(&self.shared) }
     }
 
-    /// The endpoints to try, over and over: the shard's leader once, then all as configured.
+    /// What the transport has measured about its nodes. A process that makes only a few calls stores it when it ends,
+    /// and gives it to [`with_measurements`](Self::with_measurements) when it starts again.
+    pub fn measurements(&self) -> Measurements {
+        self.shared.nodes.measurements()
+    }
+
+    /// The same client, which goes on from the measurements of an earlier one.
+    #[must_use]
+    pub fn with_measurements(self, measurements: &Measurements) -> Self {
+        self.shared.nodes.restore(&self.config.endpoints, measurements);
+        self
+    }
+
+    /// All endpoints, the best first.
+    fn ranked(&self) -> Vec<&Endpoint> {
+        let mut endpoints: Vec<_> = self.config.endpoints.iter().collect();
+        if self.config.leader_first && self.config.ask_others {
+            self.shared.nodes.sort(&mut endpoints);
+        }
+        endpoints
+    }
+
+    /// The endpoints to try, over and over: the shard's leader once, then all by their rank.
     fn order(&self, call: &Call) -> impl Iterator<Item = &Endpoint> {
         let leader = match self.config.leader_first {
             true => self.shared.leaders.lock().get(&call.slot).cloned(),
             false => None,
         };
-        let endpoints = &self.config.endpoints;
-        let leader = leader.and_then(|leader| endpoints.iter().find(|known| **known == leader));
-        let others = endpoints.iter().filter(move |endpoint| Some(*endpoint) != leader);
-        leader.into_iter().chain(others).chain(endpoints.iter().cycle())
+        let ranked = self.ranked();
+        let mut first_round = ranked.clone();
+        first_round.sort_by_key(|endpoint| Some(*endpoint) != leader.as_ref());
+        first_round.into_iter().chain(ranked.into_iter().cycle())
+    }
+
+    /// Probes the silent nodes in the background. A client that asks for second opinions measures distances, too.
+    fn probe(&self, purpose: Purpose) {
+        let (Config { endpoints, attempt_timeout, .. }, shared) = (&*self.config, &self.shared);
+        if self.config.ask_others && endpoints.len() > 1 {
+            let measures = purpose == Purpose::SecondOpinion && self.config.leader_first;
+            for endpoint in endpoints {
+                shared.nodes.probe(&shared.pool, endpoint, measures, *attempt_timeout);
+            }
+        }
     }
 
     /// Remembers who leads the shard, if that is an endpoint: no response can send the client elsewhere.
@@ -194,16 +235,40 @@ impl HttpTransport {
         call: &Call,
         later: Duration,
         until: Instant,
+        purpose: Purpose,
     ) -> Result<Answer<R>, AttemptFailure> {
+        if purpose.is_optional(call) && self.shared.nodes.stays_silent(endpoint).await {
+            return Err(AttemptFailure::Connect);
+        }
         let request = pool::request(endpoint, call, self.sender(call).await?, later)?;
-        let sent = self.shared.pool.send(request);
-        let (route, status, body) =
-            timeout_at(until, sent).await.map_err(|_| AttemptFailure::Timeout)??;
+        let (shared, node) = (Arc::clone(&self.shared), endpoint.clone());
+        let sent = async move {
+            let reply = timeout_at(until, shared.pool.send(request)).await;
+            let reply = reply.unwrap_or(Err(AttemptFailure::Timeout));
+            match reply {
+                Ok(_) => shared.nodes.note_reply(&node),
+                Err(AttemptFailure::Connect | AttemptFailure::Timeout) => {
+                    shared.nodes.note_silence(&node);
+                }
+                Err(_) => {}
+            }
+            reply
+        };
+        let (route, status, body) = match purpose {
+            // The caller may find that it needs none, and dropping the request would close its connection.
+            Purpose::SecondOpinion => {
+                tokio::spawn(sent).await.map_err(|_| AttemptFailure::Lost)??
+            }
+            Purpose::Answer | Purpose::BetterAnswer => sent.await?,
+        };
         if let Some(date) = route.date {
             *self.shared.date.lock() = Some((date, Instant::now()));
         }
         self.shared.epochs.check(self.config.operator.as_ref(), &route)?;
-        self.learn(call, &route);
+        // A distant node may name a distant leader.
+        if purpose != Purpose::SecondOpinion {
+            self.learn(call, &route);
+        }
         Ok(Answer { reply: decode(status, &body)?, route, attempts: Attempts::default() })
     }
 
@@ -248,7 +313,11 @@ impl Transport for HttpTransport {
 
     async fn call<R: DeserializeOwned + Send>(&self, call: &Call) -> Result<Answer<R>, CallError> {
         let order = self.order(call).take(limits::ATTEMPTS_MAX);
-        self.carry(call, order, self.config.endpoints.len()).await
+        self.carry(call, order, self.config.endpoints.len(), Purpose::Answer).await
+    }
+
+    fn first_node(&self, call: &Call) -> Option<String> {
+        self.order(call).next().map(Endpoint::to_string)
     }
 
     async fn call_others<R: DeserializeOwned + Send>(
@@ -257,24 +326,49 @@ impl Transport for HttpTransport {
         asked: &[String],
     ) -> Result<Option<Answer<R>>, CallError> {
         let is_other = |endpoint: &&Endpoint| !asked.contains(&endpoint.to_string());
-        let others: Vec<_> = self.config.endpoints.iter().filter(is_other).collect();
+        let others: Vec<_> = self.ranked().into_iter().filter(is_other).collect();
         if others.is_empty() || !self.config.ask_others {
             return Ok(None);
         }
-        self.shared.leaders.lock().remove(&call.slot);
         let endpoints = others.len();
-        self.carry(call, others.into_iter(), endpoints).await.map(Some)
+        self.carry(call, others.into_iter(), endpoints, Purpose::SecondOpinion).await.map(Some)
+    }
+}
+
+/// Why a node is asked.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Answer,
+    /// Another node has answered without a quorum.
+    BetterAnswer,
+    SecondOpinion,
+}
+
+impl Purpose {
+    /// Whether `call` can do without this node. A write cannot, because two nodes must acknowledge it.
+    fn is_optional(self, call: &Call) -> bool {
+        self != Self::Answer && !call.is_write()
     }
 }
 
 impl HttpTransport {
+    /// Forgets the leader of the call's slot after `endpoint` has failed. A node that gives no reasons leads nothing
+    /// for now.
+    fn forget_leader(&self, call: &Call, endpoint: &Endpoint, failure: &AttemptFailure) {
+        let is_down = !matches!(failure, AttemptFailure::Problem(_));
+        let mut leaders = self.shared.leaders.lock();
+        leaders.retain(|slot, leader| *slot != call.slot && !(is_down && leader == endpoint));
+    }
+
     /// Tries the endpoints of `order`, of which the first `endpoints` are different ones.
     async fn carry<'a, R: DeserializeOwned + Send>(
         &self,
         call: &Call,
         order: impl Iterator<Item = &'a Endpoint>,
         endpoints: usize,
+        mut purpose: Purpose,
     ) -> Result<Answer<R>, CallError> {
+        self.probe(purpose);
         let called = Instant::now();
         let mut deadline = called + self.config.deadline;
         let mut attempts = Attempts::default();
@@ -289,7 +383,7 @@ impl HttpTransport {
             }
             let started = Instant::now();
             let until = deadline.min(started + self.config.attempt_timeout);
-            let result = self.attempt(endpoint, call, started - called, until).await;
+            let result = self.attempt(endpoint, call, started - called, until, purpose).await;
             attempts.record(endpoint.to_string(), &result, started.elapsed());
             let number = attempts.len();
             let has_others = number < endpoints;
@@ -303,18 +397,14 @@ impl HttpTransport {
                     // The request may have reached a leader all the same.
                     may_be_done = true;
                     alone = Some(answer);
+                    purpose = purpose.max(Purpose::BetterAnswer);
                     continue;
                 }
                 Ok(answer) => return Ok(Answer { attempts, ..answer }),
                 Err(failure) => failure,
             };
             tracing::debug!(%endpoint, failure = failure.kind(), number, "an attempt failed");
-            // A node that gives no reasons leads nothing for now.
-            let is_down = !matches!(failure, AttemptFailure::Problem(_));
-            self.shared
-                .leaders
-                .lock()
-                .retain(|slot, leader| *slot != call.slot && !(is_down && leader == endpoint));
+            self.forget_leader(call, endpoint, &failure);
             last = failure.clone();
             match failure.verdict() {
                 Verdict::Refused => {
@@ -334,7 +424,9 @@ impl HttpTransport {
             if is_enough && !has_others || Instant::now() + pause >= deadline {
                 break;
             }
-            tokio::time::sleep(pause).await;
+            if !purpose.is_optional(call) {
+                tokio::time::sleep(pause).await;
+            }
         }
         let refusal = refusals.are_final().then(|| refusals.last()).flatten();
         match (alone, refusal) {

@@ -13,7 +13,7 @@ use hyper_util::{
     client::legacy::Client,
     rt::{TokioExecutor, TokioTimer},
 };
-use oncekey_api::{event::EVENT_STREAM, header};
+use oncekey_api::{event::EVENT_STREAM, header, path};
 use oncekey_types::{ByteString, LogIndex, ShardId, TimestampMs, limits};
 use oncekey_x3dh::keys::Signature;
 use serde::de::IgnoredAny;
@@ -23,7 +23,7 @@ use crate::transport::{AttemptFailure, Call, Credentials, Method, Route, decode}
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Pool(Client<Connector, Full<Bytes>>);
 
 impl Pool {
@@ -45,6 +45,14 @@ impl Pool {
     ) -> Result<(Route, u16, Bytes), AttemptFailure> {
         let (head, body) = self.response(request).await?.into_parts();
         Ok((route(&head.headers), head.status.as_u16(), read(body).await?))
+    }
+
+    /// Whether the node replies to a health check, whatever it says.
+    pub(super) async fn is_reachable(&self, endpoint: &Endpoint) -> bool {
+        let Some(uri) = endpoint.uri(path::HEALTHZ) else { return false };
+        let mut request = Request::new(Full::default());
+        *request.uri_mut() = uri;
+        self.send(request).await.is_ok()
     }
 
     /// The body of a reply that is a stream of events.

@@ -110,6 +110,9 @@ async fn act(
     };
     let (key, caller) = (text(header::IDEMPOTENCY_KEY), text(header::CALLER));
     let path = request.uri().path().to_owned();
+    if path == oncekey_api::path::HEALTHZ {
+        return Response::default();
+    }
     let body = request.into_body().collect().await.unwrap().to_bytes();
     seen.lock().push(Seen { node: number, key, caller: caller.unwrap(), path, body });
     let act = script.lock().pop_front().unwrap_or(Act::Answer);

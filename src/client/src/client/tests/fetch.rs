@@ -101,8 +101,10 @@ async fn many_users_are_fetched_in_one_request_and_a_retry_gets_the_same_keys() 
     let request = IdempotencyKey::new("once").unwrap();
     let first = alice.fetch_many(&asked, false, Some(&request)).await.unwrap();
     let calls = world.server.calls().split_off(before);
-    let paths: Vec<_> = calls.iter().map(|call| call.path.as_str()).collect();
-    assert_eq!(paths, ["/v1/bundles", "/v1/users/bob", "/v1/users/carol"], "new users are read");
+    let mut paths: Vec<_> = calls.iter().map(|call| call.path.as_str()).collect();
+    paths.sort_unstable();
+    let expected = ["/v1/bundles", "/v1/users/bob", "/v1/users/carol", "/v1/users/nobody"];
+    assert_eq!(paths, expected, "new users are read");
     let outcomes = first.iter().map(|user| {
         let bundles = user.outcome.as_ref().map(|fetched| fetched.bundles.len());
         (user.user.as_str(), bundles.ok())

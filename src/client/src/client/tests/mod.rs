@@ -13,6 +13,7 @@ mod maintain;
 mod publish;
 mod report;
 mod restored;
+mod rounds;
 mod sender;
 mod trust;
 mod weeks;

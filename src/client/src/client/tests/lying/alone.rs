@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use oncekey_api::{Code, Problem, problem::Members};
+use oncekey_tlog::FRESH_FOR;
 use oncekey_types::{
     CallerId, DeviceId, Epoch, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId,
 };
@@ -268,4 +269,53 @@ async fn nodes_without_a_quorum_do_not_make_the_last_node_the_only_one() {
     three.lie(another_world("bob", elsewhere.server.clone()));
     let session = new_session(carol.receive(&forged, b"ad").await.unwrap());
     assert_eq!(session.peer.verified(), None);
+}
+
+/// Two calls run at once, and the one to the first node goes on to the liar, which has the other.
+#[tokio::test]
+async fn a_node_that_answers_twice_is_not_two_nodes() {
+    let (three, elsewhere) = (Three { before: 1, ..Three::new().await }, World::new());
+    let bob = User::new(&three.world, "bob").device(1).await;
+    User::new(&elsewhere, "bob").device(1).await;
+    three.lie(another_world("bob", elsewhere.server.clone()));
+    three.nodes[1].server.lie(refuses(Code::Overloaded));
+    let alice = three.device("alice");
+    alice.refresh_device_list(bob.user()).await.unwrap();
+    assert_eq!(alice.pinned_device_list(bob.user()).unwrap(), None);
+}
+
+/// The node answers as it did before Bob removed his laptop.
+#[tokio::test]
+async fn one_node_passes_off_a_removed_device_only_to_a_sender_and_while_its_proof_is_fresh() {
+    let three = Three::new().await;
+    let World { server, clock } = &three.world;
+    let bob = User::new(&three.world, "bob").device(1).await;
+    let laptop = three.world.published("bob", 2).await;
+    bob.add_device(laptop.listed()).await.unwrap();
+    server.publish_log();
+    let old = server.user("bob");
+    let mut call = Call::new(Method::Post, "/v1/users/bob/bundles".into(), "{}".into(), bob.user());
+    call.idempotency_key = Some("old".parse().unwrap());
+    let old_bundles: oncekey_api::bundle::Fetched = server.call(&call).await.unwrap().reply;
+    bob.remove_device(DeviceId(2)).await.unwrap();
+    server.publish_log();
+    three.lie(shown(move |user| *user = old.clone()));
+    three.lie(fetched(move |reply| *reply = old_bundles.clone()));
+    let device = |name| {
+        let tlog_policy = Some(server.tlog_policy());
+        three.device(name).with_config(Config { tlog_policy, ..three.world.config() })
+    };
+    let writes_to_laptop = async |name| {
+        let bundles = fetch(&device(name), "bob").await.unwrap().bundles;
+        bundles.iter().any(|it| it.device == DeviceId(2) && it.bundle.is_ok())
+    };
+
+    let carol = device("carol");
+    carol.publish(1).await.unwrap();
+    let message = first_message(&laptop, "carol").await.message;
+    let error = carol.receive(&message, b"ad").await.unwrap_err();
+    assert!(matches!(error, ReceiveError::SenderNotRegistered), "{error}");
+    assert!(writes_to_laptop("alice").await);
+    clock.0.fetch_add((FRESH_FOR.as_secs() + 1) * 1000, Ordering::Relaxed);
+    assert!(!writes_to_laptop("dave").await);
 }

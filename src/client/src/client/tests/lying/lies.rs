@@ -186,8 +186,10 @@ async fn bundles_of_another_user_are_no_answer_and_no_valid_bundles() {
 
     world.server.be_honest();
     let users = ["bob", "carol"].map(user_id);
-    world.server.lie(Box::new(|_, reply| {
-        reply.change(&mut |reply: &mut FetchedMany| reply.results.swap(0, 1));
+    world.server.lie(Box::new(|call, reply| {
+        if call.method == Method::Post {
+            reply.change(&mut |reply: &mut FetchedMany| reply.results.swap(0, 1));
+        }
     }));
     for fetched in alice.fetch_many(&users, false, None).await.unwrap() {
         let error = fetched.outcome.unwrap_err();

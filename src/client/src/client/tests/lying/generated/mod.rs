@@ -28,6 +28,10 @@ struct Case {
     flaw: Option<(Field, Flaw)>,
     /// The place of the only node that lies, in the order in which Alice asks; none if all lie.
     only_liar: Option<usize>,
+    /// Each node lies only the first time that it shows Bob, which is beside or before a fetch.
+    is_only_early: bool,
+    /// Whether a proof can take the place of a second node.
+    is_proof_fresh: bool,
     is_first_contact: bool,
     is_followed_by_truth: bool,
     act: Act,
@@ -71,6 +75,7 @@ impl Case {
                 cases.push(Self {
                     forgery: None,
                     only_liar: None,
+                    is_only_early: false,
                     is_first_contact: true,
                     act: Act::Receive,
                     has_log: field.pointer.starts_with("/tlog"),
@@ -91,6 +96,8 @@ impl Case {
             forgery: (flaw.is_none() || rng.random_ratio(2, 3)).then_some(forgery),
             flaw,
             only_liar: rng.random_ratio(1, 4).then(|| rng.random_range(0..3) / 2),
+            is_only_early: rng.random_ratio(1, 5),
+            is_proof_fresh: rng.random_ratio(2, 3),
             is_first_contact: rng.random_ratio(3, 4),
             is_followed_by_truth: rng.random(),
             act: [Act::Send, Act::SendToMany, Act::Receive, Act::Receive][rng.random_range(0..4)],
@@ -135,7 +142,9 @@ async fn play(scene: &Scene, case: &Case) -> Vec<&'static str> {
     let before = run.sessions.len();
     let is_malformed = scene.lie(case);
     run.meet(case.forgery.map_or(&scene.bob, |it| &scene.mallories[it.mallory].device)).await;
-    run.check_lie(before, is_malformed.load(Ordering::Relaxed));
+    // Otherwise Alice reads nothing, and the answer went to an earlier request that she has not waited for.
+    let reads = case.is_first_contact || case.act == Act::Receive || case.forgery.is_some();
+    run.check_lie(before, reads && !case.is_only_early && is_malformed.load(Ordering::Relaxed));
     run.check_key_store().await;
 
     if case.is_followed_by_truth {

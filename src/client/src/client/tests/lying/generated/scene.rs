@@ -64,9 +64,11 @@ impl Scene {
         let alice = self.world.create(SqliteKeyStore::in_memory().unwrap(), new);
         alice.publish(if case.act == Act::Receive { 3 } else { 0 }).await.unwrap();
         self.bob.replenish(5).await.unwrap();
+        let (clock, later_ms) =
+            (self.world.clock.clone(), if case.is_proof_fresh { 0 } else { 3_600_000 });
         let config = Config {
             tlog_policy: case.has_log.then(|| self.world.server.tlog_policy()),
-            clock: self.world.config().clock,
+            clock: Box::new(move || TimestampMs(clock.now().0 + later_ms)),
             pool: PoolPlan { watermark: 0, batch: 1, target: 1, covers_s: 0 },
             ..case.preset.config()
         };
@@ -89,7 +91,7 @@ impl Scene {
         };
         let nodes = self.nodes.iter().enumerate();
         for (_, node) in nodes.filter(|(place, _)| case.only_liar.is_none_or(|it| it == *place)) {
-            let liar = liar.clone();
+            let (liar, mut has_shown) = (liar.clone(), false);
             node.server.lie(Box::new(move |call, reply| {
                 let (kind, pointer) = match call.path.as_str() {
                     "/v1/users/bob" => (Kind::User, ""),
@@ -97,6 +99,12 @@ impl Scene {
                     "/v1/bundles" => (Kind::Bundles, "/results/0/fetched"),
                     _ => return,
                 };
+                if kind == Kind::User
+                    && std::mem::replace(&mut has_shown, true)
+                    && liar.case.is_only_early
+                {
+                    return;
+                }
                 reply.change(&mut |body: &mut Value| {
                     liar.falsify(kind, body.pointer_mut(pointer).unwrap());
                 });

@@ -1,0 +1,185 @@
+//! What the transport has measured: how far away each node is, and which ones have just failed.
+//!
+//! Distance is measured with probes of the health check, because the time of a call mostly depends on where its leader
+//! is. Probes run in the background, and they leave a connection open for the next call.
+//!
+//! A node that refused a connection or let a request time out is *silent* until it replies again. Each call probes the
+//! silent nodes, and a call that has an answer already asks one of them only if its probe succeeds within
+//! [`PROBE_WAIT`]. So a region that is cut off does not wait for timeouts again and again, and yet the first call after
+//! the repair gets its second opinion. None of this decides what is believed: a node that is left out confirms nothing.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout, timeout_at},
+};
+
+use super::{Endpoint, pool::Pool};
+
+/// Time for a silent node to reply to its probe, counted from the start of the probe. It is enough for a new TLS
+/// connection to another continent.
+const PROBE_WAIT: Duration = Duration::from_millis(500);
+/// Time after which a silent node gets the whole timeout again. A short-lived process on a slow link may never see a
+/// probe succeed.
+const SILENT_FOR: Duration = Duration::from_secs(5 * 60);
+/// Time for which a node that has failed is asked after the others, even if it replies to probes.
+const FAILED_FOR: Duration = Duration::from_secs(10);
+const MEASURE_EVERY: Duration = Duration::from_secs(60 * 60);
+/// Probes of one measurement. The fastest counts, because the others may have opened a connection.
+const SAMPLES: usize = 3;
+/// Nodes whose round trips are the same in this unit keep their configured order, which may spread the load.
+const DISTANCE_UNIT_MS: u128 = 10;
+
+/// What a transport has measured, for the next process; see
+/// [`HttpTransport::measurements`](super::HttpTransport::measurements). It has no secrets, and changes only which node
+/// is asked first and how long it is waited for.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Measurements(BTreeMap<String, Measurement>);
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Measurement {
+    round_trip: Option<Duration>,
+    measured_until: Option<SystemTime>,
+    silent_until: Option<SystemTime>,
+}
+
+/// By the name of the endpoint.
+#[derive(Debug, Default)]
+pub(super) struct Nodes(Mutex<BTreeMap<String, Node>>);
+
+#[derive(Debug, Default)]
+struct Node {
+    round_trip: Option<Duration>,
+    measured_until: Option<Instant>,
+    silent_until: Option<Instant>,
+    failed_until: Option<Instant>,
+    probe: Option<Probe>,
+}
+
+#[derive(Clone, Debug)]
+struct Probe {
+    started: Instant,
+    /// Changes at each reply, and closes when the probe has ended.
+    replies: watch::Receiver<()>,
+}
+
+impl Nodes {
+    /// Sorts `endpoints`: the nearest first, then those that were not measured, then those that have just failed.
+    pub(super) fn sort(&self, endpoints: &mut [&Endpoint]) {
+        endpoints.sort_by_cached_key(|endpoint| {
+            self.with(endpoint, |node| {
+                let distance = node.round_trip.unwrap_or(Duration::MAX).as_millis();
+                (lasts(node.silent_until), lasts(node.failed_until), distance / DISTANCE_UNIT_MS)
+            })
+        });
+    }
+
+    pub(super) fn note_reply(&self, endpoint: &Endpoint) {
+        self.with(endpoint, |node| node.silent_until = None);
+    }
+
+    pub(super) fn note_silence(&self, endpoint: &Endpoint) {
+        let now = Instant::now();
+        self.with(endpoint, |node| {
+            (node.silent_until, node.failed_until) =
+                (Some(now + SILENT_FOR), Some(now + FAILED_FOR));
+        });
+    }
+
+    /// Whether the node is silent, and stays so while its probe has time.
+    pub(super) async fn stays_silent(&self, endpoint: &Endpoint) -> bool {
+        let probe =
+            self.with(endpoint, |node| node.probe.clone().filter(|_| lasts(node.silent_until)));
+        if let Some(Probe { started, mut replies }) = probe {
+            // The outcome is in `silent_until`.
+            let _ = timeout_at(started + PROBE_WAIT, replies.changed()).await;
+        }
+        self.with(endpoint, |node| lasts(node.silent_until))
+    }
+
+    /// Starts a probe of the node if it is silent, or if `measures` is set and its distance is due. Each request of it
+    /// has the time `limit`.
+    pub(super) fn probe(
+        self: &Arc<Self>,
+        pool: &Pool,
+        endpoint: &Endpoint,
+        measures: bool,
+        limit: Duration,
+    ) {
+        let replied = self.with(endpoint, |node| {
+            let is_running = node.probe.as_ref().is_some_and(|it| it.replies.has_changed().is_ok());
+            let is_due = lasts(node.silent_until) || measures && !lasts(node.measured_until);
+            (is_due && !is_running).then(|| {
+                let (replied, replies) = watch::channel(());
+                node.probe = Some(Probe { started: Instant::now(), replies });
+                replied
+            })
+        });
+        let Some(replied) = replied else { return };
+        let (nodes, pool, endpoint) = (Arc::clone(self), pool.clone(), endpoint.clone());
+        tokio::spawn(async move {
+            let mut fastest = Duration::MAX;
+            for _ in 0..SAMPLES {
+                let sent = Instant::now();
+                if timeout(limit, pool.is_reachable(&endpoint)).await != Ok(true) {
+                    return nodes.note_silence(&endpoint);
+                }
+                fastest = fastest.min(sent.elapsed());
+                nodes.note_reply(&endpoint);
+                // The process may end before the last sample, but the first alone must not replace a measurement.
+                nodes.with(&endpoint, |node| {
+                    node.round_trip = Some(node.round_trip.map_or(fastest, |it| it.min(fastest)));
+                });
+                replied.send_replace(());
+            }
+            nodes.with(&endpoint, |node| {
+                node.round_trip = Some(fastest);
+                node.measured_until = Some(Instant::now() + MEASURE_EVERY);
+            });
+        });
+    }
+
+    pub(super) fn measurements(&self) -> Measurements {
+        let (now, wall) = (Instant::now(), SystemTime::now());
+        let by_wall =
+            |until: Option<Instant>| wall.checked_add(until?.checked_duration_since(now)?);
+        let measurement = |node: &Node| Measurement {
+            round_trip: node.round_trip,
+            measured_until: by_wall(node.measured_until),
+            silent_until: by_wall(node.silent_until),
+        };
+        let nodes = self.0.lock();
+        Measurements(nodes.iter().map(|(name, node)| (name.clone(), measurement(node))).collect())
+    }
+
+    pub(super) fn restore(&self, endpoints: &[Endpoint], measurements: &Measurements) {
+        let (now, wall) = (Instant::now(), SystemTime::now());
+        // The clock may have been set back.
+        let at_most = |until: Option<SystemTime>, most: Duration| {
+            Some(now + until?.duration_since(wall).ok()?.min(most))
+        };
+        for endpoint in endpoints {
+            let Some(measured) = measurements.0.get(&endpoint.to_string()) else { continue };
+            self.with(endpoint, |node| {
+                node.round_trip = measured.round_trip;
+                node.measured_until = at_most(measured.measured_until, MEASURE_EVERY);
+                node.silent_until = at_most(measured.silent_until, SILENT_FOR);
+            });
+        }
+    }
+
+    fn with<T>(&self, endpoint: &Endpoint, change: impl FnOnce(&mut Node) -> T) -> T {
+        change(self.0.lock().entry(endpoint.to_string()).or_default())
+    }
+}
+
+fn lasts(until: Option<Instant>) -> bool {
+    until.is_some_and(|until| Instant::now() < until)
+}
