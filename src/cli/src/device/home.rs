@@ -2,20 +2,21 @@
 //!
 //! ```text
 //! device.json        user, device, endpoints, preset
+//! nodes.json         how far away the nodes are, and which have just failed; may be deleted
 //! keystore.sqlite3   everything else, encrypted
 //! ```
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use oncekey_client::{
     Client, Export, ListError, NewDevice, OperatorPublic, Preset, SqliteKeyStore, TlogPolicy,
     Unlock, WriteError,
-    http::{Config, HttpTransport, Tls, Token, TokenFile},
+    http::{Config, HttpTransport, Measurements, Tls, Token, TokenFile},
     keystore,
     machine::DeviceListRefused,
 };
@@ -29,6 +30,7 @@ use crate::{
 };
 
 const SETTINGS: &str = "device.json";
+const MEASUREMENTS: &str = "nodes.json";
 
 pub(super) type Device = Client<HttpTransport>;
 
@@ -55,6 +57,8 @@ pub(super) struct Home {
     folder: PathBuf,
     token: Option<Arc<Token>>,
     token_file: Option<PathBuf>,
+    /// That of the device that was opened.
+    transport: OnceLock<HttpTransport>,
 }
 
 /// An open device and its preset.
@@ -67,7 +71,7 @@ impl Home {
     pub(super) fn new(folder: &Path, token: &TokenArguments) -> Result<Self> {
         let token_file = token.token_file.clone();
         let token = if token_file.is_some() { None } else { token.token()?.map(Arc::new) };
-        Ok(Self { folder: folder.to_owned(), token, token_file })
+        Ok(Self { folder: folder.to_owned(), token, token_file, transport: OnceLock::new() })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -77,7 +81,27 @@ impl Home {
     pub(super) fn open(&self, unlock: &Unlock) -> Result<Opened> {
         let settings = self.settings()?;
         let store = self.store(unlock)?;
-        settings.opened(Client::open(store, self.nodes(&settings)?)?)
+        let nodes = self.nodes(&settings)?.with_measurements(&self.measurements());
+        settings.opened(Client::open(store, self.transport.get_or_init(|| nodes).clone())?)
+    }
+
+    /// What earlier commands have measured. Without it, a command is only slower, and it writes the file anew.
+    fn measurements(&self) -> Measurements {
+        let text = fs::read(self.folder.join(MEASUREMENTS)).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
+    /// Keeps what this command has measured for the next one, which is a new process.
+    pub(super) fn save_measurements(&self) {
+        let measured = self.transport.get().map(HttpTransport::measurements);
+        let Some(measured) = measured.filter(|it| *it != Measurements::default()) else { return };
+        let file = self.folder.join(MEASUREMENTS);
+        if let Err(error) = fs::write(&file, serde_json::to_vec(&measured).unwrap_or_default()) {
+            output::warn(format_args!(
+                "cannot write {}: {error}; later commands may be slower",
+                file.display()
+            ));
+        }
     }
 
     /// Fails unless there is a device. Call it before you ask for a passphrase.

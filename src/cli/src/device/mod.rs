@@ -14,7 +14,7 @@ mod send;
 mod text;
 mod trust;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow};
 use oncekey_server::config::LogFormat;
 
 pub(crate) use self::args::Arguments;
@@ -28,16 +28,18 @@ use crate::logging;
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     logging::start("error", LogFormat::Text)?;
-    tokio::select! {
-        done = perform(arguments) => done,
+    let home = Home::new(&arguments.home, &arguments.token)?;
+    let done = tokio::select! {
+        done = perform(&home, arguments) => done,
         _ = tokio::signal::ctrl_c() => {
-            bail!("interrupted; the next command completes what was in progress")
+            Err(anyhow!("interrupted; the next command completes what was in progress"))
         }
-    }
+    };
+    home.save_measurements();
+    done
 }
 
-async fn perform(arguments: &Arguments) -> Result<()> {
-    let home = Home::new(&arguments.home, &arguments.token)?;
+async fn perform(home: &Home, arguments: &Arguments) -> Result<()> {
     let output = Output { json: arguments.json };
     let passphrase = Source::key_store(arguments.passphrase_file.as_deref());
     let open = || -> Result<Opened> {
@@ -45,8 +47,8 @@ async fn perform(arguments: &Arguments) -> Result<()> {
         home.open(&passphrase.to_open()?)
     };
     match &arguments.command {
-        Command::New(new) => keys::new(&home, new, passphrase, &output),
-        Command::Import(import) => keys::import(&home, import, passphrase, &output),
+        Command::New(new) => keys::new(home, new, passphrase, &output),
+        Command::Import(import) => keys::import(home, import, passphrase, &output),
         Command::Publish(publish) => keys::publish(open()?, publish, &output).await,
         Command::Status => keys::status(&open()?, &output).await,
         Command::Rotate { if_due } => keys::rotate(&open()?, *if_due, &output).await,
