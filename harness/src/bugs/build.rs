@@ -45,7 +45,8 @@ impl Programs {
         let workspace = &copy;
         let mut programs = Self { tests: Vec::new(), simulator: None, server: None };
         if layers.iter().any(|layer| layer.folder().is_some()) {
-            let crates = ["-p", "oncekey-store", "-p", "oncekey-storage", "-p", "oncekey-raft"];
+            let crates = ["oncekey-store", "oncekey-storage", "oncekey-raft", "oncekey-client"];
+            let crates = crates.map(|name| ["-p", name]).concat();
             let built = cargo(workspace, &[&["test", "--no-run"], &crates[..]].concat())?;
             let tests = built.into_iter().filter(|artifact| artifact.profile.test);
             let tests = tests.filter_map(|artifact| {

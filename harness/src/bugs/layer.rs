@@ -13,6 +13,8 @@ pub(super) enum Layer {
     Storage,
     /// The tests of `oncekey-raft`
     Raft,
+    /// The tests of `oncekey-client`
+    Client,
     /// Simulated clusters
     Simulation,
     /// Clusters of real processes; needs root
@@ -26,6 +28,7 @@ impl Layer {
             Self::StateMachine => Some("store"),
             Self::Storage => Some("storage"),
             Self::Raft => Some("raft"),
+            Self::Client => Some("client"),
             Self::Simulation | Self::Processes => None,
         }
     }
