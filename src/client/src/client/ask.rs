@@ -6,12 +6,12 @@
 //! Two nodes that lie together are believed, and so is the only node that a device can reach. But a write
 //! that only one of several nodes acknowledges counts as unknown, so it is sent again later.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _,
-    future::{Either, maybe_done, select},
+    future::{Either, FusedFuture as _, MaybeDone, maybe_done, select},
     stream,
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -95,17 +95,7 @@ impl<T: Transport> Client<T> {
                 return Ok(CheckedAnswer { value, is_confirmed: false });
             }
             values.push(value);
-            let mut next = None;
-            if values.len() == 1 {
-                // Nodes that failed before the first one answered may be back.
-                let has_ended = beside.as_mut().output_mut().is_some();
-                beside.as_mut().await;
-                next = beside.as_mut().take_output().filter(|second| match second {
-                    Ok(second) => second.as_ref().is_some_and(|it| is_of_another(it, &asked)),
-                    Err(_) => !has_ended && asked == expected,
-                });
-            }
-            let next = match next {
+            let next = match take_second(beside.as_mut(), &expected, &asked).await {
                 Some(next) => next,
                 None => self.transport.call_others(call, &asked).await,
             };
@@ -135,6 +125,24 @@ impl<T: Transport> Client<T> {
     {
         Ok(self.ask_two(call, |answer| answer, |_| false, R::eq).await?.value)
     }
+}
+
+/// The outcome of the call that was sent `beside` the first one to all but the `expected` node, if it is a second
+/// opinion now that the nodes in `asked` have answered. None if others must be asked again.
+async fn take_second<R, F: Future<Output = Result<Option<Answer<R>>, CallError>>>(
+    mut beside: Pin<&mut MaybeDone<F>>,
+    expected: &[String],
+    asked: &[String],
+) -> Option<F::Output> {
+    // Nodes that failed before the first one answered may be back.
+    let has_ended = beside.is_terminated();
+    if !has_ended {
+        beside.as_mut().await;
+    }
+    beside.take_output().filter(|second| match second {
+        Ok(second) => second.as_ref().is_some_and(|answer| is_of_another(answer, asked)),
+        Err(_) => !has_ended && asked == expected,
+    })
 }
 
 /// Whether `answer` is from none of the nodes that were `asked`. After a failure, two calls may end at the same node.

@@ -428,16 +428,27 @@ impl HttpTransport {
                 tokio::time::sleep(pause).await;
             }
         }
-        let refusal = refusals.are_final().then(|| refusals.last()).flatten();
-        match (alone, refusal) {
-            (_, Some(failure)) if !(may_be_done && failure.is_bare_status()) => {
-                Err(CallError::Refused { failure, attempts })
-            }
-            (Some(answer), _) => Ok(Answer { attempts, ..answer }),
-            // A bare status may come from a proxy that knows nothing of earlier attempts.
-            (None, _) if may_be_done => Err(CallError::Unknown { failure: last, attempts }),
-            (None, _) => Err(CallError::Unavailable { failure: last, attempts }),
+        conclude(alone, &refusals, may_be_done, last, attempts)
+    }
+}
+
+/// The outcome of a call that got no answer with a quorum. It may have one from a node `alone`.
+fn conclude<R>(
+    alone: Option<Answer<R>>,
+    refusals: &Refusals<'_>,
+    may_be_done: bool,
+    last: AttemptFailure,
+    attempts: Attempts,
+) -> Result<Answer<R>, CallError> {
+    let refusal = refusals.are_final().then(|| refusals.last()).flatten();
+    match (alone, refusal) {
+        (_, Some(failure)) if !(may_be_done && failure.is_bare_status()) => {
+            Err(CallError::Refused { failure, attempts })
         }
+        (Some(answer), _) => Ok(Answer { attempts, ..answer }),
+        // A bare status may come from a proxy that knows nothing of earlier attempts.
+        (None, _) if may_be_done => Err(CallError::Unknown { failure: last, attempts }),
+        (None, _) => Err(CallError::Unavailable { failure: last, attempts }),
     }
 }
 
