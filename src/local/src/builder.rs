@@ -112,8 +112,8 @@ impl<R: NodeRecorder> Builder<R> {
         self
     }
 
-    /// Puts the nodes in `regions`, and delays what they send to each other; see [`Cluster::network`]. Only on
-    /// Linux, and not with [`host`](Self::host).
+    /// Puts the nodes in `regions`, and delays what they send to each other; see [`Cluster::network`] and
+    /// [`Cluster::endpoints_from`]. Not with [`host`](Self::host).
     pub fn regions(mut self, regions: Regions) -> Self {
         self.setup.regions = Some(regions);
         self
@@ -162,7 +162,7 @@ impl<R: NodeRecorder> Builder<R> {
     }
 
     /// Has the nodes publish transparency logs, which a witness on this machine cosigns. It listens `at` an address
-    /// that all nodes reach, or on a free port of 127.0.0.1. Not with [`tls`](Self::tls).
+    /// that all nodes reach, or on a free port of 127.0.0.1.
     pub fn witnessed(mut self, at: impl Into<Option<SocketAddr>>) -> Self {
         self.setup.witness = Some(at.into());
         self
@@ -194,10 +194,14 @@ impl<R: NodeRecorder> Builder<R> {
             Some(plan) => continued(&setup, plan)?,
             None => planned(&setup, dir)?,
         };
+        let certs = match setup.tls {
+            true => Some(Certs::make(&program, &dir.join("certs"), &plan.cluster)?),
+            false => None,
+        };
         let mut witness = None;
         if let Some(at) = setup.witness {
-            ensure!(!setup.tls, "the witness of a local cluster reads logs without TLS");
-            let new = Witness::prepare(&dir.join("tlog"), &plan, at)?;
+            let new =
+                Witness::prepare(&dir.join("tlog"), &plan, at, certs.as_ref().map(Certs::ca))?;
             setup.settings.extend(new.settings()?);
             witness = Some(new);
         }
@@ -210,10 +214,6 @@ impl<R: NodeRecorder> Builder<R> {
             setup.settings.insert("auth.audience".into(), issuer::AUDIENCE.into());
             setup.settings.insert("auth.jwks_file".into(), key_set.into());
         }
-        let certs = match setup.tls {
-            true => Some(Certs::make(&program, &dir.join("certs"), &plan.cluster)?),
-            false => None,
-        };
         let http = match &certs {
             Some(certs) if setup.exposed => operator(certs, issuer.as_deref())?,
             Some(_) | None => Http::default(),

@@ -4,21 +4,16 @@
 //! bind the same address and listen, while the kernel gives the port to nobody who asks for any port. On
 //! other systems the socket is closed at once, and another program can take the port.
 
-use std::{
-    net::{Ipv4Addr, SocketAddr},
-    os::fd::OwnedFd,
-};
+use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::{Context, Result};
-use rustix::net::{
-    AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with, sockopt,
-};
+use tokio::net::TcpSocket;
 
 /// A reserved port of 127.0.0.1.
 #[derive(Debug)]
 pub struct Port {
     address: SocketAddr,
-    _hold: Option<OwnedFd>,
+    _hold: Option<TcpSocket>,
 }
 
 impl Port {
@@ -37,11 +32,10 @@ impl Port {
     }
 
     fn reserve(port: u16) -> Result<Self> {
-        let socket =
-            socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-        sockopt::set_socket_reuseaddr(&socket, true)?;
-        bind(&socket, &SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
-        let address = SocketAddr::try_from(getsockname(&socket)?)?;
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind((Ipv4Addr::LOCALHOST, port).into())?;
+        let address = socket.local_addr()?;
         Ok(Self { address, _hold: cfg!(target_os = "linux").then_some(socket) })
     }
 }

@@ -32,6 +32,8 @@ const POLICY: &str = "policy";
 pub(crate) struct Witness {
     dir: PathBuf,
     address: SocketAddr,
+    /// The CA certificate of the nodes, if they use TLS.
+    ca: Option<PathBuf>,
     process: Option<Process>,
     _port: Option<Port>,
 }
@@ -39,7 +41,12 @@ pub(crate) struct Witness {
 impl Witness {
     /// Creates what is missing in `dir`: the secret of the logs, the key of the witness, and the file `policy`,
     /// which nodes, witness and clients read.
-    pub(crate) fn prepare(dir: &Path, plan: &Plan, at: Option<SocketAddr>) -> Result<Self> {
+    pub(crate) fn prepare(
+        dir: &Path,
+        plan: &Plan,
+        at: Option<SocketAddr>,
+        ca: Option<PathBuf>,
+    ) -> Result<Self> {
         fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
         let key = dir.join("key.jwk");
         let seed = if key.exists() { key_file::open(&key)? } else { key_file::create(&key)? };
@@ -58,9 +65,10 @@ impl Witness {
             at.or(port.as_ref().map(Port::address)).context("the witness has no address")?;
         // The witness reads the logs from different nodes.
         let nodes: Vec<_> = plan.nodes.values().map(|at| at.public).collect();
+        let scheme = if ca.is_some() { "https" } else { "http" };
         let url = |shard: ShardId| {
             let node = nodes[usize::from(shard.0) % nodes.len()];
-            path::tlog(&format!("http://{node}"), shard)
+            path::tlog(&format!("{scheme}://{node}"), shard)
         };
         let logs = secret.logs(LOGS_NAME, Epoch::FIRST, plan.shards, url);
         let witness = Cosigner::new(WITNESS_NAME, &seed)
@@ -69,7 +77,7 @@ impl Witness {
             .clone();
         let witnesses = format!("witness local {witness} http://{address}\nquorum local\n");
         fs::write(dir.join(POLICY), logs + &witnesses)?;
-        Ok(Self { dir: dir.to_owned(), address, process: None, _port: port })
+        Ok(Self { dir: dir.to_owned(), address, ca, process: None, _port: port })
     }
 
     /// The configuration of every node.
@@ -103,6 +111,7 @@ impl Witness {
         command.args(["witness", "--name", WITNESS_NAME, "--policy"]).arg(self.policy_file());
         command.arg("--dir").arg(&self.dir).arg("--listen").arg(self.address.to_string());
         command.arg("--parent").arg(std::process::id().to_string());
+        command.envs(self.ca.iter().map(|ca| ("SSL_CERT_FILE", ca)));
         self.process = Some(Process::spawn(command, &self.log())?);
         Ok(())
     }

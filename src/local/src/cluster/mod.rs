@@ -8,6 +8,7 @@ pub(crate) mod lifecycle;
 use std::{
     collections::BTreeMap,
     fs,
+    net::SocketAddr,
     path::{Path, PathBuf},
     process::ExitStatus,
     sync::Arc,
@@ -105,8 +106,12 @@ impl<R: NodeRecorder> Cluster<R> {
 
     /// URL that serves clients at `node`.
     pub fn endpoint(&self, node: NodeId) -> String {
+        self.url(self.plan.nodes[&node].public)
+    }
+
+    fn url(&self, public: SocketAddr) -> String {
         let scheme = if self.certs.is_some() { "https" } else { "http" };
-        format!("{scheme}://{}", self.plan.nodes[&node].public)
+        format!("{scheme}://{public}")
     }
 
     /// The certificates of the cluster, when it was built with [`tls`](crate::Builder::tls).
@@ -114,7 +119,7 @@ impl<R: NodeRecorder> Cluster<R> {
         self.certs.as_ref()
     }
 
-    /// The links between the nodes, which can be cut.
+    /// The links between the nodes and to their clients, which can be cut.
     pub fn network(&self) -> Result<&Network> {
         self.network.as_ref().context("the cluster was built without regions")
     }
@@ -145,6 +150,18 @@ impl<R: NodeRecorder> Cluster<R> {
     /// URLs that serve clients, in the order of the nodes.
     pub fn endpoints(&self) -> Vec<String> {
         self.plan.nodes.keys().map(|node| self.endpoint(*node)).collect()
+    }
+
+    /// URLs at which clients in `region` reach the nodes, the nearest first. They have the region's distances, and are
+    /// [cut off](Network::cut_off) with it.
+    pub fn endpoints_from(&self, region: &str) -> Result<Vec<String>> {
+        let network = self.network()?;
+        let regions = network.regions();
+        let mut nodes: Vec<_> =
+            self.plan.nodes.iter().map(|(node, at)| (regions.of(*node), at.public)).collect();
+        nodes.sort_by_key(|(home, _)| regions.round_trip(region, home));
+        let routes = nodes.into_iter().map(|(home, public)| network.route(region, home, public));
+        routes.map(|route| Ok(self.url(route?))).collect()
     }
 
     /// URL that serves operators at `node`.

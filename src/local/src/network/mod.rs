@@ -1,8 +1,9 @@
-//! Distance and cut links between the nodes of a cluster on this machine, without root.
+//! Distance and cut links between the nodes of a cluster on this machine and their clients, without root.
 //!
 //! Each node advertises the address of a TCP proxy in this process, which holds back all bytes for half the
-//! round trip between the two nodes. The nodes are ordinary ones, with or without TLS. Clients and operators
-//! reach them directly.
+//! round trip between the two nodes. The nodes are ordinary ones, with or without TLS. A client is in a region
+//! because it uses that region's [routes](Network::route), which are proxies, too. Operators and the witness reach
+//! the nodes directly.
 //!
 //! A proxy cannot delay the kernel's handshake. So `connect` returns at once, even over a link that is cut, and
 //! it is the first bytes that wait for that round trip. There is no loss, reordering or slow start. The harness
@@ -13,15 +14,14 @@ mod regions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    path::Path,
+    net::{Ipv4Addr, SocketAddr},
     pin::pin,
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
     thread,
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use oncekey_types::NodeId;
 use tokio::{
     io::{self, AsyncReadExt as _, AsyncWriteExt as _},
@@ -49,6 +49,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub struct Network {
     shared: Arc<Shared>,
     proxies: BTreeMap<NodeId, Proxy>,
+    /// The proxy through which the clients of a region reach a server.
+    routes: Mutex<BTreeMap<(String, SocketAddr), SocketAddr>>,
     /// The proxies have a thread of their own, so that the load of their owner adds no delay.
     runtime: Handle,
     /// The thread ends when this is dropped.
@@ -60,8 +62,41 @@ struct Shared {
     regions: Regions,
     /// The process of each node that was started last.
     processes: watch::Sender<BTreeMap<NodeId, u32>>,
+    cuts: watch::Sender<Cuts>,
+}
+
+#[derive(Debug, Default)]
+struct Cuts {
     /// Nothing passes on connections that the first node of a pair opens to the second.
-    cuts: watch::Sender<BTreeSet<(NodeId, NodeId)>>,
+    pairs: BTreeSet<(NodeId, NodeId)>,
+    /// Nothing enters or leaves these regions.
+    regions: BTreeSet<String>,
+}
+
+impl Cuts {
+    fn block(&self, from: &End, to: &End) -> bool {
+        let is_cut_off = |end: &End| self.regions.contains(&end.region);
+        from.node.zip(to.node).is_some_and(|pair| self.pairs.contains(&pair))
+            || from.region != to.region && (is_cut_off(from) || is_cut_off(to))
+    }
+}
+
+/// One end of a connection.
+#[derive(Clone, Debug)]
+struct End {
+    region: String,
+    /// Set on connections between nodes.
+    node: Option<NodeId>,
+}
+
+/// What a proxy connects.
+#[derive(Clone, Debug)]
+struct Way {
+    /// None if any node may dial.
+    from: Option<End>,
+    to: End,
+    /// Where the server itself listens.
+    behind: SocketAddr,
 }
 
 #[derive(Debug)]
@@ -79,9 +114,9 @@ impl Drop for Proxy {
 }
 
 impl Network {
-    pub(crate) fn start(regions: Regions) -> Result<Self> {
-        let sockets = dialler::SOCKETS;
-        ensure!(Path::new(sockets).exists(), "regions need Linux: this machine has no {sockets}");
+    /// A network without nodes. A [`Cluster`](crate::Cluster) starts its own.
+    pub fn start(regions: Regions) -> Result<Self> {
+        dialler::check()?;
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
         thread::Builder::new()
@@ -89,7 +124,8 @@ impl Network {
             .spawn(move || runtime.block_on(stopped))?;
         let (processes, cuts) = Default::default();
         let shared = Arc::new(Shared { regions, processes, cuts });
-        Ok(Self { shared, proxies: BTreeMap::new(), runtime: handle, _stop: stop })
+        let (proxies, routes) = Default::default();
+        Ok(Self { shared, proxies, routes, runtime: handle, _stop: stop })
     }
 
     pub fn regions(&self) -> &Regions {
@@ -98,18 +134,55 @@ impl Network {
 
     /// Lets nothing pass between `a` and `b`, without an error at either end.
     pub fn cut(&self, a: NodeId, b: NodeId) {
-        self.shared.cuts.send_modify(|cuts| cuts.extend([(a, b), (b, a)]));
+        self.shared.cuts.send_modify(|cuts| cuts.pairs.extend([(a, b), (b, a)]));
     }
 
     /// Lets nothing pass on the connections that `from` has opened or opens to `to`, as a firewall would. Those
     /// that `to` opens to `from` work in both directions.
     pub fn cut_dialling(&self, from: NodeId, to: NodeId) {
-        self.shared.cuts.send_modify(|cuts| cuts.extend([(from, to)]));
+        self.shared.cuts.send_modify(|cuts| cuts.pairs.extend([(from, to)]));
     }
 
     /// Ends every cut between `a` and `b`. Connections that are still open deliver what was sent meanwhile.
     pub fn repair(&self, a: NodeId, b: NodeId) {
-        self.shared.cuts.send_modify(|cuts| cuts.retain(|cut| ![(a, b), (b, a)].contains(cut)));
+        self.shared
+            .cuts
+            .send_modify(|cuts| cuts.pairs.retain(|cut| ![(a, b), (b, a)].contains(cut)));
+    }
+
+    /// Lets nothing enter or leave `region`. Its nodes and clients still reach each other.
+    pub fn cut_off(&self, region: &str) -> Result<()> {
+        self.regions().check(region)?;
+        self.shared.cuts.send_modify(|cuts| cuts.regions.extend([region.to_owned()]));
+        Ok(())
+    }
+
+    /// Ends [`cut_off`](Self::cut_off), as [`repair`](Self::repair) ends a cut.
+    pub fn reconnect(&self, region: &str) {
+        self.shared.cuts.send_modify(|cuts| cuts.regions.retain(|cut| cut != region));
+    }
+
+    /// The address at which clients in the region `from` reach a server in the region `to` that listens at `server`.
+    ///
+    /// Without distance that is `server` itself, so clients recognize the leader that a node of their region names.
+    pub fn route(&self, from: &str, to: &str, server: SocketAddr) -> Result<SocketAddr> {
+        [from, to].into_iter().try_for_each(|region| self.regions().check(region))?;
+        if from == to && self.regions().round_trip(from, to).is_zero() {
+            return Ok(server);
+        }
+        let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        let route = (from.to_owned(), server);
+        if let Some(address) = routes.get(&route) {
+            return Ok(*address);
+        }
+        let end = |region: &str| End { region: region.to_owned(), node: None };
+        let way = Way { from: Some(end(from)), to: end(to), behind: server };
+        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .context("no free port on 127.0.0.1")?;
+        let address = listener.local_addr()?;
+        self.serve(listener, way)?;
+        routes.insert(route, address);
+        Ok(address)
     }
 
     /// Takes the connections to `node` at `address`, and returns where the node must listen for them.
@@ -119,14 +192,19 @@ impl Network {
         }
         let listener = std::net::TcpListener::bind(address)
             .with_context(|| format!("cannot listen on {address} for node {node}"))?;
-        listener.set_nonblocking(true)?;
-        let _inside = self.runtime.enter();
-        let (listener, port) = (TcpListener::from_std(listener)?, Port::any()?);
+        let port = Port::any()?;
         let behind = port.address();
-        let accepting = tokio::spawn(accept(Arc::clone(&self.shared), listener, node, behind));
-        let accepting = accepting.abort_handle();
+        let accepting =
+            self.serve(listener, Way { from: None, to: self.shared.end(node), behind })?;
         self.proxies.insert(node, Proxy { address, node: port, accepting });
         Ok(behind)
+    }
+
+    fn serve(&self, listener: std::net::TcpListener, way: Way) -> Result<AbortHandle> {
+        listener.set_nonblocking(true)?;
+        let _inside = self.runtime.enter();
+        let listener = TcpListener::from_std(listener)?;
+        Ok(tokio::spawn(accept(Arc::clone(&self.shared), listener, way)).abort_handle())
     }
 
     pub(crate) fn remove(&mut self, node: NodeId) {
@@ -139,27 +217,26 @@ impl Network {
     }
 }
 
-async fn accept(shared: Arc<Shared>, listener: TcpListener, to: NodeId, behind: SocketAddr) {
+async fn accept(shared: Arc<Shared>, listener: TcpListener, way: Way) {
     loop {
         match listener.accept().await {
             // An error closes the connection, which is how the nodes learn of it.
-            Ok((stream, _)) => drop(tokio::spawn(carry(Arc::clone(&shared), stream, to, behind))),
+            Ok((stream, _)) => drop(tokio::spawn(carry(Arc::clone(&shared), stream, way.clone()))),
             Err(_) => sleep(ACCEPT_PAUSE).await,
         }
     }
 }
 
-/// Carries one connection to the node `to`, which listens at `behind`.
-async fn carry(
-    shared: Arc<Shared>,
-    dialler: TcpStream,
-    to: NodeId,
-    behind: SocketAddr,
-) -> io::Result<()> {
+/// Carries one connection.
+async fn carry(shared: Arc<Shared>, dialler: TcpStream, way: Way) -> io::Result<()> {
     let accepted = Instant::now();
-    let from = shared.node_of(&dialler).await?;
-    let round_trip = shared.regions.round_trip(from, to);
-    let link = Link { shared: &shared, pair: (from, to), one_way: round_trip / 2 };
+    let Way { from, to, behind } = way;
+    let from = match from {
+        Some(from) => from,
+        None => shared.end(shared.node_of(&dialler).await?),
+    };
+    let one_way = shared.regions.round_trip(&from.region, &to.region) / 2;
+    let link = Link { shared: &shared, from, to, one_way };
     dialler.set_nodelay(true)?;
     let (from_dialler, to_dialler) = dialler.into_split();
     let (send_there, there) = mpsc::channel(CHUNKS_MAX);
@@ -190,12 +267,16 @@ async fn carry(
 }
 
 impl Shared {
+    fn end(&self, node: NodeId) -> End {
+        End { region: self.regions.of(node).to_owned(), node: Some(node) }
+    }
+
     /// The node that has opened `stream`.
     async fn node_of(&self, stream: &TcpStream) -> io::Result<NodeId> {
         let (from, to) = (stream.peer_addr()?.port(), stream.local_addr()?.port());
         let processes = self.processes.borrow().clone();
         let find = move || {
-            let process = dialler::find(from, to, processes.values().copied())?;
+            let process = dialler::find(from, to, &Vec::from_iter(processes.values().copied()))?;
             processes.into_iter().find(|(_, it)| *it == process).map(|(node, _)| node)
         };
         spawn_blocking(find).await?.ok_or_else(|| io::Error::other("no node holds the connection"))
@@ -219,8 +300,9 @@ async fn read(mut stream: OwnedReadHalf, chunks: mpsc::Sender<Chunk>) {
 /// The way of one connection.
 struct Link<'a> {
     shared: &'a Shared,
-    /// The node that has opened the connection, and the other one.
-    pair: (NodeId, NodeId),
+    /// The end that has opened the connection.
+    from: End,
+    to: End,
     one_way: Duration,
 }
 
@@ -229,7 +311,8 @@ impl Link<'_> {
     async fn pass(&self, sent: Instant) {
         sleep_until(sent + self.one_way).await;
         // The sender is in `shared`, so it is still there.
-        let _ = self.shared.cuts.subscribe().wait_for(|cuts| !cuts.contains(&self.pair)).await;
+        let _ =
+            self.shared.cuts.subscribe().wait_for(|cuts| !cuts.block(&self.from, &self.to)).await;
     }
 
     /// Writes each chunk when it arrives, and then closes `stream`. None leaves before the nodes are `connected`.
@@ -249,7 +332,6 @@ impl Link<'_> {
 }
 
 #[cfg(test)]
-#[cfg(target_os = "linux")]
 mod tests {
     use tokio::time::timeout;
 
@@ -270,15 +352,18 @@ mod tests {
     /// Starts a node that sends back what it gets, and returns its advertised port.
     async fn echo(network: &mut Network, node: NodeId) -> Port {
         let port = Port::any().unwrap();
-        let behind = network.add(node, port.address()).unwrap();
-        let listener = TcpListener::bind(behind).await.unwrap();
+        echo_at(network.add(node, port.address()).unwrap()).await;
+        port
+    }
+
+    async fn echo_at(address: SocketAddr) {
+        let listener = TcpListener::bind(address).await.unwrap();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let (mut read, mut write) = stream.into_split();
                 tokio::spawn(async move { io::copy(&mut read, &mut write).await });
             }
         });
-        port
     }
 
     async fn ping(stream: &mut TcpStream) {
@@ -330,5 +415,36 @@ mod tests {
         network.repair(far, ME);
         pong(&mut old).await;
         pong(&mut new).await;
+    }
+
+    #[tokio::test]
+    async fn a_region_that_is_cut_off_is_silent_to_nodes_and_clients_outside_and_works_inside() {
+        let mut network = network();
+        let (node, server) = (echo(&mut network, NodeId(2)).await, Port::any().unwrap());
+        let neighbour = echo(&mut network, NodeId(3)).await;
+        echo_at(server.address()).await;
+        assert_eq!(network.route("b", "b", server.address()).unwrap(), server.address());
+        let began = Instant::now();
+        let route = network.route("a", "b", server.address()).unwrap();
+        let mut outside = [
+            TcpStream::connect(route).await.unwrap(),
+            TcpStream::connect(node.address()).await.unwrap(),
+        ];
+        ping(&mut outside[0]).await;
+        assert!(began.elapsed() >= 2 * ROUND_TRIP, "{:?}", began.elapsed());
+
+        // This process plays a node in the region a.
+        network.cut_off("a").unwrap();
+        for stream in &mut outside {
+            stream.write_u8(7).await.unwrap();
+        }
+        ping(&mut TcpStream::connect(neighbour.address()).await.unwrap()).await;
+        for stream in &mut outside {
+            assert!(timeout(3 * ROUND_TRIP, stream.read_u8()).await.is_err());
+        }
+        network.reconnect("a");
+        for stream in &mut outside {
+            pong(stream).await;
+        }
     }
 }

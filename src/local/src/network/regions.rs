@@ -1,6 +1,6 @@
 //! Regions, and the round trips between them.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use anyhow::{Result, ensure};
 use oncekey_types::NodeId;
@@ -9,6 +9,8 @@ use oncekey_types::NodeId;
 #[derive(Clone, Debug)]
 pub struct Regions {
     names: Vec<String>,
+    /// The regions that the nodes take.
+    homes: Vec<String>,
     /// Each pair is here in both orders.
     round_trips: BTreeMap<(String, String), Duration>,
 }
@@ -16,7 +18,8 @@ pub struct Regions {
 impl Regions {
     /// The regions that `round_trips` names, in that order. Every pair of them needs a round trip.
     pub fn new(round_trips: &[(&str, &str, Duration)]) -> Result<Self> {
-        let mut regions = Self { names: Vec::new(), round_trips: BTreeMap::new() };
+        let mut regions =
+            Self { names: Vec::new(), homes: Vec::new(), round_trips: BTreeMap::new() };
         for &(a, b, round_trip) in round_trips {
             for (from, to) in [(a, b), (b, a)] {
                 if !regions.names.iter().any(|name| name == from) {
@@ -32,19 +35,57 @@ impl Regions {
                 ensure!(is_given, "the round trip between {a} and {b} is missing");
             }
         }
+        regions.homes.clone_from(&regions.names);
         Ok(regions)
+    }
+
+    /// The regions `us`, `eu` and `asia`, with round trips that are usual between clouds there. The first is the
+    /// nearest to the others.
+    pub fn continents() -> Result<Self> {
+        let ms = Duration::from_millis;
+        Self::new(&[("us", "eu", ms(80)), ("us", "asia", ms(120)), ("eu", "asia", ms(150))])
+    }
+
+    /// Lets the nodes take only `homes` in turn. The other regions have only clients.
+    pub fn with_nodes_in(mut self, homes: &[&str]) -> Result<Self> {
+        ensure!(!homes.is_empty(), "the nodes need a region");
+        homes.iter().try_for_each(|home| self.check(home))?;
+        self.homes = homes.iter().map(|&home| home.to_owned()).collect();
+        Ok(self)
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.names.iter().map(String::as_str)
+    }
+
+    pub(super) fn check(&self, region: &str) -> Result<()> {
+        let is_known = self.names().any(|name| name == region);
+        ensure!(is_known, "there is no region {region}, only {}", self.names.join(", "));
+        Ok(())
     }
 
     /// The name of the region of `node`.
     pub fn of(&self, node: NodeId) -> &str {
         let position = usize::try_from(node.0.saturating_sub(1)).unwrap_or_default();
-        &self.names[position % self.names.len()]
+        &self.homes[position % self.homes.len()]
     }
 
     /// Zero inside a region, unless that was given a round trip to itself.
-    pub fn round_trip(&self, a: NodeId, b: NodeId) -> Duration {
-        let pair = (self.of(a).to_owned(), self.of(b).to_owned());
-        self.round_trips.get(&pair).copied().unwrap_or_default()
+    pub fn round_trip(&self, a: &str, b: &str) -> Duration {
+        self.round_trips.get(&(a.to_owned(), b.to_owned())).copied().unwrap_or_default()
+    }
+}
+
+/// The round trips, as in `us-eu 80 ms, us-asia 120 ms`.
+impl fmt::Display for Regions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut pairs = Vec::new();
+        for (position, a) in self.names().enumerate() {
+            for b in self.names().skip(position + 1) {
+                pairs.push(format!("{a}-{b} {} ms", self.round_trip(a, b).as_millis()));
+            }
+        }
+        f.write_str(&pairs.join(", "))
     }
 }
 
@@ -58,8 +99,11 @@ mod tests {
         let all = [("eu", "us", ms(80)), ("us", "asia", ms(120)), ("eu", "asia", ms(150))];
         let regions = Regions::new(&all).unwrap();
         assert_eq!([1, 2, 3, 4].map(|id| regions.of(NodeId(id))), ["eu", "us", "asia", "eu"]);
-        let from_asia = [1, 2, 6].map(|id| regions.round_trip(NodeId(3), NodeId(id)));
+        let from_asia = [1, 2, 6].map(|id| regions.round_trip("asia", regions.of(NodeId(id))));
         assert_eq!(from_asia, [ms(150), ms(120), ms(0)]);
+        let error = regions.clone().with_nodes_in(&["mars"]).unwrap_err().to_string();
+        assert_eq!(error, "there is no region mars, only eu, us, asia");
+        assert_eq!(regions.with_nodes_in(&["us"]).unwrap().of(NodeId(3)), "us");
         let error = Regions::new(&all[..2]).unwrap_err().to_string();
         assert_eq!(error, "the round trip between eu and asia is missing");
     }
