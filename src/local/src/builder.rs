@@ -220,6 +220,7 @@ impl<R: NodeRecorder> Builder<R> {
         };
         let mut cluster = Cluster {
             recorder: recorder(dir, &plan.cluster)?,
+            network: plan.regions.clone().map(Network::start).transpose()?,
             folder,
             plan,
             nodes: BTreeMap::new(),
@@ -227,7 +228,6 @@ impl<R: NodeRecorder> Builder<R> {
             certs,
             issuer,
             witness,
-            network: setup.regions.take().map(Network::start).transpose()?,
             ready_limit: setup.ready_limit.unwrap_or(READY_LIMIT),
             setup,
             http,
@@ -242,6 +242,10 @@ impl<R: NodeRecorder> Builder<R> {
 
 /// The plan of a folder that was used before, if it is what `setup` asks for.
 fn continued(setup: &Setup, plan: Plan) -> Result<(Plan, BTreeMap<NodeId, Home>)> {
+    ensure!(
+        setup.regions.is_none() || setup.regions == plan.regions,
+        "the folder has a cluster without these regions; use another folder"
+    );
     differs("nodes", setup.nodes.as_ref(), &u16::try_from(plan.nodes.len())?)?;
     differs("engine", setup.engine.as_ref(), &plan.engine)?;
     differs("shards", setup.shards.as_ref(), &plan.shards)?;
@@ -287,6 +291,7 @@ fn planned(setup: &Setup, dir: &Path) -> Result<(Plan, BTreeMap<NodeId, Home>)> 
         name_of(dir),
         setup.engine.unwrap_or_default(),
         setup.shards.unwrap_or(limits::SHARDS_DEFAULT),
+        setup.regions.clone(),
         nodes,
     );
     plan.write(dir)?;

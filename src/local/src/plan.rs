@@ -16,6 +16,8 @@ use oncekey_types::NodeId;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
+use crate::network::Regions;
+
 const FILE: &str = "cluster.json";
 
 /// Version of the file. Stable, never reuse.
@@ -57,6 +59,7 @@ pub(crate) struct Plan {
     pub(crate) cluster: String,
     pub(crate) engine: Engine,
     pub(crate) shards: u16,
+    pub(crate) regions: Option<Regions>,
     /// Whether the nodes were made a cluster.
     pub(crate) is_formed: bool,
     pub(crate) nodes: BTreeMap<NodeId, Addresses>,
@@ -76,9 +79,10 @@ impl Plan {
         cluster: String,
         engine: Engine,
         shards: u16,
+        regions: Option<Regions>,
         nodes: BTreeMap<NodeId, Addresses>,
     ) -> Self {
-        Self { version: VERSION, cluster, engine, shards, is_formed: false, nodes }
+        Self { version: VERSION, cluster, engine, shards, regions, is_formed: false, nodes }
     }
 
     /// The plan of the folder `dir`, when it has one.
@@ -172,7 +176,7 @@ mod tests {
 
     fn plan() -> Plan {
         let nodes = [1, 2, 4].map(|id| (NodeId(id.into()), addresses(id)));
-        Plan::new("test".into(), Engine::Sled, 4, BTreeMap::from(nodes))
+        Plan::new("test".into(), Engine::Sled, 4, Regions::continents().ok(), BTreeMap::from(nodes))
     }
 
     #[test]

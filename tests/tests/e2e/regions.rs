@@ -1,14 +1,24 @@
 //! Three nodes on three continents, with default settings: keys keep flowing at every node that can reach a
 //! majority, and none comes twice.
 
-use std::time::Duration;
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use oncekey_client::{
+    Client, NewDevice, SqliteKeyStore,
+    http::{Config, HttpTransport, Tls},
+};
 use oncekey_harness::{
     Cluster,
     workload::{Answer, Load, Workload},
 };
-use oncekey_local::Regions;
+use oncekey_local::{
+    Regions,
+    wait::{self, Seen},
+};
 use oncekey_tests::{Bob, LIMIT, check_history};
 use oncekey_types::{NodeId, PreKeyKind};
 
@@ -42,6 +52,33 @@ async fn across_regions_keys_flow_while_a_link_is_cut_and_after_the_leader_is_ki
 
     bob.settle(&fetcher).await?;
     check_history(cluster.recorder())?;
+    cluster.finish().await
+}
+
+#[tokio::test]
+async fn a_distant_client_uses_tls_and_gets_proofs_of_the_transparency_log() -> Result<()> {
+    let regions = Regions::continents()?.with_nodes_in(&["us"])?;
+    let builder = oncekey_harness::builder().nodes(1).regions(regions.clone()).tls();
+    let cluster = builder.witnessed(None).set("tlog.publish_every_ms", 20).start().await?;
+    let tls = Tls::from_pem(&fs::read(cluster.certs().context("no certificates")?.ca())?)?;
+    let endpoint = cluster.endpoints_from("asia")?.remove(0).parse()?;
+    let nodes = HttpTransport::with_tls(Config::new(vec![endpoint], "bob".parse()?)?, tls);
+    let device = |name: &str| -> Result<_> {
+        let new = NewDevice::new(name.parse()?, 1).with_new_account();
+        let config =
+            oncekey_client::Config { tlog_policy: cluster.tlog_policy()?, ..Default::default() };
+        Ok(Client::create(SqliteKeyStore::in_memory()?, nodes.clone(), new)?.with_config(config))
+    };
+    let (alice, bob) = (device("alice")?, device("bob")?);
+    bob.publish(1).await?;
+    wait::until(LIMIT, "a proof that the witness has cosigned", async || {
+        let began = Instant::now();
+        let fetched = alice.fetch(bob.user(), &Default::default()).await?;
+        // A busy machine only makes this longer.
+        ensure!(began.elapsed() >= regions.round_trip("asia", "us"), "the client has no distance");
+        Ok(Seen::when(fetched.unconfirmed_since.is_none(), || "unconfirmed".to_owned()))
+    })
+    .await?;
     cluster.finish().await
 }
 

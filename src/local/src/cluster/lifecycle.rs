@@ -228,6 +228,12 @@ impl<R: NodeRecorder> Cluster<R> {
         self.change(node, via, note, path::CLUSTER_DRAIN, &api::Drain { node }).await
     }
 
+    /// Keeps `node` from leading, as `oncekey cluster pause` does, or lets it lead again.
+    pub async fn set_paused(&self, node: NodeId, paused: bool) -> Result<()> {
+        let note = format!("node {node} is {}", if paused { "paused" } else { "resumed" });
+        self.change(node, node, note, path::CLUSTER_PAUSE, &api::Pause { node, paused }).await
+    }
+
     /// Asks `via` for a change of the members until it is taken.
     async fn change(
         &self,

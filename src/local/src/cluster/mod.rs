@@ -273,7 +273,7 @@ impl<R: NodeRecorder> Cluster<R> {
         }
         if let Some(network) = &mut self.network {
             ensure!(matches!(home, Home::Ports(_)), "a node in a region cannot have its own host");
-            // The proxy takes the planned address, so a folder can be continued with or without regions.
+            // The proxy takes the planned address, which is the one that the other nodes are told to join.
             let planned = self.plan.nodes[&id].peer;
             settings.insert("listen.peer".into(), network.add(id, planned)?.to_string().into());
             settings.insert("advertise.peer".into(), planned.to_string().into());

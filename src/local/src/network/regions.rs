@@ -4,15 +4,16 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use anyhow::{Result, ensure};
 use oncekey_types::NodeId;
+use serde::{Deserialize, Serialize};
 
 /// Where the nodes of a cluster are. They take the regions in turn: node 1 the first, node 2 the second, and so on.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Regions {
     names: Vec<String>,
     /// The regions that the nodes take.
     homes: Vec<String>,
     /// Each pair is here in both orders.
-    round_trips: BTreeMap<(String, String), Duration>,
+    round_trips: BTreeMap<String, BTreeMap<String, Duration>>,
 }
 
 impl Regions {
@@ -25,13 +26,17 @@ impl Regions {
                 if !regions.names.iter().any(|name| name == from) {
                     regions.names.push(from.to_owned());
                 }
-                regions.round_trips.insert((from.to_owned(), to.to_owned()), round_trip);
+                regions
+                    .round_trips
+                    .entry(from.to_owned())
+                    .or_default()
+                    .insert(to.to_owned(), round_trip);
             }
         }
         ensure!(!regions.names.is_empty(), "no regions are given");
         for a in &regions.names {
             for b in regions.names.iter().filter(|b| *b != a) {
-                let is_given = regions.round_trips.contains_key(&(a.clone(), b.clone()));
+                let is_given = regions.round_trips[a].contains_key(b);
                 ensure!(is_given, "the round trip between {a} and {b} is missing");
             }
         }
@@ -72,7 +77,7 @@ impl Regions {
 
     /// Zero inside a region, unless that was given a round trip to itself.
     pub fn round_trip(&self, a: &str, b: &str) -> Duration {
-        self.round_trips.get(&(a.to_owned(), b.to_owned())).copied().unwrap_or_default()
+        self.round_trips.get(a).and_then(|from_a| from_a.get(b)).copied().unwrap_or_default()
     }
 }
 
