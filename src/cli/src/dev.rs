@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::{Args, ValueHint};
 use oncekey_api::{header, path};
 use oncekey_client::{
@@ -13,11 +13,11 @@ use oncekey_client::{
     http::{Config, HttpTransport},
     keystore,
 };
-use oncekey_local::{Cluster, Engine, issuer::KEY_FILE};
+use oncekey_local::{Cluster, Engine, Network, issuer::KEY_FILE};
 use oncekey_server::config::LogFormat;
 use oncekey_types::{NodeId, UserId};
 
-use crate::{logging, output};
+use crate::{continents, exit::Usage, logging, output};
 
 const BASE_PORT: u16 = 8700;
 /// One-time prekeys that the sample device keeps on the servers.
@@ -36,6 +36,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 Examples:
   oncekey dev
   oncekey dev --open
+  oncekey dev --dir /tmp/world --regions
   oncekey dev --dir /tmp/five --nodes 5 --base-port 9700")]
 pub(crate) struct Arguments {
     /// Directory for configurations, logs and data.
@@ -44,6 +45,11 @@ pub(crate) struct Arguments {
     /// Number of nodes, 1 to 9; 3 in a new directory.
     #[arg(long, value_name = "N")]
     nodes: Option<u16>,
+    /// Run the cluster of `oncekey demo`: nodes in the regions us, eu and asia, with real distances
+    /// between them, and three shards. A client is in the region of the node that it asks. The
+    /// directory remembers this.
+    #[arg(long)]
+    regions: bool,
     /// Require no tokens and no signatures: anyone on this machine has full access.
     #[arg(long)]
     open: bool,
@@ -70,6 +76,9 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     ));
     let served = async {
         cluster.start_all().await?;
+        if arguments.regions {
+            continents::set_regions(&cluster).await?;
+        }
         let bob = publish(&cluster).await?;
         print_usage(&cluster, &bob);
         watch(&mut cluster).await
@@ -88,7 +97,11 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
 }
 
 fn prepare(arguments: &Arguments) -> Result<Cluster> {
-    let mut builder = Cluster::builder().dir(&arguments.dir);
+    if arguments.regions && arguments.nodes.is_some_and(|nodes| nodes < 3) {
+        bail!(Usage("--regions needs a node in each of three regions; raise --nodes".to_owned()));
+    }
+    let builder = if arguments.regions { continents::builder()? } else { Cluster::builder() };
+    let mut builder = builder.dir(&arguments.dir);
     // New users are in the transparency log before somebody tries to write to them.
     builder = builder.witnessed(None).set("tlog.publish_every_ms", 1_000);
     if let Some(nodes) = arguments.nodes {
@@ -137,12 +150,17 @@ fn open_or_create(
 
 fn print_usage(cluster: &Cluster, user: &UserId) {
     output::line("");
+    let regions = cluster.network().ok().map(Network::regions);
     for node in cluster.nodes() {
         output::line(format_args!(
-            "  node {node}   clients {}   operators {}",
+            "  node {node}   clients {}   operators {}{}",
             cluster.endpoint(node),
-            cluster.admin(node)
+            cluster.admin(node),
+            regions.map(|regions| format!("   region {}", regions.of(node))).unwrap_or_default()
         ));
+    }
+    if let Some(regions) = regions {
+        output::line(format_args!("  round trips between the nodes: {regions}"));
     }
     let first = cluster.nodes().first().copied().unwrap_or(NodeId(1));
     let mut bearer = "";

@@ -9,6 +9,7 @@ mod cluster;
 mod config;
 #[cfg(feature = "conformance")]
 mod conformance;
+mod continents;
 mod credentials;
 mod demo;
 mod dev;

@@ -2,7 +2,6 @@
 //! ten seconds.
 
 use std::{
-    fmt::Display,
     future::Future,
     io::{self, IsTerminal as _, Write as _},
     sync::{Arc, Mutex, PoisonError},
@@ -40,12 +39,6 @@ impl Progress {
             state.last_line = Instant::now();
             output::warn(text);
         }
-    }
-
-    /// Prints a line above the progress.
-    pub(crate) fn say(&self, text: impl Display) {
-        show("");
-        output::line(text);
     }
 
     pub(crate) fn finish(&self) {

@@ -27,9 +27,11 @@ async fn demo(engine: Engine) -> Result<()> {
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{}\n{text}\n{errors}", output.status);
     for row in [
-        "| keys handed out                          | 200 of 200 |",
-        "| keys handed out twice                    |          0 |",
-        "| fetches repeated later, same key         | 100 of 100 |",
+        "fetches served in asia during the cut         6 of 6",
+        "keys handed out                           108 of 108",
+        "keys handed out twice                              0",
+        "fetches repeated elsewhere, same keys       54 of 54",
+        "handshakes agreed, messages decrypted     120 of 120",
     ] {
         ensure!(text.contains(row), "no row {row:?} in\n{text}");
     }

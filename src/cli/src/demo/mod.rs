@@ -1,56 +1,59 @@
-//! `oncekey demo`: fetches all keys of a user while the leader of the shard is killed, and counts what happens.
-//! It fails if no fetch was in flight at the kill, because then it has shown nothing.
+//! `oncekey demo`: clients on three continents fetch all keys of some users, while a region is cut off and a leader
+//! is killed.
+//!
+//! The verdict does not depend on how fast the machine is. Every step waits for a condition, and a fetch is repeated
+//! under its idempotency key until a quorum has answered it. Times are only shown.
 
 mod liar;
 mod people;
 mod tally;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Instant,
-};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result};
 use clap::Args;
+use futures_util::{
+    StreamExt as _, TryStreamExt as _, future::try_join_all, stream::FuturesUnordered,
+};
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_local::{
     Cluster, Engine,
     wait::{self, Seen},
 };
 use oncekey_server::config::LogFormat;
-use oncekey_types::{NodeId, UserId};
-use tokio::{sync::Semaphore, task::JoinSet};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep_until},
+    try_join,
+};
 
 use self::{
-    people::{Alice, Bob, Fetch, TIMEOUT},
-    tally::{Repeated, Tally},
+    people::{Accept, Alice, Bob, DEVICES, Fetch, TIMEOUT},
+    tally::{Messages, Tally},
 };
-use crate::{logging, output, progress::Progress, runtime::interruptible};
+use crate::{
+    continents::{self, FARTHEST, LEADING, SHARDS},
+    logging, output,
+    runtime::interruptible,
+};
 
-const NODES: u16 = 3;
-const ALICES: usize = 64;
-const DEVICES: u32 = 2;
-const KEYS_PER_DEVICE: usize = 100;
-/// Each fetch pops one key of each device.
-const FETCHES: usize = KEYS_PER_DEVICE;
-const POPS: usize = FETCHES * DEVICES as usize;
-/// Fetches that are over when the others begin and the leader is killed.
-const FIRST_FETCHES: usize = FETCHES / 4;
-/// Fetches that must be in flight when the leader is killed.
-const IN_FLIGHT_AT_KILL: usize = 16;
+const ALICES_PER_REGION: usize = 2;
+/// In each round, every Alice fetches the bundles of every Bob.
+const ROUNDS: usize = 3;
+/// Time between the starts of two fetches, so that their times show the distance and not a queue for the CPU.
+const PACE: Duration = Duration::from_millis(100);
 
-/// Run a demo: kill the leader under load, and check that no key is handed out twice.
+/// Run a demo: three regions, a cut and a killed leader, and no key is handed out twice.
 ///
-/// Starts three nodes on free ports and temporary disks. Two devices of Bob publish 100 one-time
-/// prekeys each; 64 Alices fetch bundles through all nodes at the same time and send first messages
-/// that Bob's devices open. In the middle of it the leader of Bob's shard is killed with SIGKILL
-/// and restarted. At the end every fetch is sent again, to another node, under its old idempotency
-/// key. Exits with 0 only if no key went to two fetches, every repeated fetch got its own keys
-/// again, both sides of every handshake agree and every message opened. Then servers show Alice false keys
-/// of Carol, which her client must refuse: they are not in the transparency log.
+/// Starts a node in each of the regions us, eu and asia, on free ports and temporary disks. Proxies
+/// delay all traffic between the regions as real distances do. A user in each shard publishes one-time
+/// prekeys, and clients in every region fetch all of them. Meanwhile asia is cut off and comes back,
+/// and the leader is killed with SIGKILL and restarted. Then every fetch is sent again from another
+/// region, under its old idempotency key, and each bundle is used for a first message. At last,
+/// servers show a client false keys, which are not in the transparency log.
+///
+/// Exits with 0 only if no key went to two fetches, asia served bundles while it was cut off, every
+/// repeated fetch got its own keys again, every message was decrypted and the false keys were refused.
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     /// Engine that keeps the state, fjall or sled.
@@ -66,158 +69,203 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
 }
 
 async fn play(arguments: &Arguments) -> Result<Tally> {
-    let started = Instant::now();
-    let builder = Cluster::builder().nodes(NODES).engine(arguments.engine);
+    let clock = Clock(Instant::now());
+    let builder = continents::builder()?.engine(arguments.engine).authenticated();
     // By default, the last keys of a pool are kept for later.
-    let builder = builder.authenticated().set("policy.per_target_capacity", 0);
-    let builder = builder.witnessed(None).set("tlog.publish_every_ms", 100);
-    let mut cluster = builder.start().await?;
-    output::line(format_args!(
-        "{NODES} nodes with {} serve in {}, after {} ms",
-        cluster.engine(),
-        cluster.dir().display(),
-        started.elapsed().as_millis()
-    ));
+    let builder = builder.set("policy.per_target_capacity", 0);
+    let mut cluster = builder.witnessed(None).set("tlog.publish_every_ms", 500).prepare()?;
+    let regions = cluster.network()?.regions().clone();
+    clock.say(format_args!("starting a node in each region; round trips: {regions}"));
+    cluster.start_all().await?;
+    let (people, ()) =
+        try_join!(People::new(&cluster, clock), continents::place_leaders(&cluster))?;
+    continents::settle(&cluster).await?;
+    let mut tally = Tally::new(regions.names(), people.keys());
 
-    let user: UserId = "bob".parse()?;
-    let bob = Arc::new(Bob::publish(&cluster, &user, DEVICES, KEYS_PER_DEVICE).await?);
-    output::line(format_args!(
-        "{DEVICES} devices of Bob published {KEYS_PER_DEVICE} one-time prekeys each"
+    let count = people.alices.len();
+    clock.say(format_args!(
+        "region {LEADING} leads all {SHARDS} shards; {count} clients fetch, each in its own region"
     ));
+    let mut fetches: Vec<_> = people.round(|_| true, PACE, Accept::Quorum).try_collect().await?;
+    tally.times("first contact", &fetches);
+    fetches.extend(cut_off(&cluster, &people, &mut tally).await?);
+    fetches.extend(kill_leader(&mut cluster, &people, &mut tally).await?);
 
-    let run = Arc::new(Run {
-        gate: Semaphore::new(FIRST_FETCHES),
-        sent: AtomicUsize::new(0),
-        answered: AtomicUsize::new(0),
-        delivered: AtomicUsize::new(0),
-        progress: Progress::new("messages decrypted", POPS),
-    });
-    let alices = start_alices(&cluster, &bob, &run)?;
-    let (killed, in_flight) = kill_leader(&mut cluster, &user, &run).await?;
-    let people = alices.join_all().await.into_iter().collect::<Result<Vec<_>>>()?;
-    run.progress.finish();
-
-    let (fetches, repeated) = fetch_again(&cluster, people, &user).await?;
-    output::line(format_args!(
-        "{} fetches sent again under their idempotency keys, each to another node",
-        repeated.sent
-    ));
-    let is_exhausted = is_exhausted(&cluster, &user).await?;
-    let are_false_keys_refused = liar::refuses_false_keys(&cluster).await?;
+    clock.say("sending first messages, repeating each fetch in another region, trying false keys");
+    let messages = people.write(&mut fetches);
+    let (messages, same, is_exhausted, are_false_keys_refused) = try_join!(
+        messages,
+        people.repeat(&cluster, &fetches),
+        people.is_exhausted(),
+        liar::refuses_false_keys(&cluster),
+    )?;
+    tally.keys(&fetches, same, is_exhausted);
+    tally.messages(messages);
+    tally.false_keys(are_false_keys_refused);
     cluster.finish().await?;
-    Ok(Tally::new(
-        POPS,
-        &fetches,
-        (killed, in_flight),
-        repeated,
-        (is_exhausted, are_false_keys_refused),
-    ))
+    Ok(tally)
 }
 
-struct Run {
-    /// Lets the first fetches through; the others wait for the killer, so that they are in flight
-    /// when the leader dies, however fast the machine is.
-    gate: Semaphore,
-    sent: AtomicUsize,
-    answered: AtomicUsize,
-    delivered: AtomicUsize,
-    progress: Progress,
+/// A round while one region is cut off. When it is back, its clients repeat their fetches, which then get keys.
+async fn cut_off(cluster: &Cluster, people: &People, tally: &mut Tally) -> Result<Vec<Fetch>> {
+    let (clock, network) = (people.clock, cluster.network()?);
+    clock.say(format_args!("cutting {FARTHEST} off, with its clients; the others go on fetching"));
+    network.cut_off(FARTHEST)?;
+    let outside = people.round(|region| region != FARTHEST, PACE, Accept::Quorum);
+    let mut fetches: Vec<_> = outside.try_collect().await?;
+    wait_for_trouble(cluster, FARTHEST).await?;
+    clock.say(format_args!("{FARTHEST} has noticed, and serves bundles without one-time prekeys"));
+    let inside = people.round(|region| region == FARTHEST, PACE, Accept::AnyAnswer);
+    let inside: Vec<_> = inside.try_collect().await?;
+    tally.cut_off(FARTHEST, &inside);
+
+    network.reconnect(FARTHEST);
+    let again = try_join_all(inside.iter().map(|fetch| fetch.repeat(&fetch.alice))).await?;
+    clock.say(format_args!("{FARTHEST} is back, and hands out one-time prekeys again"));
+    fetches.extend(inside);
+    tally.times(format!("{FARTHEST} cut off"), &fetches);
+    fetches.extend(again);
+    continents::settle(cluster).await?;
+    Ok(fetches)
 }
 
-impl Run {
-    fn in_flight(&self) -> usize {
-        let answered = self.answered.load(Ordering::SeqCst);
-        self.sent.load(Ordering::SeqCst).saturating_sub(answered)
-    }
+/// Waits until the node in `region` reports trouble with all shards. Before that, it lets each fetch wait for a leader.
+async fn wait_for_trouble(cluster: &Cluster, region: &str) -> Result<()> {
+    let regions = cluster.network()?.regions();
+    let node = cluster.nodes().into_iter().find(|node| regions.of(*node) == region);
+    let node = node.context("the region has no node")?;
+    wait::until(TIMEOUT, &format!("{region} to notice the cut"), async || {
+        let own = cluster.status(node).await?.nodes.into_iter().find(|it| it.id == node);
+        let troubles = own.and_then(|own| own.report).map(|it| it.troubles).unwrap_or_default();
+        let shards: usize = troubles.iter().map(|trouble| trouble.shards.len()).sum();
+        Ok(Seen::when(shards == usize::from(SHARDS), || format!("{troubles:?}")))
+    })
+    .await
 }
 
-type Alices = JoinSet<Result<(Alice, Vec<Fetch>)>>;
-
-/// Starts all Alices. Alice n makes the fetches n, n + 64, … and asks node n first.
-fn start_alices(cluster: &Cluster, bob: &Arc<Bob>, run: &Arc<Run>) -> Result<Alices> {
-    let mut alices = JoinSet::new();
-    for number in 0..ALICES {
-        let alice = Alice::new(number, cluster)?;
-        let (bob, run) = (Arc::clone(bob), Arc::clone(run));
-        alices.spawn(async move {
-            let mut fetches = Vec::new();
-            for _ in (number..FETCHES).step_by(ALICES) {
-                run.gate.acquire().await?.forget();
-                run.sent.fetch_add(1, Ordering::SeqCst);
-                let (mut fetch, bundles) = alice.fetch(bob.user(), None).await?;
-                run.answered.fetch_add(1, Ordering::SeqCst);
-                for bundle in bundles {
-                    alice.write(&bob, bundle, &mut fetch).await?;
-                    run.progress.advance(1);
-                }
-                run.delivered.fetch_add(1, Ordering::SeqCst);
-                fetches.push(fetch);
-            }
-            Ok((alice, fetches))
-        });
-    }
-    Ok(alices)
-}
-
-/// Kills the leader of Bob's shard while fetches are in flight, waits for another one and restarts the node.
-/// Returns the node and the number of those fetches.
-async fn kill_leader(cluster: &mut Cluster, user: &UserId, run: &Run) -> Result<(NodeId, usize)> {
+/// A round in which the leader is killed as soon as it has answered one fetch. Restarts it afterwards.
+async fn kill_leader(
+    cluster: &mut Cluster,
+    people: &People,
+    tally: &mut Tally,
+) -> Result<Vec<Fetch>> {
+    let (clock, user) = (people.clock, &people.bobs.first().context("there is no Bob")?.user);
     let node = cluster.leader_of(user).await?;
-    wait::until(TIMEOUT, "the first messages to be delivered", async || {
-        let delivered = run.delivered.load(Ordering::SeqCst);
-        Ok(Seen::when(delivered >= FIRST_FETCHES, || format!("{delivered} of {FIRST_FETCHES}")))
-    })
-    .await?;
-    // Paused for a moment: a fast node might answer all before it is killed.
-    cluster.pause(node)?;
-    run.gate.add_permits(FETCHES);
-    // Sleeping would miss the moment.
-    while run.in_flight() < IN_FLIGHT_AT_KILL {
-        ensure!(run.answered.load(Ordering::SeqCst) < FETCHES, "all was over before the kill");
-        tokio::task::yield_now().await;
-    }
-    let killed = Instant::now();
+    let regions = cluster.network()?.regions().clone();
+    // All fetches start at once, and only this task drives them. So the others are in flight at the kill.
+    let mut round = people.round(|_| true, Duration::ZERO, Accept::Quorum);
+    let first = round.next().await.context("the round has no fetch")??;
     cluster.kill(node)?;
-    let in_flight = run.in_flight();
-    run.progress.say(format_args!(
-        "node {node}, the leader of Bob's shard, killed with {in_flight} fetches in flight"
+    let (region, in_flight) = (regions.of(node), round.len());
+    clock.say(format_args!("killed the leader in {region}, with {in_flight} fetches in flight"));
+    let mut fetches: Vec<_> = round.try_collect().await?;
+    tally.times("leader killed", &fetches);
+    fetches.push(first);
+    let leader = regions.of(cluster.leader_of(user).await?);
+    clock.say(format_args!(
+        "{leader} leads now, and all fetches have keys; restarting the node in {region}"
     ));
-    let leader = wait::until(TIMEOUT, "another leader", async || {
-        let leader = cluster.leader_of(user).await?;
-        Ok(if leader == node { Seen::not_yet("the killed one") } else { Seen::Done(leader) })
-    })
-    .await?;
-    run.progress
-        .say(format_args!("node {leader} leads, {} ms later", killed.elapsed().as_millis()));
     cluster.restart(node).await?;
-    run.progress.say(format_args!("node {node} is back"));
-    Ok((node, in_flight))
+    Ok(fetches)
 }
 
-/// Every Alice sends her fetches again, to another node first.
-async fn fetch_again(
-    cluster: &Cluster,
-    people: Vec<(Alice, Vec<Fetch>)>,
-    user: &UserId,
-) -> Result<(Vec<Fetch>, Repeated)> {
-    let mut repeated = Repeated::default();
-    let mut all = Vec::new();
-    for (alice, fetches) in people {
-        let alice = alice.through_another_node(cluster)?;
-        for first in &fetches {
-            let (again, _) = alice.fetch(user, Some(first.request.clone())).await?;
-            repeated.sent += 1;
-            repeated.same += usize::from(again.repeated && again.keys == first.keys);
-        }
-        all.extend(fetches);
+/// When the demo began.
+#[derive(Clone, Copy)]
+struct Clock(Instant);
+
+impl Clock {
+    fn say(self, text: impl Display) {
+        output::line(format_args!("{:4.1} s  {text}", self.0.elapsed().as_secs_f64()));
     }
-    Ok((all, repeated))
 }
 
-/// Whether one more fetch finds both pools empty.
-async fn is_exhausted(cluster: &Cluster, user: &UserId) -> Result<bool> {
-    let late = Alice::new(ALICES, cluster)?;
-    let (fetch, _) = late.fetch(user, None).await?;
-    Ok(fetch.without.len() == DEVICES as usize
-        && fetch.without.iter().all(|status| *status == OneTimePreKeyStatus::Exhausted))
+struct People {
+    clock: Clock,
+    /// They take the regions in turn.
+    alices: Vec<Arc<Alice>>,
+    /// One in each shard.
+    bobs: Vec<Arc<Bob>>,
+}
+
+impl People {
+    /// The Bobs publish exactly as many keys as the Alices will fetch.
+    async fn new(cluster: &Cluster, clock: Clock) -> Result<Self> {
+        let regions: Vec<_> = cluster.network()?.regions().names().collect();
+        let homes = regions.iter().cycle().take(ALICES_PER_REGION * regions.len());
+        let alices = homes.enumerate().map(|(number, home)| Alice::new(cluster, number, home));
+        let alices = alices.map(|alice| alice.map(Arc::new)).collect::<Result<Vec<_>>>()?;
+        let keys = ROUNDS * alices.len();
+        clock.say(format_args!(
+            "{SHARDS} users with {DEVICES} devices each publish {keys} one-time prekeys per device"
+        ));
+        let bobs = (0..SHARDS).map(|shard| Bob::publish(cluster, shard, keys));
+        let (bobs, ()) = try_join!(try_join_all(bobs), liar::publish_carol(cluster))?;
+        Ok(Self { clock, alices, bobs: bobs.into_iter().map(Arc::new).collect() })
+    }
+
+    /// The number of one-time prekeys that were published.
+    fn keys(&self) -> usize {
+        ROUNDS * self.alices.len() * self.bobs.len() * DEVICES as usize
+    }
+
+    /// Every Alice whose region `takes_part` fetches the bundles of every Bob.
+    fn round(
+        &self,
+        takes_part: fn(&str) -> bool,
+        pace: Duration,
+        accept: Accept,
+    ) -> FuturesUnordered<impl Future<Output = Result<Fetch>> + use<>> {
+        let now = Instant::now();
+        let alices = self.alices.iter().filter(|alice| takes_part(&alice.region));
+        let pairs = self.bobs.iter().flat_map(|bob| alices.clone().map(move |alice| (alice, bob)));
+        let fetches = pairs.zip(0..).map(|((alice, bob), number)| {
+            let (alice, bob) = (Arc::clone(alice), Arc::clone(bob));
+            async move {
+                if !pace.is_zero() {
+                    sleep_until(now + pace * number).await;
+                }
+                alice.fetch(&bob, None, accept).await
+            }
+        });
+        fetches.collect()
+    }
+
+    /// Sends a first message with each bundle, which the Bobs open.
+    fn write(&self, fetches: &mut [Fetch]) -> impl Future<Output = Result<Messages>> + use<> {
+        let letters: Vec<_> = fetches
+            .iter_mut()
+            .map(|it| (Arc::clone(&it.alice), Arc::clone(&it.bob), std::mem::take(&mut it.bundles)))
+            .collect();
+        let writing = spawn_blocking(move || {
+            let mut messages = Messages::default();
+            for (alice, bob, bundles) in letters {
+                bundles.into_iter().for_each(|bundle| messages.count(alice.write(&bob, bundle)));
+            }
+            messages
+        });
+        async { Ok(writing.await?) }
+    }
+
+    /// Repeats each fetch that has keys, now in the next region. Counts those that get the same keys.
+    async fn repeat(&self, cluster: &Cluster, fetches: &[Fetch]) -> Result<usize> {
+        let next = self.alices.iter().cycle().skip(1);
+        let same = self.alices.iter().zip(next).map(async |(alice, next)| {
+            let moved = Arc::new(Alice::new(cluster, alice.number, &next.region)?);
+            let own = fetches.iter().filter(|it| it.alice.number == alice.number);
+            let same = own.filter(|first| !first.keys.is_empty()).map(async |first| {
+                let again = first.repeat(&moved).await?;
+                anyhow::Ok(usize::from(again.is_repeated && again.keys == first.keys))
+            });
+            anyhow::Ok(try_join_all(same).await?.into_iter().sum::<usize>())
+        });
+        Ok(try_join_all(same).await?.into_iter().sum())
+    }
+
+    /// Whether one more fetch finds every pool empty.
+    async fn is_exhausted(&self) -> Result<bool> {
+        let alice = self.alices.first().context("there is no Alice")?;
+        let fetches = self.bobs.iter().map(|bob| alice.fetch(bob, None, Accept::Quorum));
+        let fetches = try_join_all(fetches).await?;
+        Ok(fetches.iter().all(|fetch| fetch.all_are(OneTimePreKeyStatus::Exhausted)))
+    }
 }

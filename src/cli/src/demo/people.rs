@@ -5,178 +5,166 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_client::{
-    Client, DeviceBundle, FetchOptions, NewDevice, Received, Session, SqliteKeyStore, StoreKey,
+    AccountKeyPair, Client, DeviceBundle, FetchError, FetchOptions, NewDevice, Received, Session,
+    SqliteKeyStore,
     http::{Config, HttpTransport},
 };
-use oncekey_local::Cluster;
-use oncekey_types::{DeviceId, IdempotencyKey, OneTimePreKeyId, UserId};
+use oncekey_local::{
+    Cluster,
+    wait::{self, Seen},
+};
+use oncekey_types::{DeviceId, IdempotencyKey, OneTimePreKeyId, ShardId, UserId};
 
+use crate::continents::LEADING;
+
+/// Devices of each Bob.
+pub(super) const DEVICES: u32 = 2;
+/// Time for anything that the demo waits for.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 /// Bound to every handshake by both sides.
 const APP_AD: &[u8] = b"oncekey demo";
-/// Time for anything that the demo waits for.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
-/// Pause before a fetch that was answered without a quorum is sent again.
-const PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) struct Bob {
-    user: UserId,
-    devices: Vec<(DeviceId, Arc<Client<HttpTransport>>)>,
+    pub(super) user: UserId,
+    devices: Vec<Client<HttpTransport>>,
 }
 
 impl Bob {
-    /// Makes and publishes `devices` devices with `keys` one-time prekeys each.
-    pub(super) async fn publish(
-        cluster: &Cluster,
-        user: &UserId,
-        devices: u32,
-        keys: usize,
-    ) -> Result<Self> {
-        let mut bob = Self { user: user.clone(), devices: Vec::new() };
-        for device in 1..=devices {
-            let name = format!("{user}-{device}");
-            let lock = StoreKey::generate().into();
-            let store = SqliteKeyStore::open(cluster.dir().join(&name), &lock)?;
-            let nodes = nodes(cluster, 0, &name, user.as_str())?;
-            let client = Client::create(store, nodes, NewDevice::new(user.clone(), device))?;
-            client.publish(keys).await.with_context(|| format!("{name} cannot publish"))?;
-            bob.devices.push((DeviceId(device), Arc::new(client)));
+    /// A user in `shard`, whose devices have published `keys` one-time prekeys each.
+    pub(super) async fn publish(cluster: &Cluster, shard: u16, keys: usize) -> Result<Self> {
+        let mut users = (1..).filter_map(|number: u32| format!("bob-{number}").parse().ok());
+        let user = users.find(|user| cluster.shard_of(user).is_ok_and(|it| it == ShardId(shard)));
+        let user: UserId = user.context("no name belongs to the shard")?;
+        let (account, mut devices) = (rand::random(), Vec::new());
+        // Each device adds itself to the device list of the one before.
+        for device in 1..=DEVICES {
+            let nodes = nodes(cluster, cluster.endpoints_from(LEADING)?, user.as_str())?;
+            let new = NewDevice::new(user.clone(), device);
+            let new = new.with_account(AccountKeyPair::from_seed(&account));
+            devices.push(publish(nodes, new, keys).await?);
         }
-        Ok(bob)
+        Ok(Self { user, devices })
     }
+}
 
-    pub(super) fn user(&self) -> &UserId {
-        &self.user
-    }
-
-    /// Opens a first message on `device`; what came out, and the session.
-    async fn open(&self, device: DeviceId, message: Vec<u8>) -> Result<(Vec<u8>, Session)> {
-        let client = self.devices.iter().find(|(id, _)| *id == device);
-        let client = Arc::clone(&client.context("Bob has no such device")?.1);
-        // The key store writes to disk.
-        let received =
-            tokio::task::spawn_blocking(move || client.receive_offline(&message, APP_AD)).await??;
-        match received {
-            Received::New { payload, session } => Ok((payload.as_bytes().to_vec(), session)),
-            Received::Duplicate { .. } => anyhow::bail!("a message came twice"),
+/// A new device that has published `keys` one-time prekeys.
+pub(super) async fn publish(
+    nodes: HttpTransport,
+    new: NewDevice,
+    keys: usize,
+) -> Result<Client<HttpTransport>> {
+    let client = Client::create(SqliteKeyStore::in_memory()?, nodes, new)?;
+    wait::until(TIMEOUT, "a device to publish its keys", async || {
+        match client.publish(keys).await {
+            Err(error) if error.is_retryable() => Ok(Seen::not_yet(error.to_string())),
+            published => Ok(Seen::Done(published?)),
         }
-    }
+    })
+    .await?;
+    Ok(client)
 }
 
 pub(super) struct Alice {
-    number: usize,
+    pub(super) number: usize,
+    pub(super) region: String,
     client: Client<HttpTransport>,
 }
 
-/// A one-time prekey of Bob.
-pub(super) type Key = (DeviceId, OneTimePreKeyId);
+/// Which answer ends a fetch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Accept {
+    Quorum,
+    AnyAnswer,
+}
+
+/// A one-time prekey.
+pub(super) type Key = (UserId, DeviceId, OneTimePreKeyId);
 
 pub(super) struct Fetch {
-    pub(super) request: IdempotencyKey,
-    pub(super) attempts: usize,
-    pub(super) answered: Instant,
+    pub(super) alice: Arc<Alice>,
+    pub(super) bob: Arc<Bob>,
+    request: IdempotencyKey,
+    pub(super) took: Duration,
     pub(super) keys: Vec<Key>,
     /// Whether the server said that it gave this answer before.
-    pub(super) repeated: bool,
-    /// Reasons of the devices without a key.
-    pub(super) without: Vec<OneTimePreKeyStatus>,
-    /// Handshakes whose two sides hold the same keys.
-    pub(super) agreed: usize,
-    /// Messages that Bob read as Alice wrote them.
-    pub(super) opened: usize,
-    pub(super) failures: Vec<String>,
+    pub(super) is_repeated: bool,
+    pub(super) bundles: Vec<DeviceBundle>,
+}
+
+impl Fetch {
+    /// Sends the same request through the nodes of `alice`, until a quorum answers.
+    pub(super) async fn repeat(&self, alice: &Arc<Alice>) -> Result<Self> {
+        alice.fetch(&self.bob, Some(self.request.clone()), Accept::Quorum).await
+    }
+
+    /// Whether every device has a valid bundle with this `status`.
+    pub(super) fn all_are(&self, status: OneTimePreKeyStatus) -> bool {
+        let fits = |it: &&DeviceBundle| it.bundle.is_ok() && it.one_time_prekey_status == status;
+        self.bundles.iter().filter(fits).count() == DEVICES as usize
+    }
 }
 
 impl Alice {
-    /// Alice `number`, who asks the node of that number first.
-    pub(super) fn new(number: usize, cluster: &Cluster) -> Result<Self> {
+    pub(super) fn new(cluster: &Cluster, number: usize, region: &str) -> Result<Self> {
         let name = format!("alice-{number}");
-        let nodes = nodes(cluster, number, &name, &name)?;
+        let nodes = nodes(cluster, cluster.endpoints_from(region)?, &name)?;
         let new = NewDevice::new(name.parse()?, 1);
         let client = Client::create(SqliteKeyStore::in_memory()?, nodes, new)?;
-        Ok(Self { number, client })
+        Ok(Self { number, region: region.to_owned(), client })
     }
 
-    /// The same Alice, who asks the next node first.
-    pub(super) fn through_another_node(self, cluster: &Cluster) -> Result<Self> {
-        let name = format!("alice-{}", self.number);
-        let nodes = nodes(cluster, self.number + 1, &name, &name)?;
-        Ok(Self { client: self.client.with_transport(nodes), ..self })
-    }
-
-    /// Fetches the bundles of `user`, again and again under one idempotency key until a quorum has
-    /// answered.
+    /// Fetches the bundles of `bob`, again and again under one idempotency key until it can `accept` the answer.
     pub(super) async fn fetch(
-        &self,
-        user: &UserId,
+        self: &Arc<Self>,
+        bob: &Arc<Bob>,
         request: Option<IdempotencyKey>,
-    ) -> Result<(Fetch, Vec<DeviceBundle>)> {
+        accept: Accept,
+    ) -> Result<Fetch> {
         let mut options = FetchOptions { request, ..FetchOptions::default() };
         let began = Instant::now();
-        let mut attempts = 0;
-        let fetched = loop {
-            let in_time = began.elapsed() < TIMEOUT;
-            match self.client.fetch(user, &options).await {
-                Ok(fetched) if fetched.as_of.is_some() && in_time => {
-                    attempts += fetched.attempts.len();
-                    options.request = Some(fetched.request);
+        let what = format!("a fetch in {}", self.region);
+        let fetched = wait::until(TIMEOUT, &what, async || {
+            let (request, seen) = match self.client.fetch(&bob.user, &options).await {
+                Ok(fetched) if fetched.as_of.is_some() && accept == Accept::Quorum => {
+                    (fetched.request, "an answer without a quorum".to_owned())
                 }
-                Ok(fetched) => break fetched,
-                Err(oncekey_client::FetchError::Call { request, error })
-                    if error.is_retryable() && in_time =>
-                {
-                    attempts += error.attempts().len();
-                    options.request = Some(request);
-                }
-                Err(error) => return Err(error).context("a fetch failed"),
-            }
-            tokio::time::sleep(PAUSE).await;
-        };
-        attempts += fetched.attempts.len();
-        let bundles = &fetched.bundles;
-        let fetch = Fetch {
+                Err(
+                    ref error @ (FetchError::Call { ref request, .. }
+                    | FetchError::DeviceList { ref request, .. }),
+                ) if error.is_retryable() => (request.clone(), error.to_string()),
+                fetched => return Ok(Seen::Done(fetched?)),
+            };
+            options.request = Some(request);
+            Ok(Seen::NotYet(seen))
+        })
+        .await?;
+        let key = |it: &DeviceBundle| Some((bob.user.clone(), it.device, it.one_time_prekey?));
+        Ok(Fetch {
+            alice: Arc::clone(self),
+            bob: Arc::clone(bob),
             request: fetched.request,
-            attempts,
-            answered: Instant::now(),
-            keys: bundles.iter().filter_map(|at| Some((at.device, at.one_time_prekey?))).collect(),
-            repeated: fetched.repeated,
-            without: bundles
-                .iter()
-                .filter(|bundle| bundle.one_time_prekey.is_none())
-                .map(|bundle| bundle.one_time_prekey_status)
-                .collect(),
-            agreed: 0,
-            opened: 0,
-            failures: Vec::new(),
-        };
-        Ok((fetch, fetched.bundles))
+            took: began.elapsed(),
+            keys: fetched.bundles.iter().filter_map(key).collect(),
+            is_repeated: fetched.repeated,
+            bundles: fetched.bundles,
+        })
     }
 
-    /// Sends a message to one of Bob's devices, which opens it.
-    pub(super) async fn write(
-        &self,
-        bob: &Bob,
-        bundle: DeviceBundle,
-        fetch: &mut Fetch,
-    ) -> Result<()> {
-        let device = bundle.device;
-        let text = format!("Hello Bob, this is Alice {} for your device {device}.", self.number);
-        let sent = match bundle.bundle {
-            Ok(verified) => self.client.initiate(verified, text.as_bytes(), APP_AD)?,
-            Err(refused) => {
-                fetch.failures.push(refused.to_string());
-                return Ok(());
-            }
+    /// Sends a message to one of Bob's devices. Fails unless that reads it and holds the same session keys.
+    pub(super) fn write(&self, bob: &Bob, bundle: DeviceBundle) -> Result<()> {
+        let device = bob.devices.iter().find(|it| it.address().device() == bundle.device);
+        let device = device.context("Bob has no such device")?;
+        let text = format!("Hello Bob, this is Alice {} in {}.", self.number, self.region);
+        let sent = self.client.initiate(bundle.bundle?, text.as_bytes(), APP_AD)?;
+        let Received::New { payload, session } = device.receive_offline(&sent.message, APP_AD)?
+        else {
+            bail!("a message came twice");
         };
-        match bob.open(device, sent.message).await {
-            Ok((read, session)) => {
-                fetch.agreed += usize::from(agree(&sent.session, &session));
-                fetch.opened += usize::from(read == text.as_bytes());
-            }
-            Err(error) => fetch.failures.push(format!("{error:#}")),
-        }
+        ensure!(agree(&sent.session, &session), "the two sides of a handshake have different keys");
+        ensure!(payload.as_bytes() == text.as_bytes(), "Bob read another text than Alice wrote");
         Ok(())
     }
 }
@@ -189,18 +177,13 @@ fn agree(alice: &Session, bob: &Session) -> bool {
         && alice.transcript() == bob.transcript()
 }
 
-/// The cluster as `user` sees it, with node number `first` asked first.
+/// The nodes at `endpoints`, as `user` sees them.
 pub(super) fn nodes(
     cluster: &Cluster,
-    first: usize,
-    caller: &str,
+    endpoints: Vec<String>,
     user: &str,
 ) -> Result<HttpTransport> {
-    let endpoints = cluster.endpoints();
-    let (behind, ahead) = endpoints.split_at(first % endpoints.len().max(1));
-    let order = ahead.iter().chain(behind).map(|endpoint| endpoint.parse());
-    let mut config = Config::new(order.collect::<Result<_, _>>()?, caller.parse()?)?;
-    // Every node is to be asked, not the leader only.
-    config.leader_first = false;
+    let endpoints = endpoints.into_iter().map(|endpoint| endpoint.parse());
+    let config = Config::new(endpoints.collect::<Result<_, _>>()?, user.parse()?)?;
     Ok(HttpTransport::new(cluster.as_user(config, user)))
 }
