@@ -25,15 +25,22 @@ use super::population::POOL_KEYS;
 /// `--local`. `Oncekey / server` is the throughput of Oncekey divided by that of the row's server (see `--noop`).
 /// The counts below the table include the warm-ups.
 #[derive(Debug, Args)]
-#[command(after_help = "\
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    after_help = "\
 Examples:
   oncekey bench --local --noop --json bench.json
   oncekey bench --local --kill-leader 10 --clients 64
   oncekey bench --local --stored 100000,10000000 --clients 64
   oncekey bench --local --stored 8000000 --pool 8 --clients 16
   oncekey bench --endpoints https://10.0.0.1:8080,https://10.0.0.2:8080 --ca ca.pem \\
-    --token-key issuer/issuer.jwk")]
+    --token-key issuer/issuer.jwk"
+)]
 pub(crate) struct Arguments {
+    #[cfg(feature = "designs")]
+    #[command(subcommand)]
+    pub(super) designs: Option<super::designs::Command>,
     /// The nodes, by the URLs that serve clients; the clients are spread over all of them. Nodes on other
     /// machines must list the address of this one in http.exempt_addresses.
     #[arg(

@@ -8,6 +8,8 @@
 mod args;
 mod client;
 mod connection;
+#[cfg(feature = "designs")]
+mod designs;
 mod failover;
 mod load;
 mod population;
@@ -69,6 +71,10 @@ const NO_OP_USERS: u64 = 100_000;
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     logging::start("error", LogFormat::Text)?;
+    #[cfg(feature = "designs")]
+    if let Some(designs::Command::Designs(arguments)) = &arguments.designs {
+        return runtime::new()?.block_on(runtime::interruptible(designs::run(arguments)));
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(arguments.threads.into())
         .enable_all()

@@ -1,0 +1,152 @@
+//! The results as a chart in SVG. It has a background of its own, so that it can be read on light and dark pages.
+
+use std::fmt::{self, Write as _};
+
+use super::{Design, Load, Measured, Situation, contacts::Outcome, tables};
+
+const WIDTH: f64 = 900.0;
+const MARGIN: f64 = 20.0;
+/// Where the first design begins, and the height of each.
+const TOP: f64 = 112.0;
+const ROW: f64 = 76.0;
+/// Where the bars of the times begin, and the length of the longest.
+const TIMES_X: f64 = 232.0;
+const TIMES_WIDTH: f64 = 110.0;
+/// Where the bar of the first situation begins, the length of each, and the distance to the next.
+const SITUATIONS_X: f64 = 430.0;
+const SITUATION_WIDTH: f64 = 138.0;
+const SITUATION_STEP: f64 = 156.0;
+
+const INK: &str = "#1f2328";
+const FAINT: &str = "#59636e";
+const LINE: &str = "#d1d9e0";
+const TIME: &str = "#4c8fd6";
+const BOLD: &str = r#"font-size="14" font-weight="600""#;
+
+/// What can become of a first contact: the words in the legend and below a bar, the colour and the count.
+type Part = (&'static str, &'static str, &'static str, fn(&Outcome) -> usize);
+
+const PARTS: [Part; 5] = [
+    ("delivered", "", "#a9dbbb", |it| it.with_key),
+    ("delivered without one-time prekey", "no one-time prekey", "#f2c744", |it| it.without_key),
+    ("key twice, sent again", "sent again", "#9a6fd8", |it| it.sent_again),
+    ("key twice, message lost", "messages lost", "#cf222e", |it| it.lost),
+    ("no bundle, not sent", "not sent", "#424a53", |it| it.no_bundle),
+];
+
+pub(super) fn svg(load: &Load, all: &[Measured]) -> Result<String, fmt::Error> {
+    let bottom = TOP + ROW * number(all.len());
+    let height = bottom + 44.0;
+    let mut svg = Svg(String::new());
+    writeln!(
+        svg.0,
+        r##"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}" font-family="Helvetica, Arial, sans-serif" font-size="12">
+<rect x="0.5" y="0.5" width="{}" height="{}" rx="8" fill="#fff" stroke="{LINE}"/>"##,
+        WIDTH - 1.0,
+        height - 1.0,
+    )?;
+    svg.head(load)?;
+    let healthy = all.iter().filter_map(|measured| measured.outcomes.first());
+    let longest = healthy.flat_map(|it| load.regions.names().map(|region| ms(it, region, 99)));
+    let scale = TIMES_WIDTH / longest.fold(1.0, f64::max);
+    for (row, Measured { design, outcomes }) in all.iter().enumerate() {
+        let y = TOP + ROW * number(row);
+        svg.rect((MARGIN, y), (WIDTH - 2.0 * MARGIN, 1.0), LINE)?;
+        svg.text((MARGIN, y + 34.0), INK, BOLD, design.name())?;
+        svg.text((MARGIN, y + 51.0), FAINT, "", servers(*design))?;
+        for (column, outcome) in outcomes.iter().enumerate() {
+            if column == 0 {
+                svg.times(y + 14.0, load, outcome, scale)?;
+            }
+            svg.parts((SITUATIONS_X + SITUATION_STEP * number(column), y + 14.0), load, outcome)?;
+        }
+    }
+    svg.rect((MARGIN, bottom), (WIDTH - 2.0 * MARGIN, 1.0), LINE)?;
+    let mut x = MARGIN;
+    for (name, _, colour, _) in PARTS {
+        svg.rect((x, bottom + 16.0), (12.0, 12.0), colour)?;
+        svg.text((x + 17.0, bottom + 26.0), INK, "", name)?;
+        x += 38.0 + 6.1 * number(name.len());
+    }
+    Ok(svg.0 + "</svg>\n")
+}
+
+fn servers(design: Design) -> &'static str {
+    match design {
+        Design::SingleRegion => "Oncekey in one region",
+        Design::Eventual => "a replica in each region",
+        Design::Detection => "the same, and send again",
+        Design::Raft => "Oncekey in three regions",
+    }
+}
+
+fn ms(outcome: &Outcome, region: &str, percent: usize) -> f64 {
+    outcome.percentile(region, percent).unwrap_or_default().as_secs_f64() * 1000.0
+}
+
+fn number(count: usize) -> f64 {
+    u32::try_from(count).unwrap_or(u32::MAX).into()
+}
+
+type Pair = (f64, f64);
+
+struct Svg(String);
+
+impl Svg {
+    fn head(&mut self, load: &Load) -> fmt::Result {
+        let title = "What it costs to hand out each one-time prekey at most once";
+        self.text((MARGIN, 32.0), INK, r#"font-size="17" font-weight="600""#, title)?;
+        let measured = format!("Measured on one machine, with round trips of {}", load.regions);
+        self.text((MARGIN, 51.0), FAINT, "", &measured)?;
+        self.text((TIMES_X - 30.0, TOP - 28.0), INK, BOLD, "Time of a first contact")?;
+        self.text((TIMES_X - 30.0, TOP - 10.0), FAINT, "", "p50 / p99 in ms, while all is well")?;
+        let fate = format!("What becomes of {} first messages when …", load.contacts());
+        self.text((SITUATIONS_X, TOP - 28.0), INK, BOLD, &fate)?;
+        for (column, situation) in Situation::ALL.into_iter().enumerate() {
+            let x = SITUATIONS_X + SITUATION_STEP * number(column);
+            self.text((x, TOP - 10.0), INK, "", &situation.name())?;
+        }
+        Ok(())
+    }
+
+    /// For each region, a bar up to p50 and a line up to p99.
+    fn times(&mut self, top: f64, load: &Load, outcome: &Outcome, scale: f64) -> fmt::Result {
+        for (line, region) in load.regions.names().enumerate() {
+            let y = top + 18.0 * number(line);
+            let [p50, p99] = [50, 99].map(|it| (ms(outcome, region, it) * scale).max(1.0));
+            self.text((TIMES_X - 30.0, y + 10.0), FAINT, "", region)?;
+            self.rect((TIMES_X, y), (p50, 12.0), TIME)?;
+            self.rect((TIMES_X, y + 5.0), (p99, 2.0), TIME)?;
+            self.text((TIMES_X + p99 + 6.0, y + 10.0), INK, "", &tables::times(outcome, region))?;
+        }
+        Ok(())
+    }
+
+    /// A bar of all first contacts, and below it the counts of those that did not go well.
+    fn parts(&mut self, (left, y): Pair, load: &Load, outcome: &Outcome) -> fmt::Result {
+        let (mut x, mut below) = (left, y + 33.0);
+        for (_, words, colour, count) in PARTS.into_iter().filter(|part| part.3(outcome) > 0) {
+            let width = SITUATION_WIDTH * number(count(outcome)) / number(load.contacts());
+            // A single contact must be visible.
+            self.rect((x, y), (width.max(1.5), 18.0), colour)?;
+            x += width;
+            if !words.is_empty() {
+                self.text((left, below), INK, "", &format!("{words}: {}", count(outcome)))?;
+                below += 14.0;
+            }
+        }
+        if outcome.with_key == load.contacts() {
+            self.text((left, below), FAINT, "", "all delivered")?;
+        }
+        Ok(())
+    }
+
+    fn rect(&mut self, (x, y): Pair, (width, height): Pair, colour: &str) -> fmt::Result {
+        let size = format!(r#"width="{width:.1}" height="{height}""#);
+        writeln!(self.0, r#"<rect x="{x:.1}" y="{y}" {size} fill="{colour}"/>"#)
+    }
+
+    fn text(&mut self, (x, y): Pair, colour: &str, style: &str, text: &str) -> fmt::Result {
+        writeln!(self.0, r#"<text x="{x:.1}" y="{y}" fill="{colour}" {style}>{text}</text>"#)
+    }
+}
