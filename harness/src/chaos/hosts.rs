@@ -82,7 +82,7 @@ impl Hosts {
             Some(clocks) => clocks.environment(host)?,
             None => Vec::new(),
         };
-        environment.push(("ONCEKEY_NODE_REGION".into(), region(host).into()));
+        environment.push(("ONCEKEY_NODE_REGION".into(), region(host)));
         Ok(Host {
             address: network::address(host),
             enter: network::enter(host),

@@ -58,6 +58,8 @@ pub struct Config {
     caller: HeaderValue,
     tokens: Option<Arc<dyn TokenSource>>,
     operator: Option<OperatorPublic>,
+    /// Longest time for one request to one node. A node that has just been cut off answers from its own replica only
+    /// after up to three and a half seconds, so with less the client turns to nodes that it cannot reach.
     pub attempt_timeout: Duration,
     /// Longest time for a call, all attempts and pauses together.
     pub deadline: Duration,
@@ -94,7 +96,7 @@ impl Config {
             caller,
             tokens: None,
             operator: None,
-            attempt_timeout: Duration::from_secs(3),
+            attempt_timeout: Duration::from_secs(4),
             deadline: Duration::from_secs(20),
             backoff: Backoff::default(),
             leader_first: true,
