@@ -109,13 +109,17 @@ pub(crate) fn check(
 /// That is so if a fresh proof shows that the log has exactly this list, because the list alone decides which bundles
 /// are the user's. It must also be the first thing that this device learns of the user, or what it has pinned, so that
 /// one node raises no question. A receiver cannot use this: the log does not say which devices are still registered.
+///
+/// A compromised node could get such a proof for false keys, but only by putting them into the log for all to see. An
+/// application that sets `require_tlog` does not accept that risk, and waits for the second node.
 pub(crate) fn is_proven(known: &Known, shown: &Shown, rules: &Rules) -> bool {
     let is_no_change = match &known.list {
         Some(pinned) => shown.list.as_ref() == Some(pinned),
         None => shown.list.is_some() && known.identities.is_empty(),
     };
     let is_logged = shown.is_fresh && shown.agreement() == Some(Agreement::Same);
-    if !(is_no_change && is_logged && shown.is_current && rules.own.is_none()) {
+    if !(is_no_change && is_logged && shown.is_current) || rules.own.is_some() || rules.require_tlog
+    {
         return false;
     }
     let said = Said { shown: Ok(shown.clone()), is_agreed: false };

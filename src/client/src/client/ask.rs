@@ -51,7 +51,8 @@ impl<T: Transport> Client<T> {
         self.ask_two_unless(call, view, rank, is_same, |_| false).await
     }
 
-    /// The same, but it does not wait for a second node if the first answer `is_proven`.
+    /// The same, but it does not wait for a second node if the first answer `is_proven`. One that has answered
+    /// already is heard all the same.
     pub(super) async fn ask_two_unless<R, V, K: Ord>(
         &self,
         call: &Call,
@@ -91,7 +92,7 @@ impl<T: Transport> Client<T> {
             if values.iter().any(|other| is_same(other, &value)) {
                 return Ok(CheckedAnswer { value, is_confirmed: true });
             }
-            if values.is_empty() && is_proven(&value) {
+            if values.is_empty() && !beside.is_terminated() && is_proven(&value) {
                 return Ok(CheckedAnswer { value, is_confirmed: false });
             }
             values.push(value);

@@ -5,8 +5,8 @@
 //!
 //! A node that refused a connection or let a request time out is *silent* until it replies again. Each call probes the
 //! silent nodes, and a call that has an answer already asks one of them only if its probe succeeds within
-//! [`PROBE_WAIT`]. So a region that is cut off does not wait for timeouts again and again, and yet the first call after
-//! the repair gets its second opinion. None of this decides what is believed: a node that is left out confirms nothing.
+//! [`PROBE_WAIT`]. So a region that is cut off does not wait for timeouts again and again, and gets its second opinions
+//! again within seconds of the repair. None of this decides what is believed: a node that is left out confirms nothing.
 
 use std::{
     collections::BTreeMap,

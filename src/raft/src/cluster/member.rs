@@ -88,7 +88,7 @@ impl Protocols {
 
 impl Default for Protocols {
     fn default() -> Self {
-        Self { newest: 3, oldest: 3 }
+        Self { newest: 4, oldest: 4 }
     }
 }
 

@@ -121,13 +121,22 @@ impl<R> Receiver<R> {
         while let Ok(next) = self.arriving.try_recv() {
             self.sort_in(next);
         }
+        // Its client has given up, and will send it again. On a slow link, such copies would crowd out all others.
+        while self.uploads.front().is_some_and(|it| it.reply.is_closed())
+            && let Some(Waiting { commands, .. }) = self.uploads.pop_front()
+        {
+            self.release(commands.count(), commands.bytes());
+        }
         let (count, bytes) = (gathered.commands.count(), gathered.commands.bytes());
         while gathered.upload_bytes < room.min(1) && gathered.take(&mut self.uploads) {}
         while gathered.take(&mut self.small) {}
         while gathered.upload_bytes < room && gathered.take(&mut self.uploads) {}
+        self.release(gathered.commands.count() - count, gathered.commands.bytes() - bytes);
+    }
+
+    fn release(&self, commands: usize, bytes: usize) {
         let mut queued = self.queued.lock();
-        queued.commands -= gathered.commands.count() - count;
-        queued.bytes -= gathered.commands.bytes() - bytes;
+        *queued = Queued { commands: queued.commands - commands, bytes: queued.bytes - bytes };
     }
 
     /// Gathers until there are `expected` commands, one has to stay behind, or the `end` comes.
@@ -176,18 +185,18 @@ mod tests {
     use super::*;
 
     /// Queues a registration with so many `keys`.
-    fn push(queue: &Sender<()>, keys: u32) -> bool {
+    fn push(queue: &Sender<()>, keys: u32) -> Option<oneshot::Receiver<()>> {
         let register = Register::sample(UserId::new("bob").unwrap(), DeviceId(1), 1..=keys);
         let commands = Commands::new(vec![Command::Register(register.into())]).unwrap();
-        queue.push(commands, Vec::new()).is_some()
+        queue.push(commands, Vec::new())
     }
 
     #[test]
     fn uploads_keep_small_commands_neither_out_of_the_queue_nor_out_of_an_entry() {
         let (sender, mut receiver) = new();
-        while push(&sender, 500) {}
+        let callers: Vec<_> = std::iter::from_fn(|| push(&sender, 500)).collect();
         let uploads = sender.commands();
-        assert!((0..2 * limits::BATCH_COMMANDS_MAX).all(|_| push(&sender, 1)));
+        assert!((0..2 * limits::BATCH_COMMANDS_MAX).all(|_| push(&sender, 1).is_some()));
         let mut next = |room| {
             let mut gathered = Gathered::default();
             receiver.gather(&mut gathered, room);
@@ -199,5 +208,7 @@ mod tests {
         assert_eq!(next(2 * one_upload), (3, 2 * one_upload));
         assert_eq!(next(0), (0, 0));
         assert_eq!(sender.commands(), uploads - 3);
+        drop(callers);
+        assert_eq!((next(usize::MAX), sender.commands()), ((0, 0), 0), "nobody waits for them");
     }
 }

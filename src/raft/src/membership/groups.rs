@@ -50,6 +50,11 @@ impl Groups {
         self.all().filter(|group| group.leads()).map(|group| (group.id, group.read_point()))
     }
 
+    /// Whether `node` is this one, or answers it.
+    pub(crate) fn is_alive(&self, node: u64) -> bool {
+        node == self.me || self.liveness.is_alive(node)
+    }
+
     /// Whether this node has no trouble of its own.
     pub(crate) fn can_lead(&self) -> bool {
         !self.all().any(|group| group.trouble().is_some_and(|trouble| trouble.is_own()))
@@ -89,7 +94,7 @@ impl Groups {
         is_troubled || self.clock.is_wrong(node) || self.membership.state().paused.contains(&node)
     }
 
-    /// Whether this node holds a complete replica of `group` that is not about to move.
+    /// Whether this node holds a complete replica of `group` that it may serve.
     pub(crate) fn hosts(&self, group: &Group) -> bool {
         if group.id == MEMBERSHIP_GROUP {
             return true;
@@ -97,12 +102,12 @@ impl Groups {
         match self.membership.state().shards.get(&group.id.0) {
             // After a power cut, the membership on this node may be older than the move.
             _ if group.replica.is_discarded() => false,
-            Some(placement) if !placement.wanted().contains(self.me) => false,
-            // A move ends without a learner that is lost, so only the replica itself knows whether it is complete.
+            // A move ends without a learner that is lost, so only the replica itself knows whether it is complete. One
+            // that is being replaced serves until the new one does.
             Some(Placement { current, .. }) if current.learners.contains(&self.me) => {
                 group.has_joined()
             }
-            Some(Placement { current, .. }) => current.voters.contains(&self.me),
+            Some(it) => it.current.voters.contains(&self.me) && it.wanted().contains(self.me),
             None => group.has_voter(self.me),
         }
     }

@@ -37,8 +37,8 @@ pub(crate) struct Move {
 /// The next change of placement; none while the maximum number is in progress.
 ///
 /// Voters come first. Their moves neither wait for those of learners, nor count them, so a learner that does not catch
-/// up cannot keep a shard from getting its voters.
-pub(crate) fn next_move(state: &State) -> Option<Move> {
+/// up cannot keep a shard from getting its voters. A new learner is on a node that `is_alive`, if its region has one.
+pub(crate) fn next_move(state: &State, is_alive: impl Fn(u64) -> bool) -> Option<Move> {
     let voters = View::of(state, |replicas| &replicas.voters);
     // A change whose target is no longer active is planned again.
     let moves_voters = |placement: &Placement| {
@@ -74,7 +74,7 @@ pub(crate) fn next_move(state: &State) -> Option<Move> {
             // It may wait for a learner that is not needed any more.
             true => learners.kept(voters, now),
             false if is_full => return None,
-            false => learners.learners(voters, now),
+            false => learners.learners(voters, now, &is_alive),
         };
         let to = Replicas { voters: voters.clone(), learners: next };
         (to.learners != *now).then(|| Move { shard: *shard, from: from.clone(), to })
@@ -135,11 +135,18 @@ impl<'a> View<'a> {
     }
 
     /// The learners that a shard with these `voters` should have instead of those that it has `now`.
-    fn learners(&self, voters: &BTreeSet<u64>, now: &BTreeSet<u64>) -> BTreeSet<u64> {
+    fn learners(
+        &self,
+        voters: &BTreeSet<u64>,
+        now: &BTreeSet<u64>,
+        is_alive: impl Fn(u64) -> bool,
+    ) -> BTreeSet<u64> {
         let choose = |nodes: &BTreeSet<u64>| {
-            let best = nodes.iter().copied().min_by_key(|node| self.load(*node))?;
+            let best =
+                nodes.iter().copied().min_by_key(|node| (!is_alive(*node), self.load(*node)))?;
             let mut kept = nodes.intersection(now).copied();
-            kept.find(|kept| self.load(*kept) < self.load(best) + 2).or(Some(best))
+            kept.find(|kept| !is_alive(best) || self.load(*kept) < self.load(best) + 2)
+                .or(Some(best))
         };
         self.without_voter(voters).iter().filter_map(choose).collect()
     }
@@ -275,19 +282,18 @@ pub(crate) enum Reason {
     Drain,
 }
 
-/// The most urgent transfer of leadership to one of the nodes `ready`, in a shard that `may_change`.
+/// The most urgent transfer of leadership to a node that `is_ready` for the shard.
 pub(crate) fn next_transfer(
     state: &State,
     leaders: &BTreeMap<u16, u64>,
-    ready: &BTreeSet<u64>,
-    may_change: impl Fn(u16) -> bool,
+    is_ready: impl Fn(u16, u64) -> bool,
 ) -> Option<Transfer> {
     let active: BTreeSet<u64> = state.active().collect();
     let led_by = |node: u64| leaders.values().filter(|leader| **leader == node).count();
     let transfer = |(&shard, &leader): (&u16, &u64)| {
-        let placement = state.shards.get(&shard).filter(|_| may_change(shard))?;
+        let placement = state.shards.get(&shard)?;
         let staying = placement.current.voters.intersection(&placement.wanted().voters).copied();
-        let others = staying.filter(|node| *node != leader && ready.contains(node));
+        let others = staying.filter(|node| *node != leader && is_ready(shard, *node));
         let to = others.min_by_key(|node| (state.rank(*node), led_by(*node)))?;
         let gain = led_by(leader).saturating_sub(led_by(to));
         let reason = match state.rank(to).cmp(&state.rank(leader)) {

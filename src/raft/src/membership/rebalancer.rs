@@ -44,9 +44,10 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time after a transfer of leadership that only balances the load.
 const TRANSFER_EVERY: Duration = Duration::from_secs(2);
-/// How long a node must have been alive before it becomes a leader, and the pause before a transfer that has
-/// failed is tried again.
+/// How long a node must have been alive before it becomes a leader.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
+/// The longest pause of [`Backoff`].
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
 
 pub(crate) struct Rebalancer {
     groups: Arc<Groups>,
@@ -58,8 +59,38 @@ pub(crate) struct Rebalancer {
     transfer: JoinSet<(ShardId, Result<(), ChangeError>)>,
     /// When leadership may move again.
     next_transfer: Instant,
-    /// When the last transfer of each shard has failed.
-    failed_transfers: BTreeMap<u16, Instant>,
+    backoff: Backoff,
+}
+
+/// Keeps leadership from going to the same node again and again.
+///
+/// A node can be a good follower and yet fail as a leader, for example if its large packets are lost. Each attempt
+/// stalls the shard for seconds, so the pause before the next one doubles.
+#[derive(Default)]
+struct Backoff {
+    /// For a shard and a node, the time of the last transfer and the pause after it.
+    transfers: BTreeMap<(u16, u64), (Instant, Duration)>,
+    voting_regions: Vec<String>,
+}
+
+impl Backoff {
+    fn allows(&self, shard: u16, to: u64) -> bool {
+        self.transfers.get(&(shard, to)).is_none_or(|(at, pause)| at.elapsed() >= *pause)
+    }
+
+    fn note(&mut self, shard: u16, to: u64) {
+        let last = self.transfers.get(&(shard, to));
+        let pause = last.map_or(SETTLE_TIME, |(_, pause)| BACKOFF_MAX.min(2 * *pause));
+        self.transfers.insert((shard, to), (Instant::now(), pause));
+    }
+
+    /// Forgets the transfers that have lasted, and all when the operator has named other regions.
+    fn forget(&mut self, state: &State) {
+        self.transfers.retain(|_, (at, pause)| at.elapsed() < *pause + 3 * SETTLE_TIME);
+        if self.voting_regions != state.voting_regions {
+            *self = Self { voting_regions: state.voting_regions.clone(), ..Self::default() };
+        }
+    }
 }
 
 struct Changed {
@@ -70,9 +101,9 @@ struct Changed {
 
 impl Rebalancer {
     pub(crate) fn new(groups: Arc<Groups>, identity: Arc<Identity>) -> Self {
-        let (changes, busy, transfer, failed_transfers) = Default::default();
+        let (changes, busy, transfer, backoff) = Default::default();
         let next_transfer = Instant::now() + TRANSFER_EVERY;
-        Self { groups, identity, changes, busy, transfer, next_transfer, failed_transfers }
+        Self { groups, identity, changes, busy, transfer, next_transfer, backoff }
     }
 
     pub(crate) async fn run(mut self) {
@@ -117,7 +148,9 @@ impl Rebalancer {
                 self.start(ShardId(*shard), target.clone(), awaited);
             }
         }
-        if let Some(plan::Move { shard, from, to }) = plan::next_move(&state) {
+        if let Some(plan::Move { shard, from, to }) =
+            plan::next_move(&state, |node| self.groups.is_alive(node))
+        {
             tracing::info!(shard, voters = ?to.voters, learners = ?to.learners, "changing the replicas of a shard");
             decide(membership, Command::Move { shard, from, to }).await;
         }
@@ -189,9 +222,8 @@ impl Rebalancer {
     fn move_leaders(&mut self, state: &State) {
         if let Some(Ok((shard, Err(error)))) = self.transfer.try_join_next() {
             tracing::warn!(%shard, %error, "a transfer of leadership failed and will be retried");
-            self.failed_transfers.insert(shard.0, Instant::now());
         }
-        self.failed_transfers.retain(|_, at| at.elapsed() < SETTLE_TIME);
+        self.backoff.forget(state);
         if !self.transfer.is_empty() || Instant::now() < self.next_transfer {
             return;
         }
@@ -206,10 +238,11 @@ impl Rebalancer {
             };
             alive_for.is_some_and(|time| time >= SETTLE_TIME) && !self.groups.is_on_standby(*node)
         };
-        let ready = state.active().filter(is_ready).collect();
-        let may_change = |shard| !self.failed_transfers.contains_key(&shard);
-        let next = plan::next_transfer(state, &leaders, &ready, may_change);
+        let ready: BTreeSet<u64> = state.active().filter(is_ready).collect();
+        let is_ready = |shard, node| ready.contains(&node) && self.backoff.allows(shard, node);
+        let next = plan::next_transfer(state, &leaders, is_ready);
         let Some(Transfer { shard, to, reason }) = next else { return };
+        self.backoff.note(shard, to);
         tracing::info!(shard, to, ?reason, "transferring leadership");
         if reason == Reason::Balance {
             self.next_transfer = Instant::now() + TRANSFER_EVERY;
@@ -256,4 +289,26 @@ async fn decide(membership: &Membership, command: Command) -> Option<Verdict> {
         tracing::debug!(%refusal, "the membership group refused a step");
     }
     verdict
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_keeps_losing_a_shard_gets_it_ever_more_seldom() {
+        let (mut backoff, state, mut times) = (Backoff::default(), State::default(), Vec::new());
+        for second in 0..300 {
+            backoff.forget(&state);
+            // From the hundredth second on, it keeps the shard.
+            if second < 100 && backoff.allows(0, 1) {
+                backoff.note(0, 1);
+                times.push(second);
+            }
+            assert!(backoff.allows(0, 2) && backoff.allows(1, 1));
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        assert_eq!(times, [0, 10, 30, 70]);
+        assert!(backoff.transfers.is_empty());
+    }
 }

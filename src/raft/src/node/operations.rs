@@ -76,7 +76,7 @@ impl Node {
     pub fn is_rebalancing(&self) -> bool {
         let state = self.inner.groups.membership.state();
         state.shards.values().any(|placement| placement.target.is_some())
-            || plan::next_move(&state).is_some()
+            || plan::next_move(&state, |node| self.inner.groups.is_alive(node)).is_some()
     }
 
     pub fn membership_leader(&self) -> Option<NodeId> {

@@ -101,7 +101,7 @@ impl ShardStatus {
 pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeStatus {
     let state = groups.membership.state();
     let member = |(id, known): (&u64, &state::Node)| {
-        let is_alive = *id == groups.me || groups.liveness.is_alive(*id);
+        let is_alive = groups.is_alive(*id);
         let status = MemberStatus {
             member: known.member.clone(),
             member_state: known.member_state,

@@ -31,7 +31,7 @@ fn cluster(nodes: &[(u64, MemberState, &str, &str)], shards: &[&[u64]]) -> State
 /// replica.
 fn settle(state: &mut State) -> usize {
     for moves in 0..1000 {
-        let Some(Move { shard, from, to }) = next_move(state) else { return moves };
+        let Some(Move { shard, from, to }) = next_move(state, |_| true) else { return moves };
         assert!(from.wanted().voters.difference(&to.voters).count() <= 1, "{from:?} to {to:?}");
         assert!(to.voters.difference(&from.wanted().voters).count() <= 1, "{from:?} to {to:?}");
         let places: BTreeSet<_> = to.voters.iter().map(|node| NodeId(*node).place()).collect();
@@ -111,10 +111,10 @@ fn replicas_go_to_different_regions_then_to_different_zones() {
 
 /// Makes all planned transfers to the nodes `ready`, and returns the leaders of the shards in order.
 fn lead(state: &State, leaders: &[u64], ready: &[u64]) -> Vec<u64> {
-    let (mut leaders, ready) =
-        ((0..).zip(leaders.iter().copied()).collect(), ready.iter().copied().collect());
+    let mut leaders = (0..).zip(leaders.iter().copied()).collect();
     for _ in 0..1000 {
-        let Some(Transfer { shard, to, .. }) = next_transfer(state, &leaders, &ready, |_| true)
+        let Some(Transfer { shard, to, .. }) =
+            next_transfer(state, &leaders, |_, node| ready.contains(&node))
         else {
             return leaders.into_values().collect();
         };
@@ -182,16 +182,25 @@ fn voters_move_to_the_voting_regions_and_those_that_leave_stay_as_learners() {
 }
 
 #[test]
+fn learners_do_not_move_to_a_node_that_is_lost() {
+    let mut state = in_regions(&["us", "us", "us", "eu"], 4, &["us"]);
+    settle(&mut state);
+    state.nodes.insert(5, node(ACTIVE, "eu", ""));
+    assert_eq!(next_move(&state, |node| node != 5), None);
+    assert_eq!(settle(&mut state), 2);
+}
+
+#[test]
 fn learners_that_never_catch_up_keep_no_shard_from_its_voters() {
     let mut state = in_regions(&["us", "us", "us", "us", "eu"], 4, &["us"]);
     settle(&mut state);
     state.nodes.insert(6, node(ACTIVE, "asia", ""));
-    while let Some(Move { shard, from, to }) = next_move(&state) {
+    while let Some(Move { shard, from, to }) = next_move(&state, |_| true) {
         apply(&mut state, Command::Move { shard, from, to }).unwrap();
     }
     assert_eq!(state.shards.values().filter(|it| it.target.is_some()).count(), MOVES_MAX);
     apply(&mut state, Command::Drain { node: 1 }).unwrap();
-    while let Some(Move { shard, from, to }) = next_move(&state) {
+    while let Some(Move { shard, from, to }) = next_move(&state, |_| true) {
         apply(&mut state, Command::Move { shard, from, to: to.clone() }).unwrap();
         if !to.contains(6) {
             apply(&mut state, Command::FinishMove { shard, to }).unwrap();
