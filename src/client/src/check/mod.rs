@@ -118,8 +118,8 @@ pub(crate) fn is_proven(known: &Known, shown: &Shown, rules: &Rules) -> bool {
         None => shown.list.is_some() && known.identities.is_empty(),
     };
     let is_logged = shown.is_fresh && shown.agreement() == Some(Agreement::Same);
-    if !(is_no_change && is_logged && shown.is_current) || rules.own.is_some() || rules.require_tlog
-    {
+    let may_skip = rules.own.is_none() && !rules.require_tlog;
+    if !(may_skip && is_no_change && is_logged && shown.is_current) {
         return false;
     }
     let said = Said { shown: Ok(shown.clone()), is_agreed: false };

@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use oncekey_types::ShardId;
 use openraft::{metrics::RaftMetrics, raft::VoteRequest};
 use tokio::{task::JoinSet, time::Instant};
 
@@ -120,14 +121,20 @@ fn position(group: &Group, metrics: &RaftMetrics<TypeConfig>, yields: bool) -> u
     let can_lead = |voter: &u64| {
         *voter == group.me || group.liveness.is_alive(*voter) && !group.liveness.cannot_lead(*voter)
     };
-    let mut living: Vec<u64> = metrics.membership_config.voter_ids().filter(can_lead).collect();
-    living.sort_unstable();
-    let first = usize::from(group.id.0) % living.len().max(1);
-    living.rotate_left(first);
-    living.sort_by_key(|voter| group.rank(*voter));
+    let living = metrics.membership_config.voter_ids().filter(can_lead).collect();
+    let living = in_order(living, group.id, |voter| group.rank(voter));
     let place = living.iter().position(|voter| *voter == group.me).unwrap_or_default();
     let position = if yields { living.len() + place } else { place };
     u32::try_from(position).unwrap_or(u32::MAX)
+}
+
+/// The `voters` of `group` in the order in which they campaign.
+fn in_order(mut voters: Vec<u64>, group: ShardId, rank: impl Fn(u64) -> usize) -> Vec<u64> {
+    voters.sort_unstable();
+    let first = usize::from(group.0) % voters.len().max(1);
+    voters.rotate_left(first);
+    voters.sort_by_key(|voter| rank(*voter));
+    voters
 }
 
 /// Whether the group has a live leader other than `node`, as far as this node knows.
@@ -139,5 +146,16 @@ pub(crate) fn has_other_leader(group: &Group, node: u64) -> bool {
         }
         Some(leader) => group.has_contact_with(leader),
         None => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn earlier_regions_campaign_first_and_shards_spread_over_equals() {
+        let order = |shard| in_order(vec![1, 2, 3], ShardId(shard), |node| usize::from(node == 1));
+        assert_eq!([0, 1, 2].map(order), [[2, 3, 1], [2, 3, 1], [3, 2, 1]]);
     }
 }

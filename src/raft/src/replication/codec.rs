@@ -291,10 +291,10 @@ mod tests {
     fn a_length_that_promises_exabytes_is_refused_without_them() {
         // Version, nothing applied, no membership log id, no configs, one node, number 1, whose
         // address has 2^60 bytes.
-        let header = [1, 0, 0, 0, 1, 1, 253, 0, 0, 0, 0, 0, 0, 0, 16, 0];
+        let header = [VERSION, 0, 0, 0, 1, 1, 253, 0, 0, 0, 0, 0, 0, 0, 16, 0];
         assert!(matches!(decode_header(&header), Err(CodecError::Decode(_))));
         // The same as a log entry: a membership at (0, 0, 0).
-        let entry = [1, 2, 0, 0, 0, 0, 1, 1, 253, 0, 0, 0, 0, 0, 0, 0, 16, 0];
+        let entry = [VERSION, 2, 0, 0, 0, 0, 1, 1, 253, 0, 0, 0, 0, 0, 0, 0, 16, 0];
         assert!(matches!(
             decode_entry(&Bytes::copy_from_slice(&entry)),
             Err(CodecError::Decode(_))
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn another_version_is_refused() {
         let mut bytes = encode_vote(&Vote::new(1, 2)).unwrap().to_vec();
-        bytes[0] = 2;
-        assert!(matches!(decode_vote(&bytes), Err(CodecError::Version { found: 2 })));
+        bytes[0] = 1;
+        assert!(matches!(decode_vote(&bytes), Err(CodecError::Version { found: 1 })));
     }
 }
