@@ -6,7 +6,7 @@
 use oncekey_api::cluster::{Cluster, MemberState, MemberStatus, Placement};
 use oncekey_types::NodeId;
 
-use super::view::{is_lost, replicas};
+use super::view::{self, is_lost, replicas};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Effect<'a> {
@@ -82,8 +82,9 @@ fn unserved(cluster: &Cluster, placed: &Placement) -> Option<String> {
     let progress = report.and_then(|report| report.shards.iter().find(|it| it.shard == shard));
     // A leader begins with an entry of its own, which is applied only when a quorum has it.
     let has_committed = progress.is_some_and(|it| it.replicas.is_some() && it.applied > 0);
-    (2 * alive <= placed.replicas.len() || is_out_of_contact || !has_committed)
-        .then(|| format!("no quorum of shard {shard} follows its leader, node {leader}{why}"))
+    (2 * alive <= placed.replicas.len() || is_out_of_contact || !has_committed).then(|| {
+        format!("no quorum of shard {shard} has confirmed its leader yet, node {leader}{why}")
+    })
 }
 
 /// The replicas that move, or that are about to.
@@ -138,6 +139,11 @@ fn misplaced(cluster: &Cluster, placed: &Placement) -> Option<String> {
         let why = among(cluster, &[*node]);
         return Some(format!("node {node} has not caught up as a learner of shard {shard}{why}"));
     }
+    let is_outside =
+        |node: &&NodeId| member(cluster, **node).is_some_and(|it| view::is_outside(cluster, it));
+    if let Some(node) = placed.replicas.iter().find(is_outside) {
+        return Some(format!("node {node} still votes for shard {shard}{}", lost(cluster)));
+    }
     let is_first = |node: &NodeId| {
         let first = cluster.voting_regions.first();
         first.is_none_or(|first| member(cluster, *node).is_some_and(|it| it.region == *first))
@@ -147,8 +153,12 @@ fn misplaced(cluster: &Cluster, placed: &Placement) -> Option<String> {
     };
     let wanted = placed.replicas.iter().filter(|node| is_first(node));
     let why: Option<Vec<_>> = wanted.map(|node| cannot_lead(cluster, *node)).collect();
-    let why = why.filter(|why| !why.is_empty()).map(|why| format!(": {}", why.join(", ")));
-    Some(format!("node {leader} still leads shard {shard}{}", why.unwrap_or_default()))
+    let why = match why {
+        None => "the next leader must have been up for ten seconds".to_owned(),
+        Some(why) if why.is_empty() => format!("the first region has no voter{}", lost(cluster)),
+        Some(why) => why.join(", "),
+    };
+    Some(format!("node {leader} still leads shard {shard}: {why}"))
 }
 
 fn cannot_lead(cluster: &Cluster, node: NodeId) -> Option<String> {

@@ -168,9 +168,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
         }
         Command::Drain { node } => {
             for warning in view::after_drain(&before, node) {
-                output::warn(format!(
-                    "warning: {warning}. `oncekey cluster join {node}` cancels the drain"
-                ));
+                output::warn(format!("warning: {warning}"));
             }
             operator.change(path::CLUSTER_DRAIN, &Drain { node }, Effect::Removed(node)).await?;
             format!("node {node} is removed and stops")
@@ -191,6 +189,9 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
             format!("node {node} may lead shards again")
         }
         Command::Regions { voting, .. } => {
+            if let Some(why) = before.not_a_member {
+                bail!("{why}");
+            }
             let request = Regions { voting: voting.clone() };
             operator.change(path::CLUSTER_REGIONS, &request, Effect::Placed(&voting)).await?;
             match voting.first() {

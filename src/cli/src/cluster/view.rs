@@ -142,7 +142,7 @@ fn cuts(cluster: &Cluster) -> impl Iterator<Item = String> {
     })
 }
 
-fn is_outside(cluster: &Cluster, member: &MemberStatus) -> bool {
+pub(super) fn is_outside(cluster: &Cluster, member: &MemberStatus) -> bool {
     !cluster.voting_regions.is_empty() && !cluster.voting_regions.contains(&member.region)
 }
 
@@ -151,7 +151,7 @@ fn outside(cluster: &Cluster) -> impl Iterator<Item = String> {
     let votes = |node| cluster.placement.iter().any(|placed| placed.replicas.contains(&node));
     let outside = cluster.members.iter().filter(move |it| is_outside(cluster, it) && votes(it.id));
     outside.filter(|_| !cluster.rebalancing).map(|it| {
-        format!("node {} votes outside the voting regions, because they have too few nodes; add one there", it.id)
+        format!("node {} votes outside the voting regions, because they have too few nodes that answer; add or start one there", it.id)
     })
 }
 
@@ -323,7 +323,7 @@ problem: node 1 reaches node 2 only through node 4; check the network between th
             state: MemberState::Active,
             ..cluster.members[1].clone()
         };
-        let line = "problem: node 2 votes outside the voting regions, because they have too few nodes; add one there";
+        let line = "problem: node 2 votes outside the voting regions, because they have too few nodes that answer; add or start one there";
         assert_eq!(table(&cluster).lines().last(), Some(line));
         assert_eq!([1, 2, 9].map(|node| after_drain(&cluster, NodeId(node)).len()), [2, 1, 0]);
     }

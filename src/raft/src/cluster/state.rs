@@ -208,7 +208,7 @@ pub enum Refusal {
     RepeatedRegion(String),
     #[error(
         "each shard has {replicas} voters, but the active nodes in these regions are only {nodes}: name more regions, \
-         or add nodes first"
+         or add nodes first. The number of voters is set by `oncekey cluster init --replicas`"
     )]
     TooFewVoters { nodes: usize, replicas: u16 },
     #[error("node {0} still holds replicas")]

@@ -1,6 +1,10 @@
 //! The Raft groups of this node, and where the replicas and leaders of the shards are.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use oncekey_store::query::Query;
 use oncekey_types::{ShardId, SlotMap, UserId};
@@ -18,6 +22,9 @@ use crate::{
     replication::{measures::NodeMetrics, origins::Origins},
     transport::pool::PeerPool,
 };
+
+/// Longer than a restart, which should not undo a move that has copied much already.
+const LOST_AFTER: Duration = Duration::from_secs(15);
 
 /// Those of all shards, and the membership group.
 pub(crate) struct Groups {
@@ -53,6 +60,12 @@ impl Groups {
     /// Whether `node` is this one, or answers it.
     pub(crate) fn is_alive(&self, node: u64) -> bool {
         node == self.me || self.liveness.is_alive(node)
+    }
+
+    /// The members that have not answered for so long that no replica should move to them.
+    pub(crate) fn lost(&self) -> BTreeSet<u64> {
+        let others = self.pool.others().into_keys();
+        others.filter(|node| self.liveness.silent_for(*node) > LOST_AFTER).collect()
     }
 
     /// Whether this node has no trouble of its own.

@@ -37,9 +37,23 @@ pub(crate) struct Move {
 /// The next change of placement; none while the maximum number is in progress.
 ///
 /// Voters come first. Their moves neither wait for those of learners, nor count them, so a learner that does not catch
-/// up cannot keep a shard from getting its voters. A new learner is on a node that `is_alive`, if its region has one.
-pub(crate) fn next_move(state: &State, is_alive: impl Fn(u64) -> bool) -> Option<Move> {
-    let voters = View::of(state, |replicas| &replicas.voters);
+/// up cannot keep a shard from getting its voters.
+///
+/// Nothing moves to one of the `lost` nodes if that can be avoided, because such a move would wait, and others behind it.
+pub(crate) fn next_move(state: &State, lost: &BTreeSet<u64>) -> Option<Move> {
+    let voters = View::of(state, lost, |replicas| &replicas.voters);
+    let learners = View::of(state, lost, |replicas| &replicas.learners);
+    let move_voters = |(shard, voters): (u16, BTreeSet<u64>)| {
+        let from = state.shards.get(&shard)?.clone();
+        // A voter that leaves has the data, so it stays as a learner if its region needs one.
+        let holders = from.current.all().filter(|node| from.wanted().contains(*node)).collect();
+        let learners = learners.kept(&voters, &holders);
+        Some(Move { shard, from, to: Replicas { voters, learners } })
+    };
+    let mut shards = state.shards.iter();
+    if let Some(next) = shards.find_map(|(shard, it)| Some((*shard, voters.avoid_lost(it)?))) {
+        return move_voters(next);
+    }
     // A change whose target is no longer active is planned again.
     let moves_voters = |placement: &Placement| {
         let wanted = &placement.wanted().voters;
@@ -55,13 +69,8 @@ pub(crate) fn next_move(state: &State, is_alive: impl Fn(u64) -> bool) -> Option
     let next = first(&|nodes| voters.fix_count(nodes))
         .or_else(|| first(&|nodes| voters.spread(nodes)))
         .or_else(|| voters.balance(open()));
-    let learners = View::of(state, |replicas| &replicas.learners);
-    if let Some((shard, voters)) = next {
-        let from = state.shards.get(&shard)?.clone();
-        // A voter that leaves has the data, so it stays as a learner if its region needs one.
-        let holders = from.current.all().filter(|node| from.wanted().contains(*node)).collect();
-        let learners = learners.kept(&voters, &holders);
-        return Some(Move { shard, from, to: Replicas { voters, learners } });
+    if let Some(next) = next {
+        return move_voters(next);
     }
     let is_in_progress = |placement: &Placement| {
         let is_active = |node| learners.active.contains(&node);
@@ -74,7 +83,7 @@ pub(crate) fn next_move(state: &State, is_alive: impl Fn(u64) -> bool) -> Option
             // It may wait for a learner that is not needed any more.
             true => learners.kept(voters, now),
             false if is_full => return None,
-            false => learners.learners(voters, now, &is_alive),
+            false => learners.learners(voters, now),
         };
         let to = Replicas { voters: voters.clone(), learners: next };
         (to.learners != *now).then(|| Move { shard: *shard, from: from.clone(), to })
@@ -85,6 +94,7 @@ pub(crate) fn next_move(state: &State, is_alive: impl Fn(u64) -> bool) -> Option
 struct View<'a> {
     state: &'a State,
     active: BTreeSet<u64>,
+    lost: &'a BTreeSet<u64>,
     /// The number of such replicas on each active node.
     load: BTreeMap<u64, usize>,
 }
@@ -102,7 +112,11 @@ struct Cost {
 }
 
 impl<'a> View<'a> {
-    fn of(state: &'a State, counted: impl Fn(&Replicas) -> &BTreeSet<u64>) -> Self {
+    fn of(
+        state: &'a State,
+        lost: &'a BTreeSet<u64>,
+        counted: impl Fn(&Replicas) -> &BTreeSet<u64>,
+    ) -> Self {
         let active: BTreeSet<u64> = state.active().collect();
         let mut load: BTreeMap<u64, usize> = active.iter().map(|node| (*node, 0)).collect();
         for node in state.shards.values().flat_map(|placement| counted(placement.wanted())) {
@@ -110,7 +124,7 @@ impl<'a> View<'a> {
                 *load += 1;
             }
         }
-        Self { state, active, load }
+        Self { state, active, lost, load }
     }
 
     fn load(&self, node: u64) -> usize {
@@ -135,17 +149,14 @@ impl<'a> View<'a> {
     }
 
     /// The learners that a shard with these `voters` should have instead of those that it has `now`.
-    fn learners(
-        &self,
-        voters: &BTreeSet<u64>,
-        now: &BTreeSet<u64>,
-        is_alive: impl Fn(u64) -> bool,
-    ) -> BTreeSet<u64> {
+    fn learners(&self, voters: &BTreeSet<u64>, now: &BTreeSet<u64>) -> BTreeSet<u64> {
         let choose = |nodes: &BTreeSet<u64>| {
-            let best =
-                nodes.iter().copied().min_by_key(|node| (!is_alive(*node), self.load(*node)))?;
+            let best = nodes
+                .iter()
+                .copied()
+                .min_by_key(|node| (self.lost.contains(node), self.load(*node)))?;
             let mut kept = nodes.intersection(now).copied();
-            kept.find(|kept| !is_alive(best) || self.load(*kept) < self.load(best) + 2)
+            kept.find(|kept| self.lost.contains(&best) || self.load(*kept) < self.load(best) + 2)
                 .or(Some(best))
         };
         self.without_voter(voters).iter().filter_map(choose).collect()
@@ -183,13 +194,24 @@ impl<'a> View<'a> {
         None
     }
 
-    /// One voter to a better region or zone.
+    /// Other voters for a shard that is moving to a lost node, if there are any.
+    fn avoid_lost(&self, placement: &Placement) -> Option<BTreeSet<u64>> {
+        let current = &placement.current.voters;
+        let adds_lost =
+            |voters: &BTreeSet<u64>| voters.difference(current).any(|it| self.lost.contains(it));
+        let instead = || self.fix_count(current).unwrap_or_else(|| current.clone());
+        let instead = adds_lost(&placement.wanted().voters).then(instead);
+        instead.filter(|voters| !adds_lost(voters) && voters.is_subset(&self.active))
+    }
+
+    /// One voter to a better region or zone. A lost one goes first, because all that stay must connect to the new one.
     fn spread(&self, nodes: &BTreeSet<u64>) -> Option<BTreeSet<u64>> {
         let now = self.cost(nodes);
         self.swaps(nodes)
-            .map(|(_, into, swapped)| (self.cost(&swapped), self.load.get(&into), swapped))
-            .filter(|(cost, ..)| *cost < now)
-            .min_by(|a, b| (a.0, a.1).cmp(&(b.0, b.1)))
+            .filter(|(.., swapped)| self.cost(swapped) < now)
+            .min_by_key(|(out, into, swapped)| {
+                (!self.lost.contains(out), self.cost(swapped), self.load(*into))
+            })
             .map(|(.., swapped)| swapped)
     }
 
@@ -210,10 +232,11 @@ impl<'a> View<'a> {
         .map(|(_, shard, to)| (shard, to))
     }
 
-    /// All ways to move one voter: from, to, and the resulting nodes. A certificate never has two
+    /// All ways to move one voter to a node that is not lost: from, to, and the resulting nodes. A certificate never has two
     /// votes.
     fn swaps(&self, nodes: &BTreeSet<u64>) -> impl Iterator<Item = (u64, u64, BTreeSet<u64>)> {
-        let others: Vec<u64> = self.active.difference(nodes).copied().collect();
+        let others: Vec<u64> =
+            self.active.difference(nodes).copied().filter(|it| !self.lost.contains(it)).collect();
         let nodes = nodes.clone();
         nodes.clone().into_iter().flat_map(move |out| {
             let rest = without(&nodes, out);
@@ -225,11 +248,16 @@ impl<'a> View<'a> {
     /// The best node to add to `nodes`. A certificate never has two votes, so a node is not added
     /// beside the one that it replaces.
     fn best(&self, nodes: &BTreeSet<u64>) -> Option<u64> {
-        self.active
-            .difference(nodes)
-            .copied()
-            .filter(|node| !has_place(nodes, *node))
-            .min_by_key(|node| (self.cost(&with(nodes, *node)), self.load.get(node), *node))
+        self.active.difference(nodes).copied().filter(|node| !has_place(nodes, *node)).min_by_key(
+            |node| {
+                (
+                    self.lost.contains(node),
+                    self.cost(&with(nodes, *node)),
+                    self.load.get(node),
+                    *node,
+                )
+            },
+        )
     }
 
     /// The node that replaces `leaving`, if it is active.
@@ -312,8 +340,12 @@ pub(crate) fn next_transfer(
 
 /// The voters that the membership group should have instead of `current`: an odd number of active
 /// nodes, up to five, in the voting regions, and in different regions and zones if possible.
-pub(crate) fn voters(state: &State, current: &BTreeSet<u64>) -> BTreeSet<u64> {
-    let view = View::of(state, |replicas| &replicas.voters);
+pub(crate) fn voters(
+    state: &State,
+    current: &BTreeSet<u64>,
+    lost: &BTreeSet<u64>,
+) -> BTreeSet<u64> {
+    let view = View::of(state, lost, |replicas| &replicas.voters);
     let inside = view.active.iter().filter(|node| !state.is_outside(**node)).count();
     // It survives as many losses as the shards, even if that takes voters from other regions.
     let size = match inside.max(view.wanted_voters()).min(view.active.len()) {

@@ -23,8 +23,7 @@ use crate::{
     cluster::{
         identity::Identity,
         state::{
-            Cluster, Command, MEMBERSHIP_GROUP, MemberState, Placement, Refusal, Replicas, State,
-            Verdict,
+            Cluster, Command, MEMBERSHIP_GROUP, MemberState, Refusal, Replicas, State, Verdict,
         },
     },
     group::{
@@ -148,9 +147,7 @@ impl Rebalancer {
                 self.start(ShardId(*shard), target.clone(), awaited);
             }
         }
-        if let Some(plan::Move { shard, from, to }) =
-            plan::next_move(&state, |node| self.groups.is_alive(node))
-        {
+        if let Some(plan::Move { shard, from, to }) = plan::next_move(&state, &self.groups.lost()) {
             tracing::info!(shard, voters = ?to.voters, learners = ?to.learners, "changing the replicas of a shard");
             decide(membership, Command::Move { shard, from, to }).await;
         }
@@ -172,7 +169,7 @@ impl Rebalancer {
     /// Makes every member of the cluster a member of the membership group, and some of them voters.
     fn update_membership_group(&mut self, membership: &Membership, state: &State) {
         let Members { voters: current, all: nodes, is_joint } = membership.group.members();
-        let voters = plan::voters(state, &current);
+        let voters = plan::voters(state, &current, &self.groups.lost());
         let all: BTreeSet<u64> = state.admitted().collect();
         if is_joint || voters != current || nodes != all {
             let learners = all.difference(&voters).copied().collect();
@@ -190,8 +187,14 @@ impl Rebalancer {
             let change = Change::SetMembers { to: to.clone(), awaited };
             // A change that waits for a lost node ends when that is replaced.
             let mut states = groups.membership.watch();
-            let is_outdated = |state: &State| {
-                state.shards.get(&id.0).map(Placement::wanted).is_some_and(|it| *it != to)
+            let regions = groups.membership.state().voting_regions.clone();
+            let is_outdated = |state: &State| match state.shards.get(&id.0) {
+                Some(placement) => *placement.wanted() != to,
+                // The voters of the membership are planned anew at each step.
+                None => {
+                    state.voting_regions != regions
+                        || !to.voters.iter().all(|voter| state.active().any(|it| it == *voter))
+                }
             };
             let result = tokio::select! {
                 result = change_group(&groups, id, change, CHANGE_TIMEOUT) => result,

@@ -74,9 +74,13 @@ impl Node {
 
     /// Whether replicas are moving, or the rebalancer has more to move.
     pub fn is_rebalancing(&self) -> bool {
-        let state = self.inner.groups.membership.state();
+        let groups = &self.inner.groups;
+        let (state, lost) = (groups.membership.state(), groups.lost());
+        let voters = groups.membership.group.members().voters;
         state.shards.values().any(|placement| placement.target.is_some())
-            || plan::next_move(&state, |node| self.inner.groups.is_alive(node)).is_some()
+            || plan::next_move(&state, &lost).is_some()
+            // The operator must not think that the other regions may be lost while the membership still needs them.
+            || !state.voting_regions.is_empty() && plan::voters(&state, &voters, &lost) != voters
     }
 
     pub fn membership_leader(&self) -> Option<NodeId> {

@@ -63,9 +63,17 @@ async fn with_a_fresh_proof_a_first_contact_takes_one_fetch_even_over_new_connec
     let (world, _bob) = world_with_bob().await;
     for from in Region::ALL {
         let regions = Regions::new(&world.server, from);
-        for (preset, rounds) in [(Preset::AvailabilityFirst, 1), (Preset::SecurityFirst, 2)] {
+        // With `require_tlog`, two nodes are asked before the fetch.
+        let presets = [
+            (Preset::AvailabilityFirst, Duration::ZERO),
+            (Preset::SecurityFirst, second_opinion(from)),
+        ];
+        for (preset, before) in presets {
             let alice = alice(&world, &regions, preset).await;
-            let expected = (true, rounds * from.round_through(from));
+            if !before.is_zero() {
+                connect(&alice).await;
+            }
+            let expected = (true, before + from.round_through(from));
             assert_eq!(send(&alice, "bob").await, expected, "{from:?}, {preset}");
         }
     }
@@ -102,17 +110,19 @@ async fn many_new_contacts_take_few_rounds() {
     }
     world.server.publish_log();
     let regions = Regions::new(&world.server, Asia);
-    for (preset, count, rounds) in [
-        (Preset::AvailabilityFirst, 4, 1),
-        (Preset::SecurityFirst, 4, 2),
-        (Preset::AvailabilityFirst, users.len(), 3),
+    let round = Asia.round_through(Asia);
+    for (preset, count, at_most) in [
+        (Preset::AvailabilityFirst, 4, round),
+        // The second node is asked over new connections.
+        (Preset::SecurityFirst, 4, round + 3 * second_opinion(Asia)),
+        (Preset::AvailabilityFirst, users.len(), 3 * round),
     ] {
         let alice = alice(&world, &regions, preset).await;
         let (fetched, took) = timed(alice.fetch_many(&users[..count], false, None)).await;
         let bundle = |user: UserFetched| user.outcome.unwrap().bundles.remove(0);
         let bundles = fetched.unwrap().into_iter().map(|user| bundle(user).bundle.unwrap());
         assert_eq!(bundles.filter(|bundle| bundle.is_verified()).count(), count);
-        assert_eq!(took, rounds * Asia.round_through(Asia), "{count} users, {preset}");
+        assert!(took <= at_most, "{count} users, {preset}: {took:?}");
     }
 }
 

@@ -31,7 +31,7 @@ fn cluster(nodes: &[(u64, MemberState, &str, &str)], shards: &[&[u64]]) -> State
 /// replica.
 fn settle(state: &mut State) -> usize {
     for moves in 0..1000 {
-        let Some(Move { shard, from, to }) = next_move(state, |_| true) else { return moves };
+        let Some(Move { shard, from, to }) = next_move(state, NONE) else { return moves };
         assert!(from.wanted().voters.difference(&to.voters).count() <= 1, "{from:?} to {to:?}");
         assert!(to.voters.difference(&from.wanted().voters).count() <= 1, "{from:?} to {to:?}");
         let places: BTreeSet<_> = to.voters.iter().map(|node| NodeId(*node).place()).collect();
@@ -43,6 +43,12 @@ fn settle(state: &mut State) -> usize {
 }
 
 const ACTIVE: MemberState = MemberState::Active;
+const NONE: &BTreeSet<u64> = &BTreeSet::new();
+
+fn membership(state: &State, current: &BTreeSet<u64>) -> BTreeSet<u64> {
+    voters(state, current, NONE)
+}
+
 const ALL: &[u64] = &[1, 2, 3];
 
 #[test]
@@ -102,7 +108,7 @@ fn replicas_go_to_different_regions_then_to_different_zones() {
     ];
     let mut state = cluster(&nodes, &[ALL; 3]);
     settle(&mut state);
-    let view = View::of(&state, |it| &it.voters);
+    let view = View::of(&state, NONE, |it| &it.voters);
     for placement in state.shards.values() {
         let Cost { same_region, same_zone, .. } = view.cost(&placement.current.voters);
         assert_eq!((same_region, same_zone), (1, 0), "{placement:?}");
@@ -170,7 +176,7 @@ fn voters_move_to_the_voting_regions_and_those_that_leave_stay_as_learners() {
     let mut state = in_regions(&regions, 1, &["east", "central", "west"]);
     assert_eq!(settle(&mut state), 2, "no learner is copied again");
     assert_eq!(state.shards[&0].current, replicas(&[2, 4, 5], &[1, 3]));
-    assert_eq!(voters(&state, &BTreeSet::from([1, 2, 3, 4, 5])), BTreeSet::from([2, 4, 5]));
+    assert_eq!(membership(&state, &BTreeSet::from([1, 2, 3, 4, 5])), BTreeSet::from([2, 4, 5]));
 
     state.nodes.insert(5, node(ACTIVE, "eu", ""));
     assert_eq!(settle(&mut state), 1);
@@ -182,11 +188,28 @@ fn voters_move_to_the_voting_regions_and_those_that_leave_stay_as_learners() {
 }
 
 #[test]
+fn voters_move_away_from_lost_nodes_first_and_not_towards_them() {
+    let target = |state: &State, lost| {
+        next_move(state, &BTreeSet::from([lost])).map(|it| Vec::from_iter(it.to.voters))
+    };
+    let regions = ["a", "b", "c", "d", "e"];
+    assert_eq!(target(&in_regions(&regions, 1, &["d", "e", "a"]), 3), Some(vec![1, 2, 4]));
+
+    let mut state = in_regions(&regions, 1, &["e", "a", "b"]);
+    let Move { shard, from, to } = next_move(&state, NONE).unwrap();
+    apply(&mut state, Command::Move { shard, from, to }).unwrap();
+    assert_eq!(target(&state, 4), None, "the move to node 5 goes on");
+    assert_eq!(target(&state, 5), Some(vec![1, 2, 3]), "it is undone");
+    apply(&mut state, Command::Drain { node: 3 }).unwrap();
+    assert_eq!(target(&state, 5), Some(vec![1, 2, 4]), "a node of another region steps in");
+}
+
+#[test]
 fn learners_do_not_move_to_a_node_that_is_lost() {
     let mut state = in_regions(&["us", "us", "us", "eu"], 4, &["us"]);
     settle(&mut state);
     state.nodes.insert(5, node(ACTIVE, "eu", ""));
-    assert_eq!(next_move(&state, |node| node != 5), None);
+    assert_eq!(next_move(&state, &BTreeSet::from([5])), None);
     assert_eq!(settle(&mut state), 2);
 }
 
@@ -195,12 +218,12 @@ fn learners_that_never_catch_up_keep_no_shard_from_its_voters() {
     let mut state = in_regions(&["us", "us", "us", "us", "eu"], 4, &["us"]);
     settle(&mut state);
     state.nodes.insert(6, node(ACTIVE, "asia", ""));
-    while let Some(Move { shard, from, to }) = next_move(&state, |_| true) {
+    while let Some(Move { shard, from, to }) = next_move(&state, NONE) {
         apply(&mut state, Command::Move { shard, from, to }).unwrap();
     }
     assert_eq!(state.shards.values().filter(|it| it.target.is_some()).count(), MOVES_MAX);
     apply(&mut state, Command::Drain { node: 1 }).unwrap();
-    while let Some(Move { shard, from, to }) = next_move(&state, |_| true) {
+    while let Some(Move { shard, from, to }) = next_move(&state, NONE) {
         apply(&mut state, Command::Move { shard, from, to: to.clone() }).unwrap();
         if !to.contains(6) {
             apply(&mut state, Command::FinishMove { shard, to }).unwrap();
@@ -215,12 +238,12 @@ fn the_membership_has_an_odd_number_of_voters_and_keeps_those_it_has() {
     let sizes = [1, 2, 3, 3, 5, 5];
     for (count, size) in (1..=6).zip(sizes) {
         let state = cluster(&nodes[..count], &[]);
-        let voters = voters(&state, &BTreeSet::new());
+        let voters = membership(&state, &BTreeSet::new());
         assert_eq!(voters.len(), size, "of {count}");
     }
     let state = cluster(&nodes, &[]);
     let current = BTreeSet::from([2, 4, 5, 6]);
-    assert!(voters(&state, &current).is_superset(&current));
+    assert!(membership(&state, &current).is_superset(&current));
 }
 
 proptest! {
@@ -249,8 +272,8 @@ proptest! {
         let leaders: Vec<_> = state.shards.values().filter_map(|it| it.current.voters.last().copied()).collect();
         let best = active.iter().map(|node| state.rank(*node)).min();
         prop_assert!(lead(&state, &leaders, &active).iter().all(|it| Some(state.rank(*it)) == best));
-        let settled = (0..10).fold(BTreeSet::from([1, 2, 3]), |now, _| voters(&state, &now));
-        prop_assert_eq!(&voters(&state, &settled), &settled);
+        let settled = (0..10).fold(BTreeSet::from([1, 2, 3]), |now, _| membership(&state, &now));
+        prop_assert_eq!(&membership(&state, &settled), &settled);
         prop_assert_eq!(outside(&settled), 3 - inside.min(3));
     }
 
@@ -283,7 +306,7 @@ proptest! {
         settle(&mut state);
         let active: BTreeSet<u64> = state.active().collect();
         let labelled = nodes.iter().any(|(.., zone)| !zone.is_empty());
-        let view = View::of(&state, |it| &it.voters);
+        let view = View::of(&state, NONE, |it| &it.voters);
         for placement in state.shards.values() {
             prop_assert!(placement.current.voters.is_subset(&active), "{:?}", placement);
             prop_assert_eq!(placement.current.voters.len(), active.len().min(3));
