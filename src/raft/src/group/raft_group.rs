@@ -176,8 +176,8 @@ impl Group {
         self.destination.borrow().leader()
     }
 
-    /// Waits for a `request` to `leader`, but not beyond the moment at which requests go to another node. A leader in
-    /// trouble keeps its connections and may never reply.
+    /// Waits for a `request` to `leader`, but not beyond the moment at which requests go to another node or an
+    /// outage begins. A leader in trouble keeps its connections and may never reply, and dialling across a cut takes long.
     pub(crate) async fn unless_replaced<T>(
         &self,
         leader: u64,
@@ -185,10 +185,8 @@ impl Group {
     ) -> Option<T> {
         let mut destinations = self.destination.subscribe();
         // `leader` may be a hint that is newer than the destination.
-        let before = destinations.borrow().leader();
-        let is_another = |now: &Destination| {
-            now.leader().is_some_and(|now| now != leader && Some(now) != before)
-        };
+        let before = *destinations.borrow();
+        let is_another = |now: &Destination| *now != before && now.leader() != Some(leader);
         tokio::select! {
             biased;
             reply = request => Some(reply),
