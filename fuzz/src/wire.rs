@@ -153,7 +153,8 @@ pub(crate) fn reply_bodies() -> Vec<Vec<u8>> {
                 "id": 1, "peer": "a:1", "public": "a:2", "state": "active", "version": "0.1.0",
                 "alive": true, "paused": false,
             }],
-            "placement": [{"shard": 0, "leader": 1, "replicas": [1], "target": null}],
+            "placement": [{"shard": 0, "leader": 1, "replicas": [1], "learners": [], "target": null}],
+            "voting_regions": ["eu"],
             "rebalancing": false, "membership_leader": 1,
             "shards": [{
                 "shard": 0, "leader": 1, "term": 1, "last_log": 2, "applied": 2, "voters": [1],
