@@ -85,7 +85,7 @@ impl Home {
         settings.opened(Client::open(store, self.transport.get_or_init(|| nodes).clone())?)
     }
 
-    /// What earlier commands have measured. Without it, a command is only slower, and it writes the file anew.
+    /// What earlier commands have measured. If the file is missing or damaged, the command is only slower.
     fn measurements(&self) -> Measurements {
         let text = fs::read(self.folder.join(MEASUREMENTS)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()

@@ -104,7 +104,7 @@ pub(crate) fn check(
     (user, check.findings)
 }
 
-/// Whether a second node could tell a sender nothing more than one has `shown`.
+/// Whether a sender can trust what one node has `shown` without waiting for a second node.
 ///
 /// That is so if a fresh proof shows that the log has exactly this list, because the list alone decides which bundles
 /// are the user's. It must also be the first thing that this device learns of the user, or what it has pinned, so that

@@ -190,7 +190,7 @@ impl Rebalancer {
             let regions = groups.membership.state().voting_regions.clone();
             let is_outdated = |state: &State| match state.shards.get(&id.0) {
                 Some(placement) => *placement.wanted() != to,
-                // The voters of the membership are planned anew at each step.
+                // The membership has no stored target, so its change is outdated when what it was planned from changes.
                 None => {
                     state.voting_regions != regions
                         || !to.voters.iter().all(|voter| state.active().any(|it| it == *voter))
