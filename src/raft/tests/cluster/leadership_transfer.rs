@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use oncekey_raft::environment::Blocking;
-use oncekey_store::command::{Credentials, RemoveDevice};
+use oncekey_state_machine::command::{Credentials, RemoveDevice};
 use oncekey_types::{RegistrationId, UnixSeconds};
 
 use super::{links::linked, *};

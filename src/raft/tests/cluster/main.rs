@@ -34,7 +34,7 @@ use oncekey_raft::{
     NodeConfig, Protocols, ShardStatus, StartError, SubmitError, Timing,
     environment::{MembershipChange, Requests},
 };
-use oncekey_store::{
+use oncekey_state_machine::{
     command::{BucketPolicy, Command, Fetch, Policy, Register},
     outcome::{OneTimePreKeyResult, Outcome},
     query::{Answer, Query},

@@ -5,7 +5,7 @@
 use std::io;
 
 use oncekey_raft::environment::Clock;
-use oncekey_store::command::{Restore, RestoreStep};
+use oncekey_state_machine::command::{Restore, RestoreStep};
 use oncekey_types::{BackupId, Epoch, RegistrationId};
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
@@ -174,12 +174,12 @@ fn assert_begins(reply: Option<&Vec<u8>>, with: &[u8], what: &str) {
 }
 
 fn removal() -> Command {
-    Command::RemoveDevice(oncekey_store::command::RemoveDevice {
+    Command::RemoveDevice(oncekey_state_machine::command::RemoveDevice {
         user: bob(),
         device: DeviceId(1),
         seq: None,
         registration: RegistrationId(1),
-        by: oncekey_store::command::Credentials::OPERATOR,
+        by: oncekey_state_machine::command::Credentials::OPERATOR,
     })
 }
 

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use oncekey_api::path;
 use oncekey_raft::environment::MembershipChange;
-use oncekey_store::command::Command;
+use oncekey_state_machine::command::Command;
 use oncekey_types::NodeId;
 use serde_json::{Value, json};
 

@@ -1,0 +1,219 @@
+//! Converts answers of the state machine to replies.
+
+use oncekey_state_machine::{
+    command::DeviceInfo,
+    outcome::{self, OneTimePreKeyResult, Refusal},
+};
+use oncekey_types::{
+    DeviceId, PreKeyKind, RegistrationId, TimestampMs, UnixSeconds, UserId, key::OneTimePreKey,
+};
+
+use crate::{
+    Code, Problem,
+    bundle::{self, OneTimePreKeyStatus},
+    device,
+    problem::Members,
+    user,
+};
+
+/// `now` decides which last-resort KeyPackages have expired.
+pub fn fetched(user: UserId, fetched: outcome::Fetched, now: UnixSeconds) -> bundle::Fetched {
+    let bundles = fetched.bundles.into_iter().map(|given| {
+        let one_time = given.one_time_prekeys.into_iter().map(|(kind, result)| match result {
+            OneTimePreKeyResult::Issued(prekey) => {
+                (kind, OneTimePreKeyStatus::Issued, Some(prekey))
+            }
+            OneTimePreKeyResult::Exhausted => (kind, OneTimePreKeyStatus::Exhausted, None),
+            OneTimePreKeyResult::Withheld => (kind, OneTimePreKeyStatus::Withheld, None),
+        });
+        bundle(given.device, given.registration, given.info, one_time, now)
+    });
+    bundle::Fetched {
+        user,
+        device_list_seq: fetched.device_list_seq,
+        bundles: bundles.collect(),
+        repeated: fetched.repeated,
+        as_of: None,
+    }
+}
+
+/// An answer without a quorum to a fetch of these `kinds`, from a replica that was current at `as_of`.
+pub fn peeked(
+    user: UserId,
+    kinds: &[PreKeyKind],
+    peeked: outcome::PeekedBundles,
+    as_of: TimestampMs,
+    now: UnixSeconds,
+) -> bundle::Fetched {
+    let bundles = peeked.devices.into_iter().map(|view| {
+        let one_time = kinds.iter().map(|kind| (*kind, OneTimePreKeyStatus::Unavailable, None));
+        bundle(view.device, view.registration, view.info, one_time, now)
+    });
+    bundle::Fetched {
+        user,
+        device_list_seq: peeked.device_list_seq,
+        bundles: bundles.collect(),
+        repeated: false,
+        as_of: Some(as_of),
+    }
+}
+
+fn bundle(
+    device: DeviceId,
+    registration: RegistrationId,
+    info: DeviceInfo,
+    one_time: impl Iterator<Item = (PreKeyKind, OneTimePreKeyStatus, Option<OneTimePreKey>)>,
+    now: UnixSeconds,
+) -> bundle::Bundle {
+    let DeviceInfo { identity_key, signed_prekey, last_resort } = info;
+    let last_resort = |kind| {
+        let found = last_resort.iter().find(|it| it.kind == kind && it.expires > now);
+        found.map(|it| it.prekey.clone())
+    };
+    let one_time_prekeys = one_time.map(|(kind, status, prekey)| bundle::BundledPreKey {
+        kind,
+        status,
+        prekey: prekey.or_else(|| last_resort(kind)),
+    });
+    let one_time_prekeys = one_time_prekeys.collect();
+    bundle::Bundle { device, registration, identity_key, signed_prekey, one_time_prekeys }
+}
+
+pub fn pool(pool: outcome::PoolState, low_watermark: u32) -> device::Pool {
+    device::Pool {
+        kind: pool.kind,
+        count: pool.count,
+        low_watermark,
+        signed_prekey: pool.signed_prekey,
+        highest_accepted: pool.highest_accepted,
+    }
+}
+
+pub fn status(
+    status: outcome::DeviceStatus,
+    low_watermark: u32,
+    now: TimestampMs,
+) -> device::Status {
+    let age = now.since(status.signed_prekey_accepted);
+    device::Status {
+        registration: status.registration,
+        seq: status.seq,
+        epoch: status.epoch,
+        pool: pool(status.pool, low_watermark),
+        signed_prekey_age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+        ids: status.ids,
+        digest: status.digest.into(),
+        start_over: status.start_over.map(|start| device::StartOver {
+            device: start.device,
+            registration: start.registration,
+            at: start.date,
+        }),
+    }
+}
+
+/// `as_of` is set when a replica answers without a quorum.
+pub fn user(
+    view: outcome::UserView,
+    as_of: Option<TimestampMs>,
+    logged: Option<outcome::TlogProof>,
+) -> user::User {
+    // Without a quorum, the list may be older than the log.
+    let logged = logged.filter(|_| as_of.is_none());
+    let tlog = logged.and_then(|logged| logged.for_list(view.device_list.as_ref()));
+    let devices = view.devices.into_iter().map(|view| user::Device {
+        device: view.device,
+        registration: view.registration,
+        identity_key: view.info.identity_key,
+        authentication_key: view.authentication_key,
+        authentication_signature: view.authentication_signature,
+    });
+    user::User {
+        user: view.user,
+        devices: devices.collect(),
+        device_list: view.device_list.map(|list| list.signed),
+        as_of,
+        tlog,
+    }
+}
+
+impl From<Refusal> for Problem {
+    fn from(refusal: Refusal) -> Self {
+        let detail = refusal.to_string();
+        let none = Members::default();
+        let (code, members) = match refusal {
+            Refusal::UnknownUser => (Code::UnknownUser, none),
+            Refusal::UnknownDevice { device } => {
+                (Code::UnknownDevice, Members { device: Some(device), ..none })
+            }
+            Refusal::TooManyDevices { limit } => {
+                (Code::TooManyDevices, Members { limit: Some(limit.into()), ..none })
+            }
+            Refusal::StaleSeq { given: _, last } => {
+                (Code::StaleSeq, Members { seq: Some(last), ..none })
+            }
+            Refusal::RegistrationChanged { current } => {
+                (Code::RegistrationChanged, Members { registration: current, ..none })
+            }
+            Refusal::SignedPreKeyIdNotGrowing { given: _, current } => {
+                (Code::SignedPreKeyIdNotGrowing, Members { signed_prekey: Some(current), ..none })
+            }
+            Refusal::OneTimePreKeyIdsNotGrowing { conflicts, highest } => (
+                Code::OneTimePreKeyIdsNotGrowing,
+                Members { conflicts, highest: Some(highest), ..none },
+            ),
+            Refusal::OneTimePreKeysReused { ids } => {
+                let pointer = Some("/one_time_prekeys".to_owned());
+                (Code::InvalidKey, Members { conflicts: ids, pointer, ..none })
+            }
+            Refusal::NumberTooHigh { given: _, highest } => {
+                (Code::LimitExceeded, Members { limit: Some(highest), ..none })
+            }
+            Refusal::PoolFull { count, given: _, limit } => (
+                Code::PoolFull,
+                Members { count: Some(count.into()), limit: Some(limit.into()), ..none },
+            ),
+            Refusal::TooManyKinds { limit } => {
+                (Code::LimitExceeded, Members { limit: Some(limit.into()), ..none })
+            }
+            Refusal::Malformed { what: _ } => (Code::LimitExceeded, none),
+            Refusal::DeviceListOutOfOrder { given: _, expected } => {
+                (Code::DeviceListOutOfOrder, Members { expected: Some(expected), ..none })
+            }
+            Refusal::TooManyDeviceLists => {
+                (Code::TooManyRequests, Members { retry_after_s: Some(600), ..none })
+            }
+            Refusal::DeviceListBrokenChain => (Code::DeviceListBrokenChain, none),
+            Refusal::DeviceListOtherAccount => (Code::DeviceListOtherAccount, none),
+            Refusal::IdempotencyKeyReused => (Code::IdempotencyKeyReused, none),
+            Refusal::OneTimePreKeyRequired { device, kind, withheld } => {
+                let status = match withheld {
+                    true => OneTimePreKeyStatus::Withheld,
+                    false => OneTimePreKeyStatus::Exhausted,
+                };
+                let (device, kind) = (Some(device), Some(kind));
+                let members =
+                    Members { device, kind, one_time_prekey_status: Some(status), ..none };
+                (Code::OneTimePreKeyRequired, members)
+            }
+            Refusal::OtherEpoch { given: _, current } => {
+                (Code::EpochChanged, Members { epoch: Some(current), ..none })
+            }
+            Refusal::AccountSigns | Refusal::FirstListByNewerDevice => {
+                (Code::SignatureMissing, none)
+            }
+            Refusal::AccountUsesTokens => (Code::AccountUsesTokens, none),
+            Refusal::OtherSigner => (Code::RequestSignatureInvalid, none),
+            Refusal::BothKeysChanged => {
+                let pointer = Some("/authentication_key".to_owned());
+                (Code::InvalidKey, Members { pointer, ..none })
+            }
+            Refusal::TokenRequired => (Code::TokenMissing, none),
+            Refusal::RemovalNotAllowed => (Code::RemovalNotAllowed, none),
+            Refusal::BeingRestored => (Code::NotReady, none),
+            // No client asks for a step of the transparency log.
+            Refusal::TlogMoved | Refusal::TlogOtherSecret => (Code::Internal, none),
+            Refusal::NotNew | Refusal::NoRestore => (Code::ClusterNotNew, none),
+        };
+        Self::with(code, detail, members)
+    }
+}

@@ -1,0 +1,26 @@
+//! HTTP wire types, version 1, shared by server and client.
+//!
+//! Server and client use the same paths, headers, bodies and error codes. Bytes are base64url without
+//! padding, ids are numbers, times are Unix milliseconds unless a type says seconds, and a user is
+//! percent-encoded in paths. A request with an unknown field is refused. A reply may gain fields within
+//! version 1, so a reader ignores those it does not know.
+//!
+//! A [`ByteString`](oncekey_types::ByteString) of the wrong length is well-formed here; parsing the key
+//! refuses it.
+
+pub mod backup;
+pub mod bundle;
+pub mod cluster;
+#[cfg(feature = "state-machine")]
+pub mod convert;
+pub mod device;
+pub mod event;
+pub mod header;
+pub mod operator;
+pub mod path;
+pub mod problem;
+pub mod report;
+pub mod signature;
+pub mod user;
+
+pub use problem::{Code, Problem};

@@ -1,0 +1,83 @@
+//! The backup of one shard as a stream of frames: `u32 length ‖ chunk`.
+
+use bytes::{Bytes, BytesMut};
+use oncekey_state_machine::{
+    BackupTotals,
+    snapshot::{self, CHUNK_MAX_BYTES, Content, Reader},
+};
+use oncekey_types::ByteString;
+use sha2::{Digest as _, Sha256};
+
+/// Length of a frame's length prefix.
+pub(crate) const LENGTH_BYTES: usize = 4;
+
+#[derive(Debug, thiserror::Error)]
+pub enum StreamError {
+    #[error("a frame of {0} bytes is over the limit of {CHUNK_MAX_BYTES}")]
+    FrameTooLong(usize),
+    #[error("the stream is truncated")]
+    Truncated,
+    #[error(transparent)]
+    Content(#[from] snapshot::ReadError),
+}
+
+/// Splits a stream into frames, checks them and sums up their content.
+pub(crate) struct Frames {
+    buffer: BytesMut,
+    reader: Reader,
+    hash: Sha256,
+    bytes: u64,
+    totals: BackupTotals,
+}
+
+/// Summary of a complete backup of a shard.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Summary {
+    pub(crate) sha256: ByteString,
+    pub(crate) bytes: u64,
+    pub(crate) totals: BackupTotals,
+}
+
+impl Frames {
+    pub(crate) fn new() -> Self {
+        Self {
+            buffer: BytesMut::new(),
+            reader: Reader::of(Content::Backup),
+            hash: Sha256::new(),
+            bytes: 0,
+            totals: BackupTotals::default(),
+        }
+    }
+
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
+        self.buffer.extend_from_slice(bytes);
+    }
+
+    /// The next frame with its length prefix, if all of it has arrived.
+    pub(crate) fn next(&mut self) -> Result<Option<Bytes>, StreamError> {
+        let Some(length) = self.buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
+        let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
+        if length > CHUNK_MAX_BYTES {
+            return Err(StreamError::FrameTooLong(length));
+        }
+        if self.buffer.len() < LENGTH_BYTES + length {
+            return Ok(None);
+        }
+        let frame = self.buffer.split_to(LENGTH_BYTES + length).freeze();
+        for (key, value) in self.reader.push(&frame[LENGTH_BYTES..])? {
+            self.totals.count(&key, &value);
+        }
+        self.hash.update(&frame);
+        self.bytes += frame.len() as u64;
+        Ok(Some(frame))
+    }
+
+    pub(crate) fn finish(self) -> Result<Summary, StreamError> {
+        if !self.buffer.is_empty() {
+            return Err(StreamError::Truncated);
+        }
+        self.reader.finish()?;
+        let sha256 = self.hash.finalize().to_vec().into();
+        Ok(Summary { sha256, bytes: self.bytes, totals: self.totals })
+    }
+}

@@ -1,0 +1,33 @@
+//! Backups of a cluster, in a folder or an object store. Each has a folder of its own:
+//!
+//! ```text
+//! manifest.json            written last: a backup without it is incomplete
+//! shard-00000.backup …     one file per shard: the frames that a node streams
+//! ```
+//!
+//! A backup has the users, their devices with identity keys and signed prekeys, and their device
+//! lists. It has no one-time prekeys: the old cluster may hand them out after the backup, so
+//! another cluster must not. It contains no keys that are secret, but all user names.
+//!
+//! Each user's data is consistent; different shards may be from different times.
+
+mod admin;
+mod frames;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+mod location;
+mod manifest;
+mod restore;
+mod retention;
+mod take;
+mod verify;
+
+pub use admin::{Admin, AdminError};
+pub use frames::StreamError;
+pub use location::{Location, LocationError};
+pub use manifest::{Manifest, ManifestError, ShardFile};
+pub use oncekey_state_machine::BackupTotals;
+pub use restore::{RestoreError, restore};
+pub use retention::prune;
+pub use take::{TakeError, take};
+pub use verify::{VerifyError, verify};

@@ -1,0 +1,209 @@
+//! The manifest of a backup. The operator signs it with the digests of all files.
+//!
+//! A valid signature does not show that there is no newer backup.
+
+use oncekey_api::{cluster::Member, operator::backup_statement};
+use oncekey_client::{OperatorKeyPair, OperatorPublic, Signature};
+use oncekey_state_machine::BackupTotals;
+use oncekey_types::{BackupId, ByteString, Epoch, LogIndex, ShardId, TimestampMs, limits};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+pub(crate) const FORMAT: u32 = 3;
+
+/// A backup. Unknown fields are ignored; another format version is an error.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Manifest {
+    pub format: u32,
+    pub backup: BackupId,
+    pub cluster: String,
+    /// Random id of the cluster, which distinguishes clusters of the same name.
+    pub cluster_id: String,
+    /// The cluster's epoch. A restored cluster gets a higher one.
+    pub epoch: Epoch,
+    /// When the backup was started, by the clock of the machine that took it.
+    pub taken_ms: TimestampMs,
+    /// Whether it was taken from what single nodes had, and so may lack their newest writes.
+    pub without_quorum: bool,
+    pub program: String,
+    /// The cluster's nodes at the time, for information.
+    pub members: Vec<Member>,
+    pub shards: Vec<ShardFile>,
+    pub totals: BackupTotals,
+    /// SHA-256 of this manifest as JSON without spaces, without checksum and signature.
+    pub checksum: ByteString,
+    /// The operator's signature over the checksum; see
+    /// [`backup_statement`](oncekey_api::operator::backup_statement).
+    pub signature: ByteString,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ShardFile {
+    pub shard: ShardId,
+    pub file: String,
+    /// Log index of the last entry in it.
+    pub index: LogIndex,
+    pub bytes: u64,
+    pub sha256: ByteString,
+    #[serde(flatten)]
+    pub totals: BackupTotals,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ManifestError {
+    #[error("there is no manifest: the backup is incomplete, or the location is wrong")]
+    Missing,
+    #[error("the manifest cannot be read")]
+    Store(#[from] object_store::Error),
+    #[error("the manifest is damaged")]
+    Malformed(#[source] serde_json::Error),
+    #[error("the backup has format {0}, this program supports format {FORMAT}")]
+    Format(u32),
+    #[error("the manifest is damaged: its checksum does not match")]
+    Checksum,
+    #[error("the backup is not signed with this operator's key and may be forged")]
+    Signature,
+    #[error("the manifest is damaged: its shards are not numbered from 0")]
+    Shards,
+}
+
+impl Manifest {
+    /// Signs and encodes the manifest.
+    pub(crate) fn encode(
+        mut self,
+        operator: &OperatorKeyPair,
+    ) -> Result<(Self, Vec<u8>), serde_json::Error> {
+        let checksum = self.computed()?;
+        self.checksum = checksum.into();
+        self.signature = (*operator.sign(&backup_statement(&checksum)).as_bytes()).into();
+        let bytes = serde_json::to_vec_pretty(&self)?;
+        Ok((self, bytes))
+    }
+
+    /// Decodes and verifies a manifest.
+    pub(crate) fn decode(bytes: &[u8], operator: &OperatorPublic) -> Result<Self, ManifestError> {
+        #[derive(Deserialize)]
+        struct AnyFormat {
+            format: u32,
+        }
+        let AnyFormat { format } =
+            serde_json::from_slice(bytes).map_err(ManifestError::Malformed)?;
+        if format != FORMAT {
+            return Err(ManifestError::Format(format));
+        }
+        let manifest: Self = serde_json::from_slice(bytes).map_err(ManifestError::Malformed)?;
+        let checksum = manifest.computed().map_err(ManifestError::Malformed)?;
+        if manifest.checksum != checksum.into() {
+            return Err(ManifestError::Checksum);
+        }
+        let signature = manifest.signature.to_array().map(Signature::from_bytes);
+        let statement = backup_statement(&checksum);
+        if signature.is_none_or(|signature| operator.verify(&statement, &signature).is_err()) {
+            return Err(ManifestError::Signature);
+        }
+        let numbers = manifest.shards.iter().map(|file| file.shard);
+        let most = usize::from(limits::SHARDS_MAX);
+        if manifest.shards.is_empty()
+            || manifest.shards.len() > most
+            || !numbers.eq((0..).map(ShardId).take(manifest.shards.len()))
+        {
+            return Err(ManifestError::Shards);
+        }
+        Ok(manifest)
+    }
+
+    fn computed(&self) -> Result<[u8; 32], serde_json::Error> {
+        let (checksum, signature) = (ByteString::default(), ByteString::default());
+        let without = Self { checksum, signature, ..self.clone() };
+        Ok(Sha256::digest(serde_json::to_vec(&without)?).into())
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub(crate) fn manifest() -> Manifest {
+        let totals = BackupTotals { users: 2, devices: 3, ..BackupTotals::default() };
+        let file = ShardFile {
+            shard: ShardId(0),
+            file: "shard-00000.backup".into(),
+            index: LogIndex(17),
+            bytes: 1000,
+            sha256: [7; 32].into(),
+            totals,
+        };
+        Manifest {
+            format: FORMAT,
+            backup: BackupId([9; 16]),
+            cluster: "trial".into(),
+            cluster_id: "c1".into(),
+            epoch: Epoch::FIRST,
+            taken_ms: TimestampMs(1_790_000_000_000),
+            without_quorum: false,
+            program: "0.1.0".into(),
+            members: Vec::new(),
+            shards: vec![file],
+            totals,
+            checksum: ByteString::default(),
+            signature: ByteString::default(),
+        }
+    }
+
+    pub(crate) fn operator() -> OperatorKeyPair {
+        OperatorKeyPair::from_seed(&[1; 32])
+    }
+
+    #[test]
+    fn a_manifest_round_trips() {
+        let (manifest, bytes) = manifest().encode(&operator()).unwrap();
+        assert_eq!(Manifest::decode(&bytes, operator().public()).unwrap(), manifest);
+    }
+
+    #[test]
+    fn every_changed_digit_is_detected() {
+        let (_, bytes) = manifest().encode(&operator()).unwrap();
+        for place in 0..bytes.len() {
+            if bytes[place].is_ascii_digit() {
+                let mut changed = bytes.clone();
+                changed[place] = if changed[place] == b'9' { b'8' } else { changed[place] + 1 };
+                assert!(Manifest::decode(&changed, operator().public()).is_err(), "byte {place}");
+            }
+        }
+    }
+
+    #[test]
+    fn another_format_version_is_refused() {
+        let (_, bytes) = Manifest { format: 99, ..manifest() }.encode(&operator()).unwrap();
+        let decode = |bytes: &[u8]| Manifest::decode(bytes, operator().public());
+        assert!(matches!(decode(&bytes), Err(ManifestError::Format(99))));
+        assert!(matches!(decode(b"{}"), Err(ManifestError::Malformed(_))));
+    }
+
+    #[test]
+    fn a_manifest_that_the_operator_has_not_signed_is_refused_however_whole_it_is() {
+        let (signed, _) = manifest().encode(&operator()).unwrap();
+        let (forged, bytes) = manifest().encode(&OperatorKeyPair::from_seed(&[2; 32])).unwrap();
+        let none = Manifest { signature: ByteString::default(), ..signed.clone() };
+        // The signature of one backup under the content of another.
+        let mut other = Manifest { cluster: "other".into(), ..signed };
+        other.checksum = other.computed().unwrap().into();
+        let encoded = |manifest: &Manifest| serde_json::to_vec(manifest).unwrap();
+        for bytes in [bytes, encoded(&forged), encoded(&none), encoded(&other)] {
+            let refused = Manifest::decode(&bytes, operator().public());
+            assert!(matches!(refused, Err(ManifestError::Signature)), "{refused:?}");
+        }
+    }
+
+    #[test]
+    fn missing_shards_are_refused() {
+        let mut second = manifest();
+        second.shards[0].shard = ShardId(1);
+        let none = Manifest { shards: Vec::new(), ..manifest() };
+        for manifest in [second, none] {
+            let (_, bytes) = manifest.encode(&operator()).unwrap();
+            let refused = Manifest::decode(&bytes, operator().public());
+            assert!(matches!(refused, Err(ManifestError::Shards)));
+        }
+    }
+}

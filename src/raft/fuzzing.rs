@@ -1,0 +1,265 @@
+//! Gives fuzz targets access to the decoders of frames and files.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use oncekey_state_machine::{
+    command::{Command, Fetch},
+    outcome::{Outcome, Refusal},
+    query::Query,
+};
+use oncekey_types::{CallerId, IdempotencyKey, LogIndex, ShardId, UserId};
+use openraft::{
+    EntryPayload, Membership, raft::AppendEntriesRequest, vote::leader_id_adv::LeaderId,
+};
+use serde::Serialize;
+
+use crate::{
+    cluster::{
+        identity::{self, LogPosition, LogProgress},
+        known_members::MemberList,
+        member::{Announcement, Incarnation, Location, Member, NodeInfo, Protocols},
+    },
+    group::forwarder::{Submit, Submitted},
+    membership::{group::Propose, join::Join},
+    node::{protocol, requests::ReadLeader},
+    replication::{
+        codec::{self, StateHeader},
+        network::Append,
+        outgoing::PullSnapshot,
+        types::{Entry, LogId, Proposal, StoredMembership, Vote},
+    },
+    transport::{
+        pool::{ListPeers, Peers},
+        wire::{self, Class, Hello, HelloReply, Purpose, Request, RequestHead},
+    },
+};
+
+/// A format that this crate decodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Format {
+    Hello,
+    HelloReply,
+    Request,
+    /// A reply. The head of its request comes first, because it has the kind.
+    Reply,
+    Entry,
+    Vote,
+    LogId,
+    /// The header of a group's state, which also comes with a snapshot.
+    Header,
+    Identity,
+}
+
+impl Format {
+    /// The protocol between nodes.
+    pub const PEERS: &[Self] = &[Self::Hello, Self::HelloReply, Self::Request, Self::Reply];
+    /// The files of a node.
+    pub const DISK: &[Self] = &[Self::Entry, Self::Vote, Self::LogId, Self::Header, Self::Identity];
+
+    /// Decodes and encodes `bytes`; none when they are refused.
+    pub fn again(self, bytes: &[u8]) -> Option<Vec<u8>> {
+        match self {
+            Self::Hello => wire::reencoded::<Hello>(bytes),
+            Self::HelloReply => wire::reencoded::<HelloReply>(bytes),
+            Self::Request | Self::Reply => {
+                let (head, body) = wire::split_head(&Bytes::copy_from_slice(bytes)).ok()?;
+                let RequestHead { kind, .. } = head;
+                let body = protocol::reencoded(kind, self == Self::Reply, &body)?;
+                Some([encoded(&head), body].concat())
+            }
+            Self::Entry => {
+                let entry = codec::decode_entry(&Bytes::copy_from_slice(bytes)).ok()?;
+                codec::encode_entry(&entry).ok().map(Into::into)
+            }
+            Self::Vote => codec::encode_vote(&codec::decode_vote(bytes).ok()?).ok().map(Into::into),
+            Self::LogId => {
+                codec::encode_log_id(&codec::decode_log_id(bytes).ok()?).ok().map(Into::into)
+            }
+            Self::Header => {
+                codec::encode_header(&codec::decode_header(bytes).ok()?).ok().map(Into::into)
+            }
+            Self::Identity => identity::reencoded(bytes),
+        }
+    }
+
+    /// Real encodings.
+    pub fn examples(self) -> Vec<Vec<u8>> {
+        match self {
+            Self::Hello => purposes().into_iter().map(|purpose| encoded(&hello(purpose))).collect(),
+            Self::HelloReply => hello_replies().iter().map(encoded).collect(),
+            Self::Request => requests(),
+            Self::Reply => replies(),
+            Self::Entry => entries()
+                .iter()
+                .filter_map(|e| codec::encode_entry(e).ok())
+                .map(Into::into)
+                .collect(),
+            Self::Vote => codec::encode_vote(&vote()).ok().map(Into::into).into_iter().collect(),
+            Self::LogId => {
+                codec::encode_log_id(&log_id()).ok().map(Into::into).into_iter().collect()
+            }
+            Self::Header => {
+                let membership = StoredMembership::new(Some(log_id()), group_members());
+                let header =
+                    StateHeader { applied: Some(log_id()), membership, is_discarded: false };
+                codec::encode_header(&header).ok().map(Into::into).into_iter().collect()
+            }
+            Self::Identity => vec![IDENTITY.to_vec()],
+        }
+    }
+}
+
+const IDENTITY: &[u8] = br#"{
+  "version": 1,
+  "cluster": "oncekey",
+  "node": 1,
+  "shards": 4,
+  "incarnation": 11400714819323198485,
+  "secret": [1, 2, 3, 4],
+  "peers": { "2": 7, "3": 9 },
+  "progress": { "2": { "run": 5, "at_start": 3, "written": 12, "proof": 77 } },
+  "excluded": null,
+  "initial_members": null
+}"#;
+
+fn encoded(message: &impl Serialize) -> Vec<u8> {
+    wire::encode(message).map(Into::into).unwrap_or_default()
+}
+
+const GROUP: ShardId = ShardId(3);
+
+fn head<R: Request>() -> RequestHead {
+    let position = LogPosition { written: 12, proof: 77 };
+    RequestHead { id: 300, position, kind: R::KIND }
+}
+
+fn request<R: Request>(request: R) -> Vec<u8> {
+    encoded(&(head::<R>(), request))
+}
+
+fn reply<R: Request>(reply: R::Reply) -> Vec<u8> {
+    encoded(&(head::<R>(), Ok::<_, String>(reply)))
+}
+
+fn requests() -> Vec<Vec<u8>> {
+    let (Some(command), Ok(user)) = (fetch(), UserId::new("bob")) else { return Vec::new() };
+    let rpc = AppendEntriesRequest {
+        vote: vote(),
+        prev_log_id: Some(log_id()),
+        entries: entries(),
+        leader_commit: Some(log_id()),
+    };
+    let announcement =
+        Announcement { member: member(1), incarnation: incarnation(), info: node_info() };
+    vec![
+        request(Append { group: GROUP, rpc }),
+        request(PullSnapshot { transfer: 1 << 40, offset: 9000, length: 40, received: 7 }),
+        request(Submit { shard: GROUP, commands: vec![command], traces: Vec::new() }),
+        request(ReadLeader(Query::Peek { user, devices: None })),
+        request(Propose::Announcement(announcement)),
+    ]
+}
+
+fn replies() -> Vec<Vec<u8>> {
+    let members =
+        MemberList { revision: 9, members: BTreeMap::from([(1, member(1)), (2, member(2))]) };
+    vec![
+        reply::<PullSnapshot>(Bytes::from_static(&[7; 40])),
+        reply::<Submit>(Ok(Submitted::new(
+            &[Outcome::Refused(Refusal::UnknownUser)],
+            LogIndex(77),
+        ))),
+        reply::<ListPeers>(Peers { known: vec![1, 2], members }),
+    ]
+}
+
+fn member(number: u64) -> Member {
+    Member { peer: format!("10.0.0.{number}:7080"), public: format!("10.0.0.{number}:8080") }
+}
+
+fn progress() -> LogProgress {
+    LogProgress { run: 5, at_start: 3, written: 12, proof: 77 }
+}
+
+fn incarnation() -> Incarnation {
+    Incarnation(7)
+}
+
+fn hello(purpose: Purpose) -> Hello {
+    Hello {
+        protocols: Protocols::default(),
+        cluster: "oncekey".to_owned(),
+        shards: 4,
+        node: 1,
+        incarnation: incarnation(),
+        progress: progress(),
+        member: member(1),
+        purpose,
+    }
+}
+
+fn node_info() -> NodeInfo {
+    NodeInfo {
+        location: Location { region: "eu".to_owned(), zone: "a".to_owned() },
+        protocols: Protocols::default(),
+        program: "1.0.0".to_owned(),
+    }
+}
+
+fn purposes() -> Vec<Purpose> {
+    vec![
+        Purpose::Serve { by: 2, class: Class::Data },
+        Purpose::Relay { by: 2, to: 3, target: 4, class: Class::Heartbeats },
+        Purpose::Relayed { by: 3 },
+        Purpose::Ask { kind: Join::KIND, request: encoded(&Join(node_info())).into() },
+    ]
+}
+
+fn hello_replies() -> Vec<HelloReply> {
+    let (node, incarnation, progress) = (2, incarnation(), progress());
+    let protocol = Protocols::default().newest;
+    vec![
+        HelloReply::Welcome { protocol, node, incarnation, progress },
+        HelloReply::UnknownIncarnation { node, incarnation, progress },
+        HelloReply::Answer { node, reply: Bytes::from_static(b"\x00") },
+        HelloReply::Refused { reason: "another cluster".to_owned() },
+        HelloReply::OtherIncarnation,
+        HelloReply::DiskRolledBack { before: progress },
+        HelloReply::Removed,
+    ]
+}
+
+fn fetch() -> Option<Command> {
+    Some(Command::Fetch(Fetch {
+        kinds: vec![oncekey_types::PreKeyKind::X25519],
+        user: UserId::new("bob").ok()?,
+        devices: None,
+        caller: CallerId::new("alice").ok()?,
+        request: IdempotencyKey::new("0f8fad5b").ok()?,
+        is_one_of_many: false,
+        require_one_time_prekey: false,
+    }))
+}
+
+fn vote() -> Vote {
+    Vote::new_committed(3, 2)
+}
+
+fn log_id() -> LogId {
+    LogId::new(LeaderId { term: 3, node_id: 2 }, 1000)
+}
+
+fn group_members() -> Membership<u64, Member> {
+    let nodes: BTreeMap<_, _> = [1, 2, 3].map(|number| (number, member(number))).into();
+    Membership::new(vec![nodes.keys().copied().collect()], nodes).unwrap_or_default()
+}
+
+fn entries() -> Vec<Entry> {
+    let payloads = [
+        EntryPayload::Blank,
+        EntryPayload::Normal(Proposal(Bytes::from_static(b"\x01batch"))),
+        EntryPayload::Membership(group_members()),
+    ];
+    payloads.into_iter().map(|payload| Entry { log_id: log_id(), payload }).collect()
+}

@@ -1,0 +1,245 @@
+//! Forwards commands to a leader on another node.
+//!
+//! Commands that are ready at the same moment travel to the same leader in one frame, and go into
+//! the same entry. The queue is bounded.
+//!
+//! Nobody knows in advance how large their outcomes are: a fetch of a hundred bytes can get half a megabyte. So
+//! the leader measures them and leaves out those that do not fit into its reply. Their callers see an unknown
+//! outcome and send the command again, which gets the same keys.
+
+use std::{
+    mem,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use oncekey_state_machine::{
+    codec::{self, entry::Commands},
+    command::Command,
+    outcome::Outcome,
+};
+use oncekey_types::{LogIndex, ShardId, limits};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::{
+    environment::{Blocking, trace::TraceContext},
+    group::batcher::LeaderError,
+    transport::{pool::PeerPool, wire},
+};
+
+/// Maximum number of commands in a frame.
+const COMMANDS_MAX: usize = 64;
+/// Maximum length of the outcomes in a reply. The rest of the message is for the index and for one byte per
+/// command.
+const OUTCOMES_MAX_BYTES: usize = limits::MESSAGE_MAX_BYTES - 2 * limits::BATCH_COMMANDS_MAX;
+/// Outcomes with more prekeys are encoded on a blocking thread. A full frame of fetches for users with two devices
+/// has no more.
+const INLINE_PREKEYS_MAX: usize = 4 * COMMANDS_MAX;
+/// Longer outcomes are decoded on a blocking thread.
+const INLINE_MAX_BYTES: usize = 256 * 1024;
+
+/// Asks the leader of a shard to propose commands in one entry: fetches, or a step of a restore.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Submit {
+    pub(crate) shard: ShardId,
+    pub(crate) commands: Vec<Command>,
+    /// Of those that are traced.
+    pub(crate) traces: Vec<TraceContext>,
+}
+
+/// The reply to [`Submit`].
+///
+/// Its outcomes are encoded apart from the frame, so that both nodes can leave the work on large ones to a blocking
+/// thread. On an async thread, it would delay heartbeats.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Submitted {
+    /// A `Vec<Option<Outcome>>` with one item for each command; none if it did not fit.
+    outcomes: Bytes,
+    index: LogIndex,
+}
+
+impl Submitted {
+    /// The reply with as many `outcomes` of the entry `index` as fit. None if encoding has panicked.
+    pub(crate) async fn encode(
+        outcomes: Vec<Outcome>,
+        index: LogIndex,
+        blocking: &Blocking,
+    ) -> Option<Self> {
+        let prekeys = outcomes.iter().map(|outcome| match outcome {
+            Outcome::Fetched(fetched) => {
+                fetched.bundles.iter().map(|it| 1 + it.one_time_prekeys.len()).sum()
+            }
+            _ => 0,
+        });
+        if prekeys.sum::<usize>() <= INLINE_PREKEYS_MAX {
+            return Some(Self::new(&outcomes, index));
+        }
+        blocking.compute(move || Self::new(&outcomes, index)).await.ok()
+    }
+
+    pub(crate) fn new(outcomes: &[Outcome], index: LogIndex) -> Self {
+        let mut room = OUTCOMES_MAX_BYTES;
+        let fit = |outcome| {
+            room = room.checked_sub(codec::size(outcome))?;
+            Some(outcome)
+        };
+        let fitting: Vec<_> = outcomes.iter().map(fit).collect();
+        let mut bytes = Vec::with_capacity(OUTCOMES_MAX_BYTES - room + 2 * fitting.len());
+        codec::append(&fitting, &mut bytes);
+        Self { outcomes: bytes.into(), index }
+    }
+
+    async fn decode(
+        self,
+        blocking: &Blocking,
+    ) -> Result<(Vec<Option<Outcome>>, LogIndex), LeaderError> {
+        let Self { outcomes, index } = self;
+        let is_small = outcomes.len() <= INLINE_MAX_BYTES;
+        let decode = move || wire::decode(&outcomes).ok();
+        let decoded =
+            if is_small { decode() } else { blocking.compute(decode).await.ok().flatten() };
+        Ok((decoded.ok_or(LeaderError::Unknown)?, index))
+    }
+}
+
+type Answer = Result<(Outcome, LogIndex), LeaderError>;
+
+/// Sends the commands of one shard. Clones share the queue.
+#[derive(Clone)]
+pub(crate) struct Forwarder {
+    queue: mpsc::UnboundedSender<Waiting>,
+    /// The number of commands without an answer.
+    unanswered: Arc<AtomicUsize>,
+}
+
+struct Waiting {
+    leader: u64,
+    timeout: Duration,
+    /// Has one command.
+    command: Commands,
+    trace: Option<TraceContext>,
+    answer: oneshot::Sender<Answer>,
+}
+
+impl Forwarder {
+    /// Forwards commands of `shard` until the last clone is dropped.
+    pub(crate) fn start(shard: ShardId, pool: Arc<PeerPool>, blocking: Blocking) -> Self {
+        let (queue, waiting) = mpsc::unbounded_channel();
+        tokio::spawn(run(shard, pool, blocking, waiting));
+        Self { queue, unanswered: Arc::default() }
+    }
+
+    /// Sends `command` to `leader` and waits for its outcome.
+    pub(crate) async fn submit(
+        &self,
+        leader: u64,
+        command: Box<Command>,
+        trace: Option<TraceContext>,
+        timeout: Duration,
+    ) -> Answer {
+        let command = Commands::new(vec![*command])?;
+        let _unanswered = Unanswered(&self.unanswered);
+        if self.unanswered.fetch_add(1, Ordering::Relaxed) >= limits::PROPOSAL_QUEUE_MAX {
+            return Err(LeaderError::Overloaded);
+        }
+        let (answer, outcome) = oneshot::channel();
+        if self.queue.send(Waiting { leader, timeout, command, trace, answer }).is_err() {
+            return Err(LeaderError::Unknown);
+        }
+        outcome.await.unwrap_or(Err(LeaderError::Unknown))
+    }
+}
+
+/// Counts one command less when dropped.
+struct Unanswered<'a>(&'a AtomicUsize);
+
+impl Drop for Unanswered<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+async fn run(
+    shard: ShardId,
+    pool: Arc<PeerPool>,
+    blocking: Blocking,
+    mut waiting: mpsc::UnboundedReceiver<Waiting>,
+) {
+    let mut carried = None;
+    loop {
+        if carried.is_none() {
+            carried = waiting.recv().await;
+            // Lets requests join that are being read at this moment.
+            tokio::task::yield_now().await;
+        }
+        let Some(mut first) = carried.take() else { return };
+        let (leader, mut commands) = (first.leader, mem::take(&mut first.command));
+        let mut group = vec![first];
+        while group.len() < COMMANDS_MAX {
+            let Ok(mut next) = waiting.try_recv() else { break };
+            if next.leader != leader || commands.append(&mut next.command).is_err() {
+                carried = Some(next);
+                break;
+            }
+            group.push(next);
+        }
+        let traces = group.iter().filter_map(|waiting| waiting.trace).collect();
+        let request = Submit { shard, commands: commands.into_vec(), traces };
+        tokio::spawn(forward(request, leader, Arc::clone(&pool), blocking.clone(), group));
+    }
+}
+
+/// Sends the `request` with the commands of `group` and passes each caller its outcome.
+async fn forward(
+    request: Submit,
+    leader: u64,
+    pool: Arc<PeerPool>,
+    blocking: Blocking,
+    group: Vec<Waiting>,
+) {
+    let timeout = group.iter().map(|waiting| waiting.timeout).max().unwrap_or_default();
+    let callers: Vec<_> = group.into_iter().map(|waiting| waiting.answer).collect();
+    let reply = pool.call(leader, request, timeout).await.unwrap_or_else(|error| Err(error.into()));
+    let reply = async { reply?.decode(&blocking).await }.await;
+    // Callers may have stopped waiting.
+    let rejected = match reply {
+        Ok((outcomes, index)) if outcomes.len() == callers.len() => {
+            for (caller, outcome) in callers.into_iter().zip(outcomes) {
+                let _ = caller.send(outcome.map(|it| (it, index)).ok_or(LeaderError::Unknown));
+            }
+            return;
+        }
+        // A leader declines only requests of clients, and there are none in here.
+        Ok(_) | Err(LeaderError::Refused { .. }) => LeaderError::Unknown,
+        Err(rejected) => rejected,
+    };
+    for caller in callers {
+        let _ = caller.send(Err(rejected.clone()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncekey_state_machine::outcome::Refusal;
+    use oncekey_types::OneTimePreKeyId;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_reply_has_the_outcomes_that_fit_into_a_message() {
+        // Each id takes five bytes.
+        let ids = vec![OneTimePreKeyId(u32::MAX); limits::MESSAGE_MAX_BYTES / 5 * 2 / 5];
+        let large = Outcome::Refused(Refusal::OneTimePreKeysReused { ids });
+        let outcomes = vec![large.clone(), large.clone(), large, Outcome::DeviceRemoved];
+        let reply = Submitted::new(&outcomes, LogIndex(u64::MAX));
+        assert!(wire::encode(&Ok::<_, String>(Ok::<_, LeaderError>(&reply))).is_ok());
+        let (decoded, _) = reply.decode(&Blocking::Threads).await.unwrap();
+        let included: Vec<_> = decoded.iter().map(Option::is_some).collect();
+        assert_eq!(included, [true, true, false, true]);
+    }
+}

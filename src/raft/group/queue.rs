@@ -1,0 +1,214 @@
+//! The commands that wait for the next entry of a shard.
+//!
+//! Uploads wait apart from the small commands, which may overtake them. That is harmless, because a caller who needs
+//! an order waits for the first outcome. Both together are bounded by the number of commands and by their encoded bytes.
+
+use std::{collections::VecDeque, pin::pin, sync::Arc};
+
+use oncekey_state_machine::codec::entry::Commands;
+use oncekey_types::limits;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
+
+use crate::environment::trace::TraceContext;
+
+/// A longer command counts as an upload. No fetch is so long.
+const SMALL_MAX_BYTES: usize = 2048;
+
+/// A queue whose callers each get an `R`.
+pub(super) fn new<R>() -> (Sender<R>, Receiver<R>) {
+    let ((sender, arriving), queued) = (mpsc::unbounded_channel(), Arc::default());
+    let (small, uploads) = Default::default();
+    (Sender { sender, queued: Arc::clone(&queued) }, Receiver { arriving, queued, small, uploads })
+}
+
+#[derive(Clone)]
+pub(super) struct Sender<R> {
+    sender: mpsc::UnboundedSender<Waiting<R>>,
+    queued: Arc<Mutex<Queued>>,
+}
+
+pub(super) struct Receiver<R> {
+    arriving: mpsc::UnboundedReceiver<Waiting<R>>,
+    queued: Arc<Mutex<Queued>>,
+    small: VecDeque<Waiting<R>>,
+    uploads: VecDeque<Waiting<R>>,
+}
+
+/// How much is in the queue.
+#[derive(Clone, Copy, Default)]
+struct Queued {
+    commands: usize,
+    bytes: usize,
+}
+
+/// Commands that came together. They go into the same entry.
+struct Waiting<R> {
+    commands: Commands,
+    is_upload: bool,
+    /// Of those that are traced, with the time of arrival.
+    traces: Vec<(TraceContext, Instant)>,
+    reply: oneshot::Sender<R>,
+}
+
+/// The commands for one entry.
+pub(super) struct Gathered<R> {
+    pub(super) commands: Commands,
+    pub(super) upload_bytes: usize,
+    /// The callers, each with its number of commands.
+    pub(super) replies: Vec<(usize, oneshot::Sender<R>)>,
+    pub(super) traces: Vec<(TraceContext, Instant)>,
+}
+
+impl<R> Default for Gathered<R> {
+    fn default() -> Self {
+        let (commands, replies, traces) = Default::default();
+        Self { commands, upload_bytes: 0, replies, traces }
+    }
+}
+
+impl<R> Sender<R> {
+    /// The number of commands that wait.
+    pub(super) fn commands(&self) -> usize {
+        self.queued.lock().commands
+    }
+
+    /// Queues `commands`, of which some have `traces`. None if there is no room for them.
+    pub(super) fn push(
+        &self,
+        commands: Commands,
+        traces: Vec<TraceContext>,
+    ) -> Option<oneshot::Receiver<R>> {
+        let is_upload = commands.bytes() > SMALL_MAX_BYTES * commands.count();
+        {
+            let mut queued = self.queued.lock();
+            let (count, bytes) =
+                (queued.commands + commands.count(), queued.bytes + commands.bytes());
+            // Uploads leave a part of the queue to fetches.
+            let reserved = if is_upload { limits::ENTRY_MAX_BYTES } else { 0 };
+            if count > limits::PROPOSAL_QUEUE_MAX
+                || bytes + reserved > limits::PROPOSAL_QUEUE_MAX_BYTES
+            {
+                return None;
+            }
+            *queued = Queued { commands: count, bytes };
+        }
+        let (reply, receiver) = oneshot::channel();
+        let traces = traces.into_iter().map(|trace| (trace, Instant::now())).collect();
+        // If the node is stopping, the caller sees that the reply was dropped.
+        let _ = self.sender.send(Waiting { commands, is_upload, traces, reply });
+        Some(receiver)
+    }
+}
+
+impl<R> Receiver<R> {
+    /// Waits until more commands arrive. False when there will be no more.
+    pub(super) async fn receive(&mut self) -> bool {
+        self.arriving.recv().await.map(|next| self.sort_in(next)).is_some()
+    }
+
+    fn sort_in(&mut self, next: Waiting<R>) {
+        if next.is_upload { &mut self.uploads } else { &mut self.small }.push_back(next);
+    }
+
+    /// Moves waiting commands to `gathered` until it is full; uploads only while it has fewer than `room` bytes of them.
+    ///
+    /// One upload comes first and the others last, so that neither kind can keep the other out of an entry.
+    pub(super) fn gather(&mut self, gathered: &mut Gathered<R>, room: usize) {
+        while let Ok(next) = self.arriving.try_recv() {
+            self.sort_in(next);
+        }
+        // Its client has given up, and will send it again. On a slow link, such copies would crowd out all others.
+        while self.uploads.front().is_some_and(|it| it.reply.is_closed())
+            && let Some(Waiting { commands, .. }) = self.uploads.pop_front()
+        {
+            self.release(commands.count(), commands.bytes());
+        }
+        let (count, bytes) = (gathered.commands.count(), gathered.commands.bytes());
+        while gathered.upload_bytes < room.min(1) && gathered.take(&mut self.uploads) {}
+        while gathered.take(&mut self.small) {}
+        while gathered.upload_bytes < room && gathered.take(&mut self.uploads) {}
+        self.release(gathered.commands.count() - count, gathered.commands.bytes() - bytes);
+    }
+
+    fn release(&self, commands: usize, bytes: usize) {
+        let mut queued = self.queued.lock();
+        *queued = Queued { commands: queued.commands - commands, bytes: queued.bytes - bytes };
+    }
+
+    /// Gathers until there are `expected` commands, one has to stay behind, or the `end` comes.
+    pub(super) async fn gather_until(
+        &mut self,
+        gathered: &mut Gathered<R>,
+        room: usize,
+        expected: usize,
+        end: impl Future<Output = ()>,
+    ) {
+        let mut end = pin!(end);
+        while gathered.commands.count() < expected
+            && self.small.is_empty()
+            && self.uploads.is_empty()
+        {
+            tokio::select! {
+                biased;
+                true = self.receive() => self.gather(gathered, room),
+                () = &mut end => return,
+            }
+        }
+    }
+}
+
+impl<R> Gathered<R> {
+    /// Takes the first commands of `queue`, if there are any and they fit.
+    fn take(&mut self, queue: &mut VecDeque<Waiting<R>>) -> bool {
+        let Some(mut next) = queue.pop_front() else { return false };
+        let (count, bytes) = (next.commands.count(), next.commands.bytes());
+        if self.commands.append(&mut next.commands).is_err() {
+            queue.push_front(next);
+            return false;
+        }
+        self.upload_bytes += if next.is_upload { bytes } else { 0 };
+        self.traces.extend(next.traces);
+        self.replies.push((count, next.reply));
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncekey_state_machine::command::{Command, Register};
+    use oncekey_types::{DeviceId, UserId};
+
+    use super::*;
+
+    /// Queues a registration with so many `keys`.
+    fn push(queue: &Sender<()>, keys: u32) -> Option<oneshot::Receiver<()>> {
+        let register = Register::sample(UserId::new("bob").unwrap(), DeviceId(1), 1..=keys);
+        let commands = Commands::new(vec![Command::Register(register.into())]).unwrap();
+        queue.push(commands, Vec::new())
+    }
+
+    #[test]
+    fn uploads_keep_small_commands_neither_out_of_the_queue_nor_out_of_an_entry() {
+        let (sender, mut receiver) = new();
+        let callers: Vec<_> = std::iter::from_fn(|| push(&sender, 500)).collect();
+        let uploads = sender.commands();
+        assert!((0..2 * limits::BATCH_COMMANDS_MAX).all(|_| push(&sender, 1).is_some()));
+        let mut next = |room| {
+            let mut gathered = Gathered::default();
+            receiver.gather(&mut gathered, room);
+            (gathered.commands.count(), gathered.upload_bytes)
+        };
+        assert_eq!(next(0), (limits::BATCH_COMMANDS_MAX, 0));
+        let (count, one_upload) = next(usize::MAX);
+        assert!(count == limits::BATCH_COMMANDS_MAX && one_upload > 0, "one upload has its place");
+        assert_eq!(next(2 * one_upload), (3, 2 * one_upload));
+        assert_eq!(next(0), (0, 0));
+        assert_eq!(sender.commands(), uploads - 3);
+        drop(callers);
+        assert_eq!((next(usize::MAX), sender.commands()), ((0, 0), 0), "nobody waits for them");
+    }
+}

@@ -1,0 +1,142 @@
+//! One shard on this node: its Raft group, its queues and its records.
+
+use std::sync::Arc;
+
+use oncekey_state_machine::{
+    query::{self, Answer, Query},
+    snapshot::state_digest,
+};
+use oncekey_storage::state::ShardReader;
+use oncekey_types::{LogIndex, ShardId, TimestampMs};
+use tokio::sync::Semaphore;
+
+use crate::{
+    environment::{
+        Blocking, Clock,
+        fault::{BoxError, Fault, FaultSink, chain},
+    },
+    group::{
+        batcher::{Batcher, LeaderError},
+        forwarder::Forwarder,
+        raft_group::Group,
+    },
+    replication::{
+        codec::decode_header,
+        records::{Records, read_header},
+        watchers::Watchers,
+    },
+};
+
+/// Threads of a shard that read from the disk at the same time, for queries or to read ahead.
+pub(crate) const DISK_READS_MAX: usize = 8;
+
+/// Exists on every node, also where there is no replica.
+pub(crate) struct Shard {
+    pub(crate) group: Arc<Group>,
+    pub(crate) batcher: Batcher,
+    pub(crate) forwarder: Forwarder,
+    pub(crate) clock: Clock,
+    pub(crate) watchers: Watchers,
+    pub(crate) faults: FaultSink,
+    pub(crate) blocking: Blocking,
+    /// Has [`DISK_READS_MAX`] permits.
+    pub(crate) disk_reads: Arc<Semaphore>,
+}
+
+impl Shard {
+    pub(crate) fn id(&self) -> ShardId {
+        self.group.id
+    }
+
+    /// This replica reflects all requests that were answered before. None if it has not caught up with
+    /// a leader since the start.
+    pub(crate) fn current_as_of(&self) -> Option<TimestampMs> {
+        let ago = self.group.current_at()?.elapsed();
+        let ago = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
+        Some(TimestampMs(self.clock.now().0.saturating_sub(ago)))
+    }
+
+    /// Reads linearizably, if this node leads the shard.
+    pub(crate) async fn query_as_leader(
+        &self,
+        query: &Query,
+    ) -> Result<(Answer, LogIndex), LeaderError> {
+        self.read_index().await?;
+        self.query_replica(query).await.ok().flatten().ok_or(LeaderError::Unknown)
+    }
+
+    /// The index of an applied entry after all commands that were answered before, if this node
+    /// leads the shard.
+    pub(crate) async fn read_index(&self) -> Result<LogIndex, LeaderError> {
+        self.group.confirm_leadership().await?;
+        // Raft's metrics may be behind the state.
+        match read_header(&self.group.space) {
+            Ok(header) => Ok(LogIndex(header.applied_index())),
+            Err(error) => {
+                self.fault(&*error);
+                Err(LeaderError::Unknown)
+            }
+        }
+    }
+
+    /// Reads from this replica, and returns the index of the last entry in the same state. None if the replica
+    /// is discarded.
+    pub(crate) async fn query_replica(
+        &self,
+        query: &Query,
+    ) -> Result<Option<(Answer, LogIndex)>, Fault> {
+        let query = query.clone();
+        self.read(move |reader| {
+            let header = reader.header().map(decode_header).transpose()?.unwrap_or_default();
+            if header.is_discarded {
+                return Ok(None);
+            }
+            Ok(Some((query::answer(&Records(reader), &query)?, LogIndex(header.applied_index()))))
+        })
+        .await
+    }
+
+    /// Whether there are idempotency records whose time is over.
+    pub(crate) async fn has_expired(&self) -> bool {
+        let due = self.read(|reader| Ok(query::log_time(&Records(reader))?.1)).await;
+        matches!(due, Ok(Some(due)) if due <= self.group.log_clock.now())
+    }
+
+    /// Tries `read` in memory first. If that fails, or a writer has the lock, runs it on a blocking thread.
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl Fn(&ShardReader<'_>) -> Result<T, BoxError> + Send + 'static,
+    ) -> Result<T, Fault> {
+        if let Some(Ok(value)) = self.group.space.read_cached().map(|reader| read(&reader)) {
+            return Ok(value);
+        }
+        let permit = Arc::clone(&self.disk_reads).acquire_owned().await;
+        let (space, faults) = (self.group.space.clone(), self.faults.clone());
+        let result = self.blocking.run(move || {
+            let _permit = permit;
+            // Raised here, because the caller may have stopped waiting.
+            read(&space.read()).map_err(|error| raise(&faults, space.id(), &*error))
+        });
+        result.await.map_err(|error| self.fault(&error))?
+    }
+
+    /// The hash of this replica's state, and the index of the last entry in it.
+    pub(crate) fn digest(&self) -> Result<(ShardId, LogIndex, [u8; 32]), Fault> {
+        let view = self.group.space.view().map_err(|error| self.fault(&error))?;
+        let header = view.header().map_err(|error| self.fault(&error))?;
+        let header = header.map(|bytes| decode_header(&bytes)).transpose();
+        let header = header.map_err(|error| self.fault(&error))?.unwrap_or_default();
+        let digest = state_digest(&Records(&view)).map_err(|error| self.fault(&error))?;
+        Ok((self.id(), LogIndex(header.applied_index()), digest))
+    }
+
+    pub(crate) fn fault(&self, error: &dyn std::error::Error) -> Fault {
+        raise(&self.faults, self.id(), error)
+    }
+}
+
+fn raise(faults: &FaultSink, shard: ShardId, error: &dyn std::error::Error) -> Fault {
+    let fault = Fault::new(format!("shard {shard}: {}", chain(error)));
+    faults.raise(&fault);
+    fault
+}

@@ -1,0 +1,66 @@
+//! The configuration of a node.
+
+use std::collections::BTreeMap;
+use std::{net::SocketAddr, path::PathBuf};
+
+use oncekey_state_machine::command::Policy;
+use oncekey_storage::state::EngineKind;
+use oncekey_types::NodeId;
+
+use crate::{
+    cluster::{
+        identity,
+        member::{Location, Member, Protocols},
+    },
+    environment::Environment,
+    group::liveness::Timing,
+};
+
+/// The configuration of a node. The server reads it from files, flags and the environment.
+#[derive(Clone, Debug)]
+pub struct NodeConfig {
+    /// The [place](NodeId::place) of the node. With another disk, it may get another id.
+    pub node: NodeId,
+    /// The name of the cluster. Nodes of another cluster are refused.
+    pub cluster: String,
+    pub data_dir: PathBuf,
+    /// Where to listen for other nodes.
+    pub peer_listen: SocketAddr,
+    pub me: Member,
+    /// Peer addresses of nodes whose cluster the node joins, or with which it forms a new one when an
+    /// operator says so. Its own may be among them.
+    pub join: Vec<String>,
+    /// Whether a certificate is enough to join, without an operator: for this node, and for others
+    /// if this one leads the membership.
+    pub admits_by_certificate: bool,
+    pub location: Location,
+    /// The number of shards. Fixed when the cluster is formed.
+    pub shards: u16,
+    pub engine: EngineKind,
+    /// The size of the state engine's cache in bytes.
+    pub state_cache_bytes: u64,
+    /// The limits that apply to every batch that this node proposes.
+    pub policy: Policy,
+    /// Settings that must be the same on all nodes, by name. The node reports them, and warns when
+    /// those of another one differ.
+    pub shared_settings: BTreeMap<String, i64>,
+    /// Versions of the peer protocol that the node speaks.
+    pub protocols: Protocols,
+    /// When a node counts as lost.
+    pub timing: Timing,
+    pub wal_segment_bytes: u64,
+    /// The number of log entries after which a shard's state is made durable and its log purged.
+    pub log_entries_max: u64,
+    pub environment: Environment,
+}
+
+impl NodeConfig {
+    /// Whether the data directory has been part of a cluster. Changes nothing; the node may run meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// Why the node would not start on it, and what to do.
+    pub fn has_data(&self) -> Result<bool, String> {
+        identity::has_data(&self.data_dir, &self.cluster, self.node, self.shards)
+    }
+}

@@ -1,0 +1,89 @@
+//! The requests that nodes send to each other, with the type of each reply and the connection that carries both.
+
+use bytes::Bytes;
+use oncekey_state_machine::{outcome::Outcome, query::Answer};
+use oncekey_types::LogIndex;
+use openraft::raft::{AppendEntriesResponse, TransferLeaderResponse, VoteResponse};
+
+use crate::{
+    cluster::state::Verdict,
+    group::{
+        batcher::LeaderError,
+        forwarder::{Submit, Submitted},
+        leadership::GetApplied,
+        liveness::{Ping, Pong},
+        voters::{ChangeFailure, ChangeGroup},
+    },
+    membership::{
+        bootstrap::{FormCluster, FreshNode, Probe},
+        discard::GetHeader,
+        group::Propose,
+        join::{Join, JoinReply},
+    },
+    node::{
+        local_read::{LocalRead, ReadReplica},
+        remote_watch::AwaitChange,
+        reports::{GetReport, NodeReport},
+        requests::{ReadIndex, ReadLeader, Write},
+    },
+    replication::{
+        network::{Append, Heartbeat, InstallSnapshot, RequestVote, TransferLeader},
+        outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot},
+        types::{TypeConfig, Vote},
+    },
+    transport::{
+        link::KeepAlive,
+        pool::{ListPeers, Peers},
+        wire::{Class, Request},
+    },
+};
+
+macro_rules! requests {
+    ($($kind:literal: $class:ident, $request:ident => $reply:ty,)*) => {
+        $(impl Request for $request {
+            const KIND: u8 = $kind;
+            const CLASS: Class = Class::$class;
+            type Reply = $reply;
+        })*
+
+        /// Decodes and encodes a request or a reply; none when it is refused.
+        #[cfg(feature = "fuzzing")]
+        pub(crate) fn reencoded(kind: u8, is_reply: bool, body: &[u8]) -> Option<Vec<u8>> {
+            use crate::transport::wire::reencoded;
+            match kind {
+                $($kind if is_reply => reencoded::<Result<$reply, String>>(body),
+                $kind => reencoded::<$request>(body),)*
+                _ => None,
+            }
+        }
+    };
+}
+
+// The numbers are stable, never reuse. `TransferLeader` is data, because it must not overtake the entries that the
+// next leader needs.
+requests! {
+    0: Data, ListPeers => Peers,
+    1: Data, Append => AppendEntriesResponse<TypeConfig>,
+    2: Heartbeats, RequestVote => VoteResponse<TypeConfig>,
+    3: Data, TransferLeader => TransferLeaderResponse<TypeConfig>,
+    4: Data, InstallSnapshot => Option<Vote>,
+    5: Data, OpenSnapshot => OpenedSnapshot,
+    6: Data, PullSnapshot => Bytes,
+    7: Data, Submit => Result<Submitted, LeaderError>,
+    8: Data, ChangeGroup => Result<(), ChangeFailure>,
+    9: Heartbeats, Ping => Pong,
+    10: Data, Probe => FreshNode,
+    11: Data, FormCluster => (),
+    12: Data, Join => JoinReply,
+    13: Data, Propose => Result<Verdict, LeaderError>,
+    14: Data, ReadReplica => Option<LocalRead>,
+    15: Writes, Write => Result<(Outcome, LogIndex), LeaderError>,
+    16: Data, ReadLeader => Result<(Answer, LogIndex), LeaderError>,
+    17: Data, ReadIndex => Result<LogIndex, LeaderError>,
+    18: Data, AwaitChange => Option<Answer>,
+    19: Data, GetReport => NodeReport,
+    20: Heartbeats, Heartbeat => AppendEntriesResponse<TypeConfig>,
+    21: Data, KeepAlive => (),
+    22: Data, GetHeader => (Vote, Bytes),
+    23: Heartbeats, GetApplied => Option<u64>,
+}

@@ -1,0 +1,89 @@
+//! Waits for changes of records on a node that has no replica of them.
+//!
+//! The leader replies as soon as a read gives another result. It holds a limited number of such
+//! requests, each for a limited time. If the leader cannot be reached, callers are not notified, so
+//! they must also poll.
+
+use std::{future::pending, time::Duration};
+
+use oncekey_state_machine::query::{Answer, Query};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep, sleep_until},
+};
+
+use crate::{
+    environment::fault::Fault,
+    membership::groups::Groups,
+    node::{local_read, running::Node},
+};
+
+/// Maximum number of requests that a node holds open.
+pub(crate) const LONG_POLLS_MAX: usize = 16 * 1024;
+/// How long a node holds a request open.
+const HELD_FOR: Duration = Duration::from_secs(15);
+/// Additional time for the network.
+const GRACE: Duration = Duration::from_secs(5);
+/// Pause between two reads if the user's records change often.
+const READ_PAUSE: Duration = Duration::from_millis(100);
+/// Pause before a leader that gave no answer is asked again.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Reads from the asked node's replica when the result differs from `known`, or after a while. None
+/// if it has no replica, or too many requests wait.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct AwaitChange {
+    pub(crate) query: Query,
+    pub(crate) known: Answer,
+}
+
+/// Answers [`AwaitChange`], if there is a place in `held`.
+pub(crate) async fn answer(
+    held: &Semaphore,
+    groups: &Groups,
+    AwaitChange { query, known }: AwaitChange,
+) -> Result<Option<Answer>, Fault> {
+    let Ok(_place) = held.try_acquire() else { return Ok(None) };
+    let until = Instant::now() + HELD_FOR;
+    let (Ok(shard), Some(user)) = (groups.shard_for(&query), query.user()) else { return Ok(None) };
+    let mut watch = shard.watchers.watch(user);
+    loop {
+        let read = local_read::read(groups, shard, &query).await?;
+        let answer = read.map(|read| read.answer);
+        if answer.as_ref() != Some(&known) || Instant::now() >= until {
+            return Ok(answer);
+        }
+        tokio::select! {
+            () = watch.changed() => sleep(READ_PAUSE).await,
+            () = sleep_until(until) => {}
+        }
+    }
+}
+
+impl Node {
+    /// Waits until a read at the leader gives another result than `known`, if this node has no
+    /// replica. If it has one, use [`watch`](Self::watch); this never returns then.
+    pub async fn remote_change(&self, query: &Query, known: &Answer) {
+        let groups = &self.inner.groups;
+        loop {
+            let Ok(shard) = groups.shard_for(query) else { return pending().await };
+            if groups.hosts(&shard.group) {
+                pending::<()>().await;
+            }
+            let request = AwaitChange { query: query.clone(), known: known.clone() };
+            let answer = match shard.group.destination() {
+                Some(leader) => {
+                    let call = groups.pool.call(leader, request, HELD_FOR + GRACE);
+                    shard.group.unless_replaced(leader, call).await.and_then(Result::ok)
+                }
+                None => None,
+            };
+            match answer.flatten() {
+                Some(answer) if answer != *known => return,
+                Some(_) => {}
+                None => sleep(RETRY_PAUSE).await,
+            }
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! Answers requests of other nodes.
+//!
+//! A node may only speak for itself: a request in the name of another node, or of a client without
+//! that client's own request, is refused. Only members can send requests; the transport checks
+//! that. Nothing is awaited before an append reaches its Raft group, so appends stay in order.
+
+use std::sync::{Arc, OnceLock};
+
+use futures_util::future::ready;
+use oncekey_state_machine::{
+    command::{Command, RestoreStep},
+    outcome::Outcome,
+};
+use oncekey_storage::state::StateEngine;
+use oncekey_types::{LogIndex, NodeId, ShardId};
+use openraft::raft::AppendEntriesResponse;
+use tokio::sync::Semaphore;
+
+use crate::{
+    cluster::identity::Identity,
+    environment::{Blocking, Requests, fault::chain},
+    group::{
+        batcher::LeaderError,
+        forwarder::{Submit, Submitted},
+        leadership::GetApplied,
+        liveness::{Leads, Ping, Pong},
+        raft_group::Group,
+        shard::Shard,
+        voters::{Change, ChangeFailure, ChangeGroup},
+    },
+    membership::{
+        bootstrap::{Bootstrap, FormCluster, Probe},
+        discard::{self, GetHeader},
+        group::Propose,
+        groups::Groups,
+        join::Join,
+    },
+    node::{
+        local_read::{self, ReadReplica},
+        remote_watch::{self, AwaitChange},
+        reports::{GetReport, Reporter},
+        requests::{ReadIndex, ReadLeader, Write},
+    },
+    replication::{
+        network::{Append, Heartbeat, InstallSnapshot, RequestVote, TransferLeader, is_plausible},
+        outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot, SnapshotTransfers},
+        types::{TypeConfig, Vote},
+    },
+    transport::{
+        link::KeepAlive,
+        pool::{ListPeers, PeerPool},
+        routes::Neighbours,
+        service::{Answer, Received, Service, UnverifiedNode, refuse},
+        wire::Request as _,
+    },
+};
+
+/// At first answers only requests that need no running shard, because other nodes may need a
+/// snapshot before they can start.
+pub(crate) struct PeerService {
+    pub(crate) identity: Arc<Identity>,
+    pub(crate) pool: Arc<PeerPool>,
+    pub(crate) engine: StateEngine,
+    pub(crate) blocking: Blocking,
+    pub(crate) transfers: SnapshotTransfers,
+    pub(crate) started: OnceLock<Arc<Started>>,
+}
+
+/// Answers the other requests, once all shards have started.
+pub(crate) struct Started {
+    pub(crate) groups: Arc<Groups>,
+    pub(crate) bootstrap: Arc<Bootstrap>,
+    pub(crate) reporter: Arc<Reporter>,
+    /// Limits the requests that are held open until records change.
+    pub(crate) held: Semaphore,
+    pub(crate) blocking: Blocking,
+    pub(crate) requests: Arc<dyn Requests>,
+}
+
+impl PeerService {
+    /// Answers all requests from now on.
+    pub(crate) fn open(&self, started: Started) {
+        // Called once.
+        let _ = self.started.set(Arc::new(started));
+    }
+
+    fn pong(&self, from: NodeId) -> Pong {
+        let progress = self.identity.progress();
+        let Some(groups) = self.started.get().map(|started| &started.groups) else {
+            return Pong {
+                leads: Leads::new(),
+                progress,
+                neighbours: Neighbours::new(),
+                can_lead: false,
+            };
+        };
+        groups.liveness.note_ping(from.0);
+        let (leads, neighbours) = (groups.led().collect(), groups.liveness.neighbours());
+        Pong { leads, progress, neighbours, can_lead: groups.can_lead() }
+    }
+
+    async fn open_snapshot(
+        self: Arc<Self>,
+        from: NodeId,
+        OpenSnapshot { group }: OpenSnapshot,
+    ) -> Result<OpenedSnapshot, String> {
+        let blocking = self.blocking.clone();
+        let opened = blocking.run(move || {
+            let space = self.engine.shard(group).map_err(|error| chain(&error))?;
+            self.transfers.open(from, group, &space).map_err(|error| chain(&*error))
+        });
+        opened.await.map_err(|error| error.to_string())?
+    }
+}
+
+impl Service for PeerService {
+    fn answer(self: Arc<Self>, from: NodeId, request: Received) -> Answer {
+        match request.kind {
+            Ping::KIND => request.answer(|_: Ping| ready(Ok(self.pong(from)))),
+            KeepAlive::KIND => request.answer(|_: KeepAlive| ready(Ok(()))),
+            ListPeers::KIND => request.answer(|_: ListPeers| ready(Ok(self.pool.peers()))),
+            OpenSnapshot::KIND => request.answer(|request| self.open_snapshot(from, request)),
+            PullSnapshot::KIND => request.answer(|pull| async move {
+                let pulled = self.transfers.pull(from, pull, &self.blocking).await;
+                pulled.map_err(|error| chain(&*error))
+            }),
+            _ => match self.started.get() {
+                Some(started) => Arc::clone(started).answer(from, request),
+                None => refuse("the shards of the node have not started"),
+            },
+        }
+    }
+
+    fn answer_non_member(self: Arc<Self>, from: UnverifiedNode, request: Received) -> Answer {
+        let Some(started) = self.started.get().map(Arc::clone) else {
+            return refuse("the node has not started");
+        };
+        match request.kind {
+            Join::KIND => request.answer(|Join(info)| async move {
+                started.groups.membership.answer_join(from, info).await
+            }),
+            Probe::KIND => request.answer(|_: Probe| ready(started.bootstrap.probe(&from))),
+            FormCluster::KIND => request
+                .answer(|FormCluster(initial)| ready(started.bootstrap.accept(&from, initial))),
+            _ => refuse("only members can send this request"),
+        }
+    }
+}
+
+impl Started {
+    fn answer(self: Arc<Self>, from: NodeId, request: Received) -> Answer {
+        match request.kind {
+            Append::KIND => request.answer(|request| self.append(from, request)),
+            Heartbeat::KIND => request.answer(|Heartbeat(request)| self.append(from, request)),
+            RequestVote::KIND => request.answer(move |request: RequestVote| async move {
+                let RequestVote { group, is_pre_vote, rpc } = request;
+                let group = self.group_led_by(from, &rpc.vote, group)?;
+                group.vote(is_pre_vote, rpc).await
+            }),
+            TransferLeader::KIND => request.answer(move |request: TransferLeader| async move {
+                let TransferLeader { group, rpc } = request;
+                let group = self.group_led_by(from, rpc.from_leader(), group)?;
+                group.note_transfer(rpc.from_leader());
+                group.raft.handle_transfer_leader(rpc).await.map_err(|error| chain(&error))
+            }),
+            InstallSnapshot::KIND => request.answer(move |request: InstallSnapshot| async move {
+                let InstallSnapshot { group, vote, needed } = request;
+                let group = self.group_led_by(from, &vote, group)?;
+                group.install_snapshot(vote, needed).await
+            }),
+            GetHeader::KIND => request.answer(|GetHeader { shard }| async move {
+                discard::answer(self.shard(shard)?).await
+            }),
+            GetApplied::KIND => request.answer(|GetApplied { group }| {
+                let applied = self.groups.get(group).and_then(|group| group.applied());
+                ready(Ok(applied.map(|applied| applied.index)))
+            }),
+            ChangeGroup::KIND => request.answer(|request| self.change_group(request)),
+            Submit::KIND => request.answer(|request| self.submit(request)),
+            Write::KIND => request.answer(move |request| self.write(from, request)),
+            ReadLeader::KIND => request.answer(|ReadLeader(query)| async move {
+                let shard = self.groups.shard_for(&query).map_err(unknown_shard)?;
+                Ok(shard.query_as_leader(&query).await)
+            }),
+            ReadIndex::KIND => request.answer(|ReadIndex { shard }| async move {
+                Ok(self.shard(shard)?.read_index().await)
+            }),
+            ReadReplica::KIND => request.answer(|ReadReplica(query)| async move {
+                let shard = self.groups.shard_for(&query).map_err(unknown_shard)?;
+                local_read::read(&self.groups, shard, &query).await.map_err(|fault| chain(&fault))
+            }),
+            AwaitChange::KIND => request.answer(|request| async move {
+                let answer = remote_watch::answer(&self.held, &self.groups, request).await;
+                answer.map_err(|fault| chain(&fault))
+            }),
+            Propose::KIND => request.answer(move |request| async move {
+                self.groups.membership.answer(from, request, &*self.requests).await
+            }),
+            GetReport::KIND => request.answer(|_: GetReport| ready(Ok(self.reporter.report()))),
+            kind => refuse(&format!("unknown kind of request: {kind}")),
+        }
+    }
+
+    fn shard(&self, id: ShardId) -> Result<&Arc<Shard>, String> {
+        self.groups.shards.get(&id).ok_or_else(|| unknown_shard(id))
+    }
+
+    /// The group `id`, if `from` speaks for itself and may lead the group or campaign for it.
+    fn group_led_by(&self, from: NodeId, vote: &Vote, id: ShardId) -> Result<&Arc<Group>, String> {
+        let group = self.groups.get(id).ok_or_else(|| unknown_shard(id))?;
+        let is_possible = is_plausible(vote, group.voted_for().leader_id.term);
+        if vote.leader_id.node_id == from.0 && self.groups.may_lead(from.0, group) && is_possible {
+            Ok(group)
+        } else {
+            Err(format!("node {from} is not a leader or candidate of shard {id}"))
+        }
+    }
+
+    async fn append(
+        self: Arc<Self>,
+        from: NodeId,
+        Append { group, rpc }: Append,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, String> {
+        let group = self.group_led_by(from, &rpc.vote, group)?;
+        if group.replica.is_discarded() && self.groups.is_placed_here(group.id) {
+            group.fetch_again(rpc.vote);
+        }
+        group.append(rpc).await
+    }
+
+    async fn change_group(
+        self: Arc<Self>,
+        ChangeGroup { group, change }: ChangeGroup,
+    ) -> Result<Result<(), ChangeFailure>, String> {
+        let groups = &self.groups;
+        // The sender may only ask for what the membership group has decided.
+        if let Change::SetMembers { to, .. } = &change
+            && !groups.membership.wants(group, to)
+        {
+            let what = "the membership group has not decided on these replicas".to_owned();
+            return Ok(Err(ChangeFailure::Other(what)));
+        }
+        let group = groups.get(group).ok_or_else(|| unknown_shard(group))?;
+        Ok(group.change_as_leader(&change).await)
+    }
+
+    async fn submit(
+        self: Arc<Self>,
+        Submit { shard, commands, traces }: Submit,
+    ) -> Result<Result<Submitted, LeaderError>, String> {
+        let shard = self.shard(shard)?;
+        if !commands.iter().all(|command| self.needs_no_request(shard, command)) {
+            return Err("the command lacks the client's request".to_owned());
+        }
+        let reply = shard.batcher.submit_all(commands, traces).await;
+        Ok(match reply {
+            Ok((outcomes, index)) => {
+                Submitted::encode(outcomes, index, &self.blocking).await.ok_or(LeaderError::Unknown)
+            }
+            Err(error) => Err(error),
+        })
+    }
+
+    /// Whether another node may submit `command` to `shard` without a client's request: only
+    /// fetches, and records for a restore that an operator has begun.
+    fn needs_no_request(&self, shard: &Shard, command: &Command) -> bool {
+        match command {
+            Command::Fetch(fetch) => self.groups.shard_of(&fetch.user).id() == shard.id(),
+            Command::Restore(restore) => !matches!(restore.step, RestoreStep::Begin(_)),
+            Command::Register(_)
+            | Command::ReplaceSignedPreKey(_)
+            | Command::AddOneTimePreKeys(_)
+            | Command::RemoveDevice(_)
+            | Command::PutDeviceList(_)
+            | Command::Tlog(_) => false,
+        }
+    }
+
+    async fn write(
+        self: Arc<Self>,
+        by: NodeId,
+        Write { shard, request, trace }: Write,
+    ) -> Result<Result<(Outcome, LogIndex), LeaderError>, String> {
+        let shard = self.shard(shard)?;
+        let leader = shard.group.leader();
+        if leader != Some(self.groups.me) {
+            return Ok(Err(LeaderError::NotLeader { leader }));
+        }
+        let command = match self.requests.command(request, by).await {
+            Ok(command) => command,
+            Err(answer) => return Ok(Err(LeaderError::Refused { answer })),
+        };
+        // The beginning of a restore belongs to no user.
+        if command.user().is_some_and(|user| self.groups.shard_of(user).id() != shard.id()) {
+            return Err(format!("shard {} has other users", shard.id()));
+        }
+        Ok(shard.batcher.submit(command, trace).await)
+    }
+}
+
+fn unknown_shard(id: ShardId) -> String {
+    format!("the cluster has no shard {id}")
+}

@@ -1,0 +1,151 @@
+//! Counters and histograms of a node and its shards.
+//!
+//! Nothing here names a user, a device or a caller, and counting takes no lock. The leader that
+//! proposed a fetch counts its result when it applies it, so each fetch is counted once in the
+//! cluster; if the leader changes before that, it is not counted.
+//!
+//! [`NodeMetrics::pool_sizes`] and [`signed_prekey_ages`](NodeMetrics::signed_prekey_ages) record
+//! what fetches see, so a pool counts as often as it is fetched from. This is what senders notice,
+//! and needs no scan of all records.
+
+use std::sync::Arc;
+
+use oncekey_state_machine::{
+    Observation,
+    outcome::{OneTimePreKeyResult, Outcome},
+};
+use oncekey_storage::measure::{Counter, Histogram, MICROSECONDS};
+use oncekey_types::PreKeyKind;
+
+use crate::replication::backlog::Backlog;
+
+/// Bounds of [`NodeMetrics::pool_sizes`].
+pub const POOL_SIZES: &[u64] = &[0, 1, 5, 10, 20, 50, 100, 200, 500, 1_000];
+const DAY_S: u64 = 24 * 60 * 60;
+/// Bounds of [`NodeMetrics::signed_prekey_ages`], in seconds.
+const SIGNED_PREKEY_AGES: &[u64] = &[
+    DAY_S,
+    2 * DAY_S,
+    7 * DAY_S,
+    8 * DAY_S,
+    10 * DAY_S,
+    14 * DAY_S,
+    21 * DAY_S,
+    30 * DAY_S,
+    60 * DAY_S,
+    90 * DAY_S,
+];
+const ENTRY_COMMANDS: &[u64] = &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512];
+
+/// Kinds of one-time prekeys. KeyPackages of all cipher suites count together.
+pub const KINDS: [&str; 3] = ["x25519", "ml-kem-1024", "mls"];
+
+/// The position in [`KINDS`].
+fn place(kind: PreKeyKind) -> usize {
+    match kind {
+        PreKeyKind::X25519 => 0,
+        PreKeyKind::MlKem1024 => 1,
+        PreKeyKind::KeyPackage(_) => 2,
+    }
+}
+
+/// What became of the one-time prekeys that were asked for.
+#[derive(Debug, Default)]
+pub struct OneTimePreKeys {
+    pub issued: Counter,
+    /// The pool was empty.
+    pub exhausted: Counter,
+    /// A limit was reached.
+    pub withheld: Counter,
+}
+
+/// Measures of all shards of a node together.
+#[derive(Debug)]
+pub struct NodeMetrics {
+    /// One-time prekeys left in a pool, at each fetch; one for each of [`KINDS`].
+    pub pool_sizes: [Histogram; KINDS.len()],
+    /// Age of the signed prekey in seconds, at each fetch.
+    pub signed_prekey_ages: Histogram,
+    /// Bundles with an expired signed prekey.
+    pub signed_prekeys_expired: Counter,
+    /// Commands in each entry that this node proposed.
+    pub entry_commands: Histogram,
+    /// Microseconds to apply an entry, on leaders and followers.
+    pub apply: Histogram,
+}
+
+impl NodeMetrics {
+    pub(crate) fn new() -> Self {
+        Self {
+            pool_sizes: KINDS.map(|_| Histogram::new(POOL_SIZES)),
+            signed_prekey_ages: Histogram::new(SIGNED_PREKEY_AGES),
+            signed_prekeys_expired: Counter::default(),
+            entry_commands: Histogram::new(ENTRY_COMMANDS),
+            apply: Histogram::of_durations(),
+        }
+    }
+}
+
+/// Measures of one shard.
+#[derive(Debug)]
+pub struct ShardMetrics {
+    /// One for each of [`KINDS`].
+    pub one_time_prekeys: [OneTimePreKeys; KINDS.len()],
+    /// Repeated fetches that got the same answer.
+    pub repeated: Counter,
+    /// How often this node became the leader.
+    pub leader_changes: Counter,
+    /// Microseconds from proposing an entry until it is committed.
+    pub commit: Histogram,
+    /// Entries that are being applied.
+    pub(crate) applying: Backlog,
+    pub(crate) node: Arc<NodeMetrics>,
+}
+
+impl ShardMetrics {
+    pub(crate) fn new(node: Arc<NodeMetrics>) -> Self {
+        Self {
+            one_time_prekeys: Default::default(),
+            repeated: Counter::default(),
+            leader_changes: Counter::default(),
+            // From 256 µs: no commit is faster than a sync, and every shard has these buckets.
+            commit: Histogram::new(MICROSECONDS.split_at(4).1),
+            applying: Backlog::default(),
+            node,
+        }
+    }
+
+    /// Counts the outcomes of an entry that this node proposed.
+    pub(crate) fn applied(&self, outcomes: &[Outcome], observations: &[Observation]) {
+        self.node.entry_commands.record(u64::try_from(outcomes.len()).unwrap_or(u64::MAX));
+        for seen in observations {
+            match *seen {
+                Observation::Pool { kind, left } => {
+                    self.node.pool_sizes[place(kind)].record(left.into());
+                }
+                Observation::SignedPreKey { age_s, is_expired } => {
+                    self.node.signed_prekey_ages.record(age_s);
+                    if is_expired {
+                        self.node.signed_prekeys_expired.increment();
+                    }
+                }
+            }
+        }
+        for outcome in outcomes {
+            let Outcome::Fetched(fetched) = outcome else { continue };
+            if fetched.repeated {
+                self.repeated.increment();
+                continue;
+            }
+            let all = fetched.bundles.iter().flat_map(|bundle| &bundle.one_time_prekeys);
+            for (kind, one_time) in all {
+                let counts = &self.one_time_prekeys[place(*kind)];
+                match one_time {
+                    OneTimePreKeyResult::Issued(_) => counts.issued.increment(),
+                    OneTimePreKeyResult::Exhausted => counts.exhausted.increment(),
+                    OneTimePreKeyResult::Withheld => counts.withheld.increment(),
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Checks what a leader sends before openraft sees it.
+//!
+//! openraft trusts its peers: it panics at log ids that no leader sends, and stores entries that no
+//! node can apply, which would stop the node at every start. A compromised member that is
+//! elected can still write valid entries; see the threat model.
+
+use oncekey_state_machine::codec::entry;
+use oncekey_types::ShardId;
+use openraft::{EntryPayload, raft::AppendEntriesRequest};
+
+use crate::{
+    cluster::state::{self, MEMBERSHIP_GROUP},
+    replication::{
+        codec,
+        types::{Entry, LogId, TypeConfig, Vote},
+    },
+};
+
+/// Refuses an append to `group` with log ids that contradict each other, the vote, or the last
+/// `applied` entry, and entries that cannot be applied.
+pub(crate) fn check_append(
+    group: ShardId,
+    rpc: &AppendEntriesRequest<TypeConfig>,
+    applied: Option<LogId>,
+) -> Result<(), String> {
+    check_log_id(rpc.prev_log_id, &rpc.vote, applied)?;
+    let mut previous = rpc.prev_log_id;
+    for entry in &rpc.entries {
+        let log_id = entry.log_id;
+        let next = previous.map_or(Some(0), |previous| previous.index.checked_add(1));
+        if Some(log_id.index) != next || Some(log_id) < previous {
+            return Err(format!("entry {log_id} does not follow the previous entry"));
+        }
+        check_log_id(Some(log_id), &rpc.vote, applied)?;
+        check_payload(group, entry).map_err(|why| format!("entry {log_id} is invalid: {why}"))?;
+        previous = Some(log_id);
+    }
+    Ok(())
+}
+
+/// Refuses a log id that the leader of `vote` cannot have, or that contradicts the last `applied`
+/// entry.
+pub(crate) fn check_log_id(
+    log_id: Option<LogId>,
+    vote: &Vote,
+    applied: Option<LogId>,
+) -> Result<(), String> {
+    let Some(log_id) = log_id else { return Ok(()) };
+    let replaces_applied =
+        Some(log_id) > applied && applied.is_some_and(|applied| log_id.index <= applied.index);
+    if log_id.leader_id > vote.leader_id || log_id.index == u64::MAX || replaces_applied {
+        return Err(format!("the log cannot have an entry {log_id}"));
+    }
+    Ok(())
+}
+
+fn check_payload(group: ShardId, entry: &Entry) -> Result<(), String> {
+    match &entry.payload {
+        EntryPayload::Blank => Ok(()),
+        EntryPayload::Normal(proposal) if group == MEMBERSHIP_GROUP => {
+            codec::decode::<state::Command>(&proposal.0)
+                .map(drop)
+                .map_err(|error| error.to_string())
+        }
+        EntryPayload::Normal(proposal) => {
+            entry::decode(&proposal.0).map(drop).map_err(|error| error.to_string())
+        }
+        EntryPayload::Membership(membership) => {
+            let configs = membership.get_joint_config();
+            if configs.is_empty() || configs.iter().any(|voters| voters.is_empty()) {
+                return Err("it leaves the group without voters".to_owned());
+            }
+            membership.nodes().try_for_each(|(_, member)| member.check())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::{Membership, vote::leader_id_adv::LeaderId};
+
+    use super::*;
+    use crate::replication::types::Proposal;
+
+    fn log_id(term: u64, index: u64) -> LogId {
+        LogId::new(LeaderId { term, node_id: 3 }, index)
+    }
+
+    /// The result of an append in term 7, after entry 5, to a node that has applied entry 5.
+    fn append(entries: Vec<Entry>) -> Result<(), String> {
+        let rpc = AppendEntriesRequest {
+            vote: Vote::new_committed(7, 3),
+            prev_log_id: Some(log_id(6, 5)),
+            entries,
+            leader_commit: None,
+        };
+        check_append(ShardId(0), &rpc, Some(log_id(6, 5)))
+    }
+
+    fn blank(term: u64, index: u64) -> Entry {
+        Entry { log_id: log_id(term, index), payload: EntryPayload::Blank }
+    }
+
+    #[test]
+    fn only_entries_that_a_leader_can_send_reach_the_log() {
+        assert_eq!(append(vec![blank(6, 6), blank(7, 7)]), Ok(()));
+        append(vec![blank(7, 7)]).unwrap_err();
+        append(vec![blank(7, 6), blank(6, 7)]).unwrap_err();
+        append(vec![blank(8, 6)]).unwrap_err();
+        append(vec![blank(7, 5)]).unwrap_err();
+        let payload = EntryPayload::Normal(Proposal(vec![1, 255, 255].into()));
+        append(vec![Entry { log_id: log_id(7, 6), payload }]).unwrap_err();
+    }
+
+    #[test]
+    fn nothing_replaces_an_applied_entry() {
+        let (vote, applied) = (Vote::new_committed(7, 3), Some(log_id(6, 5)));
+        assert_eq!(check_log_id(Some(log_id(5, 2)), &vote, applied), Ok(()));
+        check_log_id(Some(log_id(7, 2)), &vote, applied).unwrap_err();
+        check_log_id(Some(log_id(7, 5)), &vote, applied).unwrap_err();
+    }
+
+    #[test]
+    fn a_group_keeps_voters() {
+        let payload = EntryPayload::Membership(Membership::default());
+        append(vec![Entry { log_id: log_id(7, 6), payload }]).unwrap_err();
+    }
+}

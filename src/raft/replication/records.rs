@@ -1,0 +1,46 @@
+//! Adapts the state engine to the state machine of `oncekey-state-machine`.
+
+use oncekey_state_machine::state::{ReadFault, Record, StateRead, StateScan};
+use oncekey_storage::state::{EngineError, ShardReader, ShardStore, ShardView};
+
+use crate::{
+    environment::fault::BoxError,
+    replication::codec::{StateHeader, decode_header},
+};
+
+pub(crate) struct Records<'a, R>(pub(crate) &'a R);
+
+impl StateRead for Records<'_, ShardReader<'_>> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ReadFault> {
+        self.0.get(key).map_err(read_fault)
+    }
+
+    fn get_with<T>(
+        &self,
+        key: &[u8],
+        read: impl FnOnce(&[u8]) -> T,
+    ) -> Result<Option<T>, ReadFault> {
+        self.0.get_with(key, read).map_err(read_fault)
+    }
+}
+
+impl StateRead for Records<'_, ShardView> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ReadFault> {
+        self.0.get(key).map_err(read_fault)
+    }
+}
+
+impl StateScan for Records<'_, ShardView> {
+    fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Record>, ReadFault> {
+        self.0.range(from, Some(to), limit).map_err(read_fault)
+    }
+}
+
+fn read_fault(error: EngineError) -> ReadFault {
+    ReadFault(Box::new(error))
+}
+
+/// The header of `space`; the default one if there is no state yet.
+pub(crate) fn read_header(space: &ShardStore) -> Result<StateHeader, BoxError> {
+    Ok(space.header().map(|bytes| decode_header(&bytes)).transpose()?.unwrap_or_default())
+}

@@ -1,0 +1,101 @@
+//! Snapshots of a group's state: for openraft, and as chunks for other nodes.
+
+use oncekey_state_machine::snapshot::{CHUNK_MAX_BYTES, Content, Reader, Writer};
+use oncekey_storage::state::{Record, ShardView, Staging};
+use oncekey_types::ShardId;
+use tokio_util::codec::LengthDelimitedCodec;
+
+use crate::{
+    cluster::state::{self, MEMBERSHIP_GROUP},
+    environment::fault::BoxError,
+    replication::{
+        codec::{self, StateHeader, encode_header},
+        records::Records,
+        types::TypeConfig,
+    },
+};
+
+/// The key of the one record of the membership group.
+pub(crate) const CLUSTER_STATE_KEY: &[u8] = &[0x01];
+
+pub(crate) type SnapshotOf = openraft::alias::SnapshotOf<TypeConfig, ShardSnapshot>;
+
+/// The data of a snapshot for openraft: a state from another node. None for the state of this node,
+/// which others fetch in chunks.
+pub(crate) type ShardSnapshot = Option<Fetched>;
+
+/// A state from another node, staged beside the current one.
+pub(crate) struct Fetched {
+    pub(crate) staging: Staging,
+    pub(crate) header: StateHeader,
+}
+
+impl Fetched {
+    /// Replaces the current state, durably, and returns the new header. Blocks.
+    pub(crate) fn install(self) -> Result<(), BoxError> {
+        Ok(self.staging.install(&encode_header(&self.header)?)?)
+    }
+}
+
+/// Separates the chunks in the stream of a snapshot.
+pub(crate) fn chunk_frames() -> LengthDelimitedCodec {
+    LengthDelimitedCodec::builder().max_frame_length(CHUNK_MAX_BYTES).new_codec()
+}
+
+/// Encodes a state as chunks. That of the membership group is one record.
+pub(crate) enum Encoder {
+    Shard(Writer),
+    Membership { is_done: bool },
+}
+
+impl Encoder {
+    pub(crate) fn of(group: ShardId) -> Self {
+        match group {
+            MEMBERSHIP_GROUP => Self::Membership { is_done: false },
+            _ => Self::Shard(Writer::of(Content::Snapshot)),
+        }
+    }
+
+    pub(crate) fn next_chunk(&mut self, view: &ShardView) -> Result<Option<Vec<u8>>, BoxError> {
+        match self {
+            Self::Shard(writer) => Ok(writer.next_chunk(&Records(view))?),
+            Self::Membership { is_done } if *is_done => Ok(None),
+            Self::Membership { is_done } => {
+                *is_done = true;
+                Ok(view.get(CLUSTER_STATE_KEY)?)
+            }
+        }
+    }
+}
+
+/// Checks and decodes the chunks of a state.
+pub(crate) enum Decoder {
+    Shard(Reader),
+    Membership,
+}
+
+impl Decoder {
+    pub(crate) fn of(group: ShardId) -> Self {
+        match group {
+            MEMBERSHIP_GROUP => Self::Membership,
+            _ => Self::Shard(Reader::of(Content::Snapshot)),
+        }
+    }
+
+    pub(crate) fn push(&mut self, chunk: &[u8]) -> Result<Vec<Record>, BoxError> {
+        match self {
+            Self::Shard(reader) => Ok(reader.push(chunk)?),
+            Self::Membership => {
+                codec::decode::<state::State>(chunk)?;
+                Ok(vec![(CLUSTER_STATE_KEY.to_vec(), chunk.to_vec())])
+            }
+        }
+    }
+
+    pub(crate) fn finish(self) -> Result<(), BoxError> {
+        match self {
+            Self::Shard(reader) => Ok(reader.finish().map(drop)?),
+            Self::Membership => Ok(()),
+        }
+    }
+}

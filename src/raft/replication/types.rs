@@ -1,0 +1,67 @@
+//! Our types for openraft.
+
+use std::fmt;
+
+use bytes::Bytes;
+use oncekey_state_machine::outcome::Outcome;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::cluster::{member::Member, state::Verdict};
+
+/// An encoded [`Batch`](oncekey_state_machine::command::Batch), or a command of the membership. Cheap to
+/// clone.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Proposal(pub(crate) Bytes);
+
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
+
+impl fmt::Debug for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// The result of an entry.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Reply {
+    /// Those of a batch, in the order of its commands; and when this node began and ended to apply
+    /// it.
+    Outcomes(Vec<Outcome>, #[serde(skip)] Option<(Instant, Instant)>),
+    /// That of a change of the membership.
+    Decided(Verdict),
+}
+
+impl fmt::Display for Reply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Outcomes(outcomes, _) => write!(f, "{} outcomes", outcomes.len()),
+            Self::Decided(Ok(())) => f.write_str("decided"),
+            Self::Decided(Err(refusal)) => write!(f, "refused: {refusal}"),
+        }
+    }
+}
+
+impl fmt::Debug for Reply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+openraft::declare_raft_types!(
+    pub(crate) TypeConfig:
+        D = Proposal,
+        R = Reply,
+        NodeId = u64,
+        Node = Member,
+);
+
+pub(crate) type Entry = openraft::alias::EntryOf<TypeConfig>;
+pub(crate) type LogId = openraft::alias::LogIdOf<TypeConfig>;
+pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
+pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
+pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;

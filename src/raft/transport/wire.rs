@@ -1,0 +1,228 @@
+//! Frames between nodes.
+//!
+//! A frame is a 32-bit big-endian length and that many bytes of bincode, up to
+//! [`FRAME_MAX_BYTES`](oncekey_types::limits::FRAME_MAX_BYTES). The first frame of each side is a
+//! [`Hello`] or its [`HelloReply`]. A node that is not a member gets only this reply. A member then
+//! sends requests, and gets a reply to each, in any order. `node::protocol` lists them.
+//!
+//! Two nodes use the newest version of the protocol that both speak, and refuse each other if there
+//! is none.
+
+use bincode::error::DecodeError;
+use bytes::Bytes;
+use oncekey_state_machine::codec::{self, TooLarge, decode_limit};
+use oncekey_types::limits;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio_util::codec::LengthDelimitedCodec;
+
+use crate::cluster::{
+    identity::{LogPosition, LogProgress},
+    member::{Incarnation, Member, Protocols},
+};
+
+/// A request from one node to another.
+pub(crate) trait Request: Serialize + DeserializeOwned + Send + 'static {
+    /// Identifies the request in its frame. Stable, never reuse.
+    const KIND: u8;
+    /// The connection that carries the request and its reply.
+    const CLASS: Class;
+    type Reply: Serialize + DeserializeOwned + Send + 'static;
+}
+
+/// Which of the connections to a member it is. Ordinals are stable, never reuse.
+///
+/// TCP delivers in order, so a heartbeat behind megabytes of entries, bundles or snapshot would be late, and its
+/// node would count as lost. A queue with priorities would not help, because most of these bytes already wait in
+/// the kernel.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) enum Class {
+    /// Entries, snapshots, fetches and reads: their size or number depends on clients.
+    Data,
+    /// The small requests that decide who is alive and who leads.
+    Heartbeats,
+    /// The writes of clients on their way to a leader. On a slow link, fetches would wait for seconds behind them.
+    Writes,
+}
+
+/// The first frame of the side that dials.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Hello {
+    pub(crate) protocols: Protocols,
+    pub(crate) cluster: String,
+    pub(crate) shards: u16,
+    pub(crate) node: u64,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) progress: LogProgress,
+    pub(crate) member: Member,
+    pub(crate) purpose: Purpose,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Purpose {
+    /// A member wants to send requests to the node `by`.
+    Serve { by: u64, class: Class },
+    /// A node sends one request that needs no membership.
+    Ask { kind: u8, request: Bytes },
+    /// A member wants the node `by` to pass the bytes of this connection on to the member `to`, on their way to
+    /// `target`. See [`routes`](crate::transport::routes).
+    Relay { by: u64, to: u64, target: u64, class: Class },
+    /// A relay tells the node `by` that the rest of this connection is that of another member, from its first byte.
+    /// There is no reply, which saves a round trip.
+    Relayed { by: u64 },
+}
+
+/// The first frame of the side that was dialled.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum HelloReply {
+    /// The member is served, or its bytes are relayed.
+    Welcome {
+        protocol: u32,
+        node: u64,
+        incarnation: Incarnation,
+        progress: LogProgress,
+    },
+    /// The member is not served yet, because its incarnation is unknown: the replying node learns
+    /// it when it connects to the member's address itself.
+    UnknownIncarnation {
+        node: u64,
+        incarnation: Incarnation,
+        progress: LogProgress,
+    },
+    /// The reply to [`Purpose::Ask`].
+    Answer {
+        node: u64,
+        reply: Bytes,
+    },
+    Refused {
+        reason: String,
+    },
+    OtherIncarnation,
+    /// The dialling node reported `before` earlier, and its log is behind that now.
+    DiskRolledBack {
+        before: LogProgress,
+    },
+    Removed,
+}
+
+/// The request follows.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RequestHead {
+    /// Repeated in the reply.
+    pub(crate) id: u64,
+    /// The sender's log position.
+    pub(crate) position: LogPosition,
+    pub(crate) kind: u8,
+}
+
+/// The reply follows, or the reason why there is none.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReplyHead {
+    pub(crate) id: u64,
+    pub(crate) position: LogPosition,
+}
+
+pub(crate) fn frames() -> LengthDelimitedCodec {
+    LengthDelimitedCodec::builder().max_frame_length(limits::FRAME_MAX_BYTES).new_codec()
+}
+
+/// Encodes a message.
+///
+/// Fails if it is longer than [`MESSAGE_MAX_BYTES`](limits::MESSAGE_MAX_BYTES). Every other one fits into a frame
+/// with its head, and can be decoded.
+pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, TooLarge> {
+    let size = codec::size(message);
+    TooLarge::check(size, limits::MESSAGE_MAX_BYTES, "bytes")?;
+    let mut bytes = Vec::with_capacity(size);
+    codec::append(message, &mut bytes);
+    Ok(bytes.into())
+}
+
+/// The encoded reply that says why a request gets no other.
+pub(crate) fn refusal(reason: &str) -> Bytes {
+    let mut bytes = Vec::new();
+    codec::append(&Err::<(), _>(reason), &mut bytes);
+    bytes.into()
+}
+
+/// The frame of an encoded `reply`.
+pub(crate) fn reply_frame(head: &ReplyHead, reply: &[u8]) -> Vec<u8> {
+    let mut frame = Vec::with_capacity(codec::size(head) + reply.len());
+    codec::append(head, &mut frame);
+    frame.extend_from_slice(reply);
+    frame
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    match take(bytes)? {
+        (message, used) if used == bytes.len() => Ok(message),
+        _ => Err(DecodeError::Other("bytes follow the message")),
+    }
+}
+
+/// The head of `frame`, and what follows it.
+pub(crate) fn split_head<T: DeserializeOwned>(frame: &Bytes) -> Result<(T, Bytes), DecodeError> {
+    let (head, used) = take(frame)?;
+    Ok((head, frame.slice(used..)))
+}
+
+/// The versions in a greeting, even if this program cannot decode the rest.
+pub(crate) fn protocols_of(hello: &[u8]) -> Result<Protocols, DecodeError> {
+    Ok(take(hello)?.0)
+}
+
+/// The first value of `bytes`, and its length.
+fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), DecodeError> {
+    const SHORT: usize = decode_limit(limits::HELLO_MAX_BYTES);
+    const LONG: usize = decode_limit(limits::FRAME_MAX_BYTES);
+    let config = bincode::config::standard();
+    // Anybody can send a greeting, so a length in one must not make this node allocate much.
+    match bytes.len() <= limits::HELLO_MAX_BYTES {
+        true => bincode::serde::borrow_decode_from_slice(bytes, config.with_limit::<SHORT>()),
+        false => bincode::serde::borrow_decode_from_slice(bytes, config.with_limit::<LONG>()),
+    }
+}
+
+/// Decodes and encodes a message; none when it is refused.
+#[cfg(feature = "fuzzing")]
+pub(crate) fn reencoded<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Vec<u8>> {
+    encode(&decode::<T>(bytes).ok()?).ok().map(Into::into)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_nodes_use_the_newest_version_that_both_speak() {
+        let versions = |oldest, newest| Protocols { newest, oldest };
+        for (mine, theirs, agreed) in [
+            (versions(3, 4), versions(3, 3), Some(3)),
+            (versions(3, 4), versions(4, 5), Some(4)),
+            (versions(3, 3), versions(4, 5), None),
+            (versions(4, 5), versions(2, 2), None),
+        ] {
+            assert_eq!(mine.agree(theirs), agreed, "{mine} and {theirs}");
+            assert_eq!(theirs.agree(mine), agreed, "{theirs} and {mine}");
+        }
+    }
+
+    #[test]
+    fn the_longest_message_fits_into_a_frame_and_is_decoded() {
+        let position = LogPosition { written: u64::MAX, proof: u64::MAX };
+        let head = ReplyHead { id: u64::MAX, position };
+        // Small numbers need the highest limit. The length of this many takes five bytes.
+        let mut numbers = vec![0u64; limits::MESSAGE_MAX_BYTES - 5];
+        let frame = reply_frame(&head, &encode(&numbers).unwrap());
+        assert!(frame.len() <= limits::FRAME_MAX_BYTES);
+        let (_, reply) = split_head::<ReplyHead>(&frame.into()).unwrap();
+        assert!(decode::<Vec<u64>>(&reply).unwrap() == numbers);
+        numbers.push(0);
+        assert!(encode(&numbers).is_err());
+    }
+
+    #[test]
+    fn the_versions_in_a_greeting_of_an_unknown_protocol_are_readable() {
+        let coming = encode(&(9u32, 8u32, "whatever follows")).unwrap();
+        assert_eq!(protocols_of(&coming).unwrap(), Protocols { newest: 9, oldest: 8 });
+    }
+}

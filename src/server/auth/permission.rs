@@ -1,0 +1,251 @@
+//! What a request may do. A handler gets its permission from the extensions of the request.
+//!
+//! Rights that depend on a user's other devices or device list are not decided here. The permission has the
+//! request's [`Credentials`], and the state machine decides.
+
+use axum::{extract::FromRequestParts as _, http::request::Parts};
+use oncekey_api::{Code, Problem, path};
+use oncekey_raft::Node;
+use oncekey_state_machine::{
+    command::{Credentials, Signer, Token, WriteTag},
+    outcome::DeviceView,
+    query::{Answer, Query},
+};
+use oncekey_types::{DeviceId, RegistrationId, UnixSeconds, UserId, key};
+use oncekey_x3dh::keys::{AuthenticationPublic, KeyError};
+use tokio::time::Instant;
+
+use super::signature::{SignedRequest, wrong_key};
+use crate::{
+    extract::Params,
+    reply::{Rejection, internal, unanswered, unknown_device},
+};
+
+/// Who may use an operation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// Anyone who reaches the admin listener: probes and collectors have no tokens.
+    Anyone,
+    /// Anyone: the transparency logs are public.
+    Public,
+    /// Anyone who reaches the public listener, without a rate limit.
+    LoadBalancer,
+    Operator,
+    /// A user with a token, who names the fetch.
+    Fetch,
+    /// A user with a token.
+    ReadUser,
+    /// The user in the path.
+    DeviceList,
+    /// The device in the path.
+    Device,
+    /// The device in the query.
+    Events,
+    /// The device in the path, with or without the user.
+    Register,
+    /// An operator, the device in the path, or another device of the user.
+    Remove,
+    /// Any device.
+    Report,
+}
+
+/// What a client's request is about to do.
+#[derive(Clone)]
+pub(crate) enum Action {
+    /// Fetch bundles, or look at a user.
+    Read,
+    PutDeviceList(UserId),
+    /// Write or read what belongs to a device.
+    UseDevice(UserId, DeviceId),
+    Register(UserId, DeviceId),
+    Remove(UserId, DeviceId),
+    Report,
+}
+
+impl Action {
+    /// None for operations of operators.
+    pub(crate) async fn of(access: Access, head: &mut Parts) -> Result<Option<Self>, Rejection> {
+        match access {
+            Access::Anyone | Access::Public | Access::LoadBalancer | Access::Operator => {
+                return Ok(None);
+            }
+            Access::Fetch | Access::ReadUser => return Ok(Some(Self::Read)),
+            Access::Report => return Ok(Some(Self::Report)),
+            // In the query, so that a signature of the target covers the device, too.
+            Access::Events => {
+                let named = head.uri.query().and_then(path::device_of_events);
+                let (user, device) = named.ok_or_else(|| {
+                    let detail = "expected the parameters user and device, in this order";
+                    Problem::new(Code::MalformedQuery, detail)
+                })?;
+                return Ok(Some(Self::UseDevice(user, device)));
+            }
+            Access::DeviceList | Access::Device | Access::Register | Access::Remove => {}
+        }
+        let params = Params::from_request_parts(head, &()).await?;
+        let user = params.get("user")?;
+        if access == Access::DeviceList {
+            return Ok(Some(Self::PutDeviceList(user)));
+        }
+        let device = params.get("device")?;
+        Ok(Some(match access {
+            Access::Register => Self::Register(user, device),
+            Access::Remove => Self::Remove(user, device),
+            _ => Self::UseDevice(user, device),
+        }))
+    }
+}
+
+/// To write for the account of a user.
+#[derive(Clone)]
+pub(crate) struct AccountPermission {
+    pub(crate) user: UserId,
+    pub(crate) by: Credentials,
+}
+
+/// To act for one device.
+#[derive(Clone)]
+pub(crate) struct DevicePermission {
+    pub(crate) user: UserId,
+    pub(crate) device: DeviceId,
+    /// The registration that the permission is for; none at a node without authentication. For a write of keys it may
+    /// come from a replica that lags, so the leader goes by [`current`](Self::current).
+    pub(crate) registered: Option<Registered>,
+    /// When the token expires that came with the request, if a valid one did.
+    pub(crate) token_expires: Option<UnixSeconds>,
+}
+
+impl DevicePermission {
+    /// The registration for which the leader may commit a write. The state machine refuses the write if the device has
+    /// another one by then.
+    pub(crate) async fn current(
+        &self,
+        node: &Node,
+        deadline: Instant,
+    ) -> Result<Registered, Problem> {
+        let known = match &self.registered {
+            Some(known) => Some(known.clone()),
+            None => Registered::read_local(node, &self.user, self.device).await,
+        };
+        if let Some(known) = known.filter(|known| known.is_current) {
+            return Ok(known);
+        }
+        match (Registered::read(node, &self.user, self.device, deadline).await?, &self.registered) {
+            (Some(now), Some(then)) if now.authentication != then.authentication => {
+                Err(wrong_key())
+            }
+            (Some(now), _) => Ok(now),
+            // Without a token, nobody learns who is registered.
+            (None, Some(_)) if self.token_expires.is_none() => Err(wrong_key()),
+            (None, _) => Err(unknown_device(self.device)),
+        }
+    }
+}
+
+/// A device as it was registered when its request came.
+#[derive(Clone)]
+pub(crate) struct Registered {
+    pub(crate) registration: RegistrationId,
+    pub(crate) identity: key::IdentityKey,
+    /// None if only tokens authenticate the device.
+    authentication: Option<AuthenticationPublic>,
+    pub(crate) last_write: WriteTag,
+    /// The request that registered it.
+    pub(super) registered_with: WriteTag,
+    /// Whether it was read linearizably or from the state of the leader. If not, it may have been replaced long ago.
+    is_current: bool,
+}
+
+impl Registered {
+    /// Reads linearizably: a stale replica may have the key of a removed or replaced device.
+    pub(crate) async fn read(
+        node: &Node,
+        user: &UserId,
+        device: DeviceId,
+        deadline: Instant,
+    ) -> Result<Option<Self>, Problem> {
+        let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
+        let read = node.query(&query, deadline).await.map_err(|error| unanswered(&error))?;
+        Self::in_answer(&read.answer, true)
+    }
+
+    /// Reads this node's replica, which takes no round trip. None if there is none, or it lacks the device.
+    pub(crate) async fn read_local(node: &Node, user: &UserId, device: DeviceId) -> Option<Self> {
+        let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
+        let is_current = node.leads_with_current_state(user);
+        // A fault stops the node, which the linearizable read reports.
+        let read = node.query_local(&query).await.ok()??;
+        Self::in_answer(&read.answer, is_current).ok()?
+    }
+
+    fn in_answer(answer: &Answer, is_current: bool) -> Result<Option<Self>, Problem> {
+        let Answer::Peek(peeked) = answer else { return Err(internal()) };
+        let stored = peeked.as_ref().and_then(|peeked| peeked.devices.first());
+        // Fails only when the state is damaged: keys are checked before they are stored.
+        stored.map(|stored| Self::of(stored, is_current).map_err(|_| internal())).transpose()
+    }
+
+    fn of(stored: &DeviceView, is_current: bool) -> Result<Self, KeyError> {
+        Ok(Self {
+            registration: stored.registration,
+            identity: stored.info.identity_key.clone(),
+            authentication: match &stored.authentication_key.0[..] {
+                [] => None,
+                key => Some(AuthenticationPublic::from_bytes(key)?),
+            },
+            last_write: stored.last_write,
+            registered_with: stored.registered_with,
+            is_current,
+        })
+    }
+
+    pub(super) fn has_signed(&self, request: &SignedRequest) -> bool {
+        self.authentication.as_ref().is_some_and(|key| request.verify(key))
+    }
+
+    /// Whether the device has no authentication key, so that a token is enough.
+    pub(crate) fn uses_tokens(&self) -> bool {
+        self.authentication.is_none()
+    }
+
+    /// The device as the signer of a request that it [has signed](Self::has_signed).
+    pub(super) fn signer(&self, device: DeviceId) -> Option<Signer> {
+        self.authentication.map(|key| Signer { device, key: (*key.as_bytes()).into() })
+    }
+}
+
+/// To register a device, if the body allows it; see
+/// [`Authenticator::registration`](super::Authenticator::registration).
+#[derive(Clone)]
+pub(crate) struct RegisterPermission {
+    pub(crate) user: UserId,
+    pub(crate) device: DeviceId,
+    pub(super) proof: Proof,
+    pub(super) token: Token,
+}
+
+/// What the head of a registration proves.
+#[derive(Clone)]
+pub(super) enum Proof {
+    /// The device signed it with its current key.
+    Registered(Box<Registered>),
+    /// The user's token came with it. Whose key made the signature is open.
+    Token(SignedRequest),
+    /// A token that names the device came with it, and no signature.
+    DeviceToken,
+    /// Nothing has to be proven.
+    Open,
+}
+
+#[derive(Clone)]
+pub(crate) struct RemovePermission {
+    pub(crate) user: UserId,
+    pub(crate) device: DeviceId,
+    pub(crate) by: Credentials,
+    /// The registration that has signed the request, if the device removes itself.
+    pub(crate) own: Option<RegistrationId>,
+}
+
+/// To report failed handshakes. The name is for rate limits.
+#[derive(Clone)]
+pub(crate) struct ReportPermission(pub(crate) String);

@@ -1,0 +1,185 @@
+//! Decides who pays for checking a signed request, before the check costs a round of Raft.
+//!
+//! A signature is checked against a linearizable read, because a replica may still have the key of a removed
+//! device; only a write of keys is checked by its commit instead. But the nearest replica is good enough to decide who
+//! pays for that round:
+//!
+//! - **A new signature of the device** is paid by the device.
+//! - **A signature that this node has seen before** is a replay, and anyone may have sent it. It is still
+//!   served, because an honest retry within the same second has the same bytes. But each device has two small
+//!   budgets for replays, and they pay for all of it: one for the address that sent the signature first, and one
+//!   for all other addresses. So a stranger elsewhere does not stop a retry. A stranger at the same address can,
+//!   but only until the device signs again.
+//! - **Any other signature** is forged, or its key is newer than the replica. With a token, the user's small budget
+//!   pays. Otherwise the strangers at the address pay, and all strangers together have a limit, too.
+//!
+//! Nothing here grants a permission.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use oncekey_api::{Problem, path};
+use oncekey_raft::Node;
+use oncekey_state_machine::query::{Answer, Query};
+use oncekey_types::{DeviceId, UserId, limits};
+use oncekey_x3dh::keys::{AuthenticationKeyPair, AuthenticationPublic};
+use quick_cache::sync::Cache;
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout_at},
+};
+
+use super::{
+    signature::{SignatureId, SignedRequest},
+    tokens::BudgetOwner,
+};
+use crate::{
+    addresses::Origin,
+    budget::{Budget, Budgets, Limit, RequestBudgets},
+    config::{Http, UnitRate},
+    connections::Client,
+};
+
+/// Linearizable reads for all strangers together.
+const STRANGERS_READS: UnitRate = UnitRate { per_s: 100, burst: 500 };
+/// Concurrent reads of the nearest replica, which may be on another node. More wait for their turn.
+const READS_MAX: usize = 128;
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(super) struct Screening {
+    node: Node,
+    callers: Arc<Budgets<BudgetOwner>>,
+    replays: Budgets<(BudgetOwner, Sender)>,
+    /// The replays of all signatures that an address has sent first, because one account can make many devices.
+    replays_by_address: Budgets<Client>,
+    all_strangers: Arc<Budget>,
+    /// Whose each signature is, and the address that sent it first.
+    seen: Cache<SignatureId, (BudgetOwner, Client)>,
+    reads: Semaphore,
+    /// Used in place of the key of an unregistered device, so that the check takes as long.
+    pub(super) dummy_key: AuthenticationPublic,
+}
+
+/// Where a replay comes from.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Sender {
+    First,
+    Other,
+}
+
+/// The signature of a request; an extension of the request, for handlers whose work is not idempotent.
+#[derive(Clone, Copy)]
+pub(crate) struct Screened {
+    pub(crate) signature: SignatureId,
+    /// Whether this node has seen it before.
+    pub(crate) is_replay: bool,
+}
+
+impl Screening {
+    pub(super) fn new(
+        node: Node,
+        http: &Http,
+        callers: Arc<Budgets<BudgetOwner>>,
+    ) -> (Self, [Arc<Limit>; 3]) {
+        let replays = Limit::new("replays", "replayed requests have", http.caller_units.small());
+        let by_address = Limit::new(
+            "address_replays",
+            "replayed requests of the address have",
+            http.caller_units,
+        );
+        let strangers = Limit::new("signatures", "unknown signatures have", STRANGERS_READS);
+        let screening = Self {
+            node,
+            callers,
+            replays: Budgets::new(Arc::clone(&replays), limits::CALLERS_REMEMBERED_MAX),
+            replays_by_address: Budgets::new(Arc::clone(&by_address), limits::ADDRESSES_MAX),
+            all_strangers: strangers.budget(),
+            seen: Cache::new(limits::SIGNATURES_REMEMBERED_MAX),
+            reads: Semaphore::new(READS_MAX),
+            dummy_key: *AuthenticationKeyPair::from_seed(&[0; 32]).public(),
+        };
+        (screening, [replays, by_address, strangers])
+    }
+
+    /// Takes a unit for the check of `signed`, which came with a valid token of `bearer` or without one. For a
+    /// replay, returns the budgets that pay for the rest of it.
+    pub(super) async fn pay(
+        &self,
+        signed: &SignedRequest,
+        bearer: Option<&UserId>,
+        origin: &Origin,
+    ) -> Result<Option<RequestBudgets>, Problem> {
+        let mut first = self.seen.get(&signed.id);
+        if first.is_none() {
+            let Some((user, device)) = self.signer(signed).await else {
+                return self.pay_for_unknown(bearer, origin).map(|()| None);
+            };
+            let device = BudgetOwner::Device(user, device);
+            first = self.remember(signed, &device, origin);
+            if first.is_none() {
+                return self.callers.of(&device).spend(1).map(|()| None);
+            }
+        }
+        let budgets = first.map(|first| self.budgets_of_replay(first, origin));
+        budgets.iter().try_for_each(|budgets| budgets.spend(1))?;
+        Ok(budgets)
+    }
+
+    /// Notes that `owner` has sent `signed`. If it was seen before, returns whose it is and who sent it first.
+    pub(super) fn remember(
+        &self,
+        signed: &SignedRequest,
+        owner: &BudgetOwner,
+        origin: &Origin,
+    ) -> Option<(BudgetOwner, Client)> {
+        let mut is_new = false;
+        let Ok(first) = self.seen.get_or_insert_with(&signed.id, || {
+            is_new = true;
+            Ok::<_, Infallible>((owner.clone(), origin.client))
+        });
+        (!is_new).then_some(first)
+    }
+
+    fn budgets_of_replay(
+        &self,
+        (owner, first): (BudgetOwner, Client),
+        origin: &Origin,
+    ) -> RequestBudgets {
+        let (sender, address) = match first == origin.client {
+            // An address that is exempt has no budget for strangers.
+            true => (Sender::First, origin.strangers().map(|_| self.replays_by_address.of(&first))),
+            false => (Sender::Other, origin.strangers()),
+        };
+        RequestBudgets {
+            caller: Some(self.replays.of(&(owner, sender))),
+            address,
+            token_left: None,
+        }
+    }
+
+    fn pay_for_unknown(&self, bearer: Option<&UserId>, origin: &Origin) -> Result<(), Problem> {
+        // Not the budget of the user's fetches, because the token may be stolen.
+        let user = bearer.map(|user| (BudgetOwner::User(user.clone()), Sender::Other));
+        if user.is_some_and(|user| self.replays.of(&user).try_spend(1).is_ok()) {
+            return Ok(());
+        }
+        origin.strangers().iter().chain([&self.all_strangers]).try_for_each(|it| it.spend(1))
+    }
+
+    /// The device that has signed, as far as the nearest replica knows.
+    pub(super) async fn signer(&self, signed: &SignedRequest) -> Option<(UserId, DeviceId)> {
+        let (user, device) = path::device_of_key_id(&signed.key_id)?;
+        let key = self.key(&user, device).await;
+        let is_verified = signed.verify(key.as_ref().unwrap_or(&self.dummy_key));
+        (is_verified && key.is_some()).then_some((user, device))
+    }
+
+    async fn key(&self, user: &UserId, device: DeviceId) -> Option<AuthenticationPublic> {
+        let deadline = Instant::now() + READ_TIMEOUT + self.node.round_trip();
+        let _turn = timeout_at(deadline, self.reads.acquire()).await.ok()?.ok()?;
+        let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
+        // A fault stops the node, which the linearizable read reports.
+        let read = self.node.query_any_replica(&query, deadline).await.ok()??;
+        let Answer::Peek(Some(peeked)) = read.answer else { return None };
+        AuthenticationPublic::from_bytes(&peeked.devices.first()?.authentication_key.0).ok()
+    }
+}

@@ -1,0 +1,510 @@
+//! Requires tokens and signatures.
+//!
+//! A device proves itself with a signature of the authentication key that it is registered with, a user with
+//! a token, an operator with a token that has the operators' scope. The identity key never signs a request.
+//! A client without a token cannot find out who is registered: an unknown device and a wrong key get the
+//! same response after the same time.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::http::{Method, header::AUTHORIZATION, request::Parts};
+use futures_util::future::{BoxFuture, FutureExt as _};
+use oncekey_api::{Code, Problem, device, header, path, problem::Members};
+use oncekey_raft::Node;
+use oncekey_state_machine::{
+    command::{Credentials, Signer, Token, WriteTag},
+    outcome::Refusal,
+};
+use oncekey_types::{CallerId, DeviceId, NodeId, UserId, limits};
+use tokio::time::{Instant, sleep_until};
+
+use super::{
+    AccountPermission, Action, Authenticated, DevicePermission, KeysError, Proof,
+    RegisterPermission, Registered, RemovePermission, ReportPermission,
+    screening::{Screened, Screening},
+    signature::{Expected, SignedRequest, wrong_key},
+    tokens::{Bearer, BudgetOwner, TokenVerifier, jwt::Identity},
+};
+use crate::{
+    addresses::Origin,
+    budget::{Budgets, Limit, RequestBudgets},
+    check::authentication_key,
+    config::{Http, auth},
+    extract::single_header,
+    host,
+    reply::{internal, unknown_device},
+};
+
+/// Refusals that could reveal whether a device is registered are sent at a multiple of this after the
+/// request arrived, so that their timing reveals nothing.
+const REFUSALS_EVERY: Duration = Duration::from_millis(25);
+
+pub(crate) struct Verifier {
+    pub(super) tokens: TokenVerifier,
+    budgets: Arc<Budgets<BudgetOwner>>,
+    screening: Screening,
+    pub(super) limits: [Arc<Limit>; 4],
+    node: Node,
+    me: NodeId,
+    settings: Box<auth::Tokens>,
+    http: Http,
+}
+
+impl Verifier {
+    pub(super) async fn start(
+        settings: Box<auth::Tokens>,
+        node: Node,
+        http: Http,
+    ) -> Result<Self, KeysError> {
+        let callers = Limit::new("caller", "the caller has", http.caller_units);
+        let budgets = Arc::new(Budgets::new(Arc::clone(&callers), limits::CALLERS_REMEMBERED_MAX));
+        let (screening, [replays, address_replays, strangers]) =
+            Screening::new(node.clone(), &http, Arc::clone(&budgets));
+        let clock = node.environment().clock.clone();
+        Ok(Self {
+            tokens: TokenVerifier::start(&settings, clock, Arc::clone(&budgets)).await?,
+            budgets,
+            screening,
+            limits: [callers, replays, address_replays, strangers],
+            me: node.status().node,
+            node,
+            settings,
+            http,
+        })
+    }
+
+    pub(super) async fn screen_and_identify(
+        &self,
+        head: &mut Parts,
+        action: Action,
+        origin: &Origin,
+    ) -> Result<(Authenticated, Option<RequestBudgets>), Problem> {
+        // A malformed or expired signature causes no read.
+        let Ok(signed) = self.signed(head) else {
+            return Ok((self.identify(head, action).await?, None));
+        };
+        let bearer = self.bearer(head).await.ok().map(|bearer| bearer.identity.user.clone());
+        let began = Instant::now();
+        let checked = async {
+            let replay = self.screening.pay(&signed, bearer.as_ref(), origin).await?;
+            head.extensions.insert(Screened { signature: signed.id, is_replay: replay.is_some() });
+            Ok((self.identify(head, action).await?, replay))
+        };
+        let checked = checked.await;
+        // The replica may not have known the key, such as that of a first registration.
+        let signer = path::device_of_key_id(&signed.key_id);
+        let signer = signer.map(|(user, device)| BudgetOwner::Device(user, device));
+        match (&checked, bearer.map(BudgetOwner::User)) {
+            (Ok(_), user) => {
+                user.or(signer).and_then(|owner| self.screening.remember(&signed, &owner, origin));
+            }
+            (Err(_), Some(_)) => {}
+            (Err(_), None) => {
+                let periods = began.elapsed().as_millis() / REFUSALS_EVERY.as_millis() + 1;
+                let periods = u32::try_from(periods).unwrap_or(u32::MAX);
+                sleep_until(began + REFUSALS_EVERY * periods).await;
+            }
+        }
+        checked
+    }
+
+    pub(super) fn identify<'a>(
+        &'a self,
+        head: &'a mut Parts,
+        action: Action,
+    ) -> BoxFuture<'a, Result<Authenticated, Problem>> {
+        // Each in a future of its own: that of a fetch is small.
+        match action {
+            Action::Read => self.reader(head).boxed(),
+            Action::PutDeviceList(user) => self.account(head, user).boxed(),
+            Action::UseDevice(user, device) => self.device(head, user, device).boxed(),
+            Action::Register(user, device) => self.registrant(head, user, device).boxed(),
+            Action::Remove(user, device) => self.remover(head, user, device).boxed(),
+            Action::Report => self.reporter(head).boxed(),
+        }
+    }
+
+    async fn reader(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
+        let Bearer { identity, budget } = self.bearer(head).await?;
+        // Both have the same limit.
+        let caller = CallerId::new(identity.user.as_str()).map_err(|_| internal())?;
+        head.extensions.insert(caller);
+        let now = self.node.environment().clock.now().to_seconds();
+        let token_left = Some(Duration::from_secs(identity.valid_until.0.saturating_sub(now.0)));
+        Ok(Authenticated { budget: Some(budget), digest: None, token_left })
+    }
+
+    async fn account(&self, head: &mut Parts, user: UserId) -> Result<Authenticated, Problem> {
+        let Bearer { mut budget, identity } = self.bearer_of(head, &user).await?;
+        let (mut signer, mut digest) = (None, None);
+        if head.headers.contains_key(header::SIGNATURE_INPUT) {
+            let signed = self.signed(head)?;
+            let (owner, device) = path::device_of_key_id(&signed.key_id).ok_or_else(wrong_key)?;
+            // A device that is about to register has no key here, and needs none.
+            if owner == user
+                && let Some(known) = self.registered(&user, device).await?
+            {
+                if !known.has_signed(&signed) {
+                    return Err(wrong_key());
+                }
+                signer = known.signer(device);
+                budget = self.budgets.of(&BudgetOwner::Device(user.clone(), device));
+            }
+            digest = Some(signed.digest);
+        }
+        let by = Credentials { signer, token: token_of(&identity) };
+        head.extensions.insert(AccountPermission { user, by });
+        Ok(Authenticated { budget: Some(budget), digest, token_left: None })
+    }
+
+    async fn device(
+        &self,
+        head: &mut Parts,
+        user: UserId,
+        device: DeviceId,
+    ) -> Result<Authenticated, Problem> {
+        // The leader checks a write again, so this node's replica is enough to pass it on. It is never enough to refuse.
+        let local = match head.method {
+            Method::GET | Method::HEAD => None,
+            _ => Registered::read_local(&self.node, &user, device).await,
+        };
+        let (known, identified, identity) = match self.by_token(head, &user, device).await? {
+            Some((identified, identity)) => {
+                // The read is paid even if the request is refused, like that for a signature.
+                identified.budget.iter().try_for_each(|budget| budget.spend(1))?;
+                let known = match local.filter(Registered::uses_tokens) {
+                    None => self.registered(&user, device).await?,
+                    local => local,
+                };
+                match known {
+                    Some(known) if known.uses_tokens() => (known, identified, Some(identity)),
+                    Some(_) => return Err(Refusal::AccountSigns.into()),
+                    None => return Err(unknown_device(device)),
+                }
+            }
+            None => {
+                let signed = self.signed_by(head, &user, device)?;
+                let known = match local.filter(|local| local.has_signed(&signed)) {
+                    Some(known) => known,
+                    None => self.signer(head, &signed, &user, device).await?,
+                };
+                let identity = self.bearer(head).await.ok().map(|bearer| bearer.identity);
+                (known, self.by_device(&user, device, signed), identity)
+            }
+        };
+        let token_expires = identity.map(|identity| identity.valid_until);
+        let registered = Some(known);
+        head.extensions.insert(DevicePermission { user, device, registered, token_expires });
+        Ok(identified)
+    }
+
+    /// With the user's token, the body decides whose signature is needed. Without one, only a device
+    /// that is registered can register again.
+    async fn registrant(
+        &self,
+        head: &mut Parts,
+        user: UserId,
+        device: DeviceId,
+    ) -> Result<Authenticated, Problem> {
+        if let Some((identified, identity)) = self.by_token(head, &user, device).await? {
+            let (proof, token) = (Proof::DeviceToken, token_of(&identity));
+            head.extensions.insert(RegisterPermission { user, device, proof, token });
+            return Ok(identified);
+        }
+        let signed = self.signed_by(head, &user, device);
+        let bearer = self.bearer_of(head, &user).await;
+        let token = bearer.as_ref().map_or(Token::Missing, |bearer| token_of(&bearer.identity));
+        let (proof, identified) = match bearer {
+            Ok(Bearer { mut budget, .. }) => {
+                let signed = signed?;
+                // This only decides who pays, so the nearest replica is good enough.
+                if self.screening.signer(&signed).await.is_some() {
+                    budget = self.budgets.of(&BudgetOwner::Device(user.clone(), device));
+                }
+                let digest = Some(signed.digest.clone());
+                (
+                    Proof::Token(signed),
+                    Authenticated { budget: Some(budget), digest, token_left: None },
+                )
+            }
+            Err(no_token) => {
+                let Ok(signed) = signed else { return Err(no_token) };
+                match self.signer(head, &signed, &user, device).await {
+                    Ok(known) => {
+                        (Proof::Registered(known.into()), self.by_device(&user, device, signed))
+                    }
+                    Err(problem) if problem.code.is_retryable() => return Err(problem),
+                    // Whether the device is registered or not.
+                    Err(_) => return Err(no_token),
+                }
+            }
+        };
+        head.extensions.insert(RegisterPermission { user, device, proof, token });
+        Ok(identified)
+    }
+
+    async fn remover(
+        &self,
+        head: &mut Parts,
+        user: UserId,
+        device: DeviceId,
+    ) -> Result<Authenticated, Problem> {
+        if let Some((identified, identity)) = self.by_token(head, &user, device).await? {
+            let by = Credentials { signer: None, token: token_of(&identity) };
+            head.extensions.insert(RemovePermission { user, device, by, own: None });
+            return Ok(identified);
+        }
+        let headers = &head.headers;
+        if !headers.contains_key(header::SIGNATURE_INPUT) && headers.contains_key(AUTHORIZATION) {
+            let bearer = self.bearer(head).await?;
+            if self.settings.device_tokens && !bearer.identity.is_operator {
+                let detail = format!(
+                    "send a token that names the device to remove in the claim device, or one with the scope {}",
+                    self.settings.operator_scope
+                );
+                return Err(Problem::new(Code::ScopeMissing, detail));
+            }
+            self.check_scope(&bearer)?;
+            let by = Credentials::OPERATOR;
+            head.extensions.insert(RemovePermission { user, device, by, own: None });
+            return Ok(Authenticated {
+                budget: Some(bearer.budget),
+                digest: None,
+                token_left: None,
+            });
+        }
+        let signed = self.signed(head)?;
+        let (owner, signer) = path::device_of_key_id(&signed.key_id).ok_or_else(wrong_key)?;
+        if owner != user {
+            return Err(wrong_key());
+        }
+        let known = self.signer(head, &signed, &user, signer).await?;
+        let bearer = self.bearer_of(head, &user).await;
+        let token = bearer.map_or(Token::Missing, |bearer| token_of(&bearer.identity));
+        let by = Credentials { signer: known.signer(signer), token };
+        let own = (signer == device).then_some(known.registration);
+        let identified = self.by_device(&user, signer, signed);
+        head.extensions.insert(RemovePermission { user, device, by, own });
+        Ok(identified)
+    }
+
+    async fn reporter(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
+        let signed = self.signed(head)?;
+        let (user, device) = path::device_of_key_id(&signed.key_id).ok_or_else(wrong_key)?;
+        self.signer(head, &signed, &user, device).await?;
+        head.extensions.insert(ReportPermission(path::key_id(&user, device)));
+        Ok(self.by_device(&user, device, signed))
+    }
+
+    pub(super) async fn operator(&self, head: &Parts) -> Result<(), Problem> {
+        self.check_scope(&self.bearer(head).await?)
+    }
+
+    fn check_scope(&self, bearer: &Bearer) -> Result<(), Problem> {
+        if bearer.identity.is_operator {
+            return Ok(());
+        }
+        let detail = format!("it needs the scope {}", self.settings.operator_scope);
+        Err(Problem::new(Code::ScopeMissing, detail))
+    }
+
+    pub(super) async fn registration(
+        &self,
+        registrant: RegisterPermission,
+        body: &device::Register,
+        tag: WriteTag,
+    ) -> Result<Credentials, Problem> {
+        let RegisterPermission { user, device, proof, token } = registrant;
+        let by_token = matches!(proof, Proof::DeviceToken);
+        if by_token && !(body.authentication_key.0.is_empty() && body.device_list.is_none()) {
+            let detail =
+                "a registration with an authentication key or a device list must be signed";
+            return Err(Problem::new(Code::SignatureMissing, detail));
+        }
+        if !by_token {
+            authentication_key(&body.authentication_key)?;
+        }
+        let signed_by = |known: Registered| (known.signer(device), Some(known));
+        let (signer, registered) = match (proof, body.follows) {
+            // The state machine refuses it unless the device is not registered.
+            (Proof::Token(signed), None) => {
+                if !signed.verify(&authentication_key(&body.authentication_key)?) {
+                    return Err(wrong_key());
+                }
+                (Some(Signer { device, key: body.authentication_key.clone() }), None)
+            }
+            (Proof::Token(signed), Some(_)) => match self.registered(&user, device).await? {
+                // One that is sent again is signed with the key that it has replaced. It changes nothing.
+                Some(known) if known.registered_with == tag => (None, Some(known)),
+                Some(known) if known.has_signed(&signed) => signed_by(known),
+                Some(_) => return Err(wrong_key()),
+                None => return Err(unknown_device(device)),
+            },
+            (Proof::Registered(_), None) => {
+                let detail = "a first registration needs a token of the user";
+                return Err(Problem::new(Code::TokenMissing, detail));
+            }
+            (Proof::Registered(registered), Some(_)) => signed_by(*registered),
+            (Proof::DeviceToken, _) => (None, self.registered(&user, device).await?),
+            (Proof::Open, _) => return Err(internal()),
+        };
+        let current = registered.as_ref().map(|registered| registered.registration);
+        // A registration that is sent again follows the one before it.
+        let is_repeated = registered.as_ref().is_some_and(|it| it.registered_with == tag);
+        if current != body.follows && !is_repeated {
+            // The state machine would accept a future number once it is reached.
+            let members = Members { registration: current, ..Members::default() };
+            let detail = match current {
+                Some(current) => format!(
+                    "the device is registered already; to replace that registration, set `follows` to {current}"
+                ),
+                None => "the device is not registered; omit `follows`".to_owned(),
+            };
+            return Err(Problem::with(Code::RegistrationChanged, detail, members));
+        }
+        Ok(Credentials { signer, token })
+    }
+
+    /// The device and its token, if the request has no signature and the token names the device. Only nodes
+    /// with `auth.devices = "token"` accept that.
+    async fn by_token(
+        &self,
+        head: &Parts,
+        user: &UserId,
+        device: DeviceId,
+    ) -> Result<Option<(Authenticated, Arc<Identity>)>, Problem> {
+        let headers = &head.headers;
+        let has_token = headers.contains_key(AUTHORIZATION);
+        if !(self.settings.device_tokens && has_token)
+            || headers.contains_key(header::SIGNATURE_INPUT)
+        {
+            return Ok(None);
+        }
+        let identity = self.bearer(head).await?.identity;
+        let Some(named) = identity.device.filter(|_| identity.user == *user) else {
+            return Ok(None);
+        };
+        if named != device {
+            // Only a removal can do without the device's credentials: the token may be an operator's.
+            if head.method == Method::DELETE {
+                return Ok(None);
+            }
+            let detail = format!(
+                "the token names device {named}, but the request is for device {device}; send a token that names \
+                 device {device}, or its signature"
+            );
+            return Err(Problem::new(Code::SignatureMissing, detail));
+        }
+        let budget = self.budgets.of(&BudgetOwner::DeviceToken(user.clone(), device));
+        Ok(Some((Authenticated { budget: Some(budget), digest: None, token_left: None }, identity)))
+    }
+
+    async fn bearer(&self, head: &Parts) -> Result<Bearer, Problem> {
+        let missing = || Problem::new(Code::TokenMissing, "the header authorization is missing");
+        let value = single_header(head, "authorization")?.ok_or_else(missing)?;
+        match value.split_once(' ') {
+            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
+                self.tokens.verify(token).await
+            }
+            _ => Err(Problem::new(Code::TokenInvalid, "authorization must be a bearer token")),
+        }
+    }
+
+    async fn bearer_of(&self, head: &Parts, user: &UserId) -> Result<Bearer, Problem> {
+        let bearer = self.bearer(head).await?;
+        if bearer.identity.user != *user {
+            return Err(Problem::new(Code::OtherUser, "the token belongs to another user"));
+        }
+        Ok(bearer)
+    }
+
+    fn signed(&self, head: &Parts) -> Result<SignedRequest, Problem> {
+        if self.settings.device_tokens && !head.headers.contains_key(header::SIGNATURE_INPUT) {
+            let detail = "the request needs the device's signature, or a token that names the device in the \
+                          claim device";
+            return Err(Problem::new(Code::SignatureMissing, detail));
+        }
+        let expected = Expected {
+            now: self.node.environment().clock.now(),
+            check_host: &|host| self.check_host(host),
+        };
+        SignedRequest::read(head, expected)
+    }
+
+    fn signed_by(
+        &self,
+        head: &Parts,
+        user: &UserId,
+        device: DeviceId,
+    ) -> Result<SignedRequest, Problem> {
+        let signed = self.signed(head)?;
+        if path::device_of_key_id(&signed.key_id) != Some((user.clone(), device)) {
+            return Err(wrong_key());
+        }
+        Ok(signed)
+    }
+
+    /// Whether `host` is a name of this cluster; signatures for another service are refused.
+    fn check_host(&self, host: &str) -> Result<(), String> {
+        let configured = &self.settings.authorities;
+        let mine = self.node.member(self.me).map(|member| member.public);
+        if configured.iter().any(|name| name.eq_ignore_ascii_case(host))
+            || mine.as_ref().is_some_and(|mine| host::leads_to(host, mine))
+        {
+            return Ok(());
+        }
+        let members = self.node.status().members;
+        let members = members.into_values().map(|status| status.member.public);
+        let mut names: Vec<_> = members.chain(mine).collect();
+        if names.iter().any(|name| host::leads_to(host, name)) {
+            return Ok(());
+        }
+        names.sort_unstable();
+        names.dedup();
+        let names = [&names[..], configured].concat().join(", ");
+        Err(format!(
+            "the request was sent to {host:?}, which is not a name of this cluster ({names}); if \
+             clients use another name, such as a proxy's, add it to auth.authorities"
+        ))
+    }
+
+    /// The registration of `device`, which must have signed the request.
+    async fn signer(
+        &self,
+        head: &Parts,
+        signed: &SignedRequest,
+        user: &UserId,
+        device: DeviceId,
+    ) -> Result<Registered, Problem> {
+        let has_token = self.bearer(head).await.is_ok();
+        match self.registered(user, device).await? {
+            Some(known) if known.has_signed(signed) => Ok(known),
+            Some(_) => Err(wrong_key()),
+            None if has_token => Err(unknown_device(device)),
+            None => {
+                std::hint::black_box(signed.verify(&self.screening.dummy_key));
+                Err(wrong_key())
+            }
+        }
+    }
+
+    async fn registered(
+        &self,
+        user: &UserId,
+        device: DeviceId,
+    ) -> Result<Option<Registered>, Problem> {
+        let deadline = Instant::now() + self.http.write_timeout + self.node.distance_time();
+        Registered::read(&self.node, user, device, deadline).await
+    }
+
+    /// A request that a device has signed is charged to that device.
+    fn by_device(&self, user: &UserId, device: DeviceId, signed: SignedRequest) -> Authenticated {
+        let budget = self.budgets.of(&BudgetOwner::Device(user.clone(), device));
+        Authenticated { budget: Some(budget), digest: Some(signed.digest), token_left: None }
+    }
+}
+
+/// What a token proves about requests for its own user.
+fn token_of(identity: &Identity) -> Token {
+    if identity.may_start_over { Token::StartOver } else { Token::User }
+}

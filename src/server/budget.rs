@@ -1,0 +1,375 @@
+//! Rate limits.
+//!
+//! They count **units**, each about the work of one commit; `docs/threat-model.md` says what costs how
+//! many. A [`Budget`] is the token bucket of one client, and a [`Limit`] is what the budgets of one kind of
+//! client have in common. Each node counts for itself.
+//!
+//! Work is paid before it is done, and refused if the budget is too low. The length of a reply is known only
+//! afterwards, when it may hold keys that have left their pools. So no budget refuses a reply, and a budget can
+//! go into debt for it; the client's next requests are refused until the debt is paid.
+
+use std::{
+    convert::Infallible,
+    hash::Hash,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use oncekey_api::{Code, Problem, problem::Members};
+use oncekey_raft::{environment::throttle::Throttle, measure::Counter};
+use parking_lot::Mutex;
+use quick_cache::sync::Cache;
+use tokio::time::Instant;
+
+use crate::config::UnitRate;
+
+/// Bytes of a request's body that cost one unit. They are parsed, replicated and stored.
+pub(crate) const BODY_UNIT_BYTES: usize = 1024;
+/// Bytes of a reply that cost one unit. The bundle of one device with PQXDH is shorter.
+pub(crate) const REPLY_UNIT_BYTES: usize = 4096;
+/// The longest time that a debt takes to pay. A client that has lost a reply must be able to repeat its fetch
+/// while the keys are still kept for it, which is ten minutes by default.
+const DEBT_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// The rate of one kind of client, and the requests that it has refused.
+pub(crate) struct Limit {
+    /// The kind of client in metrics and logs.
+    pub(crate) name: &'static str,
+    /// The client in problems and logs.
+    owner: &'static str,
+    /// The time in which a budget regains one unit; zero without a limit.
+    unit: Duration,
+    burst: u32,
+    pub(crate) refused: Counter,
+    warned: Throttle,
+}
+
+impl Limit {
+    pub(crate) fn new(name: &'static str, owner: &'static str, rate: UnitRate) -> Arc<Self> {
+        let unit = Duration::from_secs(1).checked_div(rate.per_s).unwrap_or_default();
+        Self::every(name, owner, unit, rate.burst)
+    }
+
+    /// A limit of one unit in the time `unit`.
+    pub(crate) fn every(
+        name: &'static str,
+        owner: &'static str,
+        unit: Duration,
+        burst: u32,
+    ) -> Arc<Self> {
+        let (refused, warned) = Default::default();
+        Arc::new(Self { name, owner, unit, burst, refused, warned })
+    }
+
+    /// A full budget for one more client.
+    pub(crate) fn budget(self: &Arc<Self>) -> Arc<Budget> {
+        let (full_at, active) = (Mutex::new(Instant::now()), AtomicUsize::new(0));
+        Arc::new(Budget { limit: Arc::clone(self), full_at, active })
+    }
+
+    /// Counts a request that is refused, and returns its problem.
+    fn refuse(&self, what: &str, setting: Option<&str>, wait: Duration) -> Problem {
+        self.refused.increment();
+        let detail = format!("{} {what}", self.owner);
+        if self.warned.is_due() {
+            let (limit, since_start) = (self.name, self.refused.total());
+            tracing::warn!(limit, setting, since_start, "requests are refused: {detail}");
+        }
+        let seconds = u64::try_from(wait.as_nanos().div_ceil(1_000_000_000)).unwrap_or(u64::MAX);
+        let members = Members { retry_after_s: Some(seconds.max(1)), ..Members::default() };
+        Problem::with(Code::TooManyRequests, detail, members)
+    }
+
+    /// The setting from which the rate follows, unless it is fixed.
+    fn setting(&self) -> Option<&'static str> {
+        match self.name {
+            "address" | "strangers" => Some("http.address_units_per_s"),
+            "caller" | "replays" | "address_replays" => Some("http.caller_units_per_s"),
+            _ => None,
+        }
+    }
+
+    /// The time in which a budget regains `units`.
+    fn time_of(&self, units: usize) -> Duration {
+        self.unit * u32::try_from(units).unwrap_or(u32::MAX)
+    }
+
+    /// The time in which an empty budget fills.
+    fn capacity(&self) -> Duration {
+        self.unit * self.burst
+    }
+}
+
+/// The rate limit of one client, and the number of its concurrent requests.
+pub(crate) struct Budget {
+    limit: Arc<Limit>,
+    /// When the bucket will be full again; spending moves it on. This is the generic cell rate algorithm.
+    full_at: Mutex<Instant>,
+    active: AtomicUsize,
+}
+
+impl Budget {
+    /// Takes `units`; the problem says when to retry. What costs more than a full bucket takes all of it.
+    pub(crate) fn spend(&self, units: usize) -> Result<(), Problem> {
+        self.try_spend(units).map_err(|wait| self.refuse(wait))
+    }
+
+    /// Takes `units`, or returns the time until there are so many. Counts no refusal.
+    pub(crate) fn try_spend(&self, units: usize) -> Result<(), Duration> {
+        let capacity = self.limit.capacity();
+        let cost = self.limit.time_of(units).min(capacity);
+        if cost.is_zero() {
+            return Ok(());
+        }
+        let (mut full_at, now) = (self.full_at.lock(), Instant::now());
+        let missing = full_at.saturating_duration_since(now) + cost;
+        if missing > capacity {
+            return Err(missing - capacity);
+        }
+        *full_at = now + missing;
+        Ok(())
+    }
+
+    /// Gives back `units` that were just spent.
+    fn refund(&self, units: usize) {
+        *self.full_at.lock() -= self.limit.time_of(units).min(self.limit.capacity());
+    }
+
+    /// Counts a request that is refused for `wait`, and returns its problem.
+    pub(crate) fn refuse(&self, wait: Duration) -> Problem {
+        self.limit.refuse("exceeded the rate limit", self.limit.setting(), wait)
+    }
+
+    /// Takes `units` even if there are fewer, but adds no debt that takes longer than `debt_max` to pay. Returns
+    /// how many of them the budget had.
+    fn charge(&self, units: usize, debt_max: Duration) -> usize {
+        let (capacity, cost) = (self.limit.capacity(), self.limit.time_of(units));
+        if cost.is_zero() {
+            return units;
+        }
+        let (mut full_at, now) = (self.full_at.lock(), Instant::now());
+        let missing = full_at.saturating_duration_since(now);
+        *full_at = now + (missing + cost).min(capacity + debt_max).max(missing);
+        let had = capacity.saturating_sub(missing).as_nanos() / self.limit.unit.as_nanos();
+        usize::try_from(had).unwrap_or(usize::MAX).min(units)
+    }
+
+    /// Counts `requests` more as concurrent, unless there are `max` already.
+    fn begin(self: &Arc<Self>, requests: usize, max: usize) -> Result<Active, Problem> {
+        let place = |active| (active < max).then_some(active + requests);
+        match self.active.fetch_update(Ordering::Relaxed, Ordering::Relaxed, place) {
+            Ok(_) => Ok(Active(Arc::clone(self), requests)),
+            Err(_) => {
+                let what = "exceeded the limit of concurrent requests";
+                Err(self.limit.refuse(what, Some("http.concurrency_max"), Duration::ZERO))
+            }
+        }
+    }
+}
+
+/// The problem of a request when the node serves as many as it can.
+pub(crate) fn overloaded() -> Problem {
+    Problem::new(Code::Overloaded, "too many concurrent requests; try another node")
+}
+
+/// Concurrent requests, until dropped.
+pub(crate) struct Active(Arc<Budget>, usize);
+
+impl Drop for Active {
+    fn drop(&mut self) {
+        self.0.active.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
+/// The budgets that a request is charged to.
+#[derive(Clone, Default)]
+pub(crate) struct RequestBudgets {
+    /// None without credentials.
+    pub(crate) caller: Option<Arc<Budget>>,
+    /// What the request shares with others from its address; none if that is exempt.
+    pub(crate) address: Option<Arc<Budget>>,
+    /// How long the request's token is still valid. Its debt ends by then, because the token may be stolen.
+    pub(crate) token_left: Option<Duration>,
+}
+
+impl RequestBudgets {
+    /// Takes `units` from both or from neither: the address must not pay for a caller who is over the limit, nor
+    /// the caller for a flood of others at the address.
+    pub(crate) fn spend(&self, units: usize) -> Result<(), Problem> {
+        self.caller.iter().try_for_each(|caller| caller.spend(units))?;
+        let spent = self.address.iter().try_for_each(|address| address.spend(units));
+        spent.inspect_err(|_| self.caller.iter().for_each(|caller| caller.refund(units)))
+    }
+
+    /// Takes `units` for work that is done. A caller's debt is not passed on to the address, or one caller
+    /// with large replies could lock out all others there.
+    pub(crate) fn charge(&self, units: usize) {
+        let debt_max = self.token_left.map_or(DEBT_MAX, |left| left.min(DEBT_MAX));
+        let units = self.caller.as_ref().map_or(units, |caller| caller.charge(units, debt_max));
+        if let Some(address) = &self.address {
+            address.charge(units, DEBT_MAX);
+        }
+    }
+
+    /// Counts a concurrent request of the caller, unless that has `max` already.
+    pub(crate) fn begin(&self, max: usize) -> Result<Option<Active>, Problem> {
+        self.caller.as_ref().map(|caller| caller.begin(1, max)).transpose()
+    }
+
+    /// Counts a request as `others` more of its caller, unless that has `max` besides this one. So a
+    /// request alone may exceed the limit.
+    pub(crate) fn begin_others(
+        &self,
+        others: usize,
+        max: usize,
+    ) -> Result<Option<Active>, Problem> {
+        self.caller.as_ref().map(|caller| caller.begin(others, max + 1)).transpose()
+    }
+}
+
+/// The budgets of all clients of a kind, as many as fit.
+pub(crate) struct Budgets<K> {
+    pub(crate) limit: Arc<Limit>,
+    known: Cache<K, Arc<Budget>>,
+}
+
+impl<K: Eq + Hash + Clone> Budgets<K> {
+    pub(crate) fn new(limit: Arc<Limit>, remembered_max: usize) -> Self {
+        Self { limit, known: Cache::new(remembered_max) }
+    }
+
+    pub(crate) fn of(&self, client: &K) -> Arc<Budget> {
+        let new = || Ok::<_, Infallible>(self.limit.budget());
+        let Ok(budget) = self.known.get_or_insert_with(client, new);
+        budget
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Config, Overrides};
+
+    fn budget(rate: UnitRate) -> Arc<Budget> {
+        Limit::new("caller", "alice", rate).budget()
+    }
+
+    fn spend(budget: &Budget, units: usize) -> Result<(), Option<u64>> {
+        budget.spend(units).map_err(|problem| problem.members.retry_after_s)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_budget_is_spent_by_cost_and_refills() {
+        let budget = budget(UnitRate { per_s: 2, burst: 100 });
+        assert_eq!(spend(&budget, 64), Ok(()));
+        assert_eq!(spend(&budget, 64), Err(Some(14)));
+        assert_eq!(spend(&budget, 36), Ok(()), "a refused request costs nothing");
+        assert_eq!(spend(&budget, 1), Err(Some(1)));
+        tokio::time::advance(Duration::from_secs(50)).await;
+        assert_eq!(spend(&budget, 200), Ok(()), "a full bucket pays for any request");
+        assert!(spend(&budget, 1).is_err());
+        assert_eq!(budget.limit.refused.total(), 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_debt_delays_its_caller_but_neither_the_address_nor_a_retry_for_too_long() {
+        let caller = budget(UnitRate { per_s: 1, burst: 100 });
+        let address = budget(UnitRate { per_s: 1, burst: 150 });
+        let both = RequestBudgets {
+            caller: Some(Arc::clone(&caller)),
+            address: Some(Arc::clone(&address)),
+            token_left: None,
+        };
+        both.charge(130);
+        assert_eq!(spend(&caller, 1), Err(Some(31)));
+        both.charge(100_000);
+        assert_eq!(spend(&caller, 1), Err(Some(DEBT_MAX.as_secs() + 1)));
+        assert!(both.spend(1).is_err());
+        assert_eq!((spend(&address, 50), spend(&address, 1)), (Ok(()), Err(Some(1))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_caller_pays_nothing_for_a_request_that_the_address_refuses() {
+        let [caller, address] = [(); 2].map(|()| budget(UnitRate { per_s: 1, burst: 100 }));
+        address.charge(100, DEBT_MAX);
+        let both = RequestBudgets {
+            caller: Some(Arc::clone(&caller)),
+            address: Some(address),
+            token_left: None,
+        };
+        assert!(both.spend(60).is_err());
+        assert_eq!(spend(&caller, 100), Ok(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_debt_ends_with_the_token_that_has_made_it() {
+        let caller = budget(UnitRate { per_s: 1, burst: 100 });
+        let with_token = |left_s| RequestBudgets {
+            caller: Some(Arc::clone(&caller)),
+            address: None,
+            token_left: Some(Duration::from_secs(left_s)),
+        };
+        with_token(20).charge(100_000);
+        assert_eq!(spend(&caller, 1), Err(Some(21)));
+        with_token(5).charge(100_000);
+        assert_eq!(spend(&caller, 1), Err(Some(21)), "a shorter token forgives no debt");
+    }
+
+    #[tokio::test]
+    async fn without_a_rate_there_is_no_limit() {
+        let budget = budget(UnitRate { per_s: 0, burst: 1 });
+        assert_eq!(budget.charge(usize::MAX, DEBT_MAX), usize::MAX);
+        assert!((0..1000).all(|_| budget.spend(usize::MAX).is_ok()));
+    }
+
+    /// Units that can be spent at once, and within a minute.
+    async fn spent_in_a_minute(rate: UnitRate) -> [u32; 2] {
+        let budget = budget(rate);
+        let (mut at_once, mut all) = (0, 0);
+        for tick in 0..=600 {
+            while budget.spend(1).is_ok() {
+                all += 1;
+            }
+            if tick == 0 {
+                at_once = all;
+            }
+            tokio::time::advance(Duration::from_millis(100)).await;
+        }
+        [at_once, all]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_threat_model_says_what_a_client_can_spend_in_a_minute() {
+        let page = include_str!("../../docs/threat-model.md");
+        let required = [("node.id", "1"), ("node.data_dir", "x"), ("auth.mode", "open")];
+        let flags =
+            required.iter().fold(Overrides::default(), |all, (key, value)| all.set(*key, *value));
+        let config = Config::from_sources(None, [], &flags).unwrap();
+        for (who, rate, key) in [
+            ("one address", config.addresses.units, "`http.address_units_per_s`"),
+            ("one user with tokens", config.http.caller_units, "`http.caller_units_per_s`"),
+            ("one device", config.http.caller_units, "`http.caller_units_per_s`"),
+            (
+                "the strangers at one address",
+                config.addresses.units.small(),
+                "a quarter of the address's",
+            ),
+            (
+                "the replays of one device",
+                config.http.caller_units.small(),
+                "a quarter of the device's",
+            ),
+        ] {
+            let spent = spent_in_a_minute(rate).await;
+            let [at_once, all] = spent.map(|units| match units {
+                ..1000 => units.to_string(),
+                _ => format!("{},{:03}", units / 1000, units % 1000),
+            });
+            let row = format!("| {who} | {at_once} | {all} | {key} |");
+            assert!(page.contains(&row), "docs/threat-model.md lacks {row}");
+        }
+    }
+}

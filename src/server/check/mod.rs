@@ -1,0 +1,299 @@
+//! Checks the keys in uploads: points, signatures, times and order. The state machine takes keys as opaque
+//! bytes, and checks only what depends on the state.
+//!
+//! Signatures are verified one by one, with the functions that clients call. A signature that only the server
+//! accepted would let a device publish keys that every sender takes for a lie of the server.
+//!
+//! A problem names the invalid part as a JSON pointer.
+
+mod libsignal;
+mod mls;
+mod native;
+
+use std::{collections::BTreeSet, sync::OnceLock};
+
+use oncekey_api::{Code, Problem, device, problem::Members};
+use oncekey_state_machine::command;
+use oncekey_types::{
+    ByteString, DeviceId, OneTimePreKeyId, PreKeyKind, UnixSeconds, UserId, key, limits,
+};
+use oncekey_x3dh::{
+    Address,
+    device_list::{DeviceList, DeviceListError, ListedDevice},
+    keys::{
+        AccountPublic, AuthenticationPublic, IdentityKind, IdentityPublic, KeyError, Signature,
+    },
+};
+
+use crate::reply::{at, over_limit};
+
+pub(crate) fn authentication_key(key: &ByteString) -> Result<AuthenticationPublic, Problem> {
+    valid_key("/authentication_key", AuthenticationPublic::from_bytes(&key.0))
+}
+
+/// A device's identity key. Its kind decides the form of the device's other keys.
+enum Identity {
+    /// Keys of the native profile.
+    Native(IdentityPublic),
+    Libsignal(IdentityPublic),
+    /// P-256 or P-384: the device can only have KeyPackages. Those with Ed25519 are native ones.
+    MlsOnly,
+}
+
+impl Identity {
+    fn of(given: &key::IdentityKey) -> Result<Self, Problem> {
+        let point = |bytes| match given.key.0.len() {
+            len if len == bytes => Ok(Self::MlsOnly),
+            len => {
+                let detail = format!("the key has {len} bytes, expected {bytes}");
+                Err(Problem::with(Code::InvalidKey, detail, at("/identity_key/key")))
+            }
+        };
+        match given.kind {
+            key::IdentityKind::Ed25519 => {
+                let public = IdentityPublic::from_ed25519(&given.key.0);
+                valid_key("/identity_key/key", public).map(Self::Native)
+            }
+            key::IdentityKind::Curve25519 => libsignal::identity(&given.key).map(Self::Libsignal),
+            key::IdentityKind::P256 => point(65),
+            key::IdentityKind::P384 => point(97),
+        }
+    }
+
+    /// The key for signatures other than those of MLS.
+    fn public(&self, pointer: &str) -> Result<&IdentityPublic, Problem> {
+        match self {
+            Self::Native(public) | Self::Libsignal(public) => Ok(public),
+            Self::MlsOnly => {
+                let detail = "a device with an identity key of this kind has only KeyPackages";
+                Err(Problem::with(Code::InvalidKey, detail, at(pointer)))
+            }
+        }
+    }
+}
+
+/// Whose keys are checked.
+pub(crate) struct Owner {
+    address: Address,
+    identity_key: key::IdentityKey,
+    /// The same key, parsed only once: that takes as long as verifying a signature.
+    identity: OnceLock<Result<Identity, Problem>>,
+    /// False for a retry: only signatures in KeyPackages are verified again.
+    verifies: bool,
+}
+
+impl Owner {
+    pub(crate) fn new(address: Address, identity_key: key::IdentityKey, verifies: bool) -> Self {
+        Self { address, identity_key, identity: OnceLock::new(), verifies }
+    }
+
+    fn identity(&self) -> Result<&Identity, Problem> {
+        self.identity
+            .get_or_init(|| Identity::of(&self.identity_key))
+            .as_ref()
+            .map_err(Problem::clone)
+    }
+}
+
+pub(crate) fn register(
+    user: UserId,
+    device: DeviceId,
+    digest: [u8; 32],
+    body: device::Register,
+    by: command::Credentials,
+    now: UnixSeconds,
+) -> Result<command::Register, Problem> {
+    let address = Address::new(&user, device);
+    let owner = Owner::new(address, body.identity_key, true);
+    let identity = owner.identity()?;
+    if !(body.authentication_key.0.is_empty() && body.authentication_signature.0.is_empty()) {
+        let authentication = authentication_key(&body.authentication_key)?;
+        let pointer = "/authentication_signature";
+        let signature = signature(pointer, &body.authentication_signature.0)?;
+        let identity = identity.public("/authentication_key")?;
+        let verified =
+            identity.verify_authentication_key(&owner.address, &authentication, &signature);
+        verify(pointer, verified)?;
+    }
+    if matches!(identity, Identity::Libsignal(_)) && body.signed_prekey.is_none() {
+        let detail = "libsignal needs a signed prekey in every bundle";
+        return Err(Problem::with(Code::InvalidKey, detail, at("/signed_prekey")));
+    }
+    let one_time_prekeys = upload(&owner, PreKeyKind::X25519, body.one_time_prekeys, None, now)?;
+    let signed_prekey =
+        body.signed_prekey.map(|signed| signed_prekey(&owner, signed, now)).transpose()?;
+    let device_list = body.device_list.map(|list| device_list(&user, list, "/device_list"));
+    Ok(command::Register {
+        info: command::DeviceInfo {
+            identity_key: owner.identity_key,
+            signed_prekey,
+            last_resort: Vec::new(),
+        },
+        one_time_prekeys: one_time_prekeys.one_time,
+        device_list: device_list.transpose()?,
+        user,
+        device,
+        tag: command::WriteTag { seq: body.seq, digest },
+        follows: body.follows,
+        authentication_key: body.authentication_key,
+        authentication_signature: body.authentication_signature,
+        epoch: body.epoch,
+        by,
+    })
+}
+
+pub(crate) fn signed_prekey(
+    owner: &Owner,
+    given: key::SignedPreKey,
+    now: UnixSeconds,
+) -> Result<key::SignedPreKey, Problem> {
+    if given.expires <= now || given.expires <= given.created {
+        let detail = "the signed prekey has expired, or expires before it was created";
+        return Err(Problem::with(Code::InvalidValidity, detail, at("/signed_prekey/expires")));
+    }
+    let identity = owner.identity()?;
+    let public = Some(identity.public("/signed_prekey")?).filter(|_| owner.verifies);
+    match identity {
+        Identity::Libsignal(_) => libsignal::signed_prekey(public, &given)?,
+        _ => native::signed_prekey(&owner.address, public, &given)?,
+    }
+    Ok(given)
+}
+
+pub(crate) struct Upload {
+    pub(crate) one_time: Vec<key::OneTimePreKey>,
+    /// When each of them expires; empty if they do not.
+    pub(crate) expires: Vec<UnixSeconds>,
+    pub(crate) last_resort: Option<command::LastResort>,
+}
+
+/// Checks one-time prekeys, and perhaps a last-resort one, at the time `now`.
+pub(crate) fn upload(
+    owner: &Owner,
+    kind: PreKeyKind,
+    one_time: Vec<key::OneTimePreKey>,
+    last_resort: Option<key::OneTimePreKey>,
+    now: UnixSeconds,
+) -> Result<Upload, Problem> {
+    growing_and_distinct(&one_time)?;
+    let identity = owner.identity()?;
+    let pointer = |place| format!("/one_time_prekeys/{place}");
+    if let PreKeyKind::KeyPackage(suite) = kind {
+        let all = one_time.iter().enumerate();
+        let expires = all.map(|(place, given)| {
+            mls::key_package(owner, suite, given, false, &pointer(place), now)
+        });
+        let expires = expires.collect::<Result<_, _>>()?;
+        let last_resort = match last_resort {
+            Some(prekey) => {
+                let expires = mls::key_package(owner, suite, &prekey, true, "/last_resort", now)?;
+                Some(command::LastResort { kind, prekey, expires })
+            }
+            None => None,
+        };
+        return Ok(Upload { one_time, expires, last_resort });
+    }
+    if last_resort.is_some() {
+        let detail = "only KeyPackages have a last-resort prekey of their own; that of ml-kem-1024 is part \
+                      of the signed prekey";
+        return Err(Problem::with(Code::InvalidKey, detail, at("/last_resort")));
+    }
+    if one_time.is_empty() {
+        return Ok(Upload { one_time, expires: Vec::new(), last_resort: None });
+    }
+    let public = Some(identity.public("/one_time_prekeys")?).filter(|_| owner.verifies);
+    for (place, given) in one_time.iter().enumerate() {
+        let checked = match identity {
+            Identity::Libsignal(_) => libsignal::one_time_prekey(public, kind, given),
+            _ => native::one_time_prekey(&owner.address, public, kind, given),
+        };
+        checked.map_err(|problem| prefix_pointer(&pointer(place), problem))?;
+    }
+    Ok(Upload { one_time, expires: Vec::new(), last_resort: None })
+}
+
+/// The cheap checks, before the first signature is verified.
+fn growing_and_distinct(given: &[key::OneTimePreKey]) -> Result<(), Problem> {
+    if given.len() > limits::UPLOAD_MAX {
+        let detail = format!("{} one-time prekeys in one upload", given.len());
+        return Err(over_limit("/one_time_prekeys", limits::UPLOAD_MAX, detail));
+    }
+    let conflicts: Vec<OneTimePreKeyId> =
+        given.windows(2).filter(|pair| pair[1].id <= pair[0].id).map(|pair| pair[1].id).collect();
+    if !conflicts.is_empty() {
+        let detail = format!("{} one-time prekey ids are not in ascending order", conflicts.len());
+        let members = Members { conflicts, ..at("/one_time_prekeys") };
+        return Err(Problem::with(Code::OneTimePreKeyIdsNotGrowing, detail, members));
+    }
+    let mut seen = BTreeSet::new();
+    match given.iter().position(|prekey| !seen.insert(&prekey.key)) {
+        None => Ok(()),
+        Some(position) => {
+            let pointer = format!("/one_time_prekeys/{position}/key");
+            Err(Problem::with(Code::InvalidKey, "duplicate key", at(pointer)))
+        }
+    }
+}
+
+/// Checks a device list of `user`, at `pointer` in the body.
+pub(crate) fn device_list(
+    user: &UserId,
+    given: key::DeviceList,
+    pointer: &str,
+) -> Result<command::DeviceList, Problem> {
+    let account = AccountPublic::from_bytes(&given.account_key.0);
+    let account = valid_key(&format!("{pointer}/account_key"), account)?;
+    let at_signature = format!("{pointer}/signature");
+    let signature = signature(&at_signature, &given.signature.0)?;
+    let bad_list = |detail: String| {
+        Problem::with(Code::InvalidDeviceList, detail, at(format!("{pointer}/list")))
+    };
+    let list = DeviceList::from_bytes(&given.list.0)
+        .map_err(|error: DeviceListError| bad_list(error.to_string()))?;
+    if list.user() != user.as_bytes() {
+        return Err(bad_list("the device list is of another user".to_owned()));
+    }
+    let verified = verify(&at_signature, list.verify(&account, &signature))?;
+    let list = verified.list();
+    Ok(command::DeviceList {
+        seq: list.seq(),
+        prev_hash: list.prev_hash().0,
+        hash: list.hash().0,
+        devices: list.devices().iter().map(listed_device).collect(),
+        signed: given,
+    })
+}
+
+fn listed_device(listed: &ListedDevice) -> command::ListedDevice {
+    let bare = listed.identity.as_bytes();
+    let identity_key = match listed.identity.kind() {
+        IdentityKind::Ed25519 => {
+            key::IdentityKey { kind: key::IdentityKind::Ed25519, key: (*bare).into() }
+        }
+        IdentityKind::Curve25519 => libsignal::identity_key(bare),
+    };
+    let authentication_key = (*listed.authentication.as_bytes()).into();
+    command::ListedDevice { device: listed.device, identity_key, authentication_key }
+}
+
+/// Puts `parent` in front of the pointer of `problem`.
+fn prefix_pointer(parent: &str, mut problem: Problem) -> Problem {
+    problem.members.pointer.get_or_insert_default().insert_str(0, parent);
+    problem
+}
+
+fn signature(pointer: &str, bytes: &[u8]) -> Result<Signature, Problem> {
+    <[u8; 64]>::try_from(bytes).map(Signature::from_bytes).map_err(|_| {
+        let detail = format!("the signature has {} bytes, expected 64", bytes.len());
+        Problem::with(Code::InvalidSignature, detail, at(pointer))
+    })
+}
+
+fn valid_key<T>(pointer: &str, parsed: Result<T, KeyError>) -> Result<T, Problem> {
+    parsed.map_err(|error| Problem::with(Code::InvalidKey, error.to_string(), at(pointer)))
+}
+
+fn verify<T, E>(pointer: &str, verified: Result<T, E>) -> Result<T, Problem> {
+    let detail = "the signature does not verify; docs/protocol.md lists what must be signed";
+    verified.map_err(|_| Problem::with(Code::InvalidSignature, detail, at(pointer)))
+}

@@ -1,0 +1,224 @@
+use super::*;
+
+const FILE: &str = r#"
+[node]
+id = 2
+data_dir = "/var/lib/oncekey"
+
+[auth]
+issuer = "https://accounts.example"
+audience = "oncekey"
+jwks_file = "/etc/oncekey/jwks.json"
+
+[advertise]
+peer = "b:7080"
+public = "b:8080"
+
+[cluster]
+join = ["a:7080", "b:7080", "c:7080"]
+"#;
+
+fn load(file: &str, env: &[(&str, &str)], flags: &[(&str, &str)]) -> Result<Config, String> {
+    let env = env.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+    let flags = flags.iter().fold(Overrides::default(), |all, (key, value)| all.set(*key, *value));
+    Config::from_sources(Some((Path::new("oncekey.toml"), file)), env, &flags)
+        .map_err(|error| error.to_string())
+}
+
+#[test]
+fn a_short_file_is_enough() {
+    let config = load(FILE, &[], &[]).unwrap();
+    assert_eq!(config.node.node, NodeId(2));
+    assert_eq!(config.node.me, Member { peer: "b:7080".into(), public: "b:8080".into() });
+    assert_eq!(config.node.join.len(), 3);
+    assert_eq!(config.node.shards, limits::SHARDS_DEFAULT);
+    assert_eq!(config.http.body_max_bytes, limits::BODY_MAX_BYTES);
+    assert_eq!(config.node.policy, Policy::default());
+}
+
+#[test]
+fn a_flag_precedes_the_environment_and_that_the_file() {
+    let file = format!("{FILE}\n[raft]\nheartbeat_ms = 30\nnode_timeout_ms = 400\n");
+    let env = [("ONCEKEY_RAFT_HEARTBEAT_MS", "40"), ("ONCEKEY_RAFT_NODE_TIMEOUT_MS", "900")];
+    let timing = load(&file, &env, &[("raft.heartbeat_ms", "70")]).unwrap().node.timing;
+    assert_eq!(timing, Timing::new(70, 900));
+
+    let alike = load(&file, &env, &[("policy.per_target_capacity", "7")]).unwrap().node;
+    let shared = ["raft.heartbeat_ms", "raft.node_timeout_ms", "policy.per_target_capacity"];
+    assert_eq!(shared.map(|key| alike.shared_settings[key]), [40, 900, 7]);
+
+    let env = [("ONCEKEY_CLUSTER_JOIN", r#"["a:7080", "b:7080"]"#)];
+    let file = "[node]\nid = 4\ndata_dir = \"/tmp/x\"\n[auth]\nmode = \"open\"";
+    let config = load(file, &env, &[]).unwrap();
+    assert_eq!(config.node.join, ["a:7080", "b:7080"]);
+    assert_eq!(config.node.me.public, "127.0.0.1:8080");
+}
+
+#[test]
+fn every_error_names_its_key_and_where_it_came_from() {
+    let in_file = |text: &str| load(&format!("{FILE}{text}"), &[], &[]);
+    let in_env = |name, value| load(FILE, &[(name, value)], &[]);
+    for (got, want) in [
+        (in_file("[http]\nbody = 1"), "http.body is not a key of the configuration (oncekey.toml)"),
+        (in_file("[htp]\nx = 1"), "htp.x is not a key of the configuration (oncekey.toml)"),
+        (load("id = 1", &[], &[]), "id is not a key of the configuration (oncekey.toml)"),
+        (load("", &[], &[]), "node.id is not set"),
+        (
+            in_env("ONCEKEY_LOG_LEVEL", "debug"),
+            "log.level is not a key of the configuration (environment variable ONCEKEY_LOG_LEVEL)",
+        ),
+        (
+            in_env("ONCEKEY_LOG", "debug"),
+            "log is not a key of the configuration (environment variable ONCEKEY_LOG)",
+        ),
+    ] {
+        assert_eq!(got.expect_err(want), want);
+    }
+    for (key, value, want) in [
+        ("node.name", "x", "node.name is not a key of the configuration"),
+        ("node.id", "0", "node.id is 0, but must be 1 to 999"),
+        ("node.id", "one", "node.id is \"one\", which is not valid TOML"),
+        ("node.id", "\"1\"", "node.id must be a whole number"),
+        ("cluster.shards", "257", "cluster.shards is 257, but must be 1 to 256"),
+        ("http.concurrency_max", "63", "http.concurrency_max is 63, but must be 64 to 1000000"),
+        ("cluster.join", "[\"a\"]", "cluster.join has \"a\", which is not host:port"),
+        ("listen.public", "localhost", "listen.public invalid socket address syntax"),
+        ("listen.public", "127.0.0.1:0", "listen.public has port 0"),
+        ("advertise.peer", "z:0", "advertise.peer has \"z:0\", which is not host:port"),
+        ("storage.engine", "rocks", "storage.engine must be \"fjall\" or \"sled\""),
+        ("cluster.name", "a b", "cluster.name must be 1 to 64 letters, digits, '-', '_' or '.'"),
+        ("auth.mode", "closed", "auth.mode must be \"tokens\" or \"open\""),
+        ("auth.jwks_url", "https://x/y", "auth.jwks_url and auth.jwks_file exclude each other"),
+        ("auth.jwks_ca", "ca.pem", "auth.jwks_ca is for an auth.jwks_url with https://"),
+        ("auth.skew_ms", "120001", "auth.skew_ms is 120001, but must be 0 to 120000"),
+    ] {
+        assert_eq!(load(FILE, &[], &[(key, value)]).expect_err(want), format!("{want} (flag)"));
+    }
+    let error = load(FILE, &[], &[("raft.heartbeat_ms", "100")]).unwrap_err();
+    assert_eq!(
+        error,
+        "raft.node_timeout_ms must be at least four times raft.heartbeat_ms, 100 (default)"
+    );
+    let error = load(FILE, &[], &[("cluster.admission", "certificate")]).unwrap_err();
+    assert!(
+        error.starts_with("cluster.admission is \"certificate\", but nodes have none"),
+        "{error}"
+    );
+    let error = load("[node]\nid = = 1", &[], &[]).unwrap_err();
+    assert!(error.starts_with("oncekey.toml is not valid TOML"), "{error}");
+    assert!(error.contains("line 2"), "{error}");
+    let file = "[node]\nid = 4\ndata_dir = \"x\"";
+    let error = load(file, &[], &[("listen.peer", "0.0.0.0:7080")]).unwrap_err();
+    assert!(error.ends_with("nobody can connect: set advertise.peer, too (flag)"), "{error}");
+}
+
+#[test]
+fn variables_of_services_and_of_the_program_are_ignored() {
+    let names = "SERVICE_HOST PORT HTTP_SERVICE_HOST HTTP_SERVICE_PORT_WEB HTTP_PORT CLUSTER_PORT_8080_TCP_ADDR TOKEN TOKEN_FILE CA ADMIN HOME ENDPOINTS PASSPHRASE PASSPHRASE_FILE BIN";
+    for name in names.split(' ') {
+        let foreign = format!("ONCEKEY_{name}");
+        load(FILE, &[(&foreign, "debug")], &[]).unwrap_or_else(|error| panic!("{error}"));
+    }
+}
+
+#[test]
+fn a_node_without_authentication_stays_on_loopback() {
+    let bare = FILE.replace("issuer", "# ").replace("audience", "# ").replace("jwks_file", "# ");
+    let error = load(&bare, &[], &[]).unwrap_err();
+    assert!(error.starts_with("authentication is not configured: set auth.issuer,"), "{error}");
+    let half = FILE.replace("audience", "# ");
+    assert_eq!(load(&half, &[], &[]).unwrap_err(), "auth.audience is not set");
+    let keyless = FILE.replace("jwks_file", "# ");
+    assert_eq!(load(&keyless, &[], &[]).unwrap_err(), "auth.jwks_file is not set");
+    for url in ["ftp://x/y", "http://accounts.example/keys", "http://localhost.evil/keys"] {
+        let error = load(&keyless, &[], &[("auth.jwks_url", url)]).unwrap_err();
+        assert!(error.starts_with("auth.jwks_url must begin with https://;"), "{error}");
+    }
+    for url in ["https://accounts.example/keys", "http://127.0.0.1:80/keys", "http://[::1]/k"] {
+        load(&keyless, &[], &[("auth.jwks_url", url)]).unwrap();
+    }
+
+    let open = ("auth.mode", "open");
+    assert_eq!(load(&bare, &[], &[open]).unwrap().auth, Auth::Open);
+    let tls = ["tls.certificate", "tls.key", "tls.admin_certificate", "tls.admin_key"];
+    let tls = tls.map(|key| (key, "x.pem"));
+    for key in ["listen.public", "listen.admin"] {
+        let reachable = [&tls[..], &[(key, "0.0.0.0:8080")]].concat();
+        assert!(load(FILE, &[], &reachable).is_ok(), "with tokens");
+        let error = load(&bare, &[], &[&reachable[..], &[open]].concat()).unwrap_err();
+        assert!(
+            error.starts_with("auth.mode is open, which is allowed on loopback only"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn every_listener_beyond_loopback_needs_its_certificate() {
+    for (listener, address, keys) in [
+        ("listen.public", "0.0.0.0:8080", "tls.certificate and tls.key"),
+        ("listen.public", "[::]:8080", "tls.certificate and tls.key"),
+        ("listen.admin", "10.0.0.1:9080", "tls.admin_certificate and tls.admin_key"),
+        ("listen.peer", "10.0.0.1:7080", "tls.peer_certificate, tls.peer_key and tls.peer_ca"),
+    ] {
+        let error = load(FILE, &[], &[(listener, address)]).unwrap_err();
+        assert!(error.starts_with(&format!("{listener} is {address}, ")), "{error}");
+        assert!(error.contains(keys), "{error}");
+        let files = keys.split([',', ' ']).filter(|word| word.starts_with("tls."));
+        let mut flags: Vec<_> = files.map(|key| (key, "x.pem")).collect();
+        flags.push((listener, address));
+        load(FILE, &[], &flags).unwrap();
+    }
+    for address in ["127.8.8.8:8080", "[::1]:8080", "[::ffff:127.0.0.1]:8080"] {
+        load(FILE, &[], &[("listen.public", address)]).unwrap();
+    }
+}
+
+#[test]
+fn a_certificate_without_its_key_is_refused() {
+    for (given, missing) in [
+        ("tls.certificate", "tls.key"),
+        ("tls.key", "tls.certificate"),
+        ("tls.admin_key", "tls.admin_certificate"),
+        ("tls.peer_certificate", "tls.peer_key"),
+        ("tls.peer_ca", "tls.peer_certificate"),
+        ("tls.peer_crl", "tls.peer_certificate"),
+    ] {
+        let error = load(FILE, &[], &[(given, "x.pem")]).unwrap_err();
+        assert_eq!(error, format!("{given} is set without {missing} (flag)"));
+    }
+    let peer = ["tls.peer_certificate", "tls.peer_key", "tls.peer_ca"].map(|key| (key, "x.pem"));
+    let error = load(FILE, &[], &[&peer[..], &[("cluster.name", "a..b")]].concat()).unwrap_err();
+    assert!(error.starts_with("cluster.name cannot be part of a DNS name"), "{error}");
+}
+
+#[test]
+fn the_files_in_deploy_are_valid() {
+    let env = [
+        ("ONCEKEY_NODE_ID", "2"),
+        ("ONCEKEY_NODE_DATA_DIR", "/var/lib/oncekey"),
+        ("ONCEKEY_ADVERTISE_PEER", "node-2:7080"),
+        ("ONCEKEY_ADVERTISE_PUBLIC", "node-2:8080"),
+        ("ONCEKEY_AUTH_ISSUER", "https://accounts.example"),
+        ("ONCEKEY_AUTH_AUDIENCE", "oncekey"),
+        ("ONCEKEY_AUTH_JWKS_FILE", "jwks.json"),
+    ];
+    // With its defaults as values, the example changes nothing.
+    let is_default =
+        |line: &str| line.split_once(" = ").is_some_and(|(name, _)| !name.contains(' '));
+    let lines = example().lines().map(|line| match line.strip_prefix("# ") {
+        Some(key) if is_default(key) => format!("{key}\n"),
+        _ => format!("{line}\n"),
+    });
+    let file: String = lines.collect();
+    assert!(file.contains("\nsampled_per_million = 0\n"), "{file}");
+    let (explicit, default) = (load(&file, &env, &[]).unwrap(), load("", &env, &[]).unwrap());
+    assert_eq!(format!("{explicit:?}"), format!("{default:?}"));
+
+    let kubernetes = include_str!("../../../deploy/kubernetes/node.toml");
+    let compose = include_str!("../../../deploy/compose/node.toml");
+    for file in [kubernetes, compose] {
+        let config = load(file, &env, &[]).unwrap();
+        assert_eq!((config.node.node, config.node.join.len()), (NodeId(2), 3));
+    }
+}

@@ -1,0 +1,227 @@
+//! Opens parsers and checks of untrusted input to the fuzz targets.
+
+use std::{io, net::SocketAddr, path::Path, time::Duration};
+
+use axum::{
+    Router,
+    extract::FromRequestParts as _,
+    http::{self, request::Parts},
+    routing::any,
+};
+use oncekey_api::{Code, Problem, device, path};
+use oncekey_state_machine::command;
+use oncekey_types::{DeviceId, NodeId, TimestampMs, UnixSeconds, UserId, key};
+use oncekey_x3dh::{Address, keys::AuthenticationPublic};
+use rustls::pki_types::CertificateDer;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    sync::watch,
+};
+
+use crate::{
+    addresses::Origin,
+    auth::{
+        signature::{Expected, SignedRequest, check_body},
+        tokens::{jwt::Rules, key_set::KeySet},
+    },
+    check,
+    config::auth,
+    extract::{self, Idempotency, Params},
+    key_package::KeyPackage,
+    listener::serve_http,
+    reply::Rejection,
+    timeouts::Limits,
+    tls::{LoadError, files, name::node_of, peers::Verifiers},
+};
+pub use crate::{addresses::forwarded_client as client, trace::traceparent};
+
+const PIPE_BYTES: usize = 256 * 1024;
+
+/// Sends `bytes` over one connection, waits until the node ends it, and returns what came back. A request
+/// whose head is understood is answered with the target that a client would write for it.
+pub async fn connection(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let (mut ours, theirs) = tokio::io::duplex(PIPE_BYTES);
+    ours.write_all(bytes.get(..PIPE_BYTES).unwrap_or(bytes)).await?;
+    let limit = Duration::from_secs(1);
+    let limits = Limits { header: limit, body: limit, idle: limit, send: limit };
+    let (_running, stop) = watch::channel(false);
+    let origin = Origin::new(SocketAddr::from(([127, 0, 0, 1], 1)), None);
+    let serving = async {
+        // The connection ends with the bytes, in whatever way.
+        let _ = serve_http(theirs, origin, routes(), limits, stop).await;
+    };
+    let reading = async move {
+        let mut reply = Vec::new();
+        // Then this end closes as well.
+        ours.read_to_end(&mut reply).await.map(|_| reply)
+    };
+    tokio::join!(reading, serving).0
+}
+
+fn routes() -> Router {
+    [
+        path::USER,
+        path::DEVICE,
+        path::SIGNED_PREKEY,
+        path::ONE_TIME_PREKEYS,
+        path::PREKEYS,
+        path::DEVICE_LIST,
+        path::USER_BUNDLES,
+        path::BUNDLES,
+        path::EVENTS,
+        path::REPORTS,
+    ]
+    .into_iter()
+    .fold(Router::new(), |router, route| router.route(route, any(target)))
+}
+
+/// The target as a client writes it.
+async fn target(mut head: Parts) -> Result<String, Rejection> {
+    if let Some((user, device)) = head.uri.query().and_then(path::device_of_events) {
+        return Ok(path::events(&user, device));
+    }
+    let key = Idempotency::from_request_parts(&mut head, &()).await;
+    let key = key.map(|Idempotency(key)| key.to_string()).unwrap_or_default();
+    let params = Params::from_request_parts(&mut head, &()).await?;
+    let user = params.get("user")?;
+    let Ok(device) = params.get("device") else { return Ok(path::user(&user) + &key) };
+    Ok(match extract::removal(&head.uri)? {
+        (Some(seq), _) => path::remove_device(&user, device, seq),
+        (_, Some(registration)) => path::remove_other_device(&user, device, registration),
+        _ => path::device(&user, device),
+    })
+}
+
+pub fn register(
+    user: &UserId,
+    device: DeviceId,
+    body: &[u8],
+    now: UnixSeconds,
+) -> Result<command::Register, Problem> {
+    let body: device::Register = extract::parse_json(body)?;
+    check::register(user.clone(), device, [0; 32], body, command::Credentials::OPERATOR, now)
+}
+
+pub fn one_time_prekeys(
+    address: &Address,
+    identity: key::IdentityKey,
+    body: &[u8],
+    now: UnixSeconds,
+) -> Result<Vec<key::OneTimePreKey>, Problem> {
+    let body: device::AddOneTimePreKeys = extract::parse_json(body)?;
+    let owner = check::Owner::new(address.clone(), identity, true);
+    let upload = check::upload(&owner, body.kind, body.one_time_prekeys, body.last_resort, now)?;
+    Ok(upload.one_time)
+}
+
+pub fn key_package(message: &[u8]) -> bool {
+    KeyPackage::parse(message).is_ok()
+}
+
+pub fn device_list(user: &UserId, body: &[u8]) -> Result<command::DeviceList, Problem> {
+    let body: key::DeviceList = extract::parse_json(body)?;
+    check::device_list(user, body, "")
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct RequestParts<'a> {
+    pub method: &'a str,
+    pub target: &'a str,
+    pub fields: &'a [(&'a str, &'a [u8])],
+    pub body: &'a [u8],
+}
+
+/// A signature with a valid form and time.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Signed {
+    /// The device that claims to have signed.
+    pub key_id: String,
+    /// What was signed: with the path as it came, and with its encoding normalized.
+    pub bases: [String; 2],
+    /// Whether the given key has signed.
+    pub is_of_key: bool,
+}
+
+/// The signature of `request` at the time `now`; none when it is invalid.
+pub fn signature(
+    request: RequestParts<'_>,
+    now: TimestampMs,
+    key: &AuthenticationPublic,
+) -> Option<Signed> {
+    let builder = http::Request::builder().method(request.method).uri(request.target);
+    let builder =
+        request.fields.iter().fold(builder, |builder, (name, value)| builder.header(*name, *value));
+    let (head, ()) = builder.body(()).ok()?.into_parts();
+    let expected = Expected { now, check_host: &|_| Ok(()) };
+    let signed = SignedRequest::read(&head, expected).ok()?;
+    check_body(&signed.digest, request.body).ok()?;
+    let is_of_key = signed.verify(key);
+    Some(Signed { key_id: signed.key_id, bases: signed.bases, is_of_key })
+}
+
+pub struct KnownKeys {
+    rules: Rules,
+    keys: KeySet,
+}
+
+impl KnownKeys {
+    /// The keys in `bytes`; none when they are invalid.
+    pub fn parse(bytes: &[u8], settings: &auth::Tokens) -> Option<Self> {
+        let rules = Rules::new(settings);
+        Some(Self { rules, keys: KeySet::parse(bytes, settings.algorithm).ok()? })
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = Option<&str>> {
+        self.keys.0.iter().map(|(name, _)| name.as_deref())
+    }
+
+    /// Whether a token that names this key, or none, has a key.
+    pub fn has(&self, name: Option<&str>) -> bool {
+        self.keys.find(name).is_some()
+    }
+
+    /// The user of `token` at the time `now`, and whether it is an operator.
+    pub fn verify(&self, token: &str, now: TimestampMs) -> Result<(UserId, bool), Problem> {
+        let header = self.rules.header(token)?;
+        let key = self.keys.find(header.kid.as_deref());
+        let key = key.ok_or_else(|| Problem::new(Code::TokenInvalid, "unknown key"))?;
+        let identity = self.rules.identity(token, key)?;
+        identity.check_time(now)?;
+        Ok((identity.user, identity.is_operator))
+    }
+}
+
+pub type Chain = Vec<CertificateDer<'static>>;
+
+const FILE: &str = "fuzz.pem";
+
+pub fn certificates(pem: &[u8]) -> Result<Chain, LoadError> {
+    files::chain(Path::new(FILE), pem).map(|(chain, _)| chain)
+}
+
+pub fn private_key(pem: &[u8]) -> Result<(), LoadError> {
+    files::private_key(Path::new(FILE), pem).map(drop)
+}
+
+pub struct TrustedCas {
+    verifiers: Verifiers,
+    cluster: String,
+}
+
+impl TrustedCas {
+    /// Trusts the CA certificates in `authorities`, except for the certificates in `revoked`; none when either
+    /// is invalid.
+    pub fn new(authorities: &[u8], revoked: Option<&[u8]>, cluster: &str) -> Option<Self> {
+        let roots = files::authorities(Path::new(FILE), authorities).ok()?;
+        let revoked =
+            revoked.map(|pem| files::revocations(Path::new(FILE), pem)).transpose().ok()?;
+        let verifiers = Verifiers::new(roots, revoked.unwrap_or_default(), cluster).ok()?;
+        Some(Self { verifiers, cluster: cluster.to_owned() })
+    }
+
+    /// The node that `chain` names, and whether it is accepted.
+    pub fn node(&self, chain: &Chain) -> Option<(NodeId, bool)> {
+        let node = node_of(chain.first()?, &self.cluster).ok()?;
+        Some((node, self.verifiers.verify(chain).is_ok()))
+    }
+}

@@ -1,0 +1,207 @@
+//! Reading a backup, and filling a new cluster from one.
+//!
+//! A backup is linearizable when it starts, and takes the memory of one chunk. If this node fails, the stream
+//! is cut off, which its reader notices. Every step of a restore may be sent again.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use axum::{
+    Json,
+    body::{Body, Bytes},
+    extract::{Request, State},
+    http::{StatusCode, header},
+    response::{IntoResponse as _, Response},
+};
+use futures_util::stream;
+use oncekey_api::{
+    Code, Problem,
+    backup::{Completed, Plan, Restore, Restored},
+    bundle::Route,
+    cluster::Member,
+};
+use oncekey_raft::{BackupError, ShardBackup, environment::MembershipChange};
+use oncekey_state_machine::{
+    EpochSignature,
+    command::{self, RestoreStep, RestoredRecord},
+    outcome::Outcome,
+    owner_of, snapshot,
+};
+use oncekey_types::{BackupId, Epoch, ShardId, limits};
+
+use crate::{
+    app::App,
+    budget::RequestBudgets,
+    extract::{self, JsonBody, Params},
+    forward,
+    reply::{Rejection, internal, unanswered, with_route},
+};
+
+type Shared = State<Arc<App>>;
+
+pub(crate) async fn plan(State(app): Shared) -> Result<Json<Plan>, Rejection> {
+    app.check_restored()?;
+    let status = app.node.status();
+    let forming = || Problem::new(Code::NotReady, "the cluster is forming");
+    let members = status.members.into_iter().map(|(id, status)| {
+        let oncekey_raft::Member { peer, public } = status.member;
+        Member { id, peer, public }
+    });
+    Ok(Json(Plan {
+        cluster: status.cluster,
+        cluster_id: format!("{:016x}", status.cluster_id.ok_or_else(forming)?),
+        epoch: app.node.epoch().epoch.unwrap_or(Epoch::FIRST),
+        shards: app.node.shards().collect(),
+        members: members.collect(),
+    }))
+}
+
+pub(crate) async fn shard(State(app): Shared, params: Params) -> Result<Response, Rejection> {
+    let shard: ShardId = params.get("shard")?;
+    let backup = app.node.backup(shard, app.write_deadline()).await.map_err(no_backup)?;
+    Ok(streamed(app, shard, backup))
+}
+
+pub(crate) async fn replica(State(app): Shared, params: Params) -> Result<Response, Rejection> {
+    let shard: ShardId = params.get("shard")?;
+    let backup = app.node.backup_replica(shard).await.map_err(no_backup)?;
+    Ok(streamed(app, shard, backup))
+}
+
+pub(crate) async fn record(
+    State(app): Shared,
+    JsonBody(Completed { backup }): JsonBody<Completed>,
+) -> Result<StatusCode, Rejection> {
+    tracing::info!(%backup, "backup completed");
+    let change = MembershipChange::RecordBackup { at: app.now() };
+    forward::change_membership(&app, change, app.write_deadline()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn streamed(app: Arc<App>, shard: ShardId, backup: ShardBackup) -> Response {
+    tracing::info!(%shard, index = backup.index().0, "backup of a shard started");
+    let route = Route { shard, leader: None, index: Some(backup.index()) };
+    let response = ([(header::CONTENT_TYPE, "application/octet-stream")], frames(app, backup));
+    with_route(&route, response.into_response())
+}
+
+/// The chunks as a body, each read when the one before is on its way.
+fn frames(app: Arc<App>, backup: ShardBackup) -> Body {
+    type Error = Box<dyn std::error::Error + Send + Sync>;
+    let next = async |(app, mut backup): (Arc<App>, ShardBackup)| {
+        let read = move || (backup.next_chunk(), backup);
+        let (chunk, backup) = app.node.environment().blocking.run(read).await?;
+        let Some(chunk) = chunk? else { return Ok::<_, Error>(None) };
+        let length = u32::try_from(chunk.len())?.to_be_bytes();
+        let frame: Bytes = [&length[..], &chunk].concat().into();
+        Ok(Some((frame, (app, backup))))
+    };
+    Body::from_stream(stream::try_unfold((app, backup), next))
+}
+
+fn no_backup(error: BackupError) -> Problem {
+    match error {
+        BackupError::NotHosted { .. } => Problem::new(Code::UnknownShard, error.to_string()),
+        BackupError::Unanswered(error) => unanswered(&error),
+        // A replica that is behind; the enum may grow.
+        _ => Problem::new(Code::NotReady, error.to_string()),
+    }
+}
+
+pub(crate) async fn begin_restore(
+    State(app): Shared,
+    JsonBody(Restore { backup, epoch, signature }): JsonBody<Restore>,
+) -> Result<Json<Restored>, Rejection> {
+    tracing::info!(%backup, %epoch, "restore started");
+    let signature = signature.map(|bytes| {
+        let text = "the epoch signature must have 64 bytes";
+        let bytes = bytes.to_array::<64>().ok_or_else(|| Problem::new(Code::InvalidBody, text));
+        bytes.map(EpochSignature::from)
+    });
+    let signature = signature.transpose()?;
+    let mut is_done = true;
+    for shard in app.node.shards() {
+        let begin = command::Restore { backup, epoch, step: RestoreStep::Begin(signature) };
+        let restored = outcome(forward::begin_restore(&app, shard, begin).await?)?;
+        if restored.epoch != epoch {
+            // The restore began before; the operator must ask for that epoch.
+            return Ok(Json(Restored { epoch: restored.epoch, is_done: false }));
+        }
+        is_done &= restored.is_done;
+    }
+    Ok(Json(Restored { epoch, is_done }))
+}
+
+pub(crate) async fn restore_records(
+    State(app): Shared,
+    params: Params,
+    request: Request,
+) -> Result<StatusCode, Rejection> {
+    let (backup, epoch) = (params.get("backup")?, params.get("epoch")?);
+    let (mut body, limit) = (request.into_body(), snapshot::CHUNK_MAX_BYTES);
+    let no_limits = RequestBudgets::default();
+    let chunk = extract::read(&mut body, limit, app.http.body_timeout, &no_limits).await?;
+    let records = snapshot::records_of(&chunk).map_err(|error| {
+        Problem::new(Code::InvalidBody, format!("the backup chunk is invalid: {error}"))
+    })?;
+    for (shard, records) in by_shard(&app, records) {
+        step(&app, shard, backup, epoch, RestoreStep::Put(records)).await?;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(crate) async fn end_restore(
+    State(app): Shared,
+    params: Params,
+) -> Result<Json<Restored>, Rejection> {
+    let (backup, epoch) = (params.get("backup")?, params.get("epoch")?);
+    for shard in app.node.shards() {
+        step(&app, shard, backup, epoch, RestoreStep::End).await?;
+    }
+    tracing::info!(%backup, %epoch, "restore finished");
+    Ok(Json(Restored { epoch, is_done: true }))
+}
+
+async fn step(
+    app: &App,
+    shard: ShardId,
+    backup: BackupId,
+    epoch: Epoch,
+    step: RestoreStep,
+) -> Result<oncekey_state_machine::outcome::Restored, Rejection> {
+    let step = command::Restore { backup, epoch, step };
+    outcome(app.node.restore(shard, step, None, app.write_deadline()).await?)
+}
+
+fn outcome(outcome: Outcome) -> Result<oncekey_state_machine::outcome::Restored, Rejection> {
+    match outcome {
+        Outcome::Restored(restored) => Ok(restored),
+        Outcome::Refused(refusal) => Err(refusal.into()),
+        _ => Err(internal().into()),
+    }
+}
+
+/// The records of each shard, in parts that fit a command. The time of the old log, which belongs to no
+/// user, goes to all shards.
+fn by_shard(app: &App, records: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(ShardId, Vec<RestoredRecord>)> {
+    let mut parts = Vec::new();
+    let mut open = BTreeMap::<ShardId, (usize, Vec<RestoredRecord>)>::new();
+    for (key, value) in records {
+        let shards: Vec<_> = match owner_of(&key) {
+            Some(user) => vec![app.node.shard_of(&user)],
+            None => app.node.shards().collect(),
+        };
+        let record = RestoredRecord { key, value };
+        let bytes = record.key.len() + record.value.len();
+        for shard in shards {
+            let (size, part) = open.entry(shard).or_default();
+            if *size + bytes > limits::RESTORE_PUT_MAX_BYTES {
+                parts.push((shard, std::mem::take(part)));
+                *size = 0;
+            }
+            *size += bytes;
+            part.push(record.clone());
+        }
+    }
+    parts.extend(open.into_iter().map(|(shard, (_, part))| (shard, part)));
+    parts
+}

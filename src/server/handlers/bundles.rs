@@ -1,0 +1,307 @@
+//! Fetching bundles.
+//!
+//! A fetch is committed by the user's shard. Without a quorum, a replica answers, without one-time prekeys.
+//! That answer is not recorded, and the commit may have happened all the same: a retry with the same
+//! idempotency key may return the key that it issued.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use axum::{
+    Extension,
+    extract::State,
+    response::{IntoResponse as _, Response},
+};
+use futures_util::future::join_all;
+use oncekey_api::{
+    Code, Problem,
+    bundle::{Fetch, FetchMany, Fetched, Route, UserOutcome, UserResult},
+    convert,
+};
+use oncekey_raft::{Committed, SubmitError};
+use oncekey_state_machine::{
+    codec, command,
+    outcome::Outcome,
+    query::{Answer, Query},
+};
+use oncekey_types::{CallerId, DeviceId, PreKeyKind, UserId, limits};
+use unicode_normalization::is_nfc;
+
+use crate::{
+    app::App,
+    budget::{RequestBudgets, overloaded},
+    bundle_json,
+    extract::{Idempotency, JsonBody, NOT_NFC, Params},
+    reply::{Rejection, at, internal, json_response, over_limit, unanswered, with_route},
+};
+
+/// `POST /v1/users/{user}/bundles`
+pub(crate) async fn fetch(
+    State(app): State<Arc<App>>,
+    params: Params,
+    Extension(caller): Extension<CallerId>,
+    Idempotency(request): Idempotency,
+    JsonBody(body): JsonBody<Fetch>,
+) -> Result<Response, Rejection> {
+    let user = params.get("user")?;
+    check_devices(body.devices.as_deref(), "/devices")?;
+    let fetch = command::Fetch {
+        user,
+        devices: body.devices,
+        kinds: kinds(body.kinds)?,
+        caller,
+        request,
+        is_one_of_many: false,
+        require_one_time_prekey: body.require_opk,
+    };
+    let (route, outcome) = answer(&app, fetch).await;
+    let bytes = outcome.as_ref().map_or(0, codec::size);
+    let body = app.json.run(bytes, || bundle_json::encode(&outcome?).map_err(|_| internal())).await;
+    Ok(with_route(&route, body.map(json_response).map_err(Rejection).into_response()))
+}
+
+/// `POST /v1/bundles`
+pub(crate) async fn fetch_many(
+    State(app): State<Arc<App>>,
+    Extension(caller): Extension<CallerId>,
+    Extension(budgets): Extension<RequestBudgets>,
+    Idempotency(request): Idempotency,
+    JsonBody(body): JsonBody<FetchMany>,
+) -> Result<Response, Rejection> {
+    check_users(&body)?;
+    let kinds = kinds(body.kinds)?;
+    // Each user is a commit. The first one is paid and counted with the request.
+    let others = body.users.len() - 1;
+    let _active = budgets.begin_others(others, app.http.caller_active_max())?;
+    budgets.spend(others)?;
+    let others = u32::try_from(others).unwrap_or(u32::MAX);
+    let _places = app.requests.try_acquire_many(others).map_err(|_| overloaded())?;
+    let fetches = body.users.into_iter().map(async |wanted| {
+        let fetch = command::Fetch {
+            request: request.clone(),
+            is_one_of_many: true,
+            user: wanted.user.clone(),
+            devices: wanted.devices,
+            kinds: kinds.clone(),
+            caller: caller.clone(),
+            require_one_time_prekey: body.require_opk,
+        };
+        let (route, outcome) = answer(&app, fetch).await;
+        let outcome = match outcome {
+            Ok(fetched) => UserOutcome::Fetched(fetched),
+            Err(problem) => {
+                // The request as a whole succeeds.
+                app.metrics.client_failures.count(problem.code);
+                UserOutcome::Problem(problem)
+            }
+        };
+        UserResult { user: wanted.user, route, outcome }
+    });
+    let results = join_all(fetches).await;
+    let bytes = results.iter().map(|result| match &result.outcome {
+        UserOutcome::Fetched(fetched) => codec::size(fetched),
+        UserOutcome::Problem(_) => 0,
+    });
+    let bytes = bytes.sum();
+    let encode = || encode_many(results, limits::REPLY_MAX_BYTES).map_err(|_| internal());
+    Ok(json_response(app.json.run(bytes, encode).await?))
+}
+
+/// Encodes a [`FetchedMany`](oncekey_api::bundle::FetchedMany) in at most `max_bytes`. Users whose bundles do not
+/// fit get a problem instead. Their keys are not lost, because a retry that names only them gets the same ones.
+fn encode_many(results: Vec<UserResult>, max_bytes: usize) -> serde_json::Result<Vec<u8>> {
+    /// Room that is kept for each user's problem, with a name that is escaped throughout.
+    const PROBLEM_MAX_BYTES: usize = 4096;
+    let mut json = br#"{"results":["#.to_vec();
+    for (later, mut result) in (0..results.len()).rev().zip(results) {
+        let start = json.len();
+        serde_json::to_writer(&mut json, &result)?;
+        let is_fetched = matches!(result.outcome, UserOutcome::Fetched(_));
+        if is_fetched && json.len() + (later + 1) * PROBLEM_MAX_BYTES > max_bytes {
+            let detail = "the reply has no room for this user's bundles; send the request again, with the same \
+                          Idempotency-Key and only the users who are missing";
+            result.outcome = UserOutcome::Problem(Problem::new(Code::ReplyTooLarge, detail));
+            json.truncate(start);
+            serde_json::to_writer(&mut json, &result)?;
+        }
+        json.extend_from_slice(if later > 0 { b"," } else { b"" });
+    }
+    json.extend_from_slice(b"]}");
+    Ok(json)
+}
+
+/// Answers the fetch of one user and counts it.
+async fn answer(app: &App, fetch: command::Fetch) -> (Route, Result<Fetched, Problem>) {
+    let deadline = app.fetch_deadline();
+    let user = fetch.user.clone();
+    let (route, outcome) = match app.node.fetch(fetch.clone(), deadline).await {
+        Ok(committed) => committed_answer(app, user, committed),
+        Err(error @ SubmitError::NoQuorum { .. }) => {
+            // Boxed, because it is rare and would make the future of every fetch large.
+            Box::pin(local_answer(app, fetch, &error)).await
+        }
+        Err(error) => {
+            let route = app.route(app.node.shard_of(&user), None, None);
+            (route, Err(unanswered(&error)))
+        }
+    };
+    let fetches = &app.metrics.fetches;
+    let count = match &outcome {
+        Err(_) => &fetches.refused,
+        Ok(fetched) if fetched.repeated => &fetches.repeated,
+        Ok(fetched) if fetched.as_of.is_none() => &fetches.fresh,
+        Ok(fetched) => {
+            let bundles = u64::try_from(fetched.bundles.len()).unwrap_or(u64::MAX);
+            app.metrics.unavailable.add(bundles);
+            &fetches.unavailable
+        }
+    };
+    count.increment();
+    (route, outcome)
+}
+
+fn committed_answer(
+    app: &App,
+    user: UserId,
+    committed: Committed,
+) -> (Route, Result<Fetched, Problem>) {
+    let Committed { outcome, shard, index, leader, .. } = committed;
+    let (index, outcome) = match outcome {
+        // A repeated answer carries the index of the original.
+        Outcome::Fetched(fetched) => {
+            (fetched.index, Ok(convert::fetched(user, fetched, app.now().to_seconds())))
+        }
+        Outcome::Refused(refusal) => (index, Err(refusal.into())),
+        _ => (index, Err(internal())),
+    };
+    (app.route(shard, Some(leader), Some(index)), outcome)
+}
+
+/// The answer of a replica, unless a one-time prekey is required.
+async fn local_answer(
+    app: &App,
+    fetch: command::Fetch,
+    error: &SubmitError,
+) -> (Route, Result<Fetched, Problem>) {
+    let nobody = app.route(app.node.shard_of(&fetch.user), None, None);
+    if fetch.require_one_time_prekey {
+        return (nobody, Err(unanswered(error)));
+    }
+    let command::Fetch { user, devices, kinds, .. } = fetch;
+    let query = Query::Peek { user: user.clone(), devices };
+    let read = match app.node.query_any_replica(&query, app.nearby_deadline()).await {
+        Ok(Some(read)) => read,
+        Ok(None) => return (nobody, Err(unanswered(error))),
+        Err(fault) => return (nobody, Err(unanswered(&SubmitError::Fault(fault)))),
+    };
+    let fetched = match read.answer {
+        Answer::Peek(Some(peeked)) => Ok(convert::peeked(
+            user,
+            &kinds,
+            peeked,
+            read.as_of.unwrap_or_default(),
+            app.now().to_seconds(),
+        )),
+        // A replica that lags may not know the user yet.
+        _ => Err(unanswered(error)),
+    };
+    (app.route(read.shard, read.leader, None), fetched)
+}
+
+fn check_users(body: &FetchMany) -> Result<(), Problem> {
+    const MAX: usize = limits::USERS_PER_FETCH_MAX;
+    let users = body.users.len();
+    if users == 0 || users > MAX {
+        let detail = format!("{users} users, but 1 to {MAX} are allowed");
+        return Err(over_limit("/users", MAX, detail));
+    }
+    let mut seen = BTreeSet::new();
+    for (position, fetch) in body.users.iter().enumerate() {
+        if !seen.insert(&fetch.user) {
+            return Err(over_limit(format!("/users/{position}/user"), 1, "duplicate user"));
+        }
+        if !is_nfc(fetch.user.as_str()) {
+            let pointer = at(format!("/users/{position}/user"));
+            return Err(Problem::with(Code::InvalidBody, NOT_NFC, pointer));
+        }
+        check_devices(fetch.devices.as_deref(), &format!("/users/{position}/devices"))?;
+    }
+    Ok(())
+}
+
+/// The kinds in ascending order, as the state machine expects them.
+fn kinds(mut kinds: Vec<PreKeyKind>) -> Result<Vec<PreKeyKind>, Problem> {
+    const MAX: usize = limits::PREKEY_KINDS_MAX;
+    if kinds.len() > MAX {
+        let detail = format!("{} kinds, but at most {MAX} are allowed", kinds.len());
+        return Err(over_limit("/kinds", MAX, detail));
+    }
+    kinds.sort_unstable();
+    kinds.dedup();
+    Ok(kinds)
+}
+
+fn check_devices(devices: Option<&[DeviceId]>, pointer: &str) -> Result<(), Problem> {
+    const MAX: usize = limits::DEVICES_PER_USER_MAX;
+    let Some(devices) = devices else { return Ok(()) };
+    let number = devices.len();
+    if number == 0 || number > MAX {
+        let detail = format!("{number} devices, but 1 to {MAX} are allowed");
+        return Err(over_limit(pointer, MAX, detail));
+    }
+    if !devices.is_sorted_by(|a, b| a < b) {
+        return Err(over_limit(pointer, MAX, "the devices are not in ascending order"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use oncekey_api::bundle::{Bundle, FetchedMany};
+    use oncekey_types::{
+        RegistrationId, ShardId,
+        key::{IdentityKey, IdentityKind},
+    };
+
+    use super::*;
+
+    /// The result for the user with the longest name in JSON, with a key of so many `bytes`.
+    fn result(bytes: usize) -> UserResult {
+        let user = UserId::new("\u{1}".repeat(limits::USER_ID_MAX_BYTES)).unwrap();
+        let bundle = Bundle {
+            device: DeviceId(1),
+            registration: RegistrationId(1),
+            identity_key: IdentityKey { kind: IdentityKind::Ed25519, key: vec![7; bytes].into() },
+            signed_prekey: None,
+            one_time_prekeys: Vec::new(),
+        };
+        let fetched = Fetched {
+            user: user.clone(),
+            device_list_seq: None,
+            bundles: vec![bundle],
+            repeated: false,
+            as_of: None,
+        };
+        let leader = Some("l".repeat(limits::NODE_TEXT_MAX_BYTES));
+        let route = Route { shard: ShardId(0), leader, index: None };
+        UserResult { user, route, outcome: UserOutcome::Fetched(fetched) }
+    }
+
+    #[test]
+    fn a_reply_for_many_users_stays_within_its_limit_and_says_who_is_missing() {
+        const MAX_BYTES: usize = 100_000;
+        for (key_bytes, fitting) in [(0, 16), (10_000, 2), (20_000, 1), (MAX_BYTES, 0)] {
+            let json = encode_many(vec![result(key_bytes); 16], MAX_BYTES).unwrap();
+            assert!(json.len() <= MAX_BYTES);
+            let FetchedMany { results } = serde_json::from_slice(&json).unwrap();
+            let (fetched, missing): (Vec<_>, Vec<_>) =
+                results.into_iter().partition(|it| *it == result(key_bytes));
+            assert!(fetched.len() >= fitting, "{key_bytes}: {}", fetched.len());
+            assert_eq!(fetched.len() + missing.len(), 16);
+            for UserResult { outcome, .. } in missing {
+                assert!(
+                    matches!(outcome, UserOutcome::Problem(it) if it.code == Code::ReplyTooLarge)
+                );
+            }
+        }
+    }
+}

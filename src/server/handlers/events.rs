@@ -1,0 +1,234 @@
+//! Event streams: notify a device of changes.
+//!
+//! A stream reads this node's replica whenever an entry about its user was applied here, so a lagging node
+//! notifies late. A node without a replica waits for a change at the leader. A stream ends at a shutdown, when
+//! the token or the registration ends that it was opened with, and after an hour, so that devices spread over the
+//! nodes again.
+
+use std::{collections::BTreeSet, convert::Infallible, future::pending, sync::Arc, time::Duration};
+
+use axum::{
+    Extension,
+    body::{Body, Bytes},
+    extract::State,
+    http::header,
+    response::{IntoResponse as _, Response},
+};
+use futures_util::stream;
+use oncekey_api::event::{EVENT_STREAM, Event, KEEP_ALIVE};
+use oncekey_raft::Watch;
+use oncekey_state_machine::{
+    outcome::{DeviceSummary, Refusal},
+    query::{Answer, Query},
+};
+use oncekey_types::{LogIndex, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::{
+    addresses::Origin,
+    app::App,
+    auth::{DevicePermission, Screened},
+    reply::{Rejection, internal, unknown_device},
+    streams::Place,
+};
+
+const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(20);
+/// Pause between a change and the read, so that many changes cause one read.
+const DEBOUNCE: Duration = Duration::from_millis(200);
+const STREAM_LASTS: Duration = Duration::from_secs(60 * 60);
+
+pub(crate) async fn events(
+    State(app): State<Arc<App>>,
+    Extension(origin): Extension<Origin>,
+    screened: Option<Extension<Screened>>,
+    Extension(permission): Extension<DevicePermission>,
+) -> Result<Response, Rejection> {
+    let DevicePermission { user, device, registered, token_expires } = permission;
+    let token_lasts = token_expires
+        .map(|at| TimestampMs(at.0.saturating_mul(1000)).since(app.now()))
+        .unwrap_or(STREAM_LASTS);
+    let ends = Instant::now() + token_lasts.min(STREAM_LASTS);
+    let query = Query::Summary { user: user.clone(), device, now: app.now().to_seconds() };
+    // Linearizable: this replica may not know a device that has just registered.
+    let read = app.node.query(&query, app.write_deadline()).await?;
+    let current = match read.answer {
+        Answer::Summary(Some(summary)) => summary.registration,
+        Answer::Summary(None) => return Err(unknown_device(device).into()),
+        _ => return Err(internal().into()),
+    };
+    let registration = registered.map_or(current, |registered| registered.registration);
+    if registration != current {
+        return Err(Refusal::RegistrationChanged { current: Some(current) }.into());
+    }
+    let screened = screened.map(|Extension(screened)| screened);
+    let (place, closed_another) = app.streams.open(&origin, screened, (user.clone(), device))?;
+    if closed_another {
+        app.metrics.closed.address.increment();
+    }
+    let open = Stream {
+        watch: app.node.watch(&user),
+        query,
+        registration,
+        registered_at: read.index,
+        sent: SentEvents::default(),
+        remote: None,
+        place,
+        ends,
+        app,
+    };
+    let events = stream::unfold(open, async |mut open| {
+        let text = open.next().await?;
+        Some((Ok::<_, Infallible>(text), open))
+    });
+    Ok(([(header::CONTENT_TYPE, EVENT_STREAM)], Body::from_stream(events)).into_response())
+}
+
+struct Stream {
+    app: Arc<App>,
+    watch: Watch,
+    query: Query,
+    /// The registration that the stream is for.
+    registration: RegistrationId,
+    /// The device had that registration at this index of the log.
+    registered_at: LogIndex,
+    sent: SentEvents,
+    /// The last answer of another node, while this one has no replica.
+    remote: Option<Answer>,
+    place: Place,
+    ends: Instant,
+}
+
+impl Stream {
+    /// What to send next; none at the end of the stream.
+    async fn next(&mut self) -> Option<Bytes> {
+        loop {
+            let text = self.pending_events().await?;
+            // A pool that changes all the time must not keep the stream open.
+            if Instant::now() >= self.ends {
+                return None;
+            }
+            if !text.is_empty() {
+                return Some(text.into());
+            }
+            let remote_change = async {
+                match &self.remote {
+                    Some(known) => self.app.node.remote_change(&self.query, known).await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = self.app.drained() => return None,
+                () = self.place.replaced.notified() => return None,
+                () = sleep_until(self.ends) => return None,
+                () = self.watch.changed() => sleep(DEBOUNCE).await,
+                () = remote_change => sleep(DEBOUNCE).await,
+                () = sleep(KEEP_ALIVE_EVERY) => return Some(KEEP_ALIVE.into()),
+            }
+        }
+    }
+
+    /// The events to send now; none when the registration is gone.
+    async fn pending_events(&mut self) -> Option<String> {
+        if let Query::Summary { now, .. } = &mut self.query {
+            *now = self.app.now().to_seconds();
+        }
+        // A fault ends the node, and with it the stream.
+        let (answer, index) = match self.app.node.query_local(&self.query).await.ok()? {
+            Some(read) => (read.answer, read.index),
+            None => match self.app.node.query(&self.query, self.app.write_deadline()).await {
+                Ok(read) => {
+                    self.remote = Some(read.answer.clone());
+                    (read.answer, read.index)
+                }
+                Err(_) => return Some(String::new()),
+            },
+        };
+        let summary = match answer {
+            Answer::Summary(Some(summary)) if summary.registration == self.registration => summary,
+            // This replica is behind.
+            Answer::Summary(_) if index < self.registered_at => return Some(String::new()),
+            _ => return None,
+        };
+        let due = self.app.signed_prekey_due;
+        let events = self.sent.pending(&summary, self.app.low_watermark, due, self.app.now());
+        events.iter().for_each(|event| self.app.metrics.event_sent(event));
+        Some(events.iter().map(Event::to_text).collect())
+    }
+}
+
+/// What a stream has sent, so that each event is sent once.
+#[derive(Default)]
+struct SentEvents {
+    /// The kinds whose pools are low.
+    low: BTreeSet<PreKeyKind>,
+    due: Option<SignedPreKeyId>,
+    list: Option<Seq>,
+}
+
+impl SentEvents {
+    /// The events that apply and were not sent; they count as sent from now on.
+    fn pending(
+        &mut self,
+        summary: &DeviceSummary,
+        low_watermark: u32,
+        due_after: Duration,
+        now: TimestampMs,
+    ) -> Vec<Event> {
+        let mut pending = Vec::new();
+        for &(kind, count) in &summary.pools {
+            if count > low_watermark {
+                self.low.remove(&kind);
+            } else if self.low.insert(kind) {
+                pending.push(Event::PoolLow { kind, count, low_watermark });
+            }
+        }
+        let is_due = now.since(summary.signed_prekey_accepted) >= due_after;
+        if let Some(signed_prekey) = summary.signed_prekey
+            && is_due
+            && self.due != Some(signed_prekey)
+        {
+            pending.push(Event::SignedPreKeyDue { signed_prekey });
+            self.due = Some(signed_prekey);
+        }
+        if let Some(seq) = summary.device_list_seq
+            && self.list != Some(seq)
+        {
+            pending.push(Event::DeviceListChanged { seq });
+            self.list = Some(seq);
+        }
+        pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_event_is_sent_once_when_it_begins_to_apply() {
+        let mut sent = SentEvents::default();
+        for (count, signed_prekey, list, now_ms, expected) in [
+            (21, 1, None, 2000, &[][..]),
+            (20, 1, None, 2000, &["pool_low"]),
+            (19, 1, None, 2000, &[]),
+            (120, 1, None, 2000, &[]),
+            (3, 1, Some(1), 2000, &["pool_low", "device_list_changed"]),
+            (3, 1, Some(2), 60_999, &["device_list_changed"]),
+            (3, 1, Some(2), 61_000, &["signed_prekey_due"]),
+            (3, 1, Some(2), 90_000, &[]),
+            (3, 2, Some(2), 90_000, &["signed_prekey_due"]),
+        ] {
+            let summary = DeviceSummary {
+                registration: RegistrationId(1),
+                pools: vec![(PreKeyKind::X25519, count), (PreKeyKind::MlKem1024, 50)],
+                signed_prekey: Some(SignedPreKeyId(signed_prekey)),
+                signed_prekey_accepted: TimestampMs(1000),
+                device_list_seq: list.map(Seq),
+            };
+            let pending = sent.pending(&summary, 20, Duration::from_secs(60), TimestampMs(now_ms));
+            let names: Vec<_> = pending.iter().map(Event::name).collect();
+            assert_eq!(names, expected, "{count} {signed_prekey} {list:?} {now_ms}");
+        }
+    }
+}

@@ -1,0 +1,374 @@
+//! The OpenAPI 3.1 description of the interface. `tests/schemathesis.sh` checks a running node against it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use oncekey_api::{
+    Code::{self, *},
+    Problem, cluster, header,
+};
+use oncekey_types::{
+    BackupId, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq, ShardId,
+    UserId,
+};
+use utoipa::{
+    PartialSchema as _, ToSchema as _,
+    openapi::{
+        Components, Content, HttpMethod, Info, ObjectBuilder, OpenApi, OpenApiBuilder,
+        PathsBuilder, Ref, RefOr, Required, Response, ResponseBuilder, Schema, Type,
+        header::HeaderBuilder,
+        path::{OperationBuilder, Parameter, ParameterBuilder, ParameterIn, PathItem},
+        request_body::RequestBodyBuilder,
+        schema::ComponentsBuilder,
+        security::{
+            ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme,
+        },
+        tag::Tag,
+    },
+};
+
+use crate::{
+    auth::{Access, RequiredAuth},
+    extract::Query,
+    operations::{Body, OPERATIONS, Operation, Reply},
+};
+
+const CLIENTS: &str = "clients";
+const OPERATORS: &str = "operators";
+
+const DESCRIPTION: &str = "\
+Bytes are base64url without padding; users are percent-encoded in paths; a request with an unknown \
+field is refused, a reply may gain fields. Problems are documents of RFC 9457 with a stable `code`. \
+Operations for clients are served on the public listener, those for operators on the admin listener. \
+Where this node requires no authentication, the first requirement of an operation is empty.";
+
+const BODY_CODES: &[Code] =
+    &[MalformedJson, RequestTimeout, BodyTooLarge, UnsupportedMediaType, InvalidBody];
+const CLIENT_CODES: &[Code] =
+    &[MalformedQuery, TooManyRequests, Internal, Overloaded, ShuttingDown, Timeout];
+const TOKEN_CODES: &[Code] =
+    &[TokenMissing, TokenInvalid, TokenExpired, KeysUnavailable, MalformedHeader];
+const SIGNATURE_CODES: &[Code] =
+    &[SignatureMissing, RequestSignatureInvalid, SignatureExpired, MalformedHeader];
+
+const TOKEN: &str = "token";
+const OPERATOR_TOKEN: &str = "operator_token";
+/// The three headers of a signature (RFC 9421). OpenAPI has no scheme for it, so each is described as a
+/// key in a header.
+const SIGNATURE: [(&str, &str, &str); 3] = [
+    ("content_digest", header::CONTENT_DIGEST, "The SHA-256 of the body (RFC 9530)."),
+    (
+        "signature_input",
+        header::SIGNATURE_INPUT,
+        "What the device signed, when and until when (RFC 9421): the method, the authority, the \
+         path, the query and the digest, with the tag `oncekey`.",
+    ),
+    ("signature", header::SIGNATURE, "The signature, by the device's authentication key."),
+];
+
+/// The description of a node that requires authentication as in `required`.
+pub(crate) fn document(required: RequiredAuth) -> OpenApi {
+    let mut info = Info::new("Oncekey", "1");
+    info.description = Some(DESCRIPTION.to_owned());
+    let tags = [(CLIENTS, "Operations for clients."), (OPERATORS, "Operations for operators.")];
+    let tags = tags.map(|(name, description)| {
+        let mut tag = Tag::new(name);
+        tag.description = Some(description.to_owned());
+        tag
+    });
+    let paths = OPERATIONS.iter().fold(PathsBuilder::new(), |paths, operation| {
+        let item = PathItem::new(operation.method.clone(), described(operation, required));
+        paths.path(path(operation), item)
+    });
+    OpenApiBuilder::new()
+        .info(info)
+        .tags(Some(tags))
+        .paths(paths)
+        .components(Some(components()))
+        .build()
+}
+
+fn components() -> Components {
+    let mut schemas = vec![(Problem::name().into_owned(), Problem::schema())];
+    Problem::schemas(&mut schemas);
+    for operation in OPERATIONS {
+        let reply = match operation.reply {
+            Reply::Json(reply) | Reply::Routed(reply) => Some(reply),
+            _ => None,
+        };
+        schemas.extend(operation.request.into_iter().chain(reply).flat_map(|body| body()));
+    }
+    // The same schema is listed wherever it is referred to.
+    let schemas: BTreeMap<_, _> = schemas.into_iter().collect();
+    let bearer = |description| {
+        let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).bearer_format("JWT");
+        SecurityScheme::Http(scheme.description(Some(description)).build())
+    };
+    let user = bearer("A token of the operator's account system; `sub` is the user.");
+    let operator = bearer("The same with the scope of operators.");
+    let components = ComponentsBuilder::new()
+        .schemas_from_iter(schemas)
+        .security_scheme(TOKEN, user)
+        .security_scheme(OPERATOR_TOKEN, operator);
+    let signature = SIGNATURE.into_iter();
+    let components = signature.fold(components, |components, (name, field, description)| {
+        let key = ApiKeyValue::with_description(field, description);
+        components.security_scheme(name, SecurityScheme::ApiKey(ApiKey::Header(key)))
+    });
+    components.build()
+}
+
+fn described(operation: &Operation, required: RequiredAuth) -> OperationBuilder {
+    let (tag, is_required) = match operation.is_for_operators() {
+        true => (OPERATORS, required.operators),
+        false => (CLIENTS, required.clients),
+    };
+    let (mut securities, auth_codes) = authentication(operation.access);
+    if !is_required && !securities.is_empty() {
+        securities.insert(0, SecurityRequirement::default());
+    }
+    let request = operation.request.map(|body| {
+        RequestBodyBuilder::new()
+            .content("application/json", json(body))
+            .required(Some(Required::True))
+            .build()
+    });
+    let (status, reply) = success(&operation.reply);
+    let described = OperationBuilder::new()
+        .operation_id(Some(operation.name))
+        .summary(Some(operation.summary))
+        .tag(tag)
+        .parameters(Some(parameters(operation)))
+        .securities(Some(securities))
+        .request_body(request)
+        .response(status, reply);
+    let problems = problems(operation, &auth_codes).into_iter();
+    problems.fold(described, |described, (status, codes)| {
+        let codes: Vec<_> = codes.iter().map(|code| format!("`{code}`")).collect();
+        let schema = Content::new(Some(Ref::from_schema_name(Problem::name())));
+        let response = ResponseBuilder::new().description(codes.join(", "));
+        described.response(status.to_string(), response.content(header::PROBLEM_JSON, schema))
+    })
+}
+
+/// The ways to authenticate, and the problems of requests that do not.
+fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
+    let none = SecurityRequirement::default;
+    let token = |other: SecurityRequirement| other.add(TOKEN, [""; 0]);
+    let operator = || none().add(OPERATOR_TOKEN, [""; 0]);
+    let signed = |other| {
+        SIGNATURE.iter().fold(other, |all: SecurityRequirement, (name, ..)| all.add(*name, [""; 0]))
+    };
+    match access {
+        Access::Anyone | Access::Public | Access::LoadBalancer => (vec![], vec![]),
+        Access::Operator => (vec![operator()], [TOKEN_CODES, &[ScopeMissing]].concat()),
+        Access::Fetch | Access::ReadUser => (vec![token(none())], TOKEN_CODES.to_vec()),
+        Access::DeviceList => {
+            (vec![token(none())], [TOKEN_CODES, SIGNATURE_CODES, &[OtherUser]].concat())
+        }
+        Access::Device | Access::Events | Access::Report => {
+            (vec![signed(none())], SIGNATURE_CODES.to_vec())
+        }
+        Access::Register => (
+            vec![signed(token(none())), signed(none())],
+            [TOKEN_CODES, SIGNATURE_CODES, &[OtherUser]].concat(),
+        ),
+        Access::Remove => (
+            vec![signed(none()), operator(), token(none())],
+            [TOKEN_CODES, SIGNATURE_CODES, &[ScopeMissing]].concat(),
+        ),
+    }
+}
+
+fn json(body: Body) -> Content {
+    let name = body().into_iter().next().map(|(name, _)| name);
+    Content::new(name.map(Ref::from_schema_name))
+}
+
+/// The path as OpenAPI writes it.
+fn path(operation: &Operation) -> String {
+    operation.path.replace("{*", "{")
+}
+
+fn parameters(operation: &Operation) -> Vec<Parameter> {
+    let parameter = |name, place, required, schema| {
+        let parameter = ParameterBuilder::new().name(name).parameter_in(place);
+        parameter.required(required).schema(Some(schema)).build()
+    };
+    let tile = ObjectBuilder::new().schema_type(Type::String).into();
+    let ids: [(&str, RefOr<Schema>); 6] = [
+        ("user", UserId::schema()),
+        ("device", DeviceId::schema()),
+        ("shard", ShardId::schema()),
+        ("backup", BackupId::schema()),
+        ("epoch", Epoch::schema()),
+        ("tile", tile),
+    ];
+    let path = path(operation);
+    let ids = ids.into_iter().filter(|(id, _)| path.contains(&format!("{{{id}}}")));
+    let mut parameters: Vec<_> = ids
+        .map(|(name, schema)| parameter(name, ParameterIn::Path, Required::True, schema))
+        .collect();
+    // The name and its one value are one constant.
+    let (state, value) = cluster::WITH_STATE.split_once('=').unwrap_or_default();
+    let digest = ObjectBuilder::new().schema_type(Type::String).enum_values(Some([value]));
+    let (required, query) = match operation.query {
+        Query::None | Query::Any => (Required::False, vec![]),
+        Query::Device => {
+            (Required::True, vec![("user", UserId::schema()), ("device", DeviceId::schema())])
+        }
+        Query::Removal => (
+            Required::False,
+            vec![("seq", Seq::schema()), ("registration", RegistrationId::schema())],
+        ),
+        Query::PreKeyKind => (Required::False, vec![("kind", PreKeyKind::schema())]),
+        Query::State => (Required::False, vec![(state, digest.into())]),
+    };
+    for (name, schema) in query {
+        parameters.push(parameter(name, ParameterIn::Query, required.clone(), schema));
+    }
+    if operation.access == Access::Fetch {
+        let (name, schema) = (header::IDEMPOTENCY_KEY, IdempotencyKey::schema());
+        parameters.push(parameter(name, ParameterIn::Header, Required::True, schema));
+    }
+    parameters
+}
+
+fn success(reply: &Reply) -> (&'static str, Response) {
+    let response = ResponseBuilder::new().description("done");
+    match reply {
+        Reply::Routed(body) => {
+            ("200", routed(response.content("application/json", json(*body))).build())
+        }
+        Reply::Json(body) => ("200", response.content("application/json", json(*body)).build()),
+        Reply::RoutedEmpty => ("204", routed(response).build()),
+        Reply::Empty => ("204", response.build()),
+        Reply::Other(media_type) => {
+            let content = Content::new(None::<RefOr<Schema>>);
+            ("200", response.content(*media_type, content).build())
+        }
+    }
+}
+
+/// Adds the headers that say where the answer comes from.
+fn routed(response: ResponseBuilder) -> ResponseBuilder {
+    let leader = ObjectBuilder::new().schema_type(Type::String).into();
+    [
+        (header::SHARD, ShardId::schema(), "The shard that answered."),
+        (header::LEADER, leader, "Public address of the shard's leader, if known."),
+        (header::INDEX, LogIndex::schema(), "Log index of the commit, if there was one."),
+    ]
+    .into_iter()
+    .fold(response, |response, (name, schema, description)| {
+        let header = HeaderBuilder::new().schema(Some(schema)).description(Some(description));
+        response.header(name, header.build())
+    })
+}
+
+/// The problems that the operation can be answered with, by status.
+fn problems(operation: &Operation, auth_codes: &[Code]) -> BTreeMap<u16, BTreeSet<&'static str>> {
+    let mut codes = [&operation.codes.concat(), auth_codes].concat();
+    if operation.path.contains('{') {
+        codes.push(MalformedPath);
+    }
+    if operation.request.is_some() {
+        codes.extend(BODY_CODES);
+    }
+    if matches!(operation.reply, Reply::Routed(_) | Reply::RoutedEmpty) {
+        codes.push(NoQuorum);
+    }
+    if operation.access == Access::Fetch {
+        codes.extend([IdempotencyKeyMissing, MalformedHeader]);
+    }
+    if operation.is_for_operators() {
+        codes.extend([Internal, OtherSite]);
+        if operation.query != Query::Any {
+            codes.push(MalformedQuery);
+        }
+        if operation.method == HttpMethod::Post {
+            codes.push(UnsupportedMediaType);
+        }
+    } else if operation.access != Access::LoadBalancer {
+        codes.extend(CLIENT_CODES);
+    }
+    let mut problems = BTreeMap::<_, BTreeSet<_>>::new();
+    for code in codes {
+        problems.entry(code.status()).or_default().insert(code.as_str());
+    }
+    problems
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, path::Path};
+
+    use oncekey_api::path;
+    use serde_json::Value;
+
+    use super::*;
+
+    fn described() -> Value {
+        serde_json::to_value(document(RequiredAuth { clients: true, operators: true })).unwrap()
+    }
+
+    /// Except for those of builds with failpoints.
+    #[test]
+    fn every_path_is_described() {
+        let paths = Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/path.rs");
+        let source = fs::read_to_string(paths).unwrap();
+        let described = described();
+        let constants = source.lines().filter_map(|line| {
+            let (_, path) = line.strip_prefix("pub const ")?.split_once(" = \"")?;
+            let path = path.strip_suffix("\";")?.replace("{*", "{");
+            (!path.starts_with(path::FAILPOINTS)).then_some(path)
+        });
+        let mut found = 0;
+        for path in constants {
+            assert!(described["paths"][&path].is_object(), "operations.rs lacks {path}");
+            found += 1;
+        }
+        assert_eq!(found, described["paths"].as_object().unwrap().len());
+    }
+
+    #[test]
+    fn every_referenced_schema_exists_and_requests_allow_no_other_fields() {
+        let described = described();
+        let text = described.to_string();
+        let references: BTreeSet<_> = text
+            .split("\"$ref\":\"#")
+            .skip(1)
+            .map(|rest| rest.split('"').next().unwrap())
+            .collect();
+        assert!(references.len() > 20, "{references:?}");
+        for reference in references {
+            assert!(described.pointer(reference).is_some(), "{reference}");
+        }
+        for request in OPERATIONS.iter().filter_map(|operation| operation.request) {
+            for (name, _) in request() {
+                let schema = &described["components"]["schemas"][&name];
+                let is_object = schema["type"] == "object";
+                assert!(!is_object || schema["additionalProperties"] == false, "{name}: {schema}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_error_code_and_credential_is_described() {
+        let described = described();
+        let text = described.to_string();
+        for code in Code::ALL {
+            let is_of_no_operation = code == &MethodNotAllowed;
+            assert_eq!(text.contains(&format!("`{code}`")), !is_of_no_operation, "{code}");
+        }
+        let schemes = &described["components"]["securitySchemes"];
+        for (path, item) in described["paths"].as_object().unwrap() {
+            for (method, operation) in item.as_object().unwrap() {
+                let ways = operation["security"].as_array().unwrap();
+                let is_refused = operation["responses"].get("401").is_some();
+                assert_eq!(!ways.is_empty(), is_refused, "{method} {path}");
+                for credential in ways.iter().flat_map(|way| way.as_object().unwrap().keys()) {
+                    assert!(schemes[credential].is_object(), "{method} {path}: {credential}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Replies: problem documents, and the headers that say where an answer comes from.
+
+use axum::{
+    Json,
+    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use oncekey_api::{Code, Problem, bundle::Route, header as names, problem::Members, signature};
+use oncekey_raft::{ChangeError, EpochStatus, Refusal as ChangeRefusal, SubmitError};
+use oncekey_state_machine::outcome::Refusal;
+use oncekey_types::{ByteString, DeviceId};
+use serde::Serialize;
+
+/// Default of `Retry-After`, in seconds.
+const RETRY_AFTER_S: u64 = 1;
+/// Capacity for the headers of a response to a fetch.
+const TYPICAL_HEADERS: usize = 8;
+
+/// A problem as a response. Metrics and logs read its [`Code`] from the extensions.
+#[derive(Debug)]
+pub(crate) struct Rejection(pub(crate) Problem);
+
+impl From<Problem> for Rejection {
+    fn from(problem: Problem) -> Self {
+        Self(problem)
+    }
+}
+
+impl From<SubmitError> for Rejection {
+    fn from(error: SubmitError) -> Self {
+        Self(unanswered(&error))
+    }
+}
+
+impl From<Refusal> for Rejection {
+    fn from(refusal: Refusal) -> Self {
+        Self(refusal.into())
+    }
+}
+
+impl From<ChangeError> for Rejection {
+    fn from(error: ChangeError) -> Self {
+        let code = match &error {
+            ChangeError::RefusedByLeader { answer } => return Self(refused_by_leader(answer)),
+            ChangeError::Refused(ChangeRefusal::UnknownNode { .. }) => Code::UnknownNode,
+            ChangeError::Refused(_)
+            | ChangeError::NotConnected { .. }
+            | ChangeError::NotFresh { .. } => Code::MembershipConflict,
+            // A group that did not answer, or that is not done yet; the enum may grow.
+            _ => Code::NoQuorum,
+        };
+        Self(Problem::new(code, error.to_string()))
+    }
+}
+
+impl IntoResponse for Rejection {
+    fn into_response(self) -> Response {
+        let code = self.0.code;
+        let retry_after_s = self.0.members.retry_after_s.unwrap_or(RETRY_AFTER_S);
+        let status =
+            StatusCode::from_u16(code.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let mut response = (status, Json(self.0)).into_response();
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(names::PROBLEM_JSON));
+        let come_back = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
+        if code.is_retryable() && come_back {
+            headers.insert(header::RETRY_AFTER, HeaderValue::from(retry_after_s));
+        }
+        add_challenge(code, headers);
+        response.extensions_mut().insert(code);
+        response
+    }
+}
+
+/// Says which credential is missing (RFC 6750, section 3; RFC 9421, section 5.1).
+fn add_challenge(code: Code, headers: &mut HeaderMap) {
+    let challenge = match code {
+        Code::TokenMissing => "Bearer realm=\"oncekey\"",
+        Code::TokenInvalid => "Bearer realm=\"oncekey\", error=\"invalid_token\"",
+        Code::TokenExpired => {
+            "Bearer realm=\"oncekey\", error=\"invalid_token\", \
+             error_description=\"not valid at this time\""
+        }
+        Code::ScopeMissing => "Bearer realm=\"oncekey\", error=\"insufficient_scope\"",
+        Code::SignatureMissing | Code::RequestSignatureInvalid | Code::SignatureExpired => {
+            let accept = HeaderValue::from_static(signature::ACCEPT);
+            headers.insert(HeaderName::from_static(names::ACCEPT_SIGNATURE), accept);
+            // A 401 must name a scheme; message signatures have none of their own.
+            "Signature realm=\"oncekey\""
+        }
+        _ => return,
+    };
+    headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
+}
+
+/// Adds the epoch of the cluster, and the operator's signature if it was restored with one.
+pub(crate) fn add_epoch(status: EpochStatus, headers: &mut HeaderMap) {
+    if let Some(epoch) = status.epoch {
+        headers.insert(const { HeaderName::from_static(names::EPOCH) }, HeaderValue::from(epoch.0));
+    }
+    if let Some(signature) = status.signature {
+        let text = ByteString(signature.as_bytes().to_vec()).to_text();
+        if let Ok(value) = HeaderValue::try_from(text) {
+            headers.insert(names::EPOCH_SIGNATURE, value);
+        }
+    }
+}
+
+/// A JSON reply with the headers of its [`Route`].
+pub(crate) struct Routed<T>(pub(crate) Route, pub(crate) T);
+
+impl<T: Serialize> IntoResponse for Routed<T> {
+    fn into_response(self) -> Response {
+        with_route(&self.0, Json(self.1).into_response())
+    }
+}
+
+/// A response with a body that is JSON already.
+pub(crate) fn json_response(body: Vec<u8>) -> Response {
+    let mut response = Response::new(body.into());
+    *response.headers_mut() = HeaderMap::with_capacity(TYPICAL_HEADERS);
+    let content_type = const { HeaderValue::from_static("application/json") };
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
+}
+
+pub(crate) fn with_route(route: &Route, mut response: Response) -> Response {
+    let leader = route.leader.as_deref().and_then(|leader| HeaderValue::from_str(leader).ok());
+    let values = [
+        (const { HeaderName::from_static(names::SHARD) }, Some(HeaderValue::from(route.shard.0))),
+        (const { HeaderName::from_static(names::LEADER) }, leader),
+        (
+            const { HeaderName::from_static(names::INDEX) },
+            route.index.map(|index| HeaderValue::from(index.0)),
+        ),
+    ];
+    for (name, value) in values {
+        if let Some(value) = value {
+            response.headers_mut().insert(name, value);
+        }
+    }
+    response
+}
+
+/// The problem of a request that got no answer from its shard.
+pub(crate) fn unanswered(error: &SubmitError) -> Problem {
+    match error {
+        SubmitError::NoQuorum { .. } => Problem::new(
+            Code::NoQuorum,
+            "no quorum of the shard answered in time; whether a write was carried out is unknown, \
+             and the same request sent again finds out",
+        ),
+        SubmitError::Overloaded { .. } => {
+            Problem::new(Code::Overloaded, "too many requests wait for the shard")
+        }
+        SubmitError::TooLarge => Problem::new(Code::BodyTooLarge, error.to_string()),
+        SubmitError::ShuttingDown => Problem::new(Code::ShuttingDown, "ask another node"),
+        SubmitError::Fault(_) => {
+            Problem::new(Code::Internal, "the node has a local fault and stops; ask another node")
+        }
+        SubmitError::RefusedByLeader { answer } => refused_by_leader(answer),
+        // The enum may grow. The code leaves the outcome open.
+        _ => internal(),
+    }
+}
+
+/// The problem with which another node has refused a request.
+fn refused_by_leader(answer: &[u8]) -> Problem {
+    serde_json::from_slice(answer).unwrap_or_else(|_| internal())
+}
+
+/// The problem of something that only a bug or a damaged disk can cause.
+pub(crate) fn internal() -> Problem {
+    Problem::new(Code::Internal, "the node could not answer")
+}
+
+/// Members that name the part of the body at `pointer` (RFC 6901).
+pub(crate) fn at(pointer: impl Into<String>) -> Members {
+    Members { pointer: Some(pointer.into()), ..Members::default() }
+}
+
+/// The problem of a part of the body that is over its limit.
+pub(crate) fn over_limit(
+    pointer: impl Into<String>,
+    limit: usize,
+    detail: impl Into<String>,
+) -> Problem {
+    let members = Members { limit: u64::try_from(limit).ok(), ..at(pointer) };
+    Problem::with(Code::LimitExceeded, detail, members)
+}
+
+pub(crate) fn unknown_device(device: DeviceId) -> Problem {
+    Refusal::UnknownDevice { device }.into()
+}

@@ -1,0 +1,112 @@
+//! A command of `oncekey cluster` succeeds only when it has had its effect, and otherwise says what is missing.
+//!
+//! After a success, these tests look at the cluster once and do not wait.
+
+use anyhow::{Result, ensure};
+use oncekey_harness::Cluster;
+use oncekey_local::wait::{self, Seen};
+use oncekey_types::NodeId;
+
+use crate::support::{LIMIT, program, small};
+
+/// The node that all commands ask.
+const ASKED: NodeId = NodeId(1);
+
+fn arguments(cluster: &Cluster, command: &str) -> Vec<String> {
+    let command = format!("cluster --admin {} {command}", cluster.admin(ASKED));
+    command.split(' ').map(str::to_owned).collect()
+}
+
+async fn succeeds(cluster: &Cluster, command: &str) -> Result<()> {
+    program::succeeds(&arguments(cluster, command)).await.map(drop)
+}
+
+/// Repeats a command that cannot have its effect, until it fails and says `why`. On a busy machine, it may not
+/// get that far in its time, or an election may bring about the effect for a moment.
+async fn times_out(cluster: &Cluster, command: &str, why: &str) -> Result<()> {
+    let arguments = arguments(cluster, command);
+    wait::until(LIMIT, &format!("{command} to fail"), async || {
+        Ok(program::fails(&arguments, why).await.into())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_pause_and_regions_succeed_only_with_their_effect() -> Result<()> {
+    let mut builder = small().shards(3);
+    for (node, region) in (1..).map(NodeId).zip(["a", "b", "c"]) {
+        builder = builder.variable(node, "ONCEKEY_NODE_REGION", region);
+    }
+    let mut cluster = builder.prepare()?;
+    for node in cluster.nodes() {
+        cluster.launch(node)?;
+        wait::until(LIMIT, "an answer", async || Ok(cluster.status(node).await.into())).await?;
+    }
+    succeeds(&cluster, "init").await?;
+    let shards = cluster.status(ASKED).await?.shards;
+    ensure!(shards.len() == 3 && shards.iter().all(|it| it.applied > 0), "{shards:?}");
+
+    for node in [2, 3].map(NodeId) {
+        pause(&cluster, node).await?;
+    }
+    let why = "waiting: node 1 still leads shard 0: node 2 is paused, node 3 is paused";
+    times_out(&cluster, "pause 1 --timeout-s 2", why).await?;
+    program::fails(
+        &arguments(&cluster, "regions b mars"),
+        r#"no active node has node.region = "mars""#,
+    )
+    .await?;
+    program::fails(&arguments(&cluster, "regions b"), "name more regions, or add nodes").await?;
+    let why = "still leads shard 0: node 2 is paused";
+    times_out(&cluster, "regions b a c --timeout-s 2", why).await?;
+    succeeds(&cluster, "regions --all").await?;
+    succeeds(&cluster, "resume 2").await?;
+    pause(&cluster, NodeId(1)).await?;
+    succeeds(&cluster, "resume 3").await?;
+    succeeds(&cluster, "regions c b a").await?;
+    let placement = cluster.status(ASKED).await?.placement;
+    ensure!(placement.iter().all(|it| it.leader == Some(NodeId(3))), "{placement:?}");
+    cluster.finish().await
+}
+
+async fn pause(cluster: &Cluster, node: NodeId) -> Result<()> {
+    succeeds(cluster, &format!("pause {node}")).await?;
+    let status = cluster.status(ASKED).await?;
+    let leaders = status.placement.iter().map(|it| it.leader).chain([status.membership_leader]);
+    ensure!(leaders.flatten().all(|leader| leader != node), "node {node} leads: {status:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn join_drain_and_replace_succeed_only_when_the_replicas_have_moved() -> Result<()> {
+    let mut cluster = small().start().await?;
+    let is_member = async |cluster: &Cluster, node| {
+        anyhow::Ok(cluster.status(ASKED).await?.members.iter().any(|it| it.id == node))
+    };
+    let joining = [cluster.launch_joining()?, cluster.launch_joining()?];
+    for node in joining {
+        wait::until(LIMIT, "the node to ask to join", async || {
+            Ok(Seen::when(is_member(&cluster, node).await?, String::new))
+        })
+        .await?;
+    }
+    let holds = async |cluster: &Cluster, node| {
+        let placement = cluster.status(ASKED).await?.placement;
+        anyhow::Ok(placement.iter().any(|it| it.replicas.contains(&NodeId(node))))
+    };
+    succeeds(&cluster, "replace 3 4").await?;
+    ensure!(holds(&cluster, 4).await? && !is_member(&cluster, NodeId(3)).await?);
+    cluster.wait_exit(NodeId(3), LIMIT).await?;
+    succeeds(&cluster, "join 5").await?;
+    ensure!(holds(&cluster, 5).await?, "node 5 has no replica");
+
+    program::fails(&arguments(&cluster, "drain 1"), "set --admin to another node").await?;
+    cluster.kill(NodeId(5))?;
+    // Its replicas have nowhere to go but to the node that is down.
+    times_out(&cluster, "drain 2 --timeout-s 1", "node 5 does not answer").await?;
+    cluster.launch(NodeId(5))?;
+    succeeds(&cluster, "drain 2").await?;
+    ensure!(!is_member(&cluster, NodeId(2)).await?, "node 2 is still a member");
+    cluster.wait_exit(NodeId(2), LIMIT).await?;
+    cluster.finish().await
+}

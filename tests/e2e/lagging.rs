@@ -1,0 +1,54 @@
+//! A node checks a write of keys against its own replica before it passes it on, and that replica may lag.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use oncekey_client::{
+    Client, SqliteKeyStore,
+    http::{Config, HttpTransport},
+};
+use oncekey_local::Regions;
+use oncekey_types::NodeId;
+
+use crate::support::{device, small};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_lags_neither_refuses_a_new_device_nor_accepts_a_removed_one() -> Result<()>
+{
+    let near = Duration::ZERO;
+    let regions = Regions::new(&[("a", "b", near), ("b", "c", near), ("a", "c", near)])?;
+    let cluster = small().shards(1).regions(regions).authenticated().start().await?;
+    let through = |node: NodeId, user: &str, deadline_s| -> Result<_> {
+        let mut config = Config::new(vec![cluster.endpoint(node).parse()?], user.parse()?)?;
+        config.deadline = Duration::from_secs(deadline_s);
+        Ok(HttpTransport::new(cluster.as_user(config, user)))
+    };
+    let leader = cluster.leader_of(&"old".parse()?).await?;
+    let lagging = cluster.nodes().into_iter().rfind(|node| *node != leader).context("nodes")?;
+    let others = || cluster.nodes().into_iter().filter(|node| *node != lagging);
+    let old = device("old", through(lagging, "old", 60)?)?;
+    old.publish(1).await?;
+    old.rotate().await?;
+
+    let network = cluster.network()?;
+    others().for_each(|other| network.cut(lagging, other));
+    // A copy of the device removes it, so that the original goes on writing.
+    let copy =
+        Client::import(SqliteKeyStore::in_memory()?, through(leader, "old", 60)?, &old.export()?)?;
+    copy.publish(1).await?;
+    copy.remove().await?;
+    let new = device("new", through(leader, "new", 60)?)?;
+    new.publish(1).await?;
+    let old = old.with_transport(through(lagging, "old", 1)?);
+    let new = new.with_transport(through(lagging, "new", 1)?);
+    let (by_old, by_new) = tokio::join!(old.rotate(), new.rotate());
+    for written in [by_old, by_new] {
+        ensure!(written.as_ref().is_err_and(|error| error.is_retryable()), "{written:?}");
+    }
+
+    others().for_each(|other| network.repair(lagging, other));
+    new.with_transport(through(lagging, "new", 60)?).rotate().await?;
+    let by_old = old.with_transport(through(lagging, "old", 60)?).rotate().await;
+    ensure!(by_old.as_ref().is_err_and(|error| !error.is_retryable()), "{by_old:?}");
+    cluster.finish().await
+}

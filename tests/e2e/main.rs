@@ -1,0 +1,35 @@
+//! End-to-end tests with real processes. They share one test binary, so that they run in parallel.
+
+mod all_killed;
+mod chaos;
+mod commands;
+mod compromised_node;
+mod disk_lost;
+mod disk_trouble;
+mod drained;
+mod events;
+mod examples;
+mod formation;
+mod import_walls;
+mod kubernetes;
+mod lagging;
+mod leader_killed;
+mod membership;
+mod moved;
+mod operator;
+mod other_clients;
+mod proxies;
+mod quorum_lost;
+#[cfg(target_os = "linux")]
+mod regions;
+mod removed;
+mod restored;
+mod rolling;
+mod seeing;
+mod strangers;
+mod support;
+mod threat_model;
+mod tls;
+mod transparency;
+mod two_terminals;
+mod whole_job;

@@ -1,0 +1,154 @@
+//! The status page in a real browser, before a cluster that works, loses nodes and comes back.
+
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, ensure};
+use oncekey_harness::workload::{Load, Workload};
+use oncekey_local::{
+    issuer::Claims,
+    wait::{self, Seen},
+};
+use oncekey_types::NodeId;
+use serde_json::Value;
+
+use super::{LIMIT, browser::Browser};
+use crate::support::{Bob, small};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_page_shows_the_state_of_the_cluster() -> Result<()> {
+    let Some(page) = Browser::start("the status page in Chromium").await? else {
+        return Ok(());
+    };
+    let mut cluster = small().start().await?;
+    let bob = Bob::publish(&cluster, "bob", 2, 900).await?;
+    let load = Workload::start(&bob.fetcher(&cluster.endpoints())?, &Load::endless("load", 2, 60));
+    page.open(&format!("{}/", cluster.admin(NodeId(1)))).await?;
+
+    page.says_that_all_is_well().await?;
+    page.shows("a rate", "return document.querySelector('.figure.issued b').textContent > '0'")
+        .await?;
+    page.shows("a curve", "return document.querySelectorAll('.chart path.issued').length === 1")
+        .await?;
+    let facts = "return [document.querySelectorAll('.node').length, \
+                 document.querySelectorAll('tbody tr').length, \
+                 document.querySelectorAll('.chip.leads').length, \
+                 document.querySelectorAll('.pool').length > 5]";
+    let facts = page.run(facts).await?;
+    ensure!(facts == serde_json::json!([3, 2, 2, true]), "nodes, shards, leaders, pools: {facts}");
+    let complaints = page.complaints().await?;
+    ensure!(complaints.is_empty(), "the page complains: {complaints:?}");
+    page.fits_its_window().await?;
+
+    cluster.kill(NodeId(3))?;
+    page.says("Node 3 does not answer.").await?;
+    page.shows("a card", "return document.querySelectorAll('.node.gone').length === 1").await?;
+    page.fits_its_window().await?;
+
+    cluster.kill(NodeId(2))?;
+    page.says("No quorum.").await?;
+
+    cluster.kill(NodeId(1))?;
+    page.says("This node does not answer.").await?;
+
+    for node in [1, 2, 3] {
+        cluster.launch(NodeId(node))?;
+    }
+    page.says_that_all_is_well().await?;
+    load.stop();
+    page.close().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_page_asks_for_a_token_and_says_when_it_has_expired() -> Result<()> {
+    let Some(page) = Browser::start("signing in to the status page").await? else {
+        return Ok(());
+    };
+    let cluster = small().nodes(1).exposed().start().await?;
+    let issuer = cluster.issuer().context("no issuer")?;
+    let hour = Duration::from_secs(60 * 60);
+    let user = Claims::new("alice");
+    let operator = Claims::operator();
+    let expired =
+        Claims { issued: SystemTime::now() - 2 * hour, lifetime: hour, ..operator.clone() };
+    let url = format!("{}/", cluster.admin(NodeId(1)));
+    page.open(&url).await?;
+    let asks = "return !document.getElementById('gate').hidden";
+    page.shows("the question for a token", asks).await?;
+    page.fits_its_window().await?;
+    for (token, refusal) in [
+        ("a.b.c".to_owned(), "The nodes do not accept this token."),
+        (issuer.token(&user), "This token is not an operator’s."),
+        (issuer.token(&expired), "The token has expired. Get a new one."),
+    ] {
+        page.sign_in(&token).await?;
+        let shown = "return document.getElementById('refusal').textContent";
+        page.until(refusal, shown, |found| found == refusal).await?;
+    }
+    page.sign_in(&issuer.token(&operator)).await?;
+    page.says_that_all_is_well().await?;
+    ensure!(page.run("return location.href").await? == url);
+    page.open(&url).await?;
+    page.says_that_all_is_well().await.context("the tab has lost its token")?;
+
+    // The tab was open overnight.
+    let token = issuer.token(&expired);
+    page.run(&format!("sessionStorage.setItem('token', {token:?})")).await?;
+    page.open(&url).await?;
+    page.shows("the question for a new token", asks).await?;
+    page.close().await?;
+    cluster.finish().await
+}
+
+impl Browser {
+    /// Waits for a headline.
+    async fn says(&self, headline: &str) -> Result<()> {
+        self.until(headline, "return document.getElementById('headline').textContent", |found| {
+            found == headline
+        })
+        .await
+    }
+
+    /// Waits for the headline of a cluster that lacks nothing. The disk of the machine that runs the
+    /// test may be nearly full; the page is right to say so.
+    async fn says_that_all_is_well(&self) -> Result<()> {
+        let headline = "return document.getElementById('headline').textContent";
+        self.until("All is well.", headline, |found| {
+            let found = found.as_str().unwrap_or_default();
+            found == "All is well." || found.ends_with("is nearly full.")
+        })
+        .await
+    }
+
+    /// Waits until `script` returns true.
+    async fn shows(&self, what: &str, script: &str) -> Result<()> {
+        self.until(what, script, |found| *found == Value::Bool(true)).await
+    }
+
+    async fn until(&self, what: &str, script: &str, is: impl Fn(&Value) -> bool) -> Result<()> {
+        wait::until(LIMIT, &format!("the page to show {what:?}"), async || {
+            let found = self.run(script).await?;
+            Ok(Seen::when(is(&found), || found.to_string()))
+        })
+        .await
+    }
+
+    async fn sign_in(&self, token: &str) -> Result<()> {
+        let script = format!(
+            "document.getElementById('token').value = {token:?}; \
+             document.getElementById('enter').requestSubmit()"
+        );
+        self.run(&script).await.map(drop)
+    }
+
+    /// Checks that nobody has to scroll sideways, on a computer or a phone.
+    async fn fits_its_window(&self) -> Result<()> {
+        for (width, height) in [(400, 2100), (1200, 1180)] {
+            self.resize(width, height).await?;
+            let fits = "return document.documentElement.scrollWidth <= window.innerWidth";
+            let fits = self.run(fits).await?;
+            ensure!(fits == Value::Bool(true), "the page is wider than {width} pixels");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,40 @@
+//! The main job as a user runs it, with each engine: `oncekey demo` succeeds.
+
+use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+use oncekey_local::{Engine, binary};
+use tokio::process::Command;
+
+use crate::support::{LIMIT, for_every_engine};
+
+#[tokio::test]
+async fn the_demo_succeeds_with_every_engine() -> Result<()> {
+    for_every_engine(demo).await
+}
+
+async fn demo(engine: Engine) -> Result<()> {
+    let child = Command::new(binary::find()?)
+        .args(["demo", "--engine", &engine.to_string()])
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+    let output = tokio::time::timeout(2 * LIMIT, child.wait_with_output())
+        .await
+        .context("the demo does not end")??;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{}\n{text}\n{errors}", output.status);
+    for row in [
+        "fetches served in asia during the cut         6 of 6",
+        "keys handed out                           108 of 108",
+        "keys handed out twice                              0",
+        "fetches repeated elsewhere, same keys       54 of 54",
+        "handshakes agreed, messages decrypted     120 of 120",
+    ] {
+        ensure!(text.contains(row), "no row {row:?} in\n{text}");
+    }
+    Ok(())
+}

@@ -1,0 +1,172 @@
+//! The state machine: entries, records and snapshots.
+
+use std::sync::LazyLock;
+
+use oncekey_server::fuzzing;
+use oncekey_state_machine::{
+    apply,
+    codec::{self, entry},
+    command::{Batch, BucketPolicy, Command, Credentials, Fetch, Policy, RemoveDevice},
+    fuzzing::record_again,
+    query::{self, Query},
+    snapshot::{self, Content},
+    state::MemoryState,
+};
+use oncekey_types::{
+    CallerId, DeviceId, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, limits,
+};
+
+use crate::{
+    choose, chosen, comes_back,
+    examples::{self, NOW, bob},
+    take,
+};
+
+const POLICY: Policy = Policy {
+    retry_window_ms: 600_000,
+    per_caller: BucketPolicy { capacity: 6, refill_ms: 600_000 },
+    per_target: BucketPolicy { capacity: 600, refill_ms: 1000 },
+    start_over_wait_ms: 1000,
+};
+
+/// A shard in which Bob has a device with one-time prekeys, and Alice has fetched once.
+static STATE: LazyLock<MemoryState> = LazyLock::new(|| {
+    let mut state = MemoryState::default();
+    for (batch, index) in batches().iter().zip(1..) {
+        let applied =
+            apply(&state, LogIndex(index), batch).expect("a state in memory has no faults");
+        state.commit(applied.changes);
+    }
+    state
+});
+
+fn batch(commands: Vec<Command>) -> Batch {
+    Batch { time: NOW, wall: NOW, policy: POLICY, commands }
+}
+
+fn fetch(request: &str) -> Command {
+    Command::Fetch(Fetch {
+        user: bob(),
+        devices: None,
+        kinds: vec![PreKeyKind::X25519],
+        caller: CallerId::new("alice").expect("it is a name"),
+        request: IdempotencyKey::new(request).expect("it is a name"),
+        is_one_of_many: false,
+        require_one_time_prekey: false,
+    })
+}
+
+fn batches() -> Vec<Batch> {
+    let now = NOW.to_seconds();
+    let register = fuzzing::register(&bob(), DeviceId(1), &examples::register(), now);
+    let register = Command::Register(register.expect("it is genuine").into());
+    let gone = RemoveDevice {
+        user: bob(),
+        device: DeviceId(2),
+        seq: None,
+        registration: RegistrationId(1),
+        by: Credentials::OPERATOR,
+    };
+    vec![
+        batch(vec![register]),
+        batch(vec![fetch("first"), fetch("first")]),
+        batch(vec![fetch("second"), Command::RemoveDevice(gone)]),
+    ]
+}
+
+/// Applying takes any batch: it refuses, and never faults; and it does the same twice.
+pub(crate) fn run_entry(data: &[u8]) {
+    comes_back(data, |bytes| encode(entry::decode(bytes).ok()?));
+    let Ok(batch) = entry::decode(data) else { return };
+    assert!(batch.commands.len() <= limits::BATCH_COMMANDS_MAX);
+    let index = LogIndex(10);
+    let applied = apply(&*STATE, index, &batch).expect("a state in memory has no faults");
+    assert_eq!(applied.outcomes.len(), batch.commands.len());
+    for outcome in &applied.outcomes {
+        assert!(codec::size(outcome) < limits::MESSAGE_MAX_BYTES);
+    }
+    let again = apply(&*STATE, index, &batch).expect("a state in memory has no faults");
+    assert_eq!(applied, again, "applying is not deterministic");
+    for (key, value) in &applied.changes.0 {
+        if let Some(value) = value {
+            assert_eq!(record_again(key, value).as_ref(), Some(value), "a record of a bad form");
+        }
+    }
+    let mut state = STATE.clone();
+    state.commit(applied.changes);
+    let query = Query::status(bob(), DeviceId(1));
+    query::answer(&state, &query).expect("the state can be read");
+}
+
+pub(crate) fn entries() -> Vec<Vec<u8>> {
+    batches().into_iter().map(|batch| encode(batch).expect("it is small")).collect()
+}
+
+fn encode(Batch { time, wall, policy, commands }: Batch) -> Option<Vec<u8>> {
+    Some(entry::Commands::new(commands).ok()?.encode(time, wall, policy).1)
+}
+
+pub(crate) fn run_record(data: &[u8]) {
+    let Some((&length, rest)) = data.split_first() else { return };
+    let Some((key, value)) = rest.split_at_checked(usize::from(length)) else { return };
+    comes_back(value, |value| record_again(key, value));
+}
+
+pub(crate) fn records() -> Vec<Vec<u8>> {
+    let records = STATE.records().map(|(key, value)| {
+        let length = u8::try_from(key.len()).expect("a key of short names is short");
+        [&[length], key, value].concat()
+    });
+    records.collect()
+}
+
+/// What a stream may carry.
+const CONTENTS: &[Content] = &[Content::Snapshot, Content::Backup];
+
+/// A stream that is taken to its end is a snapshot of what it says, and the same state gives the
+/// same stream.
+pub(crate) fn run_snapshot(data: &[u8]) {
+    let Some((content, mut rest)) = choose(CONTENTS, data) else { return };
+    let mut reader = snapshot::Reader::of(content);
+    let mut records = Vec::new();
+    while let Some((length, behind)) = rest.split_first_chunk::<2>() {
+        let length = usize::from(u16::from_be_bytes(*length));
+        let Some((chunk, behind)) = behind.split_at_checked(length) else { return };
+        let Ok(more) = reader.push(chunk) else { return };
+        records.extend(more);
+        rest = behind;
+    }
+    let Ok(count) = reader.finish() else { return };
+    take();
+    assert_eq!(count, records.len() as u64);
+    let state: MemoryState = records.into_iter().collect();
+    assert_eq!(state.records().count() as u64, count, "a key came twice");
+    let mut back = snapshot::Reader::of(content);
+    for chunk in chunks(content, &state) {
+        back.push(&chunk).expect("what was written is read");
+    }
+    assert_eq!(back.finish().ok(), Some(count));
+}
+
+fn chunks(content: Content, state: &MemoryState) -> Vec<Vec<u8>> {
+    let mut writer = snapshot::Writer::of(content);
+    std::iter::from_fn(|| writer.next_chunk(state).expect("no faults")).collect()
+}
+
+/// The backup of a small state.
+pub(crate) fn backup_chunks() -> Vec<Vec<u8>> {
+    chunks(Content::Backup, &STATE)
+}
+
+pub(crate) fn snapshots() -> Vec<Vec<u8>> {
+    let stream = |(choice, content): (usize, &Content)| {
+        let whole = chunks(*content, &STATE).iter().fold(Vec::new(), |mut bytes, chunk| {
+            let length = u16::try_from(chunk.len()).expect("the state is small");
+            bytes.extend(length.to_be_bytes());
+            bytes.extend(chunk);
+            bytes
+        });
+        chosen(choice, &whole)
+    };
+    CONTENTS.iter().enumerate().map(stream).collect()
+}

@@ -1,0 +1,117 @@
+//! Builds what the layers run, once, from a copy of the source with all bugs planted.
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+
+use super::{PATCH, layer::Layer};
+
+pub(super) struct Programs {
+    pub(super) tests: Vec<TestProgram>,
+    pub(super) simulator: Option<PathBuf>,
+    /// With failpoints.
+    pub(super) server: Option<PathBuf>,
+}
+
+/// The tests of one crate, or some of them.
+pub(super) struct TestProgram {
+    /// The folder of the crate, in which its tests run.
+    pub(super) folder: PathBuf,
+    pub(super) program: PathBuf,
+}
+
+/// What cargo says of something that it has built.
+#[derive(Deserialize)]
+struct Artifact {
+    manifest_path: PathBuf,
+    executable: Option<PathBuf>,
+    profile: Profile,
+}
+
+#[derive(Deserialize)]
+struct Profile {
+    test: bool,
+}
+
+impl Programs {
+    pub(super) fn build(workspace: &Path, layers: &[Layer]) -> Result<Self> {
+        let copy = workspace.join("target").join("planted").join("source");
+        plant(workspace, &copy)?;
+        let workspace = &copy;
+        let mut programs = Self { tests: Vec::new(), simulator: None, server: None };
+        if layers.iter().any(|layer| layer.folder().is_some()) {
+            let crates =
+                ["oncekey-state-machine", "oncekey-storage", "oncekey-raft", "oncekey-client"];
+            let crates = crates.map(|name| ["-p", name]).concat();
+            let built = cargo(workspace, &[&["test", "--no-run"], &crates[..]].concat())?;
+            let tests = built.into_iter().filter(|artifact| artifact.profile.test);
+            let tests = tests.filter_map(|artifact| {
+                let folder = artifact.manifest_path.parent()?.to_owned();
+                Some(TestProgram { folder, program: artifact.executable? })
+            });
+            programs.tests.extend(tests);
+        }
+        if layers.contains(&Layer::Simulation) {
+            programs.simulator = Some(program(workspace, "oncekey-simulator", &[])?);
+        }
+        if layers.contains(&Layer::Processes) {
+            let failpoints = ["--features", "failpoints"];
+            programs.server = Some(program(workspace, "oncekey-cli", &failpoints)?);
+        }
+        Ok(programs)
+    }
+}
+
+/// Copies the source of `workspace` to `copy` and plants all bugs there.
+fn plant(workspace: &Path, copy: &Path) -> Result<()> {
+    if copy.exists() {
+        fs::remove_dir_all(copy).with_context(|| format!("cannot remove {}", copy.display()))?;
+    }
+    let files = git(workspace, &["ls-files", "--cached", "--others", "--exclude-standard"])?;
+    for file in files.lines().filter(|file| workspace.join(file).is_file()) {
+        let (from, to) = (workspace.join(file), copy.join(file));
+        fs::create_dir_all(to.parent().unwrap_or(copy))
+            .and_then(|()| fs::copy(&from, &to))
+            .with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
+    }
+    // Below the folder of another repository, `git apply` would skip the files.
+    git(copy, &["init", "--quiet"])?;
+    git(copy, &["apply", PATCH]).map(drop)
+}
+
+fn git(folder: &Path, arguments: &[&str]) -> Result<String> {
+    let output = Command::new("git")
+        .args(arguments)
+        .current_dir(folder)
+        .stderr(Stdio::inherit())
+        .output()
+        .context("cannot run git")?;
+    ensure!(output.status.success(), "`git {}` failed", arguments.join(" "));
+    String::from_utf8(output.stdout).context("a file name is not UTF-8")
+}
+
+/// The program of `package`, as it is shipped but for the bugs and `features`.
+fn program(workspace: &Path, package: &str, features: &[&str]) -> Result<PathBuf> {
+    let arguments = [&["build", "--release", "-p", package], features].concat();
+    let built = cargo(workspace, &arguments)?;
+    let program = built.into_iter().find_map(|artifact| artifact.executable);
+    program.with_context(|| format!("cargo has built no program of {package}"))
+}
+
+fn cargo(workspace: &Path, arguments: &[&str]) -> Result<Vec<Artifact>> {
+    let output = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+        .args(arguments)
+        .args(["--quiet", "--message-format", "json", "--target-dir", "../target"])
+        .current_dir(workspace)
+        .stderr(Stdio::inherit())
+        .output()
+        .context("cannot run cargo")?;
+    ensure!(output.status.success(), "`cargo {}` failed", arguments.join(" "));
+    let lines = output.stdout.split(|byte| *byte == b'\n');
+    Ok(lines.filter_map(|line| serde_json::from_slice(line).ok()).collect())
+}

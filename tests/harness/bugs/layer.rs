@@ -1,0 +1,41 @@
+//! The layers of tests.
+
+use std::fmt;
+
+use clap::ValueEnum;
+
+/// From the fastest to the slowest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum)]
+pub(super) enum Layer {
+    /// The tests of `oncekey-state-machine`
+    StateMachine,
+    /// The tests of `oncekey-storage`
+    Storage,
+    /// The tests of `oncekey-raft`
+    Raft,
+    /// The tests of `oncekey-client`
+    Client,
+    /// Simulated clusters
+    Simulation,
+    /// Clusters of real processes; needs root
+    Processes,
+}
+
+impl Layer {
+    /// The folder of the crate whose tests it runs, if it runs tests.
+    pub(super) fn folder(self) -> Option<&'static str> {
+        match self {
+            Self::StateMachine => Some("state_machine"),
+            Self::Storage => Some("storage"),
+            Self::Raft => Some("raft"),
+            Self::Client => Some("client"),
+            Self::Simulation | Self::Processes => None,
+        }
+    }
+}
+
+impl fmt::Display for Layer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.to_possible_value().as_ref().map_or("", |value| value.get_name()))
+    }
+}

@@ -1,0 +1,72 @@
+//! The program `oncekey-harness`: tests clusters, and checks recorded histories.
+
+use std::{
+    io::{self, Write as _},
+    process::ExitCode,
+};
+
+use clap::{Parser, Subcommand};
+#[cfg(target_os = "linux")]
+use oncekey_harness::chaos;
+use oncekey_harness::{bugs, check, operations, simulate};
+
+const HELP: &str = "\
+Examples:
+  oncekey-harness simulate --minutes 10
+  oncekey-harness chaos --minutes 10 --install
+  oncekey-harness chaos --power-cuts 1000
+  oncekey-harness operations
+  oncekey-harness check history.jsonl
+  oncekey-harness bugs
+
+Exit code of all commands:
+  0  nothing is wrong
+  1  something is wrong
+  2  the command could not be run, or the result is inconclusive";
+
+/// Tests clusters, and checks recorded histories.
+#[derive(Debug, Parser)]
+#[command(name = "oncekey-harness", version, after_help = HELP)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Inject faults into clusters of real processes, and check what their clients saw.
+    #[cfg(target_os = "linux")]
+    Chaos(chaos::Options),
+    /// Measure what clients notice while an operator works on a cluster.
+    Operations(operations::Options),
+    /// Check a recorded history.
+    Check(check::Options),
+    /// Simulate clusters, their clients and faults, one seed after the other.
+    Simulate(simulate::Options),
+    /// Plant one bug after the other, and see which tests find it.
+    ///
+    /// Builds a copy of the source with `tests/harness/planted.patch` in `target/planted`.
+    Bugs(bugs::Options),
+}
+
+fn main() -> ExitCode {
+    let result = match Arguments::parse().command {
+        #[cfg(target_os = "linux")]
+        Command::Chaos(options) => chaos::run(options),
+        Command::Operations(options) => operations::run(&options),
+        Command::Check(options) => check::run(&options),
+        Command::Simulate(options) => simulate::run(&options),
+        Command::Bugs(options) => bugs::run(options),
+    };
+    result.unwrap_or_else(|error| {
+        // If standard error is closed, nobody wants to know.
+        let _ = writeln!(io::stderr(), "oncekey-harness: {error:#}");
+        2.into()
+    })
+}
+
+#[test]
+fn the_command_line_is_sound() {
+    use clap::CommandFactory as _;
+    Arguments::command().debug_assert();
+}
