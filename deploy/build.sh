@@ -18,6 +18,8 @@ profile=$(mktemp -d)
 trap 'rm -rf "$profile"' EXIT
 # Builds with other flags would only fill the usual folder.
 export CARGO_TARGET_DIR=$profile/target
+cargo build --release --locked -p oncekey-bench
+bench=$CARGO_TARGET_DIR/release/oncekey-bench
 export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 
 # With --target, the flags do not apply to build scripts.
@@ -27,10 +29,10 @@ build() {
 program=$CARGO_TARGET_DIR/$host/release/oncekey
 
 build "-Cprofile-generate=$profile"
-export LLVM_PROFILE_FILE=$profile/%p.profraw
-"$program" bench --local --runs 1 --stored 20000 --clients 1,64,256
+export ONCEKEY_BIN=$program LLVM_PROFILE_FILE=$profile/%p.profraw
+"$bench" --local --runs 1 --stored 20000 --clients 1,64,256
 # Profile TLS and tokens too: code that is missing from the profile is optimised for size.
-"$program" bench --local --runs 1 --stored 20000 --clients 64 --tls --tokens
+"$bench" --local --runs 1 --stored 20000 --clients 64 --tls --tokens
 "$profdata" merge --output "$profile/merged" "$profile"/*.profraw
 build "-Cprofile-use=$profile/merged"
 cp "$program" "$file"

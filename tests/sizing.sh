@@ -3,7 +3,7 @@
 # long a restore, a backup and a restart take, and how fast devices upload. With X3DH=1, the devices have no KEM
 # prekeys, which are most of the data.
 #
-#   cargo build --release && tests/sizing.sh 1000000
+#   cargo build --release -p oncekey-cli -p oncekey-bench && tests/sizing.sh 1000000
 #   X3DH=1 tests/sizing.sh 5000000
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -23,8 +23,8 @@ size() { du --summarize --block-size M "$1" | cut --fields 1; }
 
 # The key that the test signs with.
 echo '{"kty":"OKP","crv":"Ed25519","d":"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE"}' > "$dir/operator.jwk"
-PLACE=$dir/backup USERS=$users cargo test --release --package oncekey-backup --lib -- \
-  --ignored --exact verify::tests::many_users > /dev/null
+PLACE=$dir/backup USERS=$users cargo test --release --package oncekey-admin --lib -- \
+  --ignored --exact backup::verify::tests::many_users > /dev/null
 echo "$users users: $(size "$dir/backup") of backup"
 for id in 1 2 3; do node $id; done
 admin=http://127.0.0.1:13851,http://127.0.0.1:13852,http://127.0.0.1:13853
@@ -43,5 +43,5 @@ for id in 1 2 3; do
     "$(awk '/VmHWM/ { print int($2 / 1024) "M" }' "/proc/${nodes[$id]}/status") of memory at most," \
     "$(ps -o cputimes= -p "${nodes[$id]}") s of CPU since it started"
 done
-"$program" bench --endpoints http://127.0.0.1:13841,http://127.0.0.1:13842,http://127.0.0.1:13843 \
+"$program-bench" --endpoints http://127.0.0.1:13841,http://127.0.0.1:13842,http://127.0.0.1:13843 \
   --stored "${STORED:-100000}" --pool 8 --clients 16 --runs 1

@@ -10,6 +10,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use oncekey_admin::{
+    http::Http,
+    issuer::{self, Claims, Issuer},
+};
 use oncekey_client::http::{Connector, Tls, Token};
 use oncekey_types::{NodeId, limits};
 use tempfile::TempDir;
@@ -20,8 +24,6 @@ use crate::{
     certs::Certs,
     cluster::Cluster,
     events::NodeRecorder,
-    http::Http,
-    issuer::{self, Claims, Issuer},
     network::{Network, Regions},
     plan::{Engine, Plan},
     ports::Port,

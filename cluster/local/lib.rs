@@ -1,13 +1,11 @@
-//! Clusters of real `oncekey serve` processes on this machine, for `oncekey dev`, `demo`, `bench` and tests.
+//! Clusters of real `oncekey serve` processes on this machine, for `oncekey dev`, `oncekey demo`, benchmarks and tests.
 
 pub mod binary;
 mod builder;
 mod certs;
 mod cluster;
+pub mod continents;
 mod events;
-pub mod http;
-pub mod issuer;
-pub mod key_file;
 mod network;
 mod plan;
 pub mod ports;

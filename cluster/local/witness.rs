@@ -10,13 +10,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail};
+use oncekey_admin::key_file;
 use oncekey_api::path;
 use oncekey_tlog::{Cosigner, Secret};
 use oncekey_types::{Epoch, ShardId};
 use toml::Value;
 
 use crate::{
-    key_file,
     plan::Plan,
     ports::Port,
     process::{Process, describe},

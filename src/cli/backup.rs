@@ -8,17 +8,17 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueHint};
-use oncekey_backup::{Admin, BackupTotals, Location, Manifest, ShardFile};
+use oncekey_admin::{
+    backup::{self, Admin, BackupTotals, Location, Manifest, ShardFile},
+    key_file,
+};
+use oncekey_cli::{logging, output};
 use oncekey_client::OperatorKeyPair;
-use oncekey_local::key_file;
 use oncekey_server::config::LogFormat;
 use oncekey_types::{ByteString, TimestampMs};
 use time::OffsetDateTime;
 
-use crate::{
-    credentials::{OperatorAccess, OperatorKey},
-    logging, output,
-};
+use crate::credentials::{OperatorAccess, OperatorKey};
 
 /// Take a backup of a running cluster, or check one.
 ///
@@ -156,7 +156,7 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
         }
         Some(Command::Verify { place, operator_key }) => {
             let location = Location::open(place)?.newest().await?;
-            let manifest = oncekey_backup::verify(&location, &operator_key.0).await?;
+            let manifest = backup::verify(&location, &operator_key.0).await?;
             describe(&manifest, &location);
             output::line("the backup is complete and signed with this key");
             return Ok(());
@@ -167,10 +167,10 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
     let (place, admin, now) = (Location::create(to)?, arguments.nodes.open()?, now());
     let location = place.folder(&folder(now));
     let is_alone = arguments.without_quorum;
-    let manifest = oncekey_backup::take(&admin, &location, &key, now, is_alone, progress).await?;
+    let manifest = backup::take(&admin, &location, &key, now, is_alone, progress).await?;
     describe(&manifest, &location);
     if let Some(keep) = arguments.keep {
-        for removed in oncekey_backup::prune(&place, key.public(), &manifest, keep.into()).await? {
+        for removed in backup::prune(&place, key.public(), &manifest, keep.into()).await? {
             output::line(format_args!("removed {removed}"));
         }
     }
@@ -182,15 +182,14 @@ pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
     let key = operator(&arguments.key)?;
     let location = Location::open(&arguments.from)?.newest().await?;
     let admin = arguments.nodes.open()?;
-    let manifest = oncekey_backup::verify(&location, key.public()).await?;
+    let manifest = backup::verify(&location, key.public()).await?;
     describe(&manifest, &location);
     if !arguments.yes {
         confirm()?;
     }
     let signer = (!arguments.trial).then_some(&key);
     let now = now();
-    let restored =
-        oncekey_backup::restore(&admin, &location, &manifest, signer, now, progress).await?;
+    let restored = backup::restore(&admin, &location, &manifest, signer, now, progress).await?;
     output::line(format_args!(
         "the cluster is restored and serves, in epoch {}. Devices refill their pools by themselves: \
          those with an event stream within five minutes, others that are online within six hours, \

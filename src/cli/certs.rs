@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueHint};
+use oncekey_cli::output;
 use oncekey_server::tls::node_name;
 use oncekey_types::NodeId;
 use rcgen::{
@@ -16,8 +17,6 @@ use rcgen::{
     KeyUsagePurpose,
 };
 use time::{Duration, OffsetDateTime};
-
-use crate::output;
 
 /// How much clocks may differ.
 const SKEW: Duration = Duration::hours(1);

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand, ValueHint};
 use oncekey_api::path;
+use oncekey_cli::output;
 use oncekey_server::{Finding, config};
 use oncekey_types::Epoch;
 
-use crate::{exit, output, serve::Settings};
+use crate::{exit, serve::Settings};
 
 /// Print an example configuration that explains every key, or check a configuration.
 #[derive(Debug, Args)]

@@ -1,17 +1,14 @@
 //! Certificates, tokens and operators' keys from the command line.
 
-use std::{
-    convert::Infallible,
-    path::{Path, PathBuf},
-    str::FromStr,
-};
+use std::{convert::Infallible, path::PathBuf, str::FromStr};
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueHint};
 use hyper::header::HeaderValue;
+use oncekey_cli::input::{read, tls};
 use oncekey_client::{
     OperatorPublic,
-    http::{Connector, Tls, Token},
+    http::{Connector, Token},
 };
 use oncekey_types::{ByteString, debug_only};
 
@@ -63,16 +60,6 @@ impl OperatorAccess {
         };
         Ok(token.as_ref().map(Token::bearer).transpose()?)
     }
-}
-
-/// Trusts the CA certificates in the file `ca`, or the public CAs.
-pub(crate) fn tls(ca: Option<&Path>) -> Result<Tls> {
-    let Some(ca) = ca else { return Ok(Tls::public()) };
-    Tls::from_pem(read(ca)?.as_bytes()).with_context(|| ca.display().to_string())
-}
-
-pub(crate) fn read(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// An operator's public key, in base64url.

@@ -7,17 +7,19 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueHint};
+use oncekey_admin::issuer::KEY_FILE;
 use oncekey_api::{header, path};
+use oncekey_cli::{logging, output};
 use oncekey_client::{
     Client, NewDevice, SqliteKeyStore, StoreKey,
     http::{Config, HttpTransport},
     keystore,
 };
-use oncekey_local::{Cluster, Engine, Network, issuer::KEY_FILE};
+use oncekey_local::{Cluster, Engine, Network, continents};
 use oncekey_server::config::LogFormat;
 use oncekey_types::{NodeId, UserId};
 
-use crate::{continents, exit::Usage, logging, output};
+use crate::exit::Usage;
 
 const BASE_PORT: u16 = 8700;
 /// One-time prekeys that the sample device keeps on the servers.

@@ -6,9 +6,9 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Context, Result};
 use axum::http::Method;
 use clap::{Args, ValueHint};
+use oncekey_admin::http::Http;
 use oncekey_api::path;
 use oncekey_client::http::{Connector, Tls};
-use oncekey_local::http::Http;
 use oncekey_server::{Config, Overrides, tls::CertificateFiles};
 
 /// Shorter than the timeout of usual health checks.

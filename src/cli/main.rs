@@ -3,25 +3,16 @@
 //! Exit codes are part of the interface: see the end of `oncekey --help`.
 
 mod backup;
-mod bench;
 mod certs;
 mod cluster;
 mod config;
-#[cfg(feature = "conformance")]
-mod conformance;
-mod continents;
 mod credentials;
 mod demo;
 mod dev;
 mod device;
 mod exit;
 mod health;
-mod logging;
-mod output;
-mod progress;
-mod runtime;
 mod serve;
-mod table;
 mod token;
 mod witness;
 
@@ -30,6 +21,7 @@ use std::{future::Future, io, process::ExitCode};
 use anyhow::Result;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
+use oncekey_cli::{logging, runtime};
 
 // A node allocates on many threads at once; glibc's arenas contend there.
 #[global_allocator]
@@ -65,18 +57,12 @@ enum Command {
     Cluster(cluster::Arguments),
     Device(device::Arguments),
     Token(token::Arguments),
-    Bench(bench::Arguments),
     Backup(backup::Backup),
     Restore(backup::Restore),
-    #[command(hide = true)]
-    BenchServer(bench::server::Arguments),
     Certs(certs::Arguments),
     Witness(witness::Arguments),
     Config(config::Arguments),
     Completions(Completions),
-    /// Answer questions about the handshake, one JSON object on each line of standard input.
-    #[cfg(feature = "conformance")]
-    Conformance,
 }
 
 /// Print a script that completes this command line in a shell.
@@ -91,11 +77,8 @@ struct Completions {
 
 fn main() -> ExitCode {
     let Arguments { command } = Arguments::parse();
-    runtime::disable_core_dumps(match &command {
-        Command::Serve(arguments) => arguments.is_child(),
-        Command::Bench(_) | Command::BenchServer(_) => true,
-        _ => false,
-    });
+    runtime::disable_core_dumps(matches!(&command, Command::Serve(it) if it.is_child()));
+    runtime::raise_open_files_limit();
     match run(command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -114,8 +97,6 @@ fn run(command: Command) -> Result<()> {
         Command::Cluster(arguments) => block_on(cluster::run(arguments)),
         Command::Device(arguments) => block_on(device::run(&arguments)),
         Command::Token(arguments) => token::run(&arguments),
-        Command::Bench(arguments) => bench::run(&arguments),
-        Command::BenchServer(arguments) => bench::server::run(&arguments),
         Command::Backup(arguments) => block_on(backup::backup(&arguments)),
         Command::Restore(arguments) => block_on(backup::restore(&arguments)),
         Command::Certs(arguments) => certs::run(&arguments),
@@ -125,8 +106,6 @@ fn run(command: Command) -> Result<()> {
             clap_complete::generate(shell, &mut Arguments::command(), "oncekey", &mut io::stdout());
             Ok(())
         }
-        #[cfg(feature = "conformance")]
-        Command::Conformance => conformance::run(io::stdin().lock(), io::stdout().lock()),
     }
 }
 

@@ -7,11 +7,12 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueHint};
+use oncekey_cli::{logging, runtime};
 use oncekey_server::{Config, Overrides, Server};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, getrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::{exit, logging, runtime};
+use crate::exit;
 
 /// File descriptors for the log and operators, and six for each other node. The state engine uses another eighth
 /// of all.
@@ -91,14 +92,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     served
 }
 
-/// How many connections of clients fit into the limit of open files, which is raised as far as allowed.
+/// How many connections of clients fit into the limit of open files.
 pub(crate) fn possible_connections() -> Result<usize> {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // macOS allows no more than this, whatever the hard limit.
-    let limits = [maximum, Some(10_240)];
-    let _ = limits
-        .iter()
-        .find(|&&current| setrlimit(Resource::Nofile, Rlimit { current, maximum }).is_ok());
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     if files < DESCRIPTORS_MIN {
         let detail = format!(

@@ -7,10 +7,9 @@ use std::{
 
 use anyhow::Result;
 use clap::{Args, Subcommand, ValueHint};
-use oncekey_local::issuer::{AUDIENCE, Claims, ISSUER, Issuer, KEY_FILE, KEY_SET_FILE};
+use oncekey_admin::issuer::{AUDIENCE, Claims, ISSUER, Issuer, KEY_FILE, KEY_SET_FILE};
+use oncekey_cli::output;
 use oncekey_types::{DeviceId, UserId};
-
-use crate::output;
 
 /// Create signing keys and tokens, for a trial.
 ///

@@ -8,14 +8,15 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueHint};
-use oncekey_local::key_file;
+use oncekey_admin::key_file;
+use oncekey_cli::{logging, output, runtime};
 use oncekey_server::{
     config::LogFormat,
     witness::{CONNECTIONS_MAX, Witness},
 };
 use oncekey_tlog::{Cosigner, Policy};
 
-use crate::{logging, output, runtime, serve::possible_connections};
+use crate::serve::possible_connections;
 
 /// Run a witness: cosign transparency logs, so that servers cannot show different logs to different clients.
 ///

@@ -5,12 +5,10 @@ use std::{collections::BTreeSet, fs};
 
 use anyhow::{Context as _, Result, ensure};
 use hyper::Method;
+use oncekey_admin::http::Http;
 use oncekey_api::{cluster as api, path};
 use oncekey_harness::{Builder, Cluster};
-use oncekey_local::{
-    http::Http,
-    wait::{self, Seen},
-};
+use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 
 use crate::support::{

@@ -14,11 +14,11 @@ const FENCED: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
     ("fjall", &["storage"]),
     ("sled", &["storage"]),
-    // cli for the no-op that `oncekey bench` compares with.
-    ("axum", &["server", "cli"]),
+    // The demo has a lying server, and the benchmark has the servers that it compares nodes with.
+    ("axum", &["server", "cli", "bench"]),
     ("rusqlite", &["client"]),
     ("vodozemac", &["client"]),
-    ("object_store", &["backup"]),
+    ("object_store", &["admin"]),
 ];
 
 /// What an application that uses the client library must not have to build, nor one that

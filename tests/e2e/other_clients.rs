@@ -6,7 +6,7 @@
 use std::{fs, path::Path, process::Stdio};
 
 use anyhow::{Context, Result, ensure};
-use oncekey_local::issuer::Claims;
+use oncekey_admin::issuer::Claims;
 use oncekey_types::{DeviceId, UserId};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},

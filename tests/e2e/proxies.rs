@@ -12,13 +12,12 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use hyper::{Method, StatusCode};
+use oncekey_admin::{http::Http, issuer::Claims};
 use oncekey_api::path;
 use oncekey_client::http::{Connector, Tls, Token};
 use oncekey_harness::Cluster;
 use oncekey_local::{
     Process,
-    http::Http,
-    issuer::Claims,
     ports::Port,
     wait::{self, Seen},
 };

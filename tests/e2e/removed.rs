@@ -2,11 +2,9 @@
 
 use anyhow::{Result, ensure};
 use hyper::Method;
+use oncekey_admin::http::Http;
 use oncekey_api::{header, path};
-use oncekey_local::{
-    http::Http,
-    wait::{self, Seen},
-};
+use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 use serde_json::json;
 

@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use oncekey_admin::{http::Http, key_file};
 use oncekey_api::{
     Code,
     bundle::{Fetch, Fetched},
@@ -23,11 +24,7 @@ use oncekey_client::{
     transport::{Answer, AttemptFailure, Attempts, Call, Method, SignedEpoch, Transport},
 };
 use oncekey_harness::{Builder, Cluster, workload::fetch_call};
-use oncekey_local::{
-    http::Http,
-    key_file,
-    wait::{self, Seen},
-};
+use oncekey_local::wait::{self, Seen};
 use oncekey_types::{
     ByteString, CallerId, DeviceId, Epoch, NodeId, OneTimePreKeyId, PreKeyKind, UserId,
 };

@@ -7,8 +7,9 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use oncekey_admin::issuer::Claims;
 use oncekey_harness::Cluster;
-use oncekey_local::{binary, issuer::Claims};
+use oncekey_local::binary;
 use serde_json::Value;
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 

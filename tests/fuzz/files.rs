@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use oncekey_backup::fuzzing::{manifest_again, sealed, shard_again};
+use oncekey_admin::backup::fuzzing::{manifest_again, sealed, shard_again};
 use oncekey_client::{
     Export, StoreKey, Unlock,
     fuzzing::{export_secret, export_secret_again},

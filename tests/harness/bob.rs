@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use oncekey_admin::issuer::Issuer;
 use oncekey_client::{
     Client, NewDevice, SqliteKeyStore, WriteError,
     http::{Config, HttpTransport},
 };
-use oncekey_local::issuer::Issuer;
 use oncekey_types::UserId;
 
 use crate::{

@@ -12,6 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use oncekey_admin::issuer::Issuer;
 use oncekey_api::{
     Code,
     bundle::{Fetch, Fetched},
@@ -21,10 +22,7 @@ use oncekey_client::{
     http::{Config, HttpTransport},
     transport::{Call, Credentials, Method, Transport as _},
 };
-use oncekey_local::{
-    issuer::Issuer,
-    wait::{self, Seen},
-};
+use oncekey_local::wait::{self, Seen};
 use oncekey_types::{CallerId, IdempotencyKey, Slot, UserId};
 use tokio::task::JoinSet;
 

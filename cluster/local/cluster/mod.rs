@@ -17,6 +17,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use hyper::Method;
+use oncekey_admin::{http::Http, issuer::Issuer};
 use oncekey_api::{cluster as api, path};
 use oncekey_client::{TlogPolicy, http::Config};
 use oncekey_types::{NodeId, ShardId, SlotMap, UserId};
@@ -24,8 +25,6 @@ use oncekey_types::{NodeId, ShardId, SlotMap, UserId};
 use crate::{
     certs::Certs,
     events::NodeRecorder,
-    http::Http,
-    issuer::Issuer,
     network::Network,
     plan::{Engine, Plan, node_dir},
     process::{Launch, Process, log_tail},

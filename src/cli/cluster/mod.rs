@@ -8,17 +8,18 @@ use std::{cell::RefCell, time::Duration};
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand};
 use hyper::Method;
+use oncekey_admin::http::Http;
 use oncekey_api::{
     cluster::{Cluster, Drain, Init, Join, Pause, Regions, Replace},
     path,
 };
-use oncekey_local::http::Http;
+use oncekey_cli::output;
 use oncekey_types::{NodeId, limits};
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::effect::Effect;
-use crate::{credentials::OperatorAccess, exit::Usage, output};
+use crate::{credentials::OperatorAccess, exit::Usage};
 
 /// Default time for a change, and for one that moves replicas.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,9 +5,8 @@ use std::time::Duration;
 use oncekey_api::cluster::{
     Cluster, DifferingSetting, MemberState, MemberStatus, NodeReport, Placement,
 };
+use oncekey_cli::table::Table;
 use oncekey_types::NodeId;
-
-use crate::table::Table;
 
 /// Members, shards and round trips, each a table, and the problems.
 pub(super) fn table(cluster: &Cluster) -> String {

@@ -16,8 +16,10 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _, future::try_join_all, stream::FuturesUnordered,
 };
 use oncekey_api::bundle::OneTimePreKeyStatus;
+use oncekey_cli::{logging, output, runtime::interruptible};
 use oncekey_local::{
     Cluster, Engine,
+    continents::{self, FARTHEST, LEADING, SHARDS},
     wait::{self, Seen},
 };
 use oncekey_server::config::LogFormat;
@@ -30,11 +32,6 @@ use tokio::{
 use self::{
     people::{Accept, Alice, Bob, DEVICES, Fetch, TIMEOUT},
     tally::{Messages, Tally},
-};
-use crate::{
-    continents::{self, FARTHEST, LEADING, SHARDS},
-    logging, output,
-    runtime::interruptible,
 };
 
 const ALICES_PER_REGION: usize = 2;

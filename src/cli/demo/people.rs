@@ -14,11 +14,10 @@ use oncekey_client::{
 };
 use oncekey_local::{
     Cluster,
+    continents::LEADING,
     wait::{self, Seen},
 };
 use oncekey_types::{DeviceId, IdempotencyKey, OneTimePreKeyId, ShardId, UserId};
-
-use crate::continents::LEADING;
 
 /// Devices of each Bob.
 pub(super) const DEVICES: u32 = 2;

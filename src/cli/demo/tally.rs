@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, fmt, iter};
 
 use anyhow::{Result, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
+use oncekey_cli::table::Table;
 
 use super::people::{Fetch, Key};
-use crate::table::Table;
 
 /// Failures shown below the tables.
 const FAILURES_SHOWN: usize = 5;

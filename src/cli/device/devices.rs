@@ -1,6 +1,7 @@
 //! The devices of a user: one shows its pairing code, another adds or removes it.
 
 use anyhow::{Context, Result, anyhow};
+use oncekey_cli::progress::busy;
 use oncekey_client::{PairingCode, WriteError, machine::PinnedDeviceList, qr};
 use oncekey_types::DeviceId;
 use serde_json::{Value, json};
@@ -9,7 +10,6 @@ use super::{
     home::{Device, advise},
     text::Output,
 };
-use crate::progress::busy;
 
 pub(super) fn pair(device: &Device, qr: bool, output: &Output) -> Result<()> {
     let code = device.pairing_code();

@@ -13,6 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use oncekey_cli::{input, output};
 use oncekey_client::{
     Client, Export, ListError, NewDevice, OperatorPublic, Preset, SqliteKeyStore, TlogPolicy,
     Unlock, WriteError,
@@ -24,10 +25,7 @@ use oncekey_types::{ByteString, CallerId, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::args::NewSettings;
-use crate::{
-    credentials::{self, TokenArguments},
-    output,
-};
+use crate::credentials::TokenArguments;
 
 const SETTINGS: &str = "device.json";
 const MEASUREMENTS: &str = "nodes.json";
@@ -214,7 +212,7 @@ impl Settings {
             user: user.clone(),
             device,
             endpoints: settings.endpoints.clone(),
-            ca: settings.ca.as_deref().map(credentials::read).transpose()?,
+            ca: settings.ca.as_deref().map(input::read).transpose()?,
             operator_key: settings.operator_key.as_ref().map(|key| (*key.0.as_bytes()).into()),
             tlog_policy,
             preset: settings.preset.to_string(),
@@ -230,7 +228,7 @@ impl Settings {
 }
 
 fn read_policy(file: &Path) -> Result<TlogPolicy> {
-    let policy = credentials::read(file)?.parse();
+    let policy = input::read(file)?.parse();
     policy.with_context(|| format!("the transparency logs in {}", file.display()))
 }
 

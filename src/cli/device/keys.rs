@@ -4,6 +4,10 @@ use std::{fmt::Write as _, fs, path::Path};
 
 use anyhow::{Context, Result, anyhow};
 use oncekey_api::{Code, device::Pool};
+use oncekey_cli::{
+    output::warn,
+    progress::{Progress, busy},
+};
 use oncekey_client::{Export, Preset, StatusReport, WriteError, keystore};
 use oncekey_types::{ByteString, SignedPreKeyId, limits};
 use serde_json::{Value, json};
@@ -16,11 +20,7 @@ use super::{
     text::{Escaped, Output, age},
     trust::{refresh, warn_of_questions},
 };
-use crate::{
-    backup,
-    output::warn,
-    progress::{Progress, busy},
-};
+use crate::backup;
 
 pub(super) fn new(
     home: &Home,
@@ -83,7 +83,7 @@ fn show_created(home: &Home, opened: &Opened, account_key: bool, output: &Output
 pub(super) fn export(device: &Device, out: &Path, output: &Output) -> Result<()> {
     let bytes = device.export()?.to_bytes(&Source::backup().to_lock()?)?;
     let file = out.display().to_string();
-    crate::output::file(out, 0o600, &bytes)?;
+    oncekey_cli::output::file(out, 0o600, &bytes)?;
     let length = bytes.len();
     let text = format!(
         "the identity is in {file} ({length} bytes). Anyone who opens it can act as the device; it cannot \

@@ -24,7 +24,7 @@ use self::{
     passphrase::Source,
     text::Output,
 };
-use crate::logging;
+use oncekey_cli::logging;
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     logging::start("error", LogFormat::Text)?;

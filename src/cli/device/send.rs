@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
+use oncekey_cli::{output::warn, progress::busy};
 use oncekey_client::{
     BundleRefused, FetchError, FetchOptions, ListError, SendError, Suite,
     machine::DeviceListRefused,
@@ -21,7 +22,7 @@ use super::{
     text::{Escaped, Output},
     trust::warn_of_questions,
 };
-use crate::{exit::Questioned, output::warn, progress::busy};
+use crate::exit::Questioned;
 
 pub(super) async fn run(device: &Device, send: &Send, output: &Output) -> Result<()> {
     let text = payload(send)?;

@@ -2,9 +2,8 @@
 
 use std::fmt::{self, Display, Write as _};
 
+use oncekey_cli::output;
 use serde_json::Value;
-
-use crate::output;
 
 /// Prints the result of a command, as text or JSON.
 pub(super) struct Output {

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use anyhow::{Context, Result, anyhow, bail};
+use oncekey_cli::output::warn;
 use oncekey_client::{
     Answer, Change, ListError, ListedDevice, SafetyNumber, Unconfirmed, qr,
     trust::{AccountChanged, Contradiction},
@@ -15,7 +16,6 @@ use super::{
     home::Device,
     text::{Escaped, Output},
 };
-use crate::output::warn;
 
 /// Reads the device list of `user`. Without a server, the pinned list stays valid.
 pub(super) async fn refresh(device: &Device, user: &UserId) -> Result<()> {

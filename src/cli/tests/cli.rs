@@ -42,7 +42,6 @@ fn configuration(text: &str) -> (TempDir, String) {
 #[test]
 fn commands_say_what_is_wrong_and_end_with_their_code() {
     let plan = ["device", "plan", "--taken", "70", "--over-days", "7"];
-    let endpoint = "http://127.0.0.1:1";
     for (arguments, code, says) in [
         (&[][..], 2, "Usage"),
         (&["fly"], 2, "fly"),
@@ -52,10 +51,6 @@ fn commands_say_what_is_wrong_and_end_with_their_code() {
         (&plan, 0, "= 140 + 48 + 4 = 192"),
         (&[&plan[..], &["--json"]].concat(), 0, "\"watermark\":192"),
         (&plan[..4], 2, "--over-days"),
-        (&["bench"], 2, "--endpoints"),
-        (&["bench", "--endpoints", endpoint, "--kill-leader"], 2, "cannot be used with"),
-        (&["bench", "--endpoints", endpoint, "--local"], 2, "cannot be used with"),
-        (&["bench", "--local", "--clients", "0"], 2, "0 is not in"),
     ] {
         let text = said(arguments, code);
         assert!(text.contains(says), "{arguments:?}: {text}");
@@ -78,9 +73,7 @@ fn help_explains_every_command_and_every_exit_code() {
         }
     }
     assert!(!device.contains("--passphrase <"), "a passphrase is no argument\n{device}");
-    for command in
-        ["serve", "dev", "demo", "device", "token", "bench", "backup", "restore", "completions"]
-    {
+    for command in ["serve", "dev", "demo", "device", "token", "backup", "restore", "completions"] {
         assert!(help.contains(command), "no {command} in\n{help}");
         let help = said(&[command, "--help"], 0);
         assert!(!help.contains("--parent"), "{command} shows what is not for people");

@@ -18,11 +18,13 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::try_join_all;
 use hyper::Method;
+use oncekey_admin::{
+    http::Http,
+    issuer::{Claims, ISSUER, Issuer, KEY_SET_FILE},
+};
 use oncekey_client::http::{Connector, Tls};
 use oncekey_local::{
     Certs, Process, binary,
-    http::Http,
-    issuer::{Claims, ISSUER, Issuer, KEY_SET_FILE},
     wait::{self, Seen},
 };
 use oncekey_types::NodeId;

@@ -4,7 +4,7 @@ use std::{process::Stdio, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use hyper::Method;
-use oncekey_local::http::Http;
+use oncekey_admin::http::Http;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::{

@@ -8,12 +8,12 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use hyper::Method;
+use oncekey_admin::http::Http;
 use oncekey_harness::{
     Cluster,
     workload::{Load, Workload},
 };
 use oncekey_local::{
-    http::Http,
     ports::Port,
     wait::{self, Seen},
 };

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use hyper::Method;
+use oncekey_admin::http::Http;
 use oncekey_harness::Cluster;
-use oncekey_local::http::Http;
 use oncekey_types::NodeId;
 
 /// Time for anything that a test waits for; a busy machine and a browser are slow together.

@@ -3,11 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
+use oncekey_admin::issuer::Claims;
 use oncekey_harness::workload::{Load, Workload};
-use oncekey_local::{
-    issuer::Claims,
-    wait::{self, Seen},
-};
+use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 use serde_json::Value;
 

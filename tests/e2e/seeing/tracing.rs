@@ -5,11 +5,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use anyhow::{Context, Result, bail, ensure};
 use axum::{Router, body::Bytes, extract::State, routing::post};
 use hyper::Method;
+use oncekey_admin::http::Http;
 use oncekey_api::path;
-use oncekey_local::{
-    http::Http,
-    wait::{self, Seen},
-};
+use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 use opentelemetry_proto::tonic::{
     collector::trace::v1::ExportTraceServiceRequest, common::v1::any_value::Value, trace::v1::Span,

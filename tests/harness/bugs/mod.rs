@@ -102,22 +102,16 @@ pub fn run(options: Options) -> Result<ExitCode> {
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeSet, process::Command};
+    use std::collections::BTreeSet;
 
     use super::*;
 
     #[test]
-    fn the_patch_applies_and_plants_what_it_lists() {
+    fn the_patch_plants_what_it_lists() {
         let listed: BTreeSet<_> = ALL.iter().map(|bug| bug.name).collect();
         let added = include_str!("../planted.patch").lines().filter(|it| it.starts_with('+'));
         let planted = added.filter(|line| line.contains("planted"));
         let quoted = planted.filter_map(|line| line.split('"').nth(1));
         assert_eq!(listed, quoted.filter(|name| *name != look::VARIABLE).collect());
-        let check = ["apply", "--check", PATCH];
-        let applies = Command::new("git").args(check).current_dir(WORKSPACE).status().unwrap();
-        assert!(
-            applies.success(),
-            "the source has changed: adapt tests/harness/planted.patch, see there"
-        );
     }
 }

@@ -11,11 +11,9 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use hyper::Method;
+use oncekey_admin::http::Http;
 use oncekey_api::{cluster::Arm, path};
-use oncekey_local::{
-    http::Http,
-    wait::{self, Seen},
-};
+use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 use rand::{RngExt as _, seq::SliceRandom as _};
 

@@ -5,11 +5,9 @@ use std::{net::SocketAddr, path::Path, time::Duration};
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum as _;
 use hyper::Method;
+use oncekey_admin::http::Http;
 use oncekey_api::{cluster::Shard, path};
-use oncekey_local::{
-    http::Http,
-    wait::{self, Seen},
-};
+use oncekey_local::wait::{self, Seen};
 use oncekey_types::{LogIndex, NodeId};
 use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::StdRng};
 

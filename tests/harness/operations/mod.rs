@@ -12,10 +12,8 @@ use std::{
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use oncekey_local::{
-    issuer::Claims,
-    wait::{self, Seen},
-};
+use oncekey_admin::issuer::Claims;
+use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 
 use self::load::Load;

@@ -1,0 +1,29 @@
+//! `oncekey-bench designs`.
+
+use std::{fs, process::Command};
+
+#[test]
+#[ignore = "slow: starts four clusters, one after the other"]
+fn four_designs_are_measured_and_replace_the_results_of_the_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let page = dir.path().join("designs.md");
+    fs::write(&page, "# Mine\n\n## Results\n\nstale\n").unwrap();
+    let program = env!("CARGO_BIN_EXE_oncekey-bench");
+    let mut bench = Command::new(program);
+    bench.args(["designs", "--seconds", "1", "--rate", "8", "--out"]).arg(dir.path());
+    let output = bench.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+
+    let page = fs::read_to_string(page).unwrap();
+    assert!(page.starts_with("# Mine\n\n## Results\n") && !page.contains("stale"), "{page}");
+    let chart = fs::read_to_string(dir.path().join("designs.svg")).unwrap();
+    for design in
+        ["single region", "eventual consistency", "detection by clients", "Raft for each shard"]
+    {
+        assert_eq!(page.matches(&format!("\n| {design} |")).count(), 3, "{page}");
+        assert!(chart.contains(design), "{chart}");
+    }
+    // Without its servers, the single region gives none of the 24 senders a bundle.
+    assert!(page.contains("| single region | – | – | – | 24 | 0 | 0 | 0 | 0 |"), "{page}");
+    assert!(chart.contains("not sent: 24"), "{chart}");
+}

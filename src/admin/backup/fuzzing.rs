@@ -1,0 +1,36 @@
+//! Access to the decoders for fuzz targets.
+
+use oncekey_client::OperatorKeyPair;
+
+use crate::backup::{frames::Frames, manifest::Manifest};
+
+/// Decodes and encodes a manifest; `None` when it is invalid.
+pub fn manifest_again(bytes: &[u8]) -> Option<Vec<u8>> {
+    let manifest = Manifest::decode(bytes, operator().public()).ok()?;
+    manifest.encode(&operator()).ok().map(|(_, bytes)| bytes)
+}
+
+/// Replaces the checksum and the signature of a manifest by valid ones.
+pub fn sealed(bytes: &[u8]) -> Option<Vec<u8>> {
+    let manifest: Manifest = serde_json::from_slice(bytes).ok()?;
+    manifest.encode(&operator()).ok().map(|(_, bytes)| bytes)
+}
+
+fn operator() -> OperatorKeyPair {
+    OperatorKeyPair::from_seed(&[1; 32])
+}
+
+/// Decodes and encodes a shard's backup that arrives in `parts`; `None` when it is invalid.
+pub fn shard_again<'a>(parts: impl Iterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
+    let mut frames = Frames::new();
+    let mut written = Vec::new();
+    for part in parts {
+        frames.push(part);
+        while let Some(frame) = frames.next().ok()? {
+            written.extend(frame);
+        }
+    }
+    let summary = frames.finish().ok()?;
+    assert_eq!(summary.bytes, written.len() as u64, "wrong length");
+    Some(written)
+}

@@ -1,0 +1,73 @@
+//! Restores a new cluster from a backup.
+//!
+//! An interrupted restore continues when it is started again. The operator must make sure that the
+//! old cluster is stopped.
+
+use oncekey_api::{
+    backup::{Restore, Restored},
+    operator::epoch_statement,
+    path,
+};
+use oncekey_client::OperatorKeyPair;
+use oncekey_types::{Epoch, TimestampMs};
+
+use crate::backup::{
+    admin::{Admin, AdminError},
+    location::Location,
+    manifest::{Manifest, ShardFile},
+    verify::{VerifyError, read_shard},
+};
+
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    #[error(transparent)]
+    Backup(#[from] VerifyError),
+    /// The clock is behind the time of the backup, so the new epoch would not be higher.
+    #[error(
+        "the clock of this machine ({now}) is behind the time of the backup ({taken}): set the \
+         clock"
+    )]
+    Clock { now: TimestampMs, taken: TimestampMs },
+    #[error(transparent)]
+    Admin(#[from] AdminError),
+}
+
+/// Restores the new cluster of `admin` from the backup at `location`, whose `manifest` the caller
+/// has [verified](crate::backup::verify()). The new epoch is the time `now` in milliseconds. `operator`
+/// signs the epoch; without a signature, devices that know the operator's key refuse the cluster.
+/// Calls `progress` after each shard.
+pub async fn restore(
+    admin: &Admin,
+    location: &Location,
+    manifest: &Manifest,
+    operator: Option<&OperatorKeyPair>,
+    now: TimestampMs,
+    mut progress: impl FnMut(&ShardFile, usize),
+) -> Result<Restored, RestoreError> {
+    let mut epoch = Epoch(now.0);
+    if now <= manifest.taken_ms || epoch <= manifest.epoch {
+        return Err(RestoreError::Clock { now, taken: manifest.taken_ms });
+    }
+    let backup = manifest.backup;
+    let started = loop {
+        let signature = operator.map(|key| (*key.sign(&epoch_statement(epoch)).as_bytes()).into());
+        let restore = Restore { backup, epoch, signature };
+        let started: Restored = admin.post(path::RESTORE, &restore).await?;
+        if started.epoch == epoch {
+            break started;
+        }
+        // A restore that was interrupted continues in its epoch.
+        epoch = started.epoch;
+    };
+    if started.is_done {
+        return Ok(started);
+    }
+    let records = path::restore_records(backup, started.epoch);
+    for file in &manifest.shards {
+        let put = async |chunk| Ok::<_, RestoreError>(admin.post_bytes(&records, chunk).await?);
+        read_shard(location, file, put).await?;
+        progress(file, manifest.shards.len());
+    }
+    let end = path::restore_end(backup, started.epoch);
+    Ok(admin.post(&end, &serde_json::json!({})).await?)
+}

@@ -1,0 +1,106 @@
+//! Removes old backups.
+
+use oncekey_client::OperatorPublic;
+
+use crate::backup::{location::Location, manifest::Manifest};
+
+/// Removes the oldest backups in the folders of `place`, until `keep` are left, and returns what it
+/// has removed. Removes only complete backups of the cluster of `newest` that `operator` has
+/// signed, and never `newest`.
+pub async fn prune(
+    place: &Location,
+    operator: &OperatorPublic,
+    newest: &Manifest,
+    keep: usize,
+) -> Result<Vec<Location>, object_store::Error> {
+    let mut others = place.backups(operator).await?;
+    others.retain(|(_, other)| {
+        other.cluster_id == newest.cluster_id && other.backup != newest.backup
+    });
+    let surplus = (others.len() + 1).saturating_sub(keep);
+    let mut removed = Vec::new();
+    for (backup, _) in others.into_iter().take(surplus) {
+        backup.remove().await?;
+        removed.push(backup);
+    }
+    Ok(removed)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use oncekey_client::OperatorKeyPair;
+    use oncekey_types::{BackupId, TimestampMs};
+
+    use super::*;
+    use crate::backup::manifest::tests::{manifest, operator};
+
+    /// Writes the backup number `taken`, of that time, to the folder `name`.
+    async fn put(
+        place: &Location,
+        name: &str,
+        cluster: &str,
+        taken: u8,
+        key: &OperatorKeyPair,
+    ) -> Manifest {
+        let manifest = Manifest {
+            backup: BackupId([taken; 16]),
+            cluster_id: cluster.into(),
+            taken_ms: TimestampMs(taken.into()),
+            ..manifest()
+        };
+        let (manifest, bytes) = manifest.encode(key).unwrap();
+        place.folder(name).write_manifest(bytes).await.unwrap();
+        manifest
+    }
+
+    #[tokio::test]
+    async fn only_the_oldest_complete_backups_of_the_same_cluster_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = Location::create(dir.path().to_str().unwrap()).unwrap();
+        let operator = operator();
+        for (name, taken) in [("a", 1), ("b", 2), ("c", 3)] {
+            put(&place, name, "c1", taken, &operator).await;
+        }
+        put(&place, "another-cluster", "c2", 1, &operator).await;
+        put(&place, "another-operator", "c1", 1, &OperatorKeyPair::from_seed(&[2; 32])).await;
+        let incomplete = dir.path().join("incomplete");
+        fs::create_dir(&incomplete).unwrap();
+        fs::write(incomplete.join("shard-00000.backup"), "half").unwrap();
+        // The clock has been set back since.
+        let newest = put(&place, "newest", "c1", 0, &operator).await;
+
+        let left = || {
+            let entries = fs::read_dir(dir.path()).unwrap();
+            let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+            let mut names: Vec<_> =
+                names.filter(|name| name.len() == 1 || name == "newest").collect();
+            names.sort_unstable();
+            names
+        };
+        let prune =
+            async |keep| prune(&place, operator.public(), &newest, keep).await.unwrap().len();
+        assert_eq!(
+            (prune(4).await, left()),
+            (0, vec!["a".into(), "b".into(), "c".into(), "newest".into()])
+        );
+        assert_eq!((prune(2).await, left()), (2, vec!["c".to_owned(), "newest".into()]));
+        assert_eq!((prune(0).await, left()), (1, vec!["newest".to_owned()]));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 4, "the others stay");
+    }
+
+    #[tokio::test]
+    async fn the_newest_complete_backup_of_a_place_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let text = dir.path().to_str().unwrap();
+        let place = Location::create(text).unwrap();
+        assert_eq!(place.clone().newest().await.unwrap().to_string(), text, "there is none");
+        put(&place, "2026-11-23", "c1", 1, &operator()).await;
+        put(&place, "2026-11-24", "c1", 2, &operator()).await;
+        fs::create_dir(dir.path().join("2026-11-25")).unwrap();
+        let newest = place.newest().await.unwrap();
+        assert_eq!(newest.to_string(), format!("{text}/2026-11-24"));
+        assert_eq!(newest.clone().newest().await.unwrap().to_string(), newest.to_string());
+    }
+}

@@ -1,0 +1,211 @@
+//! Verifies a backup.
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use oncekey_client::OperatorPublic;
+use oncekey_types::ShardId;
+
+use crate::backup::{
+    frames::{Frames, LENGTH_BYTES, StreamError, Summary},
+    location::Location,
+    manifest::{Manifest, ManifestError, ShardFile},
+};
+
+#[derive(Debug, thiserror::Error)]
+pub enum VerifyError {
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    #[error("the file of shard {0} cannot be read")]
+    Read(ShardId, #[source] object_store::Error),
+    #[error("the file of shard {0} is damaged")]
+    Stream(ShardId, #[source] StreamError),
+    #[error("the file of shard {0} does not belong to this backup")]
+    OtherFile(ShardId),
+}
+
+/// Reads and checks the whole backup at `location`, which `operator` must have signed. Returns its
+/// manifest.
+pub async fn verify(
+    location: &Location,
+    operator: &OperatorPublic,
+) -> Result<Manifest, VerifyError> {
+    let manifest = location.read_manifest(operator).await?;
+    for file in &manifest.shards {
+        read_shard(location, file, async |_| Ok::<_, VerifyError>(())).await?;
+    }
+    Ok(manifest)
+}
+
+/// Reads and checks a shard's file and calls `each` with every chunk. The chunks are verified only
+/// when this has returned successfully.
+pub(crate) async fn read_shard<E: From<VerifyError>>(
+    location: &Location,
+    file: &ShardFile,
+    mut each: impl AsyncFnMut(Bytes) -> Result<(), E>,
+) -> Result<(), E> {
+    let unreadable = |source| VerifyError::Read(file.shard, source);
+    let damaged = |source| VerifyError::Stream(file.shard, source);
+    let mut bytes = location.read(&file.file).await.map_err(unreadable)?;
+    let mut frames = Frames::new();
+    while let Some(bytes) = bytes.try_next().await.map_err(unreadable)? {
+        frames.push(&bytes);
+        while let Some(frame) = frames.next().map_err(damaged)? {
+            each(frame.slice(LENGTH_BYTES..)).await?;
+        }
+    }
+    let Summary { sha256, bytes, totals } = frames.finish().map_err(damaged)?;
+    if (sha256, bytes, totals) != (file.sha256.clone(), file.bytes, file.totals) {
+        return Err(VerifyError::OtherFile(file.shard).into());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use object_store::{ObjectStore, ObjectStoreExt as _, memory::InMemory, path::Path};
+    use oncekey_state_machine::{
+        BackupTotals, apply,
+        command::{Batch, Command, Policy, Register},
+        snapshot::{Content, Writer},
+        state::MemoryState,
+    };
+    use oncekey_types::{DeviceId, LogIndex, ShardId, TimestampMs, limits};
+    use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+    use crate::backup::manifest::tests::{manifest, operator};
+
+    /// Gives `register` keys that cannot be compressed, of their real length, with or without a KEM prekey.
+    fn randomize(register: &mut Register, has_kem: bool, rng: &mut StdRng) {
+        let signed = register.info.signed_prekey.as_mut().unwrap();
+        signed.kem = signed.kem.take().filter(|_| has_kem);
+        let kem =
+            signed.kem.iter_mut().flat_map(|it| [(&mut it.key, 1568), (&mut it.signature, 64)]);
+        let keys = [
+            (&mut register.info.identity_key.key, 32),
+            (&mut register.authentication_key, 32),
+            (&mut register.authentication_signature, 64),
+            (&mut signed.key, 32),
+            (&mut signed.signature, 64),
+        ];
+        for (key, length) in kem.chain(keys) {
+            key.0.resize(length, 0);
+            rng.fill_bytes(&mut key.0);
+        }
+    }
+
+    /// The shard `id` with `users` users, each with one device and two one-time prekeys.
+    fn shard(id: u16, users: u64, mut edit: impl FnMut(&mut Register)) -> MemoryState {
+        let mut state = MemoryState::default();
+        for number in 1..=users {
+            let user = format!("user-{id}-{number}").parse().unwrap();
+            let mut register = Register::sample(user, DeviceId(1), [1, 2]);
+            edit(&mut register);
+            let register = Command::Register(register.into());
+            let time = TimestampMs(number);
+            let batch =
+                Batch { time, wall: time, policy: Policy::default(), commands: vec![register] };
+            state.commit(apply(&state, LogIndex(number), &batch).unwrap().changes);
+        }
+        state
+    }
+
+    /// Writes a backup with one shard for each number of users.
+    async fn back_up(store: &Arc<InMemory>, users: &[u64]) -> Location {
+        let store: Arc<dyn ObjectStore> = store.clone();
+        let location = Location::within(store, Path::from("a/backup"), "memory");
+        write(&location, users, |_| {}).await;
+        location
+    }
+
+    async fn write(location: &Location, users: &[u64], mut edit: impl FnMut(&mut Register)) {
+        let mut manifest = Manifest { shards: Vec::new(), ..manifest() };
+        manifest.totals = BackupTotals::default();
+        for (number, users) in (0..).zip(users) {
+            let state = shard(number, *users, &mut edit);
+            let file = format!("shard-{number:05}.backup");
+            let (mut writer, mut frames) = (Writer::of(Content::Backup), Frames::new());
+            let mut to = location.writer(&file);
+            while let Some(chunk) = writer.next_chunk(&state).unwrap() {
+                frames.push(&u32::try_from(chunk.len()).unwrap().to_be_bytes());
+                frames.push(&chunk);
+                to.put(frames.next().unwrap().unwrap()).await.unwrap();
+            }
+            to.shutdown().await.unwrap();
+            let summary = frames.finish().unwrap();
+            manifest.totals += summary.totals;
+            manifest.shards.push(ShardFile {
+                shard: ShardId(number),
+                file,
+                index: LogIndex(*users),
+                bytes: summary.bytes,
+                sha256: summary.sha256,
+                totals: summary.totals,
+            });
+        }
+        let (_, bytes) = manifest.encode(&operator()).unwrap();
+        location.write_manifest(bytes).await.unwrap();
+    }
+
+    #[tokio::test]
+    #[ignore = "writes a backup of many users for tests/sizing.sh"]
+    async fn many_users() {
+        let [place, users] = ["PLACE", "USERS"].map(|name| std::env::var(name).unwrap());
+        let per_shard = users.parse::<u64>().unwrap() / u64::from(limits::SHARDS_DEFAULT);
+        let shards = vec![per_shard; limits::SHARDS_DEFAULT.into()];
+        let (has_kem, mut rng) = (std::env::var_os("X3DH").is_none(), StdRng::seed_from_u64(1));
+        let edit = |register: &mut Register| randomize(register, has_kem, &mut rng);
+        write(&Location::create(&place).unwrap(), &shards, edit).await;
+    }
+
+    #[tokio::test]
+    async fn a_complete_backup_in_an_object_store_is_valid() {
+        let location = back_up(&Arc::default(), &[2000, 0]).await;
+        let manifest = verify(&location, operator().public()).await.unwrap();
+        let all = BackupTotals {
+            users: 2000,
+            devices: 2000,
+            one_time_prekeys: 4000,
+            newest_signed_prekey: TimestampMs(2000),
+        };
+        assert_eq!(manifest.totals, all);
+        assert!(manifest.shards[0].bytes > 500_000, "several chunks: {manifest:?}");
+    }
+
+    #[tokio::test]
+    async fn a_file_that_is_missing_changed_or_of_another_backup_is_detected() {
+        let name = |file: &str| Path::from(format!("a/backup/{file}"));
+        let (first, second) = (name("shard-00000.backup"), name("shard-00001.backup"));
+        let store = Arc::<InMemory>::default();
+
+        let location = back_up(&store, &[3, 4]).await;
+        store.delete(&second).await.unwrap();
+        let missing = verify(&location, operator().public()).await.unwrap_err();
+        assert!(matches!(missing, VerifyError::Read(ShardId(1), _)), "{missing}");
+
+        let location = back_up(&store, &[3, 4]).await;
+        store.copy(&second, &first).await.unwrap();
+        let other = verify(&location, operator().public()).await.unwrap_err();
+        assert!(matches!(other, VerifyError::OtherFile(ShardId(0))), "{other}");
+
+        let location = back_up(&store, &[3, 4]).await;
+        let whole = store.get(&second).await.unwrap().bytes().await.unwrap();
+        for kept in [0, 3, 40, whole.len() - 1] {
+            store.put(&second, whole.slice(..kept).into()).await.unwrap();
+            let cut = verify(&location, operator().public()).await.unwrap_err();
+            assert!(matches!(cut, VerifyError::Stream(ShardId(1), _)), "{kept}: {cut}");
+        }
+        let mut flipped = whole.to_vec();
+        flipped[whole.len() / 2] ^= 1;
+        store.put(&second, flipped.into()).await.unwrap();
+        verify(&location, operator().public()).await.unwrap_err();
+
+        let location = back_up(&store, &[3, 4]).await;
+        store.delete(&name("manifest.json")).await.unwrap();
+        let unfinished = verify(&location, operator().public()).await.unwrap_err();
+        assert!(matches!(unfinished, VerifyError::Manifest(ManifestError::Missing)));
+    }
+}

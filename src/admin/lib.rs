@@ -1,0 +1,6 @@
+//! What an operator's commands are made of: requests to admin listeners, backups, and the operator's keys.
+
+pub mod backup;
+pub mod http;
+pub mod issuer;
+pub mod key_file;

@@ -1,0 +1,47 @@
+//! Logs, on standard error. `RUST_LOG` overrides the filter. As JSON, every line is one event, including
+//! panics and the final error.
+
+use std::{
+    io::{self, IsTerminal},
+    sync::OnceLock,
+};
+
+use anyhow::{Context, Result, anyhow};
+use oncekey_server::config::LogFormat;
+use tracing_subscriber::{
+    filter::Targets, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _,
+};
+
+use crate::output;
+
+pub fn start(filter: &str, format: LogFormat) -> Result<()> {
+    let filter: Targets = match std::env::var("RUST_LOG") {
+        Ok(filter) => filter.parse().context("RUST_LOG")?,
+        Err(_) => filter.parse().context("log.filter")?,
+    };
+    let events = tracing_subscriber::registry().with(filter);
+    let lines = fmt::layer().with_writer(io::stderr).with_ansi(io::stderr().is_terminal());
+    let started = match format {
+        LogFormat::Text => events.with(lines).try_init(),
+        LogFormat::Json => events.with(lines.json().flatten_event(true)).try_init(),
+    };
+    started.map_err(|error| anyhow!("logging does not start: {error}"))?;
+    if format == LogFormat::Json {
+        // A reader of JSON must not find a line of anything else.
+        std::panic::set_hook(Box::new(|panic| tracing::error!(%panic, "a thread panicked")));
+        let _ = IN_JSON.set(());
+    }
+    Ok(())
+}
+
+/// Set when standard error has JSON only.
+static IN_JSON: OnceLock<()> = OnceLock::new();
+
+/// Prints the error that ended the command, with its causes, in the format of the log.
+pub fn error(error: &anyhow::Error) {
+    if IN_JSON.get().is_some() {
+        tracing::error!(error = format!("{error:#}"), "the command failed");
+    } else {
+        output::warn(format_args!("error: {error:#}"));
+    }
+}

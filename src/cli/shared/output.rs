@@ -1,0 +1,31 @@
+//! What commands print, and files that they create. A closed pipe (`oncekey config | head -1`) is not an
+//! error.
+
+use std::{
+    fmt::Display,
+    fs,
+    io::{self, Write},
+    os::unix::fs::OpenOptionsExt as _,
+    path::Path,
+};
+
+use anyhow::{Context as _, Result};
+
+pub fn line(text: impl Display) {
+    let _ = writeln!(io::stdout(), "{text}");
+}
+
+/// Prints a line on standard error.
+pub fn warn(text: impl Display) {
+    let _ = writeln!(io::stderr(), "{text}");
+}
+
+/// Creates a file, which must not exist.
+pub fn file(path: &Path, mode: u32, bytes: &[u8]) -> Result<()> {
+    let create = || {
+        let mut file = fs::File::options().write(true).create_new(true).mode(mode).open(path)?;
+        file.write_all(bytes)?;
+        file.sync_all()
+    };
+    create().with_context(|| format!("cannot create {}", path.display()))
+}

@@ -1,0 +1,74 @@
+//! The async runtime and the life of the process.
+
+use std::{future::Future, num::NonZero};
+
+use anyhow::{Context, Result, bail};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// The environment variable that sets tokio's number of worker threads.
+pub const WORKER_THREADS: &str = "TOKIO_WORKER_THREADS";
+
+/// Uses the single-threaded runtime when `TOKIO_WORKER_THREADS` or the machine allows one thread, which
+/// saves CPU.
+pub fn new() -> Result<tokio::runtime::Runtime> {
+    let threads = std::env::var(WORKER_THREADS).ok().and_then(|threads| threads.parse().ok());
+    let threads = threads.or_else(|| std::thread::available_parallelism().ok());
+    let mut builder = match threads.map(NonZero::get) {
+        Some(1) => tokio::runtime::Builder::new_current_thread(),
+        _ => tokio::runtime::Builder::new_multi_thread(),
+    };
+    builder.enable_all().build().context("cannot start the async runtime")
+}
+
+/// Does `work`, unless Ctrl-C comes first.
+pub async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::select! {
+        done = work => done,
+        _ = tokio::signal::ctrl_c() => bail!("interrupted"),
+    }
+}
+
+/// Raises the limit of open files as far as the system allows. Nodes need a file for each connection, and so do
+/// the proxies of a local cluster.
+pub fn raise_open_files_limit() {
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    // macOS allows no more than this, whatever the hard limit.
+    let limits = [maximum, Some(10_240)];
+    let _ = limits
+        .iter()
+        .find(|&&current| setrlimit(Resource::Nofile, Rlimit { current, maximum }).is_ok());
+}
+
+/// Disables core dumps, because the memory of this process contains keys and tokens. A process that
+/// `is_measured` stays readable in `/proc`, where a benchmark finds out what it uses.
+pub fn disable_core_dumps(is_measured: bool) {
+    // Fails in a sandbox that sets a limit of its own, such as `LimitCORE=0` of systemd.
+    let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
+    // A program that collects dumps may ignore the limit.
+    #[cfg(target_os = "linux")]
+    if !is_measured {
+        use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+        let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
+    }
+    #[cfg(not(target_os = "linux"))]
+    let _ = is_measured;
+}
+
+/// Asks the kernel to kill this process when the process `parent` ends, which must be its parent.
+#[cfg(target_os = "linux")]
+pub fn die_with(parent: i32) -> Result<()> {
+    use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+    set_parent_process_death_signal(Some(Signal::KILL)).context("--parent")?;
+    // It may have ended before the kernel was asked.
+    if getppid() != Pid::from_raw(parent) {
+        bail!("the parent {parent} is gone");
+    }
+    Ok(())
+}
+
+/// Other systems cannot do this; the parent ends its nodes itself.
+#[cfg(not(target_os = "linux"))]
+#[expect(clippy::unnecessary_wraps, reason = "as on Linux")]
+pub fn die_with(_parent: i32) -> Result<()> {
+    Ok(())
+}

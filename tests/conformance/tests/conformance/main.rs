@@ -1,0 +1,4 @@
+//! `oncekey-conformance` against other implementations.
+
+mod interop;
+mod vectors;
