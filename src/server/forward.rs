@@ -2,7 +2,7 @@
 //! client's or operator's own request.
 //!
 //! The leader must not trust the node that received the request, so it derives the command itself, with the
-//! same routes and the same checks of tokens and signatures; see [`relay`](crate::relay). A node can forge
+//! same routes and the same checks of tokens and signatures; see [`relay`](crate::routes::leader). A node can forge
 //! neither a write of a device or user nor an order of an operator. Uploaded keys are checked only there.
 //! Fetches need no permission of the user and are forwarded without the request.
 //!
@@ -28,9 +28,11 @@ use tokio::time::Instant;
 
 use crate::{
     app::App,
-    extract::buffered,
-    operations::Handler,
-    reply::{Rejection, internal},
+    http::{
+        extract::buffered,
+        reply::{Rejection, internal},
+    },
+    routes::operations::Handler,
 };
 
 tokio::task_local! {
@@ -57,7 +59,7 @@ struct Original {
 }
 
 /// Marks a request that another node forwarded. Its handler commits nothing, but puts what it would commit into
-/// `change`, for [`relay`](crate::relay).
+/// `change`, for [`relay`](crate::routes::leader).
 #[derive(Clone)]
 pub(crate) struct Forwarded {
     pub(crate) by: NodeId,

@@ -19,21 +19,22 @@ use tokio::{
 };
 
 use crate::{
-    addresses::Origin,
     auth::{
         signature::{Expected, SignedRequest, check_body},
         tokens::{jwt::Rules, key_set::KeySet},
     },
-    check,
     config::auth,
-    extract::{self, Idempotency, Params},
-    key_package::KeyPackage,
-    listener::serve_http,
-    reply::Rejection,
-    timeouts::Limits,
+    http::{
+        extract::{self, Idempotency, Params},
+        listener::serve_http,
+        reply::Rejection,
+        timeouts::Limits,
+    },
+    keys::{check, key_package::KeyPackage},
+    limits::addresses::Origin,
     tls::{LoadError, files, name::node_of, peers::Verifiers},
 };
-pub use crate::{addresses::forwarded_client as client, trace::traceparent};
+pub use crate::{limits::addresses::forwarded_client as client, telemetry::trace::traceparent};
 
 const PIPE_BYTES: usize = 256 * 1024;
 

@@ -4,46 +4,25 @@
 //! limits) and a function in `handlers`; `operations` lists them all. What reaches the state machine is inside its limits,
 //! and its keys and signatures are valid.
 
-mod addresses;
-mod admission;
 mod app;
 pub mod auth;
-mod budget;
-mod bundle_json;
-mod check;
+mod background;
 pub mod config;
-mod connections;
 mod dry_run;
-mod edge;
-mod extract;
-mod failures;
-mod fair_limit;
 mod forward;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod handlers;
-mod host;
-mod https;
-mod key_package;
-mod listener;
-mod metrics;
-mod openapi;
-mod operations;
-pub mod process;
-mod relay;
-mod reply;
-mod request_body;
+mod http;
+mod keys;
+mod limits;
+mod routes;
 mod server;
-mod strangers;
-mod streams;
-mod tiles;
-mod timeouts;
-mod tlog;
+mod telemetry;
 pub mod tls;
-mod trace;
 pub mod witness;
-mod workers;
 
 pub use config::{Config, Overrides};
 pub use dry_run::Finding;
 pub use server::{RunError, Server, StartError};
+pub use telemetry::process;

@@ -11,21 +11,25 @@ use tokio::{
 };
 
 #[cfg(feature = "otlp")]
-use crate::trace::Exporter;
+use crate::telemetry::trace::Exporter;
+
 use crate::{
-    addresses::Addresses,
     app::App,
     auth::{Authenticator, KeysError, RequiredAuth},
+    background::{failures, tlog},
     config::{Auth, Config},
-    edge, failures, https,
-    listener::{BUFFER_BYTES, HttpListener},
-    metrics::Metrics,
-    operations::OPERATIONS,
-    relay::Relay,
-    timeouts::Limits,
-    tlog,
+    http::{
+        client,
+        listener::{BUFFER_BYTES, HttpListener},
+        timeouts::Limits,
+    },
+    limits::addresses::Addresses,
+    routes::{leader::Relay, operations::OPERATIONS, router},
+    telemetry::{
+        counters::Metrics,
+        trace::{SpanCounts, Tracing},
+    },
     tls::{Certificates, LoadError},
-    trace::{SpanCounts, Tracing},
 };
 
 const ADMIN_CONNECTIONS_MAX: usize = 32;
@@ -120,7 +124,7 @@ impl Server {
         match config.tlog.as_ref().map(|tlog| &tlog.witnesses) {
             Some(Some(_)) => {
                 let network = Arc::clone(&app.node.environment().network);
-                let client = https::client(network, None)?.ok_or(StartError::NoAuthorities)?;
+                let client = client::new(network, None)?.ok_or(StartError::NoAuthorities)?;
                 let app = Arc::clone(&app);
                 background.spawn(async move { tlog::publish(&app, &client).await });
             }
@@ -130,16 +134,16 @@ impl Server {
             None => {}
         }
         // A server starts once.
-        let _ = relay.0.set(edge::forwarded(Arc::downgrade(&app)));
+        let _ = relay.0.set(router::forwarded(Arc::downgrade(&app)));
         let for_clients = HttpListener {
             tls: certificates.public,
             addresses: Some(Arc::clone(&addresses)),
-            ..listener(&config, &app, edge::public(Arc::clone(&app), addresses))
+            ..listener(&config, &app, router::public(Arc::clone(&app), addresses))
         };
         let for_operators = HttpListener {
             tls: certificates.admin,
             connections_max: ADMIN_CONNECTIONS_MAX,
-            ..listener(&config, &app, edge::admin(Arc::clone(&app)))
+            ..listener(&config, &app, router::admin(Arc::clone(&app)))
         };
         let server = Self {
             public: Running::start(public, for_clients),

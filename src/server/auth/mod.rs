@@ -27,10 +27,12 @@ pub(crate) use self::screening::Screened;
 pub use self::tokens::KeysError;
 use self::{permission::Proof, tokens::KeyTrouble, verifier::Verifier};
 use crate::{
-    addresses::Origin,
-    budget::{Budget, Limit, RequestBudgets},
     config::{Auth, Config},
-    extract::single_header,
+    http::extract::single_header,
+    limits::{
+        addresses::Origin,
+        rate_limit::{Budget, Limit, RequestBudgets},
+    },
 };
 
 /// Whether callers must authenticate. Clients need not when the node is open to all, operators need not

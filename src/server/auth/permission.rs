@@ -16,7 +16,7 @@ use oncekey_x3dh::keys::{AuthenticationPublic, KeyError};
 use tokio::time::Instant;
 
 use super::signature::{SignedRequest, wrong_key};
-use crate::{
+use crate::http::{
     extract::Params,
     reply::{Rejection, internal, unanswered, unknown_device},
 };

@@ -33,10 +33,12 @@ use super::{
     tokens::BudgetOwner,
 };
 use crate::{
-    addresses::Origin,
-    budget::{Budget, Budgets, Limit, RequestBudgets},
     config::{Http, UnitRate},
-    connections::Client,
+    limits::{
+        addresses::Origin,
+        connections::Client,
+        rate_limit::{Budget, Budgets, Limit, RequestBudgets},
+    },
 };
 
 /// Linearizable reads for all strangers together.

@@ -17,7 +17,7 @@ use oncekey_x3dh::keys::{AuthenticationPublic, Signature};
 use sfv::{BareItem, Dictionary, FieldType as _, InnerList, List, ListEntry, Parser};
 use sha2::{Digest as _, Sha256};
 
-use crate::extract::single_header;
+use crate::http::extract::single_header;
 
 /// How far the clock of a device may be off. People set clocks by hand.
 const SKEW: Duration = Duration::from_secs(10 * 60);

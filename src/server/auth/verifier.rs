@@ -26,13 +26,16 @@ use super::{
     tokens::{Bearer, BudgetOwner, TokenVerifier, jwt::Identity},
 };
 use crate::{
-    addresses::Origin,
-    budget::{Budgets, Limit, RequestBudgets},
-    check::authentication_key,
-    config::{Http, auth},
-    extract::single_header,
-    host,
-    reply::{internal, unknown_device},
+    config::{Http, auth, host},
+    http::{
+        extract::single_header,
+        reply::{internal, unknown_device},
+    },
+    keys::check::authentication_key,
+    limits::{
+        addresses::Origin,
+        rate_limit::{Budgets, Limit, RequestBudgets},
+    },
 };
 
 /// Refusals that could reveal whether a device is registered are sent at a multiple of this after the

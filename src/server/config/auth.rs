@@ -6,7 +6,7 @@ use axum::http::{Uri, uri::Scheme};
 pub use jsonwebtoken::Algorithm;
 
 use super::{DAY_MS, Error, Settings};
-use crate::host;
+use crate::config::host;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Auth {

@@ -4,6 +4,7 @@
 //! `ONCEKEY_SECTION_NAME`. There are no secrets in a configuration, only the names of files with secrets.
 
 pub mod auth;
+pub(crate) mod host;
 mod http;
 mod settings;
 mod tlog;

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use utoipa::openapi::OpenApi;
 
-use crate::{app::App, reply::Rejection};
+use crate::{app::App, http::reply::Rejection};
 
 /// Committed entries that a replica of a ready node may still have to apply.
 const READY_LAG_MAX: u64 = 1000;

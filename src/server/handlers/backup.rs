@@ -30,10 +30,12 @@ use oncekey_types::{BackupId, Epoch, ShardId, limits};
 
 use crate::{
     app::App,
-    budget::RequestBudgets,
-    extract::{self, JsonBody, Params},
     forward,
-    reply::{Rejection, internal, unanswered, with_route},
+    http::{
+        extract::{self, JsonBody, Params},
+        reply::{Rejection, internal, unanswered, with_route},
+    },
+    limits::rate_limit::RequestBudgets,
 };
 
 type Shared = State<Arc<App>>;

@@ -28,10 +28,12 @@ use unicode_normalization::is_nfc;
 
 use crate::{
     app::App,
-    budget::{RequestBudgets, overloaded},
-    bundle_json,
-    extract::{Idempotency, JsonBody, NOT_NFC, Params},
-    reply::{Rejection, at, internal, json_response, over_limit, unanswered, with_route},
+    http::{
+        bundle_json,
+        extract::{Idempotency, JsonBody, NOT_NFC, Params},
+        reply::{Rejection, at, internal, json_response, over_limit, unanswered, with_route},
+    },
+    limits::rate_limit::{RequestBudgets, overloaded},
 };
 
 /// `POST /v1/users/{user}/bundles`

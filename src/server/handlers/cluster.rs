@@ -24,9 +24,11 @@ use tokio::time::Instant;
 use crate::{
     app::App,
     config,
-    extract::JsonBody,
     forward::{change_membership, forwarded_by},
-    reply::{Rejection, at, internal},
+    http::{
+        extract::JsonBody,
+        reply::{Rejection, at, internal},
+    },
 };
 
 type Shared = State<Arc<App>>;

@@ -25,11 +25,13 @@ use sha2::{Digest as _, Sha256};
 use crate::{
     app::App,
     auth::{DevicePermission, RegisterPermission, Registered, RemovePermission},
-    budget::RequestBudgets,
-    check,
-    extract::{self, buffered, parse_json},
     forward::commit,
-    reply::{Rejection, Routed, internal, unknown_device, with_route},
+    http::{
+        extract::{self, buffered, parse_json},
+        reply::{Rejection, Routed, internal, unknown_device, with_route},
+    },
+    keys::check,
+    limits::rate_limit::RequestBudgets,
 };
 
 type Shared = State<Arc<App>>;

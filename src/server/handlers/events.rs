@@ -25,11 +25,10 @@ use oncekey_types::{LogIndex, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, T
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
-    addresses::Origin,
-    app::App,
+    app::{App, streams::Place},
     auth::{DevicePermission, Screened},
-    reply::{Rejection, internal, unknown_device},
-    streams::Place,
+    http::reply::{Rejection, internal, unknown_device},
+    limits::addresses::Origin,
 };
 
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(20);

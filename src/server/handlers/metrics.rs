@@ -17,7 +17,10 @@ use oncekey_raft::{
 };
 use oncekey_types::ShardId;
 
-use crate::{app::App, process, trace::SpanCounts};
+use crate::{
+    app::App,
+    telemetry::{process, trace::SpanCounts},
+};
 
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 

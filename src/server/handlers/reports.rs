@@ -14,8 +14,10 @@ use oncekey_types::limits;
 use crate::{
     app::App,
     auth::{ReportPermission, Screened},
-    extract::JsonBody,
-    reply::{Rejection, at},
+    http::{
+        extract::JsonBody,
+        reply::{Rejection, at},
+    },
 };
 
 pub(crate) async fn report(

@@ -1,4 +1,4 @@
-//! The transparency logs, as files of c2sp.org/tlog-tiles. Anyone may read them; see [`tiles`](crate::tiles).
+//! The transparency logs, as files of c2sp.org/tlog-tiles. Anyone may read them; see [`tiles`](crate::app::tiles).
 
 use std::sync::Arc;
 
@@ -13,10 +13,11 @@ use oncekey_state_machine::query::{Answer, Query, TlogQuery};
 use oncekey_types::ShardId;
 
 use crate::{
-    app::App,
-    extract::Params,
-    reply::{Rejection, internal},
-    tiles::Tile,
+    app::{App, tiles::Tile},
+    http::{
+        extract::Params,
+        reply::{Rejection, internal},
+    },
 };
 
 pub(crate) const CHECKPOINT: &str = "text/plain; charset=utf-8";

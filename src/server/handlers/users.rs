@@ -15,12 +15,14 @@ use oncekey_types::{UserId, key::DeviceList};
 use crate::{
     app::App,
     auth::AccountPermission,
-    budget::RequestBudgets,
-    check,
-    extract::{JsonBody, Params},
+    background::tlog,
     forward::commit,
-    reply::{Rejection, Routed, internal},
-    tlog,
+    http::{
+        extract::{JsonBody, Params},
+        reply::{Rejection, Routed, internal},
+    },
+    keys::check,
+    limits::rate_limit::RequestBudgets,
 };
 
 /// Without a quorum, the answer comes from a replica and says how old it is.

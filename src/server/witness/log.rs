@@ -26,7 +26,7 @@ use tokio::{
 };
 
 use super::StartError;
-use crate::https::HttpsClient;
+use crate::http::client::HttpsClient;
 
 /// Entries in a full bundle (c2sp.org/tlog-tiles).
 const BUNDLE: u64 = 256;

@@ -26,15 +26,19 @@ use tokio::sync::watch;
 
 use self::log::{Log, Refusal};
 use crate::{
-    addresses::Origin,
-    budget::{Limit, RequestBudgets},
     config::UnitRate,
-    connections::Connection,
-    extract::read,
-    https,
-    listener::{BUFFER_BYTES, HttpListener},
-    strangers::Strangers,
-    timeouts::Limits,
+    http::{
+        client,
+        extract::read,
+        listener::{BUFFER_BYTES, HttpListener},
+        timeouts::Limits,
+    },
+    limits::{
+        addresses::Origin,
+        connections::Connection,
+        rate_limit::{Limit, RequestBudgets},
+        strangers::Strangers,
+    },
 };
 
 /// Open connections. At the limit, a new one replaces an idle one.
@@ -91,7 +95,7 @@ impl Witness {
         dir: &Path,
         address: SocketAddr,
     ) -> Result<Self, StartError> {
-        let client = https::client(Arc::new(Tcp), None).ok().flatten();
+        let client = client::new(Arc::new(Tcp), None).ok().flatten();
         let (client, cosigner) = (client.ok_or(StartError::NoAuthorities)?, Arc::new(cosigner));
         let open = |party: &Party| {
             Log::open(dir, party.clone(), Arc::clone(&cosigner), client.clone()).map(Arc::new)

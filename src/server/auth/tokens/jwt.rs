@@ -16,7 +16,7 @@ use serde::{Deserialize, de::IgnoredAny};
 use unicode_normalization::is_nfc;
 
 use super::invalid;
-use crate::{config::auth, extract::NOT_NFC};
+use crate::{config::auth, http::extract::NOT_NFC};
 
 /// What a valid token contains.
 pub(crate) struct Rules {

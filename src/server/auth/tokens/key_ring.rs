@@ -33,7 +33,7 @@ use tokio::{
 use super::{invalid, key_set::KeySet};
 use crate::{
     config::auth::{Algorithm, KeySource, Tokens},
-    https::{self, HttpsClient},
+    http::client::{self, HttpsClient},
 };
 
 const FILE_EVERY: Duration = Duration::from_secs(5);
@@ -100,7 +100,7 @@ impl KeyRing {
         let (source, every) = match &settings.keys {
             KeySource::File(path) => (Source::File(path.clone()), FILE_EVERY),
             KeySource::Url { url, authorities } => {
-                let client = https::client(Arc::new(Tcp), authorities.as_deref());
+                let client = client::new(Arc::new(Tcp), authorities.as_deref());
                 let client = client.map_err(|error| KeysError(error.to_string()))?;
                 (Source::Url(url.clone(), client.map(Box::new)), settings.refresh)
             }

@@ -23,8 +23,8 @@ use self::{
     key_ring::KeyRing,
 };
 use crate::{
-    budget::{Budget, Budgets},
     config::auth,
+    limits::rate_limit::{Budget, Budgets},
 };
 
 pub(crate) struct TokenVerifier {

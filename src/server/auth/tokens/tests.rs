@@ -103,8 +103,10 @@ impl World {
         let now_s = Arc::new(AtomicU64::new(NOW_S));
         let clock = Arc::clone(&now_s);
         let clock = Clock::new(move || TimestampMs(clock.load(Ordering::SeqCst) * 1000));
-        let budgets =
-            Arc::new(Budgets::new(crate::budget::Limit::every("", "", Duration::ZERO, 1), 10));
+        let budgets = Arc::new(Budgets::new(
+            crate::limits::rate_limit::Limit::every("", "", Duration::ZERO, 1),
+            10,
+        ));
         let tokens = TokenVerifier::start(&settings, clock, budgets).await.unwrap();
         Self { tokens, now_s, key, folder }
     }

@@ -6,10 +6,6 @@
 //!
 //! A problem names the invalid part as a JSON pointer.
 
-mod libsignal;
-mod mls;
-mod native;
-
 use std::{collections::BTreeSet, sync::OnceLock};
 
 use oncekey_api::{Code, Problem, device, problem::Members};
@@ -25,7 +21,8 @@ use oncekey_x3dh::{
     },
 };
 
-use crate::reply::{at, over_limit};
+use super::{libsignal, mls, native};
+use crate::http::reply::{at, over_limit};
 
 pub(crate) fn authentication_key(key: &ByteString) -> Result<AuthenticationPublic, Problem> {
     valid_key("/authentication_key", AuthenticationPublic::from_bytes(&key.0))
@@ -75,7 +72,7 @@ impl Identity {
 /// Whose keys are checked.
 pub(crate) struct Owner {
     address: Address,
-    identity_key: key::IdentityKey,
+    pub(super) identity_key: key::IdentityKey,
     /// The same key, parsed only once: that takes as long as verifying a signature.
     identity: OnceLock<Result<Identity, Problem>>,
     /// False for a retry: only signatures in KeyPackages are verified again.
@@ -282,18 +279,18 @@ fn prefix_pointer(parent: &str, mut problem: Problem) -> Problem {
     problem
 }
 
-fn signature(pointer: &str, bytes: &[u8]) -> Result<Signature, Problem> {
+pub(super) fn signature(pointer: &str, bytes: &[u8]) -> Result<Signature, Problem> {
     <[u8; 64]>::try_from(bytes).map(Signature::from_bytes).map_err(|_| {
         let detail = format!("the signature has {} bytes, expected 64", bytes.len());
         Problem::with(Code::InvalidSignature, detail, at(pointer))
     })
 }
 
-fn valid_key<T>(pointer: &str, parsed: Result<T, KeyError>) -> Result<T, Problem> {
+pub(super) fn valid_key<T>(pointer: &str, parsed: Result<T, KeyError>) -> Result<T, Problem> {
     parsed.map_err(|error| Problem::with(Code::InvalidKey, error.to_string(), at(pointer)))
 }
 
-fn verify<T, E>(pointer: &str, verified: Result<T, E>) -> Result<T, Problem> {
+pub(super) fn verify<T, E>(pointer: &str, verified: Result<T, E>) -> Result<T, Problem> {
     let detail = "the signature does not verify; docs/protocol.md lists what must be signed";
     verified.map_err(|_| Problem::with(Code::InvalidSignature, detail, at(pointer)))
 }

@@ -1,6 +1,6 @@
 //! Serves connections.
 //!
-//! Their number is limited; see [`connections`](crate::connections). Idle ones are closed after a while, and
+//! Their number is limited; see [`connections`](crate::limits::connections). Idle ones are closed after a while, and
 //! those that are too slow in the handshake, in sending headers or in reading, or whose headers are too
 //! large. After a stop, requests in flight are answered until a deadline.
 
@@ -31,11 +31,15 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 use crate::{
-    addresses::{Addresses, Origin},
-    connections::{Client, Connection, Connections, Limit},
-    metrics::ClosedConnections,
-    request_body::RequestBody,
-    timeouts::{Limits, Requests, Timeouts},
+    http::{
+        request_body::RequestBody,
+        timeouts::{Limits, Requests, Timeouts},
+    },
+    limits::{
+        addresses::{Addresses, Origin},
+        connections::{Client, Connection, Connections, Limit},
+    },
+    telemetry::counters::ClosedConnections,
     tls::Current,
 };
 

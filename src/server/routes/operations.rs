@@ -23,12 +23,12 @@ use utoipa::{
 use crate::{
     app::App,
     auth::Access,
-    extract::Query,
     handlers::{
         admin, backup, bundles, cluster, devices, events,
         metrics::{self, CONTENT_TYPE},
         reports, status_page, tlog, users,
     },
+    http::extract::Query,
 };
 
 pub(crate) type Handler = fn(Request, Arc<App>) -> BoxFuture<'static, Response>;

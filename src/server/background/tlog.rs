@@ -21,7 +21,7 @@ use oncekey_tlog::{FRESH_FOR, Note, Party, Policy, label_of, origin};
 use oncekey_types::{ShardId, UserId};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
-use crate::{app::App, config::Tlog, https::HttpsClient};
+use crate::{app::App, config::Tlog, http::client::HttpsClient};
 
 /// Age of the cosignatures of a quorum after which the head is cosigned again, so that proofs stay fresh.
 const COSIGN_AFTER: Duration = Duration::from_secs(FRESH_FOR.as_secs() / 2);

@@ -20,8 +20,8 @@ use tokio::{
 };
 
 use crate::{
-    budget::overloaded,
-    reply::{internal, unanswered},
+    http::reply::{internal, unanswered},
+    limits::rate_limit::overloaded,
 };
 
 /// Tiles in the cache. The largest has 26 kB.

@@ -15,8 +15,8 @@ use unicode_normalization::is_nfc;
 
 use crate::{
     app::App,
-    budget::{BODY_UNIT_BYTES, RequestBudgets},
-    reply::{Rejection, internal},
+    http::reply::{Rejection, internal},
+    limits::rate_limit::{BODY_UNIT_BYTES, RequestBudgets},
 };
 
 /// Why a name is refused that Unicode can write in another way: each way would be another user.

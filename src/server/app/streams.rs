@@ -11,10 +11,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    addresses::Origin,
     auth::{Screened, signature::SignatureId},
-    connections::Client,
-    fair_limit::{FairLimit, Share},
+    limits::{
+        addresses::Origin,
+        connections::Client,
+        fair_limit::{FairLimit, Share},
+    },
 };
 
 pub(crate) struct Streams {

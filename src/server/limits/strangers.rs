@@ -12,7 +12,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::budget::{Budget, Limit};
+use crate::limits::rate_limit::{Budget, Limit};
 
 /// Time between two refusals over the budget.
 const PAUSE: Duration = Duration::from_millis(1);

@@ -1,5 +1,9 @@
 //! What all handlers share.
 
+pub(crate) mod streams;
+pub(crate) mod tiles;
+mod workers;
+
 use std::{sync::Arc, time::Duration};
 
 use oncekey_api::{Code, Problem, bundle::Route};
@@ -11,17 +15,16 @@ use tokio::{
 };
 
 use crate::{
+    app::{streams::Streams, tiles::Tiles, workers::Workers},
     auth::{Authenticator, RequiredAuth},
-    budget::{Budgets, Limit},
     config::{Config, Http, Tlog},
-    fair_limit::FairLimit,
     handlers::admin::LastHealth,
-    metrics::Metrics,
-    streams::Streams,
-    tiles::Tiles,
+    limits::{
+        fair_limit::FairLimit,
+        rate_limit::{Budgets, Limit},
+    },
+    telemetry::{counters::Metrics, trace::Tracing},
     tls::Certificate,
-    trace::Tracing,
-    workers::Workers,
 };
 
 /// The keys in a longer body are checked on another thread. A signed prekey with its KEM prekey is shorter.

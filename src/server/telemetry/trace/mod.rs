@@ -17,9 +17,10 @@ use tokio::time::Instant;
 
 #[cfg(feature = "otlp")]
 pub(crate) use self::otlp::Exporter;
+
 use crate::{
-    budget::{Budget, Limit},
     config::{self, UnitRate},
+    limits::rate_limit::{Budget, Limit},
 };
 
 #[derive(Debug, Default)]

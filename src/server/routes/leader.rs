@@ -10,8 +10,8 @@ use oncekey_types::NodeId;
 use tower_service::Service as _;
 
 use crate::{
-    extract::buffered,
     forward::{Change, Forwarded, decode},
+    http::extract::buffered,
 };
 
 /// Empty until the server has started.

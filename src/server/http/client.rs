@@ -30,7 +30,7 @@ use crate::tls::{self, LoadError};
 pub(crate) type HttpsClient = Client<HttpsConnector<Connector>, Full<Bytes>>;
 
 /// A client that trusts the CA certificates in a file, or those of the machine. None if it has none.
-pub(crate) fn client(
+pub(crate) fn new(
     network: Arc<dyn Network>,
     authorities: Option<&Path>,
 ) -> Result<Option<HttpsClient>, LoadError> {

@@ -28,8 +28,8 @@ use utoipa::{
 
 use crate::{
     auth::{Access, RequiredAuth},
-    extract::Query,
-    operations::{Body, OPERATIONS, Operation, Reply},
+    http::extract::Query,
+    routes::operations::{Body, OPERATIONS, Operation, Reply},
 };
 
 const CLIENTS: &str = "clients";

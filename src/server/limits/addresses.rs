@@ -13,10 +13,12 @@ use oncekey_types::limits;
 use quick_cache::sync::Cache;
 
 use crate::{
-    budget::{Budget, Limit},
     config::{AddressLimits, ForwardedHeader},
-    connections::{Client, Connection},
-    strangers::Strangers,
+    limits::{
+        connections::{Client, Connection},
+        rate_limit::{Budget, Limit},
+        strangers::Strangers,
+    },
 };
 
 /// Where a request comes from; an extension of every request.

@@ -9,8 +9,8 @@ use oncekey_x3dh::keys::{
     IdentityKind, IdentityPublic, KemPreKeyPublic, OneTimePreKeyPublic, SignedPreKeyPublic,
 };
 
-use super::{signature, valid_key};
-use crate::reply::at;
+use super::check::{signature, valid_key};
+use crate::http::reply::at;
 
 /// A type byte, and the length of such a key in bytes with it.
 type KeyType = (u8, usize);

@@ -343,7 +343,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_threat_model_says_what_a_client_can_spend_in_a_minute() {
-        let page = include_str!("../../docs/threat-model.md");
+        let page = include_str!("../../../docs/threat-model.md");
         let required = [("node.id", "1"), ("node.data_dir", "x"), ("auth.mode", "open")];
         let flags =
             required.iter().fold(Overrides::default(), |all, (key, value)| all.set(*key, *value));

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 
-use crate::{
+use crate::limits::{
     addresses::Origin,
     connections::{Client, Connection, InUse},
 };

@@ -21,17 +21,25 @@ use oncekey_api::{Code, Problem, path};
 use tracing::Instrument as _;
 
 use crate::{
-    addresses::{Addresses, Origin},
-    admission::{self, read_body},
     app::App,
     auth::{Access, Action, Authenticated, RequiredAuth},
-    budget::RequestBudgets,
-    connections::{Connection, InUse},
-    extract::check_json,
-    forward, host, openapi,
-    operations::{Handler, OPERATIONS, Operation, handler},
-    reply::{Rejection, add_epoch, internal},
-    trace::Traced,
+    config::host,
+    forward,
+    http::{
+        extract::check_json,
+        reply::{Rejection, add_epoch, internal},
+    },
+    limits::{
+        addresses::{Addresses, Origin},
+        connections::{Connection, InUse},
+        rate_limit::RequestBudgets,
+    },
+    routes::{
+        admission::{self, read_body},
+        openapi,
+        operations::{Handler, OPERATIONS, Operation, handler},
+    },
+    telemetry::trace::Traced,
 };
 
 /// What a request is routed to.

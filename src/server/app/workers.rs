@@ -11,7 +11,7 @@ use oncekey_api::Problem;
 use oncekey_raft::environment::Blocking;
 use tokio::sync::Semaphore;
 
-use crate::reply::internal;
+use crate::http::reply::internal;
 
 /// A queue for one kind of work.
 pub(crate) struct Workers {

@@ -3,8 +3,8 @@
 use oncekey_api::{Code, Problem};
 use oncekey_types::{UnixSeconds, key};
 
-use super::Owner;
-use crate::{key_package::KeyPackage, reply::at};
+use super::check::Owner;
+use crate::{http::reply::at, keys::key_package::KeyPackage};
 
 /// Checks a KeyPackage of the cipher suite `suite` at the time `now`. Returns when it expires.
 pub(super) fn key_package(

@@ -17,7 +17,7 @@ use oncekey_raft::measure::{Counter, Histogram};
 use oncekey_types::{ShardId, UnixSeconds};
 use parking_lot::Mutex;
 
-use crate::{budget::Limit, failures::Failures};
+use crate::{background::failures::Failures, limits::rate_limit::Limit};
 
 pub(crate) struct Metrics {
     /// One for each operation, and one for all other requests.

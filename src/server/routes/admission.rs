@@ -7,7 +7,7 @@
 //! |---|---|
 //! | with a token, or with a signature that is new | the caller's, and that of the callers at its address |
 //! | with a signature that this node has seen before | see [`screening`](crate::auth::screening) |
-//! | public, or refused before its handler | that of the [strangers](crate::strangers) at its address |
+//! | public, or refused before its handler | that of the [strangers](crate::limits::strangers) at its address |
 //! | the health check of a load balancer | none, or strangers behind it could make every node look unhealthy |
 //!
 //! A request is authenticated from its headers, then its body is read, and only then it counts towards the limit
@@ -31,15 +31,19 @@ use tokio::{
 };
 
 use crate::{
-    addresses::{Addresses, Origin},
     app::{App, SMALL_REPLY_BYTES},
     auth::{Access, Action, Authenticated},
-    budget::{Active, BODY_UNIT_BYTES, REPLY_UNIT_BYTES, RequestBudgets, overloaded},
-    connections::{Connection, InUse},
-    extract::{buffered, check_json, read},
-    fair_limit::Share,
-    operations::Operation,
-    reply::{Rejection, internal},
+    http::{
+        extract::{buffered, check_json, read},
+        reply::{Rejection, internal},
+    },
+    limits::{
+        addresses::{Addresses, Origin},
+        connections::{Connection, InUse},
+        fair_limit::Share,
+        rate_limit::{Active, BODY_UNIT_BYTES, REPLY_UNIT_BYTES, RequestBudgets, overloaded},
+    },
+    routes::operations::Operation,
 };
 
 /// Time on top of what the parts of a request may take; only a bug uses it up.

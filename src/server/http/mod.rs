@@ -1,0 +1,13 @@
+//! Speaks HTTP, and knows nothing of the operations that are served over it.
+//!
+//! The [`listener`] accepts connections and passes their requests to a router. [`timeouts`] and [`request_body`]
+//! protect it from clients that are slow or send too much. [`extract`] parses the parts of a request, and [`reply`]
+//! and [`bundle_json`] write responses. The [`client`] calls other servers. The witness uses this folder, too.
+
+pub(crate) mod bundle_json;
+pub(crate) mod client;
+pub(crate) mod extract;
+pub(crate) mod listener;
+pub(crate) mod reply;
+mod request_body;
+pub(crate) mod timeouts;

@@ -1,0 +1,18 @@
+//! Keeps one client from using up what all clients share.
+//!
+//! Anything that counts clients' use of the node belongs here. These modules only count and decide;
+//! `routes::admission` applies them to requests, and `http::listener` to connections.
+//!
+//! | module | limits |
+//! |---|---|
+//! | [`connections`] | the open connections, in total and for each address |
+//! | [`rate_limit`] | the work that a client causes in a second, with a token bucket that is called a budget |
+//! | [`strangers`] | the requests that prove nothing about their sender |
+//! | [`addresses`] | what all clients at one IP address do together, also behind a proxy |
+//! | [`fair_limit`] | what is held for a long time: event streams, and the memory of unread replies |
+
+pub(crate) mod addresses;
+pub(crate) mod connections;
+pub(crate) mod fair_limit;
+pub(crate) mod rate_limit;
+pub(crate) mod strangers;
