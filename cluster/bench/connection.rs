@@ -7,8 +7,8 @@ use std::ops::Range;
 use hyper::{Uri, header::CONTENT_LENGTH};
 use oncekey_api::header;
 use oncekey_client::{
+    AttemptFailure,
     http::{Connector, NodeConnection},
-    transport::AttemptFailure,
 };
 use oncekey_types::limits::REPLY_MAX_BYTES;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -11,9 +11,8 @@ use oncekey_admin::issuer::KEY_FILE;
 use oncekey_api::{header, path};
 use oncekey_cli::{logging, output};
 use oncekey_client::{
-    Client, NewDevice, SqliteKeyStore, StoreKey,
+    Client, KeyStoreError, NewDevice, SqliteKeyStore, StoreKey,
     http::{Config, HttpTransport},
-    keystore,
 };
 use oncekey_local::{Cluster, Engine, Network, continents};
 use oncekey_server::config::LogFormat;
@@ -142,7 +141,7 @@ fn open_or_create(
 ) -> Result<Client<HttpTransport>> {
     let lock = StoreKey::from_bytes(STORE_KEY).into();
     match Client::open(SqliteKeyStore::open(dir, &lock)?, nodes.clone()) {
-        Err(keystore::Error::NoDevice) => {
+        Err(KeyStoreError::NoDevice) => {
             let new = NewDevice::new(user.clone(), 1).with_new_account();
             Ok(Client::create(SqliteKeyStore::open(dir, &lock)?, nodes.clone(), new)?)
         }

@@ -6,7 +6,7 @@ use oncekey_x3dh::Bundle;
 
 use crate::{
     keystore::{Export, change, export},
-    wire::{self, BundleMalformed},
+    protocol::{BundleMalformed, wire},
 };
 
 /// Parses the bundle of a device of `user`, as a reply brings it.

@@ -56,47 +56,54 @@
 //! right order. The feature `ratchet` continues from a [`Session`] with a Double Ratchet.
 
 mod check;
-mod client;
 #[cfg(test)]
-mod fake;
+mod fake_server;
+mod flows;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
-pub mod http;
-pub mod keystore;
-pub mod machine;
-pub mod pairing;
-pub mod preset;
-#[cfg(feature = "qr")]
-pub mod qr;
+mod keystore;
+mod protocol;
 #[cfg(feature = "ratchet")]
 pub mod ratchet;
-mod signer;
-mod token;
-pub mod transport;
-pub mod trust;
-mod wire;
+mod transport;
 
 pub use check::Unconfirmed;
-pub use client::{
+pub use flows::{
     BundleRefused, CheckedBundle, Client, Config, DeviceBundle, DeviceOutcome, FanOut, FetchError,
     FetchOptions, Fetched, InitiateError, ListError, MaintenanceResult, NewDevice, Outgoing,
-    ReceiveError, Received, Reports, SafetyNumberError, SendError, StatusReport, UserFetched,
-    WriteError,
+    ParsePresetError, Preset, ReceiveError, Received, Reports, SafetyNumberError, SendError,
+    StatusReport, UserFetched, WriteError,
 };
 pub use keystore::{
-    Export, KeysErased, MissingPreKey, Peer, Session, SessionId, SqliteKeyStore, StoreKey, Unlock,
+    Error as KeyStoreError, Export, KeysErased, MissingPreKey, Passphrase, Peer, Role, Session,
+    SessionId, SqliteKeyStore, StoreKey, Unlock,
 };
-pub use machine::{Demand, Lifetimes, PoolPlan};
-pub use pairing::PairingCode;
-pub use preset::Preset;
-pub use signer::{SignatureFields, Signer};
-pub use transport::{Attempts, CallError};
-pub use trust::{Answer, Change, IdentityChanged, NewDevices, TrustEvent};
+#[cfg(feature = "qr")]
+pub use protocol::qr;
+pub use protocol::{
+    AccountChanged, Answer, BundleMalformed, Change, Contradiction, Demand, DeviceListRefused,
+    DevicesChanged, IdentityChanged, Lifetimes, ListContradiction, LogContradiction, NewDevices,
+    PairingCode, PairingCodeError, PinnedDeviceList, PlanError, PoolPlan, PoolPlanSteps, StartOver,
+    TrustEvent, TrustEventId, UnconfirmedList, UnlistedDevices,
+};
+pub use transport::{Attempt, AttemptFailure, Attempts, CallError, Route, Verdict, http};
 
+// For a transport of your own.
+pub use protocol::{Method, SignatureFields, Signer};
+pub use transport::{
+    Answer as Response, Call, Credentials, EventSource, SignedEpoch, Subscribe, Transport, decode,
+};
+
+// For programs that make writes without a key store, such as load generators.
+pub use protocol::{
+    Device, DeviceState, HeldSignedPreKey, ListChange, PendingWrite, PreparedWrite, Signing,
+    WriteKind,
+};
+
+// The types of our other crates that appear in the signatures above, so that an application needs only this crate.
 pub use oncekey_tlog::TlogPolicy;
 pub use oncekey_x3dh::{
     Address, Failure, SafetyNumber, SessionKeys, Suite,
     device_list::ListedDevice,
     keys::{AccountKeyPair, OperatorKeyPair, OperatorPublic, Signature},
 };
-pub use wire::BundleMalformed;

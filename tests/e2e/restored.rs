@@ -18,10 +18,9 @@ use oncekey_api::{
     path,
 };
 use oncekey_client::{
-    CallError, Client, FetchOptions, NewDevice, OperatorKeyPair, PoolPlan, Received,
-    SqliteKeyStore,
+    AttemptFailure, Attempts, Call, CallError, Client, FetchOptions, Method, NewDevice,
+    OperatorKeyPair, PoolPlan, Received, Response, SignedEpoch, SqliteKeyStore, Transport,
     http::{Config, HttpTransport},
-    transport::{Answer, AttemptFailure, Attempts, Call, Method, SignedEpoch, Transport},
 };
 use oncekey_harness::{Builder, Cluster, workload::fetch_call};
 use oncekey_local::wait::{self, Seen};
@@ -86,7 +85,10 @@ impl Transport for Wire {
         self.nodes.expect_epoch(signed);
     }
 
-    async fn call<R: DeserializeOwned + Send>(&self, call: &Call) -> Result<Answer<R>, CallError> {
+    async fn call<R: DeserializeOwned + Send>(
+        &self,
+        call: &Call,
+    ) -> Result<Response<R>, CallError> {
         if let Ok(mut sent) = self.sent.lock() {
             sent.push(call.clone());
         }

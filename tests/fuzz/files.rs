@@ -95,7 +95,7 @@ pub(crate) fn exports() -> Vec<Vec<u8>> {
     let account = DEVICE.account().map(|account| AccountKeyPair::from_seed(&account.to_seed()));
     let identity = DEVICE.identity().to_seed().expect("it was made from one");
     let export = Export {
-        device: oncekey_client::machine::Device::from_keys(
+        device: oncekey_client::Device::from_keys(
             bob(),
             DeviceId(1),
             IdentityKeyPair::from_seed(&identity),

@@ -8,8 +8,8 @@ use oncekey_api::{
         AddOneTimePreKeys, Pool as WirePool, Register, Registered, ReplaceSignedPreKey, Status,
     },
 };
-use oncekey_client::transport::{
-    Answer, Attempt, AttemptFailure, Call as WireCall, CallError, Method, SignedEpoch, Transport,
+use oncekey_client::{
+    Attempt, AttemptFailure, Call as WireCall, CallError, Method, Response, SignedEpoch, Transport,
     Verdict,
 };
 use oncekey_types::{CallerId, Epoch, PreKeyKind, UserId};
@@ -53,7 +53,7 @@ impl<T: Transport> Transport for Recorded<T> {
     async fn call<R: DeserializeOwned + Send>(
         &self,
         call: &WireCall,
-    ) -> Result<Answer<R>, CallError> {
+    ) -> Result<Response<R>, CallError> {
         let Some(asked) = asked(call) else { return self.inner.call(call).await };
         let number = self.recorder.invoke(self.client.as_str(), asked.clone());
         let result = self.inner.call::<Value>(call).await;
@@ -65,9 +65,9 @@ impl<T: Transport> Transport for Recorded<T> {
         let sent = u32::try_from(attempts.len()).unwrap_or(u32::MAX);
         let malformed = || Outcome::Unknown { why: "the reply is malformed".to_owned() };
         self.recorder.complete(number, node, sent, outcome.unwrap_or_else(malformed));
-        let Answer { reply, route, attempts } = result?;
+        let Response { reply, route, attempts } = result?;
         match serde_json::from_value(reply) {
-            Ok(reply) => Ok(Answer { reply, route, attempts }),
+            Ok(reply) => Ok(Response { reply, route, attempts }),
             Err(_) => Err(CallError::Unknown { failure: AttemptFailure::ReplyMalformed, attempts }),
         }
     }
@@ -123,7 +123,7 @@ fn asked(call: &WireCall) -> Option<Call> {
 }
 
 /// What the reply to `call` says; none when it cannot be read.
-fn answered(call: &Call, Answer { reply, route, .. }: &Answer<Value>) -> Option<Outcome> {
+fn answered(call: &Call, Response { reply, route, .. }: &Response<Value>) -> Option<Outcome> {
     let at = Place { shard: route.shard, index: route.index, leader: route.leader.clone() };
     Some(match call {
         Call::Fetch { .. } => {

@@ -3,9 +3,8 @@
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use oncekey_client::{
-    AccountKeyPair, Lifetimes,
-    keystore::DeviceState,
-    machine::{Device, ListChange, PinnedDeviceList, PreparedWrite, Signing},
+    AccountKeyPair, Device, DeviceState, Lifetimes, ListChange, PinnedDeviceList, PreparedWrite,
+    Signing,
 };
 use oncekey_types::{
     DeviceId, Epoch, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId, TimestampMs, UserId,

@@ -8,9 +8,8 @@ use std::sync::{
 use anyhow::Result;
 use oncekey_api::path;
 use oncekey_client::{
-    Change, Client, Config, FetchOptions, NewDevice, SqliteKeyStore,
-    http::HttpTransport,
-    transport::{Answer, Call, CallError, Method, Transport, decode},
+    Call, CallError, Change, Client, Config, FetchOptions, Method, NewDevice, Response,
+    SqliteKeyStore, Transport, decode, http::HttpTransport,
 };
 use oncekey_local::{
     Cluster,
@@ -35,20 +34,23 @@ struct Liar {
 }
 
 impl Transport for Liar {
-    async fn call<R: DeserializeOwned + Send>(&self, call: &Call) -> Result<Answer<R>, CallError> {
+    async fn call<R: DeserializeOwned + Send>(
+        &self,
+        call: &Call,
+    ) -> Result<Response<R>, CallError> {
         if !call.path.starts_with(&self.about) {
             return self.honest.call(call).await;
         }
         if call.method == Method::Get {
             self.has_proof.store(false, Ordering::SeqCst);
         }
-        let Answer { mut reply, route, attempts } = self.other.call::<Value>(call).await?;
+        let Response { mut reply, route, attempts } = self.other.call::<Value>(call).await?;
         if call.method == Method::Get {
             reply["tlog"] = self.honest.call::<Value>(call).await?.reply["tlog"].take();
             self.has_proof.store(!reply["tlog"].is_null(), Ordering::SeqCst);
         }
         match decode(200, reply.to_string().as_bytes()) {
-            Ok(reply) => Ok(Answer { reply, route, attempts }),
+            Ok(reply) => Ok(Response { reply, route, attempts }),
             Err(failure) => Err(CallError::Unknown { failure, attempts }),
         }
     }

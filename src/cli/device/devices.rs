@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, anyhow};
 use oncekey_cli::progress::busy;
-use oncekey_client::{PairingCode, WriteError, machine::PinnedDeviceList, qr};
+use oncekey_client::{PairingCode, PinnedDeviceList, WriteError, qr};
 use oncekey_types::DeviceId;
 use serde_json::{Value, json};
 

@@ -15,11 +15,9 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use oncekey_cli::{input, output};
 use oncekey_client::{
-    Client, Export, ListError, NewDevice, OperatorPublic, Preset, SqliteKeyStore, TlogPolicy,
-    Unlock, WriteError,
+    Client, DeviceListRefused, Export, KeyStoreError, ListError, NewDevice, OperatorPublic, Preset,
+    SqliteKeyStore, TlogPolicy, Unlock, WriteError,
     http::{Config, HttpTransport, Measurements, Tls, Token, TokenFile},
-    keystore,
-    machine::DeviceListRefused,
 };
 use oncekey_types::{ByteString, CallerId, UserId};
 use serde::{Deserialize, Serialize};
@@ -173,7 +171,7 @@ impl Home {
 
     fn store(&self, unlock: &Unlock) -> Result<SqliteKeyStore> {
         SqliteKeyStore::open(&self.folder, unlock).map_err(|error| match error {
-            keystore::Error::Locked => {
+            KeyStoreError::Locked => {
                 anyhow!("the passphrase does not open the key store in {}", self.folder.display())
             }
             error => anyhow::Error::new(error)

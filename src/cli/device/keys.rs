@@ -8,7 +8,7 @@ use oncekey_cli::{
     output::warn,
     progress::{Progress, busy},
 };
-use oncekey_client::{Export, Preset, StatusReport, WriteError, keystore};
+use oncekey_client::{Export, KeyStoreError, Preset, StatusReport, WriteError};
 use oncekey_types::{ByteString, SignedPreKeyId, limits};
 use serde_json::{Value, json};
 
@@ -46,7 +46,7 @@ pub(super) fn import(
     let bytes = fs::read(&import.file).with_context(|| import.file.display().to_string())?;
     let export = Export::from_bytes(&bytes, &Source::backup().to_open()?);
     let export = export.map_err(|error| match error {
-        keystore::Error::Locked => anyhow!("the passphrase does not open the backup"),
+        KeyStoreError::Locked => anyhow!("the passphrase does not open the backup"),
         error => error.into(),
     })?;
     let opened = home.import(&export, &import.settings, &passphrase.to_lock()?)?;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
-use oncekey_client::{Unlock, keystore::Passphrase};
+use oncekey_client::{Passphrase, Unlock};
 use oncekey_types::limits;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 

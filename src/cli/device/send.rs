@@ -9,8 +9,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_cli::{output::warn, progress::busy};
 use oncekey_client::{
-    BundleRefused, FetchError, FetchOptions, ListError, SendError, Suite,
-    machine::DeviceListRefused,
+    BundleRefused, DeviceListRefused, FetchError, FetchOptions, ListError, SendError, Suite,
 };
 use oncekey_types::{ByteString, limits};
 use serde_json::json;

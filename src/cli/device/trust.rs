@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use anyhow::{Context, Result, anyhow, bail};
 use oncekey_cli::output::warn;
 use oncekey_client::{
-    Answer, Change, ListError, ListedDevice, SafetyNumber, Unconfirmed, qr,
-    trust::{AccountChanged, Contradiction},
+    AccountChanged, Answer, Change, Contradiction, ListError, ListedDevice, SafetyNumber,
+    Unconfirmed, qr,
 };
 use oncekey_types::{ByteString, DeviceId, UserId};
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@ use oncekey_tlog::{Agreement, Listed, Proof, ProofError};
 use oncekey_types::TimestampMs;
 use serde::{Deserialize, Serialize};
 
-use crate::machine::PinnedDeviceList;
+use crate::protocol::PinnedDeviceList;
 
 /// Time after which a confirmed list is checked again, and after which the user is asked about an unconfirmed one.
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;

@@ -25,12 +25,9 @@ pub(crate) use shown::Shown;
 pub(crate) use user::{CheckedUser, Standing, Vouched};
 
 use self::user::Registered;
-use crate::{
-    machine::{DeviceListRefused, PinnedDeviceList},
-    trust::{
-        Change, DevicesChanged, IdentityChanged, LogContradiction, NewDevices, UnconfirmedList,
-    },
-    wire,
+use crate::protocol::{
+    Change, DeviceListRefused, DevicesChanged, IdentityChanged, LogContradiction, NewDevices,
+    PinnedDeviceList, UnconfirmedList, wire,
 };
 
 /// What the key store holds about a user.

@@ -5,10 +5,7 @@ use oncekey_tlog::{Agreement, Proof, ProofError, TlogPolicy};
 use oncekey_types::{DeviceId, TimestampMs, UserId, key::IdentityKey};
 
 use super::{Unconfirmed, log};
-use crate::{
-    machine::{DeviceListRefused, PinnedDeviceList},
-    wire,
-};
+use crate::protocol::{DeviceListRefused, PinnedDeviceList, wire};
 
 /// A well-formed answer about a user. It may still be a lie.
 #[derive(Clone)]

@@ -3,7 +3,7 @@
 use oncekey_types::{DeviceId, TimestampMs, UserId, key::IdentityKey};
 use oncekey_x3dh::{Address, keys::IdentityPublic};
 
-use crate::{machine::PinnedDeviceList, wire};
+use crate::protocol::{PinnedDeviceList, wire};
 
 pub(crate) struct CheckedUser {
     pub(super) user: UserId,

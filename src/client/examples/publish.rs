@@ -10,7 +10,9 @@
 
 use std::{env, error::Error};
 
-use oncekey_client::{Client, NewDevice, Preset, SqliteKeyStore, Unlock, WriteError, keystore};
+use oncekey_client::{
+    Client, KeyStoreError, NewDevice, Preset, SqliteKeyStore, Unlock, WriteError,
+};
 
 mod support;
 
@@ -26,7 +28,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // the operating system instead (`StoreKey`).
     let unlock = Unlock::passphrase(env::var("ONCEKEY_PASSPHRASE")?)?;
     let device = match Client::open(SqliteKeyStore::open(&folder, &unlock)?, nodes.clone()) {
-        Err(keystore::Error::NoDevice) => {
+        Err(KeyStoreError::NoDevice) => {
             let new = NewDevice::new(user.parse()?, 1).with_new_account();
             Client::create(SqliteKeyStore::open(&folder, &unlock)?, nodes, new)?
         }

@@ -10,13 +10,10 @@ use oncekey_x3dh::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Error, address_of};
-use crate::{
-    machine::PinnedDeviceList,
-    trust::{
-        AccountChanged, Change, Contradiction, DevicesChanged, IdentityChanged, ListContradiction,
-        LogContradiction, StartOver, UnconfirmedList, UnlistedDevices,
-    },
+use super::{Error, db::address_of};
+use crate::protocol::{
+    AccountChanged, Change, Contradiction, DevicesChanged, IdentityChanged, ListContradiction,
+    LogContradiction, PinnedDeviceList, StartOver, UnconfirmedList, UnlistedDevices,
 };
 
 const EVENT: &str = "trust event";
@@ -181,7 +178,7 @@ mod tests {
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::machine::{Device, ListChange};
+    use crate::protocol::{Device, ListChange};
 
     fn device(number: u32, rng: &mut StdRng) -> Device {
         let account = AccountKeyPair::generate(rng);

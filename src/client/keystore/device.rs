@@ -10,11 +10,13 @@ use oncekey_x3dh::{
 use rusqlite::params;
 
 use super::{
-    Db, Error, SqliteKeyStore, blob, blob_or_null, handshake::seal_signed_prekey, int, number,
-    seal::Record, user_of,
+    Error, SqliteKeyStore,
+    db::{Db, blob, blob_or_null, int, number, user_of},
+    handshake::seal_signed_prekey,
+    seal::Record,
 };
 use crate::{
-    machine::{Device, DeviceState, PendingWrite, PreparedWrite, Resync, WriteKind, WriteOutcome},
+    protocol::{Device, DeviceState, PendingWrite, PreparedWrite, Resync, WriteKind, WriteOutcome},
     transport::SignedEpoch,
 };
 

@@ -34,16 +34,14 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::{
-    Db, Error, SqliteKeyStore, address_of, blob,
+    Error, SqliteKeyStore,
     change::{decode, encode},
-    device, int,
+    db::{Db, address_of, blob, int, user_of},
+    device, events,
     lock::{EXPORT, Unlock, lock, unlock},
-    pin, trust, user_of,
+    pin,
 };
-use crate::{
-    machine::{Device, PinnedDeviceList},
-    trust::{Answer, TrustEvent, TrustEventId},
-};
+use crate::protocol::{Answer, Device, PinnedDeviceList, TrustEvent, TrustEventId};
 
 const MAGIC: &[u8] = b"Oncekey export";
 const VERSION: u8 = 1;
@@ -208,7 +206,7 @@ impl SqliteKeyStore {
             )?;
             // First, so that a question that a pin raises gets an id after theirs.
             for (event, answer) in &export.trust_events {
-                trust::put(db, event, *answer)?;
+                events::put(db, event, *answer)?;
             }
             for (peer, identity) in &export.identities {
                 pin::pin_identity(db, peer, identity, now)?;
@@ -242,6 +240,6 @@ fn read(db: Db<'_>) -> Result<Export, Error> {
         highest_one_time_prekey: state.highest_one_time_prekey,
         identities,
         device_lists,
-        trust_events: trust::events(db, None)?,
+        trust_events: events::list(db, None)?,
     })
 }

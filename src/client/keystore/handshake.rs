@@ -13,10 +13,13 @@ use rusqlite::{Row, params};
 use zeroize::Zeroizing;
 
 use super::{
-    Db, Error, MissingPreKey, OneTimePreKeyRecord, Peer, Role, Session, SessionId, SqliteKeyStore,
-    Started, address_of, blob, blob_or_null, int, number, pin, seal::Record,
+    Error, MissingPreKey, OneTimePreKeyRecord, Peer, Role, Session, SessionId, SqliteKeyStore,
+    Started,
+    db::{Db, address_of, blob, blob_or_null, int, number},
+    pin,
+    seal::Record,
 };
-use crate::{check::Vouched, machine::HeldSignedPreKey};
+use crate::{check::Vouched, protocol::HeldSignedPreKey};
 
 const SPK: &str = "signed prekey";
 const OPK: &str = "one-time prekey";

@@ -217,7 +217,7 @@ mod tests {
     assert_not_impl_any!(Unlock: Clone, Serialize);
     assert_not_impl_any!(crate::keystore::seal::Sealer: Clone, Debug, Serialize);
     assert_not_impl_any!(crate::keystore::Export: Clone, Serialize);
-    assert_not_impl_any!(crate::machine::Device: Clone, Serialize);
+    assert_not_impl_any!(crate::protocol::Device: Clone, Serialize);
 
     fn passphrase(text: &str) -> Unlock {
         Unlock::passphrase(text).unwrap()

@@ -8,11 +8,15 @@ use oncekey_types::{DeviceId, Epoch, TimestampMs, UserId, key::DeviceList as Wir
 use oncekey_x3dh::{Address, keys::IdentityPublic};
 use rusqlite::{Row, params};
 
-use super::{Db, Error, SqliteKeyStore, blob, check, int, number, seal::Record, trust};
+use super::{
+    Error, SqliteKeyStore,
+    db::{Db, blob, int, number},
+    events, log_check,
+    seal::Record,
+};
 use crate::{
     check::Vouched,
-    machine::PinnedDeviceList,
-    trust::{Change, UnlistedDevices, questioned_by},
+    protocol::{Change, PinnedDeviceList, UnlistedDevices, questioned_by},
 };
 
 /// A device of some user with an identity key.
@@ -50,7 +54,7 @@ impl SqliteKeyStore {
                 return Err(Error::Stale);
             }
             pin_device_list(db, user, list, epoch, now)?;
-            trust::close_settled(db, user)
+            events::close_settled(db, user)
         })?;
         self.empty_log();
         Ok(())
@@ -109,14 +113,14 @@ pub(super) fn device_list_epoch(db: Db<'_>, user: &UserId) -> Result<Epoch, Erro
 pub(super) fn allows(db: Db<'_>, peer: &Address, key: &IdentityPublic) -> Result<bool, Error> {
     Ok(identity(db, peer)?.is_none_or(|pinned| pinned == *key)
         && !is_unlisted(db, peer, key)?
-        && questioned_by(&trust::events(db, Some(peer.user()))?, peer.device(), key).is_none())
+        && questioned_by(&events::list(db, Some(peer.user()))?, peer.device(), key).is_none())
 }
 
 /// The only place that marks sessions as verified; see [`SqliteKeyStore::verify`].
 pub(super) fn verify(db: Db<'_>, vouched: &Vouched, now: TimestampMs) -> Result<bool, Error> {
     let (peer, key) = (vouched.peer(), vouched.identity());
     let Some(user) = peer.user_id() else { return Ok(false) };
-    if !allows(db, peer, key)? || check::log_check(db, &user)?.is_disputed() {
+    if !allows(db, peer, key)? || log_check::read(db, &user)?.is_disputed() {
         return Ok(false);
     }
     pin_identity(db, peer, key, now)?;
@@ -186,9 +190,9 @@ pub(super) fn pin_device_list(
         }
     }
     if devices.is_empty() {
-        return trust::close(db, user, |change| matches!(change, Change::Unlisted(_)));
+        return events::close(db, user, |change| matches!(change, Change::Unlisted(_)));
     }
-    trust::notice(db, &Change::Unlisted(UnlistedDevices { user: user.clone(), devices }), now)
+    events::notice(db, &Change::Unlisted(UnlistedDevices { user: user.clone(), devices }), now)
 }
 
 /// Deletes the pinned list and identity keys of a user, and ends all sessions: the list may have been false.
@@ -231,7 +235,7 @@ pub(super) fn pinned_keys(db: Db<'_>, user: &UserId) -> Result<Vec<DeviceKey>, E
 
 /// The keys in the open question about unlisted devices. Their pins are deleted already.
 fn asked_about(db: Db<'_>, user: &UserId) -> Result<Vec<DeviceKey>, Error> {
-    let mut events = trust::events(db, Some(user.as_bytes()))?.into_iter();
+    let mut events = events::list(db, Some(user.as_bytes()))?.into_iter();
     let devices = events.find_map(|(event, answer)| match (event.change, answer) {
         (Change::Unlisted(unlisted), None) => Some(unlisted.devices),
         _ => None,

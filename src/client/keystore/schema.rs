@@ -2,7 +2,7 @@
 
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
-use crate::keystore::{Error, lock::Unlock, seal::Sealer};
+use super::{Error, lock::Unlock, seal::Sealer};
 
 /// Version of the schema and of what it holds. Any change of them needs another.
 pub(super) const VERSION: i64 = 2;

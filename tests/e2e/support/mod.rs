@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use oncekey_client::{Client, NewDevice, SqliteKeyStore, transport::Transport};
+use oncekey_client::{Client, NewDevice, SqliteKeyStore, Transport};
 pub(crate) use oncekey_harness::bob::{Bob, any_node};
 use oncekey_harness::{
     Builder, Cluster,

@@ -9,9 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use oncekey_client::{
-    Client, Config, NewDevice, SqliteKeyStore, http::HttpTransport, machine::Device,
-};
+use oncekey_client::{Client, Config, Device, NewDevice, SqliteKeyStore, http::HttpTransport};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{CallerId, DeviceId, TimestampMs, UserId, limits};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};

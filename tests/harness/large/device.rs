@@ -6,12 +6,7 @@
 use anyhow::{Context as _, Result};
 use ed25519_dalek::{Signer as _, SigningKey};
 use oncekey_api::{device::AddOneTimePreKeys, path};
-use oncekey_client::{
-    Lifetimes,
-    keystore::DeviceState,
-    machine::{Device, Signing},
-    transport::{Call, Credentials, Method},
-};
+use oncekey_client::{Call, Credentials, Device, DeviceState, Lifetimes, Method, Signing};
 use oncekey_types::{
     DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs, UserId,
     key::OneTimePreKey,

@@ -13,11 +13,7 @@ use oncekey_api::{
     bundle::{Fetch, Fetched},
     device::{Pool, Registered, Status},
 };
-use oncekey_client::{
-    CallError,
-    http::HttpTransport,
-    transport::{Call, Transport as _},
-};
+use oncekey_client::{Call, CallError, Transport as _, http::HttpTransport};
 use oncekey_types::{CallerId, DeviceId, PreKeyKind, UserId, limits};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::de::DeserializeOwned;

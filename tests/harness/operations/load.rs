@@ -11,9 +11,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use oncekey_api::bundle::{Fetch, Fetched};
-use oncekey_client::{
-    Client, NewDevice, SqliteKeyStore, http::HttpTransport, transport::Transport as _,
-};
+use oncekey_client::{Client, NewDevice, SqliteKeyStore, Transport as _, http::HttpTransport};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{IdempotencyKey, PreKeyKind, UserId};
 use parking_lot::Mutex;

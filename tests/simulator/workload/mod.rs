@@ -25,9 +25,8 @@ use oncekey_api::{
     user::{DeviceListPut, User},
 };
 use oncekey_client::{
-    CallError, TlogPolicy,
+    Call, CallError, Credentials, Method, TlogPolicy, Transport as _,
     http::{Config, HttpTransport},
-    transport::{Call, Credentials, Method, Transport as _},
 };
 use oncekey_harness::{Recorded, history::Recorder, large::LargeUser, workload::fetch_call};
 use oncekey_types::{

@@ -1,17 +1,22 @@
 mod lock;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
-use oncekey_types::{Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId, limits};
-use oncekey_x3dh::keys::Signature;
-use rusqlite::types::Value;
+use oncekey_types::{
+    DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId, limits,
+};
+use oncekey_x3dh::{Address, keys::Signature};
+use rusqlite::{Connection, types::Value};
 
-use super::{seal::Record, *};
+use super::{seal::Record, store::FILE_NAME, *};
 use crate::{
-    machine::{Device, PendingWrite, PreparedWrite, Resync, WriteKind, WriteOutcome},
+    protocol::{Device, PendingWrite, PreparedWrite, Resync, WriteKind, WriteOutcome},
     transport::SignedEpoch,
 };
 

@@ -1,0 +1,77 @@
+//! What a node changes in its replies.
+
+use oncekey_api::{
+    Problem,
+    bundle::{Fetched, FetchedMany, UserOutcome},
+    device::Status,
+    path,
+    user::User,
+};
+use oncekey_types::Epoch;
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{FakeServer, user_id};
+use crate::{protocol::Method, transport::Call};
+
+/// A reply on its way out.
+pub(crate) struct Reply {
+    pub(crate) body: Result<Vec<u8>, Problem>,
+    /// The epoch that the node names over HTTP.
+    pub(crate) epoch: Epoch,
+}
+
+/// Changes the reply to a call.
+pub(crate) type Lie = Box<dyn FnMut(&Call, &mut Reply) + Send>;
+
+impl Reply {
+    pub(crate) fn change<T: Serialize + DeserializeOwned>(&mut self, lie: &mut impl FnMut(&mut T)) {
+        if let Ok(body) = &mut self.body {
+            let mut reply = serde_json::from_slice(body).unwrap();
+            lie(&mut reply);
+            *body = serde_json::to_vec(&reply).unwrap();
+        }
+    }
+}
+
+/// Changes the bundles of every user in the reply to a fetch.
+pub(crate) fn fetched(mut lie: impl FnMut(&mut Fetched) + Send + 'static) -> Lie {
+    Box::new(move |call, reply| match call.path.strip_suffix("/bundles") {
+        Some("/v1") => reply.change(&mut |many: &mut FetchedMany| {
+            for result in &mut many.results {
+                if let UserOutcome::Fetched(fetched) = &mut result.outcome {
+                    lie(fetched);
+                }
+            }
+        }),
+        Some(_) => reply.change(&mut lie),
+        None => {}
+    })
+}
+
+/// Changes what is shown of users.
+pub(crate) fn shown(mut lie: impl FnMut(&mut User) + Send + 'static) -> Lie {
+    Box::new(move |call, reply| {
+        if call.method == Method::Get && call.path.matches('/').count() == 3 {
+            reply.change(&mut lie);
+        }
+    })
+}
+
+/// Changes the status that devices read.
+pub(crate) fn status(mut lie: impl FnMut(&mut Status) + Send + 'static) -> Lie {
+    Box::new(move |call, reply| {
+        if call.method == Method::Get && call.path.ends_with("/prekeys") {
+            reply.change(&mut lie);
+        }
+    })
+}
+
+/// Answers whatever is about `user` as `other` does.
+pub(crate) fn another_world(user: &str, other: FakeServer) -> Lie {
+    let about = path::user(&user_id(user));
+    Box::new(move |call, reply| {
+        if call.path.starts_with(&about) {
+            *reply = other.answer(call);
+        }
+    })
+}

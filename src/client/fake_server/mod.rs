@@ -1,0 +1,561 @@
+//! A server in the process, for tests: honest by default, and as unreliable or dishonest as a test asks.
+//!
+//! It applies commands to a real state machine, and answers as a real server does. It has no rate limits, and
+//! checks only the signature of authentication keys. It lets anybody register, and takes
+//! every signed call as having a token of the user.
+
+mod events;
+mod http;
+mod lies;
+mod regions;
+mod tlog;
+mod transport;
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+
+use oncekey_api::{
+    Problem,
+    bundle::{
+        Bundle, Fetch, FetchMany, Fetched, FetchedMany, Route as BundleRoute, UserFetch,
+        UserOutcome, UserResult,
+    },
+    convert, device, path,
+    report::Report,
+    user::{Device, DeviceListPut, User},
+};
+use oncekey_state_machine::{
+    Kind,
+    command::{
+        self, AddOneTimePreKeys, Batch, BucketPolicy, Command, DeviceInfo, Policy, PutDeviceList,
+        RemoveDevice, ReplaceSignedPreKey, Restore, RestoreStep, RestoredRecord, Token, WriteTag,
+    },
+    outcome::{DeviceStatus, Outcome, Refusal, Registered},
+    query::{self, Answer, Query},
+    state::MemoryState,
+};
+use oncekey_types::{
+    BackupId, CallerId, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq,
+    ShardId, TimestampMs, UserId,
+    key::{DeviceList, OneTimePreKey, SignedPreKey},
+};
+use oncekey_x3dh::{
+    Address,
+    device_list::DeviceList as Parsed,
+    keys::{AuthenticationPublic, IdentityPublic},
+};
+use parking_lot::Mutex;
+use serde::{Serialize, de::DeserializeOwned};
+use sha2::{Digest as _, Sha256};
+
+pub(crate) use http::{Node, serve};
+pub(crate) use lies::{Lie, Reply, another_world, fetched, shown, status};
+pub(crate) use regions::{Region, Regions};
+
+use crate::{
+    protocol::{Method, wire},
+    transport::{Call, Credentials},
+};
+
+/// What happens to the next call.
+#[derive(Clone, Debug)]
+pub(crate) enum Fault {
+    /// It does not arrive.
+    LoseRequest,
+    /// It is carried out and the reply is lost.
+    LoseReply,
+    /// It is refused.
+    Refuse(Problem),
+}
+
+/// One node, with the lies that it sends. All nodes of a cluster share their state.
+#[derive(Clone, Default)]
+pub(crate) struct FakeServer(Arc<Mutex<Inner>>, Arc<Mutex<Vec<Lie>>>);
+
+#[derive(Default)]
+struct Inner {
+    state: MemoryState,
+    /// Position of the last command in the log.
+    index: u64,
+    backup: MemoryState,
+    calls: Vec<Call>,
+    faults: Vec<Fault>,
+    /// Calls that go well before the faults.
+    spared: usize,
+    reissue: bool,
+    is_approved: bool,
+    as_of: Option<TimestampMs>,
+    low_watermark: u32,
+    reports: Vec<Report>,
+    streams: events::Streams,
+    log: tlog::Keys,
+    /// Milliseconds since 1970.
+    clock: Arc<AtomicU64>,
+}
+
+type Body = Result<Vec<u8>, Problem>;
+type Owner = (UserId, DeviceId);
+
+impl FakeServer {
+    pub(crate) fn next(&self, fault: Fault) {
+        self.0.lock().faults.push(fault);
+    }
+
+    pub(crate) fn with_clock(self, clock: &Arc<AtomicU64>) -> Self {
+        self.0.lock().clock = Arc::clone(clock);
+        self
+    }
+
+    /// The same, after so many calls that go well.
+    pub(crate) fn after(&self, calls: usize, fault: Fault) {
+        let mut inner = self.0.lock();
+        inner.spared = calls;
+        inner.faults.push(fault);
+    }
+
+    /// Another node of the same cluster, which is honest.
+    pub(crate) fn node(&self) -> Self {
+        Self(Arc::clone(&self.0), Arc::default())
+    }
+
+    /// Sends a lie from now on, after the lies before it.
+    pub(crate) fn lie(&self, lie: Lie) {
+        self.1.lock().push(lie);
+    }
+
+    /// Sends no more lies.
+    pub(crate) fn be_honest(&self) {
+        self.1.lock().clear();
+    }
+
+    /// Hands the same key out for ever.
+    pub(crate) fn reissue(&self) {
+        self.0.lock().reissue = true;
+    }
+
+    pub(crate) fn answer(&self, call: &Call) -> Reply {
+        let (body, epoch) = {
+            let mut inner = self.0.lock();
+            (inner.handle(call), inner.epoch())
+        };
+        let mut reply = Reply { body, epoch };
+        self.1.lock().iter_mut().for_each(|lie| lie(call, &mut reply));
+        reply
+    }
+
+    /// A bundle of `user`, as the server holds it.
+    pub(crate) fn bundle(&self, user: &str) -> Bundle {
+        let request = IdempotencyKey::new("of-the-server").unwrap();
+        let fetched = self.0.lock().fetch(&user_id(user), request, Fetch::default());
+        fetched.unwrap().bundles.remove(0)
+    }
+
+    pub(crate) fn calls(&self) -> Vec<Call> {
+        self.0.lock().calls.clone()
+    }
+
+    /// Ids in the pool of a device.
+    pub(crate) fn pool(&self, user: &str, device: u32) -> Vec<u32> {
+        let status = self.0.lock().status(&owner(user, device)).unwrap();
+        status.ids.into_iter().flat_map(|(first, last)| first.0..=last.0).collect()
+    }
+
+    /// Another copy of the device writes, this many numbers ahead. Then senders take all one-time prekeys.
+    pub(crate) fn move_on(&self, user: &str, device: u32, ahead: u32) {
+        let (mut inner, owner) = (self.0.lock(), owner(user, device));
+        let Ok(DeviceStatus { seq, epoch, pool, .. }) = inner.status(&owner) else { return };
+        let signed_prekey = SignedPreKey::sample(pool.signed_prekey.unwrap().0 + ahead);
+        let highest = pool.highest_accepted.map_or(0, |id| id.0) + ahead;
+        let one_time_prekeys = OneTimePreKey::samples(device, [highest]);
+        let seq = Seq(seq.0 + u64::from(ahead));
+        let rotate = device::ReplaceSignedPreKey { seq, registration: None, signed_prekey, epoch };
+        inner.rotate(owner.clone(), rotate).unwrap();
+        let seq = Seq(seq.0 + 1);
+        let replenish = device::AddOneTimePreKeys {
+            seq,
+            registration: None,
+            kind: PreKeyKind::X25519,
+            one_time_prekeys,
+            last_resort: None,
+            epoch,
+        };
+        inner.replenish(owner.clone(), replenish).unwrap();
+        for _ in 0..=pool.count {
+            let request = IdempotencyKey::new(format!("{}", inner.index)).unwrap();
+            let devices = Some(vec![owner.1]);
+            let fetch = Fetch { devices, require_opk: true, ..Fetch::default() };
+            inner.fetch(&owner.0, request, fetch).unwrap();
+        }
+    }
+
+    /// No more faults.
+    pub(crate) fn clear_up(&self) {
+        let mut inner = self.0.lock();
+        inner.faults.clear();
+        inner.spared = 0;
+    }
+
+    /// Asks devices to keep more than so many keys.
+    pub(crate) fn low_watermark(&self, low_watermark: u32) {
+        self.0.lock().low_watermark = low_watermark;
+    }
+
+    /// Answers as a node without a quorum does, or no longer.
+    pub(crate) fn cut_off(&self, as_of: Option<TimestampMs>) {
+        self.0.lock().as_of = as_of;
+    }
+
+    /// What devices have reported.
+    pub(crate) fn reports(&self) -> Vec<Report> {
+        self.0.lock().reports.clone()
+    }
+
+    /// Takes a backup.
+    pub(crate) fn back_up(&self) {
+        let mut inner = self.0.lock();
+        inner.backup = inner.state.clone();
+    }
+
+    /// Is another server, made from the backup.
+    pub(crate) fn restore(&self, epoch: Epoch) {
+        let mut inner = self.0.lock();
+        let kinds = [Kind::Meta, Kind::Account, Kind::DeviceList, Kind::Device];
+        let records = inner.backup.records();
+        let records = records
+            .filter(|(key, _)| Kind::of(key).is_some_and(|kind| kinds.contains(&kind)))
+            .map(|(key, value)| RestoredRecord { key: key.to_vec(), value: value.to_vec() });
+        let put = RestoreStep::Put(records.collect());
+        inner.state = MemoryState::default();
+        for step in [RestoreStep::Begin(None), put, RestoreStep::End] {
+            let restore = Restore { backup: BackupId([1; 16]), epoch, step };
+            inner.commit(Command::Restore(restore)).unwrap();
+        }
+    }
+
+    /// Removes a device, as it does itself.
+    pub(crate) fn remove(&self, user: &str, device: u32) {
+        let (mut inner, owner) = (self.0.lock(), owner(user, device));
+        let shown = inner.user(&owner.0).unwrap().devices.into_iter();
+        let signer = shown
+            .map(|it| command::Signer { device: it.device, key: it.authentication_key })
+            .find(|signer| signer.device == owner.1);
+        inner
+            .remove(owner, None, None, command::Credentials { signer, token: Token::User })
+            .unwrap();
+    }
+
+    /// Removes a user, as an operator does.
+    pub(crate) fn forget(&self, user: &str) {
+        let (mut inner, user) = (self.0.lock(), user_id(user));
+        for Device { device, .. } in inner.user(&user).unwrap().devices {
+            inner
+                .remove((user.clone(), device), None, None, command::Credentials::OPERATOR)
+                .unwrap();
+        }
+    }
+
+    /// Lets devices replace the account key of their user, or no longer.
+    pub(crate) fn approve_new_account_keys(&self, is_approved: bool) {
+        self.0.lock().is_approved = is_approved;
+    }
+
+    /// Shows a device list in place of the stored one.
+    pub(crate) fn show_list(&self, list: Option<DeviceList>) {
+        let seq = list.clone().map(|list| linked(list).seq);
+        self.lie(shown(move |user| user.device_list.clone_from(&list)));
+        self.lie(fetched(move |fetched| fetched.device_list_seq = seq));
+    }
+
+    /// What an honest node shows of a user.
+    pub(crate) fn user(&self, user: &str) -> User {
+        self.0.lock().user(&user_id(user)).unwrap()
+    }
+
+    pub(crate) fn list(&self, user: &str) -> Option<DeviceList> {
+        self.0.lock().user(&user_id(user)).unwrap().device_list
+    }
+}
+
+impl Inner {
+    /// Records a call, and returns what happens to it.
+    fn receive(&mut self, call: &Call) -> Option<Fault> {
+        self.calls.push(call.clone());
+        if self.spared > 0 {
+            self.spared -= 1;
+            return None;
+        }
+        (!self.faults.is_empty()).then(|| self.faults.remove(0))
+    }
+
+    fn handle(&mut self, call: &Call) -> Body {
+        let (path, query) = call.path.split_once('?').unwrap_or((&call.path, ""));
+        let parts: Vec<_> =
+            path.trim_start_matches("/v1").trim_start_matches('/').split('/').collect();
+        let user = || user_id(parts[1]);
+        let owner = || (user(), parts[3].parse().unwrap());
+        match (call.method, &parts[..]) {
+            (Method::Get, ["healthz"]) => Ok(Vec::new()),
+            (Method::Post, ["reports"]) => {
+                self.reports.push(parse(call));
+                Ok(Vec::new())
+            }
+            (Method::Post, ["bundles"]) => Ok(json(&self.fetch_many(call))),
+            (Method::Post, ["users", _, "bundles"]) => {
+                let request = call.idempotency_key.clone().unwrap();
+                Ok(json(&self.fetch(&user(), request, parse(call))?))
+            }
+            (Method::Get, ["users", _]) => Ok(json(&self.user(&user())?)),
+            (Method::Put, ["users", _, "device-list"]) => self.put_device_list(user(), call),
+            (Method::Put, ["users", _, "devices", _]) => self.register(owner(), parse(call)),
+            (Method::Put, ["users", _, "devices", _, "signed-prekey"]) => {
+                self.rotate(owner(), parse(call))
+            }
+            (Method::Post, ["users", _, "devices", _, "one-time-prekeys"]) => {
+                self.replenish(owner(), parse(call))
+            }
+            (Method::Get, ["users", _, "devices", _, "prekeys"]) => {
+                let status = self.status(&owner())?;
+                Ok(json(&convert::status(status, self.low_watermark, self.now())))
+            }
+            (Method::Delete, ["users", _, "devices", _]) => {
+                let (name, value) = query.split_once('=').unwrap();
+                let (seq, named) = match name {
+                    "seq" => (value.parse().ok(), None),
+                    _ => (None, value.parse().ok()),
+                };
+                self.remove(owner(), seq, named, self.credentials(call))
+            }
+            other => panic!("no route for {other:?}"),
+        }
+    }
+
+    fn register(&mut self, (user, device): Owner, write: device::Register) -> Body {
+        let identity = IdentityPublic::from_ed25519(&write.identity_key.key.0).unwrap();
+        let key = AuthenticationPublic::from_bytes(&write.authentication_key.0).unwrap();
+        let signature = wire::signature(&write.authentication_signature).unwrap();
+        let owner = Address::new(&user, device);
+        identity.verify_authentication_key(&owner, &key, &signature).unwrap();
+        self.write(Command::Register(Box::new(command::Register {
+            user,
+            device,
+            tag: tag(write.seq, &write),
+            follows: write.follows,
+            info: DeviceInfo {
+                identity_key: write.identity_key,
+                signed_prekey: write.signed_prekey,
+                last_resort: Vec::new(),
+            },
+            authentication_key: write.authentication_key,
+            authentication_signature: write.authentication_signature,
+            one_time_prekeys: write.one_time_prekeys,
+            device_list: write.device_list.map(linked),
+            epoch: write.epoch,
+            by: command::Credentials::OPERATOR,
+        })))
+    }
+
+    fn rotate(&mut self, (user, device): Owner, write: device::ReplaceSignedPreKey) -> Body {
+        self.write(Command::ReplaceSignedPreKey(ReplaceSignedPreKey {
+            registration: self.status(&(user.clone(), device))?.registration,
+            user,
+            device,
+            tag: tag(write.seq, &write),
+            signed_prekey: write.signed_prekey,
+            epoch: write.epoch,
+        }))
+    }
+
+    fn replenish(&mut self, (user, device): Owner, write: device::AddOneTimePreKeys) -> Body {
+        self.write(Command::AddOneTimePreKeys(AddOneTimePreKeys {
+            registration: self.status(&(user.clone(), device))?.registration,
+            user,
+            device,
+            tag: tag(write.seq, &write),
+            kind: write.kind,
+            one_time_prekeys: write.one_time_prekeys,
+            expires: Vec::new(),
+            last_resort: None,
+            epoch: write.epoch,
+        }))
+    }
+
+    /// Removes the `named` registration, or the current one.
+    fn remove(
+        &mut self,
+        owner: Owner,
+        seq: Option<Seq>,
+        named: Option<RegistrationId>,
+        by: command::Credentials,
+    ) -> Body {
+        let registration = match named {
+            Some(registration) => registration,
+            None => self.status(&owner)?.registration,
+        };
+        let (user, device) = owner;
+        let remove = RemoveDevice { user, device, seq, registration, by };
+        self.write(Command::RemoveDevice(remove))
+    }
+
+    fn put_device_list(&mut self, user: UserId, call: &Call) -> Body {
+        let (list, by) = (linked(parse(call)), self.credentials(call));
+        self.write(Command::PutDeviceList(PutDeviceList { user, list, by }))
+    }
+
+    fn credentials(&self, call: &Call) -> command::Credentials {
+        // A call that came over HTTP has lost its signature.
+        let Credentials::Signature(signer) = &call.credentials else {
+            return command::Credentials::OPERATOR;
+        };
+        let signer = Some(command::Signer {
+            device: path::device_of_key_id(&signer.key_id).unwrap().1,
+            key: (*signer.key.public().as_bytes()).into(),
+        });
+        let token = if self.is_approved { Token::StartOver } else { Token::User };
+        command::Credentials { signer, token }
+    }
+
+    fn write(&mut self, command: Command) -> Body {
+        let low_watermark = self.low_watermark;
+        Ok(match self.commit(command)? {
+            Outcome::Registered(Registered { registration, pool }) => {
+                let pool = convert::pool(pool, low_watermark);
+                json(&device::Registered { registration, pool })
+            }
+            Outcome::SignedPreKeyReplaced(pool) | Outcome::OneTimePreKeysAdded(pool) => {
+                json(&convert::pool(pool, low_watermark))
+            }
+            Outcome::DeviceListPut { seq, valid_from } => json(&DeviceListPut { seq, valid_from }),
+            Outcome::DeviceRemoved => Vec::new(),
+            other => panic!("{other:?}"),
+        })
+    }
+
+    fn commit(&mut self, command: Command) -> Result<Outcome, Problem> {
+        self.index += 1;
+        let is_stored = !(self.reissue && matches!(command, Command::Fetch(_)));
+        let unlimited = BucketPolicy { capacity: 0, refill_ms: 0 };
+        let policy = Policy { per_caller: unlimited, per_target: unlimited, ..Policy::default() };
+        let (time, commands) = (self.now(), vec![command]);
+        let batch = Batch { time, wall: time, policy, commands };
+        let mut applied =
+            oncekey_state_machine::apply(&self.state, LogIndex(self.index), &batch).unwrap();
+        if is_stored {
+            self.state.commit(applied.changes);
+        }
+        match applied.outcomes.remove(0) {
+            Outcome::Refused(refusal) => Err(refusal.into()),
+            outcome => Ok(outcome),
+        }
+    }
+
+    fn fetch_many(&mut self, call: &Call) -> FetchedMany {
+        let request = call.idempotency_key.clone().unwrap();
+        let FetchMany { users, kinds, require_opk } = parse(call);
+        let results = users.into_iter().map(|UserFetch { user, devices }| {
+            let request = IdempotencyKey::new(format!("{request}-{user}")).unwrap();
+            let fetch = Fetch { devices, kinds: kinds.clone(), require_opk };
+            let outcome = match self.fetch(&user, request, fetch) {
+                Ok(fetched) => UserOutcome::Fetched(fetched),
+                Err(problem) => UserOutcome::Problem(problem),
+            };
+            let route = BundleRoute { shard: ShardId(0), leader: None, index: None };
+            UserResult { user, route, outcome }
+        });
+        FetchedMany { results: results.collect() }
+    }
+
+    fn fetch(
+        &mut self,
+        user: &UserId,
+        request: IdempotencyKey,
+        Fetch { devices, kinds, require_opk }: Fetch,
+    ) -> Result<Fetched, Problem> {
+        let now = self.now().to_seconds();
+        if let Some(as_of) = self.as_of {
+            return match self.ask(&Query::Peek { user: user.clone(), devices }) {
+                Answer::Peek(Some(peeked)) => {
+                    Ok(convert::peeked(user.clone(), &kinds, peeked, as_of, now))
+                }
+                other => panic!("{other:?}"),
+            };
+        }
+        let fetch = Command::Fetch(command::Fetch {
+            user: user.clone(),
+            devices,
+            kinds,
+            caller: CallerId::new("anyone").unwrap(),
+            request,
+            is_one_of_many: false,
+            require_one_time_prekey: require_opk,
+        });
+        match self.commit(fetch)? {
+            Outcome::Fetched(fetched) => Ok(convert::fetched(user.clone(), fetched, now)),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn user(&self, user: &UserId) -> Result<User, Problem> {
+        let Answer::User(Some(view)) = self.ask(&Query::User { user: user.clone() }) else {
+            return Err(Refusal::UnknownUser.into());
+        };
+        Ok(convert::user(view, self.as_of, self.proof(user)))
+    }
+
+    fn status(&self, (user, device): &Owner) -> Result<DeviceStatus, Problem> {
+        match self.ask(&Query::status(user.clone(), *device)) {
+            Answer::Status(Some(status)) => Ok(status),
+            _ => Err(Refusal::UnknownDevice { device: *device }.into()),
+        }
+    }
+
+    fn ask(&self, query: &Query) -> Answer {
+        query::answer(&self.state, query).unwrap()
+    }
+
+    fn epoch(&self) -> Epoch {
+        query::origin(&self.state).unwrap().epoch()
+    }
+
+    fn now(&self) -> TimestampMs {
+        TimestampMs(self.clock.load(Ordering::Relaxed))
+    }
+}
+
+fn tag(seq: Seq, write: &impl Serialize) -> WriteTag {
+    WriteTag { seq, digest: Sha256::digest(json(write)).into() }
+}
+
+/// A device list with what links it to the others.
+fn linked(signed: DeviceList) -> command::DeviceList {
+    let list = Parsed::from_bytes(&signed.list.0).unwrap();
+    let devices = list.devices().iter().map(|listed| command::ListedDevice {
+        device: listed.device,
+        identity_key: wire::identity(&listed.identity),
+        authentication_key: (*listed.authentication.as_bytes()).into(),
+    });
+    command::DeviceList {
+        seq: list.seq(),
+        prev_hash: list.prev_hash().0,
+        hash: list.hash().0,
+        devices: devices.collect(),
+        signed,
+    }
+}
+
+fn owner(user: &str, device: u32) -> Owner {
+    (user_id(user), DeviceId(device))
+}
+
+fn user_id(name: &str) -> UserId {
+    UserId::new(name).unwrap()
+}
+
+fn parse<T: DeserializeOwned>(call: &Call) -> T {
+    serde_json::from_slice(&call.body).unwrap()
+}
+
+fn json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).unwrap()
+}

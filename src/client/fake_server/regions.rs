@@ -1,0 +1,127 @@
+//! Three nodes on three continents, for tests with paused time. The node in the US leads.
+
+use std::{
+    convert::Infallible,
+    future::pending,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use oncekey_api::path;
+use oncekey_types::{CallerId, TimestampMs};
+use tokio::{io::duplex, time::sleep};
+
+use super::{FakeServer, http::answer};
+use crate::transport::http::{Config, Dial, Dialing, HttpTransport, NodeConnection};
+
+/// The leader's round trip to a quorum.
+const QUORUM: Duration = Duration::from_millis(80);
+/// How long a node without a leader waits for one.
+const OUTAGE: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Region {
+    Eu,
+    Us,
+    Asia,
+}
+
+impl Region {
+    pub(crate) const ALL: [Self; 3] = [Self::Eu, Self::Us, Self::Asia];
+
+    fn round_trip(self, other: Self) -> Duration {
+        const MS: [[u64; 3]; 3] = [[0, 80, 150], [80, 0, 120], [150, 120, 0]];
+        Duration::from_millis(MS[self as usize][other as usize])
+    }
+
+    /// The time of a request from this region to the node in `node`, over an open connection.
+    pub(crate) fn round_through(self, node: Self) -> Duration {
+        self.round_trip(node) + node.round_trip(Self::Us) + QUORUM
+    }
+
+    fn address(self) -> String {
+        format!("{self:?}:80").to_lowercase()
+    }
+}
+
+/// The nodes, as a client in one region reaches them.
+#[derive(Clone)]
+pub(crate) struct Regions {
+    from: Region,
+    nodes: [FakeServer; 3],
+    is_cut_off: Arc<AtomicBool>,
+}
+
+impl Regions {
+    pub(crate) fn new(server: &FakeServer, from: Region) -> Self {
+        Self { from, nodes: Region::ALL.map(|_| server.node()), is_cut_off: Arc::default() }
+    }
+
+    pub(crate) fn node(&self, region: Region) -> &FakeServer {
+        &self.nodes[region as usize]
+    }
+
+    /// A transport without connections, whose endpoints are in this `order`.
+    pub(crate) fn transport(&self, order: [Region; 3]) -> HttpTransport {
+        let endpoints = order.map(|region| region.address().parse().unwrap());
+        let config = Config::new(endpoints.into(), CallerId::new("anyone").unwrap()).unwrap();
+        HttpTransport::with_dial(config, Arc::new(self.clone()))
+    }
+
+    pub(crate) fn nearest_first(&self) -> [Region; 3] {
+        let mut order = Region::ALL;
+        order.sort_by_key(|region| self.from.round_trip(*region));
+        order
+    }
+
+    /// Drops all packets between the client's region and the others, or no longer.
+    pub(crate) fn cut_off(&self, is_cut_off: bool) {
+        self.is_cut_off.store(is_cut_off, Ordering::Relaxed);
+        self.nodes[0].cut_off(is_cut_off.then_some(TimestampMs(1)));
+    }
+
+    /// Goes to the node in `to` and back.
+    async fn travel(&self, to: Region) {
+        if to != self.from && self.is_cut_off.load(Ordering::Relaxed) {
+            pending::<()>().await;
+        }
+        sleep(self.from.round_trip(to)).await;
+    }
+
+    /// The time in which the node in `region` answers `request`.
+    fn work(&self, region: Region, request: &Request<Incoming>) -> Duration {
+        match self.is_cut_off.load(Ordering::Relaxed) {
+            _ if request.uri().path() == path::HEALTHZ => Duration::ZERO,
+            true => OUTAGE,
+            false => region.round_through(region),
+        }
+    }
+}
+
+impl Dial for Regions {
+    fn dial(&self, address: &str) -> Dialing {
+        let to = Region::ALL.into_iter().find(|region| region.address() == address).unwrap();
+        let regions = self.clone();
+        Box::pin(async move {
+            // The handshakes of TCP and TLS.
+            regions.travel(to).await;
+            regions.travel(to).await;
+            let service = service_fn(move |request| {
+                let regions = regions.clone();
+                async move {
+                    regions.travel(to).await;
+                    sleep(regions.work(to, &request)).await;
+                    Ok::<_, Infallible>(answer(request, regions.node(to).clone()).await)
+                }
+            });
+            let (connection, node) = duplex(64 * 1024);
+            tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(node), service));
+            Ok(Box::new(connection) as Box<dyn NodeConnection>)
+        })
+    }
+}

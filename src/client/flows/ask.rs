@@ -1,0 +1,193 @@
+//! Asks two nodes at once, and more until two give the same answer.
+//!
+//! While a device can reach two honest nodes, no third one deceives it. A write goes to two nodes too,
+//! because one may acknowledge it and drop it; it is the same write, so it is carried out once.
+//!
+//! Two nodes that lie together are believed, and so is the only node that a device can reach. But a write
+//! that only one of several nodes acknowledges counts as unknown, so it is sent again later.
+
+use std::pin::{Pin, pin};
+
+use bytes::Bytes;
+use futures_util::{
+    StreamExt as _,
+    future::{Either, FusedFuture as _, MaybeDone, maybe_done, select},
+    stream,
+};
+use oncekey_api::{Code, path, user::User};
+use oncekey_types::UserId;
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::Client;
+use crate::{
+    protocol::Method,
+    transport::{Answer, Call, CallError, Credentials, Transport},
+};
+
+/// Most users that are read at the same time. By default, a node serves one caller twice as many requests at once.
+pub(super) const READS_MAX: usize = 32;
+
+pub(super) struct CheckedAnswer<V> {
+    pub(super) value: V,
+    /// Two nodes agree, or there is only one.
+    pub(super) is_confirmed: bool,
+}
+
+impl<T: Transport> Client<T> {
+    /// A request that this device signs.
+    pub(super) fn signed_call(&self, method: Method, path: String, body: Bytes) -> Call {
+        let credentials = Credentials::Signature(self.device.signer(self.now()));
+        Call { credentials, ..Call::new(method, path, body, self.user()) }
+    }
+
+    /// Asks until two nodes agree. If no two do, the answer with the highest `rank` counts, and among equals the
+    /// last. `view` extracts the relevant part of an answer or a refusal.
+    pub(super) async fn ask_two<R, V, K: Ord>(
+        &self,
+        call: &Call,
+        view: impl Fn(Result<R, CallError>) -> Result<V, CallError> + Send,
+        rank: impl Fn(&V) -> K + Send,
+        is_same: impl Fn(&V, &V) -> bool + Send,
+    ) -> Result<CheckedAnswer<V>, CallError>
+    where
+        R: DeserializeOwned + Send,
+        V: Send,
+    {
+        self.ask_two_unless(call, view, rank, is_same, |_| false).await
+    }
+
+    /// The same, but it does not wait for a second node if the first answer `is_proven`. One that has answered
+    /// already is heard all the same.
+    pub(super) async fn ask_two_unless<R, V, K: Ord>(
+        &self,
+        call: &Call,
+        view: impl Fn(Result<R, CallError>) -> Result<V, CallError> + Send,
+        rank: impl Fn(&V) -> K + Send,
+        is_same: impl Fn(&V, &V) -> bool + Send,
+        is_proven: impl Fn(&V) -> bool + Send,
+    ) -> Result<CheckedAnswer<V>, CallError>
+    where
+        R: DeserializeOwned + Send,
+        V: Send,
+    {
+        // The transport has asked a second node about a refusal.
+        let confirmed =
+            |error| view(Err(error)).map(|value| CheckedAnswer { value, is_confirmed: true });
+        let expected = Vec::from_iter(self.transport.first_node(call));
+        let mut beside = pin!(maybe_done(async {
+            match expected.is_empty() {
+                true => Ok(None),
+                false => self.transport.call_others::<R>(call, &expected).await,
+            }
+        }));
+        let first = match select(pin!(self.transport.call::<R>(call)), beside.as_mut()).await {
+            Either::Left((first, _)) => first,
+            Either::Right(((), first)) => first.await,
+        };
+        let mut answer = match first {
+            Ok(answer) => answer,
+            Err(error) => return confirmed(error),
+        };
+        let mut asked = Vec::new();
+        let mut values: Vec<V> = Vec::new();
+        let is_only_node = loop {
+            asked.extend(answer.attempts.answered().map(str::to_owned));
+            self.tally.lock().retries += answer.attempts.retries();
+            let value = view(Ok(answer.reply))?;
+            if values.iter().any(|other| is_same(other, &value)) {
+                return Ok(CheckedAnswer { value, is_confirmed: true });
+            }
+            if values.is_empty() && !beside.is_terminated() && is_proven(&value) {
+                return Ok(CheckedAnswer { value, is_confirmed: false });
+            }
+            values.push(value);
+            let next = match take_second(beside.as_mut(), &expected, &asked).await {
+                Some(next) => next,
+                None => self.transport.call_others(call, &asked).await,
+            };
+            answer = match next {
+                Ok(Some(next)) => next,
+                // Nodes that answered without a quorum count, too: they did not agree.
+                Ok(None) => break asked.len() == 1,
+                Err(error) if error.is_by_two() => return confirmed(error),
+                // The node may have kept the write to itself. Of two nodes, one may be down for long.
+                Err(
+                    CallError::Unavailable { failure, attempts }
+                    | CallError::Unknown { failure, attempts },
+                ) if values.len() == 1 && call.is_write() && attempts.nodes() > 1 => {
+                    return Err(CallError::Unknown { failure, attempts });
+                }
+                Err(_) => break false,
+            };
+        };
+        let place = (0..values.len()).max_by_key(|place| rank(&values[*place])).unwrap_or(0);
+        Ok(CheckedAnswer { value: values.swap_remove(place), is_confirmed: is_only_node })
+    }
+
+    /// Sends a write.
+    pub(super) async fn send<R>(&self, call: &Call) -> Result<R, CallError>
+    where
+        R: DeserializeOwned + PartialEq + Send,
+    {
+        Ok(self.ask_two(call, |answer| answer, |_| false, R::eq).await?.value)
+    }
+}
+
+/// The outcome of the call that was sent `beside` the first one to all but the `expected` node, if it is a second
+/// opinion now that the nodes in `asked` have answered. None if others must be asked again.
+async fn take_second<R, F: Future<Output = Result<Option<Answer<R>>, CallError>>>(
+    mut beside: Pin<&mut MaybeDone<F>>,
+    expected: &[String],
+    asked: &[String],
+) -> Option<F::Output> {
+    // Nodes that failed before the first one answered may be back.
+    let has_ended = beside.is_terminated();
+    if !has_ended {
+        beside.as_mut().await;
+    }
+    beside.take_output().filter(|second| match second {
+        Ok(second) => second.as_ref().is_some_and(|answer| is_of_another(answer, asked)),
+        Err(_) => !has_ended && asked == expected,
+    })
+}
+
+/// Whether `answer` is from none of the nodes that were `asked`. After a failure, two calls may end at the same node.
+fn is_of_another<R>(answer: &Answer<R>, asked: &[String]) -> bool {
+    answer.attempts.answered().last().is_some_and(|node| asked.iter().all(|other| other != node))
+}
+
+/// Runs `reads`, [`READS_MAX`] at a time, and returns their results in order.
+pub(super) async fn at_once<F: Future>(reads: Vec<F>) -> Vec<F::Output> {
+    stream::iter(reads).buffered(READS_MAX).collect().await
+}
+
+pub(super) fn json(body: &impl Serialize) -> Bytes {
+    serde_json::to_vec(body).unwrap_or_default().into()
+}
+
+/// Reads a user. Uses no one-time prekey.
+pub(super) fn user_call(user: &UserId) -> Call {
+    Call::new(Method::Get, path::user(user), Bytes::new(), user)
+}
+
+/// The user in an answer; none when no device of it is registered.
+pub(super) fn registered_user(answer: Result<User, CallError>) -> Result<Option<User>, CallError> {
+    match answer {
+        Err(error) if is_unregistered(&error) => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
+/// Whether the server does not know the device.
+pub(super) fn is_unregistered(error: &CallError) -> bool {
+    is_refused_with(error, &[Code::UnknownUser, Code::UnknownDevice])
+}
+
+/// Whether the server knows another key under the device's number, or none.
+pub(super) fn is_of_another_key(error: &CallError) -> bool {
+    is_refused_with(error, &[Code::RequestSignatureInvalid])
+}
+
+pub(super) fn is_refused_with(error: &CallError, codes: &[Code]) -> bool {
+    error.refusal().is_some_and(|problem| codes.contains(&problem.code))
+}

@@ -1,0 +1,187 @@
+//! The client of one device, and how it is created and opened.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use getrandom::SysRng;
+use oncekey_types::{DeviceId, TimestampMs, UserId};
+use oncekey_x3dh::{
+    Address, Failure,
+    device_list::ListedDevice,
+    keys::{AccountKeyPair, IdentityPublic},
+};
+use parking_lot::Mutex;
+use rand_core::UnwrapErr;
+
+use super::{Config, config::system_time};
+
+use super::tally::Tally;
+use crate::{
+    keystore::{self, Export, SqliteKeyStore},
+    protocol::Device,
+    transport::Transport,
+};
+
+pub struct NewDevice {
+    user: UserId,
+    device: DeviceId,
+    account: Option<AccountKeyPair>,
+}
+
+impl NewDevice {
+    pub fn new(user: UserId, device: u32) -> Self {
+        Self { user, device: DeviceId(device), account: None }
+    }
+
+    /// Gives the device a new account key: for the first device of a user.
+    #[must_use]
+    pub fn with_new_account(self) -> Self {
+        self.with_account(AccountKeyPair::generate(&mut os_random()))
+    }
+
+    /// Gives the device the user's account key, with which it adds itself to the user's signed
+    /// device list when it registers.
+    #[must_use]
+    pub fn with_account(mut self, account: AccountKeyPair) -> Self {
+        self.account = Some(account);
+        self
+    }
+}
+
+/// One device, able to publish, fetch and agree on keys; see the [crate](crate).
+pub struct Client<T> {
+    pub(super) device: Device,
+    pub(super) store: Arc<SqliteKeyStore>,
+    pub(super) transport: T,
+    pub(super) config: Config,
+    /// Held through a write: a device has one write under way.
+    pub(super) turn: tokio::sync::Mutex<()>,
+    pub(super) tally: Mutex<Tally>,
+}
+
+impl<T: Transport> Client<T> {
+    /// Creates a device in an empty store, with new keys.
+    pub fn create(
+        store: SqliteKeyStore,
+        transport: T,
+        new: NewDevice,
+    ) -> Result<Self, keystore::Error> {
+        store.create(&Device::generate(new.user, new.device, new.account, &mut os_random()))?;
+        Self::open(store, transport)
+    }
+
+    /// Creates the device of a backup in an empty store. Its prekeys are lost: publish next, so
+    /// that the servers hand out new ones. See [`Export`] for what a backup means.
+    pub fn import(
+        store: SqliteKeyStore,
+        transport: T,
+        export: &Export,
+    ) -> Result<Self, keystore::Error> {
+        store.import(export, system_time())?;
+        Self::open(store, transport)
+    }
+
+    /// Opens the device in a store.
+    pub fn open(store: SqliteKeyStore, transport: T) -> Result<Self, keystore::Error> {
+        let device = store.device()?;
+        if let Some(signed) = store.signed_epoch()? {
+            transport.expect_epoch(&signed);
+        }
+        Ok(Self {
+            device,
+            store: Arc::new(store),
+            transport,
+            config: Config::default(),
+            turn: tokio::sync::Mutex::new(()),
+            tally: Mutex::default(),
+        })
+    }
+
+    #[must_use]
+    pub fn with_config(mut self, config: Config) -> Self {
+        self.config = config;
+        self
+    }
+
+    /// The same device with a new account key, to [start over](Self::start_over) with, unless it has one.
+    pub fn with_new_account(mut self) -> Result<Self, keystore::Error> {
+        self.store.add_account(&AccountKeyPair::generate(&mut os_random()))?;
+        self.device = self.store.device()?;
+        Ok(self)
+    }
+
+    /// The same device with another way to reach the servers.
+    #[must_use]
+    pub fn with_transport<U: Transport>(self, transport: U) -> Client<U> {
+        if let Some(signed) = self.transport.signed_epoch() {
+            transport.expect_epoch(&signed);
+        }
+        let Self { device, store, config, turn, tally, .. } = self;
+        Client { device, store, transport, config, turn, tally }
+    }
+
+    pub fn user(&self) -> &UserId {
+        self.device.user()
+    }
+
+    pub fn address(&self) -> &Address {
+        self.device.address()
+    }
+
+    pub fn identity(&self) -> &IdentityPublic {
+        self.device.identity().public()
+    }
+
+    /// This device as a list names it, for [`add_device`](Self::add_device) on another device of the user.
+    pub fn listed(&self) -> ListedDevice {
+        self.device.listed(self.now())
+    }
+
+    /// What of the device may leave it in a backup; see [`Export`] for what that means.
+    pub fn export(&self) -> Result<Export, keystore::Error> {
+        self.store.export()
+    }
+
+    /// How many handshakes failed since the client was opened, by reason. [`Reports`] says what the servers
+    /// learn of it.
+    pub fn failures(&self) -> BTreeMap<Failure, u64> {
+        self.tally.lock().failures.clone()
+    }
+
+    /// How many attempts of reads and writes of this device failed and were repeated since the client was
+    /// opened. [`Fetched::attempts`] has those of a fetch.
+    pub fn retries(&self) -> usize {
+        self.tally.lock().retries
+    }
+
+    pub(super) fn now(&self) -> TimestampMs {
+        (self.config.clock)()
+    }
+
+    pub(super) fn count(&self, failure: Failure) {
+        self.tally.lock().count(failure);
+    }
+
+    /// Runs a transaction of the store where it may block.
+    pub(super) async fn stored<R: Send + 'static>(
+        &self,
+        run: impl FnOnce(&SqliteKeyStore) -> Result<R, keystore::Error> + Send + 'static,
+    ) -> Result<R, keystore::Error> {
+        let (store, result) = (Arc::clone(&self.store), Arc::new(Mutex::new(None)));
+        let done = Arc::clone(&result);
+        // Boxed: a task of its own for every closure takes the compiler long.
+        let run: Box<dyn FnOnce() + Send> = Box::new(move || *done.lock() = Some(run(&store)));
+        if let Err(error) = tokio::task::spawn_blocking(run).await
+            && let Ok(panic) = error.try_into_panic()
+        {
+            std::panic::resume_unwind(panic);
+        }
+        let result = result.lock().take();
+        result.unwrap_or(Err(keystore::Error::ShuttingDown))
+    }
+}
+
+/// The generator of the operating system. It panics when that has none, which no code here could
+/// mend.
+pub(super) fn os_random() -> UnwrapErr<SysRng> {
+    UnwrapErr(SysRng)
+}

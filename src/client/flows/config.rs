@@ -1,0 +1,58 @@
+//! The configuration of a client.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use oncekey_tlog::TlogPolicy;
+use oncekey_types::TimestampMs;
+
+use crate::protocol::{Lifetimes, NewDevices, PoolPlan};
+
+/// How a client behaves; see [`Preset`](crate::Preset) for two ways to fill it in.
+pub struct Config {
+    pub lifetimes: Lifetimes,
+    pub pool: PoolPlan,
+    /// What to do with devices that a pinned account key adds.
+    pub new_devices: NewDevices,
+    /// Whether to report to the servers why handshakes fail.
+    pub reports: Reports,
+    /// Refuse every bundle without a one-time prekey, whatever a single fetch says.
+    pub require_opk: bool,
+    /// The servers' transparency logs and their witnesses: the client checks device lists against them. Must come
+    /// with the application, not from the servers.
+    pub tlog_policy: Option<TlogPolicy>,
+    /// Refuse the keys of a user until the transparency log has the account key, or proves that there is none.
+    pub require_tlog: bool,
+    /// The clock. A device with a wrong clock refuses good bundles, and deletes no secrets for their age while
+    /// the servers' clocks do not confirm it.
+    pub clock: Box<dyn Fn() -> TimestampMs + Send + Sync>,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            lifetimes: Lifetimes::default(),
+            pool: PoolPlan::default(),
+            new_devices: NewDevices::default(),
+            reports: Reports::default(),
+            require_opk: false,
+            tlog_policy: None,
+            require_tlog: false,
+            clock: Box::new(system_time),
+        }
+    }
+}
+
+/// Whether the servers learn why handshakes fail.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Reports {
+    /// They get the number of failures by reason, and nothing else. It is how an operator
+    /// learns that keys get lost, or that a node hands one out twice.
+    #[default]
+    Enabled,
+    Disabled,
+}
+
+pub(super) fn system_time() -> TimestampMs {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    TimestampMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+}

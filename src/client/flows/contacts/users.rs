@@ -1,0 +1,257 @@
+//! Asks the servers about users, and has the answers [checked](crate::check).
+//!
+//! A user is read for every first message that arrives. For a fetch, the pins are enough while they cover all its
+//! bundles and the [transparency log](crate::Config::tlog_policy) has confirmed them in the last day.
+//! [`maintain`](Client::maintain) rereads unconfirmed users, and once a day this device's own account.
+//!
+//! If the pins cannot be enough, the user is read beside the fetch. That *early* answer may be older than the bundles,
+//! so nothing of it is stored until they are there. It counts only if it covers them and passes the check; otherwise
+//! the user is read again, and so an early answer never raises an alarm.
+
+use oncekey_api::{bundle::Fetched, user::User};
+use oncekey_types::{Epoch, UserId};
+
+use crate::{
+    check::{
+        CheckedUser, Known, Own, Refusal, Rules, Said, Shown, Unconfirmed, behind, check,
+        is_day_over, is_proven,
+    },
+    flows::{
+        Client,
+        ask::{at_once, user_call},
+    },
+    keystore::{self, SqliteKeyStore},
+    protocol::{DeviceListRefused, PinnedDeviceList},
+    transport::{AttemptFailure, CallError, Transport},
+};
+
+/// Most users that one maintenance checks again.
+const CHECKS_MAX: u32 = 16;
+
+/// Why a user's device list could not be had.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ListError {
+    /// The list is not to be believed. What there is to ask the user is an
+    /// [event](Client::pending_trust_changes).
+    #[error(transparent)]
+    Refused(#[from] DeviceListRefused),
+    /// [`require_tlog`](crate::Config::require_tlog) is set, or the log has contradicted the servers before.
+    #[error("the user's keys are refused until the transparency log confirms them: {0}")]
+    Unconfirmed(Unconfirmed),
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Store(#[from] keystore::Error),
+}
+
+impl ListError {
+    /// Whether another try may succeed.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Call(error) => error.is_retryable(),
+            Self::Refused(DeviceListRefused::Behind { .. }) | Self::Unconfirmed(_) => true,
+            Self::Store(error) => matches!(error, keystore::Error::Stale),
+            Self::Refused(_) => false,
+        }
+    }
+
+    /// Whether the servers have said nothing that the pins do not know: they cannot be reached, or are behind. A
+    /// malformed answer is no outage.
+    fn is_outage(&self) -> bool {
+        match self {
+            Self::Call(error) => {
+                let mut failures = error.attempts().iter().filter_map(|it| it.failure.as_ref());
+                let is_malformed = |failure: &AttemptFailure| {
+                    matches!(
+                        failure,
+                        AttemptFailure::ReplyMalformed | AttemptFailure::ReplyTooLarge
+                    )
+                };
+                error.is_retryable() && !failures.any(is_malformed)
+            }
+            Self::Refused(refused) => matches!(refused, DeviceListRefused::Behind { .. }),
+            Self::Unconfirmed(_) | Self::Store(_) => false,
+        }
+    }
+}
+
+impl<T: Transport> Client<T> {
+    /// Reads the signed device list of `user` and pins it, when it follows the one pinned. A user's first list is
+    /// pinned only if two nodes show it or the transparency log has its account key. For when a message comes from a
+    /// device that the pinned list does not have, and for the own user, to learn of devices that were added.
+    pub async fn refresh_device_list(
+        &self,
+        user: &UserId,
+    ) -> Result<Option<PinnedDeviceList>, ListError> {
+        Ok(self.read_user(user).await?.list().cloned())
+    }
+
+    /// Asks two nodes about `user`, and checks what they say.
+    pub(crate) async fn read_user(&self, user: &UserId) -> Result<CheckedUser, ListError> {
+        let said = self.ask_about(&self.known(user).await?, false).await?;
+        self.check(user, Some(said)).await
+    }
+
+    /// Asks two nodes about a user. If the answer is only `for_bundles`, one may [prove](is_proven) it.
+    async fn ask_about(&self, known: &Known, for_bundles: bool) -> Result<Said, CallError> {
+        type Parsed = Result<Shown, DeviceListRefused>;
+        let (user, logs) = (&known.user, self.config.tlog_policy.as_ref());
+        let parse = |reply: Result<User, _>| Ok(Shown::parse(reply?, user, logs, self.now()));
+        let is_same = |one: &Parsed, two: &Parsed| match (one, two) {
+            (Ok(one), Ok(two)) => one.is_same(two),
+            (one, two) => one.is_err() && two.is_err(),
+        };
+        // If no two nodes agree, an answer that contradicts nothing is better than one that does. Best is a new list
+        // that the log or the pinned account key proves: one node must not be able to hide it.
+        let rules = self.rules(user);
+        let rank = |shown: &Parsed| {
+            let said = Said { shown: shown.clone(), is_agreed: false };
+            let (checked, findings) = check(known, Some(said), &rules);
+            (checked.is_ok(), findings.list_to_pin.is_some())
+        };
+        let is_proven = |shown: &Parsed| {
+            for_bundles && shown.as_ref().is_ok_and(|shown| is_proven(known, shown, &rules))
+        };
+        let answer = self.ask_two_unless(&user_call(user), parse, rank, is_same, is_proven).await?;
+        Ok(Said { shown: answer.value, is_agreed: answer.is_confirmed })
+    }
+
+    /// Asks about `user` before the bundles are there, unless the pins may be enough for them. Stores nothing. None
+    /// also after an error, which the read after the fetch reports if it lasts.
+    pub(crate) async fn ask_early(&self, user: &UserId) -> Option<Said> {
+        let known = self.known(user).await.ok()?;
+        let has_pins = known.list.is_some() || !known.verified.is_empty();
+        if has_pins && self.is_confirmed(&known) {
+            return None;
+        }
+        self.ask_about(&known, true).await.ok()
+    }
+
+    /// Like [`ask_early`](Self::ask_early), but fails if the bundles of `user` would be refused.
+    pub(crate) async fn ask_first(&self, user: &UserId) -> Result<Option<Said>, ListError> {
+        // Without an answer, the fetch has the same error, or goes by the pins.
+        let Some(said) = self.ask_early(user).await else { return Ok(None) };
+        if self.passes(&self.known(user).await?, &said) {
+            return Ok(Some(said));
+        }
+        match self.check(user, Some(said)).await {
+            Ok(_) | Err(ListError::Refused(DeviceListRefused::Behind { .. })) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether the check would accept what is `said`.
+    fn passes(&self, known: &Known, said: &Said) -> bool {
+        check(known, Some(said.clone()), &self.rules(&known.user)).0.is_ok()
+    }
+
+    /// Checks the user whose bundles are in `reply`, which came from a node in `epoch`.
+    ///
+    /// A reply that names an older device list than the pinned one is no contradiction: the reply to a retry names the
+    /// list of the first attempt. What the servers show now decides.
+    pub(crate) async fn recipient(
+        &self,
+        user: &UserId,
+        reply: &Fetched,
+        epoch: Option<Epoch>,
+        early: Option<Said>,
+    ) -> Result<CheckedUser, ListError> {
+        let known = self.known(user).await?;
+        let (pinned, named) =
+            (known.list.as_ref().map(PinnedDeviceList::seq), reply.device_list_seq);
+        let may_be_behind = reply.as_of.is_some() || known.is_from_before(epoch);
+        let is_pin_current = pinned == named || (pinned > named && may_be_behind);
+        let is_covered = reply.bundles.iter().all(|it| known.has(it.device, &it.identity_key));
+        if is_pin_current && is_covered && self.is_confirmed(&known) {
+            return self.check(user, None).await;
+        }
+        let covers = |said: &Said| said.shown.as_ref().is_ok_and(|shown| shown.covers(reply));
+        if let Some(said) = early.filter(|said| covers(said) && self.passes(&known, said)) {
+            return self.check(user, Some(said)).await;
+        }
+        let checked = match self.read_user(user).await {
+            Err(error) if is_pin_current && error.is_outage() => self.check(user, None).await?,
+            checked => checked?,
+        };
+        match named {
+            Some(named) if checked.list().is_none_or(|list| list.seq() < named) => {
+                Err(behind(checked.list(), named).into())
+            }
+            _ => Ok(checked),
+        }
+    }
+
+    /// Rereads the users whom the log has not confirmed yet, and once a day this device's own account.
+    pub(crate) async fn check_lists(&self) -> Result<(), keystore::Error> {
+        if self.config.tlog_policy.is_none() {
+            return Ok(());
+        }
+        let mut users = self.stored(|store| store.unconfirmed_users(CHECKS_MAX)).await?;
+        let checked = self.known(self.user()).await?.log.checked;
+        if is_day_over(checked, self.now()) && !users.contains(self.user()) {
+            users.push(self.user().clone());
+        }
+        let reread = async |user: UserId| match self.read_user(&user).await {
+            // Time without an answer counts as unconfirmed.
+            Err(ListError::Call(_)) => self.check(&user, None).await,
+            checked => checked,
+        };
+        let mut reads = Vec::new();
+        for user in users {
+            reads.push(reread(user));
+        }
+        for checked in at_once(reads).await {
+            // Other errors are pending trust changes, or will be after a day.
+            if let Err(ListError::Store(error)) = checked {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn known(&self, user: &UserId) -> Result<Known, keystore::Error> {
+        let user = user.clone();
+        self.stored(move |store| store.known(&user)).await
+    }
+
+    fn is_confirmed(&self, known: &Known) -> bool {
+        self.config.tlog_policy.is_none() || known.is_confirmed(self.now())
+    }
+
+    async fn check(&self, user: &UserId, said: Option<Said>) -> Result<CheckedUser, ListError> {
+        let (rules, user) = (self.rules(user), user.clone());
+        let check = move |store: &SqliteKeyStore| store.check(&user, said, &rules);
+        self.stored(check).await?.map_err(|refusal| match refusal {
+            Refusal::List(refused) => ListError::Refused(refused),
+            Refusal::Unconfirmed(why) => ListError::Unconfirmed(why),
+        })
+    }
+
+    fn rules(&self, user: &UserId) -> Rules {
+        let account = self.device.account().map(|account| *account.public());
+        Rules {
+            now: self.now(),
+            epoch: self.transport.epoch(),
+            has_log: self.config.tlog_policy.is_some(),
+            require_tlog: self.config.require_tlog,
+            new_devices: self.config.new_devices,
+            own: (user == self.user()).then(|| Own { device: self.listed(), account }),
+        }
+    }
+
+    pub fn pinned_device_list(
+        &self,
+        user: &UserId,
+    ) -> Result<Option<PinnedDeviceList>, keystore::Error> {
+        self.store.pinned_device_list(user)
+    }
+
+    pub(crate) async fn pinned_list(
+        &self,
+        user: &UserId,
+    ) -> Result<Option<PinnedDeviceList>, keystore::Error> {
+        let user = user.clone();
+        self.stored(move |store| store.pinned_device_list(&user)).await
+    }
+}

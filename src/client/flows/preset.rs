@@ -1,0 +1,117 @@
+//! Two ready-made configurations.
+//!
+//! | | [`AvailabilityFirst`](Preset::AvailabilityFirst) | [`SecurityFirst`](Preset::SecurityFirst) |
+//! |---|---|---|
+//! | a bundle without one-time prekey | used | refused |
+//! | a new contact that is not in the transparency log | used; unverified without a proof, with a warning after a day | refused until it is |
+//! | devices that an account adds | written to, and shown | written to when the user says so |
+//! | signed prekey replaced after | 7 days | 1 day |
+//! | signed prekey signed as valid for | 90 days | 21 days |
+//! | its secret kept after it was replaced | 30 days | 7 days |
+//! | pool lasts for an absence of | 14 days | 21 days |
+//!
+//! With `AvailabilityFirst`, a first message may have no one-time prekey. An attacker who later steals both the
+//! identity key and the signed prekey of its receiver can read it. A stolen signed prekey alone is enough to pose as
+//! any user to its owner. The owner holds it for up to 37 days, and longer while it is away.
+//!
+//! With `SecurityFirst`, nobody can start a session while the receiver's pool is empty or no quorum can be reached.
+//! First messages that arrive more than 7 days after their signed prekey was replaced are lost.
+//!
+//! A preset is a plain [`Config`]; every field of it can be changed.
+
+use std::{fmt, str::FromStr, time::Duration};
+
+use super::Config;
+use crate::protocol::{Demand, Lifetimes, NewDevices, PoolPlan};
+
+const DAY_S: u64 = 24 * 60 * 60;
+
+/// Whether availability or security has priority; see the [module](self).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Preset {
+    /// Sends even without a one-time prekey. The same as [`Config::default`].
+    #[default]
+    AvailabilityFirst,
+    /// Sends with a one-time prekey or not at all.
+    SecurityFirst,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("a preset is availability-first or security-first")]
+pub struct ParsePresetError;
+
+impl Preset {
+    /// Both, the default first.
+    pub const ALL: [Self; 2] = [Self::AvailabilityFirst, Self::SecurityFirst];
+
+    /// What a device that lives by this preset expects of its pool.
+    pub fn demand(self) -> Demand {
+        match self {
+            Self::AvailabilityFirst => Demand::default(),
+            // As long as its signed prekey is valid.
+            Self::SecurityFirst => {
+                Demand { offline: Duration::from_secs(21 * DAY_S), ..Demand::default() }
+            }
+        }
+    }
+
+    /// The configuration, with the clock of the machine.
+    pub fn config(self) -> Config {
+        match self {
+            Self::AvailabilityFirst => Config::default(),
+            Self::SecurityFirst => Config {
+                lifetimes: Lifetimes {
+                    rotate_after_s: DAY_S,
+                    valid_for_s: 21 * DAY_S,
+                    retain_for_s: 7 * DAY_S,
+                },
+                pool: PoolPlan::new(&self.demand()),
+                new_devices: NewDevices::AskUser,
+                require_opk: true,
+                require_tlog: true,
+                ..Config::default()
+            },
+        }
+    }
+}
+
+impl fmt::Display for Preset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::AvailabilityFirst => "availability-first",
+            Self::SecurityFirst => "security-first",
+        })
+    }
+}
+
+impl FromStr for Preset {
+    type Err = ParsePresetError;
+
+    fn from_str(name: &str) -> Result<Self, ParsePresetError> {
+        Self::ALL.into_iter().find(|preset| preset.to_string() == name).ok_or(ParsePresetError)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_preset_is_read_from_its_own_name() {
+        for preset in Preset::ALL {
+            assert_eq!(preset.to_string().parse(), Ok(preset));
+        }
+        assert_eq!("security".parse::<Preset>(), Err(ParsePresetError));
+    }
+
+    #[test]
+    fn the_documented_days_are_those_of_the_configuration() {
+        let days = |preset: Preset| {
+            let Config { lifetimes, pool, .. } = preset.config();
+            let Lifetimes { rotate_after_s, valid_for_s, retain_for_s } = lifetimes;
+            [rotate_after_s, valid_for_s, retain_for_s, pool.covers_s].map(|s| s / DAY_S)
+        };
+        assert_eq!(days(Preset::AvailabilityFirst), [7, 90, 30, 14]);
+        assert_eq!(days(Preset::SecurityFirst), [1, 21, 7, 21]);
+    }
+}

@@ -1,0 +1,132 @@
+//! Runs the regular maintenance of a device in the background.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use oncekey_api::{event::Event, path};
+use oncekey_types::Seq;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::{MaintenanceResult, WriteError};
+use crate::{
+    flows::{Client, ListError},
+    protocol::{Method, PinnedDeviceList},
+    transport::{EventSource, Subscribe, http::Backoff},
+};
+
+/// Pauses before a lost event stream is opened again.
+const RECONNECT: Backoff =
+    Backoff { first: Duration::from_secs(1), cap: Duration::from_secs(5 * 60) };
+/// A stream that lasted this long resets the pauses.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+const AFTER_FAILURE: Backoff =
+    Backoff { first: Duration::from_secs(5), cap: Duration::from_secs(10 * 60) };
+/// Shortest time from one run to the next.
+const RUN_EVERY: Duration = Duration::from_secs(1);
+
+impl<T: Subscribe> Client<T> {
+    /// [Maintains](Self::maintain) the device now, whenever a server sends an event, and when something is
+    /// due in any case; calls `done` each time. Run it in a task of its own, and drop it to stop.
+    ///
+    /// Returns when the device is not registered, or no more. Fails with an error that a retry cannot fix.
+    pub async fn run_maintenance(
+        &self,
+        mut done: impl FnMut(MaintenanceResult),
+    ) -> Result<(), WriteError> {
+        let mut events = Events { open: None, lost: 0, again_at: Instant::now() };
+        let mut failed = 0;
+        loop {
+            let started = Instant::now();
+            let next_run_after = match self.maintain().await {
+                Ok(Some(result)) => {
+                    failed = 0;
+                    let next_run_after = result.next_run_after;
+                    done(result);
+                    next_run_after
+                }
+                Ok(None) => return Ok(()),
+                Err(error) if error.is_retryable() => {
+                    tracing::debug!(%error, "maintenance of the device failed");
+                    failed += 1;
+                    AFTER_FAILURE.jittered(failed - 1)
+                }
+                Err(error) => return Err(error),
+            };
+            let due = started + next_run_after.max(RUN_EVERY);
+            self.wait_for_event(&mut events, due).await?;
+            sleep_until(started + RUN_EVERY).await;
+        }
+    }
+
+    /// Waits for an event that asks for maintenance, until `due`.
+    async fn wait_for_event(
+        &self,
+        events: &mut Events<T::Events>,
+        due: Instant,
+    ) -> Result<(), WriteError> {
+        loop {
+            let Ok(event) = timeout_at(due, events.next(self)).await else { return Ok(()) };
+            match event {
+                Event::PoolLow { .. } | Event::SignedPreKeyDue { .. } => return Ok(()),
+                Event::DeviceListChanged { seq } => match self.follow_own_list(seq).await {
+                    // A refused list is a pending trust change by now.
+                    Ok(()) | Err(ListError::Refused(_)) => {}
+                    // A stream opens with the position of the list.
+                    Err(error) if error.is_retryable() => events.lose(),
+                    Err(error) => return Err(error.into()),
+                },
+            }
+        }
+    }
+
+    async fn follow_own_list(&self, seq: Seq) -> Result<(), ListError> {
+        let pinned = self.pinned_list(self.user()).await?;
+        if pinned.as_ref().map(PinnedDeviceList::seq) != Some(seq) {
+            self.refresh_device_list(self.user()).await?;
+        }
+        Ok(())
+    }
+}
+
+/// A stream of events that is opened again when it ends.
+struct Events<E> {
+    open: Option<(E, Instant)>,
+    /// Streams that were lost, or could not be opened, one after the other.
+    lost: usize,
+    again_at: Instant,
+}
+
+impl<E: EventSource> Events<E> {
+    /// The next event, however often the stream is lost before it. May be dropped at any time.
+    async fn next<T: Subscribe<Events = E>>(&mut self, client: &Client<T>) -> Event {
+        loop {
+            match &mut self.open {
+                Some((stream, _)) => match stream.next().await {
+                    Some(event) => return event,
+                    None => self.lose(),
+                },
+                None => {
+                    sleep_until(self.again_at).await;
+                    let path = path::events(client.user(), client.address().device());
+                    let call = client.signed_call(Method::Get, path, Bytes::new());
+                    match client.transport.subscribe(&call).await {
+                        Ok(stream) => self.open = Some((stream, Instant::now())),
+                        Err(error) => {
+                            tracing::debug!(%error, "no event stream; the device polls");
+                            self.lose();
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Closes the stream, and opens another after a pause.
+    fn lose(&mut self) {
+        if self.open.take().is_some_and(|(_, since)| since.elapsed() >= STABLE_AFTER) {
+            self.lost = 0;
+        }
+        self.again_at = Instant::now() + RECONNECT.jittered(self.lost);
+        self.lost = self.lost.saturating_add(1);
+    }
+}

@@ -1,0 +1,258 @@
+//! Changes the own user's signed device list.
+//!
+//! A device with the account key accepts no list of another key for its own user without an answer, and always
+//! continues from the pinned list. A cluster that was restored from a backup may show an older list; the user's devices
+//! give it their newest one back.
+
+use bytes::Bytes;
+use oncekey_api::{
+    Code, path,
+    user::{DeviceListPut, User},
+};
+use oncekey_types::{DeviceId, Epoch, RegistrationId, TimestampMs, limits};
+use oncekey_x3dh::{device_list::ListedDevice, pairing::PairingData};
+
+use super::WriteError;
+use crate::{
+    flows::{
+        Client, ListError,
+        ask::{is_refused_with, is_unregistered, json, registered_user, user_call},
+        client::os_random,
+    },
+    protocol::{DeviceListRefused, ListChange, Method, PairingCode, PinnedDeviceList},
+    transport::{CallError, Transport},
+};
+
+impl<T: Transport> Client<T> {
+    /// What this device shows to one of the user's that has the account key; see
+    /// [`pairing`](crate::protocol).
+    pub fn pairing_code(&self) -> PairingCode {
+        let device = &self.device;
+        PairingCode::new(PairingData::new(
+            device.address().clone(),
+            device.identity(),
+            *device.authentication().public(),
+            &mut os_random(),
+        ))
+    }
+
+    /// Adds the device that showed `code` to the user's signed list, in place of another under its
+    /// number. Needs the account key. May be repeated at will.
+    pub async fn add_paired(&self, code: &PairingCode) -> Result<PinnedDeviceList, WriteError> {
+        if code.data().owner().user() != self.user().as_bytes() {
+            return Err(WriteError::OtherUser);
+        }
+        self.add_device(code.data().listed(self.now().to_seconds())).await
+    }
+
+    /// Adds a device to the user's signed list, in place of another under its number. Needs the
+    /// account key. May be repeated at will.
+    pub async fn add_device(&self, device: ListedDevice) -> Result<PinnedDeviceList, WriteError> {
+        self.change_devices(&ListChange::Add(Box::new(device))).await
+    }
+
+    /// Registers this device if it is not registered, and gives its user its account key in place of the old
+    /// one, which is lost. The account system must have approved it with the scope of the token. Every peer is
+    /// asked whether to trust the new key. May be repeated at will.
+    ///
+    /// A device without an account key gets one from [`with_new_account`](Self::with_new_account).
+    ///
+    /// While other devices of the user are registered, they may object by [removing](Self::remove_device) this
+    /// one. Then this returns the time until which they may; call it again at that time.
+    pub async fn start_over(
+        &self,
+        one_time_prekeys: usize,
+    ) -> Result<Option<TimestampMs>, WriteError> {
+        if self.device.account().is_none() {
+            return Err(WriteError::NoAccountKey);
+        }
+        let _turn = self.turn.lock().await;
+        self.publish_as(one_time_prekeys, false).await?;
+        let is_same = |one: &User, two: &User| one.device_list == two.device_list;
+        let call = user_call(self.user());
+        let shown = self.ask_two(&call, |answer| answer, |_| false, is_same).await?.value;
+        // Only its position and hash are used; nothing on it is trusted.
+        let current = shown.device_list.map(|list| PinnedDeviceList::from_wire(&list, self.user()));
+        let current = current.transpose().map_err(ListError::from)?;
+        let change = ListChange::StartOver(Box::new(self.listed()));
+        let next = self.device.next_device_list(current.as_ref(), &change);
+        // When the last answer was lost, it is the current one.
+        let Some(list) = next.map_err(ListError::from)?.or(current) else { return Ok(None) };
+        let epoch = self.transport.epoch().unwrap_or_default();
+        Ok(self.put_device_list(&list, epoch).await?)
+    }
+
+    /// Takes a device, such as a lost one, off the user's signed list and then off the servers. Returns the
+    /// list, if the user has one. May be repeated at will.
+    ///
+    /// Without the account key, the list stays as it is, and the servers decide: a listed device can remove
+    /// one whose keys are not on the list, and one that is about to [start over](Self::start_over). If the user
+    /// has no list, the oldest device can remove the others. Fails with [`WriteError::NoAccountKey`] if it is
+    /// the list that has to change.
+    ///
+    /// Peers end their sessions with it, and start no new ones, when they next see the list. Anyone with
+    /// the device keeps its messages and sessions. If it has the account key, it can add itself again; then
+    /// only a new account key helps, and every peer is asked about it.
+    pub async fn remove_device(
+        &self,
+        device: DeviceId,
+    ) -> Result<Option<PinnedDeviceList>, WriteError> {
+        let change = ListChange::Remove(device);
+        if device == self.address().device() {
+            let list = self.change_devices(&change).await?;
+            // Another installation may have the number. It takes another listed device to remove that.
+            if let Err(replaced @ WriteError::Replaced) = self.own_registration().await {
+                return Err(replaced);
+            }
+            self.remove().await?;
+            return Ok(Some(list));
+        }
+        let has_objected = self.object_to(device).await;
+        if has_objected && self.device.account().is_none() {
+            return Ok(self.pinned_list(self.user()).await?);
+        }
+        match self.change_devices(&change).await {
+            Ok(list) => {
+                self.remove_other(device).await?;
+                Ok(Some(list))
+            }
+            Err(WriteError::NoAccountKey) => {
+                // The list may have the number with the keys of a device that is gone.
+                let list = self.pinned_list(self.user()).await?;
+                match self.remove_other(device).await {
+                    Ok(is_removed) if is_removed || has_objected || list.is_none() => Ok(list),
+                    Err(error) if list.is_none() => Err(error.into()),
+                    Err(error) if !is_refused_with(&error, &[Code::RemovalNotAllowed]) => {
+                        Err(error.into())
+                    }
+                    Ok(_) | Err(_) => Err(WriteError::NoAccountKey),
+                }
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Removes `device` if it is about to start over, and returns whether that has succeeded. This device signs
+    /// both requests, so it works without a token, and when a thief uses up the rate limit of the user's tokens.
+    async fn object_to(&self, device: DeviceId) -> bool {
+        let start_over = self.status().await.ok().and_then(|shown| shown.server.start_over);
+        match start_over.filter(|it| it.device == device) {
+            Some(it) => self.remove_registration(device, it.registration).await.is_ok(),
+            None => false,
+        }
+    }
+
+    /// Removes another device from the servers. Returns whether it was registered.
+    async fn remove_other(&self, device: DeviceId) -> Result<bool, CallError> {
+        let registration = |answer| {
+            let devices = registered_user(answer)?.map(|user| user.devices).unwrap_or_default();
+            Ok(devices.iter().find(|it| it.device == device).map(|it| it.registration))
+        };
+        let call = user_call(self.user());
+        let shown = self.ask_two(&call, registration, Option::is_some, PartialEq::eq).await?;
+        let Some(registration) = shown.value else { return Ok(false) };
+        self.remove_registration(device, registration).await?;
+        Ok(true)
+    }
+
+    async fn remove_registration(
+        &self,
+        device: DeviceId,
+        registration: RegistrationId,
+    ) -> Result<(), CallError> {
+        let path = path::remove_other_device(self.user(), device, registration);
+        let call = self.signed_call(Method::Delete, path, Bytes::new());
+        match self.send::<()>(&call).await {
+            Err(error) if !is_unregistered(&error) => Err(error),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// The own list to continue from.
+    pub(super) async fn own_device_list(&self) -> Result<Option<PinnedDeviceList>, ListError> {
+        let user = self.user();
+        match self.refresh_device_list(user).await {
+            // Before the first registration, and after the last removal.
+            Err(ListError::Call(error)) if is_unregistered(&error) => {
+                Ok(self.pinned_list(user).await?)
+            }
+            // A cluster that was restored has lost the pinned one.
+            Err(ListError::Refused(DeviceListRefused::Behind { .. }))
+                if self.known(user).await?.is_from_before(self.transport.epoch()) =>
+            {
+                Ok(self.pinned_list(user).await?)
+            }
+            result => result,
+        }
+    }
+
+    /// Gives a cluster that was restored the user's list back that came after the backup, if that
+    /// is pinned here.
+    pub(super) async fn restore_device_list(&self, epoch: Epoch) -> Result<(), ListError> {
+        let user = self.user();
+        let Some(pinned) = self.pinned_list(user).await? else { return Ok(()) };
+        if !self.known(user).await?.is_from_before(Some(epoch)) {
+            return Ok(());
+        }
+        match self.refresh_device_list(user).await {
+            Err(ListError::Refused(DeviceListRefused::Behind { .. })) => {}
+            result => return result.map(drop),
+        }
+        match self.put_device_list(&pinned, epoch).await.map(drop) {
+            // Another device was faster, or has to be: only the one that registered first gives back a
+            // first list.
+            Err(ListError::Call(error))
+                if is_out_of_date(&error) || is_refused_with(&error, &[Code::SignatureMissing]) =>
+            {
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    /// Sends the own list to the servers and pins it, unless it must wait until the returned time.
+    async fn put_device_list(
+        &self,
+        list: &PinnedDeviceList,
+        epoch: Epoch,
+    ) -> Result<Option<TimestampMs>, ListError> {
+        let (user, list, now) = (self.user().clone(), list.clone(), self.now());
+        // The user's first list needs the signature of a device.
+        let call = self.signed_call(Method::Put, path::device_list(&user), json(&list.to_wire()));
+        let DeviceListPut { valid_from, .. } = self.send(&call).await?;
+        if valid_from.is_none() {
+            self.stored(move |store| store.pin_own_device_list(&user, &list, epoch, now)).await?;
+        }
+        Ok(valid_from)
+    }
+
+    async fn change_devices(&self, change: &ListChange) -> Result<PinnedDeviceList, WriteError> {
+        for _ in 0..limits::RESYNCS_MAX {
+            let current = match self.own_device_list().await? {
+                Some(current) if change.is_done(&current) => return Ok(current),
+                current => current,
+            };
+            if self.device.account().is_none() {
+                return Err(WriteError::NoAccountKey);
+            }
+            let next = match self.device.next_device_list(current.as_ref(), change) {
+                // Its user has accepted another one.
+                Err(DeviceListRefused::AccountChanged) => return Err(WriteError::NoAccountKey),
+                next => next.map_err(ListError::from)?,
+            };
+            // To remove a device from no list.
+            let next = next.ok_or(ListError::from(DeviceListRefused::Disappeared))?;
+            let epoch = self.transport.epoch().unwrap_or_default();
+            match self.put_device_list(&next, epoch).await {
+                Ok(_) => return Ok(next),
+                Err(ListError::Call(error)) if is_out_of_date(&error) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(WriteError::OutOfDate { attempts: limits::RESYNCS_MAX })
+    }
+}
+
+fn is_out_of_date(error: &CallError) -> bool {
+    is_refused_with(error, &[Code::DeviceListOutOfOrder, Code::DeviceListBrokenChain])
+}

@@ -1,0 +1,58 @@
+//! Why a write of this device has failed.
+
+use crate::{flows::ListError, keystore, protocol::PlanError, transport::CallError};
+
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum WriteError {
+    #[error(transparent)]
+    Plan(#[from] PlanError),
+    /// The call. When its outcome is unknown the write stays stored and is sent again before the
+    /// next one.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    DeviceList(#[from] ListError),
+    /// Only a device with the account key can change the device list.
+    #[error("this device does not have the account key")]
+    NoAccountKey,
+    #[error("the pairing code is of another user's device")]
+    OtherUser,
+    #[error(transparent)]
+    Store(#[from] keystore::Error),
+    /// Another installation, with another identity key, has registered under this device's
+    /// number. Publishing over it would lock the other out; [remove](crate::Client::remove_device) it first
+    /// if that is what the user wants, or register under another number.
+    #[error("another installation has registered under this device's number")]
+    Replaced,
+    /// The server has accepted writes that the key store does not know, or hands out one-time
+    /// prekeys whose secrets are not here: the store is an old copy, or another copy of it is in use.
+    /// [Discard](crate::Client::discard_prekeys) its prekeys, then publish.
+    #[error("the key store is older than what the server has")]
+    KeyStoreRolledBack,
+    /// The servers were restored from a backup that is older than this device's registration.
+    /// [Publish](crate::Client::publish) again, as [`maintain`](crate::Client::maintain) does by itself.
+    #[error("the servers were restored from a backup that does not have this device")]
+    Forgotten,
+    #[error("the nodes disagree about the state of this device; try again later")]
+    Contradicted,
+    #[error("the server refused the write as out of date {attempts} times")]
+    OutOfDate { attempts: usize },
+}
+
+impl WriteError {
+    /// Whether the same write may succeed later.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Call(error) => error.is_retryable(),
+            Self::DeviceList(error) => error.is_retryable(),
+            Self::Store(error) => matches!(error, keystore::Error::Stale),
+            Self::OutOfDate { .. } | Self::Forgotten | Self::Contradicted => true,
+            Self::Plan(_)
+            | Self::NoAccountKey
+            | Self::OtherUser
+            | Self::Replaced
+            | Self::KeyStoreRolledBack => false,
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Regular maintenance: rotates keys, refills the pool, deletes old secrets.
+
+use std::time::Duration;
+
+use oncekey_api::device::{Pool, Status};
+use oncekey_types::{Epoch, SignedPreKeyId, limits};
+
+use super::{StatusReport, WriteError, write::Intent};
+use crate::{
+    flows::{Client, ListError},
+    keystore,
+    protocol::{DeviceState, PoolPlan},
+    transport::Transport,
+};
+
+/// Longest time between two polls.
+const POLL_EVERY: Duration = Duration::from_secs(6 * 60 * 60);
+
+#[derive(Debug)]
+pub struct MaintenanceResult {
+    /// The signed prekey that took the place of one that was due.
+    pub rotated: Option<SignedPreKeyId>,
+    pub added: u32,
+    /// The servers' new epoch, when they were restored from a backup since the last maintenance. The
+    /// device has published again what they had lost.
+    pub restored: Option<Epoch>,
+    pub pool: Pool,
+    pub next_run_after: Duration,
+}
+
+impl<T: Transport> Client<T> {
+    /// Does what is due: deletes secrets whose time is over, sends a write that was left
+    /// unanswered, replaces the signed prekey when it is old, adds one-time prekeys when the pool
+    /// is at the watermark of the [`PoolPlan`] or of the server, checks device lists against the
+    /// [transparency log](crate::Config::tlog_policy), and [reports](Self::report) why
+    /// handshakes failed. None when the device is not registered.
+    ///
+    /// Call it at any time and as often as you like: when the device comes online and has received the
+    /// messages that waited, on every push notification, and after [`MaintenanceResult::next_run_after`]; or
+    /// use [`run_maintenance`](Self::run_maintenance).
+    ///
+    /// When the servers were restored from a backup, everything that they lost is due: new one-time
+    /// prekeys, the signed prekey, the user's device list, the registration itself. When the key store is an
+    /// old copy, it fails with [`KeyStoreRolledBack`](WriteError::KeyStoreRolledBack) before it uploads
+    /// anything.
+    pub async fn maintain(&self) -> Result<Option<MaintenanceResult>, WriteError> {
+        let _turn = self.turn.lock().await;
+        self.drop_expired_secrets().await?;
+        let before = self.state().await?;
+        self.flush().await?;
+        let Some(status) = self.checked_status(&before).await? else { return Ok(None) };
+        self.notice_start_over(status.start_over).await?;
+        let restored = (status.epoch != before.epoch).then_some(status.epoch);
+        match self.restore_device_list(status.epoch).await {
+            // A refused list is a pending trust change by now.
+            Ok(()) | Err(ListError::Refused(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let mut pool = status.pool;
+        let mut rotated = None;
+        let is_lost = pool.signed_prekey < self.state().await?.current;
+        if is_lost || self.due_in(pool.signed_prekey).await?.is_zero() {
+            pool = self.write_pool(Intent::Rotate).await?;
+            rotated = pool.signed_prekey;
+        }
+        // By now the servers have confirmed the clock, also in a new process.
+        self.drop_expired_secrets().await?;
+        let count = pool.count;
+        let plan = self.plan_beside(&pool);
+        if plan.missing(count) > 0 {
+            let target = usize::try_from(plan.target).unwrap_or(limits::POOL_MAX);
+            self.fill(target, &mut pool).await?;
+        }
+        let due = self.due_in(pool.signed_prekey).await?;
+        self.check_lists().await?;
+        self.report_if_due().await;
+        Ok(Some(MaintenanceResult {
+            rotated,
+            added: pool.count.saturating_sub(count),
+            restored,
+            pool,
+            next_run_after: due.min(POLL_EVERY),
+        }))
+    }
+
+    /// Deletes every prekey, and the registration, of a store that is an old copy.
+    /// [Publish](Self::publish) next. Messages to the old prekeys cannot be opened any more: the copy has
+    /// forgotten which of them were opened before.
+    pub async fn discard_prekeys(&self) -> Result<(), keystore::Error> {
+        let _turn = self.turn.lock().await;
+        self.stored(|store| store.discard_prekeys()).await
+    }
+
+    /// What the servers hold of the device, which registers again when they have forgotten it. None
+    /// when it is not registered.
+    async fn checked_status(&self, before: &DeviceState) -> Result<Option<Status>, WriteError> {
+        let mut shown = match self.registered(before.epoch).await {
+            Err(WriteError::Forgotten) => {
+                let target = usize::try_from(self.config.pool.target).unwrap_or(limits::POOL_MAX);
+                self.publish_as(target, true).await?;
+                self.registered(before.epoch).await?
+            }
+            registered => registered?,
+        };
+        // Another process may have used a key since the server answered; the next answer does not have it.
+        if shown.as_ref().is_some_and(|shown| shown.missing_secrets > 0) {
+            shown = self.registered(before.epoch).await?;
+        }
+        let Some(StatusReport { server, missing_secrets, is_confirmed }) = shown else {
+            return Ok(None);
+        };
+        // Every write, also of another process, was stored here before it was sent.
+        let written = self.stored(|store| store.written()).await?;
+        match server.seq > written || missing_secrets > 0 {
+            true if is_confirmed => Err(WriteError::KeyStoreRolledBack),
+            true => Err(WriteError::Contradicted),
+            false => {
+                // One node alone must not make the user remove a device.
+                let start_over = server.start_over.filter(|_| is_confirmed);
+                Ok(Some(Status { start_over, ..server }))
+            }
+        }
+    }
+
+    /// Time until the signed prekey is due; zero if there is none.
+    pub(super) async fn due_in(
+        &self,
+        id: Option<SignedPreKeyId>,
+    ) -> Result<Duration, keystore::Error> {
+        let Some(id) = id else { return Ok(Duration::ZERO) };
+        Ok(match self.stored(move |store| store.signed_prekey(id)).await? {
+            Ok(spk) => self.config.lifetimes.due_in(&spk, self.now()),
+            Err(_) => Duration::ZERO,
+        })
+    }
+
+    /// The plan, raised to the server's watermark.
+    pub(super) fn plan_beside(&self, pool: &Pool) -> PoolPlan {
+        let own = self.config.pool;
+        let most = u32::try_from(limits::POOL_MAX).unwrap_or(u32::MAX);
+        let watermark = own.watermark.max(pool.low_watermark).min(most.saturating_sub(own.batch));
+        PoolPlan { watermark, target: watermark.saturating_add(own.batch), ..own }
+    }
+}

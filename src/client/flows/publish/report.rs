@@ -1,0 +1,41 @@
+//! Reports to the servers why handshakes fail: counts by reason, and nothing else. Counts that were not
+//! reported are lost when the client is dropped.
+
+use oncekey_api::{path, report::Report};
+
+use crate::{
+    flows::{Client, Reports, ask::json},
+    protocol::Method,
+    transport::{CallError, Transport},
+};
+
+impl<T: Transport> Client<T> {
+    /// Reports to a server how many handshakes have failed since the last report, by reason. None when
+    /// there is nothing to report, or when reports are [withheld](Reports::Disabled). After an error, the
+    /// counts are reported next time, unless a server may have received them.
+    pub async fn report(&self) -> Result<Option<Report>, CallError> {
+        if self.config.reports == Reports::Disabled {
+            return Ok(None);
+        }
+        let report = self.tally.lock().take(self.now());
+        if report.0.is_empty() {
+            return Ok(None);
+        }
+        let call = self.signed_call(Method::Post, path::REPORTS.to_owned(), json(&report));
+        if let Err(error) = self.transport.call::<()>(&call).await {
+            if !error.is_outcome_unknown() {
+                self.tally.lock().put_back(&report);
+            }
+            return Err(error);
+        }
+        Ok(Some(report))
+    }
+
+    /// Reports at most once an hour. A failed report fails nothing else.
+    pub(super) async fn report_if_due(&self) {
+        let is_due = self.tally.lock().is_due(self.now());
+        if is_due && let Err(error) = self.report().await {
+            tracing::debug!(%error, "failed handshakes were not reported");
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! What the servers hold of this device.
+
+use bytes::Bytes;
+use oncekey_api::{
+    device::{Pool, Status},
+    path,
+    user::User,
+};
+use oncekey_types::{Epoch, RegistrationId};
+
+use super::WriteError;
+use crate::{
+    flows::{
+        Client,
+        ask::{is_of_another_key, is_unregistered, registered_user, user_call},
+    },
+    keystore,
+    protocol::{DeviceState, Method, wire},
+    transport::{CallError, Transport},
+};
+
+/// What the server holds, and how it compares with the device.
+#[derive(Debug)]
+pub struct StatusReport {
+    pub server: Status,
+    /// One-time prekeys that the server may still hand out and whose secrets are not here, as
+    /// after restoring an old copy of the store.
+    pub missing_secrets: u64,
+    /// Whether the device may act on it even if it contradicts what the device knows.
+    pub(super) is_confirmed: bool,
+}
+
+impl<T: Transport> Client<T> {
+    /// What the server holds, when the device is registered as far as it and the server know. The
+    /// device's keys were made for the epoch `known`; from now on they are made for the server's.
+    pub(super) async fn registered(
+        &self,
+        known: Epoch,
+    ) -> Result<Option<StatusReport>, WriteError> {
+        if self.state().await?.registration.is_none() {
+            return Ok(None);
+        }
+        match self.own_status().await {
+            Ok(shown) => {
+                self.enter_epoch(shown.server.epoch).await?;
+                Ok(Some(shown))
+            }
+            Err(WriteError::Call(error)) if is_unregistered(&error) => {
+                match self.transport.epoch() {
+                    Some(epoch) if epoch != known => Err(WriteError::Forgotten),
+                    _ => Ok(None),
+                }
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Makes keys for `epoch` from now on. A cluster refuses writes for another epoch, so a wrong epoch
+    /// costs one attempt.
+    pub(super) async fn enter_epoch(&self, epoch: Epoch) -> Result<(), keystore::Error> {
+        if self.state().await?.epoch == epoch {
+            return Ok(());
+        }
+        let signed = self.transport.signed_epoch().filter(|signed| signed.epoch == epoch);
+        let signature = signed.map(|signed| signed.signature);
+        self.stored(move |store| store.enter_epoch(epoch, signature.as_ref())).await
+    }
+
+    /// What the server holds, when the device that is registered is this one.
+    pub(super) async fn own_status(&self) -> Result<StatusReport, WriteError> {
+        let shown = match self.status().await {
+            Ok(shown) => shown,
+            // A device that was replaced has no key here any more.
+            Err(WriteError::Call(error)) if is_of_another_key(&error) => {
+                return Err(match self.own_registration().await {
+                    Err(WriteError::Replaced) => WriteError::Replaced,
+                    Ok(_) | Err(_) => error.into(),
+                });
+            }
+            Err(error) => return Err(error),
+        };
+        let own = self.state().await?.registration;
+        // This device's own, when its answer was lost or the servers were restored; else someone else's.
+        if own.is_some_and(|own| own != shown.server.registration)
+            && self.own_registration().await?.is_none()
+        {
+            return Err(WriteError::Replaced);
+        }
+        Ok(shown)
+    }
+
+    /// What the server holds of the device with this device's number.
+    pub async fn status(&self) -> Result<StatusReport, WriteError> {
+        let state = self.state().await?;
+        let path = path::prekeys(self.user(), self.address().device());
+        let call = self.signed_call(Method::Get, path, Bytes::new());
+        let view = |answer: Result<Status, CallError>| {
+            answer.map(|status| {
+                let epoch = self.transport.epoch().unwrap_or(status.epoch);
+                let missing = self.store.missing_secrets(&status.ids);
+                (Status { epoch, ..status }, missing)
+            })
+        };
+        // Its pool may have shrunk in between.
+        let facts = |(status, missing): &(Status, Result<u64, _>)| {
+            let Pool { count, signed_prekey, highest_accepted, .. } = status.pool;
+            let is_low = self.plan_beside(&status.pool).missing(count) > 0;
+            let Status { epoch, seq, registration, start_over, .. } = *status;
+            let missing = missing.as_ref().ok().copied();
+            (epoch, seq, registration, start_over, signed_prekey, highest_accepted, is_low, missing)
+        };
+        let is_expected = |(status, missing): &_| fits(&state, status) && matches!(missing, Ok(0));
+        let is_same = |one: &_, two: &_| facts(one) == facts(two);
+        let answer = self.ask_two(&call, view, is_expected, is_same).await?;
+        let (server, missing) = answer.value;
+        Ok(StatusReport { server, missing_secrets: missing?, is_confirmed: answer.is_confirmed })
+    }
+
+    /// The registration under this device's number, if any. Fails with
+    /// [`Replaced`](WriteError::Replaced) when it has another identity key.
+    pub(super) async fn own_registration(&self) -> Result<Option<RegistrationId>, WriteError> {
+        let (number, own) = (self.address().device(), wire::identity(self.identity()));
+        let view = |answer: Result<User, CallError>| {
+            let devices = registered_user(answer)?.map(|user| user.devices).unwrap_or_default();
+            let shown = devices.into_iter().find(|shown| shown.device == number);
+            Ok(shown.map(|shown| (shown.registration, shown.identity_key == own)))
+        };
+        let is_own = |shown: &Option<(_, bool)>| shown.is_some_and(|(_, is_own)| is_own);
+        let call = user_call(self.user());
+        let answer = self.ask_two(&call, view, is_own, |one, two| one == two).await?;
+        match answer.value {
+            Some((registration, true)) => Ok(Some(registration)),
+            _ if !answer.is_confirmed => Err(WriteError::Contradicted),
+            Some((_, false)) => Err(WriteError::Replaced),
+            None => Ok(None),
+        }
+    }
+}
+
+/// Whether a status is what the device expects.
+fn fits(state: &DeviceState, status: &Status) -> bool {
+    status.epoch == state.epoch
+        && status.seq <= state.seq
+        && Some(status.registration) == state.registration
+        && status.pool.signed_prekey >= state.current
+}

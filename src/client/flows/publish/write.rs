@@ -1,0 +1,349 @@
+//! Publishing: register, rotate, replenish, remove.
+//!
+//! A write is stored with its secrets before it is sent. A write without an answer is sent again, byte for
+//! byte, before any other. If the server finds it out of date, it is made again above what the server has; its
+//! secrets are kept, because an earlier attempt may yet be accepted, or was accepted by a cluster that was
+//! restored since.
+
+use std::time::Duration;
+
+use oncekey_api::{
+    Code,
+    device::{Pool, Registered},
+    path,
+};
+use oncekey_types::{RegistrationId, TimestampMs, key::DeviceList, limits};
+
+use super::WriteError;
+use crate::{
+    flows::{
+        Client, ListError,
+        ask::{is_of_another_key, is_refused_with, is_unregistered},
+        client::os_random,
+    },
+    keystore,
+    protocol::{
+        DeviceListRefused, DeviceState, ListChange, Method, PendingWrite, PinnedDeviceList,
+        PreparedWrite, Resync, Signing, WriteKind, WriteOutcome, refused,
+    },
+    transport::{Call, CallError, Transport},
+};
+
+/// How far the clocks of device and servers may be apart when secrets are deleted for their age.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(10 * 60);
+
+#[derive(Clone, Copy)]
+pub(super) enum Intent {
+    Register(Registration),
+    Rotate,
+    Replenish(usize),
+    Remove,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Registration {
+    one_time_prekeys: usize,
+    /// The registration that was known when this was decided.
+    known: Option<RegistrationId>,
+    /// Whether a device with the account key adds itself to the device list.
+    is_listed: bool,
+}
+
+/// What became of a write that was delivered.
+enum Delivery {
+    Done(Option<Pool>),
+    /// The server has moved on. A registration made again follows this one.
+    OutOfDate(Option<RegistrationId>),
+}
+
+impl<T: Transport> Client<T> {
+    /// Registers the device if it is not registered, and fills its pool up to
+    /// `one_time_prekeys`, at most [`POOL_MAX`](limits::POOL_MAX). May be repeated at will.
+    pub async fn publish(&self, one_time_prekeys: usize) -> Result<Registered, WriteError> {
+        let _turn = self.turn.lock().await;
+        let registered = self.publish_as(one_time_prekeys, true).await?;
+        // From its first proof on, the device notices false lists of its user in the transparency log.
+        self.check_lists().await?;
+        Ok(registered)
+    }
+
+    /// The same, in the turn of the caller.
+    pub(super) async fn publish_as(
+        &self,
+        one_time_prekeys: usize,
+        is_listed: bool,
+    ) -> Result<Registered, WriteError> {
+        let before = self.state().await?;
+        self.flush().await?;
+        let target = one_time_prekeys.min(limits::POOL_MAX);
+        let known = self.state().await?.registration;
+        let (mut pool, known) = match self.registered(before.epoch).await {
+            Err(error) if !matches!(error, WriteError::Forgotten) => return Err(error),
+            Ok(Some(shown)) => (shown.server.pool, Some(shown.server.registration)),
+            Ok(None) | Err(_) => {
+                let one_time_prekeys = target.min(limits::UPLOAD_MAX);
+                let register = Registration { one_time_prekeys, known, is_listed };
+                (self.write_pool(Intent::Register(register)).await?, None)
+            }
+        };
+        self.fill(target, &mut pool).await?;
+        self.drop_expired_secrets().await?;
+        match known.or(self.state().await?.registration) {
+            Some(registration) => Ok(Registered { registration, pool }),
+            None => Err(keystore::Error::Stale.into()),
+        }
+    }
+
+    /// Replaces the signed prekey. The secret of the old one is kept for a while, for messages
+    /// that are on their way.
+    pub async fn rotate(&self) -> Result<Pool, WriteError> {
+        let _turn = self.turn.lock().await;
+        self.flush().await?;
+        let pool = self.write_pool(Intent::Rotate).await?;
+        self.drop_expired_secrets().await?;
+        Ok(pool)
+    }
+
+    /// Replaces the signed prekey when it is older than
+    /// [`rotate_after_s`](crate::Lifetimes::rotate_after_s).
+    pub async fn rotate_if_due(&self) -> Result<Option<Pool>, WriteError> {
+        self.drop_expired_secrets().await?;
+        match self.state().await?.current {
+            Some(id) if self.due_in(Some(id)).await?.is_zero() => self.rotate().await.map(Some),
+            Some(_) | None => Ok(None),
+        }
+    }
+
+    /// Fills the pool up to `target` one-time prekeys, at most [`POOL_MAX`](limits::POOL_MAX).
+    pub async fn replenish(&self, target: usize) -> Result<Pool, WriteError> {
+        let _turn = self.turn.lock().await;
+        self.flush().await?;
+        let mut pool = self.own_status().await?.server.pool;
+        self.fill(target.min(limits::POOL_MAX), &mut pool).await?;
+        Ok(pool)
+    }
+
+    /// Removes the device and its public keys from the servers. The store stays as it is. A
+    /// device that was not there is removed.
+    pub async fn remove(&self) -> Result<(), WriteError> {
+        let _turn = self.turn.lock().await;
+        self.flush().await?;
+        self.write(Intent::Remove).await.map(drop)
+    }
+
+    pub(crate) async fn state(&self) -> Result<DeviceState, keystore::Error> {
+        self.stored(|store| store.state()).await
+    }
+
+    /// Deletes nothing for its age unless the clock of a server confirms that of this device.
+    pub(crate) async fn drop_expired_secrets(&self) -> Result<(), keystore::Error> {
+        let now = self.now();
+        let is_near = |time: TimestampMs| now.since(time).max(time.since(now)) <= CLOCK_TOLERANCE;
+        let is_confirmed = self.transport.server_time().is_some_and(is_near);
+        let until = self.config.lifetimes.replaced_until(now);
+        self.stored(move |store| store.purge(is_confirmed.then_some((until, now)))).await
+    }
+
+    /// Adds one-time prekeys until the pool has `target`, or stops when others keep taking them.
+    pub(super) async fn fill(&self, target: usize, pool: &mut Pool) -> Result<(), WriteError> {
+        for _ in 0..=limits::POOL_MAX / limits::UPLOAD_MAX {
+            let count = usize::try_from(pool.count).unwrap_or(usize::MAX);
+            let missing = target.saturating_sub(count);
+            if missing == 0 {
+                break;
+            }
+            let upload = Intent::Replenish(missing.min(limits::UPLOAD_MAX));
+            *pool = match self.write_pool(upload).await {
+                // The count was wrong.
+                Err(WriteError::Call(error)) if is_refused_with(&error, &[Code::PoolFull]) => break,
+                written => written?,
+            };
+        }
+        Ok(())
+    }
+
+    /// Sends the write that an earlier call, or an earlier run, got no answer to.
+    pub(super) async fn flush(&self) -> Result<(), WriteError> {
+        let state = self.state().await?;
+        let Some(write) = &state.pending else { return Ok(()) };
+        match self.deliver(&state, write).await {
+            // The caller who wanted a refused write is gone; what is wanted now comes next.
+            Ok(_) | Err(WriteError::Call(CallError::Refused { .. })) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(super) async fn write_pool(&self, intent: Intent) -> Result<Pool, WriteError> {
+        self.write(intent).await?.ok_or_else(|| keystore::Error::Stale.into())
+    }
+
+    /// Makes a write, stores it, sends it and settles it; again when it was out of date, or when another
+    /// process was faster.
+    async fn write(&self, intent: Intent) -> Result<Option<Pool>, WriteError> {
+        // A device registers when the servers know none of its number.
+        let mut follows = None;
+        let mut attempts = 0;
+        while attempts < limits::RESYNCS_MAX {
+            let state = self.state().await?;
+            if let Intent::Register(register) = intent
+                && state.registration != register.known
+            {
+                // Another process has registered the device.
+                return Ok(Some(self.own_status().await?.server.pool));
+            }
+            let prepared = self.prepare(intent, &state, follows).await?;
+            let write = prepared.write.clone();
+            match self.stored(move |store| store.stage(&prepared)).await {
+                Err(keystore::Error::Stale) => {
+                    self.flush().await?;
+                    if matches!(intent, Intent::Replenish(_)) {
+                        // Perhaps it has filled the pool.
+                        return Ok(Some(self.own_status().await?.server.pool));
+                    }
+                    continue;
+                }
+                staged => staged?,
+            }
+            match self.deliver(&state, &write).await? {
+                Delivery::Done(pool) => return Ok(pool),
+                Delivery::OutOfDate(current) => follows = current,
+            }
+            attempts += 1;
+        }
+        Err(WriteError::OutOfDate { attempts })
+    }
+
+    async fn prepare(
+        &self,
+        intent: Intent,
+        state: &DeviceState,
+        follows: Option<RegistrationId>,
+    ) -> Result<PreparedWrite, WriteError> {
+        let device_list = match intent {
+            Intent::Register(register) if register.is_listed => self.next_device_list().await?,
+            _ => None,
+        };
+        let (lifetimes, mut rng) = (&self.config.lifetimes, os_random());
+        let at = Signing { now: self.now(), lifetimes, rng: &mut rng };
+        Ok(match intent {
+            Intent::Register(register) => {
+                let one_time_prekeys = register.one_time_prekeys;
+                self.device.register(state, follows, one_time_prekeys, device_list, at)?
+            }
+            Intent::Rotate => self.device.rotate(state, at)?,
+            Intent::Replenish(count) => self.device.replenish(state, count, at.rng)?,
+            Intent::Remove => self.device.remove(state)?,
+        })
+    }
+
+    /// The user's next device list, when this device has the account key and is not in it.
+    async fn next_device_list(&self) -> Result<Option<DeviceList>, WriteError> {
+        if self.device.account().is_none() {
+            return Ok(None);
+        }
+        let current = self.own_device_list().await?;
+        let change = ListChange::Add(Box::new(self.listed()));
+        match self.device.next_device_list(current.as_ref(), &change) {
+            // Its user has accepted another account key, so another device has to add this one.
+            Err(DeviceListRefused::AccountChanged) => Ok(None),
+            next => Ok(next.map_err(ListError::from)?.as_ref().map(PinnedDeviceList::to_wire)),
+        }
+    }
+
+    /// Sends a stored write and stores what became of it.
+    async fn deliver(
+        &self,
+        state: &DeviceState,
+        write: &PendingWrite,
+    ) -> Result<Delivery, WriteError> {
+        let call = self.call_of(write);
+        let reply = match write.kind {
+            WriteKind::Register => self
+                .send::<Registered>(&call)
+                .await
+                .map(|reply| (WriteOutcome::Registered(reply.registration), Some(reply.pool))),
+            WriteKind::Rotate | WriteKind::Replenish => {
+                self.send::<Pool>(&call).await.map(|pool| (WriteOutcome::Accepted, Some(pool)))
+            }
+            WriteKind::Remove => match self.send::<()>(&call).await {
+                // Without a token, a server does not say that there is no device.
+                Err(error) if !is_unregistered(&error) && !is_of_another_key(&error) => Err(error),
+                Ok(()) | Err(_) => Ok((WriteOutcome::Unregistered, None)),
+            },
+        };
+        match reply {
+            Ok((outcome, pool)) => {
+                self.settle(write, outcome).await?;
+                Ok(Delivery::Done(pool))
+            }
+            Err(error) => self.settle_refusal(state, write, error).await,
+        }
+    }
+
+    async fn settle_refusal(
+        &self,
+        state: &DeviceState,
+        write: &PendingWrite,
+        error: CallError,
+    ) -> Result<Delivery, WriteError> {
+        let CallError::Refused { .. } = error else {
+            // The write may be, or become, accepted: it stays.
+            return Err(error.into());
+        };
+        let unnamed = WriteOutcome::Refused(Resync::default());
+        let (mut outcome, mut is_out_of_date) =
+            error.refusal().map_or((unnamed, false), |problem| refused(state, problem));
+        let epoch = self.transport.epoch();
+        if outcome == WriteOutcome::Unregistered && epoch.is_some_and(|epoch| epoch != state.epoch)
+        {
+            // Perhaps the servers have forgotten the device; `registered` finds out.
+            outcome = unnamed;
+        }
+        self.settle(write, outcome).await?;
+        if let Some(problem) = error.refusal()
+            && problem.code == Code::EpochChanged
+        {
+            let epoch = epoch.or(problem.members.epoch).unwrap_or(state.epoch);
+            self.enter_epoch(epoch).await?;
+            is_out_of_date = epoch != state.epoch;
+        }
+        if !is_out_of_date {
+            return Err(error.into());
+        }
+        tracing::info!(kind = ?write.kind, "a write was out of date and is made again");
+        let current = match write.kind {
+            WriteKind::Register => self.own_registration().await?,
+            WriteKind::Rotate | WriteKind::Replenish | WriteKind::Remove => None,
+        };
+        // The refusal names one conflict; the status names everything that is used.
+        if let Ok(shown) = self.status().await
+            && shown.is_confirmed
+        {
+            let used = Resync::of_status(&shown.server).bounded(state);
+            self.stored(move |store| store.resync(&used)).await?;
+        }
+        Ok(Delivery::OutOfDate(current))
+    }
+
+    async fn settle(
+        &self,
+        write: &PendingWrite,
+        outcome: WriteOutcome,
+    ) -> Result<(), keystore::Error> {
+        // A secret must not seem old because the clock was behind when its key was replaced.
+        let now = self.now().max(self.transport.server_time().unwrap_or_default());
+        let write = write.clone();
+        self.stored(move |store| store.settle(&write, &outcome, now)).await
+    }
+
+    fn call_of(&self, write: &PendingWrite) -> Call {
+        let (user, device) = (self.user(), self.address().device());
+        let (method, path) = match write.kind {
+            WriteKind::Register => (Method::Put, path::device(user, device)),
+            WriteKind::Rotate => (Method::Put, path::signed_prekey(user, device)),
+            WriteKind::Replenish => (Method::Post, path::one_time_prekeys(user, device)),
+            WriteKind::Remove => (Method::Delete, path::remove_device(user, device, write.seq)),
+        };
+        self.signed_call(method, path, write.body.clone().into())
+    }
+}

@@ -1,0 +1,131 @@
+//! Starts handshakes. The session and the first message are stored before the message is returned, and a
+//! retry sends the stored bytes.
+
+use oncekey_x3dh::{
+    AppAd, Bundle, Failure, Suite, VerifiedBundle,
+    initiator::{InitiateError as HandshakeError, PayloadTooLong},
+    schedule::AppAdTooLong,
+};
+
+use crate::{
+    check::Vouched,
+    flows::{Client, client::os_random},
+    keystore::{self, Peer, Role, Session, SessionId, Started},
+    transport::Transport,
+};
+
+/// A bundle that a [fetch](Client::fetch) has checked. It serves one handshake.
+#[derive(Debug)]
+pub struct CheckedBundle {
+    pub(super) bundle: VerifiedBundle,
+    pub(super) vouched: Option<Vouched>,
+}
+
+impl CheckedBundle {
+    pub fn bundle(&self) -> &Bundle {
+        self.bundle.bundle()
+    }
+
+    /// Whether the session's peer will be [verified](Peer::Verified). If not, nothing contradicts the keys, but no
+    /// second node or the transparency log has confirmed them.
+    pub fn is_verified(&self) -> bool {
+        self.vouched.is_some()
+    }
+}
+
+/// A handshake that this device has started.
+#[derive(Debug)]
+pub struct Outgoing {
+    /// The bytes to send, and to send again until they are answered.
+    pub message: Vec<u8>,
+    pub session: Session,
+}
+
+/// Why a handshake could not be started. The bundle is used up; fetch another.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum InitiateError {
+    #[error(transparent)]
+    AppAd(#[from] AppAdTooLong),
+    #[error(transparent)]
+    Payload(#[from] PayloadTooLong),
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error("the device's identity key is no longer trusted since the bundle was fetched")]
+    IdentityChanged,
+    /// This device has used the same one-time prekey before: the bundle came from a fetch that was
+    /// repeated, or a server handed the key out twice. The peer would open only one of the two;
+    /// [send](Client::first_message) the first message of that session again instead.
+    #[error("the bundle's one-time prekey has served another session of this device")]
+    OneTimePreKeyUsed { session: SessionId },
+    #[error(transparent)]
+    Store(#[from] keystore::Error),
+}
+
+impl<T: Transport> Client<T> {
+    /// Starts a handshake with the owner of `bundle` and seals `payload` as its first message.
+    /// Both sides must give the same `app_ad`.
+    pub fn initiate(
+        &self,
+        bundle: CheckedBundle,
+        payload: &[u8],
+        app_ad: &[u8],
+    ) -> Result<Outgoing, InitiateError> {
+        let app_ad = AppAd::new(app_ad)?;
+        let CheckedBundle { bundle, vouched } = bundle;
+        let Bundle { owner, identity, signed_prekey, one_time_prekey, kem_prekey } =
+            bundle.bundle().clone();
+        let sealed =
+            bundle.initiate(self.device.local(), app_ad, &mut os_random())?.seal(payload)?;
+        let mut session = Session {
+            id: SessionId::of(&sealed.session),
+            role: Role::Initiator,
+            peer: Peer::Unverified { claimed: owner },
+            peer_identity: identity,
+            signed_prekey: signed_prekey.id,
+            one_time_prekey: one_time_prekey.map(|opk| opk.id),
+            suite: if kem_prekey.is_some() { Suite::Pqxdh } else { Suite::X3dh },
+            is_ended: false,
+            keys: Some(sealed.session),
+        };
+        let sent = (&sealed.message[..], &signed_prekey.key);
+        match self.store.start(&session, sent, vouched.as_ref(), self.now())? {
+            Started::Stored(peer) => {
+                session.peer = peer;
+                Ok(Outgoing { message: sealed.message, session })
+            }
+            Started::IdentityChanged => {
+                self.count(Failure::IdentityChanged);
+                Err(InitiateError::IdentityChanged)
+            }
+            Started::OneTimePreKeyUsed(session) => {
+                Err(InitiateError::OneTimePreKeyUsed { session })
+            }
+        }
+    }
+
+    /// The first message of a session that this device started, to be sent again.
+    pub fn first_message(&self, id: SessionId) -> Result<Option<Vec<u8>>, keystore::Error> {
+        self.store.first_message(id)
+    }
+
+    pub fn session(&self, id: SessionId) -> Result<Option<Session>, keystore::Error> {
+        self.store.session(id)
+    }
+
+    /// Sessions that nothing has continued yet, the oldest first. Ask for them after a start: the process may
+    /// have ended right after it started or received one. Send the
+    /// [first message](Self::first_message) of those that this device started again.
+    pub fn sessions_to_continue(&self) -> Result<Vec<Session>, keystore::Error> {
+        self.store.sessions_with_keys()
+    }
+
+    /// Erases the root key and the first chain key of a session. The rest of it stays, so that a replay is
+    /// recognized.
+    ///
+    /// For a ratchet of your own: make it of [`Session::keys`], store it, then erase the keys, and only then
+    /// encrypt. False when they are erased already: another task was faster, so drop your ratchet.
+    pub fn erase_keys(&self, id: SessionId) -> Result<bool, keystore::Error> {
+        self.store.erase_keys(id)
+    }
+}

@@ -1,0 +1,80 @@
+//! Why a first message is refused.
+
+use oncekey_types::{OneTimePreKeyId, SignedPreKeyId};
+use oncekey_x3dh::{
+    Failure,
+    responder::{OpenError, ReceiveError as MessageRefused},
+    schedule::AppAdTooLong,
+};
+
+use crate::{
+    keystore::{self, MissingPreKey},
+    protocol::{IdentityChanged, TrustEventId},
+};
+
+/// Why a first message was refused. The peer does not learn of it.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReceiveError {
+    /// The bytes are not a message for this device.
+    #[error(transparent)]
+    Message(#[from] MessageRefused),
+    #[error(transparent)]
+    AppAd(#[from] AppAdTooLong),
+    /// The signed prekey is neither current nor retained.
+    #[error("signed prekey {id} {why}")]
+    UnknownSpk { id: SignedPreKeyId, why: MissingPreKey },
+    /// The one-time prekey has served another handshake: it was handed out twice.
+    #[error("one-time prekey {id} has been used")]
+    OpkAlreadyUsed { id: OneTimePreKeyId },
+    /// The one-time prekey is not held and has served no handshake.
+    #[error("one-time prekey {id} {why}")]
+    OpkUnknown { id: OneTimePreKeyId, why: MissingPreKey },
+    /// The message does not open. The one-time prekey stays.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The sender's identity key differs from the pinned one, and the servers confirm the new one.
+    /// [Answer](crate::Client::answer) the event and try again.
+    #[error(transparent)]
+    IdentityChanged(Box<IdentityChanged>),
+    /// The servers have no such device, or another identity key for it: somebody else sent the message,
+    /// or the device was removed or has not registered yet.
+    #[error("the sender's identity key is not registered for the name that it claims")]
+    SenderNotRegistered,
+    /// The sender's identity key differs from the pinned one, and no server has confirmed the change.
+    /// [Receive](crate::Client::receive) the message again when the servers can be reached.
+    #[error(
+        "the sender's identity key differs from the pinned one, and no server confirmed the change"
+    )]
+    SenderNotConfirmed,
+    /// The sender's device is new in its user's list, and the user of this one has not said yes.
+    /// [Answer](crate::Client::answer) the event and try again.
+    #[error("the sender's device is new, and the user has not accepted it yet")]
+    Questioned { event: TrustEventId },
+    #[error("the sender's device is not in the user's signed device list")]
+    IdentityNotListed,
+    #[error("the sender's identity key is of a kind that is not supported")]
+    IdentityKind,
+    #[error(transparent)]
+    Store(#[from] keystore::Error),
+}
+
+impl ReceiveError {
+    /// The reason, for telemetry; none when it says nothing about the handshake.
+    pub fn failure(&self) -> Option<Failure> {
+        Some(match self {
+            Self::Message(error) => (*error).into(),
+            Self::UnknownSpk { .. } => Failure::SpkUnknown,
+            Self::OpkAlreadyUsed { .. } => Failure::OpkReused,
+            Self::OpkUnknown { .. } => Failure::OpkMissing,
+            Self::Open(error) => (*error).into(),
+            Self::IdentityChanged(_)
+            | Self::IdentityNotListed
+            | Self::Questioned { .. }
+            | Self::SenderNotRegistered
+            | Self::SenderNotConfirmed => Failure::IdentityChanged,
+            Self::IdentityKind => Failure::Malformed,
+            Self::AppAd(_) | Self::Store(_) => return None,
+        })
+    }
+}

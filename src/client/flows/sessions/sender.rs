@@ -1,0 +1,118 @@
+//! Checks who sent a first message.
+//!
+//! A message proves that its sender has an identity key, not whose key that is, nor that the device is
+//! still its user's. So for each new session two nodes are asked, and the [check](crate::check) of their answer
+//! decides whether the session names its peer as verified.
+
+use oncekey_api::Code;
+use oncekey_x3dh::{Address, Expectations, bundle::IdentityError, keys::IdentityPublic};
+
+use super::ReceiveError;
+use crate::{
+    check::Standing,
+    flows::{Client, ListError, ask::is_refused_with},
+    keystore::{self, Session, SessionId},
+    protocol::{IdentityChanged, PinnedDeviceList},
+    transport::Transport,
+};
+
+impl<T: Transport> Client<T> {
+    /// Asks the servers whether the peer of an unverified session is who it claims to be, and updates
+    /// the session. It stays unverified when no server answers. None when there is no such session. Fails
+    /// when the peer is not who it claims to be.
+    pub async fn verify_peer(&self, id: SessionId) -> Result<Option<Session>, ReceiveError> {
+        let session = match self.session(id)? {
+            Some(session) if session.peer.verified().is_none() => session,
+            verified => return Ok(verified),
+        };
+        let (peer, identity) = (session.peer.claimed(), &session.peer_identity);
+        let standing = self.sender_standing(peer, identity).await?;
+        self.check_sender(peer, identity, &standing)?;
+        if let Some(vouched) = standing.vouched()
+            && !self.store.verify(vouched, self.now())?
+        {
+            return Err(ReceiveError::SenderNotConfirmed);
+        }
+        Ok(self.session(id)?)
+    }
+
+    /// Asks the servers whether `identity` is the key of `peer`.
+    pub(super) async fn sender_standing(
+        &self,
+        peer: &Address,
+        identity: &IdentityPublic,
+    ) -> Result<Standing, keystore::Error> {
+        let Some(user) = peer.user_id() else { return Ok(Standing::NotRegistered) };
+        // A malformed path means that no user can have such a name.
+        let no_such_user = [Code::UnknownUser, Code::MalformedPath];
+        match self.read_user(&user).await {
+            Ok(checked) => Ok(checked.sender(peer.device(), identity)),
+            Err(ListError::Store(error)) => Err(error),
+            Err(ListError::Call(error)) if is_refused_with(&error, &no_such_user) => {
+                Ok(Standing::NotRegistered)
+            }
+            Err(_) => Ok(Standing::Unknown),
+        }
+    }
+
+    /// Fails when the servers or the pins contradict the sender.
+    pub(super) fn check_sender(
+        &self,
+        peer: &Address,
+        identity: &IdentityPublic,
+        standing: &Standing,
+    ) -> Result<(), ReceiveError> {
+        let expected = self.expected(peer)?;
+        match (expected.as_expectations().check(peer, identity), standing) {
+            (Err(IdentityError::Kind { .. }), _) => Err(ReceiveError::IdentityKind),
+            (_, Standing::NotRegistered) => Err(ReceiveError::SenderNotRegistered),
+            (Err(IdentityError::Changed), Standing::Unknown) => {
+                Err(ReceiveError::SenderNotConfirmed)
+            }
+            (Err(error), _) => Err(refusal(error, expected.identity, peer, identity)),
+            (Ok(()), _) => match self.store.questioned_by(peer, identity)? {
+                Some(event) => Err(ReceiveError::Questioned { event }),
+                None => Ok(()),
+            },
+        }
+    }
+
+    /// What is pinned for a peer.
+    pub(super) fn expected(&self, peer: &Address) -> Result<Expected, keystore::Error> {
+        let devices = match peer.user_id() {
+            Some(user) => self.store.pinned_device_list(&user)?,
+            None => None,
+        };
+        Ok(Expected { identity: self.store.pinned_identity(peer)?, devices })
+    }
+}
+
+pub(super) struct Expected {
+    pub(super) identity: Option<IdentityPublic>,
+    devices: Option<PinnedDeviceList>,
+}
+
+impl Expected {
+    pub(super) fn as_expectations(&self) -> Expectations<'_> {
+        Expectations {
+            identity: self.identity.as_ref(),
+            devices: self.devices.as_ref().map(PinnedDeviceList::list),
+        }
+    }
+}
+
+pub(super) fn refusal(
+    error: IdentityError,
+    pinned: Option<IdentityPublic>,
+    peer: &Address,
+    offered: &IdentityPublic,
+) -> ReceiveError {
+    match (error, pinned) {
+        (IdentityError::Changed, Some(pinned)) => {
+            let (peer, offered) = (peer.clone(), *offered);
+            ReceiveError::IdentityChanged(Box::new(IdentityChanged { peer, pinned, offered }))
+        }
+        (IdentityError::Kind { .. }, _) => ReceiveError::IdentityKind,
+        _ => ReceiveError::IdentityNotListed,
+    }
+}

@@ -1,0 +1,100 @@
+//! Counts failed handshakes and retries, and remembers which counts the servers have been told.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use oncekey_api::report::{Reason, Report};
+use oncekey_types::{TimestampMs, limits};
+use oncekey_x3dh::Failure;
+
+/// Shortest time between two reports that [`maintain`](crate::Client::maintain) sends.
+const REPORT_EVERY: Duration = Duration::from_secs(60 * 60);
+
+/// What a client counts.
+#[derive(Default)]
+pub(super) struct Tally {
+    /// Attempts of calls that failed and were followed by another.
+    pub(super) retries: usize,
+    pub(super) failures: BTreeMap<Failure, u64>,
+    reported: BTreeMap<Reason, u64>,
+    /// Time of the last report, sent or not.
+    at: Option<TimestampMs>,
+}
+
+impl Tally {
+    pub(super) fn count(&mut self, failure: Failure) {
+        let count = self.failures.entry(failure).or_default();
+        *count = count.saturating_add(1);
+    }
+
+    pub(super) fn is_due(&self, now: TimestampMs) -> bool {
+        self.at.is_none_or(|at| now.since(at) >= REPORT_EVERY)
+    }
+
+    /// The failures that were not reported yet; they count as reported from now on.
+    pub(super) fn take(&mut self, now: TimestampMs) -> Report {
+        let mut report = Report::default();
+        for (failure, counted) in &self.failures {
+            let Some(reason) = reason(*failure) else { continue };
+            let reported = self.reported.entry(reason).or_default();
+            let new = u32::try_from(counted.saturating_sub(*reported)).unwrap_or(u32::MAX);
+            let new = new.min(limits::REPORT_COUNT_MAX);
+            if new > 0 {
+                *reported += u64::from(new);
+                report.0.insert(reason, new);
+            }
+        }
+        if !report.0.is_empty() {
+            self.at = Some(now);
+        }
+        report
+    }
+
+    /// No server has taken the report.
+    pub(super) fn put_back(&mut self, report: &Report) {
+        for (reason, count) in &report.0 {
+            let reported = self.reported.entry(*reason).or_default();
+            *reported = reported.saturating_sub(u64::from(*count));
+        }
+    }
+}
+
+/// The reason as servers know it. What says more about a sender's program than about keys, bytes
+/// that are no message or a message for another device, is counted here alone.
+fn reason(failure: Failure) -> Option<Reason> {
+    Reason::ALL.iter().copied().find(|reason| reason.as_str() == failure.reason())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: TimestampMs = TimestampMs(1);
+
+    #[test]
+    fn every_reason_of_the_servers_has_its_failure() {
+        let failures = [
+            Failure::Malformed,
+            Failure::WrongRecipient,
+            Failure::Replay,
+            Failure::SpkUnknown,
+            Failure::SpkExpired,
+            Failure::OpkMissing,
+            Failure::OpkReused,
+            Failure::SignatureInvalid,
+            Failure::IdentityChanged,
+            Failure::AeadFailed,
+        ];
+        let mut reasons: Vec<_> = failures.into_iter().filter_map(reason).collect();
+        reasons.sort_unstable();
+        assert_eq!(reasons, Reason::ALL);
+    }
+
+    #[test]
+    fn what_is_over_the_limit_waits_for_the_next_report() {
+        let mut tally = Tally::default();
+        let most = limits::REPORT_COUNT_MAX;
+        tally.failures.insert(Failure::Replay, u64::from(most) + 7);
+        assert_eq!(tally.take(NOW).0, BTreeMap::from([(Reason::Replay, most)]));
+        assert_eq!(tally.take(NOW).0, BTreeMap::from([(Reason::Replay, 7)]));
+    }
+}

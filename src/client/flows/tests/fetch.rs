@@ -1,0 +1,221 @@
+//! Fetches for all devices of one user and for many users, and messages to all devices.
+
+use oncekey_api::bundle::{Fetched, OneTimePreKeyStatus};
+use oncekey_types::{ByteString, DeviceId, IdempotencyKey};
+use oncekey_x3dh::Failure;
+
+use super::*;
+use crate::{
+    fake_server::fetched,
+    flows::{FanOut, SendError},
+};
+
+async fn send(client: &TestClient, user: &str) -> FanOut {
+    let options = FetchOptions::default();
+    client.send_to_all(&user_id(user), b"hello", b"ad", &options).await.unwrap()
+}
+
+fn fetches(world: &World) -> usize {
+    world.server.calls().iter().filter(|call| call.idempotency_key.is_some()).count()
+}
+
+#[tokio::test]
+async fn one_fetch_serves_all_devices_with_a_message_for_each() {
+    let world = World::new();
+    let (alice, user) = (world.device("alice", 1), User::new(&world, "bob"));
+    let bobs = [user.device(1).await, user.device(2).await, user.device(3).await];
+    let fan_out = send(&alice, "bob").await;
+    assert_eq!(fetches(&world), 1);
+    assert_eq!(fan_out.devices.len(), 3);
+    for (bob, sent) in bobs.iter().zip(fan_out.devices) {
+        assert_eq!(sent.one_time_prekey_status, Some(OneTimePreKeyStatus::Issued));
+        let outgoing = sent.outcome.unwrap();
+        assert_eq!(open(bob, &outgoing).id, outgoing.session.id);
+        for other in bobs.iter().filter(|other| other.address() != bob.address()) {
+            let failure = receive_error(other, &outgoing.message).failure();
+            assert_eq!(failure, Some(Failure::WrongRecipient));
+        }
+    }
+}
+
+#[tokio::test]
+async fn every_device_has_its_own_outcome() {
+    let world = World::new();
+    let (alice, user) = (world.device("alice", 1), User::new(&world, "bob"));
+    for device in 1..=5 {
+        user.device(device).await;
+    }
+    // 2 has no one-time prekey left, 3 is tampered with, 4 is hidden, 6 is not listed.
+    for _ in 0..5 {
+        let only = FetchOptions { devices: Some(vec![DeviceId(2)]), ..FetchOptions::default() };
+        alice.fetch(&user_id("bob"), &only).await.unwrap();
+    }
+    world.published("bob", 6).await;
+    world.server.lie(fetched(|reply| {
+        reply.bundles[2].signed_prekey.as_mut().unwrap().signature = ByteString(vec![0; 64]);
+        reply.bundles.remove(3);
+    }));
+    let fan_out = send(&alice, "bob").await;
+    let outcomes = fan_out.devices.iter().map(|sent| match &sent.outcome {
+        Ok(outgoing) if outgoing.session.one_time_prekey.is_some() => "sent",
+        Ok(_) => "sent without a one-time prekey",
+        Err(SendError::NoBundle) => "hidden",
+        Err(SendError::Bundle(BundleRefused::Invalid(_))) => "refused",
+        Err(error) => panic!("{error}"),
+    });
+    let expected =
+        ["sent", "sent without a one-time prekey", "refused", "hidden", "sent", "refused"];
+    assert_eq!(outcomes.collect::<Vec<_>>(), expected);
+    let exhausted = fan_out.devices[1].one_time_prekey_status;
+    assert_eq!(exhausted, Some(OneTimePreKeyStatus::Exhausted));
+}
+
+#[tokio::test]
+async fn a_message_to_the_own_user_goes_to_the_other_devices_and_uses_no_own_key() {
+    let world = World::new();
+    let user = User::new(&world, "bob");
+    let one = user.device(1).await;
+    one.refresh_device_list(one.user()).await.unwrap();
+    let fan_out = send(&one, "bob").await;
+    assert!(fan_out.devices.is_empty() && fan_out.request.is_none());
+    assert_eq!(fetches(&world), 0, "there is no other device");
+
+    let two = user.device(2).await;
+    one.refresh_device_list(one.user()).await.unwrap();
+    let own = world.server.pool("bob", 1);
+    let mut fan_out = send(&one, "bob").await;
+    assert_eq!(fan_out.devices.len(), 1);
+    open(&two, &fan_out.devices.remove(0).outcome.unwrap());
+    assert_eq!(world.server.pool("bob", 1), own);
+}
+
+#[tokio::test]
+async fn many_users_are_fetched_in_one_request_and_a_retry_gets_the_same_keys() {
+    let world = World::new();
+    let alice = world.device("alice", 1);
+    for (user, device) in [("bob", 1), ("bob", 2), ("carol", 1)] {
+        world.published(user, device).await;
+    }
+    let before = world.server.calls().len();
+    let asked = ["nobody", "bob", "carol", "bob"].map(user_id);
+    let request = IdempotencyKey::new("once").unwrap();
+    let first = alice.fetch_many(&asked, false, Some(&request)).await.unwrap();
+    let calls = world.server.calls().split_off(before);
+    let mut paths: Vec<_> = calls.iter().map(|call| call.path.as_str()).collect();
+    paths.sort_unstable();
+    let expected = ["/v1/bundles", "/v1/users/bob", "/v1/users/carol", "/v1/users/nobody"];
+    assert_eq!(paths, expected, "new users are read");
+    let outcomes = first.iter().map(|user| {
+        let bundles = user.outcome.as_ref().map(|fetched| fetched.bundles.len());
+        (user.user.as_str(), bundles.ok())
+    });
+    let expected = [("bob", Some(2)), ("carol", Some(1)), ("nobody", None)];
+    assert_eq!(outcomes.collect::<Vec<_>>(), expected);
+    let error = first[2].outcome.as_ref().unwrap_err();
+    assert!(matches!(error, FetchError::Refused { .. }) && !error.is_retryable(), "{error}");
+
+    let again = alice.fetch_many(&asked[2..3], false, Some(&request)).await.unwrap();
+    let (first, again) = (first[1].outcome.as_ref().unwrap(), again[0].outcome.as_ref().unwrap());
+    assert!(again.repeated);
+    assert_eq!(again.bundles[0].one_time_prekey, first.bundles[0].one_time_prekey);
+}
+
+#[tokio::test]
+async fn a_retry_keeps_the_keys_of_devices_that_are_left_and_reports_the_others() {
+    let world = World::new();
+    let (alice, bob) = (world.device("alice", 1), user_id("bob"));
+    for device in 1..=3 {
+        world.published("bob", device).await;
+    }
+    let options = |key, devices| {
+        let request = IdempotencyKey::new(key).ok();
+        FetchOptions { devices, require_opk: true, request }
+    };
+    let named = options("named", Some([1, 2, 3].map(DeviceId).to_vec()));
+    let all = options("all", None);
+    let first = alice.fetch(&bob, &named).await.unwrap();
+    alice.fetch(&bob, &all).await.unwrap();
+    world.server.remove("bob", 2);
+    world.server.remove("bob", 3);
+    world.published("bob", 3).await;
+
+    let again = alice.fetch(&bob, &named).await.unwrap();
+    let [same, new] = &again.bundles[..] else { panic!("{again:?}") };
+    assert!(same.bundle.is_ok() && same.one_time_prekey == first.bundles[0].one_time_prekey);
+    assert_eq!(again.hidden, [DeviceId(2)]);
+    assert_eq!(new.bundle.as_ref().err(), Some(&BundleRefused::NoOneTimePreKey));
+    assert!(alice.failures().is_empty(), "the servers are honest");
+
+    world.server.remove("bob", 1);
+    world.server.remove("bob", 3);
+    world.published("bob", 4).await;
+    let error = alice.send_to_all(&bob, b"hello", b"", &all).await.unwrap_err();
+    assert!(matches!(error, FetchError::DevicesRemoved) && !error.is_retryable(), "{error}");
+}
+
+#[tokio::test]
+async fn no_users_and_too_many_are_refused_before_anything_is_sent() {
+    let world = World::new();
+    let alice = world.device("alice", 1);
+    let many: Vec<_> = (0..65).map(|number| user_id(&format!("user-{number}"))).collect();
+    for asked in [&[][..], &many] {
+        let error = alice.fetch_many(asked, false, None).await.unwrap_err();
+        assert!(matches!(error, FetchError::Users { .. }), "{error}");
+    }
+    assert_eq!(world.server.calls().len(), 0);
+}
+
+#[tokio::test]
+async fn every_fetch_has_an_idempotency_key_of_its_own() {
+    let world = World::new();
+    let alice = world.published("alice", 1).await;
+    for _ in 0..3 {
+        fetch(&alice, "alice").await.unwrap();
+    }
+    let calls = world.server.calls().into_iter();
+    let mut keys: Vec<_> = calls.filter_map(|call| call.idempotency_key).collect();
+    assert!(keys.iter().all(|key| key.as_str().len() == 32), "{keys:?}");
+    keys.sort();
+    keys.dedup();
+    assert_eq!(keys.len(), 3);
+}
+
+#[tokio::test]
+async fn a_malformed_bundle_is_refused_and_counted() {
+    let world = World::new();
+    let alice = world.device("alice", 1);
+    world.published("bob", 1).await;
+    let no_key = |reply: &mut Fetched| reply.bundles[0].identity_key.key = vec![0; 32].into();
+    world.server.lie(fetched(no_key));
+    assert_eq!(refusal(&alice, "bob").await.failure(), Failure::Malformed);
+    world.server.be_honest();
+    // Its status says that there is one.
+    world.server.lie(fetched(|reply| reply.bundles[0].one_time_prekeys[0].prekey = None));
+    assert_eq!(refusal(&alice, "bob").await.failure(), Failure::Malformed);
+    assert_eq!(alice.failures()[&Failure::Malformed], 2);
+}
+
+#[tokio::test]
+async fn a_fetch_alone_pins_nothing() {
+    let world = World::new();
+    let alice = world.device("alice", 1);
+    for _ in 0..2 {
+        world.published("bob", 1).await;
+        assert!(fetch(&alice, "bob").await.unwrap().bundles[0].bundle.is_ok());
+        world.server.forget("bob");
+    }
+}
+
+#[tokio::test]
+async fn a_user_is_read_once_and_then_only_when_the_keys_change() {
+    let world = World::new();
+    let alice = world.device("alice", 1);
+    User::new(&world, "bob").device(1).await;
+    world.published("carol", 1).await;
+    let before = world.server.calls().len();
+    for user in ["bob", "carol"].repeat(3) {
+        first_message(&alice, user).await;
+    }
+    let calls = world.server.calls().split_off(before);
+    assert_eq!(calls.iter().filter(|call| call.method == Method::Get).count(), 2);
+}

@@ -1,0 +1,188 @@
+//! First messages, and the sessions that they start.
+
+use oncekey_types::SignedPreKeyId;
+use oncekey_x3dh::Failure;
+
+use super::*;
+use crate::{
+    flows::InitiateError,
+    keystore::{KeysErased, Peer, SessionId},
+};
+
+#[tokio::test]
+async fn two_devices_agree_on_a_session_and_the_payload_arrives_once() {
+    let (_, alice, bob) = alice_and_bob().await;
+    let outgoing = first_message(&alice, "bob").await;
+    let session = open(&bob, &outgoing);
+    let (ours, theirs) = (session.keys().unwrap(), outgoing.session.keys().unwrap());
+    assert_eq!(ours.root().as_bytes(), theirs.root().as_bytes());
+    assert_eq!(ours.chain().as_bytes(), theirs.chain().as_bytes());
+    assert_eq!(session.id, outgoing.session.id);
+    assert_eq!(session.peer, Peer::Unverified { claimed: alice.address().clone() });
+    assert_eq!(session.peer_identity, *alice.identity());
+    assert_eq!(session.one_time_prekey, outgoing.session.one_time_prekey);
+    assert_eq!(open_again(&bob, &outgoing).id, session.id);
+    assert_eq!(bob.failures()[&Failure::Replay], 1);
+}
+
+#[tokio::test]
+async fn a_bad_ciphertext_with_a_valid_opk_id_leaves_the_opk_in_place() {
+    let (_, alice, bob) = alice_and_bob().await;
+    let outgoing = first_message(&alice, "bob").await;
+    assert!(outgoing.session.one_time_prekey.is_some());
+    let mut garbled = outgoing.message.clone();
+    *garbled.last_mut().unwrap() ^= 1;
+    let error = receive_error(&bob, &garbled);
+    assert!(matches!(error, ReceiveError::Open(_)), "{error}");
+    let error = bob.receive_offline(&outgoing.message, b"another ad").unwrap_err();
+    assert!(matches!(error, ReceiveError::Open(_)), "{error}");
+    assert_eq!(bob.failures()[&Failure::AeadFailed], 2);
+    open(&bob, &outgoing);
+}
+
+#[tokio::test]
+async fn a_bundle_fetched_before_another_identity_was_pinned_starts_nothing() {
+    let world = World::new();
+    let alice = world.device("alice", 1);
+    world.published("bob", 1).await;
+    let stale = fetch(&alice, "bob").await.unwrap().bundles.remove(0).bundle.unwrap();
+    world.server.forget("bob");
+    world.published("bob", 1).await;
+    first_message(&alice, "bob").await;
+    let error = alice.initiate(stale, b"hello", b"ad").unwrap_err();
+    assert!(matches!(error, InitiateError::IdentityChanged), "{error}");
+}
+
+#[tokio::test]
+async fn a_message_that_arrives_many_times_at_once_is_delivered_once() {
+    let world = World::new();
+    let folder = tempfile::tempdir().unwrap();
+    let bob = world.device_in(folder.path(), "bob");
+    bob.publish(1).await.unwrap();
+    let message = &first_message(&world.device("alice", 1), "bob").await.message;
+    let new = std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..8)
+            .map(|_| {
+                let bob = world.reopen(folder.path());
+                scope.spawn(move || bob.receive_offline(message, b"ad").unwrap())
+            })
+            .collect();
+        let received = threads.into_iter().map(|thread| thread.join().unwrap());
+        received.filter(|received| matches!(received, Received::New { .. })).count()
+    });
+    assert_eq!(new, 1);
+}
+
+#[tokio::test]
+async fn a_handshake_is_remembered_for_as_long_as_its_signed_prekey_is_held() {
+    let (world, alice, bob) = alice_and_bob().await;
+    let first = first_message(&alice, "bob").await;
+    open(&bob, &first);
+    bob.rotate().await.unwrap();
+    let later = first_message(&alice, "bob").await;
+    open(&bob, &later);
+    world.clock.pass_days(29);
+    bob.maintain().await.unwrap();
+    assert_eq!(bob.store.remembered(), [(1, 1), (2, 1)]);
+    open_again(&bob, &first);
+    world.clock.pass_days(1);
+    bob.maintain().await.unwrap();
+    assert_eq!(bob.store.remembered(), [(2, 1)]);
+    open_again(&bob, &later);
+}
+
+#[tokio::test]
+async fn a_clock_that_no_server_confirms_deletes_no_secret() {
+    let (world, alice, bob) = alice_and_bob().await;
+    let first = first_message(&alice, "bob").await;
+    // The servers' clocks stay right. Bob's is behind when he replaces his key, and then far ahead.
+    let right = world.clock.now();
+    let servers = Arc::new(AtomicU64::new(right.0));
+    let server = world.server.clone().with_clock(&servers);
+    world.clock.0.store(0, Ordering::Relaxed);
+    bob.rotate().await.unwrap();
+    world.clock.0.store(right.0, Ordering::Relaxed);
+    bob.maintain().await.unwrap();
+    assert!(bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().is_ok(), "it was behind");
+    world.clock.pass_days(400);
+    bob.maintain().await.unwrap();
+    world.clock.0.store(right.0, Ordering::Relaxed);
+    open(&bob, &first);
+    // When the servers agree, the secret goes.
+    world.clock.pass_days(31);
+    drop(server.with_clock(&world.clock.0));
+    bob.maintain().await.unwrap();
+    assert!(bob.store.signed_prekey(SignedPreKeyId(1)).unwrap().is_err());
+}
+
+#[tokio::test]
+async fn keys_are_erased_once_and_the_session_stays() {
+    let world = World::new();
+    let folder = tempfile::tempdir().unwrap();
+    let (alice, bob) = (world.device_in(folder.path(), "alice"), world.published("bob", 1).await);
+    let outgoing = first_message(&alice, "bob").await;
+    open(&bob, &outgoing);
+    let id = outgoing.session.id;
+    for client in [&alice, &bob] {
+        assert!(client.erase_keys(id).unwrap());
+        assert!(!client.erase_keys(id).unwrap(), "another was faster");
+    }
+    assert!(!alice.erase_keys(SessionId([1; 32])).unwrap());
+    // A replay is still recognized, and the message can be sent again.
+    assert_eq!(open_again(&bob, &outgoing).keys().err(), Some(KeysErased));
+    drop(alice);
+    let alice = world.reopen(folder.path());
+    assert_eq!(alice.first_message(id).unwrap(), Some(outgoing.message));
+    let session = alice.session(id).unwrap().unwrap();
+    assert_eq!(session.keys().err(), Some(KeysErased), "after a restart");
+    assert_eq!(session.peer, outgoing.session.peer);
+    assert_eq!(alice.sessions_to_continue().unwrap().len(), 0);
+}
+
+/// Each call of a conversation is made by another process.
+#[cfg(feature = "ratchet")]
+#[tokio::test]
+async fn a_session_goes_on_after_a_crash_between_any_two_calls() {
+    let world = World::new();
+    let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let [alice, bob] = [0, 1].map(|side| folders[side].path());
+    world.device_in(alice, "alice").publish(5).await.unwrap();
+    world.device_in(bob, "bob").publish(5).await.unwrap();
+    first_message(&world.reopen(alice), "bob").await;
+
+    let started = |folder| world.reopen(folder).sessions_to_continue().unwrap().remove(0).id;
+    let id = started(alice);
+    let message = world.reopen(alice).first_message(id).unwrap().unwrap();
+    world.reopen(bob).receive(&message, b"ad").await.unwrap();
+    assert_eq!(started(bob), id);
+    for (from, to) in [(bob, alice), (alice, bob), (alice, bob), (bob, alice)] {
+        // Encrypted, and neither saved nor sent.
+        world.reopen(from).ratchet(id).unwrap().encrypt(b"lost").unwrap();
+        let mut sender = world.reopen(from).ratchet(id).unwrap();
+        let text = sender.encrypt(b"hello").unwrap();
+        world.reopen(from).save_ratchet(&mut sender).unwrap();
+        let mut receiver = world.reopen(to).ratchet(id).unwrap();
+        receiver.decrypt(&text).unwrap();
+        let mut receiver = world.reopen(to).ratchet(id).unwrap();
+        assert_eq!(**receiver.decrypt(&text).unwrap(), *b"hello", "it was not saved before");
+        world.reopen(to).save_ratchet(&mut receiver).unwrap();
+        assert!(world.reopen(to).ratchet(id).unwrap().decrypt(&text).is_err(), "now it is");
+    }
+}
+
+#[cfg(feature = "ratchet")]
+#[tokio::test]
+async fn of_two_tasks_that_use_a_ratchet_at_once_only_one_can_save_it() {
+    use crate::{keystore, ratchet::RatchetError};
+
+    let (_, alice, bob) = alice_and_bob().await;
+    let id = first_message(&alice, "bob").await.session.id;
+    for _ in 0..2 {
+        let [mut one, mut two] = [(), ()].map(|()| alice.ratchet(id).unwrap());
+        alice.save_ratchet(&mut one).unwrap();
+        let error = alice.save_ratchet(&mut two).unwrap_err();
+        assert!(matches!(error, RatchetError::Store(keystore::Error::Stale)), "{error}");
+        alice.save_ratchet(&mut one).unwrap();
+    }
+    assert!(matches!(bob.ratchet(id), Err(RatchetError::NoSession)));
+}

@@ -1,0 +1,328 @@
+//! Generated lies about Bob, judged by invariants.
+//!
+//! A lie starts from the truth or from the keys of somebody who poses as Bob, and then one field of one answer gets
+//! a flaw. Each run gives every field every flaw, and draws the other circumstances at random. `LIES_SEED` repeats a
+//! run, and `LIES_ROUNDS` makes it longer.
+
+mod answers;
+mod scene;
+
+use std::collections::BTreeMap;
+
+use oncekey_x3dh::keys::IdentityPublic;
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+
+use self::{
+    answers::{Field, Flaw, Kind},
+    scene::Scene,
+};
+use super::*;
+use crate::{Preset, keystore::SessionId, protocol::Answer, transport::http::HttpTransport};
+
+type Alice = Client<HttpTransport>;
+
+#[derive(Clone, Debug)]
+struct Case {
+    seed: u64,
+    forgery: Option<Forgery>,
+    flaw: Option<(Field, Flaw)>,
+    /// The place of the only node that lies, in the order in which Alice asks; none if all lie.
+    only_liar: Option<usize>,
+    /// Each node lies only the first time that it shows Bob, which is beside or before a fetch.
+    is_only_early: bool,
+    /// Whether a proof can take the place of a second node.
+    is_proof_fresh: bool,
+    is_first_contact: bool,
+    is_followed_by_truth: bool,
+    act: Act,
+    preset: Preset,
+    has_log: bool,
+    has_account_key: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Forgery {
+    /// Whose keys are shown as Bob's.
+    mallory: usize,
+    extent: Extent,
+}
+
+/// Which answers are forged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Extent {
+    Bundles,
+    /// There is no proof then, because witnesses cosign no second log.
+    All,
+    AllButTheProof,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Act {
+    Send,
+    SendToMany,
+    Receive,
+}
+
+impl Case {
+    fn draw_all(fields: &[Field], rng: &mut StdRng) -> Vec<Self> {
+        let mut cases = Vec::new();
+        for field in fields {
+            cases.extend(Flaw::ALL.map(|flaw| Self::draw(Some((field.clone(), flaw)), rng)));
+            // Forgeries without a flaw are the lies that get furthest.
+            cases.push(Self::draw(None, rng));
+            if field.kind == Kind::User {
+                // Here nothing else is wrong, so only the parser can refuse the answer.
+                cases.push(Self {
+                    forgery: None,
+                    only_liar: None,
+                    is_only_early: false,
+                    is_first_contact: true,
+                    act: Act::Receive,
+                    has_log: field.pointer.starts_with("/tlog"),
+                    has_account_key: true,
+                    ..Self::draw(Some((field.clone(), Flaw::Broken)), rng)
+                });
+            }
+        }
+        cases
+    }
+
+    fn draw(flaw: Option<(Field, Flaw)>, rng: &mut StdRng) -> Self {
+        use Extent::{All, AllButTheProof, Bundles};
+        let extent = [Bundles, All, All, AllButTheProof, AllButTheProof][rng.random_range(0..5)];
+        let forgery = Forgery { mallory: rng.random_range(0..4), extent };
+        Self {
+            seed: rng.random(),
+            forgery: (flaw.is_none() || rng.random_ratio(2, 3)).then_some(forgery),
+            flaw,
+            only_liar: rng.random_ratio(1, 4).then(|| rng.random_range(0..3) / 2),
+            is_only_early: rng.random_ratio(1, 5),
+            is_proof_fresh: rng.random_ratio(2, 3),
+            is_first_contact: rng.random_ratio(3, 4),
+            is_followed_by_truth: rng.random(),
+            act: [Act::Send, Act::SendToMany, Act::Receive, Act::Receive][rng.random_range(0..4)],
+            preset: Preset::ALL[rng.random_range(0..3) / 2],
+            has_log: rng.random_ratio(2, 3),
+            has_account_key: rng.random_ratio(5, 6),
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_generated_lie_passes_as_verified() {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    let seed = number("LIES_SEED").unwrap_or_else(rand::random);
+    println!("LIES_SEED={seed}");
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut violations: BTreeMap<&str, Vec<Case>> = BTreeMap::new();
+    let mut cases = 0;
+    for _ in 0..number("LIES_ROUNDS").unwrap_or(1) {
+        let scenes = [Scene::new(false).await, Scene::new(true).await];
+        for case in Case::draw_all(&scenes[1].carol.fields(), &mut rng) {
+            for invariant in play(&scenes[usize::from(case.has_account_key)], &case).await {
+                violations.entry(invariant).or_default().push(case.clone());
+            }
+            cases += 1;
+        }
+    }
+    for (invariant, broken) in &violations {
+        println!("{} of {cases} cases break \"{invariant}\", first {:?}", broken.len(), broken[0]);
+    }
+    assert!(violations.is_empty(), "{:#?}", violations.keys());
+}
+
+/// Plays one case, and returns the invariants that it breaks.
+async fn play(scene: &Scene, case: &Case) -> Vec<&'static str> {
+    let alice = scene.alice(case).await;
+    let mut run = Run { scene, case, alice, sessions: Vec::new(), broken: Vec::new() };
+    if !case.is_first_contact {
+        run.meet(&scene.bob).await;
+        run.require("the truth is verified", run.verified() == [*scene.bob.identity()]);
+    }
+    let before = run.sessions.len();
+    let is_malformed = scene.lie(case);
+    run.meet(case.forgery.map_or(&scene.bob, |it| &scene.mallories[it.mallory].device)).await;
+    // Otherwise Alice reads nothing, and the answer went to an earlier request that she has not waited for.
+    let reads = case.is_first_contact || case.act == Act::Receive || case.forgery.is_some();
+    run.check_lie(before, reads && !case.is_only_early && is_malformed.load(Ordering::Relaxed));
+    run.check_key_store().await;
+
+    if case.is_followed_by_truth {
+        scene.be_honest();
+    }
+    run.look_again().await;
+    run.check_key_store().await;
+    if case.is_followed_by_truth {
+        run.check_truth().await;
+    } else {
+        run.check_lie(run.sessions.len(), false);
+    }
+    scene.be_honest();
+    run.broken.sort_unstable();
+    run.broken.dedup();
+    run.broken
+}
+
+struct Run<'a> {
+    scene: &'a Scene,
+    case: &'a Case,
+    alice: Alice,
+    /// All that Alice has under Bob's name.
+    sessions: Vec<SessionId>,
+    broken: Vec<&'static str>,
+}
+
+impl Run<'_> {
+    /// Alice writes to Bob, or gets a message from `sender`.
+    async fn meet(&mut self, sender: &TestClient) {
+        let fetched = match self.case.act {
+            Act::Send => fetch(&self.alice, "bob").await,
+            Act::SendToMany => {
+                let many = self.alice.fetch_many(&[user_id("bob")], false, None).await;
+                many.and_then(|mut many| many.remove(0).outcome)
+            }
+            Act::Receive => {
+                let message = first_message(sender, self.alice.user().as_str()).await.message;
+                let received = self.alice.receive(&message, b"ad").await;
+                return self.sessions.extend(received.map(|it| new_session(it).id));
+            }
+        };
+        let bundles = fetched.into_iter().flat_map(|fetched| fetched.bundles);
+        for bundle in bundles.filter_map(|device| device.bundle.ok()) {
+            let outgoing = self.alice.initiate(bundle, b"hello", b"ad");
+            self.sessions.extend(outgoing.map(|it| it.session.id));
+        }
+    }
+
+    /// Everything else that makes Alice read Bob's keys. Any of it may be refused.
+    async fn look_again(&self) {
+        let _ = self.alice.refresh_device_list(self.scene.bob.user()).await;
+        for session in &self.sessions {
+            let _ = self.alice.verify_peer(*session).await;
+        }
+    }
+
+    /// What holds while nodes lie. The sessions from place `new` on were started meanwhile.
+    fn check_lie(&mut self, new: usize, is_malformed: bool) {
+        let Case { only_liar, is_first_contact, has_log, has_account_key, .. } = *self.case;
+        let is_verified = self.verified().iter().any(|key| self.is_false(key));
+        let is_used = self.case.act != Act::Receive && self.has_false_session();
+        if only_liar.is_some() {
+            self.require("one node cannot pass off false keys", !is_verified && !is_used);
+            self.require("one node raises no question", questions(&self.alice).is_empty());
+            let is_bob = self.case.act != Act::Receive || self.case.forgery.is_none();
+            let is_reached = self.verified().contains(self.scene.bob.identity());
+            self.require("one node cannot keep Bob away", !is_bob || is_reached);
+        }
+        if has_account_key && !is_first_contact {
+            self.require("a pinned list keeps false keys out", !is_verified && !is_used);
+        }
+        if has_account_key && has_log {
+            let has_proof = self.case.forgery.is_some_and(|it| it.extent == Extent::AllButTheProof);
+            self.require(
+                match has_proof {
+                    true => "keys that the log contradicts are not verified",
+                    false => "false keys are not verified when the proof is withheld",
+                },
+                !is_verified,
+            );
+            let is_strict = self.case.preset == Preset::SecurityFirst;
+            self.require("security-first writes to no false key", !(is_strict && is_used));
+        }
+        if is_malformed && only_liar.is_none() {
+            let is_believed = |it: &Session| self.case.act != Act::Receive || is_named(it);
+            let is_believed = self.stored()[new..].iter().any(is_believed);
+            self.require("nothing comes of a malformed answer", !is_believed);
+        }
+    }
+
+    /// What holds at all times.
+    async fn check_key_store(&mut self) {
+        let Some(list) = self.alice.pinned_device_list(self.scene.bob.user()).unwrap() else {
+            return;
+        };
+        let pins = self.alice.export().unwrap().identities;
+        let is_listed = |(peer, key): &(_, _)| list.list().lists(peer, key);
+        self.require("every pin is on the pinned list", pins.iter().all(is_listed));
+        let mut unlisted = self.stored();
+        unlisted.retain(|it| !list.list().lists(it.peer.claimed(), &it.peer_identity));
+        self.require("no session off the pinned list is verified", !unlisted.iter().any(is_named));
+        if unlisted.iter().any(|session| session.keys.is_some()) {
+            let is_asked = !questions(&self.alice).is_empty();
+            self.require("a session off the pinned list raises a question", is_asked);
+        }
+        if self.has_false_session() {
+            let is_same = self.is_safety_number_same().await;
+            self.require("safety numbers differ while a false session is in use", !is_same);
+        }
+    }
+
+    /// What holds when the nodes are honest again.
+    async fn check_truth(&mut self) {
+        // Without a list, a false device under another number looks like one that was removed, and a sender that was
+        // never verified has left no pin.
+        let is_pinned = self
+            .alice
+            .export()
+            .unwrap()
+            .identities
+            .iter()
+            .any(|(peer, key)| peer == self.scene.bob.address() && self.is_false(key));
+        // Bob's own list, or one that the servers have made up for him.
+        let has_list = self.case.has_account_key
+            || self.alice.pinned_device_list(self.scene.bob.user()).unwrap().is_some();
+        if is_pinned || (has_list && self.has_false_session()) {
+            self.require("the truth raises a question", !questions(&self.alice).is_empty());
+        }
+        if !has_list {
+            return;
+        }
+        while let Some(question) = questions(&self.alice).first() {
+            self.alice.answer(question, Answer::Accept).unwrap();
+        }
+        self.check_key_store().await;
+        self.meet(&self.scene.bob).await;
+        let verified = self.verified();
+        let is_bob = verified.iter().all(|key| key == self.scene.bob.identity());
+        self.require("after the answers, Bob alone is verified", is_bob && !verified.is_empty());
+        self.require("after the answers, no false session is left", !self.has_false_session());
+    }
+
+    fn require(&mut self, invariant: &'static str, holds: bool) {
+        if !holds {
+            self.broken.push(invariant);
+        }
+    }
+
+    fn stored(&self) -> Vec<Session> {
+        self.sessions.iter().map(|id| self.alice.session(*id).unwrap().unwrap()).collect()
+    }
+
+    /// The identity keys of the sessions that Alice would show under Bob's name.
+    fn verified(&self) -> Vec<IdentityPublic> {
+        self.stored().into_iter().filter(is_named).map(|session| session.peer_identity).collect()
+    }
+
+    fn is_false(&self, key: &IdentityPublic) -> bool {
+        self.scene.mallories.iter().any(|mallory| mallory.device.identity() == key)
+    }
+
+    fn has_false_session(&self) -> bool {
+        self.stored().iter().any(|it| it.keys.is_some() && self.is_false(&it.peer_identity))
+    }
+
+    async fn is_safety_number_same(&self) -> bool {
+        let (alice, bob) = (&self.alice, &self.scene.bob);
+        bob.refresh_device_list(alice.user()).await.unwrap();
+        match (alice.safety_number(bob.user()), bob.safety_number(alice.user())) {
+            (Ok(hers), Ok(his)) => {
+                hers.to_string() == his.to_string() || hers.matches_code(&his.to_code()) == Ok(true)
+            }
+            _ => false,
+        }
+    }
+}
+
+fn is_named(session: &Session) -> bool {
+    session.peer.verified().is_some()
+}

@@ -1,0 +1,290 @@
+//! Lies that no row of the table has: what the client notices, and what it cannot.
+
+use oncekey_api::bundle::{Fetched, FetchedMany, OneTimePreKeyStatus};
+use oncekey_types::{DeviceId, Seq};
+use oncekey_x3dh::{
+    Failure,
+    bundle::{BundleError, IdentityError},
+};
+
+use super::*;
+use crate::flows::{InitiateError, SendError, WriteError};
+
+#[tokio::test]
+async fn a_truncated_reply_is_no_reply_and_a_retry_gets_the_same_keys() {
+    let (world, alice, _bob) = alice_and_bob().await;
+    for (fetches, part) in [(1, 0), (2, 1), (3, 3)] {
+        world.server.lie(Box::new(move |_, reply| {
+            let body = reply.body.as_mut().unwrap();
+            body.truncate(body.len() * part / 4);
+        }));
+        let error = fetch(&alice, "bob").await.unwrap_err();
+        let FetchError::Call { request, error } = error else { panic!("{error}") };
+        assert!(error.is_outcome_unknown(), "{error}");
+        world.server.be_honest();
+        let options = FetchOptions { request: Some(request), ..FetchOptions::default() };
+        let fetched = alice.fetch(&user_id("bob"), &options).await.unwrap();
+        assert!(fetched.repeated && fetched.bundles[0].bundle.is_ok());
+        assert_eq!(world.server.pool("bob", 1).len(), 9 - fetches, "one key for each fetch");
+    }
+}
+
+#[tokio::test]
+async fn a_bundle_left_out_is_told_when_the_list_is_signed_and_not_noticed_when_it_is_not() {
+    for signed in [true, false] {
+        let world = World::new();
+        let alice = world.device("alice", 1);
+        let bob = User::new(&world, "bob");
+        for number in [1, 2] {
+            if signed {
+                bob.device(number).await;
+            } else {
+                world.published("bob", number).await;
+            }
+        }
+        world.server.lie(fetched(|reply| reply.bundles.truncate(1)));
+        let fetched = fetch(&alice, "bob").await.unwrap();
+        // Without a list nothing says that there is a second device.
+        let expected = if signed { vec![DeviceId(2)] } else { Vec::new() };
+        assert_eq!(fetched.hidden, expected);
+        let options = FetchOptions::default();
+        let sent = alice.send_to_all(&user_id("bob"), b"hello", b"", &options).await.unwrap();
+        let left_out = sent.devices.iter().filter(|device| {
+            matches!((device.device, &device.outcome), (DeviceId(2), Err(SendError::NoBundle)))
+        });
+        assert_eq!(left_out.count(), usize::from(signed));
+    }
+}
+
+#[tokio::test]
+async fn two_views_of_a_user_differ_in_the_safety_number_alone() {
+    let (world, elsewhere) = (World::new(), World::new());
+    let user = async |name| User::new(&world, name).device(1).await;
+    let (alice, bob, carol) = (user("alice").await, user("bob").await, user("carol").await);
+    let mallory = User::new(&elsewhere, "bob").device(1).await;
+    let liar = world.server.node();
+    liar.lie(another_world("bob", elsewhere.server.clone()));
+    let carol = carol.with_transport(liar);
+
+    // Neither Alice nor Carol can know by themselves: each sees one Bob, and always the same.
+    for client in [&alice, &carol] {
+        for _ in 0..2 {
+            assert!(fetch(client, "bob").await.unwrap().bundles[0].bundle.is_ok());
+        }
+        assert_eq!(questions(client), []);
+    }
+    open(&mallory, &first_message(&carol, "bob").await);
+    for (client, same) in [(&alice, true), (&carol, false)] {
+        bob.refresh_device_list(client.user()).await.unwrap();
+        let (theirs, ours) = (bob.safety_number(client.user()), client.safety_number(bob.user()));
+        assert_eq!(ours.unwrap().matches_code(&theirs.unwrap().to_code()), Ok(same));
+    }
+}
+
+#[tokio::test]
+async fn an_old_list_is_a_contradiction_to_who_saw_the_new_one_and_not_noticed_by_others() {
+    let world = World::new();
+    let (alice, carol) = (world.device("alice", 1), world.device("carol", 1));
+    let bob = User::new(&world, "bob");
+    bob.device(1).await;
+    let old = world.server.list("bob");
+    bob.device(2).await;
+    fetch(&alice, "bob").await.unwrap();
+
+    world.server.show_list(old);
+    world.server.lie(fetched(|reply| reply.bundles.truncate(1)));
+    let refused = list_refusal(fetch(&alice, "bob").await.unwrap_err());
+    assert!(matches!(refused, DeviceListRefused::Succession(_)), "{refused}");
+    let rolled_back = Contradiction::RolledBack { pinned: Seq(2), offered: Seq(1) };
+    assert_eq!(contradiction(&alice), rolled_back);
+
+    // What Carol cannot know: the account key has signed this list, and nobody showed her another.
+    let fetched = fetch(&carol, "bob").await.unwrap();
+    assert!(fetched.bundles[0].bundle.is_ok() && fetched.hidden.is_empty());
+    assert_eq!(questions(&carol), []);
+    world.server.be_honest();
+    // A freeze ends with the lie.
+    assert_eq!(fetch(&carol, "bob").await.unwrap().bundles.len(), 2);
+}
+
+#[tokio::test]
+async fn a_hidden_opk_is_refused_when_one_is_required_and_told_when_none_is() {
+    let (world, alice, bob) = alice_and_bob().await;
+    let hide = |reply: &mut Fetched| {
+        reply.bundles[0].one_time_prekeys[0].prekey = None;
+        reply.bundles[0].one_time_prekeys[0].status = OneTimePreKeyStatus::Exhausted;
+    };
+    world.server.lie(fetched(hide));
+    let options = FetchOptions { require_opk: true, ..FetchOptions::default() };
+    let strict = alice.fetch(&user_id("bob"), &options).await.unwrap().bundles.remove(0);
+    assert_eq!(strict.bundle.unwrap_err(), BundleRefused::NoOneTimePreKey);
+    assert_eq!(alice.failures()[&Failure::Malformed], 1);
+    let config = Config { require_opk: true, ..world.config() };
+    let strict = world.device("carol", 1).with_config(config);
+    assert_eq!(refusal(&strict, "bob").await, BundleRefused::NoOneTimePreKey);
+    let mut many = strict.fetch_many(&[user_id("bob")], false, None).await.unwrap();
+    let bundle = many.remove(0).outcome.unwrap().bundles.remove(0).bundle;
+    assert_eq!(bundle.unwrap_err(), BundleRefused::NoOneTimePreKey);
+
+    // What neither can know: whether the pool was empty. The message opens, without the forward
+    // secrecy that the one-time prekey would have given.
+    let fetched = fetch(&alice, "bob").await.unwrap();
+    assert_eq!(fetched.bundles[0].one_time_prekey_status, OneTimePreKeyStatus::Exhausted);
+    let outgoing = first_message(&alice, "bob").await;
+    assert_eq!(outgoing.session.one_time_prekey, None);
+    open(&bob, &outgoing);
+}
+
+#[tokio::test]
+async fn a_device_added_silently_is_refused_when_the_list_is_signed_and_not_noticed_when_it_is_not()
+{
+    for signed in [true, false] {
+        let (world, elsewhere) = (World::new(), World::new());
+        let alice = world.device("alice", 1);
+        if signed {
+            User::new(&world, "bob").device(1).await;
+        } else {
+            world.published("bob", 1).await;
+        }
+        elsewhere.published("bob", 2).await;
+        let added = elsewhere.server.bundle("bob");
+        world.server.lie(fetched(move |reply| reply.bundles.push(added.clone())));
+        let added = elsewhere.server.user("bob").devices;
+        world.server.lie(shown(move |user| user.devices.extend(added.clone())));
+
+        let bundles = fetch(&alice, "bob").await.unwrap().bundles;
+        assert!(bundles[0].bundle.is_ok());
+        match &bundles[1].bundle {
+            Err(refused) => {
+                let not_listed = BundleError::Identity(IdentityError::NotListed);
+                assert_eq!((signed, refused), (true, &BundleRefused::Invalid(not_listed)));
+            }
+            // Trust on first use is all there is without an account key.
+            Ok(_) => assert!(!signed),
+        }
+    }
+}
+
+#[tokio::test]
+async fn bundles_of_another_user_are_no_answer_and_no_valid_bundles() {
+    let (world, alice, _bob) = alice_and_bob().await;
+    world.published("carol", 1).await;
+    let as_carol = |reply: &mut Fetched| reply.user = user_id("carol");
+    let twice = |reply: &mut Fetched| reply.bundles.push(reply.bundles[0].clone());
+    for lie in [fetched(as_carol), fetched(twice)] {
+        world.server.be_honest();
+        world.server.lie(lie);
+        let error = fetch(&alice, "bob").await.unwrap_err();
+        assert!(matches!(error, FetchError::OtherAnswer), "{error}");
+    }
+
+    // Carol's bundle under Bob's name: her signatures name her.
+    world.server.be_honest();
+    let carols = world.server.bundle("carol");
+    world.server.lie(fetched(move |reply| reply.bundles = vec![carols.clone()]));
+    assert_eq!(refusal(&alice, "bob").await.failure(), Failure::SignatureInvalid);
+
+    world.server.be_honest();
+    let users = ["bob", "carol"].map(user_id);
+    world.server.lie(Box::new(|call, reply| {
+        if call.method == Method::Post {
+            reply.change(&mut |reply: &mut FetchedMany| reply.results.swap(0, 1));
+        }
+    }));
+    for fetched in alice.fetch_many(&users, false, None).await.unwrap() {
+        let error = fetched.outcome.unwrap_err();
+        assert!(matches!(error, FetchError::OtherAnswer), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn the_same_opk_to_the_same_alice_twice_starts_one_session_and_names_it() {
+    let (world, alice, bob) = alice_and_bob().await;
+    world.server.reissue();
+    let first = first_message(&alice, "bob").await;
+    let bundle = fetch(&alice, "bob").await.unwrap().bundles.remove(0).bundle.unwrap();
+    let error = alice.initiate(bundle, b"again", b"ad").unwrap_err();
+    let InitiateError::OneTimePreKeyUsed { session } = error else { panic!("{error}") };
+    assert_eq!(session, first.session.id);
+    let again = alice.first_message(session).unwrap().unwrap();
+    new_session(bob.receive_offline(&again, b"ad").unwrap());
+}
+
+#[tokio::test]
+async fn a_server_that_keeps_a_used_key_in_its_pool_is_found_out_before_the_next_upload() {
+    let (world, alice, bob) = alice_and_bob().await;
+    world.server.reissue();
+    open(&bob, &first_message(&alice, "bob").await);
+    // An old copy of the key store would look the same to Bob.
+    let error = bob.maintain().await.unwrap_err();
+    assert!(matches!(error, WriteError::KeyStoreRolledBack), "{error}");
+}
+
+#[tokio::test]
+async fn a_server_that_says_an_empty_pool_is_full_is_not_noticed_by_its_device() {
+    let world = World::new();
+    let (alice, bob) = (world.device("alice", 1), world.device("bob", 1));
+    bob.publish(1).await.unwrap();
+    first_message(&alice, "bob").await;
+    world.server.lie(status(|status| status.pool.count = 1000));
+    assert_eq!(bob.maintain().await.unwrap().unwrap().added, 0, "Bob cannot know");
+    let fetched = fetch(&alice, "bob").await.unwrap();
+    assert_eq!(fetched.bundles[0].one_time_prekey_status, OneTimePreKeyStatus::Exhausted);
+    world.server.be_honest();
+    assert!(bob.maintain().await.unwrap().unwrap().added > 0, "it recovers with the truth");
+}
+
+#[tokio::test]
+async fn safety_numbers_differ_until_the_session_with_false_keys_has_ended() {
+    let (world, elsewhere) = (World::new(), World::new());
+    let user = async |name| User::new(&world, name).device(1).await;
+    let (alice, bob) = (user("alice").await, user("bob").await);
+    let mallory = elsewhere.published("bob", 1).await;
+    world.server.lie(another_world("bob", elsewhere.server.clone()));
+    let id = first_message(&alice, "bob").await.session.id;
+    world.server.be_honest();
+    alice.refresh_device_list(bob.user()).await.unwrap();
+    bob.refresh_device_list(alice.user()).await.unwrap();
+    let his = bob.safety_number(alice.user()).unwrap().to_code();
+    let is_same = || alice.safety_number(bob.user()).unwrap().matches_code(&his).unwrap();
+
+    let question = only_question(&alice);
+    let Change::Unlisted(unlisted) = &question.change else { panic!("{question:?}") };
+    assert_eq!(unlisted.devices, [(DeviceId(1), *mallory.identity())]);
+    assert_eq!(alice.session(id).unwrap().unwrap().peer.verified(), None);
+    assert!(!is_same());
+    alice.answer(&question, crate::Answer::Reject).unwrap();
+    let session = alice.session(id).unwrap().unwrap();
+    assert!(session.is_ended && session.keys.is_none());
+    assert_eq!(alice.first_message(id).unwrap(), None);
+    assert!(is_same());
+}
+
+#[tokio::test]
+async fn safety_numbers_differ_if_both_sides_have_a_session_with_the_same_false_key() {
+    let (world, elsewhere) = (World::new(), World::new());
+    let (alice, bob) = (User::new(&world, "alice").device(1).await, User::new(&world, "bob"));
+    let (phone, laptop) = (bob.device(1).await, world.published("bob", 2).await);
+    phone.add_device(laptop.listed()).await.unwrap();
+    elsewhere.published("bob", 7).await;
+    world.server.lie(another_world("bob", elsewhere.server.clone()));
+    for device in [&alice, &laptop] {
+        first_message(device, "bob").await;
+    }
+    world.server.be_honest();
+    for device in [&alice, &laptop] {
+        device.refresh_device_list(alice.user()).await.unwrap();
+        device.refresh_device_list(phone.user()).await.unwrap();
+    }
+    let hers = alice.safety_number(laptop.user()).unwrap();
+    assert_ne!(hers.to_string(), laptop.safety_number(alice.user()).unwrap().to_string());
+}
+
+#[tokio::test]
+async fn a_device_with_the_account_key_writes_to_no_own_device_without_a_list() {
+    let (world, elsewhere) = (World::new(), World::new());
+    let bob = User::new(&world, "bob").device(1).await;
+    elsewhere.published("bob", 2).await;
+    world.server.lie(another_world("bob", elsewhere.server.clone()));
+    assert_eq!(refusal(&bob, "bob").await, BundleRefused::NotRegistered);
+}

@@ -1,0 +1,349 @@
+//! Servers with a transparency log, against which clients check device lists.
+
+use oncekey_api::user::User as Shown;
+use oncekey_types::Seq;
+
+use super::*;
+use crate::{
+    Unconfirmed,
+    protocol::{DeviceListRefused::AccountChanged, LogContradiction},
+};
+
+/// A server with a log, in which Bob has an account key, and Alice, who checks it.
+struct Logged {
+    world: World,
+    alice: TestClient,
+    bob: TestClient,
+}
+
+impl Logged {
+    async fn new() -> Self {
+        let world = World::new();
+        let bob = logged(&world, User::new(&world, "bob").device(1).await);
+        world.server.publish_log();
+        Self { alice: logged(&world, world.device("alice", 1)), world, bob }
+    }
+
+    /// Shows Bob as `elsewhere` does. Of the log, it can only show the truth.
+    fn swap_bob(&self, elsewhere: &World) {
+        let (honest, other) = (self.world.server.node(), elsewhere.server.clone());
+        self.world.server.lie(another_world("bob", other));
+        self.world.server.lie(Box::new(move |call, reply| {
+            let truth: Option<Shown> =
+                honest.answer(call).body.ok().and_then(|body| serde_json::from_slice(&body).ok());
+            shown(move |user| user.tlog = truth.clone().and_then(|truth| truth.tlog))(call, reply);
+        }));
+    }
+}
+
+/// The device, which checks the log of its world.
+fn logged(world: &World, device: TestClient) -> TestClient {
+    let config = Config { tlog_policy: Some(world.server.tlog_policy()), ..world.config() };
+    device.with_config(config)
+}
+
+fn log_contradiction(client: &TestClient) -> LogContradiction {
+    match only_question(client).change {
+        Change::LogContradiction(contradiction) => contradiction,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn is_unconfirmed(event: &TrustEvent) -> bool {
+    matches!(event.change, Change::Unconfirmed(_))
+}
+
+async fn is_refused(client: &TestClient) -> bool {
+    match fetch(client, "bob").await {
+        Ok(fetched) => {
+            assert!(fetched.bundles[0].bundle.is_ok());
+            false
+        }
+        Err(error) => {
+            assert_eq!(list_refusal(error), DeviceListRefused::ContradictsLog);
+            true
+        }
+    }
+}
+
+#[tokio::test]
+async fn keys_swapped_before_the_first_use_contradict_the_log() {
+    let (it, elsewhere) = (Logged::new().await, World::new());
+    let mallory = User::new(&elsewhere, "bob").device(1).await;
+    it.swap_bob(&elsewhere);
+    for _ in 0..2 {
+        assert!(is_refused(&it.alice).await);
+    }
+    let LogContradiction { shown, proof, .. } = log_contradiction(&it.alice);
+    let key = |device: &TestClient| {
+        device.device.account().map(|account| account.public().as_bytes().to_vec())
+    };
+    assert_eq!(shown.map(|list| list.account_key.0), key(&mallory));
+    let proven = proof.verify(
+        it.bob.user(),
+        &it.world.server.tlog_policy(),
+        it.world.clock.now().to_seconds(),
+    );
+    assert_eq!(proven.unwrap().listed.map(|list| list.account_key.0), key(&it.bob));
+
+    // Mallory writes to Alice as Bob, too.
+    it.alice.publish(2).await.unwrap();
+    let forged = first_message(&mallory.with_transport(it.world.server.node()), "alice").await;
+    let session = new_session(it.alice.receive(&forged.message, b"ad").await.unwrap());
+    assert_eq!(session.peer.verified(), None, "nobody vouches for the sender");
+    it.world.server.be_honest();
+    assert!(!is_refused(&it.alice).await);
+}
+
+#[tokio::test]
+async fn keys_swapped_without_a_proof_are_refused_or_asked_about_after_a_day() {
+    let (it, elsewhere) = (Logged::new().await, World::new());
+    User::new(&elsewhere, "bob").device(1).await;
+    it.world.server.lie(another_world("bob", elsewhere.server.clone()));
+    let config = Config {
+        tlog_policy: Some(it.world.server.tlog_policy()),
+        require_tlog: true,
+        ..it.world.config()
+    };
+    let strict = it.world.device("carol", 1).with_config(config);
+    let pool = elsewhere.server.pool("bob", 1);
+    let error = fetch(&strict, "bob").await.unwrap_err();
+    assert!(error.is_retryable(), "{error}");
+    assert_eq!(elsewhere.server.pool("bob", 1), pool, "it used no one-time prekey");
+    let FetchError::DeviceList { error: ListError::Unconfirmed(why), .. } = error else { panic!() };
+    assert_eq!(why, Unconfirmed::NoProof);
+
+    let since = it.world.clock.now();
+    assert_eq!(fetch(&it.alice, "bob").await.unwrap().unconfirmed_since, Some(since));
+    assert_eq!(first_message(&it.alice, "bob").await.session.peer.verified(), None);
+    it.world.clock.pass_hours(23);
+    fetch(&it.alice, "bob").await.unwrap();
+    assert_eq!(questions(&it.alice), []);
+    it.world.clock.pass_hours(1);
+    for _ in 0..2 {
+        fetch(&it.alice, "bob").await.unwrap();
+        assert!(is_unconfirmed(&only_question(&it.alice)));
+    }
+}
+
+#[tokio::test]
+async fn if_two_clients_get_different_keys_of_bob_one_refuses_them() {
+    let (it, elsewhere) = (Logged::new().await, World::new());
+    let carol =
+        logged(&it.world, it.world.device("carol", 1)).with_transport(it.world.server.node());
+    User::new(&elsewhere, "bob").device(1).await;
+    it.swap_bob(&elsewhere);
+    assert_eq!([is_refused(&it.alice).await, is_refused(&carol).await], [true, false]);
+}
+
+#[tokio::test]
+async fn an_old_device_list_contradicts_the_log() {
+    let it = Logged::new().await;
+    let old = it.world.server.list("bob");
+    it.bob.add_device(it.world.device("bob", 2).listed()).await.unwrap();
+    it.world.server.publish_log();
+    it.world.server.show_list(old);
+    assert!(is_refused(&it.alice).await);
+    let LogContradiction { shown, proof, .. } = log_contradiction(&it.alice);
+    assert_eq!([shown, proof.listed].map(|list| list.unwrap().seq), [Seq(1), Seq(2)]);
+}
+
+#[tokio::test]
+async fn a_hidden_account_key_contradicts_the_log() {
+    let it = Logged::new().await;
+    it.world.published("dave", 1).await;
+    it.world.server.show_list(None);
+    assert!(is_refused(&it.alice).await);
+    assert_eq!(log_contradiction(&it.alice).shown, None);
+    // Dave has none. Once that is proven and his key is pinned, fetches take no further request.
+    for requests in [2, 1] {
+        let before = it.world.server.calls().len();
+        assert!(first_message(&it.alice, "dave").await.session.peer.verified().is_some());
+        assert_eq!(it.world.server.calls().len() - before, requests);
+    }
+}
+
+#[tokio::test]
+async fn keys_that_were_swapped_for_a_while_are_noticed_by_their_owner() {
+    let Logged { world, bob, .. } = Logged::new().await;
+    bob.maintain().await.unwrap();
+    bob.add_device(world.device("bob", 2).listed()).await.unwrap();
+    world.server.publish_log();
+    world.clock.pass_days(1);
+    bob.maintain().await.unwrap();
+    assert_eq!(questions(&bob), [], "he has signed this list");
+
+    User::new(&world, "mallory").device(1).await;
+    world.server.publish_log_as("bob");
+    bob.add_device(world.device("bob", 3).listed()).await.unwrap();
+    world.server.publish_log();
+    for _ in 0..2 {
+        world.clock.pass_days(1);
+        world.server.publish_log();
+        bob.maintain().await.unwrap();
+        assert!(log_contradiction(&bob).is_over());
+    }
+}
+
+#[tokio::test]
+async fn an_account_key_that_servers_made_up_is_noticed_by_the_users_devices() {
+    let world = World::new();
+    // Bob has no account key, and the servers have made one up for him.
+    let bob = logged(&world, world.published("bob", 1).await);
+    User::new(&world, "bob").device(2).await;
+    let made_up = world.server.list("bob");
+    world.server.publish_log();
+    world.server.show_list(None);
+    bob.maintain().await.unwrap();
+    let LogContradiction { proof, .. } = log_contradiction(&bob);
+    assert_eq!(proof.listed.map(|list| list.account_key), made_up.map(|list| list.account_key));
+}
+
+#[tokio::test]
+async fn a_day_without_witnesses_costs_no_message_and_raises_no_alarm() {
+    let it = Logged::new().await;
+    assert_eq!(fetch(&it.alice, "bob").await.unwrap().unconfirmed_since, None);
+    // Nothing is published from now on.
+    it.bob.add_device(it.world.device("bob", 2).listed()).await.unwrap();
+    User::new(&it.world, "carol").device(1).await;
+    for hours in [0, 12, 11] {
+        it.world.clock.pass_hours(hours);
+        it.bob.maintain().await.unwrap();
+        for user in ["bob", "carol"] {
+            let fetched = fetch(&it.alice, user).await.unwrap();
+            assert!(fetched.bundles[0].bundle.as_ref().unwrap().is_verified());
+            assert!(fetched.unconfirmed_since.is_some());
+        }
+    }
+    assert!(questions(&it.alice).iter().all(|event| matches!(event.change, Change::Devices(_))));
+    it.world.clock.pass_hours(2);
+    fetch(&it.alice, "carol").await.unwrap();
+    assert!(questions(&it.alice).iter().any(is_unconfirmed));
+
+    it.world.server.publish_log();
+    for user in ["bob", "carol"] {
+        assert_eq!(fetch(&it.alice, user).await.unwrap().unconfirmed_since, None);
+    }
+    assert!(!questions(&it.alice).iter().any(is_unconfirmed), "the log has answered it");
+    it.bob.maintain().await.unwrap();
+    assert_eq!(questions(&it.bob), []);
+}
+
+#[tokio::test]
+async fn a_log_that_is_withheld_is_asked_about_even_if_nobody_fetches_again() {
+    let it = Logged::new().await;
+    it.alice.publish(1).await.unwrap();
+    it.world.server.lie(shown(|user| user.tlog = None));
+    fetch(&it.alice, "bob").await.unwrap();
+    // To Bob, the servers say that they have no quorum.
+    it.world.server.lie(shown(|user| user.as_of = Some(TimestampMs(1))));
+    for days in [0, 1, 1] {
+        it.world.clock.pass_days(days);
+        it.alice.maintain().await.unwrap();
+        it.bob.maintain().await.unwrap();
+    }
+    let asked =
+        |client: &TestClient| questions(client).iter().filter(|it| is_unconfirmed(it)).count();
+    assert_eq!([asked(&it.alice), asked(&it.bob)], [2, 1], "Alice is asked about herself and Bob");
+}
+
+#[tokio::test]
+async fn an_old_proof_hides_a_new_account_key_for_a_day_at_most() {
+    let world = World::new();
+    let bob = world.published("bob", 1).await;
+    world.server.publish_log();
+    let before = world.server.user("bob").tlog;
+    let alice = logged(&world, world.device("alice", 1));
+    bob.with_new_account().unwrap().start_over(1).await.unwrap();
+    world.server.publish_log();
+    world.server.show_list(None);
+    world.server.lie(shown(move |user| user.tlog.clone_from(&before)));
+    fetch(&alice, "bob").await.unwrap();
+    world.clock.pass_hours(25);
+    world.server.publish_log();
+    // The witness cosigns no old head again.
+    assert!(fetch(&alice, "bob").await.unwrap().unconfirmed_since.is_some());
+}
+
+#[tokio::test]
+async fn a_user_who_starts_over_raises_no_alarm_before_the_log_has_the_new_key() {
+    let it = Logged::new().await;
+    it.world.server.approve_new_account_keys(true);
+    it.world.server.remove("bob", 1);
+    let new = NewDevice::new(user_id("bob"), 2).with_new_account();
+    let phone = logged(&it.world, it.world.create(SqliteKeyStore::in_memory().unwrap(), new));
+    assert_eq!(phone.start_over(5).await.unwrap(), None);
+    phone.maintain().await.unwrap();
+    assert_eq!(questions(&phone), []);
+    assert!(!is_refused(&it.alice).await);
+    it.world.server.publish_log();
+    phone.maintain().await.unwrap();
+    assert!(!is_refused(&it.alice).await);
+    assert_eq!((questions(&phone), questions(&it.alice)), (Vec::new(), Vec::new()));
+}
+
+#[tokio::test]
+async fn an_expired_proof_verifies_known_contacts_only() {
+    let it = Logged::new().await;
+    let carol = logged(&it.world, it.world.device("carol", 1));
+    fetch(&it.alice, "bob").await.unwrap();
+    it.world.clock.pass_days(2);
+    for (client, is_known) in [(&it.alice, true), (&carol, false)] {
+        let fetched = fetch(client, "bob").await.unwrap();
+        assert!(fetched.unconfirmed_since.is_some());
+        assert_eq!(fetched.bundles[0].bundle.as_ref().unwrap().is_verified(), is_known);
+    }
+}
+
+/// Bob's account key is new, so the servers still have a valid proof that he has none.
+#[tokio::test]
+async fn keys_that_the_log_has_contradicted_stay_refused_when_servers_go_back_to_an_old_proof() {
+    let (world, elsewhere) = (World::new(), World::new());
+    let bob = world.published("bob", 1).await;
+    world.server.publish_log();
+    let before = world.server.user("bob").tlog;
+    bob.with_new_account().unwrap().start_over(1).await.unwrap();
+    world.server.publish_log();
+    User::new(&elsewhere, "bob").device(1).await;
+    let lie = |proof: Option<oncekey_tlog::Proof>| {
+        world.server.lie(another_world("bob", elsewhere.server.clone()));
+        world.server.lie(shown(move |user| user.tlog.clone_from(&proof)));
+    };
+    let alice = logged(&world, world.device("alice", 1));
+    lie(before.clone());
+    let session = first_message(&alice, "bob").await.session;
+    let late = fetch(&alice, "bob").await.unwrap().bundles.remove(0).bundle.unwrap();
+    assert!(session.peer.verified().is_some(), "Alice cannot know yet");
+
+    world.server.be_honest();
+    assert_eq!(list_refusal(fetch(&alice, "bob").await.unwrap_err()), AccountChanged);
+    assert_eq!(alice.initiate(late, b"hello", b"ad").unwrap().session.peer.verified(), None);
+    for proof in [before, None] {
+        lie(proof);
+        let error = fetch(&alice, "bob").await.unwrap_err();
+        let FetchError::DeviceList { error: ListError::Unconfirmed(why), .. } = error else {
+            panic!("{error}")
+        };
+        assert_eq!(why, Unconfirmed::Disputed);
+        assert_eq!(alice.verify_peer(session.id).await.unwrap().unwrap().peer.verified(), None);
+        assert!(matches!(only_question(&alice).change, Change::Account(_)));
+    }
+}
+
+#[tokio::test]
+async fn false_keys_in_the_log_are_noticed_from_the_first_publication_of_a_device_after_a_reset() {
+    let Logged { world, .. } = Logged::new().await;
+    world.server.forget("bob");
+    world.server.publish_log();
+    let bob = logged(&world, world.device("bob", 1)).with_new_account().unwrap();
+    bob.publish(1).await.unwrap();
+    world.server.publish_log();
+    assert_eq!(questions(&bob), [], "the old account is no lie");
+
+    User::new(&world, "mallory").device(1).await;
+    world.server.publish_log_as("bob");
+    bob.add_device(world.device("bob", 2).listed()).await.unwrap();
+    world.server.publish_log();
+    bob.maintain().await.unwrap();
+    assert!(log_contradiction(&bob).is_over());
+}

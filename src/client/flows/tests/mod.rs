@@ -1,0 +1,257 @@
+//! Devices and a server in one process.
+
+mod background;
+mod backup;
+mod crash;
+mod devices;
+mod faults;
+mod fetch;
+mod handshake;
+mod honest;
+mod lying;
+mod maintain;
+mod publish;
+mod report;
+mod restored;
+mod rounds;
+mod sender;
+mod trust;
+mod weeks;
+
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use oncekey_types::{TimestampMs, UserId};
+use oncekey_x3dh::{device_list::ListedDevice, keys::AccountKeyPair};
+use tempfile::TempDir;
+
+use super::{
+    BundleRefused, Client, Config, FetchError, FetchOptions, Fetched, ListError, NewDevice,
+    Outgoing, ReceiveError, Received, client::os_random,
+};
+use crate::{
+    fake_server::FakeServer,
+    keystore::{Session, SqliteKeyStore, StoreKey, Unlock},
+    protocol::{
+        Change, Contradiction, DeviceListRefused, DevicesChanged, Method, PoolPlan, TrustEvent,
+    },
+    transport::{Call, Transport},
+};
+
+const DAY_S: u64 = 24 * 60 * 60;
+const SMALL_POOL: PoolPlan = PoolPlan { watermark: 10, batch: 5, target: 15, covers_s: 0 };
+/// Where EK_A is in a first message from alice to bob, right after IK_A:
+/// u8 version ‖ u16 suite ‖ u8 flags ‖ lp("alice") ‖ u32 ‖ lp("bob") ‖ u32 ‖ IK_A ‖ EK_A.
+const EPHEMERAL: usize = 4 + (2 + 5) + 4 + (2 + 3) + 4 + 32;
+
+type TestClient = Client<FakeServer>;
+
+/// A clock that stands still until it is moved.
+#[derive(Clone)]
+struct TestClock(Arc<AtomicU64>);
+
+impl TestClock {
+    fn now(&self) -> TimestampMs {
+        TimestampMs(self.0.load(Ordering::Relaxed))
+    }
+
+    fn pass_days(&self, days: u64) {
+        self.pass_hours(days * 24);
+    }
+
+    fn pass_hours(&self, hours: u64) {
+        self.0.fetch_add(hours * DAY_S / 24 * 1000, Ordering::Relaxed);
+    }
+}
+
+/// One server, one clock.
+struct World {
+    server: FakeServer,
+    clock: TestClock,
+}
+
+impl World {
+    fn new() -> Self {
+        let clock = TestClock(Arc::new(AtomicU64::new(1_790_000_000_000)));
+        Self { server: FakeServer::default().with_clock(&clock.0), clock }
+    }
+
+    fn config(&self) -> Config {
+        let clock = self.clock.clone();
+        Config { clock: Box::new(move || clock.now()), ..Config::default() }
+    }
+
+    fn create(&self, store: SqliteKeyStore, new: NewDevice) -> TestClient {
+        Client::create(store, self.server.clone(), new).unwrap().with_config(self.config())
+    }
+
+    /// A new device in memory.
+    fn device(&self, user: &str, device: u32) -> TestClient {
+        self.create(SqliteKeyStore::in_memory().unwrap(), NewDevice::new(user_id(user), device))
+    }
+
+    /// A registered device with 9 one-time prekeys.
+    async fn published(&self, user: &str, device: u32) -> TestClient {
+        let device = self.device(user, device);
+        device.publish(9).await.unwrap();
+        device
+    }
+
+    /// A new device in a folder.
+    fn device_in(&self, folder: &Path, user: &str) -> TestClient {
+        let store = SqliteKeyStore::open(folder, &unlock()).unwrap();
+        self.create(store, NewDevice::new(user_id(user), 1))
+    }
+
+    /// The device in a folder, after a restart.
+    fn reopen(&self, folder: &Path) -> TestClient {
+        let store = SqliteKeyStore::open(folder, &unlock()).unwrap();
+        Client::open(store, self.server.clone()).unwrap().with_config(self.config())
+    }
+
+    /// Everything that devices wrote or fetched.
+    fn uploads(&self) -> Vec<Call> {
+        let mut calls = self.server.calls();
+        calls.retain(|call| call.method != Method::Get);
+        calls
+    }
+}
+
+/// Two devices of two users; Bob's is registered, with 9 one-time prekeys.
+async fn alice_and_bob() -> (World, TestClient, TestClient) {
+    let world = World::new();
+    let (alice, bob) = (world.device("alice", 1), world.published("bob", 1).await);
+    (world, alice, bob)
+}
+
+/// A user with an account key.
+struct User<'a> {
+    world: &'a World,
+    name: &'static str,
+    seed: zeroize::Zeroizing<[u8; 32]>,
+}
+
+impl<'a> User<'a> {
+    fn new(world: &'a World, name: &'static str) -> Self {
+        Self { world, name, seed: AccountKeyPair::generate(&mut os_random()).to_seed() }
+    }
+
+    fn account(&self) -> AccountKeyPair {
+        AccountKeyPair::from_seed(&self.seed)
+    }
+
+    /// A registered device that has the account key and is listed.
+    async fn device(&self, number: u32) -> TestClient {
+        let new = NewDevice::new(user_id(self.name), number).with_account(self.account());
+        let device = self.world.create(SqliteKeyStore::in_memory().unwrap(), new);
+        device.publish(5).await.unwrap();
+        device
+    }
+}
+
+/// What all stores of these tests are locked with.
+fn unlock() -> Unlock {
+    Unlock::Key(StoreKey::from_bytes(&[7; 32]))
+}
+
+fn user_id(name: &str) -> UserId {
+    UserId::new(name).unwrap()
+}
+
+async fn fetch<T: Transport>(client: &Client<T>, user: &str) -> Result<Fetched, FetchError> {
+    client.fetch(&user_id(user), &FetchOptions::default()).await
+}
+
+/// Why the first bundle of a fetch must not be used.
+async fn refusal<T: Transport>(client: &Client<T>, user: &str) -> BundleRefused {
+    fetch(client, user).await.unwrap().bundles.remove(0).bundle.unwrap_err()
+}
+
+/// A first message of `alice` to the first device of `user`.
+async fn first_message<T: Transport>(alice: &Client<T>, user: &str) -> Outgoing {
+    let bundle = fetch(alice, user).await.unwrap().bundles.remove(0).bundle.unwrap();
+    alice.initiate(bundle, b"hello", b"ad").unwrap()
+}
+
+/// Opens a message for the first time.
+fn open<T: Transport>(device: &Client<T>, message: &Outgoing) -> Session {
+    new_session(device.receive_offline(&message.message, b"ad").unwrap())
+}
+
+fn new_session(received: Received) -> Session {
+    let Received::New { payload, session } = received else { panic!("delivered twice") };
+    assert_eq!(payload.as_bytes(), b"hello");
+    session
+}
+
+/// Receives a message that was opened before.
+fn open_again<T: Transport>(device: &Client<T>, message: &Outgoing) -> Session {
+    match device.receive_offline(&message.message, b"ad").unwrap() {
+        Received::Duplicate { session } => session,
+        Received::New { .. } => panic!("delivered twice"),
+    }
+}
+
+fn receive_error<T: Transport>(device: &Client<T>, message: &[u8]) -> ReceiveError {
+    device.receive_offline(message, b"ad").unwrap_err()
+}
+
+fn questions<T: Transport>(client: &Client<T>) -> Vec<TrustEvent> {
+    client.pending_trust_changes().unwrap()
+}
+
+fn only_question<T: Transport>(client: &Client<T>) -> TrustEvent {
+    let mut questions = questions(client);
+    assert_eq!(questions.len(), 1, "{questions:#?}");
+    questions.remove(0)
+}
+
+fn devices_changed(event: &TrustEvent) -> &DevicesChanged {
+    let Change::Devices(changed) = &event.change else { panic!("{event:?}") };
+    changed
+}
+
+fn numbers(listed: &[ListedDevice]) -> Vec<u32> {
+    listed.iter().map(|listed| listed.device.0).collect()
+}
+
+/// Answers the only question, which is about a contradiction.
+fn contradiction<T: Transport>(client: &Client<T>) -> Contradiction {
+    let event = only_question(client);
+    let Change::Contradiction(contradiction) = &event.change else { panic!("{event:?}") };
+    // No answer makes it true.
+    client.answer(&event, crate::protocol::Answer::Accept).unwrap();
+    contradiction.kind
+}
+
+fn list_refusal(error: FetchError) -> DeviceListRefused {
+    match error {
+        FetchError::DeviceList { error: ListError::Refused(refused), .. } => refused,
+        other => panic!("{other}"),
+    }
+}
+
+/// A copy of a folder, as a backup program makes one or a crash leaves it.
+fn copy_of(folder: &Path) -> TempDir {
+    let copy = tempfile::tempdir().unwrap();
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let entry = entry.unwrap();
+        std::fs::copy(entry.path(), copy.path().join(entry.file_name())).unwrap();
+    }
+    copy
+}
+
+fn is_within(bytes: &[u8], needle: &[u8]) -> bool {
+    bytes.windows(needle.len()).any(|window| window == needle)
+}
+
+/// Whether a file of `folder` holds `needle`.
+fn is_in_a_file(folder: &Path, needle: &[u8]) -> bool {
+    let mut files = std::fs::read_dir(folder).unwrap();
+    files.any(|file| is_within(&std::fs::read(file.unwrap().path()).unwrap(), needle))
+}

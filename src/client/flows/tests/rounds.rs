@@ -1,0 +1,205 @@
+//! How many round trips the client waits for. Time is paused, so the figures are exact.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::*;
+use crate::{
+    Preset, UserFetched,
+    fake_server::{
+        Region::{self, Asia, Eu, Us},
+        Regions, shown,
+    },
+    transport::http::HttpTransport,
+};
+
+type Alice = Client<HttpTransport>;
+
+/// Long enough for every request in the background to end.
+const REST: Duration = Duration::from_secs(20);
+
+/// A world with Bob, whose account key is in the log.
+async fn world_with_bob() -> (World, TestClient) {
+    let world = World::new();
+    let bob = User::new(&world, "bob").device(1).await;
+    bob.replenish(20).await.unwrap();
+    world.server.publish_log();
+    (world, bob)
+}
+
+/// A registered device that checks the log, and has no connections yet.
+async fn alice(world: &World, regions: &Regions, preset: Preset) -> Alice {
+    let alice = world.published(&format!("alice-{}", rand::random::<u64>()), 1).await;
+    let tlog_policy = Some(world.server.tlog_policy());
+    let config = Config { tlog_policy, clock: world.config().clock, ..preset.config() };
+    alice.with_config(config).with_transport(regions.transport(regions.nearest_first()))
+}
+
+/// Opens connections, and lets the transport measure.
+async fn connect(alice: &Alice) {
+    alice.status().await.unwrap();
+    sleep(REST).await;
+}
+
+async fn timed<T>(future: impl Future<Output = T>) -> (T, Duration) {
+    let started = Instant::now();
+    (future.await, started.elapsed())
+}
+
+/// Whether the session with `user` is verified, and how long the send took.
+async fn send(alice: &Alice, user: &str) -> (bool, Duration) {
+    let (outgoing, took) = timed(first_message(alice, user)).await;
+    (outgoing.session.peer.verified().is_some(), took)
+}
+
+/// The time of a request to the second nearest node, which is never less than that to the nearest.
+fn second_opinion(from: Region) -> Duration {
+    from.round_through(if from == Us { Eu } else { Us })
+}
+
+#[tokio::test(start_paused = true)]
+async fn with_a_fresh_proof_a_first_contact_takes_one_fetch_even_over_new_connections() {
+    let (world, _bob) = world_with_bob().await;
+    for from in Region::ALL {
+        let regions = Regions::new(&world.server, from);
+        // With `require_tlog`, two nodes are asked before the fetch.
+        let presets = [
+            (Preset::AvailabilityFirst, Duration::ZERO),
+            (Preset::SecurityFirst, second_opinion(from)),
+        ];
+        for (preset, before) in presets {
+            let alice = alice(&world, &regions, preset).await;
+            if !before.is_zero() {
+                connect(&alice).await;
+            }
+            let expected = (true, before + from.round_through(from));
+            assert_eq!(send(&alice, "bob").await, expected, "{from:?}, {preset}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_opinions_are_asked_for_beside_the_first() {
+    let (world, bob) = world_with_bob().await;
+    world.clock.pass_hours(1);
+    for from in Region::ALL {
+        let alice = alice(&world, &Regions::new(&world.server, from), Preset::default()).await;
+        connect(&alice).await;
+        let round = second_opinion(from);
+        assert_eq!(send(&alice, "bob").await, (true, round), "first contact, {from:?}");
+        assert_eq!(send(&alice, "bob").await, (true, from.round_through(from)), "known, {from:?}");
+        let message = first_message(&bob, alice.user().as_str()).await.message;
+        let (received, took) = timed(alice.receive(&message, b"ad")).await;
+        assert!(new_session(received.unwrap()).peer.verified().is_some());
+        assert_eq!(took, round, "receive, {from:?}");
+        let (rotated, took) = timed(alice.rotate()).await;
+        assert_eq!((rotated.is_ok(), took), (true, round), "write, {from:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_new_contacts_take_few_rounds() {
+    let world = World::new();
+    let mut users = Vec::new();
+    for number in 0..oncekey_types::limits::USERS_PER_FETCH_MAX {
+        let new = NewDevice::new(user_id(&format!("bob-{number}")), 1).with_new_account();
+        let bob = world.create(SqliteKeyStore::in_memory().unwrap(), new);
+        bob.publish(3).await.unwrap();
+        users.push(bob.user().clone());
+    }
+    world.server.publish_log();
+    let regions = Regions::new(&world.server, Asia);
+    let round = Asia.round_through(Asia);
+    for (preset, count, at_most) in [
+        (Preset::AvailabilityFirst, 4, round),
+        // The second node is asked over new connections.
+        (Preset::SecurityFirst, 4, round + 3 * second_opinion(Asia)),
+        (Preset::AvailabilityFirst, users.len(), 3 * round),
+    ] {
+        let alice = alice(&world, &regions, preset).await;
+        let (fetched, took) = timed(alice.fetch_many(&users[..count], false, None)).await;
+        let bundle = |user: UserFetched| user.outcome.unwrap().bundles.remove(0);
+        let bundles = fetched.unwrap().into_iter().map(|user| bundle(user).bundle.unwrap());
+        assert_eq!(bundles.filter(|bundle| bundle.is_verified()).count(), count);
+        assert!(took <= at_most, "{count} users, {preset}: {took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_key_is_taken_of_one_of_many_users_who_is_not_in_the_log_that_is_required() {
+    let (world, _bob) = world_with_bob().await;
+    User::new(&world, "ann").device(1).await;
+    let alice = alice(&world, &Regions::new(&world.server, Eu), Preset::SecurityFirst).await;
+    let fetched = alice.fetch_many(&["bob", "ann"].map(user_id), false, None).await.unwrap();
+    let outcomes = fetched.iter().map(|it| (it.user.as_str(), it.outcome.is_ok()));
+    assert_eq!(outcomes.collect::<Vec<_>>(), [("ann", false), ("bob", true)]);
+    assert_eq!(world.server.pool("ann", 1).len(), 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_region_that_is_cut_off_waits_for_the_others_only_once() {
+    let (world, _bob) = world_with_bob().await;
+    // Only a second node can verify Bob.
+    world.clock.pass_hours(1);
+    let regions = Regions::new(&world.server, Asia);
+    let mut alice = alice(&world, &regions, Preset::default()).await;
+    let restarted = |alice: Alice| {
+        let stored = serde_json::to_string(&alice.transport.measurements()).unwrap();
+        let transport = regions.transport(regions.nearest_first());
+        alice.with_transport(transport.with_measurements(&serde_json::from_str(&stored).unwrap()))
+    };
+    connect(&alice).await;
+    regions.cut_off(true);
+    let (is_verified, took) = send(&alice, "bob").await;
+    assert!(!is_verified && took > Duration::from_secs(3), "{took:?}");
+    for pause_s in [0, 0, 1, 20, 200] {
+        sleep(Duration::from_secs(pause_s)).await;
+        let (is_verified, took) = send(&alice, "bob").await;
+        assert!(!is_verified && took <= Duration::from_secs(1), "after {pause_s} s: {took:?}");
+    }
+    alice = restarted(alice);
+    assert_eq!(send(&alice, "bob").await, (false, Duration::from_millis(500)), "a new process");
+
+    regions.cut_off(false);
+    alice = restarted(alice);
+    assert!(send(&alice, "bob").await.0, "the first send after the repair has a second opinion");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_nearest_node_is_asked_first_whatever_the_configured_order() {
+    let (world, _bob) = world_with_bob().await;
+    let (regions, farthest_first) = (Regions::new(&world.server, Us), [Asia, Eu, Us]);
+    let alice = alice(&world, &regions, Preset::default()).await;
+    let alice = alice.with_transport(regions.transport(farthest_first));
+    assert!(send(&alice, "bob").await.1 >= Us.round_through(Asia));
+    sleep(REST).await;
+    assert_eq!(send(&alice, "bob").await.1, Us.round_through(Us));
+    assert_eq!(timed(alice.status()).await.1, Us.round_through(Eu), "the second nearest");
+
+    let measured = alice.transport.measurements();
+    let alice =
+        alice.with_transport(regions.transport(farthest_first).with_measurements(&measured));
+    assert_eq!(send(&alice, "bob").await.1, Us.round_through(Us), "a new process");
+}
+
+/// Bob adds a device after the nodes have read him, and before the fetch is committed.
+#[tokio::test(start_paused = true)]
+async fn a_list_that_was_read_before_the_fetch_and_is_older_raises_no_alarm() {
+    for preset in Preset::ALL {
+        let (world, bob) = world_with_bob().await;
+        let old = world.server.user("bob");
+        bob.add_device(world.published("bob", 2).await.listed()).await.unwrap();
+        let regions = Regions::new(&world.server, Eu);
+        let alice = alice(&world, &regions, preset).await;
+        for region in [Eu, Us] {
+            let mut old = Some(old.clone());
+            regions.node(region).lie(shown(move |user| *user = old.take().unwrap_or(user.clone())));
+        }
+        let fetched = fetch(&alice, "bob").await.unwrap();
+        let bundles = fetched.bundles.iter().map(|it| it.bundle.as_ref().unwrap());
+        assert_eq!(bundles.filter(|it| it.is_verified()).count(), 2, "{preset}");
+        assert_eq!(fetched.attempts.len(), 1, "{preset}: the bundles were never in doubt");
+        assert!(questions(&alice).is_empty(), "{preset}");
+    }
+}

@@ -1,0 +1,341 @@
+//! Which keys a device trusts, and what it asks its user.
+
+use oncekey_types::{DeviceId, Seq};
+use oncekey_x3dh::{
+    Failure,
+    keys::{AuthenticationKeyPair, IdentityKeyPair},
+};
+
+use super::*;
+use crate::{
+    flows::SafetyNumberError,
+    keystore,
+    protocol::{
+        Answer, DeviceListRefused, ListChange, NewDevices, PinnedDeviceList, TrustEventId,
+        questioned_by,
+    },
+};
+
+#[tokio::test]
+async fn a_rejected_identity_stays_refused_and_is_not_asked_about_again() {
+    let (world, alice, bob) = alice_and_bob().await;
+    first_message(&alice, "bob").await;
+    world.server.forget("bob");
+    world.published("bob", 1).await;
+    for _ in 0..2 {
+        fetch(&alice, "bob").await.unwrap();
+    }
+    alice.answer(&only_question(&alice), Answer::Reject).unwrap();
+    let refused = refusal(&alice, "bob").await;
+    assert!(matches!(refused, BundleRefused::IdentityChanged(_)), "{refused}");
+    assert_eq!(questions(&alice), []);
+    assert_eq!(alice.store.pinned_identity(bob.address()).unwrap(), Some(*bob.identity()));
+    // Another key is another question.
+    world.server.forget("bob");
+    world.published("bob", 1).await;
+    fetch(&alice, "bob").await.unwrap();
+    let _ = only_question(&alice);
+}
+
+#[tokio::test]
+async fn an_answer_is_to_what_was_shown() {
+    let (world, alice, _bob) = alice_and_bob().await;
+    first_message(&alice, "bob").await;
+    let mut shown = Vec::new();
+    for _ in 0..2 {
+        world.server.forget("bob");
+        world.published("bob", 1).await;
+        fetch(&alice, "bob").await.unwrap();
+        shown.push(only_question(&alice));
+    }
+    // The keys were exchanged while the user looked at the first question.
+    assert_eq!(shown[0].id, shown[1].id);
+    let error = alice.answer(&shown[0], Answer::Accept).unwrap_err();
+    assert!(matches!(error, keystore::Error::Stale), "{error}");
+    alice.answer(&shown[1], Answer::Accept).unwrap();
+    let error = alice.answer(&shown[1], Answer::Reject).unwrap_err();
+    assert!(matches!(error, keystore::Error::Stale), "answered: {error}");
+    assert!(fetch(&alice, "bob").await.unwrap().bundles[0].bundle.is_ok());
+}
+
+#[tokio::test]
+async fn a_device_that_the_account_key_adds_is_trusted_and_announced() {
+    let world = World::new();
+    let alice = world.published("alice", 1).await;
+    let bob = User::new(&world, "bob");
+    bob.device(1).await;
+    fetch(&alice, "bob").await.unwrap();
+    assert_eq!(questions(&alice), [], "the first use asks nothing");
+    let second = bob.device(2).await;
+    let fetched = fetch(&alice, "bob").await.unwrap();
+    assert!(fetched.bundles.iter().all(|bundle| bundle.bundle.is_ok()));
+    let event = only_question(&alice);
+    let changed = devices_changed(&event);
+    assert_eq!((changed.seq, numbers(&changed.added)), (Seq(2), vec![2]));
+    assert_eq!((numbers(&changed.renewed), &changed.removed), (vec![], &vec![]));
+    open(&alice, &first_message(&second, "alice").await);
+
+    alice.answer(&event, Answer::Reject).unwrap();
+    let fetched = fetch(&alice, "bob").await.unwrap();
+    let verdicts: Vec<_> = fetched.bundles.iter().map(|bundle| bundle.bundle.is_ok()).collect();
+    assert_eq!(verdicts, [true, false], "the user has said no");
+}
+
+#[tokio::test]
+async fn a_device_that_is_questioned_waits_for_its_answer_both_ways() {
+    let world = World::new();
+    let config = Config { new_devices: NewDevices::AskUser, ..world.config() };
+    let alice = world.published("alice", 1).await.with_config(config);
+    let bob = User::new(&world, "bob");
+    bob.device(1).await;
+    fetch(&alice, "bob").await.unwrap();
+    let second = bob.device(2).await;
+    let fetched = fetch(&alice, "bob").await.unwrap();
+    assert!(fetched.bundles[0].bundle.is_ok());
+    let event = only_question(&alice);
+    let refused = fetched.bundles[1].bundle.as_ref().unwrap_err();
+    assert_eq!(*refused, BundleRefused::Questioned { event: event.id });
+    let outgoing = first_message(&second, "alice").await;
+    let error = receive_error(&alice, &outgoing.message);
+    assert!(matches!(error, ReceiveError::Questioned { event: e } if e == event.id), "{error}");
+    assert_eq!(error.failure(), Some(Failure::IdentityChanged));
+
+    alice.answer(&event, Answer::Accept).unwrap();
+    assert!(fetch(&alice, "bob").await.unwrap().bundles[1].bundle.is_ok());
+    open(&alice, &outgoing);
+}
+
+#[tokio::test]
+async fn a_user_who_lost_every_device_is_trusted_again_when_the_answer_is_yes() {
+    // With one device, the new list has the position of the pinned one.
+    for devices in [1, 2] {
+        let world = World::new();
+        let alice = world.published("alice", 1).await;
+        let before = User::new(&world, "bob");
+        for number in 1..=devices {
+            before.device(number).await;
+        }
+        first_message(&alice, "bob").await;
+        world.server.forget("bob");
+        let after = User::new(&world, "bob");
+        let new = after.device(1).await;
+
+        let refused = list_refusal(fetch(&alice, "bob").await.unwrap_err());
+        assert_eq!(refused, DeviceListRefused::AccountChanged);
+        let event = only_question(&alice);
+        let Change::Account(changed) = &event.change else { panic!("{event:?}") };
+        assert_eq!(changed.pinned, *before.account().public());
+        assert_eq!(changed.offered.as_ref().unwrap().account(), after.account().public());
+        alice.answer(&event, Answer::Accept).unwrap();
+        open(&new, &first_message(&alice, "bob").await);
+        open(&alice, &first_message(&new, "alice").await);
+        assert_eq!(questions(&alice), []);
+    }
+}
+
+#[tokio::test]
+async fn a_list_that_contradicts_the_pinned_one_is_refused_and_reported() {
+    let world = World::new();
+    let alice = world.device("alice", 1);
+    let bob = User::new(&world, "bob");
+    let one = bob.device(1).await;
+    let first = world.server.list("bob");
+    bob.device(2).await;
+    fetch(&alice, "bob").await.unwrap();
+    let pinned = alice.pinned_device_list(&user_id("bob")).unwrap().unwrap();
+
+    world.server.show_list(first.clone());
+    assert!(fetch(&alice, "bob").await.is_err());
+    let rolled_back = Contradiction::RolledBack { pinned: Seq(2), offered: Seq(1) };
+    assert_eq!(contradiction(&alice), rolled_back);
+
+    // The same account key signs another second list, and a third that follows it.
+    let first = PinnedDeviceList::from_wire(&first.unwrap(), &user_id("bob")).unwrap();
+    let fork = one.device.next_device_list(Some(&first), &ListChange::Remove(DeviceId(1)));
+    let fork = fork.unwrap().unwrap();
+    world.server.show_list(Some(fork.to_wire()));
+    alice.refresh_device_list(&user_id("bob")).await.unwrap_err();
+    assert_eq!(contradiction(&alice), Contradiction::Forked { offered: Seq(2) });
+    let third = one.device.next_device_list(Some(&fork), &ListChange::Add(Box::new(one.listed())));
+    world.server.show_list(Some(third.unwrap().unwrap().to_wire()));
+    assert!(fetch(&alice, "bob").await.is_err());
+    assert_eq!(contradiction(&alice), Contradiction::Forked { offered: Seq(3) });
+    assert_eq!(alice.pinned_device_list(&user_id("bob")).unwrap(), Some(pinned));
+}
+
+#[tokio::test]
+async fn a_node_without_a_quorum_may_be_behind_and_raises_no_alarm() {
+    let world = World::new();
+    let alice = world.device("alice", 1);
+    let bob = User::new(&world, "bob");
+    bob.device(1).await;
+    let first = world.server.list("bob");
+    bob.device(2).await;
+    fetch(&alice, "bob").await.unwrap();
+    for behind in [first, None] {
+        world.server.show_list(behind);
+        world.server.cut_off(Some(TimestampMs(1)));
+        let fetched = fetch(&alice, "bob").await.unwrap();
+        assert!(fetched.bundles.iter().all(|bundle| bundle.bundle.is_ok()), "the pin stands");
+        let error = alice.refresh_device_list(&user_id("bob")).await.unwrap_err();
+        assert!(error.is_retryable(), "{error}");
+        assert_eq!(questions(&alice), []);
+        world.server.cut_off(None);
+        assert!(fetch(&alice, "bob").await.is_err(), "with a quorum there is no excuse");
+        alice.answer(&only_question(&alice), Answer::Reject).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_repeated_answer_from_before_the_list_changed_is_no_contradiction() {
+    let world = World::new();
+    let alice = world.device("alice", 1);
+    let bob = User::new(&world, "bob");
+    bob.device(1).await;
+    let request = fetch(&alice, "bob").await.unwrap().request;
+    bob.device(2).await;
+    fetch(&alice, "bob").await.unwrap();
+    let again = FetchOptions { request: Some(request), ..FetchOptions::default() };
+    let fetched = alice.fetch(&user_id("bob"), &again).await.unwrap();
+    assert!(fetched.repeated);
+    assert!(fetched.bundles[0].bundle.is_ok());
+    assert_eq!(fetched.hidden, [DeviceId(2)], "not registered then");
+    assert!(matches!(only_question(&alice).change, Change::Devices(_)));
+}
+
+#[tokio::test]
+async fn both_users_see_the_same_safety_number() {
+    let world = World::new();
+    let (alice, bob) = (User::new(&world, "alice"), User::new(&world, "bob"));
+    let (a, b) = (alice.device(1).await, bob.device(1).await);
+    // A device without the account key takes it from the own list.
+    let plain = world.device("bob", 2);
+    assert!(matches!(plain.safety_number(&user_id("alice")), Err(SafetyNumberError::OwnAccount)));
+    plain.refresh_device_list(&user_id("bob")).await.unwrap();
+    assert!(matches!(plain.safety_number(&user_id("alice")), Err(SafetyNumberError::OtherAccount)));
+    for (client, other) in [(&a, "bob"), (&b, "alice"), (&plain, "alice")] {
+        client.refresh_device_list(&user_id(other)).await.unwrap();
+    }
+    let seen_by_alice = a.safety_number(&user_id("bob")).unwrap();
+    let seen_by_bob = plain.safety_number(&user_id("alice")).unwrap();
+    assert_eq!(seen_by_alice.to_string().len(), 60);
+    assert_eq!(seen_by_alice.to_string(), seen_by_bob.to_string());
+    assert_eq!(seen_by_bob, b.safety_number(&user_id("alice")).unwrap());
+    assert_eq!(seen_by_alice.matches_code(&seen_by_bob.to_code()), Ok(true));
+}
+
+#[tokio::test]
+async fn the_safety_number_tells_who_has_the_offered_account_key() {
+    for has_session in [false, true] {
+        let world = World::new();
+        let user = async |name| User::new(&world, name).device(1).await;
+        let (alice, old) = (user("alice").await, user("bob").await);
+        alice.refresh_device_list(old.user()).await.unwrap();
+        old.refresh_device_list(alice.user()).await.unwrap();
+        if has_session {
+            first_message(&alice, "bob").await;
+        }
+        world.server.forget("bob");
+        let new = user("bob").await;
+        new.refresh_device_list(alice.user()).await.unwrap();
+        for client in [&alice, &old] {
+            client.refresh_device_list(new.user()).await.unwrap_err();
+        }
+        let question = only_question(&alice);
+        let Change::Account(changed) = &question.change else { panic!("{question:?}") };
+
+        // Bob has the old key if a thief has started over, and the new one if he has.
+        let [with_old, with_new] =
+            [&old, &new].map(|bob| bob.safety_number(alice.user()).unwrap().to_string());
+        let number = || alice.safety_number(new.user()).unwrap().to_string();
+        assert_ne!(with_old, with_new);
+        assert_ne!(number(), with_old);
+        assert_eq!(number() == with_new, !has_session);
+        assert_eq!(alice.safety_number_if_accepted(changed).unwrap().to_string(), with_new);
+        alice.answer(&question, Answer::Accept).unwrap();
+        assert_eq!(number(), with_new);
+    }
+}
+
+#[test]
+fn the_last_answer_about_a_device_counts() {
+    let identity = *IdentityKeyPair::generate(&mut os_random()).public();
+    let listed = ListedDevice {
+        device: DeviceId(1),
+        identity,
+        authentication: *AuthenticationKeyPair::generate(&mut os_random()).public(),
+        added_at: TimestampMs(0).to_seconds(),
+    };
+    let event = |id: u64, trusted: bool, answer: Option<Answer>| {
+        let change = Change::Devices(DevicesChanged {
+            user: user_id("bob"),
+            seq: Seq(id),
+            added: vec![listed],
+            renewed: Vec::new(),
+            removed: Vec::new(),
+            trusted,
+        });
+        (TrustEvent { id: TrustEventId(id), noticed: TimestampMs(0), change }, answer)
+    };
+    let (yes, no) = (Some(Answer::Accept), Some(Answer::Reject));
+    for (events, expected) in [
+        (vec![], None),
+        (vec![event(1, true, None)], None),
+        (vec![event(1, false, None)], Some(1)),
+        (vec![event(1, true, no)], Some(1)),
+        (vec![event(1, false, yes)], None),
+        (vec![event(1, true, no), event(2, false, yes)], None),
+        (vec![event(1, false, yes), event(2, false, None)], Some(2)),
+    ] {
+        let by = questioned_by(&events, DeviceId(1), &identity);
+        assert_eq!(by, expected.map(TrustEventId), "{events:?}");
+        assert_eq!(questioned_by(&events, DeviceId(2), &identity), None, "{events:?}");
+    }
+}
+
+#[tokio::test]
+async fn sessions_with_a_device_end_when_it_is_removed_or_rejected() {
+    let world = World::new();
+    let (alice, bob) = (world.device("alice", 1), User::new(&world, "bob"));
+    let (phone, _laptop) = (bob.device(1).await, bob.device(2).await);
+    fetch(&alice, "bob").await.unwrap();
+    bob.device(3).await;
+    let sent = alice.send_to_all(phone.user(), b"hello", b"ad", &FetchOptions::default()).await;
+    let sent = sent.unwrap().devices.into_iter();
+    let ids: Vec<_> = sent.map(|to| to.outcome.unwrap().session.id).collect();
+    let late = fetch(&alice, "bob").await.unwrap().bundles.split_off(1);
+    alice.answer(&only_question(&alice), Answer::Reject).unwrap();
+    phone.remove_device(DeviceId(2)).await.unwrap();
+    alice.refresh_device_list(phone.user()).await.unwrap();
+
+    assert_eq!(devices_changed(&only_question(&alice)).removed, [DeviceId(2)]);
+    let state = |id: &_| {
+        let session = alice.session(*id).unwrap().unwrap();
+        (session.peer.verified().is_some(), session.is_ended, session.keys.is_some())
+    };
+    let (live, ended) = ((true, false, true), (false, true, false));
+    assert_eq!(ids.iter().map(state).collect::<Vec<_>>(), [live, ended, ended]);
+    for device in late {
+        let error = alice.initiate(device.bundle.unwrap(), b"hello", b"ad").unwrap_err();
+        assert!(matches!(error, crate::InitiateError::IdentityChanged), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_session_with_a_device_that_is_listed_later_goes_on() {
+    let world = World::new();
+    let (phone, laptop) = (world.published("bob", 1).await, world.published("bob", 2).await);
+    let alice = world.published("alice", 1).await;
+    let message = first_message(&laptop, "alice").await.message;
+    let id = new_session(alice.receive(&message, b"ad").await.unwrap()).id;
+    let phone = phone.with_new_account().unwrap();
+    phone.start_over(1).await.unwrap();
+    alice.refresh_device_list(phone.user()).await.unwrap();
+    assert!(matches!(only_question(&alice).change, Change::Unlisted(_)));
+    assert_eq!(alice.session(id).unwrap().unwrap().peer.verified(), None);
+
+    phone.add_device(laptop.listed()).await.unwrap();
+    let session = alice.verify_peer(id).await.unwrap().unwrap();
+    assert!(session.peer.verified().is_some() && session.keys.is_some());
+    assert_eq!(numbers(&devices_changed(&only_question(&alice)).added), [2]);
+}

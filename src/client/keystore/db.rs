@@ -1,0 +1,80 @@
+//! An open transaction, and how values are read from its rows.
+
+use oncekey_types::{DeviceId, UserId};
+use oncekey_x3dh::Address;
+use rusqlite::{Connection, Params, Row};
+
+use super::{Error, seal::Sealer};
+
+/// A connection in a transaction, with what seals its blobs.
+#[derive(Clone, Copy)]
+pub(super) struct Db<'a> {
+    pub(super) connection: &'a Connection,
+    pub(super) sealer: &'a Sealer,
+}
+
+impl std::ops::Deref for Db<'_> {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        self.connection
+    }
+}
+
+impl Db<'_> {
+    /// Every row of a query.
+    pub(super) fn rows<T>(
+        &self,
+        sql: &str,
+        parameters: impl Params,
+        read: impl FnMut(&Row<'_>) -> Result<T, Error>,
+    ) -> Result<Vec<T>, Error> {
+        self.prepare_cached(sql)?.query_and_then(parameters, read)?.collect()
+    }
+
+    /// The only row of a query, if there is one.
+    pub(super) fn row<T>(
+        &self,
+        sql: &str,
+        parameters: impl Params,
+        read: impl FnMut(&Row<'_>) -> Result<T, Error>,
+    ) -> Result<Option<T>, Error> {
+        Ok(self.rows(sql, parameters, read)?.pop())
+    }
+}
+
+/// A number as SQLite keeps it; every limit is far below its 63 bits.
+pub(super) fn int(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+/// A number that was stored by [`int`] or as an id.
+pub(super) fn number<T: TryFrom<i64>>(record: &'static str, stored: i64) -> Result<T, Error> {
+    T::try_from(stored).map_err(|_| Error::Damaged { record })
+}
+
+/// A blob of a row, borrowed so that no copy of a secret is left behind.
+pub(super) fn blob<'a>(
+    row: &'a Row<'_>,
+    column: usize,
+    record: &'static str,
+) -> Result<&'a [u8], Error> {
+    row.get_ref(column)?.as_blob().map_err(|_| Error::Damaged { record })
+}
+
+/// The same of a column that may be null.
+pub(super) fn blob_or_null<'a>(
+    row: &'a Row<'_>,
+    column: usize,
+    record: &'static str,
+) -> Result<Option<&'a [u8]>, Error> {
+    row.get_ref(column)?.as_blob_or_null().map_err(|_| Error::Damaged { record })
+}
+
+pub(super) fn address_of(user: &[u8], device: u32) -> Result<Address, Error> {
+    Address::from_bytes(user, DeviceId(device)).map_err(|_| Error::Damaged { record: "address" })
+}
+
+pub(super) fn user_of(row: &Row<'_>, column: usize, record: &'static str) -> Result<UserId, Error> {
+    UserId::new(row.get::<_, String>(column)?).map_err(|_| Error::Damaged { record })
+}

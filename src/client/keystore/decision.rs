@@ -1,0 +1,77 @@
+//! Stores the user's answer to a change of trust, and changes pins and sessions as it says.
+
+use oncekey_types::TimestampMs;
+use oncekey_x3dh::Address;
+use rusqlite::params;
+
+use super::{
+    Error, SqliteKeyStore,
+    db::{Db, int},
+    device, events, log_check, pin,
+};
+use crate::protocol::{AccountChanged, Answer, Change, TrustEvent};
+
+impl SqliteKeyStore {
+    /// Stores the answer to an event and pins what was accepted. [`Error::Stale`] when the event has been
+    /// answered, or asks about other keys by now.
+    pub(crate) fn answer(
+        &self,
+        shown: &TrustEvent,
+        answer: Answer,
+        now: TimestampMs,
+    ) -> Result<(), Error> {
+        self.write(|db| {
+            let stored = events::list(db, Some(shown.change.user()))?.into_iter();
+            let mut open =
+                stored.filter(|(event, answer)| event.id == shown.id && answer.is_none());
+            if open.next().is_none_or(|(event, _)| event.change != shown.change) {
+                return Err(Error::Stale);
+            }
+            let sql = "UPDATE trust_event SET answer = ?2 WHERE id = ?1";
+            db.execute(sql, params![int(shown.id.0), answer as u8])?;
+            apply(db, &shown.change, answer, now)
+        })?;
+        self.empty_log();
+        Ok(())
+    }
+}
+
+/// Changes pins and sessions as an answer says.
+fn apply(db: Db<'_>, change: &Change, answer: Answer, now: TimestampMs) -> Result<(), Error> {
+    match (change, answer) {
+        (Change::Identity(changed), Answer::Accept) => {
+            pin::pin_identity(db, &changed.peer, &changed.offered, now)
+        }
+        (Change::Account(changed), Answer::Accept) => accept_account(db, changed, now),
+        (Change::Devices(changed), Answer::Reject) => {
+            changed.added.iter().chain(&changed.renewed).try_for_each(|listed| {
+                pin::end_sessions(db, &Address::new(&changed.user, listed.device), &listed.identity)
+            })
+        }
+        (Change::Unlisted(unlisted), _) => unlisted.devices.iter().try_for_each(|(device, key)| {
+            pin::end_sessions(db, &Address::new(&unlisted.user, *device), key)
+        }),
+        (Change::Identity(_) | Change::Account(_), Answer::Reject)
+        | (Change::Devices(_), Answer::Accept)
+        | (
+            Change::StartOver(_)
+            | Change::Contradiction(_)
+            | Change::LogContradiction(_)
+            | Change::Unconfirmed(_),
+            _,
+        ) => Ok(()),
+    }
+}
+
+fn accept_account(db: Db<'_>, changed: &AccountChanged, now: TimestampMs) -> Result<(), Error> {
+    let AccountChanged { user, offered, .. } = changed;
+    if device::device(db)?.user() == user {
+        log_check::restart_count(db, user)?;
+    }
+    // The user's other questions are about the old account key. Only a new list can leave sessions to ask about.
+    events::close(db, user, |change| offered.is_none() || !matches!(change, Change::Unlisted(_)))?;
+    match offered {
+        Some(list) => pin::pin_device_list(db, user, list, device::state(db)?.epoch, now),
+        None => pin::unpin_user(db, user),
+    }
+}

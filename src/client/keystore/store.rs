@@ -1,0 +1,174 @@
+//! Opens the file, and runs transactions on it.
+
+use std::{
+    io,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use oncekey_types::debug_only;
+use parking_lot::Mutex;
+use rusqlite::{Connection, ErrorCode, TransactionBehavior};
+
+use super::{Error, Unlock, db::Db, schema};
+
+use super::seal::Sealer;
+
+pub(super) const FILE_NAME: &str = "keystore.sqlite3";
+/// How long to wait for another process that holds the file.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between attempts where SQLite does not wait by itself.
+const BUSY_PAUSE: Duration = Duration::from_millis(5);
+
+/// The key store in one SQLite file, or in memory; see the [module](self).
+pub struct SqliteKeyStore {
+    pub(super) connection: Mutex<Connection>,
+    pub(super) sealer: Sealer,
+    #[cfg(test)]
+    pub(crate) crash_at: Mutex<Option<CrashPoint>>,
+}
+
+impl SqliteKeyStore {
+    /// Opens the store in `folder` with what it was created with, creating both when they are not
+    /// there. A passphrase takes a good part of a second.
+    pub fn open(folder: impl AsRef<Path>, unlock: &Unlock) -> Result<Self, Error> {
+        let folder = folder.as_ref();
+        let file = folder.join(FILE_NAME);
+        create_private(folder, &file).map_err(|error| Error::Backend(error.into()))?;
+        Self::with(Connection::open(file)?, Some(unlock))
+    }
+
+    /// A store that is gone when it is dropped.
+    pub fn in_memory() -> Result<Self, Error> {
+        Self::with(Connection::open_in_memory()?, None)
+    }
+
+    /// Locks the store under another passphrase or key. The old one still opens copies of the
+    /// file that were made before, and they hold the same identity.
+    pub fn change_lock(&self, unlock: &Unlock) -> Result<(), Error> {
+        let locked = self.sealer.lock(unlock)?;
+        self.write(|db| Ok(db.execute("UPDATE lock SET locked = ?1", [locked])?))?;
+        self.empty_log();
+        Ok(())
+    }
+
+    fn with(mut connection: Connection, unlock: Option<&Unlock>) -> Result<Self, Error> {
+        connection.busy_timeout(BUSY_TIMEOUT)?;
+        use_write_ahead_log(&connection)?;
+        connection.execute_batch(
+            "PRAGMA synchronous = FULL;
+             PRAGMA foreign_keys = ON;
+             PRAGMA temp_store = MEMORY;
+             PRAGMA trusted_schema = OFF;",
+        )?;
+        connection.query_row("PRAGMA secure_delete = ON", [], |_| Ok(()))?;
+        let sealer = schema::prepare(&mut connection, unlock)?;
+        let store = Self {
+            connection: Mutex::new(connection),
+            sealer,
+            #[cfg(test)]
+            crash_at: Mutex::new(None),
+        };
+        // A crash may have kept it from being emptied.
+        store.empty_log();
+        Ok(store)
+    }
+
+    /// Runs `read` in a transaction, so that all it reads is of the same moment.
+    pub(super) fn read<R>(
+        &self,
+        read: impl FnOnce(Db<'_>) -> Result<R, Error>,
+    ) -> Result<R, Error> {
+        let connection = self.connection.lock();
+        let transaction = connection.unchecked_transaction()?;
+        read(Db { connection: &transaction, sealer: &self.sealer })
+    }
+
+    /// Runs `write` in a transaction that takes the write lock at once. An error undoes it.
+    pub(super) fn write<R>(
+        &self,
+        write: impl FnOnce(Db<'_>) -> Result<R, Error>,
+    ) -> Result<R, Error> {
+        let mut connection = self.connection.lock();
+        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let result = write(Db { connection: &transaction, sealer: &self.sealer })?;
+        #[cfg(test)]
+        self.crash(CrashPoint::BeforeCommit)?;
+        transaction.commit()?;
+        #[cfg(test)]
+        self.crash(CrashPoint::AfterCommit)?;
+        Ok(result)
+    }
+
+    /// Empties the write-ahead log, which may hold older versions of erased secrets. The transaction that
+    /// erased them is not undone if this fails; the next checkpoint or start tries again.
+    pub(super) fn empty_log(&self) {
+        // The row says whether another process kept the log busy; its next checkpoint will do.
+        let emptied =
+            self.connection.lock().query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()));
+        if let Err(error) = emptied {
+            tracing::warn!(%error, "the write-ahead log of the key store was not emptied");
+        }
+    }
+}
+
+debug_only!(SqliteKeyStore {});
+
+/// Switches a new file to a write-ahead log, and waits for others that do the same.
+///
+/// The switch reads the file and then writes it. If two connections have read it, each would wait for the other's
+/// read lock, so SQLite fails one of them at once, whatever its busy timeout. That one must start again.
+fn use_write_ahead_log(connection: &Connection) -> rusqlite::Result<()> {
+    let deadline = Instant::now() + BUSY_TIMEOUT;
+    loop {
+        // Answers with a row ("wal" or, in memory, "memory"), unlike the other settings.
+        match connection.query_row("PRAGMA journal_mode = WAL", [], |_| Ok(())) {
+            Err(error)
+                if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy)
+                    && Instant::now() < deadline =>
+            {
+                std::thread::sleep(BUSY_PAUSE);
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Creates folder and file for their owner only. SQLite gives its other files the file's mode.
+///
+/// A process that closes any descriptor of a file loses all its POSIX locks on that file, also those of SQLite,
+/// which keep other processes from changing it at the same time (sqlite.org/howtocorrupt.html, section 2.2). So
+/// this opens only a file that it creates, and closes it before another thread can give it to SQLite.
+fn create_private(folder: &Path, file: &Path) -> io::Result<()> {
+    static CREATING: Mutex<()> = Mutex::new(());
+    let mut options = std::fs::OpenOptions::new();
+    options.write(true).create_new(true);
+    let mut builder = std::fs::DirBuilder::new();
+    builder.recursive(true);
+    #[cfg(unix)]
+    {
+        use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+        options.mode(0o600);
+        builder.mode(0o700);
+    }
+    builder.create(folder)?;
+    let creating = CREATING.lock();
+    match options.open(file) {
+        Ok(created) => drop(created),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        Err(error) => return Err(error),
+    }
+    drop(creating);
+    // A file whose name is lost with the power holds nothing.
+    #[cfg(unix)]
+    std::fs::File::open(folder)?.sync_all()?;
+    Ok(())
+}
+
+/// Where tests make a write fail.
+#[cfg(test)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CrashPoint {
+    BeforeCommit,
+    AfterCommit,
+}

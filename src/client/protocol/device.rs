@@ -1,0 +1,304 @@
+//! The device without clock, random generator, storage and network: it makes writes and judges replies.
+//!
+//! A write gets the next sequence number, and its keys get ids above every id that this device ever made or
+//! heard of. A [`PreparedWrite`] has the secrets of the keys that the write publishes, so that the
+//! [`Client`](crate::Client) can store them before it sends the write.
+
+use std::{sync::Arc, time::Duration};
+
+use oncekey_api::{
+    device::{AddOneTimePreKeys, Register, ReplaceSignedPreKey},
+    path,
+};
+use oncekey_types::{
+    DeviceId, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs,
+    UnixSeconds, UserId, debug_only,
+    key::{DeviceList, OneTimePreKey, SignedPreKey},
+    limits,
+};
+use oncekey_x3dh::{
+    Address, LocalDevice, Suite,
+    keys::{
+        AccountKeyPair, AuthenticationKeyPair, IdentityKeyPair, KemPreKeyId, KemPreKeyKind,
+        KemPreKeyPair, OneTimePreKeyPair, SignedPreKeyPair,
+    },
+};
+use rand_core::CryptoRng;
+
+use super::{DeviceState, HeldSignedPreKey, PendingWrite, PreparedWrite, WriteKind};
+
+use super::{Signer, wire};
+
+/// How long keys live, in seconds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Lifetimes {
+    /// Age at which a device that is online replaces its signed prekey.
+    pub rotate_after_s: u64,
+    /// How long a signed prekey is signed as valid.
+    pub valid_for_s: u64,
+    /// How long the secret of a signed prekey is kept after it was replaced.
+    pub retain_for_s: u64,
+}
+
+const DAY_S: u64 = 24 * 60 * 60;
+
+impl Default for Lifetimes {
+    /// 7 days, 90 days, 30 days.
+    fn default() -> Self {
+        Self { rotate_after_s: 7 * DAY_S, valid_for_s: 90 * DAY_S, retain_for_s: 30 * DAY_S }
+    }
+}
+
+impl Lifetimes {
+    /// Signed prekeys that were replaced at or before this time are no longer accepted at `now`.
+    pub fn replaced_until(&self, now: TimestampMs) -> TimestampMs {
+        TimestampMs(now.0.saturating_sub(self.retain_for_s.saturating_mul(1000)))
+    }
+
+    /// Whether the secret of `spk` may still be used at `now`.
+    pub fn is_retained(&self, spk: &HeldSignedPreKey, now: TimestampMs) -> bool {
+        spk.replaced.is_none_or(|replaced| replaced > self.replaced_until(now))
+    }
+
+    /// Time until a device that is online should replace `spk`.
+    pub fn due_in(&self, spk: &HeldSignedPreKey, now: TimestampMs) -> Duration {
+        let due = spk.created.0.saturating_add(self.rotate_after_s);
+        Duration::from_secs(due.saturating_sub(now.to_seconds().0))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum PlanError {
+    #[error("{count} one-time prekeys in one upload, allowed are 1 to {limit}")]
+    UploadSize { count: usize, limit: usize },
+    #[error("the ids of this device are used up; register another device")]
+    IdsExhausted,
+    #[error("the request could not be encoded")]
+    Encoding,
+}
+
+/// A device with its long-term secrets. Never changes.
+pub struct Device {
+    user: UserId,
+    address: Address,
+    identity: IdentityKeyPair,
+    authentication: Arc<AuthenticationKeyPair>,
+    account: Option<AccountKeyPair>,
+}
+
+impl Device {
+    /// A new device with a new identity. Give it the user's `account` key if this device may
+    /// change the user's device list.
+    pub fn generate(
+        user: UserId,
+        device: DeviceId,
+        account: Option<AccountKeyPair>,
+        rng: &mut dyn CryptoRng,
+    ) -> Self {
+        let identity = IdentityKeyPair::generate(rng);
+        let authentication = AuthenticationKeyPair::generate(rng);
+        Self::from_keys(user, device, identity, authentication, account)
+    }
+
+    /// The device of stored keys.
+    pub fn from_keys(
+        user: UserId,
+        device: DeviceId,
+        identity: IdentityKeyPair,
+        authentication: AuthenticationKeyPair,
+        account: Option<AccountKeyPair>,
+    ) -> Self {
+        let address = Address::new(&user, device);
+        let authentication = Arc::new(authentication);
+        Self { user, address, identity, authentication, account }
+    }
+
+    pub fn user(&self) -> &UserId {
+        &self.user
+    }
+
+    pub fn address(&self) -> &Address {
+        &self.address
+    }
+
+    /// Its identity key pair (IK).
+    pub fn identity(&self) -> &IdentityKeyPair {
+        &self.identity
+    }
+
+    /// Its authentication key pair (AK).
+    pub fn authentication(&self) -> &AuthenticationKeyPair {
+        &self.authentication
+    }
+
+    /// Signs the attempts of a call that is made at the time `made`.
+    pub fn signer(&self, made: TimestampMs) -> Signer {
+        let key_id = path::key_id(&self.user, self.address.device());
+        Signer { key_id, key: Arc::clone(&self.authentication), made }
+    }
+
+    /// The user's account key pair (UK), if this device has it.
+    pub fn account(&self) -> Option<&AccountKeyPair> {
+        self.account.as_ref()
+    }
+
+    /// This device's half of a handshake.
+    pub fn local(&self) -> LocalDevice<'_> {
+        LocalDevice { address: &self.address, identity: &self.identity }
+    }
+
+    /// Registers the device with a new signed prekey and up to
+    /// [`UPLOAD_MAX`](limits::UPLOAD_MAX) one-time prekeys, in the place of the registration that it
+    /// `follows`, if there is one.
+    pub fn register(
+        &self,
+        state: &DeviceState,
+        follows: Option<RegistrationId>,
+        one_time_prekeys: usize,
+        device_list: Option<DeviceList>,
+        mut at: Signing<'_>,
+    ) -> Result<PreparedWrite, PlanError> {
+        let seq = next_seq(state)?;
+        let (pairs, one_time_prekeys) = self.one_time_prekeys(state, one_time_prekeys, at.rng)?;
+        let (spk, signed_prekey) = self.signed_prekey(state, &mut at)?;
+        let (identity, authentication) = (&self.identity, self.authentication.public());
+        let signature = identity.sign_authentication_key(&self.address, authentication, at.rng);
+        let body = serde_json::to_vec(&Register {
+            seq,
+            follows,
+            identity_key: wire::identity(identity.public()),
+            authentication_key: (*authentication.as_bytes()).into(),
+            authentication_signature: (*signature.as_bytes()).into(),
+            signed_prekey: Some(signed_prekey),
+            one_time_prekeys,
+            device_list,
+            epoch: state.epoch,
+        });
+        prepared(state, WriteKind::Register, seq, body, Some(spk), pairs)
+    }
+
+    pub fn rotate(
+        &self,
+        state: &DeviceState,
+        mut at: Signing<'_>,
+    ) -> Result<PreparedWrite, PlanError> {
+        let seq = next_seq(state)?;
+        let (spk, signed_prekey) = self.signed_prekey(state, &mut at)?;
+        let epoch = state.epoch;
+        let body = serde_json::to_vec(&ReplaceSignedPreKey {
+            seq,
+            registration: None,
+            signed_prekey,
+            epoch,
+        });
+        prepared(state, WriteKind::Rotate, seq, body, Some(spk), Vec::new())
+    }
+
+    /// Adds 1 to [`UPLOAD_MAX`](limits::UPLOAD_MAX) one-time prekeys.
+    pub fn replenish(
+        &self,
+        state: &DeviceState,
+        one_time_prekeys: usize,
+        rng: &mut dyn CryptoRng,
+    ) -> Result<PreparedWrite, PlanError> {
+        if one_time_prekeys == 0 {
+            return Err(PlanError::UploadSize { count: 0, limit: limits::UPLOAD_MAX });
+        }
+        let seq = next_seq(state)?;
+        let (pairs, one_time_prekeys) = self.one_time_prekeys(state, one_time_prekeys, rng)?;
+        let epoch = state.epoch;
+        let body = serde_json::to_vec(&AddOneTimePreKeys {
+            seq,
+            registration: None,
+            kind: PreKeyKind::X25519,
+            one_time_prekeys,
+            last_resort: None,
+            epoch,
+        });
+        prepared(state, WriteKind::Replenish, seq, body, None, pairs)
+    }
+
+    pub fn remove(&self, state: &DeviceState) -> Result<PreparedWrite, PlanError> {
+        let seq = next_seq(state)?;
+        prepared(state, WriteKind::Remove, seq, Ok(Vec::new()), None, Vec::new())
+    }
+
+    /// New one-time prekeys, and the same signed, for an upload.
+    fn one_time_prekeys(
+        &self,
+        state: &DeviceState,
+        count: usize,
+        rng: &mut dyn CryptoRng,
+    ) -> Result<(Vec<OneTimePreKeyPair>, Vec<OneTimePreKey>), PlanError> {
+        if count > limits::UPLOAD_MAX {
+            return Err(PlanError::UploadSize { count, limit: limits::UPLOAD_MAX });
+        }
+        let mut id = state.highest_one_time_prekey;
+        let (mut pairs, mut signed) = (Vec::with_capacity(count), Vec::with_capacity(count));
+        for _ in 0..count {
+            id = OneTimePreKeyId(id.0.checked_add(1).ok_or(PlanError::IdsExhausted)?);
+            let pair = OneTimePreKeyPair::generate(id, rng);
+            signed.push(wire::one_time_prekey(&pair.sign(&self.identity, &self.address, rng)));
+            pairs.push(pair);
+        }
+        Ok((pairs, signed))
+    }
+
+    /// A new signed prekey, and the same for an upload.
+    fn signed_prekey(
+        &self,
+        state: &DeviceState,
+        Signing { now, lifetimes, rng }: &mut Signing<'_>,
+    ) -> Result<(HeldSignedPreKey, SignedPreKey), PlanError> {
+        let id = state.highest_signed_prekey.0.checked_add(1).ok_or(PlanError::IdsExhausted)?;
+        let pair = SignedPreKeyPair::generate(SignedPreKeyId(id), Suite::Pqxdh, *rng);
+        let kem = KemPreKeyPair::generate(KemPreKeyId(id), KemPreKeyKind::LastResort, *rng);
+        let created = now.to_seconds();
+        let expires = UnixSeconds(created.0.saturating_add(lifetimes.valid_for_s));
+        let signed = pair.sign(&self.identity, &self.address, created, expires, *rng);
+        let signed = wire::signed_prekey(&signed, &kem.sign(&self.identity, &self.address, *rng));
+        Ok((HeldSignedPreKey { pair, kem, created, expires, replaced: None }, signed))
+    }
+}
+
+debug_only!(Device { address });
+
+/// What making and signing a key takes besides the device.
+pub struct Signing<'a> {
+    pub now: TimestampMs,
+    pub lifetimes: &'a Lifetimes,
+    pub rng: &'a mut dyn CryptoRng,
+}
+
+fn next_seq(state: &DeviceState) -> Result<Seq, PlanError> {
+    // Stores and other languages keep numbers in 63 bits.
+    match state.seq.0.checked_add(1) {
+        Some(next) if next < u64::MAX >> 1 => Ok(Seq(next)),
+        _ => Err(PlanError::IdsExhausted),
+    }
+}
+
+fn prepared(
+    state: &DeviceState,
+    kind: WriteKind,
+    seq: Seq,
+    body: serde_json::Result<Vec<u8>>,
+    signed_prekey: Option<HeldSignedPreKey>,
+    one_time_prekeys: Vec<OneTimePreKeyPair>,
+) -> Result<PreparedWrite, PlanError> {
+    Ok(PreparedWrite {
+        after: state.seq,
+        write: PendingWrite {
+            seq,
+            kind,
+            signed_prekey: signed_prekey.as_ref().map(|spk| spk.pair.id()),
+            body: body.map_err(|_| PlanError::Encoding)?,
+        },
+        signed_prekey,
+        one_time_prekeys,
+    })
+}
+
+#[cfg(test)]
+mod tests;

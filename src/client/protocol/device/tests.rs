@@ -1,0 +1,57 @@
+use oncekey_api::{Code, Problem, problem::Members};
+use oncekey_types::Epoch;
+use rand::{SeedableRng as _, rngs::StdRng};
+
+use super::*;
+use crate::protocol::{Resync, WriteOutcome, refused};
+
+fn state() -> DeviceState {
+    DeviceState {
+        epoch: Epoch::FIRST,
+        registration: None,
+        seq: Seq(0),
+        current: None,
+        highest_signed_prekey: SignedPreKeyId(0),
+        highest_one_time_prekey: OneTimePreKeyId(0),
+        pending: None,
+    }
+}
+
+#[test]
+fn used_up_ids_and_uploads_of_another_size_are_errors() {
+    let rng = &mut StdRng::seed_from_u64(1);
+    let device = Device::generate(UserId::new("bob").unwrap(), DeviceId(1), None, rng);
+    let spk = DeviceState { highest_signed_prekey: SignedPreKeyId(u32::MAX), ..state() };
+    let opk = DeviceState { highest_one_time_prekey: OneTimePreKeyId(u32::MAX - 1), ..state() };
+    let seq = DeviceState { seq: Seq(u64::MAX >> 1), ..state() };
+    let signing = Signing { now: TimestampMs(0), lifetimes: &Lifetimes::default(), rng: &mut *rng };
+    assert_eq!(device.rotate(&spk, signing).unwrap_err(), PlanError::IdsExhausted);
+    assert!(device.replenish(&opk, 1, rng).is_ok());
+    let replenished = device.replenish(&opk, 2, rng).unwrap_err();
+    assert_eq!(replenished, PlanError::IdsExhausted);
+    assert_eq!(device.remove(&seq).unwrap_err(), PlanError::IdsExhausted);
+    for count in [0, limits::UPLOAD_MAX + 1] {
+        let error = device.replenish(&state(), count, rng).unwrap_err();
+        assert!(matches!(error, PlanError::UploadSize { .. }), "{count}: {error}");
+    }
+}
+
+#[test]
+fn each_refusal_has_its_consequence() {
+    let members = Members { seq: Some(Seq(9)), ..Members::default() };
+    let used = WriteOutcome::Refused(Resync { seq: Some(Seq(9)), ..Resync::default() });
+    for (code, outcome, is_made_again) in [
+        (Code::StaleSeq, used, true),
+        (Code::RegistrationChanged, used, true),
+        (Code::SignedPreKeyIdNotGrowing, used, true),
+        (Code::OneTimePreKeyIdsNotGrowing, used, true),
+        (Code::DeviceListOutOfOrder, used, true),
+        (Code::UnknownDevice, WriteOutcome::Unregistered, false),
+        (Code::UnknownUser, WriteOutcome::Unregistered, false),
+        (Code::PoolFull, used, false),
+        (Code::InvalidSignature, used, false),
+    ] {
+        let problem = Problem::with(code, "", members.clone());
+        assert_eq!(refused(&state(), &problem), (outcome, is_made_again), "{code}");
+    }
+}

@@ -1,0 +1,196 @@
+//! The signed device list of a user: which one to believe, and how to make the next.
+//!
+//! A pinned list is replaced only by one that the same account key signed, with a higher sequence number.
+//! The direct successor must name its hash. If several changes were missed, the signature alone proves
+//! the newest list.
+
+use oncekey_tlog::{Listed, ProofError};
+use oncekey_types::{DeviceId, Seq, TimestampMs, UserId, key::DeviceList as WireList};
+use oncekey_x3dh::{
+    device_list::{
+        DeviceList, DeviceListError, FIRST_PREV_HASH, ListedDevice, SuccessionError,
+        VerifiedDeviceList,
+    },
+    keys::{AccountPublic, KeyError, Signature},
+};
+
+use super::{Device, wire};
+
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum DeviceListRefused {
+    #[error("the account key of the device list is invalid")]
+    AccountKey(#[source] KeyError),
+    #[error("the signature on the device list has the wrong length")]
+    SignatureLength,
+    #[error(transparent)]
+    List(#[from] DeviceListError),
+    #[error("the device list is of another user")]
+    OtherUser,
+    #[error("the account key is not the pinned one")]
+    AccountChanged,
+    #[error(transparent)]
+    Succession(SuccessionError),
+    #[error("the device list has disappeared")]
+    Disappeared,
+    /// A server shows an older list than the bundles were made under.
+    #[error("the device list is at {shown}, the bundles at {bundles}")]
+    Behind { shown: Seq, bundles: Seq },
+    #[error("the transparency log has another device list of the user than the servers show")]
+    ContradictsLog,
+    #[error(
+        "the proof from the transparency log is malformed, or the policy is of other servers: {0}"
+    )]
+    Proof(ProofError),
+    #[error("the answer is about another user, or its devices are not in order")]
+    OtherAnswer,
+}
+
+/// A device list with the account key that signed it, as it is pinned.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PinnedDeviceList {
+    account: AccountPublic,
+    list: VerifiedDeviceList,
+    signature: Signature,
+}
+
+impl PinnedDeviceList {
+    /// Checks a list as a server shows it.
+    pub fn from_wire(wire: &WireList, user: &UserId) -> Result<Self, DeviceListRefused> {
+        let account = AccountPublic::from_bytes(&wire.account_key.0)
+            .map_err(DeviceListRefused::AccountKey)?;
+        let signature =
+            wire::signature(&wire.signature).ok_or(DeviceListRefused::SignatureLength)?;
+        let list = DeviceList::from_bytes(&wire.list.0)?
+            .verify(&account, &signature)
+            .map_err(DeviceListError::from)?;
+        if list.list().user() != user.as_bytes() {
+            return Err(DeviceListRefused::OtherUser);
+        }
+        Ok(Self { account, list, signature })
+    }
+
+    /// The list as it is sent.
+    pub fn to_wire(&self) -> WireList {
+        WireList {
+            account_key: (*self.account.as_bytes()).into(),
+            list: self.list.list().to_bytes().into(),
+            signature: (*self.signature.as_bytes()).into(),
+        }
+    }
+
+    pub fn account(&self) -> &AccountPublic {
+        &self.account
+    }
+
+    pub fn list(&self) -> &VerifiedDeviceList {
+        &self.list
+    }
+
+    pub fn seq(&self) -> Seq {
+        self.list.list().seq()
+    }
+
+    pub(crate) fn devices(&self) -> &[ListedDevice] {
+        self.list.list().devices()
+    }
+
+    /// The list as the transparency log has it.
+    pub(crate) fn as_logged(&self) -> Listed {
+        Listed {
+            account_key: (*self.account.as_bytes()).into(),
+            seq: self.seq(),
+            hash: self.list.list().hash().0.into(),
+        }
+    }
+
+    /// Checks that this list may take the place of `pinned`.
+    pub fn check_follows(&self, pinned: &Self) -> Result<(), DeviceListRefused> {
+        if self.account != pinned.account {
+            return Err(DeviceListRefused::AccountChanged);
+        }
+        match self.list.check_successor_of(&pinned.list) {
+            // Lists in between were missed; the account key has signed this one all the same.
+            Ok(()) | Err(SuccessionError::Gap { .. }) => Ok(()),
+            Err(error) => Err(DeviceListRefused::Succession(error)),
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ListChange {
+    /// The device is in it with these keys, in place of others under its number.
+    Add(Box<ListedDevice>),
+    /// The device is not in it.
+    Remove(DeviceId),
+    /// The device is in it, and its account key takes the place of another with all devices that it listed.
+    StartOver(Box<ListedDevice>),
+}
+
+impl ListChange {
+    pub(crate) fn is_done(&self, current: &PinnedDeviceList) -> bool {
+        self.is_done_in(current.list.list().devices())
+    }
+
+    fn is_done_in(&self, devices: &[ListedDevice]) -> bool {
+        match self {
+            Self::Add(wanted) | Self::StartOver(wanted) => devices.iter().any(|listed| {
+                (listed.device, listed.identity, listed.authentication)
+                    == (wanted.device, wanted.identity, wanted.authentication)
+            }),
+            Self::Remove(device) => devices.iter().all(|listed| listed.device != *device),
+        }
+    }
+
+    fn apply(&self, devices: &mut Vec<ListedDevice>) {
+        match self {
+            Self::Add(wanted) | Self::StartOver(wanted) => {
+                devices.retain(|listed| listed.device != wanted.device);
+                devices.push(**wanted);
+            }
+            Self::Remove(device) => devices.retain(|listed| listed.device != *device),
+        }
+    }
+}
+
+impl Device {
+    /// This device as a list names it.
+    pub fn listed(&self, now: TimestampMs) -> ListedDevice {
+        ListedDevice {
+            device: self.address().device(),
+            identity: *self.identity().public(),
+            authentication: *self.authentication().public(),
+            added_at: now.to_seconds(),
+        }
+    }
+
+    /// The user's next device list, signed, with `change` made in `current`. None when there is
+    /// nothing to change, or when this device does not have the account key. Fails when the list would break
+    /// a limit, or when the current one is of another account key and `change` is not to start over.
+    pub fn next_device_list(
+        &self,
+        current: Option<&PinnedDeviceList>,
+        change: &ListChange,
+    ) -> Result<Option<PinnedDeviceList>, DeviceListRefused> {
+        let Some(account) = self.account() else {
+            return Ok(None);
+        };
+        let is_other = current.is_some_and(|current| current.account != *account.public());
+        if is_other && !matches!(change, ListChange::StartOver(_)) {
+            return Err(DeviceListRefused::AccountChanged);
+        }
+        let (seq, prev_hash, listed) = match current.map(|current| current.list.list()) {
+            None => (Seq(1), FIRST_PREV_HASH, &[][..]),
+            Some(list) => (Seq(list.seq().0.saturating_add(1)), list.hash(), list.devices()),
+        };
+        let mut devices = if is_other { Vec::new() } else { listed.to_vec() };
+        if change.is_done_in(&devices) {
+            return Ok(None);
+        }
+        change.apply(&mut devices);
+        let list = DeviceList::new(self.address(), seq, prev_hash, devices)?;
+        let signature = list.sign(account);
+        let list = list.verify(account.public(), &signature).map_err(DeviceListError::from)?;
+        Ok(Some(PinnedDeviceList { account: *account.public(), list, signature }))
+    }
+}

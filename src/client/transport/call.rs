@@ -1,0 +1,350 @@
+//! Calls to the server, as the client sees them. [`HttpTransport`](crate::transport::http::HttpTransport) sends them over HTTP.
+//!
+//! An error says whether the request *may* have been carried out. A timeout or a lost connection is never
+//! reported as a refusal.
+
+use std::{collections::BTreeSet, future::Future, time::Duration};
+
+use bytes::Bytes;
+use oncekey_api::{Code, Problem, event::Event};
+use oncekey_types::{Epoch, IdempotencyKey, LogIndex, ShardId, Slot, TimestampMs, UserId, limits};
+use oncekey_x3dh::keys::Signature;
+use serde::de::DeserializeOwned;
+
+use super::token::TokenError;
+use crate::protocol::{Method, Signer};
+
+pub trait Transport: Send + Sync + 'static {
+    /// Carries one call, trying as often and at as many nodes as it sees fit. Every attempt is
+    /// the same request, byte for byte.
+    fn call<R: DeserializeOwned + Send>(
+        &self,
+        call: &Call,
+    ) -> impl Future<Output = Result<Answer<R>, CallError>> + Send;
+
+    /// The node that [`call`](Self::call) would try first now, named as in an [`Attempt`]. With it, the client asks
+    /// [others](Self::call_others) at the same time; without, afterwards.
+    fn first_node(&self, _call: &Call) -> Option<String> {
+        None
+    }
+
+    /// Sends the call to nodes other than `asked`, which are named as in an [`Attempt`], to confirm an
+    /// answer. Tries each of them once. None when there are no others.
+    fn call_others<R: DeserializeOwned + Send>(
+        &self,
+        _call: &Call,
+        _asked: &[String],
+    ) -> impl Future<Output = Result<Option<Answer<R>>, CallError>> + Send {
+        std::future::ready(Ok(None))
+    }
+
+    /// The epoch of the cluster that the last reply reported.
+    fn epoch(&self) -> Option<Epoch> {
+        None
+    }
+
+    /// The time by the clock of the node that replied last.
+    fn server_time(&self) -> Option<TimestampMs> {
+        None
+    }
+
+    /// The cluster's epoch with the operator's signature, when the transport has verified one.
+    fn signed_epoch(&self) -> Option<SignedEpoch> {
+        None
+    }
+
+    /// Gives the transport the signed epoch of an earlier run.
+    fn expect_epoch(&self, _signed: &SignedEpoch) {}
+}
+
+/// An epoch of a cluster that was restored, and the operator's signature over it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SignedEpoch {
+    pub epoch: Epoch,
+    /// The signature; see [`epoch_statement`](oncekey_api::operator::epoch_statement).
+    pub signature: Signature,
+}
+
+/// A transport over which servers can push.
+pub trait Subscribe: Transport {
+    type Events: EventSource;
+
+    /// Opens a stream of events, at any node.
+    fn subscribe(
+        &self,
+        call: &Call,
+    ) -> impl Future<Output = Result<Self::Events, CallError>> + Send;
+}
+
+pub trait EventSource: Send {
+    /// The next event; none when the stream has ended or is of no further use. Nothing is lost
+    /// when the future is dropped.
+    fn next(&mut self) -> impl Future<Output = Option<Event>> + Send;
+}
+
+#[derive(Clone, Debug)]
+pub struct Call {
+    pub method: Method,
+    /// Path and query, as [`oncekey_api::path`] makes them.
+    pub path: String,
+    /// The body in JSON; none when empty.
+    pub body: Bytes,
+    /// Names a fetch, so that a retry gets the same answer.
+    pub idempotency_key: Option<IdempotencyKey>,
+    /// The slot of the user that the call is about; lets a transport remember who leads it.
+    pub slot: Slot,
+    pub credentials: Credentials,
+}
+
+impl Call {
+    /// A call about `user`, with the user's token.
+    pub fn new(method: Method, path: String, body: Bytes, user: &UserId) -> Self {
+        let (slot, credentials) = (Slot::of(user), Credentials::Token);
+        Self { method, path, body, idempotency_key: None, slot, credentials }
+    }
+
+    /// Whether it is neither a read nor a fetch.
+    pub(crate) fn is_write(&self) -> bool {
+        self.method != Method::Get && self.idempotency_key.is_none()
+    }
+}
+
+/// What shows who sent a call.
+#[derive(Clone, Debug)]
+pub enum Credentials {
+    Token,
+    /// A signature of the device, beside the token if one is to be had.
+    Signature(Signer),
+}
+
+#[derive(Debug)]
+pub struct Answer<R> {
+    pub reply: R,
+    pub route: Route,
+    pub attempts: Attempts,
+}
+
+/// Where an answer came from, as far as the node said.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Route {
+    pub shard: Option<ShardId>,
+    /// Public address of the node that leads the shard.
+    pub leader: Option<String>,
+    pub index: Option<LogIndex>,
+    /// When the node replied, by its clock.
+    pub date: Option<TimestampMs>,
+    pub epoch: Option<Epoch>,
+    /// The operator's signature over it, not verified.
+    pub epoch_signature: Option<Signature>,
+}
+
+impl Route {
+    /// Whether the answer is one replica's, without a quorum: it is of a shard, and of no log index.
+    pub fn is_without_quorum(&self) -> bool {
+        self.shard.is_some() && self.index.is_none()
+    }
+}
+
+/// The attempts of one or more calls, in order; at most
+/// [`ATTEMPTS_MAX`](limits::ATTEMPTS_MAX) of each call.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Attempts(pub(crate) Vec<Attempt>);
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Attempt {
+    /// The node that was asked, as configured.
+    pub endpoint: String,
+    /// Why it failed; none when the node answered.
+    pub failure: Option<AttemptFailure>,
+    pub took: Duration,
+}
+
+impl Attempts {
+    /// Adds an attempt that `took` so long.
+    pub fn record<R>(
+        &mut self,
+        endpoint: String,
+        result: &Result<R, AttemptFailure>,
+        took: Duration,
+    ) {
+        self.0.push(Attempt { endpoint, failure: result.as_ref().err().cloned(), took });
+    }
+
+    /// The number of different nodes that were asked.
+    pub(crate) fn nodes(&self) -> usize {
+        self.0.iter().map(|attempt| &attempt.endpoint).collect::<BTreeSet<_>>().len()
+    }
+
+    /// Attempts that failed and were followed by another.
+    pub fn retries(&self) -> usize {
+        let followed = self.0.split_last().map_or(&[][..], |(_, followed)| followed);
+        let failed = |attempt: &&Attempt| attempt.failure.is_some();
+        followed.iter().filter(failed).count()
+    }
+
+    /// The nodes that gave an answer.
+    pub(crate) fn answered(&self) -> impl Iterator<Item = &str> {
+        let answered = self.0.iter().filter(|attempt| attempt.failure.is_none());
+        answered.map(|attempt| attempt.endpoint.as_str())
+    }
+}
+
+impl std::ops::Deref for Attempts {
+    type Target = [Attempt];
+
+    fn deref(&self) -> &[Attempt] {
+        &self.0
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AttemptFailure {
+    #[error("no connection to the node")]
+    Connect,
+    #[error("no token: {0}")]
+    NoToken(TokenError),
+    #[error("the connection to the node was lost")]
+    Lost,
+    #[error("the node did not answer in time")]
+    Timeout,
+    #[error("the reply is over the limit of {limit} bytes", limit = limits::REPLY_MAX_BYTES)]
+    ReplyTooLarge,
+    #[error("the response body is malformed")]
+    ReplyMalformed,
+    #[error("{0}")]
+    Problem(Problem),
+    /// A status without a problem document, as from a proxy.
+    #[error("the reply has status {0}")]
+    Status(u16),
+    /// The node belongs to an old cluster; the operator has signed a newer epoch.
+    #[error("the node is in epoch {named}, the cluster is in epoch {current}")]
+    OlderEpoch { current: Epoch, named: Epoch },
+    #[error("the node reports epoch {named} without a valid signature by the operator")]
+    UnsignedEpoch { named: Epoch },
+}
+
+/// What a failed attempt says about the request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// The request is refused. Every honest node would refuse it.
+    Refused,
+    /// It was not carried out; another attempt may succeed.
+    NotDone,
+    /// It may have been carried out; another attempt shows it.
+    Unknown,
+}
+
+impl AttemptFailure {
+    pub fn verdict(&self) -> Verdict {
+        match self {
+            Self::Connect | Self::NoToken(_) => Verdict::NotDone,
+            Self::Lost | Self::Timeout | Self::ReplyTooLarge | Self::ReplyMalformed => {
+                Verdict::Unknown
+            }
+            // The node may have lied about its epoch and passed the request on.
+            Self::OlderEpoch { .. } | Self::UnsignedEpoch { .. } => Verdict::Unknown,
+            Self::Problem(problem) if problem.code.is_outcome_unknown() => Verdict::Unknown,
+            Self::Problem(problem) if problem.code.is_retryable() => Verdict::NotDone,
+            Self::Problem(_) => Verdict::Refused,
+            Self::Status(408 | 425 | 429) => Verdict::NotDone,
+            Self::Status(status) if *status < 500 => Verdict::Refused,
+            Self::Status(_) => Verdict::Unknown,
+        }
+    }
+
+    /// The kind of failure, without anything that a node may have quoted: for logs and metrics.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Connect => "connect",
+            Self::NoToken(_) => "no_token",
+            Self::Lost => "lost",
+            Self::Timeout => "timeout",
+            Self::ReplyTooLarge => "reply_too_large",
+            Self::ReplyMalformed => "reply_malformed",
+            Self::Problem(problem) => problem.code.as_str(),
+            Self::Status(_) => "status",
+            Self::OlderEpoch { .. } => "older_epoch",
+            Self::UnsignedEpoch { .. } => "unsigned_epoch",
+        }
+    }
+
+    /// Whether two nodes refuse a request for the same reason. Texts may differ.
+    pub(crate) fn agrees_with(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Problem(one), Self::Problem(two)) => {
+                (one.code, &one.members) == (two.code, &two.members)
+            }
+            (one, two) => one == two,
+        }
+    }
+
+    /// Whether the reply had a status alone, as from a proxy.
+    pub(crate) fn is_bare_status(&self) -> bool {
+        matches!(self, Self::Status(_))
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum CallError {
+    /// A node refused the request; nothing was changed.
+    #[error("the request was refused: {failure}")]
+    Refused { failure: AttemptFailure, attempts: Attempts },
+    /// No node carried the request out in time; nothing was changed.
+    #[error("no node could process the request: {failure}")]
+    Unavailable { failure: AttemptFailure, attempts: Attempts },
+    /// Some node may have carried the request out. The same request, with the same idempotency
+    /// key or `seq`, finds out.
+    #[error("the outcome is unknown, the request may have been applied: {failure}")]
+    Unknown { failure: AttemptFailure, attempts: Attempts },
+}
+
+impl CallError {
+    /// Whether the same request may succeed later.
+    pub fn is_retryable(&self) -> bool {
+        !matches!(self, Self::Refused { .. })
+    }
+
+    /// Whether the request may have been carried out all the same.
+    pub fn is_outcome_unknown(&self) -> bool {
+        matches!(self, Self::Unknown { .. })
+    }
+
+    /// Whether two nodes refused the request for the same reason.
+    pub(crate) fn is_by_two(&self) -> bool {
+        let Self::Refused { failure, attempts } = self else { return false };
+        let failures = attempts.iter().filter_map(|attempt| attempt.failure.as_ref());
+        failures.filter(|other| other.agrees_with(failure)).count() > 1
+    }
+
+    pub fn attempts(&self) -> &Attempts {
+        match self {
+            Self::Refused { attempts, .. }
+            | Self::Unavailable { attempts, .. }
+            | Self::Unknown { attempts, .. } => attempts,
+        }
+    }
+
+    /// The problem with which a node refused.
+    pub fn refusal(&self) -> Option<&Problem> {
+        match self {
+            Self::Refused { failure: AttemptFailure::Problem(problem), .. } => Some(problem),
+            _ => None,
+        }
+    }
+}
+
+/// Reads a reply of HTTP `status`.
+pub fn decode<R: DeserializeOwned>(status: u16, body: &[u8]) -> Result<R, AttemptFailure> {
+    if (200..300).contains(&status) {
+        // A reply without a body is the unit.
+        let body = if body.is_empty() { b"null" } else { body };
+        return serde_json::from_slice(body).map_err(|_| AttemptFailure::ReplyMalformed);
+    }
+    match serde_json::from_slice::<Problem>(body) {
+        // A code of a later version is judged by the status.
+        Ok(Problem { code: Code::Other, .. }) | Err(_) => Err(AttemptFailure::Status(status)),
+        Ok(problem) => Err(AttemptFailure::Problem(problem)),
+    }
+}

@@ -1,0 +1,389 @@
+//! Carries a call from node to node until one gives an answer that counts; the [module](super) has the rules.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
+use oncekey_api::header;
+use oncekey_types::{Epoch, Slot, TimestampMs, limits};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, timeout_at};
+
+#[cfg(feature = "tls")]
+use super::Tls;
+use super::{Config, Connector, Dial, Endpoint, Measurements, pool};
+
+use super::{epochs::Epochs, nodes::Nodes, pool::Pool};
+use crate::transport::{
+    Answer, AttemptFailure, Attempts, Call, CallError, Credentials, Route, SignedEpoch, Transport,
+    Verdict, decode,
+};
+
+/// Time for all other endpoints together once one has answered without a quorum: enough for an election
+/// among them.
+const OTHERS_LIMIT: Duration = Duration::from_secs(1);
+
+/// An HTTP client that can use every node of a cluster. Cheap to clone; clones share connections.
+#[derive(Clone, Debug)]
+pub struct HttpTransport {
+    pub(super) config: Arc<Config>,
+    pub(super) shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) pool: Pool,
+    nodes: Arc<Nodes>,
+    /// The endpoints that led the shards of slots when last heard of.
+    leaders: Mutex<BTreeMap<Slot, Endpoint>>,
+    epochs: Epochs,
+    /// The date of the last reply, and when it came.
+    date: Mutex<Option<(TimestampMs, Instant)>>,
+}
+
+impl HttpTransport {
+    /// A client with connections of its own. Over `https` it trusts the authorities that browsers
+    /// trust.
+    pub fn new(config: Config) -> Self {
+        Self::over(config, Connector::new())
+    }
+
+    /// A client with connections of its own that over `https` trusts what `tls` trusts.
+    #[cfg(feature = "tls")]
+    pub fn with_tls(config: Config, tls: Tls) -> Self {
+        Self::over(config, Connector::with_tls(tls))
+    }
+
+    /// A client whose connections `dial` makes.
+    pub fn with_dial(config: Config, dial: Arc<dyn Dial>) -> Self {
+        Self::over(config, Connector::with_dial(dial))
+    }
+
+    fn over(config: Config, connector: Connector) -> Self {
+        let shared = Shared {
+            pool: Pool::new(connector),
+            nodes: Arc::default(),
+            leaders: Mutex::default(),
+            epochs: Epochs::default(),
+            date: Mutex::default(),
+        };
+        Self { config: Arc::new(config), shared: Arc::new(shared) }
+    }
+
+    /// A client with another configuration, such as another caller or order of endpoints, over
+    /// the same connections.
+    pub fn with_config(&self, config: impl Into<Arc<Config>>) -> Self {
+        Self { config: config.into(), shared: Arc::clone(&self.shared) }
+    }
+
+    /// What the transport has measured about its nodes. A process that makes only a few calls stores it when it ends,
+    /// and gives it to [`with_measurements`](Self::with_measurements) when it starts again.
+    pub fn measurements(&self) -> Measurements {
+        self.shared.nodes.measurements()
+    }
+
+    /// The same client, which goes on from the measurements of an earlier one.
+    #[must_use]
+    pub fn with_measurements(self, measurements: &Measurements) -> Self {
+        self.shared.nodes.restore(&self.config.endpoints, measurements);
+        self
+    }
+
+    /// All endpoints, the best first.
+    pub(super) fn ranked(&self) -> Vec<&Endpoint> {
+        let mut endpoints: Vec<_> = self.config.endpoints.iter().collect();
+        if self.config.leader_first && self.config.ask_others {
+            self.shared.nodes.sort(&mut endpoints);
+        }
+        endpoints
+    }
+
+    /// The endpoints to try, over and over: the shard's leader once, then all by their rank.
+    fn order(&self, call: &Call) -> impl Iterator<Item = &Endpoint> {
+        let leader = match self.config.leader_first {
+            true => self.shared.leaders.lock().get(&call.slot).cloned(),
+            false => None,
+        };
+        let ranked = self.ranked();
+        let mut first_round = ranked.clone();
+        first_round.sort_by_key(|endpoint| Some(*endpoint) != leader.as_ref());
+        first_round.into_iter().chain(ranked.into_iter().cycle())
+    }
+
+    /// Probes the silent nodes in the background. A client that asks for second opinions measures distances, too.
+    fn probe(&self, purpose: Purpose) {
+        let (Config { endpoints, attempt_timeout, .. }, shared) = (&*self.config, &self.shared);
+        if self.config.ask_others && endpoints.len() > 1 {
+            let measures = purpose == Purpose::SecondOpinion && self.config.leader_first;
+            for endpoint in endpoints {
+                shared.nodes.probe(&shared.pool, endpoint, measures, *attempt_timeout);
+            }
+        }
+    }
+
+    /// Remembers who leads the shard, if that is an endpoint: no response can send the client elsewhere.
+    fn learn(&self, call: &Call, route: &Route) {
+        let Some(address) = route.leader.as_ref().filter(|_| self.config.leader_first) else {
+            return;
+        };
+        let mut endpoints = self.config.endpoints.iter();
+        if let Some(leader) = endpoints.find(|endpoint| endpoint.is_at(address)) {
+            self.shared.leaders.lock().insert(call.slot, leader.clone());
+        }
+    }
+
+    async fn attempt<R: DeserializeOwned>(
+        &self,
+        endpoint: &Endpoint,
+        call: &Call,
+        later: Duration,
+        until: Instant,
+        purpose: Purpose,
+    ) -> Result<Answer<R>, AttemptFailure> {
+        if purpose.is_optional(call) && self.shared.nodes.stays_silent(endpoint).await {
+            return Err(AttemptFailure::Connect);
+        }
+        let request = pool::request(endpoint, call, self.sender(call).await?, later)?;
+        let (shared, node) = (Arc::clone(&self.shared), endpoint.clone());
+        let sent = async move {
+            let reply = timeout_at(until, shared.pool.send(request)).await;
+            let reply = reply.unwrap_or(Err(AttemptFailure::Timeout));
+            match reply {
+                Ok(_) => shared.nodes.note_reply(&node),
+                Err(AttemptFailure::Connect | AttemptFailure::Timeout) => {
+                    shared.nodes.note_silence(&node);
+                }
+                Err(_) => {}
+            }
+            reply
+        };
+        let (route, status, body) = match purpose {
+            // The caller may find that it needs none, and dropping the request would close its connection.
+            Purpose::SecondOpinion => {
+                tokio::spawn(sent).await.map_err(|_| AttemptFailure::Lost)??
+            }
+            Purpose::Answer | Purpose::BetterAnswer => sent.await?,
+        };
+        if let Some(date) = route.date {
+            *self.shared.date.lock() = Some((date, Instant::now()));
+        }
+        self.shared.epochs.check(self.config.operator.as_ref(), &route)?;
+        // A distant node may name a distant leader.
+        if purpose != Purpose::SecondOpinion {
+            self.learn(call, &route);
+        }
+        Ok(Answer { reply: decode(status, &body)?, route, attempts: Attempts::default() })
+    }
+
+    /// The header that says who sends a call. None when the signature of a device has to do.
+    pub(super) async fn sender(
+        &self,
+        call: &Call,
+    ) -> Result<Option<(HeaderName, HeaderValue)>, AttemptFailure> {
+        let Some(tokens) = &self.config.tokens else {
+            let name = HeaderName::from_static(header::CALLER);
+            return Ok(Some((name, self.config.caller.clone())));
+        };
+        match (tokens.token().await, &call.credentials) {
+            (Ok(token), _) => {
+                let bearer = token.bearer().map_err(|_| AttemptFailure::Connect)?;
+                Ok(Some((AUTHORIZATION, bearer)))
+            }
+            (Err(_), Credentials::Signature(_)) => Ok(None),
+            (Err(error), Credentials::Token) => Err(AttemptFailure::NoToken(error)),
+        }
+    }
+}
+
+impl Transport for HttpTransport {
+    fn epoch(&self) -> Option<Epoch> {
+        self.shared.epochs.current(self.config.operator.as_ref())
+    }
+
+    fn server_time(&self) -> Option<TimestampMs> {
+        self.shared.date.lock().map(|(date, at)| date.plus(at.elapsed()))
+    }
+
+    fn signed_epoch(&self) -> Option<SignedEpoch> {
+        self.shared.epochs.signed()
+    }
+
+    fn expect_epoch(&self, signed: &SignedEpoch) {
+        if let Some(operator) = &self.config.operator {
+            self.shared.epochs.learn(operator, signed);
+        }
+    }
+
+    async fn call<R: DeserializeOwned + Send>(&self, call: &Call) -> Result<Answer<R>, CallError> {
+        let order = self.order(call).take(limits::ATTEMPTS_MAX);
+        self.carry(call, order, self.config.endpoints.len(), Purpose::Answer).await
+    }
+
+    fn first_node(&self, call: &Call) -> Option<String> {
+        self.order(call).next().map(Endpoint::to_string)
+    }
+
+    async fn call_others<R: DeserializeOwned + Send>(
+        &self,
+        call: &Call,
+        asked: &[String],
+    ) -> Result<Option<Answer<R>>, CallError> {
+        let is_other = |endpoint: &&Endpoint| !asked.contains(&endpoint.to_string());
+        let others: Vec<_> = self.ranked().into_iter().filter(is_other).collect();
+        if others.is_empty() || !self.config.ask_others {
+            return Ok(None);
+        }
+        let endpoints = others.len();
+        self.carry(call, others.into_iter(), endpoints, Purpose::SecondOpinion).await.map(Some)
+    }
+}
+
+/// Why a node is asked.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Answer,
+    /// Another node has answered without a quorum.
+    BetterAnswer,
+    SecondOpinion,
+}
+
+impl Purpose {
+    /// Whether `call` can do without this node. A write cannot, because two nodes must acknowledge it.
+    fn is_optional(self, call: &Call) -> bool {
+        self != Self::Answer && !call.is_write()
+    }
+}
+
+impl HttpTransport {
+    /// Forgets the leader of the call's slot after `endpoint` has failed. A node that gives no reasons leads nothing
+    /// for now.
+    fn forget_leader(&self, call: &Call, endpoint: &Endpoint, failure: &AttemptFailure) {
+        let is_down = !matches!(failure, AttemptFailure::Problem(_));
+        let mut leaders = self.shared.leaders.lock();
+        leaders.retain(|slot, leader| *slot != call.slot && !(is_down && leader == endpoint));
+    }
+
+    /// Tries the endpoints of `order`, of which the first `endpoints` are different ones.
+    async fn carry<'a, R: DeserializeOwned + Send>(
+        &self,
+        call: &Call,
+        order: impl Iterator<Item = &'a Endpoint>,
+        endpoints: usize,
+        mut purpose: Purpose,
+    ) -> Result<Answer<R>, CallError> {
+        self.probe(purpose);
+        let called = Instant::now();
+        let mut deadline = called + self.config.deadline;
+        let mut attempts = Attempts::default();
+        let mut may_be_done = false;
+        let mut last = AttemptFailure::Timeout;
+        // An answer without a quorum: better than none.
+        let mut alone = None;
+        let mut refusals = Refusals::default();
+        for endpoint in order {
+            if refusals.are_by(endpoint) {
+                continue;
+            }
+            let started = Instant::now();
+            let until = deadline.min(started + self.config.attempt_timeout);
+            let result = self.attempt(endpoint, call, started - called, until, purpose).await;
+            attempts.record(endpoint.to_string(), &result, started.elapsed());
+            let number = attempts.len();
+            let has_others = number < endpoints;
+            let failure = match result {
+                Ok(answer)
+                    if self.config.ask_others && has_others && answer.route.is_without_quorum() =>
+                {
+                    tracing::debug!(%endpoint, number, "an answer without a quorum");
+                    self.shared.leaders.lock().remove(&call.slot);
+                    deadline = deadline.min(Instant::now() + OTHERS_LIMIT);
+                    // The request may have reached a leader all the same.
+                    may_be_done = true;
+                    alone = Some(answer);
+                    purpose = purpose.max(Purpose::BetterAnswer);
+                    continue;
+                }
+                Ok(answer) => return Ok(Answer { attempts, ..answer }),
+                Err(failure) => failure,
+            };
+            tracing::debug!(%endpoint, failure = failure.kind(), number, "an attempt failed");
+            self.forget_leader(call, endpoint, &failure);
+            last = failure.clone();
+            match failure.verdict() {
+                Verdict::Refused => {
+                    refusals.push(endpoint, failure);
+                    let is_enough = refusals.is_confirmed || !has_others && refusals.are_final();
+                    if is_enough || !self.config.ask_others {
+                        break;
+                    }
+                    continue;
+                }
+                Verdict::Unknown => may_be_done = true,
+                Verdict::NotDone => {}
+            }
+            refusals.others_respond |= matches!(failure, AttemptFailure::Problem(_));
+            let pause = self.config.backoff.jittered(attempts.retries());
+            let is_enough = alone.is_some() || refusals.are_final();
+            if is_enough && !has_others || Instant::now() + pause >= deadline {
+                break;
+            }
+            if !purpose.is_optional(call) {
+                tokio::time::sleep(pause).await;
+            }
+        }
+        conclude(alone, &refusals, may_be_done, last, attempts)
+    }
+}
+
+/// The outcome of a call that got no answer with a quorum. It may have one from a node `alone`.
+fn conclude<R>(
+    alone: Option<Answer<R>>,
+    refusals: &Refusals<'_>,
+    may_be_done: bool,
+    last: AttemptFailure,
+    attempts: Attempts,
+) -> Result<Answer<R>, CallError> {
+    let refusal = refusals.are_final().then(|| refusals.last()).flatten();
+    match (alone, refusal) {
+        (_, Some(failure)) if !(may_be_done && failure.is_bare_status()) => {
+            Err(CallError::Refused { failure, attempts })
+        }
+        (Some(answer), _) => Ok(Answer { attempts, ..answer }),
+        // A bare status may come from a proxy that knows nothing of earlier attempts.
+        (None, _) if may_be_done => Err(CallError::Unknown { failure: last, attempts }),
+        (None, _) => Err(CallError::Unavailable { failure: last, attempts }),
+    }
+}
+
+/// The nodes that refused a request. One of them may lie, so a second one must agree, if one can be
+/// reached.
+#[derive(Default)]
+struct Refusals<'a> {
+    by: Vec<(&'a Endpoint, AttemptFailure)>,
+    /// Whether two nodes refuse for the same reason.
+    is_confirmed: bool,
+    /// Whether other nodes can be reached but cannot answer yet.
+    others_respond: bool,
+}
+
+impl<'a> Refusals<'a> {
+    fn push(&mut self, endpoint: &'a Endpoint, failure: AttemptFailure) {
+        self.is_confirmed |= self.by.iter().any(|(_, other)| other.agrees_with(&failure));
+        self.by.push((endpoint, failure));
+    }
+
+    fn are_by(&self, endpoint: &Endpoint) -> bool {
+        self.by.iter().any(|(by, _)| *by == endpoint)
+    }
+
+    fn are_final(&self) -> bool {
+        !self.by.is_empty() && (self.is_confirmed || !self.others_respond)
+    }
+
+    fn last(&self) -> Option<AttemptFailure> {
+        self.by.last().map(|(_, failure)| failure.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests;

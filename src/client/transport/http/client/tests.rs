@@ -1,0 +1,421 @@
+//! Nodes on this machine that fail in scripted ways.
+
+use std::{collections::VecDeque, convert::Infallible, slice::from_ref};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::{Request, Response, body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use oncekey_api::{Code, Problem, event::Event, header};
+use oncekey_types::{CallerId, IdempotencyKey, PreKeyKind, UserId};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
+    net::TcpListener,
+    task::JoinSet,
+};
+
+use super::*;
+use crate::{
+    fake_server::serve,
+    protocol::Method,
+    transport::{Answer, EventSource as _, Subscribe as _, http::*},
+};
+
+/// What a node does with one request. When its script is over it answers well.
+#[derive(Clone, Debug)]
+enum Act {
+    Answer,
+    Lead(&'static str),
+    /// Answers from its replica, without a quorum.
+    Alone,
+    Close,
+    Stall,
+    CloseInsideBody,
+    Problem(Code),
+    Status(u16),
+    Garbage,
+    OtherJson,
+    Huge,
+}
+
+/// What a node saw of a request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Seen {
+    node: usize,
+    key: Option<String>,
+    caller: String,
+    path: String,
+    body: Bytes,
+}
+
+struct Node {
+    endpoint: Endpoint,
+    script: Script,
+}
+
+type Script = Arc<Mutex<VecDeque<Act>>>;
+
+struct Nodes {
+    nodes: Vec<Arc<Node>>,
+    seen: Arc<Mutex<Vec<Seen>>>,
+    _tasks: Vec<JoinSet<()>>,
+}
+
+impl Nodes {
+    async fn start(scripts: &[&[Act]]) -> Self {
+        let mut started = Self { nodes: Vec::new(), seen: Arc::default(), _tasks: Vec::new() };
+        for (number, script) in scripts.iter().enumerate() {
+            let script = Arc::new(Mutex::new(script.iter().cloned().collect()));
+            let (acts, seen) = (Arc::clone(&script), Arc::clone(&started.seen));
+            let (address, tasks) =
+                serve(move |request| act(request, number, Arc::clone(&acts), Arc::clone(&seen)))
+                    .await;
+            started.nodes.push(Arc::new(Node { endpoint: address.parse().unwrap(), script }));
+            started._tasks.push(tasks);
+        }
+        started
+    }
+
+    fn config(&self) -> Config {
+        let endpoints = self.nodes.iter().map(|node| node.endpoint.clone());
+        let mut config = Config::new(endpoints.collect(), CallerId::new("alice").unwrap()).unwrap();
+        config.attempt_timeout = Duration::from_millis(200);
+        config.backoff.first = Duration::from_millis(1);
+        config.backoff.cap = Duration::from_millis(2);
+        config
+    }
+
+    fn client(&self) -> HttpTransport {
+        HttpTransport::new(self.config())
+    }
+
+    fn seen(&self) -> Vec<Seen> {
+        self.seen.lock().clone()
+    }
+
+    /// Numbers of the nodes that were asked, in order.
+    fn asked(&self) -> Vec<usize> {
+        self.seen().iter().map(|seen| seen.node).collect()
+    }
+}
+
+async fn act(
+    request: Request<Incoming>,
+    number: usize,
+    script: Script,
+    seen: Arc<Mutex<Vec<Seen>>>,
+) -> Response<Full<Bytes>> {
+    let text = |name: &str| {
+        let value = request.headers().get(name)?;
+        value.to_str().ok().map(str::to_owned)
+    };
+    let (key, caller) = (text(header::IDEMPOTENCY_KEY), text(header::CALLER));
+    let path = request.uri().path().to_owned();
+    if path == oncekey_api::path::HEALTHZ {
+        return Response::default();
+    }
+    let body = request.into_body().collect().await.unwrap().to_bytes();
+    seen.lock().push(Seen { node: number, key, caller: caller.unwrap(), path, body });
+    let act = script.lock().pop_front().unwrap_or(Act::Answer);
+    let answer = || b"7".to_vec();
+    let (status, headers, body) = match act {
+        Act::Answer => (200, vec![], answer()),
+        Act::Lead(leader) => {
+            let headers = [(header::SHARD, "3"), (header::LEADER, leader), (header::INDEX, "99")];
+            (200, headers.to_vec(), answer())
+        }
+        Act::Alone => (200, vec![(header::SHARD, "3")], b"1".to_vec()),
+        // Ends the task of the connection, and so the connection.
+        Act::Close => std::panic::resume_unwind(Box::new("closed")),
+        Act::Stall => std::future::pending().await,
+        Act::CloseInsideBody => (200, vec![("content-length", "1000")], answer()),
+        Act::Problem(code) => {
+            let problem = Problem::new(code, "as scripted");
+            (code.status(), vec![], serde_json::to_vec(&problem).unwrap())
+        }
+        Act::Status(status) => (status, vec![], b"<html>".to_vec()),
+        Act::Garbage => (200, vec![], b"\xff<html>".to_vec()),
+        Act::OtherJson => (200, vec![], b"{\"other\":[]}".to_vec()),
+        Act::Huge => (200, vec![], vec![b' '; limits::REPLY_MAX_BYTES + 1]),
+    };
+    let response = Response::builder().status(status);
+    let response =
+        headers.into_iter().fold(response, |head, (name, value)| head.header(name, value));
+    response.body(Full::new(Bytes::from(body))).unwrap()
+}
+
+fn fetch() -> Call {
+    let user = UserId::new("bob").unwrap();
+    let body = Bytes::from_static(b"{}");
+    let idempotency_key = Some(IdempotencyKey::new("00ff").unwrap());
+    let path = "/v1/users/bob/bundles".to_owned();
+    Call { idempotency_key, ..Call::new(Method::Post, path, body, &user) }
+}
+
+async fn call(client: &HttpTransport) -> Result<Answer<u32>, CallError> {
+    client.call(&fetch()).await
+}
+
+#[tokio::test]
+async fn every_failure_leads_to_the_next_node_with_the_same_request() {
+    for (act, verdict) in [
+        (Act::Close, Verdict::Unknown),
+        (Act::Stall, Verdict::Unknown),
+        (Act::CloseInsideBody, Verdict::Unknown),
+        (Act::Problem(Code::Overloaded), Verdict::NotDone),
+        (Act::Problem(Code::NoQuorum), Verdict::Unknown),
+        (Act::Problem(Code::Internal), Verdict::Unknown),
+        (Act::Status(429), Verdict::NotDone),
+        (Act::Status(502), Verdict::Unknown),
+        (Act::Garbage, Verdict::Unknown),
+        (Act::OtherJson, Verdict::Unknown),
+        (Act::Huge, Verdict::Unknown),
+    ] {
+        let nodes = Nodes::start(&[from_ref(&act), from_ref(&act), &[]]).await;
+        let answer = call(&nodes.client()).await;
+        let answer = answer.unwrap_or_else(|error| panic!("{act:?}: {error:?}"));
+        assert_eq!(answer.reply, 7);
+        assert_eq!(answer.attempts.len(), 3, "{act:?}: {:?}", answer.attempts);
+        assert_eq!(answer.attempts.retries(), 2);
+        let first = answer.attempts.iter().next().unwrap();
+        let failure = first.failure.as_ref().unwrap();
+        assert_eq!(failure.verdict(), verdict, "{act:?}: {failure}");
+        assert_eq!(nodes.asked(), [0, 1, 2], "{act:?}");
+        let seen = nodes.seen();
+        for attempt in &seen {
+            assert_eq!(attempt.key.as_deref(), Some("00ff"), "{act:?}");
+            assert_eq!(attempt.caller, "alice");
+            assert_eq!((&attempt.path, &attempt.body), (&seen[0].path, &seen[0].body));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_is_final_when_a_second_node_agrees_or_none_can_be_asked() {
+    for act in [
+        Act::Problem(Code::UnknownUser),
+        Act::Problem(Code::StaleSeq),
+        Act::Problem(Code::IdempotencyKeyReused),
+        Act::Status(404),
+    ] {
+        let (refuses, closes) = (from_ref(&act), &[const { Act::Close }; 9][..]);
+        for (scripts, asked) in [(&[refuses, refuses, &[]][..], &[0, 1][..]), (&[refuses], &[0])] {
+            let nodes = Nodes::start(scripts).await;
+            let error = call(&nodes.client()).await.unwrap_err();
+            assert!(matches!(error, CallError::Refused { .. }), "{error:?}");
+            assert!(!error.is_retryable() && !error.is_outcome_unknown());
+            assert_eq!(nodes.asked(), asked, "{act:?}");
+        }
+        let nodes = Nodes::start(&[refuses, closes]).await;
+        let error = call(&nodes.client()).await.unwrap_err();
+        assert_eq!(nodes.asked(), [0, 1], "{act:?}: {error:?}");
+
+        // One node that lies costs an attempt, also while the others cannot answer yet.
+        for waits in [&[][..], &[Act::Problem(Code::Overloaded)]] {
+            let nodes = Nodes::start(&[refuses, waits]).await;
+            let answer = call(&nodes.client()).await.unwrap();
+            assert_eq!((answer.reply, answer.attempts.len()), (7, 2 + waits.len()), "{act:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_answer_without_a_quorum_is_taken_when_nobody_has_a_better_one() {
+    for (second, third, reply, asked) in [
+        (Act::Answer, Act::Answer, 7, &[0, 1][..]),
+        (Act::Alone, Act::Answer, 7, &[0, 1, 2]),
+        (Act::Close, Act::Answer, 7, &[0, 1, 2]),
+        (Act::Alone, Act::Alone, 1, &[0, 1, 2]),
+        (Act::Stall, Act::Problem(Code::NoQuorum), 1, &[0, 1, 2]),
+        (Act::Status(404), Act::Answer, 7, &[0, 1, 2]),
+    ] {
+        let nodes = Nodes::start(&[&[Act::Alone], from_ref(&second), from_ref(&third)]).await;
+        let answer = call(&nodes.client()).await.unwrap();
+        assert_eq!(answer.reply, reply, "{second:?}, {third:?}");
+        assert_eq!(answer.attempts.len(), asked.len(), "{second:?}, {third:?}");
+        assert_eq!(nodes.asked(), asked, "{second:?}, {third:?}");
+        assert!(nodes.seen().iter().all(|seen| seen.key.as_deref() == Some("00ff")));
+    }
+
+    let refusal = Act::Problem(Code::UnknownUser);
+    let nodes = Nodes::start(&[&[Act::Alone], &[refusal]]).await;
+    let error = call(&nodes.client()).await.unwrap_err();
+    assert!(matches!(error, CallError::Refused { .. }), "a quorum knows better: {error:?}");
+}
+
+#[tokio::test]
+async fn others_are_not_asked_for_long_nor_when_they_are_not_to_be() {
+    let stalls = [const { Act::Stall }; 2];
+    let nodes = Nodes::start(&[&[Act::Alone], &stalls, &stalls]).await;
+    let mut config = nodes.config();
+    config.attempt_timeout = 10 * OTHERS_LIMIT;
+    let started = Instant::now();
+    assert_eq!(call(&HttpTransport::new(config)).await.unwrap().reply, 1);
+    assert!(started.elapsed() < 5 * OTHERS_LIMIT, "{:?}", started.elapsed());
+    assert_eq!(nodes.asked(), [0, 1]);
+
+    let nodes = Nodes::start(&[&[Act::Alone], &[]]).await;
+    let mut config = nodes.config();
+    config.ask_others = false;
+    assert_eq!(call(&HttpTransport::new(config)).await.unwrap().reply, 1);
+    assert_eq!(nodes.asked(), [0]);
+}
+
+#[tokio::test]
+async fn a_bare_status_after_an_unknown_outcome_leaves_it_unknown() {
+    let nodes = Nodes::start(&[&[Act::Close], &[Act::Status(404)]]).await;
+    let error = call(&nodes.client()).await.unwrap_err();
+    assert!(error.is_outcome_unknown(), "{error:?}");
+    // A problem document comes from the log, which knows of the first attempt.
+    let nodes = Nodes::start(&[&[Act::Close], &[Act::Problem(Code::UnknownUser)]]).await;
+    let error = call(&nodes.client()).await.unwrap_err();
+    assert!(!error.is_outcome_unknown(), "{error:?}");
+}
+
+#[tokio::test]
+async fn without_a_reachable_node_nothing_was_changed() {
+    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = closed.local_addr().unwrap().to_string().parse().unwrap();
+    drop(closed);
+    let mut config = Config::new(vec![endpoint], CallerId::new("alice").unwrap()).unwrap();
+    // Runs out of attempts, not of time: the outcome of an attempt that times out is unknown.
+    config.backoff = Backoff { first: Duration::from_millis(1), cap: Duration::from_millis(1) };
+    let error = call(&HttpTransport::new(config)).await.unwrap_err();
+    assert!(
+        matches!(error, CallError::Unavailable { failure: AttemptFailure::Connect, .. }),
+        "{error:?}"
+    );
+    assert!(error.is_retryable() && !error.is_outcome_unknown());
+    assert!(error.attempts().retries() > 0, "it kept trying");
+}
+
+#[tokio::test]
+async fn one_attempt_whose_outcome_is_unknown_makes_the_outcome_unknown() {
+    let always = [const { Act::Problem(Code::Overloaded) }; limits::ATTEMPTS_MAX];
+    let nodes = Nodes::start(&[&[Act::Stall], &always]).await;
+    let mut config = nodes.config();
+    config.deadline = Duration::from_millis(400);
+    config.endpoints.truncate(2);
+    nodes.nodes[0].script.lock().extend(always.iter().cloned());
+    let error = call(&HttpTransport::new(config)).await.unwrap_err();
+    assert!(matches!(error, CallError::Unknown { .. }), "{error:?}");
+    assert!(error.is_retryable() && error.is_outcome_unknown());
+}
+
+#[tokio::test]
+async fn a_call_ends_at_its_deadline_and_after_its_attempts() {
+    let nodes = Nodes::start(&[&[const { Act::Stall }; 16]]).await;
+    let mut config = nodes.config();
+    config.deadline = Duration::from_millis(300);
+    let started = Instant::now();
+    call(&HttpTransport::new(config)).await.unwrap_err();
+    assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
+
+    let never = [const { Act::Status(503) }; limits::ATTEMPTS_MAX + 1];
+    let nodes = Nodes::start(&[&never]).await;
+    let error = call(&nodes.client()).await.unwrap_err();
+    assert_eq!(error.attempts().len(), limits::ATTEMPTS_MAX);
+}
+
+#[tokio::test]
+async fn a_known_leader_is_asked_first_and_forgotten_when_it_fails() {
+    let nodes = Nodes::start(&[&[], &[], &[]]).await;
+    let leader: &'static str = nodes.nodes[2].endpoint.to_string().leak();
+    nodes.nodes[0].script.lock().push_back(Act::Lead(leader));
+    let client = nodes.client();
+    let answer = call(&client).await.unwrap();
+    assert_eq!(answer.route.leader.as_deref(), Some(leader));
+    assert_eq!(answer.route.index.unwrap().0, 99);
+    call(&client).await.unwrap();
+    assert_eq!(nodes.asked(), [0, 2]);
+
+    nodes.nodes[2].script.lock().push_back(Act::Close);
+    let answer = call(&client).await.unwrap();
+    assert_eq!(answer.attempts.retries(), 1);
+    call(&client).await.unwrap();
+    assert_eq!(nodes.asked(), [0, 2, 2, 0, 0], "back to the configured order");
+}
+
+#[tokio::test]
+async fn a_leader_that_is_no_endpoint_is_never_asked() {
+    let nodes = Nodes::start(&[&[], &[]]).await;
+    let elsewhere = nodes.nodes[1].endpoint.to_string().leak();
+    nodes.nodes[0].script.lock().push_back(Act::Lead(elsewhere));
+    let mut config = nodes.config();
+    config.endpoints.truncate(1);
+    let client = HttpTransport::new(config);
+    call(&client).await.unwrap();
+    call(&client).await.unwrap();
+    assert_eq!(nodes.asked(), [0, 0]);
+}
+
+/// A client with one connection, and the other end of it.
+fn pipe() -> (HttpTransport, DuplexStream) {
+    let (connection, node) = duplex(1024);
+    let config = Config::new(vec!["node-1:80".parse().unwrap()], CallerId::new("alice").unwrap());
+    let dial = Arc::new(Pipe(Mutex::new(Some(connection))));
+    (HttpTransport::with_dial(config.unwrap(), dial), node)
+}
+
+struct Pipe(Mutex<Option<DuplexStream>>);
+
+impl Dial for Pipe {
+    fn dial(&self, _: &str) -> Dialing {
+        let connection = self.0.lock().take().unwrap();
+        Box::pin(async move { Ok(Box::new(connection) as Box<dyn NodeConnection>) })
+    }
+}
+
+#[tokio::test]
+async fn calls_share_a_connection() {
+    let (client, node) = pipe();
+    let service = service_fn(|_: Request<Incoming>| async {
+        Ok::<_, Infallible>(Response::new(Full::new(Bytes::from_static(b"7"))))
+    });
+    let calls = async {
+        for _ in 0..3 {
+            assert_eq!(call(&client).await.unwrap().attempts.len(), 1);
+            let other = client.with_config(client.config.clone());
+            assert_eq!(call(&other).await.unwrap().attempts.len(), 1);
+        }
+    };
+    tokio::select! {
+        _ = http1::Builder::new().serve_connection(TokioIo::new(node), service) => {
+            panic!("the connection was closed");
+        }
+        () = calls => {}
+    }
+}
+
+#[test]
+fn a_configuration_has_endpoints_and_a_caller_that_fits_a_header() {
+    let endpoint: Endpoint = "127.0.0.1:1".parse().unwrap();
+    let caller = |name: &str| CallerId::new(name).unwrap();
+    let endpoints = |count| vec![endpoint.clone(); count];
+    assert!(Config::new(endpoints(1), caller("ålice")).is_ok());
+    assert_eq!(Config::new(endpoints(1), caller("a\nb")).unwrap_err(), ConfigError::Caller);
+    for count in [0, limits::ENDPOINTS_MAX + 1] {
+        assert_eq!(
+            Config::new(endpoints(count), caller("alice")).unwrap_err(),
+            ConfigError::Endpoints { endpoints: count }
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_event_stream_ends_after_a_minute_of_silence() {
+    let (client, mut node) = pipe();
+    let event = Event::PoolLow { kind: PreKeyKind::X25519, count: 3, low_watermark: 20 };
+    let call = fetch();
+    let answer = async {
+        node.read_buf(&mut Vec::with_capacity(1024)).await.unwrap();
+        let head = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n";
+        node.write_all(format!("{head}{}", event.to_text()).as_bytes()).await.unwrap();
+    };
+    let (events, ()) = tokio::join!(client.subscribe(&call), answer);
+    let mut events = events.unwrap();
+    assert_eq!(events.next().await, Some(event));
+    let asked = Instant::now();
+    assert_eq!(events.next().await, None);
+    assert!(asked.elapsed() >= Duration::from_secs(60), "{:?}", asked.elapsed());
+}

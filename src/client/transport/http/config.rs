@@ -1,0 +1,80 @@
+//! The configuration of an HTTP transport.
+
+use std::{sync::Arc, time::Duration};
+
+use hyper::header::HeaderValue;
+use oncekey_types::{CallerId, limits};
+use oncekey_x3dh::keys::OperatorPublic;
+
+use super::{Backoff, Endpoint, TokenSource};
+
+/// Endpoints, credentials and timeouts.
+#[derive(Clone, Debug)]
+pub struct Config {
+    pub(super) endpoints: Vec<Endpoint>,
+    pub(super) caller: HeaderValue,
+    pub(super) tokens: Option<Arc<dyn TokenSource>>,
+    pub(super) operator: Option<OperatorPublic>,
+    /// Longest time for one request to one node. A node that has just been cut off answers from its own replica only
+    /// after up to three and a half seconds, so with less the client turns to nodes that it cannot reach.
+    pub attempt_timeout: Duration,
+    /// Longest time for a call, all attempts and pauses together.
+    pub deadline: Duration,
+    pub backoff: Backoff,
+    /// Whether to ask the leader of a shard first, when it is known and among the endpoints, and with
+    /// [`ask_others`](Self::ask_others) the nearest nodes next. If not, the configured order holds.
+    pub leader_first: bool,
+    /// Whether to ask other endpoints before accepting a refusal, and, for up to a second, before
+    /// accepting an answer without a quorum. The latter does not apply to a fetch for many users, as
+    /// some of them may have a quorum.
+    pub ask_others: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConfigError {
+    #[error("{endpoints} endpoints given, allowed are 1 to {limit}",
+        limit = limits::ENDPOINTS_MAX)]
+    Endpoints { endpoints: usize },
+    #[error("the caller has a control character")]
+    Caller,
+}
+
+impl Config {
+    /// Asks `endpoints` as `caller`, in this order until their distances are measured.
+    pub fn new(endpoints: Vec<Endpoint>, caller: CallerId) -> Result<Self, ConfigError> {
+        if !(1..=limits::ENDPOINTS_MAX).contains(&endpoints.len()) {
+            return Err(ConfigError::Endpoints { endpoints: endpoints.len() });
+        }
+        let caller =
+            HeaderValue::try_from(String::from(caller)).map_err(|_| ConfigError::Caller)?;
+        Ok(Self {
+            endpoints,
+            caller,
+            tokens: None,
+            operator: None,
+            attempt_timeout: Duration::from_secs(4),
+            deadline: Duration::from_secs(20),
+            backoff: Backoff::default(),
+            leader_first: true,
+            ask_others: true,
+        })
+    }
+
+    /// The same with tokens from `source`, which say who asks. Without, the caller's name does, which
+    /// only nodes that are open to everyone believe.
+    #[must_use]
+    pub fn with_tokens(mut self, source: impl TokenSource) -> Self {
+        self.tokens = Some(Arc::new(source));
+        self
+    }
+
+    /// Sets the public key of the cluster's operator. After a restore from a backup, the client then
+    /// uses only nodes whose epoch the operator has signed, and none of the old cluster. Without the
+    /// key, it uses any node that answers.
+    #[must_use]
+    pub fn with_operator_key(mut self, operator: OperatorPublic) -> Self {
+        self.operator = Some(operator);
+        self
+    }
+}

@@ -1,0 +1,37 @@
+//! Calls over HTTP, to any node that answers.
+//!
+//! All attempts of a call carry the same bytes and the same idempotency key, so that a fetch uses at most one
+//! one-time prekey of a device however often it is tried. After a failed attempt, the next endpoint is tried, after
+//! exponential backoff with jitter. A refusal is final when a second endpoint agrees, or when no other can be
+//! reached, so one lying node cannot block a request. An answer without a quorum is accepted only when no other
+//! endpoint has a better one. Calls have a deadline, and replies a size limit.
+//!
+//! The nearest node is asked first, and nodes that have just failed last. A read or a fetch that has an answer does not
+//! wait for those again.
+//!
+//! Endpoints with `https` need the cargo feature `tls`, which is on by default. For client certificates, use a
+//! [`Dial`] of your own.
+
+mod client;
+mod config;
+mod connect;
+mod endpoint;
+mod epochs;
+mod events;
+mod nodes;
+mod pool;
+mod retry;
+#[cfg(feature = "tls")]
+mod tls;
+
+pub use client::HttpTransport;
+pub use config::{Config, ConfigError};
+pub use connect::{Connector, Dial, Dialing, NodeConnection};
+pub use endpoint::{Endpoint, EndpointError};
+pub use events::EventStream;
+pub use nodes::Measurements;
+pub use retry::Backoff;
+#[cfg(feature = "tls")]
+pub use tls::{Tls, TlsError};
+
+pub use super::token::{Token, TokenError, TokenFile, TokenFuture, TokenSource};
