@@ -102,7 +102,7 @@ fn prepare(arguments: &Arguments) -> Result<Cluster> {
         bail!(Usage("--regions needs a node in each of three regions; raise --nodes".to_owned()));
     }
     let builder = if arguments.regions { continents::builder()? } else { Cluster::builder() };
-    let mut builder = builder.dir(&arguments.dir);
+    let mut builder = builder.program(std::env::current_exe()?).dir(&arguments.dir);
     // New users are in the transparency log before somebody tries to write to them.
     builder = builder.witnessed(None).set("tlog.publish_every_ms", 1_000);
     if let Some(nodes) = arguments.nodes {

@@ -4,7 +4,7 @@
 use std::{
     fs::{self, File},
     io::Write,
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
 };
 
@@ -13,7 +13,9 @@ use oncekey_harness::{
     Cluster,
     workload::{Load, Workload},
 };
+use oncekey_local::wait::{Seen, until};
 use oncekey_types::NodeId;
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::support::{Bob, LIMIT, check_history, shim, small};
@@ -28,11 +30,9 @@ const FAULT: i32 = 3;
 const OPERATOR_LINE: &str = "this node stops";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_full_disk_stops_the_node_and_not_the_cluster() -> Result<()> {
-    let Some(disk) = SmallDisk::mount()? else {
-        println!("skipped: a_full_disk_stops_the_node_and_not_the_cluster needs to mount a tmpfs");
-        return Ok(());
-    };
+    let disk = SmallDisk::mount()?;
     let cluster = small().data_dir(NODE, disk.path().join("data")).start().await?;
     let filler = disk.path().join("filler");
     trouble(cluster, "No space left", || fill(&filler), || Ok(fs::remove_file(&filler)?)).await
@@ -40,10 +40,6 @@ async fn a_full_disk_stops_the_node_and_not_the_cluster() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_sync_stops_the_node_and_not_the_cluster() -> Result<()> {
-    if !cfg!(target_os = "linux") {
-        println!("skipped: a_failed_sync_stops_the_node_and_not_the_cluster needs LD_PRELOAD");
-        return Ok(());
-    }
     let dir = TempDir::new()?;
     let shim = shim::compile("fail_sync", dir.path())?;
     let trigger = dir.path().join("trigger");
@@ -58,7 +54,6 @@ async fn a_failed_sync_stops_the_node_and_not_the_cluster() -> Result<()> {
 }
 
 /// The node has one worker thread: a sync on it would block both responses and heartbeats.
-#[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_answers_while_a_sync_of_its_identity_file_hangs() -> Result<()> {
     let dir = TempDir::new()?;
@@ -68,11 +63,8 @@ async fn a_node_answers_while_a_sync_of_its_identity_file_hangs() -> Result<()> 
     cluster.finish().await
 }
 
-#[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_log_hangs_ends_on_sigterm_and_names_the_disk() -> Result<()> {
-    use rustix::process::{Pid, Signal, kill_process};
-
     let dir = TempDir::new()?;
     let (mut cluster, _) = stall(dir.path(), "/log/").await?;
     let process = cluster.process_id(NODE).and_then(|id| Pid::from_raw(id.try_into().ok()?));
@@ -87,10 +79,7 @@ async fn a_node_whose_log_hangs_ends_on_sigterm_and_names_the_disk() -> Result<(
 }
 
 /// Starts a cluster in which [`NODE`] hangs in a sync of a file with this `name`, until the returned file is removed.
-#[cfg(target_os = "linux")]
-async fn stall(dir: &Path, name: &str) -> Result<(Cluster, std::path::PathBuf)> {
-    use oncekey_local::wait::{Seen, until};
-
+async fn stall(dir: &Path, name: &str) -> Result<(Cluster, PathBuf)> {
     let (shim, trigger) = (shim::compile("stall_sync", dir)?, dir.join("trigger"));
     let cluster = small()
         .variable(NODE, "TOKIO_WORKER_THREADS", "1")
@@ -157,16 +146,16 @@ fn fill(path: &Path) -> Result<()> {
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
-    /// None when this user may not mount anything.
-    fn mount() -> Result<Option<Self>> {
+    fn mount() -> Result<Self> {
         let dir = TempDir::with_prefix("oncekey-disk-")?;
         let size = format!("size={DISK_MIB}m");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
             .arg(dir.path())
             .status()
-            .is_ok_and(|status| status.success());
-        Ok(mounted.then_some(Self(dir)))
+            .context("cannot run mount")?;
+        ensure!(mounted.success(), "cannot mount a tmpfs; run this test as root");
+        Ok(Self(dir))
     }
 
     fn path(&self) -> &Path {

@@ -1,29 +1,17 @@
 //! The examples of the client library, run as their headers say.
 
-use std::{env, path::PathBuf, process::Stdio};
+use std::{path::Path, process::Stdio};
 
 use anyhow::{Context, Result, ensure};
 use oncekey_harness::Cluster;
+use oncekey_local::binary;
 use tokio::{process::Command, time::timeout};
 
 use crate::support::{LIMIT, small};
 
-/// Where cargo puts the examples of the workspace.
-fn program(example: &str) -> Result<PathBuf> {
-    let test = env::current_exe()?;
-    let folder = test.parent().and_then(|deps| deps.parent()).context("a folder of programs")?;
-    Ok(folder.join("examples").join(format!("{example}{}", env::consts::EXE_SUFFIX)))
-}
-
-/// Runs an example, which must end well, and gives what it printed.
-async fn run(cluster: &Cluster, example: &str, arguments: &[&str]) -> Result<String> {
-    let program = program(example)?;
-    ensure!(
-        program.is_file(),
-        "there is no {}; build it with `cargo build -p oncekey-client --examples`",
-        program.display()
-    );
-    let mut command = Command::new(program);
+/// Runs an example, which must succeed, and returns what it printed.
+async fn run(cluster: &Cluster, example: &Path, arguments: &[&str]) -> Result<String> {
+    let mut command = Command::new(example);
     command.args(arguments).args(cluster.endpoints()).env("ONCEKEY_PASSPHRASE", "correct horse");
     let child = command
         .stdin(Stdio::null())
@@ -34,7 +22,7 @@ async fn run(cluster: &Cluster, example: &str, arguments: &[&str]) -> Result<Str
     let output = timeout(LIMIT, child.wait_with_output()).await.context("it does not end")??;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{example}: {}\n{text}\n{errors}", output.status);
+    ensure!(output.status.success(), "{example:?}: {}\n{text}\n{errors}", output.status);
     Ok(text)
 }
 
@@ -45,26 +33,33 @@ fn has(text: &str, wanted: &str) -> Result<()> {
 
 #[tokio::test]
 async fn the_examples_do_what_they_say() -> Result<()> {
+    let (publish, two_devices) = (binary::built("publish")?, binary::built("two_devices")?);
     let cluster = small().start().await?;
     let folder = tempfile::tempdir()?;
     let folder = folder.path().join("carol").display().to_string();
-    has(&run(&cluster, "publish", &[&folder, "carol"]).await?, "registered, number 1")?;
-    has(&run(&cluster, "publish", &[&folder, "carol"]).await?, "0 one-time prekeys were added")?;
+    has(&run(&cluster, &publish, &[&folder, "carol"]).await?, "registered, number 1")?;
+    has(&run(&cluster, &publish, &[&folder, "carol"]).await?, "0 one-time prekeys were added")?;
 
-    let text = run(&cluster, "two_devices", &[]).await?;
+    let text = run(&cluster, &two_devices, &[]).await?;
     has(&text, "nothing for device 2: ")?;
     has(&text, "device 2 reads: hello, bob")?;
     let number =
         |whose: &str| text.lines().find_map(|line| line.strip_prefix(whose)).map(str::trim);
     ensure!(number("bob's number:").is_some(), "{text}");
     ensure!(number("bob's number:") == number("alice's number:"), "{text}");
+    cluster.finish().await
+}
 
-    // Of a feature that is off by default.
-    if program("ratchet")?.is_file() {
-        let text = run(&cluster, "ratchet", &[]).await?;
-        for line in ["alice reads: two", "bob reads:   three", "alice reads: one", "not twice: "] {
-            has(&text, line)?;
-        }
+#[tokio::test]
+#[ignore = "slow: builds the client library again, with the feature `ratchet`"]
+async fn the_example_of_the_ratchet_does_what_it_says() -> Result<()> {
+    let selection =
+        ["--package", "oncekey-client", "--features", "ratchet", "--example", "ratchet"];
+    let example = binary::build(&selection)?.remove("ratchet").context("no example was built")?;
+    let cluster = small().start().await?;
+    let text = run(&cluster, &example, &[]).await?;
+    for line in ["alice reads: two", "bob reads:   three", "alice reads: one", "not twice: "] {
+        has(&text, line)?;
     }
     cluster.finish().await
 }

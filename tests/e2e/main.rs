@@ -5,12 +5,14 @@ mod chaos;
 mod commands;
 mod compromised_node;
 mod disk_lost;
+#[cfg(target_os = "linux")]
 mod disk_trouble;
 mod drained;
 mod events;
 mod examples;
 mod formation;
 mod import_walls;
+#[cfg(target_os = "linux")]
 mod kubernetes;
 mod lagging;
 mod leader_killed;
@@ -32,4 +34,6 @@ mod threat_model;
 mod tls;
 mod transparency;
 mod two_terminals;
+#[cfg(target_os = "linux")]
+mod upgraded;
 mod whole_job;

@@ -1,7 +1,6 @@
 //! Libraries that messengers ship, as clients of a real cluster: Signal's own, and one of MLS.
 //!
 //! Each runs in a process of its own: the scenario in `tests/e2e/clients`, with the code of its guide beside it.
-//! `.ci/run` installs the libraries; without them, a test says so and passes.
 
 use std::{fs, path::Path, process::Stdio};
 
@@ -17,11 +16,13 @@ use tokio::{
 use crate::support::{LIMIT, file, installed, small};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Node.js and libsignal"]
 async fn two_users_of_libsignal_write_to_each_other_while_a_leader_is_killed() -> Result<()> {
     play("libsignal", &["signal-alice", "signal-bob"], "signal-bob").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Node.js and a library of MLS"]
 async fn users_of_mls_make_groups_of_key_packages_while_a_leader_is_killed() -> Result<()> {
     play("mls", &["mls-alice", "mls-bob", "mls-carol"], "mls-bob").await
 }
@@ -30,12 +31,12 @@ async fn users_of_mls_make_groups_of_key_packages_while_a_leader_is_killed() -> 
 /// ready, kills the leader of `target`.
 #[expect(clippy::print_stdout, reason = "what a scenario says helps when it fails")]
 async fn play(name: &str, users: &[&str], target: &str) -> Result<()> {
-    let Some(node) = installed("node", name) else { return Ok(()) };
+    let node = installed("node")?;
     let libraries = file("target/clients");
-    if !libraries.join("node_modules").is_dir() {
-        println!("skipped: {name}: its packages are not installed; see .ci/run");
-        return Ok(());
-    }
+    ensure!(
+        libraries.join("node_modules").is_dir(),
+        "the npm packages of {name} are not installed; run `cargo xtask setup`"
+    );
     let dir = libraries.join(name);
     fs::create_dir_all(&dir)?;
     fs::write(dir.join("oncekey.mjs"), code_of(&file(&format!("docs/{name}.md")))?)?;

@@ -1,6 +1,4 @@
 //! nginx and HAProxy with the configurations of `deploy/proxy`, in front of a real cluster.
-//!
-//! A test whose program is not installed says so and passes; `.ci/run` installs them.
 
 use std::{
     fs,
@@ -33,8 +31,9 @@ const ANSWERS: usize = 50;
 const BOB: &str = "bob/1";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs nginx"]
 async fn behind_nginx_clients_go_on_whatever_others_send_and_while_a_node_restarts() -> Result<()> {
-    let Some(nginx) = installed("nginx", "nginx in front of the nodes") else { return Ok(()) };
+    let nginx = installed("nginx")?;
     // One process, which ends with the test.
     let main = "daemon off; master_process off; pid DIR/pid; events {} http { access_log off; \
                 client_body_temp_path DIR; proxy_temp_path DIR; fastcgi_temp_path DIR; \
@@ -49,11 +48,10 @@ async fn behind_nginx_clients_go_on_whatever_others_send_and_while_a_node_restar
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs HAProxy"]
 async fn behind_haproxy_clients_go_on_whatever_others_send_and_while_a_node_restarts() -> Result<()>
 {
-    let Some(haproxy) = installed("haproxy", "HAProxy in front of the nodes") else {
-        return Ok(());
-    };
+    let haproxy = installed("haproxy")?;
     clients_go_on("haproxy.cfg", |dir| {
         let mut command = Command::new(&haproxy);
         command.arg("-db").arg("-f").arg(dir.join("proxy"));

@@ -1,14 +1,11 @@
 //! Every node is restarted in turn under load: nothing is lost or doubled, and fetches are answered all the
 //! time.
 
-use std::{env, fs, path::Path};
-
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use oncekey_harness::{
     Cluster,
     workload::{Load, Workload},
 };
-use oncekey_local::binary;
 use oncekey_types::NodeId;
 
 use crate::support::{Bob, LIMIT, check_history, small};
@@ -21,42 +18,22 @@ const GAP_MAX_MS: u64 = 20_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_can_be_stopped_and_restarted_under_load() -> Result<()> {
-    roll(small().start().await?, async |cluster, node| cluster.stop(node).await).await
+    roll(small().start().await?, async |cluster, node| cluster.stop(node).await)
+        .await?
+        .finish()
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_can_be_killed_and_restarted_under_load() -> Result<()> {
-    roll(small().start().await?, async |cluster, node| cluster.kill(node)).await
+    roll(small().start().await?, async |cluster, node| cluster.kill(node)).await?.finish().await
 }
 
-/// From an earlier program, which must speak a version of the peer protocol in common:
-/// `ONCEKEY_EARLIER=/path/to/oncekey cargo test -p oncekey-tests upgraded`
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_can_be_upgraded_under_load() -> Result<()> {
-    let Some(earlier) = env::var_os("ONCEKEY_EARLIER") else {
-        println!("skipped: every_node_can_be_upgraded_under_load: ONCEKEY_EARLIER is not set");
-        return Ok(());
-    };
-    let folder = tempfile::tempdir()?;
-    let program = folder.path().join("oncekey");
-    install(Path::new(&earlier), &program)?;
-    let cluster = small().program(&program).start().await?;
-    install(&binary::find()?, &program)?;
-    roll(cluster, async |cluster, node| cluster.stop(node).await).await
-}
-
-/// Makes `path` a link to `program`, in one step.
-fn install(program: &Path, path: &Path) -> Result<()> {
-    let program = fs::canonicalize(program).with_context(|| format!("{}", program.display()))?;
-    let draft = path.with_extension("new");
-    std::os::unix::fs::symlink(program, &draft)?;
-    Ok(fs::rename(draft, path)?)
-}
-
-async fn roll(
+/// Takes one node after the other `down` and restarts it, and checks what the callers saw.
+pub(crate) async fn roll(
     mut cluster: Cluster,
     down: impl AsyncFn(&mut Cluster, NodeId) -> Result<()>,
-) -> Result<()> {
+) -> Result<Cluster> {
     let bob = Bob::publish(&cluster, "bob", 1, POOL).await?;
     let fetcher = bob.fetcher(&cluster.endpoints())?;
     let workload = Workload::start(&fetcher, &Load::endless("roll", 8, 40));
@@ -76,5 +53,5 @@ async fn roll(
     bob.settle(&fetcher).await?;
     carol.settle(&carol.fetcher(&cluster.endpoints())?).await?;
     check_history(cluster.recorder())?;
-    cluster.finish().await
+    Ok(cluster)
 }

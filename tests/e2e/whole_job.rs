@@ -14,7 +14,13 @@ async fn the_demo_succeeds_with_every_engine() -> Result<()> {
 }
 
 async fn demo(engine: Engine) -> Result<()> {
-    let child = Command::new(binary::find()?)
+    // The nodes run the same program as the demo, whatever its name is. Another process copies it: a child that
+    // another test forks would keep our file open for writing, and starting it would fail with "text file busy".
+    let folder = tempfile::tempdir()?;
+    let renamed = folder.path().join("renamed");
+    let copied = Command::new("cp").arg(binary::find()?).arg(&renamed).status().await?;
+    ensure!(copied.success(), "cannot copy the program");
+    let child = Command::new(renamed)
         .args(["demo", "--engine", &engine.to_string()])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

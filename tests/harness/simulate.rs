@@ -12,7 +12,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use oncekey_local::binary;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -161,7 +160,7 @@ fn simulator() -> Result<PathBuf> {
         let status = build.status().context("cannot run cargo")?;
         ensure!(status.success(), "{PACKAGE} does not build");
     }
-    let path = binary::beside(&env::current_exe()?, PACKAGE);
+    let path = env::current_exe()?.with_file_name(PACKAGE);
     let advice = format!("build it with `cargo build -p {PACKAGE}`");
     ensure!(path.is_file(), "there is no program at {}; {advice}", path.display());
     Ok(path)

@@ -74,11 +74,9 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs lsof"]
     fn lsof_finds_the_process_that_has_dialled_and_no_other() {
-        if Command::new("lsof").arg("-v").output().is_err() {
-            println!("skipped: this machine has no lsof");
-            return;
-        }
+        Command::new("lsof").arg("-v").output().expect("no lsof; run `cargo xtask setup`");
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (from, to) = (stream.local_addr().unwrap().port(), stream.peer_addr().unwrap().port());

@@ -65,7 +65,7 @@ pub(super) async fn publish_carol(cluster: &Cluster) -> Result<()> {
 /// Whether Alice refuses keys that are not Carol's. Carol must have [published](publish_carol) hers.
 pub(super) async fn refuses_false_keys(cluster: &Cluster) -> Result<bool> {
     let carol: UserId = CAROL.parse()?;
-    let other = Cluster::builder().nodes(1).start().await?;
+    let other = Cluster::builder().program(std::env::current_exe()?).nodes(1).start().await?;
     publish_carol(&other).await?;
     let honest = || nodes(cluster, cluster.endpoints(), "alice");
     let alice = new_alice(cluster, honest()?)?;

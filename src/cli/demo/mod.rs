@@ -67,7 +67,8 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
 
 async fn play(arguments: &Arguments) -> Result<Tally> {
     let clock = Clock(Instant::now());
-    let builder = continents::builder()?.engine(arguments.engine).authenticated();
+    let builder = continents::builder()?.program(std::env::current_exe()?);
+    let builder = builder.engine(arguments.engine).authenticated();
     // By default, the last keys of a pool are kept for later.
     let builder = builder.set("policy.per_target_capacity", 0);
     let mut cluster = builder.witnessed(None).set("tlog.publish_every_ms", 500).prepare()?;

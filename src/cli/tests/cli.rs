@@ -81,6 +81,7 @@ fn help_explains_every_command_and_every_exit_code() {
 }
 
 #[test]
+#[ignore = "needs setsid"]
 fn without_a_passphrase_and_a_terminal_no_device_is_created() {
     let home = tempdir().expect("a folder");
     let home = home.path().join("home").display().to_string();
@@ -88,7 +89,7 @@ fn without_a_passphrase_and_a_terminal_no_device_is_created() {
     let mut command = Command::new("setsid");
     command.args(["--wait", env!("CARGO_BIN_EXE_oncekey"), "device", "--home", &home]);
     let command = command.args(["new", "--user", "alice"]).env_remove("ONCEKEY_PASSPHRASE");
-    let Ok(output) = command.stdin(Stdio::null()).output() else { return };
+    let output = command.stdin(Stdio::null()).output().expect("no setsid; run `cargo xtask setup`");
     assert_eq!(output.status.code(), Some(2), "{}", text(&output));
     assert!(text(&output).contains("ONCEKEY_PASSPHRASE is not set"), "{}", text(&output));
 }

@@ -92,10 +92,6 @@ impl Clients {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_manifests_run_a_cluster_that_can_be_operated() -> Result<()> {
-    if !cfg!(target_os = "linux") {
-        println!("skipped: the_manifests_run_a_cluster_that_can_be_operated needs LD_PRELOAD");
-        return Ok(());
-    }
     let mut pods = Pods::new()?;
     // The load is a few callers that fetch one user.
     let without_limits = "[policy]\nper_caller_capacity = 0\nper_target_capacity = 0\n";

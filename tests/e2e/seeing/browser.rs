@@ -26,13 +26,8 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser. If none is installed, prints that `what` is skipped.
-    pub(crate) async fn start(what: &str) -> Result<Option<Self>> {
-        let (Some(chromium), Some(driver)) =
-            (installed("chromium", what), installed("chromedriver", what))
-        else {
-            return Ok(None);
-        };
+    pub(crate) async fn start() -> Result<Self> {
+        let (chromium, driver) = (installed("chromium")?, installed("chromedriver")?);
         let mut driver = Command::new(driver)
             .arg("--port=0")
             .stdout(Stdio::piped())
@@ -63,7 +58,7 @@ impl Browser {
         let session = value(&reply.text())?;
         let id = session["sessionId"].as_str().context("a session without an id")?;
         let session = format!("{driver_url}/session/{id}");
-        Ok(Some(Self { http, session, _driver: driver, _profile: profile }))
+        Ok(Self { http, session, _driver: driver, _profile: profile })
     }
 
     /// Opens a page and waits until it has loaded.

@@ -32,8 +32,9 @@ const RUNBOOK: &str = "docs/runbook.md";
 const OF_CERTIFICATES: &str = "oncekey_certificate_expiry_timestamp_seconds";
 
 #[test]
+#[ignore = "needs promtool"]
 fn the_alerts_pass_their_tests() {
-    let Some(promtool) = installed("promtool", "the tests of the alerts") else { return };
+    let promtool = installed("promtool").unwrap();
     for arguments in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts_test.yml"]] {
         let ended = Command::new(&promtool)
             .args(arguments)
@@ -75,15 +76,10 @@ fn every_alert_has_a_section_in_the_runbook_and_a_test() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_panel_and_every_alert_reads_metrics_that_there_are() -> Result<()> {
-    let mut cluster = small().witnessed(None).set("tlog.publish_every_ms", 100).start().await?;
-    let bob = Bob::publish(&cluster, "bob", 2, 900).await?;
-    let load = Workload::start(&bob.fetcher(&cluster.endpoints())?, &Load::endless("load", 4, 20));
-    load.decide(100, LIMIT).await?;
-
-    let panels = panels()?;
+    let (cluster, load) = under_load().await?;
     let mut names = BTreeSet::new();
-    for (_, query) in &panels {
-        names.extend(metrics_in(query));
+    for (_, query) in panels()? {
+        names.extend(metrics_in(&query));
     }
     names.extend(metrics_in(&fs::read_to_string(file(ALERTS))?));
     let mut served = String::new();
@@ -96,19 +92,35 @@ async fn every_panel_and_every_alert_reads_metrics_that_there_are() -> Result<()
         };
         ensure!(served.lines().any(is_there), "no node exposes {name}");
     }
-
-    if let Some(prometheus) = Prometheus::start(&cluster).await? {
-        for (title, query) in &panels {
-            prometheus.has_data(title, query).await?;
-        }
-        prometheus.evaluates_all_alerts().await?;
-        cluster.kill(NodeId(3))?;
-        prometheus.notices("OncekeyNodeDown").await?;
-        cluster.restart(NodeId(3)).await?;
-    }
     load.stop();
     load.finish().await?;
     cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Prometheus"]
+async fn in_prometheus_every_panel_has_data_and_an_alert_notices_a_dead_node() -> Result<()> {
+    let (mut cluster, load) = under_load().await?;
+    let prometheus = Prometheus::start(&cluster).await?;
+    for (title, query) in panels()? {
+        prometheus.has_data(&title, &query).await?;
+    }
+    prometheus.evaluates_all_alerts().await?;
+    cluster.kill(NodeId(3))?;
+    prometheus.notices("OncekeyNodeDown").await?;
+    cluster.restart(NodeId(3)).await?;
+    load.stop();
+    load.finish().await?;
+    cluster.finish().await
+}
+
+/// Starts a cluster with a transparency log and callers that keep fetching, so that every metric has a value.
+async fn under_load() -> Result<(Cluster, Workload)> {
+    let cluster = small().witnessed(None).set("tlog.publish_every_ms", 100).start().await?;
+    let bob = Bob::publish(&cluster, "bob", 2, 900).await?;
+    let load = Workload::start(&bob.fetcher(&cluster.endpoints())?, &Load::endless("load", 4, 20));
+    load.decide(100, LIMIT).await?;
+    Ok((cluster, load))
 }
 
 /// Title and query of every panel and annotation of the dashboard.
@@ -138,12 +150,12 @@ fn metrics_in(query: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Prometheus"]
 async fn prometheus_reads_the_metrics_of_nodes_with_tls() -> Result<()> {
     let cluster = small().nodes(1).exposed().start().await?;
-    if let Some(prometheus) = Prometheus::start(&cluster).await? {
-        prometheus.has_data("the node", "up{job=\"$job\"} == 1").await?;
-        prometheus.has_data("its certificates", OF_CERTIFICATES).await?;
-    }
+    let prometheus = Prometheus::start(&cluster).await?;
+    prometheus.has_data("the node", "up{job=\"$job\"} == 1").await?;
+    prometheus.has_data("its certificates", OF_CERTIFICATES).await?;
     cluster.finish().await
 }
 
@@ -183,9 +195,8 @@ fn configuration(cluster: &Cluster) -> Result<String> {
 }
 
 impl Prometheus {
-    async fn start(cluster: &Cluster) -> Result<Option<Self>> {
-        let what = "the dashboard's queries in a real Prometheus";
-        let Some(program) = installed("prometheus", what) else { return Ok(None) };
+    async fn start(cluster: &Cluster) -> Result<Self> {
+        let program = installed("prometheus")?;
         let dir = tempfile::tempdir()?;
         let config_file = dir.path().join("prometheus.yml");
         fs::write(&config_file, configuration(cluster)?)?;
@@ -199,7 +210,7 @@ impl Prometheus {
             .kill_on_drop(true)
             .spawn()?;
         let url = format!("http://{}", port.address());
-        Ok(Some(Self { url, http: Http::default(), _process: process, _port: port, _dir: dir }))
+        Ok(Self { url, http: Http::default(), _process: process, _port: port, _dir: dir })
     }
 
     async fn get(&self, path: &str) -> Result<Value> {

@@ -1,8 +1,5 @@
 //! What an operator sees of a real cluster: the status page in a real browser, traces in a
 //! collector, logs, and the alerts and the dashboard in a real Prometheus.
-//!
-//! A test whose program is not installed (`chromium` and `chromedriver`, `promtool`, `prometheus`)
-//! says so by name and passes; `.ci/run` installs them.
 
 mod browser;
 mod dashboard;

@@ -13,10 +13,9 @@ use super::{LIMIT, browser::Browser};
 use crate::support::{Bob, small};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium"]
 async fn the_status_page_shows_the_state_of_the_cluster() -> Result<()> {
-    let Some(page) = Browser::start("the status page in Chromium").await? else {
-        return Ok(());
-    };
+    let page = Browser::start().await?;
     let mut cluster = small().start().await?;
     let bob = Bob::publish(&cluster, "bob", 2, 900).await?;
     let load = Workload::start(&bob.fetcher(&cluster.endpoints())?, &Load::endless("load", 2, 60));
@@ -58,10 +57,9 @@ async fn the_status_page_shows_the_state_of_the_cluster() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium"]
 async fn the_status_page_asks_for_a_token_and_says_when_it_has_expired() -> Result<()> {
-    let Some(page) = Browser::start("signing in to the status page").await? else {
-        return Ok(());
-    };
+    let page = Browser::start().await?;
     let cluster = small().nodes(1).exposed().start().await?;
     let issuer = cluster.issuer().context("no issuer")?;
     let hour = Duration::from_secs(60 * 60);

@@ -1,6 +1,6 @@
 //! What the end-to-end tests share.
 //!
-//! The tests run real `oncekey` processes; `cargo build -p oncekey-cli` builds the program. A test that fails
+//! The tests run real `oncekey` processes, and [`oncekey_local::binary`] builds the program first. A test that fails
 //! leaves configurations, logs and data of its nodes and prints where.
 
 pub(crate) mod shim;
@@ -36,16 +36,12 @@ pub(crate) fn small() -> Builder {
         .set("raft.log_entries_max", 100)
 }
 
-/// The program `program`; without it, says that `what` is skipped.
-#[expect(clippy::print_stdout, reason = "a test that is skipped says so")]
-pub(crate) fn installed(program: &str, what: &str) -> Option<PathBuf> {
+/// The path of `program`, which a test needs. Such a test is `#[ignore]`d, and `cargo xtask ignored` runs it.
+pub(crate) fn installed(program: &str) -> Result<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let folders = env::split_paths(&path).chain(["/usr/sbin".into()]);
     let found = folders.map(|dir| dir.join(program)).find(|file| file.is_file());
-    if found.is_none() {
-        println!("skipped: {what}: {program} is not installed");
-    }
-    found
+    found.with_context(|| format!("{program} is not installed; run `cargo xtask setup`"))
 }
 
 /// A file of the repository.

@@ -1,6 +1,6 @@
 //! `oncekey-bench designs`.
 
-use std::{fs, process::Command};
+use std::fs;
 
 #[test]
 #[ignore = "slow: starts four clusters, one after the other"]
@@ -8,8 +8,7 @@ fn four_designs_are_measured_and_replace_the_results_of_the_page() {
     let dir = tempfile::tempdir().unwrap();
     let page = dir.path().join("designs.md");
     fs::write(&page, "# Mine\n\n## Results\n\nstale\n").unwrap();
-    let program = env!("CARGO_BIN_EXE_oncekey-bench");
-    let mut bench = Command::new(program);
+    let mut bench = crate::program();
     bench.args(["designs", "--seconds", "1", "--rate", "8", "--out"]).arg(dir.path());
     let output = bench.output().unwrap();
     assert!(output.status.success(), "{output:?}");

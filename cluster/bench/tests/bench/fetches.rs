@@ -13,8 +13,7 @@ use serde_json::Value;
 
 /// A short benchmark of nodes of its own, which reports to the file `json`.
 fn bench(json: &Path) -> Command {
-    let program = env!("CARGO_BIN_EXE_oncekey-bench");
-    let mut bench = Command::new(program);
+    let mut bench = crate::program();
     bench.args(["--local", "--runs", "1", "--warm-up-ms", "200", "--duration-ms", "1000"]);
     bench.arg("--json").arg(json).env_remove("RUST_LOG");
     bench

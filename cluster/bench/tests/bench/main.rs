@@ -2,3 +2,15 @@
 
 mod designs;
 mod fetches;
+
+use std::process::Command;
+
+use oncekey_local::binary;
+
+/// The program `oncekey-bench`, whose nodes run a current build of `oncekey`.
+#[expect(clippy::expect_used, reason = "a test may fail where it finds out")]
+fn program() -> Command {
+    let mut bench = Command::new(env!("CARGO_BIN_EXE_oncekey-bench"));
+    bench.env(binary::VARIABLE, binary::find().expect("oncekey builds"));
+    bench
+}

@@ -1,8 +1,8 @@
 """Handshakes of the plain profile with the package X3DH, in both directions, with fresh keys.
 
     cargo build -p oncekey-conformance
-    python3 -m venv venv && venv/bin/pip install X3DH==1.3.0
-    venv/bin/python interop.py target/debug/oncekey-conformance [ROUNDS]
+    cargo xtask setup
+    target/venv/bin/python interop.py target/debug/oncekey-conformance [ROUNDS]
 
 Each round goes through every combination of the form of the identity keys, their secret (seed or
 scalar), the hash, with and without a one-time prekey, and the encoding of keys: 32 handshakes that
