@@ -53,12 +53,12 @@ pub use node::{
 pub use oncekey_storage::failpoint;
 pub use oncekey_storage::{
     disk::DiskSpace,
-    measure,
+    metrics,
     state::{EngineKind, StateTimes},
     wal::{WalStats, WalTimes},
 };
 pub use replication::{
-    measures::{KINDS, NodeMetrics, POOL_SIZES, ShardMetrics},
+    metrics::{KINDS, NodeMetrics, POOL_SIZES, ShardMetrics},
     origins::EpochStatus,
     watchers::Watch,
 };

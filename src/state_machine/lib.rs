@@ -1,6 +1,6 @@
 //! The deterministic state machine of one shard.
 //!
-//! [`apply`] takes a [`Batch`](command::Batch) of commands, the content of one log entry, and
+//! [`apply()`] takes a [`Batch`](command::Batch) of commands, the content of one log entry, and
 //! returns one [`Outcome`](outcome::Outcome) for each command and the [`Changes`](state::Changes)
 //! to commit. [`query::answer`] reads. [`snapshot`] encodes a whole state, or the part of it that
 //! belongs in a backup; [`codec`] encodes everything else.
@@ -10,13 +10,13 @@
 //!
 //! Signatures and curve points are not checked here: the server does that before it proposes.
 
+mod apply;
 pub mod codec;
 pub mod command;
 mod digest;
 mod fault;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
-mod machine;
 mod origin;
 pub mod outcome;
 pub mod query;
@@ -24,8 +24,8 @@ mod record;
 pub mod snapshot;
 pub mod state;
 
+pub use apply::{Applied, Observation, RequestIndex, apply, apply_next};
 pub use fault::ApplyFault;
-pub use machine::{Applied, Observation, RequestIndex, apply, apply_next};
 pub use origin::{EpochSignature, Origin};
 pub use record::{
     CorruptRecord, Kind,

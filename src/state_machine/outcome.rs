@@ -1,7 +1,7 @@
 //! Replies to commands and queries.
 //!
 //! A [`Refusal`] is replicated like any other outcome. A local fault is not an outcome but an error
-//! of [`apply`](crate::apply()), and stops the node.
+//! of [`apply()`](crate::apply()), and stops the node.
 
 use oncekey_tlog::{Agreement, Hash, Listed, Proof};
 use oncekey_types::{

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ApplyFault,
+    apply::{pool_state, tlog},
     command::Fetch,
     digest,
-    machine::{pool_state, tlog},
     origin::Origin,
     outcome::{
         DeviceStatus, DeviceSummary, DeviceView, PeekedBundles, PoolState, TlogHead, TlogProof,

@@ -5,9 +5,9 @@
 
 pub mod disk;
 pub mod failpoint;
-mod machine;
-pub mod measure;
+pub mod metrics;
+mod sim_disks;
 pub mod state;
 pub mod wal;
 
-pub use machine::SimMachine;
+pub use sim_disks::SimMachine;

@@ -46,7 +46,7 @@ use crate::{
     },
     replication::{
         log_clock::LogClock,
-        measures::ShardMetrics,
+        metrics::ShardMetrics,
         state_machine::Raft,
         types::{self, Proposal, TypeConfig},
     },

@@ -36,7 +36,7 @@ use crate::{
         followers::Followers,
         log_clock::LogClock,
         log_store::LogStore,
-        measures::ShardMetrics,
+        metrics::ShardMetrics,
         state_machine::Raft,
         types::{LogId, TypeConfig, Vote},
     },

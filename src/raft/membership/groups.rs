@@ -19,7 +19,7 @@ use crate::{
         shard::Shard,
     },
     membership::group::Membership,
-    replication::{measures::NodeMetrics, origins::Origins},
+    replication::{metrics::NodeMetrics, origins::Origins},
     transport::pool::PeerPool,
 };
 

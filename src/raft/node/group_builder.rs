@@ -37,7 +37,7 @@ use crate::{
     replication::{
         log_clock::LogClock,
         log_store::LogStore,
-        measures::{NodeMetrics, ShardMetrics},
+        metrics::{NodeMetrics, ShardMetrics},
         network::NetworkFactory,
         origins::Origins,
         records::read_header,

@@ -23,7 +23,7 @@ use crate::{
         status::{self, NodeStatus},
     },
     replication::{
-        measures::{NodeMetrics, ShardMetrics},
+        metrics::{NodeMetrics, ShardMetrics},
         origins::EpochStatus,
         watchers::Watch,
     },

@@ -6,7 +6,7 @@ pub(crate) mod codec;
 pub(crate) mod followers;
 pub(crate) mod log_clock;
 pub(crate) mod log_store;
-pub(crate) mod measures;
+pub(crate) mod metrics;
 pub(crate) mod network;
 pub(crate) mod origins;
 pub(crate) mod outgoing;

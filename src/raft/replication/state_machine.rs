@@ -36,7 +36,7 @@ use crate::{
     replication::{
         codec::{self, StateHeader, encode_header},
         log_clock::LogClock,
-        measures::ShardMetrics,
+        metrics::ShardMetrics,
         origins::Origins,
         records::{Records, read_header},
         snapshot::{CLUSTER_STATE_KEY, ShardSnapshot, SnapshotOf},
@@ -382,7 +382,7 @@ mod tests {
     use openraft::vote::leader_id_adv::LeaderId;
 
     use super::*;
-    use crate::replication::measures::NodeMetrics;
+    use crate::replication::metrics::NodeMetrics;
 
     async fn open(state: &MemoryState) -> StateMachine {
         let engine = StateEngine::in_memory(state, 1 << 20).unwrap();

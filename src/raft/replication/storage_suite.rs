@@ -18,7 +18,7 @@ use crate::{
     environment::{Blocking, fault::FaultSink},
     replication::{
         log_store::LogStore,
-        measures::{NodeMetrics, ShardMetrics},
+        metrics::{NodeMetrics, ShardMetrics},
         state_machine::{GroupKind, StateMachine},
         types::TypeConfig,
         watchers::Watchers,

@@ -6,7 +6,7 @@
 use std::{array, collections::BTreeMap, sync::Arc, time::Duration};
 
 use oncekey_api::Code;
-use oncekey_raft::{MemberState, ServerTroubles, measure::Counter};
+use oncekey_raft::{MemberState, ServerTroubles, metrics::Counter};
 use tokio::time::{Instant, sleep};
 
 use crate::{app::App, handlers::admin::why_not_ready};

@@ -13,7 +13,7 @@ use axum::{
 use oncekey_api::{Code, event::Event, report::Reason};
 use oncekey_raft::{
     KINDS, ShardStatus, Trouble,
-    measure::{Counter, Histogram},
+    metrics::{Counter, Histogram},
 };
 use oncekey_types::ShardId;
 

@@ -19,7 +19,7 @@ use std::{
 };
 
 use oncekey_api::{Code, Problem, problem::Members};
-use oncekey_raft::{environment::throttle::Throttle, measure::Counter};
+use oncekey_raft::{environment::throttle::Throttle, metrics::Counter};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use tokio::time::Instant;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use oncekey_api::{Code, event::Event, report::Reason};
-use oncekey_raft::measure::{Counter, Histogram};
+use oncekey_raft::metrics::{Counter, Histogram};
 use oncekey_types::{ShardId, UnixSeconds};
 use parking_lot::Mutex;
 

@@ -19,7 +19,7 @@ use axum::{
 };
 use oncekey_raft::{
     environment::{Listener, Network as _, Tcp, throttle::Throttle},
-    measure::Counter,
+    metrics::Counter,
 };
 use oncekey_tlog::{Cosigner, Party, witness::AddCheckpoint};
 use tokio::sync::watch;

@@ -39,7 +39,7 @@ pub use self::memory::MemoryState;
 use self::shard::Shard;
 pub use self::shard::{ShardReader, ShardStore, Staging};
 pub use self::view::ShardView;
-use crate::measure::Histogram;
+use crate::metrics::Histogram;
 
 /// Version of the layout of keys and headers.
 const FORMAT_VERSION: u32 = 3;

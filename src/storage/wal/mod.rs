@@ -39,7 +39,7 @@ use self::recovery::Recovered;
 use self::segment::FileName;
 use self::shared::{Request, Shared};
 use crate::disk::{Disk, DiskFile};
-use crate::measure::Histogram;
+use crate::metrics::Histogram;
 
 /// Called once when a request is durable or has failed. Runs on the committer thread, or on the
 /// caller's when the log refuses the request. Must not block.

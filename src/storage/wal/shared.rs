@@ -16,7 +16,7 @@ use super::index::{Index, Ticket};
 use super::record::{RECORD_HEADER_BYTES, Record};
 use super::segments::Segments;
 use super::{Done, WalFault, WalStats, WalTimes};
-use crate::measure::Histogram;
+use crate::metrics::Histogram;
 
 /// Size of a batch. The last job may exceed it, because jobs are not split.
 const BATCH_BYTES: usize = 8 << 20;

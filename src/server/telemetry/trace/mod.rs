@@ -9,7 +9,7 @@ use std::sync::Arc;
 use axum::http::HeaderMap;
 use oncekey_api::Code;
 use oncekey_raft::{
-    measure::Counter,
+    metrics::Counter,
     trace::{Attribute, Span, SpanKind, SpanSink, TraceContext},
 };
 use rand::RngExt as _;

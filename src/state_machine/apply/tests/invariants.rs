@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use oncekey_types::{DeviceId, PreKeyKind, TimestampMs, UserId, key::OneTimePreKey};
 
 use crate::{
+    apply::Bounds,
     command::Command,
     fuzzing::record_again,
-    machine::Bounds,
     outcome::{OneTimePreKeyResult, Outcome},
     record::{
         Key, Kind, Value,

@@ -39,12 +39,12 @@
 mod check;
 mod fetch;
 mod idempotency;
+mod idempotency_index;
 mod limit;
 mod list;
 mod overlay;
 mod pool;
 mod register;
-mod requests;
 mod restore;
 mod rights;
 pub(crate) mod tlog;
@@ -76,8 +76,8 @@ use crate::{
     },
     state::{Changes, ReadFault, StateRead, StateScan},
 };
+pub use idempotency_index::RequestIndex;
 use overlay::Overlay;
-pub use requests::RequestIndex;
 
 /// What a batch did.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -116,11 +116,11 @@ pub fn apply(
     apply_next(state, index, batch, &mut RequestIndex::of(state)?, true)
 }
 
-/// Like [`apply`], with the same changes, for a node that applies one entry after the other and
+/// Like [`apply()`], with the same changes, for a node that applies one entry after the other and
 /// keeps the `requests` of the state. Unless the node `has_callers` that wait for the outcomes,
 /// these have no bundles, which saves reading the devices.
 ///
-/// Build `requests` with [`RequestIndex::of`] at startup and after installing a snapshot. Fails like [`apply`], and
+/// Build `requests` with [`RequestIndex::of`] at startup and after installing a snapshot. Fails like [`apply()`], and
 /// with [`ApplyFault::StaleRequestIndex`] when `requests` has missed a change of the idempotency records.
 pub fn apply_next(
     state: &impl StateRead,

@@ -21,9 +21,9 @@ use super::{
 };
 use crate::{
     apply,
+    apply::{Bounds, RequestIndex, apply_within},
     codec::entry,
     command::*,
-    machine::{Bounds, RequestIndex, apply_within},
     outcome::{Outcome, Restored},
     query::{self, Query},
     snapshot::{self, Content, state_digest},

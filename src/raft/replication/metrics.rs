@@ -14,7 +14,7 @@ use oncekey_state_machine::{
     Observation,
     outcome::{OneTimePreKeyResult, Outcome},
 };
-use oncekey_storage::measure::{Counter, Histogram, MICROSECONDS};
+use oncekey_storage::metrics::{Counter, Histogram, MICROSECONDS};
 use oncekey_types::PreKeyKind;
 
 use crate::replication::backlog::Backlog;

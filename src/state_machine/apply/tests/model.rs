@@ -13,8 +13,8 @@ use oncekey_types::{
 
 use super::shard::as_listed;
 use crate::{
+    apply::Bounds,
     command::*,
-    machine::Bounds,
     outcome::*,
     query::{Answer, Query, pool_digest},
 };
