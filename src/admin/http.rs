@@ -123,11 +123,11 @@ impl Reply {
             return Ok(());
         }
         match self.problem() {
-            Ok(problem) if problem.members.reasons.is_empty() => {
+            Ok(problem) if problem.extensions.reasons.is_empty() => {
                 bail!("{}: {problem}", self.status)
             }
             Ok(problem) => {
-                bail!("{}: {problem}: {}", self.status, problem.members.reasons.join("; "))
+                bail!("{}: {problem}: {}", self.status, problem.extensions.reasons.join("; "))
             }
             Err(_) => bail!("{}: {}", self.status, self.text()),
         }

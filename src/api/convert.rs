@@ -12,7 +12,7 @@ use crate::{
     Code, Problem,
     bundle::{self, OneTimePreKeyStatus},
     device,
-    problem::Members,
+    problem::Extensions,
     user,
 };
 
@@ -139,48 +139,49 @@ pub fn user(
 impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Self {
         let detail = refusal.to_string();
-        let none = Members::default();
-        let (code, members) = match refusal {
+        let none = Extensions::default();
+        let (code, extensions) = match refusal {
             Refusal::UnknownUser => (Code::UnknownUser, none),
             Refusal::UnknownDevice { device } => {
-                (Code::UnknownDevice, Members { device: Some(device), ..none })
+                (Code::UnknownDevice, Extensions { device: Some(device), ..none })
             }
             Refusal::TooManyDevices { limit } => {
-                (Code::TooManyDevices, Members { limit: Some(limit.into()), ..none })
+                (Code::TooManyDevices, Extensions { limit: Some(limit.into()), ..none })
             }
             Refusal::StaleSeq { given: _, last } => {
-                (Code::StaleSeq, Members { seq: Some(last), ..none })
+                (Code::StaleSeq, Extensions { seq: Some(last), ..none })
             }
             Refusal::RegistrationChanged { current } => {
-                (Code::RegistrationChanged, Members { registration: current, ..none })
+                (Code::RegistrationChanged, Extensions { registration: current, ..none })
             }
-            Refusal::SignedPreKeyIdNotGrowing { given: _, current } => {
-                (Code::SignedPreKeyIdNotGrowing, Members { signed_prekey: Some(current), ..none })
-            }
+            Refusal::SignedPreKeyIdNotGrowing { given: _, current } => (
+                Code::SignedPreKeyIdNotGrowing,
+                Extensions { signed_prekey: Some(current), ..none },
+            ),
             Refusal::OneTimePreKeyIdsNotGrowing { conflicts, highest } => (
                 Code::OneTimePreKeyIdsNotGrowing,
-                Members { conflicts, highest: Some(highest), ..none },
+                Extensions { conflicts, highest: Some(highest), ..none },
             ),
             Refusal::OneTimePreKeysReused { ids } => {
                 let pointer = Some("/one_time_prekeys".to_owned());
-                (Code::InvalidKey, Members { conflicts: ids, pointer, ..none })
+                (Code::InvalidKey, Extensions { conflicts: ids, pointer, ..none })
             }
             Refusal::NumberTooHigh { given: _, highest } => {
-                (Code::LimitExceeded, Members { limit: Some(highest), ..none })
+                (Code::LimitExceeded, Extensions { limit: Some(highest), ..none })
             }
             Refusal::PoolFull { count, given: _, limit } => (
                 Code::PoolFull,
-                Members { count: Some(count.into()), limit: Some(limit.into()), ..none },
+                Extensions { count: Some(count.into()), limit: Some(limit.into()), ..none },
             ),
             Refusal::TooManyKinds { limit } => {
-                (Code::LimitExceeded, Members { limit: Some(limit.into()), ..none })
+                (Code::LimitExceeded, Extensions { limit: Some(limit.into()), ..none })
             }
             Refusal::Malformed { what: _ } => (Code::LimitExceeded, none),
             Refusal::DeviceListOutOfOrder { given: _, expected } => {
-                (Code::DeviceListOutOfOrder, Members { expected: Some(expected), ..none })
+                (Code::DeviceListOutOfOrder, Extensions { expected: Some(expected), ..none })
             }
             Refusal::TooManyDeviceLists => {
-                (Code::TooManyRequests, Members { retry_after_s: Some(600), ..none })
+                (Code::TooManyRequests, Extensions { retry_after_s: Some(600), ..none })
             }
             Refusal::DeviceListBrokenChain => (Code::DeviceListBrokenChain, none),
             Refusal::DeviceListOtherAccount => (Code::DeviceListOtherAccount, none),
@@ -191,12 +192,12 @@ impl From<Refusal> for Problem {
                     false => OneTimePreKeyStatus::Exhausted,
                 };
                 let (device, kind) = (Some(device), Some(kind));
-                let members =
-                    Members { device, kind, one_time_prekey_status: Some(status), ..none };
-                (Code::OneTimePreKeyRequired, members)
+                let extensions =
+                    Extensions { device, kind, one_time_prekey_status: Some(status), ..none };
+                (Code::OneTimePreKeyRequired, extensions)
             }
             Refusal::OtherEpoch { given: _, current } => {
-                (Code::EpochChanged, Members { epoch: Some(current), ..none })
+                (Code::EpochChanged, Extensions { epoch: Some(current), ..none })
             }
             Refusal::AccountSigns | Refusal::FirstListByNewerDevice => {
                 (Code::SignatureMissing, none)
@@ -205,7 +206,7 @@ impl From<Refusal> for Problem {
             Refusal::OtherSigner => (Code::RequestSignatureInvalid, none),
             Refusal::BothKeysChanged => {
                 let pointer = Some("/authentication_key".to_owned());
-                (Code::InvalidKey, Members { pointer, ..none })
+                (Code::InvalidKey, Extensions { pointer, ..none })
             }
             Refusal::TokenRequired => (Code::TokenMissing, none),
             Refusal::RemovalNotAllowed => (Code::RemovalNotAllowed, none),
@@ -214,6 +215,6 @@ impl From<Refusal> for Problem {
             Refusal::TlogMoved | Refusal::TlogOtherSecret => (Code::Internal, none),
             Refusal::NotNew | Refusal::NoRestore => (Code::ClusterNotNew, none),
         };
-        Self::with(code, detail, members)
+        Self::with(code, detail, extensions)
     }
 }

@@ -205,7 +205,7 @@ impl fmt::Display for Code {
 /// An error as the reply carries it.
 ///
 /// In JSON it has the members `type`, `title`, `status`, `code` and `detail`, and those of
-/// [`Members`] that are set.
+/// [`Extensions`] that are set.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(into = "Document", from = "Document")]
 pub struct Problem {
@@ -214,13 +214,13 @@ pub struct Problem {
     /// for logs.
     pub detail: String,
     /// What went wrong this time, for a program to read.
-    pub members: Box<Members>,
+    pub extensions: Box<Extensions>,
 }
 
 /// Extension members of a [`Problem`]; the code says which of them are set.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Members {
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = Members))]
+pub struct Extensions {
     /// The invalid part of the body, as a JSON pointer (RFC 6901).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pointer: Option<String>,
@@ -263,11 +263,11 @@ pub struct Members {
 
 impl Problem {
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
-        Self::with(code, detail, Members::default())
+        Self::with(code, detail, Extensions::default())
     }
 
-    pub fn with(code: Code, detail: impl Into<String>, members: Members) -> Self {
-        Self { code, detail: detail.into(), members: Box::new(members) }
+    pub fn with(code: Code, detail: impl Into<String>, extensions: Extensions) -> Self {
+        Self { code, detail: detail.into(), extensions: Box::new(extensions) }
     }
 }
 
@@ -293,7 +293,7 @@ pub(crate) struct Document {
     #[serde(default)]
     detail: String,
     #[serde(flatten)]
-    members: Box<Members>,
+    extensions: Box<Extensions>,
 }
 
 impl From<Problem> for Document {
@@ -304,14 +304,14 @@ impl From<Problem> for Document {
             status: problem.code.status(),
             code: problem.code,
             detail: problem.detail,
-            members: problem.members,
+            extensions: problem.extensions,
         }
     }
 }
 
 impl From<Document> for Problem {
     fn from(document: Document) -> Self {
-        Self { code: document.code, detail: document.detail, members: document.members }
+        Self { code: document.code, detail: document.detail, extensions: document.extensions }
     }
 }
 

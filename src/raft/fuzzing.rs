@@ -222,7 +222,7 @@ fn hello_replies() -> Vec<HelloReply> {
     vec![
         HelloReply::Welcome { protocol, node, incarnation, progress },
         HelloReply::UnknownIncarnation { node, incarnation, progress },
-        HelloReply::Answer { node, reply: Bytes::from_static(b"\x00") },
+        HelloReply::Reply { node, reply: Bytes::from_static(b"\x00") },
         HelloReply::Refused { reason: "another cluster".to_owned() },
         HelloReply::OtherIncarnation,
         HelloReply::DiskRolledBack { before: progress },
@@ -236,7 +236,7 @@ fn fetch() -> Option<Command> {
         user: UserId::new("bob").ok()?,
         devices: None,
         caller: CallerId::new("alice").ok()?,
-        request: IdempotencyKey::new("0f8fad5b").ok()?,
+        idempotency_key: IdempotencyKey::new("0f8fad5b").ok()?,
         is_one_of_many: false,
         require_one_time_prekey: false,
     }))

@@ -286,7 +286,7 @@ pub struct Fetch {
     /// Who asks, for rate limits and idempotency.
     pub caller: CallerId,
     /// The idempotency key, unique within the caller.
-    pub request: IdempotencyKey,
+    pub idempotency_key: IdempotencyKey,
     /// Whether this is one user's part of a fetch for several users, which all have the same idempotency key.
     pub is_one_of_many: bool,
     /// Refuse the whole request and pop nothing when any device lacks a one-time prekey of these kinds.

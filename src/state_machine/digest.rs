@@ -9,7 +9,7 @@ use oncekey_types::{
 use sha2::{Digest, Sha256};
 
 use crate::record::{
-    account::IdentityTag, callers::CallerTag, idempotency::RequestTag, used_keys::KeyTag,
+    account::IdentityTag, callers::CallerTag, idempotency::IdempotencyTag, used_keys::KeyTag,
 };
 
 /// Digest of an upload. Keys that are signed again are the same upload.
@@ -39,20 +39,20 @@ pub(crate) fn pool(signed_prekey: Option<&SignedPreKey>, pool: &[OneTimePreKey])
 }
 
 /// The first 16 bytes of `SHA-256(lp("Oncekey v1 request") ‖ lp(caller) ‖ lp(idempotency key) [‖ lp(user)])`.
-pub(crate) fn request(
+pub(crate) fn idempotency(
     caller: &CallerId,
-    request: &IdempotencyKey,
+    key: &IdempotencyKey,
     user: Option<&UserId>,
-) -> RequestTag {
+) -> IdempotencyTag {
     let mut hash = Hash::new("Oncekey v1 request");
     hash.lp(caller.as_str().as_bytes());
-    hash.lp(request.as_str().as_bytes());
+    hash.lp(key.as_str().as_bytes());
     if let Some(user) = user {
         hash.lp(user.as_bytes());
     }
     let mut first = [0; 16];
     first.copy_from_slice(&hash.finish()[..16]);
-    RequestTag(first)
+    IdempotencyTag(first)
 }
 
 /// The first eight bytes of `SHA-256(lp("Oncekey v1 caller") ‖ lp(caller))`.

@@ -17,5 +17,5 @@ pub enum ApplyFault {
     #[error(
         "the in-memory index of idempotency records does not match the state; a restart rebuilds it"
     )]
-    StaleRequestIndex,
+    StaleIdempotencyIndex,
 }

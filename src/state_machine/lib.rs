@@ -24,9 +24,9 @@ mod record;
 pub mod snapshot;
 pub mod state;
 
-pub use apply::{Applied, Observation, RequestIndex, apply, apply_next};
+pub use apply::{Applied, IdempotencyIndex, Observation, apply, apply_next};
 pub use fault::ApplyFault;
-pub use origin::{EpochSignature, Origin};
+pub use origin::{EpochSignature, ShardOrigin};
 pub use record::{
     CorruptRecord, Kind,
     backup::{BackupTotals, owner_of},

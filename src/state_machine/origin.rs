@@ -3,7 +3,7 @@
 use oncekey_types::{BackupId, Epoch, debug_only};
 use serde::{Deserialize, Serialize};
 
-/// An operator's signature over an epoch. Clients verify it; the store only keeps it.
+/// An operator's signature over an epoch. Clients verify it; the state machine only keeps it.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochSignature([[u8; 32]; 2]);
 
@@ -25,7 +25,7 @@ debug_only!(EpochSignature {});
 
 /// How a shard was created. Ordinals are stable, never reuse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Origin {
+pub enum ShardOrigin {
     /// Empty.
     #[default]
     New,
@@ -48,7 +48,7 @@ pub enum Origin {
     },
 }
 
-impl Origin {
+impl ShardOrigin {
     pub fn epoch(self) -> Epoch {
         match self {
             Self::New => Epoch::FIRST,

@@ -14,7 +14,7 @@ use crate::{
     apply::{pool_state, tlog},
     command::Fetch,
     digest,
-    origin::Origin,
+    origin::ShardOrigin,
     outcome::{
         DeviceStatus, DeviceSummary, DeviceView, PeekedBundles, PoolState, TlogHead, TlogProof,
         TlogQueued, UserView,
@@ -90,7 +90,7 @@ pub enum TlogQuery {
 
 /// Answer to a [`Query`]; `None` when the user or a device does not exist.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Answer {
+pub enum QueryResult {
     Status(Option<DeviceStatus>),
     User(Option<UserView>),
     Peek(Option<PeekedBundles>),
@@ -109,30 +109,32 @@ pub enum Answer {
 /// Answers `query` from `state`.
 ///
 /// Fails with [`ApplyFault`] when the state cannot be read; the node must stop.
-pub fn answer(state: &impl StateRead, query: &Query) -> Result<Answer, ApplyFault> {
+pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, ApplyFault> {
     Ok(match query {
         Query::Status { user, device, kind, now } => {
-            Answer::Status(status(state, user, *device, *kind, *now)?)
+            QueryResult::Status(status(state, user, *device, *kind, *now)?)
         }
-        Query::User { user } => Answer::User(user_view(state, user)?),
+        Query::User { user } => QueryResult::User(user_view(state, user)?),
         Query::UserWithProof { user, label, vrf } => {
             let proof = tlog::proof(state, label, vrf)?.map(Box::new);
-            Answer::UserWithProof(user_view(state, user)?, proof)
+            QueryResult::UserWithProof(user_view(state, user)?, proof)
         }
-        Query::Peek { user, devices } => Answer::Peek(peek(state, user, devices.as_deref())?),
+        Query::Peek { user, devices } => QueryResult::Peek(peek(state, user, devices.as_deref())?),
         Query::Summary { user, device, now } => {
-            Answer::Summary(summary(state, user, *device, *now)?)
+            QueryResult::Summary(summary(state, user, *device, *now)?)
         }
         Query::Tlog(_, query) => match query {
-            TlogQuery::Queue => Answer::TlogQueue(tlog::queued(state)?),
-            TlogQuery::Checkpoint => Answer::TlogCheckpoint(tlog::checkpoint(state)?),
-            TlogQuery::Head { old } => Answer::TlogHead(tlog::head(state, *old)?),
-            TlogQuery::Proof { label, vrf } => Answer::TlogProof(tlog::proof(state, label, vrf)?),
+            TlogQuery::Queue => QueryResult::TlogQueue(tlog::queued(state)?),
+            TlogQuery::Checkpoint => QueryResult::TlogCheckpoint(tlog::checkpoint(state)?),
+            TlogQuery::Head { old } => QueryResult::TlogHead(tlog::head(state, *old)?),
+            TlogQuery::Proof { label, vrf } => {
+                QueryResult::TlogProof(tlog::proof(state, label, vrf)?)
+            }
             TlogQuery::Tile { level, index, width } => {
-                Answer::TlogTile(tlog::tile(state, *level, (*index, *width))?.map(ByteString))
+                QueryResult::TlogTile(tlog::tile(state, *level, (*index, *width))?.map(ByteString))
             }
             TlogQuery::Entries { index, width } => {
-                Answer::TlogTile(tlog::entries(state, (*index, *width))?.map(ByteString))
+                QueryResult::TlogTile(tlog::entries(state, (*index, *width))?.map(ByteString))
             }
         },
     })
@@ -141,8 +143,8 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<Answer, ApplyFaul
 /// How the shard was created.
 ///
 /// Fails with [`ApplyFault`] when the state cannot be read; the node must stop.
-pub fn origin(state: &impl StateRead) -> Result<Origin, ApplyFault> {
-    Ok(read(state, &MetaKey)?.map_or(Origin::New, |meta| meta.origin))
+pub fn origin(state: &impl StateRead) -> Result<ShardOrigin, ApplyFault> {
+    Ok(read(state, &MetaKey)?.map_or(ShardOrigin::New, |meta| meta.origin))
 }
 
 /// The log time, and when the next idempotency record expires, if there is one.

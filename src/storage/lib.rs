@@ -10,4 +10,4 @@ mod sim_disks;
 pub mod state;
 pub mod wal;
 
-pub use sim_disks::SimMachine;
+pub use sim_disks::SimDisks;

@@ -1,17 +1,17 @@
-//! The disks of a simulated machine.
+//! Everything that a simulated node keeps on disk, so that one call can kill it or cut its power.
 
 use crate::disk::{SimDisk, Tear};
 use crate::state::MemoryState;
 
 /// The disks of a simulated node, in memory. Clones share them.
 #[derive(Clone, Default)]
-pub struct SimMachine {
+pub struct SimDisks {
     pub folder: SimDisk,
     pub log: SimDisk,
     pub state: MemoryState,
 }
 
-impl SimMachine {
+impl SimDisks {
     pub fn new() -> Self {
         Self::default()
     }

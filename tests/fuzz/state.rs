@@ -44,13 +44,13 @@ fn batch(commands: Vec<Command>) -> Batch {
     Batch { time: NOW, wall: NOW, policy: POLICY, commands }
 }
 
-fn fetch(request: &str) -> Command {
+fn fetch(key: &str) -> Command {
     Command::Fetch(Fetch {
         user: bob(),
         devices: None,
         kinds: vec![PreKeyKind::X25519],
         caller: CallerId::new("alice").expect("it is a name"),
-        request: IdempotencyKey::new(request).expect("it is a name"),
+        idempotency_key: IdempotencyKey::new(key).expect("it is a name"),
         is_one_of_many: false,
         require_one_time_prekey: false,
     })

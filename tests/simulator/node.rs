@@ -15,7 +15,7 @@ use oncekey_raft::{
     environment::{Blocking, Clock, Disks, NoRequests, Plaintext, Resource},
 };
 use oncekey_server::{Config, Overrides, Server};
-use oncekey_storage::SimMachine;
+use oncekey_storage::SimDisks;
 use oncekey_types::{NodeId, TimestampMs};
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
@@ -46,7 +46,7 @@ pub(crate) struct Machine {
     plan: Plan,
     network: SimNetwork,
     witness: Arc<Witness>,
-    pub(crate) disks: SimMachine,
+    pub(crate) disks: SimDisks,
     /// How far the wall clock is from the time of the simulation, in milliseconds.
     pub(crate) clock_offset_ms: AtomicI64,
     /// Longest time that the disk takes now, in milliseconds.
@@ -82,7 +82,7 @@ impl Machine {
             plan,
             network,
             witness,
-            disks: SimMachine::new(),
+            disks: SimDisks::new(),
             clock_offset_ms: AtomicI64::new(0),
             disk_max_ms: AtomicU64::new(plan.disk_max_ms),
             disk_rng: Mutex::new(plan::rng(plan.seed, &format!("disk {id}"))),

@@ -33,7 +33,7 @@ use oncekey_state_machine::{
         RemoveDevice, ReplaceSignedPreKey, Restore, RestoreStep, RestoredRecord, Token, WriteTag,
     },
     outcome::{DeviceStatus, Outcome, Refusal, Registered},
-    query::{self, Answer, Query},
+    query::{self, Query, QueryResult},
     state::MemoryState,
 };
 use oncekey_types::{
@@ -475,7 +475,7 @@ impl Inner {
         let now = self.now().to_seconds();
         if let Some(as_of) = self.as_of {
             return match self.ask(&Query::Peek { user: user.clone(), devices }) {
-                Answer::Peek(Some(peeked)) => {
+                QueryResult::Peek(Some(peeked)) => {
                     Ok(convert::peeked(user.clone(), &kinds, peeked, as_of, now))
                 }
                 other => panic!("{other:?}"),
@@ -486,7 +486,7 @@ impl Inner {
             devices,
             kinds,
             caller: CallerId::new("anyone").unwrap(),
-            request,
+            idempotency_key: request,
             is_one_of_many: false,
             require_one_time_prekey: require_opk,
         });
@@ -497,7 +497,7 @@ impl Inner {
     }
 
     fn user(&self, user: &UserId) -> Result<User, Problem> {
-        let Answer::User(Some(view)) = self.ask(&Query::User { user: user.clone() }) else {
+        let QueryResult::User(Some(view)) = self.ask(&Query::User { user: user.clone() }) else {
             return Err(Refusal::UnknownUser.into());
         };
         Ok(convert::user(view, self.as_of, self.proof(user)))
@@ -505,12 +505,12 @@ impl Inner {
 
     fn status(&self, (user, device): &Owner) -> Result<DeviceStatus, Problem> {
         match self.ask(&Query::status(user.clone(), *device)) {
-            Answer::Status(Some(status)) => Ok(status),
+            QueryResult::Status(Some(status)) => Ok(status),
             _ => Err(Refusal::UnknownDevice { device: *device }.into()),
         }
     }
 
-    fn ask(&self, query: &Query) -> Answer {
+    fn ask(&self, query: &Query) -> QueryResult {
         query::answer(&self.state, query).unwrap()
     }
 

@@ -3,7 +3,7 @@
 use oncekey_state_machine::{
     command::{Command, TlogList, TlogStep},
     outcome::{TlogProof, TlogQueued},
-    query::{Answer, Query, TlogQuery},
+    query::{Query, QueryResult, TlogQuery},
 };
 use oncekey_tlog::{Cosigner, Secret, TlogPolicy, label_of, origin};
 use oncekey_types::{Epoch, ShardId, UserId};
@@ -32,14 +32,15 @@ impl Inner {
     pub(super) fn proof(&self, user: &UserId) -> Option<TlogProof> {
         let (output, vrf) = self.log.secret.vrf().prove(user.as_bytes());
         let query = TlogQuery::Proof { label: label_of(&output), vrf: vrf.into() };
-        let Answer::TlogProof(proof) = self.ask_log(query) else { panic!() };
+        let QueryResult::TlogProof(proof) = self.ask_log(query) else { panic!() };
         proof
     }
 
     /// Sequences the users in the queue, unless entries wait for the witness. With a `victim`, their lists are
     /// entered under that name.
     fn sequence(&mut self, victim: Option<&UserId>) {
-        let Answer::TlogQueue(TlogQueued { first, lists }) = self.ask_log(TlogQuery::Queue) else {
+        let QueryResult::TlogQueue(TlogQueued { first, lists }) = self.ask_log(TlogQuery::Queue)
+        else {
             panic!()
         };
         if lists.is_empty() {
@@ -54,7 +55,9 @@ impl Inner {
 
     /// Signs the head of the log, has it cosigned, and publishes it.
     fn publish(&mut self) {
-        let Answer::TlogHead(head) = self.ask_log(TlogQuery::Head { old: 0 }) else { panic!() };
+        let QueryResult::TlogHead(head) = self.ask_log(TlogQuery::Head { old: 0 }) else {
+            panic!()
+        };
         if head.size == 0 {
             return;
         }
@@ -67,7 +70,7 @@ impl Inner {
         self.commit(Command::Tlog(TlogStep::Publish { size, checkpoint })).unwrap();
     }
 
-    fn ask_log(&self, query: TlogQuery) -> Answer {
+    fn ask_log(&self, query: TlogQuery) -> QueryResult {
         self.ask(&Query::Tlog(ShardId(0), query))
     }
 }

@@ -109,9 +109,9 @@ pub(crate) struct Resync {
 /// What became of a write that was made from `state` and refused, and whether to make it again.
 pub(crate) fn refused(state: &DeviceState, problem: &Problem) -> (WriteOutcome, bool) {
     let used = Resync {
-        seq: problem.members.seq,
-        signed_prekey: problem.members.signed_prekey,
-        one_time_prekey: problem.members.highest,
+        seq: problem.extensions.seq,
+        signed_prekey: problem.extensions.signed_prekey,
+        one_time_prekey: problem.extensions.highest,
     };
     let refused = WriteOutcome::Refused(used.bounded(state));
     match problem.code {

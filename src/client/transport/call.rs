@@ -273,7 +273,7 @@ impl AttemptFailure {
     pub(crate) fn agrees_with(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Problem(one), Self::Problem(two)) => {
-                (one.code, &one.members) == (two.code, &two.members)
+                (one.code, &one.extensions) == (two.code, &two.extensions)
             }
             (one, two) => one == two,
         }

@@ -15,7 +15,7 @@ pub mod trace;
 
 use std::{fmt, sync::Arc};
 
-use oncekey_storage::SimMachine;
+use oncekey_storage::SimDisks;
 
 use crate::environment::trace::SpanSink;
 
@@ -44,7 +44,7 @@ pub enum Disks {
     /// In the folder that its configuration names.
     Folder,
     /// In memory, in a model of disks that loses what was not synced.
-    Simulated(SimMachine),
+    Simulated(SimDisks),
 }
 
 impl Default for Environment {

@@ -208,7 +208,7 @@ pub(crate) struct Proposer {
     pub(crate) policy: Policy,
     pub(crate) log_clock: Arc<LogClock>,
     pub(crate) clock: Clock,
-    pub(crate) measures: Arc<ShardMetrics>,
+    pub(crate) metrics: Arc<ShardMetrics>,
     pub(crate) spans: Option<Arc<dyn SpanSink>>,
 }
 
@@ -269,7 +269,7 @@ impl Proposer {
         // Callers may have stopped waiting.
         match result {
             Ok(Written { outcomes, index, committed, applied }) => {
-                self.measures.commit.record_duration(committed.saturating_duration_since(proposed));
+                self.metrics.commit.record_duration(committed.saturating_duration_since(proposed));
                 let steps = [("queue", proposed), ("replicate", committed), ("apply", applied)];
                 for (trace, queued) in traces {
                     self.trace(trace, queued, &steps, index, outcomes.len());

@@ -108,7 +108,7 @@ async fn campaign(group: Arc<Group>, last: Vote) {
         let response = group.pool.call(voter, request, group.liveness.timeout(voter));
         async { response.await.is_ok_and(|response| response.vote_granted) }
     };
-    let quorums = group.metrics().membership_config.membership().get_joint_config().clone();
+    let quorums = group.raft_metrics().membership_config.membership().get_joint_config().clone();
     if group.quorum_agrees(&quorums, would_vote).await && is_first() {
         tracing::info!(shard = %group.name(), term, "starting an election");
         // `maintenance` reports groups that have stopped.

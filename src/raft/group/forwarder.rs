@@ -107,7 +107,7 @@ impl Submitted {
     }
 }
 
-type Answer = Result<(Outcome, LogIndex), LeaderError>;
+type ForwardResult = Result<(Outcome, LogIndex), LeaderError>;
 
 /// Sends the commands of one shard. Clones share the queue.
 #[derive(Clone)]
@@ -123,7 +123,7 @@ struct Waiting {
     /// Has one command.
     command: Commands,
     trace: Option<TraceContext>,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<ForwardResult>,
 }
 
 impl Forwarder {
@@ -141,7 +141,7 @@ impl Forwarder {
         command: Box<Command>,
         trace: Option<TraceContext>,
         timeout: Duration,
-    ) -> Answer {
+    ) -> ForwardResult {
         let command = Commands::new(vec![*command])?;
         let _unanswered = Unanswered(&self.unanswered);
         if self.unanswered.fetch_add(1, Ordering::Relaxed) >= limits::PROPOSAL_QUEUE_MAX {

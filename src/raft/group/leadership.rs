@@ -64,7 +64,7 @@ impl Group {
     /// Whether `node` could lead in place of this node: it follows, and has applied nearly the whole log. A new
     /// leader serves nobody until it has applied all of it.
     pub(crate) async fn can_take_over(&self, node: u64) -> bool {
-        let metrics = self.metrics();
+        let metrics = self.raft_metrics();
         let matched = metrics.replication.as_ref().and_then(|followers| *followers.get(&node)?);
         let last = metrics.last_log_index.unwrap_or(0);
         let is_near = |index: Option<u64>| last.saturating_sub(index.unwrap_or(0)) <= LAG_MAX;

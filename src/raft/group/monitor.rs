@@ -134,7 +134,7 @@ impl Monitor {
     }
 
     fn check(&mut self, is_log_stalled: bool, liveness_changed: bool, yields: bool) {
-        let metrics = self.group.metrics();
+        let metrics = self.group.raft_metrics();
         let is_elected = metrics.current_leader == Some(self.group.me);
         if is_elected {
             self.lead(metrics.current_term, liveness_changed);
@@ -159,7 +159,7 @@ impl Monitor {
         let now = Instant::now();
         if self.led.is_none_or(|(led, _)| led != term) {
             self.led = Some((term, now));
-            self.group.measures.leader_changes.increment();
+            self.group.metrics.leader_changes.increment();
             tracing::info!(shard = %self.group.name(), term, "became leader");
         }
         if liveness_changed || now >= self.heartbeat_at {
@@ -171,7 +171,7 @@ impl Monitor {
 
     /// The trouble that a follower can have as well.
     fn own_trouble(&mut self) -> Option<Trouble> {
-        if self.applies.of(&self.group.measures.applying) > self.stall_max() {
+        if self.applies.of(&self.group.metrics.applying) > self.stall_max() {
             return Some(Trouble::StateStalled);
         }
         let (group, liveness) = (&self.group, &self.group.liveness);

@@ -55,10 +55,10 @@ pub(crate) struct Group {
     pub(crate) log: LogStore,
     /// Of no use in the membership group, whose entries have no time.
     pub(crate) log_clock: Arc<LogClock>,
-    pub(crate) space: ShardStore,
+    pub(crate) store: ShardStore,
     pub(crate) replica: Replica,
     pub(crate) catch_up: Arc<CatchUp>,
-    pub(crate) measures: Arc<ShardMetrics>,
+    pub(crate) metrics: Arc<ShardMetrics>,
     pub(crate) pool: Arc<PeerPool>,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) followers: Arc<Followers>,
@@ -128,7 +128,7 @@ impl Freshness {
 }
 
 /// The members of a group as this replica knows them.
-pub(crate) struct Members {
+pub(crate) struct GroupMembers {
     pub(crate) voters: BTreeSet<u64>,
     /// Voters and learners.
     pub(crate) all: BTreeSet<u64>,
@@ -220,7 +220,7 @@ impl Group {
         is_quorum(|voter| voter == self.me || test(voter), known.membership().get_joint_config())
     }
 
-    pub(crate) fn metrics(&self) -> RaftMetrics<TypeConfig> {
+    pub(crate) fn raft_metrics(&self) -> RaftMetrics<TypeConfig> {
         self.raft.metrics().borrow_watched().clone()
     }
 
@@ -267,11 +267,11 @@ impl Group {
         self.is_member() && (self.applied() >= joined || self.current_at().is_some())
     }
 
-    pub(crate) fn members(&self) -> Members {
+    pub(crate) fn members(&self) -> GroupMembers {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let known = metrics.membership_config.membership();
-        Members {
+        GroupMembers {
             voters: known.voter_ids().collect(),
             all: known.nodes().map(|(node, _)| *node).collect(),
             is_joint: known.get_joint_config().len() > 1,
@@ -321,7 +321,7 @@ impl Group {
     /// From now on openraft accepts no writes in this term, even if `to` never campaigns
     /// (openraft#2088). So this node stops reporting that it leads, and any voter may campaign.
     pub(crate) async fn transfer_leadership(&self, to: u64) -> Result<(), Fatal<TypeConfig>> {
-        self.transferred_term.store(self.metrics().current_term, Ordering::Relaxed);
+        self.transferred_term.store(self.raft_metrics().current_term, Ordering::Relaxed);
         self.raft.trigger().transfer_leader(to).await
     }
 

@@ -33,7 +33,7 @@ const EXCESS_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Reads ahead for the entries that the leader of one shard proposes.
 pub(crate) struct ReadAhead {
-    space: ShardStore,
+    store: ShardStore,
     blocking: Blocking,
     /// Each reader takes a permit.
     disk_reads: Arc<Semaphore>,
@@ -42,8 +42,8 @@ pub(crate) struct ReadAhead {
 }
 
 impl ReadAhead {
-    pub(crate) fn new(space: ShardStore, blocking: Blocking, disk_reads: Arc<Semaphore>) -> Self {
-        Self { space, blocking, disk_reads, excess_time: Mutex::default() }
+    pub(crate) fn new(store: ShardStore, blocking: Blocking, disk_reads: Arc<Semaphore>) -> Self {
+        Self { store, blocking, disk_reads, excess_time: Mutex::default() }
     }
 
     /// Notes how long it `took` to apply an entry with this many `commands`.
@@ -82,7 +82,7 @@ impl ReadAhead {
         {
             let Command::Fetch(fetch) = command else { continue };
             // The read lock blocks the apply thread's writes, so it is released after each fetch.
-            let (reader, began) = (self.space.read(), Instant::now());
+            let (reader, began) = (self.store.read(), Instant::now());
             // Applying reads the same records, and reports errors.
             let _ = query::read_ahead(&Records(&reader), fetch);
             drop(reader);
@@ -100,7 +100,7 @@ impl ReadAhead {
 #[cfg(test)]
 mod tests {
     use oncekey_state_machine::{
-        RequestIndex,
+        IdempotencyIndex,
         command::{Fetch, Policy, Register},
         outcome::Outcome,
     };
@@ -119,7 +119,7 @@ mod tests {
 
     fn fetch(user: UserId) -> Command {
         Command::Fetch(Fetch {
-            request: IdempotencyKey::new(user.as_str()).unwrap(),
+            idempotency_key: IdempotencyKey::new(user.as_str()).unwrap(),
             user,
             devices: None,
             kinds: vec![PreKeyKind::X25519],
@@ -132,29 +132,30 @@ mod tests {
     #[tokio::test]
     async fn after_a_slow_entry_the_next_one_finds_its_records_in_memory() {
         let engine = StateEngine::in_memory(&MemoryState::new(), 1 << 20).unwrap();
-        let space = engine.shard(ShardId(0)).unwrap();
+        let store = engine.shard(ShardId(0)).unwrap();
         let registers =
             batch(|user| Command::Register(Register::sample(user, DeviceId(1), 1..3).into()));
         let applied =
-            oncekey_state_machine::apply(&Records(&space.view().unwrap()), LogIndex(1), &registers);
-        space.commit(&applied.unwrap().changes.0, b"header").unwrap();
-        space.flush().unwrap();
+            oncekey_state_machine::apply(&Records(&store.view().unwrap()), LogIndex(1), &registers);
+        store.commit(&applied.unwrap().changes.0, b"header").unwrap();
+        store.flush().unwrap();
         // Every entry reads this record, so it is in the cache of a running node.
-        query::log_time(&Records(&space.read())).unwrap();
+        query::log_time(&Records(&store.read())).unwrap();
 
         let permit = Arc::new(Semaphore::new(1));
-        let ahead = Arc::new(ReadAhead::new(space.clone(), Blocking::Threads, Arc::clone(&permit)));
+        let ahead = Arc::new(ReadAhead::new(store.clone(), Blocking::Threads, Arc::clone(&permit)));
         let fetches = batch(fetch);
         let apply_from_memory = async |previous_took| {
             ahead.note_applied(1, previous_took);
             ahead.start_if_slow(&fetches);
             drop(permit.acquire().await);
-            let (cached, requests) = (space.read_cached().unwrap(), &mut RequestIndex::default());
+            let (cached, idempotency_index) =
+                (store.read_cached().unwrap(), &mut IdempotencyIndex::default());
             oncekey_state_machine::apply_next(
                 &Records(&cached),
                 LogIndex(2),
                 &fetches,
-                requests,
+                idempotency_index,
                 true,
             )
         };

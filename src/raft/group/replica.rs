@@ -53,7 +53,7 @@ pub(crate) struct Replica {
 
 pub(crate) struct Installer {
     pub(crate) raft: Raft,
-    pub(crate) space: ShardStore,
+    pub(crate) store: ShardStore,
     pub(crate) pool: Arc<PeerPool>,
     pub(crate) blocking: Blocking,
     /// Set by the state machine.
@@ -137,7 +137,7 @@ impl Replica {
             let result = installer.fetch(leader, needed).await;
             if let Err(error) = &result {
                 if installer.warnings.is_due() {
-                    let shard = installer.space.id();
+                    let shard = installer.store.id();
                     tracing::warn!(%shard, error, "cannot get a snapshot; starting again");
                 }
                 sleep(FAILURE_PAUSE).await;
@@ -161,8 +161,8 @@ impl Replica {
         if header.membership.nodes().any(|(node, _)| *node == me) {
             return Err("the node is still a member of the shard's group".to_owned());
         }
-        let Installer { space, blocking, .. } = &*self.installer;
-        let staging = transfer::stage(blocking, space).await.map_err(|error| chain(&*error))?;
+        let Installer { store, blocking, .. } = &*self.installer;
+        let staging = transfer::stage(blocking, store).await.map_err(|error| chain(&*error))?;
         let _no_appends = self.appends.write().await;
         if header.applied <= log.last() {
             return Err("the node has later entries than the leader's state".to_owned());
@@ -185,8 +185,8 @@ impl Fetch {
 
 impl Installer {
     async fn fetch(&self, leader: Vote, needed: Option<LogId>) -> Result<Vote, String> {
-        let Self { pool, blocking, space, .. } = self;
-        let fetched = transfer::fetch(pool, blocking, leader.leader_id.node_id, space).await;
+        let Self { pool, blocking, store, .. } = self;
+        let fetched = transfer::fetch(pool, blocking, leader.leader_id.node_id, store).await;
         let fetched = fetched.map_err(|error| chain(&*error))?;
         if fetched.header.applied < needed {
             return Err("the snapshot is older than the leader has said".to_owned());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use oncekey_state_machine::{
-    query::{self, Answer, Query},
+    query::{self, Query, QueryResult},
     snapshot::state_digest,
 };
 use oncekey_storage::state::ShardReader;
@@ -60,7 +60,7 @@ impl Shard {
     pub(crate) async fn query_as_leader(
         &self,
         query: &Query,
-    ) -> Result<(Answer, LogIndex), LeaderError> {
+    ) -> Result<(QueryResult, LogIndex), LeaderError> {
         self.read_index().await?;
         self.query_replica(query).await.ok().flatten().ok_or(LeaderError::Unknown)
     }
@@ -70,7 +70,7 @@ impl Shard {
     pub(crate) async fn read_index(&self) -> Result<LogIndex, LeaderError> {
         self.group.confirm_leadership().await?;
         // Raft's metrics may be behind the state.
-        match read_header(&self.group.space) {
+        match read_header(&self.group.store) {
             Ok(header) => Ok(LogIndex(header.applied_index())),
             Err(error) => {
                 self.fault(&*error);
@@ -84,7 +84,7 @@ impl Shard {
     pub(crate) async fn query_replica(
         &self,
         query: &Query,
-    ) -> Result<Option<(Answer, LogIndex)>, Fault> {
+    ) -> Result<Option<(QueryResult, LogIndex)>, Fault> {
         let query = query.clone();
         self.read(move |reader| {
             let header = reader.header().map(decode_header).transpose()?.unwrap_or_default();
@@ -107,22 +107,22 @@ impl Shard {
         &self,
         read: impl Fn(&ShardReader<'_>) -> Result<T, BoxError> + Send + 'static,
     ) -> Result<T, Fault> {
-        if let Some(Ok(value)) = self.group.space.read_cached().map(|reader| read(&reader)) {
+        if let Some(Ok(value)) = self.group.store.read_cached().map(|reader| read(&reader)) {
             return Ok(value);
         }
         let permit = Arc::clone(&self.disk_reads).acquire_owned().await;
-        let (space, faults) = (self.group.space.clone(), self.faults.clone());
+        let (store, faults) = (self.group.store.clone(), self.faults.clone());
         let result = self.blocking.run(move || {
             let _permit = permit;
             // Raised here, because the caller may have stopped waiting.
-            read(&space.read()).map_err(|error| raise(&faults, space.id(), &*error))
+            read(&store.read()).map_err(|error| raise(&faults, store.id(), &*error))
         });
         result.await.map_err(|error| self.fault(&error))?
     }
 
     /// The hash of this replica's state, and the index of the last entry in it.
     pub(crate) fn digest(&self) -> Result<(ShardId, LogIndex, [u8; 32]), Fault> {
-        let view = self.group.space.view().map_err(|error| self.fault(&error))?;
+        let view = self.group.store.view().map_err(|error| self.fault(&error))?;
         let header = view.header().map_err(|error| self.fault(&error))?;
         let header = header.map(|bytes| decode_header(&bytes)).transpose();
         let header = header.map_err(|error| self.fault(&error))?.unwrap_or_default();

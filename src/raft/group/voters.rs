@@ -324,14 +324,14 @@ impl Group {
 
     /// The last entry that `node` has, as far as this leader knows.
     fn matched(&self, node: u64) -> Option<u64> {
-        let replication = self.metrics().replication?;
+        let replication = self.raft_metrics().replication?;
         replication.get(&node)?.as_ref().map(|last| last.index)
     }
 
     /// The voter among `wanted`, other than this node, that should lead next: of those that could at once, the one in
     /// the best region; else the one that has most of the log. Known only to the leader.
     pub(crate) fn transfer_target(&self, wanted: &BTreeSet<u64>) -> Option<u64> {
-        let metrics = self.metrics();
+        let metrics = self.raft_metrics();
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
         let may = |node: &u64| *node != self.me && voters.contains(node) && wanted.contains(node);
         let replicas = metrics.replication.into_iter().flatten().filter(|(node, _)| may(node));

@@ -37,7 +37,7 @@ pub(crate) async fn answer(shard: &Shard) -> Result<(Vote, Bytes), String> {
     // In an idle shard, the asking node may have the last entry, and Raft would ignore the snapshot.
     let written = shard.batcher.submit_all(Vec::new(), Vec::new()).await;
     written.map_err(|_| format!("the node does not lead shard {} with a quorum", shard.id()))?;
-    let header = shard.group.space.header().ok_or("the shard has no state yet")?;
+    let header = shard.group.store.header().ok_or("the shard has no state yet")?;
     Ok((shard.group.voted_for(), header.into()))
 }
 

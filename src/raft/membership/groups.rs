@@ -19,7 +19,7 @@ use crate::{
         shard::Shard,
     },
     membership::group::Membership,
-    replication::{metrics::NodeMetrics, origins::Origins},
+    replication::{metrics::NodeMetrics, origins::ShardOrigins},
     transport::pool::PeerPool,
 };
 
@@ -35,8 +35,8 @@ pub(crate) struct Groups {
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) pool: Arc<PeerPool>,
-    pub(crate) measures: Arc<NodeMetrics>,
-    pub(crate) origins: Arc<Origins>,
+    pub(crate) metrics: Arc<NodeMetrics>,
+    pub(crate) origins: Arc<ShardOrigins>,
     pub(crate) started: Instant,
 }
 

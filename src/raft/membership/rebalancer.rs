@@ -27,7 +27,7 @@ use crate::{
         },
     },
     group::{
-        raft_group::Members,
+        raft_group::GroupMembers,
         voters::{Change, ChangeError},
     },
     membership::{
@@ -168,7 +168,7 @@ impl Rebalancer {
 
     /// Makes every member of the cluster a member of the membership group, and some of them voters.
     fn update_membership_group(&mut self, membership: &Membership, state: &State) {
-        let Members { voters: current, all: nodes, is_joint } = membership.group.members();
+        let GroupMembers { voters: current, all: nodes, is_joint } = membership.group.members();
         let voters = plan::voters(state, &current, &self.groups.lost());
         let all: BTreeSet<u64> = state.admitted().collect();
         if is_joint || voters != current || nodes != all {

@@ -83,7 +83,7 @@ impl Node {
     /// may lack the newest commands.
     pub async fn backup_replica(&self, shard: ShardId) -> Result<ShardBackup, BackupError> {
         let known = self.inner.groups.shards.get(&shard);
-        let known = known.filter(|known| known.group.space.header().is_some());
+        let known = known.filter(|known| known.group.store.header().is_some());
         self.open_backup(Arc::clone(known.ok_or(BackupError::NotHosted(shard))?)).await
     }
 
@@ -103,7 +103,7 @@ fn is_view_lost(error: &(dyn Error + 'static)) -> bool {
 
 /// None if the replica is discarded.
 fn open(shard: Arc<Shard>) -> Result<Option<ShardBackup>, Fault> {
-    let view = shard.group.space.view().map_err(|error| shard.fault(&error))?;
+    let view = shard.group.store.view().map_err(|error| shard.fault(&error))?;
     let header = view.header().map_err(|error| shard.fault(&error))?;
     let header = header.map(|bytes| decode_header(&bytes)).transpose();
     let header = header.map_err(|error| shard.fault(&error))?.unwrap_or_default();

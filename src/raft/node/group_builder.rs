@@ -39,7 +39,7 @@ use crate::{
         log_store::LogStore,
         metrics::{NodeMetrics, ShardMetrics},
         network::NetworkFactory,
-        origins::Origins,
+        origins::ShardOrigins,
         records::read_header,
         state_machine::{GroupKind, Raft, StateMachine},
         transfer,
@@ -54,8 +54,8 @@ struct GroupBuilder<'a> {
     pool: &'a Arc<PeerPool>,
     faults: &'a FaultSink,
     raft_config: Arc<openraft::Config>,
-    measures: Arc<NodeMetrics>,
-    origins: Arc<Origins>,
+    metrics: Arc<NodeMetrics>,
+    origins: Arc<ShardOrigins>,
     liveness: Arc<Liveness>,
     cluster: watch::Receiver<Arc<State>>,
 }
@@ -70,7 +70,7 @@ pub(crate) async fn start(
     clock: &Arc<ClusterClock>,
 ) -> Result<Groups, StartError> {
     let raft_config = Arc::new(raft_config(config)?);
-    let (measures, origins) = (Arc::new(NodeMetrics::new()), Arc::default());
+    let (metrics, origins) = (Arc::new(NodeMetrics::new()), Arc::default());
     let liveness = Arc::new(Liveness::new(config.timing));
     let (published, state) = watch::channel(Arc::default());
     let cluster = state.clone();
@@ -80,7 +80,7 @@ pub(crate) async fn start(
         pool,
         faults,
         raft_config,
-        measures,
+        metrics,
         origins,
         liveness,
         cluster,
@@ -99,10 +99,10 @@ pub(crate) async fn start(
     for id in slots.shards() {
         shards.insert(id, Arc::new(builder.shard(id).await?));
     }
-    let GroupBuilder { measures, origins, liveness, .. } = builder;
+    let GroupBuilder { metrics, origins, liveness, .. } = builder;
     let (me, pool, started) = (config.node.0, Arc::clone(pool), Instant::now());
     let clock = Arc::clone(clock);
-    Ok(Groups { me, slots, shards, membership, liveness, clock, pool, measures, origins, started })
+    Ok(Groups { me, slots, shards, membership, liveness, clock, pool, metrics, origins, started })
 }
 
 impl GroupBuilder<'_> {
@@ -116,7 +116,7 @@ impl GroupBuilder<'_> {
         let blocking = environment.blocking.clone();
         let disk_reads = Arc::new(Semaphore::new(DISK_READS_MAX));
         let read_ahead =
-            ReadAhead::new(group.space.clone(), blocking.clone(), Arc::clone(&disk_reads));
+            ReadAhead::new(group.store.clone(), blocking.clone(), Arc::clone(&disk_reads));
         let batcher = Batcher::start(Proposer {
             shard: id,
             raft: group.raft.clone(),
@@ -125,7 +125,7 @@ impl GroupBuilder<'_> {
             policy: self.config.policy,
             log_clock,
             clock: environment.clock.clone(),
-            measures: Arc::clone(&group.measures),
+            metrics: Arc::clone(&group.metrics),
             spans: environment.spans.clone(),
         });
         let forwarder = Forwarder::start(id, Arc::clone(self.pool), blocking.clone());
@@ -138,23 +138,23 @@ impl GroupBuilder<'_> {
         let Self { config, disk, pool, faults, .. } = *self;
         let failed =
             |error: &dyn std::error::Error| StartError::Shard { shard: id, reason: chain(error) };
-        let space = disk.engine.shard(id).map_err(|error| failed(&error))?;
+        let store = disk.engine.shard(id).map_err(|error| failed(&error))?;
         let recovered = disk.recovery.groups.get(&id);
         let mut log = LogStore::new(id, disk.wal.clone(), recovered, faults.clone())
             .map_err(|error| failed(&error))?;
-        let header = read_header(&space).map_err(|error| failed(&*error))?;
+        let header = read_header(&store).map_err(|error| failed(&*error))?;
         pool.known_members.add_from_raft(header.membership.nodes());
         let blocking = &config.environment.blocking;
         if log.purged().is_some_and(|purged| header.applied < Some(purged)) {
-            transfer::restore(pool, blocking, faults, id, &space, log.purged())
+            transfer::restore(pool, blocking, faults, id, &store, log.purged())
                 .await
                 .map_err(|fault| failed(&fault))?;
         }
-        let header = read_header(&space).map_err(|error| failed(&*error))?;
+        let header = read_header(&store).map_err(|error| failed(&*error))?;
         if let Some(applied) = header.applied {
             log.truncate_conflicting(applied).await.map_err(|error| failed(&error))?;
         }
-        Ok((space, log))
+        Ok((store, log))
     }
 
     async fn group(
@@ -166,11 +166,11 @@ impl GroupBuilder<'_> {
         let Self { config, pool, faults, .. } = *self;
         let failed =
             |error: &dyn std::error::Error| StartError::Shard { shard: id, reason: chain(error) };
-        let (space, log) = self.open_storage(id).await?;
+        let (store, log) = self.open_storage(id).await?;
         let blocking = config.environment.blocking.clone();
-        let measures = Arc::new(ShardMetrics::new(Arc::clone(&self.measures)));
-        let counted = Arc::clone(&measures);
-        let machine = StateMachine::open(space.clone(), blocking, faults.clone(), counted, kind)
+        let metrics = Arc::new(ShardMetrics::new(Arc::clone(&self.metrics)));
+        let counted = Arc::clone(&metrics);
+        let machine = StateMachine::open(store.clone(), blocking, faults.clone(), counted, kind)
             .await
             .map_err(|error| failed(&error))?;
         let (followers, catch_up) = (Arc::default(), Arc::default());
@@ -198,7 +198,7 @@ impl GroupBuilder<'_> {
         pool.known_members.add_from_raft(known.nodes());
         let replica = Replica::new(Installer {
             raft: raft.clone(),
-            space: space.clone(),
+            store: store.clone(),
             pool: Arc::clone(pool),
             blocking: config.environment.blocking.clone(),
             is_discarded,
@@ -210,10 +210,10 @@ impl GroupBuilder<'_> {
             raft,
             log,
             log_clock,
-            space,
+            store,
             replica,
             catch_up,
-            measures,
+            metrics,
             pool: Arc::clone(pool),
             liveness: Arc::clone(&self.liveness),
             followers,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oncekey_state_machine::query::{Answer, Query};
+use oncekey_state_machine::query::{Query, QueryResult};
 use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
@@ -14,7 +14,7 @@ use crate::{
 /// A read from one replica. It may be stale.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LocalRead {
-    pub answer: Answer,
+    pub answer: QueryResult,
     pub shard: ShardId,
     /// The index of the last entry that the replica had applied.
     pub index: LogIndex,

@@ -73,11 +73,11 @@ fn delete_outdated(
     blocking: &Blocking,
     faults: &FaultSink,
 ) -> Option<JoinHandle<()>> {
-    let spaces = groups.all().map(|group| &group.space).filter(|space| space.has_outdated());
-    let (spaces, faults): (Vec<_>, _) = (spaces.cloned().collect(), faults.clone());
-    (!spaces.is_empty()).then(|| {
+    let stores = groups.all().map(|group| &group.store).filter(|store| store.has_outdated());
+    let (stores, faults): (Vec<_>, _) = (stores.cloned().collect(), faults.clone());
+    (!stores.is_empty()).then(|| {
         blocking.spawn(move || {
-            if let Err(error) = spaces.iter().try_for_each(|space| space.delete_outdated()) {
+            if let Err(error) = stores.iter().try_for_each(|store| store.delete_outdated()) {
                 faults.raise(&Fault::new(format!("cannot delete an old state: {}", chain(&error))));
             }
         })

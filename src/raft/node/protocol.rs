@@ -1,7 +1,7 @@
 //! The requests that nodes send to each other, with the type of each reply and the connection that carries both.
 
 use bytes::Bytes;
-use oncekey_state_machine::{outcome::Outcome, query::Answer};
+use oncekey_state_machine::{outcome::Outcome, query::QueryResult};
 use oncekey_types::LogIndex;
 use openraft::raft::{AppendEntriesResponse, TransferLeaderResponse, VoteResponse};
 
@@ -78,9 +78,9 @@ requests! {
     13: Data, Propose => Result<Verdict, LeaderError>,
     14: Data, ReadReplica => Option<LocalRead>,
     15: Writes, Write => Result<(Outcome, LogIndex), LeaderError>,
-    16: Data, ReadLeader => Result<(Answer, LogIndex), LeaderError>,
+    16: Data, ReadLeader => Result<(QueryResult, LogIndex), LeaderError>,
     17: Data, ReadIndex => Result<LogIndex, LeaderError>,
-    18: Data, AwaitChange => Option<Answer>,
+    18: Data, AwaitChange => Option<QueryResult>,
     19: Data, GetReport => NodeReport,
     20: Heartbeats, Heartbeat => AppendEntriesResponse<TypeConfig>,
     21: Data, KeepAlive => (),

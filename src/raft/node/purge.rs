@@ -79,7 +79,7 @@ impl Purger {
     fn observe_followers(&self, transfers: &SnapshotTransfers) {
         let (groups, transfers) = (&self.groups, transfers.take_progress());
         for group in groups.all() {
-            let metrics = group.metrics();
+            let metrics = group.raft_metrics();
             let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != groups.me);
             let seen = others.map(|(node, matched)| {
                 let transfer = transfers.get(&(group.id, NodeId(*node)));
@@ -145,7 +145,7 @@ impl Purger {
         }
         // The log may take half of the space that would be free without it.
         let is_full = log.segments > KEPT_SEGMENTS_MAX
-            || self.reporter.space().is_some_and(|space| log.bytes > space.free);
+            || self.reporter.disk_space().is_some_and(|space| log.bytes > space.free);
         for (id, last) in self.wal.groups_pinning_oldest_segment() {
             let Some(group) = self.groups.get(id) else { continue };
             let Some((node, _)) = waiting_for(group, last) else {

@@ -6,7 +6,7 @@
 
 use std::{future::pending, time::Duration};
 
-use oncekey_state_machine::query::{Answer, Query};
+use oncekey_state_machine::query::{Query, QueryResult};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::Semaphore,
@@ -35,7 +35,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AwaitChange {
     pub(crate) query: Query,
-    pub(crate) known: Answer,
+    pub(crate) known: QueryResult,
 }
 
 /// Answers [`AwaitChange`], if there is a place in `held`.
@@ -43,7 +43,7 @@ pub(crate) async fn answer(
     held: &Semaphore,
     groups: &Groups,
     AwaitChange { query, known }: AwaitChange,
-) -> Result<Option<Answer>, Fault> {
+) -> Result<Option<QueryResult>, Fault> {
     let Ok(_place) = held.try_acquire() else { return Ok(None) };
     let until = Instant::now() + HELD_FOR;
     let (Ok(shard), Some(user)) = (groups.shard_for(&query), query.user()) else { return Ok(None) };
@@ -64,7 +64,7 @@ pub(crate) async fn answer(
 impl Node {
     /// Waits until a read at the leader gives another result than `known`, if this node has no
     /// replica. If it has one, use [`watch`](Self::watch); this never returns then.
-    pub async fn remote_change(&self, query: &Query, known: &Answer) {
+    pub async fn remote_change(&self, query: &Query, known: &QueryResult) {
         let groups = &self.inner.groups;
         loop {
             let Ok(shard) = groups.shard_for(query) else { return pending().await };

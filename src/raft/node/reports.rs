@@ -148,14 +148,14 @@ impl Reporter {
     pub(crate) fn report(&self) -> NodeReport {
         let mut totals = Totals::default();
         let shards = self.groups.shards.values().filter_map(|shard| {
-            let measures = &shard.group.measures;
-            for one_time in &measures.one_time_prekeys {
+            let metrics = &shard.group.metrics;
+            for one_time in &metrics.one_time_prekeys {
                 totals.issued += one_time.issued.total();
                 totals.exhausted += one_time.exhausted.total();
                 totals.withheld += one_time.withheld.total();
             }
-            totals.repeated += measures.repeated.total();
-            let metrics = shard.group.metrics();
+            totals.repeated += metrics.repeated.total();
+            let metrics = shard.group.raft_metrics();
             if !shard.group.has_voter(metrics.id) && !self.groups.hosts(&shard.group) {
                 return None;
             }
@@ -179,8 +179,8 @@ impl Reporter {
             started: self.started,
             now: self.clock.now(),
             totals,
-            pools: self.groups.measures.pool_sizes[0].distribution().counts,
-            disk: self.space().map(|space| (space.total, space.free)),
+            pools: self.groups.metrics.pool_sizes[0].distribution().counts,
+            disk: self.disk_space().map(|space| (space.total, space.free)),
             shards,
             shared_settings: self.shared_settings.clone(),
             paths: self.groups.liveness.paths(),
@@ -189,7 +189,7 @@ impl Reporter {
         }
     }
 
-    pub(crate) fn space(&self) -> Option<DiskSpace> {
+    pub(crate) fn disk_space(&self) -> Option<DiskSpace> {
         DiskSpace::of(self.folder.as_deref()?).ok()
     }
 }

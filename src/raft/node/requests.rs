@@ -10,7 +10,7 @@ use bytes::Bytes;
 use oncekey_state_machine::{
     command::{Command, Fetch, Restore, TlogStep},
     outcome::Outcome,
-    query::{Answer, Query},
+    query::{Query, QueryResult},
 };
 use oncekey_storage::failpoint;
 use oncekey_types::{LogIndex, NodeId, ShardId, UserId};
@@ -40,7 +40,7 @@ pub struct Committed {
 /// A linearizable read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Read {
-    pub answer: Answer,
+    pub answer: QueryResult,
     pub shard: ShardId,
     /// The index of the last entry in the state.
     pub index: LogIndex,

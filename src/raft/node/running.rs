@@ -115,12 +115,12 @@ impl Node {
         status::of(groups, identity, wal.stats())
     }
 
-    pub fn measures(&self) -> &NodeMetrics {
-        &self.inner.groups.measures
+    pub fn metrics(&self) -> &NodeMetrics {
+        &self.inner.groups.metrics
     }
 
     pub fn shard_metrics(&self) -> impl Iterator<Item = (ShardId, &ShardMetrics)> {
-        self.inner.groups.shards.values().map(|shard| (shard.id(), &*shard.group.measures))
+        self.inner.groups.shards.values().map(|shard| (shard.id(), &*shard.group.metrics))
     }
 
     pub fn wal_times(&self) -> &WalTimes {
@@ -132,8 +132,8 @@ impl Node {
     }
 
     /// Space on the node's disk, if known.
-    pub fn space(&self) -> Option<DiskSpace> {
-        self.inner.reporter.space()
+    pub fn disk_space(&self) -> Option<DiskSpace> {
+        self.inner.reporter.disk_space()
     }
 
     pub fn report(&self) -> NodeReport {

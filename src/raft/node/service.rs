@@ -50,7 +50,7 @@ use crate::{
         link::KeepAlive,
         pool::{ListPeers, PeerPool},
         routes::Neighbours,
-        service::{Answer, Received, Service, UnverifiedNode, refuse},
+        service::{PendingReply, Received, Service, UnverifiedNode, refuse},
         wire::Request as _,
     },
 };
@@ -106,15 +106,15 @@ impl PeerService {
     ) -> Result<OpenedSnapshot, String> {
         let blocking = self.blocking.clone();
         let opened = blocking.run(move || {
-            let space = self.engine.shard(group).map_err(|error| chain(&error))?;
-            self.transfers.open(from, group, &space).map_err(|error| chain(&*error))
+            let store = self.engine.shard(group).map_err(|error| chain(&error))?;
+            self.transfers.open(from, group, &store).map_err(|error| chain(&*error))
         });
         opened.await.map_err(|error| error.to_string())?
     }
 }
 
 impl Service for PeerService {
-    fn answer(self: Arc<Self>, from: NodeId, request: Received) -> Answer {
+    fn answer(self: Arc<Self>, from: NodeId, request: Received) -> PendingReply {
         match request.kind {
             Ping::KIND => request.answer(|_: Ping| ready(Ok(self.pong(from)))),
             KeepAlive::KIND => request.answer(|_: KeepAlive| ready(Ok(()))),
@@ -131,7 +131,7 @@ impl Service for PeerService {
         }
     }
 
-    fn answer_non_member(self: Arc<Self>, from: UnverifiedNode, request: Received) -> Answer {
+    fn answer_non_member(self: Arc<Self>, from: UnverifiedNode, request: Received) -> PendingReply {
         let Some(started) = self.started.get().map(Arc::clone) else {
             return refuse("the node has not started");
         };
@@ -148,7 +148,7 @@ impl Service for PeerService {
 }
 
 impl Started {
-    fn answer(self: Arc<Self>, from: NodeId, request: Received) -> Answer {
+    fn answer(self: Arc<Self>, from: NodeId, request: Received) -> PendingReply {
         match request.kind {
             Append::KIND => request.answer(|request| self.append(from, request)),
             Heartbeat::KIND => request.answer(|Heartbeat(request)| self.append(from, request)),

@@ -145,7 +145,7 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
 }
 
 fn hosted(shard: &Shard) -> ShardStatus {
-    let metrics = shard.group.metrics();
+    let metrics = shard.group.raft_metrics();
     let index = |log_id: Option<LogId>| LogIndex(log_id.map_or(0, |log_id| log_id.index));
     let known = &metrics.membership_config;
     ShardStatus {

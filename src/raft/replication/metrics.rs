@@ -59,7 +59,7 @@ pub struct OneTimePreKeys {
     pub withheld: Counter,
 }
 
-/// Measures of all shards of a node together.
+/// The metrics of all shards of a node together.
 #[derive(Debug)]
 pub struct NodeMetrics {
     /// One-time prekeys left in a pool, at each fetch; one for each of [`KINDS`].
@@ -86,7 +86,7 @@ impl NodeMetrics {
     }
 }
 
-/// Measures of one shard.
+/// The metrics of one shard.
 #[derive(Debug)]
 pub struct ShardMetrics {
     /// One for each of [`KINDS`].

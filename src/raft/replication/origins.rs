@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use oncekey_state_machine::{EpochSignature, Origin};
+use oncekey_state_machine::{EpochSignature, ShardOrigin};
 use oncekey_types::{Epoch, ShardId};
 use parking_lot::RwLock;
 
 /// The origins of those shards whose state this node has.
 #[derive(Default)]
-pub(crate) struct Origins {
+pub(crate) struct ShardOrigins {
     known: RwLock<Known>,
 }
 
 #[derive(Default)]
 struct Known {
-    shards: BTreeMap<ShardId, Origin>,
+    shards: BTreeMap<ShardId, ShardOrigin>,
     status: EpochStatus,
 }
 
@@ -29,16 +29,16 @@ pub struct EpochStatus {
     pub is_being_restored: bool,
 }
 
-impl Origins {
+impl ShardOrigins {
     /// `origin` is none for a replica that was discarded.
-    pub(crate) fn record(&self, shard: ShardId, origin: Option<Origin>) {
+    pub(crate) fn record(&self, shard: ShardId, origin: Option<ShardOrigin>) {
         let mut known = self.known.write();
         known.shards.remove(&shard);
         known.shards.extend(origin.map(|origin| (shard, origin)));
         let newest = known.shards.values().copied().max_by_key(|origin| origin.epoch());
         known.status = EpochStatus {
-            epoch: newest.map(Origin::epoch),
-            signature: newest.and_then(Origin::epoch_signature),
+            epoch: newest.map(ShardOrigin::epoch),
+            signature: newest.and_then(ShardOrigin::epoch_signature),
             is_being_restored: known.shards.values().any(|origin| origin.is_being_restored()),
         };
     }

@@ -74,14 +74,14 @@ struct Source {
 }
 
 impl SnapshotTransfers {
-    /// Opens a view of `space`, that of `shard`, for the node `by`. Blocks.
+    /// Opens a view of `store`, that of `shard`, for the node `by`. Blocks.
     pub(crate) fn open(
         &self,
         by: NodeId,
         shard: ShardId,
-        space: &ShardStore,
+        store: &ShardStore,
     ) -> Result<OpenedSnapshot, BoxError> {
-        let view = space.view()?;
+        let view = store.view()?;
         let header = view.header()?.ok_or("the shard has no state yet")?;
         if decode_header(&header)?.is_discarded {
             return Err("the shard has moved to another node".into());

@@ -40,7 +40,7 @@ fn read_fault(error: EngineError) -> ReadFault {
     ReadFault(Box::new(error))
 }
 
-/// The header of `space`; the default one if there is no state yet.
-pub(crate) fn read_header(space: &ShardStore) -> Result<StateHeader, BoxError> {
-    Ok(space.header().map(|bytes| decode_header(&bytes)).transpose()?.unwrap_or_default())
+/// The header of `store`; the default one if there is no state yet.
+pub(crate) fn read_header(store: &ShardStore) -> Result<StateHeader, BoxError> {
+    Ok(store.header().map(|bytes| decode_header(&bytes)).transpose()?.unwrap_or_default())
 }

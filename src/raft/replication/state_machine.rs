@@ -16,7 +16,7 @@ use std::{
 };
 
 use futures_util::{Stream, TryStreamExt};
-use oncekey_state_machine::{RequestIndex, codec::entry, command::Command, query};
+use oncekey_state_machine::{IdempotencyIndex, codec::entry, command::Command, query};
 use oncekey_storage::{failpoint, state::ShardStore};
 use oncekey_types::LogIndex;
 use openraft::{
@@ -37,7 +37,7 @@ use crate::{
         codec::{self, StateHeader, encode_header},
         log_clock::LogClock,
         metrics::ShardMetrics,
-        origins::Origins,
+        origins::ShardOrigins,
         records::{Records, read_header},
         snapshot::{CLUSTER_STATE_KEY, ShardSnapshot, SnapshotOf},
         types::{Entry, LogId, Reply, SnapshotMeta, StoredMembership, TypeConfig},
@@ -56,7 +56,7 @@ pub(crate) type Published = watch::Sender<Arc<State>>;
 #[derive(Clone)]
 pub(crate) enum GroupKind {
     /// Batches of commands of a shard.
-    Shard(Watchers, Arc<Origins>, Arc<LogClock>),
+    Shard(Watchers, Arc<ShardOrigins>, Arc<LogClock>),
     /// Changes of the membership.
     Membership(Published),
 }
@@ -64,7 +64,7 @@ pub(crate) enum GroupKind {
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 pub(crate) struct StateMachine {
-    space: ShardStore,
+    store: ShardStore,
     /// Not contended: the state machine waits while the apply thread has it locked.
     applier: Arc<Mutex<Applier>>,
     thread: DedicatedThread,
@@ -76,11 +76,11 @@ pub(crate) struct StateMachine {
 
 /// The part of the state machine that may wait for the disk.
 struct Applier {
-    space: ShardStore,
+    store: ShardStore,
     header: StateHeader,
     /// For a shard.
-    requests: RequestIndex,
-    measures: Arc<ShardMetrics>,
+    idempotency_index: IdempotencyIndex,
+    metrics: Arc<ShardMetrics>,
     kind: GroupKind,
     /// For a shard.
     is_origin_noted: bool,
@@ -91,7 +91,7 @@ struct Applier {
 impl Applier {
     /// Loads the state at startup or after a snapshot, and notifies all watchers. May take seconds.
     fn load(&mut self) -> Result<(), BoxError> {
-        self.header = read_header(&self.space)?;
+        self.header = read_header(&self.store)?;
         self.is_discarded.store(self.header.is_discarded, Ordering::Release);
         if self.header.applied.is_some() {
             self.note_origin()?;
@@ -99,12 +99,12 @@ impl Applier {
         match &self.kind {
             GroupKind::Shard(watchers, _, clock) => {
                 // Through a view, so that this scan does not pollute the record cache.
-                self.requests = RequestIndex::of(&Records(&self.space.view()?))?;
-                clock.observe(query::log_time(&Records(&self.space.read()))?.0);
+                self.idempotency_index = IdempotencyIndex::of(&Records(&self.store.view()?))?;
+                clock.observe(query::log_time(&Records(&self.store.read()))?.0);
                 watchers.wake_all();
             }
             GroupKind::Membership(published) => {
-                let record = self.space.read().get(CLUSTER_STATE_KEY)?;
+                let record = self.store.read().get(CLUSTER_STATE_KEY)?;
                 let state = record.map(|bytes| codec::decode::<State>(&bytes)).transpose()?;
                 published.send_replace(Arc::new(state.unwrap_or_default()));
             }
@@ -114,24 +114,24 @@ impl Applier {
 
     fn note_origin(&mut self) -> Result<(), BoxError> {
         if let GroupKind::Shard(_, origins, _) = &self.kind {
-            let origin = query::origin(&Records(&self.space.read()))?;
-            origins.record(self.space.id(), (!self.header.is_discarded).then_some(origin));
+            let origin = query::origin(&Records(&self.store.read()))?;
+            origins.record(self.store.id(), (!self.header.is_discarded).then_some(origin));
         }
         self.is_origin_noted = true;
         Ok(())
     }
 
     fn apply_counted(&mut self, entry: &Entry, is_own: bool) -> Result<Reply, BoxError> {
-        self.measures.applying.begin();
+        self.metrics.applying.begin();
         let reply = self.apply_entry(entry, is_own);
-        self.measures.applying.finish();
+        self.metrics.applying.finish();
         reply
     }
 
     fn apply_entry(&mut self, entry: &Entry, is_own: bool) -> Result<Reply, BoxError> {
         if self.header.is_discarded {
             return Err(
-                format!("shard {} has an entry for a discarded replica", self.space.id()).into()
+                format!("shard {} has an entry for a discarded replica", self.store.id()).into()
             );
         }
         let is_own = is_own && matches!(entry.payload, EntryPayload::Normal(_));
@@ -146,15 +146,19 @@ impl Applier {
                 GroupKind::Shard(_, _, clock) => {
                     let batch = entry::decode(&proposal.0)?;
                     let index = LogIndex(entry.log_id.index);
-                    let records = self.space.read();
+                    let records = self.store.read();
                     let records = Records(&records);
-                    let requests = &mut self.requests;
+                    let idempotency_index = &mut self.idempotency_index;
                     let applied = oncekey_state_machine::apply_next(
-                        &records, index, &batch, requests, is_own,
+                        &records,
+                        index,
+                        &batch,
+                        idempotency_index,
+                        is_own,
                     )?;
                     clock.observe(applied.time);
                     if is_own {
-                        self.measures.applied(&applied.outcomes, &applied.observations);
+                        self.metrics.applied(&applied.outcomes, &applied.observations);
                     }
                     reply = Reply::Outcomes(applied.outcomes, None);
                     changes = applied.changes.0;
@@ -176,9 +180,9 @@ impl Applier {
         }
         self.header.applied = Some(entry.log_id);
         let header = encode_header(&self.header)?;
-        self.space.commit(&changes, &header)?;
+        self.store.commit(&changes, &header)?;
         let ended = Instant::now();
-        self.measures.node.apply.record_duration(ended - began);
+        self.metrics.node.apply.record_duration(ended - began);
         if let Reply::Outcomes(_, times) = &mut reply {
             *times = Some((began, ended));
         }
@@ -203,23 +207,23 @@ impl Applier {
 
 impl StateMachine {
     pub(crate) async fn open(
-        space: ShardStore,
+        store: ShardStore,
         blocking: Blocking,
         faults: FaultSink,
-        measures: Arc<ShardMetrics>,
+        metrics: Arc<ShardMetrics>,
         kind: GroupKind,
     ) -> Result<Self, io::Error> {
         let applier = Arc::new(Mutex::new(Applier {
-            space: space.clone(),
+            store: store.clone(),
             header: StateHeader::default(),
-            requests: RequestIndex::default(),
-            measures,
+            idempotency_index: IdempotencyIndex::default(),
+            metrics,
             kind,
             is_origin_noted: false,
             is_discarded: Arc::default(),
         }));
-        let thread = DedicatedThread::start(&blocking, format!("apply-{}", space.id()))?;
-        let machine = Self { space, applier, thread, flush: None, blocking, faults };
+        let thread = DedicatedThread::start(&blocking, format!("apply-{}", store.id()))?;
+        let machine = Self { store, applier, thread, flush: None, blocking, faults };
         machine.run_blocking(Applier::load).await?;
         Ok(machine)
     }
@@ -260,7 +264,7 @@ impl StateMachine {
         if let Some(responder) = responder {
             responder.send(reply);
         }
-        if self.space.is_flush_due() && self.flush.as_ref().is_none_or(JoinHandle::is_finished) {
+        if self.store.is_flush_due() && self.flush.as_ref().is_none_or(JoinHandle::is_finished) {
             self.flush = Some(self.begin_flush());
         }
         Ok(())
@@ -272,9 +276,9 @@ impl StateMachine {
 
     /// Writes committed changes to the engine in the background.
     fn begin_flush(&self) -> JoinHandle<()> {
-        let (space, faults) = (self.space.clone(), self.faults.clone());
+        let (store, faults) = (self.store.clone(), self.faults.clone());
         self.blocking.spawn(move || {
-            if let Err(error) = space.flush() {
+            if let Err(error) = store.flush() {
                 faults.raise_io(&error);
             }
         })
@@ -309,8 +313,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let Self { space, blocking, faults, .. } = self;
-        SnapshotBuilder { space: space.clone(), blocking: blocking.clone(), faults: faults.clone() }
+        let Self { store, blocking, faults, .. } = self;
+        SnapshotBuilder { store: store.clone(), blocking: blocking.clone(), faults: faults.clone() }
     }
 
     async fn install_snapshot(
@@ -340,7 +344,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 /// Makes the state durable. The state on disk is its own snapshot; it is only copied when a
 /// follower asks for it.
 pub(crate) struct SnapshotBuilder {
-    space: ShardStore,
+    store: ShardStore,
     blocking: Blocking,
     faults: FaultSink,
 }
@@ -349,13 +353,13 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = ShardSnapshot;
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf, io::Error> {
-        let space = self.space.clone();
+        let store = self.store.clone();
         let checkpoint = move || -> Result<StateHeader, BoxError> {
             // Read first, because only what is committed before the checkpoint is certainly durable
             // after it.
-            let header = read_header(&space)?;
+            let header = read_header(&store)?;
             failpoint::BEFORE_CHECKPOINT.reach();
-            space.checkpoint()?;
+            store.checkpoint()?;
             failpoint::AFTER_CHECKPOINT.reach();
             Ok(header)
         };
@@ -386,13 +390,13 @@ mod tests {
 
     async fn open(state: &MemoryState) -> StateMachine {
         let engine = StateEngine::in_memory(state, 1 << 20).unwrap();
-        let space = engine.shard(ShardId(0)).unwrap();
+        let store = engine.shard(ShardId(0)).unwrap();
         let (faults, kind) = (
             FaultSink::default(),
             GroupKind::Shard(Watchers::default(), Arc::default(), Arc::default()),
         );
-        let measures = Arc::new(ShardMetrics::new(Arc::new(NodeMetrics::new())));
-        StateMachine::open(space, Blocking::Threads, faults, measures, kind).await.unwrap()
+        let metrics = Arc::new(ShardMetrics::new(Arc::new(NodeMetrics::new())));
+        StateMachine::open(store, Blocking::Threads, faults, metrics, kind).await.unwrap()
     }
 
     /// openraft asks for one when it has applied its log again after a restart, and purges the log
@@ -405,7 +409,7 @@ mod tests {
         let applied = LogId::new(LeaderId { term: 3, node_id: 1 }, 7);
         machine.applier.lock().header.applied = Some(applied);
         let header = encode_header(&machine.header()).unwrap();
-        machine.space.commit(&[], &header).unwrap();
+        machine.store.commit(&[], &header).unwrap();
         let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();
         assert_eq!(snapshot.meta.last_log_id, Some(applied));
         state.power_cut(0);
@@ -416,10 +420,10 @@ mod tests {
     #[tokio::test]
     async fn other_tasks_run_while_an_entry_waits_to_be_applied() {
         let mut machine = open(&MemoryState::new()).await;
-        let space = machine.space.clone();
+        let store = machine.store.clone();
         let ((locked, is_locked), (release, is_released)) = (mpsc::channel(), mpsc::channel());
         let reader = thread::spawn(move || {
-            let _reader = space.read();
+            let _reader = store.read();
             locked.send(()).unwrap();
             is_released.recv_timeout(Duration::from_secs(30))
         });

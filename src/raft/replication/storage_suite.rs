@@ -39,11 +39,11 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
         let group = ShardId(0);
         let log = LogStore::new(group, wal, recovery.groups.get(&group), faults.clone()).unwrap();
         let engine = StateEngine::open(&dir.path().join("state"), self.engine, 1 << 20).unwrap();
-        let measures = Arc::new(ShardMetrics::new(Arc::new(NodeMetrics::new())));
+        let metrics = Arc::new(ShardMetrics::new(Arc::new(NodeMetrics::new())));
         let kind = GroupKind::Shard(Watchers::default(), Arc::default(), Arc::default());
-        let space = engine.shard(ShardId(0)).unwrap();
+        let store = engine.shard(ShardId(0)).unwrap();
         let machine =
-            StateMachine::open(space, Blocking::Threads, faults, measures, kind).await.unwrap();
+            StateMachine::open(store, Blocking::Threads, faults, metrics, kind).await.unwrap();
         Ok((dir, log, machine))
     }
 }

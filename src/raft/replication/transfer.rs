@@ -41,17 +41,17 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const WAITING_PIECES_MAX: usize = 32;
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
-/// Fetches the state of a group from `node` into a staging area of `space`. After an error nothing has changed.
+/// Fetches the state of a group from `node` into a staging area of `store`. After an error nothing has changed.
 pub(crate) async fn fetch(
     pool: &PeerPool,
     blocking: &Blocking,
     node: u64,
-    space: &ShardStore,
+    store: &ShardStore,
 ) -> Result<Fetched, BoxError> {
     // An earlier attempt may have left almost a whole state on the disk.
-    let earlier = space.clone();
+    let earlier = store.clone();
     blocking.run(move || earlier.delete_outdated()).await??;
-    let (shard, began) = (space.id(), Instant::now());
+    let (shard, began) = (store.id(), Instant::now());
     let opened = pool.call(node, OpenSnapshot { group: shard }, SILENCE_MAX).await;
     let OpenedSnapshot { transfer, header } =
         opened.map_err(|error| format!("node {node}: {error}"))?;
@@ -59,7 +59,7 @@ pub(crate) async fn fetch(
     if header.is_discarded {
         return Err(format!("node {node} has discarded its replica").into());
     }
-    let staging = stage(blocking, space).await?;
+    let staging = stage(blocking, store).await?;
     let (pieces, arrived) = mpsc::channel(WAITING_PIECES_MAX);
     let download = Download { pool, node, shard, transfer, received: 0, heard: began };
     let (bytes, staging) =
@@ -69,9 +69,9 @@ pub(crate) async fn fetch(
     Ok(Fetched { staging, header })
 }
 
-pub(crate) async fn stage(blocking: &Blocking, space: &ShardStore) -> Result<Staging, BoxError> {
-    let space = space.clone();
-    Ok(blocking.run(move || space.stage()).await??)
+pub(crate) async fn stage(blocking: &Blocking, store: &ShardStore) -> Result<Staging, BoxError> {
+    let store = store.clone();
+    Ok(blocking.run(move || store.stage()).await??)
 }
 
 struct Download<'a> {
@@ -182,7 +182,7 @@ pub(crate) async fn restore(
     blocking: &Blocking,
     faults: &FaultSink,
     shard: ShardId,
-    space: &ShardStore,
+    store: &ShardStore,
     purged: Option<LogId>,
 ) -> Result<(), Fault> {
     let fault = |error: &dyn std::error::Error| {
@@ -196,10 +196,10 @@ pub(crate) async fn restore(
         "the state on disk is older than the purged log: deleting it and fetching a snapshot from \
          another node"
     );
-    space.reset().map_err(|error| fault(&error))?;
+    store.reset().map_err(|error| fault(&error))?;
     loop {
         for node in pool.others().into_keys() {
-            match fetch(pool, blocking, node, space).await {
+            match fetch(pool, blocking, node, store).await {
                 Ok(fetched) if fetched.header.applied >= purged => {
                     let installed = blocking.run(move || fetched.install()).await;
                     let installed = installed.map_err(|error| fault(&error))?;

@@ -116,7 +116,7 @@ impl PeerPool {
         let greeted = self.greet(stream, address, purpose, GREETING_TIMEOUT).await?;
         let refused = |reason| format!("{address} refused: {reason}");
         match greeted.reply {
-            HelloReply::Answer { node, reply } => {
+            HelloReply::Reply { node, reply } => {
                 check_proof(address, node, greeted.proved)?;
                 let reply: Result<R::Reply, String> =
                     wire::decode(&reply).map_err(|error| error.to_string())?;
@@ -251,7 +251,7 @@ impl PeerPool {
                 self.handle_rollback_claim(node, before);
                 Err(format!("node {node} refused: this node's disk was rolled back"))
             }
-            HelloReply::Answer { .. } => Err(format!("{address} sent an unexpected reply")),
+            HelloReply::Reply { .. } => Err(format!("{address} sent an unexpected reply")),
         }
     }
 

@@ -103,7 +103,7 @@ impl PeerPool {
                     let stranger = UnverifiedNode { node, is_certified, incarnation, member };
                     let request = Received { kind, body: request };
                     let reply = service.answer_non_member(stranger, request).await;
-                    HelloReply::Answer { node: self.identity.node.0, reply }
+                    HelloReply::Reply { node: self.identity.node.0, reply }
                 }
             },
         };

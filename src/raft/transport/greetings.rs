@@ -22,9 +22,9 @@ const CLOSING_MAX: usize = 8;
 
 /// What connections are counted by: the address, or for IPv6 its first half, which is one network.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Origin(u128);
+struct Source(u128);
 
-impl From<IpAddr> for Origin {
+impl From<IpAddr> for Source {
     fn from(address: IpAddr) -> Self {
         match address.to_canonical() {
             IpAddr::V4(address) => Self(address.to_bits().into()),
@@ -45,16 +45,16 @@ pub(super) struct PendingHandshakes {
 struct Waiting {
     next: u64,
     /// By age. Dropping the sender closes the connection.
-    pending: BTreeMap<u64, (Origin, oneshot::Sender<()>)>,
+    pending: BTreeMap<u64, (Source, oneshot::Sender<()>)>,
     /// Where each member connected from last.
-    members: BTreeMap<u64, Origin>,
+    members: BTreeMap<u64, Source>,
 }
 
 /// A connection that has not greeted yet.
 pub(super) struct PendingHandshake {
     greetings: PendingHandshakes,
     number: u64,
-    origin: Origin,
+    source: Source,
     replaced: oneshot::Receiver<()>,
     _place: Option<OwnedSemaphorePermit>,
 }
@@ -69,18 +69,18 @@ impl Default for PendingHandshakes {
 impl PendingHandshakes {
     /// Counts a connection from `address` until the result is dropped. Waits until others have closed.
     pub(super) async fn add(&self, address: IpAddr) -> PendingHandshake {
-        let origin = address.into();
+        let source = address.into();
         let (keep, replaced) = oneshot::channel();
-        let number = self.waiting.lock().add(origin, keep);
+        let number = self.waiting.lock().add(source, keep);
         // The semaphore is never closed.
         let place = Arc::clone(&self.places).acquire_owned().await.ok();
-        PendingHandshake { greetings: self.clone(), number, origin, replaced, _place: place }
+        PendingHandshake { greetings: self.clone(), number, source, replaced, _place: place }
     }
 }
 
 impl Waiting {
     /// Adds a connection, and closes another at the limit.
-    fn add(&mut self, origin: Origin, keep: oneshot::Sender<()>) -> u64 {
+    fn add(&mut self, source: Source, keep: oneshot::Sender<()>) -> u64 {
         if self.pending.len() >= GREETINGS_MAX
             && let Some(number) = self.to_replace()
         {
@@ -88,21 +88,21 @@ impl Waiting {
         }
         let number = self.next;
         self.next += 1;
-        self.pending.insert(number, (origin, keep));
+        self.pending.insert(number, (source, keep));
         number
     }
 
     /// The connection to close for a new one.
     fn to_replace(&self) -> Option<u64> {
-        let members: BTreeSet<Origin> = self.members.values().copied().collect();
-        let mut origins = BTreeMap::<Origin, (usize, u64)>::new();
-        for (number, (origin, _)) in &self.pending {
-            origins.entry(*origin).or_insert((0, *number)).0 += 1;
+        let members: BTreeSet<Source> = self.members.values().copied().collect();
+        let mut sources = BTreeMap::<Source, (usize, u64)>::new();
+        for (number, (source, _)) in &self.pending {
+            sources.entry(*source).or_insert((0, *number)).0 += 1;
         }
-        let rank = |origin, (count, first): (usize, u64)| {
-            (!members.contains(&origin), count, u64::MAX - first)
+        let rank = |source, (count, first): (usize, u64)| {
+            (!members.contains(&source), count, u64::MAX - first)
         };
-        let worst = origins.into_iter().max_by_key(|(origin, count)| rank(*origin, *count));
+        let worst = sources.into_iter().max_by_key(|(source, count)| rank(*source, *count));
         worst.map(|(_, (_, first))| first)
     }
 }
@@ -116,7 +116,7 @@ impl PendingHandshake {
 
     /// Notes that this is a connection of the member `node`.
     pub(super) fn greeted(self, node: u64) {
-        self.greetings.waiting.lock().members.insert(node, self.origin);
+        self.greetings.waiting.lock().members.insert(node, self.source);
     }
 }
 

@@ -25,7 +25,7 @@ use crate::{
         greetings::{GREETING_TIMEOUT, PendingHandshake, PendingHandshakes},
         link::{FrameReader, KEEP_ALIVE_EVERY, KEEP_ALIVE_ID},
         pool::PeerPool,
-        service::{Answer, Received, Service},
+        service::{PendingReply, Received, Service},
         wire::{self, Class, ReplyHead, RequestHead},
         write_queue::{FrameWriter, PushError, WriteQueue},
     },
@@ -222,7 +222,7 @@ impl Replies {
 
     /// Waits for the `answer` to the request `id`, and queues it. If there is no room, the reply is lost, and its
     /// caller gets a timeout.
-    async fn send(self: Arc<Self>, id: u64, answer: Answer, _room: OwnedSemaphorePermit) {
+    async fn send(self: Arc<Self>, id: u64, answer: PendingReply, _room: OwnedSemaphorePermit) {
         let reply = answer.await;
         // Read last, so that the position includes what the reply acknowledges.
         let head = ReplyHead { id, position: self.positions.own() };

@@ -13,14 +13,14 @@ use crate::{
 };
 
 /// An encoded reply.
-pub(crate) type Answer = BoxFuture<'static, Bytes>;
+pub(crate) type PendingReply = BoxFuture<'static, Bytes>;
 
 pub(crate) trait Service: Send + Sync + 'static {
     /// Answers a member. What happens before the first await happens in the order of the requests.
-    fn answer(self: Arc<Self>, from: NodeId, request: Received) -> Answer;
+    fn answer(self: Arc<Self>, from: NodeId, request: Received) -> PendingReply;
 
     /// Answers a node that need not be a member. The connection closes after the reply.
-    fn answer_non_member(self: Arc<Self>, from: UnverifiedNode, request: Received) -> Answer;
+    fn answer_non_member(self: Arc<Self>, from: UnverifiedNode, request: Received) -> PendingReply;
 }
 
 /// A node that need not be a member. Its addresses have not been verified.
@@ -41,7 +41,7 @@ pub(crate) struct Received {
 impl Received {
     /// Decodes the request, which is an `R`, and encodes the reply of `answer` or its reason to
     /// refuse.
-    pub(crate) fn answer<R, F>(self, answer: impl FnOnce(R) -> F) -> Answer
+    pub(crate) fn answer<R, F>(self, answer: impl FnOnce(R) -> F) -> PendingReply
     where
         R: Request,
         F: Future<Output = Result<R::Reply, String>> + Send + 'static,
@@ -53,7 +53,7 @@ impl Received {
     }
 }
 
-pub(crate) fn refuse(reason: &str) -> Answer {
+pub(crate) fn refuse(reason: &str) -> PendingReply {
     ready(wire::refusal(reason)).boxed()
 }
 

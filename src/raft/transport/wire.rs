@@ -89,7 +89,7 @@ pub(crate) enum HelloReply {
         progress: LogProgress,
     },
     /// The reply to [`Purpose::Ask`].
-    Answer {
+    Reply {
         node: u64,
         reply: Bytes,
     },

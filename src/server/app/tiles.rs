@@ -10,7 +10,7 @@ use axum::body::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use oncekey_api::Problem;
 use oncekey_raft::{Node, SubmitError};
-use oncekey_state_machine::query::{Answer, Query, TlogQuery};
+use oncekey_state_machine::query::{Query, QueryResult, TlogQuery};
 use oncekey_types::ShardId;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
@@ -109,7 +109,7 @@ impl Tiles {
                 sizes.lock().entry(shard).or_default().next = None;
                 let query = Query::Tlog(shard, TlogQuery::Head { old: u64::MAX });
                 let read = node.query(&query, deadline).await.map_err(|it| unanswered(&it))?;
-                let Answer::TlogHead(head) = read.answer else { return Err(internal()) };
+                let QueryResult::TlogHead(head) = read.answer else { return Err(internal()) };
                 let mut sizes = sizes.lock();
                 let known = &mut sizes.entry(shard).or_default().at_least;
                 *known = head.size.max(*known);
@@ -136,11 +136,11 @@ async fn existing(
     let nearest = node.query_any_replica(&query, deadline).await;
     let nearest = nearest.map_err(|fault| unanswered(&SubmitError::Fault(fault)))?;
     let answer = match nearest.map(|read| read.answer) {
-        Some(answer @ Answer::TlogTile(Some(_))) => answer,
+        Some(answer @ QueryResult::TlogTile(Some(_))) => answer,
         _ => node.query(&query, deadline).await.map_err(|error| unanswered(&error))?.answer,
     };
     match answer {
-        Answer::TlogTile(Some(tile)) => Ok(tile.0.into()),
+        QueryResult::TlogTile(Some(tile)) => Ok(tile.0.into()),
         _ => Err(internal()),
     }
 }

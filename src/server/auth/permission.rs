@@ -9,7 +9,7 @@ use oncekey_raft::Node;
 use oncekey_state_machine::{
     command::{Credentials, Signer, Token, WriteTag},
     outcome::DeviceView,
-    query::{Answer, Query},
+    query::{Query, QueryResult},
 };
 use oncekey_types::{DeviceId, RegistrationId, UnixSeconds, UserId, key};
 use oncekey_x3dh::keys::{AuthenticationPublic, KeyError};
@@ -178,8 +178,8 @@ impl Registered {
         Self::in_answer(&read.answer, is_current).ok()?
     }
 
-    fn in_answer(answer: &Answer, is_current: bool) -> Result<Option<Self>, Problem> {
-        let Answer::Peek(peeked) = answer else { return Err(internal()) };
+    fn in_answer(answer: &QueryResult, is_current: bool) -> Result<Option<Self>, Problem> {
+        let QueryResult::Peek(peeked) = answer else { return Err(internal()) };
         let stored = peeked.as_ref().and_then(|peeked| peeked.devices.first());
         // Fails only when the state is damaged: keys are checked before they are stored.
         stored.map(|stored| Self::of(stored, is_current).map_err(|_| internal())).transpose()

@@ -19,7 +19,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use oncekey_api::{Problem, path};
 use oncekey_raft::Node;
-use oncekey_state_machine::query::{Answer, Query};
+use oncekey_state_machine::query::{Query, QueryResult};
 use oncekey_types::{DeviceId, UserId, limits};
 use oncekey_x3dh::keys::{AuthenticationKeyPair, AuthenticationPublic};
 use quick_cache::sync::Cache;
@@ -181,7 +181,7 @@ impl Screening {
         let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
         // A fault stops the node, which the linearizable read reports.
         let read = self.node.query_any_replica(&query, deadline).await.ok()??;
-        let Answer::Peek(Some(peeked)) = read.answer else { return None };
+        let QueryResult::Peek(Some(peeked)) = read.answer else { return None };
         AuthenticationPublic::from_bytes(&peeked.devices.first()?.authentication_key.0).ok()
     }
 }

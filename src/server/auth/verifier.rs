@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use axum::http::{Method, header::AUTHORIZATION, request::Parts};
 use futures_util::future::{BoxFuture, FutureExt as _};
-use oncekey_api::{Code, Problem, device, header, path, problem::Members};
+use oncekey_api::{Code, Problem, device, header, path, problem::Extensions};
 use oncekey_raft::Node;
 use oncekey_state_machine::{
     command::{Credentials, Signer, Token, WriteTag},
@@ -356,14 +356,14 @@ impl Verifier {
         let is_repeated = registered.as_ref().is_some_and(|it| it.registered_with == tag);
         if current != body.follows && !is_repeated {
             // The state machine would accept a future number once it is reached.
-            let members = Members { registration: current, ..Members::default() };
+            let extensions = Extensions { registration: current, ..Extensions::default() };
             let detail = match current {
                 Some(current) => format!(
                     "the device is registered already; to replace that registration, set `follows` to {current}"
                 ),
                 None => "the device is not registered; omit `follows`".to_owned(),
             };
-            return Err(Problem::with(Code::RegistrationChanged, detail, members));
+            return Err(Problem::with(Code::RegistrationChanged, detail, extensions));
         }
         Ok(Credentials { signer, token })
     }

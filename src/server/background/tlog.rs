@@ -15,7 +15,7 @@ use http_body_util::{BodyExt as _, Limited};
 use oncekey_state_machine::{
     command::{TlogList, TlogStep},
     outcome::{Outcome, Refusal, TlogHead, TlogQueued},
-    query::{Answer, Query, TlogQuery},
+    query::{Query, QueryResult, TlogQuery},
 };
 use oncekey_tlog::{FRESH_FOR, Note, Party, Policy, label_of, origin};
 use oncekey_types::{ShardId, UserId};
@@ -88,7 +88,7 @@ struct Publisher<'a> {
 }
 
 impl Publisher<'_> {
-    async fn ask(&self, query: TlogQuery) -> Result<Answer, String> {
+    async fn ask(&self, query: TlogQuery) -> Result<QueryResult, String> {
         let query = Query::Tlog(self.shard, query);
         let read = self.app.node.query(&query, self.app.write_deadline()).await;
         Ok(read.map_err(|error| error.to_string())?.answer)
@@ -96,7 +96,7 @@ impl Publisher<'_> {
 
     async fn head(&self, old: u64) -> Result<TlogHead, String> {
         match self.ask(TlogQuery::Head { old }).await? {
-            Answer::TlogHead(head) => Ok(head),
+            QueryResult::TlogHead(head) => Ok(head),
             other => Err(format!("unexpected answer: {other:?}")),
         }
     }
@@ -127,7 +127,7 @@ impl Publisher<'_> {
     /// Takes the next users from the queue. False if there are none.
     async fn sequence(&self) -> Result<bool, String> {
         let queued = self.ask(TlogQuery::Queue).await?;
-        let Answer::TlogQueue(TlogQueued { first, lists }) = queued else { return Ok(false) };
+        let QueryResult::TlogQueue(TlogQueued { first, lists }) = queued else { return Ok(false) };
         if lists.is_empty() {
             return Ok(false);
         }
@@ -150,7 +150,7 @@ impl Publisher<'_> {
         let now = self.app.now().to_seconds();
         let is_cosigned = |note: &Note| self.witnesses.check_quorum(note, now, COSIGNATURE_AGE_MAX);
         let published = match self.ask(TlogQuery::Checkpoint).await? {
-            Answer::TlogCheckpoint(Some(checkpoint)) => checkpoint.parse::<Note>().ok(),
+            QueryResult::TlogCheckpoint(Some(checkpoint)) => checkpoint.parse::<Note>().ok(),
             _ => None,
         };
         let published = published.filter(|note| note.verify(signer.public()).is_ok());

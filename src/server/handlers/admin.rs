@@ -6,7 +6,7 @@ use axum::{Extension, Json, extract::State};
 use oncekey_api::{
     Code, Problem,
     cluster::{Health, Serving},
-    problem::Members,
+    problem::Extensions,
 };
 use oncekey_raft::{MemberState, MemberStatus, NodeStatus, ShardStatus};
 use oncekey_types::NodeId;
@@ -74,8 +74,8 @@ pub(crate) async fn readyz(State(app): State<Arc<App>>) -> Result<Json<Health>, 
     if reasons.is_empty() {
         return Ok(Json(Health { ok: true }));
     }
-    let members = Members { reasons, ..Members::default() };
-    Err(Problem::with(Code::NotReady, "not every request can be served", members).into())
+    let extensions = Extensions { reasons, ..Extensions::default() };
+    Err(Problem::with(Code::NotReady, "not every request can be served", extensions).into())
 }
 
 pub(crate) fn why_not_ready(app: &App) -> Vec<String> {

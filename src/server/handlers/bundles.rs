@@ -21,7 +21,7 @@ use oncekey_raft::{Committed, SubmitError};
 use oncekey_state_machine::{
     codec, command,
     outcome::Outcome,
-    query::{Answer, Query},
+    query::{Query, QueryResult},
 };
 use oncekey_types::{CallerId, DeviceId, PreKeyKind, UserId, limits};
 use unicode_normalization::is_nfc;
@@ -41,7 +41,7 @@ pub(crate) async fn fetch(
     State(app): State<Arc<App>>,
     params: Params,
     Extension(caller): Extension<CallerId>,
-    Idempotency(request): Idempotency,
+    Idempotency(idempotency_key): Idempotency,
     JsonBody(body): JsonBody<Fetch>,
 ) -> Result<Response, Rejection> {
     let user = params.get("user")?;
@@ -51,7 +51,7 @@ pub(crate) async fn fetch(
         devices: body.devices,
         kinds: kinds(body.kinds)?,
         caller,
-        request,
+        idempotency_key,
         is_one_of_many: false,
         require_one_time_prekey: body.require_opk,
     };
@@ -66,7 +66,7 @@ pub(crate) async fn fetch_many(
     State(app): State<Arc<App>>,
     Extension(caller): Extension<CallerId>,
     Extension(budgets): Extension<RequestBudgets>,
-    Idempotency(request): Idempotency,
+    Idempotency(idempotency_key): Idempotency,
     JsonBody(body): JsonBody<FetchMany>,
 ) -> Result<Response, Rejection> {
     check_users(&body)?;
@@ -79,7 +79,7 @@ pub(crate) async fn fetch_many(
     let _places = app.requests.try_acquire_many(others).map_err(|_| overloaded())?;
     let fetches = body.users.into_iter().map(async |wanted| {
         let fetch = command::Fetch {
-            request: request.clone(),
+            idempotency_key: idempotency_key.clone(),
             is_one_of_many: true,
             user: wanted.user.clone(),
             devices: wanted.devices,
@@ -196,7 +196,7 @@ async fn local_answer(
         Err(fault) => return (nobody, Err(unanswered(&SubmitError::Fault(fault)))),
     };
     let fetched = match read.answer {
-        Answer::Peek(Some(peeked)) => Ok(convert::peeked(
+        QueryResult::Peek(Some(peeked)) => Ok(convert::peeked(
             user,
             &kinds,
             peeked,

@@ -10,12 +10,12 @@ use axum::{
     http::{StatusCode, Uri},
     response::{IntoResponse as _, Response},
 };
-use oncekey_api::{Code, Problem, convert, device, problem::Members};
+use oncekey_api::{Code, Problem, convert, device, problem::Extensions};
 use oncekey_raft::Read;
 use oncekey_state_machine::{
     command::{AddOneTimePreKeys, Command, RemoveDevice, ReplaceSignedPreKey, Token, WriteTag},
     outcome::Outcome,
-    query::{Answer, Query},
+    query::{Query, QueryResult},
 };
 use oncekey_types::{DeviceId, PreKeyKind, RegistrationId, Seq, UserId};
 use oncekey_x3dh::Address;
@@ -193,9 +193,9 @@ async fn check_keys<T, F: Future<Output = Result<T, Problem>>>(
     // Nothing else ties a token to a registration.
     let must_name = permission.registered.as_ref().is_some_and(Registered::uses_tokens);
     let problem = if named.map_or(must_name, |named| named != current) {
-        let members = Members { registration: Some(current), ..Members::default() };
+        let extensions = Extensions { registration: Some(current), ..Extensions::default() };
         let detail = "the write is for another registration than the current one, or names none";
-        Problem::with(Code::RegistrationChanged, detail, members)
+        Problem::with(Code::RegistrationChanged, detail, extensions)
     } else {
         let verifies = seq > known.last_write.seq;
         match check(check::Owner::new(Address::new(user, *device), known.identity, verifies)).await
@@ -228,10 +228,10 @@ pub(crate) async fn status(
     let read = app.node.query(&query, app.write_deadline()).await?;
     let route = app.route(read.shard, Some(read.leader), Some(read.index));
     match read.answer {
-        Answer::Status(Some(status)) => {
+        QueryResult::Status(Some(status)) => {
             Ok(Routed(route, convert::status(status, app.low_watermark, app.now())))
         }
-        Answer::Status(None) => Err(unknown_device(device).into()),
+        QueryResult::Status(None) => Err(unknown_device(device).into()),
         _ => Err(internal().into()),
     }
 }
@@ -270,7 +270,7 @@ pub(crate) async fn remove(
             // that has signed it is gone.
             let deadline = deadline.max(app.nearby_deadline());
             match app.node.query(&Query::status(user, device), deadline).await {
-                Ok(Read { answer: Answer::Status(None), shard, index, leader }) => {
+                Ok(Read { answer: QueryResult::Status(None), shard, index, leader }) => {
                     (app.route(shard, Some(leader), Some(index)), Outcome::DeviceRemoved)
                 }
                 Ok(_) | Err(_) => return Err(problem.into()),

@@ -19,7 +19,7 @@ use oncekey_api::event::{EVENT_STREAM, Event, KEEP_ALIVE};
 use oncekey_raft::Watch;
 use oncekey_state_machine::{
     outcome::{DeviceSummary, Refusal},
-    query::{Answer, Query},
+    query::{Query, QueryResult},
 };
 use oncekey_types::{LogIndex, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -51,8 +51,8 @@ pub(crate) async fn events(
     // Linearizable: this replica may not know a device that has just registered.
     let read = app.node.query(&query, app.write_deadline()).await?;
     let current = match read.answer {
-        Answer::Summary(Some(summary)) => summary.registration,
-        Answer::Summary(None) => return Err(unknown_device(device).into()),
+        QueryResult::Summary(Some(summary)) => summary.registration,
+        QueryResult::Summary(None) => return Err(unknown_device(device).into()),
         _ => return Err(internal().into()),
     };
     let registration = registered.map_or(current, |registered| registered.registration);
@@ -92,7 +92,7 @@ struct Stream {
     registered_at: LogIndex,
     sent: SentEvents,
     /// The last answer of another node, while this one has no replica.
-    remote: Option<Answer>,
+    remote: Option<QueryResult>,
     place: Place,
     ends: Instant,
 }
@@ -144,9 +144,11 @@ impl Stream {
             },
         };
         let summary = match answer {
-            Answer::Summary(Some(summary)) if summary.registration == self.registration => summary,
+            QueryResult::Summary(Some(summary)) if summary.registration == self.registration => {
+                summary
+            }
             // This replica is behind.
-            Answer::Summary(_) if index < self.registered_at => return Some(String::new()),
+            QueryResult::Summary(_) if index < self.registered_at => return Some(String::new()),
             _ => return None,
         };
         let due = self.app.signed_prekey_due;

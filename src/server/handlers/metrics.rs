@@ -122,7 +122,7 @@ fn fetches(app: &App, page: &mut Page) {
         "oncekey_fetches_repeated_total",
         app.node.shard_metrics().map(|(id, it)| (shard(id), it.repeated.total())),
     );
-    let measures = app.node.measures();
+    let measures = app.node.metrics();
     let kinds = KINDS.into_iter().map(|kind| format!(r#"kind="{kind}""#));
     page.histograms("oncekey_pool_size", 1.0, kinds.zip(&measures.pool_sizes));
     page.histogram("oncekey_signed_prekey_age_seconds", 1.0, &measures.signed_prekey_ages);
@@ -175,7 +175,7 @@ fn shards(app: &App, page: &mut Page) {
         "oncekey_tlog_complete_timestamp_seconds",
         logs.map(|(id, complete)| (shard(id), complete.0)),
     );
-    let measures = app.node.measures();
+    let measures = app.node.metrics();
     page.histogram("oncekey_entry_apply_duration_seconds", MICROSECONDS, &measures.apply);
     page.histogram("oncekey_entry_commands", 1.0, &measures.entry_commands);
 }
@@ -206,7 +206,7 @@ fn disk(app: &App, page: &mut Page) {
     page.histogram("oncekey_wal_sync_duration_seconds", MICROSECONDS, &wal.sync);
     page.histogram("oncekey_state_flush_duration_seconds", MICROSECONDS, &state.flush);
     page.histogram("oncekey_state_checkpoint_duration_seconds", MICROSECONDS, &state.checkpoint);
-    let space = app.node.space();
+    let space = app.node.disk_space();
     page.optional("oncekey_disk_size_bytes", space.map(|space| space.total));
     page.optional("oncekey_disk_free_bytes", space.map(|space| space.free));
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::{Extension, extract::State, http::StatusCode};
 use oncekey_api::{
     Code, Problem,
-    problem::Members,
+    problem::Extensions,
     report::{Reason, Report},
 };
 use oncekey_types::limits;
@@ -29,9 +29,9 @@ pub(crate) async fn report(
     let over = |count: &u32| *count > limits::REPORT_COUNT_MAX;
     if let Some((reason, _)) = counts.iter().find(|(_, count)| over(count)) {
         let limit = Some(limits::REPORT_COUNT_MAX.into());
-        let members = Members { limit, ..at(format!("/{}", reason.as_str())) };
+        let extensions = Extensions { limit, ..at(format!("/{}", reason.as_str())) };
         let detail = "a count in the report is over the limit";
-        return Err(Problem::with(Code::LimitExceeded, detail, members).into());
+        return Err(Problem::with(Code::LimitExceeded, detail, extensions).into());
     }
     // A replay would be counted again, and take the place of the device's next report.
     let is_replay = screened.is_some_and(|screened| screened.is_replay);

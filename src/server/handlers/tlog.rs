@@ -9,7 +9,7 @@ use axum::{
 };
 use oncekey_api::{Code, Problem};
 use oncekey_raft::SubmitError;
-use oncekey_state_machine::query::{Answer, Query, TlogQuery};
+use oncekey_state_machine::query::{Query, QueryResult, TlogQuery};
 use oncekey_types::ShardId;
 
 use crate::{
@@ -32,10 +32,10 @@ pub(crate) async fn checkpoint(
     let query = Query::Tlog(shard, TlogQuery::Checkpoint);
     let read = app.node.query_any_replica(&query, app.nearby_deadline()).await;
     match read.map_err(SubmitError::Fault)?.ok_or(SubmitError::NoQuorum(shard))?.answer {
-        Answer::TlogCheckpoint(Some(checkpoint)) => {
+        QueryResult::TlogCheckpoint(Some(checkpoint)) => {
             Ok(([(CONTENT_TYPE, CHECKPOINT)], checkpoint).into_response())
         }
-        Answer::TlogCheckpoint(None) => {
+        QueryResult::TlogCheckpoint(None) => {
             Err(Problem::new(Code::NotFound, "the log has no checkpoint yet").into())
         }
         _ => Err(internal().into()),

@@ -8,7 +8,7 @@ use oncekey_raft::{LocalRead, SubmitError};
 use oncekey_state_machine::{
     command::{Command, PutDeviceList},
     outcome::Outcome,
-    query::{Answer, Query},
+    query::{Query, QueryResult},
 };
 use oncekey_types::{UserId, key::DeviceList};
 
@@ -38,7 +38,7 @@ pub(crate) async fn user(
             let query = Query::User { user };
             let read = app.node.query_any_replica(&query, app.nearby_deadline()).await;
             // A replica that lags may not know the user yet.
-            let knows = |read: &LocalRead| !matches!(read.answer, Answer::User(None));
+            let knows = |read: &LocalRead| !matches!(read.answer, QueryResult::User(None));
             let Some(read) = read.map_err(SubmitError::Fault)?.filter(knows) else {
                 return Err(error.into());
             };
@@ -48,8 +48,8 @@ pub(crate) async fn user(
         Err(error) => return Err(error.into()),
     };
     let (view, proof) = match answer {
-        Answer::User(view) => (view, None),
-        Answer::UserWithProof(view, proof) => (view, proof.map(|proof| *proof)),
+        QueryResult::User(view) => (view, None),
+        QueryResult::UserWithProof(view, proof) => (view, proof.map(|proof| *proof)),
         _ => return Err(internal().into()),
     };
     let detail = "the user has no registered device and no device list";

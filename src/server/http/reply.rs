@@ -5,7 +5,7 @@ use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use oncekey_api::{Code, Problem, bundle::Route, header as names, problem::Members, signature};
+use oncekey_api::{Code, Problem, bundle::Route, header as names, problem::Extensions, signature};
 use oncekey_raft::{ChangeError, EpochStatus, Refusal as ChangeRefusal, SubmitError};
 use oncekey_state_machine::outcome::Refusal;
 use oncekey_types::{ByteString, DeviceId};
@@ -56,7 +56,7 @@ impl From<ChangeError> for Rejection {
 impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
         let code = self.0.code;
-        let retry_after_s = self.0.members.retry_after_s.unwrap_or(RETRY_AFTER_S);
+        let retry_after_s = self.0.extensions.retry_after_s.unwrap_or(RETRY_AFTER_S);
         let status =
             StatusCode::from_u16(code.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = (status, Json(self.0)).into_response();
@@ -174,9 +174,9 @@ pub(crate) fn internal() -> Problem {
     Problem::new(Code::Internal, "the node could not answer")
 }
 
-/// Members that name the part of the body at `pointer` (RFC 6901).
-pub(crate) fn at(pointer: impl Into<String>) -> Members {
-    Members { pointer: Some(pointer.into()), ..Members::default() }
+/// Extensions that name the part of the body at `pointer` (RFC 6901).
+pub(crate) fn at(pointer: impl Into<String>) -> Extensions {
+    Extensions { pointer: Some(pointer.into()), ..Extensions::default() }
 }
 
 /// The problem of a part of the body that is over its limit.
@@ -185,8 +185,8 @@ pub(crate) fn over_limit(
     limit: usize,
     detail: impl Into<String>,
 ) -> Problem {
-    let members = Members { limit: u64::try_from(limit).ok(), ..at(pointer) };
-    Problem::with(Code::LimitExceeded, detail, members)
+    let extensions = Extensions { limit: u64::try_from(limit).ok(), ..at(pointer) };
+    Problem::with(Code::LimitExceeded, detail, extensions)
 }
 
 pub(crate) fn unknown_device(device: DeviceId) -> Problem {

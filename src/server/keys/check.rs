@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeSet, sync::OnceLock};
 
-use oncekey_api::{Code, Problem, device, problem::Members};
+use oncekey_api::{Code, Problem, device, problem::Extensions};
 use oncekey_state_machine::command;
 use oncekey_types::{
     ByteString, DeviceId, OneTimePreKeyId, PreKeyKind, UnixSeconds, UserId, key, limits,
@@ -219,8 +219,8 @@ fn growing_and_distinct(given: &[key::OneTimePreKey]) -> Result<(), Problem> {
         given.windows(2).filter(|pair| pair[1].id <= pair[0].id).map(|pair| pair[1].id).collect();
     if !conflicts.is_empty() {
         let detail = format!("{} one-time prekey ids are not in ascending order", conflicts.len());
-        let members = Members { conflicts, ..at("/one_time_prekeys") };
-        return Err(Problem::with(Code::OneTimePreKeyIdsNotGrowing, detail, members));
+        let extensions = Extensions { conflicts, ..at("/one_time_prekeys") };
+        return Err(Problem::with(Code::OneTimePreKeyIdsNotGrowing, detail, extensions));
     }
     let mut seen = BTreeSet::new();
     match given.iter().position(|prekey| !seen.insert(&prekey.key)) {
@@ -275,7 +275,7 @@ fn listed_device(listed: &ListedDevice) -> command::ListedDevice {
 
 /// Puts `parent` in front of the pointer of `problem`.
 fn prefix_pointer(parent: &str, mut problem: Problem) -> Problem {
-    problem.members.pointer.get_or_insert_default().insert_str(0, parent);
+    problem.extensions.pointer.get_or_insert_default().insert_str(0, parent);
     problem
 }
 

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use oncekey_api::{Code, Problem, problem::Members};
+use oncekey_api::{Code, Problem, problem::Extensions};
 use oncekey_raft::{environment::throttle::Throttle, metrics::Counter};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
@@ -79,8 +79,9 @@ impl Limit {
             tracing::warn!(limit, setting, since_start, "requests are refused: {detail}");
         }
         let seconds = u64::try_from(wait.as_nanos().div_ceil(1_000_000_000)).unwrap_or(u64::MAX);
-        let members = Members { retry_after_s: Some(seconds.max(1)), ..Members::default() };
-        Problem::with(Code::TooManyRequests, detail, members)
+        let extensions =
+            Extensions { retry_after_s: Some(seconds.max(1)), ..Extensions::default() };
+        Problem::with(Code::TooManyRequests, detail, extensions)
     }
 
     /// The setting from which the rate follows, unless it is fixed.
@@ -258,7 +259,7 @@ mod tests {
     }
 
     fn spend(budget: &Budget, units: usize) -> Result<(), Option<u64>> {
-        budget.spend(units).map_err(|problem| problem.members.retry_after_s)
+        budget.spend(units).map_err(|problem| problem.extensions.retry_after_s)
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,14 +2,14 @@
 
 use oncekey_types::PreKeyKind;
 
-use super::{CommandError, Machine, Observation, check, idempotency::RequestTags};
+use super::{CommandError, Machine, Observation, check, idempotency::IdempotencyTags};
 use crate::{
     ApplyFault,
     command::Fetch,
     outcome::{OneTimePreKeyResult, Outcome, Refusal},
     record::{
         account::{Account, AccountKey, DeviceEntry},
-        idempotency::{Issued, RequestTag},
+        idempotency::{IdempotencyTag, Issued},
         pool::Cursor,
     },
     state::StateRead,
@@ -20,14 +20,18 @@ impl<S: StateRead> Machine<'_, S> {
         check::fetch(command)?;
         // The first answer decides before the account does. Whatever has become of the devices, a retry is neither
         // refused nor carried out again.
-        let tags = RequestTags::of(command);
+        let tags = IdempotencyTags::of(command);
         match self.taken_before(command, &tags)? {
             Some(before) => Ok(Outcome::Fetched(self.repeat(&command.user, before)?)),
             None => self.first_attempt(command, tags.own(command)),
         }
     }
 
-    fn first_attempt(&mut self, command: &Fetch, tag: RequestTag) -> Result<Outcome, CommandError> {
+    fn first_attempt(
+        &mut self,
+        command: &Fetch,
+        tag: IdempotencyTag,
+    ) -> Result<Outcome, CommandError> {
         let key = AccountKey(&command.user);
         let mut account = self.records.read(&key)?.unwrap_or_default();
         require_devices(command, &account)?;
@@ -66,7 +70,7 @@ impl<S: StateRead> Machine<'_, S> {
         &mut self,
         command: &Fetch,
         mut account: Account,
-        tag: RequestTag,
+        tag: IdempotencyTag,
     ) -> Result<Outcome, CommandError> {
         let key = AccountKey(&command.user);
         let mut issued = self.issue(command, &mut account);

@@ -17,8 +17,8 @@ use crate::{
         account::AccountKey,
         device::{Device, DeviceKey},
         idempotency::{
-            IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, Issued, RequestParams,
-            RequestTag, Taken,
+            FetchParams, IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, IdempotencyTag,
+            Issued, Taken,
         },
         pool::chunk_keys,
     },
@@ -36,20 +36,20 @@ const DELETED_MAX: usize = 2048;
 /// The users of one request can be in the same shard, so the tag of each includes the user. The tag of a fetch for
 /// one user does not, so that a key that is reused for another user is noticed. A retry looks for both, so it may
 /// switch between the two forms.
-pub(super) struct RequestTags {
-    alone: RequestTag,
-    one_of_many: RequestTag,
+pub(super) struct IdempotencyTags {
+    alone: IdempotencyTag,
+    one_of_many: IdempotencyTag,
 }
 
-impl RequestTags {
-    pub(super) fn of(request: &Fetch) -> Self {
-        let tag = |user| digest::request(&request.caller, &request.request, user);
-        Self { alone: tag(None), one_of_many: tag(Some(&request.user)) }
+impl IdempotencyTags {
+    pub(super) fn of(command: &Fetch) -> Self {
+        let tag = |user| digest::idempotency(&command.caller, &command.idempotency_key, user);
+        Self { alone: tag(None), one_of_many: tag(Some(&command.user)) }
     }
 
-    /// The one to record `request` under.
-    pub(super) fn own(&self, request: &Fetch) -> RequestTag {
-        if request.is_one_of_many { self.one_of_many } else { self.alone }
+    /// The one to record `command` under.
+    pub(super) fn own(&self, command: &Fetch) -> IdempotencyTag {
+        if command.is_one_of_many { self.one_of_many } else { self.alone }
     }
 }
 
@@ -58,33 +58,33 @@ impl<S: StateRead> Machine<'_, S> {
     /// Refuses another request with the same idempotency key.
     pub(super) fn taken_before(
         &mut self,
-        request: &Fetch,
-        tags: &RequestTags,
+        command: &Fetch,
+        tags: &IdempotencyTags,
     ) -> Result<Option<(Taken, LogIndex)>, CommandError> {
         let found = match self.recorded(tags.one_of_many)? {
             None => self.recorded(tags.alone)?,
             found => found,
         };
         let Some((taken, index)) = found else { return Ok(None) };
-        if request.is_one_of_many && taken.params.user != request.user {
+        if command.is_one_of_many && taken.params.user != command.user {
             return Ok(None);
         }
-        if taken.params != RequestParams::of(request) {
+        if taken.params != FetchParams::of(command) {
             return Err(Refusal::IdempotencyKeyReused.into());
         }
         Ok(Some((taken, index)))
     }
 
     /// The newest fetch with this `tag`, unless it has expired.
-    fn recorded(&mut self, tag: RequestTag) -> Result<Option<(Taken, LogIndex)>, ApplyFault> {
+    fn recorded(&mut self, tag: IdempotencyTag) -> Result<Option<(Taken, LogIndex)>, ApplyFault> {
         let now = self.now();
-        for number in self.requests.find(tag) {
+        for number in self.idempotency_index.find(tag) {
             let record = match self.retried.entry(number) {
                 _ if number == self.meta.idempotency_queue.tail => &self.record,
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(place) => place.insert(read(&mut self.records, number)?),
             };
-            let place = record.requests.iter().rposition(|other| *other == tag);
+            let place = record.tags.iter().rposition(|other| *other == tag);
             if let Some(taken) = place.and_then(|place| record.taken.get(place)) {
                 return Ok((record.expires > now).then(|| (taken.clone(), record.index)));
             }
@@ -117,17 +117,17 @@ impl<S: StateRead> Machine<'_, S> {
     /// Records what a fetch took, and returns the answer.
     pub(super) fn record_answer(
         &mut self,
-        request: &Fetch,
-        tag: RequestTag,
+        command: &Fetch,
+        tag: IdempotencyTag,
         issued: Vec<Issued>,
         device_list_seq: Option<Seq>,
     ) -> Result<Fetched, ApplyFault> {
-        let bundles = self.bundles(&request.user, &issued)?;
+        let bundles = self.bundles(&command.user, &issued)?;
         let signed = bundles.iter().filter_map(|bundle| bundle.info.signed_prekey.as_ref());
         self.observations.extend(signed.map(|signed| observe(self.wall, signed)));
-        self.requests.insert(tag, self.meta.idempotency_queue.tail);
-        self.record.requests.push(tag);
-        self.record.taken.push(Taken { params: RequestParams::of(request), issued });
+        self.idempotency_index.insert(tag, self.meta.idempotency_queue.tail);
+        self.record.tags.push(tag);
+        self.record.taken.push(Taken { params: FetchParams::of(command), issued });
         Ok(Fetched { index: self.record.index, repeated: false, device_list_seq, bundles })
     }
 
@@ -162,10 +162,10 @@ impl<S: StateRead> Machine<'_, S> {
     /// Appends the record of this batch of `commands` commands, and deletes records that have expired or are
     /// too many.
     pub(super) fn end_batch(&mut self, commands: usize) -> Result<(), ApplyFault> {
-        if !self.record.requests.is_empty() {
+        if !self.record.tags.is_empty() {
             let queue = &mut self.meta.idempotency_queue;
             queue.expires.get_or_insert(self.record.expires);
-            queue.fetches += self.record.requests.len() as u64;
+            queue.fetches += self.record.tags.len() as u64;
             queue.tail += 1;
             self.records.write(&IdempotencyRecordKey(queue.tail - 1), &self.record);
         }

@@ -10,36 +10,36 @@ use crate::{
     query::read,
     record::{
         Key as _, Kind,
-        idempotency::{IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, RequestTag},
+        idempotency::{IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, IdempotencyTag},
         meta::MetaKey,
     },
     state::StateScan,
 };
 
-/// Fewest and most requests in a part of the index. A lookup costs a cache miss for each part.
+/// Fewest and most tags in a part of the index. A lookup costs a cache miss for each part.
 const PART_MIN: usize = if cfg!(test) { 4 } else { 1 << 17 };
 const PART_MAX: usize = (1 << 22) - 1;
 /// Records in one read from the state.
 const SCAN_RECORDS: usize = if cfg!(test) { 3 } else { 64 };
 
-/// The requests in the idempotency records of a shard. A node keeps it from one entry to the next.
+/// Finds the idempotency record that has a tag without reading the state. A node keeps it from one entry to the next.
 ///
 /// It takes about 6 to 18 bytes for each fetch that can be retried, and at least 768 KiB if there is one. It is
 /// in memory only and never changes a result: a node that starts reads it from the records.
 #[derive(Debug, Default)]
-pub struct RequestIndex {
+pub struct IdempotencyIndex {
     /// The queue after the last batch.
     queue: IdempotencyQueue,
-    /// In the order of the queue. Requests are added to the last one.
+    /// In the order of the queue. Tags are added to the last one.
     parts: VecDeque<Part>,
-    /// Random, so that callers cannot choose requests with the same hash.
+    /// Random, so that callers cannot choose tags with the same hash.
     hasher: RandomState,
 }
 
 /// A hash table with linear probing.
 #[derive(Debug)]
 struct Part {
-    /// Each has some bits of the request's hash, and how many records after `first_record` its record is, plus one.
+    /// Each has some bits of the tag's hash, and how many records after `first_record` its record is, plus one.
     /// Zero when empty.
     slots: Vec<u32>,
     /// The bits of a slot for the record.
@@ -50,7 +50,7 @@ struct Part {
     last_record: u64,
 }
 
-impl RequestIndex {
+impl IdempotencyIndex {
     /// Builds the index by scanning the idempotency records. Takes about a second for seven million fetches.
     ///
     /// Fails with [`ApplyFault`] when the state cannot be read; the node must stop.
@@ -65,8 +65,8 @@ impl RequestIndex {
             }
             let next = page.pop_front().filter(|(found, _)| *found == key(number));
             let (_, record) = next.ok_or_else(|| missing(Kind::Idempotency))?;
-            for request in IdempotencyRecord::requests_of(&record)? {
-                index.insert(request, number);
+            for tag in IdempotencyRecord::tags_of(&record)? {
+                index.insert(tag, number);
             }
         }
         Ok(index)
@@ -77,9 +77,9 @@ impl RequestIndex {
         self.queue == queue
     }
 
-    /// The numbers of the records that may have `request`, newest first.
-    pub(super) fn find(&self, request: RequestTag) -> Vec<u64> {
-        let hash = self.hasher.hash_one(request.0);
+    /// The numbers of the records that may have `tag`, newest first.
+    pub(super) fn find(&self, tag: IdempotencyTag) -> Vec<u64> {
+        let hash = self.hasher.hash_one(tag.0);
         let found = self.parts.iter().flat_map(|part| part.find(hash));
         let mut found: Vec<_> = found.filter(|number| *number >= self.queue.head).collect();
         found.sort_unstable_by(|a, b| b.cmp(a));
@@ -87,9 +87,9 @@ impl RequestIndex {
         found
     }
 
-    /// Adds a request of the record `number`, which is the last one of the queue.
-    pub(super) fn insert(&mut self, request: RequestTag, number: u64) {
-        let hash = self.hasher.hash_one(request.0);
+    /// Adds a tag of the record `number`, which is the last one of the queue.
+    pub(super) fn insert(&mut self, tag: IdempotencyTag, number: u64) {
+        let hash = self.hasher.hash_one(tag.0);
         if self.parts.back().is_none_or(|part| part.len == part.capacity) {
             let others = self.parts.iter().map(|part| part.len).sum::<usize>();
             self.parts.push_back(Part::new(others.clamp(PART_MIN, PART_MAX), number));
@@ -111,7 +111,7 @@ impl RequestIndex {
 impl Part {
     fn new(capacity: usize, first_record: u64) -> Self {
         let slots = vec![0; capacity + capacity / 2];
-        // Each record has at least one request.
+        // Each record has at least one tag.
         let record_mask =
             u32::try_from(capacity).map_or(u32::MAX, |most| u32::MAX >> most.leading_zeros());
         Self { slots, record_mask, len: 0, capacity, first_record, last_record: first_record }
@@ -136,7 +136,7 @@ impl Part {
         self.last_record = number;
     }
 
-    /// The first slot for a request with this hash, and the bits of the hash that are in the slot.
+    /// The first slot for a tag with this hash, and the bits of the hash that are in the slot.
     fn place(&self, hash: u64) -> (usize, u32) {
         let [a, b, c, d, rest @ ..] = hash.to_be_bytes();
         let place = u32::from_be_bytes([a, b, c, d]) as usize % self.slots.len();

@@ -47,7 +47,7 @@ impl<S: StateRead> Machine<'_, S> {
     /// The tokens for one fetch; `None` when a bucket is empty. Does not take them.
     pub(super) fn tokens(
         &mut self,
-        request: &Fetch,
+        command: &Fetch,
         account: &Account,
     ) -> Result<Option<Tokens>, ApplyFault> {
         let (now, policy) = (self.now(), self.policy);
@@ -59,12 +59,12 @@ impl<S: StateRead> Machine<'_, S> {
             tokens.target = Some(full_at);
         }
         if is_enabled(policy.per_caller) {
-            let caller = digest::caller(&request.caller);
+            let caller = digest::caller(&command.caller);
             let bucket = match account.callers.find(caller) {
                 Some(bucket) => Some(bucket),
                 None => {
                     let find = |bytes: &[u8]| CallerOverflow::find(bytes, caller);
-                    self.read_overflow(&request.user, account, find)?
+                    self.read_overflow(&command.user, account, find)?
                 }
             };
             let full_at = bucket.map_or(now, |bucket| bucket.full_at);

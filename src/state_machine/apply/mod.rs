@@ -76,7 +76,7 @@ use crate::{
     },
     state::{Changes, ReadFault, StateRead, StateScan},
 };
-pub use idempotency_index::RequestIndex;
+pub use idempotency_index::IdempotencyIndex;
 use overlay::Overlay;
 
 /// What a batch did.
@@ -113,23 +113,23 @@ pub fn apply(
     index: LogIndex,
     batch: &Batch,
 ) -> Result<Applied, ApplyFault> {
-    apply_next(state, index, batch, &mut RequestIndex::of(state)?, true)
+    apply_next(state, index, batch, &mut IdempotencyIndex::of(state)?, true)
 }
 
 /// Like [`apply()`], with the same changes, for a node that applies one entry after the other and
-/// keeps the `requests` of the state. Unless the node `has_callers` that wait for the outcomes,
+/// keeps the `idempotency_index` of the state. Unless the node `has_callers` that wait for the outcomes,
 /// these have no bundles, which saves reading the devices.
 ///
-/// Build `requests` with [`RequestIndex::of`] at startup and after installing a snapshot. Fails like [`apply()`], and
-/// with [`ApplyFault::StaleRequestIndex`] when `requests` has missed a change of the idempotency records.
+/// Build `idempotency_index` with [`IdempotencyIndex::of`] at startup and after installing a snapshot. Fails like [`apply()`], and
+/// with [`ApplyFault::StaleIdempotencyIndex`] when `idempotency_index` has missed a change of the idempotency records.
 pub fn apply_next(
     state: &impl StateRead,
     index: LogIndex,
     batch: &Batch,
-    requests: &mut RequestIndex,
+    idempotency_index: &mut IdempotencyIndex,
     has_callers: bool,
 ) -> Result<Applied, ApplyFault> {
-    apply_within(state, index, batch, &Bounds::STANDARD, requests, has_callers)
+    apply_within(state, index, batch, &Bounds::STANDARD, idempotency_index, has_callers)
 }
 
 /// Limits of what a shard stores. All replicas must use the same; tests use small ones.
@@ -165,7 +165,7 @@ fn apply_within(
     index: LogIndex,
     batch: &Batch,
     bounds: &Bounds,
-    requests: &mut RequestIndex,
+    idempotency_index: &mut IdempotencyIndex,
     has_callers: bool,
 ) -> Result<Applied, ApplyFault> {
     let commands = batch.commands.len();
@@ -173,8 +173,8 @@ fn apply_within(
     let mut records = Overlay::new(state, commands + 2);
     let stored = records.read(&MetaKey)?;
     let mut meta = stored.unwrap_or_default();
-    if !requests.is_of(meta.idempotency_queue) {
-        return Err(ApplyFault::StaleRequestIndex);
+    if !idempotency_index.is_of(meta.idempotency_queue) {
+        return Err(ApplyFault::StaleIdempotencyIndex);
     }
     meta.time = meta.time.max(batch.time);
     let is_new = stored.is_none();
@@ -187,11 +187,11 @@ fn apply_within(
         policy,
         wall,
         bounds,
-        requests,
+        idempotency_index,
         has_callers,
         record: IdempotencyRecord {
             expires,
-            requests: Vec::with_capacity(commands),
+            tags: Vec::with_capacity(commands),
             taken: Vec::with_capacity(commands),
             index,
         },
@@ -206,7 +206,7 @@ fn apply_within(
     if stored != Some(machine.meta) {
         machine.records.write(&MetaKey, &machine.meta);
     }
-    machine.requests.end(machine.meta.idempotency_queue);
+    machine.idempotency_index.end(machine.meta.idempotency_queue);
     let Machine { records, observations, meta: Meta { time, .. }, .. } = machine;
     Ok(Applied { outcomes, changes: records.into_changes(), observations, time })
 }
@@ -219,7 +219,7 @@ struct Machine<'a, S> {
     policy: Policy,
     wall: TimestampMs,
     bounds: &'a Bounds,
-    requests: &'a mut RequestIndex,
+    idempotency_index: &'a mut IdempotencyIndex,
     /// Whether somebody waits for the outcomes on this node.
     has_callers: bool,
     /// What the fetches of this batch took.

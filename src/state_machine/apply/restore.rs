@@ -19,7 +19,7 @@ use oncekey_types::{Epoch, RegistrationId, limits};
 use super::{CommandError, Machine, check};
 use crate::{
     command::{Command, Restore, RestoreStep, RestoredRecord},
-    origin::Origin,
+    origin::ShardOrigin,
     outcome::{Malformed, Outcome, Refusal, Restored},
     record::{
         account::{Account, AccountKey, DeviceListKey},
@@ -49,16 +49,18 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn restore(&mut self, command: &Restore) -> Result<Outcome, CommandError> {
         let Restore { backup, epoch, ref step } = *command;
         match (self.meta.origin, step) {
-            (Origin::New, &RestoreStep::Begin(signature)) => {
+            (ShardOrigin::New, &RestoreStep::Begin(signature)) => {
                 if !self.is_new || self.records.writes() > 0 || epoch.is_first() {
                     return Err(Refusal::NotNew.into());
                 }
                 check::jump(epoch.0, 0, limits::EPOCH_MAX)?;
-                self.meta.origin = Origin::BeingRestored { backup, epoch, signature };
+                self.meta.origin = ShardOrigin::BeingRestored { backup, epoch, signature };
                 Ok(restored(self.meta.origin))
             }
-            (Origin::New, RestoreStep::Put(_) | RestoreStep::End) => Err(Refusal::NoRestore.into()),
-            (Origin::BeingRestored { backup: known, epoch: current, signature }, step)
+            (ShardOrigin::New, RestoreStep::Put(_) | RestoreStep::End) => {
+                Err(Refusal::NoRestore.into())
+            }
+            (ShardOrigin::BeingRestored { backup: known, epoch: current, signature }, step)
                 if known == backup =>
             {
                 match step {
@@ -68,15 +70,15 @@ impl<S: StateRead> Machine<'_, S> {
                     }
                     RestoreStep::Put(records) => self.put(records)?,
                     RestoreStep::End => {
-                        self.meta.origin = Origin::Restored { backup, epoch, signature };
+                        self.meta.origin = ShardOrigin::Restored { backup, epoch, signature };
                     }
                 }
                 Ok(restored(self.meta.origin))
             }
-            (Origin::Restored { backup: known, .. }, _) if known == backup => {
+            (ShardOrigin::Restored { backup: known, .. }, _) if known == backup => {
                 Ok(restored(self.meta.origin))
             }
-            (Origin::BeingRestored { .. } | Origin::Restored { .. }, _) => {
+            (ShardOrigin::BeingRestored { .. } | ShardOrigin::Restored { .. }, _) => {
                 Err(Refusal::NotNew.into())
             }
         }
@@ -144,7 +146,7 @@ pub(super) fn first_registration(epoch: Epoch) -> RegistrationId {
     RegistrationId(u32::try_from(epoch.0 / 1000).unwrap_or(u32::MAX).max(1))
 }
 
-fn restored(origin: Origin) -> Outcome {
+fn restored(origin: ShardOrigin) -> Outcome {
     Outcome::Restored(Restored {
         epoch: origin.epoch(),
         signature: origin.epoch_signature(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
 use oncekey_state_machine::{
-    RequestIndex, apply_next,
+    IdempotencyIndex, apply_next,
     command::{Batch, Command, Fetch, Policy, Register},
     outcome::Outcome,
     state::{ReadFault, StateRead},
@@ -47,7 +47,7 @@ fn main() {
 
 struct Replica {
     shard: ShardStore,
-    requests: RequestIndex,
+    idempotency_index: IdempotencyIndex,
     is_leader: bool,
     fetches: u32,
     _dir: TempDir,
@@ -58,8 +58,8 @@ impl Replica {
         let dir = tempfile::tempdir().unwrap();
         let engine = StateEngine::open(dir.path(), EngineKind::Fjall, 64 << 20).unwrap();
         let shard = engine.shard(ShardId(0)).unwrap();
-        let requests = RequestIndex::default();
-        let mut replica = Self { shard, requests, is_leader, fetches: 0, _dir: dir };
+        let idempotency_index = IdempotencyIndex::default();
+        let mut replica = Self { shard, idempotency_index, is_leader, fetches: 0, _dir: dir };
         while replica.fetches < REMEMBERED {
             replica.fetch(size);
         }
@@ -87,8 +87,8 @@ impl Replica {
         let index = LogIndex(self.fetches.into());
         let began = cpu_time();
         let records = Records(self.shard.read());
-        let (requests, is_leader) = (&mut self.requests, self.is_leader);
-        let applied = apply_next(&records, index, &batch, requests, is_leader).unwrap();
+        let (idempotency_index, is_leader) = (&mut self.idempotency_index, self.is_leader);
+        let applied = apply_next(&records, index, &batch, idempotency_index, is_leader).unwrap();
         drop(records);
         self.shard.commit(&applied.changes.0, &[]).unwrap();
         if self.shard.is_flush_due() {
@@ -129,7 +129,7 @@ fn fetch(number: u32) -> Command {
         devices: None,
         kinds: vec![PreKeyKind::X25519],
         caller: CallerId::new(format!("caller-{}", number % FETCHES / USERS)).unwrap(),
-        request: IdempotencyKey::new(format!("request-{number}")).unwrap(),
+        idempotency_key: IdempotencyKey::new(format!("request-{number}")).unwrap(),
         is_one_of_many: false,
         require_one_time_prekey: false,
     })

@@ -34,8 +34,8 @@ pub(crate) struct IdempotencyRecordKey(pub(crate) u64);
 pub(crate) struct IdempotencyRecord {
     /// The log time at which the record expires.
     pub(crate) expires: TimestampMs,
-    /// The requests, in the order of `taken`.
-    pub(crate) requests: Vec<RequestTag>,
+    /// The tags of the fetches, in the order of `taken`.
+    pub(crate) tags: Vec<IdempotencyTag>,
     pub(crate) taken: Vec<Taken>,
     /// The index of the batch.
     pub(crate) index: LogIndex,
@@ -43,15 +43,15 @@ pub(crate) struct IdempotencyRecord {
 
 /// Identifies a request: a hash of its caller and idempotency key, and of its user if it is one of many. The
 /// idempotency key is random, so nobody learns the caller from the hash. See
-/// [`digest::request`](crate::digest::request).
+/// [`digest::idempotency`](crate::digest::idempotency).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct RequestTag(#[serde(with = "oncekey_types::octets")] pub(crate) [u8; 16]);
+pub(crate) struct IdempotencyTag(#[serde(with = "oncekey_types::octets")] pub(crate) [u8; 16]);
 
 /// What a fetch took.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Taken {
     /// A retry must have the same parameters.
-    pub(crate) params: RequestParams,
+    pub(crate) params: FetchParams,
     pub(crate) issued: Vec<Issued>,
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct Issued {
 
 /// A fetch without its caller and idempotency key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct RequestParams {
+pub(crate) struct FetchParams {
     pub(crate) user: UserId,
     devices: Option<Vec<DeviceId>>,
     kinds: Vec<PreKeyKind>,
@@ -75,7 +75,7 @@ pub(crate) struct RequestParams {
 
 /// Upper bound of an encoded [`Issued`]: 16 bytes for each kind, and 16 for the device and its registration.
 const ISSUED_MAX_BYTES: usize = 16 * PREKEY_KINDS_MAX + 16;
-/// Upper bound of an encoded [`Taken`] and its request. The parameters may name each device and kind.
+/// Upper bound of an encoded [`Taken`] and its tag. The parameters may name each device and kind.
 const TAKEN_MAX_BYTES: usize =
     64 + USER_ID_MAX_BYTES + PREKEY_KINDS_MAX * 8 + DEVICES_PER_USER_MAX * (8 + ISSUED_MAX_BYTES);
 const _: () = assert!(
@@ -89,20 +89,20 @@ impl IdempotencyRecord {
         first_fields::<Self, _>(bytes)
     }
 
-    /// Decodes only the field `requests` of an encoded record.
-    pub(crate) fn requests_of(bytes: &[u8]) -> Result<Vec<RequestTag>, CorruptRecord> {
-        let (_, requests): (TimestampMs, _) = first_fields::<Self, _>(bytes)?;
-        Ok(requests)
+    /// Decodes only the field `tags` of an encoded record.
+    pub(crate) fn tags_of(bytes: &[u8]) -> Result<Vec<IdempotencyTag>, CorruptRecord> {
+        let (_, tags): (TimestampMs, _) = first_fields::<Self, _>(bytes)?;
+        Ok(tags)
     }
 }
 
-impl RequestParams {
-    pub(crate) fn of(request: &Fetch) -> Self {
+impl FetchParams {
+    pub(crate) fn of(command: &Fetch) -> Self {
         Self {
-            user: request.user.clone(),
-            devices: request.devices.clone(),
-            kinds: request.kinds.clone(),
-            require_one_time_prekey: request.require_one_time_prekey,
+            user: command.user.clone(),
+            devices: command.devices.clone(),
+            kinds: command.kinds.clone(),
+            require_one_time_prekey: command.require_one_time_prekey,
         }
     }
 }

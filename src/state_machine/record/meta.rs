@@ -4,7 +4,7 @@ use oncekey_types::TimestampMs;
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, Key, KeyWriter, Kind, idempotency::IdempotencyQueue, tlog::TlogQueue};
-use crate::origin::Origin;
+use crate::origin::ShardOrigin;
 
 pub(crate) struct MetaKey;
 
@@ -13,7 +13,7 @@ pub(crate) struct Meta {
     /// Log time: the highest time of any batch so far.
     pub(crate) time: TimestampMs,
     pub(crate) idempotency_queue: IdempotencyQueue,
-    pub(crate) origin: Origin,
+    pub(crate) origin: ShardOrigin,
     pub(crate) tlog_queue: TlogQueue,
 }
 

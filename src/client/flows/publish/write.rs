@@ -303,7 +303,7 @@ impl<T: Transport> Client<T> {
         if let Some(problem) = error.refusal()
             && problem.code == Code::EpochChanged
         {
-            let epoch = epoch.or(problem.members.epoch).unwrap_or(state.epoch);
+            let epoch = epoch.or(problem.extensions.epoch).unwrap_or(state.epoch);
             self.enter_epoch(epoch).await?;
             is_out_of_date = epoch != state.epoch;
         }

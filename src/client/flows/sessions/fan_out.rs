@@ -113,5 +113,5 @@ fn without_bundle(device: DeviceId) -> DeviceOutcome {
 fn unknown_device(error: &FetchError) -> Option<DeviceId> {
     let FetchError::Call { error, .. } = error else { return None };
     let problem = error.refusal().filter(|problem| problem.code == Code::UnknownDevice)?;
-    problem.members.device
+    problem.extensions.device
 }

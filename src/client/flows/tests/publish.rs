@@ -1,6 +1,6 @@
 //! Writes of a device: sent, lost, refused and made again.
 
-use oncekey_api::{Code, Problem, problem::Members};
+use oncekey_api::{Code, Problem, problem::Extensions};
 use oncekey_types::{OneTimePreKeyId, Seq, SignedPreKeyId, limits};
 
 use super::*;
@@ -76,15 +76,15 @@ async fn a_liar_cannot_use_up_the_ids_of_a_device() {
     let world = World::new();
     let bob = world.published("bob", 1).await;
     let before = world.uploads().len();
-    let members = Members {
+    let extensions = Extensions {
         seq: Some(Seq(u64::MAX)),
         signed_prekey: Some(SignedPreKeyId(u32::MAX)),
         highest: Some(OneTimePreKeyId(u32::MAX)),
-        ..Members::default()
+        ..Extensions::default()
     };
     for _ in 0..10 {
         // What follows a refusal is a status, which is refused alike.
-        let problem = Problem::with(Code::StaleSeq, "a lie", members.clone());
+        let problem = Problem::with(Code::StaleSeq, "a lie", extensions.clone());
         world.server.next(Fault::Refuse(problem));
     }
     let error = bob.rotate().await.unwrap_err();

@@ -1,4 +1,4 @@
-use oncekey_api::{Code, Problem, problem::Members};
+use oncekey_api::{Code, Problem, problem::Extensions};
 use oncekey_types::Epoch;
 use rand::{SeedableRng as _, rngs::StdRng};
 
@@ -38,7 +38,7 @@ fn used_up_ids_and_uploads_of_another_size_are_errors() {
 
 #[test]
 fn each_refusal_has_its_consequence() {
-    let members = Members { seq: Some(Seq(9)), ..Members::default() };
+    let extensions = Extensions { seq: Some(Seq(9)), ..Extensions::default() };
     let used = WriteOutcome::Refused(Resync { seq: Some(Seq(9)), ..Resync::default() });
     for (code, outcome, is_made_again) in [
         (Code::StaleSeq, used, true),
@@ -51,7 +51,7 @@ fn each_refusal_has_its_consequence() {
         (Code::PoolFull, used, false),
         (Code::InvalidSignature, used, false),
     ] {
-        let problem = Problem::with(code, "", members.clone());
+        let problem = Problem::with(code, "", extensions.clone());
         assert_eq!(refused(&state(), &problem), (outcome, is_made_again), "{code}");
     }
 }

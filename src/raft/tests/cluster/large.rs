@@ -128,7 +128,7 @@ async fn heartbeats_pass_entries_that_wait_for_the_network() {
         // A read needs a round of heartbeats, and no new entry.
         let query = Query::User { user: bob() };
         let read = leader.query(&query, Instant::now() + DEADLINE).await.unwrap();
-        assert_eq!((read.answer, read.leader), (Answer::User(None), LEADER));
+        assert_eq!((read.answer, read.leader), (QueryResult::User(None), LEADER));
         is_congested.store(false, Ordering::Relaxed);
     };
     let (outcome, ()) = tokio::join!(submit(leader, register_large(1, 100)), read_meanwhile);

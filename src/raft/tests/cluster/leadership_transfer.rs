@@ -120,7 +120,7 @@ async fn a_removal_whose_answer_is_lost_with_its_leader_is_answered_by_the_next(
         let is_removed = |node: &Node| {
             let read =
                 read_replica(node, &Query::Summary { user: bob(), device, now: UnixSeconds(0) });
-            read.is_some_and(|read| read.answer == Answer::Summary(None))
+            read.is_some_and(|read| read.answer == QueryResult::Summary(None))
         };
         cluster.wait("the device is removed", is_removed).await;
         while transfer(&cluster, id).await.is_some() {}

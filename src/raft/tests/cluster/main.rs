@@ -37,7 +37,7 @@ use oncekey_raft::{
 use oncekey_state_machine::{
     command::{BucketPolicy, Command, Fetch, Policy, Register},
     outcome::{OneTimePreKeyResult, Outcome},
-    query::{Answer, Query},
+    query::{Query, QueryResult},
 };
 use oncekey_types::{CallerId, DeviceId, IdempotencyKey, NodeId, PreKeyKind, ShardId, UserId};
 use tempfile::TempDir;
@@ -211,7 +211,7 @@ fn fetch(request: u32) -> Fetch {
         devices: None,
         kinds: vec![PreKeyKind::X25519],
         caller: CallerId::new("alice").unwrap(),
-        request: IdempotencyKey::new(format!("request-{request}")).unwrap(),
+        idempotency_key: IdempotencyKey::new(format!("request-{request}")).unwrap(),
         is_one_of_many: false,
         require_one_time_prekey: false,
     }
@@ -328,7 +328,7 @@ async fn any_node_pops_each_key_once_and_repeats_its_answers() {
     }
     let query = Query::status(bob(), DeviceId(1));
     let read = nodes[2].query(&query, Instant::now() + DEADLINE).await.unwrap();
-    let Answer::Status(Some(status)) = read.answer else { panic!("{read:?}") };
+    let QueryResult::Status(Some(status)) = read.answer else { panic!("{read:?}") };
     assert_eq!(status.pool.count, KEYS - 33);
 }
 

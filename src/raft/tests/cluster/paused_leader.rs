@@ -68,7 +68,7 @@ async fn keys_left(node: &Node, deadline: Instant) -> u32 {
     let query = Query::status(bob(), DeviceId(1));
     loop {
         match node.query(&query, deadline).await.map(|read| read.answer) {
-            Ok(Answer::Status(Some(status))) => return status.pool.count,
+            Ok(QueryResult::Status(Some(status))) => return status.pool.count,
             Ok(answer) => panic!("no device: {answer:?}"),
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }

@@ -90,7 +90,7 @@ async fn leaders_return_to_the_first_region_and_a_learner_serves_alone() {
     assert!(read.is_err() && fetched.is_err(), "learners are no quorum: {read:?} {fetched:?}");
     cluster.stop(first).await;
     let read = cluster.nodes[&learner].query_local(&query).await.unwrap().unwrap();
-    assert!(matches!(read.answer, Answer::Status(Some(_))), "{read:?}");
+    assert!(matches!(read.answer, QueryResult::Status(Some(_))), "{read:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,7 +103,7 @@ async fn a_lost_learner_blocks_nothing_and_a_new_region_of_a_node_costs_no_vote(
     let query = Query::status(bob(), DeviceId(1));
     let knows_bob = |node: &Node| {
         let read = read_replica(node, &query).map(|read| read.answer);
-        assert_ne!(read, Some(Answer::Status(None)), "a replica serves before it is complete");
+        assert_ne!(read, Some(QueryResult::Status(None)), "a replica serves before it is complete");
         read.is_some()
     };
     cluster.wait("the learner has caught up", knows_bob).await;

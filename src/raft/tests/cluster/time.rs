@@ -59,7 +59,7 @@ async fn a_replica_that_lags_does_not_claim_to_be_current() {
     let read = || {
         let query = Query::status(bob(), DeviceId(1));
         let read = read_replica(late, &query).unwrap();
-        let Answer::Status(status) = read.answer else { panic!("no status") };
+        let QueryResult::Status(status) = read.answer else { panic!("no status") };
         (status.map(|status| status.pool.count), read.as_of)
     };
     cluster.wait("it has the keys", |_| read().0 == Some(KEYS)).await;

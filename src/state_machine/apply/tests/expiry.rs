@@ -9,7 +9,7 @@ use super::{
     shard::{Shard, fetch, register, remove},
 };
 use crate::{
-    ApplyFault, RequestIndex, apply_next,
+    ApplyFault, IdempotencyIndex, apply_next,
     command::*,
     outcome::{OneTimePreKeyResult, Outcome},
     record::{
@@ -54,8 +54,10 @@ fn shard(users: u32) -> Shard {
     shard
 }
 
-fn pops(users: u32, request: &str) -> Vec<Command> {
-    (0..users).map(|user| of_user(user, fetch("alice", &format!("{user}-{request}")))).collect()
+fn pops(users: u32, idempotency_key: &str) -> Vec<Command> {
+    (0..users)
+        .map(|user| of_user(user, fetch("alice", &format!("{user}-{idempotency_key}"))))
+        .collect()
 }
 
 fn queue(shard: &Shard) -> IdempotencyQueue {
@@ -76,7 +78,8 @@ fn count(shard: &mut Shard, commands: Vec<Command>, leads: bool) -> (usize, Vec<
     let time = TimestampMs(shard.time);
     let batch = Batch { time, wall: time, policy: shard.policy, commands };
     let counted = Counted { state: &shard.state, reads: Cell::new(0) };
-    let applied = apply_next(&counted, LogIndex(9), &batch, &mut shard.requests, leads).unwrap();
+    let applied =
+        apply_next(&counted, LogIndex(9), &batch, &mut shard.idempotency_index, leads).unwrap();
     assert!(applied.outcomes.iter().all(is_issued));
     let kinds = applied.changes.0.iter().map(|(key, _)| Kind::of(key)).collect();
     let reads = counted.reads.get();
@@ -153,12 +156,12 @@ fn a_missing_record_or_a_stale_index_is_a_fault() {
     for number in 0..8 {
         let mut state = shard.state.clone();
         state.commit(Changes(vec![(IdempotencyRecordKey(number).to_bytes(), None)]));
-        let index = RequestIndex::of(&state);
+        let index = IdempotencyIndex::of(&state);
         assert!(matches!(index, Err(ApplyFault::Corrupt(_))), "record {number}: {index:?}");
     }
     let time = TimestampMs(shard.time);
     let retry = Batch { time, wall: time, policy: shard.policy, commands: pops(1, "a") };
     let applied =
-        apply_next(&shard.state, LogIndex(10), &retry, &mut RequestIndex::default(), true);
-    assert!(matches!(applied, Err(ApplyFault::StaleRequestIndex)), "{applied:?}");
+        apply_next(&shard.state, LogIndex(10), &retry, &mut IdempotencyIndex::default(), true);
+    assert!(matches!(applied, Err(ApplyFault::StaleIdempotencyIndex)), "{applied:?}");
 }

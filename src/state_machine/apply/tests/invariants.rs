@@ -156,8 +156,8 @@ fn the_idempotency_records_form_a_queue(state: &MemoryState, bounds: &Bounds) {
     let queue = meta(state).idempotency_queue;
     let records = idempotency_records(state);
     assert!(records.first().is_none_or(|it| Some(it.expires) == queue.expires));
-    assert!(records.iter().all(|record| record.requests.len() == record.taken.len()));
-    let fetches: usize = records.iter().map(|record| record.requests.len()).sum();
+    assert!(records.iter().all(|record| record.tags.len() == record.taken.len()));
+    let fetches: usize = records.iter().map(|record| record.tags.len()).sum();
     assert_eq!(fetches as u64, queue.fetches, "{queue:?}");
     assert!(queue.fetches <= bounds.idempotent_fetches, "{fetches} fetches");
     let queued: Vec<_> =

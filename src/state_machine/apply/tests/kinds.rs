@@ -6,7 +6,7 @@ use super::shard::{Shard, WALL_AHEAD, add, fetch, issued, user};
 use crate::{
     command::{Command, LastResort},
     outcome::{Outcome, Refusal},
-    query::{self, Answer, Query},
+    query::{self, Query, QueryResult},
 };
 
 const MLS: PreKeyKind = PreKeyKind::KeyPackage(1);
@@ -18,7 +18,7 @@ fn count(shard: &Shard) -> u32 {
     let status = Query::Status { user: user(), device, kind: MLS, now };
     let summary = Query::Summary { user: user(), device, now };
     let answers = [status, summary].map(|query| query::answer(&shard.state, &query).unwrap());
-    let [Answer::Status(Some(status)), Answer::Summary(Some(summary))] = answers else {
+    let [QueryResult::Status(Some(status)), QueryResult::Summary(Some(summary))] = answers else {
         panic!("no device")
     };
     assert_eq!(summary.pools[1], (MLS, status.pool.count));
@@ -36,8 +36,8 @@ fn upload(seq: u64, kind: PreKeyKind, ids: &[u32], last_resort: bool) -> Command
     Command::AddOneTimePreKeys(upload)
 }
 
-fn fetch_kinds(request: &str, kinds: &[PreKeyKind], require: bool) -> Command {
-    let Command::Fetch(mut fetch) = fetch("alice", request) else { unreachable!() };
+fn fetch_kinds(idempotency_key: &str, kinds: &[PreKeyKind], require: bool) -> Command {
+    let Command::Fetch(mut fetch) = fetch("alice", idempotency_key) else { unreachable!() };
     fetch.kinds = kinds.to_vec();
     fetch.require_one_time_prekey = require;
     Command::Fetch(fetch)
@@ -77,8 +77,9 @@ fn expired_keys_are_passed_over_and_deleted() {
     let first: Vec<u32> = (1..=20).collect();
     shard.apply(expires_in(2, &first, 100));
     shard.apply(expires_in(3, &[21, 22], 200));
-    let fetch =
-        |shard: &mut Shard, request| issued(&shard.apply(fetch_kinds(request, &[MLS], false)));
+    let fetch = |shard: &mut Shard, idempotency_key| {
+        issued(&shard.apply(fetch_kinds(idempotency_key, &[MLS], false)))
+    };
     assert_eq!(fetch(&mut shard, "a"), [1]);
     assert_eq!(count(&shard), 21);
     shard.time += 100_000;
@@ -104,8 +105,8 @@ fn a_last_resort_prekey_stays_until_the_next_one() {
         };
         prekey.id.0
     };
-    for (request, expected) in [("a", 1), ("b", 0), ("b", 0), ("c", 0)] {
-        let fetched = shard.apply(fetch_kinds(request, &[MLS], false));
+    for (idempotency_key, expected) in [("a", 1), ("b", 0), ("b", 0), ("c", 0)] {
+        let fetched = shard.apply(fetch_kinds(idempotency_key, &[MLS], false));
         assert_eq!(issued(&fetched), [expected]);
         assert_eq!(last_resort(&fetched), 2);
     }

@@ -16,7 +16,7 @@ use crate::{
     codec::{self, entry},
     command::*,
     outcome::*,
-    query::{self, Answer, Query, TlogQuery},
+    query::{self, Query, QueryResult, TlogQuery},
     snapshot::{Content, Reader, Writer},
     state::MemoryState,
 };
@@ -43,12 +43,13 @@ fn kinds() -> Vec<PreKeyKind> {
 impl Largest {
     /// Applies `commands` as one entry, after encoding and decoding it.
     fn apply(&mut self, commands: Vec<Command>, has_callers: bool) -> Vec<Outcome> {
-        let Shard { state, requests, time, policy, index } = &mut self.shard;
+        let Shard { state, idempotency_index, time, policy, index } = &mut self.shard;
         let time = TimestampMs(*time);
         let (batch, bytes) = entry::Commands::new(commands).unwrap().encode(time, time, *policy);
         assert!(entry::decode(&bytes).unwrap() == batch);
         *index += 1;
-        let applied = apply_next(state, LogIndex(*index), &batch, requests, has_callers).unwrap();
+        let applied =
+            apply_next(state, LogIndex(*index), &batch, idempotency_index, has_callers).unwrap();
         state.commit(applied.changes);
         for outcome in &applied.outcomes {
             assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
@@ -127,13 +128,13 @@ impl Largest {
             devices: Some((1..=DEVICES).map(DeviceId).collect()),
             kinds: kinds(),
             caller: CallerId::new(format!("{number:0>CALLER_ID_MAX_BYTES$}")).unwrap(),
-            request: IdempotencyKey::new("r".repeat(IDEMPOTENCY_KEY_MAX_BYTES)).unwrap(),
+            idempotency_key: IdempotencyKey::new("r".repeat(IDEMPOTENCY_KEY_MAX_BYTES)).unwrap(),
             require_one_time_prekey: false,
             is_one_of_many: false,
         })
     }
 
-    fn answer(&self, query: &Query) -> Answer {
+    fn answer(&self, query: &Query) -> QueryResult {
         let answer = query::answer(&self.shard.state, query).unwrap();
         assert!(codec::size(&answer) <= MESSAGE_MAX_BYTES / 2, "{query:?}");
         answer
@@ -171,7 +172,7 @@ impl Largest {
             self.apply_one(Command::Register(register.into()));
         }
         let queue = self.answer(&Query::Tlog(ShardId(0), TlogQuery::Queue));
-        let Answer::TlogQueue(TlogQueued { first, lists }) = queue else { panic!() };
+        let QueryResult::TlogQueue(TlogQueued { first, lists }) = queue else { panic!() };
         let key = vrf::SecretKey::from_seed(&[1; 64]);
         let lists: Vec<_> =
             lists.into_iter().map(|(user, list)| TlogList::new(&key, &user, list)).collect();

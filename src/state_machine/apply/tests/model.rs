@@ -16,7 +16,7 @@ use crate::{
     apply::Bounds,
     command::*,
     outcome::*,
-    query::{Answer, Query, pool_digest},
+    query::{Query, QueryResult, pool_digest},
 };
 
 #[derive(Clone, Debug)]
@@ -66,14 +66,15 @@ pub(super) struct Device {
 
 #[derive(Clone, Debug)]
 struct Answered {
-    request: Fetch,
+    fetch: Fetch,
     due: u64,
     fetched: Fetched,
 }
 
 impl Answered {
     fn is_of(&self, command: &Fetch) -> bool {
-        (&self.request.caller, &self.request.request) == (&command.caller, &command.request)
+        (&self.fetch.caller, &self.fetch.idempotency_key)
+            == (&command.caller, &command.idempotency_key)
     }
 }
 
@@ -461,11 +462,11 @@ impl Model {
         }
         let now = self.time;
         let mut answers = self.answers.iter().filter(|it| it.is_of(command) && now < it.due);
-        let of_user = answers.clone().find(|it| it.request.user == command.user);
-        let alone = answers.find(|it| !it.request.is_one_of_many && !command.is_one_of_many);
+        let of_user = answers.clone().find(|it| it.fetch.user == command.user);
+        let alone = answers.find(|it| !it.fetch.is_one_of_many && !command.is_one_of_many);
         if let Some(before) = of_user.or(alone) {
-            let is_one_of_many = before.request.is_one_of_many;
-            if before.request != (Fetch { is_one_of_many, ..command.clone() }) {
+            let is_one_of_many = before.fetch.is_one_of_many;
+            if before.fetch != (Fetch { is_one_of_many, ..command.clone() }) {
                 return Err(Refusal::IdempotencyKeyReused);
             }
             let mut fetched = Fetched { repeated: true, ..before.fetched.clone() };
@@ -545,7 +546,7 @@ impl Model {
         let device_list_seq = user.lists.last().map(|list| list.seq);
         let fetched = Fetched { index, repeated: false, device_list_seq, bundles };
         self.answers.push(Answered {
-            request: command.clone(),
+            fetch: command.clone(),
             due: now.saturating_add(policy.retry_window_ms),
             fetched: fetched.clone(),
         });
@@ -580,7 +581,7 @@ impl Model {
         found.ok_or(Refusal::UnknownDevice { device })
     }
 
-    pub(super) fn answer(&self, query: &Query) -> Answer {
+    pub(super) fn answer(&self, query: &Query) -> QueryResult {
         let known = |user: &UserId| self.users.get(user).filter(|user| !user.devices.is_empty());
         match query {
             Query::Status { user, device, kind, .. } => {
@@ -589,7 +590,7 @@ impl Model {
                     PreKeyKind::X25519 => device.pool(*kind),
                     _ => Vec::new(),
                 };
-                Answer::Status(device.map(|device| DeviceStatus {
+                QueryResult::Status(device.map(|device| DeviceStatus {
                     start_over: self.users[user].start_over,
                     registration: device.registered.registration,
                     seq: Seq(device.seq()),
@@ -608,7 +609,7 @@ impl Model {
                     let list = user.lists.last().map(|list| list.seq);
                     user.devices.get(device).map(|device| (device, list))
                 });
-                Answer::Summary(
+                QueryResult::Summary(
                     found.map(|(device, device_list_seq)| DeviceSummary {
                         registration: device.registered.registration,
                         pools: device
@@ -625,13 +626,13 @@ impl Model {
             Query::User { user: id } => {
                 let user = self.users.get(id);
                 let user = user.filter(|it| !it.devices.is_empty() || !it.lists.is_empty());
-                Answer::User(user.map(|user| UserView {
+                QueryResult::User(user.map(|user| UserView {
                     user: id.clone(),
                     devices: user.devices.values().map(Device::view).collect(),
                     device_list: user.lists.last().cloned(),
                 }))
             }
-            Query::Peek { user, devices } => Answer::Peek(known(user).and_then(|user| {
+            Query::Peek { user, devices } => QueryResult::Peek(known(user).and_then(|user| {
                 let all = user.devices.keys().copied().collect();
                 let named = devices.clone().unwrap_or(all);
                 let found = named.iter().map(|device| user.devices.get(device));

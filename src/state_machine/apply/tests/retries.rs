@@ -25,7 +25,7 @@ impl Retries {
         (now, policy): (TimestampMs, &Policy),
     ) {
         let Command::Fetch(retry) = command else { return };
-        let key = |it: &Fetch| (it.caller.clone(), it.request.clone(), it.user.clone());
+        let key = |it: &Fetch| (it.caller.clone(), it.idempotency_key.clone(), it.user.clone());
         let question =
             |it: &Fetch| (it.devices.clone(), it.kinds.clone(), it.require_one_time_prekey);
         let mut known = self.first.iter().filter(|(.., expires)| now < *expires);

@@ -6,7 +6,7 @@ use super::shard::*;
 use crate::{
     command::*,
     outcome::*,
-    query::{self, Answer, Query},
+    query::{self, Query, QueryResult},
 };
 
 /// `device` signs a request with this `list`.
@@ -140,7 +140,7 @@ fn a_new_account_key_waits_for_objections_of_the_other_devices() {
 
     assert_eq!(start_over(&mut shard, 3, false), refused, "a token alone is not enough");
     assert_eq!(start_over(&mut shard, 3, true), waits(1_000 + wait));
-    let Answer::Status(Some(status)) =
+    let QueryResult::Status(Some(status)) =
         query::answer(&shard.state, &Query::status(user(), DeviceId(2))).unwrap()
     else {
         panic!("no status")

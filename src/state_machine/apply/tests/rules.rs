@@ -13,7 +13,7 @@ use crate::{
     Observation, apply,
     command::*,
     outcome::*,
-    query::{self, Answer, Query},
+    query::{self, Query, QueryResult},
 };
 
 #[test]
@@ -292,7 +292,7 @@ fn every_bundle_is_observed_once_and_retries_are_not() {
     shard.register(2, 1, &[]);
     // The signed prekeys were created at second 1 and expire at second 2.
     let time = TimestampMs(2_000);
-    let commands = ["a", "b", "a"].map(|request| fetch("alice", request)).into();
+    let commands = ["a", "b", "a"].map(|idempotency_key| fetch("alice", idempotency_key)).into();
     let batch = Batch { time: TimestampMs(0), wall: time, policy: shard.policy, commands };
     let observations = apply(&shard.state, LogIndex(9), &batch).unwrap().observations;
     let left: Vec<_> = observations
@@ -402,6 +402,6 @@ fn a_device_that_comes_back_finds_the_device_list_that_it_has_to_continue() {
     shard.apply(put_list(1, &[1]));
     shard.apply(remove(1, RegistrationId(1), Some(Seq(2))));
     let view = query::answer(&shard.state, &Query::User { user: user() }).unwrap();
-    let Answer::User(Some(view)) = view else { panic!("{view:?}") };
+    let QueryResult::User(Some(view)) = view else { panic!("{view:?}") };
     assert!(view.devices.is_empty() && view.device_list == Some(device_list(1, &[1])), "{view:?}");
 }

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     apply,
-    apply::{Bounds, RequestIndex, apply_within},
+    apply::{Bounds, IdempotencyIndex, apply_within},
     codec::entry,
     command::*,
     outcome::{Outcome, Restored},
@@ -102,7 +102,7 @@ enum Act {
         devices: Option<Vec<u32>>,
         kinds: Vec<PreKeyKind>,
         caller: u8,
-        request: u8,
+        idempotency_key: u8,
         require: bool,
     },
     /// A retry of an earlier command; with `retag`, a device's write gets a new tag, and a fetch the other form.
@@ -204,8 +204,8 @@ fn act() -> impl Strategy<Value = Act> {
             0u8..12,
             prop::bool::weighted(0.2),
         )
-            .prop_map(|(user, devices, kinds, caller, request, require)| {
-                Act::Fetch { user, devices, kinds, caller, request, require }
+            .prop_map(|(user, devices, kinds, caller, idempotency_key, require)| {
+                Act::Fetch { user, devices, kinds, caller, idempotency_key, require }
             }),
         4 => (0usize..12, prop::bool::weighted(0.3))
             .prop_map(|(back, retag)| Act::Again { back, retag }),
@@ -217,7 +217,7 @@ struct Run {
     model: Model,
     state: MemoryState,
     /// The index of `state`. That of `twin` is rebuilt for each batch.
-    requests: RequestIndex,
+    idempotency_index: IdempotencyIndex,
     twin: MemoryState,
     history: History,
     retries: Retries,
@@ -245,7 +245,7 @@ impl Run {
         Self {
             model: Model::new(BOUNDS),
             state: MemoryState::default(),
-            requests: RequestIndex::default(),
+            idempotency_index: IdempotencyIndex::default(),
             twin: MemoryState::default(),
             history: History::default(),
             retries: Retries::default(),
@@ -264,7 +264,7 @@ impl Run {
         match step {
             Step::Snapshot => {
                 self.state = through_snapshot(&self.state);
-                self.requests = RequestIndex::of(&self.state).unwrap();
+                self.idempotency_index = IdempotencyIndex::of(&self.state).unwrap();
             }
             Step::Backup => {
                 let chunks = chunks(&self.state, Content::Backup);
@@ -301,8 +301,9 @@ impl Run {
         }
         let (_, bytes) = entry::Commands::new(commands).unwrap().encode(time, wall, policy);
         let batch = entry::decode(&bytes).unwrap();
-        let requests = &mut self.requests;
-        let applied = apply_within(&self.state, index, &batch, &BOUNDS, requests, true).unwrap();
+        let idempotency_index = &mut self.idempotency_index;
+        let applied =
+            apply_within(&self.state, index, &batch, &BOUNDS, idempotency_index, true).unwrap();
         assert_eq!(applied.outcomes.len(), expected.len());
         let all = batch.commands.iter().zip(&applied.outcomes).zip(&expected);
         for ((command, outcome), (expected, displaced)) in all {
@@ -312,7 +313,7 @@ impl Run {
             self.outcomes.push(format!("{outcome:?}, displaced: {displaced:?}"));
         }
         self.retries.end_batch(BOUNDS.idempotent_fetches);
-        let rebuilt = &mut RequestIndex::of(&self.twin).unwrap();
+        let rebuilt = &mut IdempotencyIndex::of(&self.twin).unwrap();
         let followed = apply_within(&self.twin, index, &batch, &BOUNDS, rebuilt, false).unwrap();
         self.twin.commit(followed.changes);
         self.state.commit(applied.changes);
@@ -325,7 +326,7 @@ impl Run {
         self.history.restored();
         self.retries = Retries::default();
         self.made_before = self.made.clone();
-        (self.state, self.twin, self.requests) = Default::default();
+        (self.state, self.twin, self.idempotency_index) = Default::default();
         let mut reader = snapshot::Reader::of(Content::Backup);
         let mut steps = vec![RestoreStep::Begin(None)];
         for chunk in chunks {
@@ -437,14 +438,15 @@ impl Run {
                 list: self.list(*user, list, *members),
                 by: self.credentials((*user, 1), by, None),
             }),
-            Act::Fetch { user, devices, kinds, caller, request, require } => {
+            Act::Fetch { user, devices, kinds, caller, idempotency_key, require } => {
                 Command::Fetch(Fetch {
                     user: user_id(USERS[*user]),
                     devices: devices.as_ref().map(|d| d.iter().copied().map(DeviceId).collect()),
                     kinds: kinds.clone(),
                     caller: CallerId::new(format!("caller-{caller}")).unwrap(),
-                    request: IdempotencyKey::new(format!("request-{request}")).unwrap(),
-                    is_one_of_many: request % 3 == 0,
+                    idempotency_key: IdempotencyKey::new(format!("request-{idempotency_key}"))
+                        .unwrap(),
+                    is_one_of_many: idempotency_key % 3 == 0,
                     require_one_time_prekey: *require,
                 })
             }

@@ -8,10 +8,10 @@ use oncekey_types::{
 };
 
 use crate::{
-    RequestIndex, apply_next,
+    IdempotencyIndex, apply_next,
     command::*,
     outcome::*,
-    query::{self, Answer, Query},
+    query::{self, Query, QueryResult},
     state::MemoryState,
 };
 
@@ -21,7 +21,7 @@ pub(super) const WALL_AHEAD: u64 = 1 << 40;
 /// A shard with one user, bob, whose devices register themselves.
 pub(super) struct Shard {
     pub(super) state: MemoryState,
-    pub(super) requests: RequestIndex,
+    pub(super) idempotency_index: IdempotencyIndex,
     pub(super) time: u64,
     pub(super) policy: Policy,
     pub(super) index: u64,
@@ -31,8 +31,8 @@ impl Shard {
     pub(super) fn new() -> Self {
         let off = BucketPolicy { capacity: 0, refill_ms: 0 };
         let policy = Policy { per_caller: off, per_target: off, ..Policy::default() };
-        let (state, requests) = (MemoryState::default(), RequestIndex::default());
-        Self { state, requests, time: 1_000, policy, index: 0 }
+        let (state, idempotency_index) = (MemoryState::default(), IdempotencyIndex::default());
+        Self { state, idempotency_index, time: 1_000, policy, index: 0 }
     }
 
     pub(super) fn apply(&mut self, command: Command) -> Outcome {
@@ -45,7 +45,8 @@ impl Shard {
         let wall = TimestampMs(self.time + WALL_AHEAD);
         let batch = Batch { time, wall, policy: self.policy, commands };
         let index = LogIndex(self.index);
-        let applied = apply_next(&self.state, index, &batch, &mut self.requests, true).unwrap();
+        let applied =
+            apply_next(&self.state, index, &batch, &mut self.idempotency_index, true).unwrap();
         self.state.commit(applied.changes);
         applied.outcomes
     }
@@ -68,7 +69,7 @@ impl Shard {
     pub(super) fn registration(&self, device: u32) -> Option<RegistrationId> {
         let query = Query::status(user(), DeviceId(device));
         match query::answer(&self.state, &query).unwrap() {
-            Answer::Status(status) => status.map(|status| status.registration),
+            QueryResult::Status(status) => status.map(|status| status.registration),
             other => panic!("not a status: {other:?}"),
         }
     }
@@ -76,14 +77,14 @@ impl Shard {
     /// The devices that are registered, with their keys.
     pub(super) fn view(&self) -> Option<UserView> {
         match query::answer(&self.state, &Query::User { user: user() }).unwrap() {
-            Answer::User(view) => view,
+            QueryResult::User(view) => view,
             other => panic!("not a user: {other:?}"),
         }
     }
 
     /// The one-time prekey ids that a request gets, one per kind and device; zero for none.
-    pub(super) fn fetch(&mut self, caller: &str, request: &str) -> Vec<u32> {
-        issued(&self.apply(fetch(caller, request)))
+    pub(super) fn fetch(&mut self, caller: &str, idempotency_key: &str) -> Vec<u32> {
+        issued(&self.apply(fetch(caller, idempotency_key)))
     }
 }
 
@@ -191,13 +192,13 @@ pub(super) fn put(list: DeviceList) -> Command {
     Command::PutDeviceList(PutDeviceList { user: user(), list, by: Credentials::OPERATOR })
 }
 
-pub(super) fn fetch(caller: &str, request: &str) -> Command {
+pub(super) fn fetch(caller: &str, idempotency_key: &str) -> Command {
     Command::Fetch(Fetch {
         user: user(),
         devices: None,
         kinds: vec![PreKeyKind::X25519],
         caller: CallerId::new(caller).unwrap(),
-        request: IdempotencyKey::new(request).unwrap(),
+        idempotency_key: IdempotencyKey::new(idempotency_key).unwrap(),
         is_one_of_many: false,
         require_one_time_prekey: false,
     })

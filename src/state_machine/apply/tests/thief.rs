@@ -14,7 +14,7 @@ use super::shard::*;
 use crate::{
     command::*,
     outcome::*,
-    query::{self, Answer, Query},
+    query::{self, Query, QueryResult},
 };
 
 /// The user has had device 1, and has device 2. The thief has taken device 3 of a user with a device list.
@@ -267,13 +267,15 @@ impl Theft {
 
     fn device(&self, device: u32) -> Option<DeviceView> {
         let query = Query::Peek { user: user(), devices: Some(vec![DeviceId(device)]) };
-        let Ok(Answer::Peek(peeked)) = query::answer(&self.shard.state, &query) else { panic!() };
+        let Ok(QueryResult::Peek(peeked)) = query::answer(&self.shard.state, &query) else {
+            panic!()
+        };
         peeked?.devices.pop()
     }
 
     fn status(&self, device: u32) -> DeviceStatus {
         match query::answer(&self.shard.state, &Query::status(user(), DeviceId(device))) {
-            Ok(Answer::Status(Some(status))) => status,
+            Ok(QueryResult::Status(Some(status))) => status,
             other => panic!("device {device} is gone: {other:?}"),
         }
     }

@@ -7,7 +7,7 @@ use super::shard::*;
 use crate::{
     command::*,
     outcome::*,
-    query::{self, Answer, Query, TlogQuery},
+    query::{self, Query, QueryResult, TlogQuery},
 };
 
 const NOW: UnixSeconds = UnixSeconds(1_800_000_000);
@@ -37,13 +37,13 @@ impl Leader {
         }
     }
 
-    fn ask(&self, query: TlogQuery) -> Answer {
+    fn ask(&self, query: TlogQuery) -> QueryResult {
         query::answer(&self.shard.state, &Query::Tlog(ShardId(0), query)).unwrap()
     }
 
     /// The step for the users that are in the queue.
     fn order(&self) -> Command {
-        let Answer::TlogQueue(TlogQueued { first, lists }) = self.ask(TlogQuery::Queue) else {
+        let QueryResult::TlogQueue(TlogQueued { first, lists }) = self.ask(TlogQuery::Queue) else {
             panic!()
         };
         let lists = lists.into_iter().map(|(user, list)| TlogList::new(&self.vrf, &user, list));
@@ -54,7 +54,7 @@ impl Leader {
     /// Has the next head cosigned. The witness refuses one that does not continue the last.
     fn cosign(&mut self) -> (u64, Note) {
         let old = self.cosigned.0;
-        let Answer::TlogHead(head) = self.ask(TlogQuery::Head { old }) else { panic!() };
+        let QueryResult::TlogHead(head) = self.ask(TlogQuery::Head { old }) else { panic!() };
         let next = (head.size, head.root);
         assert!(tree::is_consistent(self.cosigned, next, &head.proof), "{old} {head:?}");
         self.cosigned = next;
@@ -74,7 +74,9 @@ impl Leader {
     fn proven(&self) -> Proven {
         let (output, vrf) = self.vrf.prove(user().as_str().as_bytes());
         let query = TlogQuery::Proof { label: label_of(&output), vrf: vrf.into() };
-        let Answer::TlogProof(Some(TlogProof { proof, .. })) = self.ask(query) else { panic!() };
+        let QueryResult::TlogProof(Some(TlogProof { proof, .. })) = self.ask(query) else {
+            panic!()
+        };
         let (log, witness, vrf) = (self.signer.public(), self.witness.public(), self.vrf.public());
         let logs = format!("# vrf {vrf}\nlog {log}\nwitness w {witness}\nquorum w");
         proof.verify(&user(), &logs.parse().unwrap(), NOW).unwrap()
@@ -93,7 +95,7 @@ fn a_device_list_is_proven_once_its_entry_is_published() {
     let order = leader.order();
     assert_eq!(leader.shard.apply(order.clone()), Outcome::TlogAdvanced);
     let unpublished = leader.ask(TlogQuery::Proof { label: [0; 32], vrf: [0; 80].into() });
-    assert_eq!(unpublished, Answer::TlogProof(None), "no witness has seen the entry");
+    assert_eq!(unpublished, QueryResult::TlogProof(None), "no witness has seen the entry");
     assert_eq!(leader.shard.apply(order), Outcome::Refused(Refusal::TlogMoved));
     assert_eq!(leader.publish(), Outcome::TlogAdvanced);
     assert_eq!(leader.proven_seq(), (Some(1), 1));
@@ -174,13 +176,13 @@ fn tiles_have_all_hashes_and_entries_that_witnesses_are_asked_for() {
         }
     }
     let tile = |level, index, width| match leader.ask(TlogQuery::Tile { level, index, width }) {
-        Answer::TlogTile(tile) => tile.map(|tile| tile.0.len()),
+        QueryResult::TlogTile(tile) => tile.map(|tile| tile.0.len()),
         other => panic!("{other:?}"),
     };
     assert_eq!([tile(0, 0, 2), tile(0, 0, 3)], [Some(64), Some(96)]);
     assert_eq!([tile(0, 0, 0), tile(0, 0, 4), tile(0, 1, 1), tile(1, 0, 1)], [None; 4]);
     assert_eq!([tile(7, 0, 1), tile(255, 0, 1), tile(0, u64::MAX, 256)], [None; 3]);
-    let Answer::TlogTile(Some(bundle)) = leader.ask(TlogQuery::Entries { index: 0, width: 3 })
+    let QueryResult::TlogTile(Some(bundle)) = leader.ask(TlogQuery::Entries { index: 0, width: 3 })
     else {
         panic!()
     };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oncekey_api::{Code, Problem, problem::Members};
+use oncekey_api::{Code, Problem, problem::Extensions};
 use oncekey_tlog::FRESH_FOR;
 use oncekey_types::{
     CallerId, DeviceId, Epoch, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId,
@@ -60,15 +60,15 @@ pub(super) fn transport(endpoints: Vec<http::Endpoint>, caller: &str) -> HttpTra
 
 fn refuses(code: Code) -> Lie {
     Box::new(move |_, reply: &mut Reply| {
-        let members = Members {
+        let extensions = Extensions {
             epoch: Some(Epoch(1_790_000_000_000)),
             seq: Some(Seq(1 << 40)),
             signed_prekey: Some(SignedPreKeyId(1 << 30)),
             highest: Some(OneTimePreKeyId(u32::MAX)),
             registration: Some(RegistrationId(77)),
-            ..Members::default()
+            ..Extensions::default()
         };
-        reply.body = Err(Problem::with(code, "a lie", members));
+        reply.body = Err(Problem::with(code, "a lie", extensions));
     })
 }
 
