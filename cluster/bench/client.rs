@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::Result;
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_cli::output;
-use oncekey_client::{AttemptFailure, Verdict, decode};
+use oncekey_client::{AttemptFailure, Verdict, decode_reply};
 use oncekey_types::{OneTimePreKeyId, UserId};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
@@ -125,7 +125,7 @@ impl Client {
         if let Some(leader) = leader {
             self.target.set_leader(user, &leader);
         }
-        let FetchResponse { bundles: [bundle] } = decode(status, body)?;
+        let FetchResponse { bundles: [bundle] } = decode_reply(status, body)?;
         let [result] = bundle.one_time_prekeys;
         Ok(result)
     }

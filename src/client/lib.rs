@@ -75,23 +75,23 @@ pub use flows::{
     StatusReport, UserFetched, WriteError,
 };
 pub use keystore::{
-    Error as KeyStoreError, Export, KeysErased, MissingPreKey, Passphrase, Peer, Role, Session,
-    SessionId, SqliteKeyStore, StoreKey, Unlock,
+    Export, KeyStoreError, KeysErased, MissingPreKey, Passphrase, Peer, Role, Session, SessionId,
+    SqliteKeyStore, StoreKey, Unlock,
 };
 #[cfg(feature = "qr")]
 pub use protocol::qr;
 pub use protocol::{
-    AccountChanged, Answer, BundleMalformed, Change, Contradiction, Demand, DeviceListRefused,
+    AccountChanged, BundleMalformed, Change, Contradiction, Demand, DeviceListRefused,
     DevicesChanged, IdentityChanged, Lifetimes, ListContradiction, LogContradiction, NewDevices,
     PairingCode, PairingCodeError, PinnedDeviceList, PlanError, PoolPlan, PoolPlanSteps, StartOver,
-    TrustEvent, TrustEventId, UnconfirmedList, UnlistedDevices,
+    TrustDecision, TrustEvent, TrustEventId, UnconfirmedList, UnlistedDevices,
 };
 pub use transport::{Attempt, AttemptFailure, Attempts, CallError, Route, Verdict, http};
 
 // For a transport of your own.
 pub use protocol::{Method, SignatureFields, Signer};
 pub use transport::{
-    Answer as Response, Call, Credentials, EventSource, SignedEpoch, Subscribe, Transport, decode,
+    Call, Credentials, EventSource, Response, SignedEpoch, Subscribe, Transport, decode_reply,
 };
 
 // For programs that make writes without a key store, such as load generators.
@@ -101,9 +101,29 @@ pub use protocol::{
 };
 
 // The types of our other crates that appear in the signatures above, so that an application needs only this crate.
-pub use oncekey_tlog::TlogPolicy;
+pub use oncekey_api::{
+    Code, Problem,
+    bundle::OneTimePreKeyStatus,
+    device::{Pool, Registered, Status},
+    event::Event,
+    report::Report,
+};
+pub use oncekey_tlog::{Listed, Proof, ProofError, TlogPolicy};
+pub use oncekey_types::{
+    CallerId, DeviceId, Epoch, IdempotencyKey, LogIndex, OneTimePreKeyId, RegistrationId, Seq,
+    ShardId, SignedPreKeyId, Slot, TimestampMs, UnixSeconds, UserId, key::DeviceList,
+};
 pub use oncekey_x3dh::{
-    Address, Failure, SafetyNumber, SessionKeys, Suite,
-    device_list::ListedDevice,
-    keys::{AccountKeyPair, OperatorKeyPair, OperatorPublic, Signature},
+    Address, Bundle, Failure, LocalDevice, SafetyNumber, SessionKeys, Suite,
+    bundle::BundleError,
+    device_list::{DeviceListError, ListedDevice, SuccessionError, VerifiedDeviceList},
+    initiator::{KeyAgreementError, PayloadTooLong},
+    keys::{
+        AccountKeyPair, AccountPublic, AuthenticationKeyPair, IdentityKeyPair, IdentityPublic,
+        KemPreKeyPair, KeyError, OneTimePreKeyPair, OperatorKeyPair, OperatorPublic, Signature,
+        SignedPreKeyPair,
+    },
+    pairing::{PairingData, PairingDataError},
+    responder::{MessageRefused, OpenError, Payload},
+    schedule::AppAdTooLong,
 };

@@ -43,7 +43,7 @@ use vodozemac::{
 };
 use zeroize::Zeroizing;
 
-use crate::keystore::{self, KeysErased, SessionId};
+use crate::keystore::{KeyStoreError, KeysErased, SessionId};
 
 /// Room for the state of a new session, so that the buffer does not grow.
 const STATE_BYTES: usize = 64 * 1024;
@@ -69,7 +69,7 @@ pub enum RatchetError {
     #[error("the state of the ratchet is damaged")]
     State,
     #[error(transparent)]
-    Store(#[from] keystore::Error),
+    Store(#[from] KeyStoreError),
 }
 
 /// The ratchet key of the peer gives a known secret.

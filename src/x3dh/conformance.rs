@@ -13,7 +13,7 @@ use crate::{
     failure::Failure,
     initiator::{self, LocalDevice},
     keys::{EphemeralKey, IdentityKeyPair, KemPreKeyPair, OneTimePreKeyPair, SignedPreKeyPair},
-    responder::Received,
+    responder::ReceivedMessage,
     schedule::{AppAd, SessionKeys, SharedKey},
 };
 
@@ -114,7 +114,7 @@ impl Native<'_> {
             .initiate(alice, self.app_ad, &mut FixedRng::new(random))
             .map_err(Failure::from)?
             .seal(self.payload)?;
-        let received = Received::parse(&sealed.message, self.bob).map_err(Failure::from)?;
+        let received = ReceivedMessage::parse(&sealed.message, self.bob).map_err(Failure::from)?;
         let (ct, kem) = (received.message().ct.clone(), received.message().kem.clone());
         let kem_ct = kem.as_ref().map(|(_, ct)| ct);
         let kem_b = self.kem_b.map(|(kem, _)| kem);

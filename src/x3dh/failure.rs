@@ -2,8 +2,8 @@
 
 use crate::{
     bundle::{BundleError, IdentityError},
-    initiator::InitiateError,
-    responder::{OpenError, ReceiveError},
+    initiator::KeyAgreementError,
+    responder::{MessageRefused, OpenError},
 };
 
 /// Why a handshake failed. Never send it to the peer.
@@ -60,11 +60,11 @@ impl Failure {
     }
 }
 
-impl From<ReceiveError> for Failure {
-    fn from(error: ReceiveError) -> Self {
+impl From<MessageRefused> for Failure {
+    fn from(error: MessageRefused) -> Self {
         match error {
-            ReceiveError::Message(_) => Self::Malformed,
-            ReceiveError::WrongRecipient => Self::WrongRecipient,
+            MessageRefused::Message(_) => Self::Malformed,
+            MessageRefused::WrongRecipient => Self::WrongRecipient,
         }
     }
 }
@@ -102,10 +102,10 @@ impl From<BundleError> for Failure {
     }
 }
 
-impl From<InitiateError> for Failure {
-    fn from(error: InitiateError) -> Self {
+impl From<KeyAgreementError> for Failure {
+    fn from(error: KeyAgreementError) -> Self {
         match error {
-            InitiateError::IdentityKind { .. } | InitiateError::NonContributory(_) => {
+            KeyAgreementError::IdentityKind { .. } | KeyAgreementError::NonContributory(_) => {
                 Self::Malformed
             }
         }

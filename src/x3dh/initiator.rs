@@ -29,7 +29,7 @@ pub struct LocalDevice<'a> {
 /// Why a handshake cannot be started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum InitiateError {
+pub enum KeyAgreementError {
     #[error("only the plain profile supports identity keys of kind {kind:?}")]
     IdentityKind { kind: IdentityKind },
     /// A key of the bundle has low order.
@@ -47,16 +47,18 @@ pub struct PayloadTooLong {
 impl VerifiedBundle {
     /// Computes the shared keys.
     ///
-    /// Fails with an [`InitiateError`]; fetch another bundle then.
+    /// Fails with an [`KeyAgreementError`]; fetch another bundle then.
     pub fn initiate<R: CryptoRng + ?Sized>(
         self,
         local: LocalDevice<'_>,
         app_ad: AppAd<'_>,
         rng: &mut R,
-    ) -> Result<Initiated, InitiateError> {
+    ) -> Result<Initiated, KeyAgreementError> {
         match local.identity.public().kind() {
             IdentityKind::Ed25519 => {}
-            kind @ IdentityKind::Curve25519 => return Err(InitiateError::IdentityKind { kind }),
+            kind @ IdentityKind::Curve25519 => {
+                return Err(KeyAgreementError::IdentityKind { kind });
+            }
         }
         let bundle = self.0;
         let ephemeral = EphemeralKey::generate(rng);

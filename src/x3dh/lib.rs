@@ -14,13 +14,13 @@
 //!
 //! ```text
 //! Bundle ── verify ──▶ VerifiedBundle ── initiate ──▶ Initiated ── seal ──▶ Sealed
-//! bytes ── Received::parse ── open ──▶ Opened ── accept ──▶ Accepted ── commit ──▶ Delivered
+//! bytes ── ReceivedMessage::parse ── open ──▶ Opened ── accept ──▶ Accepted ── commit ──▶ Delivered
 //! ```
 //!
 //! ```
 //! use oncekey_types::{DeviceId, SignedPreKeyId, UnixSeconds, UserId};
 //! use oncekey_x3dh::{
-//!     Address, AppAd, Bundle, Expectations, LocalDevice, Received, Suite,
+//!     Address, AppAd, Bundle, Expectations, LocalDevice, ReceivedMessage, Suite,
 //!     keys::{IdentityKeyPair, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, SignedPreKeyPair},
 //! };
 //!
@@ -53,7 +53,7 @@
 //!
 //! // Bob opens, stores and only then reads.
 //! let local = LocalDevice { address: &bob, identity: &ik_b };
-//! let delivered = Received::parse(&sealed.message, &bob)?
+//! let delivered = ReceivedMessage::parse(&sealed.message, &bob)?
 //!     .open(local, &spk_b, None, Some(&kem_b), AppAd::default())?
 //!     .accept(&Expectations { identity: Some(ik_a.public()), ..Expectations::default() })?
 //!     .commit(|record| {
@@ -100,7 +100,7 @@ pub use address::{Address, UserTooLong};
 pub use bundle::{Bundle, Expectations, VerifiedBundle};
 pub use failure::Failure;
 pub use initiator::LocalDevice;
-pub use responder::Received;
+pub use responder::ReceivedMessage;
 pub use safety_number::{InvalidSafetyCode, SafetyNumber};
 pub use schedule::{AppAd, DedupKey, SessionKeys};
 pub use suite::Suite;

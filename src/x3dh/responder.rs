@@ -2,12 +2,12 @@
 //!
 //! | step | what | by |
 //! |---|---|---|
-//! | 1 | parse the message, check keys and recipient | [`Received::parse`] |
-//! | 2 | detect a replay: look up [`Received::dedup_key`] | the caller |
+//! | 1 | parse the message, check keys and recipient | [`ReceivedMessage::parse`] |
+//! | 2 | detect a replay: look up [`ReceivedMessage::dedup_key`] | the caller |
 //! | 3 | load the secret of the SPK, else [`Failure::SpkUnknown`] | the caller |
 //! | 4 | load the secret of the OPK, if the message has one, else [`Failure::OpkReused`] or [`Failure::OpkMissing`] | the caller |
 //! | | load the secret of the KEM prekey, if the message has one, else [`Failure::KemReused`] or [`Failure::KemMissing`] | the caller |
-//! | 5 | refuse a downgrade, compute the DHs, decapsulate, decrypt | [`Received::open`] |
+//! | 5 | refuse a downgrade, compute the DHs, decapsulate, decrypt | [`ReceivedMessage::open`] |
 //! | 6 | check that IK_A is pinned or listed | [`Opened::accept`] |
 //! | 7 | commit one transaction, then release the plaintext | [`Accepted::commit`] |
 //!
@@ -46,7 +46,7 @@ use crate::{
 /// Why a message was refused before any key is used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum ReceiveError {
+pub enum MessageRefused {
     #[error(transparent)]
     Message(#[from] MessageError),
     #[error("the message is for another device")]
@@ -71,14 +71,14 @@ pub enum OpenError {
 
 /// A well-formed message for this device, after step 1.
 #[derive(Clone, Debug)]
-pub struct Received(InitialMessage);
+pub struct ReceivedMessage(InitialMessage);
 
-impl Received {
+impl ReceivedMessage {
     /// Parses a message and checks that it is for `me`.
-    pub fn parse(bytes: &[u8], me: &Address) -> Result<Self, ReceiveError> {
+    pub fn parse(bytes: &[u8], me: &Address) -> Result<Self, MessageRefused> {
         let message = InitialMessage::from_bytes(bytes)?;
         if message.recipient() != me {
-            return Err(ReceiveError::WrongRecipient);
+            return Err(MessageRefused::WrongRecipient);
         }
         Ok(Self(message))
     }
@@ -320,7 +320,7 @@ mod tests {
             let opk_b = message.opk_id.map(|id| OneTimePreKeyPair::from_secret(id, &self.opk_b));
             let kem_b = message.kem_prekey_id();
             let kem_b = kem_b.map(|id| KemPreKeyPair::from_seed(id, kind, &self.kem_b));
-            let received = Received::parse(&message.to_bytes(), &message.recipient).unwrap();
+            let received = ReceivedMessage::parse(&message.to_bytes(), &message.recipient).unwrap();
             let local = LocalDevice { address: &message.recipient, identity: &ik_b };
             let app_ad = AppAd::new(&self.app_ad).unwrap();
             received.open(local, &spk_b, opk_b.as_ref(), kem_b.as_ref(), app_ad)

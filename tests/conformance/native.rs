@@ -9,7 +9,7 @@
 use hex::encode;
 use oncekey_types::{DeviceId, OneTimePreKeyId, SignedPreKeyId};
 use oncekey_x3dh::{
-    Address, AppAd, Expectations, Failure, LocalDevice, Received, SafetyNumber, Suite,
+    Address, AppAd, Expectations, Failure, LocalDevice, ReceivedMessage, SafetyNumber, Suite,
     conformance::{Native, TraceError},
     keys::{
         IdentityKeyPair, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, KeyError, OneTimePreKeyPair,
@@ -119,7 +119,7 @@ pub(crate) fn open(request: Fields<'_>) -> Result<Value, OpError> {
         None => message.recipient().clone(),
     };
     let bob = Bob::of(request)?;
-    let received = Received::parse(&bytes, &me).map_err(Failure::from)?;
+    let received = ReceivedMessage::parse(&bytes, &me).map_err(Failure::from)?;
     if message.signed_prekey_id() != bob.spk.id() {
         return Err(Failure::SpkUnknown.into());
     }

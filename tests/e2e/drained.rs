@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, bail, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_client::PoolPlan;
-use oncekey_harness::workload::{Answer, Fetcher};
+use oncekey_harness::workload::{FetchOutcome, Fetcher};
 use oncekey_types::{CallerId, IdempotencyKey};
 use tokio::task::JoinSet;
 
@@ -35,8 +35,8 @@ impl Got {
         self.count(fetcher.fetch(&caller, &request, number).await?)
     }
 
-    fn count(&mut self, answer: Answer) -> Result<()> {
-        let Answer::Committed(fetched) = answer else { bail!("no bundle: {answer:?}") };
+    fn count(&mut self, answer: FetchOutcome) -> Result<()> {
+        let FetchOutcome::Committed(fetched) = answer else { bail!("no bundle: {answer:?}") };
         for bundle in fetched.bundles {
             let one_time = bundle.one_time_prekeys.into_iter().next().context("one kind")?;
             match (one_time.prekey, one_time.status) {

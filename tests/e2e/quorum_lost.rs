@@ -7,7 +7,7 @@ use std::fs;
 use anyhow::{Context, Result, bail, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_client::FetchOptions;
-use oncekey_harness::workload::{Answer, Load, Workload};
+use oncekey_harness::workload::{FetchOutcome, Load, Workload};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::PreKeyKind;
 
@@ -29,7 +29,8 @@ async fn without_a_quorum_bundles_have_no_one_time_prekey_and_say_so() -> Result
     }
     let recorder = cluster.recorder().clone();
     let alice = device("alice", any_node(&[cluster.endpoint(*survivor)], "alice", &recorder)?)?;
-    let request = FetchOptions { request: Some("request".parse()?), ..FetchOptions::default() };
+    let request =
+        FetchOptions { idempotency_key: Some("request".parse()?), ..FetchOptions::default() };
     let fetched = alice.fetch(&bob.user, &request).await?;
     ensure!(fetched.as_of.is_some(), "an answer without a quorum says how old its data is");
     let bundle = fetched.bundles.into_iter().next().context("a bundle")?;
@@ -62,7 +63,7 @@ async fn without_a_quorum_bundles_have_no_one_time_prekey_and_say_so() -> Result
     ensure!(fetched.as_of.is_none(), "{fetched:?}");
     let id = fetched.bundles[0].one_time_prekey.context("a key after the outage")?;
     let again = fetcher.fetch(&"alice".parse()?, &"request".parse()?, 1).await?;
-    let Answer::Committed(again) = again else { bail!("{again:?}") };
+    let FetchOutcome::Committed(again) = again else { bail!("{again:?}") };
     let key = again.bundles.first().and_then(|bundle| bundle.issued(PreKeyKind::X25519));
     ensure!(key.is_some_and(|key| key.id == id), "{again:?}");
 

@@ -13,7 +13,7 @@ use oncekey_client::{
 };
 use oncekey_harness::{
     Cluster,
-    workload::{Answer, Load, Workload},
+    workload::{FetchOutcome, Load, Workload},
 };
 use oncekey_local::{
     Regions,
@@ -90,7 +90,7 @@ async fn every_node_hands_out_keys(cluster: &Cluster, bob: &Bob, phase: &str) ->
         for number in 0..2 {
             let name = format!("{phase}-{node}-{number}");
             let answer = fetcher.fetch(&name.parse()?, &name.parse()?, 0).await?;
-            let Answer::Committed(fetched) = &answer else {
+            let FetchOutcome::Committed(fetched) = &answer else {
                 bail!("{phase}: node {node} hands out no key: {answer:?}")
             };
             let key = fetched.bundles.first().and_then(|bundle| bundle.issued(PreKeyKind::X25519));

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use oncekey_client::PairingCode;
 use oncekey_types::{DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId, UnixSeconds, UserId, limits};
-use oncekey_x3dh::{Address, AppAd, Bundle, Expectations, LocalDevice, Received, Suite, device_list::{DeviceList, FIRST_PREV_HASH, ListedDevice}, keys::{AccountPublic, AuthenticationPublic, IdentityKeyPair, IdentityPublic, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, KemPreKeyPublic, OneTimePreKeyPair, OneTimePreKeyPublic, SignedPreKeyPair, SignedPreKeyPublic}, message::InitialMessage, pairing::PairingData};
+use oncekey_x3dh::{Address, AppAd, Bundle, Expectations, LocalDevice, ReceivedMessage, Suite, device_list::{DeviceList, FIRST_PREV_HASH, ListedDevice}, keys::{AccountPublic, AuthenticationPublic, IdentityKeyPair, IdentityPublic, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, KemPreKeyPublic, OneTimePreKeyPair, OneTimePreKeyPublic, SignedPreKeyPair, SignedPreKeyPublic}, message::InitialMessage, pairing::PairingData};
 
 use crate::{choose, chosen, examples::{DEVICE, NOW, rng}, one_encoding, take};
 
@@ -50,7 +50,7 @@ impl Story {
 pub(crate) fn initial_message(data: &[u8]) {
     one_encoding(data, |bytes| InitialMessage::from_bytes(bytes).ok().map(|it| it.to_bytes()));
     let story = &*STORY;
-    let Ok(received) = Received::parse(data, DEVICE.address()) else { return };
+    let Ok(received) = ReceivedMessage::parse(data, DEVICE.address()) else { return };
     let opk = received.message().one_time_prekey_id().map(|_| &story.opk);
     let kem = received.message().kem_prekey_id().map(|_| &story.kem);
     if received.open(DEVICE.local(), &story.spk, opk, kem, AppAd::default()).is_ok() {

@@ -35,7 +35,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// What came of a fetch.
 #[derive(Debug)]
-pub enum Answer {
+pub enum FetchOutcome {
     Committed(Fetched),
     Refused(Code),
     /// It may be committed or not. The text says what happened last.
@@ -81,7 +81,7 @@ impl Fetcher {
         caller: &CallerId,
         request: &IdempotencyKey,
         first: usize,
-    ) -> Result<Answer> {
+    ) -> Result<FetchOutcome> {
         let call = fetch_call(&self.user, request, &Fetch::default())?;
         let began = Instant::now();
         let mut next = first;
@@ -89,7 +89,7 @@ impl Fetcher {
             let nodes = self.nodes_from(next % self.endpoints.len(), caller)?;
             let why = match nodes.call::<Fetched>(&call).await {
                 Ok(answer) if answer.reply.as_of.is_none() => {
-                    return Ok(Answer::Committed(answer.reply));
+                    return Ok(FetchOutcome::Committed(answer.reply));
                 }
                 Ok(answer) => {
                     next += answer.attempts.len();
@@ -97,14 +97,14 @@ impl Fetcher {
                 }
                 Err(error) => {
                     if let Some(problem) = error.refusal() {
-                        return Ok(Answer::Refused(problem.code));
+                        return Ok(FetchOutcome::Refused(problem.code));
                     }
                     next += error.attempts().len();
                     error.to_string()
                 }
             };
             if began.elapsed() > self.timeout {
-                return Ok(Answer::Undecided(why));
+                return Ok(FetchOutcome::Undecided(why));
             }
             tokio::time::sleep(PAUSE).await;
         }

@@ -9,7 +9,7 @@ use anyhow::Result;
 use oncekey_api::path;
 use oncekey_client::{
     Call, CallError, Change, Client, Config, FetchOptions, Method, NewDevice, Response,
-    SqliteKeyStore, Transport, decode, http::HttpTransport,
+    SqliteKeyStore, Transport, decode_reply, http::HttpTransport,
 };
 use oncekey_local::{
     Cluster,
@@ -49,7 +49,7 @@ impl Transport for Liar {
             reply["tlog"] = self.honest.call::<Value>(call).await?.reply["tlog"].take();
             self.has_proof.store(!reply["tlog"].is_null(), Ordering::SeqCst);
         }
-        match decode(200, reply.to_string().as_bytes()) {
+        match decode_reply(200, reply.to_string().as_bytes()) {
             Ok(reply) => Ok(Response { reply, route, attempts }),
             Err(failure) => Err(CallError::Unknown { failure, attempts }),
         }

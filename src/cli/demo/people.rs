@@ -85,7 +85,7 @@ pub(super) type Key = (UserId, DeviceId, OneTimePreKeyId);
 pub(super) struct Fetch {
     pub(super) alice: Arc<Alice>,
     pub(super) bob: Arc<Bob>,
-    request: IdempotencyKey,
+    idempotency_key: IdempotencyKey,
     pub(super) took: Duration,
     pub(super) keys: Vec<Key>,
     /// Whether the server said that it gave this answer before.
@@ -96,7 +96,7 @@ pub(super) struct Fetch {
 impl Fetch {
     /// Sends the same request through the nodes of `alice`, until a quorum answers.
     pub(super) async fn repeat(&self, alice: &Arc<Alice>) -> Result<Self> {
-        alice.fetch(&self.bob, Some(self.request.clone()), Accept::Quorum).await
+        alice.fetch(&self.bob, Some(self.idempotency_key.clone()), Accept::Quorum).await
     }
 
     /// Whether every device has a valid bundle with this `status`.
@@ -119,24 +119,24 @@ impl Alice {
     pub(super) async fn fetch(
         self: &Arc<Self>,
         bob: &Arc<Bob>,
-        request: Option<IdempotencyKey>,
+        idempotency_key: Option<IdempotencyKey>,
         accept: Accept,
     ) -> Result<Fetch> {
-        let mut options = FetchOptions { request, ..FetchOptions::default() };
+        let mut options = FetchOptions { idempotency_key, ..FetchOptions::default() };
         let began = Instant::now();
         let what = format!("a fetch in {}", self.region);
         let fetched = wait::until(TIMEOUT, &what, async || {
-            let (request, seen) = match self.client.fetch(&bob.user, &options).await {
+            let (idempotency_key, seen) = match self.client.fetch(&bob.user, &options).await {
                 Ok(fetched) if fetched.as_of.is_some() && accept == Accept::Quorum => {
-                    (fetched.request, "an answer without a quorum".to_owned())
+                    (fetched.idempotency_key, "an answer without a quorum".to_owned())
                 }
                 Err(
-                    ref error @ (FetchError::Call { ref request, .. }
-                    | FetchError::DeviceList { ref request, .. }),
-                ) if error.is_retryable() => (request.clone(), error.to_string()),
+                    ref error @ (FetchError::Call { ref idempotency_key, .. }
+                    | FetchError::DeviceList { ref idempotency_key, .. }),
+                ) if error.is_retryable() => (idempotency_key.clone(), error.to_string()),
                 fetched => return Ok(Seen::Done(fetched?)),
             };
-            options.request = Some(request);
+            options.idempotency_key = Some(idempotency_key);
             Ok(Seen::NotYet(seen))
         })
         .await?;
@@ -144,7 +144,7 @@ impl Alice {
         Ok(Fetch {
             alice: Arc::clone(self),
             bob: Arc::clone(bob),
-            request: fetched.request,
+            idempotency_key: fetched.idempotency_key,
             took: began.elapsed(),
             keys: fetched.bundles.iter().filter_map(key).collect(),
             is_repeated: fetched.repeated,

@@ -86,7 +86,7 @@ pub(super) enum Command {
     /// intercepting. Compare safety numbers over another channel before you accept.
     Trust {
         #[command(subcommand)]
-        answer: Option<Answer>,
+        answer: Option<TrustCommand>,
     },
     /// Show the code by which a device with the account key adds this one.
     #[command(after_help = "\
@@ -228,7 +228,7 @@ pub(super) struct Send {
 }
 
 #[derive(Clone, Copy, Debug, Subcommand)]
-pub(super) enum Answer {
+pub(super) enum TrustCommand {
     /// Trust the new keys.
     Accept {
         /// Number of the question.

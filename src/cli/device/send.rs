@@ -25,7 +25,7 @@ use crate::exit::Questioned;
 
 pub(super) async fn run(device: &Device, send: &Send, output: &Output) -> Result<()> {
     let text = payload(send)?;
-    let options = FetchOptions { request: send.request.clone(), ..FetchOptions::default() };
+    let options = FetchOptions { idempotency_key: send.request.clone(), ..FetchOptions::default() };
     let sending = device.send_to_all(&send.user, &text, APP_AD, &options);
     let sent = match busy("fetching bundles", sending).await {
         Ok(sent) => sent,
@@ -126,8 +126,8 @@ fn explained(error: FetchError) -> anyhow::Error {
                 ),
             ..
         } => Questioned("the user's device list").into(),
-        FetchError::Call { request, error } if error.is_retryable() => {
-            anyhow!("{error}; retry with --request {request}")
+        FetchError::Call { idempotency_key, error } if error.is_retryable() => {
+            anyhow!("{error}; retry with --request {idempotency_key}")
         }
         error => error.into(),
     }

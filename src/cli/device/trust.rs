@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use anyhow::{Context, Result, anyhow, bail};
 use oncekey_cli::output::warn;
 use oncekey_client::{
-    AccountChanged, Answer, Change, Contradiction, ListError, ListedDevice, SafetyNumber,
+    AccountChanged, Change, Contradiction, ListError, ListedDevice, SafetyNumber, TrustDecision,
     Unconfirmed, qr,
 };
 use oncekey_types::{ByteString, DeviceId, UserId};
@@ -44,11 +44,19 @@ pub(super) fn warn_of_questions(device: &Device) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn answer(device: &Device, answer: Option<args::Answer>, output: &Output) -> Result<()> {
+pub(super) fn answer(
+    device: &Device,
+    answer: Option<args::TrustCommand>,
+    output: &Output,
+) -> Result<()> {
     let questions = device.pending_trust_changes()?;
     let (number, answer, answered) = match answer {
-        Some(args::Answer::Accept { question }) => (question, Answer::Accept, "accepted"),
-        Some(args::Answer::Reject { question }) => (question, Answer::Reject, "rejected"),
+        Some(args::TrustCommand::Accept { question }) => {
+            (question, TrustDecision::Accept, "accepted")
+        }
+        Some(args::TrustCommand::Reject { question }) => {
+            (question, TrustDecision::Reject, "rejected")
+        }
         None => {
             let mut text = String::new();
             for question in &questions {
@@ -79,7 +87,7 @@ pub(super) fn answer(device: &Device, answer: Option<args::Answer>, output: &Out
         .iter()
         .find(|question| question.id.0 == number)
         .with_context(|| format!("no question {number} waits for an answer"))?;
-    if let (Change::StartOver(start_over), Answer::Reject) = (&question.change, answer) {
+    if let (Change::StartOver(start_over), TrustDecision::Reject) = (&question.change, answer) {
         let other = start_over.device;
         bail!(
             "rejecting does not stop device {other}; to object, run `oncekey device remove {other}`"

@@ -1,4 +1,4 @@
-//! The one way to trust: [`check`] turns what servers say about a user into a [`CheckedUser`] or a [`Refusal`], for
+//! The one way to trust: [`check`] turns what servers say about a user into a [`CheckedUser`] or a [`UserRefused`], for
 //! sending and for receiving.
 //!
 //! The key store marks a session as verified only for a [`Vouched`], only a `CheckedUser` gives one, and only `check`
@@ -24,7 +24,7 @@ pub(crate) use log::{LogCheck, is_day_over};
 pub(crate) use shown::Shown;
 pub(crate) use user::{CheckedUser, Standing, Vouched};
 
-use self::user::Registered;
+use self::user::RegisteredDevices;
 use crate::protocol::{
     Change, DeviceListRefused, DevicesChanged, IdentityChanged, LogContradiction, NewDevices,
     PinnedDeviceList, UnconfirmedList, wire,
@@ -43,7 +43,7 @@ pub(crate) struct Known {
 }
 
 /// The configuration and the circumstances of a check.
-pub(crate) struct Rules {
+pub(crate) struct CheckContext {
     pub(crate) now: TimestampMs,
     /// The epoch that the cluster reports.
     pub(crate) epoch: Option<Epoch>,
@@ -70,7 +70,7 @@ pub(crate) struct Said {
 
 /// Why nothing that servers say about a user may be used.
 #[derive(Debug)]
-pub(crate) enum Refusal {
+pub(crate) enum UserRefused {
     List(DeviceListRefused),
     Unconfirmed(Unconfirmed),
 }
@@ -87,13 +87,13 @@ pub(crate) struct Findings {
 pub(crate) fn check(
     known: &Known,
     said: Option<Said>,
-    rules: &Rules,
-) -> (Result<CheckedUser, Refusal>, Findings) {
+    context: &CheckContext,
+) -> (Result<CheckedUser, UserRefused>, Findings) {
     // Without a log, no proof could ever end a dispute.
-    let is_kept = rules.has_log || !known.log.is_disputed();
+    let is_kept = context.has_log || !known.log.is_disputed();
     let log = if is_kept { known.log.clone() } else { LogCheck::default() };
     let findings = Findings { list_to_pin: None, log, questions: Vec::new() };
-    let mut check = Check { known, rules, findings };
+    let mut check = Check { known, context, findings };
     let user = match said {
         Some(said) => check.answer(said),
         None => check.pins(),
@@ -109,18 +109,18 @@ pub(crate) fn check(
 ///
 /// A compromised node could get such a proof for false keys, but only by putting them into the log for all to see. An
 /// application that sets `require_tlog` does not accept that risk, and waits for the second node.
-pub(crate) fn is_proven(known: &Known, shown: &Shown, rules: &Rules) -> bool {
+pub(crate) fn is_proven(known: &Known, shown: &Shown, context: &CheckContext) -> bool {
     let is_no_change = match &known.list {
         Some(pinned) => shown.list.as_ref() == Some(pinned),
         None => shown.list.is_some() && known.identities.is_empty(),
     };
     let is_logged = shown.is_fresh && shown.agreement() == Some(Agreement::Same);
-    let may_skip = rules.own.is_none() && !rules.require_tlog;
+    let may_skip = context.own.is_none() && !context.require_tlog;
     if !(may_skip && is_no_change && is_logged && shown.is_current) {
         return false;
     }
     let said = Said { shown: Ok(shown.clone()), is_agreed: false };
-    check(known, Some(said), rules).0.is_ok_and(|user| user.unconfirmed_since.is_none())
+    check(known, Some(said), context).0.is_ok_and(|user| user.unconfirmed_since.is_none())
 }
 
 impl Known {
@@ -147,32 +147,32 @@ impl Known {
 
 struct Check<'a> {
     known: &'a Known,
-    rules: &'a Rules,
+    context: &'a CheckContext,
     findings: Findings,
 }
 
 impl Check<'_> {
     /// Checks the user by the pins alone, because no node was asked or none has answered.
-    fn pins(&mut self) -> Result<CheckedUser, Refusal> {
-        let is_confirmed = self.known.is_confirmed(self.rules.now);
+    fn pins(&mut self) -> Result<CheckedUser, UserRefused> {
+        let is_confirmed = self.known.is_confirmed(self.context.now);
         let doubt = (!is_confirmed).then_some(Unconfirmed::NoProof);
         if !is_confirmed {
             self.note_unconfirmed();
         }
-        let registered = Registered::Earlier(self.known.verified.clone());
+        let registered = RegisteredDevices::Earlier(self.known.verified.clone());
         self.conclude(self.known.list.clone(), registered, doubt)
     }
 
-    fn answer(&mut self, Said { shown, is_agreed }: Said) -> Result<CheckedUser, Refusal> {
-        let shown = shown.inspect_err(|_| self.note_unconfirmed()).map_err(Refusal::List)?;
-        self.compare_with_log(&shown).map_err(Refusal::List)?;
-        self.compare_with_pin(&shown).map_err(Refusal::List)?;
+    fn answer(&mut self, Said { shown, is_agreed }: Said) -> Result<CheckedUser, UserRefused> {
+        let shown = shown.inspect_err(|_| self.note_unconfirmed()).map_err(UserRefused::List)?;
+        self.compare_with_log(&shown).map_err(UserRefused::List)?;
+        self.compare_with_pin(&shown).map_err(UserRefused::List)?;
         let doubt = self.take_proof(&shown);
         let Shown { list, devices, is_current, .. } = shown;
         if list.is_none() && is_agreed && is_current {
             self.compare_identities(&devices);
         }
-        let registered = Registered::Shown { devices, is_agreed, is_current };
+        let registered = RegisteredDevices::Shown { devices, is_agreed, is_current };
         let user = self.conclude(list, registered, doubt)?;
         // Pinning a list closes the questions about other keys of the user. So one node alone may bring a newer list,
         // which the account key has signed, but it takes two to pin the same list again.
@@ -191,9 +191,9 @@ impl Check<'_> {
         let (Ok(proof), Some(Agreement::Contradiction)) = (&shown.proof, shown.agreement()) else {
             return Ok(());
         };
-        self.findings.log.checked = self.rules.now;
+        self.findings.log.checked = self.context.now;
         if log::agreement(proof.list(), self.known.list.as_ref()) == Agreement::Contradiction {
-            self.findings.log.dispute(proof, self.rules.now);
+            self.findings.log.dispute(proof, self.context.now);
         }
         self.accuse(shown.list.as_ref().map(PinnedDeviceList::as_logged), proof);
         Err(DeviceListRefused::ContradictsLog)
@@ -205,7 +205,7 @@ impl Check<'_> {
         let Err(refused) = follows(account, pinned, shown.list.as_ref()) else { return Ok(()) };
         let position = pinned.map(PinnedDeviceList::seq);
         // An honest node without a quorum may not have the newest list, and neither may a restored cluster.
-        let may_be_behind = !shown.is_current || self.known.is_from_before(self.rules.epoch);
+        let may_be_behind = !shown.is_current || self.known.is_from_before(self.context.epoch);
         if let Some(position) = position.filter(|_| may_be_behind && is_older(&refused)) {
             self.note_unconfirmed();
             return Err(behind(shown.list.as_ref(), position));
@@ -213,7 +213,7 @@ impl Check<'_> {
         match (&shown.proof, shown.agreement()) {
             // The log is on the side of the servers, so the pin is false or out of date.
             (Ok(proof), Some(Agreement::Same)) if !self.known.log.has_newer_than(proof) => {
-                self.findings.log.dispute(proof, self.rules.now);
+                self.findings.log.dispute(proof, self.context.now);
                 self.findings.log.unconfirmed_since = None;
             }
             _ => self.note_unconfirmed(),
@@ -243,11 +243,11 @@ impl Check<'_> {
             Ok(proof) if self.known.log.has_newer_than(proof) => Some(Unconfirmed::NoProof),
             Ok(proof) => {
                 let list = shown.list.as_ref();
-                if self.rules.own.is_some() && self.known.log.had_unsigned_lists(proof, list) {
+                if self.context.own.is_some() && self.known.log.had_unsigned_lists(proof, list) {
                     let own = proof.list().cloned().or(list.map(PinnedDeviceList::as_logged));
                     self.accuse(own, proof);
                 }
-                self.findings.log.agree(proof, self.rules.now);
+                self.findings.log.agree(proof, self.context.now);
                 match (shown.agreement(), proof.list()) {
                     (Some(Agreement::Same), _) => None,
                     (_, Some(_)) => Some(Unconfirmed::LogBehind),
@@ -267,10 +267,11 @@ impl Check<'_> {
     fn conclude(
         &self,
         list: Option<PinnedDeviceList>,
-        registered: Registered,
+        registered: RegisteredDevices,
         doubt: Option<Unconfirmed>,
-    ) -> Result<CheckedUser, Refusal> {
-        let (Rules { now, has_log, require_tlog, own, .. }, log) = (self.rules, &self.findings.log);
+    ) -> Result<CheckedUser, UserRefused> {
+        let (CheckContext { now, has_log, require_tlog, own, .. }, log) =
+            (self.context, &self.findings.log);
         let own_account = own.as_ref().and_then(|own| own.account);
         let is_own_key = list.as_ref().is_some_and(|list| Some(*list.account()) == own_account);
         let is_logged = log.has_account_key_of(list.as_ref());
@@ -280,10 +281,10 @@ impl Check<'_> {
         // A device must be able to repair its own list whatever the log says.
         if *has_log && own.is_none() {
             if log.is_disputed() {
-                return Err(Refusal::Unconfirmed(Unconfirmed::Disputed));
+                return Err(UserRefused::Unconfirmed(Unconfirmed::Disputed));
             }
             if *require_tlog && !is_allowed_by_log {
-                return Err(Refusal::Unconfirmed(doubt.unwrap_or(Unconfirmed::NoProof)));
+                return Err(UserRefused::Unconfirmed(doubt.unwrap_or(Unconfirmed::NoProof)));
             }
         }
         Ok(CheckedUser {
@@ -300,14 +301,14 @@ impl Check<'_> {
     /// The account key that must have signed the list. A device may have its own before it has seen a list.
     fn account(&self) -> Option<AccountPublic> {
         let pinned = self.known.list.as_ref().map(|list| *list.account());
-        pinned.or(self.rules.own.as_ref().and_then(|own| own.account))
+        pinned.or(self.context.own.as_ref().and_then(|own| own.account))
     }
 
     fn devices_changed(&self, list: &PinnedDeviceList) -> Option<DevicesChanged> {
         let Known { user, list: pinned, .. } = self.known;
         let mut changed =
-            DevicesChanged::between(user, pinned.as_ref()?, list, self.rules.new_devices)?;
-        if let Some(Own { device: me, .. }) = &self.rules.own {
+            DevicesChanged::between(user, pinned.as_ref()?, list, self.context.new_devices)?;
+        if let Some(Own { device: me, .. }) = &self.context.own {
             // That this device was added is no news to its user.
             let is_other = |it: &ListedDevice| (it.device, it.identity) != (me.device, me.identity);
             changed.added.retain(is_other);
@@ -324,10 +325,10 @@ impl Check<'_> {
 
     /// Notes that the log does not confirm what servers show, and asks the user when that has lasted a day.
     fn note_unconfirmed(&mut self) {
-        if !self.rules.has_log {
+        if !self.context.has_log {
             return;
         }
-        let (log, now) = (&mut self.findings.log, self.rules.now);
+        let (log, now) = (&mut self.findings.log, self.context.now);
         let since = log.unconfirmed_since.map_or(now, |since| since.min(now));
         (log.checked, log.unconfirmed_since) = (now, Some(since));
         if is_day_over(since, now) {

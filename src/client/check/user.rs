@@ -8,7 +8,7 @@ use crate::protocol::{PinnedDeviceList, wire};
 pub(crate) struct CheckedUser {
     pub(super) user: UserId,
     pub(super) list: Option<PinnedDeviceList>,
-    pub(super) registered: Registered,
+    pub(super) registered: RegisteredDevices,
     /// The list does not rest on the word of one node: its account key was known, is in the log, or two nodes show it.
     pub(super) is_list_backed: bool,
     /// This device has the user's account key, so it knows that there is a list.
@@ -19,7 +19,7 @@ pub(crate) struct CheckedUser {
 }
 
 /// What is known about the user's registered devices.
-pub(super) enum Registered {
+pub(super) enum RegisteredDevices {
     /// No node has answered now. These keys were verified earlier.
     Earlier(Vec<(DeviceId, IdentityPublic)>),
     Shown {
@@ -60,8 +60,8 @@ impl CheckedUser {
         let is_backed = match (&self.list, &self.registered) {
             (Some(_), _) => self.is_list_backed,
             (None, _) if self.must_have_list => return Standing::NotRegistered,
-            (None, Registered::Earlier(verified)) => verified.contains(&(device, *identity)),
-            (None, Registered::Shown { devices, is_agreed, .. }) => {
+            (None, RegisteredDevices::Earlier(verified)) => verified.contains(&(device, *identity)),
+            (None, RegisteredDevices::Shown { devices, is_agreed, .. }) => {
                 if !devices.contains(&(device, wire::identity(identity))) {
                     return Standing::NotRegistered;
                 }
@@ -79,7 +79,8 @@ impl CheckedUser {
     /// The standing of the key in a first message. A removed device can still send, so two nodes with a quorum must
     /// also show that it is registered.
     pub(crate) fn sender(&self, device: DeviceId, identity: &IdentityPublic) -> Standing {
-        let Registered::Shown { devices, is_agreed: true, is_current: true } = &self.registered
+        let RegisteredDevices::Shown { devices, is_agreed: true, is_current: true } =
+            &self.registered
         else {
             return Standing::Unknown;
         };
@@ -90,7 +91,7 @@ impl CheckedUser {
     }
 }
 
-impl Registered {
+impl RegisteredDevices {
     pub(super) fn is_agreed(&self) -> bool {
         matches!(self, Self::Shown { is_agreed: true, .. })
     }

@@ -10,9 +10,8 @@
 use std::error::Error;
 
 use oncekey_client::{
-    Client, FetchOptions, NewDevice, SendError, SqliteKeyStore, ratchet::Ratchet,
+    Client, FetchOptions, NewDevice, SendError, SqliteKeyStore, UserId, ratchet::Ratchet,
 };
-use oncekey_types::UserId;
 
 mod support;
 

@@ -10,8 +10,9 @@
 
 use std::error::Error;
 
-use oncekey_client::{Answer, Client, FetchOptions, NewDevice, Peer, Received, SqliteKeyStore};
-use oncekey_types::UserId;
+use oncekey_client::{
+    Client, FetchOptions, NewDevice, Peer, Received, SqliteKeyStore, TrustDecision, UserId,
+};
 
 mod support;
 
@@ -40,7 +41,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     write(&alice, &bob, &[&phone, &laptop]).await?;
     for event in alice.pending_trust_changes()? {
         println!("alice is asked: {:?}", event.change);
-        alice.answer(&event, Answer::Accept)?;
+        alice.answer(&event, TrustDecision::Accept)?;
     }
 
     // What they read to each other, or scan.

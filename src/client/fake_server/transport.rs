@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 
 use super::{FakeServer, Fault};
 use crate::transport::{
-    Answer, AttemptFailure, Attempts, Call, CallError, Route, Transport, Verdict, decode,
+    AttemptFailure, Attempts, Call, CallError, Response, Route, Transport, Verdict, decode_reply,
 };
 
 impl Transport for FakeServer {
@@ -17,7 +17,10 @@ impl Transport for FakeServer {
         Some(self.0.lock().epoch())
     }
 
-    async fn call<R: DeserializeOwned + Send>(&self, call: &Call) -> Result<Answer<R>, CallError> {
+    async fn call<R: DeserializeOwned + Send>(
+        &self,
+        call: &Call,
+    ) -> Result<Response<R>, CallError> {
         let fault = self.0.lock().receive(call);
         let reply = match fault {
             Some(Fault::LoseRequest) => Err(AttemptFailure::Connect),
@@ -27,7 +30,7 @@ impl Transport for FakeServer {
                 Err(AttemptFailure::Timeout)
             }
             None => match self.answer(call).body {
-                Ok(body) => decode(200, &body),
+                Ok(body) => decode_reply(200, &body),
                 Err(problem) => Err(AttemptFailure::Problem(problem)),
             },
         };
@@ -36,7 +39,7 @@ impl Transport for FakeServer {
         match reply {
             Ok(reply) => {
                 let route = Route { epoch: self.epoch(), ..Route::default() };
-                Ok(Answer { reply, route, attempts })
+                Ok(Response { reply, route, attempts })
             }
             Err(failure) => Err(match failure.verdict() {
                 Verdict::Refused => CallError::Refused { failure, attempts },

@@ -21,13 +21,13 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::Client;
 use crate::{
     protocol::Method,
-    transport::{Answer, Call, CallError, Credentials, Transport},
+    transport::{Call, CallError, Credentials, Response, Transport},
 };
 
 /// Most users that are read at the same time. By default, a node serves one caller twice as many requests at once.
 pub(super) const READS_MAX: usize = 32;
 
-pub(super) struct CheckedAnswer<V> {
+pub(super) struct BestAnswer<V> {
     pub(super) value: V,
     /// Two nodes agree, or there is only one.
     pub(super) is_confirmed: bool,
@@ -48,7 +48,7 @@ impl<T: Transport> Client<T> {
         view: impl Fn(Result<R, CallError>) -> Result<V, CallError> + Send,
         rank: impl Fn(&V) -> K + Send,
         is_same: impl Fn(&V, &V) -> bool + Send,
-    ) -> Result<CheckedAnswer<V>, CallError>
+    ) -> Result<BestAnswer<V>, CallError>
     where
         R: DeserializeOwned + Send,
         V: Send,
@@ -65,14 +65,14 @@ impl<T: Transport> Client<T> {
         rank: impl Fn(&V) -> K + Send,
         is_same: impl Fn(&V, &V) -> bool + Send,
         is_proven: impl Fn(&V) -> bool + Send,
-    ) -> Result<CheckedAnswer<V>, CallError>
+    ) -> Result<BestAnswer<V>, CallError>
     where
         R: DeserializeOwned + Send,
         V: Send,
     {
         // The transport has asked a second node about a refusal.
         let confirmed =
-            |error| view(Err(error)).map(|value| CheckedAnswer { value, is_confirmed: true });
+            |error| view(Err(error)).map(|value| BestAnswer { value, is_confirmed: true });
         let expected = Vec::from_iter(self.transport.first_node(call));
         let mut beside = pin!(maybe_done(async {
             match expected.is_empty() {
@@ -95,10 +95,10 @@ impl<T: Transport> Client<T> {
             self.tally.lock().retries += answer.attempts.retries();
             let value = view(Ok(answer.reply))?;
             if values.iter().any(|other| is_same(other, &value)) {
-                return Ok(CheckedAnswer { value, is_confirmed: true });
+                return Ok(BestAnswer { value, is_confirmed: true });
             }
             if values.is_empty() && !beside.is_terminated() && is_proven(&value) {
-                return Ok(CheckedAnswer { value, is_confirmed: false });
+                return Ok(BestAnswer { value, is_confirmed: false });
             }
             values.push(value);
             let next = match take_second(beside.as_mut(), &expected, &asked).await {
@@ -121,7 +121,7 @@ impl<T: Transport> Client<T> {
             };
         };
         let place = (0..values.len()).max_by_key(|place| rank(&values[*place])).unwrap_or(0);
-        Ok(CheckedAnswer { value: values.swap_remove(place), is_confirmed: is_only_node })
+        Ok(BestAnswer { value: values.swap_remove(place), is_confirmed: is_only_node })
     }
 
     /// Sends a write.
@@ -135,7 +135,7 @@ impl<T: Transport> Client<T> {
 
 /// The outcome of the call that was sent `beside` the first one to all but the `expected` node, if it is a second
 /// opinion now that the nodes in `asked` have answered. None if others must be asked again.
-async fn take_second<R, F: Future<Output = Result<Option<Answer<R>>, CallError>>>(
+async fn take_second<R, F: Future<Output = Result<Option<Response<R>>, CallError>>>(
     mut beside: Pin<&mut MaybeDone<F>>,
     expected: &[String],
     asked: &[String],
@@ -152,7 +152,7 @@ async fn take_second<R, F: Future<Output = Result<Option<Answer<R>>, CallError>>
 }
 
 /// Whether `answer` is from none of the nodes that were `asked`. After a failure, two calls may end at the same node.
-fn is_of_another<R>(answer: &Answer<R>, asked: &[String]) -> bool {
+fn is_of_another<R>(answer: &Response<R>, asked: &[String]) -> bool {
     answer.attempts.answered().last().is_some_and(|node| asked.iter().all(|other| other != node))
 }
 

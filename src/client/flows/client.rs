@@ -12,11 +12,9 @@ use oncekey_x3dh::{
 use parking_lot::Mutex;
 use rand_core::UnwrapErr;
 
-use super::{Config, config::system_time};
-
-use super::tally::Tally;
+use super::{Config, config::system_time, tally::Tally};
 use crate::{
-    keystore::{self, Export, SqliteKeyStore},
+    keystore::{Export, KeyStoreError, SqliteKeyStore},
     protocol::Device,
     transport::Transport,
 };
@@ -54,7 +52,7 @@ pub struct Client<T> {
     pub(super) transport: T,
     pub(super) config: Config,
     /// Held through a write: a device has one write under way.
-    pub(super) turn: tokio::sync::Mutex<()>,
+    pub(super) write_lock: tokio::sync::Mutex<()>,
     pub(super) tally: Mutex<Tally>,
 }
 
@@ -64,7 +62,7 @@ impl<T: Transport> Client<T> {
         store: SqliteKeyStore,
         transport: T,
         new: NewDevice,
-    ) -> Result<Self, keystore::Error> {
+    ) -> Result<Self, KeyStoreError> {
         store.create(&Device::generate(new.user, new.device, new.account, &mut os_random()))?;
         Self::open(store, transport)
     }
@@ -75,13 +73,13 @@ impl<T: Transport> Client<T> {
         store: SqliteKeyStore,
         transport: T,
         export: &Export,
-    ) -> Result<Self, keystore::Error> {
+    ) -> Result<Self, KeyStoreError> {
         store.import(export, system_time())?;
         Self::open(store, transport)
     }
 
     /// Opens the device in a store.
-    pub fn open(store: SqliteKeyStore, transport: T) -> Result<Self, keystore::Error> {
+    pub fn open(store: SqliteKeyStore, transport: T) -> Result<Self, KeyStoreError> {
         let device = store.device()?;
         if let Some(signed) = store.signed_epoch()? {
             transport.expect_epoch(&signed);
@@ -91,7 +89,7 @@ impl<T: Transport> Client<T> {
             store: Arc::new(store),
             transport,
             config: Config::default(),
-            turn: tokio::sync::Mutex::new(()),
+            write_lock: tokio::sync::Mutex::new(()),
             tally: Mutex::default(),
         })
     }
@@ -103,7 +101,7 @@ impl<T: Transport> Client<T> {
     }
 
     /// The same device with a new account key, to [start over](Self::start_over) with, unless it has one.
-    pub fn with_new_account(mut self) -> Result<Self, keystore::Error> {
+    pub fn with_new_account(mut self) -> Result<Self, KeyStoreError> {
         self.store.add_account(&AccountKeyPair::generate(&mut os_random()))?;
         self.device = self.store.device()?;
         Ok(self)
@@ -115,8 +113,8 @@ impl<T: Transport> Client<T> {
         if let Some(signed) = self.transport.signed_epoch() {
             transport.expect_epoch(&signed);
         }
-        let Self { device, store, config, turn, tally, .. } = self;
-        Client { device, store, transport, config, turn, tally }
+        let Self { device, store, config, write_lock, tally, .. } = self;
+        Client { device, store, transport, config, write_lock, tally }
     }
 
     pub fn user(&self) -> &UserId {
@@ -137,7 +135,7 @@ impl<T: Transport> Client<T> {
     }
 
     /// What of the device may leave it in a backup; see [`Export`] for what that means.
-    pub fn export(&self) -> Result<Export, keystore::Error> {
+    pub fn export(&self) -> Result<Export, KeyStoreError> {
         self.store.export()
     }
 
@@ -162,10 +160,10 @@ impl<T: Transport> Client<T> {
     }
 
     /// Runs a transaction of the store where it may block.
-    pub(super) async fn stored<R: Send + 'static>(
+    pub(super) async fn run_on_store<R: Send + 'static>(
         &self,
-        run: impl FnOnce(&SqliteKeyStore) -> Result<R, keystore::Error> + Send + 'static,
-    ) -> Result<R, keystore::Error> {
+        run: impl FnOnce(&SqliteKeyStore) -> Result<R, KeyStoreError> + Send + 'static,
+    ) -> Result<R, KeyStoreError> {
         let (store, result) = (Arc::clone(&self.store), Arc::new(Mutex::new(None)));
         let done = Arc::clone(&result);
         // Boxed: a task of its own for every closure takes the compiler long.
@@ -176,7 +174,7 @@ impl<T: Transport> Client<T> {
             std::panic::resume_unwind(panic);
         }
         let result = result.lock().take();
-        result.unwrap_or(Err(keystore::Error::ShuttingDown))
+        result.unwrap_or(Err(KeyStoreError::ShuttingDown))
     }
 }
 

@@ -10,7 +10,7 @@ use oncekey_x3dh::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Error, db::address_of};
+use super::{KeyStoreError, db::address_of};
 use crate::protocol::{
     AccountChanged, Change, Contradiction, DevicesChanged, IdentityChanged, ListContradiction,
     LogContradiction, PinnedDeviceList, StartOver, UnconfirmedList, UnlistedDevices,
@@ -68,7 +68,7 @@ enum Stored {
 /// A device with its identity key, its authentication key, and when it was added.
 type StoredDevice = (DeviceId, ByteString, ByteString, UnixSeconds);
 
-pub(crate) fn encode(change: &Change) -> Result<Vec<u8>, Error> {
+pub(crate) fn encode(change: &Change) -> Result<Vec<u8>, KeyStoreError> {
     let stored = match change.clone() {
         Change::Identity(IdentityChanged { peer, pinned, offered }) => Stored::Identity {
             user: peer.user().to_vec().into(),
@@ -106,7 +106,7 @@ pub(crate) fn encode(change: &Change) -> Result<Vec<u8>, Error> {
         }
         Change::Unconfirmed(UnconfirmedList { user, since }) => Stored::Unconfirmed { user, since },
     };
-    serde_json::to_vec(&stored).map_err(|_| Error::Damaged { record: EVENT })
+    serde_json::to_vec(&stored).map_err(|_| KeyStoreError::Damaged { record: EVENT })
 }
 
 fn stored_device(listed: &ListedDevice) -> StoredDevice {
@@ -114,11 +114,11 @@ fn stored_device(listed: &ListedDevice) -> StoredDevice {
     (listed.device, identity, (*listed.authentication.as_bytes()).into(), listed.added_at)
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Result<Change, Error> {
-    let damaged = || Error::Damaged { record: EVENT };
+pub(crate) fn decode(bytes: &[u8]) -> Result<Change, KeyStoreError> {
+    let damaged = || KeyStoreError::Damaged { record: EVENT };
     let identity =
         |key: &ByteString| IdentityPublic::from_tagged_bytes(&key.0).map_err(|_| damaged());
-    let devices = |stored: Vec<StoredDevice>| -> Result<Vec<_>, Error> {
+    let devices = |stored: Vec<StoredDevice>| -> Result<Vec<_>, KeyStoreError> {
         let listed = stored.into_iter().map(|(device, key, authentication, added_at)| {
             let (identity, authentication) =
                 (identity(&key)?, AuthenticationPublic::from_bytes(&authentication.0));
@@ -147,7 +147,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Change, Error> {
         }
         Stored::Unlisted { user, devices } => {
             let devices = devices.iter().map(|(device, key)| Ok((*device, identity(key)?)));
-            let devices = devices.collect::<Result<_, Error>>()?;
+            let devices = devices.collect::<Result<_, KeyStoreError>>()?;
             Ok(Change::Unlisted(UnlistedDevices { user, devices }))
         }
         Stored::Account { user, pinned, offered } => {

@@ -2,8 +2,8 @@
 
 use oncekey_types::UserId;
 
-use super::{Error, SqliteKeyStore, db::Db, events, log_check, pin};
-use crate::check::{CheckedUser, Findings, Known, Refusal, Rules, Said, check};
+use super::{KeyStoreError, SqliteKeyStore, db::Db, events, log_check, pin};
+use crate::check::{CheckContext, CheckedUser, Findings, Known, Said, UserRefused, check};
 
 impl SqliteKeyStore {
     /// Checks what servers have `said` about `user`. Pins, sessions and questions change in one transaction.
@@ -11,33 +11,39 @@ impl SqliteKeyStore {
         &self,
         user: &UserId,
         said: Option<Said>,
-        rules: &Rules,
-    ) -> Result<Result<CheckedUser, Refusal>, Error> {
+        context: &CheckContext,
+    ) -> Result<Result<CheckedUser, UserRefused>, KeyStoreError> {
         let (checked, may_have_erased) = self.write(|db| {
             let known = known(db, user)?;
-            let (checked, Findings { list_to_pin, log, questions }) = check(&known, said, rules);
+            let (checked, Findings { list_to_pin, log, questions }) = check(&known, said, context);
             if let Some(list) = &list_to_pin {
-                pin::pin_device_list(db, user, list, rules.epoch.unwrap_or_default(), rules.now)?;
+                pin::pin_device_list(
+                    db,
+                    user,
+                    list,
+                    context.epoch.unwrap_or_default(),
+                    context.now,
+                )?;
                 events::close_settled(db, user)?;
             }
             if log != known.log {
                 log_check::put(db, user, &log)?;
             }
-            questions.iter().try_for_each(|change| events::notice(db, change, rules.now))?;
+            questions.iter().try_for_each(|change| events::notice(db, change, context.now))?;
             Ok((checked, known.list.zip(list_to_pin).is_some_and(|(old, new)| old != new)))
         })?;
         if may_have_erased {
-            self.empty_log();
+            self.truncate_wal();
         }
         Ok(checked)
     }
 
-    pub(crate) fn known(&self, user: &UserId) -> Result<Known, Error> {
+    pub(crate) fn known(&self, user: &UserId) -> Result<Known, KeyStoreError> {
         self.read(|db| known(db, user))
     }
 }
 
-fn known(db: Db<'_>, user: &UserId) -> Result<Known, Error> {
+fn known(db: Db<'_>, user: &UserId) -> Result<Known, KeyStoreError> {
     let (identities, in_use) = (pin::pinned_keys(db, user)?, pin::keys_in_use(db, user, true)?);
     let verified = identities.iter().filter(|key| in_use.contains(key)).copied().collect();
     Ok(Known {

@@ -4,7 +4,7 @@ use oncekey_types::{DeviceId, UserId};
 use oncekey_x3dh::Address;
 use rusqlite::{Connection, Params, Row};
 
-use super::{Error, seal::Sealer};
+use super::{KeyStoreError, seal::Sealer};
 
 /// A connection in a transaction, with what seals its blobs.
 #[derive(Clone, Copy)]
@@ -27,8 +27,8 @@ impl Db<'_> {
         &self,
         sql: &str,
         parameters: impl Params,
-        read: impl FnMut(&Row<'_>) -> Result<T, Error>,
-    ) -> Result<Vec<T>, Error> {
+        read: impl FnMut(&Row<'_>) -> Result<T, KeyStoreError>,
+    ) -> Result<Vec<T>, KeyStoreError> {
         self.prepare_cached(sql)?.query_and_then(parameters, read)?.collect()
     }
 
@@ -37,8 +37,8 @@ impl Db<'_> {
         &self,
         sql: &str,
         parameters: impl Params,
-        read: impl FnMut(&Row<'_>) -> Result<T, Error>,
-    ) -> Result<Option<T>, Error> {
+        read: impl FnMut(&Row<'_>) -> Result<T, KeyStoreError>,
+    ) -> Result<Option<T>, KeyStoreError> {
         Ok(self.rows(sql, parameters, read)?.pop())
     }
 }
@@ -49,8 +49,11 @@ pub(super) fn int(number: u64) -> i64 {
 }
 
 /// A number that was stored by [`int`] or as an id.
-pub(super) fn number<T: TryFrom<i64>>(record: &'static str, stored: i64) -> Result<T, Error> {
-    T::try_from(stored).map_err(|_| Error::Damaged { record })
+pub(super) fn number<T: TryFrom<i64>>(
+    record: &'static str,
+    stored: i64,
+) -> Result<T, KeyStoreError> {
+    T::try_from(stored).map_err(|_| KeyStoreError::Damaged { record })
 }
 
 /// A blob of a row, borrowed so that no copy of a secret is left behind.
@@ -58,8 +61,8 @@ pub(super) fn blob<'a>(
     row: &'a Row<'_>,
     column: usize,
     record: &'static str,
-) -> Result<&'a [u8], Error> {
-    row.get_ref(column)?.as_blob().map_err(|_| Error::Damaged { record })
+) -> Result<&'a [u8], KeyStoreError> {
+    row.get_ref(column)?.as_blob().map_err(|_| KeyStoreError::Damaged { record })
 }
 
 /// The same of a column that may be null.
@@ -67,14 +70,19 @@ pub(super) fn blob_or_null<'a>(
     row: &'a Row<'_>,
     column: usize,
     record: &'static str,
-) -> Result<Option<&'a [u8]>, Error> {
-    row.get_ref(column)?.as_blob_or_null().map_err(|_| Error::Damaged { record })
+) -> Result<Option<&'a [u8]>, KeyStoreError> {
+    row.get_ref(column)?.as_blob_or_null().map_err(|_| KeyStoreError::Damaged { record })
 }
 
-pub(super) fn address_of(user: &[u8], device: u32) -> Result<Address, Error> {
-    Address::from_bytes(user, DeviceId(device)).map_err(|_| Error::Damaged { record: "address" })
+pub(super) fn address_of(user: &[u8], device: u32) -> Result<Address, KeyStoreError> {
+    Address::from_bytes(user, DeviceId(device))
+        .map_err(|_| KeyStoreError::Damaged { record: "address" })
 }
 
-pub(super) fn user_of(row: &Row<'_>, column: usize, record: &'static str) -> Result<UserId, Error> {
-    UserId::new(row.get::<_, String>(column)?).map_err(|_| Error::Damaged { record })
+pub(super) fn user_of(
+    row: &Row<'_>,
+    column: usize,
+    record: &'static str,
+) -> Result<UserId, KeyStoreError> {
+    UserId::new(row.get::<_, String>(column)?).map_err(|_| KeyStoreError::Damaged { record })
 }

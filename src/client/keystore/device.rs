@@ -10,7 +10,7 @@ use oncekey_x3dh::{
 use rusqlite::params;
 
 use super::{
-    Error, SqliteKeyStore,
+    KeyStoreError, SqliteKeyStore,
     db::{Db, blob, blob_or_null, int, number, user_of},
     handshake::seal_signed_prekey,
     seal::Record,
@@ -25,16 +25,16 @@ const PENDING: &str = "pending write";
 
 impl SqliteKeyStore {
     /// Stores a new device, unless there is one.
-    pub(crate) fn create(&self, device: &Device) -> Result<(), Error> {
+    pub(crate) fn create(&self, device: &Device) -> Result<(), KeyStoreError> {
         self.write(|db| create(db, device))
     }
 
-    pub(crate) fn device(&self) -> Result<Device, Error> {
+    pub(crate) fn device(&self) -> Result<Device, KeyStoreError> {
         self.read(device)
     }
 
     /// Stores an account key, unless there is one.
-    pub(crate) fn add_account(&self, account: &AccountKeyPair) -> Result<(), Error> {
+    pub(crate) fn add_account(&self, account: &AccountKeyPair) -> Result<(), KeyStoreError> {
         self.write(|db| {
             let me = device(db)?;
             let sealed = db.sealer.seal(Record::Account(me.address()), &*account.to_seed())?;
@@ -45,19 +45,19 @@ impl SqliteKeyStore {
     }
 
     /// Counters and the pending write.
-    pub(crate) fn state(&self) -> Result<DeviceState, Error> {
+    pub(crate) fn state(&self) -> Result<DeviceState, KeyStoreError> {
         self.read(state)
     }
 
     /// Number of the last write that this store has seen, by whichever process.
-    pub(crate) fn written(&self) -> Result<Seq, Error> {
+    pub(crate) fn written(&self) -> Result<Seq, KeyStoreError> {
         let sql = "SELECT written_seq FROM device";
         self.read(|db| number(DEVICE, db.query_row(sql, [], |row| row.get(0))?).map(Seq))
     }
 
-    /// Stores a write and its new secrets before the write is sent. [`Error::Stale`] when the state is no
+    /// Stores a write and its new secrets before the write is sent. [`KeyStoreError::Stale`] when the state is no
     /// longer the one that it was made from.
-    pub(crate) fn stage(&self, staged: &PreparedWrite) -> Result<(), Error> {
+    pub(crate) fn stage(&self, staged: &PreparedWrite) -> Result<(), KeyStoreError> {
         let write = &staged.write;
         self.write(|db| {
             let updated = db.execute(
@@ -73,7 +73,7 @@ impl SqliteKeyStore {
                 ],
             )?;
             if updated == 0 {
-                return Err(Error::Stale);
+                return Err(KeyStoreError::Stale);
             }
             let spk = write.signed_prekey.map(|id| id.0);
             db.execute(
@@ -109,7 +109,7 @@ impl SqliteKeyStore {
         write: &PendingWrite,
         outcome: &WriteOutcome,
         now: TimestampMs,
-    ) -> Result<(), Error> {
+    ) -> Result<(), KeyStoreError> {
         self.write(|db| {
             let sql = "DELETE FROM pending_write WHERE seq = ?1";
             if db.execute(sql, [int(write.seq.0)])? == 0 {
@@ -131,7 +131,7 @@ impl SqliteKeyStore {
     }
 
     /// Raises the counters to what a server says is used.
-    pub(crate) fn resync(&self, used: &Resync) -> Result<(), Error> {
+    pub(crate) fn resync(&self, used: &Resync) -> Result<(), KeyStoreError> {
         self.write(|db| resync(db, used))
     }
 
@@ -141,14 +141,14 @@ impl SqliteKeyStore {
         &self,
         epoch: Epoch,
         signature: Option<&Signature>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), KeyStoreError> {
         let signature = signature.map(Signature::as_bytes);
         let sql = "UPDATE device SET epoch = ?1, epoch_signature = ?2";
         self.write(|db| Ok(db.execute(sql, params![int(epoch.0), signature])?)).map(drop)
     }
 
     /// The epoch, if it was stored with the operator's signature.
-    pub(crate) fn signed_epoch(&self) -> Result<Option<SignedEpoch>, Error> {
+    pub(crate) fn signed_epoch(&self) -> Result<Option<SignedEpoch>, KeyStoreError> {
         let sql = "SELECT epoch, epoch_signature FROM device WHERE epoch_signature IS NOT NULL";
         self.read(|db| {
             db.row(sql, [], |row| {
@@ -160,9 +160,12 @@ impl SqliteKeyStore {
 
     /// Deletes whatever is over the limits. Given the last time of a replacement, and the time now, also the
     /// secrets of signed prekeys that were replaced until then, with the handshakes remembered under them.
-    pub(crate) fn purge(&self, replaced: Option<(TimestampMs, TimestampMs)>) -> Result<(), Error> {
+    pub(crate) fn purge(
+        &self,
+        replaced: Option<(TimestampMs, TimestampMs)>,
+    ) -> Result<(), KeyStoreError> {
         if self.write(|db| purge(db, replaced))? {
-            self.empty_log();
+            self.truncate_wal();
         }
         Ok(())
     }
@@ -172,9 +175,9 @@ impl SqliteKeyStore {
     ///
     /// For a store that is an old copy: it has forgotten which keys were used, so nothing may open or be
     /// sent under them any more.
-    pub(crate) fn discard_prekeys(&self) -> Result<(), Error> {
+    pub(crate) fn discard_prekeys(&self) -> Result<(), KeyStoreError> {
         self.write(discard_prekeys)?;
-        self.empty_log();
+        self.truncate_wal();
         Ok(())
     }
 
@@ -182,7 +185,7 @@ impl SqliteKeyStore {
     pub(crate) fn missing_secrets(
         &self,
         ranges: &[(OneTimePreKeyId, OneTimePreKeyId)],
-    ) -> Result<u64, Error> {
+    ) -> Result<u64, KeyStoreError> {
         self.read(|db| {
             let mut held = db.prepare_cached(
                 "SELECT count(*) FROM one_time_prekey
@@ -199,11 +202,11 @@ impl SqliteKeyStore {
     }
 }
 
-pub(super) fn create(db: Db<'_>, device: &Device) -> Result<(), Error> {
+pub(super) fn create(db: Db<'_>, device: &Device) -> Result<(), KeyStoreError> {
     if db.query_row("SELECT count(*) FROM device", [], |row| row.get::<_, i64>(0))? > 0 {
-        return Err(Error::DeviceExists);
+        return Err(KeyStoreError::DeviceExists);
     }
-    let identity = device.identity().to_seed().ok_or(Error::Damaged { record: DEVICE })?;
+    let identity = device.identity().to_seed().ok_or(KeyStoreError::Damaged { record: DEVICE })?;
     let me = device.address();
     let account = match device.account() {
         Some(account) => Some(db.sealer.seal(Record::Account(me), &*account.to_seed())?),
@@ -224,7 +227,7 @@ pub(super) fn create(db: Db<'_>, device: &Device) -> Result<(), Error> {
     Ok(())
 }
 
-pub(super) fn device(db: Db<'_>) -> Result<Device, Error> {
+pub(super) fn device(db: Db<'_>) -> Result<Device, KeyStoreError> {
     let sql =
         "SELECT user, device, identity_sealed, authentication_sealed, account_sealed FROM device";
     let device = db.row(sql, [], |row| {
@@ -243,10 +246,10 @@ pub(super) fn device(db: Db<'_>) -> Result<Device, Error> {
             account,
         ))
     })?;
-    device.ok_or(Error::NoDevice)
+    device.ok_or(KeyStoreError::NoDevice)
 }
 
-pub(super) fn state(db: Db<'_>) -> Result<DeviceState, Error> {
+pub(super) fn state(db: Db<'_>) -> Result<DeviceState, KeyStoreError> {
     let sql = "SELECT registration, seq, current_spk, highest_spk, highest_opk, epoch FROM device";
     let state = db.row(sql, [], |row| {
         Ok(DeviceState {
@@ -262,16 +265,21 @@ pub(super) fn state(db: Db<'_>) -> Result<DeviceState, Error> {
     let pending = db.row("SELECT seq, kind, spk, body FROM pending_write", [], |row| {
         Ok(PendingWrite {
             seq: Seq(number(PENDING, row.get(0)?)?),
-            kind: WriteKind::from_number(row.get(1)?).ok_or(Error::Damaged { record: PENDING })?,
+            kind: WriteKind::from_number(row.get(1)?)
+                .ok_or(KeyStoreError::Damaged { record: PENDING })?,
             signed_prekey: row.get::<_, Option<u32>>(2)?.map(SignedPreKeyId),
             body: row.get(3)?,
         })
     })?;
-    Ok(DeviceState { pending, ..state.ok_or(Error::NoDevice)? })
+    Ok(DeviceState { pending, ..state.ok_or(KeyStoreError::NoDevice)? })
 }
 
 /// The write's signed prekey is current now, those before it are replaced.
-fn publish_signed_prekey(db: Db<'_>, write: &PendingWrite, now: TimestampMs) -> Result<(), Error> {
+fn publish_signed_prekey(
+    db: Db<'_>,
+    write: &PendingWrite,
+    now: TimestampMs,
+) -> Result<(), KeyStoreError> {
     if let Some(id) = write.signed_prekey {
         db.execute("UPDATE device SET current_spk = ?1", [id.0])?;
         db.execute(
@@ -282,7 +290,7 @@ fn publish_signed_prekey(db: Db<'_>, write: &PendingWrite, now: TimestampMs) -> 
     Ok(())
 }
 
-fn resync(db: Db<'_>, used: &Resync) -> Result<(), Error> {
+fn resync(db: Db<'_>, used: &Resync) -> Result<(), KeyStoreError> {
     db.execute(
         "UPDATE device
          SET seq = max(seq, ?1), highest_spk = max(highest_spk, ?2),
@@ -297,7 +305,7 @@ fn resync(db: Db<'_>, used: &Resync) -> Result<(), Error> {
 }
 
 /// Whether anything was deleted.
-fn purge(db: Db<'_>, replaced: Option<(TimestampMs, TimestampMs)>) -> Result<bool, Error> {
+fn purge(db: Db<'_>, replaced: Option<(TimestampMs, TimestampMs)>) -> Result<bool, KeyStoreError> {
     let replaced_until = match replaced {
         Some((until, now)) => {
             // The clock was ahead then.
@@ -334,7 +342,7 @@ fn purge(db: Db<'_>, replaced: Option<(TimestampMs, TimestampMs)>) -> Result<boo
     Ok(deleted > 0)
 }
 
-pub(super) fn discard_prekeys(db: Db<'_>) -> Result<(), Error> {
+pub(super) fn discard_prekeys(db: Db<'_>) -> Result<(), KeyStoreError> {
     db.execute_batch(
         "DELETE FROM handshake;
          DELETE FROM one_time_prekey;
@@ -349,7 +357,7 @@ pub(super) fn discard_prekeys(db: Db<'_>) -> Result<(), Error> {
         [],
     )?;
     if updated == 0 {
-        return Err(Error::NoDevice);
+        return Err(KeyStoreError::NoDevice);
     }
     Ok(())
 }

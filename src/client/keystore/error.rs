@@ -3,7 +3,7 @@
 /// Why the key store could not do it. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Error {
+pub enum KeyStoreError {
     #[error("the key store holds no device")]
     NoDevice,
     #[error("the key store already holds a device")]
@@ -28,7 +28,7 @@ pub enum Error {
     ShuttingDown,
 }
 
-impl From<rusqlite::Error> for Error {
+impl From<rusqlite::Error> for KeyStoreError {
     fn from(error: rusqlite::Error) -> Self {
         Self::Backend(error.into())
     }

@@ -5,19 +5,19 @@ use oncekey_x3dh::{Address, keys::IdentityPublic};
 use rusqlite::params;
 
 use super::{
-    Error, SqliteKeyStore,
+    KeyStoreError, SqliteKeyStore,
     change::{decode, encode},
     db::{Db, blob, int, number},
     seal::Record,
 };
-use crate::protocol::{Answer, Change, StartOver, TrustEvent, TrustEventId, questioned_by};
+use crate::protocol::{Change, StartOver, TrustDecision, TrustEvent, TrustEventId, questioned_by};
 
 const EVENT: &str = "trust event";
 
 impl SqliteKeyStore {
     /// Stores a change of trust, unless it is stored already. An open one that asks the same with other
     /// keys is replaced by it.
-    pub(crate) fn notice(&self, change: &Change, now: TimestampMs) -> Result<(), Error> {
+    pub(crate) fn notice(&self, change: &Change, now: TimestampMs) -> Result<(), KeyStoreError> {
         self.write(|db| notice(db, change, now))
     }
 
@@ -27,7 +27,7 @@ impl SqliteKeyStore {
         user: &UserId,
         start_over: Option<StartOver>,
         now: TimestampMs,
-    ) -> Result<(), Error> {
+    ) -> Result<(), KeyStoreError> {
         self.write(|db| match start_over {
             Some(start_over) => notice(db, &Change::StartOver(start_over), now),
             None => close(db, user, |change| matches!(change, Change::StartOver(_))),
@@ -39,7 +39,7 @@ impl SqliteKeyStore {
     pub(crate) fn trust_events(
         &self,
         user: Option<&[u8]>,
-    ) -> Result<Vec<(TrustEvent, Option<Answer>)>, Error> {
+    ) -> Result<Vec<(TrustEvent, Option<TrustDecision>)>, KeyStoreError> {
         self.read(|db| list(db, user))
     }
 
@@ -48,7 +48,7 @@ impl SqliteKeyStore {
         &self,
         peer: &Address,
         identity: &IdentityPublic,
-    ) -> Result<Option<TrustEventId>, Error> {
+    ) -> Result<Option<TrustEventId>, KeyStoreError> {
         Ok(questioned_by(&self.trust_events(Some(peer.user()))?, peer.device(), identity))
     }
 }
@@ -56,15 +56,15 @@ impl SqliteKeyStore {
 pub(super) fn list(
     db: Db<'_>,
     user: Option<&[u8]>,
-) -> Result<Vec<(TrustEvent, Option<Answer>)>, Error> {
+) -> Result<Vec<(TrustEvent, Option<TrustDecision>)>, KeyStoreError> {
     let sql = "SELECT id, sealed, noticed_ms, answer FROM trust_event
          WHERE ?1 IS NULL OR user = ?1 ORDER BY id";
     db.rows(sql, [user], |row| {
         let id = number(EVENT, row.get(0)?)?;
         let change = db.sealer.open(Record::TrustEvent(id), blob(row, 1, EVENT)?)?;
-        let answer = row
-            .get::<_, Option<u8>>(3)?
-            .map(|answer| Answer::from_number(answer).ok_or(Error::Damaged { record: EVENT }));
+        let answer = row.get::<_, Option<u8>>(3)?.map(|answer| {
+            TrustDecision::from_number(answer).ok_or(KeyStoreError::Damaged { record: EVENT })
+        });
         let event = TrustEvent {
             id: TrustEventId(id),
             noticed: TimestampMs(number(EVENT, row.get(2)?)?),
@@ -74,13 +74,13 @@ pub(super) fn list(
     })
 }
 
-pub(super) fn notice(db: Db<'_>, change: &Change, now: TimestampMs) -> Result<(), Error> {
+pub(super) fn notice(db: Db<'_>, change: &Change, now: TimestampMs) -> Result<(), KeyStoreError> {
     let mut new = TrustEvent { id: TrustEventId(0), noticed: now, change: change.clone() };
     for (event, answer) in list(db, Some(change.user()))? {
         // An answer that has changed pins or sessions is done with; the same change is news when it comes up again.
         let is_done = match change {
             Change::Identity(_) | Change::Devices(_) | Change::Account(_) => {
-                answer == Some(Answer::Accept)
+                answer == Some(TrustDecision::Accept)
             }
             Change::Unlisted(_) => answer.is_some(),
             _ => false,
@@ -100,13 +100,13 @@ pub(super) fn notice(db: Db<'_>, change: &Change, now: TimestampMs) -> Result<()
     // Neither what is open nor what was rejected is ever forgotten.
     db.execute(
         "DELETE FROM trust_event WHERE answer = ?1 AND id <= ?2",
-        params![Answer::Accept as u8, int(id.saturating_sub(limits::TRUST_EVENTS_KEPT))],
+        params![TrustDecision::Accept as u8, int(id.saturating_sub(limits::TRUST_EVENTS_KEPT))],
     )?;
     Ok(())
 }
 
 /// Closes the questions that a user's current device list answers: about identity keys and about another account key.
-pub(super) fn close_settled(db: Db<'_>, user: &UserId) -> Result<(), Error> {
+pub(super) fn close_settled(db: Db<'_>, user: &UserId) -> Result<(), KeyStoreError> {
     close(db, user, |change| matches!(change, Change::Identity(_) | Change::Account(_)))
 }
 
@@ -115,7 +115,7 @@ pub(super) fn close(
     db: Db<'_>,
     user: &UserId,
     is_settled: impl Fn(&Change) -> bool,
-) -> Result<(), Error> {
+) -> Result<(), KeyStoreError> {
     for (event, answer) in list(db, Some(user.as_bytes()))? {
         if answer.is_none() && is_settled(&event.change) {
             db.execute("DELETE FROM trust_event WHERE id = ?1", [int(event.id.0)])?;
@@ -125,7 +125,11 @@ pub(super) fn close(
 }
 
 /// Stores an event, in place of one with the same id.
-pub(super) fn put(db: Db<'_>, event: &TrustEvent, answer: Option<Answer>) -> Result<(), Error> {
+pub(super) fn put(
+    db: Db<'_>,
+    event: &TrustEvent,
+    answer: Option<TrustDecision>,
+) -> Result<(), KeyStoreError> {
     db.execute(
         "INSERT OR REPLACE INTO trust_event (id, user, sealed, noticed_ms, answer)
          VALUES (?1, ?2, ?3, ?4, ?5)",

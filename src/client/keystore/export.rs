@@ -34,14 +34,14 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::{
-    Error, SqliteKeyStore,
+    KeyStoreError, SqliteKeyStore,
     change::{decode, encode},
     db::{Db, address_of, blob, int, user_of},
     device, events,
     lock::{EXPORT, Unlock, lock, unlock},
     pin,
 };
-use crate::protocol::{Answer, Device, PinnedDeviceList, TrustEvent, TrustEventId};
+use crate::protocol::{Device, PinnedDeviceList, TrustDecision, TrustEvent, TrustEventId};
 
 const MAGIC: &[u8] = b"Oncekey export";
 const VERSION: u8 = 1;
@@ -58,14 +58,14 @@ pub struct Export {
     pub highest_one_time_prekey: OneTimePreKeyId,
     pub identities: Vec<(Address, IdentityPublic)>,
     pub device_lists: Vec<(UserId, PinnedDeviceList)>,
-    pub trust_events: Vec<(TrustEvent, Option<Answer>)>,
+    pub trust_events: Vec<(TrustEvent, Option<TrustDecision>)>,
 }
 
 debug_only!(Export { device });
 
 impl Export {
     /// The bytes to keep elsewhere, locked.
-    pub fn to_bytes(&self, with: &Unlock) -> Result<Vec<u8>, Error> {
+    pub fn to_bytes(&self, with: &Unlock) -> Result<Vec<u8>, KeyStoreError> {
         let secret = self.encode()?;
         let mut bytes = MAGIC.to_vec();
         bytes.push(VERSION);
@@ -73,23 +73,23 @@ impl Export {
         Ok(bytes)
     }
 
-    /// Opens what [`to_bytes`](Self::to_bytes) gave. [`Error::Locked`] with another passphrase or key.
-    pub fn from_bytes(bytes: &[u8], with: &Unlock) -> Result<Self, Error> {
-        let damaged = Error::Damaged { record: RECORD };
+    /// Opens what [`to_bytes`](Self::to_bytes) gave. [`KeyStoreError::Locked`] with another passphrase or key.
+    pub fn from_bytes(bytes: &[u8], with: &Unlock) -> Result<Self, KeyStoreError> {
+        let damaged = KeyStoreError::Damaged { record: RECORD };
         if bytes.len() > limits::EXPORT_MAX_BYTES {
             return Err(damaged);
         }
         match bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first) {
             Some((&VERSION, locked)) => decode_secret(&unlock(with, EXPORT, locked)?),
             Some((&found, _)) => {
-                Err(Error::Version { found: found.into(), supported: VERSION.into() })
+                Err(KeyStoreError::Version { found: found.into(), supported: VERSION.into() })
             }
             None => Err(damaged),
         }
     }
 
-    pub(crate) fn encode(&self) -> Result<Zeroizing<Vec<u8>>, Error> {
-        let damaged = || Error::Damaged { record: RECORD };
+    pub(crate) fn encode(&self) -> Result<Zeroizing<Vec<u8>>, KeyStoreError> {
+        let damaged = || KeyStoreError::Damaged { record: RECORD };
         let device = &self.device;
         let identities = self.identities.iter().map(|(peer, identity)| {
             let identity = identity.to_tagged_bytes().to_vec();
@@ -108,7 +108,7 @@ impl Export {
             highest_one_time_prekey: self.highest_one_time_prekey,
             identities: identities.collect(),
             device_lists: device_lists.map(|(user, list)| (user.clone(), list.to_wire())).collect(),
-            trust_events: trust_events.collect::<Result<_, Error>>()?,
+            trust_events: trust_events.collect::<Result<_, KeyStoreError>>()?,
         });
         let contents = contents.map_err(|_| damaged())?;
         // Sized up front: a buffer that grew would leave copies of the secrets behind.
@@ -137,8 +137,8 @@ struct Contents {
     trust_events: Vec<(u64, TimestampMs, Option<u8>, ByteString)>,
 }
 
-pub(crate) fn decode_secret(secret: &[u8]) -> Result<Export, Error> {
-    parse(secret).ok_or(Error::Damaged { record: RECORD })
+pub(crate) fn decode_secret(secret: &[u8]) -> Result<Export, KeyStoreError> {
+    parse(secret).ok_or(KeyStoreError::Damaged { record: RECORD })
 }
 
 fn parse(secret: &[u8]) -> Option<Export> {
@@ -163,7 +163,7 @@ fn parse(secret: &[u8]) -> Option<Export> {
     });
     let trust_events = contents.trust_events.into_iter().map(|(id, noticed, answer, change)| {
         let answer = match answer {
-            Some(number) => Some(Answer::from_number(number)?),
+            Some(number) => Some(TrustDecision::from_number(number)?),
             None => None,
         };
         let event = TrustEvent { id: TrustEventId(id), noticed, change: decode(&change.0).ok()? };
@@ -188,12 +188,12 @@ fn parse(secret: &[u8]) -> Option<Export> {
 
 impl SqliteKeyStore {
     /// What of the device may leave it in a backup.
-    pub(crate) fn export(&self) -> Result<Export, Error> {
+    pub(crate) fn export(&self) -> Result<Export, KeyStoreError> {
         self.read(read)
     }
 
     /// Stores the device of a backup, unless there is one. It has lost all its prekeys.
-    pub(crate) fn import(&self, export: &Export, now: TimestampMs) -> Result<(), Error> {
+    pub(crate) fn import(&self, export: &Export, now: TimestampMs) -> Result<(), KeyStoreError> {
         self.write(|db| {
             device::create(db, &export.device)?;
             db.execute(
@@ -219,7 +219,7 @@ impl SqliteKeyStore {
     }
 }
 
-fn read(db: Db<'_>) -> Result<Export, Error> {
+fn read(db: Db<'_>) -> Result<Export, KeyStoreError> {
     let state = device::state(db)?;
     let peers = db.rows("SELECT user, device FROM identity_pin", [], |row| {
         address_of(blob(row, 0, "address")?, row.get(1)?)

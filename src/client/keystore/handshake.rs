@@ -13,8 +13,8 @@ use rusqlite::{Row, params};
 use zeroize::Zeroizing;
 
 use super::{
-    Error, MissingPreKey, OneTimePreKeyRecord, Peer, Role, Session, SessionId, SqliteKeyStore,
-    Started,
+    KeyStoreError, MissingPreKey, OneTimePreKeyRecord, Peer, Role, Session, SessionId,
+    SqliteKeyStore, Started,
     db::{Db, address_of, blob, blob_or_null, int, number},
     pin,
     seal::Record,
@@ -33,7 +33,7 @@ impl SqliteKeyStore {
     pub(crate) fn signed_prekey(
         &self,
         id: SignedPreKeyId,
-    ) -> Result<Result<HeldSignedPreKey, MissingPreKey>, Error> {
+    ) -> Result<Result<HeldSignedPreKey, MissingPreKey>, KeyStoreError> {
         let sql =
             "SELECT sealed, created_s, expires_s, replaced_ms FROM signed_prekey WHERE id = ?1";
         self.read(|db| match db.row(sql, [id.0], |row| signed_prekey(db, id, row))? {
@@ -45,7 +45,7 @@ impl SqliteKeyStore {
     pub(crate) fn one_time_prekey(
         &self,
         id: OneTimePreKeyId,
-    ) -> Result<OneTimePreKeyRecord, Error> {
+    ) -> Result<OneTimePreKeyRecord, KeyStoreError> {
         let sql = "SELECT sealed, public FROM one_time_prekey WHERE id = ?1";
         self.read(|db| match db.row(sql, [id.0], |row| one_time_prekey(db, id, row))? {
             Some(record) => Ok(record),
@@ -54,7 +54,7 @@ impl SqliteKeyStore {
     }
 
     /// The session of a handshake that was accepted before.
-    pub(crate) fn accepted(&self, dedup: &DedupKey) -> Result<Option<Session>, Error> {
+    pub(crate) fn accepted(&self, dedup: &DedupKey) -> Result<Option<Session>, KeyStoreError> {
         let sql = "SELECT session FROM handshake WHERE dedup = ?1";
         self.read(|db| {
             db.row(sql, [dedup.as_bytes()], |row| stored_session(db, SessionId(row.get(0)?)))
@@ -62,17 +62,17 @@ impl SqliteKeyStore {
     }
 
     /// Accepts a handshake: remembers it, erases the one-time prekey's secret and leaves a tombstone, and
-    /// stores the session. Pins and verifies the sender if it is `vouched` for. [`Error::Stale`] when another task has
+    /// stores the session. Pins and verifies the sender if it is `vouched` for. [`KeyStoreError::Stale`] when another task has
     /// accepted the handshake, erased one of its prekeys or changed the pins since the message was opened.
     pub(crate) fn accept(
         &self,
         commit: &Commit,
         vouched: Option<&Vouched>,
         now: TimestampMs,
-    ) -> Result<Session, Error> {
+    ) -> Result<Session, KeyStoreError> {
         let session = self.write(|db| accept(db, commit, vouched, now))?;
         if commit.one_time_prekey_id().is_some() {
-            self.empty_log();
+            self.truncate_wal();
         }
         Ok(session)
     }
@@ -87,9 +87,9 @@ impl SqliteKeyStore {
         sent: (&[u8], &SignedPreKeyPublic),
         vouched: Option<&Vouched>,
         now: TimestampMs,
-    ) -> Result<Started, Error> {
+    ) -> Result<Started, KeyStoreError> {
         self.write(|db| {
-            let keys = session.keys().map_err(|_| Error::Damaged { record: SESSION })?;
+            let keys = session.keys().map_err(|_| KeyStoreError::Damaged { record: SESSION })?;
             let (peer, identity) = (session.peer.claimed(), &session.peer_identity);
             let earlier = db.row(
                 "SELECT id FROM session
@@ -119,28 +119,28 @@ impl SqliteKeyStore {
         })
     }
 
-    pub(crate) fn session(&self, id: SessionId) -> Result<Option<Session>, Error> {
+    pub(crate) fn session(&self, id: SessionId) -> Result<Option<Session>, KeyStoreError> {
         self.read(|db| session(db, id))
     }
 
     /// Sessions whose keys are still here, the oldest first.
-    pub(crate) fn sessions_with_keys(&self) -> Result<Vec<Session>, Error> {
+    pub(crate) fn sessions_with_keys(&self) -> Result<Vec<Session>, KeyStoreError> {
         let sql = "SELECT id FROM session WHERE sealed IS NOT NULL ORDER BY created_ms, id";
         self.read(|db| db.rows(sql, [], |row| stored_session(db, SessionId(row.get(0)?))))
     }
 
     /// Erases the keys of a session; false when there are none. The row stays, for replays and for the
     /// peer's one-time prekey that it names.
-    pub(crate) fn erase_keys(&self, id: SessionId) -> Result<bool, Error> {
+    pub(crate) fn erase_keys(&self, id: SessionId) -> Result<bool, KeyStoreError> {
         let sql = "UPDATE session SET sealed = NULL WHERE id = ?1 AND sealed IS NOT NULL";
         let erased = self.write(|db| Ok(db.execute(sql, [id.0])?))?;
-        self.empty_log();
+        self.truncate_wal();
         Ok(erased > 0)
     }
 
     /// The ratchet of a session as it was saved last, and how often it was saved.
     #[cfg(feature = "ratchet")]
-    pub(crate) fn ratchet(&self, id: SessionId) -> Result<(Option<Secret>, u64), Error> {
+    pub(crate) fn ratchet(&self, id: SessionId) -> Result<(Option<Secret>, u64), KeyStoreError> {
         let sql = "SELECT ratchet_sealed, ratchet_saves FROM session WHERE id = ?1";
         let ratchet = self.read(|db| {
             db.row(sql, [id.0], |row| {
@@ -153,14 +153,14 @@ impl SqliteKeyStore {
     }
 
     /// Saves a ratchet that was saved `saves` times before, and erases the keys that it came from.
-    /// [`Error::Stale`] when another task has saved it since.
+    /// [`KeyStoreError::Stale`] when another task has saved it since.
     #[cfg(feature = "ratchet")]
     pub(crate) fn save_ratchet(
         &self,
         id: SessionId,
         state: &[u8],
         saves: u64,
-    ) -> Result<(), Error> {
+    ) -> Result<(), KeyStoreError> {
         self.write(|db| {
             let saved = db.execute(
                 "UPDATE session
@@ -168,26 +168,32 @@ impl SqliteKeyStore {
                  WHERE id = ?1 AND ratchet_saves = ?3 AND coalesce(sealed, ratchet_sealed) NOT NULL",
                 params![id.0, db.sealer.seal(Record::Ratchet(id), state)?, int(saves)],
             )?;
-            if saved == 0 { Err(Error::Stale) } else { Ok(()) }
+            if saved == 0 { Err(KeyStoreError::Stale) } else { Ok(()) }
         })?;
-        self.empty_log();
+        self.truncate_wal();
         Ok(())
     }
 
     #[cfg(feature = "ratchet")]
-    pub(crate) fn peer_signed_prekey(&self, id: SessionId) -> Result<SignedPreKeyPublic, Error> {
+    pub(crate) fn peer_signed_prekey(
+        &self,
+        id: SessionId,
+    ) -> Result<SignedPreKeyPublic, KeyStoreError> {
         let sql = "SELECT peer_spk FROM session WHERE id = ?1";
         let key = self.read(|db| Ok(db.query_row(sql, [id.0], |row| row.get::<_, Vec<u8>>(0))?))?;
-        SignedPreKeyPublic::from_bytes(&key).map_err(|_| Error::Damaged { record: SESSION })
+        SignedPreKeyPublic::from_bytes(&key).map_err(|_| KeyStoreError::Damaged { record: SESSION })
     }
 
-    pub(crate) fn first_message(&self, id: SessionId) -> Result<Option<Vec<u8>>, Error> {
+    pub(crate) fn first_message(&self, id: SessionId) -> Result<Option<Vec<u8>>, KeyStoreError> {
         let sql = "SELECT first_message FROM session WHERE id = ?1";
         Ok(self.read(|db| db.row(sql, [id.0], |row| Ok(row.get(0)?)))?.flatten())
     }
 }
 
-pub(super) fn seal_signed_prekey(db: Db<'_>, spk: &HeldSignedPreKey) -> Result<Vec<u8>, Error> {
+pub(super) fn seal_signed_prekey(
+    db: Db<'_>,
+    spk: &HeldSignedPreKey,
+) -> Result<Vec<u8>, KeyStoreError> {
     let mut secrets = Zeroizing::new([0; 96]);
     secrets[..32].copy_from_slice(&*spk.pair.to_secret());
     secrets[32..].copy_from_slice(&*spk.kem.to_seed());
@@ -198,11 +204,11 @@ fn signed_prekey(
     db: Db<'_>,
     id: SignedPreKeyId,
     row: &Row<'_>,
-) -> Result<Result<HeldSignedPreKey, MissingPreKey>, Error> {
+) -> Result<Result<HeldSignedPreKey, MissingPreKey>, KeyStoreError> {
     let replaced = row.get::<_, Option<i64>>(3)?;
     let replaced = replaced.map(|time| number(SPK, time)).transpose()?.map(TimestampMs);
     let Some(sealed) = blob_or_null(row, 0, SPK)? else {
-        let replaced = replaced.ok_or(Error::Damaged { record: SPK })?;
+        let replaced = replaced.ok_or(KeyStoreError::Damaged { record: SPK })?;
         return Ok(Err(MissingPreKey::Expired { replaced }));
     };
     let secrets = db.sealer.open_array::<96>(Record::SignedPreKey(id), sealed)?;
@@ -222,7 +228,7 @@ fn one_time_prekey(
     db: Db<'_>,
     id: OneTimePreKeyId,
     row: &Row<'_>,
-) -> Result<OneTimePreKeyRecord, Error> {
+) -> Result<OneTimePreKeyRecord, KeyStoreError> {
     match blob_or_null(row, 0, OPK)? {
         Some(sealed) => {
             let secret = db.sealer.open_array::<32>(Record::OneTimePreKey(id), sealed)?;
@@ -230,15 +236,15 @@ fn one_time_prekey(
         }
         None => OneTimePreKeyPublic::from_bytes(blob(row, 1, OPK)?)
             .map(OneTimePreKeyRecord::Used)
-            .map_err(|_| Error::Damaged { record: OPK }),
+            .map_err(|_| KeyStoreError::Damaged { record: OPK }),
     }
 }
 
 /// Why there is no row for a prekey of `kind`.
-fn why_gone(db: Db<'_>, kind: &str, id: u32) -> Result<MissingPreKey, Error> {
+fn why_gone(db: Db<'_>, kind: &str, id: u32) -> Result<MissingPreKey, KeyStoreError> {
     let sql = format!("SELECT discarded_{kind}, highest_{kind} FROM device");
     let read = |row: &Row<'_>| Ok((row.get::<_, u32>(0)?, row.get::<_, u32>(1)?));
-    let (discarded, highest) = db.row(&sql, [], read)?.ok_or(Error::NoDevice)?;
+    let (discarded, highest) = db.row(&sql, [], read)?.ok_or(KeyStoreError::NoDevice)?;
     Ok(match id {
         _ if id > highest || id == 0 => MissingPreKey::NeverMade,
         _ if id <= discarded => MissingPreKey::Discarded,
@@ -251,7 +257,7 @@ fn accept(
     commit: &Commit,
     vouched: Option<&Vouched>,
     now: TimestampMs,
-) -> Result<Session, Error> {
+) -> Result<Session, KeyStoreError> {
     let (sender, identity) = (commit.sender().clone(), *commit.sender_identity());
     let (id, opk) = (SessionId::of(commit.session()), commit.one_time_prekey_id());
     let is_new = db.execute(
@@ -265,7 +271,7 @@ fn accept(
         params![opk.map(|id| id.0), int(now.0)],
     )? > 0;
     if !is_new || is_erased != opk.is_some() || !pin::allows(db, &sender, &identity)? {
-        return Err(Error::Stale);
+        return Err(KeyStoreError::Stale);
     }
     let session = Session {
         id,
@@ -293,7 +299,7 @@ fn insert(
     keys: &SessionKeys,
     sent: Option<(&[u8], &SignedPreKeyPublic)>,
     now: TimestampMs,
-) -> Result<(), Error> {
+) -> Result<(), KeyStoreError> {
     let mut secret = Zeroizing::new([0; 64]);
     secret[..32].copy_from_slice(keys.root().as_bytes());
     secret[32..].copy_from_slice(keys.chain().as_bytes());
@@ -321,17 +327,17 @@ fn insert(
 }
 
 /// A session that must be there.
-fn stored_session(db: Db<'_>, id: SessionId) -> Result<Session, Error> {
-    session(db, id)?.ok_or(Error::Damaged { record: SESSION })
+fn stored_session(db: Db<'_>, id: SessionId) -> Result<Session, KeyStoreError> {
+    session(db, id)?.ok_or(KeyStoreError::Damaged { record: SESSION })
 }
 
-fn session(db: Db<'_>, id: SessionId) -> Result<Option<Session>, Error> {
+fn session(db: Db<'_>, id: SessionId) -> Result<Option<Session>, KeyStoreError> {
     let sql =
         "SELECT role, peer_user, peer_device, peer_identity, spk, opk, sealed, peer_verified, suite,
              ended
          FROM session WHERE id = ?1";
     db.row(sql, [id.0], |row| {
-        let damaged = || Error::Damaged { record: SESSION };
+        let damaged = || KeyStoreError::Damaged { record: SESSION };
         let role = match row.get::<_, u8>(0)? {
             1 => Role::Initiator,
             2 => Role::Responder,
@@ -359,7 +365,7 @@ fn session(db: Db<'_>, id: SessionId) -> Result<Option<Session>, Error> {
     })
 }
 
-fn open_keys(db: Db<'_>, id: SessionId, sealed: &[u8]) -> Result<SessionKeys, Error> {
+fn open_keys(db: Db<'_>, id: SessionId, sealed: &[u8]) -> Result<SessionKeys, KeyStoreError> {
     let keys = db.sealer.open_array::<64>(Record::Session(id), sealed)?;
     let half = |from: usize| {
         let mut half = Zeroizing::new([0; 32]);

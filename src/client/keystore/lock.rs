@@ -17,7 +17,7 @@ use oncekey_types::limits;
 use rand_core::{Rng as _, UnwrapErr};
 use zeroize::{ZeroizeOnDrop, Zeroizing};
 
-use super::Error;
+use super::KeyStoreError;
 
 /// A passphrase, erased when dropped.
 pub struct Passphrase(Zeroizing<String>);
@@ -27,11 +27,11 @@ impl ZeroizeOnDrop for Passphrase {}
 impl Passphrase {
     /// Takes `text` as it is, unless it is empty or over
     /// [`PASSPHRASE_MAX_BYTES`](limits::PASSPHRASE_MAX_BYTES).
-    pub fn new(text: String) -> Result<Self, Error> {
+    pub fn new(text: String) -> Result<Self, KeyStoreError> {
         let text = Zeroizing::new(text);
         match text.len() {
             1..=limits::PASSPHRASE_MAX_BYTES => Ok(Self(text)),
-            bytes => Err(Error::Passphrase { bytes }),
+            bytes => Err(KeyStoreError::Passphrase { bytes }),
         }
     }
 }
@@ -67,7 +67,7 @@ pub enum Unlock {
 }
 
 impl Unlock {
-    pub fn passphrase(text: impl Into<String>) -> Result<Self, Error> {
+    pub fn passphrase(text: impl Into<String>) -> Result<Self, KeyStoreError> {
         Passphrase::new(text.into()).map(Self::Passphrase)
     }
 }
@@ -114,7 +114,7 @@ impl Cost {
 }
 
 /// Locks `secret` under `unlock`.
-pub(super) fn lock(unlock: &Unlock, label: &[u8], secret: &[u8]) -> Result<Vec<u8>, Error> {
+pub(super) fn lock(unlock: &Unlock, label: &[u8], secret: &[u8]) -> Result<Vec<u8>, KeyStoreError> {
     let (kind, cost) = match unlock {
         Unlock::Passphrase(_) => (KIND_PASSPHRASE, Cost::PASSPHRASE),
         Unlock::Key(_) => (KIND_KEY, Cost::KEY),
@@ -126,7 +126,7 @@ pub(super) fn lock(unlock: &Unlock, label: &[u8], secret: &[u8]) -> Result<Vec<u
     let salt = random::<SALT_BYTES>();
     head.extend_from_slice(&salt);
     let kek = key_encryption_key(unlock, cost, &salt)?;
-    encrypt(&kek, &[label, &head].concat(), &head, secret).ok_or(Error::Locked)
+    encrypt(&kek, &[label, &head].concat(), &head, secret).ok_or(KeyStoreError::Locked)
 }
 
 /// Opens what [`lock`] returned.
@@ -134,8 +134,8 @@ pub(super) fn unlock(
     unlock: &Unlock,
     label: &[u8],
     locked: &[u8],
-) -> Result<Zeroizing<Vec<u8>>, Error> {
-    let (head, sealed) = locked.split_first_chunk::<HEAD_BYTES>().ok_or(Error::Locked)?;
+) -> Result<Zeroizing<Vec<u8>>, KeyStoreError> {
+    let (head, sealed) = locked.split_first_chunk::<HEAD_BYTES>().ok_or(KeyStoreError::Locked)?;
     let number =
         |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
     let cost = Cost { memory_kib: number(1), passes: number(5), lanes: number(9) };
@@ -144,13 +144,13 @@ pub(super) fn unlock(
         Unlock::Key(_) => KIND_KEY,
     };
     if head[0] != expected {
-        return Err(Error::Locked);
+        return Err(KeyStoreError::Locked);
     }
     let kek = key_encryption_key(unlock, cost, &head[13..])?;
-    decrypt(&kek, &[label, head].concat(), sealed).ok_or(Error::Locked)
+    decrypt(&kek, &[label, head].concat(), sealed).ok_or(KeyStoreError::Locked)
 }
 
-fn key_encryption_key(unlock: &Unlock, cost: Cost, salt: &[u8]) -> Result<StoreKey, Error> {
+fn key_encryption_key(unlock: &Unlock, cost: Cost, salt: &[u8]) -> Result<StoreKey, KeyStoreError> {
     let passphrase = match unlock {
         Unlock::Key(key) => return Ok(StoreKey(key.to_bytes())),
         Unlock::Passphrase(passphrase) => passphrase,
@@ -159,14 +159,14 @@ fn key_encryption_key(unlock: &Unlock, cost: Cost, salt: &[u8]) -> Result<StoreK
         || cost.passes > limits::ARGON2_PASSES_MAX
         || cost.lanes > limits::ARGON2_PASSES_MAX
     {
-        return Err(Error::Locked);
+        return Err(KeyStoreError::Locked);
     }
     let params = Params::new(cost.memory_kib, cost.passes, cost.lanes, Some(32))
-        .map_err(|_| Error::Locked)?;
+        .map_err(|_| KeyStoreError::Locked)?;
     let mut kek = Zeroizing::new([0; 32]);
     Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
         .hash_password_into(passphrase.0.as_bytes(), salt, &mut *kek)
-        .map_err(|_| Error::Locked)?;
+        .map_err(|_| KeyStoreError::Locked)?;
     Ok(StoreKey(kek))
 }
 
@@ -235,9 +235,9 @@ mod tests {
         ] {
             let locked = lock(&right, DATA_KEY, b"secret").unwrap();
             assert_eq!(**unlock(&again, DATA_KEY, &locked).unwrap(), *b"secret");
-            assert!(matches!(unlock(&wrong, DATA_KEY, &locked), Err(Error::Locked)));
+            assert!(matches!(unlock(&wrong, DATA_KEY, &locked), Err(KeyStoreError::Locked)));
             let other = unlock(&again, EXPORT, &locked);
-            assert!(matches!(other, Err(Error::Locked)), "for another use");
+            assert!(matches!(other, Err(KeyStoreError::Locked)), "for another use");
         }
     }
 
@@ -248,7 +248,10 @@ mod tests {
         for byte in [1, 5, 9] {
             let was = locked[byte];
             locked[byte] = 0xff;
-            assert!(matches!(unlock(&passphrase("p"), EXPORT, &locked), Err(Error::Locked)));
+            assert!(matches!(
+                unlock(&passphrase("p"), EXPORT, &locked),
+                Err(KeyStoreError::Locked)
+            ));
             locked[byte] = was;
         }
         assert!(unlock(&passphrase("p"), EXPORT, &locked).is_ok());

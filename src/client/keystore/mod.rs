@@ -28,7 +28,7 @@ mod schema;
 mod seal;
 mod store;
 
-pub use error::Error;
+pub use error::KeyStoreError;
 pub use export::Export;
 pub use lock::{Passphrase, StoreKey, Unlock};
 pub use record::{KeysErased, MissingPreKey, Peer, Role, Session, SessionId};

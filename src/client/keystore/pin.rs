@@ -9,7 +9,7 @@ use oncekey_x3dh::{Address, keys::IdentityPublic};
 use rusqlite::{Row, params};
 
 use super::{
-    Error, SqliteKeyStore,
+    KeyStoreError, SqliteKeyStore,
     db::{Db, blob, int, number},
     events, log_check,
     seal::Record,
@@ -24,23 +24,30 @@ pub(super) type DeviceKey = (DeviceId, IdentityPublic);
 
 impl SqliteKeyStore {
     /// The identity key that is pinned for a device of a peer.
-    pub(crate) fn pinned_identity(&self, peer: &Address) -> Result<Option<IdentityPublic>, Error> {
+    pub(crate) fn pinned_identity(
+        &self,
+        peer: &Address,
+    ) -> Result<Option<IdentityPublic>, KeyStoreError> {
         self.read(|db| identity(db, peer))
     }
 
     /// Pins the key and verifies its sessions. False if the pins have changed since the check and forbid it.
-    pub(crate) fn verify(&self, vouched: &Vouched, now: TimestampMs) -> Result<bool, Error> {
+    pub(crate) fn verify(
+        &self,
+        vouched: &Vouched,
+        now: TimestampMs,
+    ) -> Result<bool, KeyStoreError> {
         self.write(|db| verify(db, vouched, now))
     }
 
     pub(crate) fn pinned_device_list(
         &self,
         user: &UserId,
-    ) -> Result<Option<PinnedDeviceList>, Error> {
+    ) -> Result<Option<PinnedDeviceList>, KeyStoreError> {
         self.read(|db| device_list(db, user))
     }
 
-    /// Pins a list of the own user that this device has put. [`Error::Stale`] when a list with a higher sequence
+    /// Pins a list of the own user that this device has put. [`KeyStoreError::Stale`] when a list with a higher sequence
     /// number is pinned.
     pub(crate) fn pin_own_device_list(
         &self,
@@ -48,20 +55,20 @@ impl SqliteKeyStore {
         list: &PinnedDeviceList,
         epoch: Epoch,
         now: TimestampMs,
-    ) -> Result<(), Error> {
+    ) -> Result<(), KeyStoreError> {
         self.write(|db| {
             if device_list(db, user)?.is_some_and(|pinned| pinned.seq() > list.seq()) {
-                return Err(Error::Stale);
+                return Err(KeyStoreError::Stale);
             }
             pin_device_list(db, user, list, epoch, now)?;
             events::close_settled(db, user)
         })?;
-        self.empty_log();
+        self.truncate_wal();
         Ok(())
     }
 
     /// The keys of the sessions with `user` that have not ended.
-    pub(crate) fn keys_in_use(&self, user: &UserId) -> Result<Vec<DeviceKey>, Error> {
+    pub(crate) fn keys_in_use(&self, user: &UserId) -> Result<Vec<DeviceKey>, KeyStoreError> {
         self.read(|db| keys_in_use(db, user, false))
     }
 
@@ -69,7 +76,7 @@ impl SqliteKeyStore {
     pub(crate) fn list_and_unlisted(
         &self,
         user: &UserId,
-    ) -> Result<(Option<PinnedDeviceList>, Vec<DeviceKey>), Error> {
+    ) -> Result<(Option<PinnedDeviceList>, Vec<DeviceKey>), KeyStoreError> {
         self.read(|db| {
             let (list, mut keys) = (device_list(db, user)?, keys_in_use(db, user, false)?);
             keys.retain(|key| !list.as_ref().is_some_and(|list| has(list, key)));
@@ -78,17 +85,23 @@ impl SqliteKeyStore {
     }
 }
 
-pub(super) fn identity(db: Db<'_>, peer: &Address) -> Result<Option<IdentityPublic>, Error> {
+pub(super) fn identity(
+    db: Db<'_>,
+    peer: &Address,
+) -> Result<Option<IdentityPublic>, KeyStoreError> {
     let sql = "SELECT sealed FROM identity_pin WHERE user = ?1 AND device = ?2";
     db.row(sql, params![peer.user(), peer.device().0], |row| {
         let record = Record::PinnedIdentity(peer);
         let key = db.sealer.open(record, blob(row, 0, record.name())?)?;
         IdentityPublic::from_tagged_bytes(&key)
-            .map_err(|_| Error::Damaged { record: record.name() })
+            .map_err(|_| KeyStoreError::Damaged { record: record.name() })
     })
 }
 
-pub(super) fn device_list(db: Db<'_>, user: &UserId) -> Result<Option<PinnedDeviceList>, Error> {
+pub(super) fn device_list(
+    db: Db<'_>,
+    user: &UserId,
+) -> Result<Option<PinnedDeviceList>, KeyStoreError> {
     let sql = "SELECT account_sealed, list, signature FROM device_list_pin WHERE user = ?1";
     db.row(sql, [user.as_str()], |row| {
         let record = Record::PinnedAccount(user.as_bytes());
@@ -98,26 +111,34 @@ pub(super) fn device_list(db: Db<'_>, user: &UserId) -> Result<Option<PinnedDevi
             signature: row.get::<_, Vec<u8>>(2)?.into(),
         };
         PinnedDeviceList::from_wire(&wire, user)
-            .map_err(|_| Error::Damaged { record: record.name() })
+            .map_err(|_| KeyStoreError::Damaged { record: record.name() })
     })
 }
 
 /// The epoch in which the list that is pinned for a user was shown.
-pub(super) fn device_list_epoch(db: Db<'_>, user: &UserId) -> Result<Epoch, Error> {
+pub(super) fn device_list_epoch(db: Db<'_>, user: &UserId) -> Result<Epoch, KeyStoreError> {
     let sql = "SELECT epoch FROM device_list_pin WHERE user = ?1";
     let read = |row: &Row<'_>| number("pinned device list", row.get(0)?).map(Epoch);
     Ok(db.row(sql, [user.as_str()], read)?.unwrap_or_default())
 }
 
 /// Whether a session with this key may be stored: no pin and no answer of the user is against it.
-pub(super) fn allows(db: Db<'_>, peer: &Address, key: &IdentityPublic) -> Result<bool, Error> {
+pub(super) fn allows(
+    db: Db<'_>,
+    peer: &Address,
+    key: &IdentityPublic,
+) -> Result<bool, KeyStoreError> {
     Ok(identity(db, peer)?.is_none_or(|pinned| pinned == *key)
         && !is_unlisted(db, peer, key)?
         && questioned_by(&events::list(db, Some(peer.user()))?, peer.device(), key).is_none())
 }
 
 /// The only place that marks sessions as verified; see [`SqliteKeyStore::verify`].
-pub(super) fn verify(db: Db<'_>, vouched: &Vouched, now: TimestampMs) -> Result<bool, Error> {
+pub(super) fn verify(
+    db: Db<'_>,
+    vouched: &Vouched,
+    now: TimestampMs,
+) -> Result<bool, KeyStoreError> {
     let (peer, key) = (vouched.peer(), vouched.identity());
     let Some(user) = peer.user_id() else { return Ok(false) };
     if !allows(db, peer, key)? || log_check::read(db, &user)?.is_disputed() {
@@ -134,7 +155,7 @@ pub(super) fn pin_identity(
     peer: &Address,
     key: &IdentityPublic,
     now: TimestampMs,
-) -> Result<(), Error> {
+) -> Result<(), KeyStoreError> {
     let pinned = identity(db, peer)?;
     if pinned == Some(*key) || is_unlisted(db, peer, key)? {
         return Ok(());
@@ -165,7 +186,7 @@ pub(super) fn pin_device_list(
     list: &PinnedDeviceList,
     epoch: Epoch,
     now: TimestampMs,
-) -> Result<(), Error> {
+) -> Result<(), KeyStoreError> {
     let (previous, wire) = (device_list(db, user)?, list.to_wire());
     let account = db.sealer.seal(Record::PinnedAccount(user.as_bytes()), &wire.account_key.0)?;
     db.execute(
@@ -196,7 +217,7 @@ pub(super) fn pin_device_list(
 }
 
 /// Deletes the pinned list and identity keys of a user, and ends all sessions: the list may have been false.
-pub(super) fn unpin_user(db: Db<'_>, user: &UserId) -> Result<(), Error> {
+pub(super) fn unpin_user(db: Db<'_>, user: &UserId) -> Result<(), KeyStoreError> {
     db.execute("DELETE FROM device_list_pin WHERE user = ?1", [user.as_str()])?;
     db.execute("DELETE FROM identity_pin WHERE user = ?1", [user.as_bytes()])?;
     let keys = keys_in_use(db, user, false)?;
@@ -204,7 +225,11 @@ pub(super) fn unpin_user(db: Db<'_>, user: &UserId) -> Result<(), Error> {
 }
 
 /// Erases all that the sessions with a key could go on with. Their rows stay, so that replays are recognized.
-pub(super) fn end_sessions(db: Db<'_>, peer: &Address, key: &IdentityPublic) -> Result<(), Error> {
+pub(super) fn end_sessions(
+    db: Db<'_>,
+    peer: &Address,
+    key: &IdentityPublic,
+) -> Result<(), KeyStoreError> {
     let end =
         "peer_verified = 0, ended = 1, sealed = NULL, ratchet_sealed = NULL, first_message = NULL";
     update_sessions(db, end, peer, key)
@@ -215,16 +240,16 @@ pub(super) fn keys_in_use(
     db: Db<'_>,
     user: &UserId,
     only_verified: bool,
-) -> Result<Vec<DeviceKey>, Error> {
+) -> Result<Vec<DeviceKey>, KeyStoreError> {
     let sql = "SELECT DISTINCT peer_device, peer_identity FROM session
          WHERE peer_user = ?1 AND NOT ended AND peer_verified >= ?2 ORDER BY 1, 2";
     db.rows(sql, params![user.as_bytes(), only_verified], |row| {
         let key = IdentityPublic::from_tagged_bytes(blob(row, 1, "session")?);
-        Ok((DeviceId(row.get(0)?), key.map_err(|_| Error::Damaged { record: "session" })?))
+        Ok((DeviceId(row.get(0)?), key.map_err(|_| KeyStoreError::Damaged { record: "session" })?))
     })
 }
 
-pub(super) fn pinned_keys(db: Db<'_>, user: &UserId) -> Result<Vec<DeviceKey>, Error> {
+pub(super) fn pinned_keys(db: Db<'_>, user: &UserId) -> Result<Vec<DeviceKey>, KeyStoreError> {
     let sql = "SELECT device FROM identity_pin WHERE user = ?1";
     let mut keys = Vec::new();
     for device in db.rows(sql, [user.as_bytes()], |row| Ok(DeviceId(row.get(0)?)))? {
@@ -234,7 +259,7 @@ pub(super) fn pinned_keys(db: Db<'_>, user: &UserId) -> Result<Vec<DeviceKey>, E
 }
 
 /// The keys in the open question about unlisted devices. Their pins are deleted already.
-fn asked_about(db: Db<'_>, user: &UserId) -> Result<Vec<DeviceKey>, Error> {
+fn asked_about(db: Db<'_>, user: &UserId) -> Result<Vec<DeviceKey>, KeyStoreError> {
     let mut events = events::list(db, Some(user.as_bytes()))?.into_iter();
     let devices = events.find_map(|(event, answer)| match (event.change, answer) {
         (Change::Unlisted(unlisted), None) => Some(unlisted.devices),
@@ -243,7 +268,7 @@ fn asked_about(db: Db<'_>, user: &UserId) -> Result<Vec<DeviceKey>, Error> {
     Ok(devices.unwrap_or_default())
 }
 
-fn is_unlisted(db: Db<'_>, peer: &Address, key: &IdentityPublic) -> Result<bool, Error> {
+fn is_unlisted(db: Db<'_>, peer: &Address, key: &IdentityPublic) -> Result<bool, KeyStoreError> {
     let Some(user) = peer.user_id() else { return Ok(false) };
     Ok(device_list(db, &user)?.is_some_and(|list| !list.list().lists(peer, key)))
 }
@@ -257,7 +282,7 @@ fn update_sessions(
     assignments: &str,
     peer: &Address,
     key: &IdentityPublic,
-) -> Result<(), Error> {
+) -> Result<(), KeyStoreError> {
     let sql = format!(
         "UPDATE session SET {assignments}
          WHERE peer_user = ?1 AND peer_device = ?2 AND peer_identity = ?3 AND NOT ended"

@@ -2,7 +2,7 @@
 
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
-use super::{Error, lock::Unlock, seal::Sealer};
+use super::{KeyStoreError, lock::Unlock, seal::Sealer};
 
 /// Version of the schema and of what it holds. Any change of them needs another.
 pub(super) const VERSION: i64 = 2;
@@ -14,7 +14,7 @@ const APPLICATION_ID: i64 = 0x4f6e_634b;
 pub(super) fn prepare(
     connection: &mut Connection,
     unlock: Option<&Unlock>,
-) -> Result<Sealer, Error> {
+) -> Result<Sealer, KeyStoreError> {
     let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let pragma = |name: &str| {
         transaction.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i64>(0))
@@ -29,12 +29,12 @@ pub(super) fn prepare(
             transaction.commit()?;
             Ok(sealer)
         }
-        (_, found) => Err(Error::Version { found, supported: VERSION }),
+        (_, found) => Err(KeyStoreError::Version { found, supported: VERSION }),
     }
 }
 
 /// Makes the tables, and stores the data key when there is something to store it under.
-fn create(connection: &Connection, unlock: Option<&Unlock>) -> Result<Sealer, Error> {
+fn create(connection: &Connection, unlock: Option<&Unlock>) -> Result<Sealer, KeyStoreError> {
     let sealer = Sealer::generate();
     connection.execute_batch(include_str!("schema.sql"))?;
     if let Some(unlock) = unlock {
@@ -47,12 +47,15 @@ fn create(connection: &Connection, unlock: Option<&Unlock>) -> Result<Sealer, Er
     Ok(sealer)
 }
 
-fn stored_sealer(connection: &Connection, unlock: Option<&Unlock>) -> Result<Sealer, Error> {
+fn stored_sealer(
+    connection: &Connection,
+    unlock: Option<&Unlock>,
+) -> Result<Sealer, KeyStoreError> {
     let locked = connection
         .query_row("SELECT locked FROM lock", [], |row| row.get::<_, Vec<u8>>(0))
         .optional()?;
     match (unlock, locked) {
         (Some(unlock), Some(locked)) => Sealer::unlock(unlock, &locked),
-        _ => Err(Error::Locked),
+        _ => Err(KeyStoreError::Locked),
     }
 }

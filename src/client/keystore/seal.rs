@@ -13,7 +13,7 @@ use oncekey_x3dh::Address;
 use zeroize::Zeroizing;
 
 use super::{
-    Error, SessionId,
+    KeyStoreError, SessionId,
     lock::{DATA_KEY, StoreKey, Unlock, decrypt, encrypt, lock, unlock},
 };
 
@@ -99,21 +99,21 @@ impl Sealer {
     }
 
     /// The data key under `with`, to be stored beside the blobs.
-    pub(super) fn lock(&self, with: &Unlock) -> Result<Vec<u8>, Error> {
+    pub(super) fn lock(&self, with: &Unlock) -> Result<Vec<u8>, KeyStoreError> {
         lock(with, DATA_KEY, &*self.data_key.to_bytes())
     }
 
     /// With a data key that [`lock`](Self::lock) gave.
-    pub(super) fn unlock(with: &Unlock, locked: &[u8]) -> Result<Self, Error> {
+    pub(super) fn unlock(with: &Unlock, locked: &[u8]) -> Result<Self, KeyStoreError> {
         let key = unlock(with, DATA_KEY, locked)?;
-        let key: &[u8; 32] = key.as_slice().try_into().map_err(|_| Error::Locked)?;
+        let key: &[u8; 32] = key.as_slice().try_into().map_err(|_| KeyStoreError::Locked)?;
         Ok(Self { data_key: StoreKey::from_bytes(key) })
     }
 
     /// The blob to store for `secret`.
-    pub(super) fn seal(&self, record: Record<'_>, secret: &[u8]) -> Result<Vec<u8>, Error> {
+    pub(super) fn seal(&self, record: Record<'_>, secret: &[u8]) -> Result<Vec<u8>, KeyStoreError> {
         encrypt(&self.data_key, &record.aad(), &[SEALED], secret)
-            .ok_or(Error::Damaged { record: record.name() })
+            .ok_or(KeyStoreError::Damaged { record: record.name() })
     }
 
     /// The secret of a stored blob.
@@ -121,10 +121,10 @@ impl Sealer {
         &self,
         record: Record<'_>,
         blob: &[u8],
-    ) -> Result<Zeroizing<Vec<u8>>, Error> {
+    ) -> Result<Zeroizing<Vec<u8>>, KeyStoreError> {
         blob.strip_prefix(&[SEALED])
             .and_then(|sealed| decrypt(&self.data_key, &record.aad(), sealed))
-            .ok_or(Error::Damaged { record: record.name() })
+            .ok_or(KeyStoreError::Damaged { record: record.name() })
     }
 
     /// The `N` secret bytes of a stored blob.
@@ -132,11 +132,11 @@ impl Sealer {
         &self,
         record: Record<'_>,
         blob: &[u8],
-    ) -> Result<Zeroizing<[u8; N]>, Error> {
+    ) -> Result<Zeroizing<[u8; N]>, KeyStoreError> {
         let secret = self.open(record, blob)?;
         let mut bytes = Zeroizing::new([0; N]);
         if secret.len() != N {
-            return Err(Error::Damaged { record: record.name() });
+            return Err(KeyStoreError::Damaged { record: record.name() });
         }
         bytes.copy_from_slice(&secret);
         Ok(bytes)

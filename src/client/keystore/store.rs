@@ -10,7 +10,7 @@ use oncekey_types::debug_only;
 use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
-use super::{Error, Unlock, db::Db, schema};
+use super::{KeyStoreError, Unlock, db::Db, schema};
 
 use super::seal::Sealer;
 
@@ -31,28 +31,28 @@ pub struct SqliteKeyStore {
 impl SqliteKeyStore {
     /// Opens the store in `folder` with what it was created with, creating both when they are not
     /// there. A passphrase takes a good part of a second.
-    pub fn open(folder: impl AsRef<Path>, unlock: &Unlock) -> Result<Self, Error> {
+    pub fn open(folder: impl AsRef<Path>, unlock: &Unlock) -> Result<Self, KeyStoreError> {
         let folder = folder.as_ref();
         let file = folder.join(FILE_NAME);
-        create_private(folder, &file).map_err(|error| Error::Backend(error.into()))?;
+        create_private(folder, &file).map_err(|error| KeyStoreError::Backend(error.into()))?;
         Self::with(Connection::open(file)?, Some(unlock))
     }
 
     /// A store that is gone when it is dropped.
-    pub fn in_memory() -> Result<Self, Error> {
+    pub fn in_memory() -> Result<Self, KeyStoreError> {
         Self::with(Connection::open_in_memory()?, None)
     }
 
     /// Locks the store under another passphrase or key. The old one still opens copies of the
     /// file that were made before, and they hold the same identity.
-    pub fn change_lock(&self, unlock: &Unlock) -> Result<(), Error> {
+    pub fn change_lock(&self, unlock: &Unlock) -> Result<(), KeyStoreError> {
         let locked = self.sealer.lock(unlock)?;
         self.write(|db| Ok(db.execute("UPDATE lock SET locked = ?1", [locked])?))?;
-        self.empty_log();
+        self.truncate_wal();
         Ok(())
     }
 
-    fn with(mut connection: Connection, unlock: Option<&Unlock>) -> Result<Self, Error> {
+    fn with(mut connection: Connection, unlock: Option<&Unlock>) -> Result<Self, KeyStoreError> {
         connection.busy_timeout(BUSY_TIMEOUT)?;
         use_write_ahead_log(&connection)?;
         connection.execute_batch(
@@ -70,15 +70,15 @@ impl SqliteKeyStore {
             crash_at: Mutex::new(None),
         };
         // A crash may have kept it from being emptied.
-        store.empty_log();
+        store.truncate_wal();
         Ok(store)
     }
 
     /// Runs `read` in a transaction, so that all it reads is of the same moment.
     pub(super) fn read<R>(
         &self,
-        read: impl FnOnce(Db<'_>) -> Result<R, Error>,
-    ) -> Result<R, Error> {
+        read: impl FnOnce(Db<'_>) -> Result<R, KeyStoreError>,
+    ) -> Result<R, KeyStoreError> {
         let connection = self.connection.lock();
         let transaction = connection.unchecked_transaction()?;
         read(Db { connection: &transaction, sealer: &self.sealer })
@@ -87,8 +87,8 @@ impl SqliteKeyStore {
     /// Runs `write` in a transaction that takes the write lock at once. An error undoes it.
     pub(super) fn write<R>(
         &self,
-        write: impl FnOnce(Db<'_>) -> Result<R, Error>,
-    ) -> Result<R, Error> {
+        write: impl FnOnce(Db<'_>) -> Result<R, KeyStoreError>,
+    ) -> Result<R, KeyStoreError> {
         let mut connection = self.connection.lock();
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let result = write(Db { connection: &transaction, sealer: &self.sealer })?;
@@ -102,7 +102,7 @@ impl SqliteKeyStore {
 
     /// Empties the write-ahead log, which may hold older versions of erased secrets. The transaction that
     /// erased them is not undone if this fails; the next checkpoint or start tries again.
-    pub(super) fn empty_log(&self) {
+    pub(super) fn truncate_wal(&self) {
         // The row says whether another process kept the log busy; its next checkpoint will do.
         let emptied =
             self.connection.lock().query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()));

@@ -18,8 +18,8 @@ pub use pool_plan::{Demand, PoolPlan, PoolPlanSteps};
 pub use signer::{Method, SignatureFields, Signer};
 pub(crate) use trust::questioned_by;
 pub use trust::{
-    AccountChanged, Answer, Change, Contradiction, DevicesChanged, IdentityChanged,
-    ListContradiction, LogContradiction, NewDevices, StartOver, TrustEvent, TrustEventId,
+    AccountChanged, Change, Contradiction, DevicesChanged, IdentityChanged, ListContradiction,
+    LogContradiction, NewDevices, StartOver, TrustDecision, TrustEvent, TrustEventId,
     UnconfirmedList, UnlistedDevices,
 };
 pub use wire::BundleMalformed;

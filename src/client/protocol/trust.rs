@@ -178,14 +178,14 @@ pub enum Contradiction {
 /// The user's answer. The numbers are stable, never reuse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Answer {
+pub enum TrustDecision {
     /// The change is right: what is offered takes the place of what was pinned.
     Accept = 1,
     /// It is not: what was pinned stays, and what is offered stays refused.
     Reject = 2,
 }
 
-impl Answer {
+impl TrustDecision {
     pub fn from_number(number: u8) -> Option<Self> {
         match number {
             1 => Some(Self::Accept),
@@ -299,7 +299,7 @@ impl DevicesChanged {
 /// The event for which a listed device is not trusted, after all `events` of its user in the order in which
 /// they were noticed: it waits for its answer, or was rejected.
 pub(crate) fn questioned_by(
-    events: &[(TrustEvent, Option<Answer>)],
+    events: &[(TrustEvent, Option<TrustDecision>)],
     device: DeviceId,
     identity: &IdentityPublic,
 ) -> Option<TrustEventId> {
@@ -311,8 +311,8 @@ pub(crate) fn questioned_by(
             _ => None,
         })?;
     match answer {
-        Some(Answer::Reject) => Some(event),
+        Some(TrustDecision::Reject) => Some(event),
         None if !changed.trusted => Some(event),
-        Some(Answer::Accept) | None => None,
+        Some(TrustDecision::Accept) | None => None,
     }
 }

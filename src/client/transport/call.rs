@@ -20,7 +20,7 @@ pub trait Transport: Send + Sync + 'static {
     fn call<R: DeserializeOwned + Send>(
         &self,
         call: &Call,
-    ) -> impl Future<Output = Result<Answer<R>, CallError>> + Send;
+    ) -> impl Future<Output = Result<Response<R>, CallError>> + Send;
 
     /// The node that [`call`](Self::call) would try first now, named as in an [`Attempt`]. With it, the client asks
     /// [others](Self::call_others) at the same time; without, afterwards.
@@ -34,7 +34,7 @@ pub trait Transport: Send + Sync + 'static {
         &self,
         _call: &Call,
         _asked: &[String],
-    ) -> impl Future<Output = Result<Option<Answer<R>>, CallError>> + Send {
+    ) -> impl Future<Output = Result<Option<Response<R>>, CallError>> + Send {
         std::future::ready(Ok(None))
     }
 
@@ -118,7 +118,7 @@ pub enum Credentials {
 }
 
 #[derive(Debug)]
-pub struct Answer<R> {
+pub struct Response<R> {
     pub reply: R,
     pub route: Route,
     pub attempts: Attempts,
@@ -336,7 +336,7 @@ impl CallError {
 }
 
 /// Reads a reply of HTTP `status`.
-pub fn decode<R: DeserializeOwned>(status: u16, body: &[u8]) -> Result<R, AttemptFailure> {
+pub fn decode_reply<R: DeserializeOwned>(status: u16, body: &[u8]) -> Result<R, AttemptFailure> {
     if (200..300).contains(&status) {
         // A reply without a body is the unit.
         let body = if body.is_empty() { b"null" } else { body };

@@ -5,6 +5,6 @@ pub mod http;
 mod token;
 
 pub use call::{
-    Answer, Attempt, AttemptFailure, Attempts, Call, CallError, Credentials, EventSource, Route,
-    SignedEpoch, Subscribe, Transport, Verdict, decode,
+    Attempt, AttemptFailure, Attempts, Call, CallError, Credentials, EventSource, Response, Route,
+    SignedEpoch, Subscribe, Transport, Verdict, decode_reply,
 };

@@ -9,8 +9,8 @@ use oncekey_x3dh::{
 
 use crate::{
     flows::Client,
-    keystore,
-    protocol::{AccountChanged, Answer, Change, PinnedDeviceList, StartOver, TrustEvent},
+    keystore::KeyStoreError,
+    protocol::{AccountChanged, Change, PinnedDeviceList, StartOver, TrustDecision, TrustEvent},
     transport::Transport,
 };
 
@@ -25,21 +25,21 @@ pub enum SafetyNumberError {
     #[error("the other user's account key is not known")]
     OtherAccount,
     #[error(transparent)]
-    Store(#[from] keystore::Error),
+    Store(#[from] KeyStoreError),
 }
 
 impl<T: Transport> Client<T> {
     /// The changes of trust that wait for an answer, in the order in which they were noticed. Ask
     /// for them after each [`fetch`](Self::fetch), [`receive`](Self::receive) and
     /// [`refresh_device_list`](Self::refresh_device_list).
-    pub fn pending_trust_changes(&self) -> Result<Vec<TrustEvent>, keystore::Error> {
+    pub fn pending_trust_changes(&self) -> Result<Vec<TrustEvent>, KeyStoreError> {
         let events = self.store.trust_events(None)?.into_iter();
         Ok(events.filter(|(_, answer)| answer.is_none()).map(|(event, _)| event).collect())
     }
 
-    /// Stores the user's answer. [`Stale`](keystore::Error::Stale) when the change was answered already or
+    /// Stores the user's answer. [`Stale`](KeyStoreError::Stale) when the change was answered already or
     /// is another one by now: read the [pending changes](Self::pending_trust_changes) again.
-    pub fn answer(&self, event: &TrustEvent, answer: Answer) -> Result<(), keystore::Error> {
+    pub fn answer(&self, event: &TrustEvent, answer: TrustDecision) -> Result<(), KeyStoreError> {
         self.store.answer(event, answer, self.now())
     }
 
@@ -105,16 +105,16 @@ impl<T: Transport> Client<T> {
     pub(crate) async fn notice_start_over(
         &self,
         shown: Option<device::StartOver>,
-    ) -> Result<(), keystore::Error> {
+    ) -> Result<(), KeyStoreError> {
         let user = self.user().clone();
         let other = shown.filter(|it| it.device != self.address().device());
         let other = other.map(|it| StartOver { user: user.clone(), device: it.device, at: it.at });
         let now = self.now();
-        self.stored(move |store| store.notice_start_over(&user, other, now)).await
+        self.run_on_store(move |store| store.notice_start_over(&user, other, now)).await
     }
 
-    pub(crate) async fn notice(&self, change: Change) -> Result<(), keystore::Error> {
+    pub(crate) async fn notice(&self, change: Change) -> Result<(), KeyStoreError> {
         let now = self.now();
-        self.stored(move |store| store.notice(&change, now)).await
+        self.run_on_store(move |store| store.notice(&change, now)).await
     }
 }

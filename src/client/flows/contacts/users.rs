@@ -13,14 +13,14 @@ use oncekey_types::{Epoch, UserId};
 
 use crate::{
     check::{
-        CheckedUser, Known, Own, Refusal, Rules, Said, Shown, Unconfirmed, behind, check,
-        is_day_over, is_proven,
+        CheckContext, CheckedUser, Known, Own, Said, Shown, Unconfirmed, UserRefused, behind,
+        check, is_day_over, is_proven,
     },
     flows::{
         Client,
         ask::{at_once, user_call},
     },
-    keystore::{self, SqliteKeyStore},
+    keystore::{KeyStoreError, SqliteKeyStore},
     protocol::{DeviceListRefused, PinnedDeviceList},
     transport::{AttemptFailure, CallError, Transport},
 };
@@ -42,7 +42,7 @@ pub enum ListError {
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]
-    Store(#[from] keystore::Error),
+    Store(#[from] KeyStoreError),
 }
 
 impl ListError {
@@ -51,7 +51,7 @@ impl ListError {
         match self {
             Self::Call(error) => error.is_retryable(),
             Self::Refused(DeviceListRefused::Behind { .. }) | Self::Unconfirmed(_) => true,
-            Self::Store(error) => matches!(error, keystore::Error::Stale),
+            Self::Store(error) => matches!(error, KeyStoreError::Stale),
             Self::Refused(_) => false,
         }
     }
@@ -104,14 +104,14 @@ impl<T: Transport> Client<T> {
         };
         // If no two nodes agree, an answer that contradicts nothing is better than one that does. Best is a new list
         // that the log or the pinned account key proves: one node must not be able to hide it.
-        let rules = self.rules(user);
+        let context = self.check_context(user);
         let rank = |shown: &Parsed| {
             let said = Said { shown: shown.clone(), is_agreed: false };
-            let (checked, findings) = check(known, Some(said), &rules);
+            let (checked, findings) = check(known, Some(said), &context);
             (checked.is_ok(), findings.list_to_pin.is_some())
         };
         let is_proven = |shown: &Parsed| {
-            for_bundles && shown.as_ref().is_ok_and(|shown| is_proven(known, shown, &rules))
+            for_bundles && shown.as_ref().is_ok_and(|shown| is_proven(known, shown, &context))
         };
         let answer = self.ask_two_unless(&user_call(user), parse, rank, is_same, is_proven).await?;
         Ok(Said { shown: answer.value, is_agreed: answer.is_confirmed })
@@ -143,7 +143,7 @@ impl<T: Transport> Client<T> {
 
     /// Whether the check would accept what is `said`.
     fn passes(&self, known: &Known, said: &Said) -> bool {
-        check(known, Some(said.clone()), &self.rules(&known.user)).0.is_ok()
+        check(known, Some(said.clone()), &self.check_context(&known.user)).0.is_ok()
     }
 
     /// Checks the user whose bundles are in `reply`, which came from a node in `epoch`.
@@ -183,11 +183,11 @@ impl<T: Transport> Client<T> {
     }
 
     /// Rereads the users whom the log has not confirmed yet, and once a day this device's own account.
-    pub(crate) async fn check_lists(&self) -> Result<(), keystore::Error> {
+    pub(crate) async fn check_lists(&self) -> Result<(), KeyStoreError> {
         if self.config.tlog_policy.is_none() {
             return Ok(());
         }
-        let mut users = self.stored(|store| store.unconfirmed_users(CHECKS_MAX)).await?;
+        let mut users = self.run_on_store(|store| store.unconfirmed_users(CHECKS_MAX)).await?;
         let checked = self.known(self.user()).await?.log.checked;
         if is_day_over(checked, self.now()) && !users.contains(self.user()) {
             users.push(self.user().clone());
@@ -210,9 +210,9 @@ impl<T: Transport> Client<T> {
         Ok(())
     }
 
-    pub(crate) async fn known(&self, user: &UserId) -> Result<Known, keystore::Error> {
+    pub(crate) async fn known(&self, user: &UserId) -> Result<Known, KeyStoreError> {
         let user = user.clone();
-        self.stored(move |store| store.known(&user)).await
+        self.run_on_store(move |store| store.known(&user)).await
     }
 
     fn is_confirmed(&self, known: &Known) -> bool {
@@ -220,17 +220,17 @@ impl<T: Transport> Client<T> {
     }
 
     async fn check(&self, user: &UserId, said: Option<Said>) -> Result<CheckedUser, ListError> {
-        let (rules, user) = (self.rules(user), user.clone());
-        let check = move |store: &SqliteKeyStore| store.check(&user, said, &rules);
-        self.stored(check).await?.map_err(|refusal| match refusal {
-            Refusal::List(refused) => ListError::Refused(refused),
-            Refusal::Unconfirmed(why) => ListError::Unconfirmed(why),
+        let (context, user) = (self.check_context(user), user.clone());
+        let check = move |store: &SqliteKeyStore| store.check(&user, said, &context);
+        self.run_on_store(check).await?.map_err(|refusal| match refusal {
+            UserRefused::List(refused) => ListError::Refused(refused),
+            UserRefused::Unconfirmed(why) => ListError::Unconfirmed(why),
         })
     }
 
-    fn rules(&self, user: &UserId) -> Rules {
+    fn check_context(&self, user: &UserId) -> CheckContext {
         let account = self.device.account().map(|account| *account.public());
-        Rules {
+        CheckContext {
             now: self.now(),
             epoch: self.transport.epoch(),
             has_log: self.config.tlog_policy.is_some(),
@@ -243,15 +243,15 @@ impl<T: Transport> Client<T> {
     pub fn pinned_device_list(
         &self,
         user: &UserId,
-    ) -> Result<Option<PinnedDeviceList>, keystore::Error> {
+    ) -> Result<Option<PinnedDeviceList>, KeyStoreError> {
         self.store.pinned_device_list(user)
     }
 
     pub(crate) async fn pinned_list(
         &self,
         user: &UserId,
-    ) -> Result<Option<PinnedDeviceList>, keystore::Error> {
+    ) -> Result<Option<PinnedDeviceList>, KeyStoreError> {
         let user = user.clone();
-        self.stored(move |store| store.pinned_device_list(&user)).await
+        self.run_on_store(move |store| store.pinned_device_list(&user)).await
     }
 }

@@ -66,7 +66,7 @@ impl<T: Transport> Client<T> {
         if self.device.account().is_none() {
             return Err(WriteError::NoAccountKey);
         }
-        let _turn = self.turn.lock().await;
+        let _writing = self.write_lock.lock().await;
         self.publish_as(one_time_prekeys, false).await?;
         let is_same = |one: &User, two: &User| one.device_list == two.device_list;
         let call = user_call(self.user());
@@ -221,7 +221,8 @@ impl<T: Transport> Client<T> {
         let call = self.signed_call(Method::Put, path::device_list(&user), json(&list.to_wire()));
         let DeviceListPut { valid_from, .. } = self.send(&call).await?;
         if valid_from.is_none() {
-            self.stored(move |store| store.pin_own_device_list(&user, &list, epoch, now)).await?;
+            self.run_on_store(move |store| store.pin_own_device_list(&user, &list, epoch, now))
+                .await?;
         }
         Ok(valid_from)
     }

@@ -1,6 +1,6 @@
 //! Why a write of this device has failed.
 
-use crate::{flows::ListError, keystore, protocol::PlanError, transport::CallError};
+use crate::{flows::ListError, keystore::KeyStoreError, protocol::PlanError, transport::CallError};
 
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -19,7 +19,7 @@ pub enum WriteError {
     #[error("the pairing code is of another user's device")]
     OtherUser,
     #[error(transparent)]
-    Store(#[from] keystore::Error),
+    Store(#[from] KeyStoreError),
     /// Another installation, with another identity key, has registered under this device's
     /// number. Publishing over it would lock the other out; [remove](crate::Client::remove_device) it first
     /// if that is what the user wants, or register under another number.
@@ -46,7 +46,7 @@ impl WriteError {
         match self {
             Self::Call(error) => error.is_retryable(),
             Self::DeviceList(error) => error.is_retryable(),
-            Self::Store(error) => matches!(error, keystore::Error::Stale),
+            Self::Store(error) => matches!(error, KeyStoreError::Stale),
             Self::OutOfDate { .. } | Self::Forgotten | Self::Contradicted => true,
             Self::Plan(_)
             | Self::NoAccountKey

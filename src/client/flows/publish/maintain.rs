@@ -8,7 +8,7 @@ use oncekey_types::{Epoch, SignedPreKeyId, limits};
 use super::{StatusReport, WriteError, write::Intent};
 use crate::{
     flows::{Client, ListError},
-    keystore,
+    keystore::KeyStoreError,
     protocol::{DeviceState, PoolPlan},
     transport::Transport,
 };
@@ -44,10 +44,10 @@ impl<T: Transport> Client<T> {
     /// old copy, it fails with [`KeyStoreRolledBack`](WriteError::KeyStoreRolledBack) before it uploads
     /// anything.
     pub async fn maintain(&self) -> Result<Option<MaintenanceResult>, WriteError> {
-        let _turn = self.turn.lock().await;
+        let _writing = self.write_lock.lock().await;
         self.drop_expired_secrets().await?;
         let before = self.state().await?;
-        self.flush().await?;
+        self.resend_pending().await?;
         let Some(status) = self.checked_status(&before).await? else { return Ok(None) };
         self.notice_start_over(status.start_over).await?;
         let restored = (status.epoch != before.epoch).then_some(status.epoch);
@@ -86,9 +86,9 @@ impl<T: Transport> Client<T> {
     /// Deletes every prekey, and the registration, of a store that is an old copy.
     /// [Publish](Self::publish) next. Messages to the old prekeys cannot be opened any more: the copy has
     /// forgotten which of them were opened before.
-    pub async fn discard_prekeys(&self) -> Result<(), keystore::Error> {
-        let _turn = self.turn.lock().await;
-        self.stored(|store| store.discard_prekeys()).await
+    pub async fn discard_prekeys(&self) -> Result<(), KeyStoreError> {
+        let _writing = self.write_lock.lock().await;
+        self.run_on_store(|store| store.discard_prekeys()).await
     }
 
     /// What the servers hold of the device, which registers again when they have forgotten it. None
@@ -110,7 +110,7 @@ impl<T: Transport> Client<T> {
             return Ok(None);
         };
         // Every write, also of another process, was stored here before it was sent.
-        let written = self.stored(|store| store.written()).await?;
+        let written = self.run_on_store(|store| store.written()).await?;
         match server.seq > written || missing_secrets > 0 {
             true if is_confirmed => Err(WriteError::KeyStoreRolledBack),
             true => Err(WriteError::Contradicted),
@@ -126,9 +126,9 @@ impl<T: Transport> Client<T> {
     pub(super) async fn due_in(
         &self,
         id: Option<SignedPreKeyId>,
-    ) -> Result<Duration, keystore::Error> {
+    ) -> Result<Duration, KeyStoreError> {
         let Some(id) = id else { return Ok(Duration::ZERO) };
-        Ok(match self.stored(move |store| store.signed_prekey(id)).await? {
+        Ok(match self.run_on_store(move |store| store.signed_prekey(id)).await? {
             Ok(spk) => self.config.lifetimes.due_in(&spk, self.now()),
             Err(_) => Duration::ZERO,
         })

@@ -14,7 +14,7 @@ use crate::{
         Client,
         ask::{is_of_another_key, is_unregistered, registered_user, user_call},
     },
-    keystore,
+    keystore::KeyStoreError,
     protocol::{DeviceState, Method, wire},
     transport::{CallError, Transport},
 };
@@ -57,13 +57,13 @@ impl<T: Transport> Client<T> {
 
     /// Makes keys for `epoch` from now on. A cluster refuses writes for another epoch, so a wrong epoch
     /// costs one attempt.
-    pub(super) async fn enter_epoch(&self, epoch: Epoch) -> Result<(), keystore::Error> {
+    pub(super) async fn enter_epoch(&self, epoch: Epoch) -> Result<(), KeyStoreError> {
         if self.state().await?.epoch == epoch {
             return Ok(());
         }
         let signed = self.transport.signed_epoch().filter(|signed| signed.epoch == epoch);
         let signature = signed.map(|signed| signed.signature);
-        self.stored(move |store| store.enter_epoch(epoch, signature.as_ref())).await
+        self.run_on_store(move |store| store.enter_epoch(epoch, signature.as_ref())).await
     }
 
     /// What the server holds, when the device that is registered is this one.

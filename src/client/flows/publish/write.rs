@@ -21,7 +21,7 @@ use crate::{
         ask::{is_of_another_key, is_refused_with, is_unregistered},
         client::os_random,
     },
-    keystore,
+    keystore::KeyStoreError,
     protocol::{
         DeviceListRefused, DeviceState, ListChange, Method, PendingWrite, PinnedDeviceList,
         PreparedWrite, Resync, Signing, WriteKind, WriteOutcome, refused,
@@ -60,7 +60,7 @@ impl<T: Transport> Client<T> {
     /// Registers the device if it is not registered, and fills its pool up to
     /// `one_time_prekeys`, at most [`POOL_MAX`](limits::POOL_MAX). May be repeated at will.
     pub async fn publish(&self, one_time_prekeys: usize) -> Result<Registered, WriteError> {
-        let _turn = self.turn.lock().await;
+        let _writing = self.write_lock.lock().await;
         let registered = self.publish_as(one_time_prekeys, true).await?;
         // From its first proof on, the device notices false lists of its user in the transparency log.
         self.check_lists().await?;
@@ -74,7 +74,7 @@ impl<T: Transport> Client<T> {
         is_listed: bool,
     ) -> Result<Registered, WriteError> {
         let before = self.state().await?;
-        self.flush().await?;
+        self.resend_pending().await?;
         let target = one_time_prekeys.min(limits::POOL_MAX);
         let known = self.state().await?.registration;
         let (mut pool, known) = match self.registered(before.epoch).await {
@@ -90,15 +90,15 @@ impl<T: Transport> Client<T> {
         self.drop_expired_secrets().await?;
         match known.or(self.state().await?.registration) {
             Some(registration) => Ok(Registered { registration, pool }),
-            None => Err(keystore::Error::Stale.into()),
+            None => Err(KeyStoreError::Stale.into()),
         }
     }
 
     /// Replaces the signed prekey. The secret of the old one is kept for a while, for messages
     /// that are on their way.
     pub async fn rotate(&self) -> Result<Pool, WriteError> {
-        let _turn = self.turn.lock().await;
-        self.flush().await?;
+        let _writing = self.write_lock.lock().await;
+        self.resend_pending().await?;
         let pool = self.write_pool(Intent::Rotate).await?;
         self.drop_expired_secrets().await?;
         Ok(pool)
@@ -116,8 +116,8 @@ impl<T: Transport> Client<T> {
 
     /// Fills the pool up to `target` one-time prekeys, at most [`POOL_MAX`](limits::POOL_MAX).
     pub async fn replenish(&self, target: usize) -> Result<Pool, WriteError> {
-        let _turn = self.turn.lock().await;
-        self.flush().await?;
+        let _writing = self.write_lock.lock().await;
+        self.resend_pending().await?;
         let mut pool = self.own_status().await?.server.pool;
         self.fill(target.min(limits::POOL_MAX), &mut pool).await?;
         Ok(pool)
@@ -126,22 +126,22 @@ impl<T: Transport> Client<T> {
     /// Removes the device and its public keys from the servers. The store stays as it is. A
     /// device that was not there is removed.
     pub async fn remove(&self) -> Result<(), WriteError> {
-        let _turn = self.turn.lock().await;
-        self.flush().await?;
+        let _writing = self.write_lock.lock().await;
+        self.resend_pending().await?;
         self.write(Intent::Remove).await.map(drop)
     }
 
-    pub(crate) async fn state(&self) -> Result<DeviceState, keystore::Error> {
-        self.stored(|store| store.state()).await
+    pub(crate) async fn state(&self) -> Result<DeviceState, KeyStoreError> {
+        self.run_on_store(|store| store.state()).await
     }
 
     /// Deletes nothing for its age unless the clock of a server confirms that of this device.
-    pub(crate) async fn drop_expired_secrets(&self) -> Result<(), keystore::Error> {
+    pub(crate) async fn drop_expired_secrets(&self) -> Result<(), KeyStoreError> {
         let now = self.now();
         let is_near = |time: TimestampMs| now.since(time).max(time.since(now)) <= CLOCK_TOLERANCE;
         let is_confirmed = self.transport.server_time().is_some_and(is_near);
         let until = self.config.lifetimes.replaced_until(now);
-        self.stored(move |store| store.purge(is_confirmed.then_some((until, now)))).await
+        self.run_on_store(move |store| store.purge(is_confirmed.then_some((until, now)))).await
     }
 
     /// Adds one-time prekeys until the pool has `target`, or stops when others keep taking them.
@@ -163,7 +163,7 @@ impl<T: Transport> Client<T> {
     }
 
     /// Sends the write that an earlier call, or an earlier run, got no answer to.
-    pub(super) async fn flush(&self) -> Result<(), WriteError> {
+    pub(super) async fn resend_pending(&self) -> Result<(), WriteError> {
         let state = self.state().await?;
         let Some(write) = &state.pending else { return Ok(()) };
         match self.deliver(&state, write).await {
@@ -174,7 +174,7 @@ impl<T: Transport> Client<T> {
     }
 
     pub(super) async fn write_pool(&self, intent: Intent) -> Result<Pool, WriteError> {
-        self.write(intent).await?.ok_or_else(|| keystore::Error::Stale.into())
+        self.write(intent).await?.ok_or_else(|| KeyStoreError::Stale.into())
     }
 
     /// Makes a write, stores it, sends it and settles it; again when it was out of date, or when another
@@ -193,9 +193,9 @@ impl<T: Transport> Client<T> {
             }
             let prepared = self.prepare(intent, &state, follows).await?;
             let write = prepared.write.clone();
-            match self.stored(move |store| store.stage(&prepared)).await {
-                Err(keystore::Error::Stale) => {
-                    self.flush().await?;
+            match self.run_on_store(move |store| store.stage(&prepared)).await {
+                Err(KeyStoreError::Stale) => {
+                    self.resend_pending().await?;
                     if matches!(intent, Intent::Replenish(_)) {
                         // Perhaps it has filled the pool.
                         return Ok(Some(self.own_status().await?.server.pool));
@@ -320,7 +320,7 @@ impl<T: Transport> Client<T> {
             && shown.is_confirmed
         {
             let used = Resync::of_status(&shown.server).bounded(state);
-            self.stored(move |store| store.resync(&used)).await?;
+            self.run_on_store(move |store| store.resync(&used)).await?;
         }
         Ok(Delivery::OutOfDate(current))
     }
@@ -329,11 +329,11 @@ impl<T: Transport> Client<T> {
         &self,
         write: &PendingWrite,
         outcome: WriteOutcome,
-    ) -> Result<(), keystore::Error> {
+    ) -> Result<(), KeyStoreError> {
         // A secret must not seem old because the clock was behind when its key was replaced.
         let now = self.now().max(self.transport.server_time().unwrap_or_default());
         let write = write.clone();
-        self.stored(move |store| store.settle(&write, &outcome, now)).await
+        self.run_on_store(move |store| store.settle(&write, &outcome, now)).await
     }
 
     fn call_of(&self, write: &PendingWrite) -> Call {

@@ -10,7 +10,7 @@ use crate::{flows::Client, transport::Transport};
 #[derive(Debug)]
 pub struct FanOut {
     /// The idempotency key of the fetch; none when there was no device to fetch for.
-    pub request: Option<IdempotencyKey>,
+    pub idempotency_key: Option<IdempotencyKey>,
     /// One outcome for each device, in the order of their ids.
     pub devices: Vec<DeviceOutcome>,
     /// Age of the data when no quorum was within reach.
@@ -64,7 +64,7 @@ impl<T: Transport> Client<T> {
         if let (Some(me), Some(devices)) = (me, &mut options.devices) {
             devices.retain(|device| *device != me);
             if devices.is_empty() {
-                return Ok(FanOut { request: None, devices: Vec::new(), as_of: None });
+                return Ok(FanOut { idempotency_key: None, devices: Vec::new(), as_of: None });
             }
         }
         let mut unregistered = Vec::new();
@@ -77,10 +77,10 @@ impl<T: Transport> Client<T> {
             // It is listed, and will register. A refused request used up nothing.
             named.retain(|named| *named != device);
             unregistered.push(device);
-            options.request = None;
+            options.idempotency_key = None;
             if named.is_empty() {
                 let devices = unregistered.into_iter().map(without_bundle).collect();
-                return Ok(FanOut { request: None, devices, as_of: None });
+                return Ok(FanOut { idempotency_key: None, devices, as_of: None });
             }
         };
         fetched.hidden.extend(unregistered);
@@ -101,7 +101,7 @@ impl<T: Transport> Client<T> {
         let hidden = fetched.hidden.into_iter().filter(|device| is_other(*device));
         devices.extend(hidden.map(without_bundle));
         devices.sort_by_key(|outcome| outcome.device);
-        Ok(FanOut { request: Some(fetched.request), devices, as_of: fetched.as_of })
+        Ok(FanOut { idempotency_key: Some(fetched.idempotency_key), devices, as_of: fetched.as_of })
     }
 }
 

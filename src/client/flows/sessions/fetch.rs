@@ -32,11 +32,11 @@ use crate::{
         ask::{READS_MAX, at_once, json},
         client::os_random,
     },
-    keystore::{self, SqliteKeyStore},
+    keystore::{KeyStoreError, SqliteKeyStore},
     protocol::{
         BundleMalformed, Change, IdentityChanged, Method, PinnedDeviceList, TrustEventId, wire,
     },
-    transport::{Answer, Attempts, Call, CallError, Route, Transport},
+    transport::{Attempts, Call, CallError, Response, Route, Transport},
 };
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -48,12 +48,12 @@ pub struct FetchOptions {
     pub require_opk: bool,
     /// The idempotency key of an earlier fetch of the same user whose outcome is unknown, to be
     /// given its keys; a new one when absent.
-    pub request: Option<IdempotencyKey>,
+    pub idempotency_key: Option<IdempotencyKey>,
 }
 
 #[derive(Debug)]
 pub struct Fetched {
-    pub request: IdempotencyKey,
+    pub idempotency_key: IdempotencyKey,
     /// One verdict for each device, in the order of their ids.
     pub bundles: Vec<DeviceBundle>,
     /// Devices that the fetch or the user's signed list names and of which the server gave no bundle: not
@@ -129,12 +129,12 @@ impl BundleRefused {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FetchError {
-    /// The call. Fetch again with the same `request` to be given the keys that it may have popped.
+    /// The call. Fetch again with the same `idempotency_key` to be given the keys that it may have popped.
     #[error("{error}")]
-    Call { request: IdempotencyKey, error: CallError },
+    Call { idempotency_key: IdempotencyKey, error: CallError },
     /// The server has no bundles of this user; others of the same request may have theirs.
     #[error("{problem}")]
-    Refused { request: IdempotencyKey, problem: Problem },
+    Refused { idempotency_key: IdempotencyKey, problem: Problem },
     #[error("{users} users in one fetch, allowed are 1 to {limit}",
         limit = limits::USERS_PER_FETCH_MAX)]
     Users { users: usize },
@@ -146,11 +146,11 @@ pub enum FetchError {
     /// The reply is about another user or other devices than asked for.
     #[error("the reply does not answer the request")]
     OtherAnswer,
-    /// The user's device list. When that may pass, fetch again with the same `request`.
+    /// The user's device list. When that may pass, fetch again with the same `idempotency_key`.
     #[error("{error}")]
-    DeviceList { request: IdempotencyKey, error: ListError },
+    DeviceList { idempotency_key: IdempotencyKey, error: ListError },
     #[error(transparent)]
-    Store(#[from] keystore::Error),
+    Store(#[from] KeyStoreError),
 }
 
 impl FetchError {
@@ -174,10 +174,10 @@ impl<T: Transport> Client<T> {
         user: &UserId,
         options: &FetchOptions,
     ) -> Result<Fetched, FetchError> {
-        let request = named(options.request.as_ref());
+        let idempotency_key = given_or_new(options.idempotency_key.as_ref());
         let early = match self.config.require_tlog {
             // Before a one-time prekey is used up.
-            true => Some(vec![self.ask_first(user).await.map_err(list_error(&request))?]),
+            true => Some(vec![self.ask_first(user).await.map_err(list_error(&idempotency_key))?]),
             false => None,
         };
         let devices = options.devices.clone().map(|mut devices| {
@@ -187,23 +187,23 @@ impl<T: Transport> Client<T> {
         });
         let require_opk = options.require_opk || self.config.require_opk;
         let body = Fetch { devices: devices.clone(), require_opk, ..Fetch::default() };
-        let call = fetch_call(path::user_bundles(user), &body, &request, user);
+        let call = fetch_call(path::user_bundles(user), &body, &idempotency_key, user);
         let part = UserFetch { user: user.clone(), devices };
-        let split = |answer: Answer<WireFetched>| vec![Ok((answer.route, answer.reply))];
+        let split = |answer: Response<WireFetched>| vec![Ok((answer.route, answer.reply))];
         let mut fetched =
-            self.fetch_parts(&call, &request, require_opk, &[part], early, split).await?;
+            self.fetch_parts(&call, &idempotency_key, require_opk, &[part], early, split).await?;
         fetched.pop().map_or(Err(FetchError::OtherAnswer), |fetched| fetched.outcome)
     }
 
     /// Fetches a bundle for each device of each of `users`, at most
     /// [`USERS_PER_FETCH_MAX`](limits::USERS_PER_FETCH_MAX), in one request. Each user is a fetch
-    /// of its own; a retry with the same `request` may name fewer of them. What is wrong with one user is in
+    /// of its own; a retry with the same `idempotency_key` may name fewer of them. What is wrong with one user is in
     /// its [`UserFetched`].
     pub async fn fetch_many(
         &self,
         users: &[UserId],
         require_opk: bool,
-        request: Option<&IdempotencyKey>,
+        idempotency_key: Option<&IdempotencyKey>,
     ) -> Result<Vec<UserFetched>, FetchError> {
         let mut users = users.to_vec();
         users.sort_unstable();
@@ -211,14 +211,14 @@ impl<T: Transport> Client<T> {
         if !(1..=limits::USERS_PER_FETCH_MAX).contains(&users.len()) {
             return Err(FetchError::Users { users: users.len() });
         }
-        let request = named(request);
+        let idempotency_key = given_or_new(idempotency_key);
         let (mut refused, mut early) = (Vec::new(), None);
         if self.config.require_tlog {
             // Before one-time prekeys are used up.
             let lists = at_once(users.iter().map(|user| self.ask_first(user)).collect()).await;
             let early = early.insert(Vec::new());
             for (user, list) in std::mem::take(&mut users).into_iter().zip(lists) {
-                match list.map_err(list_error(&request)) {
+                match list.map_err(list_error(&idempotency_key)) {
                     Ok(said) => {
                         users.push(user);
                         early.push(said);
@@ -232,8 +232,8 @@ impl<T: Transport> Client<T> {
         let parts = users.iter().map(|user| UserFetch { user: user.clone(), devices: None });
         let Fetch { kinds, .. } = Fetch::default();
         let body = FetchMany { users: parts.collect(), kinds, require_opk };
-        let call = fetch_call(path::BUNDLES.to_owned(), &body, &request, first);
-        let split = |answer: Answer<FetchedMany>| {
+        let call = fetch_call(path::BUNDLES.to_owned(), &body, &idempotency_key, first);
+        let split = |answer: Response<FetchedMany>| {
             let node = answer.route;
             let results = answer.reply.results.into_iter();
             let split = results.zip(&users).map(|(result, user)| match result.outcome {
@@ -243,13 +243,14 @@ impl<T: Transport> Client<T> {
                     Ok((Route { shard: Some(shard), leader, index, ..node.clone() }, reply))
                 }
                 UserOutcome::Problem(problem) => {
-                    Err(FetchError::Refused { request: request.clone(), problem })
+                    Err(FetchError::Refused { idempotency_key: idempotency_key.clone(), problem })
                 }
             });
             split.collect()
         };
-        let mut fetched =
-            self.fetch_parts(&call, &request, require_opk, &body.users, early, split).await?;
+        let mut fetched = self
+            .fetch_parts(&call, &idempotency_key, require_opk, &body.users, early, split)
+            .await?;
         fetched.append(&mut refused);
         fetched.sort_by(|one, two| one.user.cmp(&two.user));
         Ok(fetched)
@@ -261,7 +262,7 @@ impl<T: Transport> Client<T> {
         call: &Call,
         parts: &[UserFetch],
         early: Option<Vec<Option<Said>>>,
-    ) -> Result<(Answer<R>, Vec<Option<Said>>), CallError> {
+    ) -> Result<(Response<R>, Vec<Option<Said>>), CallError> {
         let fetch = self.transport.call::<R>(call);
         let users = at_once(parts.iter().map(|part| self.ask_early(&part.user)).collect());
         match early {
@@ -277,26 +278,28 @@ impl<T: Transport> Client<T> {
     async fn fetch_parts<R: DeserializeOwned + Send>(
         &self,
         call: &Call,
-        request: &IdempotencyKey,
+        idempotency_key: &IdempotencyKey,
         require_opk: bool,
         parts: &[UserFetch],
         early: Option<Vec<Option<Said>>>,
-        split: impl Fn(Answer<R>) -> Vec<Result<(Route, WireFetched), FetchError>> + Send,
+        split: impl Fn(Response<R>) -> Vec<Result<(Route, WireFetched), FetchError>> + Send,
     ) -> Result<Vec<UserFetched>, FetchError> {
         let answer = self.fetch_with_users::<R>(call, parts, early).await;
-        let (mut answer, mut early) =
-            answer.map_err(|error| FetchError::Call { request: request.clone(), error })?;
+        let (mut answer, mut early) = answer.map_err(|error| FetchError::Call {
+            idempotency_key: idempotency_key.clone(),
+            error,
+        })?;
         let mut attempts = Attempts::default();
         let mut asked = Vec::new();
-        let mut verdicts: Vec<Verdicts> = parts.iter().map(|_| Verdicts::default()).collect();
+        let mut replies: Vec<Replies> = parts.iter().map(|_| Replies::default()).collect();
         loop {
             asked.extend(answer.attempts.answered().map(str::to_owned));
             attempts.0.append(&mut answer.attempts.0);
             let mut split = split(answer).into_iter();
             let mut judging = Vec::new();
-            for ((part, verdicts), early) in parts.iter().zip(&mut verdicts).zip(&mut early) {
+            for ((part, replies), early) in parts.iter().zip(&mut replies).zip(&mut early) {
                 let reply = split.next().unwrap_or(Err(FetchError::OtherAnswer));
-                if verdicts.is_final {
+                if replies.is_final {
                     continue;
                 }
                 let attempts = &attempts;
@@ -304,7 +307,7 @@ impl<T: Transport> Client<T> {
                     let judged = async {
                         let (route, reply) = reply?;
                         let fetched = Fetched {
-                            request: request.clone(),
+                            idempotency_key: idempotency_key.clone(),
                             bundles: Vec::new(),
                             hidden: Vec::new(),
                             unconfirmed_since: None,
@@ -315,11 +318,11 @@ impl<T: Transport> Client<T> {
                         };
                         self.judge(part, require_opk, &reply, early.take(), fetched).await
                     };
-                    verdicts.push(judged.await);
+                    replies.push(judged.await);
                 });
             }
             at_once(judging).await;
-            if verdicts.iter().all(|verdicts| verdicts.is_final) {
+            if replies.iter().all(|replies| replies.is_final) {
                 break;
             }
             answer = match self.transport.call_others(call, &asked).await {
@@ -329,8 +332,8 @@ impl<T: Transport> Client<T> {
             };
         }
         let mut fetched = Vec::with_capacity(parts.len());
-        for (part, verdicts) in parts.iter().zip(verdicts) {
-            let outcome = self.concluded(verdicts.conclusion()).await;
+        for (part, replies) in parts.iter().zip(replies) {
+            let outcome = self.concluded(replies.conclusion()).await;
             fetched.push(UserFetched { user: part.user.clone(), outcome });
         }
         Ok(fetched)
@@ -350,7 +353,7 @@ impl<T: Transport> Client<T> {
             return Err(FetchError::OtherAnswer);
         }
         let checked = self.recipient(user, reply, fetched.route.epoch, early).await;
-        let checked = checked.map_err(list_error(&fetched.request))?;
+        let checked = checked.map_err(list_error(&fetched.idempotency_key))?;
         fetched.unconfirmed_since = checked.unconfirmed_since();
         let list = checked.list().map(PinnedDeviceList::list);
         for wire in &reply.bundles {
@@ -396,7 +399,7 @@ impl<T: Transport> Client<T> {
         user: &UserId,
         wire: &WireBundle,
         checked: &CheckedUser,
-    ) -> Result<Result<CheckedBundle, BundleRefused>, keystore::Error> {
+    ) -> Result<Result<CheckedBundle, BundleRefused>, KeyStoreError> {
         let bundle = match wire::bundle(user, wire) {
             Ok(bundle) => bundle,
             Err(malformed) => return Ok(Err(malformed.into())),
@@ -406,7 +409,7 @@ impl<T: Transport> Client<T> {
         let pins = move |store: &SqliteKeyStore| {
             Ok((store.pinned_identity(&device)?, store.questioned_by(&device, &offered)?))
         };
-        let (pinned, event) = self.stored(pins).await?;
+        let (pinned, event) = self.run_on_store(pins).await?;
         let devices = checked.list().map(PinnedDeviceList::list);
         let expectations = Expectations { identity: pinned.as_ref(), devices };
         let standing = checked.recipient(wire.device, &offered);
@@ -463,17 +466,16 @@ fn is_same(one: &Result<Fetched, FetchError>, two: &Result<Fetched, FetchError>)
 
 /// What the nodes that were asked gave for one user.
 #[derive(Default)]
-struct Verdicts {
+struct Replies {
     given: Vec<Result<Fetched, FetchError>>,
     /// Whether the last one is valid, or another node gave the same.
     is_final: bool,
 }
 
-impl Verdicts {
-    fn push(&mut self, verdict: Result<Fetched, FetchError>) {
-        self.is_final =
-            is_good(&verdict) || self.given.iter().any(|other| is_same(other, &verdict));
-        self.given.push(verdict);
+impl Replies {
+    fn push(&mut self, judged: Result<Fetched, FetchError>) {
+        self.is_final = is_good(&judged) || self.given.iter().any(|other| is_same(other, &judged));
+        self.given.push(judged);
     }
 
     /// The last one if it is final, else the first.
@@ -484,25 +486,25 @@ impl Verdicts {
     }
 }
 
-fn list_error(request: &IdempotencyKey) -> impl FnOnce(ListError) -> FetchError {
-    |error| FetchError::DeviceList { request: request.clone(), error }
+fn list_error(idempotency_key: &IdempotencyKey) -> impl FnOnce(ListError) -> FetchError {
+    |error| FetchError::DeviceList { idempotency_key: idempotency_key.clone(), error }
 }
 
 /// The idempotency key, or a new one: 128 random bits in hexadecimal.
-fn named(request: Option<&IdempotencyKey>) -> IdempotencyKey {
+fn given_or_new(idempotency_key: Option<&IdempotencyKey>) -> IdempotencyKey {
     let mut rng = os_random();
     let mut new = || IdempotencyKey::new(format!("{:016x}{:016x}", rng.next_u64(), rng.next_u64()));
     #[expect(clippy::expect_used, reason = "it is short and has no control character")]
-    request.cloned().unwrap_or_else(|| new().expect("32 digits are an idempotency key"))
+    idempotency_key.cloned().unwrap_or_else(|| new().expect("32 digits are an idempotency key"))
 }
 
 fn fetch_call(
     path: String,
     body: &impl Serialize,
-    request: &IdempotencyKey,
+    idempotency_key: &IdempotencyKey,
     user: &UserId,
 ) -> Call {
-    let idempotency_key = Some(request.clone());
+    let idempotency_key = Some(idempotency_key.clone());
     Call { idempotency_key, ..Call::new(Method::Post, path, json(body), user) }
 }
 

@@ -3,14 +3,14 @@
 
 use oncekey_x3dh::{
     AppAd, Bundle, Failure, Suite, VerifiedBundle,
-    initiator::{InitiateError as HandshakeError, PayloadTooLong},
+    initiator::{KeyAgreementError, PayloadTooLong},
     schedule::AppAdTooLong,
 };
 
 use crate::{
     check::Vouched,
     flows::{Client, client::os_random},
-    keystore::{self, Peer, Role, Session, SessionId, Started},
+    keystore::{KeyStoreError, Peer, Role, Session, SessionId, Started},
     transport::Transport,
 };
 
@@ -50,7 +50,7 @@ pub enum InitiateError {
     #[error(transparent)]
     Payload(#[from] PayloadTooLong),
     #[error(transparent)]
-    Handshake(#[from] HandshakeError),
+    Handshake(#[from] KeyAgreementError),
     #[error("the device's identity key is no longer trusted since the bundle was fetched")]
     IdentityChanged,
     /// This device has used the same one-time prekey before: the bundle came from a fetch that was
@@ -59,7 +59,7 @@ pub enum InitiateError {
     #[error("the bundle's one-time prekey has served another session of this device")]
     OneTimePreKeyUsed { session: SessionId },
     #[error(transparent)]
-    Store(#[from] keystore::Error),
+    Store(#[from] KeyStoreError),
 }
 
 impl<T: Transport> Client<T> {
@@ -105,18 +105,18 @@ impl<T: Transport> Client<T> {
     }
 
     /// The first message of a session that this device started, to be sent again.
-    pub fn first_message(&self, id: SessionId) -> Result<Option<Vec<u8>>, keystore::Error> {
+    pub fn first_message(&self, id: SessionId) -> Result<Option<Vec<u8>>, KeyStoreError> {
         self.store.first_message(id)
     }
 
-    pub fn session(&self, id: SessionId) -> Result<Option<Session>, keystore::Error> {
+    pub fn session(&self, id: SessionId) -> Result<Option<Session>, KeyStoreError> {
         self.store.session(id)
     }
 
     /// Sessions that nothing has continued yet, the oldest first. Ask for them after a start: the process may
     /// have ended right after it started or received one. Send the
     /// [first message](Self::first_message) of those that this device started again.
-    pub fn sessions_to_continue(&self) -> Result<Vec<Session>, keystore::Error> {
+    pub fn sessions_to_continue(&self) -> Result<Vec<Session>, KeyStoreError> {
         self.store.sessions_with_keys()
     }
 
@@ -125,7 +125,7 @@ impl<T: Transport> Client<T> {
     ///
     /// For a ratchet of your own: make it of [`Session::keys`], store it, then erase the keys, and only then
     /// encrypt. False when they are erased already: another task was faster, so drop your ratchet.
-    pub fn erase_keys(&self, id: SessionId) -> Result<bool, keystore::Error> {
+    pub fn erase_keys(&self, id: SessionId) -> Result<bool, KeyStoreError> {
         self.store.erase_keys(id)
     }
 }

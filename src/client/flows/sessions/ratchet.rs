@@ -29,7 +29,7 @@ impl<T: Transport> Client<T> {
     /// Saves a ratchet in the key store: after each [`encrypt`](Ratchet::encrypt) before the message is sent,
     /// and after each [`decrypt`](Ratchet::decrypt) before the text is shown.
     ///
-    /// [`Stale`](crate::keystore::Error::Stale) when another task or process has saved it in between. Then drop
+    /// [`Stale`](crate::KeyStoreError::Stale) when another task or process has saved it in between. Then drop
     /// what you encrypted, and start again from [`ratchet`](Self::ratchet).
     pub fn save_ratchet(&self, ratchet: &mut Ratchet) -> Result<(), RatchetError> {
         self.store.save_ratchet(ratchet.id, &ratchet.to_bytes()?, ratchet.saves)?;

@@ -5,7 +5,7 @@ use std::fmt;
 
 use oncekey_types::SignedPreKeyId;
 use oncekey_x3dh::{
-    Address, AppAd, Failure, Received as ReceivedMessage,
+    Address, AppAd, Failure, ReceivedMessage,
     responder::{Delivered, Opened, Payload},
 };
 
@@ -13,7 +13,7 @@ use super::{ReceiveError, sender::refusal};
 use crate::{
     check::Standing,
     flows::Client,
-    keystore::{self, MissingPreKey, OneTimePreKeyRecord, Session},
+    keystore::{KeyStoreError, MissingPreKey, OneTimePreKeyRecord, Session},
     protocol::{Change, HeldSignedPreKey},
     transport::Transport,
 };
@@ -130,7 +130,7 @@ impl<T: Transport> Client<T> {
         app_ad: &[u8],
     ) -> Result<Received, ReceiveError> {
         match self.accept(first, standing) {
-            Err(ReceiveError::Store(keystore::Error::Stale)) => {
+            Err(ReceiveError::Store(KeyStoreError::Stale)) => {
                 self.accept(self.open_first(message, app_ad)?, standing)
             }
             result => result,
@@ -152,9 +152,9 @@ impl<T: Transport> Client<T> {
         let mut session = None;
         let Delivered { payload, .. } = accepted.commit(|commit| {
             session = Some(self.store.accept(commit, standing.vouched(), self.now())?);
-            Ok::<_, keystore::Error>(())
+            Ok::<_, KeyStoreError>(())
         })?;
-        let session = session.ok_or(keystore::Error::Stale)?;
+        let session = session.ok_or(KeyStoreError::Stale)?;
         Ok(Received::New { payload, session })
     }
 

@@ -3,12 +3,12 @@
 use oncekey_types::{OneTimePreKeyId, SignedPreKeyId};
 use oncekey_x3dh::{
     Failure,
-    responder::{OpenError, ReceiveError as MessageRefused},
+    responder::{MessageRefused, OpenError},
     schedule::AppAdTooLong,
 };
 
 use crate::{
-    keystore::{self, MissingPreKey},
+    keystore::{KeyStoreError, MissingPreKey},
     protocol::{IdentityChanged, TrustEventId},
 };
 
@@ -56,7 +56,7 @@ pub enum ReceiveError {
     #[error("the sender's identity key is of a kind that is not supported")]
     IdentityKind,
     #[error(transparent)]
-    Store(#[from] keystore::Error),
+    Store(#[from] KeyStoreError),
 }
 
 impl ReceiveError {

@@ -11,7 +11,7 @@ use super::ReceiveError;
 use crate::{
     check::Standing,
     flows::{Client, ListError, ask::is_refused_with},
-    keystore::{self, Session, SessionId},
+    keystore::{KeyStoreError, Session, SessionId},
     protocol::{IdentityChanged, PinnedDeviceList},
     transport::Transport,
 };
@@ -41,7 +41,7 @@ impl<T: Transport> Client<T> {
         &self,
         peer: &Address,
         identity: &IdentityPublic,
-    ) -> Result<Standing, keystore::Error> {
+    ) -> Result<Standing, KeyStoreError> {
         let Some(user) = peer.user_id() else { return Ok(Standing::NotRegistered) };
         // A malformed path means that no user can have such a name.
         let no_such_user = [Code::UnknownUser, Code::MalformedPath];
@@ -78,7 +78,7 @@ impl<T: Transport> Client<T> {
     }
 
     /// What is pinned for a peer.
-    pub(super) fn expected(&self, peer: &Address) -> Result<Expected, keystore::Error> {
+    pub(super) fn expected(&self, peer: &Address) -> Result<Expected, KeyStoreError> {
         let devices = match peer.user_id() {
             Some(user) => self.store.pinned_device_list(&user)?,
             None => None,

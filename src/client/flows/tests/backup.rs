@@ -6,8 +6,8 @@ use oncekey_x3dh::{Failure, keys::AccountKeyPair};
 use super::*;
 use crate::{
     flows::WriteError,
-    keystore::{self, Export, MissingPreKey},
-    protocol::Answer,
+    keystore::{Export, KeyStoreError, MissingPreKey},
+    protocol::TrustDecision,
 };
 
 /// The device of an export, in memory.
@@ -24,7 +24,7 @@ async fn an_export_has_the_identity_and_the_pins_but_no_prekeys_and_sessions() {
     alice.refresh_device_list(alice.user()).await.unwrap();
     let outgoing = first_message(&alice, "bob").await;
     // One question is rejected, one is pending.
-    for (name, answer) in [("carol", Some(Answer::Reject)), ("dora", None)] {
+    for (name, answer) in [("carol", Some(TrustDecision::Reject)), ("dora", None)] {
         world.published(name, 1).await;
         first_message(&alice, name).await;
         world.server.forget(name);
@@ -52,7 +52,7 @@ async fn an_export_has_the_identity_and_the_pins_but_no_prekeys_and_sessions() {
     let state = restored.store.state().unwrap();
     assert_eq!((state.registration, state.current, state.pending), (None, None, None));
     let error = restored.store.import(&alice.export().unwrap(), world.clock.now()).unwrap_err();
-    assert!(matches!(error, keystore::Error::DeviceExists), "{error}");
+    assert!(matches!(error, KeyStoreError::DeviceExists), "{error}");
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn an_export_opens_whole_and_with_its_own_key_or_not_at_all() {
     let bytes = alice.export().unwrap().to_bytes(&lock).unwrap();
     for other in [unlock(), Unlock::passphrase("correct horse").unwrap()] {
         let error = Export::from_bytes(&bytes, &other).unwrap_err();
-        assert!(matches!(error, keystore::Error::Locked), "{error}");
+        assert!(matches!(error, KeyStoreError::Locked), "{error}");
     }
     for length in 0..bytes.len() {
         Export::from_bytes(&bytes[..length], &lock).expect_err(&format!("cut at {length}"));

@@ -6,7 +6,7 @@ use zeroize::Zeroizing;
 use super::*;
 use crate::{
     keystore::{CrashPoint, OneTimePreKeyRecord},
-    protocol::{Answer, Lifetimes, Signing, WriteOutcome},
+    protocol::{Lifetimes, Signing, TrustDecision, WriteOutcome},
 };
 
 #[tokio::test]
@@ -93,7 +93,7 @@ async fn the_key_store_changes_whole_or_not_at_all() {
     let changes = questions(&alice);
     let change = changes.last().unwrap();
     assert!(matches!(change.change, Change::Account(_)), "{change:?}");
-    let answer = async || alice.answer(change, Answer::Accept).is_ok();
+    let answer = async || alice.answer(change, TrustDecision::Accept).is_ok();
     interrupt("answer", &alice.store, answer).await;
 
     let (export, store) = (alice.export().unwrap(), SqliteKeyStore::in_memory().unwrap());

@@ -6,7 +6,7 @@ use oncekey_x3dh::device_list::DeviceList;
 use super::*;
 use crate::{
     flows::WriteError,
-    protocol::{Answer, DeviceListRefused::AccountChanged, IdentityChanged, PairingCode},
+    protocol::{DeviceListRefused::AccountChanged, IdentityChanged, PairingCode, TrustDecision},
     transport::Credentials,
 };
 
@@ -247,7 +247,7 @@ async fn a_user_who_lost_the_account_key_starts_over_and_everybody_is_asked() {
         let event = only_question(&laptop);
         assert!(matches!(event.change, Change::StartOver(_)), "{event:?}");
     }
-    laptop.answer(&only_question(&laptop), Answer::Accept).unwrap();
+    laptop.answer(&only_question(&laptop), TrustDecision::Accept).unwrap();
     laptop.maintain().await.unwrap();
     assert_eq!(questions(&laptop), [], "it was seen");
     assert!(fetch(&alice, "bob").await.unwrap().bundles[0].bundle.is_ok(), "not yet");
@@ -259,7 +259,7 @@ async fn a_user_who_lost_the_account_key_starts_over_and_everybody_is_asked() {
     assert_eq!(questions(&phone), []);
     for device in [&alice, &laptop] {
         assert_eq!(list_refusal(fetch(device, "bob").await.unwrap_err()), AccountChanged);
-        device.answer(&only_question(device), Answer::Accept).unwrap();
+        device.answer(&only_question(device), TrustDecision::Accept).unwrap();
     }
     phone.add_paired(&laptop.pairing_code()).await.unwrap();
     let sent = alice.send_to_all(phone.user(), b"hello", b"ad", &FetchOptions::default()).await;
@@ -288,7 +288,7 @@ async fn a_device_that_is_left_takes_over_when_the_account_key_is_lost() {
     let list = laptop.with_new_account().unwrap().remove_device(DeviceId(1)).await.unwrap();
     assert_eq!(numbers(list.unwrap().list().list().devices()), [2], "it keeps its key");
     assert_eq!(list_refusal(fetch(&alice, "bob").await.unwrap_err()), AccountChanged);
-    alice.answer(&only_question(&alice), Answer::Accept).unwrap();
+    alice.answer(&only_question(&alice), TrustDecision::Accept).unwrap();
     first_message(&alice, "bob").await;
 }
 

@@ -77,7 +77,7 @@ async fn a_message_to_the_own_user_goes_to_the_other_devices_and_uses_no_own_key
     let one = user.device(1).await;
     one.refresh_device_list(one.user()).await.unwrap();
     let fan_out = send(&one, "bob").await;
-    assert!(fan_out.devices.is_empty() && fan_out.request.is_none());
+    assert!(fan_out.devices.is_empty() && fan_out.idempotency_key.is_none());
     assert_eq!(fetches(&world), 0, "there is no other device");
 
     let two = user.device(2).await;
@@ -98,8 +98,8 @@ async fn many_users_are_fetched_in_one_request_and_a_retry_gets_the_same_keys() 
     }
     let before = world.server.calls().len();
     let asked = ["nobody", "bob", "carol", "bob"].map(user_id);
-    let request = IdempotencyKey::new("once").unwrap();
-    let first = alice.fetch_many(&asked, false, Some(&request)).await.unwrap();
+    let idempotency_key = IdempotencyKey::new("once").unwrap();
+    let first = alice.fetch_many(&asked, false, Some(&idempotency_key)).await.unwrap();
     let calls = world.server.calls().split_off(before);
     let mut paths: Vec<_> = calls.iter().map(|call| call.path.as_str()).collect();
     paths.sort_unstable();
@@ -114,7 +114,7 @@ async fn many_users_are_fetched_in_one_request_and_a_retry_gets_the_same_keys() 
     let error = first[2].outcome.as_ref().unwrap_err();
     assert!(matches!(error, FetchError::Refused { .. }) && !error.is_retryable(), "{error}");
 
-    let again = alice.fetch_many(&asked[2..3], false, Some(&request)).await.unwrap();
+    let again = alice.fetch_many(&asked[2..3], false, Some(&idempotency_key)).await.unwrap();
     let (first, again) = (first[1].outcome.as_ref().unwrap(), again[0].outcome.as_ref().unwrap());
     assert!(again.repeated);
     assert_eq!(again.bundles[0].one_time_prekey, first.bundles[0].one_time_prekey);
@@ -128,8 +128,8 @@ async fn a_retry_keeps_the_keys_of_devices_that_are_left_and_reports_the_others(
         world.published("bob", device).await;
     }
     let options = |key, devices| {
-        let request = IdempotencyKey::new(key).ok();
-        FetchOptions { devices, require_opk: true, request }
+        let idempotency_key = IdempotencyKey::new(key).ok();
+        FetchOptions { devices, require_opk: true, idempotency_key }
     };
     let named = options("named", Some([1, 2, 3].map(DeviceId).to_vec()));
     let all = options("all", None);

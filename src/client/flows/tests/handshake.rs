@@ -173,7 +173,7 @@ async fn a_session_goes_on_after_a_crash_between_any_two_calls() {
 #[cfg(feature = "ratchet")]
 #[tokio::test]
 async fn of_two_tasks_that_use_a_ratchet_at_once_only_one_can_save_it() {
-    use crate::{keystore, ratchet::RatchetError};
+    use crate::{keystore::KeyStoreError, ratchet::RatchetError};
 
     let (_, alice, bob) = alice_and_bob().await;
     let id = first_message(&alice, "bob").await.session.id;
@@ -181,7 +181,7 @@ async fn of_two_tasks_that_use_a_ratchet_at_once_only_one_can_save_it() {
         let [mut one, mut two] = [(), ()].map(|()| alice.ratchet(id).unwrap());
         alice.save_ratchet(&mut one).unwrap();
         let error = alice.save_ratchet(&mut two).unwrap_err();
-        assert!(matches!(error, RatchetError::Store(keystore::Error::Stale)), "{error}");
+        assert!(matches!(error, RatchetError::Store(KeyStoreError::Stale)), "{error}");
         alice.save_ratchet(&mut one).unwrap();
     }
     assert!(matches!(bob.ratchet(id), Err(RatchetError::NoSession)));

@@ -4,7 +4,7 @@ use oncekey_types::DeviceId;
 use proptest::prelude::*;
 
 use super::*;
-use crate::{Preset, protocol::Answer};
+use crate::{Preset, protocol::TrustDecision};
 
 const NAMES: [&str; 3] = ["ida", "mia", "tom"];
 
@@ -124,7 +124,7 @@ async fn a_device_that_registers_again_after_a_reset_does_not_accuse_the_log() {
     history.world.server.publish_log();
     let device = &history.users[0][0];
     device.publish(3).await.unwrap();
-    device.answer(&only_question(device), Answer::Accept).unwrap();
+    device.answer(&only_question(device), TrustDecision::Accept).unwrap();
     history.settle().await;
 }
 
@@ -274,6 +274,6 @@ impl History {
 
 fn accept_all(device: &TestClient) {
     while let Some(question) = questions(device).first() {
-        device.answer(question, Answer::Accept).unwrap();
+        device.answer(question, TrustDecision::Accept).unwrap();
     }
 }

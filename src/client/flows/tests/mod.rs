@@ -225,7 +225,7 @@ fn contradiction<T: Transport>(client: &Client<T>) -> Contradiction {
     let event = only_question(client);
     let Change::Contradiction(contradiction) = &event.change else { panic!("{event:?}") };
     // No answer makes it true.
-    client.answer(&event, crate::protocol::Answer::Accept).unwrap();
+    client.answer(&event, crate::protocol::TrustDecision::Accept).unwrap();
     contradiction.kind
 }
 

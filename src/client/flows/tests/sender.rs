@@ -3,7 +3,7 @@
 use oncekey_types::DeviceId;
 
 use super::*;
-use crate::{fake_server::Fault, keystore::Peer, protocol::Answer};
+use crate::{fake_server::Fault, keystore::Peer, protocol::TrustDecision};
 
 fn verified(device: &TestClient) -> Peer {
     Peer::Verified(device.address().clone())
@@ -61,7 +61,7 @@ async fn a_name_that_was_claimed_offline_stays_free_for_its_owner() {
     let error = dora.verify_peer(forged.id).await.unwrap_err();
     assert!(matches!(error, ReceiveError::SenderNotRegistered), "{error}");
     assert_eq!(dora.session(forged.id).unwrap().unwrap().peer, claimed(&alice));
-    dora.answer(&only_question(&dora), Answer::Accept).unwrap();
+    dora.answer(&only_question(&dora), TrustDecision::Accept).unwrap();
     let is_ended = |id| dora.session(id).unwrap().unwrap().is_ended;
     assert_eq!([is_ended(forged.id), is_ended(known.id)], [true, false]);
 }
@@ -86,7 +86,7 @@ async fn a_stranger_raises_no_question_about_somebody_known() {
     let ReceiveError::IdentityChanged(changed) = error else { panic!("{error}") };
     let question = only_question(&carol);
     assert_eq!(question.change, Change::Identity(*changed));
-    carol.answer(&question, Answer::Accept).unwrap();
+    carol.answer(&question, TrustDecision::Accept).unwrap();
     new_session(carol.receive(&message, b"ad").await.unwrap());
 }
 

@@ -9,9 +9,9 @@ use oncekey_x3dh::{
 use super::*;
 use crate::{
     flows::SafetyNumberError,
-    keystore,
+    keystore::KeyStoreError,
     protocol::{
-        Answer, DeviceListRefused, ListChange, NewDevices, PinnedDeviceList, TrustEventId,
+        DeviceListRefused, ListChange, NewDevices, PinnedDeviceList, TrustDecision, TrustEventId,
         questioned_by,
     },
 };
@@ -25,7 +25,7 @@ async fn a_rejected_identity_stays_refused_and_is_not_asked_about_again() {
     for _ in 0..2 {
         fetch(&alice, "bob").await.unwrap();
     }
-    alice.answer(&only_question(&alice), Answer::Reject).unwrap();
+    alice.answer(&only_question(&alice), TrustDecision::Reject).unwrap();
     let refused = refusal(&alice, "bob").await;
     assert!(matches!(refused, BundleRefused::IdentityChanged(_)), "{refused}");
     assert_eq!(questions(&alice), []);
@@ -50,11 +50,11 @@ async fn an_answer_is_to_what_was_shown() {
     }
     // The keys were exchanged while the user looked at the first question.
     assert_eq!(shown[0].id, shown[1].id);
-    let error = alice.answer(&shown[0], Answer::Accept).unwrap_err();
-    assert!(matches!(error, keystore::Error::Stale), "{error}");
-    alice.answer(&shown[1], Answer::Accept).unwrap();
-    let error = alice.answer(&shown[1], Answer::Reject).unwrap_err();
-    assert!(matches!(error, keystore::Error::Stale), "answered: {error}");
+    let error = alice.answer(&shown[0], TrustDecision::Accept).unwrap_err();
+    assert!(matches!(error, KeyStoreError::Stale), "{error}");
+    alice.answer(&shown[1], TrustDecision::Accept).unwrap();
+    let error = alice.answer(&shown[1], TrustDecision::Reject).unwrap_err();
+    assert!(matches!(error, KeyStoreError::Stale), "answered: {error}");
     assert!(fetch(&alice, "bob").await.unwrap().bundles[0].bundle.is_ok());
 }
 
@@ -75,7 +75,7 @@ async fn a_device_that_the_account_key_adds_is_trusted_and_announced() {
     assert_eq!((numbers(&changed.renewed), &changed.removed), (vec![], &vec![]));
     open(&alice, &first_message(&second, "alice").await);
 
-    alice.answer(&event, Answer::Reject).unwrap();
+    alice.answer(&event, TrustDecision::Reject).unwrap();
     let fetched = fetch(&alice, "bob").await.unwrap();
     let verdicts: Vec<_> = fetched.bundles.iter().map(|bundle| bundle.bundle.is_ok()).collect();
     assert_eq!(verdicts, [true, false], "the user has said no");
@@ -100,7 +100,7 @@ async fn a_device_that_is_questioned_waits_for_its_answer_both_ways() {
     assert!(matches!(error, ReceiveError::Questioned { event: e } if e == event.id), "{error}");
     assert_eq!(error.failure(), Some(Failure::IdentityChanged));
 
-    alice.answer(&event, Answer::Accept).unwrap();
+    alice.answer(&event, TrustDecision::Accept).unwrap();
     assert!(fetch(&alice, "bob").await.unwrap().bundles[1].bundle.is_ok());
     open(&alice, &outgoing);
 }
@@ -126,7 +126,7 @@ async fn a_user_who_lost_every_device_is_trusted_again_when_the_answer_is_yes() 
         let Change::Account(changed) = &event.change else { panic!("{event:?}") };
         assert_eq!(changed.pinned, *before.account().public());
         assert_eq!(changed.offered.as_ref().unwrap().account(), after.account().public());
-        alice.answer(&event, Answer::Accept).unwrap();
+        alice.answer(&event, TrustDecision::Accept).unwrap();
         open(&new, &first_message(&alice, "bob").await);
         open(&alice, &first_message(&new, "alice").await);
         assert_eq!(questions(&alice), []);
@@ -182,7 +182,7 @@ async fn a_node_without_a_quorum_may_be_behind_and_raises_no_alarm() {
         assert_eq!(questions(&alice), []);
         world.server.cut_off(None);
         assert!(fetch(&alice, "bob").await.is_err(), "with a quorum there is no excuse");
-        alice.answer(&only_question(&alice), Answer::Reject).unwrap();
+        alice.answer(&only_question(&alice), TrustDecision::Reject).unwrap();
     }
 }
 
@@ -192,10 +192,10 @@ async fn a_repeated_answer_from_before_the_list_changed_is_no_contradiction() {
     let alice = world.device("alice", 1);
     let bob = User::new(&world, "bob");
     bob.device(1).await;
-    let request = fetch(&alice, "bob").await.unwrap().request;
+    let idempotency_key = fetch(&alice, "bob").await.unwrap().idempotency_key;
     bob.device(2).await;
     fetch(&alice, "bob").await.unwrap();
-    let again = FetchOptions { request: Some(request), ..FetchOptions::default() };
+    let again = FetchOptions { idempotency_key: Some(idempotency_key), ..FetchOptions::default() };
     let fetched = alice.fetch(&user_id("bob"), &again).await.unwrap();
     assert!(fetched.repeated);
     assert!(fetched.bundles[0].bundle.is_ok());
@@ -252,7 +252,7 @@ async fn the_safety_number_tells_who_has_the_offered_account_key() {
         assert_ne!(number(), with_old);
         assert_eq!(number() == with_new, !has_session);
         assert_eq!(alice.safety_number_if_accepted(changed).unwrap().to_string(), with_new);
-        alice.answer(&question, Answer::Accept).unwrap();
+        alice.answer(&question, TrustDecision::Accept).unwrap();
         assert_eq!(number(), with_new);
     }
 }
@@ -266,7 +266,7 @@ fn the_last_answer_about_a_device_counts() {
         authentication: *AuthenticationKeyPair::generate(&mut os_random()).public(),
         added_at: TimestampMs(0).to_seconds(),
     };
-    let event = |id: u64, trusted: bool, answer: Option<Answer>| {
+    let event = |id: u64, trusted: bool, answer: Option<TrustDecision>| {
         let change = Change::Devices(DevicesChanged {
             user: user_id("bob"),
             seq: Seq(id),
@@ -277,7 +277,7 @@ fn the_last_answer_about_a_device_counts() {
         });
         (TrustEvent { id: TrustEventId(id), noticed: TimestampMs(0), change }, answer)
     };
-    let (yes, no) = (Some(Answer::Accept), Some(Answer::Reject));
+    let (yes, no) = (Some(TrustDecision::Accept), Some(TrustDecision::Reject));
     for (events, expected) in [
         (vec![], None),
         (vec![event(1, true, None)], None),
@@ -304,7 +304,7 @@ async fn sessions_with_a_device_end_when_it_is_removed_or_rejected() {
     let sent = sent.unwrap().devices.into_iter();
     let ids: Vec<_> = sent.map(|to| to.outcome.unwrap().session.id).collect();
     let late = fetch(&alice, "bob").await.unwrap().bundles.split_off(1);
-    alice.answer(&only_question(&alice), Answer::Reject).unwrap();
+    alice.answer(&only_question(&alice), TrustDecision::Reject).unwrap();
     phone.remove_device(DeviceId(2)).await.unwrap();
     alice.refresh_device_list(phone.user()).await.unwrap();
 

@@ -19,7 +19,7 @@ fn after_a_change_of_the_lock_the_old_one_no_longer_opens() {
     let device = device();
     store.create(&device).unwrap();
     store.change_lock(&passphrase("correct horse")).unwrap();
-    assert!(matches!(SqliteKeyStore::open(folder.path(), &key()), Err(Error::Locked)));
+    assert!(matches!(SqliteKeyStore::open(folder.path(), &key()), Err(KeyStoreError::Locked)));
     let again = SqliteKeyStore::open(folder.path(), &passphrase("correct horse")).unwrap();
     assert_eq!(again.device().unwrap().identity().public(), device.identity().public());
     assert_eq!(store.device().unwrap().identity().public(), device.identity().public());
@@ -44,15 +44,18 @@ fn secrets_that_are_exchanged_in_the_file_are_damage() {
         assert_eq!(store.connection.lock().execute(&swap, []).unwrap(), 2, "{table}");
     };
     swap("one_time_prekey", "sealed", "id");
-    assert!(matches!(store.one_time_prekey(OneTimePreKeyId(1)), Err(Error::Damaged { .. })));
+    assert!(matches!(
+        store.one_time_prekey(OneTimePreKeyId(1)),
+        Err(KeyStoreError::Damaged { .. })
+    ));
     swap("identity_pin", "sealed", "device");
-    assert!(matches!(store.pinned_identity(&peer(1)), Err(Error::Damaged { .. })));
+    assert!(matches!(store.pinned_identity(&peer(1)), Err(KeyStoreError::Damaged { .. })));
     store
         .connection
         .lock()
         .execute("UPDATE device SET identity_sealed = authentication_sealed", [])
         .unwrap();
-    assert!(matches!(store.device(), Err(Error::Damaged { .. })));
+    assert!(matches!(store.device(), Err(KeyStoreError::Damaged { .. })));
 }
 
 #[test]

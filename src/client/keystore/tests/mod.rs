@@ -37,9 +37,11 @@ impl SqliteKeyStore {
     }
 
     /// Fails if a test wants it to here.
-    pub(super) fn crash(&self, point: CrashPoint) -> Result<(), Error> {
+    pub(super) fn crash(&self, point: CrashPoint) -> Result<(), KeyStoreError> {
         match *self.crash_at.lock() {
-            Some(at) if at == point => Err(Error::Backend(format!("injected at {at:?}").into())),
+            Some(at) if at == point => {
+                Err(KeyStoreError::Backend(format!("injected at {at:?}").into()))
+            }
             _ => Ok(()),
         }
     }
@@ -119,8 +121,8 @@ fn replenish(store: &SqliteKeyStore, device: &Device, count: usize) -> PreparedW
 #[test]
 fn an_empty_store_has_no_device() {
     let store = SqliteKeyStore::in_memory().unwrap();
-    assert!(matches!(store.device(), Err(Error::NoDevice)));
-    assert!(matches!(store.state(), Err(Error::NoDevice)));
+    assert!(matches!(store.device(), Err(KeyStoreError::NoDevice)));
+    assert!(matches!(store.state(), Err(KeyStoreError::NoDevice)));
 }
 
 #[cfg(unix)]
@@ -152,7 +154,7 @@ fn a_store_of_another_version_or_program_is_refused() {
             .execute_batch(&format!("PRAGMA {pragma} = {value}"))
             .unwrap();
         let error = SqliteKeyStore::open(folder.path(), &key()).unwrap_err();
-        assert!(matches!(error, Error::Version { .. }), "{pragma}: {error}");
+        assert!(matches!(error, KeyStoreError::Version { .. }), "{pragma}: {error}");
     }
 }
 
@@ -179,7 +181,7 @@ fn no_write_is_staged_from_an_old_state_or_while_another_is_pending() {
     let (first, second) = (replenish(&store, &device, 2), replenish(&store, &device, 3));
     store.stage(&first).unwrap();
     for refused in [second, replenish(&store, &device, 2)] {
-        assert!(matches!(store.stage(&refused), Err(Error::Stale)));
+        assert!(matches!(store.stage(&refused), Err(KeyStoreError::Stale)));
     }
     let state = store.state().unwrap();
     assert_eq!(state.pending, Some(first.write));

@@ -13,10 +13,10 @@ use tokio::time::{Instant, timeout_at};
 use super::Tls;
 use super::{Config, Connector, Dial, Endpoint, Measurements, pool};
 
-use super::{epochs::Epochs, nodes::Nodes, pool::Pool};
+use super::{epochs::Epochs, nodes::Nodes, pool::ConnectionPool};
 use crate::transport::{
-    Answer, AttemptFailure, Attempts, Call, CallError, Credentials, Route, SignedEpoch, Transport,
-    Verdict, decode,
+    AttemptFailure, Attempts, Call, CallError, Credentials, Response, Route, SignedEpoch,
+    Transport, Verdict, decode_reply,
 };
 
 /// Time for all other endpoints together once one has answered without a quorum: enough for an election
@@ -32,7 +32,7 @@ pub struct HttpTransport {
 
 #[derive(Debug)]
 pub(super) struct Shared {
-    pub(super) pool: Pool,
+    pub(super) pool: ConnectionPool,
     nodes: Arc<Nodes>,
     /// The endpoints that led the shards of slots when last heard of.
     leaders: Mutex<BTreeMap<Slot, Endpoint>>,
@@ -61,7 +61,7 @@ impl HttpTransport {
 
     fn over(config: Config, connector: Connector) -> Self {
         let shared = Shared {
-            pool: Pool::new(connector),
+            pool: ConnectionPool::new(connector),
             nodes: Arc::default(),
             leaders: Mutex::default(),
             epochs: Epochs::default(),
@@ -139,7 +139,7 @@ impl HttpTransport {
         later: Duration,
         until: Instant,
         purpose: Purpose,
-    ) -> Result<Answer<R>, AttemptFailure> {
+    ) -> Result<Response<R>, AttemptFailure> {
         if purpose.is_optional(call) && self.shared.nodes.stays_silent(endpoint).await {
             return Err(AttemptFailure::Connect);
         }
@@ -162,7 +162,7 @@ impl HttpTransport {
             Purpose::SecondOpinion => {
                 tokio::spawn(sent).await.map_err(|_| AttemptFailure::Lost)??
             }
-            Purpose::Answer | Purpose::BetterAnswer => sent.await?,
+            Purpose::FirstAnswer | Purpose::BetterAnswer => sent.await?,
         };
         if let Some(date) = route.date {
             *self.shared.date.lock() = Some((date, Instant::now()));
@@ -172,7 +172,7 @@ impl HttpTransport {
         if purpose != Purpose::SecondOpinion {
             self.learn(call, &route);
         }
-        Ok(Answer { reply: decode(status, &body)?, route, attempts: Attempts::default() })
+        Ok(Response { reply: decode_reply(status, &body)?, route, attempts: Attempts::default() })
     }
 
     /// The header that says who sends a call. None when the signature of a device has to do.
@@ -214,9 +214,12 @@ impl Transport for HttpTransport {
         }
     }
 
-    async fn call<R: DeserializeOwned + Send>(&self, call: &Call) -> Result<Answer<R>, CallError> {
+    async fn call<R: DeserializeOwned + Send>(
+        &self,
+        call: &Call,
+    ) -> Result<Response<R>, CallError> {
         let order = self.order(call).take(limits::ATTEMPTS_MAX);
-        self.carry(call, order, self.config.endpoints.len(), Purpose::Answer).await
+        self.carry(call, order, self.config.endpoints.len(), Purpose::FirstAnswer).await
     }
 
     fn first_node(&self, call: &Call) -> Option<String> {
@@ -227,7 +230,7 @@ impl Transport for HttpTransport {
         &self,
         call: &Call,
         asked: &[String],
-    ) -> Result<Option<Answer<R>>, CallError> {
+    ) -> Result<Option<Response<R>>, CallError> {
         let is_other = |endpoint: &&Endpoint| !asked.contains(&endpoint.to_string());
         let others: Vec<_> = self.ranked().into_iter().filter(is_other).collect();
         if others.is_empty() || !self.config.ask_others {
@@ -241,7 +244,7 @@ impl Transport for HttpTransport {
 /// Why a node is asked.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Purpose {
-    Answer,
+    FirstAnswer,
     /// Another node has answered without a quorum.
     BetterAnswer,
     SecondOpinion,
@@ -250,7 +253,7 @@ enum Purpose {
 impl Purpose {
     /// Whether `call` can do without this node. A write cannot, because two nodes must acknowledge it.
     fn is_optional(self, call: &Call) -> bool {
-        self != Self::Answer && !call.is_write()
+        self != Self::FirstAnswer && !call.is_write()
     }
 }
 
@@ -270,7 +273,7 @@ impl HttpTransport {
         order: impl Iterator<Item = &'a Endpoint>,
         endpoints: usize,
         mut purpose: Purpose,
-    ) -> Result<Answer<R>, CallError> {
+    ) -> Result<Response<R>, CallError> {
         self.probe(purpose);
         let called = Instant::now();
         let mut deadline = called + self.config.deadline;
@@ -303,7 +306,7 @@ impl HttpTransport {
                     purpose = purpose.max(Purpose::BetterAnswer);
                     continue;
                 }
-                Ok(answer) => return Ok(Answer { attempts, ..answer }),
+                Ok(answer) => return Ok(Response { attempts, ..answer }),
                 Err(failure) => failure,
             };
             tracing::debug!(%endpoint, failure = failure.kind(), number, "an attempt failed");
@@ -337,18 +340,18 @@ impl HttpTransport {
 
 /// The outcome of a call that got no answer with a quorum. It may have one from a node `alone`.
 fn conclude<R>(
-    alone: Option<Answer<R>>,
+    alone: Option<Response<R>>,
     refusals: &Refusals<'_>,
     may_be_done: bool,
     last: AttemptFailure,
     attempts: Attempts,
-) -> Result<Answer<R>, CallError> {
+) -> Result<Response<R>, CallError> {
     let refusal = refusals.are_final().then(|| refusals.last()).flatten();
     match (alone, refusal) {
         (_, Some(failure)) if !(may_be_done && failure.is_bare_status()) => {
             Err(CallError::Refused { failure, attempts })
         }
-        (Some(answer), _) => Ok(Answer { attempts, ..answer }),
+        (Some(answer), _) => Ok(Response { attempts, ..answer }),
         // A bare status may come from a proxy that knows nothing of earlier attempts.
         (None, _) if may_be_done => Err(CallError::Unknown { failure: last, attempts }),
         (None, _) => Err(CallError::Unavailable { failure: last, attempts }),

@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 use crate::transport::{AttemptFailure, Route, SignedEpoch};
 
 #[derive(Debug, Default)]
-pub(super) struct Epochs(Mutex<Known>);
+pub(super) struct Epochs(Mutex<SeenEpochs>);
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct SeenEpochs {
     /// The epoch of the last reply.
     named: Option<Epoch>,
     /// The newest that the operator has signed.

@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use super::{Endpoint, pool::Pool};
+use super::{Endpoint, pool::ConnectionPool};
 
 /// Time for a silent node to reply to its probe, counted from the start of the probe. It is enough for a new TLS
 /// connection to another continent.
@@ -108,7 +108,7 @@ impl Nodes {
     /// has the time `limit`.
     pub(super) fn probe(
         self: &Arc<Self>,
-        pool: &Pool,
+        pool: &ConnectionPool,
         endpoint: &Endpoint,
         measures: bool,
         limit: Duration,

@@ -21,15 +21,15 @@ use serde::de::IgnoredAny;
 use super::{Endpoint, connect::Connector};
 use crate::{
     protocol::Method,
-    transport::{AttemptFailure, Call, Credentials, Route, decode},
+    transport::{AttemptFailure, Call, Credentials, Route, decode_reply},
 };
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
-pub(super) struct Pool(Client<Connector, Full<Bytes>>);
+pub(super) struct ConnectionPool(Client<Connector, Full<Bytes>>);
 
-impl Pool {
+impl ConnectionPool {
     pub(super) fn new(connector: Connector) -> Self {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
@@ -69,7 +69,7 @@ impl Pool {
         {
             return Ok(body);
         }
-        let reply = decode::<IgnoredAny>(head.status.as_u16(), &read(body).await?);
+        let reply = decode_reply::<IgnoredAny>(head.status.as_u16(), &read(body).await?);
         reply.and(Err(AttemptFailure::ReplyMalformed))
     }
 

@@ -2,7 +2,7 @@
 
 use oncekey_types::{DeviceId, OneTimePreKeyId, SignedPreKeyId, UnixSeconds};
 use oncekey_x3dh::{
-    Address, AppAd, Bundle, Expectations, Failure, LocalDevice, Received, Suite,
+    Address, AppAd, Bundle, Expectations, Failure, LocalDevice, ReceivedMessage, Suite,
     initiator::Sealed,
     keys::{
         IdentityKeyPair, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, OneTimePreKeyPair,
@@ -76,7 +76,7 @@ impl Party {
 
     /// Answers a message.
     pub(crate) fn answer(&self, message: &[u8]) -> Result<Accepted, Failure> {
-        let received = Received::parse(message, &self.address)?;
+        let received = ReceivedMessage::parse(message, &self.address)?;
         if received.message().signed_prekey_id() != self.spk.id() {
             return Err(Failure::SpkUnknown);
         }

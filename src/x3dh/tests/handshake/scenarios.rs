@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use oncekey_types::{Seq, SignedPreKeyId, UnixSeconds};
 use oncekey_x3dh::{
-    AppAd, Bundle, Expectations, Failure, LocalDevice, Received, SessionKeys, Suite,
+    AppAd, Bundle, Expectations, Failure, LocalDevice, ReceivedMessage, SessionKeys, Suite,
     bundle::{BundleError, IdentityError},
     device_list::{DeviceList, FIRST_PREV_HASH, ListedDevice},
     keys::{AccountKeyPair, AuthenticationKeyPair, KemPreKeyKind, SignedPreKeyPair},
@@ -181,7 +181,7 @@ fn the_dedup_key_needs_only_public_keys_even_when_the_one_time_prekey_is_gone() 
     let sealed = alice.start(bob.bundle(), b"once").unwrap();
     let tombstone = *bob.opk.as_ref().unwrap().public();
     bob.opk = None;
-    let received = Received::parse(&sealed.message, &bob.address).unwrap();
+    let received = ReceivedMessage::parse(&sealed.message, &bob.address).unwrap();
     assert_eq!(received.dedup_key(bob.spk.public(), Some(&tombstone)), sealed.dedup);
 }
 
@@ -203,7 +203,7 @@ fn a_bad_ciphertext_leaves_the_one_time_prekey_usable() {
 fn a_message_opens_only_with_the_prekeys_that_it_names() {
     let (mut alice, mut bob) = (alice(), bob());
     let sealed = alice.start(bob.bundle(), b"hello").unwrap();
-    let received = Received::parse(&sealed.message, &bob.address).unwrap();
+    let received = ReceivedMessage::parse(&sealed.message, &bob.address).unwrap();
     let other = SignedPreKeyPair::generate(SignedPreKeyId(8), Suite::Pqxdh, &mut bob.rng);
     let (spk, opk, kem) = (&bob.spk, bob.opk.as_ref(), bob.kem.first());
     let wrong =
@@ -221,7 +221,7 @@ fn a_sender_that_is_not_the_pinned_one_is_refused_after_opening() {
     // Mallory holds her own identity key and claims to be Alice.
     mallory.address = alice().address;
     let sealed = mallory.start(bob.bundle(), b"it is me").unwrap();
-    let received = Received::parse(&sealed.message, &bob.address).unwrap();
+    let received = ReceivedMessage::parse(&sealed.message, &bob.address).unwrap();
     let (opk, kem) = (bob.opk.as_ref(), bob.kem.first());
     let opened = received.open(bob.local(), &bob.spk, opk, kem, AppAd::default()).ok().unwrap();
     let pin = Expectations { identity: Some(&pinned), ..Expectations::default() };

@@ -19,10 +19,11 @@ async fn a_truncated_reply_is_no_reply_and_a_retry_gets_the_same_keys() {
             body.truncate(body.len() * part / 4);
         }));
         let error = fetch(&alice, "bob").await.unwrap_err();
-        let FetchError::Call { request, error } = error else { panic!("{error}") };
+        let FetchError::Call { idempotency_key, error } = error else { panic!("{error}") };
         assert!(error.is_outcome_unknown(), "{error}");
         world.server.be_honest();
-        let options = FetchOptions { request: Some(request), ..FetchOptions::default() };
+        let options =
+            FetchOptions { idempotency_key: Some(idempotency_key), ..FetchOptions::default() };
         let fetched = alice.fetch(&user_id("bob"), &options).await.unwrap();
         assert!(fetched.repeated && fetched.bundles[0].bundle.is_ok());
         assert_eq!(world.server.pool("bob", 1).len(), 9 - fetches, "one key for each fetch");
@@ -253,7 +254,7 @@ async fn safety_numbers_differ_until_the_session_with_false_keys_has_ended() {
     assert_eq!(unlisted.devices, [(DeviceId(1), *mallory.identity())]);
     assert_eq!(alice.session(id).unwrap().unwrap().peer.verified(), None);
     assert!(!is_same());
-    alice.answer(&question, crate::Answer::Reject).unwrap();
+    alice.answer(&question, crate::TrustDecision::Reject).unwrap();
     let session = alice.session(id).unwrap().unwrap();
     assert!(session.is_ended && session.keys.is_none());
     assert_eq!(alice.first_message(id).unwrap(), None);

@@ -4,7 +4,9 @@ use std::{collections::VecDeque, convert::Infallible, slice::from_ref};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
-use hyper::{Request, Response, body::Incoming, server::conn::http1, service::service_fn};
+use hyper::{
+    Request, Response as HttpResponse, body::Incoming, server::conn::http1, service::service_fn,
+};
 use hyper_util::rt::TokioIo;
 use oncekey_api::{Code, Problem, event::Event, header};
 use oncekey_types::{CallerId, IdempotencyKey, PreKeyKind, UserId};
@@ -18,7 +20,7 @@ use super::*;
 use crate::{
     fake_server::serve,
     protocol::Method,
-    transport::{Answer, EventSource as _, Subscribe as _, http::*},
+    transport::{EventSource as _, Subscribe as _, http::*},
 };
 
 /// What a node does with one request. When its script is over it answers well.
@@ -104,7 +106,7 @@ async fn act(
     number: usize,
     script: Script,
     seen: Arc<Mutex<Vec<Seen>>>,
-) -> Response<Full<Bytes>> {
+) -> HttpResponse<Full<Bytes>> {
     let text = |name: &str| {
         let value = request.headers().get(name)?;
         value.to_str().ok().map(str::to_owned)
@@ -112,7 +114,7 @@ async fn act(
     let (key, caller) = (text(header::IDEMPOTENCY_KEY), text(header::CALLER));
     let path = request.uri().path().to_owned();
     if path == oncekey_api::path::HEALTHZ {
-        return Response::default();
+        return HttpResponse::default();
     }
     let body = request.into_body().collect().await.unwrap().to_bytes();
     seen.lock().push(Seen { node: number, key, caller: caller.unwrap(), path, body });
@@ -138,7 +140,7 @@ async fn act(
         Act::OtherJson => (200, vec![], b"{\"other\":[]}".to_vec()),
         Act::Huge => (200, vec![], vec![b' '; limits::REPLY_MAX_BYTES + 1]),
     };
-    let response = Response::builder().status(status);
+    let response = HttpResponse::builder().status(status);
     let response =
         headers.into_iter().fold(response, |head, (name, value)| head.header(name, value));
     response.body(Full::new(Bytes::from(body))).unwrap()
@@ -152,7 +154,7 @@ fn fetch() -> Call {
     Call { idempotency_key, ..Call::new(Method::Post, path, body, &user) }
 }
 
-async fn call(client: &HttpTransport) -> Result<Answer<u32>, CallError> {
+async fn call(client: &HttpTransport) -> Result<Response<u32>, CallError> {
     client.call(&fetch()).await
 }
 
@@ -370,7 +372,7 @@ impl Dial for Pipe {
 async fn calls_share_a_connection() {
     let (client, node) = pipe();
     let service = service_fn(|_: Request<Incoming>| async {
-        Ok::<_, Infallible>(Response::new(Full::new(Bytes::from_static(b"7"))))
+        Ok::<_, Infallible>(HttpResponse::new(Full::new(Bytes::from_static(b"7"))))
     });
     let calls = async {
         for _ in 0..3 {

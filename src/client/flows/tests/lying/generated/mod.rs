@@ -17,7 +17,7 @@ use self::{
     scene::Scene,
 };
 use super::*;
-use crate::{Preset, keystore::SessionId, protocol::Answer, transport::http::HttpTransport};
+use crate::{Preset, keystore::SessionId, protocol::TrustDecision, transport::http::HttpTransport};
 
 type Alice = Client<HttpTransport>;
 
@@ -231,7 +231,7 @@ impl Run<'_> {
         }
         if is_malformed && only_liar.is_none() {
             let is_believed = |it: &Session| self.case.act != Act::Receive || is_named(it);
-            let is_believed = self.stored()[new..].iter().any(is_believed);
+            let is_believed = self.run_on_store()[new..].iter().any(is_believed);
             self.require("nothing comes of a malformed answer", !is_believed);
         }
     }
@@ -244,7 +244,7 @@ impl Run<'_> {
         let pins = self.alice.export().unwrap().identities;
         let is_listed = |(peer, key): &(_, _)| list.list().lists(peer, key);
         self.require("every pin is on the pinned list", pins.iter().all(is_listed));
-        let mut unlisted = self.stored();
+        let mut unlisted = self.run_on_store();
         unlisted.retain(|it| !list.list().lists(it.peer.claimed(), &it.peer_identity));
         self.require("no session off the pinned list is verified", !unlisted.iter().any(is_named));
         if unlisted.iter().any(|session| session.keys.is_some()) {
@@ -278,7 +278,7 @@ impl Run<'_> {
             return;
         }
         while let Some(question) = questions(&self.alice).first() {
-            self.alice.answer(question, Answer::Accept).unwrap();
+            self.alice.answer(question, TrustDecision::Accept).unwrap();
         }
         self.check_key_store().await;
         self.meet(&self.scene.bob).await;
@@ -294,13 +294,17 @@ impl Run<'_> {
         }
     }
 
-    fn stored(&self) -> Vec<Session> {
+    fn run_on_store(&self) -> Vec<Session> {
         self.sessions.iter().map(|id| self.alice.session(*id).unwrap().unwrap()).collect()
     }
 
     /// The identity keys of the sessions that Alice would show under Bob's name.
     fn verified(&self) -> Vec<IdentityPublic> {
-        self.stored().into_iter().filter(is_named).map(|session| session.peer_identity).collect()
+        self.run_on_store()
+            .into_iter()
+            .filter(is_named)
+            .map(|session| session.peer_identity)
+            .collect()
     }
 
     fn is_false(&self, key: &IdentityPublic) -> bool {
@@ -308,7 +312,7 @@ impl Run<'_> {
     }
 
     fn has_false_session(&self) -> bool {
-        self.stored().iter().any(|it| it.keys.is_some() && self.is_false(&it.peer_identity))
+        self.run_on_store().iter().any(|it| it.keys.is_some() && self.is_false(&it.peer_identity))
     }
 
     async fn is_safety_number_same(&self) -> bool {
