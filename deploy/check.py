@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks the deployment files against the schemas of Kubernetes, and against each other.
 
-    pip install --requirement tests/requirements.txt && deploy/check.py
+    pip install --requirement tests/external/requirements.txt && deploy/check.py
 """
 
 import pathlib

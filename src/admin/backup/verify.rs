@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test]
-    #[ignore = "writes a backup of many users for tests/sizing.sh"]
+    #[ignore = "writes a backup of many users for cluster/sizing.sh"]
     async fn many_users() {
         let [place, users] = ["PLACE", "USERS"].map(|name| std::env::var(name).unwrap());
         let per_shard = users.parse::<u64>().unwrap() / u64::from(limits::SHARDS_DEFAULT);

@@ -1,4 +1,4 @@
-//! The OpenAPI 3.1 description of the interface. `tests/schemathesis.sh` checks a running node against it.
+//! The OpenAPI 3.1 description of the interface. `tests/external/schemathesis.sh` checks a running node against it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,11 +2,11 @@
 # Lets schemathesis try real nodes against their own description: one that is open, so that it gets
 # past who may do what, and one that wants tokens, as a stranger and as a user.
 #
-#   tests/schemathesis.sh [EXAMPLES [SEED]]      how many for each operation, 30; 1
+#   tests/external/schemathesis.sh [EXAMPLES [SEED]]      how many for each operation, 30; 1
 #
 # Needs the program (ONCEKEY=…, else target/debug/oncekey) and schemathesis on the path.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 examples=${1:-30} seed=${2:-1}
 program=$(realpath "${ONCEKEY:-${CARGO_TARGET_DIR:-target}/debug/oncekey}")
 
@@ -53,7 +53,7 @@ well() {
   return 1
 }
 # try SETTINGS PORT FILTER…: what schemathesis remembers goes with the folder.
-settings=$PWD/tests/schemathesis
+settings=$PWD/tests/external/schemathesis
 try() {
   cd "$folder"
   schemathesis --config-file "$settings/$1.toml" run "http://127.0.0.1:$admin/openapi.json" \
