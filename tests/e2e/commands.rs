@@ -3,14 +3,19 @@
 //! After a success, these tests look at the cluster once and do not wait.
 
 use anyhow::{Result, ensure};
-use oncekey_harness::Cluster;
+use oncekey_harness::{
+    Cluster,
+    workload::{Load, Workload},
+};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 
-use crate::support::{LIMIT, program, small};
+use crate::support::{Bob, LIMIT, check_history, program, small};
 
 /// The node that all commands ask.
 const ASKED: NodeId = NodeId(1);
+/// A new leader may delay answers for an election and a few retries, no longer.
+const GAP_MAX_MS: u64 = 20_000;
 
 fn arguments(cluster: &Cluster, command: &str) -> Vec<String> {
     let command = format!("cluster --admin {} {command}", cluster.admin(ASKED));
@@ -46,6 +51,11 @@ async fn init_pause_and_regions_succeed_only_with_their_effect() -> Result<()> {
     let shards = cluster.status(ASKED).await?.shards;
     ensure!(shards.len() == 3 && shards.iter().all(|it| it.applied > 0), "{shards:?}");
 
+    // Callers keep fetching while the leaders move and a backup is taken.
+    let bob = Bob::publish(&cluster, "bob", 1, 100).await?;
+    let fetcher = bob.fetcher(&cluster.endpoints())?;
+    let workload = Workload::start(&fetcher, &Load::endless("operate", 2, 150));
+    workload.decide(2, LIMIT).await?;
     for node in [2, 3].map(NodeId) {
         pause(&cluster, node).await?;
     }
@@ -66,7 +76,26 @@ async fn init_pause_and_regions_succeed_only_with_their_effect() -> Result<()> {
     succeeds(&cluster, "regions c b a").await?;
     let placement = cluster.status(ASKED).await?.placement;
     ensure!(placement.iter().all(|it| it.leader == Some(NodeId(3))), "{placement:?}");
+    back_up(&cluster).await?;
+
+    workload.decide(2, LIMIT).await?;
+    workload.stop();
+    workload.finish().await?;
+    let gap_ms = cluster.recorder().history()?.summary().longest_gap_ms;
+    ensure!(gap_ms < GAP_MAX_MS, "no fetch was answered for {gap_ms} ms");
+    bob.settle(&fetcher).await?;
+    check_history(cluster.recorder())?;
     cluster.finish().await
+}
+
+/// Takes a backup, and verifies it.
+async fn back_up(cluster: &Cluster) -> Result<()> {
+    let path = |name| cluster.dir().join(name).display().to_string();
+    let (key, place, admin) = (path("operator.jwk"), path("backup"), cluster.admin(ASKED));
+    let public = program::succeeds(&["backup", "key", "--out", &key]).await?;
+    program::succeeds(&["backup", "--admin", &admin, "--key", &key, "--to", &place]).await?;
+    program::succeeds(&["backup", "verify", "--operator-key", public.trim(), &place]).await?;
+    Ok(())
 }
 
 async fn pause(cluster: &Cluster, node: NodeId) -> Result<()> {

@@ -38,7 +38,7 @@ async fn until_healthy(command: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operators_need_a_token_and_trust_and_then_see_change_and_keep_a_cluster() -> Result<()> {
-    let mut cluster = small().exposed().start().await?;
+    let mut cluster = small().exposed().set("tls.poll_ms", 50).start().await?;
     let (admin, dir) = (cluster.admin(NodeId(2)), cluster.dir().display().to_string());
     let ca = format!("--ca {}", cluster.certs().context("no certificates")?.ca().display());
     let operator = token(&cluster, &Claims::operator())?;
@@ -65,6 +65,14 @@ async fn operators_need_a_token_and_trust_and_then_see_change_and_keep_a_cluster
     fails(&health, "the node is not healthy").await?;
     cluster.restart(NodeId(2)).await?;
     until_healthy(&health).await?;
+
+    // The admin listener, too, shows a renewed certificate without a restart.
+    let renewed = cluster.certs().context("no certificates")?.another("renewed")?;
+    for file in ["server.pem", "server-key.pem"] {
+        fs::rename(renewed.file(file), cluster.node_dir(NodeId(2)).join(file))?;
+    }
+    let status = format!("{status} --ca {} {operator}", renewed.ca().display());
+    wait::until(LIMIT, "the new certificate", async || Ok(succeeds(&status).await.into())).await?;
     cluster.finish().await
 }
 

@@ -7,7 +7,6 @@ pub mod chaos;
 pub mod check;
 pub mod history;
 pub mod large;
-pub mod operations;
 pub mod program;
 mod recorded;
 mod report;

@@ -8,14 +8,13 @@ use std::{
 use clap::{Parser, Subcommand};
 #[cfg(target_os = "linux")]
 use oncekey_harness::chaos;
-use oncekey_harness::{bugs, check, operations, simulate};
+use oncekey_harness::{bugs, check, simulate};
 
 const HELP: &str = "\
 Examples:
   oncekey-harness simulate --minutes 10
   oncekey-harness chaos --minutes 10 --install
   oncekey-harness chaos --power-cuts 1000
-  oncekey-harness operations
   oncekey-harness check history.jsonl
   oncekey-harness bugs
 
@@ -37,8 +36,6 @@ enum Command {
     /// Inject faults into clusters of real processes, and check what their clients saw.
     #[cfg(target_os = "linux")]
     Chaos(chaos::Options),
-    /// Measure what clients notice while an operator works on a cluster.
-    Operations(operations::Options),
     /// Check a recorded history.
     Check(check::Options),
     /// Simulate clusters, their clients and faults, one seed after the other.
@@ -53,7 +50,6 @@ fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         #[cfg(target_os = "linux")]
         Command::Chaos(options) => chaos::run(options),
-        Command::Operations(options) => operations::run(&options),
         Command::Check(options) => check::run(&options),
         Command::Simulate(options) => simulate::run(&options),
         Command::Bugs(options) => bugs::run(options),

@@ -8,9 +8,8 @@ use oncekey_api::{cluster as api, path};
 use oncekey_types::NodeId;
 use rustix::process::Signal;
 use serde::Serialize;
-use toml::Value;
 
-use super::{Cluster, Node};
+use super::Cluster;
 use crate::{
     events::{NodeEvent, NodeRecorder},
     ports::Port,
@@ -151,18 +150,6 @@ impl<R: NodeRecorder> Cluster<R> {
         self.recorder.record(NodeEvent::Wipe, node, "");
         fs::remove_dir_all(&data_dir)
             .with_context(|| format!("cannot remove {}", data_dir.display()))
-    }
-
-    /// Changes a setting. A node has it once it is [configured](Self::configure) again.
-    pub fn set(&mut self, key: &str, value: impl Into<Value>) {
-        self.setup.settings.insert(key.to_owned(), value.into());
-    }
-
-    /// Writes the configuration of `node`, which must not run.
-    pub fn configure(&mut self, node: NodeId) -> Result<()> {
-        ensure!(self.node(node)?.process.is_none(), "node {node} runs");
-        let Some(Node { _home: home, .. }) = self.nodes.remove(&node) else { return Ok(()) };
-        self.add(node, home)
     }
 
     /// Starts a new node, which asks all others to join. It gets ready when it [replaces](Self::replace)
