@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks the deployment files against the schemas of Kubernetes, and against each other.
 
-    pip install --requirement tests/external/requirements.txt && deploy/check.py
+    cargo xtask setup deploy
 """
 
 import pathlib

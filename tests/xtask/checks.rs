@@ -1,0 +1,115 @@
+//! The tasks that are a few commands each.
+//!
+//! Cargo builds the dependencies again for every selection of crates and features, which takes minutes. So the tasks
+//! use the selections of the README's two commands wherever they can.
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result};
+
+use crate::{
+    NotRun,
+    setup::ADVISORIES_FETCHED,
+    shell::{Run as _, command, is_root, require, root, target_dir},
+};
+
+/// The tests that mount a file system, and what they need for it besides root.
+const MOUNTING_TESTS: [(&str, &str); 2] = [
+    ("a_full_disk_stops_the_node_and_not_the_cluster", "/proc/mounts"),
+    ("nothing_is_lost_or_doubled_in_a_slice_of_chaos", "/dev/loop-control"),
+];
+
+pub(crate) fn format() -> Result<NotRun> {
+    command("cargo fmt --all --check").run()?;
+    Ok(Vec::new())
+}
+
+pub(crate) fn lints() -> Result<NotRun> {
+    lint_workspace()?;
+    // A build of the workspace enables `otlp` and `sled`. Built alone, the programs have no optional features.
+    command("cargo clippy --locked -p oncekey-cli -p oncekey-bench -- -D warnings").run()?;
+    Ok(Vec::new())
+}
+
+pub(crate) fn lint_workspace() -> Result<()> {
+    command("cargo clippy --locked --workspace --all-targets")
+        .args(["--features", "oncekey-bench/rivals,oncekey-client/ratchet"])
+        .args(["--", "-D", "warnings"])
+        .run()
+}
+
+pub(crate) fn docs() -> Result<NotRun> {
+    command("cargo doc --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()?;
+    Ok(Vec::new())
+}
+
+pub(crate) fn planted() -> Result<NotRun> {
+    command("git apply --check tests/harness/planted.patch")
+        .run()
+        .context("the code around a planted bug has changed; adapt the patch")?;
+    Ok(Vec::new())
+}
+
+pub(crate) fn ratchet() -> Result<NotRun> {
+    command("cargo test --locked -p oncekey-client --features ratchet ratchet").run()?;
+    Ok(Vec::new())
+}
+
+pub(crate) fn ignored() -> Result<NotRun> {
+    // Until there is a release, the upgrade starts from the program of the demo, which has other features than the
+    // one that tests run. It is copied, because cargo puts both at the same path.
+    let earlier = target_dir().join("debug/oncekey-earlier");
+    command("cargo build --locked").run()?;
+    fs::copy(target_dir().join("debug/oncekey"), &earlier).context("cannot copy the program")?;
+
+    let mut tests = command("cargo test --locked --workspace --tests --no-fail-fast -- --ignored");
+    // It is no test: it writes a backup for cluster/sizing.sh.
+    tests.args(["--skip", "many_users"]).env("ONCEKEY_EARLIER", earlier);
+    let mut not_run = Vec::new();
+    for (test, file) in MOUNTING_TESTS {
+        if !is_root()? || !Path::new(file).exists() {
+            tests.args(["--skip", test]);
+            not_run.push(format!("{test}, which needs root and {file}"));
+        }
+    }
+    tests.run()?;
+    Ok(not_run)
+}
+
+pub(crate) fn fuzz() -> Result<NotRun> {
+    // It is not `--locked`, because its lock file follows the crates of the main workspace.
+    command("cargo test --manifest-path tests/fuzz/Cargo.toml")
+        .env("CARGO_TARGET_DIR", target_dir())
+        .run()?;
+    Ok(Vec::new())
+}
+
+pub(crate) fn openapi() -> Result<NotRun> {
+    require(&["schemathesis"])?;
+    command("cargo build --locked").run()?;
+    command("bash tests/external/schemathesis.sh").run()?;
+    Ok(Vec::new())
+}
+
+pub(crate) fn tlog() -> Result<NotRun> {
+    require(&["aics-witness", "aics-tlog", "tlog-tiles"])?;
+    command("cargo build --locked").run()?;
+    command("bash tests/external/tlog.sh").run()?;
+    Ok(Vec::new())
+}
+
+pub(crate) fn deploy() -> Result<NotRun> {
+    require(&["kubernetes-validate"])?;
+    command("python3 deploy/check.py").run()?;
+    Ok(Vec::new())
+}
+
+pub(crate) fn dependencies() -> Result<NotRun> {
+    require(&["cargo-deny"])?;
+    command("cargo deny --locked check bans licenses sources").run()?;
+    if !root().join(ADVISORIES_FETCHED).exists() {
+        return Ok(vec!["the advisories, whose database `setup` could not download".to_owned()]);
+    }
+    command("cargo deny --locked --offline check advisories").run()?;
+    Ok(Vec::new())
+}

@@ -1,0 +1,126 @@
+//! `cargo xtask`: the checks that a change must pass, as tasks that a developer can run alone.
+//!
+//! Only the task `setup` installs anything. Another task that lacks a program fails and points to `setup`. What a
+//! machine cannot have at all is listed as not run at the end, so that nobody takes it for a check that passed.
+
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "the program reports to a terminal")]
+
+mod checks;
+mod no_std;
+mod quick;
+mod setup;
+mod shell;
+
+use std::{env, process::ExitCode, time::Instant};
+
+use anyhow::Result;
+
+struct Task {
+    name: &'static str,
+    about: &'static str,
+    run: fn() -> Result<NotRun>,
+}
+
+/// The parts of a task that were left out, each with the reason.
+type NotRun = Vec<String>;
+
+#[rustfmt::skip]
+const TASKS: &[Task] = &[
+    Task { name: "quick", run: quick::run,
+        about: "Check a change in two minutes: format, lints, and unit tests of the changed crates" },
+    Task { name: "setup", run: setup::run,
+        about: "Install the programs and libraries that the tasks below need" },
+    Task { name: "format", run: checks::format,
+        about: "Check the format of the code" },
+    Task { name: "lints", run: checks::lints,
+        about: "Run clippy, with and without the optional features" },
+    Task { name: "docs", run: checks::docs,
+        about: "Build the documentation of the crates, which checks its links" },
+    Task { name: "planted", run: checks::planted,
+        about: "Check that the patch with the planted bugs applies" },
+    Task { name: "ratchet", run: checks::ratchet,
+        about: "Test the client library's feature `ratchet`" },
+    Task { name: "ignored", run: checks::ignored,
+        about: "Run the tests that `cargo test` ignores: they need other programs, root or time" },
+    Task { name: "no-std", run: no_std::run,
+        about: "Build the handshake without std, for WebAssembly and for a microcontroller" },
+    Task { name: "fuzz", run: checks::fuzz,
+        about: "Build the fuzz targets, and replay their known inputs" },
+    Task { name: "openapi", run: checks::openapi,
+        about: "Send generated requests to a node, and compare its responses with /openapi.json" },
+    Task { name: "tlog", run: checks::tlog,
+        about: "Check the transparency log with a witness and readers that others wrote" },
+    Task { name: "deploy", run: checks::deploy,
+        about: "Check the deployment files against the schemas of Kubernetes and each other" },
+    Task { name: "dependencies", run: checks::dependencies,
+        about: "Check the licenses, sources and security advisories of the dependencies" },
+];
+
+fn main() -> ExitCode {
+    let names: Vec<_> = env::args().skip(1).collect();
+    if names.is_empty() || names.iter().any(|name| name == "--help" || name == "-h") {
+        print_help();
+        return ExitCode::SUCCESS;
+    }
+    let mut tasks = Vec::new();
+    for name in &names {
+        let Some(task) = TASKS.iter().find(|task| task.name == name) else {
+            eprintln!("error: there is no task {name}; `cargo xtask --help` lists the tasks");
+            return 2.into();
+        };
+        tasks.push(task);
+    }
+    run(&tasks)
+}
+
+/// Runs all `tasks`, also after one has failed, and ends with one line for each.
+fn run(tasks: &[&Task]) -> ExitCode {
+    let (mut summary, mut code) = (Vec::new(), ExitCode::SUCCESS);
+    for Task { name, run, .. } in tasks {
+        println!("\n== {name}");
+        let began = Instant::now();
+        let verdict = match run() {
+            Ok(not_run) if not_run.is_empty() => "ok".to_owned(),
+            Ok(not_run) => format!("NOT RUN: {}", not_run.join("; ")),
+            Err(error) => {
+                eprintln!("error: {error:#}");
+                code = ExitCode::FAILURE;
+                format!("FAILED: {error:#}")
+            }
+        };
+        summary.push(format!("{name:<12} {:>4} s  {verdict}", began.elapsed().as_secs()));
+    }
+    println!("\n{}", summary.join("\n"));
+    code
+}
+
+fn print_help() {
+    println!("Usage: cargo xtask TASK...\n\nTasks:");
+    for Task { name, about, .. } in TASKS {
+        println!("  {name:<12}  {about}");
+    }
+    println!(
+        "
+Examples:
+  cargo xtask quick            after an edit
+  cargo xtask setup ignored    the tests with Chromium, nginx, libsignal and others
+  .ci/run                      everything that must pass, with `cargo test --workspace` and the demo
+
+The last lines say how each task ended: ok, FAILED, or NOT RUN with the part that was left out.
+The exit code is 1 if a task failed."
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ci_runs_every_task_but_quick() {
+        let script = std::fs::read_to_string(shell::root().join(".ci/run")).unwrap();
+        let calls = script.lines().filter_map(|line| line.strip_prefix("cargo xtask "));
+        let called: Vec<_> = calls.flat_map(str::split_whitespace).collect();
+        let tasks = TASKS.iter().map(|task| task.name);
+        assert_eq!(tasks.filter(|name| !called.contains(name)).collect::<Vec<_>>(), ["quick"]);
+    }
+}

@@ -1,0 +1,101 @@
+//! The task `quick`: a verdict on a change within two minutes, once the dependencies are built.
+//!
+//! The lints compile the whole workspace, so they show whether the change breaks another crate. Tests run only for
+//! the crates that have changed, and only the fast ones.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use anyhow::Result;
+
+use crate::{
+    NotRun, checks,
+    shell::{Run as _, command, root},
+};
+
+/// After this time, the tests of no further crate begin.
+const BEGIN_WITHIN: Duration = Duration::from_secs(80);
+/// The crates whose integration tests are fast, too. Those of the others start nodes.
+const WITHOUT_NODES: [&str; 2] = ["oncekey-x3dh", "oncekey-conformance"];
+/// The modules of unit tests that generate cases for many seconds.
+const SLOW: [&str; 2] = ["::generated::", "::model::"];
+
+/// A member of the workspace.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Crate {
+    name: String,
+    /// The arguments of `cargo test` that select its fast tests. End-to-end tests have none.
+    targets: Option<&'static str>,
+}
+
+pub(crate) fn run() -> Result<NotRun> {
+    let began = Instant::now();
+    checks::format()?;
+    checks::lint_workspace()?;
+    let crates: BTreeSet<_> = changed_files()?.lines().filter_map(crate_of).collect();
+    if crates.is_empty() {
+        return Ok(vec!["tests, because no crate differs from the branch main".to_owned()]);
+    }
+    let mut not_run = Vec::new();
+    for (number, Crate { name, targets }) in crates.into_iter().enumerate() {
+        match targets {
+            Some(targets) if number == 0 || began.elapsed() < BEGIN_WITHIN => {
+                command(&format!("cargo test --quiet -p {name} {targets} --"))
+                    .args(SLOW.iter().flat_map(|module| ["--skip", module]))
+                    .run()?;
+            }
+            Some(_) | None => not_run.push(format!("`cargo test -p {name}`, for lack of time")),
+        }
+    }
+    Ok(not_run)
+}
+
+/// The files that were changed since this branch left `main`, committed or not, one in each line.
+fn changed_files() -> Result<String> {
+    let changed = command("git diff --name-only --no-renames --merge-base main").read()?;
+    let new = command("git ls-files --others --exclude-standard").read()?;
+    Ok(format!("{changed}\n{new}"))
+}
+
+fn crate_of(file: &str) -> Option<Crate> {
+    let manifest = |folder: &Path| fs::read_to_string(root().join(folder).join("Cargo.toml")).ok();
+    let manifest = Path::new(file).ancestors().find_map(manifest)?;
+    let has = |table| manifest.lines().any(|line| line == table);
+    // Neither the root nor tests/fuzz is a member.
+    if has("[workspace]") {
+        return None;
+    }
+    let name = manifest.lines().find_map(|line| line.strip_prefix("name = "))?.trim_matches('"');
+    let targets = match (has("[lib]"), has("[[bin]]")) {
+        _ if WITHOUT_NODES.contains(&name) => Some("--tests"),
+        (true, true) => Some("--lib --bins"),
+        (true, false) => Some("--lib"),
+        (false, true) => Some("--bins"),
+        (false, false) => None,
+    };
+    Some(Crate { name: name.to_owned(), targets })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_belongs_to_the_member_whose_folder_contains_it() {
+        let member = |name: &str, targets| Some(Crate { name: name.to_owned(), targets });
+        for (file, wanted) in [
+            ("src/raft/deleted/file.rs", member("oncekey-raft", Some("--lib"))),
+            ("src/cli/Cargo.toml", member("oncekey-cli", Some("--lib --bins"))),
+            ("src/x3dh/lib.rs", member("oncekey-x3dh", Some("--tests"))),
+            ("tests/e2e/main.rs", member("oncekey-e2e", None)),
+            ("tests/fuzz/lib.rs", None),
+            ("docs/protocol.md", None),
+        ] {
+            assert_eq!(crate_of(file), wanted, "{file}");
+        }
+    }
+}

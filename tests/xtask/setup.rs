@@ -1,0 +1,123 @@
+//! The task `setup`, the only one that installs anything.
+//!
+//! Debian's packages go into the system, rustup's targets into the toolchain, and the advisory database into cargo's
+//! home. Everything else goes into `target`.
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{
+    NotRun,
+    no_std::{self, CONDA_RUST, MICROCONTROLLER, WASM},
+    shell::{Run as _, VENV, command, is_installed, is_root, root},
+};
+
+/// This file exists if the last `setup` has downloaded the advisory database.
+pub(crate) const ADVISORIES_FETCHED: &str = "target/advisories-fetched";
+
+/// The programs that tests and tasks run, each with its Debian package.
+const PROGRAMS: &[(&str, &str)] = &[
+    ("chromium", "chromium"),
+    ("chromedriver", "chromium-driver"),
+    ("prometheus", "prometheus"),
+    ("promtool", "prometheus"),
+    ("nginx", "nginx"),
+    ("haproxy", "haproxy"),
+    ("ip", "iproute2"),
+    ("iptables", "iptables"),
+    ("mkfs.ext4", "e2fsprogs"),
+    ("xfs_io", "xfsprogs"),
+    ("mount", "mount"),
+    ("setsid", "util-linux"),
+    ("lsof", "lsof"),
+    ("node", "nodejs"),
+    ("npm", "npm"),
+    ("python3", "python3-venv"),
+];
+
+/// The version of Rust that is taken from conda-forge. Libraries work only with the compiler of their own version.
+const CONDA_RUST_VERSION: &str = "1.93.1";
+
+pub(crate) fn run() -> Result<NotRun> {
+    debian_packages()?;
+    npm_packages()?;
+    python_packages()?;
+    webassembly()?;
+    // Each of these two has only one source, which a machine behind a package mirror does not reach.
+    let mut not_run = Vec::new();
+    if no_std::libraries_of(Path::new("rustc"), MICROCONTROLLER).is_none()
+        && command("rustup target add").arg(MICROCONTROLLER).run().is_err()
+    {
+        not_run.push(format!("rustup cannot add {MICROCONTROLLER}"));
+    }
+    let fetched = root().join(ADVISORIES_FETCHED);
+    if command("cargo deny fetch db").run().is_ok() {
+        fs::write(fetched, "")?;
+    } else {
+        // An old database would hide new advisories.
+        if fetched.exists() {
+            fs::remove_file(fetched)?;
+        }
+        not_run.push("the advisory database cannot be downloaded".to_owned());
+    }
+    Ok(not_run)
+}
+
+fn debian_packages() -> Result<()> {
+    let missing = PROGRAMS.iter().filter(|(program, _)| !is_installed(program));
+    let mut packages: Vec<_> = missing.map(|(_, package)| *package).collect();
+    packages.dedup();
+    if packages.is_empty() {
+        return Ok(());
+    }
+    ensure!(
+        is_installed("apt-get") && is_root()?,
+        "only root can install Debian's packages, with apt-get; install these or their equivalents, \
+         and run `cargo xtask setup` again: {}",
+        packages.join(" ")
+    );
+    // A source that does not answer need not be one that has these packages. If it is, the installation fails.
+    let _ = command("apt-get update -qq").run();
+    command("apt-get install -y -qq --no-install-recommends")
+        .args(packages)
+        .env("DEBIAN_FRONTEND", "noninteractive")
+        .run()
+}
+
+/// Installs libsignal and a library of MLS, which `tests/e2e/other_clients.rs` runs.
+fn npm_packages() -> Result<()> {
+    let (from, to) = (root().join("tests/e2e/clients"), root().join("target/clients"));
+    fs::create_dir_all(&to)?;
+    for file in ["package.json", "package-lock.json"] {
+        fs::copy(from.join(file), to.join(file)).with_context(|| format!("cannot copy {file}"))?;
+    }
+    command("npm ci --no-fund --no-audit --prefix target/clients").run()
+}
+
+fn python_packages() -> Result<()> {
+    if !root().join(VENV).join("bin/pip").exists() {
+        command("python3 -m venv").arg(VENV).run()?;
+    }
+    command("pip install --quiet --disable-pip-version-check --ignore-requires-python")
+        .args(["--requirement", "tests/external/requirements.txt"])
+        .run()
+}
+
+fn webassembly() -> Result<()> {
+    if no_std::compiler_for_wasm().is_some() || command("rustup target add").arg(WASM).run().is_ok()
+    {
+        return Ok(());
+    }
+    ensure!(
+        is_installed("micromamba"),
+        "rustup cannot add {WASM}; install micromamba, which gets it from conda-forge"
+    );
+    let host = command("rustc --print host-tuple").read()?;
+    let packages = ["rust".to_owned(), format!("rust-std-{host}"), format!("rust-std-{WASM}")];
+    // The dependencies are a C compiler, which the machine has.
+    command("micromamba create --yes --quiet --channel conda-forge --no-deps --prefix")
+        .arg(root().join(CONDA_RUST))
+        .args(packages.map(|package| format!("{package}={CONDA_RUST_VERSION}")))
+        .run()
+}

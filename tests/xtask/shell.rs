@@ -1,0 +1,99 @@
+//! Runs commands in the root of the repository.
+
+use std::{
+    env,
+    ffi::OsStr,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+use anyhow::{Context, Result, ensure};
+
+/// The Python environment that `setup` creates.
+pub(crate) const VENV: &str = "target/venv";
+
+/// How the variables begin in which `cargo run` describes this crate. The build script of ring watches some of them,
+/// so a cargo that inherited them would build ring again, and everything that depends on it.
+const CRATE_VARIABLES: [&str; 2] = ["CARGO_PKG_", "CARGO_MANIFEST_"];
+
+pub(crate) fn root() -> &'static Path {
+    let this_crate = Path::new(env!("CARGO_MANIFEST_DIR"));
+    this_crate.ancestors().nth(2).unwrap_or(this_crate)
+}
+
+/// The folder in which cargo builds.
+pub(crate) fn target_dir() -> PathBuf {
+    root().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
+}
+
+/// The command `line`, whose words are separated by spaces. It finds the programs that `setup` has installed.
+pub(crate) fn command(line: &str) -> Command {
+    let mut words = line.split_whitespace();
+    let mut command = Command::new(words.next().unwrap_or_default());
+    command.args(words).current_dir(root());
+    if let Ok(path) = env::join_paths(search_path()) {
+        command.env("PATH", path);
+    }
+    for (name, _) in env::vars_os() {
+        if CRATE_VARIABLES.iter().any(|start| name.to_string_lossy().starts_with(start)) {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+pub(crate) fn is_installed(program: &str) -> bool {
+    search_path().iter().any(|folder| folder.join(program).is_file())
+}
+
+/// Fails unless all `programs` are installed.
+pub(crate) fn require(programs: &[&str]) -> Result<()> {
+    for program in programs {
+        ensure!(is_installed(program), "{program} is not installed; run `cargo xtask setup`");
+    }
+    Ok(())
+}
+
+fn search_path() -> Vec<PathBuf> {
+    let mut folders = vec![root().join(VENV).join("bin")];
+    folders.extend(env::split_paths(&env::var_os("PATH").unwrap_or_default()));
+    // Debian puts nginx and the tools for file systems there, and leaves it out of the path of users.
+    folders.push("/usr/sbin".into());
+    folders
+}
+
+pub(crate) fn is_root() -> Result<bool> {
+    Ok(command("id -u").read()? == "0")
+}
+
+/// Two ways to run a command that must succeed.
+pub(crate) trait Run {
+    /// Prints the command, and runs it.
+    fn run(&mut self) -> Result<()>;
+
+    /// Runs the command, and returns its output without the last newline.
+    fn read(&mut self) -> Result<String>;
+}
+
+impl Run for Command {
+    fn run(&mut self) -> Result<()> {
+        let line = line_of(self);
+        println!("$ {line}");
+        let status = self.status().with_context(|| format!("cannot run `{line}`"))?;
+        ensure!(status.success(), "`{line}` failed");
+        Ok(())
+    }
+
+    fn read(&mut self) -> Result<String> {
+        let line = line_of(self);
+        let output = self.stderr(Stdio::inherit()).output();
+        let output = output.with_context(|| format!("cannot run `{line}`"))?;
+        ensure!(output.status.success(), "`{line}` failed");
+        Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+    }
+}
+
+fn line_of(command: &Command) -> String {
+    let words = [command.get_program()].into_iter().chain(command.get_args());
+    words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
+}
