@@ -4,6 +4,9 @@
 //! limits) and a function in `handlers`; `operations` lists them all. What reaches the state machine is inside its limits,
 //! and its keys and signatures are valid.
 
+// The futures of handlers nest those of Raft, and computing their size goes deeper than the default limit.
+#![recursion_limit = "256"]
+
 mod app;
 pub mod auth;
 mod background;
