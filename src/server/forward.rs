@@ -1,45 +1,40 @@
-//! Commits clients' writes and operators' changes of the membership. When the leader is another node, it gets the
-//! client's or operator's own request.
+//! Commits the writes of clients and operators, also when the leader is another node.
 //!
-//! The leader must not trust the node that received the request, so it derives the command itself, with the
-//! same routes and the same checks of tokens and signatures; see [`relay`](crate::routes::leader). A node can forge
-//! neither a write of a device or user nor an order of an operator. Uploaded keys are checked only there.
-//! Fetches need no permission of the user and are forwarded without the request.
+//! A leader must not trust the node that has received a request: if it took ready-made commands, one compromised
+//! node could write for any device. So that node forwards the request itself, with its token and signature, and the
+//! leader derives the command from it. For that, every forwarded operation is two functions in `handlers`:
 //!
-//! The request is kept in a task-local, so handlers need not pass it on.
-
-use std::sync::{Arc, OnceLock};
+//! | function | turns | runs on |
+//! |---|---|---|
+//! | such as `register_command` | a [`WriteRequest`] into a command | the receiving node, and again on the leader |
+//! | such as `register_response` | the command's outcome into a response | the receiving node |
+//!
+//! The handler calls the first, then [`commit`], then the second. A leader on another node authenticates the request
+//! again and calls only the first; see `routes::leader`. Changes of the membership and the beginning of a restore take
+//! the same way. Fetches need no permission of the user, so they are forwarded as commands.
 
 use axum::{
-    body::{Body, Bytes},
-    extract::Request,
-    http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header, request::Parts},
-    response::{IntoResponse as _, Response},
+    body::Bytes,
+    extract::{FromRequest, Request},
+    http::{HeaderName, HeaderValue, Method, Uri, header, request::Parts},
 };
-use futures_util::future::TryFutureExt as _;
+use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use oncekey_api::{Problem, bundle::Route, header as names};
-use oncekey_raft::{Committed, environment::MembershipChange};
-use oncekey_state_machine::{
-    command::{Command, Restore},
-    outcome::Outcome,
-};
-use oncekey_types::{NodeId, ShardId, UserId};
-use tokio::time::Instant;
+use oncekey_raft::Committed;
+use oncekey_state_machine::{command::Command, outcome::Outcome};
+use oncekey_types::{NodeId, UserId};
+use serde::de::DeserializeOwned;
+use sha2::{Digest as _, Sha256};
 
 use crate::{
     app::App,
     http::{
-        extract::buffered,
-        reply::{Rejection, internal},
+        extract::{buffered, parse_json},
+        reply::{Rejection, internal, to_refusal, unanswered},
     },
-    routes::operations::Handler,
 };
 
-tokio::task_local! {
-    /// The request that this task serves.
-    static ORIGINAL: Original;
-}
-
+/// The headers that the leader needs to check a request. No others leave this node.
 const HEADERS: [HeaderName; 7] = [
     header::AUTHORIZATION,
     header::CONTENT_TYPE,
@@ -50,122 +45,99 @@ const HEADERS: [HeaderName; 7] = [
     HeaderName::from_static(names::CALLER),
 ];
 
-struct Original {
-    method: Method,
-    uri: Uri,
-    headers: HeaderMap,
-    body: Bytes,
-    forwarded: Option<Forwarded>,
+/// The request of a forwarded operation. It has been authenticated, and its body has been read.
+pub(crate) struct WriteRequest {
+    pub(crate) head: Parts,
+    pub(crate) body: Bytes,
+    /// The node that has forwarded the request; none on the node that has received it.
+    pub(crate) forwarded_by: Option<NodeId>,
 }
 
-/// Marks a request that another node forwarded. Its handler commits nothing, but puts what it would commit into
-/// `change`, for [`relay`](crate::routes::leader).
-#[derive(Clone)]
-pub(crate) struct Forwarded {
-    pub(crate) by: NodeId,
-    pub(crate) change: Arc<OnceLock<Change>>,
+/// A client's write that has passed the cheap checks.
+pub(crate) struct PendingWrite<'a> {
+    /// The user whose shard commits the write.
+    user: UserId,
+    /// Checks the uploaded keys and yields the command. That can take hundreds of signature checks, which the leader
+    /// could not rely on if another node made them. So only the leader awaits it, and any other node drops it.
+    pub(crate) command: BoxFuture<'a, Result<Command, Problem>>,
 }
 
-#[derive(Debug)]
-pub(crate) enum Change {
-    Write(Box<Command>),
-    Membership(MembershipChange),
+impl<'a> PendingWrite<'a> {
+    pub(crate) fn new(
+        user: UserId,
+        command: impl Future<Output = Result<Command, Problem>> + Send + 'a,
+    ) -> Self {
+        Self { user, command: command.boxed() }
+    }
 }
 
-/// Calls `handler`, and keeps the request for [`commit`] and [`change_membership`].
-pub(crate) async fn keep(handler: Handler, request: Request, app: Arc<App>) -> Response {
-    let (head, body) = request.into_parts();
-    let body = match buffered(body).await {
-        Ok(body) => body,
-        Err(problem) => return Rejection(problem).into_response(),
-    };
-    let original = Original::of(&head, body.clone());
-    ORIGINAL.scope(original, handler(Request::from_parts(head, body.into()), app)).await
-}
-
-/// Commits the write that `derive` gets from the request, and says where in the log it is.
+/// Commits `write` if this node leads its shard, and otherwise forwards `request`, from which it was made. Returns
+/// where in the log the command is, and its outcome. If the state machine refuses the command, that is a problem, too.
 pub(crate) async fn commit(
     app: &App,
-    user: &UserId,
-    derive: impl Future<Output = Result<Command, Problem>> + Send,
-) -> Result<(Route, Outcome), Rejection> {
-    if let Some(forwarded) = forwarded() {
-        return Err(forwarded.keep(Change::Write(derive.await?.into())).into());
-    }
-    let derive = derive.map_err(|problem| serde_json::to_vec(&problem).unwrap_or_default().into());
-    let committed = app.node.write(user, derive, request()?, app.write_deadline()).await?;
-    let Committed { outcome, shard, index, leader, .. } = committed;
+    write: PendingWrite<'_>,
+    request: &WriteRequest,
+) -> Result<(Route, Outcome), Problem> {
+    let command = write.command.map_err(to_refusal);
+    let committed =
+        app.node.write(&write.user, command, request.encode(), app.write_deadline()).await;
+    let Committed { outcome, shard, index, leader, .. } =
+        committed.map_err(|error| unanswered(&error))?;
     match outcome {
         Outcome::Refused(refusal) => Err(refusal.into()),
         outcome => Ok((app.route(shard, Some(leader), Some(index)), outcome)),
     }
 }
 
-pub(crate) async fn change_membership(
-    app: &App,
-    change: MembershipChange,
-    deadline: Instant,
-) -> Result<(), Rejection> {
-    if let Some(forwarded) = forwarded() {
-        return Err(forwarded.keep(Change::Membership(change)).into());
-    }
-    Ok(app.node.change_membership(change, request()?, deadline).await?)
-}
+impl<S: Sync> FromRequest<S> for WriteRequest {
+    type Rejection = Rejection;
 
-/// Begins a restore of `shard`. The later steps need no request: only a shard that is being restored takes
-/// them.
-pub(crate) async fn begin_restore(
-    app: &App,
-    shard: ShardId,
-    begin: Restore,
-) -> Result<Outcome, Rejection> {
-    if let Some(forwarded) = forwarded() {
-        return Err(forwarded.keep(Change::Write(Command::Restore(begin).into())).into());
-    }
-    Ok(app.node.restore(shard, begin, Some(request()?), app.write_deadline()).await?)
-}
-
-/// The node that forwarded the request of this task, if one did.
-pub(crate) fn forwarded_by() -> Option<NodeId> {
-    forwarded().map(|forwarded| forwarded.by)
-}
-
-fn forwarded() -> Option<Forwarded> {
-    ORIGINAL.try_with(|original| original.forwarded.clone()).ok().flatten()
-}
-
-/// The request of this task, for the leader.
-fn request() -> Result<Bytes, Problem> {
-    ORIGINAL.try_with(Original::encode).map_err(|_| internal())
-}
-
-impl Forwarded {
-    /// Keeps the `change`, and returns an error that ends the handler. The relay ignores it.
-    fn keep(&self, change: Change) -> Problem {
-        // A request has one change.
-        let _ = self.change.set(change);
-        internal()
+    async fn from_request(request: Request, _: &S) -> Result<Self, Rejection> {
+        let (head, body) = request.into_parts();
+        Ok(Self { head, body: buffered(body).await?, forwarded_by: None })
     }
 }
 
-impl Original {
-    fn of(head: &Parts, body: Bytes) -> Self {
-        let mut headers = HeaderMap::new();
-        for name in HEADERS {
-            for value in head.headers.get_all(&name) {
-                headers.append(name.clone(), value.clone());
-            }
+impl WriteRequest {
+    /// Returns what admission has attached to the request: its permission, or the budgets that pay for it. That is
+    /// missing only if the table of operations names another `Access` than the handler expects.
+    pub(crate) fn extension<T: Clone + Send + Sync + 'static>(&self) -> Result<T, Problem> {
+        self.head.extensions.get().cloned().ok_or_else(internal)
+    }
+
+    /// Parses the body, on another thread if it is long.
+    pub(crate) async fn json<T: DeserializeOwned + Send + 'static>(
+        &self,
+        app: &App,
+    ) -> Result<T, Problem> {
+        let body = self.body.clone();
+        app.json.run(body.len(), move || parse_json(&body)).await
+    }
+
+    /// The digest by which the state machine recognizes a write that is sent again:
+    /// `SHA-256("oncekey write v1" ‖ lp(method) ‖ lp(path) ‖ body)`, where lp adds the length in front as
+    /// two big-endian bytes.
+    pub(crate) fn digest(&self) -> [u8; 32] {
+        let mut hash = Sha256::new();
+        hash.update(b"oncekey write v1");
+        for part in [self.head.method.as_str(), self.head.uri.path()] {
+            // A head is shorter than 64 KiB.
+            hash.update(u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes());
+            hash.update(part);
         }
-        let (method, uri) = (head.method.clone(), head.uri.clone());
-        Self { method, uri, headers, body, forwarded: head.extensions.get().cloned() }
+        hash.update(&self.body);
+        hash.finalize().into()
     }
 
-    /// Method, target, name and value of each header, and the body, each after its length.
-    fn encode(&self) -> Bytes {
-        let target = self.uri.to_string();
-        let mut parts = vec![self.method.as_str().as_bytes(), target.as_bytes()];
-        for (name, value) in &self.headers {
-            parts.extend([name.as_str().as_bytes(), value.as_bytes()]);
+    /// Encodes the request for the leader: the method, the target, the name and the value of each header, and the
+    /// body, each after its length in four big-endian bytes.
+    pub(crate) fn encode(&self) -> Bytes {
+        let (target, names) = (self.head.uri.to_string(), HEADERS);
+        let mut parts = vec![self.head.method.as_str().as_bytes(), target.as_bytes()];
+        for name in &names {
+            for value in self.head.headers.get_all(name) {
+                parts.extend([name.as_str().as_bytes(), value.as_bytes()]);
+            }
         }
         parts.push(&self.body);
         let mut bytes = Vec::with_capacity(parts.iter().map(|part| part.len() + 4).sum());
@@ -177,8 +149,8 @@ impl Original {
     }
 }
 
-/// A forwarded request; none when it is damaged.
-pub(crate) fn decode(bytes: &Bytes) -> Option<Request> {
+/// Reverses [`WriteRequest::encode`], and returns the head and the body; none if the bytes are damaged.
+pub(crate) fn decode(bytes: &Bytes) -> Option<(Parts, Bytes)> {
     let mut parts = Vec::new();
     let mut rest = bytes.clone();
     while !rest.is_empty() {
@@ -188,23 +160,23 @@ pub(crate) fn decode(bytes: &Bytes) -> Option<Request> {
         rest = rest.slice(end..);
     }
     let [method, target, headers @ .., body] = &*parts else { return None };
-    let mut request = Request::new(Body::from(body.clone()));
-    *request.method_mut() = Method::from_bytes(method).ok()?;
-    *request.uri_mut() = Uri::from_maybe_shared(target.clone()).ok()?;
+    let (mut head, ()) = Request::new(()).into_parts();
+    head.method = Method::from_bytes(method).ok()?;
+    head.uri = Uri::from_maybe_shared(target.clone()).ok()?;
     let (pairs, []) = headers.as_chunks::<2>() else { return None };
     for [name, value] in pairs {
         let value = HeaderValue::from_maybe_shared(value.clone()).ok()?;
-        request.headers_mut().append(HeaderName::from_bytes(name).ok()?, value);
+        head.headers.append(HeaderName::from_bytes(name).ok()?, value);
     }
-    Some(request)
+    Some((head, body.clone()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn a_request_is_forwarded_with_its_credentials_and_no_other_headers() {
+    #[test]
+    fn a_request_is_forwarded_with_its_credentials_and_no_other_headers() {
         let request = Request::builder()
             .method("PUT")
             .uri("/v1/users/b%C3%B6b/devices/7?seq=9")
@@ -213,19 +185,20 @@ mod tests {
             .header("signature", "two")
             .header("cookie", "nobody's business");
         let (head, ()) = request.body(()).unwrap().into_parts();
-        let encoded = Original::of(&head, Bytes::from_static(b"{\"a\":1}")).encode();
+        let body = Bytes::from_static(b"{\"a\":1}");
+        let encoded = WriteRequest { head: head.clone(), body, forwarded_by: None }.encode();
 
-        let (decoded, body) = decode(&encoded).unwrap().into_parts();
+        let (decoded, body) = decode(&encoded).unwrap();
         assert_eq!((&decoded.method, &decoded.uri), (&head.method, &head.uri));
         let signatures: Vec<_> = decoded.headers.get_all("signature").iter().collect();
         assert_eq!(signatures, ["one", "two"], "the leader must see that a header is repeated");
         assert_eq!(decoded.headers["host"], "a.example");
         assert!(!decoded.headers.contains_key("cookie"));
-        assert_eq!(&*buffered(body).await.unwrap(), b"{\"a\":1}");
+        assert_eq!(&*body, b"{\"a\":1}");
         for length in 0..encoded.len() {
             // Cut between two parts, a header is taken for the body.
             let cut = decode(&encoded.slice(..length));
-            assert!(cut.is_none_or(|cut| cut.headers().len() <= decoded.headers.len()));
+            assert!(cut.is_none_or(|(cut, _)| cut.headers.len() <= decoded.headers.len()));
         }
     }
 }

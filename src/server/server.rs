@@ -24,7 +24,7 @@ use crate::{
         timeouts::Limits,
     },
     limits::addresses::Addresses,
-    routes::{leader::Relay, operations::OPERATIONS, router},
+    routes::{leader::ForwardedRequests, operations::OPERATIONS, router},
     telemetry::{
         counters::Metrics,
         trace::{SpanCounts, Tracing},
@@ -99,8 +99,8 @@ impl Server {
         if let Some(peer_security) = certificates.peer_security() {
             config.node.environment.peer_security = peer_security;
         }
-        let relay = Arc::new(Relay::default());
-        config.node.environment.requests = Arc::<Relay>::clone(&relay);
+        let forwarded = Arc::new(ForwardedRequests::new());
+        config.node.environment.requests = Arc::<ForwardedRequests>::clone(&forwarded);
         let network = &*config.node.environment.network;
         // An address in use is found before the node touches its disk.
         let public = bind(network, config.public, Some(BUFFER_BYTES)).await?;
@@ -133,8 +133,7 @@ impl Server {
             }
             None => {}
         }
-        // A server starts once.
-        let _ = relay.0.set(router::forwarded(Arc::downgrade(&app)));
+        forwarded.serve(&app);
         let for_clients = HttpListener {
             tls: certificates.public,
             addresses: Some(Arc::clone(&addresses)),

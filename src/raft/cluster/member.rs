@@ -88,7 +88,7 @@ impl Protocols {
 
 impl Default for Protocols {
     fn default() -> Self {
-        Self { newest: 4, oldest: 4 }
+        Self { newest: 5, oldest: 5 }
     }
 }
 

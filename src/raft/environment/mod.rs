@@ -23,7 +23,7 @@ pub use blocking::{Blocking, Pause, Resource};
 pub use clock::Clock;
 pub use network::{Accepted, Listener, Network, ReadHalf, Stream, Tcp, WriteHalf};
 pub use peer_security::{Layered, PeerSecurity, Plaintext, Proof, SecuredStream};
-pub use requests::{MembershipChange, NoRequests, Requests};
+pub use requests::{Derived, MembershipChange, NoRequests, RequestRefusal, Requests};
 
 /// Network, disks, threads and clock of a node. The default is the machine that it runs on.
 #[derive(Clone)]

@@ -8,20 +8,46 @@
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, ready};
 use oncekey_state_machine::command::Command;
-use oncekey_types::{NodeId, TimestampMs};
+use oncekey_types::{DeviceId, NodeId, OneTimePreKeyId, RegistrationId, TimestampMs};
+use serde::{Deserialize, Serialize};
 
-/// Derives commands from forwarded requests.
+/// Derives commands from forwarded requests. The server implements it, because this crate does not know what a
+/// request means: to Raft it is only bytes.
 pub trait Requests: Send + Sync + 'static {
-    /// The command for a client's `request` that the node `by` forwarded; or the error response,
-    /// when a check fails.
-    fn command(&self, request: Bytes, by: NodeId) -> BoxFuture<'_, Result<Command, Bytes>>;
+    /// Checks a client's `request` that the node `by` has forwarded, and returns its command.
+    fn command(&self, request: Bytes, by: NodeId) -> BoxFuture<'_, Derived<Command>>;
 
-    /// The same for an operator's `request`.
+    /// Checks an operator's `request` that the node `by` has forwarded, and returns the change that it asks for.
     fn membership_change(
         &self,
         request: Bytes,
         by: NodeId,
-    ) -> BoxFuture<'_, Result<MembershipChange, Bytes>>;
+    ) -> BoxFuture<'_, Derived<MembershipChange>>;
+}
+
+/// What a leader makes of a request. The refusal is boxed to keep the futures of all requests small.
+pub type Derived<T> = Result<T, Box<RequestRefusal>>;
+
+/// Why a leader derives no command from a request. Nothing was proposed. It is sent back to the node that has
+/// forwarded the request, which makes a response of it, so its fields are part of the peer protocol.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RequestRefusal {
+    /// One of the stable error codes of the server's interface, such as `invalid_key`.
+    pub code: String,
+    /// What is wrong, for the person who has sent the request.
+    pub detail: String,
+    /// The part of the request that is invalid.
+    pub pointer: Option<String>,
+    /// The limit which that part exceeds.
+    pub limit: Option<u64>,
+    /// The ids of one-time prekeys that are out of order.
+    pub conflicts: Vec<OneTimePreKeyId>,
+    /// The device that is not registered.
+    pub device: Option<DeviceId>,
+    /// The device's current registration, if the request is for another one.
+    pub registration: Option<RegistrationId>,
+    /// The seconds until the caller is under its rate limit again.
+    pub retry_after_s: Option<u64>,
 }
 
 /// A change of the membership's state that an operator asks for.
@@ -46,15 +72,11 @@ pub enum MembershipChange {
 pub struct NoRequests;
 
 impl Requests for NoRequests {
-    fn command(&self, _: Bytes, _: NodeId) -> BoxFuture<'_, Result<Command, Bytes>> {
-        ready(Err(Bytes::new())).boxed()
+    fn command(&self, _: Bytes, _: NodeId) -> BoxFuture<'_, Derived<Command>> {
+        ready(Err(Box::default())).boxed()
     }
 
-    fn membership_change(
-        &self,
-        _: Bytes,
-        _: NodeId,
-    ) -> BoxFuture<'_, Result<MembershipChange, Bytes>> {
-        ready(Err(Bytes::new())).boxed()
+    fn membership_change(&self, _: Bytes, _: NodeId) -> BoxFuture<'_, Derived<MembershipChange>> {
+        ready(Err(Box::default())).boxed()
     }
 }

@@ -13,7 +13,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use futures_util::FutureExt as _;
 use oncekey_state_machine::{
     codec::{TooLarge, entry::Commands},
@@ -36,7 +35,7 @@ use tokio::{
 
 use crate::{
     environment::{
-        Clock,
+        Clock, RequestRefusal,
         trace::{Attribute, Span, SpanKind, SpanSink, TraceContext},
     },
     group::{
@@ -72,9 +71,8 @@ pub(crate) enum LeaderError {
     NotLeader { leader: Option<u64> },
     /// Too many commands wait. Nothing was proposed.
     Overloaded,
-    /// The leader refuses the client's request, with this response for the client. Nothing was
-    /// proposed.
-    Refused { answer: Bytes },
+    /// The leader refuses the client's request. Nothing was proposed.
+    Refused(Box<RequestRefusal>),
     /// The leader has stopped or did not respond. The request may have been carried out.
     Unknown,
     /// The command does not fit into an entry. Nothing was proposed.

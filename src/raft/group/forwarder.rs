@@ -215,7 +215,7 @@ async fn forward(
             return;
         }
         // A leader declines only requests of clients, and there are none in here.
-        Ok(_) | Err(LeaderError::Refused { .. }) => LeaderError::Unknown,
+        Ok(_) | Err(LeaderError::Refused(_)) => LeaderError::Unknown,
         Err(rejected) => rejected,
     };
     for caller in callers {

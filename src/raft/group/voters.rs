@@ -10,7 +10,6 @@
 
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use oncekey_types::{NodeId, ShardId};
 use openraft::ChangeMembers;
@@ -19,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     cluster::state::{Refusal, Replicas},
-    environment::fault::chain,
+    environment::{RequestRefusal, fault::chain},
     group::{leadership::LAG_MAX, raft_group::Group},
     replication::types::LogId,
     transport::pool::ListPeers,
@@ -88,10 +87,7 @@ pub enum ChangeError {
     NoQuorum,
     /// The leader of the membership group refuses the operator's request.
     #[error("the leader of the membership group rejected the request")]
-    RefusedByLeader {
-        /// Its response for the operator.
-        answer: Bytes,
-    },
+    RefusedByLeader(Box<RequestRefusal>),
     /// The change is committed, but was not finished in time. It continues.
     #[error("the change is in progress: {0}")]
     Unfinished(String),

@@ -84,8 +84,8 @@ impl Membership {
                 }
                 match self.group.pool.call(leader, request.clone(), left).await {
                     Ok(Ok(verdict)) => Ok(Some(verdict)),
-                    Ok(Err(LeaderError::Refused { answer })) => {
-                        Err(ChangeError::RefusedByLeader { answer })
+                    Ok(Err(LeaderError::Refused(refusal))) => {
+                        Err(ChangeError::RefusedByLeader(refusal))
                     }
                     Ok(Err(_)) | Err(_) => Ok(None),
                 }
@@ -163,7 +163,7 @@ impl Membership {
             }
             Propose::Request(request) => match requests.membership_change(request, from).await {
                 Ok(change) => change.into(),
-                Err(answer) => return Ok(Err(LeaderError::Refused { answer })),
+                Err(refusal) => return Ok(Err(LeaderError::Refused(refusal))),
             },
         };
         Ok(self.decide(&command).await.ok_or(LeaderError::Unknown))

@@ -1,9 +1,8 @@
 //! Errors of starting a node and of requests.
 
-use bytes::Bytes;
 use oncekey_types::ShardId;
 
-use crate::environment::fault::Fault;
+use crate::environment::{RequestRefusal, fault::Fault};
 
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -52,10 +51,7 @@ pub enum SubmitError {
     TooLarge,
     /// The command was not proposed.
     #[error("the shard's leader rejected the request")]
-    RefusedByLeader {
-        /// The leader's response for the client.
-        answer: Bytes,
-    },
+    RefusedByLeader(Box<RequestRefusal>),
     /// A local fault, which stops the node.
     #[error(transparent)]
     Fault(#[from] Fault),
@@ -69,7 +65,7 @@ impl SubmitError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::NoQuorum(_) | Self::Overloaded(_) | Self::ShuttingDown => true,
-            Self::TooLarge | Self::RefusedByLeader { .. } | Self::Fault(_) => false,
+            Self::TooLarge | Self::RefusedByLeader(_) | Self::Fault(_) => false,
         }
     }
 }

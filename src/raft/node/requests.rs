@@ -18,7 +18,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    environment::trace::{self, Attribute, Span, SpanKind, TraceContext},
+    environment::{
+        Derived,
+        trace::{self, Attribute, Span, SpanKind, TraceContext},
+    },
     group::{batcher::LeaderError, raft_group::Destination, shard::Shard},
     node::{error::SubmitError, running::Node},
 };
@@ -94,7 +97,7 @@ impl Node {
     pub async fn write(
         &self,
         user: &UserId,
-        derive: impl Future<Output = Result<Command, Bytes>>,
+        derive: impl Future<Output = Derived<Command>>,
         request: Bytes,
         deadline: Instant,
     ) -> Result<Committed, SubmitError> {
@@ -102,7 +105,7 @@ impl Node {
         let shard = groups.shard_of(user);
         let command = if shard.group.destination() == Some(groups.me) {
             let derived = derive.await;
-            Some(Box::new(derived.map_err(|answer| SubmitError::RefusedByLeader { answer })?))
+            Some(Box::new(derived.map_err(SubmitError::RefusedByLeader)?))
         } else {
             None
         };
@@ -192,7 +195,7 @@ impl Node {
                 Payload::Request(request, None) => {
                     let requests = &self.inner.environment.requests;
                     let derived = requests.command(request.clone(), NodeId(leader)).await;
-                    Box::new(derived.map_err(|answer| LeaderError::Refused { answer })?)
+                    Box::new(derived.map_err(LeaderError::Refused)?)
                 }
             };
             shard.batcher.submit(*command, trace::current()).await
@@ -226,7 +229,7 @@ impl Node {
             Ok(_) => "done",
             Err(LeaderError::NotLeader { .. }) => "not_leader",
             Err(LeaderError::Overloaded) => "overloaded",
-            Err(LeaderError::Refused { .. }) => "refused",
+            Err(LeaderError::Refused(_)) => "refused",
             Err(LeaderError::Unknown) => "unknown",
             Err(LeaderError::TooLarge) => "too_large",
         };
@@ -271,17 +274,15 @@ impl Node {
                 match result.unwrap_or(Err(LeaderError::Unknown)) {
                     Ok(value) => return Ok((value, NodeId(leader))),
                     // An earlier attempt may have been applied, and this one refused because of that.
-                    Err(LeaderError::Overloaded | LeaderError::Refused { .. })
-                        if may_be_applied =>
-                    {
+                    Err(LeaderError::Overloaded | LeaderError::Refused(_)) if may_be_applied => {
                         return Err(SubmitError::NoQuorum(shard.id()));
                     }
                     Err(LeaderError::Overloaded) => {
                         return Err(SubmitError::Overloaded(shard.id()));
                     }
                     Err(LeaderError::TooLarge) => return Err(SubmitError::TooLarge),
-                    Err(LeaderError::Refused { answer }) => {
-                        return Err(SubmitError::RefusedByLeader { answer });
+                    Err(LeaderError::Refused(refusal)) => {
+                        return Err(SubmitError::RefusedByLeader(refusal));
                     }
                     Err(LeaderError::NotLeader { leader: Some(other) })
                         if other != leader && Some(other) != shard.group.destination() =>

@@ -288,7 +288,7 @@ impl Started {
         }
         let command = match self.requests.command(request, by).await {
             Ok(command) => command,
-            Err(answer) => return Ok(Err(LeaderError::Refused { answer })),
+            Err(refusal) => return Ok(Err(LeaderError::Refused(refusal))),
         };
         // The beginning of a restore belongs to no user.
         if command.user().is_some_and(|user| self.groups.shard_of(user).id() != shard.id()) {

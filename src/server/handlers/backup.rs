@@ -30,9 +30,9 @@ use oncekey_types::{BackupId, Epoch, ShardId, limits};
 
 use crate::{
     app::App,
-    forward,
+    forward::WriteRequest,
     http::{
-        extract::{self, JsonBody, Params},
+        extract::{self, Params},
         reply::{Rejection, internal, unanswered, with_route},
     },
     limits::rate_limit::RequestBudgets,
@@ -71,12 +71,20 @@ pub(crate) async fn replica(State(app): Shared, params: Params) -> Result<Respon
 
 pub(crate) async fn record(
     State(app): Shared,
-    JsonBody(Completed { backup }): JsonBody<Completed>,
+    request: WriteRequest,
 ) -> Result<StatusCode, Rejection> {
-    tracing::info!(%backup, "backup completed");
-    let change = MembershipChange::RecordBackup { at: app.now() };
-    forward::change_membership(&app, change, app.write_deadline()).await?;
+    let change = record_change(&app, &request).await?;
+    app.node.change_membership(change, request.encode(), app.write_deadline()).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+pub(crate) async fn record_change(
+    app: &App,
+    request: &WriteRequest,
+) -> Result<MembershipChange, Problem> {
+    let Completed { backup } = request.json(app).await?;
+    tracing::info!(%backup, "backup completed");
+    Ok(MembershipChange::RecordBackup { at: app.now() })
 }
 
 fn streamed(app: Arc<App>, shard: ShardId, backup: ShardBackup) -> Response {
@@ -109,21 +117,18 @@ fn no_backup(error: BackupError) -> Problem {
     }
 }
 
+/// Begins a restore in every shard. Only this step forwards the operator's request. The later steps need none,
+/// because only a shard that is being restored takes them.
 pub(crate) async fn begin_restore(
     State(app): Shared,
-    JsonBody(Restore { backup, epoch, signature }): JsonBody<Restore>,
+    request: WriteRequest,
 ) -> Result<Json<Restored>, Rejection> {
-    tracing::info!(%backup, %epoch, "restore started");
-    let signature = signature.map(|bytes| {
-        let text = "the epoch signature must have 64 bytes";
-        let bytes = bytes.to_array::<64>().ok_or_else(|| Problem::new(Code::InvalidBody, text));
-        bytes.map(EpochSignature::from)
-    });
-    let signature = signature.transpose()?;
-    let mut is_done = true;
+    let begin = begin_restore_command(&app, &request).await?;
+    let (epoch, mut is_done) = (begin.epoch, true);
     for shard in app.node.shards() {
-        let begin = command::Restore { backup, epoch, step: RestoreStep::Begin(signature) };
-        let restored = outcome(forward::begin_restore(&app, shard, begin).await?)?;
+        let (begin, request) = (begin.clone(), Some(request.encode()));
+        let restored =
+            outcome(app.node.restore(shard, begin, request, app.write_deadline()).await?)?;
         if restored.epoch != epoch {
             // The restore began before; the operator must ask for that epoch.
             return Ok(Json(Restored { epoch: restored.epoch, is_done: false }));
@@ -131,6 +136,20 @@ pub(crate) async fn begin_restore(
         is_done &= restored.is_done;
     }
     Ok(Json(Restored { epoch, is_done }))
+}
+
+pub(crate) async fn begin_restore_command(
+    app: &App,
+    request: &WriteRequest,
+) -> Result<command::Restore, Problem> {
+    let Restore { backup, epoch, signature } = request.json(app).await?;
+    tracing::info!(%backup, %epoch, "restore started");
+    let signature = signature.map(|bytes| {
+        let text = "the epoch signature must have 64 bytes";
+        let bytes = bytes.to_array::<64>().ok_or_else(|| Problem::new(Code::InvalidBody, text));
+        bytes.map(EpochSignature::from)
+    });
+    Ok(command::Restore { backup, epoch, step: RestoreStep::Begin(signature.transpose()?) })
 }
 
 pub(crate) async fn restore_records(

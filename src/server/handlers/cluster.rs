@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use crate::{
     app::App,
     config,
-    forward::{change_membership, forwarded_by},
+    forward::WriteRequest,
     http::{
         extract::JsonBody,
         reply::{Rejection, at, internal},
@@ -194,23 +194,6 @@ fn differing(
     settings.keys().filter_map(compare).collect()
 }
 
-/// Commits a change of the membership.
-async fn submit(app: &App, change: MembershipChange) -> Done {
-    tracing::info!(?change, "changing the membership");
-    let writes =
-        if matches!(change, MembershipChange::Replace { .. }) { REPLACE_WRITES } else { 1 };
-    let deadline = Instant::now() + app.http.write_timeout * writes;
-    change_membership(app, change, deadline).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-pub(crate) async fn replace(
-    State(app): Shared,
-    JsonBody(Replace { old, new }): JsonBody<Replace>,
-) -> Done {
-    submit(&app, MembershipChange::Replace { old, new }).await
-}
-
 pub(crate) async fn init(
     State(app): Shared,
     JsonBody(Init { peers, replicas }): JsonBody<Init>,
@@ -235,27 +218,79 @@ pub(crate) async fn init(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(crate) async fn join(State(app): Shared, JsonBody(body): JsonBody<Join>) -> Done {
-    let node = body.node.or_else(forwarded_by).unwrap_or_else(|| app.node.status().node);
-    submit(&app, MembershipChange::Activate { node }).await
+pub(crate) async fn join(State(app): Shared, request: WriteRequest) -> Done {
+    submit(&app, join_change(&app, &request).await?, &request).await
 }
 
-pub(crate) async fn drain(State(app): Shared, JsonBody(Drain { node }): JsonBody<Drain>) -> Done {
-    submit(&app, MembershipChange::Drain { node }).await
+pub(crate) async fn join_change(
+    app: &App,
+    request: &WriteRequest,
+) -> Result<MembershipChange, Problem> {
+    let Join { node } = request.json(app).await?;
+    // Without a node in the body, the operator means the one that has received the request.
+    let node = node.or(request.forwarded_by).unwrap_or_else(|| app.node.status().node);
+    Ok(MembershipChange::Activate { node })
 }
 
-pub(crate) async fn pause(
-    State(app): Shared,
-    JsonBody(Pause { node, paused }): JsonBody<Pause>,
-) -> Done {
-    submit(&app, MembershipChange::Pause { node, is_paused: paused }).await
+pub(crate) async fn drain(State(app): Shared, request: WriteRequest) -> Done {
+    submit(&app, drain_change(&app, &request).await?, &request).await
 }
 
-pub(crate) async fn regions(State(app): Shared, JsonBody(body): JsonBody<Regions>) -> Done {
+pub(crate) async fn drain_change(
+    app: &App,
+    request: &WriteRequest,
+) -> Result<MembershipChange, Problem> {
+    let Drain { node } = request.json(app).await?;
+    Ok(MembershipChange::Drain { node })
+}
+
+pub(crate) async fn pause(State(app): Shared, request: WriteRequest) -> Done {
+    submit(&app, pause_change(&app, &request).await?, &request).await
+}
+
+pub(crate) async fn pause_change(
+    app: &App,
+    request: &WriteRequest,
+) -> Result<MembershipChange, Problem> {
+    let Pause { node, paused } = request.json(app).await?;
+    Ok(MembershipChange::Pause { node, is_paused: paused })
+}
+
+pub(crate) async fn replace(State(app): Shared, request: WriteRequest) -> Done {
+    submit(&app, replace_change(&app, &request).await?, &request).await
+}
+
+pub(crate) async fn replace_change(
+    app: &App,
+    request: &WriteRequest,
+) -> Result<MembershipChange, Problem> {
+    let Replace { old, new } = request.json(app).await?;
+    Ok(MembershipChange::Replace { old, new })
+}
+
+pub(crate) async fn regions(State(app): Shared, request: WriteRequest) -> Done {
+    submit(&app, regions_change(&app, &request).await?, &request).await
+}
+
+pub(crate) async fn regions_change(
+    app: &App,
+    request: &WriteRequest,
+) -> Result<MembershipChange, Problem> {
+    let Regions { voting } = request.json(app).await?;
     let (max, max_bytes) = (limits::NODES_MAX, limits::NODE_TEXT_MAX_BYTES);
-    if body.voting.len() > max || body.voting.iter().any(|region| region.len() > max_bytes) {
+    if voting.len() > max || voting.iter().any(|region| region.len() > max_bytes) {
         let detail = format!("at most {max} regions are allowed, each of up to {max_bytes} bytes");
-        return Err(Problem::new(Code::LimitExceeded, detail).into());
+        return Err(Problem::new(Code::LimitExceeded, detail));
     }
-    submit(&app, MembershipChange::SetVotingRegions { regions: body.voting }).await
+    Ok(MembershipChange::SetVotingRegions { regions: voting })
+}
+
+/// Commits `change` if this node leads the membership, and otherwise forwards `request`, from which it was made.
+async fn submit(app: &App, change: MembershipChange, request: &WriteRequest) -> Done {
+    tracing::info!(?change, "changing the membership");
+    let writes =
+        if matches!(change, MembershipChange::Replace { .. }) { REPLACE_WRITES } else { 1 };
+    let deadline = Instant::now() + app.http.write_timeout * writes;
+    app.node.change_membership(change, request.encode(), deadline).await?;
+    Ok(StatusCode::NO_CONTENT)
 }

@@ -1,16 +1,17 @@
 //! What a device writes and reads about itself.
 //!
-//! The leader of the user's shard derives the commands; see [`forward`](crate::forward).
+//! Each write is a handler and two functions: from the request to a command, and from the outcome to a response. See
+//! [`forward`](crate::forward) for the reason.
 
 use std::{future::ready, sync::Arc};
 
 use axum::{
     Extension,
-    extract::{FromRequest, Request, State},
+    extract::State,
     http::{StatusCode, Uri},
     response::{IntoResponse as _, Response},
 };
-use oncekey_api::{Code, Problem, convert, device, problem::Extensions};
+use oncekey_api::{Code, Problem, bundle::Route, convert, device, problem::Extensions};
 use oncekey_raft::Read;
 use oncekey_state_machine::{
     command::{AddOneTimePreKeys, Command, RemoveDevice, ReplaceSignedPreKey, Token, WriteTag},
@@ -19,15 +20,14 @@ use oncekey_state_machine::{
 };
 use oncekey_types::{DeviceId, PreKeyKind, RegistrationId, Seq, UserId};
 use oncekey_x3dh::Address;
-use serde::de::DeserializeOwned;
-use sha2::{Digest as _, Sha256};
+use tokio::time::Instant;
 
 use crate::{
     app::App,
     auth::{DevicePermission, RegisterPermission, Registered, RemovePermission},
-    forward::commit,
+    forward::{PendingWrite, WriteRequest, commit},
     http::{
-        extract::{self, buffered, parse_json},
+        extract,
         reply::{Rejection, Routed, internal, unknown_device, with_route},
     },
     keys::check,
@@ -35,138 +35,136 @@ use crate::{
 };
 
 type Shared = State<Arc<App>>;
-type Budgets = Extension<RequestBudgets>;
-
-/// The body of a write, and a digest by which the state machine recognizes a write that is sent again:
-/// `SHA-256("oncekey write v1" ‖ lp(method) ‖ lp(path) ‖ body)`, where lp adds the length in front as
-/// two big-endian bytes.
-pub(crate) struct Write<T> {
-    digest: [u8; 32],
-    /// The length of the body.
-    bytes: usize,
-    body: T,
-}
-
-impl<T: DeserializeOwned + Send + 'static> FromRequest<Arc<App>> for Write<T> {
-    type Rejection = Rejection;
-
-    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, Rejection> {
-        let (head, body) = request.into_parts();
-        let body = buffered(body).await?;
-        let mut hash = Sha256::new();
-        hash.update(b"oncekey write v1");
-        for part in [head.method.as_str(), head.uri.path()] {
-            // A head is shorter than 64 KiB.
-            hash.update(u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes());
-            hash.update(part);
-        }
-        hash.update(&body);
-        let (digest, bytes) = (hash.finalize().into(), body.len());
-        Ok(Self { digest, bytes, body: app.json.run(bytes, move || parse_json(&body)).await? })
-    }
-}
 
 pub(crate) async fn register(
     State(app): Shared,
-    Extension(registrant): Extension<RegisterPermission>,
-    Extension(budgets): Budgets,
-    Write { digest, bytes, body }: Write<device::Register>,
+    request: WriteRequest,
 ) -> Result<Routed<device::Registered>, Rejection> {
+    let write = register_command(&app, &request).await?;
+    let (route, outcome) = commit(&app, write, &request).await?;
+    Ok(Routed(route, register_response(&app, outcome)?))
+}
+
+pub(crate) async fn register_command<'a>(
+    app: &'a App,
+    request: &WriteRequest,
+) -> Result<PendingWrite<'a>, Problem> {
+    let permission: RegisterPermission = request.extension()?;
+    let body: device::Register = request.json(app).await?;
+    let (digest, bytes) = (request.digest(), request.body.len());
     let tag = WriteTag { seq: body.seq, digest };
-    let (user, device) = (registrant.user.clone(), registrant.device);
-    let by = app.authenticator.registration(registrant, &body, tag).await?;
+    let (user, device) = (permission.user.clone(), permission.device);
+    let by = app.authenticator.registration(permission, &body, tag).await?;
     // The authentication key, the signed prekey with its KEM prekey and the device list are signed, too.
     let signatures = body.one_time_prekeys.len() + 4;
-    budgets.spend(signatures)?;
-    let (owner, now) = (user.clone(), app.now().to_seconds());
-    let check = move || check::register(owner, device, digest, body, by, now);
-    let derive =
-        async { Ok(Command::Register(app.verify(bytes, signatures, check).await?.into())) };
-    match commit(&app, &user, derive).await? {
-        (route, Outcome::Registered(registered)) => {
-            let pool = convert::pool(registered.pool, app.low_watermark);
-            Ok(Routed(route, device::Registered { registration: registered.registration, pool }))
-        }
-        _ => Err(internal().into()),
-    }
+    request.extension::<RequestBudgets>()?.spend(signatures)?;
+    let now = app.now().to_seconds();
+    Ok(PendingWrite::new(user.clone(), async move {
+        let check = move || check::register(user, device, digest, body, by, now);
+        Ok(Command::Register(app.verify(bytes, signatures, check).await?.into()))
+    }))
+}
+
+fn register_response(app: &App, outcome: Outcome) -> Result<device::Registered, Problem> {
+    let Outcome::Registered(registered) = outcome else { return Err(internal()) };
+    let pool = convert::pool(registered.pool, app.low_watermark);
+    Ok(device::Registered { registration: registered.registration, pool })
 }
 
 pub(crate) async fn replace_signed_prekey(
     State(app): Shared,
-    Extension(permission): Extension<DevicePermission>,
-    Extension(budgets): Budgets,
-    Write { digest, bytes, body }: Write<device::ReplaceSignedPreKey>,
+    request: WriteRequest,
 ) -> Result<Routed<device::Pool>, Rejection> {
+    let write = replace_signed_prekey_command(&app, &request).await?;
+    let (route, outcome) = commit(&app, write, &request).await?;
+    Ok(Routed(route, pool_response(&app, outcome)?))
+}
+
+pub(crate) async fn replace_signed_prekey_command<'a>(
+    app: &'a App,
+    request: &WriteRequest,
+) -> Result<PendingWrite<'a>, Problem> {
+    let permission: DevicePermission = request.extension()?;
+    let body: device::ReplaceSignedPreKey = request.json(app).await?;
+    let (tag, bytes) = (WriteTag { seq: body.seq, digest: request.digest() }, request.body.len());
     let signatures = 1 + usize::from(body.signed_prekey.kem.is_some());
     let signatures = if is_new(&permission, body.seq) { signatures } else { 0 };
-    budgets.spend(signatures)?;
+    request.extension::<RequestBudgets>()?.spend(signatures)?;
     let now = app.now().to_seconds();
-    let check = |owner| {
-        app.verify(bytes, signatures, move || check::signed_prekey(&owner, body.signed_prekey, now))
-    };
-    let derive = async {
+    Ok(PendingWrite::new(permission.user.clone(), async move {
+        let check = |owner| {
+            app.verify(bytes, signatures, move || {
+                check::signed_prekey(&owner, body.signed_prekey, now)
+            })
+        };
         let (registration, signed_prekey) =
-            check_keys(&app, &permission, body.seq, body.registration, check).await?;
+            check_keys(app, &permission, body.seq, body.registration, check).await?;
         Ok(Command::ReplaceSignedPreKey(ReplaceSignedPreKey {
             signed_prekey,
-            user: permission.user.clone(),
+            user: permission.user,
             device: permission.device,
-            tag: WriteTag { seq: body.seq, digest },
+            tag,
             registration,
             epoch: body.epoch,
         }))
-    };
-    change_keys(&app, &permission.user, derive).await
+    }))
 }
 
 pub(crate) async fn add_one_time_prekeys(
     State(app): Shared,
-    Extension(permission): Extension<DevicePermission>,
-    Extension(budgets): Budgets,
-    Write { digest, bytes, body }: Write<device::AddOneTimePreKeys>,
+    request: WriteRequest,
 ) -> Result<Routed<device::Pool>, Rejection> {
+    let write = add_one_time_prekeys_command(&app, &request).await?;
+    let (route, outcome) = commit(&app, write, &request).await?;
+    Ok(Routed(route, pool_response(&app, outcome)?))
+}
+
+pub(crate) async fn add_one_time_prekeys_command<'a>(
+    app: &'a App,
+    request: &WriteRequest,
+) -> Result<PendingWrite<'a>, Problem> {
+    let permission: DevicePermission = request.extension()?;
+    let body: device::AddOneTimePreKeys = request.json(app).await?;
+    let (tag, bytes) = (WriteTag { seq: body.seq, digest: request.digest() }, request.body.len());
     let (kind, keys) = (body.kind, body.one_time_prekeys.len());
     let signatures = match kind {
+        // A KeyPackage has two signatures, and they are checked in a retry, too.
         PreKeyKind::KeyPackage(_) => 2 * (keys + usize::from(body.last_resort.is_some())),
         _ if is_new(&permission, body.seq) => keys,
         _ => 0,
     };
-    budgets.spend(signatures)?;
+    request.extension::<RequestBudgets>()?.spend(signatures)?;
     let now = app.now().to_seconds();
-    let (one_time, last_resort) = (body.one_time_prekeys, body.last_resort);
-    let check = |owner| {
-        app.verify(bytes, signatures, move || {
-            check::upload(&owner, kind, one_time, last_resort, now)
-        })
-    };
-    let derive = async {
+    Ok(PendingWrite::new(permission.user.clone(), async move {
+        let (one_time, last_resort) = (body.one_time_prekeys, body.last_resort);
+        let check = |owner| {
+            app.verify(bytes, signatures, move || {
+                check::upload(&owner, kind, one_time, last_resort, now)
+            })
+        };
         let (registration, upload) =
-            check_keys(&app, &permission, body.seq, body.registration, check).await?;
+            check_keys(app, &permission, body.seq, body.registration, check).await?;
         Ok(Command::AddOneTimePreKeys(AddOneTimePreKeys {
             kind,
             one_time_prekeys: upload.one_time,
             last_resort: upload.last_resort,
             expires: upload.expires,
-            user: permission.user.clone(),
+            user: permission.user,
             device: permission.device,
-            tag: WriteTag { seq: body.seq, digest },
+            tag,
             registration,
             epoch: body.epoch,
         }))
-    };
-    change_keys(&app, &permission.user, derive).await
+    }))
 }
 
-async fn change_keys(
-    app: &App,
-    user: &UserId,
-    derive: impl Future<Output = Result<Command, Problem>> + Send,
-) -> Result<Routed<device::Pool>, Rejection> {
-    match commit(app, user, derive).await? {
-        (route, Outcome::SignedPreKeyReplaced(pool) | Outcome::OneTimePreKeysAdded(pool)) => {
-            Ok(Routed(route, convert::pool(pool, app.low_watermark)))
+/// Both uploads of keys respond with the state of the pool, from which the device sees whether to upload more.
+fn pool_response(app: &App, outcome: Outcome) -> Result<device::Pool, Problem> {
+    match outcome {
+        Outcome::SignedPreKeyReplaced(pool) | Outcome::OneTimePreKeysAdded(pool) => {
+            Ok(convert::pool(pool, app.low_watermark))
         }
-        _ => Err(internal().into()),
+        _ => Err(internal()),
     }
 }
 
@@ -238,48 +236,70 @@ pub(crate) async fn status(
 
 pub(crate) async fn remove(
     State(app): Shared,
-    Extension(RemovePermission { user, device, by, own }): Extension<RemovePermission>,
-    uri: Uri,
+    request: WriteRequest,
 ) -> Result<Response, Rejection> {
-    let (seq, named) = extract::removal(&uri)?;
+    let write = remove_command(&app, &request).await?;
+    let deadline = app.write_deadline();
+    let (route, outcome) = match commit(&app, write, &request).await {
+        Err(problem) if problem.code == Code::NoQuorum => {
+            let route = removed_before(&app, request.extension()?, deadline).await;
+            (route.ok_or(problem)?, Outcome::DeviceRemoved)
+        }
+        committed => committed?,
+    };
+    Ok(with_route(&route, remove_response(&outcome)?))
+}
+
+pub(crate) async fn remove_command<'a>(
+    app: &'a App,
+    request: &WriteRequest,
+) -> Result<PendingWrite<'a>, Problem> {
+    let RemovePermission { user, device, by, own } = request.extension()?;
+    let (seq, named) = extract::removal(&request.head.uri)?;
     if own.is_some() && seq.is_none() {
         let detail = "a device that removes itself must send its next sequence number: ?seq=…";
-        return Err(Problem::new(Code::SeqMissing, detail).into());
+        return Err(Problem::new(Code::SeqMissing, detail));
     }
     if own.is_none() && by.signer.is_some() && seq.is_some() {
         // The number would count as used by the removed device, which might then never register again.
         let detail = "only a device that removes itself sends seq; send only ?registration=…";
-        return Err(Problem::new(Code::MalformedQuery, detail).into());
+        return Err(Problem::new(Code::MalformedQuery, detail));
     }
     let registration = match named.or(own) {
         Some(registration) => registration,
-        None if by.token == Token::Operator => registered(&app, &user, device).await?.registration,
+        None if by.token == Token::Operator => registered(app, &user, device).await?.registration,
         // A retry could remove a new device that has registered under the same id.
         None => {
             let detail = "name the registration to remove, which the user's devices have: \
                           ?registration=…";
-            return Err(Problem::new(Code::MalformedQuery, detail).into());
+            return Err(Problem::new(Code::MalformedQuery, detail));
         }
     };
-    let deadline = app.write_deadline();
     let removal = RemoveDevice { user, device, seq, registration, by };
-    let (user, command) = (removal.user.clone(), Command::RemoveDevice(removal));
-    let (route, outcome) = match commit(&app, &user, ready(Ok(command))).await {
-        Err(Rejection(problem)) if problem.code == Code::NoQuorum => {
-            // An earlier attempt may have removed the device. Then the leader refuses the next one, because the key
-            // that has signed it is gone.
-            let deadline = deadline.max(app.nearby_deadline());
-            match app.node.query(&Query::status(user, device), deadline).await {
-                Ok(Read { answer: QueryResult::Status(None), shard, index, leader }) => {
-                    (app.route(shard, Some(leader), Some(index)), Outcome::DeviceRemoved)
-                }
-                Ok(_) | Err(_) => return Err(problem.into()),
-            }
-        }
-        committed => committed?,
-    };
+    Ok(PendingWrite::new(removal.user.clone(), ready(Ok(Command::RemoveDevice(removal)))))
+}
+
+fn remove_response(outcome: &Outcome) -> Result<Response, Problem> {
     match outcome {
-        Outcome::DeviceRemoved => Ok(with_route(&route, StatusCode::NO_CONTENT.into_response())),
-        _ => Err(internal().into()),
+        Outcome::DeviceRemoved => Ok(StatusCode::NO_CONTENT.into_response()),
+        _ => Err(internal()),
+    }
+}
+
+/// Finds out whether a removal with an unknown outcome has happened, and if so, where the log shows it.
+///
+/// An earlier attempt may have removed the device. Then the leader refuses the next one, because the key that has
+/// signed it is gone, so retries alone would never tell.
+async fn removed_before(
+    app: &App,
+    permission: RemovePermission,
+    deadline: Instant,
+) -> Option<Route> {
+    let query = Query::status(permission.user, permission.device);
+    match app.node.query(&query, deadline.max(app.nearby_deadline())).await {
+        Ok(Read { answer: QueryResult::Status(None), shard, index, leader }) => {
+            Some(app.route(shard, Some(leader), Some(index)))
+        }
+        Ok(_) | Err(_) => None,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::{Extension, extract::State};
+use axum::extract::State;
 use oncekey_api::{Code, Problem, convert, user};
 use oncekey_raft::{LocalRead, SubmitError};
 use oncekey_state_machine::{
@@ -16,9 +16,9 @@ use crate::{
     app::App,
     auth::AccountPermission,
     background::tlog,
-    forward::commit,
+    forward::{PendingWrite, WriteRequest, commit},
     http::{
-        extract::{JsonBody, Params},
+        extract::Params,
         reply::{Rejection, Routed, internal},
     },
     keys::check,
@@ -59,23 +59,31 @@ pub(crate) async fn user(
 
 pub(crate) async fn put_device_list(
     State(app): State<Arc<App>>,
-    Extension(account): Extension<AccountPermission>,
-    Extension(budgets): Extension<RequestBudgets>,
-    JsonBody(list): JsonBody<DeviceList>,
+    request: WriteRequest,
 ) -> Result<Routed<user::DeviceListPut>, Rejection> {
-    let AccountPermission { user, by } = account;
-    budgets.spend(1)?;
-    let derive = async {
-        let owner = user.clone();
-        let bytes = list.list.0.len();
+    let write = put_device_list_command(&app, &request).await?;
+    let (route, outcome) = commit(&app, write, &request).await?;
+    Ok(Routed(route, put_device_list_response(&outcome)?))
+}
+
+pub(crate) async fn put_device_list_command<'a>(
+    app: &'a App,
+    request: &WriteRequest,
+) -> Result<PendingWrite<'a>, Problem> {
+    let AccountPermission { user, by } = request.extension()?;
+    let list: DeviceList = request.json(app).await?;
+    // The list has one signature, that of the account key.
+    request.extension::<RequestBudgets>()?.spend(1)?;
+    Ok(PendingWrite::new(user.clone(), async move {
+        let (owner, bytes) = (user.clone(), list.list.0.len());
         let list = app.verify(bytes, 1, move || check::device_list(&owner, list, "")).await?;
-        let user = user.clone();
         Ok(Command::PutDeviceList(PutDeviceList { user, list, by }))
-    };
-    match commit(&app, &user, derive).await? {
-        (route, Outcome::DeviceListPut { seq, valid_from }) => {
-            Ok(Routed(route, user::DeviceListPut { seq, valid_from }))
-        }
-        _ => Err(internal().into()),
+    }))
+}
+
+fn put_device_list_response(outcome: &Outcome) -> Result<user::DeviceListPut, Problem> {
+    match *outcome {
+        Outcome::DeviceListPut { seq, valid_from } => Ok(user::DeviceListPut { seq, valid_from }),
+        _ => Err(internal()),
     }
 }

@@ -1,11 +1,12 @@
 //! Leads a request to its handler, through the checks that no handler may forget.
 //!
 //! [`operations`] declares every operation once, and the other modules read that table. The [`router`] serves the
-//! listeners of clients and of operators, [`admission`] authenticates and charges the requests of clients, [`leader`]
-//! takes the requests that other nodes forward, and [`openapi`] describes the interface.
+//! two listeners. [`admission`] authenticates and charges the requests of clients, and [`operators`] checks those of
+//! operators. [`leader`] takes the requests that other nodes forward, and [`openapi`] describes the interface.
 
 mod admission;
 pub(crate) mod leader;
 mod openapi;
 pub(crate) mod operations;
+mod operators;
 pub(crate) mod router;

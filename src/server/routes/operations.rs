@@ -7,10 +7,12 @@ use axum::{extract::Request, response::Response, routing::MethodFilter};
 use futures_util::future::BoxFuture;
 use oncekey_api::{
     Code::{self, *},
-    backup as backup_types, bundle, cluster as cluster_types, device,
+    Problem, backup as backup_types, bundle, cluster as cluster_types, device,
     event::EVENT_STREAM,
     path, report, user,
 };
+use oncekey_raft::environment::MembershipChange;
+use oncekey_state_machine::command;
 use oncekey_types::key;
 use utoipa::{
     ToSchema,
@@ -23,6 +25,7 @@ use utoipa::{
 use crate::{
     app::App,
     auth::Access,
+    forward::{PendingWrite, WriteRequest},
     handlers::{
         admin, backup, bundles, cluster, devices, events,
         metrics::{self, CONTENT_TYPE},
@@ -41,6 +44,26 @@ macro_rules! handler {
 }
 pub(crate) use handler;
 
+/// The function of a forwarded operation that turns its request into a command; see [`forward`](crate::forward).
+#[derive(Clone, Copy)]
+pub(crate) enum ToCommand {
+    /// A client writes to the shard of one user.
+    Write(for<'a> fn(&'a App, &'a WriteRequest) -> Checking<'a, PendingWrite<'a>>),
+    /// An operator begins a restore, in every shard.
+    Restore(for<'a> fn(&'a App, &'a WriteRequest) -> Checking<'a, command::Restore>),
+    /// An operator changes the membership.
+    Membership(for<'a> fn(&'a App, &'a WriteRequest) -> Checking<'a, MembershipChange>),
+}
+
+type Checking<'a, T> = BoxFuture<'a, Result<T, Problem>>;
+
+/// Boxes the future of an async function, so that a [`ToCommand`] can point to it.
+macro_rules! boxed {
+    ($function:path) => {
+        |app, request| Box::pin($function(app, request))
+    };
+}
+
 /// One method of one path.
 pub(crate) struct Operation {
     pub(crate) method: HttpMethod,
@@ -50,8 +73,8 @@ pub(crate) struct Operation {
     pub(crate) handler: Handler,
     pub(crate) summary: &'static str,
     pub(crate) access: Access,
-    /// Whether a leader on another node gets the request itself; see [`forward`](crate::forward).
-    pub(crate) is_forwarded: bool,
+    /// What a leader on another node calls in place of the handler; none if the request is never forwarded.
+    pub(crate) to_command: Option<ToCommand>,
     pub(crate) query: Query,
     /// The JSON body, if it takes one.
     pub(crate) request: Option<Body>,
@@ -84,6 +107,7 @@ pub(crate) enum Reply {
 }
 
 use Reply::{Empty, Json, Other, Routed, RoutedEmpty};
+use ToCommand::{Membership, Restore, Write};
 
 /// An operation of operators, unless [`by`](Operation::by) says otherwise.
 const fn operation(
@@ -99,7 +123,7 @@ const fn operation(
         handler,
         summary: "",
         access: Access::Operator,
-        is_forwarded: false,
+        to_command: None,
         query: Query::None,
         request: None,
         reply: Empty,
@@ -130,8 +154,8 @@ impl Operation {
         Self { summary, ..self }
     }
 
-    const fn forwarded(self) -> Self {
-        Self { is_forwarded: true, ..self }
+    const fn forwarded(self, to_command: ToCommand) -> Self {
+        Self { to_command: Some(to_command), ..self }
     }
 
     const fn query(self, query: Query) -> Self {
@@ -174,7 +198,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Put, path::DEVICE, "register", handler!(devices::register))
         .does("Register a device, or replace its registration.")
         .by(Access::Register)
-        .forwarded()
+        .forwarded(Write(boxed!(devices::register_command)))
         .takes(json::<device::Register>)
         .replies(Routed(json::<device::Registered>))
         .or(&[
@@ -186,14 +210,14 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Delete, path::DEVICE, "remove", handler!(devices::remove))
         .does("Remove a device and all its keys.")
         .by(Access::Remove)
-        .forwarded()
+        .forwarded(Write(boxed!(devices::remove_command)))
         .query(Query::Removal)
         .replies(RoutedEmpty)
         .or(&[&[UnknownUser, UnknownDevice, SeqMissing, StaleSeq, RegistrationChanged], &[RemovalNotAllowed]]),
     operation(Put, path::SIGNED_PREKEY, "replace_signed_prekey", handler!(devices::replace_signed_prekey))
     .does("Replace the signed prekey of a device.")
     .by(Access::Device)
-    .forwarded()
+    .forwarded(Write(boxed!(devices::replace_signed_prekey_command)))
     .takes(json::<device::ReplaceSignedPreKey>)
     .replies(Routed(json::<device::Pool>))
     .or(&[
@@ -210,7 +234,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Post, path::ONE_TIME_PREKEYS, "add_one_time_prekeys", handler!(devices::add_one_time_prekeys))
     .does("Add one-time prekeys to the pool of a device.")
     .by(Access::Device)
-    .forwarded()
+    .forwarded(Write(boxed!(devices::add_one_time_prekeys_command)))
     .takes(json::<device::AddOneTimePreKeys>)
     .replies(Routed(json::<device::Pool>))
     .or(&[
@@ -226,7 +250,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Put, path::DEVICE_LIST, "put_device_list", handler!(users::put_device_list))
         .does("Store the next signed device list of a user.")
         .by(Access::DeviceList)
-        .forwarded()
+        .forwarded(Write(boxed!(users::put_device_list_command)))
         .takes(json::<key::DeviceList>)
         .replies(Routed(json::<user::DeviceListPut>))
         .or(&[&[UnknownUser], DEVICE_LIST]),
@@ -304,7 +328,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .replies(Other("text/html")),
     operation(Post, path::CLUSTER_REPLACE, "replace", handler!(cluster::replace))
         .does("Replace a lost node by a new one.")
-        .forwarded()
+        .forwarded(Membership(boxed!(cluster::replace_change)))
         .takes(json::<cluster_types::Replace>)
         .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_INIT, "init", handler!(cluster::init))
@@ -313,22 +337,22 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .or(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_JOIN, "join", handler!(cluster::join))
         .does("Admit a node that has asked to join, or keep one that is draining.")
-        .forwarded()
+        .forwarded(Membership(boxed!(cluster::join_change)))
         .takes(json::<cluster_types::Join>)
         .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_DRAIN, "drain", handler!(cluster::drain))
         .does("Move everything away from a node, then remove it.")
-        .forwarded()
+        .forwarded(Membership(boxed!(cluster::drain_change)))
         .takes(json::<cluster_types::Drain>)
         .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_PAUSE, "pause", handler!(cluster::pause))
         .does("Pause a node, so that it leads no shard while another node can, or resume it.")
-        .forwarded()
+        .forwarded(Membership(boxed!(cluster::pause_change)))
         .takes(json::<cluster_types::Pause>)
         .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_REGIONS, "regions", handler!(cluster::regions))
         .does("Choose the regions that vote, in the order in which they should lead.")
-        .forwarded()
+        .forwarded(Membership(boxed!(cluster::regions_change)))
         .takes(json::<cluster_types::Regions>)
         .or(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
     operation(Get, path::BACKUP, "backup_plan", handler!(backup::plan))
@@ -337,7 +361,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .or(&[&[NotReady]]),
     operation(Post, path::BACKUP, "record_backup", handler!(backup::record))
         .does("Record that a backup is complete.")
-        .forwarded()
+        .forwarded(Membership(boxed!(backup::record_change)))
         .takes(json::<backup_types::Completed>)
         .or(&[&[NoQuorum]]),
     operation(Get, path::SHARD_BACKUP, "backup_shard", handler!(backup::shard))
@@ -350,7 +374,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .or(&[&[UnknownShard, NotReady]]),
     operation(Post, path::RESTORE, "restore", handler!(backup::begin_restore))
         .does("Begin to fill a new cluster from a backup. If the reply has another epoch, ask for that one.")
-        .forwarded()
+        .forwarded(Restore(boxed!(backup::begin_restore_command)))
         .takes(json::<backup_types::Restore>)
         .replies(Json(json::<backup_types::Restored>))
         .or(&[&[ClusterNotNew, NoQuorum]]),

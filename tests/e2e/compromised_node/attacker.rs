@@ -33,7 +33,7 @@ use tokio::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 
 /// Version of the peer protocol that is spoken here.
-const PROTOCOL: u32 = 4;
+const PROTOCOL: u32 = 5;
 /// A log position that no node has reached, and a proof that nobody made.
 const AHEAD: (u64, u64) = (1 << 40, 1);
 /// The same as nodes greet with it.

@@ -32,7 +32,7 @@ use futures_util::future::{BoxFuture, FutureExt as _, join_all, ready};
 use oncekey_raft::{
     ChangeError, EngineKind, Environment, LocalRead, Location, Member, MemberState, Node,
     NodeConfig, Protocols, ShardStatus, StartError, SubmitError, Timing,
-    environment::{MembershipChange, Requests},
+    environment::{Derived, MembershipChange, Requests},
 };
 use oncekey_state_machine::{
     command::{BucketPolicy, Command, Fetch, Policy, Register},
@@ -241,16 +241,16 @@ async fn try_submit(node: &Node, command: Command) -> Result<Outcome, SubmitErro
 struct AcceptAll;
 
 impl Requests for AcceptAll {
-    fn command(&self, request: Bytes, _: NodeId) -> BoxFuture<'_, Result<Command, Bytes>> {
+    fn command(&self, request: Bytes, _: NodeId) -> BoxFuture<'_, Derived<Command>> {
         let decoded = bincode::serde::decode_from_slice(&request, bincode::config::standard());
-        ready(decoded.map(|(command, _)| command).map_err(|_| Bytes::new())).boxed()
+        ready(decoded.map(|(command, _)| command).map_err(|_| Box::default())).boxed()
     }
 
     fn membership_change(
         &self,
         request: Bytes,
         _: NodeId,
-    ) -> BoxFuture<'_, Result<MembershipChange, Bytes>> {
+    ) -> BoxFuture<'_, Derived<MembershipChange>> {
         let text = std::str::from_utf8(&request).unwrap_or_default();
         let mut words = text.split(' ');
         let mut next = || words.next()?.parse().ok().map(NodeId);
@@ -265,7 +265,7 @@ impl Requests for AcceptAll {
                 let regions = text.split(' ').skip(1).map(str::to_owned).collect();
                 MembershipChange::SetVotingRegions { regions }
             }
-            _ => return ready(Err(Bytes::new())).boxed(),
+            _ => return ready(Err(Box::default())).boxed(),
         };
         ready(Ok(order)).boxed()
     }

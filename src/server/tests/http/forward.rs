@@ -6,7 +6,7 @@ use oncekey_api::path;
 use oncekey_raft::environment::MembershipChange;
 use oncekey_state_machine::command::Command;
 use oncekey_types::NodeId;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::support::{Device, Fixture, Request, World};
 
@@ -16,18 +16,13 @@ const OTHER: NodeId = NodeId(2);
 /// The command that the node derives from a forwarded write, or the code of its refusal.
 async fn write(node: &Fixture, request: &Request) -> Result<Command, String> {
     let command = node.raft.environment().requests.command(encoded(request).into(), OTHER).await;
-    command.map_err(|answer| code(&answer))
+    command.map_err(|refusal| refusal.code)
 }
 
 async fn change_membership(node: &Fixture, request: &Request) -> Result<MembershipChange, String> {
     let order =
         node.raft.environment().requests.membership_change(encoded(request).into(), OTHER).await;
-    order.map_err(|answer| code(&answer))
-}
-
-fn code(answer: &[u8]) -> String {
-    let problem: Value = serde_json::from_slice(answer).unwrap_or_default();
-    problem["code"].as_str().unwrap_or_default().to_owned()
+    order.map_err(|refusal| refusal.code)
 }
 
 /// A request as nodes forward it: each part after its length.
@@ -63,7 +58,8 @@ async fn a_write_is_checked_again_by_the_node_that_has_to_decide() {
         (removal.bearer(&token), "scope_missing"),
         (register, "token_missing"),
         (read.clone(), "not_found"),
-        (Request::new("", ""), ""),
+        (Request::json("POST", path::CLUSTER_DRAIN, &json!({"node": 1})), "not_found"),
+        (Request::new("", ""), "not_found"),
     ] {
         assert_eq!(write(&world.node, &request).await.unwrap_err(), code, "{request:?}");
     }

@@ -1,0 +1,78 @@
+//! Admits the requests of operators.
+//!
+//! They have no rate limit and need no permit, so that an operator can still reach a node that is overloaded.
+
+use axum::{
+    body::Body,
+    http::{Method, request::Parts, uri::Authority},
+};
+use oncekey_api::{Code, Problem, path};
+
+use super::{admission::read_body, operations::Operation};
+use crate::{
+    app::App,
+    auth::{Access, Authenticated, RequiredAuth},
+    config::host,
+    http::extract::check_json,
+    limits::{
+        addresses::Origin,
+        connections::{Connection, InUse},
+        rate_limit::RequestBudgets,
+    },
+};
+
+/// Authenticates a request, checks its query, and reads a JSON body into memory. There is no `operation` for an
+/// unknown path or method. While the result is held, no other connection replaces that of the operator.
+pub(super) async fn admit(
+    app: &App,
+    operation: Option<&Operation>,
+    head: &Parts,
+    body: &mut Body,
+) -> Result<Option<InUse>, Problem> {
+    let mut in_use = None;
+    if operation.is_none_or(|operation| operation.access != Access::Anyone) {
+        if app.required.operators {
+            app.authenticator.operator(head).await?;
+        }
+        // A forwarded request has no connection of its own.
+        let origin = head.extensions.get::<Origin>();
+        in_use = origin.and_then(|origin| origin.connection.as_ref()).map(Connection::begin);
+    }
+    if let Some(operation) = operation {
+        operation.query.check(&head.uri)?;
+        if operation.request.is_some() {
+            let (operator, nobody) = (Authenticated::default(), RequestBudgets::default());
+            *body = read_body(app, operation, head, body, &operator, &nobody).await?.into();
+        }
+    }
+    Ok(in_use)
+}
+
+/// Refuses cross-site requests of browsers. Where operators need no token, `Host` must also be a
+/// loopback name, against DNS rebinding.
+pub(super) fn check_site(head: &Parts, required: RequiredAuth) -> Result<(), Problem> {
+    let text = |name| head.headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let foreign = |detail: String| Err(Problem::new(Code::OtherSite, detail));
+    let host = text("host").unwrap_or_default();
+    let name = host.parse::<Authority>();
+    if !required.operators && !name.is_ok_and(|name| host::is_loopback(name.host())) {
+        return foreign(format!("{host:?} is not a loopback name; use localhost or 127.0.0.1"));
+    }
+    let same_origin = |origin: &str| origin.split_once("://").is_some_and(|(_, site)| site == host);
+    if text("origin").is_some_and(|origin| !same_origin(origin)) {
+        return foreign("the request comes from a page of another site".to_owned());
+    }
+    // A link may lead to the page, which shows nothing by itself.
+    let is_ours = |site| ["same-origin", "none"].contains(&site);
+    if head.uri.path() != path::STATUS_PAGE
+        && text("sec-fetch-site").is_some_and(|site| !is_ours(site))
+    {
+        return foreign("a page of another site made the browser send this request".to_owned());
+    }
+    // A page can send neither type to another site without asking first.
+    let is_harmless = [None, Some("application/octet-stream")].contains(&text("content-type"));
+    if head.method == Method::POST && !is_harmless {
+        check_json(&head.headers)?;
+    }
+    Ok(())
+}
