@@ -26,8 +26,8 @@ use crate::{
     limits::addresses::Addresses,
     routes::{leader::ForwardedRequests, operations::OPERATIONS, router},
     telemetry::{
-        counters::Metrics,
-        trace::{SpanCounts, Tracing},
+        counters::{Metrics, SpanCounts},
+        trace::Tracing,
     },
     tls::{Certificates, LoadError},
 };

@@ -89,7 +89,7 @@ type Totals<'a> = BTreeMap<&'a str, u64>;
 
 /// The failures since the totals were `seen`, in words, if there are any.
 fn new_failures<'a>(app: &'a App, seen: &mut Totals<'a>) -> Option<String> {
-    let without_quorum = (WITHOUT_QUORUM, &app.metrics.unavailable);
+    let without_quorum = (WITHOUT_QUORUM, &app.metrics.bundles_unavailable);
     let counters = app.metrics.client_failures.by_code().chain([without_quorum]);
     let new = counters.filter_map(|(name, counter)| {
         let total = counter.total();

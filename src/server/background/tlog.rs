@@ -56,7 +56,7 @@ pub(crate) async fn publish(app: &App, client: &HttpsClient) {
             (shard, published.unwrap_or_else(|_| Err("timed out".to_owned())))
         });
         for (shard, published) in join_all(led).await {
-            let mut complete = app.metrics.logs.lock();
+            let mut complete = app.metrics.tlog_complete.lock();
             match published {
                 Ok(()) => {
                     complete.insert(shard, app.now().to_seconds());

@@ -3,9 +3,13 @@
 use std::{path::PathBuf, time::Duration};
 
 use axum::http::{Uri, uri::Scheme};
+
+use super::{
+    settings::{AuthSettings, Settings},
+    sources::{DAY_MS, Error},
+};
 pub use jsonwebtoken::Algorithm;
 
-use super::{DAY_MS, Error, Settings};
 use crate::config::host;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,48 +46,47 @@ pub enum KeySource {
 }
 
 pub(super) fn auth(settings: &Settings) -> Result<Auth, Error> {
-    if settings.one_of("auth.mode", &[("tokens", false), ("open", true)])? {
+    if settings.auth.mode.one_of(&[("tokens", false), ("open", true)])? {
         return Ok(Auth::Open);
     }
     Ok(Auth::Tokens(Box::new(tokens(settings)?)))
 }
 
 fn tokens(settings: &Settings) -> Result<Tokens, Error> {
-    let file: Option<PathBuf> = settings.optional("auth.jwks_file")?;
-    let url: Option<Uri> = settings.optional("auth.jwks_url")?;
-    let is_set = |key| settings.has(key);
-    if !["auth.issuer", "auth.audience", "auth.jwks_file", "auth.jwks_url"].into_iter().any(is_set)
-    {
+    let file: Option<PathBuf> = settings.auth.jwks_file.optional()?;
+    let url: Option<Uri> = settings.auth.jwks_url.optional()?;
+    let AuthSettings { issuer, audience, .. } = &settings.auth;
+    if !issuer.is_set() && !audience.is_set() && file.is_none() && url.is_none() {
         let reason = "authentication is not configured: set auth.issuer, auth.audience and either \
                       auth.jwks_file or auth.jwks_url; or, to try it on this machine alone, \
                       auth.mode = \"open\"";
         return Err(Error(reason.to_owned()));
     }
-    let authorities: Option<PathBuf> = settings.optional("auth.jwks_ca")?;
+    let authorities: Option<PathBuf> = settings.auth.jwks_ca.optional()?;
     let is_https = url.as_ref().is_some_and(|url| url.scheme() == Some(&Scheme::HTTPS));
     if authorities.is_some() && !is_https {
-        return Err(settings.error("auth.jwks_ca", "is for an auth.jwks_url with https://"));
+        return Err(settings.auth.jwks_ca.error("is for an auth.jwks_url with https://"));
     }
     let keys = match (file, url) {
         (Some(file), None) => KeySource::File(file),
         (None, Some(url)) => KeySource::Url { url: secure(settings, url)?, authorities },
-        (None, None) => return Err(Error::missing("auth.jwks_file")),
+        (None, None) => return Err(settings.auth.jwks_file.missing()),
         (Some(_), Some(_)) => {
-            return Err(settings.error("auth.jwks_url", "and auth.jwks_file exclude each other"));
+            return Err(settings.auth.jwks_url.error("and auth.jwks_file exclude each other"));
         }
     };
     let algorithms = [("EdDSA", Algorithm::EdDSA), ("ES256", Algorithm::ES256)];
     Ok(Tokens {
-        issuer: settings.parsed("auth.issuer")?,
-        audience: settings.parsed("auth.audience")?,
-        algorithm: settings.one_of("auth.algorithm", &algorithms)?,
+        issuer: issuer.parsed()?,
+        audience: audience.parsed()?,
+        algorithm: settings.auth.algorithm.one_of(&algorithms)?,
         keys,
-        refresh: settings.milliseconds("auth.jwks_refresh_ms", 10_000..=DAY_MS)?,
-        skew: settings.milliseconds("auth.skew_ms", 0..=120_000)?,
-        operator_scope: settings.parsed("auth.operator_scope")?,
-        start_over_scope: settings.parsed("auth.start_over_scope")?,
-        device_tokens: settings.one_of("auth.devices", &[("signature", false), ("token", true)])?,
-        authorities: settings.list("auth.authorities")?,
+        refresh: settings.auth.jwks_refresh_ms.milliseconds(10_000..=DAY_MS)?,
+        skew: settings.auth.skew_ms.milliseconds(0..=120_000)?,
+        operator_scope: settings.auth.operator_scope.parsed()?,
+        start_over_scope: settings.auth.start_over_scope.parsed()?,
+        device_tokens: settings.auth.devices.one_of(&[("signature", false), ("token", true)])?,
+        authorities: settings.auth.authorities.list()?,
     })
 }
 
@@ -93,8 +96,7 @@ fn secure(settings: &Settings, url: Uri) -> Result<Uri, Error> {
         (Some("https"), Some(_)) => Ok(url),
         // Without TLS, an attacker in the network could replace the keys.
         (Some("http"), Some(host)) if host::is_loopback(host) => Ok(url),
-        _ => Err(settings.error(
-            "auth.jwks_url",
+        _ => Err(settings.auth.jwks_url.error(
             "must begin with https://; http:// is for a server on this machine, such as \
              http://127.0.0.1:8000/keys",
         )),

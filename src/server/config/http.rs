@@ -1,4 +1,4 @@
-//! The section `http`: limits and timeouts, which `deploy/node.toml` explains.
+//! The section `http`: limits and timeouts. `settings.rs` explains each of them.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -6,7 +6,10 @@ use axum::http::HeaderName;
 use ipnet::IpNet;
 use oncekey_types::limits;
 
-use super::{Error, Settings};
+use super::{
+    settings::Settings,
+    sources::{Error, Setting},
+};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Http {
@@ -70,23 +73,27 @@ impl Http {
     }
 
     pub(super) fn read(settings: &Settings) -> Result<Self, Error> {
-        let duration = |key| settings.milliseconds(key, 1..=600_000);
+        let duration = |setting: &Setting<u64>| setting.milliseconds(1..=600_000);
         Ok(Self {
-            body_max_bytes: settings
-                .integer("http.body_max_bytes", 8192..=limits::BODY_MAX_BYTES)?,
-            header_timeout: duration("http.header_timeout_ms")?,
-            idle_timeout: duration("http.idle_timeout_ms")?,
-            body_timeout: duration("http.body_timeout_ms")?,
-            send_timeout: duration("http.send_timeout_ms")?,
-            fetch_timeout: duration("http.fetch_timeout_ms")?,
-            write_timeout: duration("http.write_timeout_ms")?,
+            body_max_bytes: settings.http.body_max_bytes.within(8192..=limits::BODY_MAX_BYTES)?,
+            header_timeout: duration(&settings.http.header_timeout_ms)?,
+            idle_timeout: duration(&settings.http.idle_timeout_ms)?,
+            body_timeout: duration(&settings.http.body_timeout_ms)?,
+            send_timeout: duration(&settings.http.send_timeout_ms)?,
+            fetch_timeout: duration(&settings.http.fetch_timeout_ms)?,
+            write_timeout: duration(&settings.http.write_timeout_ms)?,
             // A fetch takes a place for each user.
             concurrency_max: settings
-                .integer("http.concurrency_max", limits::USERS_PER_FETCH_MAX..=1_000_000)?,
-            caller_units: units(settings, "http.caller_units_per_s", "http.caller_units_burst")?,
-            connections_max: settings.integer("http.connections_max", 1..=1_000_000)?,
-            event_streams_max: settings.integer("http.event_streams_max", 0..=1_000_000)?,
-            drain_timeout: duration("http.drain_timeout_ms")?,
+                .http
+                .concurrency_max
+                .within(limits::USERS_PER_FETCH_MAX..=1_000_000)?,
+            caller_units: units(
+                &settings.http.caller_units_per_s,
+                &settings.http.caller_units_burst,
+            )?,
+            connections_max: settings.http.connections_max.within(1..=1_000_000)?,
+            event_streams_max: settings.http.event_streams_max.within(0..=1_000_000)?,
+            drain_timeout: duration(&settings.http.drain_timeout_ms)?,
         })
     }
 }
@@ -98,30 +105,27 @@ impl AddressLimits {
             ("forwarded", ForwardedHeader::Forwarded),
         ];
         Ok(Self {
-            connections_max: settings.integer("http.address_connections_max", 1..=1_000_000)?,
-            units: units(settings, "http.address_units_per_s", "http.address_units_burst")?,
-            exempt: networks(settings, "http.exempt_addresses")?,
-            trusted_proxies: networks(settings, "http.trusted_proxies")?,
-            forwarded_header: settings.one_of("http.forwarded_header", &headers)?,
+            connections_max: settings.http.address_connections_max.within(1..=1_000_000)?,
+            units: units(&settings.http.address_units_per_s, &settings.http.address_units_burst)?,
+            exempt: networks(&settings.http.exempt_addresses)?,
+            trusted_proxies: networks(&settings.http.trusted_proxies)?,
+            forwarded_header: settings.http.forwarded_header.one_of(&headers)?,
         })
     }
 }
 
-fn units(settings: &Settings, per_s: &'static str, burst: &'static str) -> Result<UnitRate, Error> {
-    Ok(UnitRate {
-        per_s: settings.integer(per_s, 0..=1_000_000)?,
-        burst: settings.integer(burst, 1..=1_000_000)?,
-    })
+fn units(per_s: &Setting<u32>, burst: &Setting<u32>) -> Result<UnitRate, Error> {
+    Ok(UnitRate { per_s: per_s.within(0..=1_000_000)?, burst: burst.within(1..=1_000_000)? })
 }
 
 /// Networks, or single addresses.
-fn networks(settings: &Settings, key: &'static str) -> Result<Vec<IpNet>, Error> {
+fn networks(setting: &Setting<Vec<String>>) -> Result<Vec<IpNet>, Error> {
     let network = |text: &String| {
         let address = || text.parse::<IpAddr>().ok().map(IpNet::from);
         text.parse().ok().or_else(address).ok_or_else(|| {
             let reason = format!("has {text:?}, which is neither an IP address nor a network");
-            settings.error(key, reason)
+            setting.error(reason)
         })
     };
-    settings.list(key)?.iter().map(network).collect()
+    setting.list()?.iter().map(network).collect()
 }

@@ -1,12 +1,16 @@
-//! The configuration of a node: one TOML file, the environment and flags.
+//! The configuration of a node, from one TOML file, environment variables and flags.
 //!
-//! `deploy/node.toml` explains every key; the environment variable of `section.name` is
-//! `ONCEKEY_SECTION_NAME`. There are no secrets in a configuration, only the names of files with secrets.
+//! `settings.rs` declares every key with its default and its help, and `sources.rs` collects their values. This file
+//! and one for each larger section check them, once, and build the typed [`Config`] that the rest of the crate reads.
+//! The environment variable of `section.name` is `ONCEKEY_SECTION_NAME`. There are no secrets in a configuration
+//! file, only the names of files with secrets.
 
 pub mod auth;
 pub(crate) mod host;
 mod http;
+mod schema;
 mod settings;
+mod sources;
 mod tlog;
 mod tls;
 
@@ -17,11 +21,13 @@ use oncekey_state_machine::command::{BucketPolicy, Policy};
 use oncekey_types::{NodeId, limits};
 
 use settings::Settings;
+use sources::{DAY_MS, Setting, Sources};
 
 pub use crate::tls::Tls;
 pub use auth::Auth;
 pub use http::{AddressLimits, ForwardedHeader, Http, UnitRate};
 pub use settings::example;
+pub use sources::Error;
 pub use tlog::Tlog;
 
 #[derive(Clone, Debug)]
@@ -61,16 +67,6 @@ pub enum LogFormat {
     Json,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Error(String);
-
-impl Error {
-    fn missing(key: &str) -> Self {
-        Self(format!("{key} is not set"))
-    }
-}
-
 /// Values from flags, which precede all others.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Overrides(Vec<(String, String)>);
@@ -105,22 +101,22 @@ impl Config {
         env: impl IntoIterator<Item = (String, String)>,
         overrides: &Overrides,
     ) -> Result<Self, Error> {
-        let mut settings = Settings::defaults();
+        let mut sources = Sources::defaults(Settings::sections());
         if let Some((path, text)) = file {
-            settings.add_file(path, text)?;
+            sources.add_file(path, text)?;
         }
-        settings.add_env(env)?;
+        sources.add_env(env)?;
         for (key, value) in &overrides.0 {
-            settings.add_flag(key, value)?;
+            sources.add_flag(key, value)?;
         }
-        Self::from_settings(&settings)
+        Self::from_settings(&Settings::new(&sources), &sources)
     }
 
-    fn from_settings(settings: &Settings) -> Result<Self, Error> {
-        let node = node(settings)?;
+    fn from_settings(settings: &Settings, sources: &Sources) -> Result<Self, Error> {
+        let node = node(settings, sources)?;
         let tls = tls::tls(settings, &node)?;
-        let public = address(settings, "listen.public")?;
-        let admin = address(settings, "listen.admin")?;
+        let public = address(&settings.listen.public)?;
+        let admin = address(&settings.listen.admin)?;
         let auth = auth::auth(settings)?;
         tls::check_listeners(settings, [public, admin, node.peer_listen], &tls, &auth)?;
         Ok(Self {
@@ -131,20 +127,24 @@ impl Config {
             auth,
             http: Http::read(settings)?,
             addresses: AddressLimits::read(settings)?,
-            low_watermark: settings.integer(
-                "policy.low_watermark",
-                0..=u32::try_from(limits::POOL_MAX).unwrap_or(u32::MAX),
-            )?,
+            low_watermark: settings
+                .policy
+                .low_watermark
+                .within(0..=u32::try_from(limits::POOL_MAX).unwrap_or(u32::MAX))?,
             signed_prekey_due: settings
-                .milliseconds("policy.signed_prekey_due_ms", 1..=400 * DAY_MS)?,
+                .policy
+                .signed_prekey_due_ms
+                .milliseconds(1..=400 * DAY_MS)?,
             awaits_restore: settings
-                .one_of("cluster.starts_from", &[("nothing", false), ("backup", true)])?,
+                .cluster
+                .starts_from
+                .one_of(&[("nothing", false), ("backup", true)])?,
             log: Log {
-                filter: settings.parsed("log.filter")?,
-                format: settings.one_of(
-                    "log.format",
-                    &[("text", LogFormat::Text), ("json", LogFormat::Json)],
-                )?,
+                filter: settings.log.filter.parsed()?,
+                format: settings
+                    .log
+                    .format
+                    .one_of(&[("text", LogFormat::Text), ("json", LogFormat::Json)])?,
             },
             trace: trace(settings)?,
             tlog: tlog::tlog(settings)?,
@@ -152,148 +152,152 @@ impl Config {
     }
 }
 
-fn node(settings: &Settings) -> Result<NodeConfig, Error> {
-    let join: Vec<String> = settings.list("cluster.join")?;
+fn node(settings: &Settings, sources: &Sources) -> Result<NodeConfig, Error> {
+    let join: Vec<String> = settings.cluster.join.list()?;
     for peer in &join {
-        host_port(peer).map_err(|reason| settings.error("cluster.join", reason))?;
+        host_port(peer).map_err(|reason| settings.cluster.join.error(reason))?;
     }
     Ok(NodeConfig {
-        node: NodeId(settings.integer("node.id", 1..=NodeId::PLACES - 1)?),
-        cluster: name(settings)?,
-        data_dir: settings.parsed("node.data_dir")?,
-        peer_listen: address(settings, "listen.peer")?,
+        node: NodeId(settings.node.id.within(1..=NodeId::PLACES - 1)?),
+        cluster: cluster_name(&settings.cluster.name)?,
+        data_dir: settings.node.data_dir.parsed()?,
+        peer_listen: address(&settings.listen.peer)?,
         me: Member {
-            peer: advertised(settings, "advertise.peer", "listen.peer")?,
-            public: advertised(settings, "advertise.public", "listen.public")?,
+            peer: advertised(&settings.advertise.peer, &settings.listen.peer)?,
+            public: advertised(&settings.advertise.public, &settings.listen.public)?,
         },
         join,
         admits_by_certificate: settings
-            .one_of("cluster.admission", &[("operator", false), ("certificate", true)])?,
+            .cluster
+            .admission
+            .one_of(&[("operator", false), ("certificate", true)])?,
         location: Location {
-            region: label(settings, "node.region")?,
-            zone: label(settings, "node.zone")?,
+            region: label(&settings.node.region)?,
+            zone: label(&settings.node.zone)?,
         },
         protocols: Protocols::default(),
-        shards: settings.integer("cluster.shards", 1..=limits::SHARDS_MAX)?,
+        shards: settings.cluster.shards.within(1..=limits::SHARDS_MAX)?,
         engine: engine(settings)?,
-        state_cache_bytes: settings.integer("storage.cache_bytes", MIB..=1024 * GIB)?,
+        state_cache_bytes: settings.storage.cache_bytes.within(MIB..=1024 * GIB)?,
         policy: policy(settings)?,
-        shared_settings: settings.shared()?,
+        shared_settings: sources.shared()?,
         timing: timing(settings)?,
-        wal_segment_bytes: settings.integer("storage.wal_segment_bytes", 8 * MIB..=GIB)?,
-        log_entries_max: settings.integer("raft.log_entries_max", 100..=10_000_000)?,
+        wal_segment_bytes: settings.storage.wal_segment_bytes.within(8 * MIB..=GIB)?,
+        log_entries_max: settings.raft.log_entries_max.within(100..=10_000_000)?,
         environment: Environment::default(),
     })
 }
 
 const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The address under which others reach the listener `listen`.
-fn advertised(
-    settings: &Settings,
-    key: &'static str,
-    listen: &'static str,
-) -> Result<String, Error> {
-    if let Some(advertised) = settings.optional::<String>(key)? {
-        host_port(&advertised).map_err(|reason| settings.error(key, reason))?;
+fn advertised(advertise: &Setting<String>, listen: &Setting<SocketAddr>) -> Result<String, Error> {
+    if let Some(advertised) = advertise.optional()? {
+        host_port(&advertised).map_err(|reason| advertise.error(reason))?;
         return Ok(advertised);
     }
-    let address = address(settings, listen)?;
+    let address = address(listen)?;
     if address.ip().is_unspecified() {
-        let reason = format!("is {address}, to which nobody can connect: set {key}, too");
-        return Err(settings.error(listen, reason));
+        let reason =
+            format!("is {address}, to which nobody can connect: set {}, too", advertise.key);
+        return Err(listen.error(reason));
     }
     Ok(address.to_string())
 }
 
-fn name(settings: &Settings) -> Result<String, Error> {
-    let name: String = settings.parsed("cluster.name")?;
+fn cluster_name(setting: &Setting<String>) -> Result<String, Error> {
+    let name: String = setting.parsed()?;
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if name.is_empty() || name.len() > limits::CLUSTER_NAME_MAX_BYTES || !name.bytes().all(plain) {
         let reason = format!(
             "must be 1 to {} letters, digits, '-', '_' or '.'",
             limits::CLUSTER_NAME_MAX_BYTES
         );
-        return Err(settings.error("cluster.name", reason));
+        return Err(setting.error(reason));
     }
     Ok(name)
 }
 
-fn label(settings: &Settings, key: &'static str) -> Result<String, Error> {
-    let label: String = settings.optional(key)?.unwrap_or_default();
+fn label(setting: &Setting<String>) -> Result<String, Error> {
+    let label: String = setting.optional()?.unwrap_or_default();
     if label.len() > limits::LABEL_MAX_BYTES || label.chars().any(char::is_control) {
         let reason = format!("must be at most {} printable bytes", limits::LABEL_MAX_BYTES);
-        return Err(settings.error(key, reason));
+        return Err(setting.error(reason));
     }
     Ok(label)
 }
 
 fn engine(settings: &Settings) -> Result<EngineKind, Error> {
-    const KEY: &str = "storage.engine";
-    if cfg!(not(feature = "sled")) && settings.parsed::<String>(KEY)? == "sled" {
-        return Err(settings.error(KEY, "is sled; build this program with `--features sled`"));
+    let setting = &settings.storage.engine;
+    if cfg!(not(feature = "sled")) && setting.parsed()? == "sled" {
+        return Err(setting.error("is sled; build this program with `--features sled`"));
     }
     let engines = [
         ("fjall", EngineKind::Fjall),
         #[cfg(feature = "sled")]
         ("sled", EngineKind::Sled),
     ];
-    settings.one_of(KEY, &engines)
+    setting.one_of(&engines)
 }
 
 fn policy(settings: &Settings) -> Result<Policy, Error> {
-    let bucket = |capacity, refill| {
+    let bucket = |capacity: &Setting<u32>, refill: &Setting<u64>| {
         Ok(BucketPolicy {
-            capacity: settings.integer(capacity, 0..=1_000_000)?,
-            refill_ms: settings.integer(refill, 1..=DAY_MS)?,
+            capacity: capacity.within(0..=1_000_000)?,
+            refill_ms: refill.within(1..=DAY_MS)?,
         })
     };
     Ok(Policy {
-        retry_window_ms: settings.integer("policy.retry_window_ms", 1000..=DAY_MS)?,
-        per_caller: bucket("policy.per_caller_capacity", "policy.per_caller_refill_ms")?,
-        per_target: bucket("policy.per_target_capacity", "policy.per_target_refill_ms")?,
-        start_over_wait_ms: settings.integer("policy.start_over_wait_ms", 0..=400 * DAY_MS)?,
+        retry_window_ms: settings.policy.retry_window_ms.within(1000..=DAY_MS)?,
+        per_caller: bucket(
+            &settings.policy.per_caller_capacity,
+            &settings.policy.per_caller_refill_ms,
+        )?,
+        per_target: bucket(
+            &settings.policy.per_target_capacity,
+            &settings.policy.per_target_refill_ms,
+        )?,
+        start_over_wait_ms: settings.policy.start_over_wait_ms.within(0..=400 * DAY_MS)?,
     })
 }
 
 fn timing(settings: &Settings) -> Result<Timing, Error> {
     let timing = Timing::new(
-        settings.integer("raft.heartbeat_ms", 5..=60_000)?,
-        settings.integer("raft.node_timeout_ms", 50..=600_000)?,
+        settings.raft.heartbeat_ms.within(5..=60_000)?,
+        settings.raft.node_timeout_ms.within(50..=600_000)?,
     );
     if timing.node_timeout_ms < 4 * timing.heartbeat_ms {
         let reason =
             format!("must be at least four times raft.heartbeat_ms, {}", timing.heartbeat_ms);
-        return Err(settings.error("raft.node_timeout_ms", reason));
+        return Err(settings.raft.node_timeout_ms.error(reason));
     }
     Ok(timing)
 }
 
 fn trace(settings: &Settings) -> Result<Trace, Error> {
-    const KEY: &str = "trace.endpoint";
-    let endpoint: Option<String> = settings.optional(KEY)?;
+    let setting = &settings.trace.endpoint;
+    let endpoint: Option<String> = setting.optional()?;
     if let Some(endpoint) = &endpoint {
         if !cfg!(feature = "otlp") {
-            return Err(settings.error(KEY, "is set; build this program with `--features otlp`"));
+            return Err(setting.error("is set; build this program with `--features otlp`"));
         }
         let host = endpoint.strip_prefix("http://").unwrap_or_default();
         host_port(host.trim_end_matches('/'))
-            .map_err(|_| settings.error(KEY, "must be http://host:port"))?;
+            .map_err(|_| setting.error("must be http://host:port"))?;
     }
     Ok(Trace {
         endpoint,
-        sampled_per_million: settings.integer("trace.sampled_per_million", 0..=1_000_000)?,
-        per_second_max: settings.integer("trace.per_second_max", 0..=1_000_000)?,
+        sampled_per_million: settings.trace.sampled_per_million.within(0..=1_000_000)?,
+        per_second_max: settings.trace.per_second_max.within(0..=1_000_000)?,
     })
 }
 
 /// An address to listen on. Port 0 is refused: nobody would know where the node is.
-fn address(settings: &Settings, key: &'static str) -> Result<SocketAddr, Error> {
-    let address: SocketAddr = settings.parsed(key)?;
+fn address(setting: &Setting<SocketAddr>) -> Result<SocketAddr, Error> {
+    let address: SocketAddr = setting.parsed()?;
     if address.port() == 0 {
-        return Err(settings.error(key, "has port 0"));
+        return Err(setting.error("has port 0"));
     }
     Ok(address)
 }

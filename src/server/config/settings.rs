@@ -1,232 +1,275 @@
-//! The values of the configuration, by key. A flag precedes the environment, that the file, and that the
-//! default.
+//! Every key of the configuration, with its type, its default and its help.
+//!
+//! This is the only place that declares them. The doc comments are written for operators, because `oncekey config`
+//! prints them, and `deploy/node.toml` is a copy of that. After a change, regenerate the copy with
+//! `UPDATE_EXPECT=1 cargo test -p oncekey-server --lib is_current`. A key's range, and its rules together with other
+//! keys, are checked where [`Config`](super::Config) reads it.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    ops::RangeInclusive,
-    path::{Path, PathBuf},
-    str::FromStr,
-    time::Duration,
+#![allow(
+    rustdoc::bare_urls,
+    rustdoc::invalid_html_tags,
+    reason = "the help is plain text for a TOML file"
+)]
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use axum::http::Uri;
+
+use super::{
+    schema::{Key, Section, settings},
+    sources::{Setting, Sources},
 };
 
-use serde::de::DeserializeOwned;
-use toml::{Table, Value};
+settings! {
+    node: struct NodeSettings {
+        /// Number of this node, 1 to 999. Do not reuse it after the node's disk is lost, unless
+        /// cluster.admission is certificate.
+        id: u64,
+        /// Directory for log, state and identity. Created if missing.
+        data_dir: PathBuf,
+        /// Region of this node, such as a data centre. The replicas of a shard are spread over regions, then
+        /// over zones. `oncekey cluster regions` chooses which regions vote and lead.
+        region: String,
+        /// Availability zone of this node within its region.
+        zone: String,
+    }
 
-use super::Error;
+    listen: struct ListenSettings {
+        /// Address that serves clients.
+        public: SocketAddr = "127.0.0.1:8080",
+        /// Address that serves the other nodes.
+        peer: SocketAddr = "127.0.0.1:7080",
+        /// Address for operators: health, metrics, cluster. Do not expose it to the public.
+        admin: SocketAddr = "127.0.0.1:9080",
+    }
 
-/// Explains every key and shows its default; [`Settings::defaults`] reads both from here.
-const EXAMPLE: &str = include_str!("../../../deploy/node.toml");
+    advertise: struct AdvertiseSettings {
+        /// Address under which clients reach this node. Default: listen.public.
+        public: String,
+        /// Address under which other nodes reach this node. Default: listen.peer.
+        peer: String,
+    }
 
-/// A configuration file with every key, explained and commented out.
-pub fn example() -> &'static str {
-    EXAMPLE
-}
+    tls: struct TlsSettings {
+        /// Certificate chain for clients, in PEM, the node's own certificate first. Enables TLS on
+        /// listen.public; required if that is not a loopback address. Certificate files are reloaded when
+        /// they change, and on SIGHUP.
+        certificate: PathBuf,
+        /// Private key of tls.certificate, in PEM.
+        key: PathBuf,
+        /// The same for operators and listen.admin.
+        admin_certificate: PathBuf,
+        /// Private key of tls.admin_certificate.
+        admin_key: PathBuf,
+        /// Certificate of this node for connections to other nodes, with the subject alternative name
+        /// node-<id>.<cluster.name>.oncekey, for client and server authentication. Enables mutual TLS between
+        /// nodes; required if listen.peer is not a loopback address.
+        peer_certificate: PathBuf,
+        /// Private key of tls.peer_certificate.
+        peer_key: PathBuf,
+        /// CA certificates that sign the nodes' certificates, in PEM. Use several to replace one CA by
+        /// another.
+        peer_ca: PathBuf,
+        /// Certificate revocation lists (CRL) of these CAs, in PEM.
+        peer_crl: PathBuf,
+        /// Timeout of a TLS handshake.
+        handshake_timeout_ms: u64 = 5000,
+        /// How often the files of this section are checked for changes.
+        poll_ms: u64 = 10_000,
+        /// Warn in the log, once a day, this many days before a certificate expires.
+        expiry_warning_days: u64 = 14,
+    }
 
-/// Where a value came from.
-#[derive(Clone)]
-enum Origin {
-    Default,
-    File(PathBuf),
-    Env(String),
-    Flag,
-}
+    cluster: struct ClusterSettings {
+        /// Name of the cluster. Nodes of other clusters are refused.
+        name: String = "oncekey",
+        /// Number of shards, 1 to 256. Fixed when the cluster is formed. Keep 1, the fastest, if one node can
+        /// hold all data and lead all writes. Otherwise take as many as you will have nodes; data spreads only
+        /// over more nodes than replicas.
+        shards: u16 = 1,
+        /// Peer addresses of other nodes, such as ["10.0.0.2:7080", "10.0.0.3:7080"]. A new node asks to join
+        /// their cluster. If they have none, `oncekey cluster init` forms one of all these nodes. The list may
+        /// contain the node's own address, so it can be the same on all nodes.
+        join: Vec<String>,
+        /// Who admits a new node. operator: an operator, with `oncekey cluster join`. certificate: nobody, a
+        /// valid tls.peer_certificate is enough; so the CA in tls.peer_ca must issue certificates to your nodes
+        /// only. A node that lost its disk then joins again by itself, with its id plus 1000. Must be the same
+        /// on all nodes.
+        admission: String = "operator",
+        /// What a new cluster is made from: nothing, or backup. With backup, the nodes serve clients only
+        /// once `oncekey restore` has filled the cluster.
+        starts_from: String = "nothing",
+    }
 
-impl fmt::Display for Origin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Default => f.write_str("default"),
-            Self::File(path) => write!(f, "{}", path.display()),
-            Self::Env(variable) => write!(f, "environment variable {variable}"),
-            Self::Flag => f.write_str("flag"),
-        }
+    storage: struct StorageSettings {
+        /// Engine that keeps the state: fjall or sled. sled loses acknowledged data when the power fails.
+        engine: String = "fjall",
+        /// Size of the state engine's cache. Fetches stay fast while it holds the devices that are fetched:
+        /// about 2 kB for each device.
+        cache_bytes: u64 = 268_435_456,
+        /// Size of one file of the write-ahead log. For a replica that catches up, a leader keeps up to 128.
+        wal_segment_bytes: u64 = 67_108_864,
+    }
+
+    /// This section must be the same on all nodes.
+    raft: struct RaftSettings {
+        /// Heartbeat interval between nodes.
+        heartbeat_ms: u64 = 50,
+        /// Time without a response after which a node counts as lost and others lead its shards. At least
+        /// four heartbeats. Nodes measure their round trips and add time for them, so distance needs no
+        /// setting. Raise it only if healthy processes pause for longer, as on overloaded hosts.
+        node_timeout_ms: u64 = 300,
+        /// Log entries of a shard after which it writes a checkpoint and purges its log.
+        log_entries_max: u64 = 20_000,
+    }
+
+    /// This section must be the same on all nodes: a limit holds for the shards that a node leads.
+    policy: struct PolicySettings {
+        /// How long the result of a fetch is kept, so that retries get the same keys. Keep it above five minutes: a
+        /// caller who is over the rate limit may have to wait that long.
+        retry_window_ms: u64 = 600_000,
+        /// Fetches of one user by one caller before one-time prekeys are withheld. 0: no limit.
+        per_caller_capacity: u32 = 6,
+        /// Time after which the caller may make one more such fetch.
+        per_caller_refill_ms: u64 = 600_000,
+        /// Fetches of one user by all callers before one-time prekeys are withheld. 0: no limit.
+        per_target_capacity: u32 = 200,
+        /// Time after which one more such fetch is possible.
+        per_target_refill_ms: u64 = 30_000,
+        /// Time in which a user's other devices can object to a new account key.
+        start_over_wait_ms: u64 = 259_200_000,
+        /// Size of a pool at or below which the server asks its device to upload more.
+        low_watermark: u32 = 20,
+        /// Age at which the server asks a device to replace its signed prekey.
+        signed_prekey_due_ms: u64 = 604_800_000,
+    }
+
+    auth: struct AuthSettings {
+        /// tokens: users and operators need a token, devices sign their requests. open: no authentication, on
+        /// loopback addresses only.
+        mode: String = "tokens",
+        /// Issuer of the tokens (claim iss). Required if auth.mode is tokens.
+        issuer: String,
+        /// Audience of the tokens (claim aud). Required if auth.mode is tokens.
+        audience: String,
+        /// Signature algorithm of the tokens: EdDSA (Ed25519) or ES256.
+        algorithm: String = "EdDSA",
+        /// File with the public keys of the issuer (RFC 7517), reloaded when it changes. This or
+        /// auth.jwks_url must be set for tokens.
+        jwks_file: PathBuf,
+        /// URL of the issuer's public keys (JWKS): https, or http on this machine.
+        jwks_url: Uri,
+        /// CA certificates for the server of auth.jwks_url, in PEM. Default: those of the operating system.
+        /// Read once at startup.
+        jwks_ca: PathBuf,
+        /// How often auth.jwks_url is fetched. A token with an unknown key also triggers a fetch, at most
+        /// every ten seconds.
+        jwks_refresh_ms: u64 = 600_000,
+        /// How far the clocks of issuers and this node may be apart, in whole seconds. Those of devices may be ten
+        /// minutes off.
+        skew_ms: u64 = 30_000,
+        /// The scope that makes a token an operator's.
+        operator_scope: String = "oncekey:operator",
+        /// Scope of a token with which a user who lost the account key may start over with a new one.
+        start_over_scope: String = "oncekey:start-over",
+        /// How devices authenticate: "signature" of every request, or "token". With "token", a token that names the
+        /// device in the claim device is enough for users whose devices do not sign: docs/authentication.md says
+        /// what that gives up.
+        devices: String = "signature",
+        /// Names (host or host:port) that clients use besides the public addresses of the nodes, such as a
+        /// proxy's. Signed requests to any other host are refused.
+        authorities: Vec<String>,
+    }
+
+    http: struct HttpSettings {
+        /// Largest body of a request, up to 65536.
+        body_max_bytes: usize = 65_536,
+        /// Timeout of a request header.
+        header_timeout_ms: u64 = 15_000,
+        /// Time after which a connection without a request is closed. Longer than proxies and clients keep
+        /// idle connections, or they send requests on connections that are being closed.
+        idle_timeout_ms: u64 = 130_000,
+        /// Timeout of a request body.
+        body_timeout_ms: u64 = 10_000,
+        /// Timeout for a client that does not read its response.
+        send_timeout_ms: u64 = 30_000,
+        /// Time for a fetch to commit before it is answered from this node without one-time prekeys.
+        /// Six round trips to the farthest node are added to this and to the next timeout.
+        fetch_timeout_ms: u64 = 2000,
+        /// Timeout of all other requests.
+        write_timeout_ms: u64 = 5000,
+        /// Concurrent requests; a fetch counts once for each user. More get a 503 with Retry-After.
+        concurrency_max: usize = 1024,
+        /// Rate limit of one user with a token, and of one device, in units per second. Replays of signed
+        /// requests have a quarter of it for themselves. 0: no limit.
+        caller_units_per_s: u32 = 20,
+        /// Burst of one user or device, in units.
+        caller_units_burst: u32 = 2000,
+        /// Open connections. At the limit, a new one replaces an idle one, or waits if there is none. The node
+        /// lowers this by itself if its process may not open enough files.
+        connections_max: usize = 8192,
+        /// Open event streams, at most half of http.connections_max. Devices without a stream poll instead.
+        event_streams_max: usize = 4096,
+        /// Open connections per client address. At the limit, a new one replaces an idle one.
+        address_connections_max: usize = 1024,
+        /// Rate limit of one client address, in units per second. A request costs one unit, and one more for
+        /// each further user that it fetches, each signature to check, each KiB of its body and each 4 KiB of
+        /// its reply. Requests without valid credentials have a quarter of it for themselves. An IPv6 address
+        /// counts by its first 64 bits. 0: no limit.
+        address_units_per_s: u32 = 200,
+        /// Burst of one client address, in units.
+        address_units_burst: u32 = 2000,
+        /// Addresses and networks without these limits, such as servers that fetch for many users, and
+        /// witnesses.
+        exempt_addresses: Vec<String> = vec!["127.0.0.0/8", "::1/128"],
+        /// Addresses and networks of proxies in front of this node. Only they may set the client's address in
+        /// http.forwarded_header.
+        trusted_proxies: Vec<String> = Vec::<String>::new(),
+        /// Header in which trusted proxies name the client: x-forwarded-for or forwarded. They must add to it
+        /// or replace it.
+        forwarded_header: String = "x-forwarded-for",
+        /// Time for requests to finish at shutdown.
+        drain_timeout_ms: u64 = 10_000,
+    }
+
+    log: struct LogSettings {
+        /// Log filter, such as "info,oncekey_raft=debug". openraft is off because it logs errors at every
+        /// normal shutdown.
+        filter: String = "info,openraft=off",
+        /// Form of the log: text or json.
+        format: String = "text",
+    }
+
+    trace: struct TraceSettings {
+        /// URL of an OpenTelemetry collector that takes OTLP over HTTP, such as http://127.0.0.1:4318.
+        /// Nothing is traced when absent.
+        endpoint: String,
+        /// Requests per million that are traced at random. Requests whose traceparent header has the sampled
+        /// flag are always traced.
+        sampled_per_million: u32 = 0,
+        /// Maximum number of traced requests per second.
+        per_second_max: u32 = 100,
+    }
+
+    tlog: struct TlogSettings {
+        /// Name of the transparency logs, such as keys.example.org. Without it, there are none. If you change
+        /// it, witnesses and clients need new keys: see `oncekey config tlog`.
+        name: String,
+        /// File with the secret from which all keys of the logs are derived. The same on all nodes; it can
+        /// never change: openssl rand -hex 32 > tlog.key
+        key_file: PathBuf,
+        /// Policy file: the logs, the witnesses that cosign them, and a quorum (c2sp.org/tlog-policy).
+        policy_file: PathBuf,
+        /// How often new device lists are published.
+        publish_every_ms: u64 = 10_000,
     }
 }
 
-struct Setting {
-    value: Value,
-    origin: Origin,
-}
-
-/// Every key, `section.name`, and its value if it has one.
-pub(super) struct Settings(BTreeMap<String, Option<Setting>>);
-
-impl Settings {
-    pub(super) fn defaults() -> Self {
-        let mut settings = BTreeMap::new();
-        let mut section = "";
-        for line in EXAMPLE.lines() {
-            if let Some(name) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
-                section = name;
-            }
-            let key = line.strip_prefix("# ").and_then(|line| line.split_once(" ="));
-            let Some((name, default)) = key.filter(|(name, _)| !name.contains(' ')) else {
-                continue;
-            };
-            let value = Value::from_str(default.trim()).ok();
-            let setting = value.map(|value| Setting { value, origin: Origin::Default });
-            settings.insert(format!("{section}.{name}"), setting);
-        }
-        Self(settings)
-    }
-
-    pub(super) fn add_file(&mut self, path: &Path, text: &str) -> Result<(), Error> {
-        let origin = Origin::File(path.to_owned());
-        let file: Table = toml::from_str(text).map_err(|error| {
-            let reason = error.to_string();
-            Error(format!("{} is not valid TOML: {}", path.display(), reason.trim_end()))
-        })?;
-        for (section, values) in file {
-            let Value::Table(values) = values else {
-                return Err(unknown(&section, &origin));
-            };
-            for (name, value) in values {
-                self.set(&format!("{section}.{name}"), value, origin.clone())?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Takes `ONCEKEY_<SECTION>_<NAME>`. Other variables may begin like this, too: the program's own, such
-    /// as `ONCEKEY_TOKEN`, and those that Kubernetes sets for services.
-    pub(super) fn add_env(
-        &mut self,
-        variables: impl IntoIterator<Item = (String, String)>,
-    ) -> Result<(), Error> {
-        for (variable, text) in variables {
-            let Some(rest) = variable.strip_prefix("ONCEKEY_") else { continue };
-            let key = rest.to_ascii_lowercase().replacen('_', ".", 1);
-            let section = key.split('.').next();
-            if is_of_a_service(rest) || !self.0.keys().any(|key| key.split('.').next() == section) {
-                continue;
-            }
-            self.set(&key, Value::String(text), Origin::Env(variable))?;
-        }
-        Ok(())
-    }
-
-    pub(super) fn add_flag(&mut self, key: &str, text: &str) -> Result<(), Error> {
-        self.set(key, Value::String(text.to_owned()), Origin::Flag)
-    }
-
-    fn set(&mut self, key: &str, value: Value, origin: Origin) -> Result<(), Error> {
-        let Some(setting) = self.0.get_mut(key) else {
-            return Err(unknown(key, &origin));
-        };
-        *setting = Some(Setting { value, origin });
-        Ok(())
-    }
-
-    /// The settings that must be the same on all nodes. A limit under `policy` holds for the shards
-    /// that a node leads.
-    pub(super) fn shared(&self) -> Result<BTreeMap<String, i64>, Error> {
-        let is_shared = |key: &&String| key.starts_with("policy.") || key.starts_with("raft.");
-        let values = self.0.keys().filter(is_shared);
-        values.map(|key| Ok((key.clone(), self.integer(key, i64::MIN..=i64::MAX)?))).collect()
-    }
-
-    fn get(&self, key: &str) -> Option<&Setting> {
-        debug_assert!(self.0.contains_key(key), "deploy/node.toml lacks {key}");
-        self.0.get(key)?.as_ref()
-    }
-
-    fn required(&self, key: &str) -> Result<&Setting, Error> {
-        self.get(key).ok_or_else(|| Error::missing(key))
-    }
-
-    pub(super) fn has(&self, key: &'static str) -> bool {
-        self.get(key).is_some()
-    }
-
-    /// A number or a list. In variables and flags, too, these are written as in TOML.
-    fn toml(&self, key: &str) -> Result<Value, Error> {
-        let Setting { value, origin } = self.required(key)?;
-        match (value, origin) {
-            (Value::String(text), Origin::Env(_) | Origin::Flag) => Value::from_str(text)
-                .map_err(|_| self.error(key, format!("is {text:?}, which is not valid TOML"))),
-            (value, _) => Ok(value.clone()),
-        }
-    }
-
-    pub(super) fn integer<T>(&self, key: &str, range: RangeInclusive<T>) -> Result<T, Error>
-    where
-        T: TryFrom<i64> + PartialOrd + fmt::Display + Copy,
-    {
-        let Value::Integer(number) = self.toml(key)? else {
-            return Err(self.error(key, "must be a whole number"));
-        };
-        T::try_from(number).ok().filter(|number| range.contains(number)).ok_or_else(|| {
-            let (min, max) = range.into_inner();
-            self.error(key, format!("is {number}, but must be {min} to {max}"))
-        })
-    }
-
-    pub(super) fn milliseconds(
-        &self,
-        key: &'static str,
-        range: RangeInclusive<u64>,
-    ) -> Result<Duration, Error> {
-        self.integer(key, range).map(Duration::from_millis)
-    }
-
-    pub(super) fn parsed<T: FromStr<Err: fmt::Display>>(
-        &self,
-        key: &'static str,
-    ) -> Result<T, Error> {
-        let Value::String(text) = &self.required(key)?.value else {
-            return Err(self.error(key, "must be a string"));
-        };
-        text.parse().map_err(|error: T::Err| self.error(key, error))
-    }
-
-    pub(super) fn optional<T: FromStr<Err: fmt::Display>>(
-        &self,
-        key: &'static str,
-    ) -> Result<Option<T>, Error> {
-        if self.has(key) { self.parsed(key).map(Some) } else { Ok(None) }
-    }
-
-    /// One of a few words, each with its value.
-    pub(super) fn one_of<T: Copy>(
-        &self,
-        key: &'static str,
-        words: &[(&str, T)],
-    ) -> Result<T, Error> {
-        let text: String = self.parsed(key)?;
-        words.iter().find(|(word, _)| *word == text).map(|(_, meaning)| *meaning).ok_or_else(|| {
-            let words: Vec<_> = words.iter().map(|(word, _)| format!("{word:?}")).collect();
-            self.error(key, format!("must be {}", words.join(" or ")))
-        })
-    }
-
-    /// A list, empty when it is not set.
-    pub(super) fn list<T: DeserializeOwned>(&self, key: &'static str) -> Result<Vec<T>, Error> {
-        if !self.has(key) {
-            return Ok(Vec::new());
-        }
-        self.toml(key)?
-            .try_into()
-            .map_err(|error| self.error(key, error.to_string().lines().next().unwrap_or_default()))
-    }
-
-    /// An error about the value of `key`; `reason` continues a sentence that begins with the key.
-    pub(super) fn error(&self, key: &str, reason: impl fmt::Display) -> Error {
-        let origin = self.get(key).map_or(&Origin::Default, |setting| &setting.origin);
-        Error(format!("{key} {reason} ({origin})"))
-    }
-}
-
-fn unknown(key: &str, origin: &Origin) -> Error {
-    Error(format!("{key} is not a key of the configuration ({origin})"))
-}
-
-/// Whether `name` ends as the variables do that Kubernetes sets for a service, `oncekey-http` say:
-/// `HTTP_SERVICE_HOST`, `HTTP_SERVICE_PORT_WEB`, `HTTP_PORT`, `HTTP_PORT_8080_TCP_ADDR`. No key does.
-fn is_of_a_service(name: &str) -> bool {
-    let with_number =
-        |(_, rest): (&str, &str)| rest.starts_with(|first: char| first.is_ascii_digit());
-    name.ends_with("_SERVICE_HOST")
-        || name.contains("_SERVICE_PORT")
-        || name.ends_with("_PORT")
-        || name.split_once("_PORT_").is_some_and(with_number)
+/// Returns a configuration file in which every key is explained, and commented out with its default.
+pub fn example() -> String {
+    let head = "# Every key of an Oncekey node. Commented keys show their defaults. Environment variables override\n\
+                # this file: ONCEKEY_NODE_ID overrides id in [node].\n";
+    Settings::sections()
+        .iter()
+        .fold(head.to_owned(), |text, section| text + "\n" + &section.to_example())
 }

@@ -192,6 +192,12 @@ fn a_certificate_without_its_key_is_refused() {
     assert!(error.starts_with("cluster.name cannot be part of a DNS name"), "{error}");
 }
 
+/// Regenerate the file with `UPDATE_EXPECT=1 cargo test -p oncekey-server --lib is_current`.
+#[test]
+fn the_example_in_deploy_is_current() {
+    expect_test::expect_file!["../../../deploy/node.toml"].assert_eq(&example());
+}
+
 #[test]
 fn the_files_in_deploy_are_valid() {
     let env = [
@@ -206,7 +212,8 @@ fn the_files_in_deploy_are_valid() {
     // With its defaults as values, the example changes nothing.
     let is_default =
         |line: &str| line.split_once(" = ").is_some_and(|(name, _)| !name.contains(' '));
-    let lines = example().lines().map(|line| match line.strip_prefix("# ") {
+    let example = example();
+    let lines = example.lines().map(|line| match line.strip_prefix("# ") {
         Some(key) if is_default(key) => format!("{key}\n"),
         _ => format!("{line}\n"),
     });

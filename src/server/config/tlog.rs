@@ -4,7 +4,10 @@ use std::{fmt::Display, fs, path::PathBuf, time::Duration};
 
 use oncekey_tlog::{Party, Policy, Secret};
 
-use super::{Error, Settings};
+use super::{
+    settings::Settings,
+    sources::{DAY_MS, Error, Setting},
+};
 
 /// The transparency logs.
 #[derive(Clone, Debug)]
@@ -19,27 +22,29 @@ pub struct Tlog {
 }
 
 pub(super) fn tlog(settings: &Settings) -> Result<Option<Tlog>, Error> {
-    let Some(name) = settings.optional::<String>("tlog.name")? else {
-        let other = ["tlog.key_file", "tlog.policy_file"].into_iter().find(|key| settings.has(key));
+    let Some(name) = settings.tlog.name.optional()? else {
+        let other = [&settings.tlog.key_file, &settings.tlog.policy_file]
+            .into_iter()
+            .find(|it| it.is_set());
         return match other {
-            Some(key) => Err(settings.error(key, "has no effect without tlog.name")),
+            Some(setting) => Err(setting.error("has no effect without tlog.name")),
             None => Ok(None),
         };
     };
-    let secret = file(settings, "tlog.key_file", Secret::from_text)?;
+    let secret = file(&settings.tlog.key_file, Secret::from_text)?;
     if name.contains("://") || secret.signer(&name).is_none() {
         let reason = "must be the name of a server and may go on with a path, without https://";
-        return Err(settings.error("tlog.name", reason));
+        return Err(settings.tlog.name.error(reason));
     }
-    let witnesses = match settings.has("tlog.policy_file") {
-        true => Some(file(settings, "tlog.policy_file", str::parse::<Policy>)?),
+    let witnesses = match settings.tlog.policy_file.is_set() {
+        true => Some(file(&settings.tlog.policy_file, str::parse::<Policy>)?),
         false => None,
     };
     let mut all = witnesses.iter().flat_map(Policy::witnesses);
     if let Some(witness) = all.find(|witness| witness.url.is_none()) {
         let name = witness.key.name();
         let reason = format!("has no URL for the witness {name}: put it at the end of the line");
-        return Err(settings.error("tlog.policy_file", reason));
+        return Err(settings.tlog.policy_file.error(reason));
     }
     let is_own = |log: &Party| {
         secret.signer(log.key.name()).is_some_and(|signer| *signer.public() == log.key)
@@ -49,22 +54,20 @@ pub(super) fn tlog(settings: &Settings) -> Result<Option<Tlog>, Error> {
         let reason = format!(
             "has another key of the log {name} than this node: use the output of `oncekey config tlog`"
         );
-        return Err(settings.error("tlog.policy_file", reason));
+        return Err(settings.tlog.policy_file.error(reason));
     }
-    let every = settings.milliseconds("tlog.publish_every_ms", 10..=super::DAY_MS)?;
+    let every = settings.tlog.publish_every_ms.milliseconds(10..=DAY_MS)?;
     Ok(Some(Tlog { name, secret, witnesses, every }))
 }
 
-/// The content of the file that `key` names.
+/// Reads and parses the file that `setting` names.
 fn file<T, E: Display>(
-    settings: &Settings,
-    key: &'static str,
+    setting: &Setting<PathBuf>,
     parse: impl FnOnce(&str) -> Result<T, E>,
 ) -> Result<T, Error> {
-    let path: PathBuf = settings.parsed(key)?;
-    let unfit = |why: String| {
-        settings.error(key, format!("is {}, which cannot be used: {why}", path.display()))
-    };
+    let path: PathBuf = setting.parsed()?;
+    let unfit =
+        |why: String| setting.error(format!("is {}, which cannot be used: {why}", path.display()));
     let text = fs::read_to_string(&path).map_err(|error| unfit(error.to_string()))?;
     parse(&text).map_err(|error| unfit(error.to_string()))
 }

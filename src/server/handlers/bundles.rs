@@ -153,7 +153,7 @@ async fn answer(app: &App, fetch: command::Fetch) -> (Route, Result<Fetched, Pro
         Ok(fetched) if fetched.as_of.is_none() => &fetches.fresh,
         Ok(fetched) => {
             let bundles = u64::try_from(fetched.bundles.len()).unwrap_or(u64::MAX);
-            app.metrics.unavailable.add(bundles);
+            app.metrics.bundles_unavailable.add(bundles);
             &fetches.unavailable
         }
     };

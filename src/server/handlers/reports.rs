@@ -39,7 +39,7 @@ pub(crate) async fn report(
         let detail = "at most one report per minute";
         return Err(Problem::new(Code::TooManyReports, detail).into());
     }
-    for (reason, failures) in Reason::ALL.iter().zip(&app.metrics.failures) {
+    for (reason, failures) in Reason::ALL.iter().zip(&app.metrics.handshake_failures) {
         failures.add(counts.get(reason).copied().unwrap_or(0).into());
     }
     Ok(StatusCode::NO_CONTENT)

@@ -29,15 +29,15 @@ pub(crate) struct Metrics {
     pub(crate) closed: Arc<ClosedConnections>,
     pub(crate) fetches: Fetches,
     /// Bundles served without a quorum.
-    pub(crate) unavailable: Counter,
+    pub(crate) bundles_unavailable: Counter,
     /// Signatures of uploads that were checked.
     pub(crate) signatures: Counter,
     /// Failed handshakes that devices report, in the order of [`Reason::ALL`].
-    pub(crate) failures: [Counter; Reason::ALL.len()],
+    pub(crate) handshake_failures: [Counter; Reason::ALL.len()],
     /// Events sent to devices, in the order of [`Event::NAMES`].
     pub(crate) events: [Counter; Event::NAMES.len()],
     /// When this node last had the transparency log of a shard complete; 0 if it failed to.
-    pub(crate) logs: Mutex<BTreeMap<ShardId, UnixSeconds>>,
+    pub(crate) tlog_complete: Mutex<BTreeMap<ShardId, UnixSeconds>>,
 }
 
 pub(crate) struct OperationMetrics {
@@ -86,11 +86,11 @@ impl Metrics {
             limits,
             closed: Arc::default(),
             fetches: Fetches::default(),
-            unavailable: Counter::default(),
+            bundles_unavailable: Counter::default(),
             signatures: Counter::default(),
-            failures: Default::default(),
+            handshake_failures: Default::default(),
             events: Default::default(),
-            logs: Mutex::default(),
+            tlog_complete: Mutex::default(),
         }
     }
 
@@ -123,4 +123,13 @@ impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
+}
+
+/// What has become of the spans of traced requests.
+#[derive(Debug, Default)]
+pub(crate) struct SpanCounts {
+    /// Taken by the collector.
+    pub(crate) sent: Counter,
+    /// The queue was full, or the collector did not take them.
+    pub(crate) dropped: Counter,
 }

@@ -8,12 +8,11 @@ use std::sync::Arc;
 
 use axum::http::HeaderMap;
 use oncekey_api::Code;
-use oncekey_raft::{
-    metrics::Counter,
-    trace::{Attribute, Span, SpanKind, SpanSink, TraceContext},
-};
+use oncekey_raft::trace::{Attribute, Span, SpanKind, SpanSink, TraceContext};
 use rand::RngExt as _;
 use tokio::time::Instant;
+
+use crate::telemetry::counters::SpanCounts;
 
 #[cfg(feature = "otlp")]
 pub(crate) use self::otlp::Exporter;
@@ -22,14 +21,6 @@ use crate::{
     config::{self, UnitRate},
     limits::rate_limit::{Budget, Limit},
 };
-
-#[derive(Debug, Default)]
-pub(crate) struct SpanCounts {
-    /// Taken by the collector.
-    pub(crate) sent: Counter,
-    /// The queue was full, or the collector did not take them.
-    pub(crate) dropped: Counter,
-}
 
 pub(crate) struct Tracing {
     spans: Option<Arc<dyn SpanSink>>,

@@ -21,7 +21,7 @@ use opentelemetry_sdk::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-use super::SpanCounts;
+use crate::telemetry::counters::SpanCounts;
 
 /// Spans that wait to be sent.
 const QUEUE_MAX: usize = 8 * 1024;

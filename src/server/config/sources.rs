@@ -1,0 +1,225 @@
+//! Collects the values of the configuration, and remembers where each came from, so that an error can say it.
+//!
+//! A flag overrides an environment variable, which overrides the file, which overrides the default.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    marker::PhantomData,
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    str::FromStr,
+    time::Duration,
+};
+
+use toml::{Table, Value};
+
+use super::schema::Section;
+
+pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// What is wrong with a configuration. The message names the key, and where its value came from.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(pub(super) String);
+
+/// Where a value came from.
+#[derive(Clone)]
+enum SettingSource {
+    Default,
+    File(PathBuf),
+    Env(String),
+    Flag,
+}
+
+impl fmt::Display for SettingSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Default => f.write_str("default"),
+            Self::File(path) => write!(f, "{}", path.display()),
+            Self::Env(variable) => write!(f, "environment variable {variable}"),
+            Self::Flag => f.write_str("flag"),
+        }
+    }
+}
+
+/// Every key, as `section.name`, with its value and the source of that if it has one. A later value replaces an
+/// earlier one, so the caller adds the sources in the order of their precedence.
+pub(super) struct Sources(BTreeMap<&'static str, Option<(Value, SettingSource)>>);
+
+impl Sources {
+    pub(super) fn defaults(sections: Vec<Section>) -> Self {
+        let keys = sections.into_iter().flat_map(|section| section.keys);
+        Self(
+            keys.map(|key| (key.path, key.default.map(|value| (value, SettingSource::Default))))
+                .collect(),
+        )
+    }
+
+    pub(super) fn add_file(&mut self, path: &Path, text: &str) -> Result<(), Error> {
+        let source = SettingSource::File(path.to_owned());
+        let file: Table = toml::from_str(text).map_err(|error| {
+            let reason = error.to_string();
+            Error(format!("{} is not valid TOML: {}", path.display(), reason.trim_end()))
+        })?;
+        for (section, values) in file {
+            let Value::Table(values) = values else {
+                return Err(unknown(&section, &source));
+            };
+            for (name, value) in values {
+                self.set(&format!("{section}.{name}"), value, source.clone())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes `ONCEKEY_<SECTION>_<NAME>`. Other variables may begin like this, too: the program's own, such
+    /// as `ONCEKEY_TOKEN`, and those that Kubernetes sets for services.
+    pub(super) fn add_env(
+        &mut self,
+        variables: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<(), Error> {
+        for (variable, text) in variables {
+            let Some(rest) = variable.strip_prefix("ONCEKEY_") else { continue };
+            let key = rest.to_ascii_lowercase().replacen('_', ".", 1);
+            let section = key.split('.').next();
+            if is_of_a_service(rest) || !self.0.keys().any(|key| key.split('.').next() == section) {
+                continue;
+            }
+            self.set(&key, Value::String(text), SettingSource::Env(variable))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_flag(&mut self, key: &str, text: &str) -> Result<(), Error> {
+        self.set(key, Value::String(text.to_owned()), SettingSource::Flag)
+    }
+
+    fn set(&mut self, key: &str, value: Value, source: SettingSource) -> Result<(), Error> {
+        let Some(stored) = self.0.get_mut(key) else {
+            return Err(unknown(key, &source));
+        };
+        *stored = Some((value, source));
+        Ok(())
+    }
+
+    pub(super) fn setting<T>(&self, key: &'static str) -> Setting<T> {
+        Setting { key, value: self.0.get(key).cloned().flatten(), parses_to: PhantomData }
+    }
+
+    /// The settings that must be the same on all nodes. Nodes report them to each other, so that an operator sees
+    /// when they differ.
+    pub(super) fn shared(&self) -> Result<BTreeMap<String, i64>, Error> {
+        let is_shared = |key: &&str| key.starts_with("policy.") || key.starts_with("raft.");
+        let keys = self.0.keys().copied().filter(is_shared);
+        keys.map(|key| Ok((key.to_owned(), self.setting(key).within(i64::MIN..=i64::MAX)?)))
+            .collect()
+    }
+}
+
+/// The value of one key, which is parsed to a `T` when it is read. Reading fails if there is no value, unless the
+/// method says otherwise.
+pub(super) struct Setting<T> {
+    pub(super) key: &'static str,
+    value: Option<(Value, SettingSource)>,
+    parses_to: PhantomData<T>,
+}
+
+impl<T> Setting<T> {
+    pub(super) fn is_set(&self) -> bool {
+        self.value.is_some()
+    }
+
+    /// An error about the value; `reason` continues a sentence that begins with the key.
+    pub(super) fn error(&self, reason: impl fmt::Display) -> Error {
+        let source = self.value.as_ref().map_or(&SettingSource::Default, |(_, source)| source);
+        Error(format!("{} {reason} ({source})", self.key))
+    }
+
+    pub(super) fn missing(&self) -> Error {
+        Error(format!("{} is not set", self.key))
+    }
+
+    /// Reads a number or a list. Variables and flags are text, in which these are written as in TOML.
+    fn toml(&self) -> Result<Value, Error> {
+        match self.value.as_ref().ok_or_else(|| self.missing())? {
+            (Value::String(text), SettingSource::Env(_) | SettingSource::Flag) => {
+                Value::from_str(text)
+                    .map_err(|_| self.error(format!("is {text:?}, which is not valid TOML")))
+            }
+            (value, _) => Ok(value.clone()),
+        }
+    }
+}
+
+impl<T: TryFrom<i64> + PartialOrd + fmt::Display + Copy> Setting<T> {
+    /// Reads a whole number, which must be in `range`.
+    pub(super) fn within(&self, range: RangeInclusive<T>) -> Result<T, Error> {
+        let Value::Integer(number) = self.toml()? else {
+            return Err(self.error("must be a whole number"));
+        };
+        T::try_from(number).ok().filter(|number| range.contains(number)).ok_or_else(|| {
+            let (min, max) = range.into_inner();
+            self.error(format!("is {number}, but must be {min} to {max}"))
+        })
+    }
+}
+
+impl Setting<u64> {
+    pub(super) fn milliseconds(&self, range: RangeInclusive<u64>) -> Result<Duration, Error> {
+        self.within(range).map(Duration::from_millis)
+    }
+}
+
+impl<T: FromStr<Err: fmt::Display>> Setting<T> {
+    /// Reads a value that is written as a string, such as a name, a path or an address.
+    pub(super) fn parsed(&self) -> Result<T, Error> {
+        let (Value::String(text), _) = self.value.as_ref().ok_or_else(|| self.missing())? else {
+            return Err(self.error("must be a string"));
+        };
+        text.parse().map_err(|error: T::Err| self.error(error))
+    }
+
+    /// Like [`parsed`](Self::parsed), for a key that need not be set.
+    pub(super) fn optional(&self) -> Result<Option<T>, Error> {
+        self.is_set().then(|| self.parsed()).transpose()
+    }
+}
+
+impl Setting<String> {
+    /// Reads one of a few `words`, and returns its meaning.
+    pub(super) fn one_of<T: Copy>(&self, words: &[(&str, T)]) -> Result<T, Error> {
+        let text = self.parsed()?;
+        words.iter().find(|(word, _)| *word == text).map(|(_, meaning)| *meaning).ok_or_else(|| {
+            let words: Vec<_> = words.iter().map(|(word, _)| format!("{word:?}")).collect();
+            self.error(format!("must be {}", words.join(" or ")))
+        })
+    }
+}
+
+impl Setting<Vec<String>> {
+    /// Reads a list, which is empty if the key is not set.
+    pub(super) fn list(&self) -> Result<Vec<String>, Error> {
+        if !self.is_set() {
+            return Ok(Vec::new());
+        }
+        self.toml()?
+            .try_into()
+            .map_err(|error| self.error(error.to_string().lines().next().unwrap_or_default()))
+    }
+}
+
+fn unknown(key: &str, source: &SettingSource) -> Error {
+    Error(format!("{key} is not a key of the configuration ({source})"))
+}
+
+/// Whether `name` ends as the variables do that Kubernetes sets for a service, `oncekey-http` say:
+/// `HTTP_SERVICE_HOST`, `HTTP_SERVICE_PORT_WEB`, `HTTP_PORT`, `HTTP_PORT_8080_TCP_ADDR`. No key does.
+fn is_of_a_service(name: &str) -> bool {
+    let with_number =
+        |(_, rest): (&str, &str)| rest.starts_with(|first: char| first.is_ascii_digit());
+    name.ends_with("_SERVICE_HOST")
+        || name.contains("_SERVICE_PORT")
+        || name.ends_with("_PORT")
+        || name.split_once("_PORT_").is_some_and(with_number)
+}
