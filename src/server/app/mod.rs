@@ -1,14 +1,16 @@
 //! What all handlers share.
 
+pub(crate) mod readiness;
 pub(crate) mod streams;
 pub(crate) mod tiles;
 mod workers;
 
 use std::{sync::Arc, time::Duration};
 
-use oncekey_api::{Code, Problem, bundle::Route};
+use oncekey_api::{Code, Problem, bundle::Route, cluster::Serving};
 use oncekey_raft::Node;
 use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs, limits};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
     time::Instant,
@@ -18,7 +20,6 @@ use crate::{
     app::{streams::Streams, tiles::Tiles, workers::Workers},
     auth::{Authenticator, RequiredAuth},
     config::{Config, Http, Tlog},
-    handlers::admin::LastHealth,
     limits::{
         fair_limit::FairLimit,
         rate_limit::{Budgets, Limit},
@@ -61,7 +62,8 @@ pub(crate) struct App {
     checks: Workers,
     /// Parses and writes JSON. It has its own queue, so that no fetch waits for the signatures of an upload.
     pub(crate) json: Workers,
-    pub(crate) health: LastHealth,
+    /// The last result of the health check of load balancers, and its time.
+    pub(crate) last_health: Mutex<Option<(Instant, Result<Serving, Problem>)>>,
     awaits_restore: bool,
     draining: watch::Sender<bool>,
 }
@@ -97,7 +99,7 @@ impl App {
             tiles: Tiles::new(),
             checks: Workers::new(&blocking, INLINE_CHECK_MAX_BYTES),
             json: Workers::new(&blocking, INLINE_JSON_MAX_BYTES),
-            health: LastHealth::default(),
+            last_health: Mutex::default(),
             awaits_restore: config.awaits_restore,
             draining: watch::Sender::new(false),
         }

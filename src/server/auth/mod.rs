@@ -2,189 +2,30 @@
 //!
 //! A client's request is authenticated from its headers, before its body is read. What it may do is added to
 //! its extensions, where the handler expects it: a `DevicePermission` for what belongs to a device, for
-//! example. Only this module creates permissions.
+//! example. Only this module creates permissions, so a handler cannot act for somebody who was not checked.
+//!
+//! | file | what |
+//! |---|---|
+//! | `authenticator.rs` | the entry, and the mode without authentication |
+//! | `verifier.rs` | which credentials each action needs |
+//! | `permission.rs` | the actions, and the permissions that handlers get |
+//! | `tokens/` | the tokens of users and operators (JWT), and the issuer's keys |
+//! | `signature.rs` | the signatures of devices on their requests (RFC 9421) |
+//! | `screening.rs` | who pays for checking a signature that may be forged or replayed |
 
+mod authenticator;
 mod permission;
 pub(crate) mod screening;
 pub(crate) mod signature;
 pub(crate) mod tokens;
 mod verifier;
 
-use std::{sync::Arc, time::Duration};
-
-use axum::http::request::Parts;
-use futures_util::future::{BoxFuture, FutureExt as _, ready};
-use oncekey_api::{Code, Problem, device, header};
-use oncekey_raft::Node;
-use oncekey_state_machine::command::{Credentials, Token, WriteTag};
-use oncekey_types::CallerId;
-
-pub(crate) use self::permission::{
-    Access, AccountPermission, Action, DevicePermission, RegisterPermission, Registered,
-    RemovePermission, ReportPermission,
-};
-pub(crate) use self::screening::Screened;
 pub use self::tokens::KeysError;
-use self::{permission::Proof, tokens::KeyTrouble, verifier::Verifier};
-use crate::{
-    config::{Auth, Config},
-    http::extract::single_header,
-    limits::{
-        addresses::Origin,
-        rate_limit::{Budget, Limit, RequestBudgets},
+pub(crate) use self::{
+    authenticator::{Authenticator, RequiredAuth},
+    permission::{
+        Access, AccountPermission, Action, Authenticated, DevicePermission, RegisterPermission,
+        Registered, RemovePermission, ReportPermission,
     },
+    screening::Screened,
 };
-
-/// Whether callers must authenticate. Clients need not when the node is open to all, operators need not
-/// when the admin listener is on loopback.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RequiredAuth {
-    pub(crate) clients: bool,
-    pub(crate) operators: bool,
-}
-
-pub(crate) enum Authenticator {
-    /// Believes every request, and the header `Oncekey-Caller`. For loopback addresses only.
-    Open,
-    Required(Box<Verifier>),
-}
-
-#[derive(Default)]
-pub(crate) struct Authenticated {
-    /// The caller's rate limit; none without authentication.
-    pub(crate) budget: Option<Arc<Budget>>,
-    /// The digest of the body that the caller has signed.
-    digest: Option<String>,
-    /// How long the caller's token is still valid, for requests whose replies can be large.
-    pub(crate) token_left: Option<Duration>,
-}
-
-impl Authenticated {
-    pub(crate) fn is_signed(&self) -> bool {
-        self.digest.is_some()
-    }
-
-    pub(crate) fn check_body(&self, body: &[u8]) -> Result<(), Problem> {
-        self.digest.as_deref().map_or(Ok(()), |digest| signature::check_body(digest, body))
-    }
-}
-
-impl Authenticator {
-    pub(crate) async fn start(config: &Config, node: &Node) -> Result<Self, KeysError> {
-        let Auth::Tokens(settings) = config.auth.clone() else {
-            tracing::warn!("auth.mode is open: anyone who can connect has full access");
-            return Ok(Self::Open);
-        };
-        let verifier = Verifier::start(settings, node.clone(), config.http).await?;
-        Ok(Self::Required(Box::new(verifier)))
-    }
-
-    pub(crate) fn key_trouble(&self) -> Option<KeyTrouble> {
-        match self {
-            Self::Open => None,
-            Self::Required(verifier) => verifier.tokens.key_trouble(),
-        }
-    }
-
-    /// What is wrong, if the node refuses every token.
-    pub(crate) fn missing_keys(&self) -> Option<KeyTrouble> {
-        self.key_trouble().filter(|trouble| !trouble.has_keys)
-    }
-
-    pub(crate) fn limits(&self) -> &[Arc<Limit>] {
-        match self {
-            Self::Open => &[],
-            Self::Required(verifier) => &verifier.limits,
-        }
-    }
-
-    /// Like [`identify`](Self::identify), but somebody pays for the check of a signature first. For a replay, it
-    /// also returns the budgets that pay in place of the caller's.
-    pub(crate) async fn screen_and_identify(
-        &self,
-        head: &mut Parts,
-        action: Action,
-        origin: &Origin,
-    ) -> Result<(Authenticated, Option<RequestBudgets>), Problem> {
-        // A read needs a token and ignores signatures.
-        let is_signed =
-            !matches!(action, Action::Read) && head.headers.contains_key(header::SIGNATURE_INPUT);
-        match self {
-            Self::Required(verifier) if is_signed => {
-                // Boxed, because it would make the future of every fetch large.
-                Box::pin(verifier.screen_and_identify(head, action, origin)).await
-            }
-            Self::Open | Self::Required(_) => Ok((self.identify(head, action).await?, None)),
-        }
-    }
-
-    /// Authenticates a client's request for `action`, and adds the permission to its extensions.
-    pub(crate) fn identify<'a>(
-        &'a self,
-        head: &'a mut Parts,
-        action: Action,
-    ) -> BoxFuture<'a, Result<Authenticated, Problem>> {
-        match self {
-            Self::Open => {
-                ready(accept_unauthenticated(head, action).map(|()| Authenticated::default()))
-                    .boxed()
-            }
-            Self::Required(verifier) => verifier.identify(head, action),
-        }
-    }
-
-    /// What the request of `registrant` proves, now that its `body` shows whose signature it needs.
-    pub(crate) async fn registration(
-        &self,
-        registrant: RegisterPermission,
-        body: &device::Register,
-        tag: WriteTag,
-    ) -> Result<Credentials, Problem> {
-        match self {
-            Self::Open => Ok(Credentials::OPERATOR),
-            Self::Required(verifier) => verifier.registration(registrant, body, tag).await,
-        }
-    }
-
-    pub(crate) async fn operator(&self, head: &Parts) -> Result<(), Problem> {
-        match self {
-            Self::Open => Ok(()),
-            Self::Required(verifier) => verifier.operator(head).await,
-        }
-    }
-}
-
-fn accept_unauthenticated(head: &mut Parts, action: Action) -> Result<(), Problem> {
-    let caller = || {
-        let caller = CallerId::new(single_header(head, header::CALLER)?.unwrap_or("anonymous"));
-        caller.map_err(|error| {
-            Problem::new(Code::MalformedHeader, format!("{} {error}", header::CALLER))
-        })
-    };
-    match action {
-        Action::Read => {
-            let caller = caller()?;
-            head.extensions.insert(caller);
-        }
-        Action::Report => {
-            let reporter = ReportPermission(caller()?.into());
-            head.extensions.insert(reporter);
-        }
-        Action::PutDeviceList(user) => {
-            head.extensions.insert(AccountPermission { user, by: Credentials::OPERATOR });
-        }
-        Action::UseDevice(user, device) => {
-            let (registered, token_expires) = (None, None);
-            head.extensions.insert(DevicePermission { user, device, registered, token_expires });
-        }
-        Action::Register(user, device) => {
-            let (proof, token) = (Proof::Open, Token::Operator);
-            head.extensions.insert(RegisterPermission { user, device, proof, token });
-        }
-        Action::Remove(user, device) => {
-            let by = Credentials::OPERATOR;
-            head.extensions.insert(RemovePermission { user, device, by, own: None });
-        }
-    }
-    Ok(())
-}

@@ -3,6 +3,8 @@
 //! Rights that depend on a user's other devices or device list are not decided here. The permission has the
 //! request's [`Credentials`], and the state machine decides.
 
+use std::{sync::Arc, time::Duration};
+
 use axum::{extract::FromRequestParts as _, http::request::Parts};
 use oncekey_api::{Code, Problem, path};
 use oncekey_raft::Node;
@@ -15,10 +17,13 @@ use oncekey_types::{DeviceId, RegistrationId, UnixSeconds, UserId, key};
 use oncekey_x3dh::keys::{AuthenticationPublic, KeyError};
 use tokio::time::Instant;
 
-use super::signature::{SignedRequest, wrong_key};
-use crate::http::{
-    extract::Params,
-    reply::{Rejection, internal, unanswered, unknown_device},
+use super::signature::{SignedRequest, check_body, wrong_key};
+use crate::{
+    http::{
+        extract::Params,
+        reply::{Rejection, internal, unanswered, unknown_device},
+    },
+    limits::rate_limit::Budget,
 };
 
 /// Who may use an operation.
@@ -93,6 +98,28 @@ impl Action {
             Access::Remove => Self::Remove(user, device),
             _ => Self::UseDevice(user, device),
         }))
+    }
+}
+
+/// What admission needs to know about an authenticated caller.
+#[derive(Default)]
+pub(crate) struct Authenticated {
+    /// The caller's rate limit; none without authentication.
+    pub(crate) budget: Option<Arc<Budget>>,
+    /// The digest of the body that the caller has signed.
+    pub(super) digest: Option<String>,
+    /// How long the caller's token is still valid, for requests whose replies can be large.
+    pub(crate) token_left: Option<Duration>,
+}
+
+impl Authenticated {
+    pub(crate) fn is_signed(&self) -> bool {
+        self.digest.is_some()
+    }
+
+    /// Fails if the caller has signed another body. The signature itself covers only the header with the digest.
+    pub(crate) fn check_body(&self, body: &[u8]) -> Result<(), Problem> {
+        self.digest.as_deref().map_or(Ok(()), |digest| check_body(digest, body))
     }
 }
 

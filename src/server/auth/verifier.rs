@@ -19,11 +19,13 @@ use oncekey_types::{CallerId, DeviceId, NodeId, UserId, limits};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    AccountPermission, Action, Authenticated, DevicePermission, KeysError, Proof,
-    RegisterPermission, Registered, RemovePermission, ReportPermission,
+    permission::{
+        AccountPermission, Action, Authenticated, DevicePermission, Proof, RegisterPermission,
+        Registered, RemovePermission, ReportPermission,
+    },
     screening::{Screened, Screening},
     signature::{Expected, SignedRequest, wrong_key},
-    tokens::{Bearer, BudgetOwner, TokenVerifier, jwt::Identity},
+    tokens::{Bearer, BudgetOwner, KeysError, TokenVerifier, jwt::Identity},
 };
 use crate::{
     config::{Http, auth, host},

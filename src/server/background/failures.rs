@@ -1,15 +1,14 @@
-//! Counts the requests of clients that fail through no fault of theirs, and says in the log when and why.
+//! Says in the log when requests of clients fail through no fault of theirs, and why.
 //!
 //! A request only increments a counter. A task compares the counters every second, so that an outage under
 //! load costs one line every ten seconds, and that line can say what is wrong with the cluster.
 
-use std::{array, collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use oncekey_api::Code;
-use oncekey_raft::{MemberState, ServerTroubles, metrics::Counter};
+use oncekey_raft::{MemberState, ServerTroubles};
 use tokio::time::{Instant, sleep};
 
-use crate::{app::App, handlers::admin::why_not_ready};
+use crate::app::{App, readiness::why_not_ready};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Time between two lines while clients suffer.
@@ -20,34 +19,6 @@ const REPORTED_FOR: Duration = Duration::from_secs(5);
 const REASONS_MAX: usize = 8;
 /// Stands beside the codes of failed requests in the log.
 const WITHOUT_QUORUM: &str = "bundles_without_quorum";
-
-/// Failed requests, in the order of [`Code::ALL`].
-pub(crate) struct Failures([Counter; Code::ALL.len()]);
-
-impl Default for Failures {
-    fn default() -> Self {
-        Self(array::from_fn(|_| Counter::default()))
-    }
-}
-
-impl Failures {
-    /// Counts a problem, unless the client has caused it.
-    pub(crate) fn count(&self, code: Code) {
-        if let Some(counter) = self.0.get(code as usize).filter(|_| is_failure(code)) {
-            counter.increment();
-        }
-    }
-
-    /// Includes the codes that never occurred, because Prometheus misses the first increase of a new series.
-    pub(crate) fn by_code(&self) -> impl Iterator<Item = (&str, &Counter)> {
-        let all = Code::ALL.iter().zip(&self.0);
-        all.filter(|(code, _)| is_failure(**code)).map(|(code, counter)| (code.as_str(), counter))
-    }
-}
-
-fn is_failure(code: Code) -> bool {
-    code.status() >= 500
-}
 
 /// Logs while requests fail or bundles lack a one-time prekey for lack of a quorum, and says when that is
 /// over. Also passes this, and trouble with the token keys, on to the node's report.

@@ -17,8 +17,8 @@ use oncekey_state_machine::{
     outcome::{Outcome, Refusal, TlogHead, TlogQueued},
     query::{Query, QueryResult, TlogQuery},
 };
-use oncekey_tlog::{FRESH_FOR, Note, Party, Policy, label_of, origin};
-use oncekey_types::{ShardId, UserId};
+use oncekey_tlog::{FRESH_FOR, Note, Party, Policy, origin};
+use oncekey_types::ShardId;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
 use crate::{app::App, config::Tlog, http::client::HttpsClient};
@@ -262,11 +262,4 @@ impl Publisher<'_> {
         let answer = timeout(WITNESS_TIMEOUT, exchange).await;
         answer.unwrap_or_else(|_| Err("it did not respond in time".to_owned()))
     }
-}
-
-/// The query for a user, with what the log says about the user if there is a log.
-pub(crate) fn user_query(app: &App, user: UserId) -> Query {
-    let Some(tlog) = &app.tlog else { return Query::User { user } };
-    let (output, vrf) = tlog.secret.vrf().prove(user.as_str().as_bytes());
-    Query::UserWithProof { user, label: label_of(&output), vrf: vrf.into() }
 }

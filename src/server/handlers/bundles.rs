@@ -28,9 +28,10 @@ use unicode_normalization::is_nfc;
 
 use crate::{
     app::App,
+    handlers::json_body::JsonBody,
     http::{
         bundle_json,
-        extract::{Idempotency, JsonBody, NOT_NFC, Params},
+        extract::{Idempotency, NOT_NFC, Params},
         reply::{Rejection, at, internal, json_response, over_limit, unanswered, with_route},
     },
     limits::rate_limit::{RequestBudgets, overloaded},

@@ -25,10 +25,8 @@ use crate::{
     app::App,
     config,
     forward::WriteRequest,
-    http::{
-        extract::JsonBody,
-        reply::{Rejection, at, internal},
-    },
+    handlers::json_body::JsonBody,
+    http::reply::{Rejection, at, internal},
 };
 
 type Shared = State<Arc<App>>;

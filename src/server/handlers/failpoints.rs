@@ -4,7 +4,7 @@ use axum::{Json, extract::Path, http::StatusCode};
 use oncekey_api::{Code, Problem, cluster::Arm};
 use oncekey_raft::failpoint::{self, Point};
 
-use crate::http::{extract::JsonBody, reply::Rejection};
+use crate::{handlers::json_body::JsonBody, http::reply::Rejection};
 
 /// `GET /failpoints`
 pub(crate) async fn list() -> Json<Vec<&'static str>> {

@@ -14,10 +14,8 @@ use oncekey_types::limits;
 use crate::{
     app::App,
     auth::{ReportPermission, Screened},
-    http::{
-        extract::JsonBody,
-        reply::{Rejection, at},
-    },
+    handlers::json_body::JsonBody,
+    http::reply::{Rejection, at},
 };
 
 pub(crate) async fn report(

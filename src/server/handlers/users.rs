@@ -10,12 +10,12 @@ use oncekey_state_machine::{
     outcome::Outcome,
     query::{Query, QueryResult},
 };
+use oncekey_tlog::label_of;
 use oncekey_types::{UserId, key::DeviceList};
 
 use crate::{
     app::App,
     auth::AccountPermission,
-    background::tlog,
     forward::{PendingWrite, WriteRequest, commit},
     http::{
         extract::Params,
@@ -31,7 +31,7 @@ pub(crate) async fn user(
     params: Params,
 ) -> Result<Routed<user::User>, Rejection> {
     let user: UserId = params.get("user")?;
-    let query = tlog::user_query(&app, user.clone());
+    let query = user_query(&app, user.clone());
     let (route, answer, as_of) = match app.node.query(&query, app.write_deadline()).await {
         Ok(read) => (app.route(read.shard, Some(read.leader), Some(read.index)), read.answer, None),
         Err(error @ SubmitError::NoQuorum { .. }) => {
@@ -55,6 +55,13 @@ pub(crate) async fn user(
     let detail = "the user has no registered device and no device list";
     let view = view.ok_or_else(|| Problem::new(Code::UnknownUser, detail))?;
     Ok(Routed(route, convert::user(view, as_of, proof)))
+}
+
+/// The query for a user, with what the log says about the user if there is a log.
+fn user_query(app: &App, user: UserId) -> Query {
+    let Some(tlog) = &app.tlog else { return Query::User { user } };
+    let (output, vrf) = tlog.secret.vrf().prove(user.as_str().as_bytes());
+    Query::UserWithProof { user, label: label_of(&output), vrf: vrf.into() }
 }
 
 pub(crate) async fn put_device_list(

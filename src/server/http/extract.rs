@@ -1,10 +1,10 @@
 //! Parses requests. What is malformed is answered with a problem and reaches no handler.
 
-use std::{fmt::Display, str::FromStr, sync::Arc, time::Duration};
+use std::{fmt::Display, str::FromStr, time::Duration};
 
 use axum::{
     body::{Body, Bytes, HttpBody as _, to_bytes},
-    extract::{FromRequest, FromRequestParts, RawPathParams, Request},
+    extract::{FromRequestParts, RawPathParams},
     http::{HeaderMap, HeaderName, Uri, header, request::Parts},
 };
 use http_body_util::BodyExt as _;
@@ -14,7 +14,6 @@ use serde::de::DeserializeOwned;
 use unicode_normalization::is_nfc;
 
 use crate::{
-    app::App,
     http::reply::{Rejection, internal},
     limits::rate_limit::{BODY_UNIT_BYTES, RequestBudgets},
 };
@@ -161,18 +160,6 @@ impl<S: Sync> FromRequestParts<S> for Idempotency {
         let key = IdempotencyKey::new(value);
         let malformed = |error| Problem::new(Code::MalformedHeader, format!("{name} {error}"));
         Ok(Self(key.map_err(malformed)?))
-    }
-}
-
-/// A JSON body, which was already [read](read).
-pub(crate) struct JsonBody<T>(pub(crate) T);
-
-impl<T: DeserializeOwned + Send + 'static> FromRequest<Arc<App>> for JsonBody<T> {
-    type Rejection = Rejection;
-
-    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, Rejection> {
-        let body = buffered(request.into_body()).await?;
-        Ok(Self(app.json.run(body.len(), move || parse_json(&body)).await?))
     }
 }
 

@@ -16,12 +16,13 @@ use oncekey_types::{
 use oncekey_x3dh::{
     Address,
     device_list::{DeviceList, DeviceListError, ListedDevice},
-    keys::{
-        AccountPublic, AuthenticationPublic, IdentityKind, IdentityPublic, KeyError, Signature,
-    },
+    keys::{AccountPublic, AuthenticationPublic, IdentityKind, IdentityPublic},
 };
 
-use super::{libsignal, mls, native};
+use super::{
+    libsignal, mls, native,
+    parse::{signature, valid_key, verify},
+};
 use crate::http::reply::{at, over_limit};
 
 pub(crate) fn authentication_key(key: &ByteString) -> Result<AuthenticationPublic, Problem> {
@@ -72,7 +73,7 @@ impl Identity {
 /// Whose keys are checked.
 pub(crate) struct Owner {
     address: Address,
-    pub(super) identity_key: key::IdentityKey,
+    identity_key: key::IdentityKey,
     /// The same key, parsed only once: that takes as long as verifying a signature.
     identity: OnceLock<Result<Identity, Problem>>,
     /// False for a retry: only signatures in KeyPackages are verified again.
@@ -178,12 +179,19 @@ pub(crate) fn upload(
     if let PreKeyKind::KeyPackage(suite) = kind {
         let all = one_time.iter().enumerate();
         let expires = all.map(|(place, given)| {
-            mls::key_package(owner, suite, given, false, &pointer(place), now)
+            mls::key_package(&owner.identity_key, suite, given, false, &pointer(place), now)
         });
         let expires = expires.collect::<Result<_, _>>()?;
         let last_resort = match last_resort {
             Some(prekey) => {
-                let expires = mls::key_package(owner, suite, &prekey, true, "/last_resort", now)?;
+                let expires = mls::key_package(
+                    &owner.identity_key,
+                    suite,
+                    &prekey,
+                    true,
+                    "/last_resort",
+                    now,
+                )?;
                 Some(command::LastResort { kind, prekey, expires })
             }
             None => None,
@@ -277,20 +285,4 @@ fn listed_device(listed: &ListedDevice) -> command::ListedDevice {
 fn prefix_pointer(parent: &str, mut problem: Problem) -> Problem {
     problem.extensions.pointer.get_or_insert_default().insert_str(0, parent);
     problem
-}
-
-pub(super) fn signature(pointer: &str, bytes: &[u8]) -> Result<Signature, Problem> {
-    <[u8; 64]>::try_from(bytes).map(Signature::from_bytes).map_err(|_| {
-        let detail = format!("the signature has {} bytes, expected 64", bytes.len());
-        Problem::with(Code::InvalidSignature, detail, at(pointer))
-    })
-}
-
-pub(super) fn valid_key<T>(pointer: &str, parsed: Result<T, KeyError>) -> Result<T, Problem> {
-    parsed.map_err(|error| Problem::with(Code::InvalidKey, error.to_string(), at(pointer)))
-}
-
-pub(super) fn verify<T, E>(pointer: &str, verified: Result<T, E>) -> Result<T, Problem> {
-    let detail = "the signature does not verify; docs/protocol.md lists what must be signed";
-    verified.map_err(|_| Problem::with(Code::InvalidSignature, detail, at(pointer)))
 }

@@ -9,7 +9,7 @@ use oncekey_x3dh::keys::{
     IdentityKind, IdentityPublic, KemPreKeyPublic, OneTimePreKeyPublic, SignedPreKeyPublic,
 };
 
-use super::check::{signature, valid_key};
+use super::parse::{signature, valid_key};
 use crate::http::reply::at;
 
 /// A type byte, and the length of such a key in bytes with it.

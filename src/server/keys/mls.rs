@@ -3,12 +3,11 @@
 use oncekey_api::{Code, Problem};
 use oncekey_types::{UnixSeconds, key};
 
-use super::check::Owner;
 use crate::{http::reply::at, keys::key_package::KeyPackage};
 
 /// Checks a KeyPackage of the cipher suite `suite` at the time `now`. Returns when it expires.
 pub(super) fn key_package(
-    owner: &Owner,
+    identity_key: &key::IdentityKey,
     suite: u16,
     given: &key::OneTimePreKey,
     is_last_resort: bool,
@@ -32,7 +31,7 @@ pub(super) fn key_package(
     };
     let problem = if package.suite != suite {
         format!("its cipher suite is {}, not {suite}", package.suite)
-    } else if package.signature_key != owner.identity_key.key {
+    } else if package.signature_key != identity_key.key {
         "its signature key is not the device's identity key".to_owned()
     } else if package.is_last_resort && !is_last_resort {
         "it has the extension last_resort; upload it as last_resort".to_owned()

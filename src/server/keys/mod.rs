@@ -9,3 +9,4 @@ pub(crate) mod key_package;
 mod libsignal;
 mod mls;
 mod native;
+mod parse;

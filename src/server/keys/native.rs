@@ -11,7 +11,7 @@ use oncekey_x3dh::{
     prekey::{KemPreKey, OneTimePreKey, SignedPreKey},
 };
 
-use super::check::{signature, valid_key, verify};
+use super::parse::{signature, valid_key, verify};
 
 /// Checks a signed prekey, without its signatures if no `identity` is given.
 pub(super) fn signed_prekey(

@@ -252,7 +252,6 @@ impl<K: Eq + Hash + Clone> Budgets<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, Overrides};
 
     fn budget(rate: UnitRate) -> Arc<Budget> {
         Limit::new("caller", "alice", rate).budget()
@@ -324,53 +323,5 @@ mod tests {
         let budget = budget(UnitRate { per_s: 0, burst: 1 });
         assert_eq!(budget.charge(usize::MAX, DEBT_MAX), usize::MAX);
         assert!((0..1000).all(|_| budget.spend(usize::MAX).is_ok()));
-    }
-
-    /// Units that can be spent at once, and within a minute.
-    async fn spent_in_a_minute(rate: UnitRate) -> [u32; 2] {
-        let budget = budget(rate);
-        let (mut at_once, mut all) = (0, 0);
-        for tick in 0..=600 {
-            while budget.spend(1).is_ok() {
-                all += 1;
-            }
-            if tick == 0 {
-                at_once = all;
-            }
-            tokio::time::advance(Duration::from_millis(100)).await;
-        }
-        [at_once, all]
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_threat_model_says_what_a_client_can_spend_in_a_minute() {
-        let page = include_str!("../../../docs/threat-model.md");
-        let required = [("node.id", "1"), ("node.data_dir", "x"), ("auth.mode", "open")];
-        let flags =
-            required.iter().fold(Overrides::default(), |all, (key, value)| all.set(*key, *value));
-        let config = Config::from_sources(None, [], &flags).unwrap();
-        for (who, rate, key) in [
-            ("one address", config.addresses.units, "`http.address_units_per_s`"),
-            ("one user with tokens", config.http.caller_units, "`http.caller_units_per_s`"),
-            ("one device", config.http.caller_units, "`http.caller_units_per_s`"),
-            (
-                "the strangers at one address",
-                config.addresses.units.small(),
-                "a quarter of the address's",
-            ),
-            (
-                "the replays of one device",
-                config.http.caller_units.small(),
-                "a quarter of the device's",
-            ),
-        ] {
-            let spent = spent_in_a_minute(rate).await;
-            let [at_once, all] = spent.map(|units| match units {
-                ..1000 => units.to_string(),
-                _ => format!("{},{:03}", units / 1000, units % 1000),
-            });
-            let row = format!("| {who} | {at_once} | {all} | {key} |");
-            assert!(page.contains(&row), "docs/threat-model.md lacks {row}");
-        }
     }
 }

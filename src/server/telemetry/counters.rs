@@ -17,13 +17,13 @@ use oncekey_raft::metrics::{Counter, Histogram};
 use oncekey_types::{ShardId, UnixSeconds};
 use parking_lot::Mutex;
 
-use crate::{background::failures::Failures, limits::rate_limit::Limit};
+use crate::limits::rate_limit::Limit;
 
 pub(crate) struct Metrics {
     /// One for each operation, and one for all other requests.
     pub(crate) operations: Vec<OperationMetrics>,
     pub(crate) in_flight: AtomicU64,
-    pub(crate) client_failures: Arc<Failures>,
+    pub(crate) client_failures: Arc<ClientFailures>,
     /// The rate limits, which count what they refuse.
     pub(crate) limits: Vec<Arc<Limit>>,
     pub(crate) closed: Arc<ClosedConnections>,
@@ -132,4 +132,32 @@ pub(crate) struct SpanCounts {
     pub(crate) sent: Counter,
     /// The queue was full, or the collector did not take them.
     pub(crate) dropped: Counter,
+}
+
+/// Requests of clients that have failed through no fault of theirs, in the order of [`Code::ALL`].
+pub(crate) struct ClientFailures([Counter; Code::ALL.len()]);
+
+impl Default for ClientFailures {
+    fn default() -> Self {
+        Self(array::from_fn(|_| Counter::default()))
+    }
+}
+
+impl ClientFailures {
+    /// Counts a problem, unless the client has caused it.
+    pub(crate) fn count(&self, code: Code) {
+        if let Some(counter) = self.0.get(code as usize).filter(|_| is_failure(code)) {
+            counter.increment();
+        }
+    }
+
+    /// Includes the codes that never occurred, because Prometheus misses the first increase of a new series.
+    pub(crate) fn by_code(&self) -> impl Iterator<Item = (&str, &Counter)> {
+        let all = Code::ALL.iter().zip(&self.0);
+        all.filter(|(code, _)| is_failure(**code)).map(|(code, counter)| (code.as_str(), counter))
+    }
+}
+
+fn is_failure(code: Code) -> bool {
+    code.status() >= 500
 }

@@ -21,7 +21,23 @@ use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use zeroize::Zeroizing;
 
-use super::{CertificateFiles, reload::Loaded};
+/// A certificate and its key, in PEM.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CertificateFiles {
+    /// The certificate chain, the own certificate first.
+    pub certificate: PathBuf,
+    pub key: PathBuf,
+}
+
+/// The files with which nodes authenticate each other.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PeerFiles {
+    pub own: CertificateFiles,
+    /// The CA certificates that sign the nodes' certificates.
+    pub authorities: PathBuf,
+    /// Certificate revocation lists of these CAs.
+    pub revoked: Option<PathBuf>,
+}
 
 /// Why a file with certificates or a key cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +54,15 @@ impl LoadError {
     }
 }
 
+/// A TLS configuration that was made from files.
+pub(super) struct Loaded<T> {
+    pub(super) value: T,
+    /// Of everything that was read.
+    pub(super) digest: [u8; 32],
+    pub(super) expires: UnixSeconds,
+}
+
+/// A certificate chain with its private key.
 pub(super) struct Pair {
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) key: PrivateKeyDer<'static>,

@@ -9,11 +9,7 @@ pub(crate) mod name;
 pub(crate) mod peers;
 mod reload;
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use oncekey_raft::{Environment, environment::PeerSecurity};
 use oncekey_types::{NodeId, UnixSeconds};
@@ -22,7 +18,10 @@ use sha2::{Digest as _, Sha256};
 use tokio::{sync::Notify, time::sleep};
 
 use self::peers::{PeerGuard, PeerTls};
-pub use self::{files::LoadError, name::node_name};
+pub use self::{
+    files::{CertificateFiles, LoadError, PeerFiles},
+    name::node_name,
+};
 pub(crate) use self::{
     name::server_name,
     reload::{Certificate, Current},
@@ -39,23 +38,6 @@ pub struct Tls {
     pub handshake_timeout: Duration,
     pub poll_interval: Duration,
     pub expiry_warning: Duration,
-}
-
-/// A certificate and its key, in PEM.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CertificateFiles {
-    /// The certificate chain, the own certificate first.
-    pub certificate: PathBuf,
-    pub key: PathBuf,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PeerFiles {
-    pub own: CertificateFiles,
-    /// The CA certificates that sign the nodes' certificates.
-    pub authorities: PathBuf,
-    /// Certificate revocation lists of these CAs.
-    pub revoked: Option<PathBuf>,
 }
 
 pub(crate) fn names_and_expiry(

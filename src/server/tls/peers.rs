@@ -23,10 +23,9 @@ use rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::{
-    LoadError, PeerFiles,
-    files::{self, Pair, provider},
+    files::{self, LoadError, Loaded, Pair, PeerFiles, provider},
     name::{node_of, server_name},
-    reload::{Current, Loaded},
+    reload::Current,
 };
 
 pub(super) struct PeerTls {

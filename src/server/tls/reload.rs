@@ -7,18 +7,11 @@ use oncekey_types::UnixSeconds;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
-use super::LoadError;
+use super::files::{LoadError, Loaded};
 
 /// Time between two warnings about the same certificate.
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 const DAY_S: u64 = 24 * 60 * 60;
-
-pub(super) struct Loaded<T> {
-    pub(super) value: T,
-    /// Of everything that was read.
-    pub(super) digest: [u8; 32],
-    pub(super) expires: UnixSeconds,
-}
 
 /// What was loaded last.
 pub(crate) struct Current<T>(RwLock<Arc<T>>);

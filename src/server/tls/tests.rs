@@ -1,4 +1,4 @@
-use std::{fs, io, time::Duration};
+use std::{fs, io, path::PathBuf, time::Duration};
 
 use oncekey_raft::environment::{Layered, Proof, SecuredStream};
 use rcgen::{

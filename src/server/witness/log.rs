@@ -25,7 +25,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::StartError;
+use super::error::StartError;
 use crate::http::client::HttpsClient;
 
 /// Entries in a full bundle (c2sp.org/tlog-tiles).

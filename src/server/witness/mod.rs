@@ -5,11 +5,12 @@
 //! from memory and wait for no log. They share one small budget, which slows them down but refuses none: behind a
 //! proxy, nodes and strangers have the same address.
 
+mod error;
 mod log;
 #[cfg(test)]
 mod tests;
 
-use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
+use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -24,6 +25,7 @@ use oncekey_raft::{
 use oncekey_tlog::{Cosigner, Party, witness::AddCheckpoint};
 use tokio::sync::watch;
 
+pub use self::error::StartError;
 use self::log::{Log, Refusal};
 use crate::{
     config::UnitRate,
@@ -54,20 +56,6 @@ const TIMEOUTS: Limits = Limits {
 };
 /// Requests that extend no log, from all addresses together.
 const STRANGERS: UnitRate = UnitRate { per_s: 100, burst: 500 };
-
-/// Why a witness does not start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error("cannot listen on {address}: {source}")]
-    Listen { address: SocketAddr, source: io::Error },
-    #[error("this machine has no CA certificates, which connections to the nodes need")]
-    NoAuthorities,
-    #[error("the log {0} has no URL: run `oncekey config tlog` with --url")]
-    NoUrl(String),
-    /// The files of a log cannot be read, or are damaged.
-    #[error("{0}")]
-    Files(String),
-}
 
 /// A witness that listens, and has not begun to serve.
 pub struct Witness {

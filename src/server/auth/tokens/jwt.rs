@@ -15,7 +15,6 @@ use ring::signature::{ECDSA_P256_SHA256_FIXED, ED25519, UnparsedPublicKey, Verif
 use serde::{Deserialize, de::IgnoredAny};
 use unicode_normalization::is_nfc;
 
-use super::invalid;
 use crate::{config::auth, http::extract::NOT_NFC};
 
 /// What a valid token contains.
@@ -124,6 +123,10 @@ impl Identity {
         }
         Ok(())
     }
+}
+
+pub(super) fn invalid(detail: &str) -> Problem {
+    Problem::new(Code::TokenInvalid, detail)
 }
 
 /// The two algorithms that tokens may have, over `ring`. The backends of `jsonwebtoken` would add RSA, HMAC

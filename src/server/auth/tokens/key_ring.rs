@@ -30,7 +30,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{invalid, key_set::KeySet};
+use super::{jwt::invalid, key_set::KeySet};
 use crate::{
     config::auth::{Algorithm, KeySource, Tokens},
     http::client::{self, HttpsClient},

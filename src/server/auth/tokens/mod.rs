@@ -10,7 +10,7 @@ pub(crate) mod key_set;
 
 use std::sync::Arc;
 
-use oncekey_api::{Code, Problem};
+use oncekey_api::Problem;
 use oncekey_raft::environment::Clock;
 use oncekey_types::{DeviceId, UserId, limits};
 use quick_cache::sync::Cache;
@@ -18,6 +18,7 @@ use sha2::{Digest as _, Sha256};
 
 pub(crate) use self::key_ring::KeyTrouble;
 pub use self::key_ring::KeysError;
+
 use self::{
     jwt::{Identity, Rules},
     key_ring::KeyRing,
@@ -100,10 +101,6 @@ impl TokenVerifier {
 /// Whether a node with these `settings` has keys for tokens.
 pub(crate) async fn check_keys(settings: &auth::Tokens) -> Result<(), KeysError> {
     KeyRing::start(settings).await?.expect_keys()
-}
-
-fn invalid(detail: &str) -> Problem {
-    Problem::new(Code::TokenInvalid, detail)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use oncekey_api::Code;
 use oncekey_types::TimestampMs;
 use ring::{
     rand::SystemRandom,

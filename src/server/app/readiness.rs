@@ -1,0 +1,86 @@
+//! Decides whether this node should get clients, and says why not. Probes and the log both show the reasons.
+
+use oncekey_api::{Code, Problem, cluster::Serving};
+use oncekey_raft::{MemberState, MemberStatus, NodeStatus, ShardStatus};
+use oncekey_types::NodeId;
+
+use super::App;
+
+/// Committed entries that a replica of a ready node may still have to apply.
+const READY_LAG_MAX: u64 = 1000;
+
+/// Fails if a load balancer should send clients elsewhere. Strangers read the problem, so it has no details.
+pub(crate) fn health(app: &App) -> Result<Serving, Problem> {
+    app.check_restored()?;
+    let status = app.node.status();
+    let why = if app.is_draining() {
+        "the node is shutting down"
+    } else if app.authenticator.missing_keys().is_some() {
+        "the node has no token keys"
+    } else if not_a_member(&status).is_some() {
+        "the node is not a member of a cluster"
+    } else if is_leaving(&status) {
+        "the node is being drained"
+    } else {
+        return Ok(Serving { ready: why_not_ready(app).is_empty() });
+    };
+    Err(Problem::new(Code::NotReady, why))
+}
+
+/// Whether the node will stop as soon as it is drained, and another one can take its clients.
+fn is_leaving(status: &NodeStatus) -> bool {
+    let is_draining = |it: &MemberStatus| matches!(it.member_state, MemberState::Draining { .. });
+    status.members.get(&status.node).is_some_and(is_draining)
+        && status.members.values().any(|it| it.is_alive && it.member_state == MemberState::Active)
+}
+
+/// Lists what keeps the node from serving every request, for an operator; empty if it is ready.
+pub(crate) fn why_not_ready(app: &App) -> Vec<String> {
+    let mut reasons = Vec::new();
+    if app.is_draining() {
+        reasons.push("the node is shutting down".to_owned());
+    }
+    reasons.extend(app.authenticator.missing_keys().map(|trouble| trouble.to_string()));
+    reasons.extend(unready(&app.node.status()));
+    reasons.extend(app.check_restored().err().map(|problem| problem.detail));
+    reasons
+}
+
+fn not_a_member(status: &NodeStatus) -> Option<String> {
+    if let Some(not_a_member) = &status.not_a_member {
+        return Some(not_a_member.to_string());
+    }
+    // In a new cluster, a node holds its shards before it is listed as a member.
+    (!status.members.contains_key(&status.node) && status.shards.is_empty())
+        .then(|| "the node has not connected to all members yet".to_owned())
+}
+
+fn unready(status: &NodeStatus) -> Vec<String> {
+    if let Some(why) = not_a_member(status) {
+        return vec![why];
+    }
+    let own = status.troubles.iter().filter(|it| it.trouble.is_own());
+    let own = own.map(|it| it.trouble.to_string());
+    let hosted = status.shards.iter().filter_map(|shard| {
+        unready_shard(shard, status).map(|why| format!("shard {} {why}", shard.shard))
+    });
+    let is_hosted = |shard| status.shards.iter().any(|status| status.shard == shard);
+    let others = status.placement.iter().filter(|it| !is_hosted(it.shard) && it.leader.is_none());
+    own.chain(hosted).chain(others.map(|it| format!("shard {} has no leader", it.shard))).collect()
+}
+
+fn unready_shard(shard: &ShardStatus, status: &NodeStatus) -> Option<String> {
+    // Only members are pinged.
+    let is_silent = |node: &&NodeId| status.members.get(*node).is_some_and(|it| !it.is_alive);
+    let silent = shard.voters.iter().filter(is_silent).count();
+    let lag = shard.committed.0.saturating_sub(shard.applied.0);
+    if shard.leader.is_none() {
+        Some("has no leader".to_owned())
+    } else if !shard.in_contact || silent * 2 >= shard.voters.len() {
+        Some("has lost contact with its leader or quorum".to_owned())
+    } else if lag > READY_LAG_MAX {
+        Some(format!("is {lag} entries behind"))
+    } else {
+        None
+    }
+}

@@ -1,0 +1,161 @@
+//! The entry to authentication, for a node that requires it and for one that is open to all.
+
+use std::sync::Arc;
+
+use axum::http::request::Parts;
+use futures_util::future::{BoxFuture, FutureExt as _, ready};
+use oncekey_api::{Code, Problem, device, header};
+use oncekey_raft::Node;
+use oncekey_state_machine::command::{Credentials, Token, WriteTag};
+use oncekey_types::CallerId;
+
+use super::{
+    permission::{
+        AccountPermission, Action, Authenticated, DevicePermission, Proof, RegisterPermission,
+        RemovePermission, ReportPermission,
+    },
+    tokens::{KeyTrouble, KeysError},
+    verifier::Verifier,
+};
+use crate::{
+    config::{Auth, Config},
+    http::extract::single_header,
+    limits::{
+        addresses::Origin,
+        rate_limit::{Limit, RequestBudgets},
+    },
+};
+
+/// Whether callers must authenticate. Clients need not when the node is open to all, operators need not
+/// when the admin listener is on loopback.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RequiredAuth {
+    pub(crate) clients: bool,
+    pub(crate) operators: bool,
+}
+
+pub(crate) enum Authenticator {
+    /// Believes every request, and the header `Oncekey-Caller`. For loopback addresses only.
+    Open,
+    Required(Box<Verifier>),
+}
+
+impl Authenticator {
+    pub(crate) async fn start(config: &Config, node: &Node) -> Result<Self, KeysError> {
+        let Auth::Tokens(settings) = config.auth.clone() else {
+            tracing::warn!("auth.mode is open: anyone who can connect has full access");
+            return Ok(Self::Open);
+        };
+        let verifier = Verifier::start(settings, node.clone(), config.http).await?;
+        Ok(Self::Required(Box::new(verifier)))
+    }
+
+    pub(crate) fn key_trouble(&self) -> Option<KeyTrouble> {
+        match self {
+            Self::Open => None,
+            Self::Required(verifier) => verifier.tokens.key_trouble(),
+        }
+    }
+
+    /// What is wrong, if the node refuses every token.
+    pub(crate) fn missing_keys(&self) -> Option<KeyTrouble> {
+        self.key_trouble().filter(|trouble| !trouble.has_keys)
+    }
+
+    pub(crate) fn limits(&self) -> &[Arc<Limit>] {
+        match self {
+            Self::Open => &[],
+            Self::Required(verifier) => &verifier.limits,
+        }
+    }
+
+    /// Like [`identify`](Self::identify), but somebody pays for the check of a signature first. For a replay, it
+    /// also returns the budgets that pay in place of the caller's.
+    pub(crate) async fn screen_and_identify(
+        &self,
+        head: &mut Parts,
+        action: Action,
+        origin: &Origin,
+    ) -> Result<(Authenticated, Option<RequestBudgets>), Problem> {
+        // A read needs a token and ignores signatures.
+        let is_signed =
+            !matches!(action, Action::Read) && head.headers.contains_key(header::SIGNATURE_INPUT);
+        match self {
+            Self::Required(verifier) if is_signed => {
+                // Boxed, because it would make the future of every fetch large.
+                Box::pin(verifier.screen_and_identify(head, action, origin)).await
+            }
+            Self::Open | Self::Required(_) => Ok((self.identify(head, action).await?, None)),
+        }
+    }
+
+    /// Authenticates a client's request for `action`, and adds the permission to its extensions.
+    pub(crate) fn identify<'a>(
+        &'a self,
+        head: &'a mut Parts,
+        action: Action,
+    ) -> BoxFuture<'a, Result<Authenticated, Problem>> {
+        match self {
+            Self::Open => {
+                ready(accept_unauthenticated(head, action).map(|()| Authenticated::default()))
+                    .boxed()
+            }
+            Self::Required(verifier) => verifier.identify(head, action),
+        }
+    }
+
+    /// What the request of `registrant` proves, now that its `body` shows whose signature it needs.
+    pub(crate) async fn registration(
+        &self,
+        registrant: RegisterPermission,
+        body: &device::Register,
+        tag: WriteTag,
+    ) -> Result<Credentials, Problem> {
+        match self {
+            Self::Open => Ok(Credentials::OPERATOR),
+            Self::Required(verifier) => verifier.registration(registrant, body, tag).await,
+        }
+    }
+
+    pub(crate) async fn operator(&self, head: &Parts) -> Result<(), Problem> {
+        match self {
+            Self::Open => Ok(()),
+            Self::Required(verifier) => verifier.operator(head).await,
+        }
+    }
+}
+
+fn accept_unauthenticated(head: &mut Parts, action: Action) -> Result<(), Problem> {
+    let caller = || {
+        let caller = CallerId::new(single_header(head, header::CALLER)?.unwrap_or("anonymous"));
+        caller.map_err(|error| {
+            Problem::new(Code::MalformedHeader, format!("{} {error}", header::CALLER))
+        })
+    };
+    match action {
+        Action::Read => {
+            let caller = caller()?;
+            head.extensions.insert(caller);
+        }
+        Action::Report => {
+            let reporter = ReportPermission(caller()?.into());
+            head.extensions.insert(reporter);
+        }
+        Action::PutDeviceList(user) => {
+            head.extensions.insert(AccountPermission { user, by: Credentials::OPERATOR });
+        }
+        Action::UseDevice(user, device) => {
+            let (registered, token_expires) = (None, None);
+            head.extensions.insert(DevicePermission { user, device, registered, token_expires });
+        }
+        Action::Register(user, device) => {
+            let (proof, token) = (Proof::Open, Token::Operator);
+            head.extensions.insert(RegisterPermission { user, device, proof, token });
+        }
+        Action::Remove(user, device) => {
+            let by = Credentials::OPERATOR;
+            head.extensions.insert(RemovePermission { user, device, by, own: None });
+        }
+    }
+    Ok(())
+}

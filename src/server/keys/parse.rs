@@ -1,0 +1,22 @@
+//! Turns the failures of parsing and verifying into problems that point to the invalid part of the body.
+
+use oncekey_api::{Code, Problem};
+use oncekey_x3dh::keys::{KeyError, Signature};
+
+use crate::http::reply::at;
+
+pub(super) fn signature(pointer: &str, bytes: &[u8]) -> Result<Signature, Problem> {
+    <[u8; 64]>::try_from(bytes).map(Signature::from_bytes).map_err(|_| {
+        let detail = format!("the signature has {} bytes, expected 64", bytes.len());
+        Problem::with(Code::InvalidSignature, detail, at(pointer))
+    })
+}
+
+pub(super) fn valid_key<T>(pointer: &str, parsed: Result<T, KeyError>) -> Result<T, Problem> {
+    parsed.map_err(|error| Problem::with(Code::InvalidKey, error.to_string(), at(pointer)))
+}
+
+pub(super) fn verify<T, E>(pointer: &str, verified: Result<T, E>) -> Result<T, Problem> {
+    let detail = "the signature does not verify; docs/protocol.md lists what must be signed";
+    verified.map_err(|_| Problem::with(Code::InvalidSignature, detail, at(pointer)))
+}

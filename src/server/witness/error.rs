@@ -1,0 +1,17 @@
+//! The errors of a witness that starts.
+
+use std::{io, net::SocketAddr};
+
+/// Why a witness does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("cannot listen on {address}: {source}")]
+    Listen { address: SocketAddr, source: io::Error },
+    #[error("this machine has no CA certificates, which connections to the nodes need")]
+    NoAuthorities,
+    #[error("the log {0} has no URL: run `oncekey config tlog` with --url")]
+    NoUrl(String),
+    /// The files of a log cannot be read, or are damaged.
+    #[error("{0}")]
+    Files(String),
+}
