@@ -14,8 +14,10 @@ use crate::{
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 const DAY_S: u64 = 24 * 60 * 60;
 
+/// The result of one check of a dry run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
+    /// The part of the configuration that was checked, in one word.
     pub about: &'static str,
     /// What was found, or the problem.
     pub result: Result<String, String>,
@@ -38,7 +40,7 @@ impl Config {
             Finding { about: "operators", result: listener(self.admin, tls.admin.as_ref()) },
             Finding { about: "nodes", result: listener(node.peer_listen, peer) },
         ];
-        // Also whether the other nodes would accept the certificate.
+        // Loading the certificates also shows whether the other nodes would accept that of this node.
         if findings.iter().all(|finding| finding.result.is_ok())
             && let Err(error) = Certificates::load(tls, node.node, &node.cluster)
         {

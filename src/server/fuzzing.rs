@@ -21,17 +21,17 @@ use tokio::{
 use crate::{
     auth::{
         signature::{Expected, SignedRequest, check_body},
-        tokens::{jwt::Rules, key_set::KeySet},
+        tokens::{jwt::TokenValidator, key_set::KeySet},
     },
     config::auth,
     http::{
         extract::{self, Idempotency, Params},
         listener::serve_http,
         reply::Rejection,
-        timeouts::Limits,
+        timeouts::Timeouts,
     },
     keys::{check, key_package::KeyPackage},
-    limits::addresses::Origin,
+    limits::addresses::ClientAddress,
     tls::{LoadError, files, name::node_of, peers::Verifiers},
 };
 pub use crate::{limits::addresses::forwarded_client as client, telemetry::trace::traceparent};
@@ -44,12 +44,12 @@ pub async fn connection(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let (mut ours, theirs) = tokio::io::duplex(PIPE_BYTES);
     ours.write_all(bytes.get(..PIPE_BYTES).unwrap_or(bytes)).await?;
     let limit = Duration::from_secs(1);
-    let limits = Limits { header: limit, body: limit, idle: limit, send: limit };
+    let limits = Timeouts { header: limit, body: limit, idle: limit, send: limit };
     let (_running, stop) = watch::channel(false);
-    let origin = Origin::new(SocketAddr::from(([127, 0, 0, 1], 1)), None);
+    let client = ClientAddress::new(SocketAddr::from(([127, 0, 0, 1], 1)), None);
     let serving = async {
         // The connection ends with the bytes, in whatever way.
-        let _ = serve_http(theirs, origin, routes(), limits, stop).await;
+        let _ = serve_http(theirs, client, routes(), limits, stop).await;
     };
     let reading = async move {
         let mut reply = Vec::new();
@@ -161,15 +161,15 @@ pub fn signature(
 }
 
 pub struct KnownKeys {
-    rules: Rules,
+    validator: TokenValidator,
     keys: KeySet,
 }
 
 impl KnownKeys {
     /// The keys in `bytes`; none when they are invalid.
     pub fn parse(bytes: &[u8], settings: &auth::Tokens) -> Option<Self> {
-        let rules = Rules::new(settings);
-        Some(Self { rules, keys: KeySet::parse(bytes, settings.algorithm).ok()? })
+        let validator = TokenValidator::new(settings);
+        Some(Self { validator, keys: KeySet::parse(bytes, settings.algorithm).ok()? })
     }
 
     pub fn names(&self) -> impl Iterator<Item = Option<&str>> {
@@ -183,10 +183,10 @@ impl KnownKeys {
 
     /// The user of `token` at the time `now`, and whether it is an operator.
     pub fn verify(&self, token: &str, now: TimestampMs) -> Result<(UserId, bool), Problem> {
-        let header = self.rules.header(token)?;
+        let header = self.validator.header(token)?;
         let key = self.keys.find(header.kid.as_deref());
         let key = key.ok_or_else(|| Problem::new(Code::TokenInvalid, "unknown key"))?;
-        let identity = self.rules.identity(token, key)?;
+        let identity = self.validator.identity(token, key)?;
         identity.check_time(now)?;
         Ok((identity.user, identity.is_operator))
     }

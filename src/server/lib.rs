@@ -1,8 +1,80 @@
-//! The HTTP server of a node, and a [`witness`] of its transparency logs.
+//! The HTTP server of a node: everything between a client's connection and a command for Raft.
 //!
-//! Start with [`Server`] and [`Config`]. A request passes `listener`, `edge`, `admission` (authentication,
-//! limits) and a function in `handlers`; `operations` lists them all. What reaches the state machine is inside its limits,
-//! and its keys and signatures are valid.
+//! Devices upload public keys, and senders fetch them in bundles, each with a one-time prekey that nobody else may
+//! get. That promise is kept further down, by the state machine of the user's shard and by the Raft group that
+//! replicates it. This crate decides what may reach them. It authenticates the caller, makes the caller pay for the
+//! work, and checks sizes, keys and signatures. Then it turns the outcome into a response. Start with [`Config`] and
+//! [`Server::start`]; `routes/operations.rs` lists the whole interface.
+//!
+//! # A fetch
+//!
+//! Alice sends `POST /v1/users/bob/bundles` to any node.
+//!
+//! 1. `http/listener.rs` accepts her connection, if `limits/connections.rs` has room for it, and reads the head.
+//! 2. `routes/router.rs` finds the operation. It will also count, trace and log the response.
+//! 3. `routes/admission.rs` has `auth/verifier.rs` check her token, and charges the request to her budget and to that
+//!    of her address (`limits/rate_limit.rs`). Only then it reads the body, and takes a permit for the request.
+//! 4. `handlers/bundles.rs` makes a command of it and calls `Node::fetch` of `oncekey-raft`, which finds the leader of
+//!    Bob's shard and returns when the command is committed and applied. Without a quorum, the handler reads a
+//!    replica instead, and the bundles have no one-time prekeys.
+//! 5. `http/bundle_json.rs` writes the response, and admission charges its bytes.
+//!
+//! # An upload
+//!
+//! Bob's phone sends more one-time prekeys, also to any node.
+//!
+//! 1. The request is admitted like a fetch, but the device has signed it. `auth/screening.rs` decides who pays for
+//!    checking that signature, and `auth/verifier.rs` checks it and attaches a permission for that one device.
+//! 2. `add_one_time_prekeys_command` in `handlers/devices.rs` parses the body and charges the signatures of the keys.
+//! 3. `forward.rs` hands the write to `Node::write`. If this node leads the shard, it checks every key now
+//!    (`keys/check.rs`, on a thread of `app/workers.rs` unless the upload is small) and proposes the command.
+//! 4. Otherwise Raft carries the request itself to the leader. There, `routes/leader.rs` authenticates it again and
+//!    calls the same function, and the leader checks the keys.
+//! 5. On the node that has received the request, `pool_response` turns the outcome into the response.
+//!
+//! # Why it is built so
+//!
+//! - **A leader believes the client, never another node.** That is why requests are forwarded and not commands: one
+//!   compromised member can then write for no device.
+//! - **Checks stand before the handlers, not in them.** The table of operations says who may call each one, and
+//!   admission enforces it, so a new handler cannot forget authentication or rate limits.
+//! - **Whoever causes work pays for it.** Requests that prove nothing about their sender have small budgets of their
+//!   own, so that they cannot use up those of honest callers at the same address.
+//! - **The async threads also answer Raft's heartbeats.** Work on many bytes leaves them, or a burst of uploads would
+//!   make other nodes take this one for lost.
+//! - **A timeout is not a failure.** A write without a result may have been applied. Its problem says so, and the
+//!   same request, sent again, finds out.
+//!
+//! # What it leaves out
+//!
+//! - It stores nothing about users, and decides nothing that must be the same on all replicas. Pools, retries, the
+//!   limits on handing out one-time prekeys, and rights that depend on a user's other devices are the state machine's.
+//! - Its rate limits are counted by each node alone, in memory. A client that asks three nodes has three budgets.
+//! - It has no accounts and issues no tokens; the operator's account system does. It delivers no messages.
+//! - It speaks only HTTP/1. Of its configuration, only certificates and the keys of tokens change without a restart.
+//!
+//! # Modules
+//!
+//! Each module imports only those in the rows before it.
+//!
+//! | module | what |
+//! |---|---|
+//! | [`tls`] | certificates of the listeners and of nodes, reloaded when they change |
+//! | [`config`] | every setting with its default and help, checked once into a [`Config`] |
+//! | `limits` | what one client may use: connections, rates, memory |
+//! | `telemetry` | counters, traces, and the figures of the process |
+//! | `http` | the listener, the parsing of requests and the writing of responses, for any operation |
+//! | `keys` | the checks of uploaded keys |
+//! | [`auth`] | tokens and signatures of requests, and the permissions that they give |
+//! | `app` | the state that all handlers share |
+//! | `background` | tasks without a request: publishing the transparency logs, and logging failures |
+//! | `forward` | commits a write, here or through the leader |
+//! | `handlers` | one function for each operation |
+//! | `routes` | the table of operations, and the checks on the way to a handler |
+//! | `server` | starts and stops all of that |
+//! | `dry_run` | checks a configuration without starting a node |
+//! | [`witness`] | a server of its own, which others run to cosign the transparency logs |
+//! | `fuzzing` | opens parsers to the fuzz targets; only with the feature of that name |
 
 // The futures of handlers nest those of Raft, and computing their size goes deeper than the default limit.
 #![recursion_limit = "256"]

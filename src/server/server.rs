@@ -1,4 +1,4 @@
-//! A running node: consensus behind two listeners.
+//! Starts and stops a node: Raft, the listeners for clients and for operators, and the background tasks.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ use crate::{
     http::{
         client,
         listener::{BUFFER_BYTES, HttpListener},
-        timeouts::Limits,
+        timeouts::Timeouts,
     },
     limits::addresses::Addresses,
     routes::{leader::ForwardedRequests, operations::OPERATIONS, router},
@@ -77,6 +77,7 @@ pub enum RunError {
     DiskHangs,
 }
 
+/// A node that serves clients and operators. [`run_until`](Self::run_until) stops it in good order.
 pub struct Server {
     app: Arc<App>,
     public: Running,
@@ -85,6 +86,7 @@ pub struct Server {
     _background: JoinSet<()>,
 }
 
+/// A listener with its task.
 struct Running {
     address: SocketAddr,
     stop: watch::Sender<bool>,
@@ -172,7 +174,7 @@ impl Server {
         self.app.node.peer_addr()
     }
 
-    /// Notify it to check the certificate files at once.
+    /// Returns a handle that makes the node check its certificate files at once when it is notified.
     pub fn reload(&self) -> Arc<Notify> {
         Arc::clone(&self.reload)
     }
@@ -190,7 +192,7 @@ impl Server {
             }
         }
         tracing::info!("shutting down");
-        self.app.drain();
+        self.app.begin_shutdown();
         self.public.stop().await;
         if timeout(SHUTDOWN_TIMEOUT, self.app.node.shutdown()).await.is_err() {
             self.admin.task.abort();
@@ -213,7 +215,7 @@ impl Running {
 
     async fn stop(self) {
         self.stop.send_replace(true);
-        // Ends within the drain timeout; it is never aborted here.
+        // The task ends within the drain timeout, and nothing aborts it on this path.
         let _ = self.task.await;
     }
 }
@@ -225,7 +227,7 @@ fn listener(config: &Config, app: &App, router: Router) -> HttpListener {
         router,
         closed: Arc::clone(&app.metrics.closed),
         connections_max: http.connections_max,
-        timeouts: Limits {
+        timeouts: Timeouts {
             header: http.header_timeout,
             body: http.body_timeout,
             idle: http.idle_timeout,

@@ -1,4 +1,7 @@
-//! What all handlers share.
+//! The state that all handlers share.
+//!
+//! [`App`] holds the Raft node, the settings that handlers need, and whatever outlives a request: the open event
+//! [`streams`], the cache of [`tiles`], and the queues of [`workers`]. [`readiness`] judges that state as a whole.
 
 pub(crate) mod readiness;
 pub(crate) mod streams;
@@ -22,7 +25,7 @@ use crate::{
     config::{Config, Http, Tlog},
     limits::{
         fair_limit::FairLimit,
-        rate_limit::{Budgets, Limit},
+        rate_limit::{Budgets, RateLimit},
     },
     telemetry::{counters::Metrics, trace::Tracing},
     tls::Certificate,
@@ -45,7 +48,9 @@ pub(crate) struct App {
     pub(crate) authenticator: Authenticator,
     pub(crate) required: RequiredAuth,
     pub(crate) http: Http,
+    /// The size of a pool at or below which its device is asked to upload more.
     pub(crate) low_watermark: u32,
+    /// The age at which a device is asked to replace its signed prekey.
     pub(crate) signed_prekey_due: Duration,
     pub(crate) certificates: Vec<Arc<Certificate>>,
     pub(crate) metrics: Metrics,
@@ -55,7 +60,8 @@ pub(crate) struct App {
     pub(crate) reports: Budgets<String>,
     /// Bytes of large replies that clients have not read yet.
     pub(crate) unread: Arc<FairLimit>,
-    pub(crate) requests: Arc<Semaphore>,
+    /// One permit for each concurrent request of a caller, up to `http.concurrency_max`.
+    pub(crate) request_permits: Arc<Semaphore>,
     pub(crate) tlog: Option<Tlog>,
     pub(crate) tiles: Tiles,
     /// Checks uploaded keys.
@@ -64,8 +70,9 @@ pub(crate) struct App {
     pub(crate) json: Workers,
     /// The last result of the health check of load balancers, and its time.
     pub(crate) last_health: Mutex<Option<(Instant, Result<Serving, Problem>)>>,
+    /// Whether `cluster.starts_from` is `backup`: no client may write before the restore has filled the cluster.
     awaits_restore: bool,
-    draining: watch::Sender<bool>,
+    shutting_down: watch::Sender<bool>,
 }
 
 impl App {
@@ -80,7 +87,7 @@ impl App {
     ) -> Self {
         let http = config.http;
         let blocking = node.environment().blocking.clone();
-        let reports = Limit::every("reports", "the device has", Duration::from_secs(60), 1);
+        let reports = RateLimit::every("reports", "the device has", Duration::from_secs(60), 1);
         Self {
             node,
             authenticator,
@@ -94,29 +101,29 @@ impl App {
             streams: Streams::new(http.event_streams_max.min(http.connections_max / 2)),
             reports: Budgets::new(reports, limits::REPORTERS_MAX),
             unread: FairLimit::new(http.connections_max.saturating_mul(SMALL_REPLY_BYTES)),
-            requests: Arc::new(Semaphore::new(http.concurrency_max)),
+            request_permits: Arc::new(Semaphore::new(http.concurrency_max)),
             tlog: config.tlog.clone(),
             tiles: Tiles::new(),
             checks: Workers::new(&blocking, INLINE_CHECK_MAX_BYTES),
             json: Workers::new(&blocking, INLINE_JSON_MAX_BYTES),
             last_health: Mutex::default(),
             awaits_restore: config.awaits_restore,
-            draining: watch::Sender::new(false),
+            shutting_down: watch::Sender::new(false),
         }
     }
 
     /// From now on the node says that it is not ready.
-    pub(crate) fn drain(&self) {
-        self.draining.send_replace(true);
+    pub(crate) fn begin_shutdown(&self) {
+        self.shutting_down.send_replace(true);
     }
 
-    pub(crate) fn is_draining(&self) -> bool {
-        *self.draining.borrow()
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        *self.shutting_down.borrow()
     }
 
-    pub(crate) async fn drained(&self) {
-        // The sender lives as long as this.
-        let _ = self.draining.subscribe().wait_for(|draining| *draining).await;
+    pub(crate) async fn shutdown_begun(&self) {
+        // Waiting fails only without a sender, and `self` holds that.
+        let _ = self.shutting_down.subscribe().wait_for(|begun| *begun).await;
     }
 
     /// Fails while clients are not served, because the cluster is or will be restored.
@@ -136,18 +143,23 @@ impl App {
         self.node.environment().clock.now()
     }
 
+    /// When a fetch stops waiting for its commit and reads a replica. Like the other deadlines, it grows with the
+    /// measured distance between the nodes, so that a cluster across regions needs no other settings.
     pub(crate) fn fetch_deadline(&self) -> Instant {
         Instant::now() + self.http.fetch_timeout + self.node.distance_time()
     }
 
+    /// When a write or a linearizable read stops waiting for a quorum.
     pub(crate) fn write_deadline(&self) -> Instant {
         Instant::now() + self.http.write_timeout + self.node.distance_time()
     }
 
+    /// When a read that needs no quorum stops waiting for a replica on another node.
     pub(crate) fn nearby_deadline(&self) -> Instant {
         Instant::now() + NEARBY_TIMEOUT + self.node.round_trip()
     }
 
+    /// Tells a client which shard has answered, at which index of its log, and which node to ask next time.
     pub(crate) fn route(
         &self,
         shard: ShardId,
@@ -159,7 +171,7 @@ impl App {
         Route { shard, leader, index }
     }
 
-    /// Runs `check`, which checks keys of so many `bytes` and verifies so many `signatures`.
+    /// Runs `check` on uploaded keys, on another thread if they have many `bytes`, and counts its `signatures`.
     pub(crate) async fn verify<T, F>(
         &self,
         bytes: usize,

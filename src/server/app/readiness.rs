@@ -13,7 +13,7 @@ const READY_LAG_MAX: u64 = 1000;
 pub(crate) fn health(app: &App) -> Result<Serving, Problem> {
     app.check_restored()?;
     let status = app.node.status();
-    let why = if app.is_draining() {
+    let why = if app.is_shutting_down() {
         "the node is shutting down"
     } else if app.authenticator.missing_keys().is_some() {
         "the node has no token keys"
@@ -37,7 +37,7 @@ fn is_leaving(status: &NodeStatus) -> bool {
 /// Lists what keeps the node from serving every request, for an operator; empty if it is ready.
 pub(crate) fn why_not_ready(app: &App) -> Vec<String> {
     let mut reasons = Vec::new();
-    if app.is_draining() {
+    if app.is_shutting_down() {
         reasons.push("the node is shutting down".to_owned());
     }
     reasons.extend(app.authenticator.missing_keys().map(|trouble| trouble.to_string()));

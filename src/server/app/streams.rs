@@ -1,4 +1,4 @@
-//! The open event streams. Each device has one, the newest; all addresses share the places.
+//! The open event streams. Each device has one, the newest; all addresses share the permits.
 //!
 //! A replayed request replaces only the stream that the same request opened from the same address: that is a
 //! device which connects twice within a second. Otherwise anyone who has seen a request could end the stream.
@@ -13,25 +13,26 @@ use tokio::sync::Notify;
 use crate::{
     auth::{Screened, signature::SignatureId},
     limits::{
-        addresses::Origin,
-        connections::Client,
+        addresses::ClientAddress,
+        connections::IpPrefix,
         fair_limit::{FairLimit, Share},
     },
 };
 
 pub(crate) struct Streams {
-    places: Arc<FairLimit>,
+    permits: Arc<FairLimit>,
     open: Mutex<BTreeMap<(UserId, DeviceId), Open>>,
 }
 
 struct Open {
     replaced: Arc<Notify>,
     /// The request that opened it.
-    by: (Client, Option<SignatureId>),
+    by: (IpPrefix, Option<SignatureId>),
 }
 
-/// The place of an open stream, until dropped.
-pub(crate) struct Place {
+/// Allows one stream to stay open, until it is dropped.
+pub(crate) struct StreamPermit {
+    /// The device that the stream belongs to.
     of: (UserId, DeviceId),
     /// Notified when the device opens another stream.
     pub(crate) replaced: Arc<Notify>,
@@ -41,18 +42,18 @@ pub(crate) struct Place {
 
 impl Streams {
     pub(crate) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { places: FairLimit::new(max), open: Mutex::default() })
+        Arc::new(Self { permits: FairLimit::new(max), open: Mutex::default() })
     }
 
-    /// A place for a stream, and whether a stream of another device was closed for it. Fails when all
-    /// places are taken, and no address has more than this one would.
+    /// Returns a permit for a stream of the device `of`, and whether a stream of another device was closed to make
+    /// room. Fails when all permits are taken, and no address has more than this one would.
     pub(crate) fn open(
         self: &Arc<Self>,
-        origin: &Origin,
+        client: &ClientAddress,
         screened: Option<Screened>,
         of: (UserId, DeviceId),
-    ) -> Result<(Place, bool), Problem> {
-        let by = (origin.client, screened.map(|screened| screened.signature));
+    ) -> Result<(StreamPermit, bool), Problem> {
+        let by = (client.prefix, screened.map(|screened| screened.signature));
         if screened.is_some_and(|screened| screened.is_replay)
             && self.open.lock().get(&of).is_some_and(|open| open.by != by)
         {
@@ -60,13 +61,16 @@ impl Streams {
             return Err(Problem::new(Code::TooManyRequests, detail));
         }
         let full = || Problem::new(Code::Overloaded, "the node has too many open event streams");
-        let (share, closed_another) = self.places.take(origin, 1).ok_or_else(full)?;
+        let (share, closed_another) = self.permits.take(client, 1).ok_or_else(full)?;
         let replaced = Arc::new(Notify::new());
         let open = Open { replaced: Arc::clone(&replaced), by };
         if let Some(before) = self.open.lock().insert(of.clone(), open) {
             before.replaced.notify_one();
         }
-        Ok((Place { of, replaced, streams: Arc::clone(self), _share: share }, closed_another))
+        Ok((
+            StreamPermit { of, replaced, streams: Arc::clone(self), _share: share },
+            closed_another,
+        ))
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -74,7 +78,7 @@ impl Streams {
     }
 }
 
-impl Drop for Place {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
         let mut open = self.streams.open.lock();
         if open.get(&self.of).is_some_and(|newest| Arc::ptr_eq(&newest.replaced, &self.replaced)) {

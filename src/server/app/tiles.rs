@@ -38,15 +38,15 @@ pub(crate) struct Tile {
     /// None for a bundle of entries.
     pub(crate) level: Option<u8>,
     pub(crate) index: u64,
-    /// 1 to 256.
+    /// The number of hashes or entries in it, 1 to 256.
     pub(crate) width: u64,
 }
 
 impl Tile {
     /// The number of entries that a log with this tile has at least; none if no log can be so long.
     fn log_size(self) -> Option<u64> {
-        let places = self.index.checked_mul(256)?.checked_add(self.width)?;
-        places.checked_mul(256u64.checked_pow(self.level.unwrap_or(0).into())?)
+        let hashes = self.index.checked_mul(256)?.checked_add(self.width)?;
+        hashes.checked_mul(256u64.checked_pow(self.level.unwrap_or(0).into())?)
     }
 }
 
@@ -56,6 +56,7 @@ pub(crate) struct Tiles {
     reads: Mutex<BTreeMap<ShardId, Arc<Semaphore>>>,
 }
 
+/// What this node knows about the length of one log.
 #[derive(Default)]
 struct Size {
     at_least: u64,

@@ -40,7 +40,7 @@ impl Workers {
         Box::pin(self.queue(work)).await.unwrap_or_else(|| Err(internal()))
     }
 
-    /// None if `work` panics.
+    /// Waits for a permit, and runs `work` on a blocking thread. Returns none if it panics.
     async fn queue<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

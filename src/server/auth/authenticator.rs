@@ -21,8 +21,8 @@ use crate::{
     config::{Auth, Config},
     http::extract::single_header,
     limits::{
-        addresses::Origin,
-        rate_limit::{Limit, RequestBudgets},
+        addresses::ClientAddress,
+        rate_limit::{RateLimit, RequestBudgets},
     },
 };
 
@@ -50,6 +50,7 @@ impl Authenticator {
         Ok(Self::Required(Box::new(verifier)))
     }
 
+    /// Says why the last attempt to load the issuer's keys has failed, if it has.
     pub(crate) fn key_trouble(&self) -> Option<KeyTrouble> {
         match self {
             Self::Open => None,
@@ -57,25 +58,25 @@ impl Authenticator {
         }
     }
 
-    /// What is wrong, if the node refuses every token.
+    /// Says why the node has no keys of the issuer at all, if so. It then refuses every token.
     pub(crate) fn missing_keys(&self) -> Option<KeyTrouble> {
         self.key_trouble().filter(|trouble| !trouble.has_keys)
     }
 
-    pub(crate) fn limits(&self) -> &[Arc<Limit>] {
+    pub(crate) fn limits(&self) -> &[Arc<RateLimit>] {
         match self {
             Self::Open => &[],
             Self::Required(verifier) => &verifier.limits,
         }
     }
 
-    /// Like [`identify`](Self::identify), but somebody pays for the check of a signature first. For a replay, it
+    /// Like [`authenticate`](Self::authenticate), but somebody pays for the check of a signature first. For a replay, it
     /// also returns the budgets that pay in place of the caller's.
-    pub(crate) async fn screen_and_identify(
+    pub(crate) async fn screen_and_authenticate(
         &self,
         head: &mut Parts,
         action: Action,
-        origin: &Origin,
+        client: &ClientAddress,
     ) -> Result<(Authenticated, Option<RequestBudgets>), Problem> {
         // A read needs a token and ignores signatures.
         let is_signed =
@@ -83,14 +84,14 @@ impl Authenticator {
         match self {
             Self::Required(verifier) if is_signed => {
                 // Boxed, because it would make the future of every fetch large.
-                Box::pin(verifier.screen_and_identify(head, action, origin)).await
+                Box::pin(verifier.screen_and_authenticate(head, action, client)).await
             }
-            Self::Open | Self::Required(_) => Ok((self.identify(head, action).await?, None)),
+            Self::Open | Self::Required(_) => Ok((self.authenticate(head, action).await?, None)),
         }
     }
 
     /// Authenticates a client's request for `action`, and adds the permission to its extensions.
-    pub(crate) fn identify<'a>(
+    pub(crate) fn authenticate<'a>(
         &'a self,
         head: &'a mut Parts,
         action: Action,
@@ -100,11 +101,12 @@ impl Authenticator {
                 ready(accept_unauthenticated(head, action).map(|()| Authenticated::default()))
                     .boxed()
             }
-            Self::Required(verifier) => verifier.identify(head, action),
+            Self::Required(verifier) => verifier.authenticate(head, action),
         }
     }
 
-    /// What the request of `registrant` proves, now that its `body` shows whose signature it needs.
+    /// Finishes the authentication of a registration, and returns what the request has proven. That needs the `body`,
+    /// because a first registration is signed with the key that it brings.
     pub(crate) async fn registration(
         &self,
         registrant: RegisterPermission,
@@ -117,6 +119,7 @@ impl Authenticator {
         }
     }
 
+    /// Fails unless the request has a token with the operators' scope.
     pub(crate) async fn operator(&self, head: &Parts) -> Result<(), Problem> {
         match self {
             Self::Open => Ok(()),
@@ -125,6 +128,7 @@ impl Authenticator {
     }
 }
 
+/// Grants whatever `action` needs, on a node without authentication.
 fn accept_unauthenticated(head: &mut Parts, action: Action) -> Result<(), Problem> {
     let caller = || {
         let caller = CallerId::new(single_header(head, header::CALLER)?.unwrap_or("anonymous"));

@@ -36,7 +36,7 @@ pub(crate) enum Access {
     /// Anyone who reaches the public listener, without a rate limit.
     LoadBalancer,
     Operator,
-    /// A user with a token, who names the fetch.
+    /// A user with a token. The request also needs an idempotency key.
     Fetch,
     /// A user with a token.
     ReadUser,
@@ -68,7 +68,8 @@ pub(crate) enum Action {
 }
 
 impl Action {
-    /// None for operations of operators.
+    /// Reads from the path or the query what a request is about. Returns none if the operation needs no credentials of
+    /// a client.
     pub(crate) async fn of(access: Access, head: &mut Parts) -> Result<Option<Self>, Rejection> {
         match access {
             Access::Anyone | Access::Public | Access::LoadBalancer | Access::Operator => {
@@ -123,14 +124,14 @@ impl Authenticated {
     }
 }
 
-/// To write for the account of a user.
+/// Allows a request to write the device list of a user.
 #[derive(Clone)]
 pub(crate) struct AccountPermission {
     pub(crate) user: UserId,
     pub(crate) by: Credentials,
 }
 
-/// To act for one device.
+/// Allows a request to read and write the keys of one device.
 #[derive(Clone)]
 pub(crate) struct DevicePermission {
     pub(crate) user: UserId,
@@ -176,6 +177,7 @@ pub(crate) struct Registered {
     pub(crate) identity: key::IdentityKey,
     /// None if only tokens authenticate the device.
     authentication: Option<AuthenticationPublic>,
+    /// The number and digest of the device's last write, by which a retry is recognized.
     pub(crate) last_write: WriteTag,
     /// The request that registered it.
     pub(super) registered_with: WriteTag,
@@ -241,8 +243,8 @@ impl Registered {
     }
 }
 
-/// To register a device, if the body allows it; see
-/// [`Authenticator::registration`](super::Authenticator::registration).
+/// Allows a request to register a device, if its body passes
+/// [`Authenticator::registration`](super::Authenticator::registration), too.
 #[derive(Clone)]
 pub(crate) struct RegisterPermission {
     pub(crate) user: UserId,
@@ -256,14 +258,16 @@ pub(crate) struct RegisterPermission {
 pub(super) enum Proof {
     /// The device signed it with its current key.
     Registered(Box<Registered>),
-    /// The user's token came with it. Whose key made the signature is open.
+    /// The user's token came with it. The signature is not verified yet, because the body says which key must have
+    /// made it.
     Token(SignedRequest),
     /// A token that names the device came with it, and no signature.
     DeviceToken,
-    /// Nothing has to be proven.
+    /// The node requires no authentication.
     Open,
 }
 
+/// Allows a request to ask for the removal of a device. The state machine decides whether `by` is enough.
 #[derive(Clone)]
 pub(crate) struct RemovePermission {
     pub(crate) user: UserId,
@@ -273,6 +277,6 @@ pub(crate) struct RemovePermission {
     pub(crate) own: Option<RegistrationId>,
 }
 
-/// To report failed handshakes. The name is for rate limits.
+/// Allows a request to report failed handshakes. It names the reporter, for the rate limit.
 #[derive(Clone)]
 pub(crate) struct ReportPermission(pub(crate) String);

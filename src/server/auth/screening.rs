@@ -35,9 +35,9 @@ use super::{
 use crate::{
     config::{Http, UnitRate},
     limits::{
-        addresses::Origin,
-        connections::Client,
-        rate_limit::{Budget, Budgets, Limit, RequestBudgets},
+        addresses::ClientAddress,
+        connections::IpPrefix,
+        rate_limit::{Budget, Budgets, RateLimit, RequestBudgets},
     },
 };
 
@@ -52,10 +52,10 @@ pub(super) struct Screening {
     callers: Arc<Budgets<BudgetOwner>>,
     replays: Budgets<(BudgetOwner, Sender)>,
     /// The replays of all signatures that an address has sent first, because one account can make many devices.
-    replays_by_address: Budgets<Client>,
+    replays_by_address: Budgets<IpPrefix>,
     all_strangers: Arc<Budget>,
     /// Whose each signature is, and the address that sent it first.
-    seen: Cache<SignatureId, (BudgetOwner, Client)>,
+    seen: Cache<SignatureId, (BudgetOwner, IpPrefix)>,
     reads: Semaphore,
     /// Used in place of the key of an unregistered device, so that the check takes as long.
     pub(super) dummy_key: AuthenticationPublic,
@@ -81,14 +81,15 @@ impl Screening {
         node: Node,
         http: &Http,
         callers: Arc<Budgets<BudgetOwner>>,
-    ) -> (Self, [Arc<Limit>; 3]) {
-        let replays = Limit::new("replays", "replayed requests have", http.caller_units.small());
-        let by_address = Limit::new(
+    ) -> (Self, [Arc<RateLimit>; 3]) {
+        let replays =
+            RateLimit::new("replays", "replayed requests have", http.caller_units.small());
+        let by_address = RateLimit::new(
             "address_replays",
             "replayed requests of the address have",
             http.caller_units,
         );
-        let strangers = Limit::new("signatures", "unknown signatures have", STRANGERS_READS);
+        let strangers = RateLimit::new("signatures", "unknown signatures have", STRANGERS_READS);
         let screening = Self {
             node,
             callers,
@@ -108,20 +109,20 @@ impl Screening {
         &self,
         signed: &SignedRequest,
         bearer: Option<&UserId>,
-        origin: &Origin,
+        client: &ClientAddress,
     ) -> Result<Option<RequestBudgets>, Problem> {
         let mut first = self.seen.get(&signed.id);
         if first.is_none() {
             let Some((user, device)) = self.signer(signed).await else {
-                return self.pay_for_unknown(bearer, origin).map(|()| None);
+                return self.pay_for_unknown(bearer, client).map(|()| None);
             };
             let device = BudgetOwner::Device(user, device);
-            first = self.remember(signed, &device, origin);
+            first = self.remember(signed, &device, client);
             if first.is_none() {
                 return self.callers.of(&device).spend(1).map(|()| None);
             }
         }
-        let budgets = first.map(|first| self.budgets_of_replay(first, origin));
+        let budgets = first.map(|first| self.budgets_of_replay(first, client));
         budgets.iter().try_for_each(|budgets| budgets.spend(1))?;
         Ok(budgets)
     }
@@ -131,25 +132,25 @@ impl Screening {
         &self,
         signed: &SignedRequest,
         owner: &BudgetOwner,
-        origin: &Origin,
-    ) -> Option<(BudgetOwner, Client)> {
+        client: &ClientAddress,
+    ) -> Option<(BudgetOwner, IpPrefix)> {
         let mut is_new = false;
         let Ok(first) = self.seen.get_or_insert_with(&signed.id, || {
             is_new = true;
-            Ok::<_, Infallible>((owner.clone(), origin.client))
+            Ok::<_, Infallible>((owner.clone(), client.prefix))
         });
         (!is_new).then_some(first)
     }
 
     fn budgets_of_replay(
         &self,
-        (owner, first): (BudgetOwner, Client),
-        origin: &Origin,
+        (owner, first): (BudgetOwner, IpPrefix),
+        client: &ClientAddress,
     ) -> RequestBudgets {
-        let (sender, address) = match first == origin.client {
+        let (sender, address) = match first == client.prefix {
             // An address that is exempt has no budget for strangers.
-            true => (Sender::First, origin.strangers().map(|_| self.replays_by_address.of(&first))),
-            false => (Sender::Other, origin.strangers()),
+            true => (Sender::First, client.strangers().map(|_| self.replays_by_address.of(&first))),
+            false => (Sender::Other, client.strangers()),
         };
         RequestBudgets {
             caller: Some(self.replays.of(&(owner, sender))),
@@ -158,13 +159,17 @@ impl Screening {
         }
     }
 
-    fn pay_for_unknown(&self, bearer: Option<&UserId>, origin: &Origin) -> Result<(), Problem> {
+    fn pay_for_unknown(
+        &self,
+        bearer: Option<&UserId>,
+        client: &ClientAddress,
+    ) -> Result<(), Problem> {
         // Not the budget of the user's fetches, because the token may be stolen.
         let user = bearer.map(|user| (BudgetOwner::User(user.clone()), Sender::Other));
         if user.is_some_and(|user| self.replays.of(&user).try_spend(1).is_ok()) {
             return Ok(());
         }
-        origin.strangers().iter().chain([&self.all_strangers]).try_for_each(|it| it.spend(1))
+        client.strangers().iter().chain([&self.all_strangers]).try_for_each(|it| it.spend(1))
     }
 
     /// The device that has signed, as far as the nearest replica knows.

@@ -34,11 +34,13 @@ pub(crate) struct SignedRequest {
     pub(crate) key_id: String,
     /// The header `Content-Digest`; see [`check_body`].
     pub(crate) digest: String,
-    /// With the path as it came, and as it was before a proxy changed its encoding.
+    /// The texts that may have been signed: one with the path as it came, and one with the path as a client encodes
+    /// it, in case a proxy has changed that.
     pub(crate) bases: [String; 2],
     signature: Signature,
 }
 
+/// What a signature is checked against, besides a key.
 #[derive(Clone, Copy)]
 pub(crate) struct Expected<'a> {
     pub(crate) now: TimestampMs,
@@ -112,7 +114,7 @@ fn malformed() -> Problem {
     invalid("signature-input is malformed")
 }
 
-/// The one signature that is meant for this service, with its label. There may be others.
+/// Finds the one signature that is meant for this service, and its label. A proxy may have added others.
 fn ours(input: &str) -> Result<(String, InnerList), Problem> {
     let fields: Dictionary = Parser::new(input).parse().map_err(|_| malformed())?;
     let mut ours = fields.into_iter().filter_map(|(label, entry)| match entry {
@@ -153,7 +155,7 @@ impl Parameters {
         else {
             return Err(invalid("the parameters created and expires are needed"));
         };
-        // These five, and the tag is there.
+        // The four above and the tag are all that may be there.
         if input.params.len() != 5 {
             return Err(invalid("it has an unknown parameter"));
         }

@@ -35,8 +35,8 @@ use crate::{
     },
     keys::check::authentication_key,
     limits::{
-        addresses::Origin,
-        rate_limit::{Budgets, Limit, RequestBudgets},
+        addresses::ClientAddress,
+        rate_limit::{Budgets, RateLimit, RequestBudgets},
     },
 };
 
@@ -46,9 +46,10 @@ const REFUSALS_EVERY: Duration = Duration::from_millis(25);
 
 pub(crate) struct Verifier {
     pub(super) tokens: TokenVerifier,
+    /// The budgets of all users and devices.
     budgets: Arc<Budgets<BudgetOwner>>,
     screening: Screening,
-    pub(super) limits: [Arc<Limit>; 4],
+    pub(super) limits: [Arc<RateLimit>; 4],
     node: Node,
     me: NodeId,
     settings: Box<auth::Tokens>,
@@ -61,7 +62,7 @@ impl Verifier {
         node: Node,
         http: Http,
     ) -> Result<Self, KeysError> {
-        let callers = Limit::new("caller", "the caller has", http.caller_units);
+        let callers = RateLimit::new("caller", "the caller has", http.caller_units);
         let budgets = Arc::new(Budgets::new(Arc::clone(&callers), limits::CALLERS_REMEMBERED_MAX));
         let (screening, [replays, address_replays, strangers]) =
             Screening::new(node.clone(), &http, Arc::clone(&budgets));
@@ -78,22 +79,24 @@ impl Verifier {
         })
     }
 
-    pub(super) async fn screen_and_identify(
+    /// Authenticates a signed request, after [`Screening`] has found somebody to pay for that. For a replay, it also
+    /// returns the budgets that pay for the rest. Without a valid token, a refusal is delayed; see [`REFUSALS_EVERY`].
+    pub(super) async fn screen_and_authenticate(
         &self,
         head: &mut Parts,
         action: Action,
-        origin: &Origin,
+        client: &ClientAddress,
     ) -> Result<(Authenticated, Option<RequestBudgets>), Problem> {
         // A malformed or expired signature causes no read.
         let Ok(signed) = self.signed(head) else {
-            return Ok((self.identify(head, action).await?, None));
+            return Ok((self.authenticate(head, action).await?, None));
         };
         let bearer = self.bearer(head).await.ok().map(|bearer| bearer.identity.user.clone());
         let began = Instant::now();
         let checked = async {
-            let replay = self.screening.pay(&signed, bearer.as_ref(), origin).await?;
+            let replay = self.screening.pay(&signed, bearer.as_ref(), client).await?;
             head.extensions.insert(Screened { signature: signed.id, is_replay: replay.is_some() });
-            Ok((self.identify(head, action).await?, replay))
+            Ok((self.authenticate(head, action).await?, replay))
         };
         let checked = checked.await;
         // The replica may not have known the key, such as that of a first registration.
@@ -101,7 +104,7 @@ impl Verifier {
         let signer = signer.map(|(user, device)| BudgetOwner::Device(user, device));
         match (&checked, bearer.map(BudgetOwner::User)) {
             (Ok(_), user) => {
-                user.or(signer).and_then(|owner| self.screening.remember(&signed, &owner, origin));
+                user.or(signer).and_then(|owner| self.screening.remember(&signed, &owner, client));
             }
             (Err(_), Some(_)) => {}
             (Err(_), None) => {
@@ -113,12 +116,12 @@ impl Verifier {
         checked
     }
 
-    pub(super) fn identify<'a>(
+    pub(super) fn authenticate<'a>(
         &'a self,
         head: &'a mut Parts,
         action: Action,
     ) -> BoxFuture<'a, Result<Authenticated, Problem>> {
-        // Each in a future of its own: that of a fetch is small.
+        // Each action has a future of its own, so that a fetch does not allocate the size of the largest.
         match action {
             Action::Read => self.reader(head).boxed(),
             Action::PutDeviceList(user) => self.account(head, user).boxed(),
@@ -129,9 +132,10 @@ impl Verifier {
         }
     }
 
+    /// Authenticates a fetch or a look at a user. Any valid token is enough.
     async fn reader(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
         let Bearer { identity, budget } = self.bearer(head).await?;
-        // Both have the same limit.
+        // This cannot fail, because a caller's id may be as long as a user's.
         let caller = CallerId::new(identity.user.as_str()).map_err(|_| internal())?;
         head.extensions.insert(caller);
         let now = self.node.environment().clock.now().to_seconds();
@@ -139,6 +143,8 @@ impl Verifier {
         Ok(Authenticated { budget: Some(budget), digest: None, token_left })
     }
 
+    /// Authenticates the upload of a device list. It needs the user's token. If a registered device has signed it,
+    /// too, the state machine is told, because some lists need that.
     async fn account(&self, head: &mut Parts, user: UserId) -> Result<Authenticated, Problem> {
         let Bearer { mut budget, identity } = self.bearer_of(head, &user).await?;
         let (mut signer, mut digest) = (None, None);
@@ -162,6 +168,8 @@ impl Verifier {
         Ok(Authenticated { budget: Some(budget), digest, token_left: None })
     }
 
+    /// Authenticates a request for the keys of one device: by its signature, or by a token that names it if it has no
+    /// authentication key.
     async fn device(
         &self,
         head: &mut Parts,
@@ -173,16 +181,16 @@ impl Verifier {
             Method::GET | Method::HEAD => None,
             _ => Registered::read_local(&self.node, &user, device).await,
         };
-        let (known, identified, identity) = match self.by_token(head, &user, device).await? {
-            Some((identified, identity)) => {
+        let (known, authenticated, identity) = match self.by_token(head, &user, device).await? {
+            Some((authenticated, identity)) => {
                 // The read is paid even if the request is refused, like that for a signature.
-                identified.budget.iter().try_for_each(|budget| budget.spend(1))?;
+                authenticated.budget.iter().try_for_each(|budget| budget.spend(1))?;
                 let known = match local.filter(Registered::uses_tokens) {
                     None => self.registered(&user, device).await?,
                     local => local,
                 };
                 match known {
-                    Some(known) if known.uses_tokens() => (known, identified, Some(identity)),
+                    Some(known) if known.uses_tokens() => (known, authenticated, Some(identity)),
                     Some(_) => return Err(Refusal::AccountSigns.into()),
                     None => return Err(unknown_device(device)),
                 }
@@ -200,7 +208,7 @@ impl Verifier {
         let token_expires = identity.map(|identity| identity.valid_until);
         let registered = Some(known);
         head.extensions.insert(DevicePermission { user, device, registered, token_expires });
-        Ok(identified)
+        Ok(authenticated)
     }
 
     /// With the user's token, the body decides whose signature is needed. Without one, only a device
@@ -211,15 +219,15 @@ impl Verifier {
         user: UserId,
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
-        if let Some((identified, identity)) = self.by_token(head, &user, device).await? {
+        if let Some((authenticated, identity)) = self.by_token(head, &user, device).await? {
             let (proof, token) = (Proof::DeviceToken, token_of(&identity));
             head.extensions.insert(RegisterPermission { user, device, proof, token });
-            return Ok(identified);
+            return Ok(authenticated);
         }
         let signed = self.signed_by(head, &user, device);
         let bearer = self.bearer_of(head, &user).await;
         let token = bearer.as_ref().map_or(Token::Missing, |bearer| token_of(&bearer.identity));
-        let (proof, identified) = match bearer {
+        let (proof, authenticated) = match bearer {
             Ok(Bearer { mut budget, .. }) => {
                 let signed = signed?;
                 // This only decides who pays, so the nearest replica is good enough.
@@ -239,25 +247,27 @@ impl Verifier {
                         (Proof::Registered(known.into()), self.by_device(&user, device, signed))
                     }
                     Err(problem) if problem.code.is_retryable() => return Err(problem),
-                    // Whether the device is registered or not.
+                    // The refusal must not show whether the device is registered.
                     Err(_) => return Err(no_token),
                 }
             }
         };
         head.extensions.insert(RegisterPermission { user, device, proof, token });
-        Ok(identified)
+        Ok(authenticated)
     }
 
+    /// Authenticates a removal: by a token that names the device, by an operator's token, or by the signature of any
+    /// device of the user. The state machine decides whether that device may remove this one.
     async fn remover(
         &self,
         head: &mut Parts,
         user: UserId,
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
-        if let Some((identified, identity)) = self.by_token(head, &user, device).await? {
+        if let Some((authenticated, identity)) = self.by_token(head, &user, device).await? {
             let by = Credentials { signer: None, token: token_of(&identity) };
             head.extensions.insert(RemovePermission { user, device, by, own: None });
-            return Ok(identified);
+            return Ok(authenticated);
         }
         let headers = &head.headers;
         if !headers.contains_key(header::SIGNATURE_INPUT) && headers.contains_key(AUTHORIZATION) {
@@ -288,11 +298,12 @@ impl Verifier {
         let token = bearer.map_or(Token::Missing, |bearer| token_of(&bearer.identity));
         let by = Credentials { signer: known.signer(signer), token };
         let own = (signer == device).then_some(known.registration);
-        let identified = self.by_device(&user, signer, signed);
+        let authenticated = self.by_device(&user, signer, signed);
         head.extensions.insert(RemovePermission { user, device, by, own });
-        Ok(identified)
+        Ok(authenticated)
     }
 
+    /// Authenticates a report, which any registered device may sign.
     async fn reporter(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
         let signed = self.signed(head)?;
         let (user, device) = path::device_of_key_id(&signed.key_id).ok_or_else(wrong_key)?;
@@ -313,6 +324,11 @@ impl Verifier {
         Err(Problem::new(Code::ScopeMissing, detail))
     }
 
+    /// Checks that the right key has signed a registration, and that it replaces the device's current one.
+    ///
+    /// A first registration is signed with the key that it brings, and needs the user's token. A later one names the
+    /// registration that it `follows`, and is signed with the key of that one, so a stolen token cannot take over a
+    /// device that signs.
     pub(super) async fn registration(
         &self,
         registrant: RegisterPermission,
@@ -339,7 +355,7 @@ impl Verifier {
                 (Some(Signer { device, key: body.authentication_key.clone() }), None)
             }
             (Proof::Token(signed), Some(_)) => match self.registered(&user, device).await? {
-                // One that is sent again is signed with the key that it has replaced. It changes nothing.
+                // A retry is signed with the key that its first attempt has replaced. It changes nothing.
                 Some(known) if known.registered_with == tag => (None, Some(known)),
                 Some(known) if known.has_signed(&signed) => signed_by(known),
                 Some(_) => return Err(wrong_key()),
@@ -404,6 +420,7 @@ impl Verifier {
         Ok(Some((Authenticated { budget: Some(budget), digest: None, token_left: None }, identity)))
     }
 
+    /// Verifies the token in the header `Authorization`.
     async fn bearer(&self, head: &Parts) -> Result<Bearer, Problem> {
         let missing = || Problem::new(Code::TokenMissing, "the header authorization is missing");
         let value = single_header(head, "authorization")?.ok_or_else(missing)?;
@@ -423,6 +440,7 @@ impl Verifier {
         Ok(bearer)
     }
 
+    /// Parses the signature of the request, and checks its form, time and host. It does not verify it.
     fn signed(&self, head: &Parts) -> Result<SignedRequest, Problem> {
         if self.settings.device_tokens && !head.headers.contains_key(header::SIGNATURE_INPUT) {
             let detail = "the request needs the device's signature, or a token that names the device in the \
@@ -436,6 +454,7 @@ impl Verifier {
         SignedRequest::read(head, expected)
     }
 
+    /// Like [`signed`](Self::signed), and the signature must claim to be of `device`.
     fn signed_by(
         &self,
         head: &Parts,
@@ -473,7 +492,7 @@ impl Verifier {
         ))
     }
 
-    /// The registration of `device`, which must have signed the request.
+    /// Verifies that `device` has signed the request, against a linearizable read, and returns its registration.
     async fn signer(
         &self,
         head: &Parts,
@@ -487,6 +506,7 @@ impl Verifier {
             Some(_) => Err(wrong_key()),
             None if has_token => Err(unknown_device(device)),
             None => {
+                // An unknown device takes as long as a wrong key.
                 std::hint::black_box(signed.verify(&self.screening.dummy_key));
                 Err(wrong_key())
             }

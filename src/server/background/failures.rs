@@ -17,7 +17,7 @@ const LOG_EVERY: Duration = Duration::from_secs(10);
 const REPORTED_FOR: Duration = Duration::from_secs(5);
 /// Most reasons in one line. There may be one for each shard.
 const REASONS_MAX: usize = 8;
-/// Stands beside the codes of failed requests in the log.
+/// The name under which the log counts bundles without a quorum, beside the codes of failed requests.
 const WITHOUT_QUORUM: &str = "bundles_without_quorum";
 
 /// Logs while requests fail or bundles lack a one-time prekey for lack of a quorum, and says when that is
@@ -43,7 +43,7 @@ pub(crate) async fn watch(app: Arc<App>) {
         let new = new_failures(&app, &mut logged);
         if let Some(new) = &new {
             let (why, what) = (why(&app), "requests of clients fail or get no one-time prekey");
-            // What has ended by itself before the second line needs nobody at night.
+            // An error calls for a human. The first line is only a warning, because most outages end by themselves.
             match logged_at {
                 None => tracing::warn!(new, why, "{what}"),
                 Some(_) => tracing::error!(new, why, "{what}"),
@@ -70,6 +70,7 @@ fn new_failures<'a>(app: &'a App, seen: &mut Totals<'a>) -> Option<String> {
     Some(new.collect::<Vec<_>>().join(", ")).filter(|new| !new.is_empty())
 }
 
+/// Lists what is wrong with the cluster, as far as this node knows.
 fn why(app: &App) -> String {
     let members = app.node.status().members.into_iter();
     // Nodes that wait to join are not pinged.

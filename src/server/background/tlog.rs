@@ -79,6 +79,7 @@ pub(crate) async fn publish(app: &App, client: &HttpsClient) {
     }
 }
 
+/// Publishes the log of one shard.
 struct Publisher<'a> {
     app: &'a App,
     settings: &'a Tlog,
@@ -94,6 +95,7 @@ impl Publisher<'_> {
         Ok(read.map_err(|error| error.to_string())?.answer)
     }
 
+    /// Reads the head of the log, with the proof that it extends the log of `old` entries.
     async fn head(&self, old: u64) -> Result<TlogHead, String> {
         match self.ask(TlogQuery::Head { old }).await? {
             QueryResult::TlogHead(head) => Ok(head),
@@ -101,6 +103,7 @@ impl Publisher<'_> {
         }
     }
 
+    /// Commits a step of the publication.
     async fn take(&self, step: TlogStep) -> Result<(), String> {
         match self.app.node.advance_tlog(self.shard, step).await {
             // Another leader goes on with it.
@@ -124,7 +127,8 @@ impl Publisher<'_> {
         Ok(())
     }
 
-    /// Takes the next users from the queue. False if there are none.
+    /// Appends the next device lists of the queue to the log, under labels that hide their users. Returns false if the
+    /// queue is empty.
     async fn sequence(&self) -> Result<bool, String> {
         let queued = self.ask(TlogQuery::Queue).await?;
         let QueryResult::TlogQueue(TlogQueued { first, lists }) = queued else { return Ok(false) };

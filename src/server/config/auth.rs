@@ -12,11 +12,12 @@ pub use jsonwebtoken::Algorithm;
 
 use crate::config::host;
 
+/// How callers are authenticated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Auth {
-    /// Not at all; on loopback addresses only.
+    /// Nobody is authenticated. This is allowed on loopback addresses only.
     Open,
-    /// Users and operators with tokens, devices with signatures.
+    /// Users and operators need tokens, and devices sign their requests.
     Tokens(Box<Tokens>),
 }
 
@@ -31,10 +32,13 @@ pub struct Tokens {
     pub skew: Duration,
     pub operator_scope: String,
     pub start_over_scope: String,
+    /// Whether a token that names a device is enough for it (`auth.devices = "token"`).
     pub device_tokens: bool,
+    /// The names of this cluster that signed requests may have in `Host`, besides the addresses of the nodes.
     pub authorities: Vec<String>,
 }
 
+/// Where the issuer's public keys come from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum KeySource {
     File(PathBuf),

@@ -11,6 +11,7 @@ use super::{
     sources::{Error, Setting},
 };
 
+/// The limits and timeouts of the listeners, from the keys of the same names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Http {
     pub body_max_bytes: usize,
@@ -36,12 +37,14 @@ pub struct UnitRate {
 }
 
 impl UnitRate {
-    /// The rate of requests that anyone may have sent, beside those of a client with this rate.
+    /// Returns a quarter of this rate. Requests that anyone may have sent, such as replays, get that for themselves,
+    /// so that they spend nothing of the real client.
     pub(crate) fn small(self) -> Self {
         Self { per_s: self.per_s.div_ceil(4), burst: self.burst.div_ceil(4) }
     }
 }
 
+/// The limits of each client address, and the proxies that may say what that address is.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AddressLimits {
     pub connections_max: usize,
@@ -51,6 +54,7 @@ pub struct AddressLimits {
     pub forwarded_header: ForwardedHeader,
 }
 
+/// The header in which trusted proxies name the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ForwardedHeader {
     XForwardedFor,
@@ -67,7 +71,7 @@ impl ForwardedHeader {
 }
 
 impl Http {
-    /// Maximum of concurrent requests of one caller.
+    /// The number of concurrent requests that one caller may have, so that it cannot take all permits.
     pub(crate) fn caller_active_max(&self) -> usize {
         (self.concurrency_max / 16).max(1)
     }
@@ -82,7 +86,7 @@ impl Http {
             send_timeout: duration(&settings.http.send_timeout_ms)?,
             fetch_timeout: duration(&settings.http.fetch_timeout_ms)?,
             write_timeout: duration(&settings.http.write_timeout_ms)?,
-            // A fetch takes a place for each user.
+            // A fetch takes a permit for each user.
             concurrency_max: settings
                 .http
                 .concurrency_max
@@ -118,7 +122,7 @@ fn units(per_s: &Setting<u32>, burst: &Setting<u32>) -> Result<UnitRate, Error> 
     Ok(UnitRate { per_s: per_s.within(0..=1_000_000)?, burst: burst.within(1..=1_000_000)? })
 }
 
-/// Networks, or single addresses.
+/// Reads a list of networks and single addresses.
 fn networks(setting: &Setting<Vec<String>>) -> Result<Vec<IpNet>, Error> {
     let network = |text: &String| {
         let address = || text.parse::<IpAddr>().ok().map(IpNet::from);

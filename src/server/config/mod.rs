@@ -30,10 +30,13 @@ pub use settings::example;
 pub use sources::Error;
 pub use tlog::Tlog;
 
+/// A checked configuration. [`example`] explains the keys from which it is made.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub node: NodeConfig,
+    /// The address that serves clients.
     pub public: SocketAddr,
+    /// The address that serves operators.
     pub admin: SocketAddr,
     pub tls: Tls,
     pub auth: Auth,
@@ -41,9 +44,11 @@ pub struct Config {
     pub addresses: AddressLimits,
     pub low_watermark: u32,
     pub signed_prekey_due: Duration,
+    /// Whether the node serves clients only after a restore has filled the cluster.
     pub awaits_restore: bool,
     pub log: Log,
     pub trace: Trace,
+    /// The transparency logs; none if the cluster has none.
     pub tlog: Option<Tlog>,
 }
 
@@ -67,7 +72,7 @@ pub enum LogFormat {
     Json,
 }
 
-/// Values from flags, which precede all others.
+/// Values from flags, which override all others.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Overrides(Vec<(String, String)>);
 
@@ -95,7 +100,7 @@ impl Config {
         Self::from_sources(path.zip(text.as_deref()), env, overrides)
     }
 
-    /// The same from given sources: a file with its path, environment variables, flags.
+    /// Reads the given sources: a file with its path, environment variables, and flags.
     pub fn from_sources(
         file: Option<(&Path, &str)>,
         env: impl IntoIterator<Item = (String, String)>,
@@ -302,6 +307,7 @@ fn address(setting: &Setting<SocketAddr>) -> Result<SocketAddr, Error> {
     Ok(address)
 }
 
+/// Checks that `address` is `host:port`. The error continues a sentence that begins with where it stands.
 pub(crate) fn host_port(address: &str) -> Result<(), String> {
     let valid = address
         .rsplit_once(':')

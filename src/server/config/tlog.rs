@@ -17,7 +17,7 @@ pub struct Tlog {
     pub secret: Secret,
     /// The witnesses, with their URLs, and how many of them must cosign. Without them, nothing is published.
     pub witnesses: Option<Policy>,
-    /// Time between two looks at what there is to publish.
+    /// How often the leader of a shard looks for new device lists to publish.
     pub every: Duration,
 }
 

@@ -23,6 +23,7 @@ use crate::{
 /// every shard.
 const HEALTH_KEPT: Duration = Duration::from_millis(100);
 
+/// `GET /livez` succeeds as long as the process answers at all.
 pub(crate) async fn livez() -> Json<Health> {
     Json(Health { ok: true })
 }

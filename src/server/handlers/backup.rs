@@ -40,6 +40,7 @@ use crate::{
 
 type Shared = State<Arc<App>>;
 
+/// Tells the program that makes a backup which shards there are, and which nodes it can ask for them.
 pub(crate) async fn plan(State(app): Shared) -> Result<Json<Plan>, Rejection> {
     app.check_restored()?;
     let status = app.node.status();
@@ -57,18 +58,21 @@ pub(crate) async fn plan(State(app): Shared) -> Result<Json<Plan>, Rejection> {
     }))
 }
 
+/// Streams the backup of a shard, with every write that was acknowledged before the request.
 pub(crate) async fn shard(State(app): Shared, params: Params) -> Result<Response, Rejection> {
     let shard: ShardId = params.get("shard")?;
     let backup = app.node.backup(shard, app.write_deadline()).await.map_err(no_backup)?;
     Ok(streamed(app, shard, backup))
 }
 
+/// Streams this node's replica of a shard as it is, for when there is no quorum.
 pub(crate) async fn replica(State(app): Shared, params: Params) -> Result<Response, Rejection> {
     let shard: ShardId = params.get("shard")?;
     let backup = app.node.backup_replica(shard).await.map_err(no_backup)?;
     Ok(streamed(app, shard, backup))
 }
 
+/// Notes in the membership that a backup is complete, so that every node can show the age of the last one.
 pub(crate) async fn record(
     State(app): Shared,
     request: WriteRequest,
@@ -94,7 +98,7 @@ fn streamed(app: Arc<App>, shard: ShardId, backup: ShardBackup) -> Response {
     with_route(&route, response.into_response())
 }
 
-/// The chunks as a body, each read when the one before is on its way.
+/// Makes a body of the chunks, each after its length. A chunk is read only when the one before it is on its way.
 fn frames(app: Arc<App>, backup: ShardBackup) -> Body {
     type Error = Box<dyn std::error::Error + Send + Sync>;
     let next = async |(app, mut backup): (Arc<App>, ShardBackup)| {
@@ -112,7 +116,7 @@ fn no_backup(error: BackupError) -> Problem {
     match error {
         BackupError::NotHosted { .. } => Problem::new(Code::UnknownShard, error.to_string()),
         BackupError::Unanswered(error) => unanswered(&error),
-        // A replica that is behind; the enum may grow.
+        // What remains is a replica that is behind. The enum is not exhaustive.
         _ => Problem::new(Code::NotReady, error.to_string()),
     }
 }
@@ -152,6 +156,8 @@ pub(crate) async fn begin_restore_command(
     Ok(command::Restore { backup, epoch, step: RestoreStep::Begin(signature.transpose()?) })
 }
 
+/// Puts the records of one chunk of a backup into the shards that own their users now. The new cluster may have
+/// another number of shards than the old one.
 pub(crate) async fn restore_records(
     State(app): Shared,
     params: Params,

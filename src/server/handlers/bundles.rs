@@ -37,7 +37,7 @@ use crate::{
     limits::rate_limit::{RequestBudgets, overloaded},
 };
 
-/// `POST /v1/users/{user}/bundles`
+/// `POST /v1/users/{user}/bundles` fetches the bundles of one user.
 pub(crate) async fn fetch(
     State(app): State<Arc<App>>,
     params: Params,
@@ -56,13 +56,14 @@ pub(crate) async fn fetch(
         is_one_of_many: false,
         require_one_time_prekey: body.require_opk,
     };
-    let (route, outcome) = answer(&app, fetch).await;
+    let (route, outcome) = fetch_user(&app, fetch).await;
     let bytes = outcome.as_ref().map_or(0, codec::size);
     let body = app.json.run(bytes, || bundle_json::encode(&outcome?).map_err(|_| internal())).await;
     Ok(with_route(&route, body.map(json_response).map_err(Rejection).into_response()))
 }
 
-/// `POST /v1/bundles`
+/// `POST /v1/bundles` fetches those of several users at once. Each user is a fetch of its own, perhaps in another
+/// shard, so some may fail while others succeed.
 pub(crate) async fn fetch_many(
     State(app): State<Arc<App>>,
     Extension(caller): Extension<CallerId>,
@@ -77,7 +78,7 @@ pub(crate) async fn fetch_many(
     let _active = budgets.begin_others(others, app.http.caller_active_max())?;
     budgets.spend(others)?;
     let others = u32::try_from(others).unwrap_or(u32::MAX);
-    let _places = app.requests.try_acquire_many(others).map_err(|_| overloaded())?;
+    let _permits = app.request_permits.try_acquire_many(others).map_err(|_| overloaded())?;
     let fetches = body.users.into_iter().map(async |wanted| {
         let fetch = command::Fetch {
             idempotency_key: idempotency_key.clone(),
@@ -88,11 +89,11 @@ pub(crate) async fn fetch_many(
             caller: caller.clone(),
             require_one_time_prekey: body.require_opk,
         };
-        let (route, outcome) = answer(&app, fetch).await;
+        let (route, outcome) = fetch_user(&app, fetch).await;
         let outcome = match outcome {
             Ok(fetched) => UserOutcome::Fetched(fetched),
             Err(problem) => {
-                // The request as a whole succeeds.
+                // The request as a whole succeeds, so admission will not count this failure.
                 app.metrics.client_failures.count(problem.code);
                 UserOutcome::Problem(problem)
             }
@@ -132,15 +133,15 @@ fn encode_many(results: Vec<UserResult>, max_bytes: usize) -> serde_json::Result
     Ok(json)
 }
 
-/// Answers the fetch of one user and counts it.
-async fn answer(app: &App, fetch: command::Fetch) -> (Route, Result<Fetched, Problem>) {
+/// Commits the fetch of one user, or reads a replica if there is no quorum, and counts the result.
+async fn fetch_user(app: &App, fetch: command::Fetch) -> (Route, Result<Fetched, Problem>) {
     let deadline = app.fetch_deadline();
     let user = fetch.user.clone();
     let (route, outcome) = match app.node.fetch(fetch.clone(), deadline).await {
-        Ok(committed) => committed_answer(app, user, committed),
+        Ok(committed) => from_commit(app, user, committed),
         Err(error @ SubmitError::NoQuorum { .. }) => {
             // Boxed, because it is rare and would make the future of every fetch large.
-            Box::pin(local_answer(app, fetch, &error)).await
+            Box::pin(from_replica(app, fetch, &error)).await
         }
         Err(error) => {
             let route = app.route(app.node.shard_of(&user), None, None);
@@ -162,11 +163,7 @@ async fn answer(app: &App, fetch: command::Fetch) -> (Route, Result<Fetched, Pro
     (route, outcome)
 }
 
-fn committed_answer(
-    app: &App,
-    user: UserId,
-    committed: Committed,
-) -> (Route, Result<Fetched, Problem>) {
+fn from_commit(app: &App, user: UserId, committed: Committed) -> (Route, Result<Fetched, Problem>) {
     let Committed { outcome, shard, index, leader, .. } = committed;
     let (index, outcome) = match outcome {
         // A repeated answer carries the index of the original.
@@ -179,8 +176,9 @@ fn committed_answer(
     (app.route(shard, Some(leader), Some(index)), outcome)
 }
 
-/// The answer of a replica, unless a one-time prekey is required.
-async fn local_answer(
+/// Makes bundles without one-time prekeys from any replica. If the caller requires a one-time prekey, or no replica
+/// knows the user, it fails with the `error` of the commit.
+async fn from_replica(
     app: &App,
     fetch: command::Fetch,
     error: &SubmitError,

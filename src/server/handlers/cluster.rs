@@ -35,6 +35,8 @@ type Done = Result<StatusCode, Rejection>;
 /// Time for a node to be replaced in all shards, as a multiple of the time for one write.
 const REPLACE_WRITES: u32 = 12;
 
+/// Describes the cluster as this node sees it. With `?state=digest` it also hashes the state of each replica here, so
+/// that an operator can compare replicas.
 pub(crate) async fn cluster(
     State(app): Shared,
     RawQuery(query): RawQuery,
@@ -175,7 +177,7 @@ fn server_trouble(kind: &str, detail: &str) -> api::Trouble {
     api::Trouble { kind, detail, shards: Vec::new(), membership: false }
 }
 
-/// Those of this node's `settings` whose values differ between the `nodes` that answer.
+/// Finds those of this node's `settings` whose values differ between the `nodes` that answer.
 fn differing(
     settings: &BTreeMap<String, i64>,
     nodes: &BTreeMap<NodeId, NodeHealth>,
@@ -192,6 +194,7 @@ fn differing(
     settings.keys().filter_map(compare).collect()
 }
 
+/// Forms a cluster of this node and its `peers`. It is not forwarded, because there is no leader yet.
 pub(crate) async fn init(
     State(app): Shared,
     JsonBody(Init { peers, replicas }): JsonBody<Init>,

@@ -173,11 +173,12 @@ fn is_new(permission: &DevicePermission, seq: Seq) -> bool {
     permission.registered.as_ref().is_none_or(|registered| seq > registered.last_write.seq)
 }
 
-/// Has the leader `check` the keys of a write for the current registration of the device, which it returns, too.
+/// Runs `check` on the keys of a write, with the identity key of the device's current registration. Returns that
+/// registration, and the checked keys. Only the leader calls it.
 ///
-/// The leader reads the registration from its own state, without asking the quorum: the state machine refuses keys that
-/// were checked for another one. That accepts nothing new under a `seq` that was used before, so signatures are not
-/// checked then.
+/// The leader reads the registration from its own state, without asking the quorum. That is safe, because the command
+/// names the registration, and the state machine refuses keys that were checked for another one. The state machine
+/// also accepts nothing new under a `seq` that was used before, so the signatures of a retry are not checked again.
 async fn check_keys<T, F: Future<Output = Result<T, Problem>>>(
     app: &App,
     permission: &DevicePermission,
@@ -188,7 +189,7 @@ async fn check_keys<T, F: Future<Output = Result<T, Problem>>>(
     let DevicePermission { user, device, .. } = permission;
     let known = permission.current(&app.node, app.write_deadline()).await?;
     let current = known.registration;
-    // Nothing else ties a token to a registration.
+    // A signature is made with the key of one registration. A token is not, so its write must name one.
     let must_name = permission.registered.as_ref().is_some_and(Registered::uses_tokens);
     let problem = if named.map_or(must_name, |named| named != current) {
         let extensions = Extensions { registration: Some(current), ..Extensions::default() };
@@ -216,6 +217,7 @@ async fn registered(app: &App, user: &UserId, device: DeviceId) -> Result<Regist
     registered.ok_or_else(|| unknown_device(device))
 }
 
+/// Tells a device which of its keys the server has, from a linearizable read.
 pub(crate) async fn status(
     State(app): Shared,
     Extension(DevicePermission { user, device, .. }): Extension<DevicePermission>,

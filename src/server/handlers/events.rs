@@ -25,20 +25,22 @@ use oncekey_types::{LogIndex, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, T
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
-    app::{App, streams::Place},
+    app::{App, streams::StreamPermit},
     auth::{DevicePermission, Screened},
     http::reply::{Rejection, internal, unknown_device},
-    limits::addresses::Origin,
+    limits::addresses::ClientAddress,
 };
 
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(20);
 /// Pause between a change and the read, so that many changes cause one read.
 const DEBOUNCE: Duration = Duration::from_millis(200);
+/// The longest time that a stream stays open.
 const STREAM_LASTS: Duration = Duration::from_secs(60 * 60);
 
+/// Opens the event stream of a device, in place of the one that it had.
 pub(crate) async fn events(
     State(app): State<Arc<App>>,
-    Extension(origin): Extension<Origin>,
+    Extension(client): Extension<ClientAddress>,
     screened: Option<Extension<Screened>>,
     Extension(permission): Extension<DevicePermission>,
 ) -> Result<Response, Rejection> {
@@ -60,7 +62,7 @@ pub(crate) async fn events(
         return Err(Refusal::RegistrationChanged { current: Some(current) }.into());
     }
     let screened = screened.map(|Extension(screened)| screened);
-    let (place, closed_another) = app.streams.open(&origin, screened, (user.clone(), device))?;
+    let (permit, closed_another) = app.streams.open(&client, screened, (user.clone(), device))?;
     if closed_another {
         app.metrics.closed.address.increment();
     }
@@ -71,7 +73,7 @@ pub(crate) async fn events(
         registered_at: read.index,
         sent: SentEvents::default(),
         remote: None,
-        place,
+        permit,
         ends,
         app,
     };
@@ -93,7 +95,7 @@ struct Stream {
     sent: SentEvents,
     /// The last answer of another node, while this one has no replica.
     remote: Option<QueryResult>,
-    place: Place,
+    permit: StreamPermit,
     ends: Instant,
 }
 
@@ -117,8 +119,8 @@ impl Stream {
             };
             tokio::select! {
                 biased;
-                () = self.app.drained() => return None,
-                () = self.place.replaced.notified() => return None,
+                () = self.app.shutdown_begun() => return None,
+                () = self.permit.replaced.notified() => return None,
                 () = sleep_until(self.ends) => return None,
                 () = self.watch.changed() => sleep(DEBOUNCE).await,
                 () = remote_change => sleep(DEBOUNCE).await,

@@ -1,4 +1,11 @@
-//! One function for each operation.
+//! One function for each operation of the HTTP interface.
+//!
+//! A request that gets here has been admitted: its caller is authenticated and has paid for it, and a JSON body is in
+//! memory. A handler parses it, asks the Raft node, and makes the response. It charges only what nobody else can know,
+//! such as the signatures in an upload.
+//!
+//! To add an operation, write its handler and declare it in `routes/operations.rs`. A write also needs the two
+//! functions that [`forward`](crate::forward) describes.
 
 pub(crate) mod admin;
 pub(crate) mod backup;

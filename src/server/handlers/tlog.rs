@@ -20,7 +20,9 @@ use crate::{
     },
 };
 
+/// The media type of a checkpoint.
 pub(crate) const CHECKPOINT: &str = "text/plain; charset=utf-8";
+/// The media type of a tile.
 pub(crate) const TILE: &str = "application/octet-stream";
 
 pub(crate) async fn checkpoint(

@@ -25,7 +25,8 @@ use crate::{
     limits::rate_limit::RequestBudgets,
 };
 
-/// Without a quorum, the answer comes from a replica and says how old it is.
+/// Returns a user's devices and device list. Without a quorum, they come from a replica, and the response says how old
+/// they are.
 pub(crate) async fn user(
     State(app): State<Arc<App>>,
     params: Params,

@@ -29,7 +29,8 @@ use crate::tls::{self, LoadError};
 
 pub(crate) type HttpsClient = Client<HttpsConnector<Connector>, Full<Bytes>>;
 
-/// A client that trusts the CA certificates in a file, or those of the machine. None if it has none.
+/// Makes a client that trusts the CA certificates in the file `authorities`, or else those of the machine. Returns
+/// none if the machine has none.
 pub(crate) fn new(
     network: Arc<dyn Network>,
     authorities: Option<&Path>,
@@ -45,7 +46,7 @@ pub(crate) fn new(
     }))
 }
 
-/// Connects through the node's network.
+/// Connects through the node's [`Network`], so that the simulator can replace it.
 #[derive(Clone)]
 pub(crate) struct Connector(Arc<dyn Network>);
 
@@ -69,7 +70,7 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// An open connection.
+/// An open connection. It only adds hyper's trait `Connection` to the stream.
 pub(crate) struct Opened(Box<dyn Stream>);
 
 impl Connection for Opened {

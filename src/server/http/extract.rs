@@ -18,10 +18,12 @@ use crate::{
     limits::rate_limit::{BODY_UNIT_BYTES, RequestBudgets},
 };
 
-/// Why a name is refused that Unicode can write in another way: each way would be another user.
+/// The reason for refusing a name that is not normalized. Unicode can write the same name in several ways, and each
+/// would be another user.
 pub(crate) const NOT_NFC: &str =
     "it is not in Unicode Normalization Form C (NFC); normalize names before you use them";
 
+/// The parameters in the path of a request, percent-decoded.
 pub(crate) struct Params(RawPathParams);
 
 impl<S: Send + Sync> FromRequestParts<S> for Params {
@@ -44,7 +46,7 @@ impl Params {
         let text = self.0.iter().find(|(key, _)| *key == name).map_or("", |(_, value)| value);
         let reason = match text.parse::<T>() {
             _ if !is_nfc(text) => NOT_NFC.to_owned(),
-            // One spelling, so that a path names one thing.
+            // Only one spelling is accepted, so that two paths never name the same thing.
             Ok(value) if value.to_string() == text => return Ok(value),
             Ok(value) => format!("write {value}"),
             Err(error) => error.to_string(),
@@ -66,7 +68,7 @@ fn is_percent_encoded(path: &str) -> bool {
 
 /// The query parameters that an operation takes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Query {
+pub(crate) enum QueryParams {
     None,
     /// `seq`, when the device itself asks, and `registration`.
     Removal,
@@ -80,7 +82,7 @@ pub(crate) enum Query {
     Any,
 }
 
-impl Query {
+impl QueryParams {
     /// Checks the query, unless another part of the server reads it.
     pub(crate) fn check(self, uri: &Uri) -> Result<(), Problem> {
         match self {
@@ -127,7 +129,7 @@ pub(crate) fn removal(uri: &Uri) -> Result<(Option<Seq>, Option<RegistrationId>)
     Ok((seq, registration))
 }
 
-/// The value of `text`, if that is how it is printed.
+/// Parses `text`, unless its value would be printed in another way, as `007` would.
 fn canonical<T: FromStr + Display>(text: &str) -> Option<T> {
     text.parse().ok().filter(|value: &T| value.to_string() == text)
 }
@@ -146,6 +148,7 @@ pub(crate) fn single_header<'a>(
     value.to_str().map(Some).map_err(|_| malformed("is not visible ASCII"))
 }
 
+/// The header `Idempotency-Key`, by which a retry of a fetch gets the same keys.
 pub(crate) struct Idempotency(pub(crate) IdempotencyKey);
 
 impl<S: Sync> FromRequestParts<S> for Idempotency {
@@ -177,7 +180,7 @@ pub(crate) async fn read(
 ) -> Result<Bytes, Problem> {
     let too_large = || Problem::new(Code::BodyTooLarge, format!("the limit is {limit} bytes"));
     if body.size_hint().lower() > u64::try_from(limit).unwrap_or(u64::MAX) {
-        // Announced, so there is no need to wait for it.
+        // `Content-Length` says that it is too large, so there is no need to wait for it.
         return Err(too_large());
     }
     let read = async {
@@ -211,6 +214,7 @@ pub(crate) async fn read(
     })
 }
 
+/// Fails unless the header `Content-Type` says that the body is JSON.
 pub(crate) fn check_json(headers: &HeaderMap) -> Result<(), Problem> {
     let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let media_type = value.and_then(|value| value.split(';').next()).unwrap_or_default().trim();

@@ -33,32 +33,34 @@ use tokio_rustls::TlsAcceptor;
 use crate::{
     http::{
         request_body::RequestBody,
-        timeouts::{Limits, Requests, Timeouts},
+        timeouts::{RequestCount, TimedStream, Timeouts},
     },
     limits::{
-        addresses::{Addresses, Origin},
-        connections::{Client, Connection, Connections, Limit},
+        addresses::{Addresses, ClientAddress},
+        connections::{Connection, Connections, Exceeded, IpPrefix},
     },
     telemetry::counters::ClosedConnections,
     tls::Current,
 };
 
-/// Pause after an accept that failed for lack of something, file descriptors mostly.
+/// The pause after an accept has failed, which mostly means that the process has no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// What the kernel buffers of a client's connection, in each direction. Linux takes twice as much memory. By
 /// default it takes megabytes, for clients that send or do not read.
 pub(crate) const BUFFER_BYTES: u32 = 32 * 1024;
 
+/// The settings of one listener: for clients, for operators, or of a witness.
 pub(crate) struct HttpListener {
     pub(crate) router: Router,
     pub(crate) closed: Arc<ClosedConnections>,
     pub(crate) connections_max: usize,
-    pub(crate) timeouts: Limits,
+    pub(crate) timeouts: Timeouts,
     pub(crate) drain_timeout: Duration,
     /// The certificate to show; without it connections are plain.
     pub(crate) tls: Option<Arc<Current<ServerConfig>>>,
     pub(crate) handshake_timeout: Duration,
+    /// The limits of each client address; without them, only the total of connections is limited.
     pub(crate) addresses: Option<Arc<Addresses>>,
 }
 
@@ -77,8 +79,8 @@ impl HttpListener {
                 () = stopped(&mut stop) => break,
             };
             let Some(connection) = self.admit(&open, from) else { continue };
-            let (this, stop, place) = (Arc::clone(&self), stop.clone(), Arc::clone(&connection));
-            let serving = async move { this.serve_connection(stream, from, place, stop).await };
+            let (this, stop, served) = (Arc::clone(&self), stop.clone(), Arc::clone(&connection));
+            let serving = async move { this.serve_connection(stream, from, served, stop).await };
             connection.served_by(connections.spawn(serving));
             while connections.try_join_next().is_some() {}
         }
@@ -89,18 +91,19 @@ impl HttpListener {
         }
     }
 
-    /// None when all other connections are in use.
+    /// Counts a new connection, which may close an idle one. Returns none if it is over a limit and all others are in
+    /// use.
     fn admit(&self, open: &Arc<Connections>, from: SocketAddr) -> Option<Arc<Connection>> {
         let closed = &self.closed;
         let addresses = self.addresses.as_deref();
         let max = addresses.map_or(usize::MAX, |addresses| addresses.connections_max(from.ip()));
-        let Some((connection, limit)) = open.open(Client::new(from.ip()), max) else {
+        let Some((connection, limit)) = open.open(IpPrefix::new(from.ip()), max) else {
             closed.address.increment();
             return None;
         };
         match limit {
-            Some(Limit::Address) => closed.address.increment(),
-            Some(Limit::All) => closed.idle.increment(),
+            Some(Exceeded::Address) => closed.address.increment(),
+            Some(Exceeded::All) => closed.idle.increment(),
             None => {}
         }
         Some(connection)
@@ -110,18 +113,18 @@ impl HttpListener {
         &self,
         stream: Box<dyn Stream>,
         from: SocketAddr,
-        place: Arc<Connection>,
+        connection: Arc<Connection>,
         mut stop: watch::Receiver<bool>,
     ) {
         let is_proxy = self.addresses.as_deref().is_some_and(|all| all.is_proxy(from.ip()));
         // The connections of proxies are never replaced.
-        let _in_use = is_proxy.then(|| place.begin());
-        let origin = Origin::new(from, Some(place));
-        let Some(tls) = &self.tls else { return self.serve_stream(stream, origin, stop).await };
+        let _in_use = is_proxy.then(|| connection.begin());
+        let client = ClientAddress::new(from, Some(connection));
+        let Some(tls) = &self.tls else { return self.serve_stream(stream, client, stop).await };
         let handshake = TlsAcceptor::from(tls.get()).accept(stream);
         let reason = tokio::select! {
             done = timeout(self.handshake_timeout, handshake) => match done {
-                Ok(Ok(stream)) => return self.serve_stream(stream, origin, stop).await,
+                Ok(Ok(stream)) => return self.serve_stream(stream, client, stop).await,
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "too slow".to_owned(),
             },
@@ -131,11 +134,11 @@ impl HttpListener {
         tracing::debug!(reason, "TLS handshake failed");
     }
 
-    async fn serve_stream<S>(&self, stream: S, origin: Origin, stop: watch::Receiver<bool>)
+    async fn serve_stream<S>(&self, stream: S, client: ClientAddress, stop: watch::Receiver<bool>)
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let served = serve_http(stream, origin, self.router.clone(), self.timeouts, stop);
+        let served = serve_http(stream, client, self.router.clone(), self.timeouts, stop);
         if let Err(error) = served.await {
             let io = error.source().and_then(|source| source.downcast_ref::<io::Error>());
             if io.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut) {
@@ -167,25 +170,25 @@ async fn accept(listener: &dyn Listener, open: &Connections) -> Accepted {
 /// Serves one connection until it ends; after `stop`, until the request in flight is answered.
 pub(crate) async fn serve_http<S>(
     stream: S,
-    origin: Origin,
+    client: ClientAddress,
     router: Router,
-    limits: Limits,
+    timeouts: Timeouts,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), hyper::Error>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let requests = Requests::default();
-    let stream = Timeouts::new(stream, requests.clone(), limits);
+    let requests = RequestCount::default();
+    let stream = TimedStream::new(stream, requests.clone(), timeouts);
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(RequestBody::new);
-        request.extensions_mut().insert(origin.clone());
+        request.extensions_mut().insert(client.clone());
         requests.begun_or_ended();
         let (body, requests) = (request.body().clone(), requests.clone());
         let response = router.call(request);
         async move {
-            let response = body.discard(limits.body, response.await?).await;
+            let response = body.discard(timeouts.body, response.await?).await;
             requests.begun_or_ended();
             Ok::<_, Infallible>(response)
         }
@@ -193,7 +196,7 @@ where
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         // From one response to the end of the next header.
-        .header_read_timeout(limits.idle + limits.header)
+        .header_read_timeout(timeouts.idle + timeouts.header)
         .max_header_size(HEAD_MAX_BYTES)
         // By default, buffers grow to 400 KiB.
         .max_buf_size(HEAD_MAX_BYTES)

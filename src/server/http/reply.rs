@@ -48,7 +48,7 @@ impl From<ChangeError> for Rejection {
             ChangeError::Refused(_)
             | ChangeError::NotConnected { .. }
             | ChangeError::NotFresh { .. } => Code::MembershipConflict,
-            // A group that did not answer, or that is not done yet; the enum may grow.
+            // What remains is a group that did not answer, or is not done yet. The enum is not exhaustive.
             _ => Code::NoQuorum,
         };
         Self(Problem::new(code, error.to_string()))
@@ -126,6 +126,7 @@ pub(crate) fn json_response(body: Vec<u8>) -> Response {
     response
 }
 
+/// Adds the headers that name the shard, its leader and the index in its log.
 pub(crate) fn with_route(route: &Route, mut response: Response) -> Response {
     let leader = route.leader.as_deref().and_then(|leader| HeaderValue::from_str(leader).ok());
     let values = [
@@ -161,7 +162,7 @@ pub(crate) fn unanswered(error: &SubmitError) -> Problem {
             Problem::new(Code::Internal, "the node has a local fault and stops; ask another node")
         }
         SubmitError::RefusedByLeader(refusal) => from_refusal(refusal),
-        // The enum may grow. The code leaves the outcome open.
+        // The enum is not exhaustive. This code tells the client that the outcome is unknown.
         _ => internal(),
     }
 }
@@ -230,7 +231,7 @@ pub(crate) fn internal() -> Problem {
     Problem::new(Code::Internal, "the node could not answer")
 }
 
-/// Extensions that name the part of the body at `pointer` (RFC 6901).
+/// Makes the extensions of a problem that points to a part of the body (RFC 6901).
 pub(crate) fn at(pointer: impl Into<String>) -> Extensions {
     Extensions { pointer: Some(pointer.into()), ..Extensions::default() }
 }

@@ -22,7 +22,8 @@ use oncekey_types::limits;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-/// The body of a request. Clones share it.
+/// The body of a request. Clones share it, so that the listener can read the rest after the handler has dropped its
+/// own.
 #[derive(Clone)]
 pub(crate) struct RequestBody(Arc<Mutex<Incoming>>);
 
@@ -31,7 +32,8 @@ impl RequestBody {
         Self(Arc::new(Mutex::new(body)))
     }
 
-    /// Discards what `response` has left of the body, which may take `limit`.
+    /// Reads and drops what is left of the body, for at most the time `limit`. If that fails, it marks `response` as
+    /// the last of its connection.
     pub(crate) async fn discard(mut self, limit: Duration, mut response: Response) -> Response {
         if self.is_end_stream() {
             return response;

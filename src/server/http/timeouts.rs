@@ -23,31 +23,36 @@ use tokio::{
 /// How long a client is still read after the last response.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// How many requests of a connection have begun and ended, in total. Odd while one is served.
+/// Counts the beginnings and the ends of the requests of a connection, so it is odd while one is served. The stream
+/// sees only bytes, and learns from this whether they belong to a header.
 #[derive(Clone, Default)]
-pub(crate) struct Requests(Arc<AtomicUsize>);
+pub(crate) struct RequestCount(Arc<AtomicUsize>);
 
-impl Requests {
+impl RequestCount {
     pub(crate) fn begun_or_ended(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
+/// How long a client may take. [`TimedStream`] enforces `header` and `send`, and the listener the other two.
 #[derive(Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct Timeouts {
+    /// The time to send a header, from its first byte.
     pub(crate) header: Duration,
-    /// To send a body that is discarded. For the caller of [`Timeouts`] to enforce.
+    /// The time to send a body that is discarded.
     pub(crate) body: Duration,
-    /// Until it sends the next one. For the caller of [`Timeouts`] to enforce.
+    /// The time between a response and the next request.
     pub(crate) idle: Duration,
+    /// The time to read a response.
     pub(crate) send: Duration,
 }
 
-/// A stream of requests with timeouts.
-pub(crate) struct Timeouts<S> {
+/// A connection that ends when its client is too slow. hyper's own timeout for headers also runs while a connection is
+/// idle, so it cannot be both short for the one and long for the other.
+pub(crate) struct TimedStream<S> {
     stream: S,
-    requests: Requests,
-    limits: Limits,
+    requests: RequestCount,
+    timeouts: Timeouts,
     header: Option<Header>,
     /// Runs from the first write that had to wait until everything is sent.
     timeout: Option<Pin<Box<Sleep>>>,
@@ -57,17 +62,17 @@ pub(crate) struct Timeouts<S> {
 
 /// A header that is not complete.
 struct Header {
-    /// What [`Requests`] said when it began.
+    /// What [`RequestCount`] said when it began.
     after: usize,
     began: Instant,
     timeout: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> Timeouts<S> {
+impl<S> TimedStream<S> {
     /// The time for the first header begins now.
-    pub(crate) fn new(stream: S, requests: Requests, limits: Limits) -> Self {
+    pub(crate) fn new(stream: S, requests: RequestCount, timeouts: Timeouts) -> Self {
         let header = Some(Header { after: 0, began: Instant::now(), timeout: None });
-        Self { stream, requests, limits, header, timeout: None, lingering: None }
+        Self { stream, requests, timeouts, header, timeout: None, lingering: None }
     }
 
     /// Whether the client is too slow with a header, after a read that got `bytes`.
@@ -79,12 +84,12 @@ impl<S> Timeouts<S> {
             self.header.get_or_insert_with(new);
         }
         let Some(header) = self.header.as_mut().filter(|_| bytes == 0) else { return false };
-        let ends = header.began + self.limits.header;
+        let ends = header.began + self.timeouts.header;
         let timeout = header.timeout.get_or_insert_with(|| Box::pin(sleep_until(ends)));
         timeout.as_mut().poll(cx).is_ready()
     }
 
-    /// `polled`, or an error after waiting too long.
+    /// Passes `polled` on, or fails if the write has been waiting for longer than the timeout for sending.
     fn or_timeout<T>(
         &mut self,
         polled: Poll<io::Result<T>>,
@@ -93,7 +98,7 @@ impl<S> Timeouts<S> {
         if polled.is_ready() {
             return polled;
         }
-        let limit = self.limits.send;
+        let limit = self.timeouts.send;
         let timeout = self.timeout.get_or_insert_with(|| Box::pin(sleep(limit)));
         ready!(timeout.as_mut().poll(cx));
         Poll::Ready(Err(io::Error::new(
@@ -103,7 +108,7 @@ impl<S> Timeouts<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> Timeouts<S> {
+impl<S: AsyncRead + Unpin> TimedStream<S> {
     /// Reads until the client has closed its side too, or long enough.
     fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let ends = self.lingering.get_or_insert_with(|| Box::pin(sleep(LINGER)));
@@ -119,7 +124,7 @@ impl<S: AsyncRead + Unpin> Timeouts<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Timeouts<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -134,7 +139,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Timeouts<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Timeouts<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -183,17 +188,18 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(30);
     const HEADER_LIMIT: Duration = Duration::from_secs(15);
 
-    const LIMITS: Limits = Limits { header: HEADER_LIMIT, body: LIMIT, idle: LIMIT, send: LIMIT };
+    const TIMEOUTS: Timeouts =
+        Timeouts { header: HEADER_LIMIT, body: LIMIT, idle: LIMIT, send: LIMIT };
 
-    fn timeouts<S>(stream: S) -> Timeouts<S> {
-        Timeouts::new(stream, Requests::default(), LIMITS)
+    fn timeouts<S>(stream: S) -> TimedStream<S> {
+        TimedStream::new(stream, RequestCount::default(), TIMEOUTS)
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_header_has_a_timeout_from_its_first_byte_and_an_idle_connection_has_none() {
         let (ours, mut theirs) = duplex(8);
-        let requests = Requests::default();
-        let mut stream = Timeouts::new(ours, requests.clone(), LIMITS);
+        let requests = RequestCount::default();
+        let mut stream = TimedStream::new(ours, requests.clone(), TIMEOUTS);
         theirs.write_all(b"head").await.unwrap();
         stream.read_exact(&mut [0; 4]).await.unwrap();
         requests.begun_or_ended();

@@ -34,7 +34,8 @@ enum Identity {
     /// Keys of the native profile.
     Native(IdentityPublic),
     Libsignal(IdentityPublic),
-    /// P-256 or P-384: the device can only have KeyPackages. Those with Ed25519 are native ones.
+    /// A key of P-256 or P-384, with which a device can only have KeyPackages. A device that uses MLS with Ed25519 is
+    /// `Native`.
     MlsOnly,
 }
 
@@ -70,7 +71,7 @@ impl Identity {
     }
 }
 
-/// Whose keys are checked.
+/// The device whose keys are checked.
 pub(crate) struct Owner {
     address: Address,
     identity_key: key::IdentityKey,
@@ -93,6 +94,7 @@ impl Owner {
     }
 }
 
+/// Checks every key and signature of a registration, and returns its command.
 pub(crate) fn register(
     user: UserId,
     device: DeviceId,
@@ -140,6 +142,7 @@ pub(crate) fn register(
     })
 }
 
+/// Checks the times, the keys and the signatures of a signed prekey.
 pub(crate) fn signed_prekey(
     owner: &Owner,
     given: key::SignedPreKey,
@@ -158,6 +161,7 @@ pub(crate) fn signed_prekey(
     Ok(given)
 }
 
+/// One-time prekeys that have passed their checks.
 pub(crate) struct Upload {
     pub(crate) one_time: Vec<key::OneTimePreKey>,
     /// When each of them expires; empty if they do not.
@@ -175,11 +179,11 @@ pub(crate) fn upload(
 ) -> Result<Upload, Problem> {
     growing_and_distinct(&one_time)?;
     let identity = owner.identity()?;
-    let pointer = |place| format!("/one_time_prekeys/{place}");
+    let pointer = |position| format!("/one_time_prekeys/{position}");
     if let PreKeyKind::KeyPackage(suite) = kind {
         let all = one_time.iter().enumerate();
-        let expires = all.map(|(place, given)| {
-            mls::key_package(&owner.identity_key, suite, given, false, &pointer(place), now)
+        let expires = all.map(|(position, given)| {
+            mls::key_package(&owner.identity_key, suite, given, false, &pointer(position), now)
         });
         let expires = expires.collect::<Result<_, _>>()?;
         let last_resort = match last_resort {
@@ -207,17 +211,18 @@ pub(crate) fn upload(
         return Ok(Upload { one_time, expires: Vec::new(), last_resort: None });
     }
     let public = Some(identity.public("/one_time_prekeys")?).filter(|_| owner.verifies);
-    for (place, given) in one_time.iter().enumerate() {
+    for (position, given) in one_time.iter().enumerate() {
         let checked = match identity {
             Identity::Libsignal(_) => libsignal::one_time_prekey(public, kind, given),
             _ => native::one_time_prekey(&owner.address, public, kind, given),
         };
-        checked.map_err(|problem| prefix_pointer(&pointer(place), problem))?;
+        checked.map_err(|problem| prefix_pointer(&pointer(position), problem))?;
     }
     Ok(Upload { one_time, expires: Vec::new(), last_resort: None })
 }
 
-/// The cheap checks, before the first signature is verified.
+/// Checks the number of the keys, that their ids ascend, and that no key comes twice. This is cheap, so it is done
+/// before the first signature is verified.
 fn growing_and_distinct(given: &[key::OneTimePreKey]) -> Result<(), Problem> {
     if given.len() > limits::UPLOAD_MAX {
         let detail = format!("{} one-time prekeys in one upload", given.len());

@@ -15,20 +15,21 @@ use quick_cache::sync::Cache;
 use crate::{
     config::{AddressLimits, ForwardedHeader},
     limits::{
-        connections::{Client, Connection},
-        rate_limit::{Budget, Limit},
+        connections::{Connection, IpPrefix},
+        rate_limit::{Budget, RateLimit},
         strangers::Strangers,
     },
 };
 
 /// Where a request comes from; an extension of every request.
 #[derive(Clone)]
-pub(crate) struct Origin {
-    /// The other end of the connection.
-    pub(crate) address: SocketAddr,
+pub(crate) struct ClientAddress {
+    /// The other end of the connection, which may be a proxy.
+    pub(crate) remote: SocketAddr,
     pub(crate) connection: Option<Arc<Connection>>,
-    /// The other end, until [`Addresses::locate`] has looked for proxies.
-    pub(crate) client: Client,
+    /// The client's address as limits count it. It is that of `remote`, until [`Addresses::locate`] has looked behind
+    /// trusted proxies.
+    pub(crate) prefix: IpPrefix,
     /// None when the client's address is exempt, or was not looked up yet.
     budgets: Option<Arc<AddressBudgets>>,
 }
@@ -39,9 +40,9 @@ struct AddressBudgets {
     strangers: Strangers,
 }
 
-impl Origin {
-    pub(crate) fn new(address: SocketAddr, connection: Option<Arc<Connection>>) -> Self {
-        Self { address, connection, client: Client::new(address.ip()), budgets: None }
+impl ClientAddress {
+    pub(crate) fn new(remote: SocketAddr, connection: Option<Arc<Connection>>) -> Self {
+        Self { remote, connection, prefix: IpPrefix::new(remote.ip()), budgets: None }
     }
 
     /// The budget of all authenticated requests from the client's address.
@@ -55,28 +56,30 @@ impl Origin {
     }
 }
 
+/// Finds the addresses of clients, and keeps the budgets of those that were seen lately.
 pub(crate) struct Addresses {
     limits: AddressLimits,
-    callers: Arc<Limit>,
-    strangers: Arc<Limit>,
-    budgets: Cache<Client, Arc<AddressBudgets>>,
+    callers: Arc<RateLimit>,
+    strangers: Arc<RateLimit>,
+    budgets: Cache<IpPrefix, Arc<AddressBudgets>>,
 }
 
 impl Addresses {
     pub(crate) fn new(limits: AddressLimits) -> Self {
         let strangers = "requests without valid credentials from the client's address have";
         Self {
-            callers: Limit::new("address", "the client's address has", limits.units),
-            strangers: Limit::new("strangers", strangers, limits.units.small()),
+            callers: RateLimit::new("address", "the client's address has", limits.units),
+            strangers: RateLimit::new("strangers", strangers, limits.units.small()),
             budgets: Cache::new(limits::ADDRESSES_MAX),
             limits,
         }
     }
 
-    pub(crate) fn limits(&self) -> [Arc<Limit>; 2] {
+    pub(crate) fn limits(&self) -> [Arc<RateLimit>; 2] {
         [&self.callers, &self.strangers].map(Arc::clone)
     }
 
+    /// The number of connections that `address` may have open. A proxy has no limit, because it carries many clients.
     pub(crate) fn connections_max(&self, address: IpAddr) -> usize {
         let is_free = self.is_exempt(address) || self.is_proxy(address);
         if is_free { usize::MAX } else { self.limits.connections_max }
@@ -87,29 +90,29 @@ impl Addresses {
         is_in(&self.limits.trusted_proxies, address)
     }
 
-    /// Completes `origin` with the client's address and its budgets.
-    pub(crate) fn locate(&self, origin: &mut Origin, headers: &HeaderMap) {
-        let client = self.client(origin.address.ip(), headers);
-        origin.client = Client::new(client);
-        if self.limits.units.per_s == 0 || self.is_exempt(client) {
+    /// Completes `client` with the address that trusted proxies name, and with the budgets of that address.
+    pub(crate) fn locate(&self, client: &mut ClientAddress, headers: &HeaderMap) {
+        let address = self.client(client.remote.ip(), headers);
+        client.prefix = IpPrefix::new(address);
+        if self.limits.units.per_s == 0 || self.is_exempt(address) {
             return;
         }
-        let Ok(budgets) = self.budgets.get_or_insert_with(&origin.client, || {
+        let Ok(budgets) = self.budgets.get_or_insert_with(&client.prefix, || {
             let (callers, strangers) = (self.callers.budget(), Strangers::new(&self.strangers));
             Ok::<_, Infallible>(Arc::new(AddressBudgets { callers, strangers }))
         });
-        origin.budgets = Some(budgets);
+        client.budgets = Some(budgets);
     }
 
     /// Charges a refusal to the strangers at the client's address, and returns the problem to send.
-    pub(crate) async fn refuse(&self, origin: &Origin, problem: Problem) -> Problem {
-        let Some(budgets) = &origin.budgets else { return problem };
+    pub(crate) async fn refuse(&self, client: &ClientAddress, problem: Problem) -> Problem {
+        let Some(budgets) = &client.budgets else { return problem };
         // The connections of a proxy are never replaced, so a refusal must not hold one.
-        budgets.strangers.refuse(problem, !self.is_proxy(origin.address.ip())).await
+        budgets.strangers.refuse(problem, !self.is_proxy(client.remote.ip())).await
     }
 
-    /// The client's address: what trusted proxies say, from the last one to the first, up to the
-    /// first address that is not a trusted proxy's.
+    /// Finds the client's address. Each proxy appends the address from which it got the request, and only a trusted
+    /// proxy is believed. So the list is read from its end, up to the first address that is not a trusted proxy's.
     fn client(&self, from: IpAddr, headers: &HeaderMap) -> IpAddr {
         let mut client = from.to_canonical();
         if !self.is_proxy(client) {
@@ -213,9 +216,9 @@ mod tests {
     async fn an_address_has_a_rate_limit_and_ipv6_counts_by_network() {
         let addresses = addresses(ForwardedHeader::XForwardedFor);
         let ask = |address: &str| {
-            let mut origin = Origin::new(SocketAddr::new(ip(address), 1), None);
-            addresses.locate(&mut origin, &HeaderMap::new());
-            origin.callers().is_none_or(|budget| budget.spend(1).is_ok())
+            let mut client = ClientAddress::new(SocketAddr::new(ip(address), 1), None);
+            addresses.locate(&mut client, &HeaderMap::new());
+            client.callers().is_none_or(|budget| budget.spend(1).is_ok())
         };
         assert!((0..3).all(|_| ask("192.0.2.1")));
         assert!(!ask("192.0.2.1"));

@@ -19,14 +19,15 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, task::AbortHandle};
 
-/// Replaced connections that may still be open.
+/// A replaced connection takes a moment to close. So many of them may be open beyond the limit.
 const CLOSING_MAX: usize = 8;
 
-/// A client address as limits count it: IPv6 by its first 64 bits.
+/// A client address as limits count it: all of an IPv4 address, and the first 64 bits of an IPv6 address, because one
+/// subscriber usually has all the addresses behind those.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct Client(IpAddr);
+pub(crate) struct IpPrefix(IpAddr);
 
-impl Client {
+impl IpPrefix {
     pub(crate) fn new(address: IpAddr) -> Self {
         Self(match address.to_canonical() {
             IpAddr::V4(address) => address.into(),
@@ -51,16 +52,16 @@ struct Open {
     /// Number of the next connection.
     next: u64,
     count: usize,
-    by_client: BTreeMap<Client, usize>,
+    by_client: BTreeMap<IpPrefix, usize>,
     unauthenticated: Unauthenticated,
     /// Connections on which a caller was authenticated, oldest first.
-    authenticated: BTreeMap<u64, (Client, Arc<Usage>)>,
+    authenticated: BTreeMap<u64, (IpPrefix, Arc<Usage>)>,
 }
 
 /// An open connection, until dropped.
 pub(crate) struct Connection {
     number: u64,
-    client: Client,
+    client: IpPrefix,
     usage: Arc<Usage>,
     all: Arc<Connections>,
 }
@@ -78,7 +79,7 @@ pub(crate) struct InUse(Arc<Connection>);
 
 /// The limit for which another connection was closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Limit {
+pub(crate) enum Exceeded {
     Address,
     All,
 }
@@ -89,6 +90,7 @@ impl Connections {
         Arc::new(Self { max, open, idle, changed })
     }
 
+    /// Waits until a new connection fits, or can replace an idle one.
     pub(crate) async fn room(&self) {
         loop {
             let changed = self.changed.notified();
@@ -108,15 +110,15 @@ impl Connections {
     /// closed. None when all others are in use.
     pub(crate) fn open(
         self: &Arc<Self>,
-        client: Client,
+        client: IpPrefix,
         client_max: usize,
-    ) -> Option<(Arc<Connection>, Option<Limit>)> {
+    ) -> Option<(Arc<Connection>, Option<Exceeded>)> {
         let mut open = self.open.lock();
         let of_client = open.by_client.get(&client).copied().unwrap_or_default();
         let (limit, replaced) = if of_client >= client_max {
-            (Some(Limit::Address), Some(open.replace(Some(client))?))
+            (Some(Exceeded::Address), Some(open.replace(Some(client))?))
         } else if open.count >= self.max {
-            (Some(Limit::All), Some(open.replace(None)?))
+            (Some(Exceeded::All), Some(open.replace(None)?))
         } else {
             (None, None)
         };
@@ -133,7 +135,7 @@ impl Connections {
 
 impl Open {
     /// Removes the connection to close for a new one, `of` this client or of any.
-    fn replace(&mut self, of: Option<Client>) -> Option<Arc<Usage>> {
+    fn replace(&mut self, of: Option<IpPrefix>) -> Option<Arc<Usage>> {
         let busiest = || self.unauthenticated.ranking.last().map(|(_, _, client)| *client);
         if let Some(client) = of.or_else(busiest)
             && let Some((_, usage)) = self.unauthenticated.change(client, BTreeMap::pop_first)
@@ -152,15 +154,16 @@ impl Open {
 #[derive(Default)]
 struct Unauthenticated {
     /// Of each client, oldest first.
-    by_client: BTreeMap<Client, BTreeMap<u64, Arc<Usage>>>,
+    by_client: BTreeMap<IpPrefix, BTreeMap<u64, Arc<Usage>>>,
     /// The clients by number of connections, then by age of the oldest one.
-    ranking: BTreeSet<(usize, Reverse<u64>, Client)>,
+    ranking: BTreeSet<(usize, Reverse<u64>, IpPrefix)>,
 }
 
 impl Unauthenticated {
+    /// Applies `change` to the connections of `client`, and keeps the ranking in step with them.
     fn change<T>(
         &mut self,
-        client: Client,
+        client: IpPrefix,
         change: impl FnOnce(&mut BTreeMap<u64, Arc<Usage>>) -> T,
     ) -> T {
         let rank = |all: &BTreeMap<u64, _>| {
@@ -192,6 +195,7 @@ impl Usage {
 }
 
 impl Connection {
+    /// Remembers the task that serves the connection, because aborting that task is how it is closed.
     pub(crate) fn served_by(&self, task: AbortHandle) {
         // A connection is served once.
         let _ = self.usage.task.set(task);
@@ -205,14 +209,14 @@ impl Connection {
     /// replaces this one.
     pub(crate) fn begin(self: &Arc<Self>) -> InUse {
         let was_idle = self.usage.active.fetch_add(1, Ordering::Relaxed) == 0;
-        // The first look spares later requests the write.
+        // The load comes first, so that only the first request of a connection pays for a swap.
         if self.usage.is_authenticated.load(Ordering::Relaxed)
             || self.usage.is_authenticated.swap(true, Ordering::Relaxed)
         {
             self.all.idle.fetch_sub(usize::from(was_idle), Ordering::Relaxed);
         } else {
             let mut open = self.all.open.lock();
-            // None when it is being replaced.
+            // The connection is not listed any more if it is being replaced.
             if let Some(usage) =
                 open.unauthenticated.change(self.client, |all| all.remove(&self.number))
             {
@@ -224,9 +228,10 @@ impl Connection {
 }
 
 impl InUse {
-    /// Holds it until the body of `response` ends.
+    /// Keeps the connection in use until the body of `response` has been sent.
     pub(crate) fn until_sent(self, response: Response) -> Response {
         let hold = move |error| {
+            // The closure exists only to own `self`, which is then dropped with the body.
             let _ = &self;
             error
         };
@@ -275,8 +280,8 @@ mod tests {
     fn open(
         all: &Arc<Connections>,
         last: u8,
-    ) -> Option<(Arc<Connection>, JoinHandle<()>, Option<Limit>)> {
-        let (connection, limit) = all.open(Client::new([192, 0, 2, last].into()), 3)?;
+    ) -> Option<(Arc<Connection>, JoinHandle<()>, Option<Exceeded>)> {
+        let (connection, limit) = all.open(IpPrefix::new([192, 0, 2, last].into()), 3)?;
         let task = tokio::spawn(pending());
         connection.served_by(task.abort_handle());
         Some((connection, task, limit))
@@ -298,7 +303,7 @@ mod tests {
         let (_other, other, limit) = open(&all, 2).unwrap();
         assert_eq!(limit, None);
         let (_new, _, limit) = open(&all, 3).unwrap();
-        assert_eq!(limit, Some(Limit::All));
+        assert_eq!(limit, Some(Exceeded::All));
         assert!(is_closed(oldest).await);
         for kept in [first, known_task, second, other] {
             assert!(!is_closed(kept).await);
@@ -313,7 +318,7 @@ mod tests {
         let [_first, second, _third] = &opened[..] else { unreachable!() };
         let _in_use = opened[0].0.begin();
         let (_new, _, limit) = open(&all, 1).unwrap();
-        assert_eq!(limit, Some(Limit::Address));
+        assert_eq!(limit, Some(Exceeded::Address));
         tokio::task::yield_now().await;
         assert!(second.1.is_finished() && !opened[0].1.is_finished());
         assert!(!is_closed(other).await);
@@ -339,7 +344,7 @@ mod tests {
         drop(in_use.pop());
         all.room().await;
         let (_new, _, limit) = open(&all, 3).unwrap();
-        assert_eq!(limit, Some(Limit::All));
+        assert_eq!(limit, Some(Exceeded::All));
         tokio::task::yield_now().await;
         assert!(!opened[0].1.is_finished() && opened[1].1.is_finished());
     }

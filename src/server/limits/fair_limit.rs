@@ -1,6 +1,6 @@
 //! A limit that all clients share: for event streams, and for replies that are not read yet.
 //!
-//! At the limit, the address that uses most makes room: its oldest connections are closed for a client
+//! At the limit, the address that uses most makes room: its oldest connections are closed for a prefix
 //! that uses less, and it gets nothing more itself.
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use parking_lot::Mutex;
 
 use crate::limits::{
-    addresses::Origin,
-    connections::{Client, Connection, InUse},
+    addresses::ClientAddress,
+    connections::{Connection, InUse, IpPrefix},
 };
 
 pub(crate) struct FairLimit {
@@ -22,9 +22,9 @@ struct Used {
     /// Number of the next share.
     next: u64,
     total: usize,
-    by_client: BTreeMap<Client, usize>,
-    /// Oldest first.
-    shares: BTreeMap<u64, (Client, usize, Option<Arc<Connection>>)>,
+    by_prefix: BTreeMap<IpPrefix, usize>,
+    /// The address, amount and connection of each share, by its number, so the oldest comes first.
+    shares: BTreeMap<u64, (IpPrefix, usize, Option<Arc<Connection>>)>,
 }
 
 /// What a connection uses, until dropped.
@@ -39,13 +39,17 @@ impl FairLimit {
         Arc::new(Self { max, used: Mutex::default() })
     }
 
-    /// Takes `amount` for a request from `origin`, and says whether other connections were closed for it.
+    /// Takes `amount` for a request from `client`, and says whether other connections were closed for it.
     /// None when no other address uses more than this one would. The first share may exceed the limit.
-    pub(crate) fn take(self: &Arc<Self>, origin: &Origin, amount: usize) -> Option<(Share, bool)> {
+    pub(crate) fn take(
+        self: &Arc<Self>,
+        client: &ClientAddress,
+        amount: usize,
+    ) -> Option<(Share, bool)> {
         let mut closed = Vec::new();
-        let number = self.used.lock().take(self.max, origin, amount, &mut closed);
+        let number = self.used.lock().take(self.max, client, amount, &mut closed);
         closed.iter().for_each(|connection| connection.close());
-        let in_use = origin.connection.as_ref().map(Connection::begin);
+        let in_use = client.connection.as_ref().map(Connection::begin);
         let share = Share { number: number?, all: Arc::clone(self), _in_use: in_use };
         Some((share, !closed.is_empty()))
     }
@@ -56,33 +60,33 @@ impl Used {
     fn take(
         &mut self,
         max: usize,
-        origin: &Origin,
+        client: &ClientAddress,
         amount: usize,
         closed: &mut Vec<Arc<Connection>>,
     ) -> Option<u64> {
-        let client = origin.client;
-        let own = self.by_client.get(&client).map_or(amount, |own| own + amount);
+        let prefix = client.prefix;
+        let own = self.by_prefix.get(&prefix).map_or(amount, |own| own + amount);
         while self.total > 0 && self.total + amount > max {
-            let most = self.by_client.iter().max_by_key(|(_, amount)| **amount);
+            let most = self.by_prefix.iter().max_by_key(|(_, amount)| **amount);
             let (&most, _) = most.filter(|(_, amount)| **amount > own)?;
-            let (&oldest, _) = self.shares.iter().find(|(_, (client, ..))| *client == most)?;
+            let (&oldest, _) = self.shares.iter().find(|(_, (prefix, ..))| *prefix == most)?;
             closed.extend(self.remove(oldest));
         }
         let number = self.next;
         self.next += 1;
         self.total += amount;
-        *self.by_client.entry(client).or_default() += amount;
-        self.shares.insert(number, (client, amount, origin.connection.clone()));
+        *self.by_prefix.entry(prefix).or_default() += amount;
+        self.shares.insert(number, (prefix, amount, client.connection.clone()));
         Some(number)
     }
 
     fn remove(&mut self, number: u64) -> Option<Arc<Connection>> {
-        let (client, amount, connection) = self.shares.remove(&number)?;
+        let (prefix, amount, connection) = self.shares.remove(&number)?;
         self.total -= amount;
-        if let Some(of_client) = self.by_client.get_mut(&client) {
-            *of_client -= amount;
-            if *of_client == 0 {
-                self.by_client.remove(&client);
+        if let Some(of_prefix) = self.by_prefix.get_mut(&prefix) {
+            *of_prefix -= amount;
+            if *of_prefix == 0 {
+                self.by_prefix.remove(&prefix);
             }
         }
         connection
@@ -103,18 +107,18 @@ mod tests {
 
     #[test]
     fn the_address_that_uses_most_makes_room_and_gets_no_more() {
-        let origin = |last: u8| Origin::new(([192, 0, 2, last], 1).into(), None);
+        let client = |last: u8| ClientAddress::new(([192, 0, 2, last], 1).into(), None);
         let shares = FairLimit::new(100);
-        let take = |last, amount| shares.take(&origin(last), amount);
-        let uses = |last| shares.used.lock().by_client.get(&origin(last).client).copied();
+        let take = |last, amount| shares.take(&client(last), amount);
+        let uses = |last| shares.used.lock().by_prefix.get(&client(last).prefix).copied();
         let greedy: Vec<_> = (0..10).map(|_| take(1, 10).unwrap()).collect();
         assert!(take(1, 10).is_none(), "no other address uses more");
         let modest = take(2, 15).unwrap();
         assert_eq!((uses(1), uses(2)), (Some(80), Some(15)));
         assert!(take(3, 90).is_none(), "it would use most");
-        assert_eq!(uses(1), Some(80), "a refused client takes nothing from others");
+        assert_eq!(uses(1), Some(80), "a refused prefix takes nothing from others");
         drop((greedy, modest));
-        assert!(shares.used.lock().by_client.is_empty());
+        assert!(shares.used.lock().by_prefix.is_empty());
         assert!(take(3, 900).is_some(), "the first share may exceed the limit");
     }
 }

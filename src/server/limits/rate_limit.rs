@@ -1,7 +1,7 @@
 //! Rate limits.
 //!
 //! They count **units**, each about the work of one commit; `docs/threat-model.md` says what costs how
-//! many. A [`Budget`] is the token bucket of one client, and a [`Limit`] is what the budgets of one kind of
+//! many. A [`Budget`] is the token bucket of one client, and a [`RateLimit`] is what the budgets of one kind of
 //! client have in common. Each node counts for itself.
 //!
 //! Work is paid before it is done, and refused if the budget is too low. The length of a reply is known only
@@ -35,10 +35,10 @@ pub(crate) const REPLY_UNIT_BYTES: usize = 4096;
 const DEBT_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// The rate of one kind of client, and the requests that it has refused.
-pub(crate) struct Limit {
+pub(crate) struct RateLimit {
     /// The kind of client in metrics and logs.
     pub(crate) name: &'static str,
-    /// The client in problems and logs.
+    /// Begins the sentence of a refusal, such as "the caller has".
     owner: &'static str,
     /// The time in which a budget regains one unit; zero without a limit.
     unit: Duration,
@@ -47,7 +47,7 @@ pub(crate) struct Limit {
     warned: Throttle,
 }
 
-impl Limit {
+impl RateLimit {
     pub(crate) fn new(name: &'static str, owner: &'static str, rate: UnitRate) -> Arc<Self> {
         let unit = Duration::from_secs(1).checked_div(rate.per_s).unwrap_or_default();
         Self::every(name, owner, unit, rate.burst)
@@ -104,9 +104,9 @@ impl Limit {
     }
 }
 
-/// The rate limit of one client, and the number of its concurrent requests.
+/// The token bucket of one client, and the number of its concurrent requests.
 pub(crate) struct Budget {
-    limit: Arc<Limit>,
+    limit: Arc<RateLimit>,
     /// When the bucket will be full again; spending moves it on. This is the generic cell rate algorithm.
     full_at: Mutex<Instant>,
     active: AtomicUsize,
@@ -160,8 +160,8 @@ impl Budget {
 
     /// Counts `requests` more as concurrent, unless there are `max` already.
     fn begin(self: &Arc<Self>, requests: usize, max: usize) -> Result<Active, Problem> {
-        let place = |active| (active < max).then_some(active + requests);
-        match self.active.fetch_update(Ordering::Relaxed, Ordering::Relaxed, place) {
+        let add = |active| (active < max).then_some(active + requests);
+        match self.active.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) {
             Ok(_) => Ok(Active(Arc::clone(self), requests)),
             Err(_) => {
                 let what = "exceeded the limit of concurrent requests";
@@ -176,7 +176,7 @@ pub(crate) fn overloaded() -> Problem {
     Problem::new(Code::Overloaded, "too many concurrent requests; try another node")
 }
 
-/// Concurrent requests, until dropped.
+/// Counts as so many concurrent requests of a caller, until it is dropped.
 pub(crate) struct Active(Arc<Budget>, usize);
 
 impl Drop for Active {
@@ -220,8 +220,8 @@ impl RequestBudgets {
         self.caller.as_ref().map(|caller| caller.begin(1, max)).transpose()
     }
 
-    /// Counts a request as `others` more of its caller, unless that has `max` besides this one. So a
-    /// request alone may exceed the limit.
+    /// Counts `others` more concurrent requests of the caller, for a fetch of many users. It fails only if the
+    /// caller's other requests have reached `max`, so that one large fetch is always possible.
     pub(crate) fn begin_others(
         &self,
         others: usize,
@@ -231,14 +231,15 @@ impl RequestBudgets {
     }
 }
 
-/// The budgets of all clients of a kind, as many as fit.
+/// The budgets of all clients of one kind. They are kept in a cache of limited size, and a client that has fallen out
+/// of it starts with a full budget.
 pub(crate) struct Budgets<K> {
-    pub(crate) limit: Arc<Limit>,
+    pub(crate) limit: Arc<RateLimit>,
     known: Cache<K, Arc<Budget>>,
 }
 
 impl<K: Eq + Hash + Clone> Budgets<K> {
-    pub(crate) fn new(limit: Arc<Limit>, remembered_max: usize) -> Self {
+    pub(crate) fn new(limit: Arc<RateLimit>, remembered_max: usize) -> Self {
         Self { limit, known: Cache::new(remembered_max) }
     }
 
@@ -254,7 +255,7 @@ mod tests {
     use super::*;
 
     fn budget(rate: UnitRate) -> Arc<Budget> {
-        Limit::new("caller", "alice", rate).budget()
+        RateLimit::new("caller", "alice", rate).budget()
     }
 
     fn spend(budget: &Budget, units: usize) -> Result<(), Option<u64>> {

@@ -12,7 +12,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::limits::rate_limit::{Budget, Limit};
+use crate::limits::rate_limit::{Budget, RateLimit};
 
 /// Time between two refusals over the budget.
 const PAUSE: Duration = Duration::from_millis(1);
@@ -25,7 +25,7 @@ pub(crate) struct Strangers {
 }
 
 impl Strangers {
-    pub(crate) fn new(limit: &Arc<Limit>) -> Self {
+    pub(crate) fn new(limit: &Arc<RateLimit>) -> Self {
         Self { budget: limit.budget(), turn: Mutex::new(()) }
     }
 
@@ -45,6 +45,7 @@ impl Strangers {
         }
     }
 
+    /// Lets the callers go on one after the other, with a pause between them.
     pub(crate) async fn wait_for_turn(&self) {
         if let Ok(_turn) = timeout(WAIT_MAX, self.turn.lock()).await {
             sleep(PAUSE).await;
@@ -62,7 +63,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn refusals_over_the_budget_leave_one_after_the_other_and_wait_a_second_at_most() {
-        let strangers = Strangers::new(&Limit::new("", "", UnitRate { per_s: 1, burst: 10 }));
+        let strangers = Strangers::new(&RateLimit::new("", "", UnitRate { per_s: 1, burst: 10 }));
         let refuse = async |code, count| {
             let began = Instant::now();
             let all = (0..count).map(|_| strangers.refuse(Problem::new(code, ""), true));

@@ -38,7 +38,7 @@ use crate::{
         reply::{Rejection, internal},
     },
     limits::{
-        addresses::{Addresses, Origin},
+        addresses::{Addresses, ClientAddress},
         connections::{Connection, InUse},
         fair_limit::Share,
         rate_limit::{Active, BODY_UNIT_BYTES, REPLY_UNIT_BYTES, RequestBudgets, overloaded},
@@ -53,13 +53,15 @@ const SLACK: Duration = Duration::from_secs(1);
 struct Admitted {
     body: Bytes,
     budgets: RequestBudgets,
-    /// None for strangers. They take no places of callers, and each has only the one request of its connection.
-    places: Option<Places>,
+    /// None for a stranger, who must not use up the permits of callers. The limit of connections bounds strangers
+    /// instead, because a connection has one request at a time.
+    permits: Option<Permits>,
+    /// Keeps a new connection from replacing that of this request.
     _in_use: Option<InUse>,
 }
 
-/// What a caller's request holds while it is served.
-type Places = (Option<Active>, OwnedSemaphorePermit);
+/// What a caller's request holds while it is served: one of the caller's concurrent requests, and one of the node's.
+type Permits = (Option<Active>, OwnedSemaphorePermit);
 
 /// Answers `request` with `handler`, if it is admitted. There is no `operation` for an unknown path or method.
 pub(crate) async fn serve(
@@ -74,28 +76,29 @@ pub(crate) async fn serve(
         return Ok(handler(request).await);
     }
     let (mut head, mut body) = request.into_parts();
-    // Every connection has an origin.
-    let origin = head.extensions.get_mut::<Origin>().ok_or_else(internal)?;
-    addresses.locate(origin, &head.headers);
-    let origin = origin.clone();
-    let Admitted { body, budgets, places, _in_use } =
-        match admit(app, &origin, operation, &mut head, &mut body).await {
+    // Every connection has a client address.
+    let client = head.extensions.get_mut::<ClientAddress>().ok_or_else(internal)?;
+    addresses.locate(client, &head.headers);
+    let client = client.clone();
+    let Admitted { body, budgets, permits, _in_use } =
+        match admit(app, &client, operation, &mut head, &mut body).await {
             Ok(admitted) => admitted,
             Err(Rejection(problem)) => {
                 app.metrics.client_failures.count(problem.code);
-                return Err(addresses.refuse(&origin, problem).await.into());
+                return Err(addresses.refuse(&client, problem).await.into());
             }
         };
     head.extensions.insert(budgets.clone());
-    // A write reads what is known of the device and commits.
+    // Handlers have their own deadlines, and this timeout only backs them up. A write may wait twice: to read the
+    // registration of its device, and to commit.
     let limit = app.http.fetch_timeout.max(2 * app.http.write_timeout)
         + 2 * app.node.distance_time()
         + SLACK;
     let served = timeout(limit, handler(Request::from_parts(head, body.into())));
-    let is_stranger = places.is_none();
+    let is_stranger = permits.is_none();
     let failures = Arc::clone(&app.metrics.client_failures);
     let paid = async move {
-        let (served, _places) = (served.await, places);
+        let (served, _permits) = (served.await, permits);
         let timed_out =
             |_| Problem::new(Code::Timeout, "whether a write was carried out is unknown");
         let response = served.map_err(timed_out).map_err(Rejection).into_response();
@@ -109,38 +112,40 @@ pub(crate) async fn serve(
         // Its reply is short, and it must not keep its connection from being replaced.
         return Ok(paid.await);
     }
-    limit_unread(app, &origin, ToTheEnd(Some(Box::pin(paid))).wait().await?).await
+    limit_unread(app, &client, ToTheEnd(Some(Box::pin(paid))).wait().await?).await
 }
 
+/// Authenticates a request, charges it, reads its body and takes its permits, in this order.
 async fn admit(
     app: &App,
-    origin: &Origin,
+    client: &ClientAddress,
     operation: Option<&Operation>,
     head: &mut Parts,
     body: &mut Body,
 ) -> Result<Admitted, Rejection> {
     let stranger = || {
-        let budgets = RequestBudgets { address: origin.strangers(), ..RequestBudgets::default() };
+        let budgets = RequestBudgets { address: client.strangers(), ..RequestBudgets::default() };
         budgets.spend(1)?;
-        Ok(Admitted { body: Bytes::new(), budgets, places: None, _in_use: None })
+        Ok(Admitted { body: Bytes::new(), budgets, permits: None, _in_use: None })
     };
     let Some(operation) = operation else { return stranger() };
     operation.query.check(&head.uri)?;
     app.check_restored()?;
     let Some(action) = Action::of(operation.access, head).await? else { return stranger() };
-    let (identified, replay) = app.authenticator.screen_and_identify(head, action, origin).await?;
+    let (authenticated, replay) =
+        app.authenticator.screen_and_authenticate(head, action, client).await?;
     // Anyone may have sent a replay, so it does not keep its connection from being replaced.
-    let in_use = origin.connection.as_ref().filter(|_| replay.is_none()).map(Connection::begin);
+    let in_use = client.connection.as_ref().filter(|_| replay.is_none()).map(Connection::begin);
     let budgets = replay.unwrap_or_else(|| RequestBudgets {
-        caller: identified.budget.clone(),
-        address: origin.callers(),
-        token_left: identified.token_left,
+        caller: authenticated.budget.clone(),
+        address: client.callers(),
+        token_left: authenticated.token_left,
     });
     let active = budgets.begin(app.http.caller_active_max())?;
     budgets.spend(1)?;
-    let body = read_body(app, operation, head, body, &identified, &budgets).await?;
-    let place = Arc::clone(&app.requests).try_acquire_owned().map_err(|_| overloaded())?;
-    Ok(Admitted { body, budgets, places: Some((active, place)), _in_use: in_use })
+    let body = read_body(app, operation, head, body, &authenticated, &budgets).await?;
+    let permit = Arc::clone(&app.request_permits).try_acquire_owned().map_err(|_| overloaded())?;
+    Ok(Admitted { body, budgets, permits: Some((active, permit)), _in_use: in_use })
 }
 
 /// Reads the body, if the operation takes one, and charges it.
@@ -149,19 +154,19 @@ pub(crate) async fn read_body(
     operation: &Operation,
     head: &Parts,
     body: &mut Body,
-    identified: &Authenticated,
+    authenticated: &Authenticated,
     budgets: &RequestBudgets,
 ) -> Result<Bytes, Problem> {
     // A device pays only for a body that it has signed: anyone can put another one behind its headers.
     let nobody = &RequestBudgets::default();
     let (as_it_comes, afterwards) =
-        if identified.is_signed() { (nobody, budgets) } else { (budgets, nobody) };
+        if authenticated.is_signed() { (nobody, budgets) } else { (budgets, nobody) };
     let mut bytes = Bytes::new();
     if operation.request.is_some() {
         check_json(&head.headers)?;
         bytes = read(body, app.http.body_max_bytes, app.http.body_timeout, as_it_comes).await?;
     }
-    identified.check_body(&bytes)?;
+    authenticated.check_body(&bytes)?;
     afterwards.spend(bytes.len() / BODY_UNIT_BYTES)?;
     Ok(bytes)
 }
@@ -209,7 +214,7 @@ impl Drop for ToTheEnd {
 /// Counts a large reply as unread until this node has sent it.
 async fn limit_unread(
     app: &App,
-    origin: &Origin,
+    client: &ClientAddress,
     response: Response,
 ) -> Result<Response, Rejection> {
     let is_large = |bytes| bytes > u64::try_from(SMALL_REPLY_BYTES).unwrap_or(u64::MAX);
@@ -218,7 +223,7 @@ async fn limit_unread(
     }
     let (head, body) = response.into_parts();
     let bytes = buffered(body).await?;
-    let Some((share, closed_others)) = app.unread.take(origin, bytes.len()) else {
+    let Some((share, closed_others)) = app.unread.take(client, bytes.len()) else {
         // The request was carried out, so the code must be one that makes the client send the same one again.
         let detail = "this address has too many unread responses, so this one was dropped; read them, then send \
                       the same request again";

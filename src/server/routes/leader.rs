@@ -116,9 +116,9 @@ impl ForwardedRequests {
             operation.query.check(&head.uri)?;
             let action =
                 Action::of(operation.access, &mut head).await?.ok_or_else(not_forwarded)?;
-            let identified = app.authenticator.identify(&mut head, action).await?;
+            let authenticated = app.authenticator.authenticate(&mut head, action).await?;
             let nobody = RequestBudgets::default();
-            let body = read_body(app, operation, &head, &mut body, &identified, &nobody).await?;
+            let body = read_body(app, operation, &head, &mut body, &authenticated, &nobody).await?;
             head.extensions.insert(nobody);
             body
         };

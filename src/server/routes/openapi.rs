@@ -28,8 +28,8 @@ use utoipa::{
 
 use crate::{
     auth::{Access, RequiredAuth},
-    http::extract::Query,
-    routes::operations::{Body, OPERATIONS, Operation, Reply},
+    http::extract::QueryParams,
+    routes::operations::{OPERATIONS, Operation, Reply, Schemas},
 };
 
 const CLIENTS: &str = "clients";
@@ -179,7 +179,7 @@ fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
     }
 }
 
-fn json(body: Body) -> Content {
+fn json(body: Schemas) -> Content {
     let name = body().into_iter().next().map(|(name, _)| name);
     Content::new(name.map(Ref::from_schema_name))
 }
@@ -190,8 +190,8 @@ fn path(operation: &Operation) -> String {
 }
 
 fn parameters(operation: &Operation) -> Vec<Parameter> {
-    let parameter = |name, place, required, schema| {
-        let parameter = ParameterBuilder::new().name(name).parameter_in(place);
+    let parameter = |name, location, required, schema| {
+        let parameter = ParameterBuilder::new().name(name).parameter_in(location);
         parameter.required(required).schema(Some(schema)).build()
     };
     let tile = ObjectBuilder::new().schema_type(Type::String).into();
@@ -212,16 +212,16 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
     let (state, value) = cluster::WITH_STATE.split_once('=').unwrap_or_default();
     let digest = ObjectBuilder::new().schema_type(Type::String).enum_values(Some([value]));
     let (required, query) = match operation.query {
-        Query::None | Query::Any => (Required::False, vec![]),
-        Query::Device => {
+        QueryParams::None | QueryParams::Any => (Required::False, vec![]),
+        QueryParams::Device => {
             (Required::True, vec![("user", UserId::schema()), ("device", DeviceId::schema())])
         }
-        Query::Removal => (
+        QueryParams::Removal => (
             Required::False,
             vec![("seq", Seq::schema()), ("registration", RegistrationId::schema())],
         ),
-        Query::PreKeyKind => (Required::False, vec![("kind", PreKeyKind::schema())]),
-        Query::State => (Required::False, vec![(state, digest.into())]),
+        QueryParams::PreKeyKind => (Required::False, vec![("kind", PreKeyKind::schema())]),
+        QueryParams::State => (Required::False, vec![(state, digest.into())]),
     };
     for (name, schema) in query {
         parameters.push(parameter(name, ParameterIn::Query, required.clone(), schema));
@@ -281,7 +281,7 @@ fn problems(operation: &Operation, auth_codes: &[Code]) -> BTreeMap<u16, BTreeSe
     }
     if operation.is_for_operators() {
         codes.extend([Internal, OtherSite]);
-        if operation.query != Query::Any {
+        if operation.query != QueryParams::Any {
             codes.push(MalformedQuery);
         }
         if operation.method == HttpMethod::Post {

@@ -31,7 +31,7 @@ use crate::{
         metrics::{self, CONTENT_TYPE},
         reports, status_page, tlog, users,
     },
-    http::extract::Query,
+    http::extract::QueryParams,
 };
 
 pub(crate) type Handler = fn(Request, Arc<App>) -> BoxFuture<'static, Response>;
@@ -75,16 +75,16 @@ pub(crate) struct Operation {
     pub(crate) access: Access,
     /// What a leader on another node calls in place of the handler; none if the request is never forwarded.
     pub(crate) to_command: Option<ToCommand>,
-    pub(crate) query: Query,
+    pub(crate) query: QueryParams,
     /// The JSON body, if it takes one.
-    pub(crate) request: Option<Body>,
+    pub(crate) request: Option<Schemas>,
     pub(crate) reply: Reply,
     /// Its own problems. The description adds those of its path, body and authentication.
     pub(crate) codes: &'static [&'static [Code]],
 }
 
-/// The schemas of a type that is sent as JSON: its own first, then those that it refers to.
-pub(crate) type Body = fn() -> Vec<(String, RefOr<Schema>)>;
+/// Returns the schemas of a type that is sent as JSON: its own first, then those that it refers to.
+pub(crate) type Schemas = fn() -> Vec<(String, RefOr<Schema>)>;
 
 fn json<T: ToSchema>() -> Vec<(String, RefOr<Schema>)> {
     let mut schemas = vec![(T::name().into_owned(), T::schema())];
@@ -95,9 +95,9 @@ fn json<T: ToSchema>() -> Vec<(String, RefOr<Schema>)> {
 /// The response to a request that succeeds.
 pub(crate) enum Reply {
     /// 200 with JSON, and headers that say where in the log the answer comes from.
-    Routed(Body),
+    Routed(Schemas),
     /// 200 with JSON.
-    Json(Body),
+    Json(Schemas),
     /// 204 after a commit, with these headers.
     RoutedEmpty,
     /// 204.
@@ -124,7 +124,7 @@ const fn operation(
         summary: "",
         access: Access::Operator,
         to_command: None,
-        query: Query::None,
+        query: QueryParams::None,
         request: None,
         reply: Empty,
         codes: &[],
@@ -146,23 +146,26 @@ impl Operation {
         matches!(self.access, Access::Operator | Access::Anyone)
     }
 
+    /// Says who may call the operation.
     const fn by(self, access: Access) -> Self {
         Self { access, ..self }
     }
 
+    /// Gives it a summary for the OpenAPI description.
     const fn does(self, summary: &'static str) -> Self {
         Self { summary, ..self }
     }
 
+    /// Lets a leader on another node derive the command from the request.
     const fn forwarded(self, to_command: ToCommand) -> Self {
         Self { to_command: Some(to_command), ..self }
     }
 
-    const fn query(self, query: Query) -> Self {
+    const fn query(self, query: QueryParams) -> Self {
         Self { query, ..self }
     }
 
-    const fn takes(self, body: Body) -> Self {
+    const fn takes(self, body: Schemas) -> Self {
         Self { request: Some(body), ..self }
     }
 
@@ -170,6 +173,7 @@ impl Operation {
         Self { reply, ..self }
     }
 
+    /// Lists the problems that it may respond with instead.
     const fn or(self, codes: &'static [&'static [Code]]) -> Self {
         Self { codes, ..self }
     }
@@ -211,7 +215,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .does("Remove a device and all its keys.")
         .by(Access::Remove)
         .forwarded(Write(boxed!(devices::remove_command)))
-        .query(Query::Removal)
+        .query(QueryParams::Removal)
         .replies(RoutedEmpty)
         .or(&[&[UnknownUser, UnknownDevice, SeqMissing, StaleSeq, RegistrationChanged], &[RemovalNotAllowed]]),
     operation(Put, path::SIGNED_PREKEY, "replace_signed_prekey", handler!(devices::replace_signed_prekey))
@@ -244,7 +248,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Get, path::PREKEYS, "status", handler!(devices::status))
         .does("The keys of a device that the server has.")
         .by(Access::Device)
-        .query(Query::PreKeyKind)
+        .query(QueryParams::PreKeyKind)
         .replies(Routed(json::<device::Status>))
         .or(&[&[UnknownUser, UnknownDevice]]),
     operation(Put, path::DEVICE_LIST, "put_device_list", handler!(users::put_device_list))
@@ -275,7 +279,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Get, path::EVENTS, "events", handler!(events::events))
         .does("Notifies a device of changes, as they happen.")
         .by(Access::Events)
-        .query(Query::Device)
+        .query(QueryParams::Device)
         .replies(Other(EVENT_STREAM))
         .or(&[&[UnknownUser, UnknownDevice, RegistrationChanged, NoQuorum]]),
     operation(Post, path::REPORTS, "report", handler!(reports::report))
@@ -296,31 +300,31 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Get, path::HEALTHZ, "healthz", handler!(admin::healthz))
         .does("Whether a load balancer should send clients to this node.")
         .by(Access::LoadBalancer)
-        .query(Query::Any)
+        .query(QueryParams::Any)
         .replies(Json(json::<cluster_types::Serving>))
         .or(&[&[NotReady]]),
     operation(Get, path::LIVEZ, "livez", handler!(admin::livez))
         .does("Whether the process runs.")
         .by(Access::Anyone)
-        .query(Query::Any)
+        .query(QueryParams::Any)
         .replies(Json(json::<cluster_types::Health>)),
     operation(Get, path::READYZ, "readyz", handler!(admin::readyz))
         .does("Whether the node can serve all shards.")
         .by(Access::Anyone)
-        .query(Query::Any)
+        .query(QueryParams::Any)
         .replies(Json(json::<cluster_types::Health>))
         .or(&[&[NotReady]]),
     operation(Get, path::METRICS, "metrics", handler!(metrics::metrics))
         .does("Metrics for Prometheus.")
         .by(Access::Anyone)
-        .query(Query::Any)
+        .query(QueryParams::Any)
         .replies(Other(CONTENT_TYPE)),
     operation(Get, path::OPENAPI, "openapi", handler!(admin::openapi))
         .does("This description.")
         .replies(Other("application/json")),
     operation(Get, path::CLUSTER, "cluster", handler!(cluster::cluster))
         .does("The cluster as this node sees it.")
-        .query(Query::State)
+        .query(QueryParams::State)
         .replies(Json(json::<cluster_types::Cluster>)),
     operation(Get, path::STATUS_PAGE, "status_page", handler!(status_page::page))
         .does("A page that shows the cluster. It asks for a token itself.")

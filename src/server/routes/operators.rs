@@ -15,7 +15,7 @@ use crate::{
     config::host,
     http::extract::check_json,
     limits::{
-        addresses::Origin,
+        addresses::ClientAddress,
         connections::{Connection, InUse},
         rate_limit::RequestBudgets,
     },
@@ -35,8 +35,8 @@ pub(super) async fn admit(
             app.authenticator.operator(head).await?;
         }
         // A forwarded request has no connection of its own.
-        let origin = head.extensions.get::<Origin>();
-        in_use = origin.and_then(|origin| origin.connection.as_ref()).map(Connection::begin);
+        let client = head.extensions.get::<ClientAddress>();
+        in_use = client.and_then(|client| client.connection.as_ref()).map(Connection::begin);
     }
     if let Some(operation) = operation {
         operation.query.check(&head.uri)?;

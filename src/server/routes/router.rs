@@ -1,6 +1,6 @@
 //! The routers, and what every request passes before its handler.
 //!
-//! Requests of clients pass [`admission`]. Requests of operators are served also when the node is overloaded.
+//! Requests of clients pass [`admission`], and those of operators pass [`operators`].
 //! Every response is counted; logs and spans have no user, device, caller or key.
 
 use std::{
@@ -46,10 +46,10 @@ impl Endpoint {
     }
 }
 
-type Route = (&'static str, MethodFilter, Endpoint);
+type RouterEntry = (&'static str, MethodFilter, Endpoint);
 
 /// The routes of the operations that are `included`.
-fn routes(included: fn(&Operation) -> bool) -> impl Iterator<Item = Route> {
+fn routes(included: fn(&Operation) -> bool) -> impl Iterator<Item = RouterEntry> {
     OPERATIONS.iter().enumerate().filter(move |(_, it)| included(it)).map(|(position, it)| {
         (it.path, it.method_filter(), Endpoint { position: Some(position), handler: it.handler })
     })
@@ -58,7 +58,7 @@ fn routes(included: fn(&Operation) -> bool) -> impl Iterator<Item = Route> {
 /// A router that passes every request to `receive`. It uses no layers, because each would cost every request
 /// several allocations.
 fn router<F: Future<Output = Response> + Send + 'static>(
-    routes: impl Iterator<Item = Route>,
+    routes: impl Iterator<Item = RouterEntry>,
     receive: impl FnOnce(Endpoint, Request) -> F + Clone + Send + Sync + 'static,
 ) -> Router {
     let handler_for = |endpoint| {
@@ -84,11 +84,13 @@ async fn method_not_allowed() -> Rejection {
     Problem::new(Code::MethodNotAllowed, "see the Allow header").into()
 }
 
+/// Makes the router of the listener for clients.
 pub(crate) fn public(app: Arc<App>, addresses: Arc<Addresses>) -> Router {
     let routes = routes(|it| !it.is_for_operators());
     router(routes, |endpoint, request| receive_from_client(app, addresses, endpoint, request))
 }
 
+/// Makes the router of the listener for operators.
 pub(crate) fn admin(app: Arc<App>) -> Router {
     let routes = routes(Operation::is_for_operators);
     #[cfg(feature = "failpoints")]

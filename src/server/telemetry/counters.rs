@@ -17,7 +17,7 @@ use oncekey_raft::metrics::{Counter, Histogram};
 use oncekey_types::{ShardId, UnixSeconds};
 use parking_lot::Mutex;
 
-use crate::limits::rate_limit::Limit;
+use crate::limits::rate_limit::RateLimit;
 
 pub(crate) struct Metrics {
     /// One for each operation, and one for all other requests.
@@ -25,7 +25,7 @@ pub(crate) struct Metrics {
     pub(crate) in_flight: AtomicU64,
     pub(crate) client_failures: Arc<ClientFailures>,
     /// The rate limits, which count what they refuse.
-    pub(crate) limits: Vec<Arc<Limit>>,
+    pub(crate) limits: Vec<Arc<RateLimit>>,
     pub(crate) closed: Arc<ClosedConnections>,
     pub(crate) fetches: Fetches,
     /// Bundles served without a quorum.
@@ -48,6 +48,7 @@ pub(crate) struct OperationMetrics {
     pub(crate) duration: Histogram,
 }
 
+/// The connections that the node has closed, by reason.
 #[derive(Default)]
 pub(crate) struct ClosedConnections {
     /// The address had too many connections or event streams.
@@ -58,6 +59,7 @@ pub(crate) struct ClosedConnections {
     pub(crate) idle: Counter,
 }
 
+/// The fetches of one user that this node has answered, by result.
 #[derive(Default)]
 pub(crate) struct Fetches {
     pub(crate) fresh: Counter,
@@ -71,7 +73,7 @@ pub(crate) struct Fetches {
 impl Metrics {
     pub(crate) fn new(
         operations: impl Iterator<Item = &'static str>,
-        limits: Vec<Arc<Limit>>,
+        limits: Vec<Arc<RateLimit>>,
     ) -> Self {
         let metrics = |name| OperationMetrics {
             name,
@@ -100,7 +102,8 @@ impl Metrics {
         InFlight(self)
     }
 
-    /// Counts a reply; `operation` is its position, `code` the problem's, if it was one.
+    /// Counts a response. `operation` is the position in the table of operations, and `code` that of the problem, if
+    /// it was one.
     pub(crate) fn replied(&self, operation: Option<usize>, code: Option<Code>, took: Duration) {
         let operation = operation.and_then(|position| self.operations.get(position));
         let Some(operation) = operation.or(self.operations.last()) else { return };

@@ -57,7 +57,7 @@ impl LoadError {
 /// A TLS configuration that was made from files.
 pub(super) struct Loaded<T> {
     pub(super) value: T,
-    /// Of everything that was read.
+    /// The hash of all files that were read, by which a reload notices a change.
     pub(super) digest: [u8; 32],
     pub(super) expires: UnixSeconds,
 }
@@ -66,7 +66,7 @@ pub(super) struct Loaded<T> {
 pub(super) struct Pair {
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) key: PrivateKeyDer<'static>,
-    /// Of what was read.
+    /// The hash of the files, by which a reload notices a change.
     pub(super) digest: Sha256,
     /// When the first certificate of the chain to expire does so.
     pub(super) expires: UnixSeconds,

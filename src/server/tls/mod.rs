@@ -27,19 +27,21 @@ pub(crate) use self::{
     reload::{Certificate, Current},
 };
 
+/// The certificates of a node. Where there is none, connections are plain.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tls {
-    /// For clients.
+    /// The certificate of the listener for clients.
     pub public: Option<CertificateFiles>,
-    /// For operators.
+    /// The certificate of the listener for operators.
     pub admin: Option<CertificateFiles>,
-    /// For connections between nodes.
+    /// The files for connections between nodes.
     pub peer: Option<PeerFiles>,
     pub handshake_timeout: Duration,
     pub poll_interval: Duration,
     pub expiry_warning: Duration,
 }
 
+/// Reads the names for which a certificate is valid, and when its chain expires.
 pub(crate) fn names_and_expiry(
     CertificateFiles { certificate, .. }: &CertificateFiles,
 ) -> Result<(Vec<String>, UnixSeconds), LoadError> {
@@ -57,11 +59,12 @@ pub(crate) fn client(path: &Path) -> Result<ClientConfig, LoadError> {
     Ok(config.with_root_certificates(roots).with_no_client_auth())
 }
 
+/// The certificates that a node has loaded.
 pub(crate) struct Certificates {
     pub(crate) public: Option<Arc<Current<ServerConfig>>>,
     pub(crate) admin: Option<Arc<Current<ServerConfig>>>,
     peer: Option<Arc<Current<PeerTls>>>,
-    /// The same, for reloads and metrics.
+    /// The state of the files behind each of the three, for reloads and metrics.
     pub(crate) all: Vec<Arc<Certificate>>,
     node: NodeId,
     cluster: String,

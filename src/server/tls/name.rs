@@ -17,7 +17,7 @@ pub fn node_name(node: NodeId, cluster: &str) -> String {
     format!("node-{node}.{cluster}.oncekey").to_ascii_lowercase()
 }
 
-/// The same for rustls; none when the name of the cluster cannot be part of a DNS name.
+/// Returns [`node_name`] as rustls takes it; none if the name of the cluster cannot be part of a DNS name.
 pub(crate) fn server_name(node: NodeId, cluster: &str) -> Option<ServerName<'static>> {
     ServerName::try_from(node_name(node, cluster)).ok()
 }

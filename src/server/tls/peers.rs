@@ -97,9 +97,9 @@ pub(super) fn load(
 }
 
 pub(crate) struct Verifiers {
-    /// Of the nodes that dial this one.
+    /// Checks the nodes that dial this one.
     of_dialling: Arc<dyn ClientCertVerifier>,
-    /// Of the nodes that this one dials.
+    /// Checks the nodes that this one dials.
     of_accepting: Arc<ClusterNodeVerifier>,
 }
 
@@ -213,7 +213,8 @@ impl PeerGuard {
 impl PeerSecurity for PeerGuard {
     fn dialled(&self, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<SecuredStream>> {
         Box::pin(async move {
-            // Neither sent nor checked: the caller knows which node it wants.
+            // rustls needs a name, but this one is neither sent nor checked. The caller compares the node that the
+            // certificate names with the one that it wants.
             let name = server_name(self.node, &self.cluster)
                 .ok_or_else(|| io::Error::other(Error::UnsupportedNameType))?;
             let connector = TlsConnector::from(Arc::clone(&self.current.get().dialling));

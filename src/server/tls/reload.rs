@@ -22,6 +22,7 @@ impl<T> Current<T> {
     }
 }
 
+/// Watches the files of one certificate, and updates its [`Current`] when they change.
 pub(crate) struct Certificate {
     pub(crate) label: &'static str,
     reload: Reload,
@@ -38,11 +39,12 @@ struct Status {
     expires: UnixSeconds,
     reloads: u64,
     failures: u64,
-    /// Logged once.
+    /// Why the last reload has failed. It is kept so that the same error is logged only once.
     last_error: Option<String>,
     warned: Option<Instant>,
 }
 
+/// Calls `load` once, and returns the result together with the handle that calls it again.
 pub(super) fn load<T: Send + Sync + 'static>(
     label: &'static str,
     load: impl Fn() -> Result<Loaded<T>, LoadError> + Send + Sync + 'static,

@@ -73,7 +73,7 @@ struct Head {
 }
 
 struct Files {
-    /// All entries that were cosigned, one after the other. Perhaps a few more.
+    /// All entries that were cosigned, one after the other. After a crash, more may follow, which are ignored.
     entries: PathBuf,
     /// The last checkpoint that was cosigned.
     checkpoint: PathBuf,
@@ -276,7 +276,7 @@ impl Head {
         (self.checkpoint, self.cosigned) = (checkpoint, None);
     }
 
-    /// Says that this is the newest checkpoint now.
+    /// Signs the checkpoint with the current time, which says that the witness knows no newer one.
     fn cosign(&mut self, cosigner: &Cosigner) -> String {
         let now = UnixSeconds(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
         self.cosigned.take_if(|(time, _)| *time != now);

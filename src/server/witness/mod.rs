@@ -33,12 +33,12 @@ use crate::{
         client,
         extract::read,
         listener::{BUFFER_BYTES, HttpListener},
-        timeouts::Limits,
+        timeouts::Timeouts,
     },
     limits::{
-        addresses::Origin,
+        addresses::ClientAddress,
         connections::Connection,
-        rate_limit::{Limit, RequestBudgets},
+        rate_limit::{RateLimit, RequestBudgets},
         strangers::Strangers,
     },
 };
@@ -47,7 +47,7 @@ use crate::{
 pub const CONNECTIONS_MAX: usize = 4096;
 /// The longest note and the longest proof fit.
 const BODY_MAX_BYTES: usize = 16 * 1024;
-const TIMEOUTS: Limits = Limits {
+const TIMEOUTS: Timeouts = Timeouts {
     header: Duration::from_secs(10),
     body: Duration::from_secs(10),
     // Longer than nodes and proxies keep idle connections.
@@ -90,7 +90,7 @@ impl Witness {
         };
         let shared = Arc::new(Shared {
             logs: logs.iter().map(open).collect::<Result<_, _>>()?,
-            strangers: Strangers::new(&Limit::new("witness", "strangers have", STRANGERS)),
+            strangers: Strangers::new(&RateLimit::new("witness", "strangers have", STRANGERS)),
             slowed: Counter::default(),
             warned: Throttle::default(),
         });
@@ -116,8 +116,8 @@ impl Witness {
     }
 }
 
-/// The response to a request.
-enum Answer {
+/// The response to a request, and whether the request counts as that of a stranger.
+enum Handled {
     /// The request has extended a log.
     Extended(String),
     /// Anyone could have sent the request.
@@ -125,9 +125,9 @@ enum Answer {
 }
 
 async fn receive(State(shared): State<Arc<Shared>>, request: Request) -> Response {
-    let response = match shared.answer(request).await {
-        Answer::Extended(cosignature) => return cosignature.into_response(),
-        Answer::Other(response) => response,
+    let response = match shared.handle(request).await {
+        Handled::Extended(cosignature) => return cosignature.into_response(),
+        Handled::Other(response) => response,
     };
     if shared.strangers.budget.try_spend(1).is_err() {
         shared.slowed.increment();
@@ -141,24 +141,24 @@ async fn receive(State(shared): State<Arc<Shared>>, request: Request) -> Respons
 }
 
 impl Shared {
-    async fn answer(&self, request: Request) -> Answer {
-        let origin = request.extensions().get::<Origin>();
-        let connection = origin.and_then(|origin| origin.connection.clone());
+    async fn handle(&self, request: Request) -> Handled {
+        let client = request.extensions().get::<ClientAddress>();
+        let connection = client.and_then(|client| client.connection.clone());
         let (log, request) = match self.verified(request).await {
             Ok(verified) => verified,
             Err((status, why)) => return refused(status, &why),
         };
         let extended = match log.check(&request) {
-            Ok(Some(cosignature)) => return Answer::Other(cosignature.into_response()),
+            Ok(Some(cosignature)) => return Handled::Other(cosignature.into_response()),
             // From the moment that its work begins, strangers' connections do not replace this one.
             Ok(None) => log.extend(request, || connection.as_ref().map(Connection::begin)).await,
             Err(refusal) => Err(refusal),
         };
         match extended {
-            Ok(cosignature) => Answer::Extended(cosignature),
+            Ok(cosignature) => Handled::Extended(cosignature),
             Err(Refusal::OtherSize(size)) => {
                 let header = [(CONTENT_TYPE, "text/x.tlog.size")];
-                Answer::Other((StatusCode::CONFLICT, header, format!("{size}\n")).into_response())
+                Handled::Other((StatusCode::CONFLICT, header, format!("{size}\n")).into_response())
             }
             Err(Refusal::Inconsistent(why)) => refused(StatusCode::UNPROCESSABLE_ENTITY, &why),
             Err(Refusal::Unavailable(why)) => refused(StatusCode::SERVICE_UNAVAILABLE, &why),
@@ -193,6 +193,6 @@ impl Shared {
     }
 }
 
-fn refused(status: StatusCode, why: &str) -> Answer {
-    Answer::Other((status, format!("{why}\n")).into_response())
+fn refused(status: StatusCode, why: &str) -> Handled {
+    Handled::Other((status, format!("{why}\n")).into_response())
 }

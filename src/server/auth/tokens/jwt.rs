@@ -17,8 +17,8 @@ use unicode_normalization::is_nfc;
 
 use crate::{config::auth, http::extract::NOT_NFC};
 
-/// What a valid token contains.
-pub(crate) struct Rules {
+/// Checks the form, the signature and the claims of a token against the configuration.
+pub(crate) struct TokenValidator {
     validation: Validation,
     operator_scope: String,
     start_over_scope: String,
@@ -26,6 +26,7 @@ pub(crate) struct Rules {
     skew_s: u64,
 }
 
+/// What a valid token says about its bearer.
 pub(crate) struct Identity {
     pub(crate) user: UserId,
     /// The one device for which the token is enough, if the node accepts such tokens.
@@ -53,15 +54,15 @@ struct Claims {
     _others: BTreeMap<String, IgnoredAny>,
 }
 
-impl Rules {
+impl TokenValidator {
     pub(crate) fn new(settings: &auth::Tokens) -> Self {
-        // Fails when it was installed before.
+        // This fails only if it was installed before, by another node in the same process.
         let _ = PROVIDER.install_default();
         let mut validation = Validation::new(settings.algorithm);
         validation.set_issuer(&[&settings.issuer]);
         validation.set_audience(&[&settings.audience]);
         validation.set_required_spec_claims(&["iss", "aud", "exp", "sub"]);
-        // By the node's clock.
+        // `Identity::check_time` does that, by the node's clock and also for tokens from the cache.
         validation.validate_exp = false;
         Self {
             validation,
@@ -72,7 +73,7 @@ impl Rules {
         }
     }
 
-    /// The header of `token`, which names its key.
+    /// Checks the header of `token` and returns it, because it names the key to verify with.
     pub(crate) fn header(&self, token: &str) -> Result<Header, Problem> {
         if token.len() > limits::TOKEN_MAX_BYTES {
             return Err(invalid(&format!("it is longer than {} bytes", limits::TOKEN_MAX_BYTES)));
@@ -91,7 +92,7 @@ impl Rules {
         Ok(header)
     }
 
-    /// The bearer of a `token` that `key` signed.
+    /// Verifies that `key` has signed `token` for this service, and returns whose it is.
     pub(crate) fn identity(&self, token: &str, key: &DecodingKey) -> Result<Identity, Problem> {
         // Details would help only those who have no token.
         let claims = decode::<Claims>(token, key, &self.validation)
@@ -138,7 +139,7 @@ static PROVIDER: CryptoProvider = CryptoProvider {
 };
 
 fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>, Error> {
-    let (over, family): (&'static dyn VerificationAlgorithm, _) = match algorithm {
+    let (scheme, family): (&'static dyn VerificationAlgorithm, _) = match algorithm {
         Algorithm::EdDSA => (&ED25519, AlgorithmFamily::Ed),
         Algorithm::ES256 => (&ECDSA_P256_SHA256_FIXED, AlgorithmFamily::Ec),
         _ => return Err(ErrorKind::UnsupportedAlgorithm.into()),
@@ -146,22 +147,22 @@ fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerif
     if key.family() != family {
         return Err(ErrorKind::InvalidKeyFormat.into());
     }
-    let key = UnparsedPublicKey::new(over, key.try_get_as_bytes()?.to_vec());
-    Ok(Box::new(Verifier { algorithm: *algorithm, key }))
+    let key = UnparsedPublicKey::new(scheme, key.try_get_as_bytes()?.to_vec());
+    Ok(Box::new(RingVerifier { algorithm: *algorithm, key }))
 }
 
-struct Verifier {
+struct RingVerifier {
     algorithm: Algorithm,
     key: UnparsedPublicKey<Vec<u8>>,
 }
 
-impl signature::Verifier<Vec<u8>> for Verifier {
+impl signature::Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
         self.key.verify(message, signature).map_err(|_| signature::Error::new())
     }
 }
 
-impl JwtVerifier for Verifier {
+impl JwtVerifier for RingVerifier {
     fn algorithm(&self) -> Algorithm {
         self.algorithm
     }

@@ -68,7 +68,7 @@ impl fmt::Display for KeyTrouble {
 
 enum Source {
     File(PathBuf),
-    /// Without a client when the machine has no CA certificates.
+    /// The client is missing when the machine has no CA certificates.
     Url(Uri, Option<Box<HttpsClient>>),
 }
 

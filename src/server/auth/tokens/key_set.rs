@@ -49,6 +49,7 @@ impl KeySet {
     }
 }
 
+/// Whether `key` is meant for verifying signatures of `algorithm`.
 fn fits(key: &Jwk, algorithm: Algorithm) -> bool {
     let (kind, named) = match (&key.algorithm, algorithm) {
         (AlgorithmParameters::OctetKeyPair(key), Algorithm::EdDSA) => {

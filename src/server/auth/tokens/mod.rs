@@ -20,7 +20,7 @@ pub(crate) use self::key_ring::KeyTrouble;
 pub use self::key_ring::KeysError;
 
 use self::{
-    jwt::{Identity, Rules},
+    jwt::{Identity, TokenValidator},
     key_ring::KeyRing,
 };
 use crate::{
@@ -29,7 +29,7 @@ use crate::{
 };
 
 pub(crate) struct TokenVerifier {
-    rules: Rules,
+    validator: TokenValidator,
     keys: KeyRing,
     verified: Cache<[u8; 32], Verified>,
     budgets: Arc<Budgets<BudgetOwner>>,
@@ -42,21 +42,23 @@ pub(crate) struct TokenVerifier {
 pub(crate) enum BudgetOwner {
     User(UserId),
     Device(UserId, DeviceId),
-    /// The tokens that name a device. It may be one that signs, and must still be able to object.
+    /// The tokens that name a device. Their budget is not that of its signatures, so that a stolen token cannot keep
+    /// the device from objecting to what the thief does.
     DeviceToken(UserId, DeviceId),
 }
 
+/// The caller who has shown a valid token.
 #[derive(Clone)]
 pub(crate) struct Bearer {
     pub(crate) identity: Arc<Identity>,
-    /// The same for all tokens of a user.
+    /// The user's budget, which all of that user's tokens share.
     pub(crate) budget: Arc<Budget>,
 }
 
 #[derive(Clone)]
 struct Verified {
     bearer: Bearer,
-    /// The generation of the keys.
+    /// The generation of the keys that verified the token. After they change, it is verified again.
     keys: u64,
 }
 
@@ -67,7 +69,7 @@ impl TokenVerifier {
         budgets: Arc<Budgets<BudgetOwner>>,
     ) -> Result<Self, KeysError> {
         Ok(Self {
-            rules: Rules::new(settings),
+            validator: TokenValidator::new(settings),
             keys: KeyRing::start(settings).await?,
             verified: Cache::new(limits::TOKENS_REMEMBERED_MAX),
             budgets,
@@ -86,9 +88,9 @@ impl TokenVerifier {
             bearer.identity.check_time(self.clock.now())?;
             return Ok(bearer);
         }
-        let header = self.rules.header(token)?;
+        let header = self.validator.header(token)?;
         let (key, keys) = self.keys.find_or_load(header.kid.as_deref()).await?;
-        let identity = Arc::new(self.rules.identity(token, &key)?);
+        let identity = Arc::new(self.validator.identity(token, &key)?);
         let budget = self.budgets.of(&BudgetOwner::User(identity.user.clone()));
         let bearer = Bearer { identity, budget };
         self.verified.insert(hash, Verified { bearer: bearer.clone(), keys });
@@ -98,7 +100,7 @@ impl TokenVerifier {
     }
 }
 
-/// Whether a node with these `settings` has keys for tokens.
+/// Loads the keys for tokens once, to see whether a node with these `settings` would have any.
 pub(crate) async fn check_keys(settings: &auth::Tokens) -> Result<(), KeysError> {
     KeyRing::start(settings).await?.expect_keys()
 }

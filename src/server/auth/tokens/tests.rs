@@ -105,7 +105,7 @@ impl World {
         let clock = Arc::clone(&now_s);
         let clock = Clock::new(move || TimestampMs(clock.load(Ordering::SeqCst) * 1000));
         let budgets = Arc::new(Budgets::new(
-            crate::limits::rate_limit::Limit::every("", "", Duration::ZERO, 1),
+            crate::limits::rate_limit::RateLimit::every("", "", Duration::ZERO, 1),
             10,
         ));
         let tokens = TokenVerifier::start(&settings, clock, budgets).await.unwrap();

@@ -19,7 +19,7 @@ pub(crate) use self::otlp::Exporter;
 
 use crate::{
     config::{self, UnitRate},
-    limits::rate_limit::{Budget, Limit},
+    limits::rate_limit::{Budget, RateLimit},
 };
 
 pub(crate) struct Tracing {
@@ -29,6 +29,7 @@ pub(crate) struct Tracing {
     pub(crate) counts: Arc<SpanCounts>,
 }
 
+/// The span of a request that is being served.
 pub(crate) struct Traced {
     pub(crate) context: TraceContext,
     parent: Option<u64>,
@@ -46,7 +47,8 @@ impl Tracing {
             // Without a rate, a budget has no limit.
             spans: spans.filter(|_| per_s > 0),
             sampled_per_million: settings.sampled_per_million,
-            budget: Limit::new("traces", "tracing has", UnitRate { per_s, burst: per_s }).budget(),
+            budget: RateLimit::new("traces", "tracing has", UnitRate { per_s, burst: per_s })
+                .budget(),
             counts,
         }
     }
@@ -67,6 +69,7 @@ impl Tracing {
         Some(Traced { context, parent, began: Instant::now() })
     }
 
+    /// Records the span of a request that has been answered.
     pub(crate) fn end(&self, traced: &Traced, name: &'static str, status: u16, code: Option<Code>) {
         let Some(spans) = &self.spans else { return };
         let mut attributes = vec![

@@ -377,7 +377,7 @@ async fn the_files_of_a_log_and_requests_over_a_budget_need_no_round_of_raft() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_keeps_its_place_when_its_client_disconnects() {
+async fn a_request_keeps_its_permit_when_its_client_disconnects() {
     let change = |config: &mut Config| {
         // A caller has one place, and a fetch waits for a quorum.
         config.http.concurrency_max = 16;

@@ -73,7 +73,7 @@ async fn heads_without_a_body_and_without_credentials_are_refused_at_once() {
 }
 
 #[tokio::test]
-async fn slow_bodies_of_callers_who_are_known_take_no_place_of_others() {
+async fn slow_bodies_of_callers_who_are_known_take_no_permits_of_others() {
     let world = world().await;
     let mut silent = Vec::new();
     for number in 0..48 {

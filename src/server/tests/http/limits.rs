@@ -42,7 +42,7 @@ async fn a_fetch_for_64_users_costs_64_whichever_token_of_the_user_it_has() {
 }
 
 #[tokio::test]
-async fn a_fetch_for_64_users_takes_64_of_its_callers_places() {
+async fn a_fetch_for_64_users_takes_64_of_its_callers_permits() {
     let World { node, issuer, .. } = World::with(1, |config| {
         config.http.caller_units.per_s = 0;
         // A caller has eight places, and may exceed them with one fetch.
