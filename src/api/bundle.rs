@@ -13,6 +13,7 @@ use oncekey_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::Problem;
+pub use crate::prekey_status::OneTimePreKeyStatus;
 
 /// `POST` [`USER_BUNDLES`](crate::path::USER_BUNDLES).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -93,21 +94,6 @@ impl Bundle {
             |it: &&BundledPreKey| it.kind == kind && it.status == OneTimePreKeyStatus::Issued;
         self.one_time_prekeys.iter().find(issued).and_then(|it| it.prekey.as_ref())
     }
-}
-
-/// Why a bundle has a one-time prekey or has none.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum OneTimePreKeyStatus {
-    Issued,
-    /// The device's pool of this kind is empty, or the device is not on the user's device list.
-    Exhausted,
-    /// A limit of the caller, the user or the pool is reached, or the device has registered again since the first
-    /// attempt.
-    Withheld,
-    /// No quorum was within reach; nothing was recorded, see [`bundle`](self).
-    Unavailable,
 }
 
 /// `POST` [`BUNDLES`](crate::path::BUNDLES): each user is a fetch of its own, with its own commit

@@ -18,6 +18,7 @@ pub mod event;
 pub mod header;
 pub mod operator;
 pub mod path;
+mod prekey_status;
 pub mod problem;
 pub mod report;
 pub mod signature;

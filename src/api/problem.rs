@@ -12,7 +12,7 @@ use oncekey_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::bundle::OneTimePreKeyStatus;
+use crate::prekey_status::OneTimePreKeyStatus;
 
 /// What may help after a problem.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -6,11 +6,27 @@ use oncekey_types::{
     CallerId, IdempotencyKey, UserId,
     key::{IdentityKey, OneTimePreKey, SignedPreKey},
 };
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::record::{
-    account::IdentityTag, callers::CallerTag, idempotency::IdempotencyTag, used_keys::KeyTag,
-};
+/// A short hash of an identity key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct IdentityTag(pub(crate) u64);
+
+/// A short hash of a caller. Callers with the same tag share a bucket, which is very unlikely among
+/// the few callers of one user.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct CallerTag(pub(crate) u64);
+
+/// Identifies a request: a hash of its caller and idempotency key, and of its user if it is one of many. The
+/// idempotency key is random, so nobody learns the caller from the hash. See
+/// [`idempotency`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct IdempotencyTag(#[serde(with = "oncekey_types::octets")] pub(crate) [u8; 16]);
+
+/// A short hash of a public key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct KeyTag(pub(crate) [u8; 8]);
 
 /// Digest of an upload. Keys that are signed again are the same upload.
 ///

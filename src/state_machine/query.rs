@@ -26,6 +26,7 @@ use crate::{
         corrupt,
         device::{Device, DeviceKey},
         meta::MetaKey,
+        missing,
         pool::{Cursor, PreKeyChunkKey, chunk_keys},
     },
     state::StateRead,
@@ -247,7 +248,7 @@ fn user_view(state: &impl StateRead, user: &UserId) -> Result<Option<UserView>, 
         None => None,
         Some(_) => {
             let list = read(state, &DeviceListKey(user))?;
-            Some(list.ok_or_else(|| corrupt(Kind::DeviceList, "record", "is missing"))?)
+            Some(list.ok_or_else(|| missing(Kind::DeviceList))?)
         }
     };
     Ok(Some(UserView { user: user.clone(), devices, device_list }))
@@ -297,7 +298,7 @@ fn account(state: &impl StateRead, user: &UserId) -> Result<Option<Account>, App
 /// A device that is listed in its account.
 fn device(state: &impl StateRead, user: &UserId, device: DeviceId) -> Result<Device, ApplyFault> {
     let record = read(state, &DeviceKey(user, device))?;
-    Ok(record.ok_or_else(|| corrupt(Kind::Device, "record", "is missing"))?)
+    Ok(record.ok_or_else(|| missing(Kind::Device))?)
 }
 
 /// How many keys of a pool have not expired.
@@ -330,7 +331,7 @@ pub(crate) fn pool(
     for number in cursor.chunks() {
         let registration = entry.registration;
         let chunk = read(state, &PreKeyChunkKey { user, registration, kind, number })?;
-        let chunk = chunk.ok_or_else(|| corrupt(Kind::PreKeyChunk, "record", "is missing"))?;
+        let chunk = chunk.ok_or_else(|| missing(Kind::PreKeyChunk))?;
         keys.extend(chunk.keys);
     }
     let popped = usize::try_from(cursor.head % chunk_keys(kind)).unwrap_or(usize::MAX);

@@ -2,7 +2,7 @@
 //!
 //! The state machine reads single records through [`StateRead`] and returns its writes as
 //! [`Changes`], which the caller must commit in one atomic batch. Snapshots and building
-//! a [`IdempotencyIndex`](crate::IdempotencyIndex) need [`StateScan`].
+//! an [`IdempotencyIndex`](crate::IdempotencyIndex) need [`StateScan`].
 
 use std::{collections::BTreeMap, ops::Bound};
 

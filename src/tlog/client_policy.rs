@@ -4,7 +4,7 @@ use std::{str::FromStr, time::Duration};
 
 use oncekey_types::{SlotMap, UnixSeconds, UserId};
 
-use crate::{Checkpoint, Note, Policy, PolicyError, Proof, ProofError, keys::VRF_LINE, vrf};
+use crate::{Checkpoint, Note, Policy, PolicyError, ProofError, keys::VRF_LINE, vrf};
 
 /// Clients reject older cosignatures.
 const COSIGNATURE_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
@@ -51,11 +51,9 @@ impl TlogPolicy {
         Ok(checkpoint)
     }
 
-    /// Whether a quorum of the witnesses has cosigned the checkpoint of `proof` less than [`FRESH_FOR`] before `now`.
-    /// It does not [verify](Proof::verify) the proof.
-    pub fn is_fresh(&self, proof: &Proof, now: UnixSeconds) -> bool {
-        let note = proof.checkpoint.parse::<Note>();
-        note.is_ok_and(|note| self.policy.check_quorum(&note, now, FRESH_FOR).is_ok())
+    /// Whether a quorum of the witnesses has cosigned `note` less than [`FRESH_FOR`] before `now`.
+    pub(crate) fn is_fresh(&self, note: &Note, now: UnixSeconds) -> bool {
+        self.policy.check_quorum(note, now, FRESH_FOR).is_ok()
     }
 }
 

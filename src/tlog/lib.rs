@@ -16,6 +16,7 @@ pub mod map;
 mod note;
 mod policy;
 mod proof;
+mod proof_error;
 pub mod tree;
 pub mod vrf;
 pub mod witness;
@@ -25,7 +26,8 @@ pub use entry::{Agreement, Entry, Leaf, Listed};
 pub use keys::{InvalidSecret, Secret, origin};
 pub use note::{Checkpoint, Cosigner, LogSigner, Note, NoteError, VerifierKey};
 pub use policy::{NoQuorum, Party, Policy, PolicyError};
-pub use proof::{Log, Proof, ProofError, Proven, label_of};
+pub use proof::{Log, Proof, Proven, label_of};
+pub use proof_error::ProofError;
 
 /// A SHA-256 hash.
 pub type Hash = [u8; 32];

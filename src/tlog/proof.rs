@@ -4,9 +4,8 @@ use oncekey_types::{ByteString, UnixSeconds, UserId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Entry, Hash, Leaf, Listed, NoQuorum, Note, TlogPolicy,
+    Entry, Hash, Leaf, Listed, Note, ProofError, TlogPolicy,
     map::{Branches, Path, path},
-    note::NoteError,
     tree::{self, Subtrees},
     vrf,
 };
@@ -31,19 +30,6 @@ pub struct Proof {
     pub log_path: ByteString,
     /// The checkpoint, with its signature and cosignatures.
     pub checkpoint: String,
-}
-
-/// Why a proof is invalid. This does not mean that the user has no device list.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum ProofError {
-    #[error(transparent)]
-    Note(#[from] NoteError),
-    #[error(transparent)]
-    NoQuorum(#[from] NoQuorum),
-    #[error("the proof is of the log {found}, expected {expected}")]
-    OtherLog { found: String, expected: String },
-    #[error("invalid proof: {0}")]
-    Wrong(&'static str),
 }
 
 /// What a valid proof says.
@@ -96,6 +82,12 @@ impl Proof {
     /// The name of the log.
     pub fn log(&self) -> &str {
         self.checkpoint.lines().next().unwrap_or_default()
+    }
+
+    /// Whether a quorum of the witnesses has cosigned the checkpoint less than [`FRESH_FOR`](crate::FRESH_FOR) before
+    /// `now`. It does not [verify](Self::verify) the proof.
+    pub fn is_fresh(&self, logs: &TlogPolicy, now: UnixSeconds) -> bool {
+        self.checkpoint.parse::<Note>().is_ok_and(|note| logs.is_fresh(&note, now))
     }
 
     /// What the proof says about `user`, if it is valid: it is from the log of the user's shard, which witnesses have

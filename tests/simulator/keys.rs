@@ -11,7 +11,7 @@ use oncekey_types::{
 };
 use rand::rngs::StdRng;
 
-use crate::node::EPOCH_MS;
+use crate::clock::EPOCH_MS;
 
 /// A device and what it has published. Forgets all secrets, as nobody opens a message here.
 pub(crate) struct Publisher {

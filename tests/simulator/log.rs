@@ -47,7 +47,7 @@ impl<S: Subscriber> Layer<S> for Messages {
         if *event.metadata().level() <= Level::WARN
             && let Ok(runtime) = Handle::try_current()
         {
-            self.warned.lock().insert(runtime.id(), crate::world::now());
+            self.warned.lock().insert(runtime.id(), crate::clock::now());
         }
     }
 }

@@ -4,6 +4,7 @@
 //! or for random numbers get those of the simulation, so every run needs a process of its own.
 //! `oncekey-harness simulate` runs many seeds.
 
+mod clock;
 mod damage;
 mod faults;
 mod keys;

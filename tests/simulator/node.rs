@@ -26,18 +26,16 @@ use tokio::{
 };
 
 use crate::{
+    clock::{EPOCH_MS, now},
     network::{Host, SimNetwork},
     plan::{self, Plan},
     witness::Witness,
-    world::now,
 };
 
 pub(crate) const PUBLIC: u16 = 8000;
 pub(crate) const ADMIN: u16 = 9000;
 const PEER: u16 = 7000;
 
-/// The wall clock at the beginning of every run.
-pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
 /// Small, so that segments are reused all the time.
 const SEGMENT_BYTES: u64 = 64 * 1024;
 

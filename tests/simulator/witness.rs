@@ -18,9 +18,8 @@ use oncekey_types::{Epoch, TimestampMs};
 use parking_lot::Mutex;
 
 use crate::{
+    clock::{EPOCH_MS, now},
     network::{Host, Sockets},
-    node::EPOCH_MS,
-    world::now,
 };
 
 const HOST: Host = Host::Witness;

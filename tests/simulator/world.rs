@@ -22,17 +22,15 @@ use parking_lot::Mutex;
 use turmoil::Sim;
 
 use crate::{
+    clock::{EPOCH_MS, TICK},
     log::Messages,
     network::{Host, SimNetwork},
-    node::{EPOCH_MS, Machine},
+    node::Machine,
     plan::Plan,
     trace::Trace,
     witness::Witness,
     workload::{self, Shared},
 };
-
-/// How far the simulation goes in one step.
-pub(crate) const TICK: Duration = Duration::from_millis(2);
 
 pub(crate) struct World {
     sim: Sim<'static>,
@@ -325,11 +323,6 @@ impl World {
         }
         Ok(have_converged)
     }
-}
-
-/// The time of the simulation, for code that runs on a host.
-pub(crate) fn now() -> Duration {
-    turmoil::sim_elapsed().unwrap_or_default()
 }
 
 fn add_host(sim: &mut Sim<'static>, machine: &Arc<Machine>) {

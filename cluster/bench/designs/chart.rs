@@ -2,7 +2,11 @@
 
 use std::fmt::{self, Write as _};
 
-use super::{Design, Load, Measured, Situation, contacts::Outcome, tables};
+use super::{
+    contacts::Outcome,
+    experiment::{Design, Load, Situation},
+    tables::{self, Measured},
+};
 
 const WIDTH: f64 = 900.0;
 const MARGIN: f64 = 20.0;

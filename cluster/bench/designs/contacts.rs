@@ -26,7 +26,7 @@ use tokio::{
 };
 
 use super::{
-    Load,
+    experiment::Load,
     servers::{LIMIT, Servers},
 };
 

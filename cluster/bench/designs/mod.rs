@@ -6,6 +6,7 @@
 mod chart;
 mod contacts;
 mod eventual;
+mod experiment;
 mod servers;
 mod tables;
 
@@ -21,7 +22,9 @@ use oncekey_local::{
 
 use self::{
     contacts::{Outcome, Recipients},
+    experiment::{Design, Load, Situation},
     servers::Servers,
+    tables::Measured,
 };
 
 /// One-time prekeys of each recipient.
@@ -49,80 +52,6 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "N", default_value = "25",
           value_parser = clap::value_parser!(u16).range(1..=200))]
     rate: u16,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Design {
-    SingleRegion,
-    Eventual,
-    Detection,
-    Raft,
-}
-
-impl Design {
-    const ALL: [Self; 4] = [Self::SingleRegion, Self::Eventual, Self::Detection, Self::Raft];
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::SingleRegion => "single region",
-            Self::Eventual => "eventual consistency",
-            Self::Detection => "detection by clients",
-            Self::Raft => "Raft for each shard",
-        }
-    }
-
-    fn is_oncekey(self) -> bool {
-        matches!(self, Self::SingleRegion | Self::Raft)
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Situation {
-    Healthy,
-    /// Nothing enters or leaves the farthest region.
-    Cut,
-    /// The servers of the leading region are gone. Its clients are not.
-    Lost,
-}
-
-impl Situation {
-    /// In the order in which they are measured. A lost region does not come back.
-    const ALL: [Self; 3] = [Self::Healthy, Self::Cut, Self::Lost];
-
-    fn name(self) -> String {
-        match self {
-            Self::Healthy => "all is well".to_owned(),
-            Self::Cut => format!("{FARTHEST} is cut off"),
-            Self::Lost => format!("region {LEADING} is lost"),
-        }
-    }
-}
-
-/// The load of one situation. In each region, every sender writes to every recipient once.
-#[derive(Clone, Debug)]
-struct Load {
-    regions: Regions,
-    recipients: usize,
-    pool: usize,
-    /// In each region.
-    senders: usize,
-    /// The first contacts are spread evenly over this time.
-    length: Duration,
-    /// A sender gives up after this time.
-    patience: Duration,
-}
-
-impl Load {
-    /// First contacts in all regions together.
-    fn contacts(&self) -> usize {
-        self.regions.names().count() * self.senders * self.recipients
-    }
-}
-
-/// A design, and its outcome in each of [`Situation::ALL`].
-struct Measured {
-    design: Design,
-    outcomes: Vec<Outcome>,
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<()> {

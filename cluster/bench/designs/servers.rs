@@ -10,7 +10,7 @@ use oncekey_local::{
     wait::{self, Seen},
 };
 
-use super::{Design, eventual::Replica};
+use super::{eventual::Replica, experiment::Design};
 
 /// Time for anything that the benchmark waits for and does not measure.
 pub(super) const LIMIT: Duration = Duration::from_secs(120);

@@ -2,7 +2,16 @@
 
 use std::fmt::{self, Write as _};
 
-use super::{Load, Measured, Situation, contacts::Outcome};
+use super::{
+    contacts::Outcome,
+    experiment::{Design, Load, Situation},
+};
+
+/// A design, and its outcome in each of [`Situation::ALL`].
+pub(super) struct Measured {
+    pub(super) design: Design,
+    pub(super) outcomes: Vec<Outcome>,
+}
 
 /// The results replace everything from this heading to the end of the page.
 pub(super) const HEADING: &str = "## Results";

@@ -50,7 +50,7 @@ impl Shown {
         };
         let devices = devices.into_iter().map(|it| (it.device, it.identity_key)).collect();
         let is_fresh = (logs.zip(proof.as_ref().ok()))
-            .is_some_and(|(logs, proof)| logs.is_fresh(proof, now.to_seconds()));
+            .is_some_and(|(logs, proof)| proof.is_fresh(logs, now.to_seconds()));
         Ok(Self { devices, list, proof, is_fresh, is_current: as_of.is_none() })
     }
 

@@ -6,10 +6,11 @@ use super::{CommandError, Machine, Observation, check, idempotency::IdempotencyT
 use crate::{
     ApplyFault,
     command::Fetch,
+    digest::IdempotencyTag,
     outcome::{OneTimePreKeyResult, Outcome, Refusal},
     record::{
         account::{Account, AccountKey, DeviceEntry},
-        idempotency::{IdempotencyTag, Issued},
+        idempotency::Issued,
         pool::Cursor,
     },
     state::StateRead,

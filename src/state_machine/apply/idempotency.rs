@@ -6,20 +6,20 @@ use std::collections::hash_map::Entry;
 
 use oncekey_types::{LogIndex, Seq, TimestampMs, UserId, key::SignedPreKey};
 
-use super::{CommandError, Machine, Observation, missing, overlay::Overlay};
+use super::{CommandError, Machine, Observation, overlay::Overlay};
 use crate::{
     ApplyFault,
     command::Fetch,
-    digest,
+    digest::{self, IdempotencyTag},
     outcome::{Bundle, Fetched, OneTimePreKeyResult, Refusal},
     record::{
         Kind,
         account::AccountKey,
         device::{Device, DeviceKey},
         idempotency::{
-            FetchParams, IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, IdempotencyTag,
-            Issued, Taken,
+            FetchParams, IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, Issued, Taken,
         },
+        missing,
         pool::chunk_keys,
     },
     state::StateRead,

@@ -4,14 +4,15 @@ use std::collections::VecDeque;
 
 use ahash::RandomState;
 
-use super::missing;
+use super::overlay::Overlay;
 use crate::{
     ApplyFault,
-    query::read,
+    digest::IdempotencyTag,
     record::{
         Key as _, Kind,
-        idempotency::{IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, IdempotencyTag},
+        idempotency::{IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey},
         meta::MetaKey,
+        missing,
     },
     state::StateScan,
 };
@@ -55,7 +56,7 @@ impl IdempotencyIndex {
     ///
     /// Fails with [`ApplyFault`] when the state cannot be read; the node must stop.
     pub fn of(state: &impl StateScan) -> Result<Self, ApplyFault> {
-        let queue = read(state, &MetaKey)?.unwrap_or_default().idempotency_queue;
+        let queue = Overlay::new(state, 0).read(&MetaKey)?.unwrap_or_default().idempotency_queue;
         let mut index = Self { queue, ..Self::default() };
         let key = |number| IdempotencyRecordKey(number).to_bytes();
         let mut page = VecDeque::new();

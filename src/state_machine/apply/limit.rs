@@ -12,7 +12,7 @@ use core::{mem, time::Duration};
 
 use oncekey_types::{TimestampMs, UserId};
 
-use super::{Machine, missing};
+use super::Machine;
 use crate::{
     ApplyFault,
     command::{BucketPolicy, Fetch},
@@ -21,6 +21,7 @@ use crate::{
         CorruptRecord, Kind, Value as _,
         account::Account,
         callers::{CallerBucket, CallerOverflow, CallerOverflowKey},
+        missing,
         pool::Cursor,
     },
     state::StateRead,

@@ -10,7 +10,7 @@
 
 use oncekey_types::{Seq, TimestampMs, UserId, limits::ID_JUMP_MAX};
 
-use super::{CommandError, Machine, check, missing};
+use super::{CommandError, Machine, check};
 use crate::{
     ApplyFault,
     command::{DeviceList, PutDeviceList, Token},
@@ -19,6 +19,7 @@ use crate::{
         Kind,
         account::{Account, AccountKey, DeviceEntry, DeviceListKey},
         device::{Device, DeviceKey},
+        missing,
     },
     state::StateRead,
 };

@@ -67,10 +67,10 @@ use crate::{
     record::{
         CorruptRecord, Kind,
         account::{Account, AccountKey, DeviceEntry},
-        corrupt,
         device::{Device, DeviceKey},
         idempotency::IdempotencyRecord,
         meta::{Meta, MetaKey},
+        missing,
         pool::Cursor,
         used_keys::CHUNK_TAGS_MAX,
     },
@@ -322,11 +322,6 @@ impl From<ReadFault> for CommandError {
     fn from(fault: ReadFault) -> Self {
         Self::Fault(fault.into())
     }
-}
-
-/// A record that another record refers to does not exist.
-fn missing(kind: Kind) -> CorruptRecord {
-    corrupt(kind, "record", "is missing")
 }
 
 /// The pool of this `kind` of a device with `info`.

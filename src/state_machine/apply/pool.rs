@@ -6,13 +6,14 @@ use oncekey_types::{
     PreKeyKind, RegistrationId, TimestampMs, UnixSeconds, UserId, key::OneTimePreKey,
 };
 
-use super::{Machine, missing};
+use super::Machine;
 use crate::{
     ApplyFault,
     outcome::Refusal,
     record::{
         Kind,
         account::DeviceEntry,
+        missing,
         pool::{Cursor, PreKeyChunk, PreKeyChunkKey, chunk_keys},
     },
     state::StateRead,

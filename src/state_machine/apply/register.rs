@@ -8,7 +8,7 @@ use oncekey_types::{
 };
 
 use super::{
-    CommandError, Machine, check, missing, pool_state,
+    CommandError, Machine, check, pool_state,
     restore::first_registration,
     rights::chooses_authentication,
     write::{check_registration, check_seq},
@@ -22,6 +22,7 @@ use crate::{
         Kind,
         account::{Account, AccountKey, Authentication, DeviceEntry, DeviceListKey, RemovedDevice},
         device::{Device, DeviceKey, Upload},
+        missing,
     },
     state::StateRead,
 };

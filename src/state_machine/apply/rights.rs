@@ -21,7 +21,7 @@
 
 use oncekey_types::UserId;
 
-use super::{CommandError, Machine, missing};
+use super::{CommandError, Machine};
 use crate::{
     ApplyFault,
     command::{Credentials, Register, RemoveDevice, Token},
@@ -30,6 +30,7 @@ use crate::{
         Kind,
         account::{Account, Authentication, DeviceEntry},
         device::{Device, DeviceKey},
+        missing,
     },
     state::StateRead,
 };

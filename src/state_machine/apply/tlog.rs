@@ -11,7 +11,7 @@ use oncekey_tlog::{
 };
 use oncekey_types::{ByteString, UserId, limits::TLOG_BATCH_MAX};
 
-use super::{CommandError, Machine, missing, overlay::Overlay};
+use super::{CommandError, Machine, overlay::Overlay};
 use crate::{
     ApplyFault,
     command::{DeviceList, TlogList, TlogStep},
@@ -20,6 +20,7 @@ use crate::{
         Kind,
         account::{Account, AccountKey, DeviceListKey},
         meta::MetaKey,
+        missing,
         tlog::{Tlog, TlogEntryKey, TlogKey, TlogListedKey, TlogMapKey, TlogQueueKey, TlogTreeKey},
     },
     state::StateRead,

@@ -4,11 +4,12 @@ use oncekey_types::{PreKeyKind, UserId, key::OneTimePreKey};
 
 use super::{CommandError, Machine};
 use crate::{
-    ApplyFault, digest,
+    ApplyFault,
+    digest::{self, KeyTag},
     outcome::Refusal,
     record::{
         account::Account,
-        used_keys::{CHUNKS_MAX, KeyTag, UsedKeysKey},
+        used_keys::{CHUNKS_MAX, UsedKeysKey},
     },
     state::StateRead,
 };

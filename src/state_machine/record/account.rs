@@ -15,7 +15,11 @@ use serde::{Deserialize, Serialize};
 use super::{
     BincodeValue, Key, KeyWriter, Kind, callers::CallerBuckets, device::Device, pool::Cursor,
 };
-use crate::{command::DeviceList, digest, outcome::StartOver};
+use crate::{
+    command::DeviceList,
+    digest::{self, IdentityTag},
+    outcome::StartOver,
+};
 
 pub(crate) struct AccountKey<'a>(pub(crate) &'a UserId);
 
@@ -98,10 +102,6 @@ impl DeviceEntry {
         &mut self.pools[place]
     }
 }
-
-/// A short hash of an identity key.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct IdentityTag(pub(crate) u64);
 
 /// A device that was removed or replaced. It may register again, but not with an old request, and
 /// must not reuse one-time prekeys. The identity key signs them, so no other device can.

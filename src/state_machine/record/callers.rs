@@ -7,11 +7,7 @@ use oncekey_types::{TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, CorruptRecord, Key, KeyWriter, Kind, corrupt, first_fields};
-
-/// A short hash of a caller. Callers with the same tag share a bucket, which is very unlikely among
-/// the few callers of one user.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct CallerTag(pub(crate) u64);
+use crate::digest::CallerTag;
 
 /// The tokens of one caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

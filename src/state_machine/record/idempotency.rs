@@ -13,7 +13,7 @@ use oncekey_types::{
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, CorruptRecord, Key, KeyWriter, Kind, first_fields};
-use crate::{command::Fetch, outcome::OneTimePreKeyResult};
+use crate::{command::Fetch, digest::IdempotencyTag, outcome::OneTimePreKeyResult};
 
 /// Start and end of the queue. Its records have the numbers `head` to `tail - 1`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -40,12 +40,6 @@ pub(crate) struct IdempotencyRecord {
     /// The index of the batch.
     pub(crate) index: LogIndex,
 }
-
-/// Identifies a request: a hash of its caller and idempotency key, and of its user if it is one of many. The
-/// idempotency key is random, so nobody learns the caller from the hash. See
-/// [`digest::idempotency`](crate::digest::idempotency).
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct IdempotencyTag(#[serde(with = "oncekey_types::octets")] pub(crate) [u8; 16]);
 
 /// What a fetch took.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -24,84 +24,27 @@ pub(crate) mod account;
 pub(crate) mod backup;
 pub(crate) mod callers;
 pub(crate) mod device;
+mod encoding;
 pub(crate) mod idempotency;
+mod kind;
 pub(crate) mod meta;
 pub(crate) mod pool;
 pub(crate) mod tlog;
 pub(crate) mod used_keys;
 
-use core::fmt;
-
 use oncekey_tlog::{Entry, Hash, Listed, map::Branch};
-use oncekey_types::{DeviceId, PreKeyKind, UserId};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use oncekey_types::UserId;
 
-use crate::{
-    codec::{DecodeError, value},
-    command::DeviceList,
-};
+use crate::command::DeviceList;
+use encoding::first_fields;
+pub(crate) use encoding::{BincodeValue, Key, KeyReader, KeyWriter, Value};
+pub use kind::{CorruptRecord, Kind};
+pub(crate) use kind::{corrupt, missing};
 
 /// Start (inclusive) and end (exclusive) of all keys.
 pub(crate) const KEY_RANGE: (&[u8], &[u8]) = (&[0x01], &[0x0f]);
 
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the state has a corrupt {kind} record: its {part} {reason}")]
-pub struct CorruptRecord {
-    pub kind: Kind,
-    /// The corrupt part: `key`, `value` or a field.
-    pub part: &'static str,
-    /// What is wrong with that part.
-    pub reason: String,
-}
-
-/// Kind of a record: the first byte of its key. Stable, never reuse.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[repr(u8)]
-pub enum Kind {
-    /// Data about the whole shard.
-    Meta = 0x01,
-    Account = 0x02,
-    DeviceList = 0x03,
-    Device = 0x04,
-    /// Some one-time prekeys of one of a device's pools.
-    PreKeyChunk = 0x05,
-    Idempotency = 0x06,
-    /// Hashes of a user's last one-time prekeys.
-    UsedKeys = 0x07,
-    TlogQueue = 0x08,
-    Tlog = 0x09,
-    TlogEntry = 0x0a,
-    TlogTree = 0x0b,
-    TlogMap = 0x0c,
-    TlogListed = 0x0d,
-    /// Token buckets of a user's callers that do not fit in the account.
-    CallerOverflow = 0x0e,
-}
-
 impl Kind {
-    pub(crate) const ALL: [Self; 14] = [
-        Self::Meta,
-        Self::Account,
-        Self::DeviceList,
-        Self::Device,
-        Self::PreKeyChunk,
-        Self::Idempotency,
-        Self::UsedKeys,
-        Self::TlogQueue,
-        Self::Tlog,
-        Self::TlogEntry,
-        Self::TlogTree,
-        Self::TlogMap,
-        Self::TlogListed,
-        Self::CallerOverflow,
-    ];
-
-    /// The kind of the record under `key`; `None` when it is unknown.
-    pub fn of(key: &[u8]) -> Option<Self> {
-        let prefix = *key.first()?;
-        Self::ALL.into_iter().find(|kind| *kind as u8 == prefix)
-    }
-
     /// Checks that a record from another node or a backup is well-formed.
     pub(crate) fn check(self, key: &[u8], value: &[u8]) -> Result<(), CorruptRecord> {
         match self {
@@ -125,150 +68,6 @@ impl Kind {
             }
         }
     }
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Meta => "meta",
-            Self::Account => "account",
-            Self::DeviceList => "device list",
-            Self::Device => "device",
-            Self::PreKeyChunk => "prekey chunk",
-            Self::Idempotency => "idempotency",
-            Self::UsedKeys => "used keys",
-            Self::TlogQueue => "tlog queue",
-            Self::Tlog => "tlog",
-            Self::TlogEntry => "tlog entry",
-            Self::TlogTree => "tlog tree",
-            Self::TlogMap => "tlog map",
-            Self::TlogListed => "tlog listed",
-            Self::CallerOverflow => "caller overflow",
-        })
-    }
-}
-
-/// The key of a record, with the type of its value.
-pub(crate) trait Key {
-    type Value: Value;
-
-    /// Writes the parts after the prefix byte.
-    fn write(&self, bytes: &mut KeyWriter<'_>);
-
-    fn append_to(&self, bytes: &mut Vec<u8>) {
-        bytes.push(Self::Value::KIND as u8);
-        self.write(&mut KeyWriter(bytes));
-    }
-
-    fn to_bytes(&self) -> Vec<u8> {
-        // Avoids reallocation for most keys.
-        let mut bytes = Vec::with_capacity(64);
-        self.append_to(&mut bytes);
-        bytes
-    }
-}
-
-/// The value of a record.
-pub(crate) trait Value: Sized {
-    const KIND: Kind;
-
-    fn append_to(&self, bytes: &mut Vec<u8>);
-    fn from_bytes(bytes: &[u8]) -> Result<Self, CorruptRecord>;
-}
-
-/// A value that is encoded with a version byte and bincode.
-pub(crate) trait BincodeValue: Serialize + DeserializeOwned {
-    const KIND: Kind;
-}
-
-impl<T: BincodeValue> Value for T {
-    const KIND: Kind = T::KIND;
-
-    fn append_to(&self, bytes: &mut Vec<u8>) {
-        value::encode(self, bytes);
-    }
-
-    fn from_bytes(bytes: &[u8]) -> Result<Self, CorruptRecord> {
-        value::decode(bytes).map_err(|error| undecoded::<T>(&error))
-    }
-}
-
-/// Writes the parts of a key.
-pub(crate) struct KeyWriter<'a>(&'a mut Vec<u8>);
-
-impl KeyWriter<'_> {
-    /// A name has at most 255 bytes, so that its length fits.
-    fn name(&mut self, name: &str) {
-        debug_assert!(u8::try_from(name.len()).is_ok(), "a name of {} bytes", name.len());
-        self.0.push(u8::try_from(name.len()).unwrap_or(u8::MAX));
-        self.0.extend_from_slice(name.as_bytes());
-    }
-
-    fn device(&mut self, device: DeviceId) {
-        self.0.extend_from_slice(&device.0.to_be_bytes());
-    }
-
-    fn kind(&mut self, kind: PreKeyKind) {
-        self.0.extend_from_slice(&kind.number().to_be_bytes());
-    }
-
-    fn number(&mut self, number: u64) {
-        self.0.extend_from_slice(&number.to_be_bytes());
-    }
-
-    /// Parts that are already encoded.
-    fn raw(&mut self, parts: &[u8]) {
-        self.0.extend_from_slice(parts);
-    }
-}
-
-/// Parses the parts of a key.
-pub(crate) struct KeyReader<'a>(&'a [u8]);
-
-impl<'a> KeyReader<'a> {
-    fn user(&mut self) -> Option<UserId> {
-        UserId::new(self.name()?).ok()
-    }
-
-    fn device(&mut self) -> Option<DeviceId> {
-        let (number, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(DeviceId(u32::from_be_bytes(*number)))
-    }
-
-    fn kind(&mut self) -> Option<PreKeyKind> {
-        let (number, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        PreKeyKind::from_number(u32::from_be_bytes(*number))
-    }
-
-    fn number(&mut self) -> Option<()> {
-        self.take(size_of::<u64>()).map(drop)
-    }
-
-    fn name(&mut self) -> Option<&'a str> {
-        let &[len] = self.take(1)? else { return None };
-        core::str::from_utf8(self.take(usize::from(len))?).ok()
-    }
-
-    fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        let (head, rest) = self.0.split_at_checked(len)?;
-        self.0 = rest;
-        Some(head)
-    }
-}
-
-pub(crate) fn corrupt(kind: Kind, part: &'static str, reason: impl Into<String>) -> CorruptRecord {
-    CorruptRecord { kind, part, reason: reason.into() }
-}
-
-/// Decodes only the first field of a value, or several as a tuple.
-fn first_fields<'a, V: Value, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CorruptRecord> {
-    value::decode_first(bytes).map_err(|error| undecoded::<V>(&error))
-}
-
-fn undecoded<T: Value>(error: &DecodeError) -> CorruptRecord {
-    corrupt(T::KIND, "value", error.to_string())
 }
 
 /// Parses the parts of a key; `None` when they are malformed.

@@ -5,6 +5,7 @@ use oncekey_types::UserId;
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, Key, KeyReader, KeyWriter, Kind};
+use crate::digest::KeyTag;
 
 pub(crate) const CHUNK_TAGS_MAX: usize = 512;
 /// Chunks of a user. When there are more, the oldest is deleted. The newest can be empty, so only the keys that
@@ -12,10 +13,6 @@ pub(crate) const CHUNK_TAGS_MAX: usize = 512;
 pub(crate) const CHUNKS_MAX: u64 = 8;
 
 pub(crate) struct UsedKeysKey<'a>(pub(crate) &'a UserId, pub(crate) u64);
-
-/// A short hash of a public key.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(crate) struct KeyTag(pub(crate) [u8; 8]);
 
 /// Some of them, in the order of their upload.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

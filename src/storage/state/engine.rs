@@ -1,9 +1,25 @@
 //! The interface to a key-value engine.
 
-use super::{EngineError, Record};
+use std::time::Instant;
+
+use super::EngineError;
+use crate::metrics::Histogram;
 
 /// Records in one batch when a range is deleted.
 const DELETE_BATCH: usize = 4096;
+
+/// A record: its key and its value.
+pub type Record = (Vec<u8>, Vec<u8>);
+
+/// A change of one key: its new value, or `None` to remove it.
+pub type Change = (Vec<u8>, Option<Vec<u8>>);
+
+/// Latencies of the engine in microseconds.
+#[derive(Debug)]
+pub struct StateTimes {
+    pub flush: Histogram,
+    pub checkpoint: Histogram,
+}
 
 /// Reads a database or a snapshot of it.
 pub(super) trait Reader {
@@ -51,4 +67,12 @@ pub(super) fn delete_each(
         from.push(0);
         engine.apply(&mut records.into_iter().map(|(key, _)| (key, None)))?;
     }
+}
+
+/// Makes a checkpoint and records how long it took.
+pub(super) fn checkpoint(engine: &dyn Engine, times: &StateTimes) -> Result<(), EngineError> {
+    let start = Instant::now();
+    engine.checkpoint()?;
+    times.checkpoint.record_since(start);
+    Ok(())
 }

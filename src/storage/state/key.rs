@@ -2,6 +2,9 @@
 
 use oncekey_types::{ShardId, limits};
 
+/// Version of the layout of keys and headers.
+pub(super) const FORMAT_VERSION: u32 = 3;
+
 /// Prefix of keys that belong to no shard.
 const NO_SHARD: ShardId = ShardId(u16::MAX);
 

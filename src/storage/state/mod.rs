@@ -12,8 +12,10 @@
 
 mod cache;
 mod engine;
+mod error;
 mod fjall;
 mod key;
+mod kind;
 mod memory;
 mod memtable;
 mod shard;
@@ -24,94 +26,27 @@ mod tests;
 mod view;
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
 
 use oncekey_types::ShardId;
 use parking_lot::Mutex;
 
 use self::cache::RecordCache;
-use self::engine::Engine;
+pub use self::engine::{Change, Record, StateTimes};
+use self::engine::{Engine, checkpoint};
+pub use self::error::EngineError;
+use self::key::FORMAT_VERSION;
+pub use self::kind::EngineKind;
 pub use self::memory::MemoryState;
 use self::shard::Shard;
 pub use self::shard::{ShardReader, ShardStore, Staging};
 pub use self::view::ShardView;
 use crate::metrics::Histogram;
 
-/// Version of the layout of keys and headers.
-const FORMAT_VERSION: u32 = 3;
-
 /// Directories of all engines, including those that are not part of this build.
 const ENGINE_DIRECTORIES: [&str; 2] = ["fjall", "sled"];
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum EngineKind {
-    /// fjall 3, the default.
-    #[default]
-    Fjall,
-    /// sled 0.34. It does not sync its files, so a checkpoint does; but it reuses space before
-    /// that, so a power cut may still lose data of a checkpoint, or all of it. The node then
-    /// fetches a snapshot.
-    ///
-    /// sled has no snapshots: while a [`ShardView`] exists, a flush keeps the values that it
-    /// replaces in memory. Two open databases in one process can deadlock.
-    #[cfg(feature = "sled")]
-    Sled,
-}
-
-impl EngineKind {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Fjall => "fjall",
-            #[cfg(feature = "sled")]
-            Self::Sled => "sled",
-        }
-    }
-}
-
-impl std::fmt::Display for EngineKind {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-/// An error of the state. Except for [`ViewExpired`](Self::ViewExpired) and
-/// [`NotCached`](Self::NotCached), the node must stop.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum EngineError {
-    #[error("cannot access the state in {}: {source}", .path.display())]
-    Io { path: PathBuf, source: io::Error },
-    #[error("{engine} failed while {action}: {message}")]
-    Engine { engine: EngineKind, action: &'static str, message: String },
-    #[error(
-        "the state in {} belongs to the engine {found}, but {configured} is configured: set engine \
-         = \"{found}\", or wipe the data directory and let the node join again under a new node id",
-        .dir.display()
-    )]
-    OtherEngine { dir: PathBuf, found: &'static str, configured: EngineKind },
-    #[error("the state has format {0}, this build supports format {FORMAT_VERSION}")]
-    Format(u32),
-    #[error("an earlier flush of the state failed")]
-    FlushFailed,
-    /// The view is too old for an engine without snapshots. The caller can open a new one.
-    #[error("the view of the state has expired: too much has changed since it was opened")]
-    ViewExpired,
-    /// See [`ShardStore::read_cached`].
-    #[error("the record is not in memory")]
-    NotCached,
-    #[error("the state is damaged: {0}")]
-    Damaged(&'static str),
-}
-
-/// A record: its key and its value.
-pub type Record = (Vec<u8>, Vec<u8>);
-
-/// A change of one key: its new value, or `None` to remove it.
-pub type Change = (Vec<u8>, Option<Vec<u8>>);
 
 /// The opened state of a node. Clones share it.
 #[derive(Clone)]
@@ -122,13 +57,6 @@ pub struct StateEngine {
     shards: Arc<Mutex<BTreeMap<ShardId, Arc<Shard>>>>,
     /// `shards.len()`, kept separately so that commits do not wait for the lock while a shard opens.
     open_shards: Arc<AtomicUsize>,
-}
-
-/// Latencies of the engine in microseconds.
-#[derive(Debug)]
-pub struct StateTimes {
-    pub flush: Histogram,
-    pub checkpoint: Histogram,
 }
 
 impl StateEngine {
@@ -177,7 +105,8 @@ impl StateEngine {
         if let Some(shard) = shards.get(&id) {
             return Ok(ShardStore::new(shard.clone()));
         }
-        let shard = Arc::new(Shard::open(self, id)?);
+        let Self { engine, cache, times, open_shards, .. } = self.clone();
+        let shard = Arc::new(Shard::open(id, engine, cache, times, open_shards)?);
         shards.insert(id, shard.clone());
         self.open_shards.store(shards.len(), Ordering::Relaxed);
         Ok(ShardStore::new(shard))
@@ -195,13 +124,6 @@ impl StateEngine {
     pub fn times(&self) -> &StateTimes {
         &self.times
     }
-}
-
-fn checkpoint(engine: &dyn Engine, times: &StateTimes) -> Result<(), EngineError> {
-    let start = Instant::now();
-    engine.checkpoint()?;
-    times.checkpoint.record_since(start);
-    Ok(())
 }
 
 /// Checks the format version of a database, or writes it into a new one.

@@ -14,11 +14,11 @@ use oncekey_types::ShardId;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use super::cache::{Namespace, RecordCache};
-use super::engine::Engine;
+use super::engine::{Engine, checkpoint};
 use super::key::{self, Generation};
 use super::memtable::Memtables;
 use super::view::{ShardView, Views};
-use super::{Change, EngineError, Record, StateEngine, StateTimes, checkpoint};
+use super::{Change, EngineError, Record, StateTimes};
 
 /// The state of one shard. Clones share it. Any function can fail with an error of the engine.
 #[derive(Clone)]
@@ -235,8 +235,13 @@ struct Current {
 
 impl Shard {
     /// Opens a shard and deletes all generations except for the current one.
-    pub(super) fn open(state: &StateEngine, id: ShardId) -> Result<Self, EngineError> {
-        let StateEngine { engine, cache, times, open_shards, .. } = state.clone();
+    pub(super) fn open(
+        id: ShardId,
+        engine: Arc<dyn Engine>,
+        cache: Arc<RecordCache>,
+        times: Arc<StateTimes>,
+        open_shards: Arc<AtomicUsize>,
+    ) -> Result<Self, EngineError> {
         let generation = read_generation(&*engine, &key::pointer(id))?;
         let last_used = generation.max(read_generation(&*engine, &key::last_staged(id))?);
         let memtables = Memtables::new(engine.get(&key::header(id))?);

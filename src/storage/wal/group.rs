@@ -5,8 +5,19 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::RecoveredGroup;
 use super::record::Record;
+
+/// A group when the log was opened.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct RecoveredGroup {
+    pub vote: Option<Bytes>,
+    /// A committed position; may be older than the last one that was saved.
+    pub committed: Option<Bytes>,
+    /// The last purged index and its marker.
+    pub purged: Option<(u64, Bytes)>,
+    /// Indexes of the first and the last entry, if there are any.
+    pub entries: Option<(u64, u64)>,
+}
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct GroupState {

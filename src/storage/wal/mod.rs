@@ -11,13 +11,16 @@
 //! The log consists of segment files. A segment is reused when every entry in it is purged.
 
 mod committer;
+mod fault;
 mod group;
 mod index;
+mod options;
 mod record;
 mod recovery;
 mod segment;
 mod segments;
 mod shared;
+mod stats;
 #[cfg(test)]
 mod tests;
 
@@ -33,94 +36,16 @@ use oncekey_types::ShardId;
 use parking_lot::Mutex;
 
 use self::committer::Committer;
+pub use self::fault::{Done, WalFault};
+pub use self::group::RecoveredGroup;
 use self::index::{Found, Location};
+pub use self::options::{SEGMENT_MAX_BYTES, WalOptions};
 use self::record::Record;
 use self::recovery::Recovered;
 use self::segment::FileName;
 use self::shared::{Request, Shared};
+pub use self::stats::{WalStats, WalTimes};
 use crate::disk::{Disk, DiskFile};
-use crate::metrics::Histogram;
-
-/// Called once when a request is durable or has failed. Runs on the committer thread, or on the
-/// caller's when the log refuses the request. Must not block.
-pub type Done = Box<dyn FnOnce(Result<(), WalFault>) + Send>;
-
-#[derive(Clone, Debug)]
-pub struct WalOptions {
-    /// Length of a segment file, at most [`SEGMENT_MAX_BYTES`]. A larger batch gets a longer
-    /// segment.
-    pub segment_bytes: u64,
-    /// Zeros that are written in advance when a file grows, so that most syncs allocate no blocks.
-    pub preallocate_bytes: u64,
-    /// Number of unused segment files that are kept for reuse.
-    pub spare_segments: usize,
-    /// Cache size for payloads of recent entries.
-    pub cache_bytes: usize,
-    /// Size of the queue; beyond, callers wait for the committer.
-    pub queue_bytes: usize,
-    /// Idle time after which the log writes a mark: an empty batch that proves that the last batch
-    /// was synced. With `None` it does so only when it is opened or shut down.
-    pub idle_mark_ms: Option<u64>,
-}
-
-/// Maximum of [`WalOptions::segment_bytes`].
-pub const SEGMENT_MAX_BYTES: u64 = 1 << 30;
-
-impl Default for WalOptions {
-    fn default() -> Self {
-        Self {
-            segment_bytes: 64 << 20,
-            preallocate_bytes: 1 << 20,
-            spare_segments: 2,
-            cache_bytes: 32 << 20,
-            queue_bytes: 64 << 20,
-            idle_mark_ms: Some(50),
-        }
-    }
-}
-
-/// Why the log cannot be opened or read, or a request failed. Except for
-/// [`Refused`](Self::Refused), the node must stop.
-#[derive(Clone, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum WalFault {
-    #[error("no space left while {action} {file}: free some space, then start the node again")]
-    DiskFull { action: &'static str, file: String },
-    #[error("the log failed while {action} {file}: {source}")]
-    Io { action: &'static str, file: String, source: Arc<io::Error> },
-    /// Acknowledged data is damaged or missing. The node must not vote again: it may have lost a
-    /// vote or an entry that it has confirmed.
-    #[error(
-        "the log is damaged in segment {segment:016x} at byte {offset}: {what}; this node must not \
-         vote: wipe its data directory and let it join again under a new node id"
-    )]
-    Damaged { segment: u64, offset: u64, what: &'static str },
-    #[error(
-        "segment {segment:016x} has format {found}, this build supports format {}",
-        segment::FORMAT_VERSION
-    )]
-    Format { segment: u64, found: u32 },
-    #[error("the log has been shut down")]
-    Closed,
-    /// A [`Done`] panicked. The log stops, because the state of the node is unknown.
-    #[error("a callback of the log panicked")]
-    Panicked,
-    /// The request is invalid. The log is unchanged and accepts further requests.
-    #[error("the log refused an invalid request: {0}")]
-    Refused(&'static str),
-}
-
-impl WalFault {
-    fn of(action: &'static str, file: &impl ToString, source: io::Error) -> Self {
-        let file = file.to_string();
-        match source.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                Self::DiskFull { action, file }
-            }
-            _ => Self::Io { action, file, source: Arc::new(source) },
-        }
-    }
-}
 
 /// The content of the log when it was opened.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -129,44 +54,6 @@ pub struct Recovery {
     pub groups: BTreeMap<ShardId, RecoveredGroup>,
     /// [`WalStats::progress`] before the log was opened.
     pub progress: u64,
-}
-
-/// A group when the log was opened.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct RecoveredGroup {
-    pub vote: Option<Bytes>,
-    /// A committed position; may be older than the last one that was saved.
-    pub committed: Option<Bytes>,
-    /// The last purged index and its marker.
-    pub purged: Option<(u64, Bytes)>,
-    /// Indexes of the first and the last entry, if there are any.
-    pub entries: Option<(u64, u64)>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct WalStats {
-    /// Segment files in use.
-    pub segments: u64,
-    /// Size of these files; does not include spare files.
-    pub bytes: u64,
-    /// Number of durable batches since the log was created. Grows with every write, across
-    /// restarts.
-    pub progress: u64,
-    /// Batches written since the log was opened.
-    pub batches: u64,
-    /// Syncs of a file or directory since the log was opened.
-    pub syncs: u64,
-    /// Records written since the log was opened.
-    pub records: u64,
-    pub queued_bytes: u64,
-    pub cached_bytes: u64,
-}
-
-/// Latencies of the disk in microseconds.
-#[derive(Debug)]
-pub struct WalTimes {
-    pub write: Histogram,
-    pub sync: Histogram,
 }
 
 /// The write-ahead log. Clones share it; dropping the last one shuts the log down.

@@ -9,7 +9,10 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
-use super::{PATCH, layer::Layer};
+use super::layer::Layer;
+
+/// Its head lists the bugs, one to a line: `- name: what it does`.
+const PATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/planted.patch");
 
 pub(super) struct Programs {
     pub(super) tests: Vec<TestProgram>,

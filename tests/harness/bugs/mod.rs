@@ -21,9 +21,6 @@ use crate::{WORKSPACE, report::print};
 use build::Programs;
 use layer::Layer;
 
-/// Its head lists the bugs, one to a line: `- name: what it does`.
-const PATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/planted.patch");
-
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Only these bugs, separated by commas.

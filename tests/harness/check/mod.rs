@@ -5,6 +5,7 @@
 //! checked, never as correct.
 
 mod account;
+mod finding;
 mod idempotence;
 mod linearizability;
 mod replicas;
@@ -15,15 +16,13 @@ mod unique;
 use std::{fmt, path::PathBuf, process::ExitCode};
 
 use anyhow::{Result, ensure};
-use clap::ValueEnum;
 
 use crate::{
     history::{History, Summary},
     report::print,
 };
-
-/// Violations of one invariant that are kept; the others are counted.
-const KEPT_MAX: usize = 20;
+use finding::KEPT_MAX;
+pub use finding::{Finding, Invariant};
 
 const HELP: &str = "\
 docs/history.md describes the format of a history. A call without an answer counts as carried out at any time, or
@@ -43,57 +42,6 @@ pub struct Options {
     /// Fail when fewer fetches were answered.
     #[arg(long, value_name = "N", default_value_t = 1)]
     min_fetches: u64,
-}
-
-/// What a history must satisfy.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum Invariant {
-    /// No key goes to two requests
-    Unique,
-    /// A retry gets the same answer
-    Idempotence,
-    /// Replicas agree at the same applied index (needs `replica` records)
-    Replicas,
-    /// The order of the log explains every answer, and no key is lost (needs log indexes)
-    Linearizability,
-}
-
-impl fmt::Display for Invariant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.to_possible_value().as_ref().map_or("", |value| value.get_name()))
-    }
-}
-
-/// What the checker of one invariant found.
-#[derive(Clone, Debug)]
-pub struct Finding {
-    pub invariant: Invariant,
-    /// How much was checked: keys, answers, accounts or replicas.
-    pub checked: u64,
-    pub violated: u64,
-    /// The first violations.
-    pub violations: Vec<String>,
-    /// What could not be checked, and why.
-    pub not_checked: Vec<String>,
-}
-
-impl Finding {
-    fn new(invariant: Invariant) -> Self {
-        let (violations, not_checked) = (Vec::new(), Vec::new());
-        Self { invariant, checked: 0, violated: 0, violations, not_checked }
-    }
-
-    fn violation(&mut self, message: String) {
-        self.violated += 1;
-        if self.violations.len() < KEPT_MAX {
-            self.violations.push(message);
-        }
-    }
-
-    /// Whether there was something to check, and nothing was left out.
-    pub fn is_complete(&self) -> bool {
-        self.checked > 0 && self.not_checked.is_empty()
-    }
 }
 
 #[derive(Clone, Debug)]

@@ -10,8 +10,8 @@ use oncekey_types::NodeId;
 use rand::{RngExt as _, rngs::StdRng};
 
 use crate::{
+    clock::TICK,
     plan::{self, Plan},
-    world::TICK,
 };
 
 /// Longest time that a packet takes between a node and a client or the witness, which are near every node.

@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::world::TICK;
+use crate::clock::TICK;
 
 const A: Host = Host::Node(NodeId(1));
 const B: Host = Host::Node(NodeId(2));

@@ -3,6 +3,7 @@
 //! A call without an outcome is sent again, under the same idempotency key or number, until it has one. In
 //! the end, every pool is drained and read.
 
+mod probed;
 mod probes;
 
 use std::{
@@ -41,13 +42,13 @@ use tokio::{
 };
 
 use crate::{
+    clock::{EPOCH_MS, now},
     keys::Publisher,
     network::{Host, Sockets},
-    node::{ADMIN, EPOCH_MS, PUBLIC},
+    node::{ADMIN, PUBLIC},
     plan::{self, Plan},
-    world::now,
 };
-pub(crate) use probes::{Probed, Readiness};
+pub(crate) use probed::{Probed, Readiness};
 
 /// Time for one attempt if the nodes are near each other; short, so that a caller of a dead node soon asks another.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
@@ -154,7 +155,7 @@ pub(crate) async fn run(
         patience += 1;
         sleep(Duration::from_millis(100)).await;
     }
-    let probed = probes::users(plan.shards)?;
+    let probed = probed::users(plan.shards)?;
     let (owners, probed_owners, large) = tokio::try_join!(
         clients.register_all(&users, plan.devices),
         clients.register_all(&probed, 1),

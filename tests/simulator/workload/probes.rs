@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use bytes::Bytes;
 use oncekey_api::{bundle::Fetched, cluster::Health, device::Pool, path};
 use oncekey_client::{
@@ -20,10 +20,10 @@ use tokio::{task::JoinSet, time::sleep};
 
 use super::{Clients, Stage, call, fetch, is_committed};
 use crate::{
+    clock::now,
     keys::Publisher,
     network::Host,
     node::{ADMIN, PUBLIC},
-    world::now,
 };
 
 /// Longer than a node waits for a quorum, so that the node decides when a fetch has failed.
@@ -35,43 +35,9 @@ const SUSPECT_AFTER: Duration = Duration::from_millis(2_500);
 const POOL_KEYS: u32 = 64;
 const REFILL_EVERY: Duration = Duration::from_secs(2);
 
-/// What a probe has seen.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Probed {
-    /// When the node last handed out what the pool allows. The history shows whether an empty pool was empty.
-    pub(crate) served: Duration,
-    pub(crate) ready: Option<Readiness>,
-}
-
-/// What a node has last said about its readiness.
-#[derive(Clone, Copy)]
-pub(crate) struct Readiness {
-    pub(crate) is_ready: bool,
-    /// Since when it has given this answer.
-    pub(crate) first: Duration,
-    pub(crate) asked: Duration,
-}
-
-impl Probed {
-    fn note_readiness(&mut self, is_ready: bool, asked: Duration) {
-        let same = self.ready.filter(|last| last.is_ready == is_ready);
-        self.ready = Some(Readiness { is_ready, first: same.map_or(asked, |it| it.first), asked });
-    }
-}
-
-/// A user in each shard.
-pub(super) fn users(shards: u16) -> Result<Vec<UserId>> {
-    let slots = SlotMap::new(shards)?;
-    let user_in = |shard| {
-        let mut users = (0..).filter_map(|number| UserId::new(format!("probed-{number}")).ok());
-        users.find(|user| slots.shard_of(user) == shard).context("a shard has no user")
-    };
-    slots.shards().map(user_in).collect()
-}
-
 impl Clients {
     /// Probes every member, from the end of the passing faults until the end of the run. Each of the `owners` has
-    /// the only device of a user from [`users`].
+    /// the only device of a user from [`users`](super::probed::users).
     pub(super) async fn probe_all(self, owners: Vec<Publisher>) -> Result<()> {
         while self.shared.stage() == Stage::Faults {
             sleep(Duration::from_millis(50)).await;

@@ -3,7 +3,17 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use super::Tear;
+/// The unsynced changes that survive a power cut.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Tear {
+    Nothing,
+    /// This many of the first bytes, and the directory changes before them, in the order of the
+    /// calls.
+    Prefix(usize),
+    /// Random sectors of 512 bytes and the first few directory changes, from this seed.
+    Sectors(u64),
+    Everything,
+}
 
 /// The device writes whole sectors.
 const SECTOR_BYTES: usize = 512;

@@ -10,20 +10,9 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
+pub use self::device::Tear;
 use self::device::{Change, Device, Fault, Inode, Stopped};
 use super::{Disk, DiskFile};
-
-/// The unsynced changes that survive a power cut.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Tear {
-    Nothing,
-    /// This many of the first bytes, and the directory changes before them, in the order of the
-    /// calls.
-    Prefix(usize),
-    /// Random sectors of 512 bytes and the first few directory changes, from this seed.
-    Sectors(u64),
-    Everything,
-}
 
 /// The interface of a test to a simulated disk. Clones share the disk.
 #[derive(Clone, Default)]

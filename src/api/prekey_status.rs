@@ -1,0 +1,18 @@
+//! The status of a one-time prekey, which both bundles and problems carry.
+
+use serde::{Deserialize, Serialize};
+
+/// Why a bundle has a one-time prekey or has none.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum OneTimePreKeyStatus {
+    Issued,
+    /// The device's pool of this kind is empty, or the device is not on the user's device list.
+    Exhausted,
+    /// A limit of the caller, the user or the pool is reached, or the device has registered again since the first
+    /// attempt.
+    Withheld,
+    /// No quorum was within reach; nothing was recorded, see [`bundle`](crate::bundle).
+    Unavailable,
+}

@@ -1,0 +1,129 @@
+//! How the keys and values of records become bytes. The type of a key names the type of its value, so a record
+//! cannot be read as another kind than it was written.
+
+use oncekey_types::{DeviceId, PreKeyKind, UserId};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::kind::{CorruptRecord, Kind, corrupt};
+use crate::codec::{DecodeError, value};
+
+/// The key of a record, with the type of its value.
+pub(crate) trait Key {
+    type Value: Value;
+
+    /// Writes the parts after the prefix byte.
+    fn write(&self, bytes: &mut KeyWriter<'_>);
+
+    fn append_to(&self, bytes: &mut Vec<u8>) {
+        bytes.push(Self::Value::KIND as u8);
+        self.write(&mut KeyWriter(bytes));
+    }
+
+    fn to_bytes(&self) -> Vec<u8> {
+        // Avoids reallocation for most keys.
+        let mut bytes = Vec::with_capacity(64);
+        self.append_to(&mut bytes);
+        bytes
+    }
+}
+
+/// The value of a record.
+pub(crate) trait Value: Sized {
+    const KIND: Kind;
+
+    fn append_to(&self, bytes: &mut Vec<u8>);
+    fn from_bytes(bytes: &[u8]) -> Result<Self, CorruptRecord>;
+}
+
+/// A value that is encoded with a version byte and bincode.
+pub(crate) trait BincodeValue: Serialize + DeserializeOwned {
+    const KIND: Kind;
+}
+
+impl<T: BincodeValue> Value for T {
+    const KIND: Kind = T::KIND;
+
+    fn append_to(&self, bytes: &mut Vec<u8>) {
+        value::encode(self, bytes);
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Result<Self, CorruptRecord> {
+        value::decode(bytes).map_err(|error| undecoded::<T>(&error))
+    }
+}
+
+/// Writes the parts of a key.
+pub(crate) struct KeyWriter<'a>(&'a mut Vec<u8>);
+
+impl KeyWriter<'_> {
+    /// A name has at most 255 bytes, so that its length fits.
+    pub(super) fn name(&mut self, name: &str) {
+        debug_assert!(u8::try_from(name.len()).is_ok(), "a name of {} bytes", name.len());
+        self.0.push(u8::try_from(name.len()).unwrap_or(u8::MAX));
+        self.0.extend_from_slice(name.as_bytes());
+    }
+
+    pub(super) fn device(&mut self, device: DeviceId) {
+        self.0.extend_from_slice(&device.0.to_be_bytes());
+    }
+
+    pub(super) fn kind(&mut self, kind: PreKeyKind) {
+        self.0.extend_from_slice(&kind.number().to_be_bytes());
+    }
+
+    pub(super) fn number(&mut self, number: u64) {
+        self.0.extend_from_slice(&number.to_be_bytes());
+    }
+
+    /// Parts that are already encoded.
+    pub(super) fn raw(&mut self, parts: &[u8]) {
+        self.0.extend_from_slice(parts);
+    }
+}
+
+/// Parses the parts of a key.
+pub(crate) struct KeyReader<'a>(pub(super) &'a [u8]);
+
+impl<'a> KeyReader<'a> {
+    pub(super) fn user(&mut self) -> Option<UserId> {
+        UserId::new(self.name()?).ok()
+    }
+
+    pub(super) fn device(&mut self) -> Option<DeviceId> {
+        let (number, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(DeviceId(u32::from_be_bytes(*number)))
+    }
+
+    pub(super) fn kind(&mut self) -> Option<PreKeyKind> {
+        let (number, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        PreKeyKind::from_number(u32::from_be_bytes(*number))
+    }
+
+    pub(super) fn number(&mut self) -> Option<()> {
+        self.take(size_of::<u64>()).map(drop)
+    }
+
+    pub(super) fn name(&mut self) -> Option<&'a str> {
+        let &[len] = self.take(1)? else { return None };
+        core::str::from_utf8(self.take(usize::from(len))?).ok()
+    }
+
+    pub(super) fn take(&mut self, len: usize) -> Option<&'a [u8]> {
+        let (head, rest) = self.0.split_at_checked(len)?;
+        self.0 = rest;
+        Some(head)
+    }
+}
+
+/// Decodes only the first field of a value, or several as a tuple.
+pub(super) fn first_fields<'a, V: Value, T: Deserialize<'a>>(
+    bytes: &'a [u8],
+) -> Result<T, CorruptRecord> {
+    value::decode_first(bytes).map_err(|error| undecoded::<V>(&error))
+}
+
+fn undecoded<T: Value>(error: &DecodeError) -> CorruptRecord {
+    corrupt(T::KIND, "value", error.to_string())
+}

@@ -1,0 +1,92 @@
+//! The kinds of records, and the error for a record that is not what its kind requires.
+
+use core::fmt;
+
+/// Kind of a record: the first byte of its key. Stable, never reuse.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[repr(u8)]
+pub enum Kind {
+    /// Data about the whole shard.
+    Meta = 0x01,
+    Account = 0x02,
+    DeviceList = 0x03,
+    Device = 0x04,
+    /// Some one-time prekeys of one of a device's pools.
+    PreKeyChunk = 0x05,
+    Idempotency = 0x06,
+    /// Hashes of a user's last one-time prekeys.
+    UsedKeys = 0x07,
+    TlogQueue = 0x08,
+    Tlog = 0x09,
+    TlogEntry = 0x0a,
+    TlogTree = 0x0b,
+    TlogMap = 0x0c,
+    TlogListed = 0x0d,
+    /// Token buckets of a user's callers that do not fit in the account.
+    CallerOverflow = 0x0e,
+}
+
+impl Kind {
+    pub(crate) const ALL: [Self; 14] = [
+        Self::Meta,
+        Self::Account,
+        Self::DeviceList,
+        Self::Device,
+        Self::PreKeyChunk,
+        Self::Idempotency,
+        Self::UsedKeys,
+        Self::TlogQueue,
+        Self::Tlog,
+        Self::TlogEntry,
+        Self::TlogTree,
+        Self::TlogMap,
+        Self::TlogListed,
+        Self::CallerOverflow,
+    ];
+
+    /// The kind of the record under `key`; `None` when it is unknown.
+    pub fn of(key: &[u8]) -> Option<Self> {
+        let prefix = *key.first()?;
+        Self::ALL.into_iter().find(|kind| *kind as u8 == prefix)
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Meta => "meta",
+            Self::Account => "account",
+            Self::DeviceList => "device list",
+            Self::Device => "device",
+            Self::PreKeyChunk => "prekey chunk",
+            Self::Idempotency => "idempotency",
+            Self::UsedKeys => "used keys",
+            Self::TlogQueue => "tlog queue",
+            Self::Tlog => "tlog",
+            Self::TlogEntry => "tlog entry",
+            Self::TlogTree => "tlog tree",
+            Self::TlogMap => "tlog map",
+            Self::TlogListed => "tlog listed",
+            Self::CallerOverflow => "caller overflow",
+        })
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the state has a corrupt {kind} record: its {part} {reason}")]
+pub struct CorruptRecord {
+    pub kind: Kind,
+    /// The corrupt part: `key`, `value` or a field.
+    pub part: &'static str,
+    /// What is wrong with that part.
+    pub reason: String,
+}
+
+pub(crate) fn corrupt(kind: Kind, part: &'static str, reason: impl Into<String>) -> CorruptRecord {
+    CorruptRecord { kind, part, reason: reason.into() }
+}
+
+/// The error for a record that another record refers to, but that does not exist.
+pub(crate) fn missing(kind: Kind) -> CorruptRecord {
+    corrupt(kind, "record", "is missing")
+}

@@ -1,0 +1,32 @@
+//! The engines that a node can be configured with.
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum EngineKind {
+    /// fjall 3, the default.
+    #[default]
+    Fjall,
+    /// sled 0.34. It does not sync its files, so a checkpoint does; but it reuses space before
+    /// that, so a power cut may still lose data of a checkpoint, or all of it. The node then
+    /// fetches a snapshot.
+    ///
+    /// sled has no snapshots: while a [`ShardView`](super::ShardView) exists, a flush keeps the values that it
+    /// replaces in memory. Two open databases in one process can deadlock.
+    #[cfg(feature = "sled")]
+    Sled,
+}
+
+impl EngineKind {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Fjall => "fjall",
+            #[cfg(feature = "sled")]
+            Self::Sled => "sled",
+        }
+    }
+}
+
+impl std::fmt::Display for EngineKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.name())
+    }
+}

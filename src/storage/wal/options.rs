@@ -1,0 +1,35 @@
+//! The settings of the log.
+
+#[derive(Clone, Debug)]
+pub struct WalOptions {
+    /// Length of a segment file, at most [`SEGMENT_MAX_BYTES`]. A larger batch gets a longer
+    /// segment.
+    pub segment_bytes: u64,
+    /// Zeros that are written in advance when a file grows, so that most syncs allocate no blocks.
+    pub preallocate_bytes: u64,
+    /// Number of unused segment files that are kept for reuse.
+    pub spare_segments: usize,
+    /// Cache size for payloads of recent entries.
+    pub cache_bytes: usize,
+    /// Size of the queue; beyond, callers wait for the committer.
+    pub queue_bytes: usize,
+    /// Idle time after which the log writes a mark: an empty batch that proves that the last batch
+    /// was synced. With `None` it does so only when it is opened or shut down.
+    pub idle_mark_ms: Option<u64>,
+}
+
+/// Maximum of [`WalOptions::segment_bytes`].
+pub const SEGMENT_MAX_BYTES: u64 = 1 << 30;
+
+impl Default for WalOptions {
+    fn default() -> Self {
+        Self {
+            segment_bytes: 64 << 20,
+            preallocate_bytes: 1 << 20,
+            spare_segments: 2,
+            cache_bytes: 32 << 20,
+            queue_bytes: 64 << 20,
+            idle_mark_ms: Some(50),
+        }
+    }
+}
