@@ -8,7 +8,7 @@ use oncekey_state_machine::{
     outcome::{Outcome, Refusal},
     query::Query,
 };
-use oncekey_types::{CallerId, IdempotencyKey, LogIndex, ShardId, UserId};
+use oncekey_types::{CallerId, IdempotencyKey, LogIndex, NodeId, ShardId, UserId};
 use openraft::{
     EntryPayload, Membership, raft::AppendEntriesRequest, vote::leader_id_adv::LeaderId,
 };
@@ -162,15 +162,17 @@ fn requests() -> Vec<Vec<u8>> {
 }
 
 fn replies() -> Vec<Vec<u8>> {
-    let members =
-        MemberList { revision: 9, members: BTreeMap::from([(1, member(1)), (2, member(2))]) };
+    let members = MemberList {
+        revision: 9,
+        members: BTreeMap::from([(NodeId(1), member(1)), (NodeId(2), member(2))]),
+    };
     vec![
         reply::<PullSnapshot>(Bytes::from_static(&[7; 40])),
         reply::<Submit>(Ok(Submitted::new(
             &[Outcome::Refused(Refusal::UnknownUser)],
             LogIndex(77),
         ))),
-        reply::<ListPeers>(Peers { known: vec![1, 2], members }),
+        reply::<ListPeers>(Peers { known: vec![NodeId(1), NodeId(2)], members }),
     ]
 }
 
@@ -191,7 +193,7 @@ fn hello(purpose: Purpose) -> Hello {
         protocols: Protocols::default(),
         cluster: "oncekey".to_owned(),
         shards: 4,
-        node: 1,
+        node: NodeId(1),
         incarnation: incarnation(),
         progress: progress(),
         member: member(1),
@@ -209,15 +211,20 @@ fn node_info() -> NodeInfo {
 
 fn purposes() -> Vec<Purpose> {
     vec![
-        Purpose::Serve { by: 2, class: Class::Data },
-        Purpose::Relay { by: 2, to: 3, target: 4, class: Class::Heartbeats },
-        Purpose::Relayed { by: 3 },
+        Purpose::Serve { by: NodeId(2), class: Class::Data },
+        Purpose::Relay {
+            by: NodeId(2),
+            to: NodeId(3),
+            target: NodeId(4),
+            class: Class::Heartbeats,
+        },
+        Purpose::Relayed { by: NodeId(3) },
         Purpose::Ask { kind: Join::KIND, request: encoded(&Join(node_info())).into() },
     ]
 }
 
 fn hello_replies() -> Vec<HelloReply> {
-    let (node, incarnation, progress) = (2, incarnation(), progress());
+    let (node, incarnation, progress) = (NodeId(2), incarnation(), progress());
     let protocol = Protocols::default().newest;
     vec![
         HelloReply::Welcome { protocol, node, incarnation, progress },
@@ -243,15 +250,15 @@ fn fetch() -> Option<Command> {
 }
 
 fn vote() -> Vote {
-    Vote::new_committed(3, 2)
+    Vote::new_committed(3, NodeId(2))
 }
 
 fn log_id() -> LogId {
-    LogId::new(LeaderId { term: 3, node_id: 2 }, 1000)
+    LogId::new(LeaderId { term: 3, node_id: NodeId(2) }, 1000)
 }
 
-fn group_members() -> Membership<u64, Member> {
-    let nodes: BTreeMap<_, _> = [1, 2, 3].map(|number| (number, member(number))).into();
+fn group_members() -> Membership<NodeId, Member> {
+    let nodes: BTreeMap<_, _> = [1, 2, 3].map(|number| (NodeId(number), member(number))).into();
     Membership::new(vec![nodes.keys().copied().collect()], nodes).unwrap_or_default()
 }
 

@@ -3,7 +3,7 @@
 macro_rules! numeric_id {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
         pub struct $name(pub $inner);
 
@@ -24,46 +24,70 @@ macro_rules! numeric_id {
 }
 
 numeric_id! {
-    /// A node of the cluster, with one disk. Never reused after that is lost.
+    /// A node of the cluster, with one disk. The id is never used again after that disk is lost.
     NodeId(u64)
 }
 numeric_id! {
     /// A shard: one Raft group that owns a set of [`Slot`](crate::Slot)s.
+    #[derive(Debug)]
     ShardId(u16)
 }
 numeric_id! {
     /// A device of a user. Chosen by the application, unique within the user.
+    #[derive(Debug)]
     DeviceId(u32)
 }
 numeric_id! {
     /// A registration of a device. Unique within the user; each new registration gets a higher one.
+    #[derive(Debug)]
     RegistrationId(u32)
 }
 numeric_id! {
     /// A signed prekey (SPK) of a device. Grows with every rotation.
+    #[derive(Debug)]
     SignedPreKeyId(u32)
 }
 numeric_id! {
     /// A one-time prekey (OPK) of a device. Each new one gets a higher id; no id is accepted twice.
+    #[derive(Debug)]
     OneTimePreKeyId(u32)
 }
 numeric_id! {
     /// Position of an entry in the log of one shard.
+    #[derive(Debug)]
     LogIndex(u64)
 }
 numeric_id! {
     /// Epoch of a cluster: [`FIRST`](Epoch::FIRST) in a new one; each restore from a backup starts
     /// a higher one. Keys of one epoch are refused in another.
+    #[derive(Debug)]
     Epoch(u64)
 }
 numeric_id! {
     /// Sequence number of a device's write. Each new write gets a higher one; a retry repeats it.
+    #[derive(Debug)]
     Seq(u64)
 }
 
+/// Shows only the number, because logs list voters and relays this way.
+impl core::fmt::Debug for NodeId {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        core::fmt::Display::fmt(self, f)
+    }
+}
+
+/// openraft's test suite for storage makes its node ids from numbers.
+impl From<u64> for NodeId {
+    fn from(number: u64) -> Self {
+        Self(number)
+    }
+}
+
 impl NodeId {
-    /// The id of the first node at this place, which the operator chose and certificates name. With
-    /// another disk, the node gets the [next](Self::next) id of its place.
+    /// The number that the operator has configured for the node, and that its certificate names.
+    ///
+    /// A node that has lost its disk has lost its votes, so it must not use its id again. It keeps its place and gets
+    /// the [next](Self::next) id: node 3 becomes node 1003, then node 2003.
     #[must_use]
     pub fn place(self) -> Self {
         Self(self.0 % Self::PLACES)

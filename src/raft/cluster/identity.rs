@@ -39,14 +39,14 @@ const VERSION: u32 = 1;
 struct Record {
     version: u32,
     cluster: String,
-    node: u64,
+    node: NodeId,
     shards: u16,
     incarnation: Incarnation,
     secret: Secret,
     /// The other members that this node has connected to.
-    peers: BTreeMap<u64, Incarnation>,
+    peers: BTreeMap<NodeId, Incarnation>,
     /// The log progress that they reported, as of the last save.
-    progress: BTreeMap<u64, LogProgress>,
+    progress: BTreeMap<NodeId, LogProgress>,
     /// Set when it is proved that the node may not take part with this disk any more.
     excluded: Option<Exclusion>,
     /// Set when an operator formed the cluster.
@@ -113,7 +113,7 @@ pub(crate) struct Identity {
     disk: Arc<dyn Disk>,
     record: RwLock<Record>,
     /// What the others reported.
-    peer_progress: Mutex<BTreeMap<u64, LogProgress>>,
+    peer_progress: Mutex<BTreeMap<NodeId, LogProgress>>,
     run: u64,
     secret: Secret,
     /// The last proof, because positions are sent much more often than they change.
@@ -173,7 +173,7 @@ impl Identity {
                 let record = Record {
                     version: VERSION,
                     cluster: cluster.to_owned(),
-                    node: place.0,
+                    node: place,
                     shards,
                     incarnation: Incarnation(rand::random()),
                     secret: Secret(rand::random()),
@@ -194,7 +194,7 @@ impl Identity {
     fn of(disk: Arc<dyn Disk>, record: Record) -> Self {
         let (run, secret) = (rand::random(), record.secret.clone());
         Self {
-            node: NodeId(record.node),
+            node: record.node,
             cluster: record.cluster.clone(),
             shards: record.shards,
             incarnation: record.incarnation,
@@ -212,7 +212,7 @@ impl Identity {
     /// not voted under this id.
     pub(crate) fn with_next_id(&self) -> io::Result<Self> {
         let mut record = self.record.upgradable_read();
-        self.update(&mut record, |record| record.node = self.node.next().0)?;
+        self.update(&mut record, |record| record.node = self.node.next())?;
         let next = Self::of(Arc::clone(&self.disk), record.clone());
         if let Some((log, at_start)) = self.log.get() {
             next.attach_log(log.clone(), *at_start);
@@ -259,12 +259,12 @@ impl Identity {
     }
 
     /// The other members that this node has connected to.
-    pub(crate) fn known_peers(&self) -> Vec<u64> {
+    pub(crate) fn known_peers(&self) -> Vec<NodeId> {
         self.record.read().peers.keys().copied().collect()
     }
 
-    pub(crate) fn incarnation_of(&self, node: u64) -> Option<Incarnation> {
-        match node == self.node.0 {
+    pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
+        match node == self.node {
             true => Some(self.incarnation),
             false => self.record.read().peers.get(&node).copied(),
         }
@@ -277,12 +277,12 @@ impl Identity {
         incarnation: Incarnation,
         progress: LogProgress,
     ) -> Result<(), PeerError> {
-        let known = self.record.read().peers.get(&node.0).copied();
+        let known = self.record.read().peers.get(&node).copied();
         let known = known.map_or_else(|| self.add_peer(node, incarnation), Ok)?;
         if known != incarnation {
             return Err(PeerError::OtherIncarnation(node));
         }
-        if let Some(&before) = self.peer_progress.lock().get(&node.0)
+        if let Some(&before) = self.peer_progress.lock().get(&node)
             && before.run != progress.run
             && progress.at_start < before.written
         {
@@ -295,15 +295,15 @@ impl Identity {
     /// Stores the incarnation of `node`, unless another connection was first. Returns the stored one.
     fn add_peer(&self, node: NodeId, incarnation: Incarnation) -> io::Result<Incarnation> {
         let mut record = self.record.upgradable_read();
-        let first = record.peers.get(&node.0).copied().unwrap_or(incarnation);
-        self.update(&mut record, |record| record.peers.extend([(node.0, first)]))?;
+        let first = record.peers.get(&node).copied().unwrap_or(incarnation);
+        self.update(&mut record, |record| record.peers.extend([(node, first)]))?;
         Ok(first)
     }
 
     /// Keeps in memory what `node` reported.
     pub(crate) fn note_progress(&self, node: NodeId, progress: LogProgress) {
         let mut reported = self.peer_progress.lock();
-        let known = reported.entry(node.0).or_insert(progress);
+        let known = reported.entry(node).or_insert(progress);
         if progress.written >= known.written {
             *known = progress;
         }
@@ -395,7 +395,7 @@ fn parse(
             record.cluster
         )));
     }
-    let node = NodeId(record.node);
+    let node = record.node;
     if node.place() != place {
         return Err(refuse(format!(
             "the folder belongs to node {node}, the configuration says {place}"
@@ -416,8 +416,7 @@ fn parse(
 pub(crate) fn reencoded(bytes: &[u8]) -> Option<Vec<u8>> {
     let stated: Record = serde_json::from_slice(bytes).ok()?;
     let path = Path::new(FILE);
-    let record =
-        parse(path, bytes, &stated.cluster, NodeId(stated.node).place(), stated.shards).ok()?;
+    let record = parse(path, bytes, &stated.cluster, stated.node.place(), stated.shards).ok()?;
     serde_json::to_vec_pretty(&record).ok()
 }
 
@@ -521,7 +520,7 @@ mod tests {
             let again = open(&disk);
             assert_eq!(again.incarnation, incarnation, "cut at operation {operation}");
             if stored {
-                assert_eq!(again.known_peers(), [2], "cut at operation {operation}");
+                assert_eq!(again.known_peers(), [NodeId(2)], "cut at operation {operation}");
                 return;
             }
             again.check_peer(NodeId(2), Incarnation(7), first_run(9)).unwrap();

@@ -2,32 +2,32 @@
 
 use std::collections::BTreeMap;
 
-use oncekey_types::{ShardId, limits};
+use oncekey_types::{NodeId, ShardId, limits};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::member::{Incarnation, Member};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct InitialMembers {
-    pub(crate) nodes: BTreeMap<u64, (Member, Incarnation)>,
+    pub(crate) nodes: BTreeMap<NodeId, (Member, Incarnation)>,
     /// Replicas of each shard. Without it, every initial member holds every shard.
     pub(crate) replicas: Option<u16>,
 }
 
 impl InitialMembers {
-    pub(crate) fn has(&self, node: u64, incarnation: Incarnation) -> bool {
+    pub(crate) fn has(&self, node: NodeId, incarnation: Incarnation) -> bool {
         self.nodes.get(&node).is_some_and(|(_, known)| *known == incarnation)
     }
 
     /// The first voters of `shard`. The first of them initializes its group.
-    pub(crate) fn voters_in_order(&self, shard: ShardId) -> Vec<(u64, Member)> {
+    pub(crate) fn voters_in_order(&self, shard: ShardId) -> Vec<(NodeId, Member)> {
         let count = self.replicas.map_or(self.nodes.len(), usize::from).min(self.nodes.len());
         let first = usize::from(shard.0) % self.nodes.len().max(1);
         let around = self.nodes.iter().cycle().skip(first).take(count);
         around.map(|(node, (member, _))| (*node, member.clone())).collect()
     }
 
-    pub(crate) fn voters(&self, shard: ShardId) -> BTreeMap<u64, Member> {
+    pub(crate) fn voters(&self, shard: ShardId) -> BTreeMap<NodeId, Member> {
         self.voters_in_order(shard).into_iter().collect()
     }
 
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     fn initial_members(count: u64, replicas: Option<u16>) -> InitialMembers {
-        let node = |id| (id, (Member::default(), Incarnation(id)));
+        let node = |id| (NodeId(id), (Member::default(), Incarnation(id)));
         InitialMembers { nodes: (1..=count).map(node).collect(), replicas }
     }
 
@@ -51,10 +51,10 @@ mod tests {
     fn every_initial_member_initializes_its_part_of_the_shards() {
         let initial_members = initial_members(5, Some(3));
         let voters = |shard| initial_members.voters(ShardId(shard)).into_keys().collect::<Vec<_>>();
-        assert_eq!(voters(0), [1, 2, 3]);
-        assert_eq!(voters(4), [1, 2, 5]);
+        assert_eq!(voters(0), [1, 2, 3].map(NodeId));
+        assert_eq!(voters(4), [1, 2, 5].map(NodeId));
         let first = |shard| initial_members.voters_in_order(ShardId(shard))[0].0;
-        assert_eq!((0..6).map(first).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 1]);
+        assert_eq!((0..6).map(first).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 1].map(NodeId));
     }
 
     #[test]

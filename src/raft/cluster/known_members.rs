@@ -18,7 +18,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use oncekey_types::limits;
+use oncekey_types::{NodeId, limits};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 
@@ -43,23 +43,23 @@ pub(crate) enum Lookup {
 pub(crate) struct MemberList {
     /// The revision of the membership that it comes from.
     pub(crate) revision: u64,
-    pub(crate) members: BTreeMap<u64, Member>,
+    pub(crate) members: BTreeMap<NodeId, Member>,
 }
 
 pub(crate) struct KnownMembers {
-    me: u64,
+    me: NodeId,
     known: RwLock<Known>,
     changes: AtomicU64,
     /// Unknown nodes that have connected, with the addresses that they named.
-    unknown: Mutex<BTreeMap<u64, Member>>,
+    unknown: Mutex<BTreeMap<NodeId, Member>>,
     /// Why the members do not admit this node yet, if it has asked them.
     pub(crate) waiting: Mutex<Option<NotAMember>>,
 }
 
 #[derive(Default)]
 struct Known {
-    nodes: BTreeMap<u64, Entry>,
-    removed: BTreeSet<u64>,
+    nodes: BTreeMap<NodeId, Entry>,
+    removed: BTreeSet<NodeId>,
     /// The revision of this node's replica of the membership.
     revision: u64,
 }
@@ -85,7 +85,7 @@ enum Source {
 }
 
 impl KnownMembers {
-    pub(crate) fn new(me: u64, initial: Option<&InitialMembers>) -> Self {
+    pub(crate) fn new(me: NodeId, initial: Option<&InitialMembers>) -> Self {
         let known_members = Self {
             me,
             known: RwLock::default(),
@@ -106,7 +106,10 @@ impl KnownMembers {
     }
 
     /// Adds the members of a Raft group of this node.
-    pub(crate) fn add_from_raft<'a>(&self, members: impl Iterator<Item = (&'a u64, &'a Member)>) {
+    pub(crate) fn add_from_raft<'a>(
+        &self,
+        members: impl Iterator<Item = (&'a NodeId, &'a Member)>,
+    ) {
         for (node, member) in members {
             self.add(*node, member, None, Source::Shard);
         }
@@ -123,7 +126,7 @@ impl KnownMembers {
     }
 
     /// Adds those of the `unknown` nodes that another member names.
-    pub(crate) fn add_from_peer(&self, list: &MemberList, unknown: &BTreeMap<u64, Member>) {
+    pub(crate) fn add_from_peer(&self, list: &MemberList, unknown: &BTreeMap<NodeId, Member>) {
         let revision = list.revision;
         if self.known.read().revision >= revision {
             return;
@@ -135,7 +138,7 @@ impl KnownMembers {
         }
     }
 
-    fn add(&self, node: u64, member: &Member, incarnation: Option<Incarnation>, source: Source) {
+    fn add(&self, node: NodeId, member: &Member, incarnation: Option<Incarnation>, source: Source) {
         let mut known = self.known.write();
         let is_new = !known.nodes.contains_key(&node) && !known.removed.contains(&node);
         if is_new && known.nodes.len() < limits::NODES_MAX {
@@ -180,14 +183,14 @@ impl KnownMembers {
     }
 
     /// Notes the addresses that the member `node` has given itself.
-    pub(crate) fn update_address(&self, node: u64, member: &Member) {
+    pub(crate) fn update_address(&self, node: NodeId, member: &Member) {
         if let Some(entry) = self.known.write().nodes.get_mut(&node) {
             member.clone_into(&mut entry.member);
         }
     }
 
     /// Notes that the member `node` was found at `address`.
-    pub(crate) fn note_peer_address(&self, node: u64, address: &str) {
+    pub(crate) fn note_peer_address(&self, node: NodeId, address: &str) {
         if let Some(entry) = self.known.write().nodes.get_mut(&node) {
             address.clone_into(&mut entry.member.peer);
         }
@@ -203,7 +206,7 @@ impl KnownMembers {
         self.changes.fetch_add(1, Ordering::Release);
     }
 
-    pub(crate) fn lookup(&self, node: u64) -> Lookup {
+    pub(crate) fn lookup(&self, node: NodeId) -> Lookup {
         let known = self.known.read();
         match known.nodes.get(&node) {
             _ if known.removed.contains(&node) => Lookup::Removed,
@@ -213,7 +216,7 @@ impl KnownMembers {
     }
 
     /// Whether `node` is a member with `incarnation`.
-    pub(crate) fn admits(&self, node: u64, incarnation: Incarnation) -> bool {
+    pub(crate) fn admits(&self, node: NodeId, incarnation: Incarnation) -> bool {
         let Lookup::Member(decided) = self.lookup(node) else { return false };
         decided.is_none_or(|decided| decided == incarnation)
     }
@@ -237,12 +240,12 @@ impl KnownMembers {
         self.lookup(self.me) == Lookup::Removed
     }
 
-    pub(crate) fn member(&self, node: u64) -> Option<Member> {
+    pub(crate) fn member(&self, node: NodeId) -> Option<Member> {
         self.known.read().nodes.get(&node).map(|entry| entry.member.clone())
     }
 
     /// The other members; none before this node is a member itself, as they would refuse it.
-    pub(crate) fn others(&self) -> BTreeMap<u64, Member> {
+    pub(crate) fn others(&self) -> BTreeMap<NodeId, Member> {
         let known = self.known.read();
         if !known.nodes.contains_key(&self.me) && !known.removed.contains(&self.me) {
             return BTreeMap::new();
@@ -257,7 +260,7 @@ impl KnownMembers {
         MemberList { revision: known.revision, members: members.collect() }
     }
 
-    pub(crate) fn note_unknown_node(&self, node: u64, member: &Member) {
+    pub(crate) fn note_unknown_node(&self, node: NodeId, member: &Member) {
         let mut unknown = self.unknown.lock();
         if unknown.len() < limits::NODES_MAX {
             unknown.insert(node, member.clone());
@@ -265,7 +268,7 @@ impl KnownMembers {
     }
 
     /// The unknown nodes that connected since the last call.
-    pub(crate) fn take_unknown_nodes(&self) -> BTreeMap<u64, Member> {
+    pub(crate) fn take_unknown_nodes(&self) -> BTreeMap<NodeId, Member> {
         std::mem::take(&mut self.unknown.lock())
     }
 }
@@ -280,14 +283,20 @@ mod tests {
     }
 
     fn list(revision: u64, nodes: &[u64]) -> MemberList {
-        MemberList { revision, members: nodes.iter().map(|node| (*node, member(*node))).collect() }
+        MemberList {
+            revision,
+            members: nodes.iter().map(|node| (NodeId(*node), member(*node))).collect(),
+        }
     }
 
     /// The membership in its first revision.
     fn state(nodes: &[u64]) -> State {
         let node = |id: &u64| {
             let (member_state, incarnation) = (MemberState::Active, Incarnation(*id));
-            (*id, Node { member_state, member: member(*id), incarnation, info: None, since: 0 })
+            (
+                NodeId(*id),
+                Node { member_state, member: member(*id), incarnation, info: None, since: 0 },
+            )
         };
         let cluster = Cluster { name: "test".to_owned(), id: 1, replicas: 3 };
         let nodes = nodes.iter().map(node).collect();
@@ -295,18 +304,18 @@ mod tests {
     }
 
     fn known(members: &KnownMembers) -> Vec<u64> {
-        members.member_list().members.into_keys().collect()
+        members.member_list().members.into_keys().map(|node| node.0).collect()
     }
 
     #[test]
     fn a_member_invents_no_others() {
-        let members = KnownMembers::new(1, None);
+        let members = KnownMembers::new(NodeId(1), None);
         members.update(&state(&[1, 2, 3]));
-        members.note_unknown_node(4, &member(4));
-        members.note_unknown_node(5, &member(5));
+        members.note_unknown_node(NodeId(4), &member(4));
+        members.note_unknown_node(NodeId(5), &member(5));
         let unknown = members.take_unknown_nodes();
         let mut named = list(u64::MAX, &[1, 2, 3, 4, 5, 6, 7]);
-        named.members.insert(5, member(55));
+        named.members.insert(NodeId(5), member(55));
         members.add_from_peer(&named, &unknown);
         assert_eq!(known(&members), [1, 2, 3, 4], "5 has another address, 6 and 7 never connected");
         assert_eq!(members.take_unknown_nodes(), BTreeMap::new());
@@ -314,10 +323,10 @@ mod tests {
 
     #[test]
     fn members_that_were_invented_for_a_joining_node_go_when_it_has_the_membership() {
-        let members = KnownMembers::new(4, None);
+        let members = KnownMembers::new(NodeId(4), None);
         let mut named = list(u64::MAX, &[1, 2, 3, 4, 6]);
         let unprintable = Member { peer: "\n".to_owned(), ..member(7) };
-        named.members.insert(7, unprintable);
+        named.members.insert(NodeId(7), unprintable);
         members.add_from_join(&[&named, &list(1, &[9]), &named]);
         assert_eq!(known(&members), [1, 2, 3, 4, 6]);
         members.update(&state(&[1, 2, 3]));

@@ -24,15 +24,15 @@ const _: () = assert!(limits::SHARDS_MAX < MEMBERSHIP_GROUP.0, "a shard could ha
 pub(crate) struct State {
     /// Set when the cluster is formed.
     pub(crate) cluster: Option<Cluster>,
-    pub(crate) nodes: BTreeMap<u64, Node>,
+    pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) shards: BTreeMap<u16, Placement>,
     /// Members that lead no group while another can.
-    pub(crate) paused: BTreeSet<u64>,
+    pub(crate) paused: BTreeSet<NodeId>,
     /// The regions that vote, in the order in which they should lead; every other one gets learners. If there are
     /// none, all regions vote alike.
     pub(crate) voting_regions: Vec<String>,
     /// Ids that cannot be used again.
-    pub(crate) removed: BTreeSet<u64>,
+    pub(crate) removed: BTreeSet<NodeId>,
     /// Grows with every command that was not refused.
     pub(crate) revision: u64,
     /// When the last backup was completed; 0 if there was none.
@@ -99,21 +99,21 @@ pub(crate) struct Placement {
 /// The members of a Raft group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Replicas {
-    pub(crate) voters: BTreeSet<u64>,
+    pub(crate) voters: BTreeSet<NodeId>,
     /// They get the log, but never vote, lead, or count towards a quorum.
-    pub(crate) learners: BTreeSet<u64>,
+    pub(crate) learners: BTreeSet<NodeId>,
 }
 
 impl Replicas {
-    pub(crate) fn of_voters(voters: impl IntoIterator<Item = u64>) -> Self {
+    pub(crate) fn of_voters(voters: impl IntoIterator<Item = NodeId>) -> Self {
         Self { voters: voters.into_iter().collect(), learners: BTreeSet::new() }
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = NodeId> {
         self.voters.iter().chain(&self.learners).copied()
     }
 
-    pub(crate) fn contains(&self, node: u64) -> bool {
+    pub(crate) fn contains(&self, node: NodeId) -> bool {
         self.voters.contains(&node) || self.learners.contains(&node)
     }
 }
@@ -125,12 +125,12 @@ impl Placement {
     }
 
     /// Whether `node` has a replica or will have one.
-    pub(crate) fn includes(&self, node: u64) -> bool {
+    pub(crate) fn includes(&self, node: NodeId) -> bool {
         self.current.contains(node) || self.wanted().contains(node)
     }
 
     /// Whether `node` votes or will vote.
-    pub(crate) fn has_voter(&self, node: u64) -> bool {
+    pub(crate) fn has_voter(&self, node: NodeId) -> bool {
         self.current.voters.contains(&node) || self.wanted().voters.contains(&node)
     }
 }
@@ -141,19 +141,19 @@ pub(crate) enum Command {
     /// Record how the cluster was formed. Only the first counts.
     Bootstrap {
         cluster: Cluster,
-        nodes: BTreeMap<u64, (Member, Incarnation)>,
-        shards: BTreeMap<u16, BTreeSet<u64>>,
+        nodes: BTreeMap<NodeId, (Member, Incarnation)>,
+        shards: BTreeMap<u16, BTreeSet<NodeId>>,
     },
     /// A node announces itself. An unknown node asks to join this way.
-    Announce { node: u64, announcement: Announcement },
+    Announce { node: NodeId, announcement: Announcement },
     /// Let a node hold replicas that is joining or draining.
-    Activate { node: u64 },
+    Activate { node: NodeId },
     /// Move everything away from a node, then remove it.
-    Drain { node: u64 },
+    Drain { node: NodeId },
     /// Move everything from `old` to `new`, which has asked to join; then remove `old`.
-    Replace { old: u64, new: u64 },
+    Replace { old: NodeId, new: NodeId },
     /// Let a node lead no group while another can, or no longer.
-    Pause { node: u64, is_paused: bool },
+    Pause { node: NodeId, is_paused: bool },
     /// Set [`State::voting_regions`].
     SetVotingRegions { regions: Vec<String> },
     /// Change the replicas of a shard, if its placement is still `from`.
@@ -161,7 +161,7 @@ pub(crate) enum Command {
     /// Record that the replicas of a shard have changed.
     FinishMove { shard: u16, to: Replicas },
     /// Remove a draining node that holds nothing any more.
-    Remove { node: u64 },
+    Remove { node: NodeId },
     /// Record that a backup was completed.
     RecordBackup { at: TimestampMs },
 }
@@ -169,11 +169,11 @@ pub(crate) enum Command {
 impl From<MembershipChange> for Command {
     fn from(change: MembershipChange) -> Self {
         match change {
-            MembershipChange::Activate { node } => Self::Activate { node: node.0 },
-            MembershipChange::Drain { node } => Self::Drain { node: node.0 },
-            MembershipChange::Pause { node, is_paused } => Self::Pause { node: node.0, is_paused },
+            MembershipChange::Activate { node } => Self::Activate { node },
+            MembershipChange::Drain { node } => Self::Drain { node },
+            MembershipChange::Pause { node, is_paused } => Self::Pause { node, is_paused },
             MembershipChange::SetVotingRegions { regions } => Self::SetVotingRegions { regions },
-            MembershipChange::Replace { old, new } => Self::Replace { old: old.0, new: new.0 },
+            MembershipChange::Replace { old, new } => Self::Replace { old, new },
             MembershipChange::RecordBackup { at } => Self::RecordBackup { at },
         }
     }
@@ -260,26 +260,26 @@ fn apply_command(state: &mut State, command: Command) -> Verdict {
 
 impl State {
     /// The nodes that may hold replicas.
-    pub(crate) fn active(&self) -> impl Iterator<Item = u64> {
-        let active = |(_, node): &(&u64, &Node)| node.member_state == MemberState::Active;
+    pub(crate) fn active(&self) -> impl Iterator<Item = NodeId> {
+        let active = |(_, node): &(&NodeId, &Node)| node.member_state == MemberState::Active;
         self.nodes.iter().filter(active).map(|(id, _)| *id)
     }
 
-    pub(crate) fn admits(&self, node: u64) -> bool {
+    pub(crate) fn admits(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(Node::is_admitted)
     }
 
-    pub(crate) fn admitted(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn admitted(&self) -> impl Iterator<Item = NodeId> {
         self.nodes.iter().filter(|(_, node)| node.is_admitted()).map(|(id, _)| *id)
     }
 
     /// Whether `node` holds a replica of any shard, or will.
-    pub(crate) fn holds_any(&self, node: u64) -> bool {
+    pub(crate) fn holds_any(&self, node: NodeId) -> bool {
         self.shards.values().any(|placement| placement.includes(node))
     }
 
     /// The region of `node`; empty if it has none.
-    pub(crate) fn region(&self, node: u64) -> &str {
+    pub(crate) fn region(&self, node: NodeId) -> &str {
         let info = self.nodes.get(&node).and_then(|node| node.info.as_ref());
         info.map_or("", |info| &info.location.region)
     }
@@ -291,23 +291,23 @@ impl State {
 
     /// The position of the region of `node` among the voting regions; after all of them if it is none. Lower ranks lead
     /// first.
-    pub(crate) fn rank(&self, node: u64) -> usize {
+    pub(crate) fn rank(&self, node: NodeId) -> usize {
         self.voting_regions.iter().take_while(|it| *it != self.region(node)).count()
     }
 
     /// Whether voting regions are named, and that of `node` is not among them.
-    pub(crate) fn is_outside(&self, node: u64) -> bool {
+    pub(crate) fn is_outside(&self, node: NodeId) -> bool {
         !self.voting_regions.is_empty() && self.rank(node) == self.voting_regions.len()
     }
 
-    fn known(&mut self, node: u64) -> Result<&mut Node, Refusal> {
+    fn known(&mut self, node: NodeId) -> Result<&mut Node, Refusal> {
         if self.removed.contains(&node) {
-            return Err(Refusal::Removed(NodeId(node)));
+            return Err(Refusal::Removed(node));
         }
-        self.nodes.get_mut(&node).ok_or(Refusal::UnknownNode(NodeId(node)))
+        self.nodes.get_mut(&node).ok_or(Refusal::UnknownNode(node))
     }
 
-    fn activate(&mut self, id: u64) -> Verdict {
+    fn activate(&mut self, id: NodeId) -> Verdict {
         if !self.known(id)?.is_admitted() && self.admitted().count() >= limits::NODES_MAX {
             return Err(Refusal::TooManyNodes);
         }
@@ -315,9 +315,9 @@ impl State {
         Ok(())
     }
 
-    fn pause(&mut self, id: u64, is_paused: bool) -> Verdict {
+    fn pause(&mut self, id: NodeId, is_paused: bool) -> Verdict {
         if !self.known(id)?.is_admitted() {
-            return Err(Refusal::UnknownNode(NodeId(id)));
+            return Err(Refusal::UnknownNode(id));
         }
         if is_paused {
             self.paused.insert(id);
@@ -341,7 +341,7 @@ impl State {
         }
         let nodes = self.active().filter(|node| regions.iter().any(|it| it == self.region(*node)));
         // A certificate never has two votes.
-        let nodes = nodes.map(|node| NodeId(node).place()).collect::<BTreeSet<_>>().len();
+        let nodes = nodes.map(NodeId::place).collect::<BTreeSet<_>>().len();
         if !regions.is_empty() && nodes < usize::from(replicas) {
             return Err(Refusal::TooFewVoters { nodes, replicas });
         }
@@ -350,7 +350,7 @@ impl State {
     }
 
     /// Removes a node for good.
-    fn remove_for_good(&mut self, id: u64) {
+    fn remove_for_good(&mut self, id: NodeId) {
         self.nodes.remove(&id);
         self.paused.remove(&id);
         self.removed.insert(id);
@@ -360,9 +360,9 @@ impl State {
     }
 
     /// Of the nodes with one certificate, only the last waits.
-    fn add_waiting(&mut self, id: u64, node: Node) {
-        let place = NodeId(id).place();
-        self.nodes.retain(|other, known| known.is_admitted() || NodeId(*other).place() != place);
+    fn add_waiting(&mut self, id: NodeId, node: Node) {
+        let place = id.place();
+        self.nodes.retain(|other, known| known.is_admitted() || other.place() != place);
         let waiting = || self.nodes.iter().filter(|(_, node)| !node.is_admitted());
         if waiting().count() >= WAITING_MAX
             && let Some(first) = waiting().min_by_key(|(_, node)| node.since).map(|(id, _)| *id)
@@ -376,8 +376,8 @@ impl State {
 fn bootstrap(
     state: &mut State,
     cluster: Cluster,
-    nodes: BTreeMap<u64, (Member, Incarnation)>,
-    shards: BTreeMap<u16, BTreeSet<u64>>,
+    nodes: BTreeMap<NodeId, (Member, Incarnation)>,
+    shards: BTreeMap<u16, BTreeSet<NodeId>>,
 ) -> Verdict {
     if state.cluster.is_some() {
         return Ok(());
@@ -394,7 +394,7 @@ fn bootstrap(
     Ok(())
 }
 
-fn announce(state: &mut State, id: u64, announcement: Announcement) -> Verdict {
+fn announce(state: &mut State, id: NodeId, announcement: Announcement) -> Verdict {
     let Announcement { member, incarnation, info } = announcement;
     if state.cluster.is_none() {
         return Err(Refusal::NotFormed);
@@ -403,7 +403,7 @@ fn announce(state: &mut State, id: u64, announcement: Announcement) -> Verdict {
     match state.known(id) {
         Ok(node) if node.is_admitted() => {
             if node.incarnation != incarnation {
-                return Err(Refusal::OtherIncarnation(NodeId(id)));
+                return Err(Refusal::OtherIncarnation(id));
             }
             (node.member, node.info) = (member, Some(info));
         }
@@ -420,7 +420,7 @@ fn announce(state: &mut State, id: u64, announcement: Announcement) -> Verdict {
     Ok(())
 }
 
-fn drain(state: &mut State, id: u64, replacement: Option<NodeId>) -> Verdict {
+fn drain(state: &mut State, id: NodeId, replacement: Option<NodeId>) -> Verdict {
     if state.removed.contains(&id) {
         // A repeated command.
         return Ok(());
@@ -430,15 +430,15 @@ fn drain(state: &mut State, id: u64, replacement: Option<NodeId>) -> Verdict {
         return Ok(());
     }
     if !state.active().any(|other| other != id) {
-        return Err(Refusal::LastActive(NodeId(id)));
+        return Err(Refusal::LastActive(id));
     }
     state.known(id)?.member_state = MemberState::Draining { replacement };
     Ok(())
 }
 
-fn replace(state: &mut State, old: u64, new: u64) -> Verdict {
+fn replace(state: &mut State, old: NodeId, new: NodeId) -> Verdict {
     if old == new {
-        return Err(Refusal::SameNode(NodeId(old)));
+        return Err(Refusal::SameNode(old));
     }
     if state.removed.contains(&old) && state.admits(new) {
         // A repeated command.
@@ -446,25 +446,25 @@ fn replace(state: &mut State, old: u64, new: u64) -> Verdict {
     }
     let replaced = state.known(old)?;
     if !replaced.is_admitted() {
-        return Err(Refusal::UnknownNode(NodeId(old)));
+        return Err(Refusal::UnknownNode(old));
     }
-    let replacement = Some(NodeId(new));
+    let replacement = Some(new);
     let is_repeated = replaced.member_state == MemberState::Draining { replacement };
     if !is_repeated && state.known(new)?.is_admitted() {
-        return Err(Refusal::AlreadyAMember { old: NodeId(old), new: NodeId(new) });
+        return Err(Refusal::AlreadyAMember { old, new });
     }
     // No check of the maximum: the old node leaves.
     state.known(new)?.member_state = MemberState::Active;
     drain(state, old, replacement)
 }
 
-fn remove(state: &mut State, id: u64) -> Verdict {
+fn remove(state: &mut State, id: NodeId) -> Verdict {
     if state.removed.contains(&id) {
         return Ok(());
     }
     let draining = matches!(state.known(id)?.member_state, MemberState::Draining { .. });
     if !draining || state.holds_any(id) {
-        return Err(Refusal::StillHolds(NodeId(id)));
+        return Err(Refusal::StillHolds(id));
     }
     state.remove_for_good(id);
     Ok(())

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use oncekey_types::TimestampMs;
+use oncekey_types::{NodeId, TimestampMs};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -17,8 +17,8 @@ const TOLERANCE: Duration = Duration::from_secs(10);
 pub(crate) struct ClusterClock {
     own: Clock,
     /// What each node's clock showed, and when. It is assumed to go on from there.
-    readings: Mutex<BTreeMap<u64, Reading>>,
-    me: u64,
+    readings: Mutex<BTreeMap<NodeId, Reading>>,
+    me: NodeId,
 }
 
 #[derive(Clone, Copy)]
@@ -34,7 +34,7 @@ impl Reading {
 }
 
 impl ClusterClock {
-    pub(crate) fn new(me: u64, own: Clock) -> Self {
+    pub(crate) fn new(me: NodeId, own: Clock) -> Self {
         Self { own, readings: Mutex::default(), me }
     }
 
@@ -45,12 +45,12 @@ impl ClusterClock {
     }
 
     /// Notes what the clock of another node shows.
-    pub(crate) fn note(&self, node: u64, time: TimestampMs) {
+    pub(crate) fn note(&self, node: NodeId, time: TimestampMs) {
         self.readings.lock().insert(node, Reading { time, at: Instant::now() });
     }
 
     /// Whether the clock of `node` differs from that of most others.
-    pub(crate) fn is_wrong(&self, node: u64) -> bool {
+    pub(crate) fn is_wrong(&self, node: NodeId) -> bool {
         let time = match node == self.me {
             true => Some(self.own.now()),
             false => self.readings.lock().get(&node).map(|reading| reading.now()),
@@ -71,7 +71,7 @@ impl ClusterClock {
 
     /// Checks this node's clock and logs a change of `was_wrong`. Forgets the nodes that are not among
     /// `others`.
-    pub(crate) fn check(&self, was_wrong: &mut bool, others: impl Fn(u64) -> bool) {
+    pub(crate) fn check(&self, was_wrong: &mut bool, others: impl Fn(NodeId) -> bool) {
         self.readings.lock().retain(|node, _| others(*node));
         let (own, median) = (self.own.now(), self.median());
         let is_wrong = !is_near(own, median);
@@ -109,16 +109,18 @@ mod tests {
         let shown = Arc::new(AtomicU64::new(100 * HOUR));
         let own = Arc::clone(&shown);
         let own = Clock::new(move || TimestampMs(own.load(Ordering::Relaxed)));
-        let clock = ClusterClock::new(1, own);
+        let clock = ClusterClock::new(NodeId(1), own);
         assert_eq!(clock.now(), TimestampMs(100 * HOUR), "it is alone");
-        clock.note(2, TimestampMs(100 * HOUR + 50));
-        clock.note(3, TimestampMs(90 * HOUR));
-        assert!(!clock.is_wrong(1) && !clock.is_wrong(2) && clock.is_wrong(3));
+        clock.note(NodeId(2), TimestampMs(100 * HOUR + 50));
+        clock.note(NodeId(3), TimestampMs(90 * HOUR));
+        assert!(
+            !clock.is_wrong(NodeId(1)) && !clock.is_wrong(NodeId(2)) && clock.is_wrong(NodeId(3))
+        );
         for wrong in [0, 108 * HOUR, u64::MAX] {
             shown.store(wrong, Ordering::Relaxed);
-            assert!(clock.is_wrong(1), "{wrong}");
+            assert!(clock.is_wrong(NodeId(1)), "{wrong}");
         }
-        clock.note(3, TimestampMs(100 * HOUR));
+        clock.note(NodeId(3), TimestampMs(100 * HOUR));
         tokio::time::advance(Duration::from_secs(3600)).await;
         assert_eq!(clock.now(), TimestampMs(101 * HOUR + 50), "the clocks of the others go on");
         shown.store(101 * HOUR + 9_000, Ordering::Relaxed);

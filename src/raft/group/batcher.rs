@@ -20,7 +20,7 @@ use oncekey_state_machine::{
     outcome::Outcome,
 };
 use oncekey_storage::failpoint;
-use oncekey_types::{LogIndex, ShardId};
+use oncekey_types::{LogIndex, NodeId, ShardId};
 use openraft::{
     ReadPolicy,
     async_runtime::WatchReceiver as _,
@@ -68,7 +68,7 @@ const UPLOADS_DELAY_MAX: Duration = Duration::from_secs(1);
 pub(crate) enum LeaderError {
     /// The asked node does not lead the group, or lost leadership in the meantime. It may know the
     /// leader.
-    NotLeader { leader: Option<u64> },
+    NotLeader { leader: Option<NodeId> },
     /// Too many commands wait. Nothing was proposed.
     Overloaded,
     /// The leader refuses the client's request. Nothing was proposed.

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use oncekey_types::ShardId;
+use oncekey_types::{NodeId, ShardId};
 use openraft::{metrics::RaftMetrics, raft::VoteRequest};
 use tokio::{task::JoinSet, time::Instant};
 
@@ -118,7 +118,7 @@ async fn campaign(group: Arc<Group>, last: Vote) {
 
 /// This node's position among the live voters, in the order of this group. After all of them if it `yields`.
 fn position(group: &Group, metrics: &RaftMetrics<TypeConfig>, yields: bool) -> u32 {
-    let can_lead = |voter: &u64| {
+    let can_lead = |voter: &NodeId| {
         *voter == group.me || group.liveness.is_alive(*voter) && !group.liveness.cannot_lead(*voter)
     };
     let living = metrics.membership_config.voter_ids().filter(can_lead).collect();
@@ -129,7 +129,11 @@ fn position(group: &Group, metrics: &RaftMetrics<TypeConfig>, yields: bool) -> u
 }
 
 /// The `voters` of `group` in the order in which they campaign.
-fn in_order(mut voters: Vec<u64>, group: ShardId, rank: impl Fn(u64) -> usize) -> Vec<u64> {
+fn in_order(
+    mut voters: Vec<NodeId>,
+    group: ShardId,
+    rank: impl Fn(NodeId) -> usize,
+) -> Vec<NodeId> {
     voters.sort_unstable();
     let first = usize::from(group.0) % voters.len().max(1);
     voters.rotate_left(first);
@@ -138,7 +142,7 @@ fn in_order(mut voters: Vec<u64>, group: ShardId, rank: impl Fn(u64) -> usize) -
 }
 
 /// Whether the group has a live leader other than `node`, as far as this node knows.
-pub(crate) fn has_other_leader(group: &Group, node: u64) -> bool {
+pub(crate) fn has_other_leader(group: &Group, node: NodeId) -> bool {
     match group.leader() {
         Some(leader) if leader == node || group.has_transferred_leadership() => false,
         Some(leader) if leader == group.me => {
@@ -155,7 +159,13 @@ mod tests {
 
     #[test]
     fn earlier_regions_campaign_first_and_shards_spread_over_equals() {
-        let order = |shard| in_order(vec![1, 2, 3], ShardId(shard), |node| usize::from(node == 1));
-        assert_eq!([0, 1, 2].map(order), [[2, 3, 1], [2, 3, 1], [3, 2, 1]]);
+        let voters = [1, 2, 3].map(NodeId);
+        let order = |shard| {
+            in_order(voters.to_vec(), ShardId(shard), |node| usize::from(node == NodeId(1)))
+        };
+        assert_eq!(
+            [0, 1, 2].map(order),
+            [[2, 3, 1], [2, 3, 1], [3, 2, 1]].map(|ids| ids.map(NodeId))
+        );
     }
 }

@@ -22,7 +22,7 @@ use oncekey_state_machine::{
     command::Command,
     outcome::Outcome,
 };
-use oncekey_types::{LogIndex, ShardId, limits};
+use oncekey_types::{LogIndex, NodeId, ShardId, limits};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
@@ -118,7 +118,7 @@ pub(crate) struct Forwarder {
 }
 
 struct Waiting {
-    leader: u64,
+    leader: NodeId,
     timeout: Duration,
     /// Has one command.
     command: Commands,
@@ -137,7 +137,7 @@ impl Forwarder {
     /// Sends `command` to `leader` and waits for its outcome.
     pub(crate) async fn submit(
         &self,
-        leader: u64,
+        leader: NodeId,
         command: Box<Command>,
         trace: Option<TraceContext>,
         timeout: Duration,
@@ -197,7 +197,7 @@ async fn run(
 /// Sends the `request` with the commands of `group` and passes each caller its outcome.
 async fn forward(
     request: Submit,
-    leader: u64,
+    leader: NodeId,
     pool: Arc<PeerPool>,
     blocking: Blocking,
     group: Vec<Waiting>,

@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures_util::{
     FutureExt as _, StreamExt as _, TryFutureExt as _, future::try_join, stream::FuturesUnordered,
 };
-use oncekey_types::ShardId;
+use oncekey_types::{NodeId, ShardId};
 use openraft::{
     ReadPolicy,
     errors::{LinearizableReadError, RaftError},
@@ -63,7 +63,7 @@ impl Group {
 
     /// Whether `node` could lead in place of this node: it follows, and has applied nearly the whole log. A new
     /// leader serves nobody until it has applied all of it.
-    pub(crate) async fn can_take_over(&self, node: u64) -> bool {
+    pub(crate) async fn can_take_over(&self, node: NodeId) -> bool {
         let metrics = self.raft_metrics();
         let matched = metrics.replication.as_ref().and_then(|followers| *followers.get(&node)?);
         let last = metrics.last_log_index.unwrap_or(0);
@@ -77,7 +77,7 @@ impl Group {
     }
 
     /// The last entry that `node` has applied; none if it does not say.
-    pub(crate) async fn applied_by(&self, node: u64) -> Option<u64> {
+    pub(crate) async fn applied_by(&self, node: NodeId) -> Option<u64> {
         let request = GetApplied { group: self.id };
         self.pool.call(node, request, self.transfer_timeout()).await.ok().flatten()
     }
@@ -102,11 +102,11 @@ impl Group {
     /// Asks all other voters at once, until those that agree are a majority in each set of `quorums` with this node.
     pub(super) async fn quorum_agrees<F: Future<Output = bool>>(
         &self,
-        quorums: &[BTreeSet<u64>],
-        ask: impl Fn(u64) -> F,
+        quorums: &[BTreeSet<NodeId>],
+        ask: impl Fn(NodeId) -> F,
     ) -> bool {
         let mut agreeing = BTreeSet::from([self.me]);
-        let voters: BTreeSet<u64> = quorums.iter().flatten().copied().collect();
+        let voters: BTreeSet<NodeId> = quorums.iter().flatten().copied().collect();
         let others = voters.into_iter().filter(|voter| *voter != self.me);
         let mut answers: FuturesUnordered<_> =
             others.map(|voter| ask(voter).map(move |agrees| (voter, agrees))).collect();
@@ -121,7 +121,7 @@ impl Group {
     }
 
     /// Asks `voter` with a heartbeat whether it follows the leader of `vote`.
-    async fn is_followed_by(&self, voter: u64, vote: Vote) -> bool {
+    async fn is_followed_by(&self, voter: NodeId, vote: Vote) -> bool {
         let rpc = AppendEntriesRequest {
             vote,
             prev_log_id: None,

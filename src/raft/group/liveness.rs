@@ -89,7 +89,7 @@ pub struct Path {
 
 pub(crate) struct Liveness {
     pub(crate) timing: Timing,
-    peers: Mutex<BTreeMap<u64, Peer>>,
+    peers: Mutex<BTreeMap<NodeId, Peer>>,
     /// See [`Self::round_trip`]. In microseconds, and apart from `peers` because every request reads it.
     round_trip: AtomicU64,
     /// Notified when a node was found or lost, or leads other groups than before.
@@ -127,13 +127,13 @@ impl Liveness {
     }
 
     /// The same among `nodes`.
-    pub(super) fn round_trip_among(&self, nodes: impl Iterator<Item = u64>) -> Duration {
+    pub(super) fn round_trip_among(&self, nodes: impl Iterator<Item = NodeId>) -> Duration {
         let each = nodes.filter_map(|node| self.if_alive(node, |peer| peer.round_trip.mean));
         each.max().unwrap_or_default().min(ROUND_TRIP_MAX)
     }
 
     /// Time without a reply after which `node` counts as lost.
-    pub(crate) fn timeout(&self, node: u64) -> Duration {
+    pub(crate) fn timeout(&self, node: NodeId) -> Duration {
         let round_trip = self.peers.lock().get(&node).map(|peer| peer.round_trip);
         self.timeout_at(round_trip.unwrap_or_default())
     }
@@ -144,12 +144,12 @@ impl Liveness {
 
     /// Time without a reply after which the link to `node` is given up. It is longer than [`Self::timeout`], because
     /// connecting again takes several round trips, while the old link often recovers in one.
-    pub(crate) fn link_timeout(&self, node: u64) -> Duration {
+    pub(crate) fn link_timeout(&self, node: NodeId) -> Duration {
         self.timeout(node) + Duration::from_millis(700)
     }
 
     /// What `read` says about `node`, if that is alive.
-    fn if_alive<T>(&self, node: u64, read: impl FnOnce(&Peer) -> T) -> Option<T> {
+    fn if_alive<T>(&self, node: NodeId, read: impl FnOnce(&Peer) -> T) -> Option<T> {
         self.peers.lock().get(&node).filter(|peer| self.counts_as_alive(peer)).map(read)
     }
 
@@ -158,36 +158,36 @@ impl Liveness {
         peer.unreachable.is_none() && peer.last_reply.is_some_and(is_recent)
     }
 
-    pub(crate) fn is_alive(&self, node: u64) -> bool {
+    pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         self.if_alive(node, |_| ()).is_some()
     }
 
     /// A living node that reports to lead `shard`.
-    pub(crate) fn leader_of(&self, shard: ShardId) -> Option<u64> {
+    pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
         let peers = self.peers.lock();
         let leads = |peer: &Peer| peer.leads.contains_key(&shard) && self.counts_as_alive(peer);
         peers.iter().find(|(_, peer)| leads(peer)).map(|(node, _)| *node)
     }
 
     /// Whether `node` is alive and reports trouble of its own.
-    pub(crate) fn cannot_lead(&self, node: u64) -> bool {
+    pub(crate) fn cannot_lead(&self, node: NodeId) -> bool {
         self.if_alive(node, |peer| peer.cannot_lead) == Some(true)
     }
 
     /// How long `node` has been alive and without trouble.
-    pub(crate) fn alive_for(&self, node: u64) -> Option<Duration> {
+    pub(crate) fn alive_for(&self, node: NodeId) -> Option<Duration> {
         self.if_alive(node, |peer| peer.found)?.map(|found| found.elapsed())
     }
 
     /// How long `node` has not replied, at most since this node knows it. Zero for this node itself.
-    pub(crate) fn silent_for(&self, node: u64) -> Duration {
+    pub(crate) fn silent_for(&self, node: NodeId) -> Duration {
         let last_reply = |peer: &Peer| peer.last_reply.or(peer.since);
         let last = self.peers.lock().get(&node).and_then(last_reply);
         last.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
     /// How long `node` has answered this node's pings without sending any itself.
-    pub(crate) fn one_way_for(&self, node: u64) -> Duration {
+    pub(crate) fn one_way_for(&self, node: NodeId) -> Duration {
         let since = self.if_alive(node, |peer| peer.last_ping.max(peer.found)).flatten();
         since.map_or(Duration::ZERO, |at| at.elapsed())
     }
@@ -196,20 +196,18 @@ impl Liveness {
     pub(crate) fn paths(&self) -> BTreeMap<NodeId, Path> {
         let peers = self.peers.lock();
         let alive = peers.iter().filter(|(_, peer)| self.counts_as_alive(peer));
-        let path = |peer: &Peer| Path {
-            round_trip: peer.round_trip.mean,
-            relays: peer.route.iter().copied().map(NodeId).collect(),
-        };
-        alive.map(|(node, peer)| (NodeId(*node), path(peer))).collect()
+        let path =
+            |peer: &Peer| Path { round_trip: peer.round_trip.mean, relays: peer.route.clone() };
+        alive.map(|(node, peer)| (*node, path(peer))).collect()
     }
 
     /// The nodes that this one reaches directly.
     pub(crate) fn neighbours(&self) -> Neighbours {
         let direct = self.paths().into_iter().filter(|(_, path)| path.relays.is_empty());
-        direct.map(|(node, path)| (node.0, path.round_trip)).collect()
+        direct.map(|(node, path)| (node, path.round_trip)).collect()
     }
 
-    pub(crate) fn note_ping(&self, from: u64) {
+    pub(crate) fn note_ping(&self, from: NodeId) {
         if let Some(peer) = self.peers.lock().get_mut(&from) {
             peer.last_ping = Some(Instant::now());
         }
@@ -217,7 +215,7 @@ impl Liveness {
 
     pub(super) fn note_reply(
         &self,
-        node: u64,
+        node: NodeId,
         route: &Route,
         round_trip: RoundTrip,
         leads: Leads,
@@ -238,7 +236,7 @@ impl Liveness {
     }
 
     /// Notes which other nodes are `members`, and forgets the rest.
-    pub(super) fn note_members<T>(&self, members: &BTreeMap<u64, T>) {
+    pub(super) fn note_members<T>(&self, members: &BTreeMap<NodeId, T>) {
         let mut peers = self.peers.lock();
         peers.retain(|node, _| members.contains_key(node));
         for node in members.keys() {
@@ -246,7 +244,7 @@ impl Liveness {
         }
     }
 
-    pub(super) fn note_unreachable(&self, node: u64, reason: String) {
+    pub(super) fn note_unreachable(&self, node: NodeId, reason: String) {
         if let Some(peer) = self.peers.lock().get_mut(&node)
             && peer.unreachable.replace(reason).is_none()
         {
@@ -269,16 +267,22 @@ impl Liveness {
             self.changed.notify_one();
             match (route, &peer.unreachable) {
                 (Some(relays), _) if !relays.is_empty() => tracing::warn!(
-                    node,
+                    node = node.0,
                     ?relays,
                     ?round_trip,
                     "a node can be reached only through others: check the network between the two"
                 ),
-                (Some(_), _) => tracing::info!(node, ?round_trip, "node is alive"),
-                (None, Some(reason)) => tracing::warn!(node, reason, "node lost: no connection"),
+                (Some(_), _) => tracing::info!(node = node.0, ?round_trip, "node is alive"),
+                (None, Some(reason)) => {
+                    tracing::warn!(node = node.0, reason, "node lost: no connection")
+                }
                 (None, None) => {
                     let timeout = self.timeout_at(peer.round_trip);
-                    tracing::warn!(node, ?timeout, "node lost: no reply within the timeout");
+                    tracing::warn!(
+                        node = node.0,
+                        ?timeout,
+                        "node lost: no reply within the timeout"
+                    );
                 }
             }
             peer.reported = route.cloned();

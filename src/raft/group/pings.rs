@@ -10,6 +10,7 @@ use futures_util::{
     future::{Either, select},
     stream::FuturesOrdered,
 };
+use oncekey_types::NodeId;
 use tokio::{
     task::{AbortHandle, JoinSet},
     time::{Instant, Interval, MissedTickBehavior, interval, sleep, timeout},
@@ -36,12 +37,12 @@ const TRY_DIRECT_EVERY: Duration = Duration::from_secs(5);
 const TRY_DIRECT_EVERY_MAX: Duration = Duration::from_secs(80);
 
 /// Called whenever a node replies, with the groups that it leads and the time at which it was asked.
-pub(crate) type Contact = Arc<dyn Fn(u64, &Leads, Instant) + Send + Sync>;
+pub(crate) type Contact = Arc<dyn Fn(NodeId, &Leads, Instant) + Send + Sync>;
 
 /// Pings all nodes that `pool` knows.
 pub(crate) async fn run(pool: Arc<PeerPool>, liveness: Arc<Liveness>, contact: Contact) {
     let mut ticks = heartbeats(&liveness);
-    let mut pinged = BTreeMap::<u64, AbortHandle>::new();
+    let mut pinged = BTreeMap::<NodeId, AbortHandle>::new();
     let mut tasks = JoinSet::new();
     loop {
         ticks.tick().await;
@@ -69,7 +70,7 @@ fn heartbeats(liveness: &Liveness) -> Interval {
 }
 
 struct Pinger {
-    node: u64,
+    node: NodeId,
     pool: Arc<PeerPool>,
     liveness: Arc<Liveness>,
     contact: Contact,

@@ -14,7 +14,7 @@ use std::{
 
 use futures_util::FutureExt as _;
 use oncekey_storage::state::ShardStore;
-use oncekey_types::{LogIndex, ShardId};
+use oncekey_types::{LogIndex, NodeId, ShardId};
 use openraft::{
     async_runtime::{Instant as _, WatchReceiver},
     errors::Fatal,
@@ -50,7 +50,7 @@ const OUTAGE_AFTER: Duration = Duration::from_secs(3);
 pub(crate) struct Group {
     /// The shard, or the membership group.
     pub(crate) id: ShardId,
-    pub(crate) me: u64,
+    pub(crate) me: NodeId,
     pub(crate) raft: Raft,
     pub(crate) log: LogStore,
     /// Of no use in the membership group, whose entries have no time.
@@ -65,7 +65,7 @@ pub(crate) struct Group {
     /// The state of the membership on this node.
     pub(crate) cluster: watch::Receiver<Arc<State>>,
     /// The leader that this replica follows, and when that last said that it leads.
-    pub(crate) leader_contact: Mutex<Option<(u64, Instant)>>,
+    pub(crate) leader_contact: Mutex<Option<(NodeId, Instant)>>,
     /// When this replica last stopped taking entries, so that another voter can be elected.
     pub(crate) log_held_since: Mutex<Option<Instant>>,
     /// Counts the requests for a vote that went to openraft. Its metrics show a vote only when that is on disk.
@@ -85,13 +85,13 @@ pub(crate) enum Destination {
     #[default]
     Unknown,
     /// The last live leader. It may have been lost a moment ago.
-    Leader(u64),
+    Leader(NodeId),
     /// There has been no live leader for longer than an election takes.
     Outage,
 }
 
 impl Destination {
-    pub(crate) fn leader(self) -> Option<u64> {
+    pub(crate) fn leader(self) -> Option<NodeId> {
         match self {
             Self::Leader(leader) => Some(leader),
             Self::Unknown | Self::Outage => None,
@@ -129,9 +129,9 @@ impl Freshness {
 
 /// The members of a group as this replica knows them.
 pub(crate) struct GroupMembers {
-    pub(crate) voters: BTreeSet<u64>,
+    pub(crate) voters: BTreeSet<NodeId>,
     /// Voters and learners.
-    pub(crate) all: BTreeSet<u64>,
+    pub(crate) all: BTreeSet<NodeId>,
     /// Whether the voters are changing.
     pub(crate) is_joint: bool,
 }
@@ -146,7 +146,7 @@ impl Group {
     }
 
     /// The leader as this replica knows it. It may be lost.
-    pub(crate) fn leader(&self) -> Option<u64> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         self.raft.metrics().borrow_watched().current_leader
     }
 
@@ -159,7 +159,7 @@ impl Group {
 
     /// The node that leads and can serve, as far as this one knows now. The claim of another node counts only if
     /// this replica follows no live leader, because any member can say that it leads.
-    pub(super) fn live_leader(&self) -> Option<u64> {
+    pub(super) fn live_leader(&self) -> Option<NodeId> {
         if self.leads() {
             return Some(self.me);
         }
@@ -167,12 +167,12 @@ impl Group {
     }
 
     /// The other node that this replica follows, if that is alive and says that it leads.
-    pub(super) fn followed_leader(&self) -> Option<u64> {
+    pub(super) fn followed_leader(&self) -> Option<NodeId> {
         self.leader().filter(|leader| self.has_contact_with(*leader))
     }
 
     /// The node to which requests go, also on a node without a replica.
-    pub(crate) fn destination(&self) -> Option<u64> {
+    pub(crate) fn destination(&self) -> Option<NodeId> {
         self.destination.borrow().leader()
     }
 
@@ -180,7 +180,7 @@ impl Group {
     /// outage begins. A leader in trouble keeps its connections and may never reply, and dialling across a cut takes long.
     pub(crate) async fn unless_replaced<T>(
         &self,
-        leader: u64,
+        leader: NodeId,
         request: impl Future<Output = T>,
     ) -> Option<T> {
         let mut destinations = self.destination.subscribe();
@@ -199,7 +199,7 @@ impl Group {
     }
 
     /// See [`State::rank`].
-    pub(super) fn rank(&self, node: u64) -> usize {
+    pub(super) fn rank(&self, node: NodeId) -> usize {
         self.cluster.borrow().rank(node)
     }
 
@@ -215,7 +215,7 @@ impl Group {
 
     /// Whether this node and the voters that pass `test` are a quorum. During a change of voters, that is a majority
     /// of both the old and the new ones.
-    pub(super) fn most_voters(&self, test: impl Fn(u64) -> bool) -> bool {
+    pub(super) fn most_voters(&self, test: impl Fn(NodeId) -> bool) -> bool {
         let known = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
         is_quorum(|voter| voter == self.me || test(voter), known.membership().get_joint_config())
     }
@@ -245,7 +245,7 @@ impl Group {
         is_closed.then(|| "its Raft task has panicked".to_owned())
     }
 
-    pub(crate) fn has_voter(&self, node: u64) -> bool {
+    pub(crate) fn has_voter(&self, node: NodeId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.voter_ids().any(|voter| voter == node)
@@ -279,7 +279,7 @@ impl Group {
     }
 
     /// Waits until the leader is no longer `known`.
-    async fn leader_changed_from(&self, known: Option<u64>) {
+    async fn leader_changed_from(&self, known: Option<NodeId>) {
         let mut metrics = self.raft.server_metrics();
         loop {
             if metrics.borrow_watched().current_leader != known {
@@ -292,7 +292,7 @@ impl Group {
     }
 
     /// Waits until another node leads, and returns it.
-    pub(crate) async fn next_leader(&self) -> u64 {
+    pub(crate) async fn next_leader(&self) -> NodeId {
         let mut known = Some(self.me);
         loop {
             self.leader_changed_from(known).await;
@@ -320,7 +320,7 @@ impl Group {
     ///
     /// From now on openraft accepts no writes in this term, even if `to` never campaigns
     /// (openraft#2088). So this node stops reporting that it leads, and any voter may campaign.
-    pub(crate) async fn transfer_leadership(&self, to: u64) -> Result<(), Fatal<TypeConfig>> {
+    pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), Fatal<TypeConfig>> {
         self.transferred_term.store(self.raft_metrics().current_term, Ordering::Relaxed);
         self.raft.trigger().transfer_leader(to).await
     }
@@ -378,12 +378,12 @@ impl Group {
         freshness.current_at
     }
 
-    pub(crate) fn note_leader_contact(&self, leader: u64) {
+    pub(crate) fn note_leader_contact(&self, leader: NodeId) {
         *self.leader_contact.lock() = Some((leader, Instant::now()));
     }
 
     /// Whether `leader` is alive and has recently said that it leads.
-    pub(super) fn has_contact_with(&self, leader: u64) -> bool {
+    pub(super) fn has_contact_with(&self, leader: NodeId) -> bool {
         let is_recent = |at: Instant| at.elapsed() < self.liveness.timeout(leader);
         let contact = *self.leader_contact.lock();
         contact.is_some_and(|(last, at)| last == leader && is_recent(at))
@@ -392,7 +392,7 @@ impl Group {
 }
 
 /// Whether the voters that pass `test` are a majority in each set of `quorums`.
-pub(super) fn is_quorum(test: impl Fn(u64) -> bool, quorums: &[BTreeSet<u64>]) -> bool {
+pub(super) fn is_quorum(test: impl Fn(NodeId) -> bool, quorums: &[BTreeSet<NodeId>]) -> bool {
     quorums
         .iter()
         .all(|voters| 2 * voters.iter().filter(|voter| test(**voter)).count() > voters.len())
@@ -404,8 +404,8 @@ mod tests {
 
     #[test]
     fn a_quorum_is_more_than_half_before_and_after_a_change() {
-        let set = |nodes: &[u64]| nodes.iter().copied().collect::<BTreeSet<_>>();
-        let of = |nodes: &[u64], quorums: &[_]| is_quorum(|node| nodes.contains(&node), quorums);
+        let set = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+        let of = |nodes: &[u64], quorums: &[_]| is_quorum(|node| nodes.contains(&node.0), quorums);
         assert!(of(&[1], &[set(&[1])]));
         assert!(!of(&[1], &[set(&[1, 2])]));
         assert!(of(&[1, 3], &[set(&[1, 2, 3])]));

@@ -17,6 +17,7 @@ use std::{
 };
 
 use oncekey_storage::state::ShardStore;
+use oncekey_types::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use tokio::{
@@ -153,7 +154,7 @@ impl Replica {
     /// then the node has acknowledged nothing since it was removed, and no leader can have made it a voter again.
     pub(crate) async fn discard(
         &self,
-        me: u64,
+        me: NodeId,
         log: &LogStore,
         leader: Vote,
         header: StateHeader,

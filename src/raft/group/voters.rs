@@ -36,9 +36,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) enum Change {
     /// Make these nodes the members of the group, and no others. Old members stay until the `awaited` learners have
     /// caught up or are lost.
-    SetMembers { to: Replicas, awaited: BTreeSet<u64> },
+    SetMembers { to: Replicas, awaited: BTreeSet<NodeId> },
     /// Make the voter `to` the leader.
-    TransferLeadership { to: u64 },
+    TransferLeadership { to: NodeId },
 }
 
 /// Asks the leader of a group to make a change.
@@ -51,18 +51,18 @@ pub(crate) struct ChangeGroup {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ChangeFailure {
     NotLeader {
-        leader: Option<u64>,
+        leader: Option<NodeId>,
     },
     NotAVoter {
-        node: u64,
+        node: NodeId,
     },
     NotConnected {
-        node: u64,
-        by: u64,
+        node: NodeId,
+        by: NodeId,
     },
     /// A new member has not caught up yet.
     Behind {
-        node: u64,
+        node: NodeId,
         is_progressing: bool,
     },
     /// The leader tried and failed.
@@ -159,7 +159,7 @@ impl Group {
     async fn ask_for(
         &self,
         change: &Change,
-        leader: u64,
+        leader: NodeId,
         deadline: Instant,
     ) -> Result<(), ChangeFailure> {
         let no_answer = |reason: String| Err(ChangeFailure::NoAnswer(reason));
@@ -176,9 +176,9 @@ impl Group {
     fn change_error(&self, failure: ChangeFailure) -> ChangeError {
         let reason = match failure {
             ChangeFailure::NotConnected { node, by } => {
-                return ChangeError::NotConnected { node: NodeId(node), by: NodeId(by) };
+                return ChangeError::NotConnected { node, by };
             }
-            ChangeFailure::NotAVoter { node } => return ChangeError::NotAVoter(NodeId(node)),
+            ChangeFailure::NotAVoter { node } => return ChangeError::NotAVoter(node),
             ChangeFailure::NotLeader { .. } => "no leader was found in time".to_owned(),
             ChangeFailure::Behind { node, .. } => {
                 format!("node {node} does not catch up: see its log")
@@ -207,7 +207,7 @@ impl Group {
     async fn set_members(
         &self,
         Replicas { voters: wanted, learners }: &Replicas,
-        awaited: &BTreeSet<u64>,
+        awaited: &BTreeSet<NodeId>,
     ) -> Result<(), ChangeFailure> {
         let not_connected = |node| ChangeFailure::NotConnected { node, by: self.me };
         let member = |node| self.pool.member(node).ok_or(not_connected(node));
@@ -223,7 +223,7 @@ impl Group {
                 self.raft.add_learner(*new, member(*new)?, false).await.map_err(other)?;
             }
             self.wait_until_caught_up(*new).await?;
-            tracing::info!(shard = %self.name(), node = new, "a new voter has caught up");
+            tracing::info!(shard = %self.name(), node = new.0, "a new voter has caught up");
         }
         if current != *wanted || self.members().is_joint {
             if !self.reaches_most_of(wanted).await {
@@ -245,8 +245,8 @@ impl Group {
         for node in awaited.iter().filter(|node| self.liveness.is_alive(**node)) {
             self.wait_until_caught_up(*node).await?;
         }
-        let is_member = |node: &u64| wanted.contains(node) || learners.contains(node);
-        let removed: BTreeSet<u64> = nodes.into_iter().filter(|node| !is_member(node)).collect();
+        let is_member = |node: &NodeId| wanted.contains(node) || learners.contains(node);
+        let removed: BTreeSet<NodeId> = nodes.into_iter().filter(|node| !is_member(node)).collect();
         if !removed.is_empty() {
             let change = ChangeMembers::RemoveNodes(removed);
             self.raft.change_membership(change, false).await.map_err(other)?;
@@ -256,7 +256,7 @@ impl Group {
 
     /// Lets one of the `wanted` voters lead if this node is none of them, and one of them votes already. Then the change
     /// must go on there.
-    async fn hand_over_unless_among(&self, wanted: &BTreeSet<u64>) -> Result<(), ChangeFailure> {
+    async fn hand_over_unless_among(&self, wanted: &BTreeSet<NodeId>) -> Result<(), ChangeFailure> {
         let target = self.transfer_target(wanted).filter(|_| !wanted.contains(&self.me));
         let Some(target) = target else { return Ok(()) };
         self.hand_over_to(target).await?;
@@ -264,7 +264,7 @@ impl Group {
     }
 
     /// Waits only for a moment, so that the caller learns of the progress, and a change that is no longer wanted ends.
-    async fn wait_until_caught_up(&self, node: u64) -> Result<(), ChangeFailure> {
+    async fn wait_until_caught_up(&self, node: NodeId) -> Result<(), ChangeFailure> {
         let (last, started) = (self.log.last().map(|last| last.index), Instant::now());
         let mut first_applied = None;
         loop {
@@ -290,7 +290,7 @@ impl Group {
     }
 
     /// Transfers leadership to `to` as soon as it can take over, and waits until it leads.
-    async fn hand_over_to(&self, to: u64) -> Result<(), ChangeFailure> {
+    async fn hand_over_to(&self, to: NodeId) -> Result<(), ChangeFailure> {
         if to == self.me {
             return Ok(());
         }
@@ -319,20 +319,21 @@ impl Group {
     }
 
     /// The last entry that `node` has, as far as this leader knows.
-    fn matched(&self, node: u64) -> Option<u64> {
+    fn matched(&self, node: NodeId) -> Option<u64> {
         let replication = self.raft_metrics().replication?;
         replication.get(&node)?.as_ref().map(|last| last.index)
     }
 
     /// The voter among `wanted`, other than this node, that should lead next: of those that could at once, the one in
     /// the best region; else the one that has most of the log. Known only to the leader.
-    pub(crate) fn transfer_target(&self, wanted: &BTreeSet<u64>) -> Option<u64> {
+    pub(crate) fn transfer_target(&self, wanted: &BTreeSet<NodeId>) -> Option<NodeId> {
         let metrics = self.raft_metrics();
-        let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
-        let may = |node: &u64| *node != self.me && voters.contains(node) && wanted.contains(node);
+        let voters: BTreeSet<NodeId> = metrics.membership_config.voter_ids().collect();
+        let may =
+            |node: &NodeId| *node != self.me && voters.contains(node) && wanted.contains(node);
         let replicas = metrics.replication.into_iter().flatten().filter(|(node, _)| may(node));
         let last = metrics.last_log_index.unwrap_or(0);
-        let fitness = |(node, matched): &(u64, Option<LogId>)| {
+        let fitness = |(node, matched): &(NodeId, Option<LogId>)| {
             let is_near = last.saturating_sub(matched.map_or(0, |it| it.index)) <= LAG_MAX;
             let is_able = is_near && self.liveness.is_alive(*node);
             (is_able.then(|| Reverse(self.rank(*node))), *matched)
@@ -340,8 +341,8 @@ impl Group {
         replicas.max_by_key(fitness).map(|(node, _)| node)
     }
 
-    async fn reaches_most_of(&self, voters: &BTreeSet<u64>) -> bool {
-        let is_up = async |voter: &u64| {
+    async fn reaches_most_of(&self, voters: &BTreeSet<NodeId>) -> bool {
+        let is_up = async |voter: &NodeId| {
             *voter == self.me || self.pool.call(*voter, ListPeers, CALL_TIMEOUT).await.is_ok()
         };
         let up = join_all(voters.iter().map(is_up)).await;
@@ -349,7 +350,7 @@ impl Group {
     }
 
     /// Whether `voter` has ever connected to `node`. This node itself connects now.
-    async fn is_connected(&self, voter: u64, node: u64) -> bool {
+    async fn is_connected(&self, voter: NodeId, node: NodeId) -> bool {
         if voter == self.me {
             return self.pool.link(node).await.is_ok();
         }

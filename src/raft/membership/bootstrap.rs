@@ -66,7 +66,7 @@ impl Bootstrap {
         let me = self.identity.node;
         let is_mine = |group: &&Arc<Group>| {
             let first = initial.voters_in_order(group.id).first().map(|(node, _)| *node);
-            group.log.is_pristine() && first == Some(me.0)
+            group.log.is_pristine() && first == Some(me)
         };
         let mine: Vec<_> = self.groups.all().filter(is_mine).collect();
         if mine.is_empty() {
@@ -89,7 +89,7 @@ impl Bootstrap {
         peers: &[String],
         replicas: Option<u16>,
     ) -> Result<(), ChangeError> {
-        let (own, pool) = (self.identity.node.0, &self.groups.pool);
+        let (own, pool) = (self.identity.node, &self.groups.pool);
         let member = pool.member(own).unwrap_or_default();
         let mut nodes = BTreeMap::from([(own, (member, self.identity.incarnation))]);
         for address in if peers.is_empty() { self.join.as_slice() } else { peers } {
@@ -147,7 +147,7 @@ impl Bootstrap {
 
     fn check(&self, initial: &InitialMembers) -> Result<(), String> {
         let me: NodeId = self.identity.node;
-        if !initial.has(me.0, self.identity.incarnation) {
+        if !initial.has(me, self.identity.incarnation) {
             return Err(format!("node {me} is not among the initial members"));
         }
         // Freshness is read first, because another node may ask this one to form the same cluster
@@ -165,7 +165,7 @@ impl Bootstrap {
             Some(initial) if initial.has(other.node, other.incarnation) => {}
             Some(_) | None => self.check_fresh()?,
         }
-        let member = self.groups.pool.member(self.identity.node.0).unwrap_or_default();
+        let member = self.groups.pool.member(self.identity.node).unwrap_or_default();
         Ok(FreshNode { incarnation: self.identity.incarnation, member })
     }
 
@@ -187,8 +187,8 @@ impl Bootstrap {
 
 /// Waits until all initial members know that they are such, and have connected to each other.
 async fn wait_until_connected(identity: &Identity, pool: &PeerPool, initial: &InitialMembers) {
-    let all: BTreeSet<u64> = initial.nodes.keys().copied().collect();
-    let me = identity.node.0;
+    let all: BTreeSet<NodeId> = initial.nodes.keys().copied().collect();
+    let me = identity.node;
     let mut log_at = Instant::now() + LOG_EVERY;
     let mut told = BTreeSet::new();
     loop {
@@ -205,7 +205,7 @@ async fn wait_until_connected(identity: &Identity, pool: &PeerPool, initial: &In
             }
             match pool.call(*node, ListPeers, CALL_TIMEOUT).await {
                 Ok(peers) => {
-                    let known: BTreeSet<u64> = peers.known.into_iter().chain([*node]).collect();
+                    let known: BTreeSet<NodeId> = peers.known.into_iter().chain([*node]).collect();
                     if let Some(other) = all.difference(&known).next() {
                         missing.insert(*node, format!("it has not connected to node {other}"));
                     }

@@ -159,7 +159,7 @@ impl Membership {
             Propose::Announcement(announcement) => {
                 announcement.member.check()?;
                 announcement.info.check()?;
-                Command::Announce { node: from.0, announcement }
+                Command::Announce { node: from, announcement }
             }
             Propose::Request(request) => match requests.membership_change(request, from).await {
                 Ok(change) => change.into(),
@@ -196,7 +196,7 @@ impl Membership {
         self.group.leads()
     }
 
-    pub(crate) fn leader(&self) -> Option<u64> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         self.group.destination()
     }
 }

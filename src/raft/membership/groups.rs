@@ -7,7 +7,7 @@ use std::{
 };
 
 use oncekey_state_machine::query::Query;
-use oncekey_types::{ShardId, SlotMap, UserId};
+use oncekey_types::{NodeId, ShardId, SlotMap, UserId};
 use tokio::time::Instant;
 
 use crate::{
@@ -28,7 +28,7 @@ const LOST_AFTER: Duration = Duration::from_secs(15);
 
 /// Those of all shards, and the membership group.
 pub(crate) struct Groups {
-    pub(crate) me: u64,
+    pub(crate) me: NodeId,
     pub(crate) slots: SlotMap,
     pub(crate) shards: BTreeMap<ShardId, Arc<Shard>>,
     pub(crate) membership: Arc<Membership>,
@@ -58,12 +58,12 @@ impl Groups {
     }
 
     /// Whether `node` is this one, or answers it.
-    pub(crate) fn is_alive(&self, node: u64) -> bool {
+    pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         node == self.me || self.liveness.is_alive(node)
     }
 
     /// The members that have not answered for so long that no replica should move to them.
-    pub(crate) fn lost(&self) -> BTreeSet<u64> {
+    pub(crate) fn lost(&self) -> BTreeSet<NodeId> {
         let others = self.pool.others().into_keys();
         others.filter(|node| self.liveness.silent_for(*node) > LOST_AFTER).collect()
     }
@@ -91,7 +91,7 @@ impl Groups {
     }
 
     /// Whether `node` may lead `group` or campaign for it, because it votes or will vote.
-    pub(crate) fn may_lead(&self, node: u64, group: &Group) -> bool {
+    pub(crate) fn may_lead(&self, node: NodeId, group: &Group) -> bool {
         if group.id == MEMBERSHIP_GROUP || group.leader() == Some(node) || group.has_voter(node) {
             return true;
         }
@@ -101,7 +101,7 @@ impl Groups {
 
     /// Whether `node` leads no group while another can, because its clock is wrong, it has trouble of its own,
     /// or an operator has paused it.
-    pub(crate) fn is_on_standby(&self, node: u64) -> bool {
+    pub(crate) fn is_on_standby(&self, node: NodeId) -> bool {
         let is_troubled =
             if node == self.me { !self.can_lead() } else { self.liveness.cannot_lead(node) };
         is_troubled || self.clock.is_wrong(node) || self.membership.state().paused.contains(&node)
@@ -132,7 +132,7 @@ impl Groups {
     }
 
     /// Notes that `node` is alive and leads the groups `led`, as it said when it was `asked`.
-    pub(crate) fn note_leader(&self, node: u64, led: &Leads, asked: Instant) {
+    pub(crate) fn note_leader(&self, node: NodeId, led: &Leads, asked: Instant) {
         for (id, point) in led {
             let Some(group) = self.get(*id).filter(|group| group.leader() == Some(node)) else {
                 continue;

@@ -88,7 +88,7 @@ pub(crate) struct Joining {
 #[derive(Default)]
 struct Replies {
     /// By [place](NodeId::place), with the node's id: one certificate can answer under several.
-    by: BTreeMap<NodeId, (u64, JoinReply)>,
+    by: BTreeMap<NodeId, (NodeId, JoinReply)>,
     /// Why addresses gave no reply.
     failures: BTreeMap<String, String>,
 }
@@ -225,8 +225,8 @@ impl Joining {
         for (address, answer) in join_all(addresses.iter().map(ask)).await {
             match answer {
                 // One of the addresses may be its own.
-                Ok((node, _)) if node == self.pool.identity.node.0 => {}
-                Ok((node, reply)) => drop(replies.by.insert(NodeId(node).place(), (node, reply))),
+                Ok((node, _)) if node == self.pool.identity.node => {}
+                Ok((node, reply)) => drop(replies.by.insert(node.place(), (node, reply))),
                 Err(error) => drop(replies.failures.insert(address, error)),
             }
         }
@@ -234,7 +234,7 @@ impl Joining {
     }
 
     /// Asks the other members whether the `unknown` nodes are members.
-    async fn ask_about(&self, unknown: &BTreeMap<u64, Member>) {
+    async fn ask_about(&self, unknown: &BTreeMap<NodeId, Member>) {
         let ask = |node| self.pool.call(node, ListPeers, CALL_TIMEOUT);
         let replies = join_all(self.pool.others().into_keys().map(ask)).await;
         for peers in replies.into_iter().flatten() {
@@ -282,9 +282,8 @@ impl Membership {
         info: NodeInfo,
     ) -> Result<Option<NotAMember>, Refusal> {
         let UnverifiedNode { node, is_certified, incarnation, member } = from;
-        let id = NodeId(node);
         if self.leader().is_none() {
-            return Ok(Some(NotAMember::NoLeader(id)));
+            return Ok(Some(NotAMember::NoLeader(node)));
         }
         let is_enough = is_certified && self.admits_by_certificate;
         let announcement = Announcement { member, incarnation, info };
@@ -294,28 +293,28 @@ impl Membership {
                 == (member, incarnation, Some(info))
         });
         if !self.leads() || is_recorded && !is_enough || !self.join_requests.is_due() {
-            return Ok(Some(NotAMember::Joining(id)));
+            return Ok(Some(NotAMember::Joining(node)));
         }
         if !is_recorded {
             match self.decide(&Command::Announce { node, announcement }).await {
                 Some(verdict) => verdict?,
-                None => return Ok(Some(NotAMember::NoLeader(id))),
+                None => return Ok(Some(NotAMember::NoLeader(node))),
             }
         }
         if !is_enough {
-            return Ok(Some(NotAMember::Joining(id)));
+            return Ok(Some(NotAMember::Joining(node)));
         }
         let liveness = &self.group.liveness;
         let replace_after = Duration::from_millis(liveness.timing.replace_after_ms);
         let is_lost = |member| liveness.silent_for(member) >= replace_after;
-        let command = match admission(&self.state(), id, is_lost) {
+        let command = match admission(&self.state(), node, is_lost) {
             Ok(command) => command,
             Err(not_a_member) => return Ok(Some(not_a_member)),
         };
         tracing::info!(?command, "admitting a node by its certificate");
         match self.decide(&command).await {
             Some(verdict) => verdict?,
-            None => return Ok(Some(NotAMember::NoLeader(id))),
+            None => return Ok(Some(NotAMember::NoLeader(node))),
         }
         self.group.pool.known_members.update(&self.state());
         Ok(None)
@@ -327,21 +326,21 @@ impl Membership {
 fn admission(
     state: &State,
     node: NodeId,
-    is_lost: impl Fn(u64) -> bool,
+    is_lost: impl Fn(NodeId) -> bool,
 ) -> Result<Command, NotAMember> {
-    let is_same_place = |id: u64| NodeId(id).place() == node.place();
+    let is_same_place = |id: NodeId| id.place() == node.place();
     let mut old = None;
     for member in state.admitted().filter(|member| is_same_place(*member)) {
         if !is_lost(member) {
-            return Err(NotAMember::SameCertificate { node, member: NodeId(member) });
+            return Err(NotAMember::SameCertificate { node, member });
         }
         // The active one is replacing the others.
         old = old.max(Some((state.active().any(|active| active == member), member)));
     }
     // Also while another node is replaced: that waits for all voters, and so for this one.
     Ok(match old {
-        Some((_, old)) => Command::Replace { old, new: node.0 },
-        None => Command::Activate { node: node.0 },
+        Some((_, old)) => Command::Replace { old, new: node },
+        None => Command::Activate { node },
     })
 }
 
@@ -359,7 +358,7 @@ mod tests {
         let node = |(id, member_state): &(u64, MemberState)| {
             let (member, incarnation) = (Member::default(), Incarnation(*id));
             let member_state = *member_state;
-            (*id, Node { member_state, member, incarnation, info: None, since: 0 })
+            (NodeId(*id), Node { member_state, member, incarnation, info: None, since: 0 })
         };
         State { nodes: nodes.iter().map(node).collect(), ..State::default() }
     }
@@ -369,7 +368,7 @@ mod tests {
         let replaced = |new| MemberState::Draining { replacement: Some(NodeId(new)) };
         let new = NodeId(2003);
         let (activate, replace) =
-            (Command::Activate { node: new.0 }, |old| Command::Replace { old, new: new.0 });
+            (Command::Activate { node: new }, |old| Command::Replace { old: NodeId(old), new });
         let same = |member| NotAMember::SameCertificate { node: new, member: NodeId(member) };
         for (nodes, lost, expected) in [
             (&[(1, ACTIVE), (2, ACTIVE)][..], &[][..], Ok(activate.clone())),
@@ -381,7 +380,7 @@ mod tests {
             (&[(3, replaced(1003)), (1003, ACTIVE)], &[3, 1003], Ok(replace(1003))),
             (&[(1, ACTIVE), (2, replaced(1002)), (3, ACTIVE)], &[2, 3], Ok(replace(3))),
         ] {
-            let admitted = admission(&state(nodes), new, |node| lost.contains(&node));
+            let admitted = admission(&state(nodes), new, |node| lost.contains(&node.0));
             assert_eq!(admitted, expected, "{nodes:?}, lost: {lost:?}");
         }
     }

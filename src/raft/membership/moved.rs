@@ -12,6 +12,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
+use oncekey_types::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -45,7 +46,7 @@ struct Lost {
 
 impl Search {
     pub(crate) async fn run(self) {
-        let mut all_lost = BTreeMap::<u64, Lost>::new();
+        let mut all_lost = BTreeMap::<NodeId, Lost>::new();
         let mut pause = PAUSE;
         loop {
             sleep(pause).await;
@@ -64,7 +65,7 @@ impl Search {
                 if !lost.is_reported && lost.since.elapsed() >= REPORT_AFTER {
                     lost.is_reported = true;
                     tracing::warn!(
-                        node,
+                        node = node.0,
                         reason,
                         "a member cannot be reached. If it has moved, set cluster.join to the \
                          current address of any member"
@@ -75,8 +76,8 @@ impl Search {
     }
 
     /// The members to which there is no connection, and why.
-    async fn failures(&self) -> BTreeMap<u64, String> {
-        let connect = async |node: u64| (node, self.pool.link(node).await);
+    async fn failures(&self) -> BTreeMap<NodeId, String> {
+        let connect = async |node: NodeId| (node, self.pool.link(node).await);
         let links = join_all(self.pool.others().into_keys().map(connect)).await;
         let failed = links.into_iter().filter_map(|(node, link)| match link {
             Err(CallError::Unreachable(reason)) => Some((node, reason)),
@@ -86,21 +87,21 @@ impl Search {
     }
 
     /// Looks for the `lost` members, and takes out those that it finds.
-    async fn search(&self, lost: &mut BTreeMap<u64, String>) {
+    async fn search(&self, lost: &mut BTreeMap<NodeId, String>) {
         for (node, address) in self.candidates(lost).await {
             if lost.contains_key(&node) && self.pool.find_at(node, &address).await {
-                tracing::info!(node, address, "found a member at another address");
+                tracing::info!(node = node.0, address, "found a member at another address");
                 lost.remove(&node);
             }
         }
     }
 
     /// Addresses at which `lost` members may be.
-    async fn candidates(&self, lost: &BTreeMap<u64, String>) -> BTreeSet<(u64, String)> {
+    async fn candidates(&self, lost: &BTreeMap<NodeId, String>) -> BTreeSet<(NodeId, String)> {
         let known = self.pool.others();
         let found: BTreeMap<_, _> =
             known.iter().filter(|(node, _)| !lost.contains_key(node)).collect();
-        let list = |node: &&u64| self.pool.call(**node, ListPeers, CALL_TIMEOUT);
+        let list = |node: &&NodeId| self.pool.call(**node, ListPeers, CALL_TIMEOUT);
         let lists = join_all(found.keys().map(list)).await;
         let mut lists: Vec<_> = lists.into_iter().flatten().map(|peers| peers.members).collect();
 

@@ -10,7 +10,7 @@
 //! because some were drained or have moved, nodes of other regions vote.
 
 use std::{
-    cmp::Ordering,
+    cmp::{Ordering, Reverse},
     collections::{BTreeMap, BTreeSet},
 };
 
@@ -40,10 +40,10 @@ pub(crate) struct Move {
 /// up cannot keep a shard from getting its voters.
 ///
 /// Nothing moves to one of the `lost` nodes if that can be avoided, because such a move would wait, and others behind it.
-pub(crate) fn next_move(state: &State, lost: &BTreeSet<u64>) -> Option<Move> {
+pub(crate) fn next_move(state: &State, lost: &BTreeSet<NodeId>) -> Option<Move> {
     let voters = View::of(state, lost, |replicas| &replicas.voters);
     let learners = View::of(state, lost, |replicas| &replicas.learners);
-    let move_voters = |(shard, voters): (u16, BTreeSet<u64>)| {
+    let move_voters = |(shard, voters): (u16, BTreeSet<NodeId>)| {
         let from = state.shards.get(&shard)?.clone();
         // A voter that leaves has the data, so it stays as a learner if its region needs one.
         let holders = from.current.all().filter(|node| from.wanted().contains(*node)).collect();
@@ -63,7 +63,7 @@ pub(crate) fn next_move(state: &State, lost: &BTreeSet<u64>) -> Option<Move> {
         return None;
     }
     let open = || state.shards.iter().filter(|(_, placement)| !moves_voters(placement));
-    let first = |better: &dyn Fn(&BTreeSet<u64>) -> Option<BTreeSet<u64>>| {
+    let first = |better: &dyn Fn(&BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>>| {
         open().find_map(|(shard, placement)| Some((*shard, better(&placement.wanted().voters)?)))
     };
     let next = first(&|nodes| voters.fix_count(nodes))
@@ -93,10 +93,10 @@ pub(crate) fn next_move(state: &State, lost: &BTreeSet<u64>) -> Option<Move> {
 /// The nodes, as seen by a plan for voters or by one for learners.
 struct View<'a> {
     state: &'a State,
-    active: BTreeSet<u64>,
-    lost: &'a BTreeSet<u64>,
+    active: BTreeSet<NodeId>,
+    lost: &'a BTreeSet<NodeId>,
     /// The number of such replicas on each active node.
-    load: BTreeMap<u64, usize>,
+    load: BTreeMap<NodeId, usize>,
 }
 
 /// How badly voters are placed. Less is better, and earlier fields matter more.
@@ -114,11 +114,11 @@ struct Cost {
 impl<'a> View<'a> {
     fn of(
         state: &'a State,
-        lost: &'a BTreeSet<u64>,
-        counted: impl Fn(&Replicas) -> &BTreeSet<u64>,
+        lost: &'a BTreeSet<NodeId>,
+        counted: impl Fn(&Replicas) -> &BTreeSet<NodeId>,
     ) -> Self {
-        let active: BTreeSet<u64> = state.active().collect();
-        let mut load: BTreeMap<u64, usize> = active.iter().map(|node| (*node, 0)).collect();
+        let active: BTreeSet<NodeId> = state.active().collect();
+        let mut load: BTreeMap<NodeId, usize> = active.iter().map(|node| (*node, 0)).collect();
         for node in state.shards.values().flat_map(|placement| counted(placement.wanted())) {
             if let Some(load) = load.get_mut(node) {
                 *load += 1;
@@ -127,12 +127,12 @@ impl<'a> View<'a> {
         Self { state, active, lost, load }
     }
 
-    fn load(&self, node: u64) -> usize {
+    fn load(&self, node: NodeId) -> usize {
         self.load.get(&node).copied().unwrap_or_default()
     }
 
     /// The active nodes of each region in which a shard with these `voters` needs a learner.
-    fn without_voter(&self, voters: &BTreeSet<u64>) -> Vec<BTreeSet<u64>> {
+    fn without_voter(&self, voters: &BTreeSet<NodeId>) -> Vec<BTreeSet<NodeId>> {
         let state = self.state;
         let needs_learner = |region: &&str| {
             !state.voting_regions.is_empty() && voters.iter().all(|it| state.region(*it) != *region)
@@ -143,14 +143,14 @@ impl<'a> View<'a> {
     }
 
     /// Those of the `holders` of a shard's data that are needed as learners beside its `voters`.
-    fn kept(&self, voters: &BTreeSet<u64>, holders: &BTreeSet<u64>) -> BTreeSet<u64> {
+    fn kept(&self, voters: &BTreeSet<NodeId>, holders: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let regions = self.without_voter(voters);
         regions.iter().filter_map(|nodes| nodes.intersection(holders).next().copied()).collect()
     }
 
     /// The learners that a shard with these `voters` should have instead of those that it has `now`.
-    fn learners(&self, voters: &BTreeSet<u64>, now: &BTreeSet<u64>) -> BTreeSet<u64> {
-        let choose = |nodes: &BTreeSet<u64>| {
+    fn learners(&self, voters: &BTreeSet<NodeId>, now: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let choose = |nodes: &BTreeSet<NodeId>| {
             let best = nodes
                 .iter()
                 .copied()
@@ -168,7 +168,7 @@ impl<'a> View<'a> {
     }
 
     /// One step to the right number of voters, all on active nodes.
-    fn fix_count(&self, nodes: &BTreeSet<u64>) -> Option<BTreeSet<u64>> {
+    fn fix_count(&self, nodes: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
         let wanted = self.wanted_voters();
         if !nodes.is_subset(&self.active) {
             return nodes.difference(&self.active).find_map(|leaving| {
@@ -195,17 +195,17 @@ impl<'a> View<'a> {
     }
 
     /// Other voters for a shard that is moving to a lost node, if there are any.
-    fn avoid_lost(&self, placement: &Placement) -> Option<BTreeSet<u64>> {
+    fn avoid_lost(&self, placement: &Placement) -> Option<BTreeSet<NodeId>> {
         let current = &placement.current.voters;
         let adds_lost =
-            |voters: &BTreeSet<u64>| voters.difference(current).any(|it| self.lost.contains(it));
+            |voters: &BTreeSet<NodeId>| voters.difference(current).any(|it| self.lost.contains(it));
         let instead = || self.fix_count(current).unwrap_or_else(|| current.clone());
         let instead = adds_lost(&placement.wanted().voters).then(instead);
         instead.filter(|voters| !adds_lost(voters) && voters.is_subset(&self.active))
     }
 
     /// One voter to a better region or zone. A lost one goes first, because all that stay must connect to the new one.
-    fn spread(&self, nodes: &BTreeSet<u64>) -> Option<BTreeSet<u64>> {
+    fn spread(&self, nodes: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
         let now = self.cost(nodes);
         self.swaps(nodes)
             .filter(|(.., swapped)| self.cost(swapped) < now)
@@ -219,7 +219,7 @@ impl<'a> View<'a> {
     fn balance<'p>(
         &self,
         open: impl Iterator<Item = (&'p u16, &'p Placement)>,
-    ) -> Option<(u16, BTreeSet<u64>)> {
+    ) -> Option<(u16, BTreeSet<NodeId>)> {
         open.flat_map(|(shard, placement)| {
             let nodes = &placement.wanted().voters;
             let now = self.cost(nodes);
@@ -234,8 +234,11 @@ impl<'a> View<'a> {
 
     /// All ways to move one voter to a node that is not lost: from, to, and the resulting nodes. A certificate never has two
     /// votes.
-    fn swaps(&self, nodes: &BTreeSet<u64>) -> impl Iterator<Item = (u64, u64, BTreeSet<u64>)> {
-        let others: Vec<u64> =
+    fn swaps(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+    ) -> impl Iterator<Item = (NodeId, NodeId, BTreeSet<NodeId>)> {
+        let others: Vec<NodeId> =
             self.active.difference(nodes).copied().filter(|it| !self.lost.contains(it)).collect();
         let nodes = nodes.clone();
         nodes.clone().into_iter().flat_map(move |out| {
@@ -247,7 +250,7 @@ impl<'a> View<'a> {
 
     /// The best node to add to `nodes`. A certificate never has two votes, so a node is not added
     /// beside the one that it replaces.
-    fn best(&self, nodes: &BTreeSet<u64>) -> Option<u64> {
+    fn best(&self, nodes: &BTreeSet<NodeId>) -> Option<NodeId> {
         self.active.difference(nodes).copied().filter(|node| !has_place(nodes, *node)).min_by_key(
             |node| {
                 (
@@ -261,16 +264,16 @@ impl<'a> View<'a> {
     }
 
     /// The node that replaces `leaving`, if it is active.
-    fn replacement(&self, leaving: u64) -> Option<u64> {
+    fn replacement(&self, leaving: NodeId) -> Option<NodeId> {
         match self.state.nodes.get(&leaving)?.member_state {
             MemberState::Draining { replacement } => {
-                replacement.map(|node| node.0).filter(|node| self.active.contains(node))
+                replacement.filter(|node| self.active.contains(node))
             }
             MemberState::Joining | MemberState::Active => None,
         }
     }
 
-    fn cost(&self, nodes: &BTreeSet<u64>) -> Cost {
+    fn cost(&self, nodes: &BTreeSet<NodeId>) -> Cost {
         let state = self.state;
         let mut cost = Cost {
             outside: nodes.iter().filter(|node| state.is_outside(**node)).count(),
@@ -295,7 +298,7 @@ impl<'a> View<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Transfer {
     pub(crate) shard: u16,
-    pub(crate) to: u64,
+    pub(crate) to: NodeId,
     pub(crate) reason: Reason,
 }
 
@@ -313,12 +316,12 @@ pub(crate) enum Reason {
 /// The most urgent transfer of leadership to a node that `is_ready` for the shard.
 pub(crate) fn next_transfer(
     state: &State,
-    leaders: &BTreeMap<u16, u64>,
-    is_ready: impl Fn(u16, u64) -> bool,
+    leaders: &BTreeMap<u16, NodeId>,
+    is_ready: impl Fn(u16, NodeId) -> bool,
 ) -> Option<Transfer> {
-    let active: BTreeSet<u64> = state.active().collect();
-    let led_by = |node: u64| leaders.values().filter(|leader| **leader == node).count();
-    let transfer = |(&shard, &leader): (&u16, &u64)| {
+    let active: BTreeSet<NodeId> = state.active().collect();
+    let led_by = |node: NodeId| leaders.values().filter(|leader| **leader == node).count();
+    let transfer = |(&shard, &leader): (&u16, &NodeId)| {
         let placement = state.shards.get(&shard)?;
         let staying = placement.current.voters.intersection(&placement.wanted().voters).copied();
         let others = staying.filter(|node| *node != leader && is_ready(shard, *node));
@@ -342,9 +345,9 @@ pub(crate) fn next_transfer(
 /// nodes, up to five, in the voting regions, and in different regions and zones if possible.
 pub(crate) fn voters(
     state: &State,
-    current: &BTreeSet<u64>,
-    lost: &BTreeSet<u64>,
-) -> BTreeSet<u64> {
+    current: &BTreeSet<NodeId>,
+    lost: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
     let view = View::of(state, lost, |replicas| &replicas.voters);
     let inside = view.active.iter().filter(|node| !state.is_outside(**node)).count();
     // It survives as many losses as the shards, even if that takes voters from other regions.
@@ -354,7 +357,7 @@ pub(crate) fn voters(
         2 => 2,
         count => count.min(VOTERS_MAX) - usize::from(count < VOTERS_MAX && count % 2 == 0),
     };
-    let mut voters: BTreeSet<u64> = current.intersection(&view.active).copied().collect();
+    let mut voters: BTreeSet<NodeId> = current.intersection(&view.active).copied().collect();
     while voters.len() < size
         && let Some(next) = view.best(&voters)
     {
@@ -364,7 +367,7 @@ pub(crate) fn voters(
         && let Some(out) = voters
             .iter()
             .copied()
-            .min_by_key(|out| (view.cost(&without(&voters, *out)), u64::MAX - out))
+            .min_by_key(|out| (view.cost(&without(&voters, *out)), Reverse(*out)))
     {
         voters.remove(&out);
     }
@@ -373,15 +376,15 @@ pub(crate) fn voters(
 }
 
 /// Whether one of `nodes` has the same certificate as `node`.
-fn has_place(nodes: &BTreeSet<u64>, node: u64) -> bool {
-    nodes.iter().any(|other| NodeId(*other).place() == NodeId(node).place())
+fn has_place(nodes: &BTreeSet<NodeId>, node: NodeId) -> bool {
+    nodes.iter().any(|other| other.place() == node.place())
 }
 
-fn with(nodes: &BTreeSet<u64>, node: u64) -> BTreeSet<u64> {
+fn with(nodes: &BTreeSet<NodeId>, node: NodeId) -> BTreeSet<NodeId> {
     nodes.iter().copied().chain([node]).collect()
 }
 
-fn without(nodes: &BTreeSet<u64>, node: u64) -> BTreeSet<u64> {
+fn without(nodes: &BTreeSet<NodeId>, node: NodeId) -> BTreeSet<NodeId> {
     nodes.iter().copied().filter(|other| *other != node).collect()
 }
 

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use oncekey_types::ShardId;
+use oncekey_types::{NodeId, ShardId};
 use tokio::{
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, timeout},
@@ -68,16 +68,16 @@ pub(crate) struct Rebalancer {
 #[derive(Default)]
 struct Backoff {
     /// For a shard and a node, the time of the last transfer and the pause after it.
-    transfers: BTreeMap<(u16, u64), (Instant, Duration)>,
+    transfers: BTreeMap<(u16, NodeId), (Instant, Duration)>,
     voting_regions: Vec<String>,
 }
 
 impl Backoff {
-    fn allows(&self, shard: u16, to: u64) -> bool {
+    fn allows(&self, shard: u16, to: NodeId) -> bool {
         self.transfers.get(&(shard, to)).is_none_or(|(at, pause)| at.elapsed() >= *pause)
     }
 
-    fn note(&mut self, shard: u16, to: u64) {
+    fn note(&mut self, shard: u16, to: NodeId) {
         let last = self.transfers.get(&(shard, to));
         let pause = last.map_or(SETTLE_TIME, |(_, pause)| BACKOFF_MAX.min(2 * *pause));
         self.transfers.insert((shard, to), (Instant::now(), pause));
@@ -170,7 +170,7 @@ impl Rebalancer {
     fn update_membership_group(&mut self, membership: &Membership, state: &State) {
         let GroupMembers { voters: current, all: nodes, is_joint } = membership.group.members();
         let voters = plan::voters(state, &current, &self.groups.lost());
-        let all: BTreeSet<u64> = state.admitted().collect();
+        let all: BTreeSet<NodeId> = state.admitted().collect();
         if is_joint || voters != current || nodes != all {
             let learners = all.difference(&voters).copied().collect();
             self.start(MEMBERSHIP_GROUP, Replicas { voters, learners }, BTreeSet::new());
@@ -178,7 +178,7 @@ impl Rebalancer {
     }
 
     /// Starts to change the members of a group, unless it is changing already.
-    fn start(&mut self, id: ShardId, to: Replicas, awaited: BTreeSet<u64>) {
+    fn start(&mut self, id: ShardId, to: Replicas, awaited: BTreeSet<NodeId>) {
         if !self.busy.insert(id) {
             return;
         }
@@ -233,7 +233,7 @@ impl Rebalancer {
         let shards = self.groups.shards.values();
         let leaders =
             shards.filter_map(|shard| Some((shard.id().0, shard.group.destination()?))).collect();
-        let is_ready = |node: &u64| {
+        let is_ready = |node: &NodeId| {
             let alive_for = if *node == self.groups.me {
                 Some(self.groups.started.elapsed())
             } else {
@@ -241,12 +241,12 @@ impl Rebalancer {
             };
             alive_for.is_some_and(|time| time >= SETTLE_TIME) && !self.groups.is_on_standby(*node)
         };
-        let ready: BTreeSet<u64> = state.active().filter(is_ready).collect();
+        let ready: BTreeSet<NodeId> = state.active().filter(is_ready).collect();
         let is_ready = |shard, node| ready.contains(&node) && self.backoff.allows(shard, node);
         let next = plan::next_transfer(state, &leaders, is_ready);
         let Some(Transfer { shard, to, reason }) = next else { return };
         self.backoff.note(shard, to);
-        tracing::info!(shard, to, ?reason, "transferring leadership");
+        tracing::info!(shard, to = to.0, ?reason, "transferring leadership");
         if reason == Reason::Balance {
             self.next_transfer = Instant::now() + TRANSFER_EVERY;
         }
@@ -304,11 +304,11 @@ mod tests {
         for second in 0..300 {
             backoff.forget(&state);
             // From the hundredth second on, it keeps the shard.
-            if second < 100 && backoff.allows(0, 1) {
-                backoff.note(0, 1);
+            if second < 100 && backoff.allows(0, NodeId(1)) {
+                backoff.note(0, NodeId(1));
                 times.push(second);
             }
-            assert!(backoff.allows(0, 2) && backoff.allows(1, 1));
+            assert!(backoff.allows(0, NodeId(2)) && backoff.allows(1, NodeId(1)));
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         assert_eq!(times, [0, 10, 30, 70]);

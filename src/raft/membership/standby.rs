@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use oncekey_types::NodeId;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::{group::voters::Change, membership::groups::Groups};
@@ -23,8 +24,8 @@ pub(crate) async fn run(groups: Arc<Groups>) {
         }
         // A draining node would only return the leadership.
         let state = groups.membership.state();
-        let can_lead = |node: u64| groups.liveness.is_alive(node) && !groups.is_on_standby(node);
-        let able: BTreeSet<u64> = state.active().filter(|node| can_lead(*node)).collect();
+        let can_lead = |node: NodeId| groups.liveness.is_alive(node) && !groups.is_on_standby(node);
+        let able: BTreeSet<NodeId> = state.active().filter(|node| can_lead(*node)).collect();
         for group in groups.all().filter(|group| group.leads()) {
             let voters = group.members().voters.intersection(&able).copied().collect();
             if let Some(to) = group.transfer_target(&voters)

@@ -100,7 +100,7 @@ pub(crate) async fn start(
         shards.insert(id, Arc::new(builder.shard(id).await?));
     }
     let GroupBuilder { metrics, origins, liveness, .. } = builder;
-    let (me, pool, started) = (config.node.0, Arc::clone(pool), Instant::now());
+    let (me, pool, started) = (config.node, Arc::clone(pool), Instant::now());
     let clock = Arc::clone(clock);
     Ok(Groups { me, slots, shards, membership, liveness, clock, pool, metrics, origins, started })
 }
@@ -182,7 +182,7 @@ impl GroupBuilder<'_> {
         };
         let is_discarded = machine.discarded_flag();
         let raft: Raft = openraft::Raft::new(
-            config.node.0,
+            config.node,
             Arc::clone(&self.raft_config),
             network,
             log.clone(),
@@ -206,7 +206,7 @@ impl GroupBuilder<'_> {
         });
         Ok(Arc::new(Group {
             id,
-            me: config.node.0,
+            me: config.node,
             raft,
             log,
             log_clock,

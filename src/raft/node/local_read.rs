@@ -68,17 +68,17 @@ impl Node {
         let Ok(shard) = groups.shard_for(query) else { return Ok(None) };
         let placement = groups.membership.state().shards.get(&shard.id().0).cloned();
         let has_replica =
-            |node: u64| placement.as_ref().is_some_and(|it| it.current.contains(node));
+            |node: NodeId| placement.as_ref().is_some_and(|it| it.current.contains(node));
         let mut paths = Vec::from_iter(groups.liveness.paths());
         paths.sort_by_key(|(_, path)| path.round_trip);
-        for node in paths.into_iter().map(|(node, _)| node.0).filter(|node| has_replica(*node)) {
+        for node in paths.into_iter().map(|(node, _)| node).filter(|node| has_replica(*node)) {
             let left = deadline.saturating_duration_since(Instant::now());
             if left == Duration::ZERO {
                 break;
             }
             let reply = groups.pool.call(node, ReadReplica(query.clone()), left).await;
             if let Ok(Some(read)) = reply {
-                let leader = shard.group.destination().map(NodeId);
+                let leader = shard.group.destination();
                 return Ok(Some(LocalRead { shard: shard.id(), leader, ..read }));
             }
         }
@@ -97,6 +97,6 @@ pub(crate) async fn read(
     }
     let as_of = shard.current_as_of();
     let Some((answer, index)) = shard.query_replica(query).await? else { return Ok(None) };
-    let leader = shard.group.destination().map(NodeId);
+    let leader = shard.group.destination();
     Ok(Some(LocalRead { answer, shard: shard.id(), index, as_of, leader }))
 }

@@ -62,13 +62,13 @@ impl Node {
         membership.propose(&change.clone().into(), &Propose::Request(request), deadline).await?;
         let MembershipChange::Replace { old, .. } = change else { return Ok(()) };
         let mut states = membership.watch();
-        let is_done = |state: &State| state.removed.contains(&old.0);
+        let is_done = |state: &State| state.removed.contains(&old);
         let removed = async { states.wait_for(|state| is_done(state)).await.map(drop) };
         if let Ok(Ok(())) = timeout_at(deadline, removed).await {
             return Ok(());
         }
         let state = membership.state();
-        let held = state.shards.values().filter(|placement| placement.includes(old.0)).count();
+        let held = state.shards.values().filter(|placement| placement.includes(old)).count();
         Err(ChangeError::Unfinished(format!("node {old} still holds {held} shards")))
     }
 
@@ -84,7 +84,7 @@ impl Node {
     }
 
     pub fn membership_leader(&self) -> Option<NodeId> {
-        self.inner.groups.membership.group.leader().map(NodeId)
+        self.inner.groups.membership.group.leader()
     }
 
     /// Sets [`NodeReport::server_troubles`](crate::NodeReport::server_troubles), so that every node can show them.
@@ -102,7 +102,7 @@ impl Node {
     ) -> Result<(), ChangeError> {
         let groups = &self.inner.groups;
         let shard = groups.shards.get(&shard).ok_or(ChangeError::UnknownShard)?;
-        let change = Change::TransferLeadership { to: to.0 };
+        let change = Change::TransferLeadership { to };
         shard.group.change(&change, deadline).await
     }
 }

@@ -82,7 +82,7 @@ impl Purger {
             let metrics = group.raft_metrics();
             let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != groups.me);
             let seen = others.map(|(node, matched)| {
-                let transfer = transfers.get(&(group.id, NodeId(*node)));
+                let transfer = transfers.get(&(group.id, *node));
                 let seen = Seen {
                     matched: matched.map(|matched| matched.index),
                     is_alive: transfer.is_some() || groups.liveness.is_alive(*node),
@@ -105,7 +105,7 @@ impl Purger {
             };
             if self.notes.is_due() {
                 let (shard, log_bytes) = (group.name(), self.wal.stats().bytes);
-                tracing::info!(%shard, node, log_bytes, "keeping the log for a replica that catches up");
+                tracing::info!(%shard, node = node.0, log_bytes, "keeping the log for a replica that catches up");
             }
             if let Some(has) = has {
                 purge(group, has).await;
@@ -158,7 +158,7 @@ impl Purger {
             if self.warnings.is_due() {
                 tracing::warn!(
                     shard = %group.name(),
-                    node,
+                    node = node.0,
                     log_bytes = log.bytes,
                     "the log has reached its limit, so a replica that catches up starts again with a new \
                      snapshot: give it a faster link or disk, free space on this node, or raise \
@@ -171,7 +171,7 @@ impl Purger {
 }
 
 /// The slowest follower that needs some of the entries up to `last`, and the last entry that it does not need.
-fn waiting_for(group: &Group, last: u64) -> Option<(u64, Option<u64>)> {
+fn waiting_for(group: &Group, last: u64) -> Option<(NodeId, Option<u64>)> {
     group.catch_up.slowest().filter(|(_, has)| *has < Some(last))
 }
 

@@ -199,12 +199,12 @@ pub(crate) fn followers(metrics: &RaftMetrics<TypeConfig>) -> BTreeMap<NodeId, L
     let replicas = metrics.replication.iter().flatten();
     let others = replicas.filter(|(node, _)| **node != metrics.id);
     let index = |matched: &Option<LogId>| LogIndex(matched.map_or(0, |log_id| log_id.index));
-    others.map(|(node, matched)| (NodeId(*node), index(matched))).collect()
+    others.map(|(node, matched)| (*node, index(matched))).collect()
 }
 
 /// The last reports of the other nodes.
 #[derive(Default)]
-pub(crate) struct Reports(Mutex<BTreeMap<u64, (Instant, NodeReport)>>);
+pub(crate) struct Reports(Mutex<BTreeMap<NodeId, (Instant, NodeReport)>>);
 
 impl Reports {
     pub(crate) fn seen(
@@ -215,7 +215,7 @@ impl Reports {
         let reports = self.0.lock();
         let seen = pool.others().into_keys().map(|node| {
             let report = reports.get(&node).map(|(at, report)| (report.clone(), at.elapsed()));
-            (NodeId(node), NodeHealth { alive: liveness.is_alive(node), report })
+            (node, NodeHealth { alive: liveness.is_alive(node), report })
         });
         seen.collect()
     }
@@ -257,7 +257,7 @@ pub(crate) async fn gather(
     }
 }
 
-fn compare(own: &BTreeMap<String, i64>, node: u64, theirs: &BTreeMap<String, i64>) {
+fn compare(own: &BTreeMap<String, i64>, node: NodeId, theirs: &BTreeMap<String, i64>) {
     for (setting, own) in own {
         if let Some(other) = theirs.get(setting).filter(|other| *other != own) {
             tracing::warn!(

@@ -153,7 +153,7 @@ impl Node {
     pub async fn query(&self, query: &Query, deadline: Instant) -> Result<Read, SubmitError> {
         let groups = &self.inner.groups;
         let shard = groups.shard_for(query).map_err(SubmitError::NoQuorum)?;
-        let attempt = move |leader: u64, left: Duration| async move {
+        let attempt = move |leader: NodeId, left: Duration| async move {
             if leader == groups.me {
                 return shard.query_as_leader(query).await;
             }
@@ -170,7 +170,7 @@ impl Node {
         deadline: Instant,
     ) -> Result<LogIndex, SubmitError> {
         let groups = &self.inner.groups;
-        let attempt = move |leader: u64, left: Duration| async move {
+        let attempt = move |leader: NodeId, left: Duration| async move {
             if leader == groups.me {
                 return shard.read_index().await;
             }
@@ -186,7 +186,7 @@ impl Node {
         deadline: Instant,
     ) -> Result<Committed, SubmitError> {
         let payload = &payload;
-        let attempt = move |leader: u64, left: Duration| async move {
+        let attempt = move |leader: NodeId, left: Duration| async move {
             if leader != self.inner.groups.me {
                 return self.forward(shard, leader, payload.clone(), left).await;
             }
@@ -194,7 +194,7 @@ impl Node {
                 Payload::Command(command) | Payload::Request(_, Some(command)) => command.clone(),
                 Payload::Request(request, None) => {
                     let requests = &self.inner.environment.requests;
-                    let derived = requests.command(request.clone(), NodeId(leader)).await;
+                    let derived = requests.command(request.clone(), leader).await;
                     Box::new(derived.map_err(LeaderError::Refused)?)
                 }
             };
@@ -208,7 +208,7 @@ impl Node {
     async fn forward(
         &self,
         shard: &Shard,
-        leader: u64,
+        leader: NodeId,
         payload: Payload,
         left: Duration,
     ) -> Result<(Outcome, LogIndex), LeaderError> {
@@ -242,7 +242,7 @@ impl Node {
             ended: Instant::now(),
             attributes: vec![
                 ("oncekey.shard", Attribute::Number(shard.id().0.into())),
-                ("oncekey.leader", Attribute::Number(leader)),
+                ("oncekey.leader", Attribute::Number(leader.0)),
                 ("oncekey.answered", Attribute::Word(word)),
             ],
         });
@@ -254,7 +254,7 @@ impl Node {
         &self,
         shard: &Shard,
         deadline: Instant,
-        attempt: impl Fn(u64, Duration) -> F,
+        attempt: impl Fn(NodeId, Duration) -> F,
     ) -> Result<(T, NodeId), SubmitError>
     where
         F: Future<Output = Result<T, LeaderError>>,
@@ -272,7 +272,7 @@ impl Node {
                 let attempt = shard.group.unless_replaced(leader, attempt(leader, left));
                 let result = timeout_at(deadline, attempt).await.ok().flatten();
                 match result.unwrap_or(Err(LeaderError::Unknown)) {
-                    Ok(value) => return Ok((value, NodeId(leader))),
+                    Ok(value) => return Ok((value, leader)),
                     // An earlier attempt may have been applied, and this one refused because of that.
                     Err(LeaderError::Overloaded | LeaderError::Refused(_)) if may_be_applied => {
                         return Err(SubmitError::NoQuorum(shard.id()));

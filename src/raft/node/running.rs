@@ -98,15 +98,14 @@ impl Node {
 
     /// The addresses of `node`, if it is a known member.
     pub fn member(&self, node: NodeId) -> Option<Member> {
-        self.inner.groups.pool.member(node.0)
+        self.inner.groups.pool.member(node)
     }
 
     /// The address of `node` for clients, if it is in the region of this node.
     pub fn neighbour_address(&self, node: NodeId) -> Option<String> {
         let groups = &self.inner.groups;
         let state = groups.membership.state();
-        (state.region(node.0) == state.region(groups.me))
-            .then(|| Some(self.member(node)?.public))?
+        (state.region(node) == state.region(groups.me)).then(|| Some(self.member(node)?.public))?
     }
 
     /// What this node knows about itself and its cluster.
@@ -190,7 +189,7 @@ impl Node {
     /// For each group that this node leads, transfers leadership to the best voter, to one on standby
     /// only if there is no other.
     async fn transfer_leadership(&self) {
-        let (groups, me) = (&self.inner.groups, self.inner.identity.node.0);
+        let (groups, me) = (&self.inner.groups, self.inner.identity.node);
         let mut waiting = Vec::new();
         for group in groups.all() {
             if group.leader() != Some(me) {

@@ -94,7 +94,7 @@ impl PeerService {
                 can_lead: false,
             };
         };
-        groups.liveness.note_ping(from.0);
+        groups.liveness.note_ping(from);
         let (leads, neighbours) = (groups.led().collect(), groups.liveness.neighbours());
         Pong { leads, progress, neighbours, can_lead: groups.can_lead() }
     }
@@ -209,7 +209,7 @@ impl Started {
     fn group_led_by(&self, from: NodeId, vote: &Vote, id: ShardId) -> Result<&Arc<Group>, String> {
         let group = self.groups.get(id).ok_or_else(|| unknown_shard(id))?;
         let is_possible = is_plausible(vote, group.voted_for().leader_id.term);
-        if vote.leader_id.node_id == from.0 && self.groups.may_lead(from.0, group) && is_possible {
+        if vote.leader_id.node_id == from && self.groups.may_lead(from, group) && is_possible {
             Ok(group)
         } else {
             Err(format!("node {from} is not a leader or candidate of shard {id}"))

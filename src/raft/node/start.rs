@@ -52,7 +52,7 @@ impl Node {
         let joining = choose_id(&config, &mut disk, &faults).await?;
         config.node = disk.identity.node;
         let own_clock = config.environment.clock.clone();
-        let clock = Arc::new(ClusterClock::new(config.node.0, own_clock.clone()));
+        let clock = Arc::new(ClusterClock::new(config.node, own_clock.clone()));
         let agreed = Arc::clone(&clock);
         config.environment.clock = Clock::new(move || agreed.now());
         let initial = disk.identity.initial_members();
@@ -149,7 +149,7 @@ async fn choose_id(
 fn peer_pool(config: &NodeConfig, identity: &Arc<Identity>, faults: &FaultSink) -> PeerPool {
     PeerPool::new(
         Arc::clone(identity),
-        KnownMembers::new(identity.node.0, identity.initial_members().as_ref()),
+        KnownMembers::new(identity.node, identity.initial_members().as_ref()),
         (config.me.clone(), config.protocols),
         Duration::from_millis(config.timing.node_timeout_ms),
         &config.environment,

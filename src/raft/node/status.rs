@@ -100,7 +100,7 @@ impl ShardStatus {
 
 pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeStatus {
     let state = groups.membership.state();
-    let member = |(id, known): (&u64, &state::Node)| {
+    let member = |(id, known): (&NodeId, &state::Node)| {
         let is_alive = groups.is_alive(*id);
         let status = MemberStatus {
             member: known.member.clone(),
@@ -110,16 +110,12 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
             is_alive,
             is_paused: state.paused.contains(id),
         };
-        (NodeId(*id), status)
+        (*id, status)
     };
-    let ids = |nodes: &BTreeSet<u64>| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
+    let ids = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().collect::<Vec<_>>();
     let placed = |(shard, placement): (&u16, &Placement)| PlacementStatus {
         shard: ShardId(*shard),
-        leader: groups
-            .shards
-            .get(&ShardId(*shard))
-            .and_then(|shard| shard.group.destination())
-            .map(NodeId),
+        leader: groups.shards.get(&ShardId(*shard)).and_then(|shard| shard.group.destination()),
         replicas: ids(&placement.current.voters),
         learners: ids(&placement.current.learners),
         target: placement.target.as_ref().map(|to| (ids(&to.voters), ids(&to.learners))),
@@ -150,14 +146,14 @@ fn hosted(shard: &Shard) -> ShardStatus {
     let known = &metrics.membership_config;
     ShardStatus {
         shard: shard.id(),
-        leader: metrics.current_leader.map(NodeId),
+        leader: metrics.current_leader,
         term: metrics.current_term,
         last_log: LogIndex(metrics.last_log_index.unwrap_or(0)),
         committed: index(metrics.local_committed),
         applied: index(metrics.last_applied),
         purged: index(metrics.purged),
-        voters: known.voter_ids().map(NodeId).collect(),
-        learners: known.membership().learner_ids().map(NodeId).collect(),
+        voters: known.voter_ids().collect(),
+        learners: known.membership().learner_ids().collect(),
         in_contact: shard
             .group
             .current_at()

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use oncekey_types::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -32,7 +33,7 @@ pub(crate) struct Seen {
 
 #[derive(Default)]
 pub(crate) struct CatchUp {
-    known: Mutex<BTreeMap<u64, Follower>>,
+    known: Mutex<BTreeMap<NodeId, Follower>>,
     /// The first entry that openraft was not asked to purge.
     first_kept: AtomicU64,
 }
@@ -50,7 +51,7 @@ struct Follower {
 
 impl CatchUp {
     /// Notes what a leader that has `applied` an entry sees of its followers. Forgets all others.
-    pub(crate) fn observe(&self, seen: &BTreeMap<u64, Seen>, applied: Option<u64>) {
+    pub(crate) fn observe(&self, seen: &BTreeMap<NodeId, Seen>, applied: Option<u64>) {
         let (mut known, now) = (self.known.lock(), Instant::now());
         for (node, seen) in seen.iter().filter(|(_, seen)| seen.is_alive) {
             let follower = known.entry(*node).or_insert(Follower {
@@ -77,20 +78,20 @@ impl CatchUp {
     }
 
     /// Notes that `node` fetches a snapshot up to `last`, so that it needs only later entries.
-    pub(crate) fn note_snapshot(&self, node: u64, last: Option<LogId>) {
+    pub(crate) fn note_snapshot(&self, node: NodeId, last: Option<LogId>) {
         if let Some(follower) = self.known.lock().get_mut(&node) {
             follower.snapshot = last.map(|last| last.index);
         }
     }
 
     /// The follower that needs the oldest entries, and the last entry that it does not need.
-    pub(crate) fn slowest(&self) -> Option<(u64, Option<u64>)> {
+    pub(crate) fn slowest(&self) -> Option<(NodeId, Option<u64>)> {
         let known = self.known.lock();
         let moving = known.iter().filter(|(_, it)| it.progress_at.elapsed() < STALLED_AFTER);
         moving.map(|(node, it)| (*node, it.matched.max(it.snapshot))).min_by_key(|(_, has)| *has)
     }
 
-    pub(crate) fn has_progressed_since(&self, node: u64, since: Instant) -> bool {
+    pub(crate) fn has_progressed_since(&self, node: NodeId, since: Instant) -> bool {
         self.known.lock().get(&node).is_some_and(|follower| follower.progress_at >= since)
     }
 
@@ -110,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    const NODE: u64 = 2;
+    const NODE: NodeId = NodeId(2);
 
     /// A leader that applies an entry each second.
     #[derive(Default)]

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 use bytes::{BufMut, Bytes, BytesMut};
 use oncekey_state_machine::codec::decode_limit;
-use oncekey_types::limits::WAL_RECORD_MAX_BYTES;
+use oncekey_types::{NodeId, limits::WAL_RECORD_MAX_BYTES};
 use openraft::{EntryPayload, Membership};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -47,14 +47,14 @@ pub(crate) enum CodecError {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct LogIdRecord {
     term: u64,
-    node: u64,
+    node: NodeId,
     index: u64,
 }
 
 #[derive(Serialize, Deserialize)]
 struct MembershipRecord {
-    configs: Vec<BTreeSet<u64>>,
-    nodes: BTreeMap<u64, Member>,
+    configs: Vec<BTreeSet<NodeId>>,
+    nodes: BTreeMap<NodeId, Member>,
 }
 
 /// The head of a log entry. A batch follows unchanged. Ordinals are stable, never reuse.
@@ -195,8 +195,8 @@ impl From<LogIdRecord> for LogId {
     }
 }
 
-impl From<&Membership<u64, Member>> for MembershipRecord {
-    fn from(membership: &Membership<u64, Member>) -> Self {
+impl From<&Membership<NodeId, Member>> for MembershipRecord {
+    fn from(membership: &Membership<NodeId, Member>) -> Self {
         Self {
             configs: membership.get_joint_config().clone(),
             nodes: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
@@ -204,7 +204,7 @@ impl From<&Membership<u64, Member>> for MembershipRecord {
     }
 }
 
-impl TryFrom<MembershipRecord> for Membership<u64, Member> {
+impl TryFrom<MembershipRecord> for Membership<NodeId, Member> {
     type Error = CodecError;
 
     fn try_from(record: MembershipRecord) -> Result<Self, CodecError> {
@@ -222,13 +222,13 @@ mod tests {
     use crate::cluster::state;
 
     fn log_id() -> impl Strategy<Value = LogId> {
-        (any::<u64>(), any::<u64>(), any::<u64>())
+        (any::<u64>(), any::<u64>().prop_map(NodeId), any::<u64>())
             .prop_map(|(term, node_id, index)| LogId::new(LeaderId { term, node_id }, index))
     }
 
-    fn membership() -> impl Strategy<Value = Membership<u64, Member>> {
+    fn membership() -> impl Strategy<Value = Membership<NodeId, Member>> {
         prop::collection::btree_map(
-            any::<u64>(),
+            any::<u64>().prop_map(NodeId),
             ("[a-z]{0,8}:[0-9]{1,5}", "[a-z]{0,8}")
                 .prop_map(|(peer, public)| Member { peer, public }),
             1..5,
@@ -256,7 +256,7 @@ mod tests {
 
         #[test]
         fn a_vote_comes_back_as_it_was(term: u64, node: u64, committed: bool) {
-            let mut vote = Vote::new(term, node);
+            let mut vote = Vote::new(term, NodeId(node));
             vote.committed = committed;
             prop_assert_eq!(decode_vote(&encode_vote(&vote).unwrap()).unwrap(), vote);
         }
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn another_version_is_refused() {
-        let mut bytes = encode_vote(&Vote::new(1, 2)).unwrap().to_vec();
+        let mut bytes = encode_vote(&Vote::new(1, NodeId(2))).unwrap().to_vec();
         bytes[0] = 1;
         assert!(matches!(decode_vote(&bytes), Err(CodecError::Version { found: 1 })));
     }

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use oncekey_types::NodeId;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 
@@ -15,7 +16,7 @@ use crate::replication::types::{LogId, TypeConfig, Vote};
 const FAILURE_MAX_CHARS: usize = 200;
 
 #[derive(Default)]
-pub(crate) struct Followers(Mutex<BTreeMap<u64, Follower>>);
+pub(crate) struct Followers(Mutex<BTreeMap<NodeId, Follower>>);
 
 #[derive(Default)]
 struct Follower {
@@ -28,7 +29,7 @@ struct Follower {
 impl Followers {
     pub(super) fn note_vote(
         &self,
-        voter: u64,
+        voter: NodeId,
         request: &VoteRequest<TypeConfig>,
         response: &VoteResponse<TypeConfig>,
     ) {
@@ -47,7 +48,7 @@ impl Followers {
     /// Takes the entries out of `append` that `follower` is known to have. Returns whether these were all.
     pub(super) fn skip_known(
         &self,
-        follower: u64,
+        follower: NodeId,
         append: &mut AppendEntriesRequest<TypeConfig>,
     ) -> bool {
         // openraft also takes each answer as proof that the follower still follows. That must not count once this
@@ -65,7 +66,7 @@ impl Followers {
     }
 
     /// Notes how an append with entries has ended. After a conflict, nothing is known about the follower's log.
-    pub(super) fn note_append(&self, follower: u64, result: Result<bool, String>) {
+    pub(super) fn note_append(&self, follower: NodeId, result: Result<bool, String>) {
         let mut followers = self.0.lock();
         let follower = followers.entry(follower).or_default();
         if result == Ok(false) {
@@ -77,7 +78,7 @@ impl Followers {
     }
 
     /// Why `follower` did not take the last entries that this node sent, if it did not.
-    pub(crate) fn failure(&self, follower: u64) -> Option<String> {
+    pub(crate) fn failure(&self, follower: NodeId) -> Option<String> {
         self.0.lock().get(&follower)?.failure.clone()
     }
 }
@@ -90,23 +91,27 @@ mod tests {
     use crate::replication::types::Entry;
 
     fn id(term: u64, index: u64) -> LogId {
-        LogId { leader_id: LeaderId { term, node_id: 1 }, index }
+        LogId { leader_id: LeaderId { term, node_id: NodeId(1) }, index }
     }
 
     /// What is left of an append of the entries 5 to 9 in `term`, after a voter with the last entry `theirs` has
     /// answered this node's request in term 3.
     fn left(theirs: LogId, is_granted: bool, term: u64) -> (bool, Option<u64>, usize) {
-        let (followers, vote) = (Followers::default(), Vote::new(3, 2));
+        let (followers, vote) = (Followers::default(), Vote::new(3, NodeId(2)));
         let request = VoteRequest::new(vote, Some(id(2, 20)));
-        followers.note_vote(7, &request, &VoteResponse::new(vote, Some(theirs), is_granted));
+        followers.note_vote(
+            NodeId(7),
+            &request,
+            &VoteResponse::new(vote, Some(theirs), is_granted),
+        );
         let entry = |index| Entry { log_id: id(2, index), payload: EntryPayload::Blank };
         let mut append = AppendEntriesRequest {
-            vote: Vote::new_committed(term, 2),
+            vote: Vote::new_committed(term, NodeId(2)),
             prev_log_id: Some(id(2, 4)),
             entries: (5..=9).map(entry).collect(),
             leader_commit: None,
         };
-        let is_done = followers.skip_known(7, &mut append);
+        let is_done = followers.skip_known(NodeId(7), &mut append);
         (is_done, append.prev_log_id.map(|prev| prev.index), append.entries.len())
     }
 

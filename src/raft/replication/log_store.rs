@@ -290,6 +290,7 @@ mod tests {
         disk::{SimDisk, Tear},
         wal::WalOptions,
     };
+    use oncekey_types::NodeId;
     use openraft::{EntryPayload, vote::leader_id_adv::LeaderId};
     use tokio_test::{assert_pending, assert_ready, task};
 
@@ -313,7 +314,7 @@ mod tests {
         let disk = SimDisk::new();
         let (wal, mut store) = open(&disk);
         let mut reader = store.clone();
-        let vote = Vote::new(3, 1);
+        let vote = Vote::new(3, NodeId(1));
         {
             let mut saving = task::spawn(store.save_vote(&vote));
             assert_pending!(saving.poll());
@@ -340,7 +341,7 @@ mod tests {
         let disk = SimDisk::new();
         let (wal, mut first) = open(&disk);
         let mut second = first.clone();
-        let (earlier, later) = (Vote::new(3, 1), Vote::new(4, 2));
+        let (earlier, later) = (Vote::new(3, NodeId(1)), Vote::new(4, NodeId(2)));
         let mut saving = task::spawn(first.save_vote(&earlier));
         let mut saving_too = task::spawn(second.save_vote(&later));
         assert_pending!(saving.poll());
@@ -355,7 +356,7 @@ mod tests {
     }
 
     fn id(term: u64, index: u64) -> LogId {
-        LogId::new(LeaderId { term, node_id: 1 }, index)
+        LogId::new(LeaderId { term, node_id: NodeId(1) }, index)
     }
 
     /// A log with an entry for each term, from index 0.

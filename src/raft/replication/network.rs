@@ -7,7 +7,7 @@
 use std::{future::Future, sync::Arc, time::Duration};
 
 use futures_util::{Stream, StreamExt, stream};
-use oncekey_types::ShardId;
+use oncekey_types::{NodeId, ShardId};
 use openraft::{
     OptionalSend, RaftNetworkFactory, RaftNetworkV2,
     base::{BoxFuture, BoxStream},
@@ -94,14 +94,14 @@ pub(crate) struct NetworkFactory {
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Network;
 
-    async fn new_client(&mut self, target: u64, node: &Member) -> Network {
+    async fn new_client(&mut self, target: NodeId, node: &Member) -> Network {
         self.pool.known_members.add_from_raft([(&target, node)].into_iter());
         let (followers, catch_up) = (Arc::clone(&self.followers), Arc::clone(&self.catch_up));
         let pool = Arc::clone(&self.pool);
         Network { group: self.group, target, pool, followers, catch_up, class: Class::Data }
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> Network {
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> Network {
         Network { class: Class::Heartbeats, ..self.new_client(target, node).await }
     }
 }
@@ -146,7 +146,7 @@ fn implausible(what: &str) -> RpcError {
 /// Sends requests of one group to one node.
 pub(crate) struct Network {
     group: ShardId,
-    target: u64,
+    target: NodeId,
     pool: Arc<PeerPool>,
     followers: Arc<Followers>,
     catch_up: Arc<CatchUp>,
@@ -361,13 +361,13 @@ mod tests {
 
     #[test]
     fn impossible_responses_do_not_reach_openraft() {
-        let vote = |term| Vote::new(term, 3);
+        let vote = |term| Vote::new(term, NodeId(3));
         let higher = |term| AppendEntriesResponse::HigherVote(vote(term));
         assert!(checked_append(7, None, higher(8)).is_ok());
         assert!(checked_append(7, None, higher(u64::MAX)).is_err(), "no term would be left");
         assert!(checked(7, (), &vote(u64::MAX)).is_err());
 
-        let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index: 1 };
+        let log_id = LogId { leader_id: LeaderId { term: 1, node_id: NodeId(1) }, index: 1 };
         assert!(checked_append(7, Some(log_id), AppendEntriesResponse::Conflict).is_ok());
         assert!(checked_append(7, None, AppendEntriesResponse::Conflict).is_err());
         let partial = AppendEntriesResponse::PartialSuccess(Some(log_id));

@@ -77,19 +77,20 @@ fn check_payload(group: ShardId, entry: &Entry) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
+    use oncekey_types::NodeId;
     use openraft::{Membership, vote::leader_id_adv::LeaderId};
 
     use super::*;
     use crate::replication::types::Proposal;
 
     fn log_id(term: u64, index: u64) -> LogId {
-        LogId::new(LeaderId { term, node_id: 3 }, index)
+        LogId::new(LeaderId { term, node_id: NodeId(3) }, index)
     }
 
     /// The result of an append in term 7, after entry 5, to a node that has applied entry 5.
     fn append(entries: Vec<Entry>) -> Result<(), String> {
         let rpc = AppendEntriesRequest {
-            vote: Vote::new_committed(7, 3),
+            vote: Vote::new_committed(7, NodeId(3)),
             prev_log_id: Some(log_id(6, 5)),
             entries,
             leader_commit: None,
@@ -114,7 +115,7 @@ mod tests {
 
     #[test]
     fn nothing_replaces_an_applied_entry() {
-        let (vote, applied) = (Vote::new_committed(7, 3), Some(log_id(6, 5)));
+        let (vote, applied) = (Vote::new_committed(7, NodeId(3)), Some(log_id(6, 5)));
         assert_eq!(check_log_id(Some(log_id(5, 2)), &vote, applied), Ok(()));
         check_log_id(Some(log_id(7, 2)), &vote, applied).unwrap_err();
         check_log_id(Some(log_id(7, 5)), &vote, applied).unwrap_err();

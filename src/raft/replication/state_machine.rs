@@ -382,7 +382,7 @@ mod tests {
 
     use futures_util::stream;
     use oncekey_storage::state::{MemoryState, StateEngine};
-    use oncekey_types::ShardId;
+    use oncekey_types::{NodeId, ShardId};
     use openraft::vote::leader_id_adv::LeaderId;
 
     use super::*;
@@ -406,7 +406,7 @@ mod tests {
         let state = MemoryState::new();
         let mut machine = open(&state).await;
         assert!(machine.get_current_snapshot().await.unwrap().is_none(), "there is no state yet");
-        let applied = LogId::new(LeaderId { term: 3, node_id: 1 }, 7);
+        let applied = LogId::new(LeaderId { term: 3, node_id: NodeId(1) }, 7);
         machine.applier.lock().header.applied = Some(applied);
         let header = encode_header(&machine.header()).unwrap();
         machine.store.commit(&[], &header).unwrap();
@@ -428,7 +428,7 @@ mod tests {
             is_released.recv_timeout(Duration::from_secs(30))
         });
         is_locked.recv().unwrap();
-        let log_id = LogId::new(LeaderId { term: 1, node_id: 1 }, 0);
+        let log_id = LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, 0);
         let entries = stream::iter([Ok((Entry { log_id, payload: EntryPayload::Blank }, None))]);
         let (applied, _) = tokio::join!(biased; machine.apply(entries), async { release.send(()) });
         applied.unwrap();

@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, future::try_join, stream::FuturesOrdered};
 use oncekey_storage::state::{ShardStore, Staging};
-use oncekey_types::ShardId;
+use oncekey_types::{NodeId, ShardId};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep},
@@ -45,7 +45,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(10);
 pub(crate) async fn fetch(
     pool: &PeerPool,
     blocking: &Blocking,
-    node: u64,
+    node: NodeId,
     store: &ShardStore,
 ) -> Result<Fetched, BoxError> {
     // An earlier attempt may have left almost a whole state on the disk.
@@ -65,7 +65,7 @@ pub(crate) async fn fetch(
     let (bytes, staging) =
         try_join(download.run(pieces), write(blocking, shard, staging, arrived)).await?;
     let (index, seconds) = (header.applied_index(), began.elapsed().as_secs());
-    tracing::info!(%shard, from = node, index, bytes, seconds, "snapshot fetched");
+    tracing::info!(%shard, from = node.0, index, bytes, seconds, "snapshot fetched");
     Ok(Fetched { staging, header })
 }
 
@@ -76,7 +76,7 @@ pub(crate) async fn stage(blocking: &Blocking, store: &ShardStore) -> Result<Sta
 
 struct Download<'a> {
     pool: &'a PeerPool,
-    node: u64,
+    node: NodeId,
     shard: ShardId,
     transfer: u64,
     /// The number of bytes that have arrived.
@@ -132,7 +132,7 @@ impl Download<'_> {
             if self.heard - reported.0 >= REPORT_EVERY {
                 let (shard, bytes) = (self.shard, self.received);
                 let bytes_per_s = (bytes - reported.1) as u64 / (self.heard - reported.0).as_secs();
-                tracing::info!(%shard, from = node, bytes, bytes_per_s, "fetching a snapshot");
+                tracing::info!(%shard, from = node.0, bytes, bytes_per_s, "fetching a snapshot");
                 reported = (self.heard, bytes);
             }
         }
@@ -205,8 +205,10 @@ pub(crate) async fn restore(
                     let installed = installed.map_err(|error| fault(&error))?;
                     return installed.map_err(|error| fault(&*error));
                 }
-                Ok(_) => tracing::debug!(%shard, node, "the node's state is too old"),
-                Err(error) => tracing::debug!(%shard, node, %error, "no snapshot from this node"),
+                Ok(_) => tracing::debug!(%shard, node = node.0, "the node's state is too old"),
+                Err(error) => {
+                    tracing::debug!(%shard, node = node.0, %error, "no snapshot from this node")
+                }
             }
         }
         if let Some(fault) = faults.current() {

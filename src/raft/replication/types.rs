@@ -4,6 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use oncekey_state_machine::outcome::Outcome;
+use oncekey_types::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -56,7 +57,7 @@ openraft::declare_raft_types!(
     pub(crate) TypeConfig:
         D = Proposal,
         R = Reply,
-        NodeId = u64,
+        NodeId = NodeId,
         Node = Member,
 );
 

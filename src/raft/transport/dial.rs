@@ -41,7 +41,7 @@ type Welcomed = (Halves, LogProgress, Proof);
 
 impl PeerPool {
     /// The connection to `node`. Connects if there is none.
-    pub(crate) async fn link(&self, node: u64) -> Result<Arc<Link>, CallError> {
+    pub(crate) async fn link(&self, node: NodeId) -> Result<Arc<Link>, CallError> {
         let peer = self.peer(node);
         if let Some(link) = peer.open_link() {
             return Ok(link);
@@ -61,13 +61,13 @@ impl PeerPool {
         let opened = Box::pin(self.open_any(node, &peer, &mut attempts)).await;
         attempts.last = Some((Instant::now(), opened.as_ref().map(drop).map_err(Clone::clone)));
         opened.map(|opened| peer.keep(opened, &mut attempts)).map_err(|reason| {
-            tracing::debug!(node, reason, "peer cannot be reached");
+            tracing::debug!(node = node.0, reason, "peer cannot be reached");
             CallError::Unreachable(reason)
         })
     }
 
     /// Replaces a link to `node` that goes through other nodes with a direct one, if that works again.
-    pub(crate) async fn try_direct(&self, node: u64) {
+    pub(crate) async fn try_direct(&self, node: NodeId) {
         let peer = self.peer(node);
         // The node closes the old link when it gets the new one. Nobody must take that for a reason to dial.
         let mut attempts = peer.attempts.lock().await;
@@ -78,7 +78,7 @@ impl PeerPool {
 
     /// Connects to the member `node` at another `address` than the known one, which it becomes if that
     /// works. False if the member is not there.
-    pub(crate) async fn find_at(&self, node: u64, address: &str) -> bool {
+    pub(crate) async fn find_at(&self, node: NodeId, address: &str) -> bool {
         let Ok(opened) = self.open(node, address, Route::new()).await else { return false };
         self.known_members.note_peer_address(node, address);
         let peer = self.peer(node);
@@ -91,7 +91,7 @@ impl PeerPool {
     /// Sends `request` to `node` and waits for the reply. `limit` includes connecting.
     pub(crate) async fn call<R: Request>(
         &self,
-        node: u64,
+        node: NodeId,
         request: R,
         limit: Duration,
     ) -> Result<R::Reply, CallError> {
@@ -108,7 +108,7 @@ impl PeerPool {
         &self,
         address: &str,
         request: &R,
-    ) -> Result<(u64, R::Reply), String> {
+    ) -> Result<(NodeId, R::Reply), String> {
         let request = wire::encode(request).map_err(|error| error.to_string())?;
         let purpose = Purpose::Ask { kind: R::KIND, request };
         let stream = self.connect(address).await?;
@@ -130,7 +130,7 @@ impl PeerPool {
     /// Opens a link to `node`, directly or through other nodes. The error is that of the direct attempt.
     async fn open_any(
         &self,
-        node: u64,
+        node: NodeId,
         peer: &Peer,
         attempts: &mut Attempts,
     ) -> Result<(Link, Proof), String> {
@@ -147,22 +147,29 @@ impl PeerPool {
     }
 
     /// Tries the next route to `node` through other nodes, if there is one.
-    async fn open_relayed(&self, node: u64, attempts: &mut Attempts) -> Option<(Link, Proof)> {
+    async fn open_relayed(&self, node: NodeId, attempts: &mut Attempts) -> Option<(Link, Proof)> {
         let links = self.open_links();
         let links = links.iter().map(|(relay, link)| (*relay, &link.route, link.neighbours()));
         let mut routes = routes::to(node, links);
         let route = routes.swap_remove(attempts.relayed.checked_rem(routes.len())?);
         attempts.relayed += 1;
         let opened = self.open_member(node, route).await;
-        opened.inspect_err(|reason| tracing::debug!(node, reason, "no way through a relay")).ok()
+        opened
+            .inspect_err(|reason| tracing::debug!(node = node.0, reason, "no way through a relay"))
+            .ok()
     }
 
-    async fn open_member(&self, node: u64, route: Route) -> Result<(Link, Proof), String> {
+    async fn open_member(&self, node: NodeId, route: Route) -> Result<(Link, Proof), String> {
         self.open(node, &self.address_of(node)?, route).await
     }
 
     /// Opens a link to the member `node` at `address`.
-    async fn open(&self, node: u64, address: &str, route: Route) -> Result<(Link, Proof), String> {
+    async fn open(
+        &self,
+        node: NodeId,
+        address: &str,
+        route: Route,
+    ) -> Result<(Link, Proof), String> {
         let open = |class| self.open_connection(node, address, &route, class);
         let ((data, greeted, proof), (heartbeats, second, _), (writes, third, _)) =
             try_join3(open(Class::Data), open(Class::Heartbeats), open(Class::Writes)).await?;
@@ -170,9 +177,9 @@ impl PeerPool {
         if greeted.run != second.run || greeted.run != third.run {
             return Err(format!("node {node} has restarted while this node connected"));
         }
-        tracing::debug!(node, address, ?route, "connected to peer");
+        tracing::debug!(node = node.0, address, ?route, "connected to peer");
         let identity = Arc::clone(&self.identity);
-        let positions = PeerPositions { identity, peer: NodeId(node), greeted };
+        let positions = PeerPositions { identity, peer: node, greeted };
         let connections = [data, heartbeats, writes];
         Ok((Link::new(connections, Arc::new(positions), route, self.node_timeout), proof))
     }
@@ -181,9 +188,9 @@ impl PeerPool {
     /// it, and then passes all bytes on to the next node.
     async fn open_connection(
         &self,
-        target: u64,
+        target: NodeId,
         address: &str,
-        route: &[u64],
+        route: &[NodeId],
         class: Class,
     ) -> Result<Welcomed, String> {
         let mut stream = match route.first() {
@@ -204,7 +211,7 @@ impl PeerPool {
 
     /// Connects to the member `node` on behalf of another one. A member chooses its own address, so no byte of the
     /// other one is passed on before the node there has proved itself. Otherwise a relay would be a way into its network.
-    pub(super) async fn connect_as_relay(&self, node: u64) -> Result<Box<dyn Stream>, String> {
+    pub(super) async fn connect_as_relay(&self, node: NodeId) -> Result<Box<dyn Stream>, String> {
         let address = self.address_of(node)?;
         let (stream, purpose) = (self.connect(&address).await?, Purpose::Relayed { by: node });
         Ok(unsplit(self.send_greeting(stream, &address, purpose, STEP_TIMEOUT).await?.0))
@@ -213,23 +220,23 @@ impl PeerPool {
     /// Checks that the member `node` has accepted the connection, and acts on a refusal.
     fn check_welcome(
         &self,
-        node: u64,
+        node: NodeId,
         address: &str,
         dialled: Dialled,
     ) -> Result<Welcomed, String> {
-        let check = |found: u64, incarnation, progress| {
+        let check = |found: NodeId, incarnation, progress| {
             if found != node {
                 return Err(format!("{address} is node {found}"));
             }
             if !self.known_members.admits(node, incarnation) {
                 return Err(format!("{address} is node {node} with another disk"));
             }
-            let checked = self.identity.check_peer(NodeId(node), incarnation, progress);
+            let checked = self.identity.check_peer(node, incarnation, progress);
             checked.map_err(|error| error.to_string())
         };
         match dialled.reply {
             HelloReply::Welcome { protocol, node: found, incarnation, progress } => {
-                tracing::debug!(node, protocol, "handshake with peer completed");
+                tracing::debug!(node = node.0, protocol, "handshake with peer completed");
                 check(found, incarnation, progress)?;
                 self.refusals.withdraw(node);
                 Ok((dialled.halves, progress, dialled.proof))
@@ -255,7 +262,7 @@ impl PeerPool {
         }
     }
 
-    pub(super) fn address_of(&self, node: u64) -> Result<String, String> {
+    pub(super) fn address_of(&self, node: NodeId) -> Result<String, String> {
         let member = self.known_members.member(node);
         member.map(|member| member.peer).ok_or_else(|| format!("node {node} is not a known member"))
     }
@@ -310,7 +317,7 @@ impl PeerPool {
             protocols: self.protocols,
             cluster: self.identity.cluster.clone(),
             shards: self.identity.shards,
-            node: self.identity.node.0,
+            node: self.identity.node,
             incarnation: self.identity.incarnation,
             progress: self.identity.progress(),
             member: self.me.clone(),
@@ -353,8 +360,8 @@ async fn within<T>(
 }
 
 /// Refuses the node at `address` if it was authenticated as another one than `node`.
-fn check_proof(address: &str, node: u64, proved: Option<NodeId>) -> Result<(), String> {
-    match proved.filter(|proved| *proved != NodeId(node).place()) {
+fn check_proof(address: &str, node: NodeId, proved: Option<NodeId>) -> Result<(), String> {
+    match proved.filter(|proved| *proved != node.place()) {
         None => Ok(()),
         Some(proved) => {
             Err(format!("{address} has the certificate of node {proved}, not of {node}"))

@@ -49,7 +49,7 @@ pub(super) struct ServedMember {
     pub(super) positions: Arc<PeerPositions>,
     pub(super) class: Class,
     /// The node that its requests are for: this one, unless they are relayed.
-    pub(super) target: u64,
+    pub(super) target: NodeId,
     incarnation: Incarnation,
     proof: Proof,
 }
@@ -88,8 +88,7 @@ impl PeerPool {
                         let Hello { node, progress, incarnation, member, .. } = hello;
                         self.known_members.update_address(node, &member);
                         let identity = Arc::clone(&self.identity);
-                        let positions =
-                            PeerPositions { identity, peer: NodeId(node), greeted: progress };
+                        let positions = PeerPositions { identity, peer: node, greeted: progress };
                         let positions = Arc::new(positions);
                         served =
                             Some(ServedMember { positions, class, target, incarnation, proof });
@@ -103,7 +102,7 @@ impl PeerPool {
                     let stranger = UnverifiedNode { node, is_certified, incarnation, member };
                     let request = Received { kind, body: request };
                     let reply = service.answer_non_member(stranger, request).await;
-                    HelloReply::Reply { node: self.identity.node.0, reply }
+                    HelloReply::Reply { node: self.identity.node, reply }
                 }
             },
         };
@@ -127,8 +126,8 @@ impl PeerPool {
 
     /// Connects to the node `to`, which is next on a member's way to `target`. That must be another member, so that the
     /// number of connections is bounded.
-    async fn connect_onward(&self, to: u64, target: u64) -> Result<Box<dyn Stream>, String> {
-        let me = self.identity.node.0;
+    async fn connect_onward(&self, to: NodeId, target: NodeId) -> Result<Box<dyn Stream>, String> {
+        let me = self.identity.node;
         if [to, target].contains(&me) {
             return Err(format!("node {me} does not relay to itself"));
         }
@@ -139,7 +138,7 @@ impl PeerPool {
     /// Whether the peer of an open connection is still a member, with a valid certificate.
     pub(super) fn still_admits(&self, peer: &ServedMember) -> bool {
         let ServedMember { positions, incarnation, proof, .. } = peer;
-        proof.holds() && self.known_members.admits(positions.peer.0, *incarnation)
+        proof.holds() && self.known_members.admits(positions.peer, *incarnation)
     }
 
     /// The greeting in `frame` and the agreed protocol version, or the refusal.
@@ -173,10 +172,10 @@ impl PeerPool {
         if hello.cluster != self.identity.cluster {
             return Err(format!("node {me} belongs to another cluster"));
         }
-        if let Some(proved) = proved.filter(|proved| *proved != NodeId(hello.node).place()) {
+        if let Some(proved) = proved.filter(|proved| *proved != hello.node.place()) {
             if self.refusal_warnings.is_due() {
                 tracing::warn!(
-                    says = hello.node,
+                    says = hello.node.0,
                     certificate = %proved,
                     "rejected a node that uses the certificate of another"
                 );
@@ -191,15 +190,15 @@ impl PeerPool {
         // The address may be this node's own.
         let asks_itself = hello.incarnation == self.identity.incarnation
             && matches!(hello.purpose, Purpose::Ask { .. });
-        if hello.node == me.0 && !asks_itself {
+        if hello.node == me && !asks_itself {
             return Err(format!("node id {me} is already used by the node at this address"));
         }
         Ok(())
     }
 
     /// Serves a member, or refuses.
-    fn admit(&self, hello: &Hello, by: u64, protocol: u32) -> HelloReply {
-        let me = self.identity.node.0;
+    fn admit(&self, hello: &Hello, by: NodeId, protocol: u32) -> HelloReply {
+        let me = self.identity.node;
         let refuse = |reason: String| HelloReply::Refused { reason };
         if by != me {
             return refuse(format!("this address belongs to node {me}"));
@@ -221,7 +220,7 @@ impl PeerPool {
             }
             Lookup::Member(_) => {}
         }
-        let error = match self.identity.check_peer(NodeId(node), theirs, reported) {
+        let error = match self.identity.check_peer(node, theirs, reported) {
             Ok(()) => return HelloReply::Welcome { protocol, node: me, incarnation, progress },
             Err(error) => error,
         };

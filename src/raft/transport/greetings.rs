@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use oncekey_types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -47,7 +48,7 @@ struct Waiting {
     /// By age. Dropping the sender closes the connection.
     pending: BTreeMap<u64, (Source, oneshot::Sender<()>)>,
     /// Where each member connected from last.
-    members: BTreeMap<u64, Source>,
+    members: BTreeMap<NodeId, Source>,
 }
 
 /// A connection that has not greeted yet.
@@ -115,7 +116,7 @@ impl PendingHandshake {
     }
 
     /// Notes that this is a connection of the member `node`.
-    pub(super) fn greeted(self, node: u64) {
+    pub(super) fn greeted(self, node: NodeId) {
         self.greetings.waiting.lock().members.insert(node, self.source);
     }
 }
@@ -162,7 +163,7 @@ mod tests {
     #[test]
     fn the_addresses_of_members_are_spared() {
         let greetings = PendingHandshakes::default();
-        add(&greetings, 1).greeted(1);
+        add(&greetings, 1).greeted(NodeId(1));
         let mut members: Vec<_> = (0..9).map(|_| add(&greetings, 1)).collect();
         let mut flood: Vec<_> = (9..GREETINGS_MAX).map(|last| add(&greetings, last)).collect();
         let _late = add(&greetings, 2);

@@ -69,7 +69,7 @@ pub(crate) async fn run(
 
 /// The newest connection of each member, target and class. Dropping the sender closes it.
 #[derive(Default)]
-struct Served(Mutex<BTreeMap<(NodeId, u64, Class), oneshot::Sender<()>>>);
+struct Served(Mutex<BTreeMap<(NodeId, NodeId, Class), oneshot::Sender<()>>>);
 
 impl Served {
     /// Notes a new connection of `peer` and closes the previous one.
@@ -95,7 +95,7 @@ async fn serve(
     let greeted = greeted.map_err(|_| "the greeting timed out".to_owned())??;
     let Some(Greeted { peer, reader, writer, onward }) = greeted else { return Ok(()) };
     let node = peer.positions.peer;
-    pending.greeted(node.0);
+    pending.greeted(node);
     let replaced = served.replace(&peer);
     let serving = async {
         match onward {

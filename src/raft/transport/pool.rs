@@ -41,7 +41,7 @@ pub(crate) struct ListPeers;
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Peers {
     /// Those that it has connected to.
-    pub(crate) known: Vec<u64>,
+    pub(crate) known: Vec<NodeId>,
     pub(crate) members: MemberList,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct PeerPool {
     pub(super) network: Arc<dyn Network>,
     pub(super) peer_security: Arc<dyn PeerSecurity>,
     faults: FaultSink,
-    peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
+    peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     pub(super) refusals: Refusals,
     pub(super) warnings: Throttle,
     pub(super) refusal_warnings: Throttle,
@@ -111,8 +111,8 @@ impl PeerPool {
     }
 
     /// Keeps the log progress that `node` reported.
-    pub(crate) fn note_progress(&self, node: u64, progress: LogProgress) {
-        self.identity.note_progress(NodeId(node), progress);
+    pub(crate) fn note_progress(&self, node: NodeId, progress: LogProgress) {
+        self.identity.note_progress(node, progress);
     }
 
     /// Closes the connections to nodes that are no longer members, or whose proof is no longer
@@ -129,14 +129,14 @@ impl PeerPool {
     }
 
     /// The addresses of `node`, which may be this node.
-    pub(crate) fn member(&self, node: u64) -> Option<Member> {
-        if node == self.identity.node.0 {
+    pub(crate) fn member(&self, node: NodeId) -> Option<Member> {
+        if node == self.identity.node {
             return Some(self.me.clone());
         }
         self.known_members.member(node)
     }
 
-    pub(crate) fn others(&self) -> BTreeMap<u64, Member> {
+    pub(crate) fn others(&self) -> BTreeMap<NodeId, Member> {
         self.known_members.others()
     }
 
@@ -156,18 +156,18 @@ impl PeerPool {
         }
     }
 
-    pub(super) fn peer(&self, node: u64) -> Arc<Peer> {
+    pub(super) fn peer(&self, node: NodeId) -> Arc<Peer> {
         Arc::clone(self.peers.lock().entry(node).or_default())
     }
 
     /// The open links, by the node at their other end.
-    pub(super) fn open_links(&self) -> BTreeMap<u64, Arc<Link>> {
+    pub(super) fn open_links(&self) -> BTreeMap<NodeId, Arc<Link>> {
         let peers = self.peers.lock();
         peers.iter().filter_map(|(node, peer)| Some((*node, peer.open_link()?))).collect()
     }
 
     /// Notes that `node` refuses this one, which ends if a quorum does.
-    pub(crate) fn note_refusal(&self, node: u64, why: Exclusion) {
+    pub(crate) fn note_refusal(&self, node: NodeId, why: Exclusion) {
         if self.known_members.lookup(node) == Lookup::Removed {
             return;
         }
@@ -219,11 +219,11 @@ impl PeerPool {
 
     /// Checks the claim of the node `by` that this node reported `before` earlier, so that its disk
     /// must have been rolled back.
-    pub(super) fn handle_rollback_claim(&self, by: u64, before: LogProgress) {
+    pub(super) fn handle_rollback_claim(&self, by: NodeId, before: LogProgress) {
         if !self.identity.is_old_copy(before) {
             if self.warnings.is_due() {
                 tracing::warn!(
-                    by,
+                    by = by.0,
                     "ignored a node that claims, without proof, that this node's disk was rolled back"
                 );
             }
@@ -242,8 +242,8 @@ impl PeerPool {
 }
 
 /// The [places](NodeId::place) of `nodes`.
-fn places(nodes: impl Iterator<Item = u64>) -> BTreeSet<NodeId> {
-    nodes.map(|node| NodeId(node).place()).collect()
+fn places(nodes: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
+    nodes.map(NodeId::place).collect()
 }
 
 impl Peer {

@@ -23,8 +23,8 @@ pub(crate) struct Refusals {
 
 impl Refusals {
     /// Notes that `node` refuses this one.
-    pub(crate) fn record(&self, node: u64, why: Exclusion) {
-        self.by.lock().insert(NodeId(node).place(), (why, Instant::now()));
+    pub(crate) fn record(&self, node: NodeId, why: Exclusion) {
+        self.by.lock().insert(node.place(), (why, Instant::now()));
         if self.warnings.is_due() {
             let by = self.recent();
             tracing::warn!(?by, "other nodes refuse this node; it stops if most of them do");
@@ -32,8 +32,8 @@ impl Refusals {
     }
 
     /// Notes that `node` serves this one.
-    pub(crate) fn withdraw(&self, node: u64) {
-        self.by.lock().remove(&NodeId(node).place());
+    pub(crate) fn withdraw(&self, node: NodeId) {
+        self.by.lock().remove(&node.place());
     }
 
     /// The refusals that still count, by place.
@@ -53,11 +53,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_member_refuses_once_whatever_its_id_until_it_serves_or_is_silent() {
         let refusals = Refusals::default();
-        for node in [1, 1001, 2001, 2] {
+        for node in [1, 1001, 2001, 2].map(NodeId) {
             refusals.record(node, Exclusion::Removed);
         }
         assert_eq!(refusals.recent().len(), 2);
-        refusals.withdraw(1001);
+        refusals.withdraw(NodeId(1001));
         assert_eq!(refusals.recent(), BTreeMap::from([(NodeId(2), Exclusion::Removed)]));
         advance(KEPT).await;
         assert!(refusals.recent().is_empty());

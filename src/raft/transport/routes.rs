@@ -12,25 +12,27 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use oncekey_types::NodeId;
+
 /// Relays on the way to one node. Two are enough to reach any leader from any node that reaches a part of a
 /// connected majority: one voter of that majority is also in the leader's quorum.
 const RELAYS_MAX: usize = 3;
 
 /// The relays on the way to a node, nearest first. A direct route has none.
-pub(crate) type Route = Vec<u64>;
+pub(crate) type Route = Vec<NodeId>;
 
 /// The nodes that a node reaches directly, each with a round trip.
-pub(crate) type Neighbours = BTreeMap<u64, Duration>;
+pub(crate) type Neighbours = BTreeMap<NodeId, Duration>;
 
 /// The routes to `target`, fastest first.
 ///
 /// `links` has each node that this one reaches, with the route to it and its neighbours. Their round trips count from
 /// this node.
 pub(super) fn to<'a>(
-    target: u64,
-    links: impl Iterator<Item = (u64, &'a Route, Neighbours)>,
+    target: NodeId,
+    links: impl Iterator<Item = (NodeId, &'a Route, Neighbours)>,
 ) -> Vec<Route> {
-    let through = |(relay, route, neighbours): (u64, &Route, Neighbours)| {
+    let through = |(relay, route, neighbours): (NodeId, &Route, Neighbours)| {
         let route: Route = route.iter().copied().chain([relay]).collect();
         let is_usable = route.len() <= RELAYS_MAX && !route.contains(&target);
         Some((*neighbours.get(&target).filter(|_| is_usable)?, route))
@@ -46,7 +48,7 @@ mod tests {
 
     #[test]
     fn routes_lead_through_neighbours_of_the_target_and_never_through_itself() {
-        let near = |node, ms| Neighbours::from([(node, Duration::from_millis(ms))]);
+        let near = |node, ms| Neighbours::from([(NodeId(node), Duration::from_millis(ms))]);
         let links = [
             (2, vec![], near(9, 200)),
             (3, vec![], near(8, 1)),
@@ -54,7 +56,9 @@ mod tests {
             (5, vec![9], near(9, 1)),
             (6, vec![3, 4, 5], near(9, 1)),
         ];
+        let route = |relays: Vec<u64>| Route::from_iter(relays.into_iter().map(NodeId));
+        let links = links.map(|(node, relays, near)| (NodeId(node), route(relays), near));
         let links = links.iter().map(|(node, route, near)| (*node, route, near.clone()));
-        assert_eq!(to(9, links), [vec![3, 4], vec![2]]);
+        assert_eq!(to(NodeId(9), links), [vec![3, 4], vec![2]].map(route));
     }
 }

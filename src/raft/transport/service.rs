@@ -25,7 +25,7 @@ pub(crate) trait Service: Send + Sync + 'static {
 
 /// A node that need not be a member. Its addresses have not been verified.
 pub(crate) struct UnverifiedNode {
-    pub(crate) node: u64,
+    pub(crate) node: NodeId,
     /// Whether it has proved its id.
     pub(crate) is_certified: bool,
     pub(crate) incarnation: Incarnation,

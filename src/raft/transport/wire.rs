@@ -11,7 +11,7 @@
 use bincode::error::DecodeError;
 use bytes::Bytes;
 use oncekey_state_machine::codec::{self, TooLarge, decode_limit};
-use oncekey_types::limits;
+use oncekey_types::{NodeId, limits};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio_util::codec::LengthDelimitedCodec;
 
@@ -50,7 +50,7 @@ pub(crate) struct Hello {
     pub(crate) protocols: Protocols,
     pub(crate) cluster: String,
     pub(crate) shards: u16,
-    pub(crate) node: u64,
+    pub(crate) node: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) progress: LogProgress,
     pub(crate) member: Member,
@@ -60,15 +60,15 @@ pub(crate) struct Hello {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Purpose {
     /// A member wants to send requests to the node `by`.
-    Serve { by: u64, class: Class },
+    Serve { by: NodeId, class: Class },
     /// A node sends one request that needs no membership.
     Ask { kind: u8, request: Bytes },
     /// A member wants the node `by` to pass the bytes of this connection on to the member `to`, on their way to
     /// `target`. See [`routes`](crate::transport::routes).
-    Relay { by: u64, to: u64, target: u64, class: Class },
+    Relay { by: NodeId, to: NodeId, target: NodeId, class: Class },
     /// A relay tells the node `by` that the rest of this connection is that of another member, from its first byte.
     /// There is no reply, which saves a round trip.
-    Relayed { by: u64 },
+    Relayed { by: NodeId },
 }
 
 /// The first frame of the side that was dialled.
@@ -77,20 +77,20 @@ pub(crate) enum HelloReply {
     /// The member is served, or its bytes are relayed.
     Welcome {
         protocol: u32,
-        node: u64,
+        node: NodeId,
         incarnation: Incarnation,
         progress: LogProgress,
     },
     /// The member is not served yet, because its incarnation is unknown: the replying node learns
     /// it when it connects to the member's address itself.
     UnknownIncarnation {
-        node: u64,
+        node: NodeId,
         incarnation: Incarnation,
         progress: LogProgress,
     },
     /// The reply to [`Purpose::Ask`].
     Reply {
-        node: u64,
+        node: NodeId,
         reply: Bytes,
     },
     Refused {

@@ -17,8 +17,8 @@ fn node_info(node: u64) -> NodeInfo {
 fn formed() -> State {
     let mut state = State::default();
     let cluster = Cluster { name: "test".to_owned(), id: 7, replicas: 3 };
-    let nodes = (1..=3).map(|id| (id, (Member::default(), Incarnation(1)))).collect();
-    let shards = (0..2).map(|shard| (shard, BTreeSet::from([1, 2, 3]))).collect();
+    let nodes = (1..=3).map(|id| (NodeId(id), (Member::default(), Incarnation(1)))).collect();
+    let shards = (0..2).map(|shard| (shard, BTreeSet::from([1, 2, 3].map(NodeId)))).collect();
     apply(&mut state, Command::Bootstrap { cluster, nodes, shards }).unwrap();
     state
 }
@@ -26,7 +26,7 @@ fn formed() -> State {
 fn announce_with(node: u64, incarnation: u64) -> Command {
     let (member, incarnation) = (Member::default(), Incarnation(incarnation));
     Command::Announce {
-        node,
+        node: NodeId(node),
         announcement: Announcement { member, incarnation, info: node_info(node) },
     }
 }
@@ -35,12 +35,12 @@ fn announce_with(node: u64, incarnation: u64) -> Command {
 fn a_node_that_asks_to_join_waits_until_it_is_activated() {
     let mut state = formed();
     apply(&mut state, announce_with(4, 1)).unwrap();
-    assert_eq!(state.nodes[&4].member_state, MemberState::Joining);
-    apply(&mut state, Command::Activate { node: 4 }).unwrap();
-    assert_eq!(state.active().collect::<Vec<_>>(), [1, 2, 3, 4]);
+    assert_eq!(state.nodes[&NodeId(4)].member_state, MemberState::Joining);
+    apply(&mut state, Command::Activate { node: NodeId(4) }).unwrap();
+    assert_eq!(state.active().collect::<Vec<_>>(), [1, 2, 3, 4].map(NodeId));
     apply(&mut state, announce_with(4, 1)).unwrap();
     assert_eq!(
-        state.nodes[&4].member_state,
+        state.nodes[&NodeId(4)].member_state,
         MemberState::Active,
         "a repeated announcement changes no member_state"
     );
@@ -59,49 +59,53 @@ fn a_waiting_node_owns_no_id_and_uses_no_place_of_others() {
     let mut state = formed();
     apply(&mut state, announce_with(4, 1)).unwrap();
     apply(&mut state, announce_with(4, 2)).unwrap();
-    assert_eq!(state.nodes[&4].incarnation, Incarnation(2), "the first one was not activated");
+    assert_eq!(
+        state.nodes[&NodeId(4)].incarnation,
+        Incarnation(2),
+        "the first one was not activated"
+    );
     for stranger in 100..200 {
         apply(&mut state, announce_with(stranger, 1)).unwrap();
         assert!(state.nodes.len() <= 3 + WAITING_MAX);
     }
     apply(&mut state, announce_with(4, 2)).unwrap();
-    apply(&mut state, Command::Activate { node: 4 }).unwrap();
-    assert_eq!(state.admitted().collect::<Vec<_>>(), [1, 2, 3, 4]);
-    apply(&mut state, Command::Drain { node: 199 }).unwrap();
-    assert!(!state.nodes.contains_key(&199) && state.removed.contains(&199));
+    apply(&mut state, Command::Activate { node: NodeId(4) }).unwrap();
+    assert_eq!(state.admitted().collect::<Vec<_>>(), [1, 2, 3, 4].map(NodeId));
+    apply(&mut state, Command::Drain { node: NodeId(199) }).unwrap();
+    assert!(!state.nodes.contains_key(&NodeId(199)) && state.removed.contains(&NodeId(199)));
     apply(&mut state, announce_with(1198, 1)).unwrap();
-    assert!(!state.nodes.contains_key(&198), "a certificate waits once");
+    assert!(!state.nodes.contains_key(&NodeId(198)), "a certificate waits once");
 }
 
 #[test]
 fn a_node_is_removed_only_when_it_holds_nothing_and_never_comes_back() {
     let mut state = formed();
-    let replace = Command::Replace { old: 3, new: 4 };
+    let replace = Command::Replace { old: NodeId(3), new: NodeId(4) };
     let refusal = apply(&mut state, replace.clone()).unwrap_err();
     assert_eq!(refusal, Refusal::UnknownNode(NodeId(4)), "it has not asked to join");
     apply(&mut state, announce_with(4, 1)).unwrap();
     apply(&mut state, replace).unwrap();
-    let refusal = apply(&mut state, Command::Remove { node: 3 }).unwrap_err();
+    let refusal = apply(&mut state, Command::Remove { node: NodeId(3) }).unwrap_err();
     assert_eq!(refusal, Refusal::StillHolds(NodeId(3)));
     for shard in 0..2 {
         let from = state.shards[&shard].clone();
-        let to = Replicas::of_voters([1, 2, 4]);
+        let to = Replicas::of_voters([1, 2, 4].map(NodeId));
         apply(&mut state, Command::Move { shard, from, to: to.clone() }).unwrap();
         apply(&mut state, Command::FinishMove { shard, to }).unwrap();
     }
-    apply(&mut state, Command::Remove { node: 3 }).unwrap();
+    apply(&mut state, Command::Remove { node: NodeId(3) }).unwrap();
     let refusal = apply(&mut state, announce_with(3, 1)).unwrap_err();
     assert_eq!(refusal, Refusal::Removed(NodeId(3)));
-    assert!(apply(&mut state, Command::Activate { node: 3 }).is_err());
+    assert!(apply(&mut state, Command::Activate { node: NodeId(3) }).is_err());
 }
 
 #[test]
 fn the_last_active_node_cannot_be_drained() {
     let mut state = formed();
-    for node in [1, 2] {
+    for node in [1, 2].map(NodeId) {
         apply(&mut state, Command::Drain { node }).unwrap();
     }
-    let refusal = apply(&mut state, Command::Drain { node: 3 }).unwrap_err();
+    let refusal = apply(&mut state, Command::Drain { node: NodeId(3) }).unwrap_err();
     assert_eq!(refusal, Refusal::LastActive(NodeId(3)));
 }
 
@@ -109,7 +113,7 @@ fn the_last_active_node_cannot_be_drained() {
 fn of_two_moves_of_a_shard_the_second_is_refused() {
     let mut state = formed();
     let from = state.shards[&0].clone();
-    let to = |last| Replicas::of_voters([1, 2, last]);
+    let to = |last| Replicas::of_voters([1, 2, last].map(NodeId));
     apply(&mut state, Command::Move { shard: 0, from: from.clone(), to: to(4) }).unwrap();
     assert!(apply(&mut state, Command::Move { shard: 0, from, to: to(5) }).is_err());
     assert!(apply(&mut state, Command::FinishMove { shard: 0, to: to(5) }).is_err());
@@ -130,12 +134,12 @@ fn voting_regions_must_exist_and_have_a_node_for_each_voter() {
     assert!(set(&mut state, &["eu", "us", "eu"]).unwrap_err().contains("named twice"));
     assert!(set(&mut state, &["eu"]).unwrap_err().contains("are only 2"), "node 5 is not active");
     set(&mut state, &["us", "eu"]).unwrap();
-    assert_eq!([1, 2].map(|node| state.rank(node)), [1, 0]);
-    apply(&mut state, Command::Activate { node: 5 }).unwrap();
+    assert_eq!([1, 2].map(|node| state.rank(NodeId(node))), [1, 0]);
+    apply(&mut state, Command::Activate { node: NodeId(5) }).unwrap();
     set(&mut state, &["eu"]).unwrap();
-    assert_eq!([1, 2].map(|node| state.is_outside(node)), [false, true]);
+    assert_eq!([1, 2].map(|node| state.is_outside(NodeId(node))), [false, true]);
     set(&mut state, &[]).unwrap();
-    assert_eq!((state.rank(2), state.is_outside(2)), (0, false));
+    assert_eq!((state.rank(NodeId(2)), state.is_outside(NodeId(2))), (0, false));
 }
 
 fn encoded_and_decoded<T: Serialize + DeserializeOwned>(value: &T) -> T {
@@ -144,10 +148,10 @@ fn encoded_and_decoded<T: Serialize + DeserializeOwned>(value: &T) -> T {
 }
 
 fn command() -> impl Strategy<Value = Command> {
-    let node = || 1..6u64;
-    let set = || prop::collection::btree_set(1..6u64, 1..4).prop_map(Replicas::of_voters);
+    let node = || (1..6u64).prop_map(NodeId);
+    let set = || prop::collection::btree_set(node(), 1..4).prop_map(Replicas::of_voters);
     prop_oneof![
-        (node(), 1..3u64).prop_map(|(node, disk)| announce_with(node, disk)),
+        (node(), 1..3u64).prop_map(|(node, disk)| announce_with(node.0, disk)),
         node().prop_map(|node| Command::Activate { node }),
         node().prop_map(|node| Command::Drain { node }),
         (node(), any::<bool>()).prop_map(|(node, is_paused)| Command::Pause { node, is_paused }),

@@ -20,7 +20,9 @@ fn cluster(nodes: &[(u64, MemberState, &str, &str)], shards: &[&[u64]]) -> State
         cluster: Some(cluster),
         nodes: nodes
             .iter()
-            .map(|(id, member_state, region, zone)| (*id, node(*member_state, region, zone)))
+            .map(|(id, member_state, region, zone)| {
+                (NodeId(*id), node(*member_state, region, zone))
+            })
             .collect(),
         shards: (0u16..).zip(shards.iter().map(placed)).collect(),
         ..State::default()
@@ -34,7 +36,7 @@ fn settle(state: &mut State) -> usize {
         let Some(Move { shard, from, to }) = next_move(state, NONE) else { return moves };
         assert!(from.wanted().voters.difference(&to.voters).count() <= 1, "{from:?} to {to:?}");
         assert!(to.voters.difference(&from.wanted().voters).count() <= 1, "{from:?} to {to:?}");
-        let places: BTreeSet<_> = to.voters.iter().map(|node| NodeId(*node).place()).collect();
+        let places: BTreeSet<_> = to.voters.iter().map(|node| node.place()).collect();
         assert_eq!(places.len(), to.voters.len(), "a certificate has two votes: {to:?}");
         apply(state, Command::Move { shard, from, to: to.clone() }).unwrap();
         apply(state, Command::FinishMove { shard, to }).unwrap();
@@ -43,9 +45,9 @@ fn settle(state: &mut State) -> usize {
 }
 
 const ACTIVE: MemberState = MemberState::Active;
-const NONE: &BTreeSet<u64> = &BTreeSet::new();
+const NONE: &BTreeSet<NodeId> = &BTreeSet::new();
 
-fn membership(state: &State, current: &BTreeSet<u64>) -> BTreeSet<u64> {
+fn membership(state: &State, current: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     voters(state, current, NONE)
 }
 
@@ -56,7 +58,7 @@ fn a_new_node_gets_its_share_and_no_more() {
     let nodes: Vec<_> = (1..=4).map(|id| (id, ACTIVE, "", "")).collect();
     let mut state = cluster(&nodes, &[ALL; 4]);
     assert_eq!(settle(&mut state), 3, "three of the twelve replicas move");
-    let held = state.shards.values().filter(|placement| placement.includes(4)).count();
+    let held = state.shards.values().filter(|placement| placement.includes(NodeId(4))).count();
     assert_eq!(held, 3);
 }
 
@@ -72,7 +74,7 @@ fn a_node_with_a_new_disk_never_votes_beside_the_old_one() {
     // Node 1003 holds nothing yet, and would be the best for the first shard.
     let mut state = cluster(&nodes, &[&[2, 3], ALL]);
     settle(&mut state);
-    assert!(state.shards.values().all(|it| it.current.voters == BTreeSet::from([1, 1003])));
+    assert!(state.shards.values().all(|it| it.current.voters == ids(&[1, 1003])));
 }
 
 #[test]
@@ -84,17 +86,12 @@ fn two_active_nodes_with_one_certificate_share_no_shard() {
 
 #[test]
 fn a_replacement_gets_every_replica_of_the_old_node() {
-    let draining = MemberState::Draining { replacement: Some(oncekey_types::NodeId(4)) };
+    let draining = MemberState::Draining { replacement: Some(NodeId(4)) };
     let nodes =
         [(1, ACTIVE, "", ""), (2, ACTIVE, "", ""), (3, draining, "", ""), (4, ACTIVE, "", "")];
     let mut state = cluster(&nodes, &[ALL; 2]);
     assert_eq!(settle(&mut state), 2);
-    assert!(
-        state
-            .shards
-            .values()
-            .all(|placement| placement.current.voters == BTreeSet::from([1, 2, 4]))
-    );
+    assert!(state.shards.values().all(|placement| placement.current.voters == ids(&[1, 2, 4])));
 }
 
 #[test]
@@ -117,12 +114,12 @@ fn replicas_go_to_different_regions_then_to_different_zones() {
 
 /// Makes all planned transfers to the nodes `ready`, and returns the leaders of the shards in order.
 fn lead(state: &State, leaders: &[u64], ready: &[u64]) -> Vec<u64> {
-    let mut leaders = (0..).zip(leaders.iter().copied()).collect();
+    let mut leaders = (0..).zip(leaders.iter().copied().map(NodeId)).collect();
     for _ in 0..1000 {
         let Some(Transfer { shard, to, .. }) =
-            next_transfer(state, &leaders, |_, node| ready.contains(&node))
+            next_transfer(state, &leaders, |_, node| ready.contains(&node.0))
         else {
-            return leaders.into_values().collect();
+            return leaders.into_values().map(|node| node.0).collect();
         };
         leaders.insert(shard, to);
     }
@@ -151,11 +148,12 @@ fn in_regions(regions: &[&str], shards: usize, voting: &[&str]) -> State {
     State { voting_regions, ..cluster(&nodes, &vec![ALL; shards]) }
 }
 
+fn ids(numbers: &[u64]) -> BTreeSet<NodeId> {
+    numbers.iter().copied().map(NodeId).collect()
+}
+
 fn replicas(voters: &[u64], learners: &[u64]) -> Replicas {
-    Replicas {
-        voters: voters.iter().copied().collect(),
-        learners: learners.iter().copied().collect(),
-    }
+    Replicas { voters: ids(voters), learners: ids(learners) }
 }
 
 #[test]
@@ -176,9 +174,9 @@ fn voters_move_to_the_voting_regions_and_those_that_leave_stay_as_learners() {
     let mut state = in_regions(&regions, 1, &["east", "central", "west"]);
     assert_eq!(settle(&mut state), 2, "no learner is copied again");
     assert_eq!(state.shards[&0].current, replicas(&[2, 4, 5], &[1, 3]));
-    assert_eq!(membership(&state, &BTreeSet::from([1, 2, 3, 4, 5])), BTreeSet::from([2, 4, 5]));
+    assert_eq!(membership(&state, &ids(&[1, 2, 3, 4, 5])), ids(&[2, 4, 5]));
 
-    state.nodes.insert(5, node(ACTIVE, "eu", ""));
+    state.nodes.insert(NodeId(5), node(ACTIVE, "eu", ""));
     assert_eq!(settle(&mut state), 1);
     assert_eq!(state.shards[&0].current, replicas(&[2, 4, 5], &[3]), "a moved node goes on voting");
 
@@ -190,7 +188,8 @@ fn voters_move_to_the_voting_regions_and_those_that_leave_stay_as_learners() {
 #[test]
 fn voters_move_away_from_lost_nodes_first_and_not_towards_them() {
     let target = |state: &State, lost| {
-        next_move(state, &BTreeSet::from([lost])).map(|it| Vec::from_iter(it.to.voters))
+        next_move(state, &ids(&[lost]))
+            .map(|it| Vec::from_iter(it.to.voters.iter().map(|node| node.0)))
     };
     let regions = ["a", "b", "c", "d", "e"];
     assert_eq!(target(&in_regions(&regions, 1, &["d", "e", "a"]), 3), Some(vec![1, 2, 4]));
@@ -200,7 +199,7 @@ fn voters_move_away_from_lost_nodes_first_and_not_towards_them() {
     apply(&mut state, Command::Move { shard, from, to }).unwrap();
     assert_eq!(target(&state, 4), None, "the move to node 5 goes on");
     assert_eq!(target(&state, 5), Some(vec![1, 2, 3]), "it is undone");
-    apply(&mut state, Command::Drain { node: 3 }).unwrap();
+    apply(&mut state, Command::Drain { node: NodeId(3) }).unwrap();
     assert_eq!(target(&state, 5), Some(vec![1, 2, 4]), "a node of another region steps in");
 }
 
@@ -208,8 +207,8 @@ fn voters_move_away_from_lost_nodes_first_and_not_towards_them() {
 fn learners_do_not_move_to_a_node_that_is_lost() {
     let mut state = in_regions(&["us", "us", "us", "eu"], 4, &["us"]);
     settle(&mut state);
-    state.nodes.insert(5, node(ACTIVE, "eu", ""));
-    assert_eq!(next_move(&state, &BTreeSet::from([5])), None);
+    state.nodes.insert(NodeId(5), node(ACTIVE, "eu", ""));
+    assert_eq!(next_move(&state, &ids(&[5])), None);
     assert_eq!(settle(&mut state), 2);
 }
 
@@ -217,19 +216,19 @@ fn learners_do_not_move_to_a_node_that_is_lost() {
 fn learners_that_never_catch_up_keep_no_shard_from_its_voters() {
     let mut state = in_regions(&["us", "us", "us", "us", "eu"], 4, &["us"]);
     settle(&mut state);
-    state.nodes.insert(6, node(ACTIVE, "asia", ""));
+    state.nodes.insert(NodeId(6), node(ACTIVE, "asia", ""));
     while let Some(Move { shard, from, to }) = next_move(&state, NONE) {
         apply(&mut state, Command::Move { shard, from, to }).unwrap();
     }
     assert_eq!(state.shards.values().filter(|it| it.target.is_some()).count(), MOVES_MAX);
-    apply(&mut state, Command::Drain { node: 1 }).unwrap();
+    apply(&mut state, Command::Drain { node: NodeId(1) }).unwrap();
     while let Some(Move { shard, from, to }) = next_move(&state, NONE) {
         apply(&mut state, Command::Move { shard, from, to: to.clone() }).unwrap();
-        if !to.contains(6) {
+        if !to.contains(NodeId(6)) {
             apply(&mut state, Command::FinishMove { shard, to }).unwrap();
         }
     }
-    assert!(!state.holds_any(1), "{state:#?}");
+    assert!(!state.holds_any(NodeId(1)), "{state:#?}");
 }
 
 #[test]
@@ -242,7 +241,7 @@ fn the_membership_has_an_odd_number_of_voters_and_keeps_those_it_has() {
         assert_eq!(voters.len(), size, "of {count}");
     }
     let state = cluster(&nodes, &[]);
-    let current = BTreeSet::from([2, 4, 5, 6]);
+    let current = ids(&[2, 4, 5, 6]);
     assert!(membership(&state, &current).is_superset(&current));
 }
 
@@ -257,22 +256,23 @@ proptest! {
         let regions: Vec<_> = regions.iter().map(String::as_str).collect();
         let mut state = in_regions(&regions, shards, &voting);
         settle(&mut state);
-        state.nodes.insert(moved.0, node(ACTIVE, &moved.1, ""));
+        state.nodes.insert(NodeId(moved.0), node(ACTIVE, &moved.1, ""));
         settle(&mut state);
         let active: Vec<_> = state.active().collect();
         let inside = active.iter().filter(|node| !state.is_outside(**node)).count();
-        let outside = |voters: &BTreeSet<u64>| voters.iter().filter(|it| state.is_outside(**it)).count();
+        let outside = |voters: &BTreeSet<NodeId>| voters.iter().filter(|it| state.is_outside(**it)).count();
         for Placement { current, .. } in state.shards.values() {
             prop_assert_eq!((current.voters.len(), outside(&current.voters)), (3, 3 - inside.min(3)));
             for region in state.regions() {
-                let count = |nodes: &BTreeSet<u64>| nodes.iter().filter(|it| state.region(**it) == region).count();
+                let count = |nodes: &BTreeSet<NodeId>| nodes.iter().filter(|it| state.region(**it) == region).count();
                 prop_assert_eq!(count(&current.learners), usize::from(count(&current.voters) == 0));
             }
         }
-        let leaders: Vec<_> = state.shards.values().filter_map(|it| it.current.voters.last().copied()).collect();
+        let leaders: Vec<_> = state.shards.values().filter_map(|it| Some(it.current.voters.last()?.0)).collect();
         let best = active.iter().map(|node| state.rank(*node)).min();
-        prop_assert!(lead(&state, &leaders, &active).iter().all(|it| Some(state.rank(*it)) == best));
-        let settled = (0..10).fold(BTreeSet::from([1, 2, 3]), |now, _| membership(&state, &now));
+        let ready: Vec<_> = active.iter().map(|node| node.0).collect();
+        prop_assert!(lead(&state, &leaders, &ready).iter().all(|it| Some(state.rank(NodeId(*it))) == best));
+        let settled = (0..10).fold(ids(&[1, 2, 3]), |now, _| membership(&state, &now));
         prop_assert_eq!(&membership(&state, &settled), &settled);
         prop_assert_eq!(outside(&settled), 3 - inside.min(3));
     }
@@ -304,7 +304,7 @@ proptest! {
         let shards: Vec<&[u64]> = shards.iter().map(Vec::as_slice).collect();
         let mut state = cluster(&nodes, &shards);
         settle(&mut state);
-        let active: BTreeSet<u64> = state.active().collect();
+        let active: BTreeSet<NodeId> = state.active().collect();
         let labelled = nodes.iter().any(|(.., zone)| !zone.is_empty());
         let view = View::of(&state, NONE, |it| &it.voters);
         for placement in state.shards.values() {
