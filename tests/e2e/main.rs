@@ -11,7 +11,6 @@ mod drained;
 mod events;
 mod examples;
 mod formation;
-mod import_walls;
 #[cfg(target_os = "linux")]
 mod kubernetes;
 mod lagging;
@@ -29,6 +28,7 @@ mod restored;
 mod rolling;
 mod seeing;
 mod strangers;
+mod structure;
 mod support;
 mod threat_model;
 mod tls;

@@ -1,6 +1,5 @@
 //! One Raft group: proposals, elections, leadership and voters.
 
-mod answers;
 pub(crate) mod batcher;
 mod elections;
 pub(crate) mod forwarder;
@@ -13,6 +12,7 @@ pub(crate) mod raft_group;
 pub(crate) mod read_ahead;
 pub(crate) mod replica;
 mod round_trip;
+mod rpc;
 pub(crate) mod shard;
 pub(crate) mod trouble;
 pub(crate) mod voters;

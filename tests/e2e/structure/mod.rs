@@ -1,0 +1,3 @@
+//! The structure that ARCHITECTURE.md describes holds. These tests read the source and start no node.
+
+mod import_walls;
