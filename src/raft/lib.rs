@@ -31,7 +31,7 @@ pub use cluster::{
     exclusion::Exclusion,
     member::{Location, Member, Protocols},
     not_a_member::NotAMember,
-    state::{MemberState, Refusal},
+    state::{ClusterRefusal, MemberState},
 };
 pub use environment::{Environment, fault::Fault, trace};
 pub use group::{

@@ -179,7 +179,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Those of an operator, or of anybody at a node without authentication.
+    /// The credentials of an operator, or of anybody at a node without authentication.
     pub const OPERATOR: Self = Self { signer: None, token: Token::Operator };
 }
 
@@ -194,9 +194,9 @@ pub struct Signer {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Token {
     Missing,
-    /// One of the user.
+    /// A token of the user.
     User,
-    /// One of the user, with which the account system approves a start-over.
+    /// A token of the user, with which the account system approves a start-over.
     StartOver,
     Operator,
 }

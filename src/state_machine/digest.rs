@@ -18,9 +18,8 @@ pub(crate) struct IdentityTag(pub(crate) u64);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CallerTag(pub(crate) u64);
 
-/// Identifies a request: a hash of its caller and idempotency key, and of its user if it is one of many. The
-/// idempotency key is random, so nobody learns the caller from the hash. See
-/// [`idempotency`].
+/// Identifies a fetch and its retries: a hash of its caller and idempotency key, and of its user if it is one of many.
+/// The idempotency key is random, so nobody learns the caller from the hash. [`idempotency`] has the formula.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct IdempotencyTag(#[serde(with = "oncekey_types::octets")] pub(crate) [u8; 16]);
 

@@ -89,7 +89,7 @@ pub enum TlogQuery {
     Entries { index: u64, width: u64 },
 }
 
-/// Answer to a [`Query`]; `None` when the user or a device does not exist.
+/// The result of a [`Query`]. It holds `None` when the user or a device does not exist.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum QueryResult {
     Status(Option<DeviceStatus>),
@@ -98,7 +98,7 @@ pub enum QueryResult {
     Summary(Option<DeviceSummary>),
     TlogQueue(TlogQueued),
     TlogHead(TlogHead),
-    /// None before the first one.
+    /// None before the first checkpoint.
     TlogCheckpoint(Option<String>),
     /// None before the first checkpoint.
     TlogProof(Option<TlogProof>),

@@ -3,7 +3,7 @@
 use oncekey_types::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Ordinals and names are stable, never reuse.
+/// Why the cluster refuses a node. Ordinals and names are stable, never reuse.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Exclusion {

@@ -36,7 +36,7 @@ const VERSION: u32 = 1;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Record {
+struct IdentityFile {
     version: u32,
     cluster: String,
     node: NodeId,
@@ -53,13 +53,13 @@ struct Record {
     initial_members: Option<InitialMembers>,
 }
 
-impl Record {
+impl IdentityFile {
     fn is_new(&self) -> bool {
         self.initial_members.is_none() && self.peers.is_empty()
     }
 }
 
-/// Never leaves the disk. An old copy of the disk has the same secret.
+/// The key of the proofs in [`LogProgress`]. It never leaves the disk, and an old copy of the disk has the same one.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(transparent)]
 struct Secret([u64; 4]);
@@ -111,8 +111,8 @@ pub(crate) struct Identity {
     pub(crate) shards: u16,
     pub(crate) incarnation: Incarnation,
     disk: Arc<dyn Disk>,
-    record: RwLock<Record>,
-    /// What the others reported.
+    record: RwLock<IdentityFile>,
+    /// The log progress that the other members have reported.
     peer_progress: Mutex<BTreeMap<NodeId, LogProgress>>,
     run: u64,
     secret: Secret,
@@ -131,13 +131,13 @@ pub(crate) struct PeerPositions {
 }
 
 impl PeerPositions {
-    /// That of this node. Everything up to there is durable.
+    /// The position of this node. Everything up to there is durable.
     pub(crate) fn own(&self) -> LogPosition {
         let LogProgress { written, proof, .. } = self.identity.progress();
         LogPosition { written, proof }
     }
 
-    /// Keeps that of the member.
+    /// Keeps the position that the member has sent.
     pub(crate) fn record(&self, LogPosition { written, proof }: LogPosition) {
         self.identity.note_progress(self.peer, LogProgress { written, proof, ..self.greeted });
     }
@@ -170,7 +170,7 @@ impl Identity {
         let record = match read(&*disk) {
             Ok(bytes) => parse(&path, &bytes, cluster, place, shards)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let record = Record {
+                let record = IdentityFile {
                     version: VERSION,
                     cluster: cluster.to_owned(),
                     node: place,
@@ -191,7 +191,7 @@ impl Identity {
         Ok(Self::of(disk, record))
     }
 
-    fn of(disk: Arc<dyn Disk>, record: Record) -> Self {
+    fn of(disk: Arc<dyn Disk>, record: IdentityFile) -> Self {
         let (run, secret) = (rand::random(), record.secret.clone());
         Self {
             node: record.node,
@@ -248,8 +248,8 @@ impl Identity {
     /// Writes the changed record before it takes effect. Readers do not wait for the disk.
     fn update(
         &self,
-        record: &mut RwLockUpgradableReadGuard<'_, Record>,
-        change: impl FnOnce(&mut Record),
+        record: &mut RwLockUpgradableReadGuard<'_, IdentityFile>,
+        change: impl FnOnce(&mut IdentityFile),
     ) -> io::Result<()> {
         let mut next = record.clone();
         change(&mut next);
@@ -377,7 +377,7 @@ fn parse(
     cluster: &str,
     place: NodeId,
     shards: u16,
-) -> Result<Record, String> {
+) -> Result<IdentityFile, String> {
     let refuse = |why: String| format!("{}: {why}", path.display());
     let damaged = |error| refuse(format!("is damaged: {error}"));
     // The version comes first, because another one may have other fields.
@@ -388,7 +388,7 @@ fn parse(
              version of the program that wrote it; nothing was changed"
         )));
     }
-    let record: Record = serde_json::from_slice(bytes).map_err(damaged)?;
+    let record: IdentityFile = serde_json::from_slice(bytes).map_err(damaged)?;
     if record.cluster != cluster {
         return Err(refuse(format!(
             "the folder belongs to cluster {:?}, the configuration says {cluster:?}",
@@ -414,7 +414,7 @@ fn parse(
 /// Decodes and encodes an identity file; none when it is refused.
 #[cfg(feature = "fuzzing")]
 pub(crate) fn reencoded(bytes: &[u8]) -> Option<Vec<u8>> {
-    let stated: Record = serde_json::from_slice(bytes).ok()?;
+    let stated: IdentityFile = serde_json::from_slice(bytes).ok()?;
     let path = Path::new(FILE);
     let record = parse(path, bytes, &stated.cluster, stated.node.place(), stated.shards).ok()?;
     serde_json::to_vec_pretty(&record).ok()
@@ -434,7 +434,7 @@ fn read(disk: &dyn Disk) -> io::Result<Vec<u8>> {
 }
 
 /// Replaces the file in one step: a crash leaves the old one or the new one.
-fn write(disk: &dyn Disk, record: &Record) -> io::Result<()> {
+fn write(disk: &dyn Disk, record: &IdentityFile) -> io::Result<()> {
     let draft = format!("{FILE}.new");
     match disk.remove(&draft) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -499,7 +499,7 @@ mod tests {
         let disk = SimDisk::new();
         let first = open(&disk);
         for version in [VERSION - 1, VERSION + 1] {
-            let other = Record { version, ..first.record.read().clone() };
+            let other = IdentityFile { version, ..first.record.read().clone() };
             write(&disk.mount(), &other).unwrap();
             let mount = Arc::new(disk.mount());
             let opened = Identity::open(Path::new("/data"), mount, "test", NodeId(1), 4);

@@ -26,13 +26,13 @@ use crate::cluster::{
     initial_members::InitialMembers,
     member::{Incarnation, Member},
     not_a_member::NotAMember,
-    state::State,
+    state::ClusterState,
 };
 
 /// Whether a node is a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lookup {
-    /// With its incarnation, once the membership has it.
+    /// It is a member. Its incarnation is known once the membership group has recorded it.
     Member(Option<Incarnation>),
     Removed,
     Unknown,
@@ -58,13 +58,13 @@ pub(crate) struct KnownMembers {
 
 #[derive(Default)]
 struct Known {
-    nodes: BTreeMap<NodeId, Entry>,
+    nodes: BTreeMap<NodeId, KnownMember>,
     removed: BTreeSet<NodeId>,
     /// The revision of this node's replica of the membership.
     revision: u64,
 }
 
-struct Entry {
+struct KnownMember {
     member: Member,
     incarnation: Option<Incarnation>,
     source: Source,
@@ -143,13 +143,13 @@ impl KnownMembers {
         let is_new = !known.nodes.contains_key(&node) && !known.removed.contains(&node);
         if is_new && known.nodes.len() < limits::NODES_MAX {
             let member = member.clone();
-            known.nodes.insert(node, Entry { member, incarnation, source });
+            known.nodes.insert(node, KnownMember { member, incarnation, source });
             self.changes.fetch_add(1, Ordering::Release);
         }
     }
 
-    /// Takes over `state`, this node's replica of the membership.
-    pub(crate) fn update(&self, state: &State) {
+    /// Updates the members from `state`, this node's replica of the membership.
+    pub(crate) fn update(&self, state: &ClusterState) {
         if state.cluster.is_none() {
             return;
         }
@@ -170,14 +170,14 @@ impl KnownMembers {
             let source = Source::Membership(decided.member.clone());
             let member = match nodes.remove(node) {
                 // The node may have greeted with a newer address since.
-                Some(Entry { member, source: Source::Membership(before), .. })
+                Some(KnownMember { member, source: Source::Membership(before), .. })
                     if before == decided.member =>
                 {
                     member
                 }
                 Some(_) | None => decided.member.clone(),
             };
-            nodes.insert(*node, Entry { member, incarnation, source });
+            nodes.insert(*node, KnownMember { member, incarnation, source });
         }
         self.changes.fetch_add(1, Ordering::Release);
     }
@@ -276,7 +276,7 @@ impl KnownMembers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::state::{Cluster, MemberState, Node};
+    use crate::cluster::state::{Cluster, MemberRecord, MemberState};
 
     fn member(port: u64) -> Member {
         Member { peer: format!("10.0.0.1:{port}"), public: format!("10.0.0.1:8{port}") }
@@ -290,17 +290,23 @@ mod tests {
     }
 
     /// The membership in its first revision.
-    fn state(nodes: &[u64]) -> State {
+    fn state(nodes: &[u64]) -> ClusterState {
         let node = |id: &u64| {
             let (member_state, incarnation) = (MemberState::Active, Incarnation(*id));
             (
                 NodeId(*id),
-                Node { member_state, member: member(*id), incarnation, info: None, since: 0 },
+                MemberRecord {
+                    member_state,
+                    member: member(*id),
+                    incarnation,
+                    info: None,
+                    since: 0,
+                },
             )
         };
         let cluster = Cluster { name: "test".to_owned(), id: 1, replicas: 3 };
         let nodes = nodes.iter().map(node).collect();
-        State { cluster: Some(cluster), nodes, revision: 1, ..State::default() }
+        ClusterState { cluster: Some(cluster), nodes, revision: 1, ..ClusterState::default() }
     }
 
     fn known(members: &KnownMembers) -> Vec<u64> {

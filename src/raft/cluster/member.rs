@@ -5,6 +5,7 @@ use std::fmt;
 use oncekey_types::limits;
 use serde::{Deserialize, Serialize};
 
+/// The addresses of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Member {
     /// Address for other nodes, `host:port`.
@@ -14,7 +15,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Refuses addresses that may not be kept and shown.
+    /// Refuses addresses that are too long to store or unsafe to print.
     pub(crate) fn check(&self) -> Result<(), String> {
         check_text([&self.peer, &self.public])
     }
@@ -51,7 +52,7 @@ pub(crate) struct NodeInfo {
 }
 
 impl NodeInfo {
-    /// Refuses texts that may not be kept and shown.
+    /// Refuses texts that are too long to store or unsafe to print.
     pub(crate) fn check(&self) -> Result<(), String> {
         check_text([&self.location.region, &self.location.zone, &self.program])
     }

@@ -21,12 +21,12 @@ pub(crate) const MEMBERSHIP_GROUP: ShardId = ShardId(u16::MAX - 1);
 const _: () = assert!(limits::SHARDS_MAX < MEMBERSHIP_GROUP.0, "a shard could have this id");
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct State {
+pub(crate) struct ClusterState {
     /// Set when the cluster is formed.
     pub(crate) cluster: Option<Cluster>,
-    pub(crate) nodes: BTreeMap<NodeId, Node>,
+    pub(crate) nodes: BTreeMap<NodeId, MemberRecord>,
     pub(crate) shards: BTreeMap<u16, Placement>,
-    /// Members that lead no group while another can.
+    /// The members that an operator has paused. They lead a group only if no other node can.
     pub(crate) paused: BTreeSet<NodeId>,
     /// The regions that vote, in the order in which they should lead; every other one gets learners. If there are
     /// none, all regions vote alike.
@@ -45,7 +45,7 @@ const WAITING_MAX: usize = 16;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Cluster {
     pub(crate) name: String,
-    /// Random.
+    /// A random number that distinguishes clusters of the same name.
     pub(crate) id: u64,
     /// The number of replicas that each shard should have.
     pub(crate) replicas: u16,
@@ -53,7 +53,7 @@ pub(crate) struct Cluster {
 
 /// A node that belongs to the cluster or wants to.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Node {
+pub(crate) struct MemberRecord {
     pub(crate) member_state: MemberState,
     pub(crate) member: Member,
     pub(crate) incarnation: Incarnation,
@@ -63,7 +63,7 @@ pub(crate) struct Node {
     pub(crate) since: u64,
 }
 
-impl Node {
+impl MemberRecord {
     /// Whether it is a member.
     pub(crate) fn is_admitted(&self) -> bool {
         match self.member_state {
@@ -73,7 +73,7 @@ impl Node {
     }
 }
 
-/// A node's place in the cluster. Ordinals are stable, never reuse.
+/// Whether a node is joining, serving or leaving. Ordinals are stable, never reuse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MemberState {
     /// It has asked to join and waits for an operator to activate it.
@@ -90,9 +90,9 @@ pub enum MemberState {
 /// Which nodes hold a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Placement {
-    /// As of the last finished change.
+    /// The replicas after the last finished change.
     pub(crate) current: Replicas,
-    /// After the change that is in progress.
+    /// The replicas after the change that is in progress.
     pub(crate) target: Option<Replicas>,
 }
 
@@ -137,7 +137,7 @@ impl Placement {
 
 /// A change of the state. Ordinals are stable, never reuse.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Command {
+pub(crate) enum ClusterCommand {
     /// Record how the cluster was formed. Only the first counts.
     Bootstrap {
         cluster: Cluster,
@@ -146,15 +146,15 @@ pub(crate) enum Command {
     },
     /// A node announces itself. An unknown node asks to join this way.
     Announce { node: NodeId, announcement: Announcement },
-    /// Let a node hold replicas that is joining or draining.
+    /// Let a joining or draining node hold replicas.
     Activate { node: NodeId },
     /// Move everything away from a node, then remove it.
     Drain { node: NodeId },
     /// Move everything from `old` to `new`, which has asked to join; then remove `old`.
     Replace { old: NodeId, new: NodeId },
-    /// Let a node lead no group while another can, or no longer.
+    /// Pause or resume a node. A paused node leads a group only if no other node can.
     Pause { node: NodeId, is_paused: bool },
-    /// Set [`State::voting_regions`].
+    /// Set [`ClusterState::voting_regions`].
     SetVotingRegions { regions: Vec<String> },
     /// Change the replicas of a shard, if its placement is still `from`.
     Move { shard: u16, from: Placement, to: Replicas },
@@ -166,7 +166,7 @@ pub(crate) enum Command {
     RecordBackup { at: TimestampMs },
 }
 
-impl From<MembershipChange> for Command {
+impl From<MembershipChange> for ClusterCommand {
     fn from(change: MembershipChange) -> Self {
         match change {
             MembershipChange::Activate { node } => Self::Activate { node },
@@ -181,7 +181,7 @@ impl From<MembershipChange> for Command {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
-pub enum Refusal {
+pub enum ClusterRefusal {
     #[error("the cluster has no node {0}")]
     UnknownNode(NodeId),
     #[error("node {0} was removed from the cluster; its id cannot be used again")]
@@ -215,25 +215,27 @@ pub enum Refusal {
     StillHolds(NodeId),
 }
 
-pub(crate) type Verdict = Result<(), Refusal>;
+pub(crate) type Verdict = Result<(), ClusterRefusal>;
 
-pub(crate) fn apply(state: &mut State, command: Command) -> Verdict {
+pub(crate) fn apply(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
     apply_command(state, command)?;
     state.revision += 1;
     Ok(())
 }
 
-fn apply_command(state: &mut State, command: Command) -> Verdict {
+fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
     match command {
-        Command::Bootstrap { cluster, nodes, shards } => bootstrap(state, cluster, nodes, shards),
-        Command::Announce { node, announcement } => announce(state, node, announcement),
-        Command::Activate { node } => state.activate(node),
-        Command::Drain { node } => drain(state, node, None),
-        Command::Replace { old, new } => replace(state, old, new),
-        Command::Pause { node, is_paused } => state.pause(node, is_paused),
-        Command::SetVotingRegions { regions } => state.set_voting_regions(regions),
-        Command::Move { shard, from, to } => {
-            let conflict = Refusal::PlacementConflict(ShardId(shard));
+        ClusterCommand::Bootstrap { cluster, nodes, shards } => {
+            bootstrap(state, cluster, nodes, shards)
+        }
+        ClusterCommand::Announce { node, announcement } => announce(state, node, announcement),
+        ClusterCommand::Activate { node } => state.activate(node),
+        ClusterCommand::Drain { node } => drain(state, node, None),
+        ClusterCommand::Replace { old, new } => replace(state, old, new),
+        ClusterCommand::Pause { node, is_paused } => state.pause(node, is_paused),
+        ClusterCommand::SetVotingRegions { regions } => state.set_voting_regions(regions),
+        ClusterCommand::Move { shard, from, to } => {
+            let conflict = ClusterRefusal::PlacementConflict(ShardId(shard));
             let placement = state.shards.get_mut(&shard).ok_or(conflict.clone())?;
             if *placement != from || to.voters.is_empty() {
                 return Err(conflict);
@@ -241,8 +243,8 @@ fn apply_command(state: &mut State, command: Command) -> Verdict {
             placement.target = Some(to);
             Ok(())
         }
-        Command::FinishMove { shard, to } => {
-            let conflict = Refusal::PlacementConflict(ShardId(shard));
+        ClusterCommand::FinishMove { shard, to } => {
+            let conflict = ClusterRefusal::PlacementConflict(ShardId(shard));
             let placement = state.shards.get_mut(&shard).ok_or(conflict.clone())?;
             if *placement.wanted() != to {
                 return Err(conflict);
@@ -250,23 +252,24 @@ fn apply_command(state: &mut State, command: Command) -> Verdict {
             *placement = Placement { current: to, target: None };
             Ok(())
         }
-        Command::Remove { node } => remove(state, node),
-        Command::RecordBackup { at } => {
+        ClusterCommand::Remove { node } => remove(state, node),
+        ClusterCommand::RecordBackup { at } => {
             state.last_backup = state.last_backup.max(at);
             Ok(())
         }
     }
 }
 
-impl State {
+impl ClusterState {
     /// The nodes that may hold replicas.
     pub(crate) fn active(&self) -> impl Iterator<Item = NodeId> {
-        let active = |(_, node): &(&NodeId, &Node)| node.member_state == MemberState::Active;
+        let active =
+            |(_, node): &(&NodeId, &MemberRecord)| node.member_state == MemberState::Active;
         self.nodes.iter().filter(active).map(|(id, _)| *id)
     }
 
     pub(crate) fn admits(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(Node::is_admitted)
+        self.nodes.get(&node).is_some_and(MemberRecord::is_admitted)
     }
 
     pub(crate) fn admitted(&self) -> impl Iterator<Item = NodeId> {
@@ -300,16 +303,16 @@ impl State {
         !self.voting_regions.is_empty() && self.rank(node) == self.voting_regions.len()
     }
 
-    fn known(&mut self, node: NodeId) -> Result<&mut Node, Refusal> {
+    fn known(&mut self, node: NodeId) -> Result<&mut MemberRecord, ClusterRefusal> {
         if self.removed.contains(&node) {
-            return Err(Refusal::Removed(node));
+            return Err(ClusterRefusal::Removed(node));
         }
-        self.nodes.get_mut(&node).ok_or(Refusal::UnknownNode(node))
+        self.nodes.get_mut(&node).ok_or(ClusterRefusal::UnknownNode(node))
     }
 
     fn activate(&mut self, id: NodeId) -> Verdict {
         if !self.known(id)?.is_admitted() && self.admitted().count() >= limits::NODES_MAX {
-            return Err(Refusal::TooManyNodes);
+            return Err(ClusterRefusal::TooManyNodes);
         }
         self.known(id)?.member_state = MemberState::Active;
         Ok(())
@@ -317,7 +320,7 @@ impl State {
 
     fn pause(&mut self, id: NodeId, is_paused: bool) -> Verdict {
         if !self.known(id)?.is_admitted() {
-            return Err(Refusal::UnknownNode(id));
+            return Err(ClusterRefusal::UnknownNode(id));
         }
         if is_paused {
             self.paused.insert(id);
@@ -328,28 +331,28 @@ impl State {
     }
 
     fn set_voting_regions(&mut self, regions: Vec<String>) -> Verdict {
-        let replicas = self.cluster.as_ref().ok_or(Refusal::NotFormed)?.replicas;
+        let replicas = self.cluster.as_ref().ok_or(ClusterRefusal::NotFormed)?.replicas;
         let known = self.regions();
         for (position, region) in regions.iter().enumerate() {
             if regions[..position].contains(region) {
-                return Err(Refusal::RepeatedRegion(region.clone()));
+                return Err(ClusterRefusal::RepeatedRegion(region.clone()));
             }
             if !known.contains(region.as_str()) {
                 let known = known.into_iter().map(str::to_owned).collect();
-                return Err(Refusal::UnknownRegion { region: region.clone(), known });
+                return Err(ClusterRefusal::UnknownRegion { region: region.clone(), known });
             }
         }
         let nodes = self.active().filter(|node| regions.iter().any(|it| it == self.region(*node)));
-        // A certificate never has two votes.
+        // Nodes with the same certificate never vote in the same group, so they count as one.
         let nodes = nodes.map(NodeId::place).collect::<BTreeSet<_>>().len();
         if !regions.is_empty() && nodes < usize::from(replicas) {
-            return Err(Refusal::TooFewVoters { nodes, replicas });
+            return Err(ClusterRefusal::TooFewVoters { nodes, replicas });
         }
         self.voting_regions = regions;
         Ok(())
     }
 
-    /// Removes a node for good.
+    /// Removes a node, and remembers its id so that no other node can use it.
     fn remove_for_good(&mut self, id: NodeId) {
         self.nodes.remove(&id);
         self.paused.remove(&id);
@@ -359,8 +362,8 @@ impl State {
         }
     }
 
-    /// Of the nodes with one certificate, only the last waits.
-    fn add_waiting(&mut self, id: NodeId, node: Node) {
+    /// Adds a node that asks to join. It replaces a waiting node that has the same certificate.
+    fn add_waiting(&mut self, id: NodeId, node: MemberRecord) {
         let place = id.place();
         self.nodes.retain(|other, known| known.is_admitted() || other.place() != place);
         let waiting = || self.nodes.iter().filter(|(_, node)| !node.is_admitted());
@@ -374,7 +377,7 @@ impl State {
 }
 
 fn bootstrap(
-    state: &mut State,
+    state: &mut ClusterState,
     cluster: Cluster,
     nodes: BTreeMap<NodeId, (Member, Incarnation)>,
     shards: BTreeMap<u16, BTreeSet<NodeId>>,
@@ -385,8 +388,13 @@ fn bootstrap(
     state.cluster = Some(cluster);
     let since = state.revision;
     for (id, (member, incarnation)) in nodes {
-        let node =
-            Node { member_state: MemberState::Active, member, incarnation, info: None, since };
+        let node = MemberRecord {
+            member_state: MemberState::Active,
+            member,
+            incarnation,
+            info: None,
+            since,
+        };
         state.nodes.insert(id, node);
     }
     let placed = |voters| Placement { current: Replicas::of_voters(voters), target: None };
@@ -394,25 +402,25 @@ fn bootstrap(
     Ok(())
 }
 
-fn announce(state: &mut State, id: NodeId, announcement: Announcement) -> Verdict {
+fn announce(state: &mut ClusterState, id: NodeId, announcement: Announcement) -> Verdict {
     let Announcement { member, incarnation, info } = announcement;
     if state.cluster.is_none() {
-        return Err(Refusal::NotFormed);
+        return Err(ClusterRefusal::NotFormed);
     }
     let since = state.revision;
     match state.known(id) {
         Ok(node) if node.is_admitted() => {
             if node.incarnation != incarnation {
-                return Err(Refusal::OtherIncarnation(id));
+                return Err(ClusterRefusal::OtherIncarnation(id));
             }
             (node.member, node.info) = (member, Some(info));
         }
         // A waiting node does not own its id yet.
-        Ok(_) | Err(Refusal::UnknownNode(_)) => {
+        Ok(_) | Err(ClusterRefusal::UnknownNode(_)) => {
             let member_state = MemberState::Joining;
             state.add_waiting(
                 id,
-                Node { member_state, member, incarnation, info: Some(info), since },
+                MemberRecord { member_state, member, incarnation, info: Some(info), since },
             );
         }
         Err(refusal) => return Err(refusal),
@@ -420,7 +428,7 @@ fn announce(state: &mut State, id: NodeId, announcement: Announcement) -> Verdic
     Ok(())
 }
 
-fn drain(state: &mut State, id: NodeId, replacement: Option<NodeId>) -> Verdict {
+fn drain(state: &mut ClusterState, id: NodeId, replacement: Option<NodeId>) -> Verdict {
     if state.removed.contains(&id) {
         // A repeated command.
         return Ok(());
@@ -430,15 +438,15 @@ fn drain(state: &mut State, id: NodeId, replacement: Option<NodeId>) -> Verdict 
         return Ok(());
     }
     if !state.active().any(|other| other != id) {
-        return Err(Refusal::LastActive(id));
+        return Err(ClusterRefusal::LastActive(id));
     }
     state.known(id)?.member_state = MemberState::Draining { replacement };
     Ok(())
 }
 
-fn replace(state: &mut State, old: NodeId, new: NodeId) -> Verdict {
+fn replace(state: &mut ClusterState, old: NodeId, new: NodeId) -> Verdict {
     if old == new {
-        return Err(Refusal::SameNode(old));
+        return Err(ClusterRefusal::SameNode(old));
     }
     if state.removed.contains(&old) && state.admits(new) {
         // A repeated command.
@@ -446,25 +454,25 @@ fn replace(state: &mut State, old: NodeId, new: NodeId) -> Verdict {
     }
     let replaced = state.known(old)?;
     if !replaced.is_admitted() {
-        return Err(Refusal::UnknownNode(old));
+        return Err(ClusterRefusal::UnknownNode(old));
     }
     let replacement = Some(new);
     let is_repeated = replaced.member_state == MemberState::Draining { replacement };
     if !is_repeated && state.known(new)?.is_admitted() {
-        return Err(Refusal::AlreadyAMember { old, new });
+        return Err(ClusterRefusal::AlreadyAMember { old, new });
     }
     // No check of the maximum: the old node leaves.
     state.known(new)?.member_state = MemberState::Active;
     drain(state, old, replacement)
 }
 
-fn remove(state: &mut State, id: NodeId) -> Verdict {
+fn remove(state: &mut ClusterState, id: NodeId) -> Verdict {
     if state.removed.contains(&id) {
         return Ok(());
     }
     let draining = matches!(state.known(id)?.member_state, MemberState::Draining { .. });
     if !draining || state.holds_any(id) {
-        return Err(Refusal::StillHolds(id));
+        return Err(ClusterRefusal::StillHolds(id));
     }
     state.remove_for_good(id);
     Ok(())

@@ -58,7 +58,7 @@ impl ClusterClock {
         time.is_some_and(|time| !is_near(time, self.median()))
     }
 
-    /// With an even number of nodes, the one of the two in the middle that is nearer to this node's clock.
+    /// The median of all clocks. Of two in the middle, it takes the one that is nearer to this node's clock.
     fn median(&self) -> TimestampMs {
         let own = self.own.now();
         let mut times: Vec<_> =

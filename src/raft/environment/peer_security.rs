@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::environment::network::{ReadHalf, Stream, WriteHalf};
 
-/// A connection behind its guard.
+/// A connection after [`PeerSecurity`] has secured it.
 pub struct SecuredStream {
     pub stream: Box<dyn Stream>,
     /// The [place](NodeId::place) of the node at the other end, if it was authenticated.
@@ -42,13 +42,13 @@ impl Proof {
     }
 }
 
-/// Protects the connections between nodes and authenticates the peer. A guard may change its
+/// Protects the connections between nodes and authenticates the peer. An implementation may change its
 /// requirements at any time; connections whose [`Proof`] is no longer valid are closed soon.
 pub trait PeerSecurity: Send + Sync + 'static {
-    /// Takes over a connection that this node has made.
+    /// Secures a connection that this node has opened.
     fn dialled(&self, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<SecuredStream>>;
 
-    /// Takes over a connection that was made to this node.
+    /// Secures a connection that another node has opened.
     fn accepted(&self, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<SecuredStream>>;
 }
 

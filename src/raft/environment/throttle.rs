@@ -8,7 +8,7 @@ use tokio::time::Instant;
 /// Minimum time between two log lines of one kind.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// By default for a log line.
+/// Lets something happen at most once in each pause. The default pause suits a log line.
 #[derive(Debug)]
 pub struct Throttle {
     pause: Duration,

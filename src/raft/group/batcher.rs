@@ -47,7 +47,7 @@ use crate::{
         log_clock::LogClock,
         metrics::ShardMetrics,
         state_machine::Raft,
-        types::{self, Proposal, TypeConfig},
+        types::{EntryResult, Proposal, TypeConfig},
     },
     transport::link::CallError,
 };
@@ -56,7 +56,7 @@ use crate::{
 const GATHER_MIN: usize = 4;
 /// Maximum time of that wait.
 const GATHER_MAX: Duration = Duration::from_millis(4);
-/// Entries that are replicated at the same time, on one network and at most.
+/// How many entries are replicated at the same time: the minimum within one network, and the maximum at any distance.
 const IN_FLIGHT_MIN: usize = 2;
 const IN_FLIGHT_MAX: usize = 16;
 /// One more entry may be in flight for each such time in the round trip between the voters.
@@ -92,12 +92,12 @@ impl From<TooLarge> for LeaderError {
 }
 
 /// The outcomes of commands that came together, and the index of their entry.
-pub(crate) type Reply = Result<(Vec<Outcome>, LogIndex), LeaderError>;
+pub(crate) type BatchResult = Result<(Vec<Outcome>, LogIndex), LeaderError>;
 
 /// Accepts commands for a shard that this node leads. Clones share the queue.
 #[derive(Clone)]
 pub(crate) struct Batcher {
-    queue: Sender<Reply>,
+    queue: Sender<BatchResult>,
 }
 
 impl Batcher {
@@ -131,7 +131,7 @@ impl Batcher {
         &self,
         commands: Vec<Command>,
         traces: Vec<TraceContext>,
-    ) -> Reply {
+    ) -> BatchResult {
         let outcomes = self.queue.push(Commands::new(commands)?, traces);
         let outcomes = outcomes.ok_or(LeaderError::Overloaded)?;
         outcomes.await.unwrap_or(Err(LeaderError::Unknown))
@@ -146,7 +146,7 @@ struct InFlight {
     upload_bytes: usize,
     /// The bytes of uploads that are committed in [`UPLOADS_DELAY_MAX`], at the rate of the last entry that had any.
     upload_bytes_max: usize,
-    /// How long the last one took.
+    /// How long the last entry took from its proposal until it was applied.
     took: Duration,
 }
 
@@ -160,7 +160,7 @@ struct Finished {
 }
 
 impl InFlight {
-    /// Waits until one is applied.
+    /// Waits until one of the entries is applied.
     async fn next(&mut self) {
         let Some(Ok(entry)) = self.entries.join_next().await else { return };
         self.commands -= entry.commands;
@@ -180,7 +180,7 @@ impl InFlight {
     }
 
     /// Proposes `gathered`.
-    fn propose(&mut self, proposer: &Arc<Proposer>, gathered: Gathered<Reply>) {
+    fn propose(&mut self, proposer: &Arc<Proposer>, gathered: Gathered<BatchResult>) {
         let (commands, upload_bytes) = (gathered.commands.count(), gathered.upload_bytes);
         let (proposer, awaited_bytes) = (Arc::clone(proposer), self.upload_bytes + upload_bytes);
         let mut proposing = Box::pin(async move {
@@ -197,7 +197,7 @@ impl InFlight {
     }
 }
 
-/// Makes entries of waiting commands. It has no way to stop the node, because clients decide what it gets.
+/// Turns waiting commands into log entries. It cannot raise a fault, so that no input of a client can stop the node.
 pub(crate) struct Proposer {
     pub(crate) shard: ShardId,
     pub(crate) raft: Raft,
@@ -211,7 +211,7 @@ pub(crate) struct Proposer {
 }
 
 impl Proposer {
-    async fn run(self, mut queue: Receiver<Reply>) {
+    async fn run(self, mut queue: Receiver<BatchResult>) {
         let proposer = Arc::new(self);
         let mut in_flight = InFlight::default();
         // Commands in flight after each of the last two proposals.
@@ -255,7 +255,7 @@ impl Proposer {
             .map_or(IN_FLIGHT_MAX, |more| (IN_FLIGHT_MIN + more).min(IN_FLIGHT_MAX))
     }
 
-    async fn propose(&self, gathered: Gathered<Reply>) {
+    async fn propose(&self, gathered: Gathered<BatchResult>) {
         let Gathered { commands, replies, traces, .. } = gathered;
         let (time, wall) = (self.log_clock.now(), self.clock.now());
         let (batch, bytes) = commands.encode(time, wall, self.policy);
@@ -361,10 +361,10 @@ type WriteResult =
 fn written(result: WriteResult) -> Result<Written, LeaderError> {
     match result {
         Ok(ClientWriteResponse { log_id, data, .. }) => match data {
-            types::Reply::Outcomes(outcomes, Some((committed, applied))) => {
+            EntryResult::Outcomes(outcomes, Some((committed, applied))) => {
                 Ok(Written { outcomes, index: LogIndex(log_id.index), committed, applied })
             }
-            types::Reply::Outcomes(_, None) | types::Reply::Decided(_) => Err(LeaderError::Unknown),
+            EntryResult::Outcomes(_, None) | EntryResult::Decided(_) => Err(LeaderError::Unknown),
         },
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
             Err(LeaderError::NotLeader { leader: forward.leader_id })

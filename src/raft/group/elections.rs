@@ -1,10 +1,10 @@
 //! When a node campaigns, and when it votes. openraft's own timers and its lease are not used, because they are fixed
 //! when a group starts and cannot follow the measured round trips.
 //!
-//! When the leader of a group is lost, the live voters campaign one after another: the first at
-//! once, the others a step later each. The voting regions come in their order. Among equals, the
-//! order differs between groups, so that the groups of a lost node spread over the others. A campaign begins with a pre-vote, which changes nothing (Ongaro, *Consensus:
-//! Bridging Theory and Practice*, section 9.6).
+//! When the leader of a group is lost, the live voters campaign one after another instead of after random timeouts: the
+//! first at once, the others a step later each. The voting regions come in their order. Among equals, the order differs
+//! between groups, so that the groups of a lost node spread over the others. A campaign begins with a pre-vote, which
+//! changes nothing (Ongaro, *Consensus: Bridging Theory and Practice*, section 9.6).
 //!
 //! A node that sees a live leader votes for no other, and follows no other that it has not voted
 //! for. So a node that was cut off does not disturb the group when it comes back, and a compromised
@@ -38,7 +38,7 @@ const DOUBLINGS_MAX: u32 = 3;
 /// Decides when this node campaigns for one group.
 #[derive(Default)]
 pub(super) struct ElectionTimer {
-    /// From then on the voters take their turns. None while there is a leader or a pre-vote.
+    /// When the voters began to take their turns. None while there is a leader or a pre-vote.
     turns_from: Option<Instant>,
     /// The last vote that this node has given, perhaps to itself.
     vote: Option<Vote>,
@@ -123,8 +123,8 @@ fn position(group: &Group, metrics: &RaftMetrics<TypeConfig>, yields: bool) -> u
     };
     let living = metrics.membership_config.voter_ids().filter(can_lead).collect();
     let living = in_order(living, group.id, |voter| group.rank(voter));
-    let place = living.iter().position(|voter| *voter == group.me).unwrap_or_default();
-    let position = if yields { living.len() + place } else { place };
+    let turn = living.iter().position(|voter| *voter == group.me).unwrap_or_default();
+    let position = if yields { living.len() + turn } else { turn };
     u32::try_from(position).unwrap_or(u32::MAX)
 }
 
@@ -146,7 +146,7 @@ pub(crate) fn has_other_leader(group: &Group, node: NodeId) -> bool {
     match group.leader() {
         Some(leader) if leader == node || group.has_transferred_leadership() => false,
         Some(leader) if leader == group.me => {
-            group.leads() && group.most_voters(|voter| group.liveness.is_alive(voter))
+            group.leads() && group.has_quorum(|voter| group.liveness.is_alive(voter))
         }
         Some(leader) => group.has_contact_with(leader),
         None => false,

@@ -48,7 +48,7 @@ const INLINE_MAX_BYTES: usize = 256 * 1024;
 pub(crate) struct Submit {
     pub(crate) shard: ShardId,
     pub(crate) commands: Vec<Command>,
-    /// Of those that are traced.
+    /// The trace contexts of the commands that are traced.
     pub(crate) traces: Vec<TraceContext>,
 }
 
@@ -112,15 +112,15 @@ type ForwardResult = Result<(Outcome, LogIndex), LeaderError>;
 /// Sends the commands of one shard. Clones share the queue.
 #[derive(Clone)]
 pub(crate) struct Forwarder {
-    queue: mpsc::UnboundedSender<Waiting>,
+    queue: mpsc::UnboundedSender<QueuedCommand>,
     /// The number of commands without an answer.
     unanswered: Arc<AtomicUsize>,
 }
 
-struct Waiting {
+struct QueuedCommand {
     leader: NodeId,
     timeout: Duration,
-    /// Has one command.
+    /// Exactly one command, already measured.
     command: Commands,
     trace: Option<TraceContext>,
     answer: oneshot::Sender<ForwardResult>,
@@ -148,14 +148,14 @@ impl Forwarder {
             return Err(LeaderError::Overloaded);
         }
         let (answer, outcome) = oneshot::channel();
-        if self.queue.send(Waiting { leader, timeout, command, trace, answer }).is_err() {
+        if self.queue.send(QueuedCommand { leader, timeout, command, trace, answer }).is_err() {
             return Err(LeaderError::Unknown);
         }
         outcome.await.unwrap_or(Err(LeaderError::Unknown))
     }
 }
 
-/// Counts one command less when dropped.
+/// Takes a command off the count of unanswered ones when its caller returns or is cancelled.
 struct Unanswered<'a>(&'a AtomicUsize);
 
 impl Drop for Unanswered<'_> {
@@ -168,7 +168,7 @@ async fn run(
     shard: ShardId,
     pool: Arc<PeerPool>,
     blocking: Blocking,
-    mut waiting: mpsc::UnboundedReceiver<Waiting>,
+    mut waiting: mpsc::UnboundedReceiver<QueuedCommand>,
 ) {
     let mut carried = None;
     loop {
@@ -200,7 +200,7 @@ async fn forward(
     leader: NodeId,
     pool: Arc<PeerPool>,
     blocking: Blocking,
-    group: Vec<Waiting>,
+    group: Vec<QueuedCommand>,
 ) {
     let timeout = group.iter().map(|waiting| waiting.timeout).max().unwrap_or_default();
     let callers: Vec<_> = group.into_iter().map(|waiting| waiting.answer).collect();

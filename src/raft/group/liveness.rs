@@ -33,7 +33,8 @@ pub(crate) struct Ping;
 /// The groups that a node leads.
 pub(crate) type Leads = BTreeMap<ShardId, Option<ReadPoint>>;
 
-/// With the entry `index`, a state reflected all requests that were answered until `ago_ms` ago.
+/// What a leader tells its followers so that they know how stale they are: a replica that has applied the entry
+/// `index` reflects all requests that were answered until `ago_ms` ago.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ReadPoint {
     pub(crate) index: u64,
@@ -66,7 +67,7 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// With a replacement after a hundred node timeouts.
+    /// The timing in which a lost node is replaced after a hundred node timeouts.
     pub fn new(heartbeat_ms: u64, node_timeout_ms: u64) -> Self {
         Self { heartbeat_ms, node_timeout_ms, replace_after_ms: 100 * node_timeout_ms }
     }
@@ -89,7 +90,7 @@ pub struct Path {
 
 pub(crate) struct Liveness {
     pub(crate) timing: Timing,
-    peers: Mutex<BTreeMap<NodeId, Peer>>,
+    peers: Mutex<BTreeMap<NodeId, PeerLiveness>>,
     /// See [`Self::round_trip`]. In microseconds, and apart from `peers` because every request reads it.
     round_trip: AtomicU64,
     /// Notified when a node was found or lost, or leads other groups than before.
@@ -97,8 +98,8 @@ pub(crate) struct Liveness {
 }
 
 #[derive(Default)]
-struct Peer {
-    /// Since when it is a member, as far as this node knows.
+struct PeerLiveness {
+    /// When this node learned that it is a member.
     since: Option<Instant>,
     last_reply: Option<Instant>,
     /// When it last pinged this node.
@@ -126,7 +127,7 @@ impl Liveness {
         Duration::from_micros(self.round_trip.load(Ordering::Relaxed))
     }
 
-    /// The same among `nodes`.
+    /// Like [`Self::round_trip`], but only among `nodes`.
     pub(super) fn round_trip_among(&self, nodes: impl Iterator<Item = NodeId>) -> Duration {
         let each = nodes.filter_map(|node| self.if_alive(node, |peer| peer.round_trip.mean));
         each.max().unwrap_or_default().min(ROUND_TRIP_MAX)
@@ -149,11 +150,11 @@ impl Liveness {
     }
 
     /// What `read` says about `node`, if that is alive.
-    fn if_alive<T>(&self, node: NodeId, read: impl FnOnce(&Peer) -> T) -> Option<T> {
+    fn if_alive<T>(&self, node: NodeId, read: impl FnOnce(&PeerLiveness) -> T) -> Option<T> {
         self.peers.lock().get(&node).filter(|peer| self.counts_as_alive(peer)).map(read)
     }
 
-    fn counts_as_alive(&self, peer: &Peer) -> bool {
+    fn counts_as_alive(&self, peer: &PeerLiveness) -> bool {
         let is_recent = |at: Instant| at.elapsed() < self.timeout_at(peer.round_trip);
         peer.unreachable.is_none() && peer.last_reply.is_some_and(is_recent)
     }
@@ -165,7 +166,8 @@ impl Liveness {
     /// A living node that reports to lead `shard`.
     pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
         let peers = self.peers.lock();
-        let leads = |peer: &Peer| peer.leads.contains_key(&shard) && self.counts_as_alive(peer);
+        let leads =
+            |peer: &PeerLiveness| peer.leads.contains_key(&shard) && self.counts_as_alive(peer);
         peers.iter().find(|(_, peer)| leads(peer)).map(|(node, _)| *node)
     }
 
@@ -181,7 +183,7 @@ impl Liveness {
 
     /// How long `node` has not replied, at most since this node knows it. Zero for this node itself.
     pub(crate) fn silent_for(&self, node: NodeId) -> Duration {
-        let last_reply = |peer: &Peer| peer.last_reply.or(peer.since);
+        let last_reply = |peer: &PeerLiveness| peer.last_reply.or(peer.since);
         let last = self.peers.lock().get(&node).and_then(last_reply);
         last.map_or(Duration::ZERO, |at| at.elapsed())
     }
@@ -196,8 +198,10 @@ impl Liveness {
     pub(crate) fn paths(&self) -> BTreeMap<NodeId, Path> {
         let peers = self.peers.lock();
         let alive = peers.iter().filter(|(_, peer)| self.counts_as_alive(peer));
-        let path =
-            |peer: &Peer| Path { round_trip: peer.round_trip.mean, relays: peer.route.clone() };
+        let path = |peer: &PeerLiveness| Path {
+            round_trip: peer.round_trip.mean,
+            relays: peer.route.clone(),
+        };
         alive.map(|(node, peer)| (*node, path(peer))).collect()
     }
 

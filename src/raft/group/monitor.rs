@@ -1,5 +1,5 @@
-//! Looks after the groups of a node: where their requests go, whether they are in trouble, and their heartbeats and
-//! elections.
+//! The timer of a node's groups, in place of openraft's. It sends heartbeats, starts elections, notices trouble, and
+//! keeps track of the leader to which requests go.
 //!
 //! Pings show only that a process runs. A leader whose disk hangs, or whose entries do not get through, would keep its
 //! groups for ever. So each node watches itself, and while it is in [`Trouble`] it stops reporting that it leads. To
@@ -31,7 +31,7 @@ const STALL_MAX: Duration = Duration::from_secs(2);
 /// How long a node lets others campaign first after trouble of its own, which might return if it led again.
 const YIELD_AFTER_TROUBLE: Duration = Duration::from_secs(30);
 
-/// Looks after `groups`. On standby, this node lets others campaign first.
+/// Monitors `groups` for as long as the node runs. On standby, this node lets others campaign first.
 pub(crate) async fn run(
     groups: Vec<Arc<Group>>,
     liveness: Arc<Liveness>,
@@ -130,7 +130,7 @@ impl Monitor {
     }
 
     fn is_log_stalled(&mut self) -> bool {
-        self.writes.of(&self.group.log.writing) > self.stall_max()
+        self.writes.check_backlog(&self.group.log.writing) > self.stall_max()
     }
 
     fn check(&mut self, is_log_stalled: bool, liveness_changed: bool, yields: bool) {
@@ -171,13 +171,13 @@ impl Monitor {
 
     /// The trouble that a follower can have as well.
     fn own_trouble(&mut self) -> Option<Trouble> {
-        if self.applies.of(&self.group.metrics.applying) > self.stall_max() {
+        if self.applies.check_backlog(&self.group.metrics.applying) > self.stall_max() {
             return Some(Trouble::StateStalled);
         }
         let (group, liveness) = (&self.group, &self.group.liveness);
         // A voter may need that long to find a way through other nodes.
         let limit = self.stall_max() + 12 * liveness.round_trip();
-        let is_reached = group.most_voters(|voter| liveness.one_way_for(voter) <= limit);
+        let is_reached = group.has_quorum(|voter| liveness.one_way_for(voter) <= limit);
         (group.has_voter(group.me) && !is_reached).then_some(Trouble::Unreachable)
     }
 
@@ -196,9 +196,9 @@ impl Monitor {
         // On a slow link an entry may take longer, and another leader would not help. So an append must have failed.
         let accepts = |voter| answers(voter) && group.followers.failure(voter).is_none();
         let is_refused = self.commits.check(is_waiting, committed.unwrap_or(0)) > limit
-            && !group.most_voters(accepts);
+            && !group.has_quorum(accepts);
 
-        if !group.most_voters(answers) {
+        if !group.has_quorum(answers) {
             Some(Trouble::NoQuorum)
         } else if is_refused {
             let voters = metrics.membership_config.voter_ids().filter(|voter| answers(*voter));

@@ -49,7 +49,7 @@ struct Queued {
 struct Waiting<R> {
     commands: Commands,
     is_upload: bool,
-    /// Of those that are traced, with the time of arrival.
+    /// The trace contexts of the commands that are traced, each with its time of arrival.
     traces: Vec<(TraceContext, Instant)>,
     reply: oneshot::Sender<R>,
 }

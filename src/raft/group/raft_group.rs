@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    cluster::state::{MEMBERSHIP_GROUP, State},
+    cluster::state::{ClusterState, MEMBERSHIP_GROUP},
     environment::fault::chain,
     group::{
         liveness::{Liveness, ReadPoint},
@@ -53,7 +53,7 @@ pub(crate) struct Group {
     pub(crate) me: NodeId,
     pub(crate) raft: Raft,
     pub(crate) log: LogStore,
-    /// Of no use in the membership group, whose entries have no time.
+    /// The membership group does not use this clock, because its entries have no time.
     pub(crate) log_clock: Arc<LogClock>,
     pub(crate) store: ShardStore,
     pub(crate) replica: Replica,
@@ -63,7 +63,7 @@ pub(crate) struct Group {
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) followers: Arc<Followers>,
     /// The state of the membership on this node.
-    pub(crate) cluster: watch::Receiver<Arc<State>>,
+    pub(crate) cluster: watch::Receiver<Arc<ClusterState>>,
     /// The leader that this replica follows, and when that last said that it leads.
     pub(crate) leader_contact: Mutex<Option<(NodeId, Instant)>>,
     /// When this replica last stopped taking entries, so that another voter can be elected.
@@ -102,9 +102,9 @@ impl Destination {
 /// How old the state of this replica is at most.
 #[derive(Default)]
 pub(crate) struct Freshness {
-    /// The state reflects all requests that were answered before.
+    /// The state reflects all requests that were answered before this time.
     current_at: Option<Instant>,
-    /// The same for this time, once the entry is applied.
+    /// A log index and a later time, which becomes `current_at` when that entry is applied.
     next: Option<(u64, Instant)>,
 }
 
@@ -198,7 +198,7 @@ impl Group {
         self.trouble.lock().clone()
     }
 
-    /// See [`State::rank`].
+    /// See [`ClusterState::rank`].
     pub(super) fn rank(&self, node: NodeId) -> usize {
         self.cluster.borrow().rank(node)
     }
@@ -208,14 +208,14 @@ impl Group {
         Duration::from_millis(self.liveness.timing.node_timeout_ms)
     }
 
-    /// See [`OUTAGE_AFTER`].
+    /// [`OUTAGE_AFTER`], plus time for the distance between the nodes.
     pub(crate) fn outage_after(&self) -> Duration {
         OUTAGE_AFTER + 10 * self.liveness.round_trip()
     }
 
     /// Whether this node and the voters that pass `test` are a quorum. During a change of voters, that is a majority
     /// of both the old and the new ones.
-    pub(super) fn most_voters(&self, test: impl Fn(NodeId) -> bool) -> bool {
+    pub(super) fn has_quorum(&self, test: impl Fn(NodeId) -> bool) -> bool {
         let known = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
         is_quorum(|voter| voter == self.me || test(voter), known.membership().get_joint_config())
     }
@@ -331,7 +331,7 @@ impl Group {
         term == self.transferred_term.load(Ordering::Relaxed)
     }
 
-    /// From now on this node may vote for another leader than that of `vote`.
+    /// Notes that the leader of `vote` has transferred its leadership, so that this node may vote for another one.
     pub(crate) fn note_transfer(&self, vote: &Vote) {
         if self.voted_for() == *vote {
             self.transferred_term.store(vote.leader_id.term, Ordering::Relaxed);
@@ -366,8 +366,8 @@ impl Group {
         }
     }
 
-    /// This replica reflects all requests that were answered before. None if it has not caught up with
-    /// a leader since the start.
+    /// The time until which this replica reflects all answered requests. None if it has not caught up with a leader
+    /// since the node started.
     pub(crate) fn current_at(&self) -> Option<Instant> {
         if let Some(point) = self.read_point() {
             self.note_read_point(point, Instant::now());

@@ -33,7 +33,7 @@ use crate::{
         log_store::LogStore,
         network::INSTALL_HELD_FOR,
         plausible,
-        snapshot::{Fetched, SnapshotOf},
+        snapshot::{SnapshotOf, StagedSnapshot},
         state_machine::Raft,
         transfer,
         types::{LogId, SnapshotMeta, Vote},
@@ -47,7 +47,7 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) struct Replica {
     installer: Arc<Installer>,
     /// The last fetch; there is one at a time.
-    fetch: Mutex<Option<Fetch>>,
+    fetch: Mutex<Option<SnapshotFetch>>,
     /// Shared by the appends that are in progress, and locked while the replica is discarded.
     appends: RwLock<()>,
 }
@@ -63,7 +63,7 @@ pub(crate) struct Installer {
 }
 
 /// Dropping it ends the fetch.
-struct Fetch {
+struct SnapshotFetch {
     leader: Vote,
     /// The snapshot must have this entry.
     needed: Option<LogId>,
@@ -82,7 +82,7 @@ impl Replica {
     }
 
     pub(crate) fn is_fetching(&self) -> bool {
-        self.fetch.lock().as_ref().is_some_and(Fetch::is_running)
+        self.fetch.lock().as_ref().is_some_and(SnapshotFetch::is_running)
     }
 
     pub(crate) fn stop_fetching(&self) {
@@ -97,7 +97,7 @@ impl Replica {
     /// Starts to fetch the records of a discarded replica from `leader`, unless they are on their way.
     pub(crate) fn fetch_again(&self, leader: Vote) {
         let mut fetch = self.fetch.lock();
-        let is_on_its_way = |fetch: &Fetch| fetch.is_running() && fetch.leader >= leader;
+        let is_on_its_way = |fetch: &SnapshotFetch| fetch.is_running() && fetch.leader >= leader;
         if !fetch.as_ref().is_some_and(is_on_its_way) && self.is_discarded() {
             *fetch = Some(self.start(leader, None));
         }
@@ -114,7 +114,8 @@ impl Replica {
             let mut slot = self.fetch.lock();
             // Any member can name a high term, so that must not keep the followed leader waiting.
             let is_followed = self.installer.raft.metrics().borrow_watched().vote == leader;
-            let is_newer = |it: &&Fetch| it.is_running() && it.leader > leader && !is_followed;
+            let is_newer =
+                |it: &&SnapshotFetch| it.is_running() && it.leader > leader && !is_followed;
             if let Some(newer) = slot.as_ref().filter(is_newer) {
                 return Err(format!("a snapshot is on its way from the leader {}", newer.leader));
             }
@@ -131,7 +132,7 @@ impl Replica {
         }
     }
 
-    fn start(&self, leader: Vote, needed: Option<LogId>) -> Fetch {
+    fn start(&self, leader: Vote, needed: Option<LogId>) -> SnapshotFetch {
         let (sender, result) = watch::channel(None);
         let (installer, mut task) = (Arc::clone(&self.installer), JoinSet::new());
         task.spawn(async move {
@@ -145,7 +146,7 @@ impl Replica {
             }
             sender.send_replace(Some(result));
         });
-        Fetch { leader, needed, result, _task: task }
+        SnapshotFetch { leader, needed, result, _task: task }
     }
 
     /// Discards the replica of the node `me`, given the `header` of the state of `leader`.
@@ -170,7 +171,7 @@ impl Replica {
         }
         self.stop_fetching();
         let header = StateHeader { is_discarded: true, ..header };
-        let vote = self.installer.install(leader, Fetched { staging, header }).await?;
+        let vote = self.installer.install(leader, StagedSnapshot { staging, header }).await?;
         match self.is_discarded() {
             true => Ok(()),
             false => Err(format!("the node's vote {vote} is newer than the leader's")),
@@ -178,7 +179,7 @@ impl Replica {
     }
 }
 
-impl Fetch {
+impl SnapshotFetch {
     fn is_running(&self) -> bool {
         self.result.borrow().is_none()
     }
@@ -200,7 +201,7 @@ impl Installer {
     }
 
     /// Raft installs the snapshot if it is newer than the state, and its leader is not outdated.
-    async fn install(&self, leader: Vote, fetched: Fetched) -> Result<Vote, String> {
+    async fn install(&self, leader: Vote, fetched: StagedSnapshot) -> Result<Vote, String> {
         let applied = self.raft.metrics().borrow_watched().last_applied;
         plausible::check_log_id(fetched.header.applied, &leader, applied)?;
         let meta = SnapshotMeta {

@@ -1,4 +1,5 @@
-//! Raft requests of other nodes to a group of this one.
+//! Handles the Raft requests that other nodes send to a group: appends, votes and snapshots. Each is checked before
+//! openraft sees it.
 
 use std::{sync::atomic::Ordering, time::Duration};
 

@@ -30,7 +30,7 @@ use crate::{
 /// Threads of a shard that read from the disk at the same time, for queries or to read ahead.
 pub(crate) const DISK_READS_MAX: usize = 8;
 
-/// Exists on every node, also where there is no replica.
+/// Every node has this for every shard, because a node without a replica still forwards requests.
 pub(crate) struct Shard {
     pub(crate) group: Arc<Group>,
     pub(crate) batcher: Batcher,
@@ -48,8 +48,7 @@ impl Shard {
         self.group.id
     }
 
-    /// This replica reflects all requests that were answered before. None if it has not caught up with
-    /// a leader since the start.
+    /// [`Group::current_at`] as a wall-clock time.
     pub(crate) fn current_as_of(&self) -> Option<TimestampMs> {
         let ago = self.group.current_at()?.elapsed();
         let ago = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
@@ -65,8 +64,8 @@ impl Shard {
         self.query_replica(query).await.ok().flatten().ok_or(LeaderError::Unknown)
     }
 
-    /// The index of an applied entry after all commands that were answered before, if this node
-    /// leads the shard.
+    /// Raft's ReadIndex: the index of an applied entry that includes every command answered so far. Fails unless a
+    /// quorum confirms that this node leads the shard.
     pub(crate) async fn read_index(&self) -> Result<LogIndex, LeaderError> {
         self.group.confirm_leadership().await?;
         // Raft's metrics may be behind the state.

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::replication::backlog::Backlog;
 
-/// A half-failure that a node has noticed. While it lasts, the node does not report that it leads the group, so the
+/// A partial failure that a node has noticed. While it lasts, the node does not report that it leads the group, so the
 /// other voters elect another leader if they can.
 ///
 /// Each message continues a sentence about the node, and says what to do.
@@ -23,7 +23,7 @@ pub enum Trouble {
         "it reaches the other voters, but they cannot connect to it; check its peer address and the firewall"
     )]
     Unreachable,
-    /// It leads, with the last error of one voter.
+    /// Has the last error of one of the voters.
     #[error("it leads, but most voters do not accept its entries ({0}); see their logs")]
     EntriesRefused(String),
     #[error("it leads, but most voters do not answer; check their processes, disks and network")]
@@ -90,7 +90,7 @@ impl Stall {
         self.lasted
     }
 
-    pub(super) fn of(&mut self, backlog: &Backlog) -> Duration {
+    pub(super) fn check_backlog(&mut self, backlog: &Backlog) -> Duration {
         let (is_waiting, finished) = backlog.read();
         self.check(is_waiting, finished)
     }

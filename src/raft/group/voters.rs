@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    cluster::state::{Refusal, Replicas},
+    cluster::state::{ClusterRefusal, Replicas},
     environment::{RequestRefusal, fault::chain},
     group::{leadership::LAG_MAX, raft_group::Group},
     replication::types::LogId,
@@ -78,7 +78,7 @@ pub(crate) enum ChangeFailure {
 pub enum ChangeError {
     /// The membership group refuses the change.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] ClusterRefusal),
     /// The membership group has no leader with a quorum. The change may still be committed.
     #[error(
         "the membership group has no leader with a quorum: start most of the nodes. If their disks are lost, make \
@@ -200,7 +200,7 @@ impl Group {
         }
         match change {
             Change::SetMembers { to, awaited } => self.set_members(to, awaited).await,
-            Change::TransferLeadership { to } => self.hand_over_to(*to).await,
+            Change::TransferLeadership { to } => self.transfer_when_ready(*to).await,
         }
     }
 
@@ -211,7 +211,7 @@ impl Group {
     ) -> Result<(), ChangeFailure> {
         let not_connected = |node| ChangeFailure::NotConnected { node, by: self.me };
         let member = |node| self.pool.member(node).ok_or(not_connected(node));
-        self.hand_over_unless_among(wanted).await?;
+        self.transfer_unless_among(wanted).await?;
         let current = self.members().voters;
         for new in wanted.difference(&current) {
             for voter in wanted.iter().filter(|voter| *voter != new) {
@@ -235,7 +235,7 @@ impl Group {
             self.raft.change_membership(change, retains).await.map_err(other)?;
             tracing::info!(shard = %self.name(), voters = ?wanted, "the voters have changed");
             if retains {
-                self.hand_over_unless_among(wanted).await?;
+                self.transfer_unless_among(wanted).await?;
             }
         }
         let nodes = self.members().all;
@@ -256,10 +256,10 @@ impl Group {
 
     /// Lets one of the `wanted` voters lead if this node is none of them, and one of them votes already. Then the change
     /// must go on there.
-    async fn hand_over_unless_among(&self, wanted: &BTreeSet<NodeId>) -> Result<(), ChangeFailure> {
+    async fn transfer_unless_among(&self, wanted: &BTreeSet<NodeId>) -> Result<(), ChangeFailure> {
         let target = self.transfer_target(wanted).filter(|_| !wanted.contains(&self.me));
         let Some(target) = target else { return Ok(()) };
-        self.hand_over_to(target).await?;
+        self.transfer_when_ready(target).await?;
         Err(ChangeFailure::NotLeader { leader: Some(target) })
     }
 
@@ -290,7 +290,7 @@ impl Group {
     }
 
     /// Transfers leadership to `to` as soon as it can take over, and waits until it leads.
-    async fn hand_over_to(&self, to: NodeId) -> Result<(), ChangeFailure> {
+    async fn transfer_when_ready(&self, to: NodeId) -> Result<(), ChangeFailure> {
         if to == self.me {
             return Ok(());
         }
@@ -313,7 +313,7 @@ impl Group {
         }
     }
 
-    /// See [`TRANSFER_TIMEOUT`].
+    /// [`TRANSFER_TIMEOUT`], plus time for the distance between the nodes.
     pub(crate) fn transfer_timeout(&self) -> Duration {
         TRANSFER_TIMEOUT + 6 * self.liveness.round_trip()
     }

@@ -22,13 +22,13 @@ use tokio::{
 use crate::{
     cluster::{
         member::Announcement,
-        state::{Command, Replicas, State, Verdict},
+        state::{ClusterCommand, ClusterState, Replicas, Verdict},
     },
     environment::{Requests, throttle::Throttle},
     group::{batcher::LeaderError, raft_group::Group, voters::ChangeError},
     replication::{
         codec,
-        types::{Proposal, Reply},
+        types::{EntryResult, Proposal},
     },
 };
 
@@ -46,23 +46,23 @@ pub(crate) enum Propose {
     Request(Bytes),
 }
 
-pub(crate) struct Membership {
+pub(crate) struct MembershipGroup {
     pub(crate) group: Arc<Group>,
-    pub(crate) state: watch::Receiver<Arc<State>>,
+    pub(crate) state: watch::Receiver<Arc<ClusterState>>,
     /// Limits the log entries caused by nodes that are not members.
     pub(crate) join_requests: Throttle,
     /// Whether nodes with a certificate need no operator to join.
     pub(crate) admits_by_certificate: bool,
 }
 
-impl Membership {
+impl MembershipGroup {
     /// The state of this replica.
-    pub(crate) fn state(&self) -> Arc<State> {
+    pub(crate) fn state(&self) -> Arc<ClusterState> {
         Arc::clone(&self.state.borrow())
     }
 
     /// Receives the current state and all later ones.
-    pub(crate) fn watch(&self) -> watch::Receiver<Arc<State>> {
+    pub(crate) fn watch(&self) -> watch::Receiver<Arc<ClusterState>> {
         let mut state = self.state.clone();
         state.mark_changed();
         state
@@ -72,7 +72,7 @@ impl Membership {
     /// `deadline`.
     pub(crate) async fn propose(
         &self,
-        command: &Command,
+        command: &ClusterCommand,
         request: &Propose,
         deadline: Instant,
     ) -> Result<(), ChangeError> {
@@ -112,7 +112,7 @@ impl Membership {
         if self.watch().wait_for(|state| state.admits(node)).await.is_err() {
             return;
         }
-        let command = Command::Announce { node, announcement: announcement.clone() };
+        let command = ClusterCommand::Announce { node, announcement: announcement.clone() };
         let request = Propose::Announcement(announcement);
         let warnings = Throttle::default();
         loop {
@@ -159,7 +159,7 @@ impl Membership {
             Propose::Announcement(announcement) => {
                 announcement.member.check()?;
                 announcement.info.check()?;
-                Command::Announce { node: from, announcement }
+                ClusterCommand::Announce { node: from, announcement }
             }
             Propose::Request(request) => match requests.membership_change(request, from).await {
                 Ok(change) => change.into(),
@@ -170,7 +170,7 @@ impl Membership {
     }
 
     /// Commits `command`, if this node leads the group. None if the result is unknown.
-    pub(crate) async fn decide(&self, command: &Command) -> Option<Verdict> {
+    pub(crate) async fn decide(&self, command: &ClusterCommand) -> Option<Verdict> {
         let proposal = match codec::encode(command) {
             Ok(bytes) => Proposal(bytes),
             Err(error) => {
@@ -181,8 +181,8 @@ impl Membership {
         // A leader that was idle must contact a quorum before it accepts a write.
         self.group.confirm_leadership().await.ok()?;
         match self.group.raft.client_write(proposal).await.ok()?.data {
-            Reply::Decided(verdict) => Some(verdict),
-            Reply::Outcomes(..) => None,
+            EntryResult::Decided(verdict) => Some(verdict),
+            EntryResult::Outcomes(..) => None,
         }
     }
 

@@ -18,20 +18,21 @@ use crate::{
         raft_group::Group,
         shard::Shard,
     },
-    membership::group::Membership,
+    membership::group::MembershipGroup,
     replication::{metrics::NodeMetrics, origins::ShardOrigins},
     transport::pool::PeerPool,
 };
 
-/// Longer than a restart, which should not undo a move that has copied much already.
+/// Time without a reply after which no replica moves to a node. It is longer than a restart, which
+/// should not undo a move that has copied much already.
 const LOST_AFTER: Duration = Duration::from_secs(15);
 
-/// Those of all shards, and the membership group.
+/// The groups of all shards, and the membership group.
 pub(crate) struct Groups {
     pub(crate) me: NodeId,
     pub(crate) slots: SlotMap,
     pub(crate) shards: BTreeMap<ShardId, Arc<Shard>>,
-    pub(crate) membership: Arc<Membership>,
+    pub(crate) membership: Arc<MembershipGroup>,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) pool: Arc<PeerPool>,

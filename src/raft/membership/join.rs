@@ -28,10 +28,10 @@ use crate::{
         known_members::{Lookup, MemberList},
         member::{Announcement, Member, NodeInfo},
         not_a_member::NotAMember,
-        state::{Command, Refusal, State},
+        state::{ClusterCommand, ClusterRefusal, ClusterState},
     },
     environment::throttle::Throttle,
-    membership::group::Membership,
+    membership::group::MembershipGroup,
     transport::{
         pool::{ListPeers, PeerPool},
         service::UnverifiedNode,
@@ -47,7 +47,7 @@ const CONFIRM_EVERY: Duration = Duration::from_secs(5);
 /// A node that more members refuse than serve ends after this time, even if they are no quorum of the
 /// members that it knows. They may lie, so it can start again.
 const REFUSED_MAX: Duration = Duration::from_secs(10 * 60);
-/// The same if all members that it knows refuse it.
+/// A node that all known members refuse ends after this shorter time.
 const ALL_REFUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Minimum time between two log entries caused by nodes that are not members.
@@ -66,7 +66,7 @@ pub(crate) enum JoinReply {
     },
     Refused {
         why: Exclusion,
-        /// They can confirm it.
+        /// The members that the node can ask to confirm the refusal.
         members: MemberList,
     },
 }
@@ -108,9 +108,9 @@ impl Replies {
         self.by.values().map(|(_, reply)| reply)
     }
 
-    /// Whether more than half of the replies are such.
-    fn most(&self, is_such: impl Fn(&JoinReply) -> bool) -> bool {
-        2 * self.all().filter(|reply| is_such(reply)).count() > self.by.len()
+    /// Whether more than half of the replies pass the test.
+    fn most(&self, test: impl Fn(&JoinReply) -> bool) -> bool {
+        2 * self.all().filter(|reply| test(reply)).count() > self.by.len()
     }
 }
 
@@ -243,7 +243,7 @@ impl Joining {
     }
 }
 
-impl Membership {
+impl MembershipGroup {
     /// Answers [`Join`].
     pub(crate) async fn answer_join(
         &self,
@@ -264,8 +264,8 @@ impl Membership {
             }
             Lookup::Unknown => match self.consider(from, info).await {
                 Ok(not_a_member) => not_a_member,
-                Err(Refusal::Removed(_)) => return refused(Exclusion::Removed),
-                Err(Refusal::OtherIncarnation(_)) => {
+                Err(ClusterRefusal::Removed(_)) => return refused(Exclusion::Removed),
+                Err(ClusterRefusal::OtherIncarnation(_)) => {
                     return refused(Exclusion::OtherDisk);
                 }
                 Err(refusal) => return Err(refusal.to_string()),
@@ -280,7 +280,7 @@ impl Membership {
         &self,
         from: UnverifiedNode,
         info: NodeInfo,
-    ) -> Result<Option<NotAMember>, Refusal> {
+    ) -> Result<Option<NotAMember>, ClusterRefusal> {
         let UnverifiedNode { node, is_certified, incarnation, member } = from;
         if self.leader().is_none() {
             return Ok(Some(NotAMember::NoLeader(node)));
@@ -296,7 +296,7 @@ impl Membership {
             return Ok(Some(NotAMember::Joining(node)));
         }
         if !is_recorded {
-            match self.decide(&Command::Announce { node, announcement }).await {
+            match self.decide(&ClusterCommand::Announce { node, announcement }).await {
                 Some(verdict) => verdict?,
                 None => return Ok(Some(NotAMember::NoLeader(node))),
             }
@@ -321,13 +321,13 @@ impl Membership {
     }
 }
 
-/// What admits `node`, whose certificate is enough. Another member with this certificate must be
+/// The command that admits `node`, whose certificate is enough. Another member with this certificate must be
 /// lost, and is replaced.
 fn admission(
-    state: &State,
+    state: &ClusterState,
     node: NodeId,
     is_lost: impl Fn(NodeId) -> bool,
-) -> Result<Command, NotAMember> {
+) -> Result<ClusterCommand, NotAMember> {
     let is_same_place = |id: NodeId| id.place() == node.place();
     let mut old = None;
     for member in state.admitted().filter(|member| is_same_place(*member)) {
@@ -339,8 +339,8 @@ fn admission(
     }
     // Also while another node is replaced: that waits for all voters, and so for this one.
     Ok(match old {
-        Some((_, old)) => Command::Replace { old, new: node },
-        None => Command::Activate { node },
+        Some((_, old)) => ClusterCommand::Replace { old, new: node },
+        None => ClusterCommand::Activate { node },
     })
 }
 
@@ -349,26 +349,27 @@ mod tests {
     use super::*;
     use crate::cluster::{
         member::Incarnation,
-        state::{MemberState, Node},
+        state::{MemberRecord, MemberState},
     };
 
     const ACTIVE: MemberState = MemberState::Active;
 
-    fn state(nodes: &[(u64, MemberState)]) -> State {
+    fn state(nodes: &[(u64, MemberState)]) -> ClusterState {
         let node = |(id, member_state): &(u64, MemberState)| {
             let (member, incarnation) = (Member::default(), Incarnation(*id));
             let member_state = *member_state;
-            (NodeId(*id), Node { member_state, member, incarnation, info: None, since: 0 })
+            (NodeId(*id), MemberRecord { member_state, member, incarnation, info: None, since: 0 })
         };
-        State { nodes: nodes.iter().map(node).collect(), ..State::default() }
+        ClusterState { nodes: nodes.iter().map(node).collect(), ..ClusterState::default() }
     }
 
     #[test]
     fn a_certificate_admits_one_node_and_replaces_it_when_it_is_lost() {
         let replaced = |new| MemberState::Draining { replacement: Some(NodeId(new)) };
         let new = NodeId(2003);
-        let (activate, replace) =
-            (Command::Activate { node: new }, |old| Command::Replace { old: NodeId(old), new });
+        let (activate, replace) = (ClusterCommand::Activate { node: new }, |old| {
+            ClusterCommand::Replace { old: NodeId(old), new }
+        });
         let same = |member| NotAMember::SameCertificate { node: new, member: NodeId(member) };
         for (nodes, lost, expected) in [
             (&[(1, ACTIVE), (2, ACTIVE)][..], &[][..], Ok(activate.clone())),

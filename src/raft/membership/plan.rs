@@ -1,6 +1,6 @@
 //! Plans the next change of replicas and leaders, and the voters of the membership group.
 //!
-//! Pure. A step moves one voter of a shard, or changes its learners. The goal: every shard has the configured number of
+//! Planning does no I/O. A step moves one voter of a shard, or changes its learners. The goal: every shard has the configured number of
 //! voters, on active nodes, in the voting regions, in as many regions and zones as possible, and no node has two voters
 //! more than another without need. If voting regions are named, each region without a voter of a shard has one learner
 //! of it. Every step brings the placement nearer to that, so planning ends. All shards count the same, however busy
@@ -18,7 +18,7 @@ use oncekey_types::NodeId;
 
 use crate::cluster::{
     member::Location,
-    state::{MemberState, Placement, Replicas, State},
+    state::{ClusterState, MemberState, Placement, Replicas},
 };
 
 /// Maximum number of shards whose voters change at the same time, and of those that get new learners.
@@ -40,7 +40,7 @@ pub(crate) struct Move {
 /// up cannot keep a shard from getting its voters.
 ///
 /// Nothing moves to one of the `lost` nodes if that can be avoided, because such a move would wait, and others behind it.
-pub(crate) fn next_move(state: &State, lost: &BTreeSet<NodeId>) -> Option<Move> {
+pub(crate) fn next_move(state: &ClusterState, lost: &BTreeSet<NodeId>) -> Option<Move> {
     let voters = View::of(state, lost, |replicas| &replicas.voters);
     let learners = View::of(state, lost, |replicas| &replicas.learners);
     let move_voters = |(shard, voters): (u16, BTreeSet<NodeId>)| {
@@ -92,7 +92,7 @@ pub(crate) fn next_move(state: &State, lost: &BTreeSet<NodeId>) -> Option<Move> 
 
 /// The nodes, as seen by a plan for voters or by one for learners.
 struct View<'a> {
-    state: &'a State,
+    state: &'a ClusterState,
     active: BTreeSet<NodeId>,
     lost: &'a BTreeSet<NodeId>,
     /// The number of such replicas on each active node.
@@ -113,7 +113,7 @@ struct Cost {
 
 impl<'a> View<'a> {
     fn of(
-        state: &'a State,
+        state: &'a ClusterState,
         lost: &'a BTreeSet<NodeId>,
         counted: impl Fn(&Replicas) -> &BTreeSet<NodeId>,
     ) -> Self {
@@ -167,7 +167,7 @@ impl<'a> View<'a> {
         usize::from(replicas).min(self.active.len()).max(1)
     }
 
-    /// One step to the right number of voters, all on active nodes.
+    /// Takes one step towards the right number of voters, all on active nodes.
     fn fix_count(&self, nodes: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
         let wanted = self.wanted_voters();
         if !nodes.is_subset(&self.active) {
@@ -204,7 +204,8 @@ impl<'a> View<'a> {
         instead.filter(|voters| !adds_lost(voters) && voters.is_subset(&self.active))
     }
 
-    /// One voter to a better region or zone. A lost one goes first, because all that stay must connect to the new one.
+    /// Moves one voter to a better region or zone. A lost voter moves first, because all that stay must connect to the
+    /// new one.
     fn spread(&self, nodes: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
         let now = self.cost(nodes);
         self.swaps(nodes)
@@ -215,7 +216,7 @@ impl<'a> View<'a> {
             .map(|(.., swapped)| swapped)
     }
 
-    /// One voter from a node with many to a node with few, at no higher cost.
+    /// Moves one voter from a node that has many to a node that has few, unless that raises the [`Cost`].
     fn balance<'p>(
         &self,
         open: impl Iterator<Item = (&'p u16, &'p Placement)>,
@@ -232,8 +233,8 @@ impl<'a> View<'a> {
         .map(|(_, shard, to)| (shard, to))
     }
 
-    /// All ways to move one voter to a node that is not lost: from, to, and the resulting nodes. A certificate never has two
-    /// votes.
+    /// All ways to move one voter to a node that is not lost: from, to, and the resulting nodes. Two nodes with the
+    /// same certificate never vote in one group.
     fn swaps(
         &self,
         nodes: &BTreeSet<NodeId>,
@@ -248,8 +249,8 @@ impl<'a> View<'a> {
         })
     }
 
-    /// The best node to add to `nodes`. A certificate never has two votes, so a node is not added
-    /// beside the one that it replaces.
+    /// The best node to add to `nodes`. Two nodes with the same certificate never vote in one group, so a node is not
+    /// added beside the one that it replaces.
     fn best(&self, nodes: &BTreeSet<NodeId>) -> Option<NodeId> {
         self.active.difference(nodes).copied().filter(|node| !has_place(nodes, *node)).min_by_key(
             |node| {
@@ -315,7 +316,7 @@ pub(crate) enum Reason {
 
 /// The most urgent transfer of leadership to a node that `is_ready` for the shard.
 pub(crate) fn next_transfer(
-    state: &State,
+    state: &ClusterState,
     leaders: &BTreeMap<u16, NodeId>,
     is_ready: impl Fn(u16, NodeId) -> bool,
 ) -> Option<Transfer> {
@@ -344,7 +345,7 @@ pub(crate) fn next_transfer(
 /// The voters that the membership group should have instead of `current`: an odd number of active
 /// nodes, up to five, in the voting regions, and in different regions and zones if possible.
 pub(crate) fn voters(
-    state: &State,
+    state: &ClusterState,
     current: &BTreeSet<NodeId>,
     lost: &BTreeSet<NodeId>,
 ) -> BTreeSet<NodeId> {

@@ -23,7 +23,8 @@ use crate::{
     cluster::{
         identity::Identity,
         state::{
-            Cluster, Command, MEMBERSHIP_GROUP, MemberState, Refusal, Replicas, State, Verdict,
+            Cluster, ClusterCommand, ClusterRefusal, ClusterState, MEMBERSHIP_GROUP, MemberState,
+            Replicas, Verdict,
         },
     },
     group::{
@@ -31,7 +32,7 @@ use crate::{
         voters::{Change, ChangeError},
     },
     membership::{
-        group::Membership,
+        group::MembershipGroup,
         groups::Groups,
         plan::{self, Reason, Transfer},
     },
@@ -84,7 +85,7 @@ impl Backoff {
     }
 
     /// Forgets the transfers that have lasted, and all when the operator has named other regions.
-    fn forget(&mut self, state: &State) {
+    fn forget(&mut self, state: &ClusterState) {
         self.transfers.retain(|_, (at, pause)| at.elapsed() < *pause + 3 * SETTLE_TIME);
         if self.voting_regions != state.voting_regions {
             *self = Self { voting_regions: state.voting_regions.clone(), ..Self::default() };
@@ -129,7 +130,7 @@ impl Rebalancer {
         }
     }
 
-    async fn step(&mut self, membership: &Membership) {
+    async fn step(&mut self, membership: &MembershipGroup) {
         let state = membership.state();
         if state.cluster.is_none() {
             if let Some(command) = self.bootstrap_command() {
@@ -149,25 +150,25 @@ impl Rebalancer {
         }
         if let Some(plan::Move { shard, from, to }) = plan::next_move(&state, &self.groups.lost()) {
             tracing::info!(shard, voters = ?to.voters, learners = ?to.learners, "changing the replicas of a shard");
-            decide(membership, Command::Move { shard, from, to }).await;
+            decide(membership, ClusterCommand::Move { shard, from, to }).await;
         }
         self.move_leaders(&state);
         self.finish_drains(membership, &state).await;
     }
 
     /// Records how the cluster was formed.
-    fn bootstrap_command(&self) -> Option<Command> {
+    fn bootstrap_command(&self) -> Option<ClusterCommand> {
         let identity = &self.identity;
         let initial = identity.initial_members()?;
         let voters = |id: &ShardId| initial.voters(*id).into_keys().collect();
         let shards = self.groups.shards.keys().map(|id| (id.0, voters(id))).collect();
         let replicas = initial.replicas_wanted();
         let cluster = Cluster { name: identity.cluster.clone(), id: rand::random(), replicas };
-        Some(Command::Bootstrap { cluster, nodes: initial.nodes, shards })
+        Some(ClusterCommand::Bootstrap { cluster, nodes: initial.nodes, shards })
     }
 
     /// Makes every member of the cluster a member of the membership group, and some of them voters.
-    fn update_membership_group(&mut self, membership: &Membership, state: &State) {
+    fn update_membership_group(&mut self, membership: &MembershipGroup, state: &ClusterState) {
         let GroupMembers { voters: current, all: nodes, is_joint } = membership.group.members();
         let voters = plan::voters(state, &current, &self.groups.lost());
         let all: BTreeSet<NodeId> = state.admitted().collect();
@@ -188,7 +189,7 @@ impl Rebalancer {
             // A change that waits for a lost node ends when that is replaced.
             let mut states = groups.membership.watch();
             let regions = groups.membership.state().voting_regions.clone();
-            let is_outdated = |state: &State| match state.shards.get(&id.0) {
+            let is_outdated = |state: &ClusterState| match state.shards.get(&id.0) {
                 Some(placement) => *placement.wanted() != to,
                 // The membership has no stored target, so its change is outdated when what it was planned from changes.
                 None => {
@@ -199,30 +200,34 @@ impl Rebalancer {
             let result = tokio::select! {
                 result = change_group(&groups, id, change, CHANGE_TIMEOUT) => result,
                 Ok(_) = states.wait_for(|state| is_outdated(state)) => {
-                    Err(Refusal::PlacementConflict(id).into())
+                    Err(ClusterRefusal::PlacementConflict(id).into())
                 }
             };
             Changed { group: id, to, result }
         });
     }
 
-    async fn finish(&mut self, membership: &Membership, Changed { group, to, result }: Changed) {
+    async fn finish(
+        &mut self,
+        membership: &MembershipGroup,
+        Changed { group, to, result }: Changed,
+    ) {
         self.busy.remove(&group);
         match result {
             Ok(()) if group == MEMBERSHIP_GROUP => {}
             Ok(()) => {
                 let Replicas { voters, learners } = &to;
                 tracing::info!(shard = %group, ?voters, ?learners, "the replicas of a shard have changed");
-                decide(membership, Command::FinishMove { shard: group.0, to }).await;
+                decide(membership, ClusterCommand::FinishMove { shard: group.0, to }).await;
             }
             // Another move has replaced it.
-            Err(ChangeError::Refused(Refusal::PlacementConflict(_))) => {}
+            Err(ChangeError::Refused(ClusterRefusal::PlacementConflict(_))) => {}
             Err(error) => tracing::warn!(%group, %error, "a change failed and will be retried"),
         }
     }
 
     /// Moves the leadership of one shard if another node should have it.
-    fn move_leaders(&mut self, state: &State) {
+    fn move_leaders(&mut self, state: &ClusterState) {
         if let Some(Ok((shard, Err(error)))) = self.transfer.try_join_next() {
             tracing::warn!(%shard, %error, "a transfer of leadership failed and will be retried");
         }
@@ -266,11 +271,11 @@ impl Rebalancer {
     }
 
     /// Removes draining nodes that hold nothing any more.
-    async fn finish_drains(&self, membership: &Membership, state: &State) {
+    async fn finish_drains(&self, membership: &MembershipGroup, state: &ClusterState) {
         for (id, node) in &state.nodes {
             let draining = matches!(node.member_state, MemberState::Draining { .. });
             if draining && !state.holds_any(*id) && !membership.group.has_voter(*id) {
-                decide(membership, Command::Remove { node: *id }).await;
+                decide(membership, ClusterCommand::Remove { node: *id }).await;
             }
         }
     }
@@ -285,7 +290,7 @@ async fn change_group(
     groups.get(id).ok_or(ChangeError::UnknownShard)?.change(&change, Instant::now() + limit).await
 }
 
-async fn decide(membership: &Membership, command: Command) -> Option<Verdict> {
+async fn decide(membership: &MembershipGroup, command: ClusterCommand) -> Option<Verdict> {
     let verdict = membership.decide(&command).await;
     if let Some(Err(refusal)) = &verdict {
         // Another rebalancer was faster.
@@ -300,7 +305,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_keeps_losing_a_shard_gets_it_ever_more_seldom() {
-        let (mut backoff, state, mut times) = (Backoff::default(), State::default(), Vec::new());
+        let (mut backoff, state, mut times) =
+            (Backoff::default(), ClusterState::default(), Vec::new());
         for second in 0..300 {
             backoff.forget(&state);
             // From the hundredth second on, it keeps the shard.

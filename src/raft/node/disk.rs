@@ -72,7 +72,7 @@ fn open(
     let cache_bytes = config.state_cache_bytes;
     let engine = match &config.environment.disks {
         Disks::Folder => StateEngine::open(&dir.join("state"), config.engine, cache_bytes),
-        Disks::Simulated(machine) => StateEngine::in_memory(&machine.state, cache_bytes),
+        Disks::Simulated(disks) => StateEngine::in_memory(&disks.state, cache_bytes),
     }
     .map_err(|error| StartError::State(chain(&error)))?;
     Ok(OpenedDisk { identity: Arc::new(identity), wal, recovery, engine })
@@ -90,8 +90,8 @@ impl Folders {
                 own: Arc::new(RealDisk::open(dir)?),
                 log: Arc::new(RealDisk::open(dir.join("log"))?),
             },
-            Disks::Simulated(machine) => {
-                Self { own: Arc::new(machine.folder.mount()), log: Arc::new(machine.log.mount()) }
+            Disks::Simulated(disks) => {
+                Self { own: Arc::new(disks.folder.mount()), log: Arc::new(disks.log.mount()) }
             }
         })
     }

@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    cluster::state::{MEMBERSHIP_GROUP, State},
+    cluster::state::{ClusterState, MEMBERSHIP_GROUP},
     environment::{
         cluster_clock::ClusterClock,
         fault::{FaultSink, chain},
@@ -32,7 +32,7 @@ use crate::{
         replica::{Installer, Replica},
         shard::{DISK_READS_MAX, Shard},
     },
-    membership::{group::Membership, groups::Groups, join::JOIN_PAUSE},
+    membership::{group::MembershipGroup, groups::Groups, join::JOIN_PAUSE},
     node::{config::NodeConfig, disk::OpenedDisk, error::StartError},
     replication::{
         log_clock::LogClock,
@@ -57,7 +57,7 @@ struct GroupBuilder<'a> {
     metrics: Arc<NodeMetrics>,
     origins: Arc<ShardOrigins>,
     liveness: Arc<Liveness>,
-    cluster: watch::Receiver<Arc<State>>,
+    cluster: watch::Receiver<Arc<ClusterState>>,
 }
 
 /// Starts the membership group, then the groups of all shards.
@@ -86,7 +86,7 @@ pub(crate) async fn start(
         cluster,
     };
 
-    let membership = Arc::new(Membership {
+    let membership = Arc::new(MembershipGroup {
         group: builder
             .group(MEMBERSHIP_GROUP, GroupKind::Membership(published), Arc::default())
             .await?,
@@ -146,7 +146,7 @@ impl GroupBuilder<'_> {
         pool.known_members.add_from_raft(header.membership.nodes());
         let blocking = &config.environment.blocking;
         if log.purged().is_some_and(|purged| header.applied < Some(purged)) {
-            transfer::restore(pool, blocking, faults, id, &store, log.purged())
+            transfer::replace_lost_state(pool, blocking, faults, id, &store, log.purged())
                 .await
                 .map_err(|fault| failed(&fault))?;
         }

@@ -18,7 +18,7 @@ pub struct LocalRead {
     pub shard: ShardId,
     /// The index of the last entry that the replica had applied.
     pub index: LogIndex,
-    /// The replica reflects all requests that were answered before. None if it has not caught up with a
+    /// The replica reflects all requests that were answered before this time. None if it has not caught up with a
     /// leader since its node started.
     pub as_of: Option<TimestampMs>,
     pub leader: Option<NodeId>,

@@ -5,7 +5,7 @@ use oncekey_types::{NodeId, ShardId};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    cluster::state::State,
+    cluster::state::ClusterState,
     environment::MembershipChange,
     group::voters::{Change, ChangeError},
     membership::{group::Propose, plan},
@@ -62,7 +62,7 @@ impl Node {
         membership.propose(&change.clone().into(), &Propose::Request(request), deadline).await?;
         let MembershipChange::Replace { old, .. } = change else { return Ok(()) };
         let mut states = membership.watch();
-        let is_done = |state: &State| state.removed.contains(&old);
+        let is_done = |state: &ClusterState| state.removed.contains(&old);
         let removed = async { states.wait_for(|state| is_done(state)).await.map(drop) };
         if let Ok(Ok(())) = timeout_at(deadline, removed).await {
             return Ok(());

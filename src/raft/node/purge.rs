@@ -28,7 +28,8 @@ use crate::{
 const SEGMENTS_MAX: u64 = 3;
 /// The limit of the log while it is kept for a follower: 8 GiB by default.
 const KEPT_SEGMENTS_MAX: u64 = 128;
-/// While a voter is down or a replica catches up, the log is kept for it. But not longer, because it must be erased.
+/// How long old entries are kept for a voter that is down or a replica that catches up. After that they are erased
+/// anyway, because they say who fetched whose keys.
 const KEPT_FOR_VOTERS: Duration = Duration::from_secs(24 * 60 * 60);
 /// Time for a voter that is back to get what it lacks.
 const CATCH_UP_TIME: Duration = Duration::from_secs(10);

@@ -38,13 +38,13 @@ pub(crate) struct AwaitChange {
     pub(crate) known: QueryResult,
 }
 
-/// Answers [`AwaitChange`], if there is a place in `held`.
+/// Answers [`AwaitChange`], if `held` has a free permit.
 pub(crate) async fn answer(
     held: &Semaphore,
     groups: &Groups,
     AwaitChange { query, known }: AwaitChange,
 ) -> Result<Option<QueryResult>, Fault> {
-    let Ok(_place) = held.try_acquire() else { return Ok(None) };
+    let Ok(_permit) = held.try_acquire() else { return Ok(None) };
     let until = Instant::now() + HELD_FOR;
     let (Ok(shard), Some(user)) = (groups.shard_for(&query), query.user()) else { return Ok(None) };
     let mut watch = shard.watchers.watch(user);

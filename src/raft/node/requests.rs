@@ -31,6 +31,7 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Pause before the same leader is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
+/// The outcome of a command whose entry is durable on a quorum and applied on the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Committed {
     pub outcome: Outcome,
@@ -78,7 +79,7 @@ pub(crate) struct ReadIndex {
 }
 
 impl Node {
-    /// Hands out bundles, once.
+    /// Takes the bundles of a user. Repeating the fetch with the same idempotency key gets the same one-time prekeys.
     ///
     /// # Errors
     ///
@@ -163,7 +164,7 @@ impl Node {
         Ok(Read { answer, shard: shard.id(), index, leader })
     }
 
-    /// The index of an entry after all commands of `shard` that were answered before.
+    /// Asks the leader of `shard` for the index of an entry that includes every command answered so far.
     pub(crate) async fn read_index(
         &self,
         shard: &Shard,

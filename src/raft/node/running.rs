@@ -29,7 +29,7 @@ use crate::{
     },
 };
 
-/// Clones share the node.
+/// A running node, which answers requests for every shard. [`Node::start`] makes one, and clones share it.
 #[derive(Clone)]
 pub struct Node {
     pub(crate) inner: Arc<Inner>,

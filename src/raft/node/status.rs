@@ -100,7 +100,7 @@ impl ShardStatus {
 
 pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeStatus {
     let state = groups.membership.state();
-    let member = |(id, known): (&NodeId, &state::Node)| {
+    let member = |(id, known): (&NodeId, &state::MemberRecord)| {
         let is_alive = groups.is_alive(*id);
         let status = MemberStatus {
             member: known.member.clone(),

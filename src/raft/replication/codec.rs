@@ -282,8 +282,8 @@ mod tests {
             let _ = decode_vote(&bytes);
             let _ = decode_log_id(&bytes);
             let _ = decode_header(&bytes);
-            let _ = decode::<state::Command>(&bytes);
-            let _ = decode::<state::State>(&bytes);
+            let _ = decode::<state::ClusterCommand>(&bytes);
+            let _ = decode::<state::ClusterState>(&bytes);
         }
     }
 

@@ -41,7 +41,7 @@ const ENTRY_COMMANDS: &[u64] = &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512];
 pub const KINDS: [&str; 3] = ["x25519", "ml-kem-1024", "mls"];
 
 /// The position in [`KINDS`].
-fn place(kind: PreKeyKind) -> usize {
+fn position(kind: PreKeyKind) -> usize {
     match kind {
         PreKeyKind::X25519 => 0,
         PreKeyKind::MlKem1024 => 1,
@@ -121,7 +121,7 @@ impl ShardMetrics {
         for seen in observations {
             match *seen {
                 Observation::Pool { kind, left } => {
-                    self.node.pool_sizes[place(kind)].record(left.into());
+                    self.node.pool_sizes[position(kind)].record(left.into());
                 }
                 Observation::SignedPreKey { age_s, is_expired } => {
                     self.node.signed_prekey_ages.record(age_s);
@@ -139,7 +139,7 @@ impl ShardMetrics {
             }
             let all = fetched.bundles.iter().flat_map(|bundle| &bundle.one_time_prekeys);
             for (kind, one_time) in all {
-                let counts = &self.one_time_prekeys[place(*kind)];
+                let counts = &self.one_time_prekeys[position(*kind)];
                 match one_time {
                     OneTimePreKeyResult::Issued(_) => counts.issued.increment(),
                     OneTimePreKeyResult::Exhausted => counts.exhausted.increment(),

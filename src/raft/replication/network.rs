@@ -92,17 +92,17 @@ pub(crate) struct NetworkFactory {
 }
 
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
-    type Network = Network;
+    type Network = GroupClient;
 
-    async fn new_client(&mut self, target: NodeId, node: &Member) -> Network {
+    async fn new_client(&mut self, target: NodeId, node: &Member) -> GroupClient {
         self.pool.known_members.add_from_raft([(&target, node)].into_iter());
         let (followers, catch_up) = (Arc::clone(&self.followers), Arc::clone(&self.catch_up));
         let pool = Arc::clone(&self.pool);
-        Network { group: self.group, target, pool, followers, catch_up, class: Class::Data }
+        GroupClient { group: self.group, target, pool, followers, catch_up, class: Class::Data }
     }
 
-    async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> Network {
-        Network { class: Class::Heartbeats, ..self.new_client(target, node).await }
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> GroupClient {
+        GroupClient { class: Class::Heartbeats, ..self.new_client(target, node).await }
     }
 }
 
@@ -144,7 +144,7 @@ fn implausible(what: &str) -> RpcError {
 }
 
 /// Sends requests of one group to one node.
-pub(crate) struct Network {
+pub(crate) struct GroupClient {
     group: ShardId,
     target: NodeId,
     pool: Arc<PeerPool>,
@@ -154,7 +154,7 @@ pub(crate) struct Network {
     class: Class,
 }
 
-impl Network {
+impl GroupClient {
     async fn call<R: Request>(&self, request: R, timeout: Duration) -> Result<R::Reply, RpcError> {
         self.pool.call(self.target, request, timeout).await.map_err(|error| rpc_error(&error))
     }
@@ -221,7 +221,7 @@ impl Network {
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Network {
+impl RaftNetworkV2<TypeConfig> for GroupClient {
     type SnapshotData = ShardSnapshot;
 
     async fn append_entries(

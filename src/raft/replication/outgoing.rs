@@ -62,10 +62,10 @@ struct Transfer {
     used: Instant,
     has_pulled: bool,
     /// Pulls wait for it in their order, and without a thread each.
-    source: Arc<tokio::sync::Mutex<Source>>,
+    source: Arc<tokio::sync::Mutex<SnapshotStream>>,
 }
 
-struct Source {
+struct SnapshotStream {
     view: ShardView,
     encoder: Encoder,
     /// The bytes from `start` on that were read, and may not have arrived.
@@ -87,7 +87,7 @@ impl SnapshotTransfers {
             return Err("the shard has moved to another node".into());
         }
         let source =
-            Source { view, encoder: Encoder::of(shard), buffer: BytesMut::new(), start: 0 };
+            SnapshotStream { view, encoder: Encoder::of(shard), buffer: BytesMut::new(), start: 0 };
         let mut open = self.open.lock();
         open.retain(|_, other| (other.shard, other.by) != (shard, by));
         if open.len() >= OPEN_MAX {
@@ -134,7 +134,7 @@ impl SnapshotTransfers {
     }
 }
 
-impl Source {
+impl SnapshotStream {
     /// Blocks.
     fn read(&mut self, pull: &PullSnapshot) -> Result<Bytes, BoxError> {
         let arrived = pull.received.saturating_sub(self.start).min(self.buffer.len());

@@ -58,7 +58,7 @@ fn check_payload(group: ShardId, entry: &Entry) -> Result<(), String> {
     match &entry.payload {
         EntryPayload::Blank => Ok(()),
         EntryPayload::Normal(proposal) if group == MEMBERSHIP_GROUP => {
-            codec::decode::<state::Command>(&proposal.0)
+            codec::decode::<state::ClusterCommand>(&proposal.0)
                 .map(drop)
                 .map_err(|error| error.to_string())
         }

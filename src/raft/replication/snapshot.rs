@@ -22,16 +22,16 @@ pub(crate) type SnapshotOf = openraft::alias::SnapshotOf<TypeConfig, ShardSnapsh
 
 /// The data of a snapshot for openraft: a state from another node. None for the state of this node,
 /// which others fetch in chunks.
-pub(crate) type ShardSnapshot = Option<Fetched>;
+pub(crate) type ShardSnapshot = Option<StagedSnapshot>;
 
 /// A state from another node, staged beside the current one.
-pub(crate) struct Fetched {
+pub(crate) struct StagedSnapshot {
     pub(crate) staging: Staging,
     pub(crate) header: StateHeader,
 }
 
-impl Fetched {
-    /// Replaces the current state, durably, and returns the new header. Blocks.
+impl StagedSnapshot {
+    /// Replaces the current state, durably. Blocks.
     pub(crate) fn install(self) -> Result<(), BoxError> {
         Ok(self.staging.install(&encode_header(&self.header)?)?)
     }
@@ -86,7 +86,7 @@ impl Decoder {
         match self {
             Self::Shard(reader) => Ok(reader.push(chunk)?),
             Self::Membership => {
-                codec::decode::<state::State>(chunk)?;
+                codec::decode::<state::ClusterState>(chunk)?;
                 Ok(vec![(CLUSTER_STATE_KEY.to_vec(), chunk.to_vec())])
             }
         }

@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
 
 use crate::{
-    cluster::state::{self, State},
+    cluster::state::{self, ClusterState},
     environment::{
         Blocking,
         blocking::DedicatedThread,
@@ -40,7 +40,7 @@ use crate::{
         origins::ShardOrigins,
         records::{Records, read_header},
         snapshot::{CLUSTER_STATE_KEY, ShardSnapshot, SnapshotOf},
-        types::{Entry, LogId, Reply, SnapshotMeta, StoredMembership, TypeConfig},
+        types::{Entry, EntryResult, LogId, SnapshotMeta, StoredMembership, TypeConfig},
         watchers::Watchers,
     },
 };
@@ -50,7 +50,7 @@ use crate::{
 const JOB_BYTES: usize = 256 << 10;
 
 /// Receives the state of the membership whenever it changes.
-pub(crate) type Published = watch::Sender<Arc<State>>;
+pub(crate) type Published = watch::Sender<Arc<ClusterState>>;
 
 /// What the entries of a group are, and who is notified when they are applied.
 #[derive(Clone)]
@@ -78,13 +78,13 @@ pub(crate) struct StateMachine {
 struct Applier {
     store: ShardStore,
     header: StateHeader,
-    /// For a shard.
+    /// Stays empty in the membership group.
     idempotency_index: IdempotencyIndex,
     metrics: Arc<ShardMetrics>,
     kind: GroupKind,
-    /// For a shard.
+    /// Whether [`ShardOrigins`] has the origin of this shard.
     is_origin_noted: bool,
-    /// What the header says, for those who must not wait for the disk.
+    /// A copy of the flag in the header, for tasks that must not wait for the disk.
     is_discarded: Arc<AtomicBool>,
 }
 
@@ -105,7 +105,8 @@ impl Applier {
             }
             GroupKind::Membership(published) => {
                 let record = self.store.read().get(CLUSTER_STATE_KEY)?;
-                let state = record.map(|bytes| codec::decode::<State>(&bytes)).transpose()?;
+                let state =
+                    record.map(|bytes| codec::decode::<ClusterState>(&bytes)).transpose()?;
                 published.send_replace(Arc::new(state.unwrap_or_default()));
             }
         }
@@ -121,14 +122,14 @@ impl Applier {
         Ok(())
     }
 
-    fn apply_counted(&mut self, entry: &Entry, is_own: bool) -> Result<Reply, BoxError> {
+    fn apply_counted(&mut self, entry: &Entry, is_own: bool) -> Result<EntryResult, BoxError> {
         self.metrics.applying.begin();
         let reply = self.apply_entry(entry, is_own);
         self.metrics.applying.finish();
         reply
     }
 
-    fn apply_entry(&mut self, entry: &Entry, is_own: bool) -> Result<Reply, BoxError> {
+    fn apply_entry(&mut self, entry: &Entry, is_own: bool) -> Result<EntryResult, BoxError> {
         if self.header.is_discarded {
             return Err(
                 format!("shard {} has an entry for a discarded replica", self.store.id()).into()
@@ -136,7 +137,7 @@ impl Applier {
         }
         let is_own = is_own && matches!(entry.payload, EntryPayload::Normal(_));
         let began = Instant::now();
-        let mut reply = Reply::Outcomes(Vec::new(), None);
+        let mut reply = EntryResult::Outcomes(Vec::new(), None);
         let mut changes = Vec::new();
         let mut commands = Vec::new();
         let mut decided = None;
@@ -160,14 +161,14 @@ impl Applier {
                     if is_own {
                         self.metrics.applied(&applied.outcomes, &applied.observations);
                     }
-                    reply = Reply::Outcomes(applied.outcomes, None);
+                    reply = EntryResult::Outcomes(applied.outcomes, None);
                     changes = applied.changes.0;
                     commands = batch.commands;
                 }
                 GroupKind::Membership(published) => {
-                    let mut state = State::clone(&published.borrow());
+                    let mut state = ClusterState::clone(&published.borrow());
                     let command = codec::decode(&proposal.0)?;
-                    reply = Reply::Decided(state::apply(&mut state, command));
+                    reply = EntryResult::Decided(state::apply(&mut state, command));
                     let record = codec::encode(&state)?;
                     changes.push((CLUSTER_STATE_KEY.to_vec(), Some(record.to_vec())));
                     decided = Some(state);
@@ -183,7 +184,7 @@ impl Applier {
         self.store.commit(&changes, &header)?;
         let ended = Instant::now();
         self.metrics.node.apply.record_duration(ended - began);
-        if let Reply::Outcomes(_, times) = &mut reply {
+        if let EntryResult::Outcomes(_, times) = &mut reply {
             *times = Some((began, ended));
         }
         if !self.is_origin_noted

@@ -26,7 +26,7 @@ use crate::{
     replication::{
         codec::decode_header,
         outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot},
-        snapshot::{Decoder, Fetched, chunk_frames},
+        snapshot::{Decoder, StagedSnapshot, chunk_frames},
         types::LogId,
         window::Window,
     },
@@ -47,7 +47,7 @@ pub(crate) async fn fetch(
     blocking: &Blocking,
     node: NodeId,
     store: &ShardStore,
-) -> Result<Fetched, BoxError> {
+) -> Result<StagedSnapshot, BoxError> {
     // An earlier attempt may have left almost a whole state on the disk.
     let earlier = store.clone();
     blocking.run(move || earlier.delete_outdated()).await??;
@@ -66,7 +66,7 @@ pub(crate) async fn fetch(
         try_join(download.run(pieces), write(blocking, shard, staging, arrived)).await?;
     let (index, seconds) = (header.applied_index(), began.elapsed().as_secs());
     tracing::info!(%shard, from = node.0, index, bytes, seconds, "snapshot fetched");
-    Ok(Fetched { staging, header })
+    Ok(StagedSnapshot { staging, header })
 }
 
 pub(crate) async fn stage(blocking: &Blocking, store: &ShardStore) -> Result<Staging, BoxError> {
@@ -177,7 +177,7 @@ async fn write(
 /// Fetches the state of a group, before Raft starts, if the state on disk is older than the purged
 /// log. Log and votes are intact, so the node may take part again as soon as it has the state. Asks
 /// every known node in turn.
-pub(crate) async fn restore(
+pub(crate) async fn replace_lost_state(
     pool: &Arc<PeerPool>,
     blocking: &Blocking,
     faults: &FaultSink,

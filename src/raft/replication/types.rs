@@ -29,15 +29,14 @@ impl fmt::Debug for Proposal {
 
 /// The result of an entry.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) enum Reply {
-    /// Those of a batch, in the order of its commands; and when this node began and ended to apply
-    /// it.
+pub(crate) enum EntryResult {
+    /// The outcomes of a batch in the order of its commands, and when this node began and finished applying it.
     Outcomes(Vec<Outcome>, #[serde(skip)] Option<(Instant, Instant)>),
-    /// That of a change of the membership.
+    /// Whether the membership group has accepted a command.
     Decided(Verdict),
 }
 
-impl fmt::Display for Reply {
+impl fmt::Display for EntryResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Outcomes(outcomes, _) => write!(f, "{} outcomes", outcomes.len()),
@@ -47,7 +46,7 @@ impl fmt::Display for Reply {
     }
 }
 
-impl fmt::Debug for Reply {
+impl fmt::Debug for EntryResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -56,7 +55,7 @@ impl fmt::Debug for Reply {
 openraft::declare_raft_types!(
     pub(crate) TypeConfig:
         D = Proposal,
-        R = Reply,
+        R = EntryResult,
         NodeId = NodeId,
         Node = Member,
 );

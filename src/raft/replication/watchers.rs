@@ -15,7 +15,7 @@ use oncekey_types::UserId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// Those of one shard. Clones share them.
+/// The watchers of one shard. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Watchers(Arc<Inner>);
 

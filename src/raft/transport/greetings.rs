@@ -23,9 +23,9 @@ const CLOSING_MAX: usize = 8;
 
 /// What connections are counted by: the address, or for IPv6 its first half, which is one network.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Source(u128);
+struct Subnet(u128);
 
-impl From<IpAddr> for Source {
+impl From<IpAddr> for Subnet {
     fn from(address: IpAddr) -> Self {
         match address.to_canonical() {
             IpAddr::V4(address) => Self(address.to_bits().into()),
@@ -39,49 +39,49 @@ impl From<IpAddr> for Source {
 pub(super) struct PendingHandshakes {
     waiting: Arc<Mutex<Waiting>>,
     /// Bounds the open files.
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 #[derive(Default)]
 struct Waiting {
     next: u64,
     /// By age. Dropping the sender closes the connection.
-    pending: BTreeMap<u64, (Source, oneshot::Sender<()>)>,
+    pending: BTreeMap<u64, (Subnet, oneshot::Sender<()>)>,
     /// Where each member connected from last.
-    members: BTreeMap<NodeId, Source>,
+    members: BTreeMap<NodeId, Subnet>,
 }
 
 /// A connection that has not greeted yet.
 pub(super) struct PendingHandshake {
     greetings: PendingHandshakes,
     number: u64,
-    source: Source,
+    subnet: Subnet,
     replaced: oneshot::Receiver<()>,
-    _place: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Default for PendingHandshakes {
     fn default() -> Self {
-        let places = Arc::new(Semaphore::new(GREETINGS_MAX + CLOSING_MAX));
-        Self { waiting: Arc::default(), places }
+        let permits = Arc::new(Semaphore::new(GREETINGS_MAX + CLOSING_MAX));
+        Self { waiting: Arc::default(), permits }
     }
 }
 
 impl PendingHandshakes {
     /// Counts a connection from `address` until the result is dropped. Waits until others have closed.
     pub(super) async fn add(&self, address: IpAddr) -> PendingHandshake {
-        let source = address.into();
+        let subnet = address.into();
         let (keep, replaced) = oneshot::channel();
-        let number = self.waiting.lock().add(source, keep);
+        let number = self.waiting.lock().add(subnet, keep);
         // The semaphore is never closed.
-        let place = Arc::clone(&self.places).acquire_owned().await.ok();
-        PendingHandshake { greetings: self.clone(), number, source, replaced, _place: place }
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
+        PendingHandshake { greetings: self.clone(), number, subnet, replaced, _permit: permit }
     }
 }
 
 impl Waiting {
     /// Adds a connection, and closes another at the limit.
-    fn add(&mut self, source: Source, keep: oneshot::Sender<()>) -> u64 {
+    fn add(&mut self, subnet: Subnet, keep: oneshot::Sender<()>) -> u64 {
         if self.pending.len() >= GREETINGS_MAX
             && let Some(number) = self.to_replace()
         {
@@ -89,21 +89,21 @@ impl Waiting {
         }
         let number = self.next;
         self.next += 1;
-        self.pending.insert(number, (source, keep));
+        self.pending.insert(number, (subnet, keep));
         number
     }
 
     /// The connection to close for a new one.
     fn to_replace(&self) -> Option<u64> {
-        let members: BTreeSet<Source> = self.members.values().copied().collect();
-        let mut sources = BTreeMap::<Source, (usize, u64)>::new();
-        for (number, (source, _)) in &self.pending {
-            sources.entry(*source).or_insert((0, *number)).0 += 1;
+        let members: BTreeSet<Subnet> = self.members.values().copied().collect();
+        let mut subnets = BTreeMap::<Subnet, (usize, u64)>::new();
+        for (number, (subnet, _)) in &self.pending {
+            subnets.entry(*subnet).or_insert((0, *number)).0 += 1;
         }
-        let rank = |source, (count, first): (usize, u64)| {
-            (!members.contains(&source), count, u64::MAX - first)
+        let rank = |subnet, (count, first): (usize, u64)| {
+            (!members.contains(&subnet), count, u64::MAX - first)
         };
-        let worst = sources.into_iter().max_by_key(|(source, count)| rank(*source, *count));
+        let worst = subnets.into_iter().max_by_key(|(subnet, count)| rank(*subnet, *count));
         worst.map(|(_, (_, first))| first)
     }
 }
@@ -117,7 +117,7 @@ impl PendingHandshake {
 
     /// Notes that this is a connection of the member `node`.
     pub(super) fn greeted(self, node: NodeId) {
-        self.greetings.waiting.lock().members.insert(node, self.source);
+        self.greetings.waiting.lock().members.insert(node, self.subnet);
     }
 }
 

@@ -5,7 +5,7 @@
 //! ends, every pending call ends with [`CallError::Closed`]. The `pool` connects again.
 //!
 //! A network may drop packets silently, and only a new connection shows when that is over. So a link also ends
-//! when any connection is silent. The pings of `group::liveness` test the one for heartbeats. The others get
+//! when any connection is silent. The pings of `group::pings` test the one for heartbeats. The others get
 //! a [`KeepAlive`] twice a second, and count as silent only if no byte arrives: on a slow network, one large frame can
 //! take many seconds.
 
@@ -76,12 +76,12 @@ pub(crate) enum CallError {
     Decode(String),
 }
 
-/// Gets an empty reply at once.
+/// A request that only shows that a connection works. It gets an empty reply at once.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct KeepAlive;
 
 /// Pending calls by their number.
-type Waiting = Mutex<Option<HashMap<u64, oneshot::Sender<Bytes>>>>;
+type PendingCalls = Mutex<Option<HashMap<u64, oneshot::Sender<Bytes>>>>;
 
 /// Both halves of a connection after the greeting.
 pub(crate) type Halves = (FrameReader, FrameWriter);
@@ -101,7 +101,7 @@ struct Calls {
     heartbeats: WriteQueue,
     writes: WriteQueue,
     /// `None` once the link has ended.
-    waiting: Waiting,
+    waiting: PendingCalls,
     /// Whether it has ended because nothing arrived.
     is_silent: AtomicBool,
     next_id: AtomicU64,
@@ -286,7 +286,7 @@ impl Calls {
 /// Removes a pending call when its caller stops waiting.
 struct Waiter<'a> {
     id: u64,
-    waiting: &'a Waiting,
+    waiting: &'a PendingCalls,
 }
 
 impl Drop for Waiter<'_> {

@@ -1,10 +1,10 @@
 //! Connections between nodes.
 //!
 //! Only members are served, and only members are asked. Nothing is exchanged before both sides know
-//! each other's cluster, node id and incarnation. One connection carries the data of all
-//! shards, many requests at a time, and another one heartbeats and votes. The requests of a connection start in
-//! the order in which they were sent. Every request has a
-//! timeout; whether one without a reply was carried out is unknown.
+//! each other's cluster, node id and incarnation. A node opens three connections to each other one, which all
+//! shards share: one for heartbeats and votes, one for the writes that it forwards, and one for everything else
+//! ([`wire::Class`] says why). Each carries many requests at a time, and they start in the order in which they were
+//! sent. Every request has a timeout; whether one without a reply was carried out is unknown.
 //!
 //! Encryption and authentication are done by the [`PeerSecurity`](crate::environment::PeerSecurity).
 

@@ -40,7 +40,7 @@ pub(crate) struct ListPeers;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Peers {
-    /// Those that it has connected to.
+    /// The nodes that it has connected to.
     pub(crate) known: Vec<NodeId>,
     pub(crate) members: MemberList,
 }
@@ -65,7 +65,7 @@ pub(crate) struct PeerPool {
 pub(super) struct Peer {
     /// The last connection, perhaps closed, and the peer's proof.
     pub(super) current: Mutex<Option<(Arc<Link>, Proof)>>,
-    /// Locked while one task connects for all.
+    /// Locked by the task that dials, so that other callers wait for its result.
     pub(super) attempts: tokio::sync::Mutex<Attempts>,
 }
 

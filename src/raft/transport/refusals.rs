@@ -16,7 +16,7 @@ const KEPT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct Refusals {
-    /// The last one of each [place](NodeId::place): one certificate can answer under several ids.
+    /// The last refusal from each [place](NodeId::place): one certificate can answer under several ids.
     by: Mutex<BTreeMap<NodeId, (Exclusion, Instant)>>,
     warnings: Throttle,
 }

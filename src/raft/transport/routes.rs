@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use oncekey_types::NodeId;
 
-/// Relays on the way to one node. Two are enough to reach any leader from any node that reaches a part of a
+/// Maximum number of relays on a route. Two are enough to reach any leader from any node that reaches a part of a
 /// connected majority: one voter of that majority is also in the leader's quorum.
 const RELAYS_MAX: usize = 3;
 

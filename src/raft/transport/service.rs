@@ -12,7 +12,7 @@ use crate::{
     transport::wire::{self, Request},
 };
 
-/// An encoded reply.
+/// Resolves to an encoded reply.
 pub(crate) type PendingReply = BoxFuture<'static, Bytes>;
 
 pub(crate) trait Service: Send + Sync + 'static {

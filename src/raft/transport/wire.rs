@@ -104,7 +104,7 @@ pub(crate) enum HelloReply {
     Removed,
 }
 
-/// The request follows.
+/// The beginning of a frame with a request.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RequestHead {
     /// Repeated in the reply.
@@ -114,7 +114,7 @@ pub(crate) struct RequestHead {
     pub(crate) kind: u8,
 }
 
-/// The reply follows, or the reason why there is none.
+/// The beginning of a frame with a reply, or with the reason why there is none.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ReplyHead {
     pub(crate) id: u64,

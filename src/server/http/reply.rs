@@ -7,7 +7,7 @@ use axum::{
 };
 use oncekey_api::{Code, Problem, bundle::Route, header as names, problem::Extensions, signature};
 use oncekey_raft::{
-    ChangeError, EpochStatus, Refusal as ChangeRefusal, SubmitError, environment::RequestRefusal,
+    ChangeError, ClusterRefusal, EpochStatus, SubmitError, environment::RequestRefusal,
 };
 use oncekey_state_machine::outcome::Refusal;
 use oncekey_types::{ByteString, DeviceId};
@@ -44,7 +44,7 @@ impl From<ChangeError> for Rejection {
     fn from(error: ChangeError) -> Self {
         let code = match &error {
             ChangeError::RefusedByLeader(refusal) => return Self(from_refusal(refusal)),
-            ChangeError::Refused(ChangeRefusal::UnknownNode { .. }) => Code::UnknownNode,
+            ChangeError::Refused(ClusterRefusal::UnknownNode { .. }) => Code::UnknownNode,
             ChangeError::Refused(_)
             | ChangeError::NotConnected { .. }
             | ChangeError::NotFresh { .. } => Code::MembershipConflict,

@@ -47,7 +47,7 @@ fn one_time_prekeys(keys: &[OneTimePreKey]) -> Result<(), Refusal> {
     keys.iter().try_for_each(one_time_prekey)
 }
 
-/// Not every kind is signed.
+/// The signature may be empty, because not every kind of key is signed.
 fn one_time_prekey(one_time: &OneTimePreKey) -> Result<(), Refusal> {
     key(&one_time.key)?;
     if one_time.signature.0.is_empty() { Ok(()) } else { key(&one_time.signature) }

@@ -19,7 +19,7 @@ use crate::{
 impl<S: StateRead> Machine<'_, S> {
     pub(super) fn fetch(&mut self, command: &Fetch) -> Result<Outcome, CommandError> {
         check::fetch(command)?;
-        // The first answer decides before the account does. Whatever has become of the devices, a retry is neither
+        // The idempotency record is checked before the account. Whatever has become of the devices, a retry is neither
         // refused nor carried out again.
         let tags = IdempotencyTags::of(command);
         match self.taken_before(command, &tags)? {
@@ -41,7 +41,7 @@ impl<S: StateRead> Machine<'_, S> {
             self.records.write(&key, &account);
         }
         match self.hand_out(command, account, tag) {
-            // It has written: the expired keys are gone.
+            // Only a command that has written nothing may end with an error, and this one has deleted expired keys.
             Err(CommandError::Refused(refusal)) if has_expired => Ok(Outcome::Refused(refusal)),
             outcome => outcome,
         }

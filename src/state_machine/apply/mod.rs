@@ -116,12 +116,15 @@ pub fn apply(
     apply_next(state, index, batch, &mut IdempotencyIndex::of(state)?, true)
 }
 
-/// Like [`apply()`], with the same changes, for a node that applies one entry after the other and
-/// keeps the `idempotency_index` of the state. Unless the node `has_callers` that wait for the outcomes,
-/// these have no bundles, which saves reading the devices.
+/// Makes the same changes as [`apply()`], for a node that applies one entry after the other and keeps the
+/// `idempotency_index` between them. Build that with [`IdempotencyIndex::of`] at startup and after installing a
+/// snapshot.
 ///
-/// Build `idempotency_index` with [`IdempotencyIndex::of`] at startup and after installing a snapshot. Fails like [`apply()`], and
-/// with [`ApplyFault::StaleIdempotencyIndex`] when `idempotency_index` has missed a change of the idempotency records.
+/// Without `has_callers`, as on a follower, nobody waits for the outcomes. Then they have no bundles, which saves
+/// reading the devices.
+///
+/// Fails like [`apply()`], and with [`ApplyFault::StaleIdempotencyIndex`] when the index has missed a change of the
+/// idempotency records.
 pub fn apply_next(
     state: &impl StateRead,
     index: LogIndex,
@@ -211,6 +214,7 @@ fn apply_within(
     Ok(Applied { outcomes, changes: records.into_changes(), observations, time })
 }
 
+/// Applies the commands of one batch. The other files of this folder add the methods for each kind of command.
 struct Machine<'a, S> {
     records: Overlay<'a, S>,
     /// Whether this is the first batch of the shard.

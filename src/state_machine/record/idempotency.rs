@@ -54,7 +54,7 @@ pub(crate) struct Taken {
 pub(crate) struct Issued {
     pub(crate) device: DeviceId,
     pub(crate) registration: RegistrationId,
-    /// With the positions of the keys in their pools.
+    /// What each device gave, with the positions of the keys in their pools.
     pub(crate) one_time_prekeys: Vec<(PreKeyKind, OneTimePreKeyResult<u64>)>,
 }
 

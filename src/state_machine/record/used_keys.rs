@@ -14,7 +14,7 @@ pub(crate) const CHUNKS_MAX: u64 = 8;
 
 pub(crate) struct UsedKeysKey<'a>(pub(crate) &'a UserId, pub(crate) u64);
 
-/// Some of them, in the order of their upload.
+/// The hashes of some uploaded keys, in the order of their upload.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct UsedKeys(pub(crate) Vec<KeyTag>);
 

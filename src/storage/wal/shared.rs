@@ -26,7 +26,7 @@ pub(super) enum Request {
         first_index: u64,
         entries: Vec<Bytes>,
     },
-    /// One that is no entry.
+    /// A record other than an entry.
     Record(Record),
 }
 

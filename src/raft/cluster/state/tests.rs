@@ -14,18 +14,18 @@ fn node_info(node: u64) -> NodeInfo {
     }
 }
 
-fn formed() -> State {
-    let mut state = State::default();
+fn formed() -> ClusterState {
+    let mut state = ClusterState::default();
     let cluster = Cluster { name: "test".to_owned(), id: 7, replicas: 3 };
     let nodes = (1..=3).map(|id| (NodeId(id), (Member::default(), Incarnation(1)))).collect();
     let shards = (0..2).map(|shard| (shard, BTreeSet::from([1, 2, 3].map(NodeId)))).collect();
-    apply(&mut state, Command::Bootstrap { cluster, nodes, shards }).unwrap();
+    apply(&mut state, ClusterCommand::Bootstrap { cluster, nodes, shards }).unwrap();
     state
 }
 
-fn announce_with(node: u64, incarnation: u64) -> Command {
+fn announce_with(node: u64, incarnation: u64) -> ClusterCommand {
     let (member, incarnation) = (Member::default(), Incarnation(incarnation));
-    Command::Announce {
+    ClusterCommand::Announce {
         node: NodeId(node),
         announcement: Announcement { member, incarnation, info: node_info(node) },
     }
@@ -36,7 +36,7 @@ fn a_node_that_asks_to_join_waits_until_it_is_activated() {
     let mut state = formed();
     apply(&mut state, announce_with(4, 1)).unwrap();
     assert_eq!(state.nodes[&NodeId(4)].member_state, MemberState::Joining);
-    apply(&mut state, Command::Activate { node: NodeId(4) }).unwrap();
+    apply(&mut state, ClusterCommand::Activate { node: NodeId(4) }).unwrap();
     assert_eq!(state.active().collect::<Vec<_>>(), [1, 2, 3, 4].map(NodeId));
     apply(&mut state, announce_with(4, 1)).unwrap();
     assert_eq!(
@@ -51,7 +51,7 @@ fn another_disk_under_a_known_id_is_refused() {
     let mut state = formed();
     apply(&mut state, announce_with(3, 1)).unwrap();
     let refusal = apply(&mut state, announce_with(3, 2)).unwrap_err();
-    assert_eq!(refusal, Refusal::OtherIncarnation(NodeId(3)));
+    assert_eq!(refusal, ClusterRefusal::OtherIncarnation(NodeId(3)));
 }
 
 #[test]
@@ -69,9 +69,9 @@ fn a_waiting_node_owns_no_id_and_uses_no_place_of_others() {
         assert!(state.nodes.len() <= 3 + WAITING_MAX);
     }
     apply(&mut state, announce_with(4, 2)).unwrap();
-    apply(&mut state, Command::Activate { node: NodeId(4) }).unwrap();
+    apply(&mut state, ClusterCommand::Activate { node: NodeId(4) }).unwrap();
     assert_eq!(state.admitted().collect::<Vec<_>>(), [1, 2, 3, 4].map(NodeId));
-    apply(&mut state, Command::Drain { node: NodeId(199) }).unwrap();
+    apply(&mut state, ClusterCommand::Drain { node: NodeId(199) }).unwrap();
     assert!(!state.nodes.contains_key(&NodeId(199)) && state.removed.contains(&NodeId(199)));
     apply(&mut state, announce_with(1198, 1)).unwrap();
     assert!(!state.nodes.contains_key(&NodeId(198)), "a certificate waits once");
@@ -80,33 +80,33 @@ fn a_waiting_node_owns_no_id_and_uses_no_place_of_others() {
 #[test]
 fn a_node_is_removed_only_when_it_holds_nothing_and_never_comes_back() {
     let mut state = formed();
-    let replace = Command::Replace { old: NodeId(3), new: NodeId(4) };
+    let replace = ClusterCommand::Replace { old: NodeId(3), new: NodeId(4) };
     let refusal = apply(&mut state, replace.clone()).unwrap_err();
-    assert_eq!(refusal, Refusal::UnknownNode(NodeId(4)), "it has not asked to join");
+    assert_eq!(refusal, ClusterRefusal::UnknownNode(NodeId(4)), "it has not asked to join");
     apply(&mut state, announce_with(4, 1)).unwrap();
     apply(&mut state, replace).unwrap();
-    let refusal = apply(&mut state, Command::Remove { node: NodeId(3) }).unwrap_err();
-    assert_eq!(refusal, Refusal::StillHolds(NodeId(3)));
+    let refusal = apply(&mut state, ClusterCommand::Remove { node: NodeId(3) }).unwrap_err();
+    assert_eq!(refusal, ClusterRefusal::StillHolds(NodeId(3)));
     for shard in 0..2 {
         let from = state.shards[&shard].clone();
         let to = Replicas::of_voters([1, 2, 4].map(NodeId));
-        apply(&mut state, Command::Move { shard, from, to: to.clone() }).unwrap();
-        apply(&mut state, Command::FinishMove { shard, to }).unwrap();
+        apply(&mut state, ClusterCommand::Move { shard, from, to: to.clone() }).unwrap();
+        apply(&mut state, ClusterCommand::FinishMove { shard, to }).unwrap();
     }
-    apply(&mut state, Command::Remove { node: NodeId(3) }).unwrap();
+    apply(&mut state, ClusterCommand::Remove { node: NodeId(3) }).unwrap();
     let refusal = apply(&mut state, announce_with(3, 1)).unwrap_err();
-    assert_eq!(refusal, Refusal::Removed(NodeId(3)));
-    assert!(apply(&mut state, Command::Activate { node: NodeId(3) }).is_err());
+    assert_eq!(refusal, ClusterRefusal::Removed(NodeId(3)));
+    assert!(apply(&mut state, ClusterCommand::Activate { node: NodeId(3) }).is_err());
 }
 
 #[test]
 fn the_last_active_node_cannot_be_drained() {
     let mut state = formed();
     for node in [1, 2].map(NodeId) {
-        apply(&mut state, Command::Drain { node }).unwrap();
+        apply(&mut state, ClusterCommand::Drain { node }).unwrap();
     }
-    let refusal = apply(&mut state, Command::Drain { node: NodeId(3) }).unwrap_err();
-    assert_eq!(refusal, Refusal::LastActive(NodeId(3)));
+    let refusal = apply(&mut state, ClusterCommand::Drain { node: NodeId(3) }).unwrap_err();
+    assert_eq!(refusal, ClusterRefusal::LastActive(NodeId(3)));
 }
 
 #[test]
@@ -114,9 +114,9 @@ fn of_two_moves_of_a_shard_the_second_is_refused() {
     let mut state = formed();
     let from = state.shards[&0].clone();
     let to = |last| Replicas::of_voters([1, 2, last].map(NodeId));
-    apply(&mut state, Command::Move { shard: 0, from: from.clone(), to: to(4) }).unwrap();
-    assert!(apply(&mut state, Command::Move { shard: 0, from, to: to(5) }).is_err());
-    assert!(apply(&mut state, Command::FinishMove { shard: 0, to: to(5) }).is_err());
+    apply(&mut state, ClusterCommand::Move { shard: 0, from: from.clone(), to: to(4) }).unwrap();
+    assert!(apply(&mut state, ClusterCommand::Move { shard: 0, from, to: to(5) }).is_err());
+    assert!(apply(&mut state, ClusterCommand::FinishMove { shard: 0, to: to(5) }).is_err());
 }
 
 #[test]
@@ -125,9 +125,10 @@ fn voting_regions_must_exist_and_have_a_node_for_each_voter() {
     for node in [1, 2, 3, 5] {
         apply(&mut state, announce_with(node, 1)).unwrap();
     }
-    let set = |state: &mut State, regions: &[&str]| {
+    let set = |state: &mut ClusterState, regions: &[&str]| {
         let regions = regions.iter().copied().map(str::to_owned).collect();
-        apply(state, Command::SetVotingRegions { regions }).map_err(|refusal| refusal.to_string())
+        apply(state, ClusterCommand::SetVotingRegions { regions })
+            .map_err(|refusal| refusal.to_string())
     };
     let unknown = r#"no active node has node.region = "asia"; the active nodes have ["eu", "us"]"#;
     assert_eq!(set(&mut state, &["eu", "asia"]).unwrap_err(), unknown);
@@ -135,7 +136,7 @@ fn voting_regions_must_exist_and_have_a_node_for_each_voter() {
     assert!(set(&mut state, &["eu"]).unwrap_err().contains("are only 2"), "node 5 is not active");
     set(&mut state, &["us", "eu"]).unwrap();
     assert_eq!([1, 2].map(|node| state.rank(NodeId(node))), [1, 0]);
-    apply(&mut state, Command::Activate { node: NodeId(5) }).unwrap();
+    apply(&mut state, ClusterCommand::Activate { node: NodeId(5) }).unwrap();
     set(&mut state, &["eu"]).unwrap();
     assert_eq!([1, 2].map(|node| state.is_outside(NodeId(node))), [false, true]);
     set(&mut state, &[]).unwrap();
@@ -147,25 +148,26 @@ fn encoded_and_decoded<T: Serialize + DeserializeOwned>(value: &T) -> T {
     bincode::serde::decode_from_slice(&bytes, bincode::config::standard()).unwrap().0
 }
 
-fn command() -> impl Strategy<Value = Command> {
+fn command() -> impl Strategy<Value = ClusterCommand> {
     let node = || (1..6u64).prop_map(NodeId);
     let set = || prop::collection::btree_set(node(), 1..4).prop_map(Replicas::of_voters);
     prop_oneof![
         (node(), 1..3u64).prop_map(|(node, disk)| announce_with(node.0, disk)),
-        node().prop_map(|node| Command::Activate { node }),
-        node().prop_map(|node| Command::Drain { node }),
-        (node(), any::<bool>()).prop_map(|(node, is_paused)| Command::Pause { node, is_paused }),
+        node().prop_map(|node| ClusterCommand::Activate { node }),
+        node().prop_map(|node| ClusterCommand::Drain { node }),
+        (node(), any::<bool>())
+            .prop_map(|(node, is_paused)| ClusterCommand::Pause { node, is_paused }),
         prop::collection::vec("eu|us|", 0..3)
-            .prop_map(|regions| Command::SetVotingRegions { regions }),
-        (node(), node()).prop_map(|(old, new)| Command::Replace { old, new }),
-        (0..2u16, set(), set()).prop_map(|(shard, from, to)| Command::Move {
+            .prop_map(|regions| ClusterCommand::SetVotingRegions { regions }),
+        (node(), node()).prop_map(|(old, new)| ClusterCommand::Replace { old, new }),
+        (0..2u16, set(), set()).prop_map(|(shard, from, to)| ClusterCommand::Move {
             shard,
             from: Placement { current: from, target: None },
             to
         }),
-        (0..2u16, set()).prop_map(|(shard, to)| Command::FinishMove { shard, to }),
-        node().prop_map(|node| Command::Remove { node }),
-        any::<u64>().prop_map(|at| Command::RecordBackup { at: TimestampMs(at) }),
+        (0..2u16, set()).prop_map(|(shard, to)| ClusterCommand::FinishMove { shard, to }),
+        node().prop_map(|node| ClusterCommand::Remove { node }),
+        any::<u64>().prop_map(|at| ClusterCommand::RecordBackup { at: TimestampMs(at) }),
     ]
 }
 

@@ -3,20 +3,20 @@ use proptest::prelude::*;
 use super::*;
 use crate::cluster::{
     member::{Incarnation, Member, NodeInfo, Protocols},
-    state::{Cluster, Command, Node, apply},
+    state::{Cluster, ClusterCommand, MemberRecord, apply},
 };
 
-fn node(member_state: MemberState, region: &str, zone: &str) -> Node {
+fn node(member_state: MemberState, region: &str, zone: &str) -> MemberRecord {
     let location = Location { region: region.to_owned(), zone: zone.to_owned() };
     let info = NodeInfo { location, protocols: Protocols::default(), program: String::new() };
     let (member, incarnation) = (Member::default(), Incarnation(1));
-    Node { member_state, member, incarnation, info: Some(info), since: 0 }
+    MemberRecord { member_state, member, incarnation, info: Some(info), since: 0 }
 }
 
-fn cluster(nodes: &[(u64, MemberState, &str, &str)], shards: &[&[u64]]) -> State {
+fn cluster(nodes: &[(u64, MemberState, &str, &str)], shards: &[&[u64]]) -> ClusterState {
     let cluster = Cluster { name: String::new(), id: 1, replicas: 3 };
     let placed = |nodes: &&[u64]| Placement { current: replicas(nodes, &[]), target: None };
-    State {
+    ClusterState {
         cluster: Some(cluster),
         nodes: nodes
             .iter()
@@ -25,21 +25,21 @@ fn cluster(nodes: &[(u64, MemberState, &str, &str)], shards: &[&[u64]]) -> State
             })
             .collect(),
         shards: (0u16..).zip(shards.iter().map(placed)).collect(),
-        ..State::default()
+        ..ClusterState::default()
     }
 }
 
 /// Makes all planned moves and returns their number. No step may take away more than one
 /// replica.
-fn settle(state: &mut State) -> usize {
+fn settle(state: &mut ClusterState) -> usize {
     for moves in 0..1000 {
         let Some(Move { shard, from, to }) = next_move(state, NONE) else { return moves };
         assert!(from.wanted().voters.difference(&to.voters).count() <= 1, "{from:?} to {to:?}");
         assert!(to.voters.difference(&from.wanted().voters).count() <= 1, "{from:?} to {to:?}");
         let places: BTreeSet<_> = to.voters.iter().map(|node| node.place()).collect();
         assert_eq!(places.len(), to.voters.len(), "a certificate has two votes: {to:?}");
-        apply(state, Command::Move { shard, from, to: to.clone() }).unwrap();
-        apply(state, Command::FinishMove { shard, to }).unwrap();
+        apply(state, ClusterCommand::Move { shard, from, to: to.clone() }).unwrap();
+        apply(state, ClusterCommand::FinishMove { shard, to }).unwrap();
     }
     panic!("planning does not end: {state:#?}");
 }
@@ -47,7 +47,7 @@ fn settle(state: &mut State) -> usize {
 const ACTIVE: MemberState = MemberState::Active;
 const NONE: &BTreeSet<NodeId> = &BTreeSet::new();
 
-fn membership(state: &State, current: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+fn membership(state: &ClusterState, current: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     voters(state, current, NONE)
 }
 
@@ -113,7 +113,7 @@ fn replicas_go_to_different_regions_then_to_different_zones() {
 }
 
 /// Makes all planned transfers to the nodes `ready`, and returns the leaders of the shards in order.
-fn lead(state: &State, leaders: &[u64], ready: &[u64]) -> Vec<u64> {
+fn lead(state: &ClusterState, leaders: &[u64], ready: &[u64]) -> Vec<u64> {
     let mut leaders = (0..).zip(leaders.iter().copied().map(NodeId)).collect();
     for _ in 0..1000 {
         let Some(Transfer { shard, to, .. }) =
@@ -142,10 +142,10 @@ fn leadership_first_leaves_a_draining_node() {
 }
 
 /// Active nodes from 1 on in these `regions`, and so many `shards` on the first three.
-fn in_regions(regions: &[&str], shards: usize, voting: &[&str]) -> State {
+fn in_regions(regions: &[&str], shards: usize, voting: &[&str]) -> ClusterState {
     let nodes: Vec<_> = (1..).zip(regions).map(|(id, region)| (id, ACTIVE, *region, "")).collect();
     let voting_regions = voting.iter().copied().map(str::to_owned).collect();
-    State { voting_regions, ..cluster(&nodes, &vec![ALL; shards]) }
+    ClusterState { voting_regions, ..cluster(&nodes, &vec![ALL; shards]) }
 }
 
 fn ids(numbers: &[u64]) -> BTreeSet<NodeId> {
@@ -187,7 +187,7 @@ fn voters_move_to_the_voting_regions_and_those_that_leave_stay_as_learners() {
 
 #[test]
 fn voters_move_away_from_lost_nodes_first_and_not_towards_them() {
-    let target = |state: &State, lost| {
+    let target = |state: &ClusterState, lost| {
         next_move(state, &ids(&[lost]))
             .map(|it| Vec::from_iter(it.to.voters.iter().map(|node| node.0)))
     };
@@ -196,10 +196,10 @@ fn voters_move_away_from_lost_nodes_first_and_not_towards_them() {
 
     let mut state = in_regions(&regions, 1, &["e", "a", "b"]);
     let Move { shard, from, to } = next_move(&state, NONE).unwrap();
-    apply(&mut state, Command::Move { shard, from, to }).unwrap();
+    apply(&mut state, ClusterCommand::Move { shard, from, to }).unwrap();
     assert_eq!(target(&state, 4), None, "the move to node 5 goes on");
     assert_eq!(target(&state, 5), Some(vec![1, 2, 3]), "it is undone");
-    apply(&mut state, Command::Drain { node: NodeId(3) }).unwrap();
+    apply(&mut state, ClusterCommand::Drain { node: NodeId(3) }).unwrap();
     assert_eq!(target(&state, 5), Some(vec![1, 2, 4]), "a node of another region steps in");
 }
 
@@ -218,14 +218,14 @@ fn learners_that_never_catch_up_keep_no_shard_from_its_voters() {
     settle(&mut state);
     state.nodes.insert(NodeId(6), node(ACTIVE, "asia", ""));
     while let Some(Move { shard, from, to }) = next_move(&state, NONE) {
-        apply(&mut state, Command::Move { shard, from, to }).unwrap();
+        apply(&mut state, ClusterCommand::Move { shard, from, to }).unwrap();
     }
     assert_eq!(state.shards.values().filter(|it| it.target.is_some()).count(), MOVES_MAX);
-    apply(&mut state, Command::Drain { node: NodeId(1) }).unwrap();
+    apply(&mut state, ClusterCommand::Drain { node: NodeId(1) }).unwrap();
     while let Some(Move { shard, from, to }) = next_move(&state, NONE) {
-        apply(&mut state, Command::Move { shard, from, to: to.clone() }).unwrap();
+        apply(&mut state, ClusterCommand::Move { shard, from, to: to.clone() }).unwrap();
         if !to.contains(NodeId(6)) {
-            apply(&mut state, Command::FinishMove { shard, to }).unwrap();
+            apply(&mut state, ClusterCommand::FinishMove { shard, to }).unwrap();
         }
     }
     assert!(!state.holds_any(NodeId(1)), "{state:#?}");

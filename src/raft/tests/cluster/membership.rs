@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use futures_util::FutureExt as _;
 use oncekey_raft::{
-    NodeStatus, NotAMember, Refusal,
+    ClusterRefusal, NodeStatus, NotAMember,
     environment::{Network, Tcp},
 };
 use tokio::time::timeout;
@@ -102,7 +102,7 @@ async fn a_drained_node_ends_and_does_not_start_again() {
         MembershipChange::Activate { node: NodeId(4) },
     )
     .await;
-    assert!(matches!(again, Err(ChangeError::Refused(Refusal::Removed(_)))), "{again:?}");
+    assert!(matches!(again, Err(ChangeError::Refused(ClusterRefusal::Removed(_)))), "{again:?}");
 
     let fault = timeout(DEADLINE, drained.faulted()).await.unwrap();
     assert!(fault.to_string().contains("was removed from the cluster"), "{fault}");

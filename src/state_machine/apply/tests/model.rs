@@ -1,5 +1,6 @@
 //! A reference model: the same behaviour as the state machine, with plain vectors and maps.
 
+mod fetch;
 mod rights;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -449,128 +450,6 @@ impl Model {
         Ok(Outcome::DeviceListPut { seq: command.list.seq, valid_from: waits.map(|it| it.date) })
     }
 
-    fn fetch(
-        &mut self,
-        index: LogIndex,
-        policy: &Policy,
-        command: &Fetch,
-    ) -> Result<Outcome, Refusal> {
-        if let Some(named) = &command.devices
-            && (named.is_empty() || !named.is_sorted_by(|a, b| a < b))
-        {
-            return Err(Refusal::Malformed { what: Malformed::Devices });
-        }
-        let now = self.time;
-        let mut answers = self.answers.iter().filter(|it| it.is_of(command) && now < it.due);
-        let of_user = answers.clone().find(|it| it.fetch.user == command.user);
-        let alone = answers.find(|it| !it.fetch.is_one_of_many && !command.is_one_of_many);
-        if let Some(before) = of_user.or(alone) {
-            let is_one_of_many = before.fetch.is_one_of_many;
-            if before.fetch != (Fetch { is_one_of_many, ..command.clone() }) {
-                return Err(Refusal::IdempotencyKeyReused);
-            }
-            let mut fetched = Fetched { repeated: true, ..before.fetched.clone() };
-            let user = &self.users[&command.user];
-            fetched.device_list_seq = user.lists.last().map(|list| list.seq);
-            fetched.bundles.retain(|bundle| user.devices.contains_key(&bundle.device));
-            for bundle in &mut fetched.bundles {
-                let device = &user.devices[&bundle.device];
-                bundle.info = device.info();
-                if bundle.registration == device.registration() {
-                    continue;
-                }
-                bundle.registration = device.registration();
-                for (_, result) in &mut bundle.one_time_prekeys {
-                    *result = OneTimePreKeyResult::Withheld;
-                }
-            }
-            return Ok(Outcome::Fetched(fetched));
-        }
-        self.hand_out(index, policy, command)
-    }
-
-    fn hand_out(
-        &mut self,
-        index: LogIndex,
-        policy: &Policy,
-        command: &Fetch,
-    ) -> Result<Outcome, Refusal> {
-        let now = self.time;
-        let user = self.user(&command.user)?;
-        let all: Vec<DeviceId> = user.devices.keys().copied().collect();
-        let named = command.devices.as_ref().unwrap_or(&all);
-        if let Some(&device) = named.iter().find(|device| !all.contains(device)) {
-            return Err(Refusal::UnknownDevice { device });
-        }
-        let wanted = |devices: &[DeviceId]| -> Vec<(DeviceId, PreKeyKind)> {
-            let each =
-                |device: &DeviceId| command.kinds.iter().map(|kind| (*device, *kind)).collect();
-            devices.iter().flat_map(|device| -> Vec<_> { each(device) }).collect()
-        };
-        let is_empty = |(device, kind): &&(DeviceId, PreKeyKind)| {
-            user.devices[device].pool(*kind).is_empty() || !user.serves(*device)
-        };
-        let any = !wanted(named).iter().all(|wanted| is_empty(&wanted));
-        let listed: Vec<DeviceId> = named.iter().copied().filter(|d| user.serves(*d)).collect();
-        let counted = wanted(if listed.is_empty() { named } else { &listed });
-        let first = counted.first().copied();
-        let first_empty = counted.iter().find(is_empty).copied();
-        let withheld = any && !self.has_tokens(policy, command);
-        let without = if withheld { first } else { first_empty };
-        if let Some((device, kind)) = without.filter(|_| command.require_one_time_prekey) {
-            return Err(Refusal::OneTimePreKeyRequired { device, kind, withheld });
-        }
-        if any && !withheld {
-            self.take_tokens(policy, command);
-        }
-        let user = self.user(&command.user)?;
-        let mut bundles = Vec::new();
-        for id in named {
-            let device = user.devices.get_mut(id).expect("was found");
-            let mut pop = |kind: &PreKeyKind| {
-                if withheld {
-                    return OneTimePreKeyResult::Withheld;
-                }
-                let pool = device.pools.get_mut(kind).filter(|_| listed.contains(id));
-                let key = pool.and_then(VecDeque::pop_front);
-                key.map_or(OneTimePreKeyResult::Exhausted, OneTimePreKeyResult::Issued)
-            };
-            let one_time_prekeys = command.kinds.iter().map(|kind| (*kind, pop(kind))).collect();
-            bundles.push(Bundle {
-                device: *id,
-                registration: device.registered.registration,
-                info: device.info(),
-                one_time_prekeys,
-            });
-        }
-        let device_list_seq = user.lists.last().map(|list| list.seq);
-        let fetched = Fetched { index, repeated: false, device_list_seq, bundles };
-        self.answers.push(Answered {
-            fetch: command.clone(),
-            due: now.saturating_add(policy.retry_window_ms),
-            fetched: fetched.clone(),
-        });
-        Ok(Outcome::Fetched(fetched))
-    }
-
-    fn has_tokens(&self, policy: &Policy, command: &Fetch) -> bool {
-        buckets(policy, command).into_iter().all(|(key, bucket)| {
-            self.deficit(&key) + bucket.refill_ms <= u64::from(bucket.capacity) * bucket.refill_ms
-        })
-    }
-
-    fn take_tokens(&mut self, policy: &Policy, command: &Fetch) {
-        for (key, bucket) in buckets(policy, command) {
-            let deficit = self.deficit(&key) + bucket.refill_ms;
-            self.deficits.insert(key, (deficit, self.time));
-        }
-    }
-
-    fn deficit(&self, key: &(UserId, Option<CallerId>)) -> u64 {
-        let (deficit, since) = self.deficits.get(key).copied().unwrap_or((0, self.time));
-        deficit.saturating_sub(self.time - since)
-    }
-
     fn user(&mut self, user: &UserId) -> Result<&mut User, Refusal> {
         let user = self.users.get_mut(user).filter(|user| !user.devices.is_empty());
         user.ok_or(Refusal::UnknownUser)
@@ -646,14 +525,6 @@ impl Model {
 }
 
 type Bucket = ((UserId, Option<CallerId>), BucketPolicy);
-
-fn buckets(policy: &Policy, command: &Fetch) -> Vec<Bucket> {
-    let both = [
-        ((command.user.clone(), Some(command.caller.clone())), policy.per_caller),
-        ((command.user.clone(), None), policy.per_target),
-    ];
-    both.into_iter().filter(|(_, bucket)| bucket.capacity > 0 && bucket.refill_ms > 0).collect()
-}
 
 fn fresh(device: &Device, given: Seq) -> Result<(), Refusal> {
     let last = device.last.0.seq;
