@@ -1,19 +1,105 @@
-//! Consensus: one Raft group per shard, on openraft.
+//! Replicates the shards of a cluster with Raft, so that no one-time prekey is handed out twice, whatever fails.
 //!
-//! A [`Committed`] outcome is durable on a quorum, and no later leader contradicts it. A local
-//! fault stops the node before it can damage its state. A node whose disk was lost cannot vote
-//! under its old id. `oncekey-state-machine` defines what commands mean.
+//! A server starts one [`Node`] and gives it commands and queries. The node finds the leader, has the command committed
+//! and returns its outcome. `oncekey-state-machine` defines what commands mean, and `oncekey-storage` keeps logs and
+//! records on disk. The Raft protocol itself is openraft's, which no other crate uses.
 //!
-//! This is the only crate that uses openraft. Its folders, from bottom to top; each imports only
-//! those above it in this list:
+//! A [`Committed`] outcome is durable on a quorum, and no later leader contradicts it. After [`SubmitError::NoQuorum`]
+//! the outcome is unknown: the command may still be applied, and sending it again is safe. A local [`Fault`], such as a
+//! failed sync, stops the node before it can damage its state.
 //!
-//! - `environment`: network, disks, threads and clock.
-//! - `cluster`: who this node is, who belongs to its cluster, and which nodes hold which shard.
-//! - `transport`: connections and frames between nodes.
-//! - `replication`: what openraft writes, reads and sends.
-//! - `group`: one Raft group: proposals, elections, leadership, voters.
-//! - `membership`: forming a cluster, joining it, and moving replicas between its nodes.
-//! - `node`: starting, answering clients and other nodes, status. Start reading at [`Node`].
+//! # Groups
+//!
+//! Users are hashed to shards, and each shard is a Raft group. One more group, the *membership group*, decides which
+//! nodes belong to the cluster and which of them hold which shard. Every node runs every group. Where it is neither a
+//! voter nor a learner, the group has no data and only serves to find the leader. So any node can take any request.
+//!
+//! # A fetch
+//!
+//! 1. [`Node::fetch`] (`node/requests.rs`) looks up the leader of the user's shard. It repeats the following steps when
+//!    the leader changes, until it has an outcome or reaches its deadline. That is safe, because commands are
+//!    idempotent.
+//! 2. If another node leads, `group/forwarder.rs` sends it the command, in one frame with others that are ready.
+//!    `transport/` carries the frame, and `node/service.rs` receives it there.
+//! 3. On the leader, `group/batcher.rs` puts the waiting commands into one log entry, adds the time and the limits that
+//!    apply, and proposes the entry to openraft. An entry costs far more than a command in it, so the throughput comes
+//!    from this step.
+//! 4. openraft appends the entry to the write-ahead log through `replication/log_store.rs`, and sends it to the
+//!    followers through `replication/network.rs`. A follower checks it in `group/rpc.rs`, and replies when it is on
+//!    disk.
+//! 5. When a quorum has the entry, `replication/state_machine.rs` applies it on the group's own thread. Only now is a
+//!    key taken from its pool. Each caller gets its outcome back along the same way.
+//!
+//! An upload ([`Node::write`]) differs in step 2: the node forwards the client's own request instead of a command,
+//! and the leader checks it and derives the command (`environment/requests.rs`). So a compromised follower cannot forge
+//! the write of a device.
+//!
+//! # Reads
+//!
+//! [`Node::query`] is linearizable. It goes to the leader, which first has a quorum confirm that it still leads (Raft's
+//! ReadIndex, in `group/leadership.rs`). [`Node::query_local`] and [`Node::query_any_replica`] read one replica without
+//! a quorum, and the result says how stale it may be.
+//!
+//! # Elections
+//!
+//! openraft's timers are off, because they are fixed when a group starts and cannot follow the distance between nodes.
+//! Instead each node pings each other one, and the reply lists the groups that it leads (`group/pings.rs`, ADR 8). When
+//! a leader is silent for longer than [`Timing`] and its measured round trip allow, the other voters campaign in turn,
+//! each after a pre-vote (`group/elections.rs`). Time decides only who leads, never what is safe: nothing relies on a
+//! lease.
+//!
+//! A busy node must not look like a lost one. So pings and votes have a connection of their own, and the threads of the
+//! async runtime do not wait for the state engine: a query moves to a blocking thread when a record is not in memory.
+//!
+//! Many failures are less clean than a crash. A leader whose disk hangs, that nobody can connect to, or whose entries
+//! do not get through notices its own [`Trouble`] and stops saying that it leads, so the others elect
+//! (`group/monitor.rs`). If only the link between two nodes is cut, a third one relays their connections
+//! (`transport/routes.rs`, ADR 16).
+//!
+//! # Snapshots
+//!
+//! The state on disk is its own snapshot, so building one only makes a checkpoint. After that, `node/purge.rs` purges
+//! the log, except for what a follower that is catching up still needs. A follower that needs purged entries pulls the
+//! leader's state in pieces, and replaces its own in one step (`replication/transfer.rs`).
+//!
+//! # Members
+//!
+//! An operator forms a cluster once (`membership/bootstrap.rs`), and further nodes ask to join (`membership/join.rs`).
+//! The membership group only records decisions (`cluster/state.rs`, ADR 14). Its leader plans the next move of a
+//! replica, with voters in the voting regions and learners in the others (`membership/plan.rs`, ADR 17), and
+//! `membership/rebalancer.rs` asks the shard to carry it out by joint consensus (`group/voters.rs`). Shards serve
+//! requests even while the membership group has no quorum.
+//!
+//! Raft is only safe if no voter forgets its votes or its log. So nodes remember each other's disks, and refuse a known
+//! id on an empty disk or on an old copy (`cluster/identity.rs`, ADRs 6 and 10). Such a node joins again under a new
+//! id.
+//!
+//! # Folders
+//!
+//! Each folder imports only from those before it.
+//!
+//! | folder | what it holds |
+//! |---|---|
+//! | `environment` | network, disks, threads and clock, which the simulator replaces |
+//! | `cluster` | who this node is, who belongs to its cluster, and which nodes hold which shard |
+//! | `transport` | connections and frames between nodes |
+//! | `replication` | openraft's log, state machine and network, and snapshots |
+//! | `group` | one Raft group: proposals, elections, leadership and voters |
+//! | `membership` | forming a cluster, joining it, and moving replicas between its nodes |
+//! | `node` | starting a node, answering clients and other nodes, and status |
+//!
+//! The ADRs are in `docs/adr`.
+//!
+//! # What is left out
+//!
+//! - The number of shards is fixed when the cluster is formed. Shards do not split or merge, and the rebalancer counts
+//!   them without looking at their load.
+//! - No command spans shards. A request for several users is one command for each.
+//! - Raft does not tolerate a leader that lies. Nodes refuse what no honest peer would send
+//!   (`replication/plausible.rs`), but a compromised node that is elected can write valid entries.
+//!   `docs/threat-model.md` says what clients still notice.
+//! - A group that has lost most of its voters for good cannot be forced to go on, because it might hand out keys again.
+//!   The operator restores a backup into a new cluster instead (ADR 13).
 
 mod cluster;
 pub mod environment;

@@ -1,4 +1,5 @@
-//! The map from labels to the newest [leaf](Leaf) of each: a Merkle prefix tree over the bits of the labels. A subtree with one leaf is that leaf.
+//! The map from labels to the newest [leaf](Leaf) of each: a Merkle prefix tree over the bits of the labels. A subtree
+//! with one leaf is that leaf.
 //!
 //! ```text
 //! empty  = zeros[32]

@@ -47,8 +47,8 @@ pub trait Log: Branches + Subtrees<Error = <Self as Branches>::Error> {
 }
 
 impl Proof {
-    /// Proves what the log says about `label`. `checkpoint` is the signed checkpoint, and `index` the last entry that it
-    /// covers; the map must have no later entries. The caller sets `listed`.
+    /// Proves what the log says about `label`. `checkpoint` is the signed checkpoint, and `index` the last entry that
+    /// it covers; the map must have no later entries. The caller sets `listed`.
     pub fn of<L: Log>(
         log: &mut L,
         index: u64,

@@ -32,7 +32,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a campaign waits for a node that says that it leads but has not shown it. Probably this replica is only
 /// behind, but the node may lie.
 const CLAIM_TIME: Duration = Duration::from_secs(1);
-/// How often the time for an election doubles while none succeeds, for example because votes are slow to reach the disk.
+/// How often the time for an election doubles while none succeeds, for example because votes are slow to reach the
+/// disk.
 const DOUBLINGS_MAX: u32 = 3;
 
 /// Decides when this node campaigns for one group.

@@ -1,7 +1,7 @@
 //! The commands that wait for the next entry of a shard.
 //!
-//! Uploads wait apart from the small commands, which may overtake them. That is harmless, because a caller who needs
-//! an order waits for the first outcome. Both together are bounded by the number of commands and by their encoded bytes.
+//! Uploads wait apart from the small commands, which may overtake them. That is harmless, because a caller who needs an
+//! order waits for the first outcome. Both together are bounded by the number of commands and by their encoded bytes.
 
 use std::{collections::VecDeque, pin::pin, sync::Arc};
 
@@ -114,7 +114,8 @@ impl<R> Receiver<R> {
         if next.is_upload { &mut self.uploads } else { &mut self.small }.push_back(next);
     }
 
-    /// Moves waiting commands to `gathered` until it is full; uploads only while it has fewer than `room` bytes of them.
+    /// Moves waiting commands to `gathered` until it is full; uploads only while it has fewer than `room` bytes of
+    /// them.
     ///
     /// One upload comes first and the others last, so that neither kind can keep the other out of an entry.
     pub(super) fn gather(&mut self, gathered: &mut Gathered<R>, room: usize) {

@@ -176,8 +176,8 @@ impl Group {
         self.destination.borrow().leader()
     }
 
-    /// Waits for a `request` to `leader`, but not beyond the moment at which requests go to another node or an
-    /// outage begins. A leader in trouble keeps its connections and may never reply, and dialling across a cut takes long.
+    /// Waits for a `request` to `leader`, but not beyond the moment at which requests go to another node or an outage
+    /// begins. A leader in trouble keeps its connections and may never reply, and dialling across a cut takes long.
     pub(crate) async fn unless_replaced<T>(
         &self,
         leader: NodeId,

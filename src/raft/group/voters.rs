@@ -254,8 +254,8 @@ impl Group {
         Ok(())
     }
 
-    /// Lets one of the `wanted` voters lead if this node is none of them, and one of them votes already. Then the change
-    /// must go on there.
+    /// Lets one of the `wanted` voters lead if this node is none of them, and one of them votes already. Then the
+    /// change must go on there.
     async fn transfer_unless_among(&self, wanted: &BTreeSet<NodeId>) -> Result<(), ChangeFailure> {
         let target = self.transfer_target(wanted).filter(|_| !wanted.contains(&self.me));
         let Some(target) = target else { return Ok(()) };

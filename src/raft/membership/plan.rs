@@ -1,10 +1,10 @@
 //! Plans the next change of replicas and leaders, and the voters of the membership group.
 //!
-//! Planning does no I/O. A step moves one voter of a shard, or changes its learners. The goal: every shard has the configured number of
-//! voters, on active nodes, in the voting regions, in as many regions and zones as possible, and no node has two voters
-//! more than another without need. If voting regions are named, each region without a voter of a shard has one learner
-//! of it. Every step brings the placement nearer to that, so planning ends. All shards count the same, however busy
-//! they are.
+//! Planning does no I/O. A step moves one voter of a shard, or changes its learners. The goal: every shard has the
+//! configured number of voters, on active nodes, in the voting regions, in as many regions and zones as possible, and
+//! no node has two voters more than another without need. If voting regions are named, each region without a voter of a
+//! shard has one learner of it. Every step brings the placement nearer to that, so planning ends. All shards count the
+//! same, however busy they are.
 //!
 //! Regions only say which nodes are better, and never make a shard smaller. If the voting regions have too few nodes,
 //! because some were drained or have moved, nodes of other regions vote.
@@ -39,7 +39,8 @@ pub(crate) struct Move {
 /// Voters come first. Their moves neither wait for those of learners, nor count them, so a learner that does not catch
 /// up cannot keep a shard from getting its voters.
 ///
-/// Nothing moves to one of the `lost` nodes if that can be avoided, because such a move would wait, and others behind it.
+/// Nothing moves to one of the `lost` nodes if that can be avoided, because such a move would wait, and others behind
+/// it.
 pub(crate) fn next_move(state: &ClusterState, lost: &BTreeSet<NodeId>) -> Option<Move> {
     let voters = View::of(state, lost, |replicas| &replicas.voters);
     let learners = View::of(state, lost, |replicas| &replicas.learners);

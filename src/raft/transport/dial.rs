@@ -210,7 +210,8 @@ impl PeerPool {
     }
 
     /// Connects to the member `node` on behalf of another one. A member chooses its own address, so no byte of the
-    /// other one is passed on before the node there has proved itself. Otherwise a relay would be a way into its network.
+    /// other one is passed on before the node there has proved itself. Otherwise a relay would be a way into its
+    /// network.
     pub(super) async fn connect_as_relay(&self, node: NodeId) -> Result<Box<dyn Stream>, String> {
         let address = self.address_of(node)?;
         let (stream, purpose) = (self.connect(&address).await?, Purpose::Relayed { by: node });
