@@ -53,7 +53,7 @@ fn one_time_prekey(one_time: &OneTimePreKey) -> Result<(), Refusal> {
     if one_time.signature.0.is_empty() { Ok(()) } else { key(&one_time.signature) }
 }
 
-/// What every sender gets must not become a one-time prekey.
+/// Refuses one-time prekeys that equal a reusable key of the device, because every sender gets that one.
 pub(super) fn not_reusable(info: &DeviceInfo, keys: &[OneTimePreKey]) -> Result<(), Refusal> {
     let signed = info.signed_prekey.iter();
     let signed = signed.flat_map(|it| it.kem.iter().map(|kem| &kem.key).chain([&it.key]));

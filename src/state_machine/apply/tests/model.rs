@@ -524,8 +524,6 @@ impl Model {
     }
 }
 
-type Bucket = ((UserId, Option<CallerId>), BucketPolicy);
-
 fn fresh(device: &Device, given: Seq) -> Result<(), Refusal> {
     let last = device.last.0.seq;
     if given > last { Ok(()) } else { Err(Refusal::StaleSeq { given, last }) }

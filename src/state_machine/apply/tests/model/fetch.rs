@@ -2,6 +2,8 @@
 
 use super::*;
 
+type Bucket = ((UserId, Option<CallerId>), BucketPolicy);
+
 impl Model {
     pub(super) fn fetch(
         &mut self,
