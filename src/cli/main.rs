@@ -7,13 +7,12 @@ mod certs;
 mod cluster;
 mod config;
 mod credentials;
-mod demo;
-mod dev;
 mod device;
 mod exit;
 mod health;
 mod serve;
 mod token;
+mod trials;
 mod witness;
 
 use std::{future::Future, io, process::ExitCode};
@@ -22,6 +21,8 @@ use anyhow::Result;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use oncekey_cli::{logging, runtime};
+
+use crate::trials::{demo, dev};
 
 // A node allocates on many threads at once; glibc's arenas contend there.
 #[global_allocator]
