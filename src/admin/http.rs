@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
-    HeaderMap, Method, Request, StatusCode,
+    HeaderMap, Method, Request, Response, StatusCode,
+    body::Incoming,
     header::{self, HeaderValue},
 };
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
@@ -17,6 +18,7 @@ use serde::{Serialize, de::DeserializeOwned};
 const LIMIT: Duration = Duration::from_secs(10);
 const REPLY_MAX_BYTES: usize = 16 * 1024 * 1024;
 
+/// An HTTP client that makes one attempt for each request.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Http {
@@ -25,7 +27,7 @@ pub struct Http {
     limit: Duration,
 }
 
-/// What came back.
+/// A reply with its whole body.
 #[derive(Clone, Debug)]
 pub struct Reply {
     pub status: StatusCode,
@@ -45,6 +47,12 @@ impl Http {
         Self { client: client(Connector::new()), authorization: None, limit }
     }
 
+    /// For a caller that retries, and so does not mind that a node may close an idle connection just when it is used.
+    pub(crate) fn reusing_connections(connector: Connector, limit: Duration) -> Self {
+        let client = Client::builder(TokioExecutor::new()).build(connector);
+        Self { client, authorization: None, limit }
+    }
+
     /// The same through `connector`, which decides which certificates to trust.
     pub fn through(mut self, connector: Connector) -> Self {
         self.client = client(connector);
@@ -62,23 +70,36 @@ impl Http {
         self
     }
 
-    pub async fn send(&self, mut request: Request<Full<Bytes>>) -> Result<Reply> {
+    /// Sends a request and reads the whole reply, whatever its status.
+    pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Reply> {
         let what = format!("{} {}", request.method(), request.uri());
+        let exchange = async { self.read(self.open(request).await?).await };
+        self.in_time(exchange).await.context(what)
+    }
+
+    /// Sends a request and returns as soon as the headers of the reply are there, so that its body can be streamed.
+    pub(crate) async fn open(
+        &self,
+        mut request: Request<Full<Bytes>>,
+    ) -> Result<Response<Incoming>> {
         if let Some(value) = &self.authorization {
             request.headers_mut().insert(header::AUTHORIZATION, value.clone());
         }
-        let exchange = async {
-            let (head, body) = self.client.request(request).await?.into_parts();
-            let body = match Limited::new(body, REPLY_MAX_BYTES).collect().await {
-                Ok(body) => body.to_bytes(),
-                Err(error) => bail!("the reply broke off: {error}"),
-            };
-            Ok(Reply { status: head.status, headers: head.headers, body })
-        };
-        tokio::time::timeout(self.limit, exchange)
-            .await
-            .with_context(|| format!("{what}: no reply within {:?}", self.limit))?
-            .context(what)
+        self.in_time(async { Ok(self.client.request(request).await?) }).await
+    }
+
+    /// Reads the body of a reply that was [opened](Self::open).
+    pub(crate) async fn read(&self, response: Response<Incoming>) -> Result<Reply> {
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, REPLY_MAX_BYTES).collect();
+        let body = async { body.await.map_err(|error| anyhow!("the reply broke off: {error}")) };
+        let body = self.in_time(body).await?.to_bytes();
+        Ok(Reply { status: head.status, headers: head.headers, body })
+    }
+
+    async fn in_time<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
+        let result = tokio::time::timeout(self.limit, step).await;
+        result.with_context(|| format!("no reply within {:?}", self.limit))?
     }
 
     /// Sends a request without a body.

@@ -2,28 +2,29 @@
 //! expires; a refusal is final.
 
 use std::{
-    error::Error,
     fmt,
     time::{Duration, Instant},
 };
 
+use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::{BodyExt as _, Full};
 use hyper::{
     Method, Request, Response, Uri,
     body::Incoming,
     header::{self, HeaderValue},
 };
-use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use oncekey_api::{
     Code, Problem,
     backup::{Completed, Plan},
     header as names, path,
 };
 use oncekey_client::http::Connector;
-use oncekey_types::{BackupId, LogIndex, ShardId, limits};
+use oncekey_types::{BackupId, LogIndex, ShardId};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};
+
+use crate::http::Http;
 
 /// Timeout of one request, and of each read of a stream.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,22 +42,22 @@ pub enum AdminError {
     Refused { endpoint: String, problem: Problem },
 }
 
+/// Retries the requests of backup and restore, each of which [`Http`] sends once.
 #[derive(Clone)]
 pub struct Admin {
-    client: Client<Connector, Full<Bytes>>,
-    authorization: Option<HeaderValue>,
+    http: Http,
     endpoints: Vec<String>,
     timeout: Duration,
 }
 
 enum AttemptError {
     /// Another node may answer, or the same one later.
-    Retryable(String),
+    Retryable(anyhow::Error),
     Refused(Problem),
 }
 
-impl From<String> for AttemptError {
-    fn from(reason: String) -> Self {
+impl From<anyhow::Error> for AttemptError {
+    fn from(reason: anyhow::Error) -> Self {
         Self::Retryable(reason)
     }
 }
@@ -82,19 +83,22 @@ impl Admin {
             }
         });
         let endpoints = endpoints.collect::<Result<_, _>>()?;
-        let client = Client::builder(TokioExecutor::new()).build(connector);
-        Ok(Self { client, authorization: None, endpoints, timeout })
+        let http = Http::reusing_connections(connector, REQUEST_TIMEOUT);
+        Ok(Self { http, endpoints, timeout })
     }
 
     /// Sends `value` in the header `authorization` of every request.
     #[must_use]
     pub fn authorized(mut self, value: Option<HeaderValue>) -> Self {
-        self.authorization = value;
+        self.http = self.http.authorized(value);
         self
     }
 
     pub(crate) async fn plan(&self) -> Result<Plan, AdminError> {
-        self.retry(Method::GET, path::BACKUP, NO_BODY, json).await
+        self.retry(Method::GET, path::BACKUP, NO_BODY, async |response| {
+            self.http.read(response).await?.parse()
+        })
+        .await
     }
 
     /// Streams the replica of `shard` with the newest entry, of those that the nodes have. Asks
@@ -126,7 +130,7 @@ impl Admin {
         let read = async |response: Response<Incoming>| {
             let index = response.headers().get(names::INDEX).and_then(|text| text.to_str().ok());
             let index =
-                index.and_then(|text| text.parse().ok()).ok_or("the reply has no log index")?;
+                index.and_then(|text| text.parse().ok()).context("the reply has no log index")?;
             Ok(ShardStream { index, body: response.into_body() })
         };
         self.retry(Method::GET, path, NO_BODY, read).await
@@ -138,7 +142,10 @@ impl Admin {
         body: &impl Serialize,
     ) -> Result<T, AdminError> {
         let body = serde_json::to_vec(body).unwrap_or_default().into();
-        self.retry(Method::POST, path, ("application/json", body), json).await
+        self.retry(Method::POST, path, ("application/json", body), async |response| {
+            self.http.read(response).await?.parse()
+        })
+        .await
     }
 
     /// Posts bytes; the reply has no body.
@@ -153,7 +160,7 @@ impl Admin {
         method: Method,
         path: &str,
         (content_type, body): (&'static str, Bytes),
-        read: impl AsyncFn(Response<Incoming>) -> Result<T, String>,
+        read: impl AsyncFn(Response<Incoming>) -> anyhow::Result<T>,
     ) -> Result<T, AdminError> {
         let started = Instant::now();
         loop {
@@ -173,7 +180,7 @@ impl Admin {
                 };
                 match result {
                     Ok(answer) => return Ok(answer),
-                    Err(reason) => last = (endpoint.clone(), reason),
+                    Err(reason) => last = (endpoint.clone(), format!("{reason:#}")),
                 }
             }
             if started.elapsed() >= self.timeout {
@@ -189,23 +196,15 @@ impl Admin {
         &self,
         request: Result<Request<Full<Bytes>>, hyper::http::Error>,
     ) -> Result<Response<Incoming>, AttemptError> {
-        let mut request = request.map_err(|error| error.to_string())?;
-        if let Some(value) = &self.authorization {
-            request.headers_mut().insert(header::AUTHORIZATION, value.clone());
-        }
-        let response = timeout(REQUEST_TIMEOUT, self.client.request(request))
-            .await
-            .map_err(|_| "no reply in time".to_owned())?
-            .map_err(|error| with_sources(&error))?;
-        let status = response.status();
-        if status.is_success() {
+        let response = self.http.open(request.map_err(anyhow::Error::from)?).await?;
+        if response.status().is_success() {
             return Ok(response);
         }
-        let problem: Problem = serde_json::from_slice(&body(response).await?)
-            .map_err(|_| format!("status {status}"))?;
+        let reply = self.http.read(response).await?;
+        let problem = reply.problem().map_err(|_| anyhow!("status {}", reply.status))?;
         // Another node may have the shard.
         if problem.code == Code::UnknownShard || problem.code.is_retryable() {
-            return Err(AttemptError::Retryable(problem.to_string()));
+            return Err(anyhow!("{problem}").into());
         }
         Err(AttemptError::Refused(problem))
     }
@@ -238,27 +237,6 @@ impl ShardStream {
                 }
             }
         }
-    }
-}
-
-fn with_sources(error: &dyn Error) -> String {
-    match error.source() {
-        Some(source) => format!("{error}: {}", with_sources(source)),
-        None => error.to_string(),
-    }
-}
-
-async fn json<T: DeserializeOwned>(response: Response<Incoming>) -> Result<T, String> {
-    let answer = serde_json::from_slice(&body(response).await?);
-    answer.map_err(|error| format!("the reply is malformed: {error}"))
-}
-
-async fn body(response: Response<Incoming>) -> Result<Bytes, String> {
-    let body = Limited::new(response.into_body(), limits::REPLY_MAX_BYTES).collect();
-    match timeout(REQUEST_TIMEOUT, body).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("the reply timed out".to_owned()),
     }
 }
 
