@@ -12,7 +12,7 @@ use oncekey_x3dh::{
 use parking_lot::Mutex;
 use rand_core::UnwrapErr;
 
-use super::{Config, config::system_time, tally::Tally};
+use super::{Config, config::system_time, tally::Tally, undelivered::Undelivered};
 use crate::{
     keystore::{Export, KeyStoreError, SqliteKeyStore},
     protocol::Device,
@@ -47,13 +47,14 @@ impl NewDevice {
 
 /// One device, able to publish, fetch and agree on keys; see the [crate](crate).
 pub struct Client<T> {
-    pub(super) device: Device,
+    pub(super) device: Arc<Device>,
     pub(super) store: Arc<SqliteKeyStore>,
     pub(super) transport: T,
     pub(super) config: Config,
     /// Held through a write: a device has one write under way.
     pub(super) write_lock: tokio::sync::Mutex<()>,
     pub(super) tally: Mutex<Tally>,
+    pub(super) undelivered: Arc<Undelivered>,
 }
 
 impl<T: Transport> Client<T> {
@@ -80,7 +81,7 @@ impl<T: Transport> Client<T> {
 
     /// Opens the device in a store.
     pub fn open(store: SqliteKeyStore, transport: T) -> Result<Self, KeyStoreError> {
-        let device = store.device()?;
+        let device = Arc::new(store.device()?);
         if let Some(signed) = store.signed_epoch()? {
             transport.expect_epoch(&signed);
         }
@@ -91,6 +92,7 @@ impl<T: Transport> Client<T> {
             config: Config::default(),
             write_lock: tokio::sync::Mutex::new(()),
             tally: Mutex::default(),
+            undelivered: Arc::default(),
         })
     }
 
@@ -103,7 +105,7 @@ impl<T: Transport> Client<T> {
     /// The same device with a new account key, to [start over](Self::start_over) with, unless it has one.
     pub fn with_new_account(mut self) -> Result<Self, KeyStoreError> {
         self.store.add_account(&AccountKeyPair::generate(&mut os_random()))?;
-        self.device = self.store.device()?;
+        self.device = Arc::new(self.store.device()?);
         Ok(self)
     }
 
@@ -113,8 +115,8 @@ impl<T: Transport> Client<T> {
         if let Some(signed) = self.transport.signed_epoch() {
             transport.expect_epoch(&signed);
         }
-        let Self { device, store, config, write_lock, tally, .. } = self;
-        Client { device, store, transport, config, write_lock, tally }
+        let Self { device, store, config, write_lock, tally, undelivered, .. } = self;
+        Client { device, store, transport, config, write_lock, tally, undelivered }
     }
 
     pub fn user(&self) -> &UserId {

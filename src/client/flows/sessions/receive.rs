@@ -1,30 +1,47 @@
-//! Opens first messages. The plaintext is released only after the one transaction that remembers the
-//! handshake, erases the one-time prekey's secret and stores the session.
+//! Receives first messages, in three steps: open, ask who the sender is, accept.
+//!
+//! Opening decrypts the message and changes nothing, so a forged message cannot use up a one-time prekey. Accepting is
+//! one transaction that remembers the handshake, erases the one-time prekey's secret and stores the session. Only then
+//! is the plaintext released, so no crash can make a message arrive twice.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
-use oncekey_types::SignedPreKeyId;
+use oncekey_types::{SignedPreKeyId, TimestampMs};
 use oncekey_x3dh::{
     Address, AppAd, Failure, ReceivedMessage,
     responder::{Delivered, Opened, Payload},
 };
 
-use super::{ReceiveError, sender::refusal};
+use super::{
+    ReceiveError,
+    sender::{Pins, check_sender},
+};
 use crate::{
     check::Standing,
-    flows::Client,
-    keystore::{KeyStoreError, MissingPreKey, OneTimePreKeyRecord, Session},
-    protocol::{Change, HeldSignedPreKey},
+    flows::{
+        Client,
+        undelivered::{FirstMessage, Undelivered},
+    },
+    keystore::{KeyStoreError, MissingPreKey, OneTimePreKeyRecord, Session, SqliteKeyStore},
+    protocol::{Change, Device, HeldSignedPreKey, Lifetimes},
     transport::Transport,
 };
 
-/// What came of a first message.
+/// A first message that was accepted, now or earlier.
 pub enum Received {
-    /// It opened, for the first and only time.
-    New { payload: Payload, session: Session },
+    /// The message is delivered, for the first and only time.
+    New {
+        /// The plaintext that the sender gave to [`initiate`](Client::initiate).
+        payload: Payload,
+        /// The new session. Show the sender's name only if its peer is verified.
+        session: Session,
+    },
     /// It was delivered before. If a process ended between delivery and whatever the application does with a
     /// payload, the payload is lost: ask for it again in the session.
-    Duplicate { session: Session },
+    Duplicate {
+        /// The session that the message started, as it is now.
+        session: Session,
+    },
 }
 
 impl fmt::Debug for Received {
@@ -39,31 +56,43 @@ impl fmt::Debug for Received {
 
 impl<T: Transport> Client<T> {
     /// Opens a first message and asks the servers whether its sender is a device of the user that it
-    /// names. Uses none of the sender's one-time prekeys. After an error, the message may be received again.
+    /// names. Uses none of the sender's one-time prekeys. `app_ad` must be what the sender gave to
+    /// [`initiate`](Self::initiate). After an error, the message may be received again.
     ///
     /// [`Session::peer`] says whether the sender is verified. If no server answers, the servers
     /// disagree or their answer is refused, it is not: see [`verify_peer`](Self::verify_peer).
+    ///
+    /// # Cancellation
+    ///
+    /// If you drop the future, receive the message again with this client. If the session was stored already, the
+    /// client has kept the payload in memory, and that call returns it as [`Received::New`]. If you drop the client,
+    /// too, such a payload is lost as after a crash: see [`Received::Duplicate`].
     pub async fn receive(&self, message: &[u8], app_ad: &[u8]) -> Result<Received, ReceiveError> {
-        let result = async {
-            let first = self.open_first(message, app_ad)?;
-            let standing = match &first {
-                First::Opened(opened) => {
+        let incoming = self.incoming(message, app_ad);
+        let accepted = async {
+            let opening = incoming.clone();
+            let opening = self.run_on_store(move |store| Ok(opening.open(store))).await??;
+            let standing = match &opening {
+                Opening::Decrypted(opened) => {
                     self.sender_standing(opened.sender(), opened.sender_identity()).await?
                 }
-                First::Duplicate(_) => Standing::Unknown,
+                Opening::Duplicate(_) => Standing::Unknown,
             };
-            self.accept_first(first, &standing, message, app_ad)
+            // The servers may have taken seconds to answer.
+            let accepting = Incoming { now: self.now(), ..incoming.clone() };
+            self.run_on_store(move |store| Ok(accepting.accept(store, opening, &standing))).await?
         };
-        self.counted(result.await)
+        self.hand_over(&incoming, accepted.await)
     }
 
-    /// Opens a first message without asking any server. [`Session::peer`] is unverified, because the
-    /// device may have been removed since it last wrote. After an error, the message may be received again.
+    /// Opens a first message without asking any server, and blocks until the session is on disk. [`Session::peer`] is
+    /// unverified, because the device may have been removed since it last wrote. After an error, the message may be
+    /// received again.
     pub fn receive_offline(&self, message: &[u8], app_ad: &[u8]) -> Result<Received, ReceiveError> {
-        let first = self.open_first(message, app_ad);
-        self.counted(
-            first.and_then(|first| self.accept_first(first, &Standing::Unknown, message, app_ad)),
-        )
+        let incoming = self.incoming(message, app_ad);
+        let opening = incoming.open(&self.store);
+        let accepted = opening.and_then(|it| incoming.accept(&self.store, it, &Standing::Unknown));
+        self.hand_over(&incoming, accepted)
     }
 
     /// The address that the sender of a first message claims; not verified.
@@ -72,29 +101,59 @@ impl<T: Transport> Client<T> {
         Ok(received.message().sender().clone())
     }
 
-    fn counted(&self, result: Result<Received, ReceiveError>) -> Result<Received, ReceiveError> {
-        match &result {
-            Ok(Received::New { .. }) => {}
-            Ok(Received::Duplicate { .. }) => self.count(Failure::Replay),
-            Err(error) => {
-                if let Some(failure) = error.failure() {
-                    self.count(failure);
-                }
-                if let ReceiveError::IdentityChanged(changed) = error {
-                    self.store.notice(&Change::Identity((**changed).clone()), self.now())?;
-                }
-            }
+    fn incoming(&self, message: &[u8], app_ad: &[u8]) -> Incoming {
+        Incoming {
+            message: Arc::new(FirstMessage { bytes: message.to_vec(), app_ad: app_ad.to_vec() }),
+            device: Arc::clone(&self.device),
+            undelivered: Arc::clone(&self.undelivered),
+            lifetimes: self.config.lifetimes,
+            now: self.now(),
         }
-        result
     }
 
-    /// Decrypts a first message. Changes nothing.
-    fn open_first(&self, message: &[u8], app_ad: &[u8]) -> Result<First, ReceiveError> {
-        let app_ad = AppAd::new(app_ad)?;
-        let received = ReceivedMessage::parse(message, self.address())?;
-        let spk = self.retained(received.message().signed_prekey_id())?;
+    /// Takes the payload of an accepted message, and counts failures. Nothing may be awaited after this, or a dropped
+    /// future would lose the payload.
+    fn hand_over(
+        &self,
+        incoming: &Incoming,
+        accepted: Result<Session, ReceiveError>,
+    ) -> Result<Received, ReceiveError> {
+        if let Some(failure) = accepted.as_ref().err().and_then(ReceiveError::failure) {
+            self.count(failure);
+        }
+        let session = accepted?;
+        let Some(payload) = self.undelivered.take(&incoming.message) else {
+            self.count(Failure::Replay);
+            return Ok(Received::Duplicate { session });
+        };
+        Ok(Received::New { payload, session })
+    }
+}
+
+/// A first message with all that it takes to open and accept it, so that a blocking thread can own it.
+#[derive(Clone)]
+struct Incoming {
+    message: Arc<FirstMessage>,
+    device: Arc<Device>,
+    undelivered: Arc<Undelivered>,
+    lifetimes: Lifetimes,
+    now: TimestampMs,
+}
+
+enum Opening {
+    /// The handshake was accepted before, and has started this session.
+    Duplicate(Box<Session>),
+    Decrypted(Box<Opened>),
+}
+
+impl Incoming {
+    /// Decrypts the message. Changes nothing.
+    fn open(&self, store: &SqliteKeyStore) -> Result<Opening, ReceiveError> {
+        let app_ad = AppAd::new(&self.message.app_ad)?;
+        let received = ReceivedMessage::parse(&self.message.bytes, self.device.address())?;
+        let spk = self.signed_prekey(store, received.message().signed_prekey_id())?;
         let opk = match received.message().one_time_prekey_id() {
-            Some(id) => Some((id, self.store.one_time_prekey(id)?)),
+            Some(id) => Some((id, store.one_time_prekey(id)?)),
             None => None,
         };
         let public = match &opk {
@@ -107,8 +166,8 @@ impl<T: Transport> Client<T> {
         };
         // A replay names a key that is used: look for it before refusing that.
         let dedup = received.dedup_key(spk.pair.public(), public.as_ref());
-        if let Some(session) = self.store.accepted(&dedup)? {
-            return Ok(First::Duplicate(Box::new(session)));
+        if let Some(session) = store.accepted(&dedup)? {
+            return Ok(Opening::Duplicate(Box::new(session)));
         }
         let opk = match opk {
             Some((_, OneTimePreKeyRecord::Held(pair))) => Some(pair),
@@ -117,52 +176,66 @@ impl<T: Transport> Client<T> {
         };
         let kem = received.message().kem_prekey_id().map(|_| &spk.kem);
         let opened = received.open(self.device.local(), &spk.pair, opk.as_ref(), kem, app_ad)?;
-        Ok(First::Opened(Box::new(opened)))
+        Ok(Opening::Decrypted(Box::new(opened)))
     }
 
-    /// Accepts an opened message. When another task was faster, perhaps with the same message, opens it
-    /// again to see what has changed.
-    fn accept_first(
+    /// Accepts the opened message, and leaves its payload in [`Undelivered`]. If the sender has a new identity key, it
+    /// stores the question for the user instead.
+    fn accept(
         &self,
-        first: First,
+        store: &SqliteKeyStore,
+        opening: Opening,
         standing: &Standing,
-        message: &[u8],
-        app_ad: &[u8],
-    ) -> Result<Received, ReceiveError> {
-        match self.accept(first, standing) {
+    ) -> Result<Session, ReceiveError> {
+        let commit = || match self.commit(store, opening, standing) {
+            // Another task was faster, perhaps with the same message. Opening it again shows what has changed.
             Err(ReceiveError::Store(KeyStoreError::Stale)) => {
-                self.accept(self.open_first(message, app_ad)?, standing)
+                self.commit(store, self.open(store)?, standing)
             }
-            result => result,
+            committed => committed,
+        };
+        let accepted = self.undelivered.keep(&self.message, commit);
+        if let Err(ReceiveError::IdentityChanged(changed)) = &accepted {
+            store.notice(&Change::Identity((**changed).clone()), self.now)?;
         }
+        accepted
     }
 
-    /// Accepts an opened message, if its sender may be who it claims to be.
-    fn accept(&self, first: First, standing: &Standing) -> Result<Received, ReceiveError> {
-        let opened = match first {
-            First::Opened(opened) => opened,
-            First::Duplicate(session) => return Ok(Received::Duplicate { session: *session }),
+    /// Stores the session, if the sender may be who it claims to be. A duplicate has no payload.
+    fn commit(
+        &self,
+        store: &SqliteKeyStore,
+        opening: Opening,
+        standing: &Standing,
+    ) -> Result<(Session, Option<Payload>), ReceiveError> {
+        let opened = match opening {
+            Opening::Decrypted(opened) => opened,
+            Opening::Duplicate(session) => return Ok((*session, None)),
         };
         let (peer, offered) = (opened.sender().clone(), *opened.sender_identity());
-        self.check_sender(&peer, &offered, standing)?;
-        let expected = self.expected(&peer)?;
+        check_sender(store, &peer, &offered, standing)?;
+        let pins = Pins::read(store, &peer)?;
         let accepted = opened
-            .accept(&expected.as_expectations())
-            .map_err(|error| refusal(error, expected.identity, &peer, &offered))?;
+            .accept(&pins.as_expectations())
+            .map_err(|error| pins.refusal(error, &peer, &offered))?;
         let mut session = None;
         let Delivered { payload, .. } = accepted.commit(|commit| {
-            session = Some(self.store.accept(commit, standing.vouched(), self.now())?);
+            session = Some(store.accept(commit, standing.vouched(), self.now)?);
             Ok::<_, KeyStoreError>(())
         })?;
-        let session = session.ok_or(KeyStoreError::Stale)?;
-        Ok(Received::New { payload, session })
+        Ok((session.ok_or(KeyStoreError::Stale)?, Some(payload)))
     }
 
-    /// The signed prekey, current or retained.
-    fn retained(&self, id: SignedPreKeyId) -> Result<HeldSignedPreKey, ReceiveError> {
-        let why = match self.store.signed_prekey(id)? {
+    /// The signed prekey, if it is current or still retained. Its secret may be in the key store for longer, until the
+    /// next maintenance deletes it.
+    fn signed_prekey(
+        &self,
+        store: &SqliteKeyStore,
+        id: SignedPreKeyId,
+    ) -> Result<HeldSignedPreKey, ReceiveError> {
+        let why = match store.signed_prekey(id)? {
             Ok(spk) => match spk.replaced {
-                Some(replaced) if !self.config.lifetimes.is_retained(&spk, self.now()) => {
+                Some(replaced) if !self.lifetimes.is_retained(&spk, self.now) => {
                     MissingPreKey::Expired { replaced }
                 }
                 Some(_) | None => return Ok(spk),
@@ -171,9 +244,4 @@ impl<T: Transport> Client<T> {
         };
         Err(ReceiveError::UnknownSpk { id, why })
     }
-}
-
-enum First {
-    Duplicate(Box<Session>),
-    Opened(Box<Opened>),
 }

@@ -11,7 +11,7 @@ use super::ReceiveError;
 use crate::{
     check::Standing,
     flows::{Client, ListError, ask::is_refused_with},
-    keystore::{KeyStoreError, Session, SessionId},
+    keystore::{KeyStoreError, Session, SessionId, SqliteKeyStore},
     protocol::{IdentityChanged, PinnedDeviceList},
     transport::Transport,
 };
@@ -21,19 +21,23 @@ impl<T: Transport> Client<T> {
     /// the session. It stays unverified when no server answers. None when there is no such session. Fails
     /// when the peer is not who it claims to be.
     pub async fn verify_peer(&self, id: SessionId) -> Result<Option<Session>, ReceiveError> {
-        let session = match self.session(id)? {
+        let session = match self.run_on_store(move |store| store.session(id)).await? {
             Some(session) if session.peer.verified().is_none() => session,
             verified => return Ok(verified),
         };
-        let (peer, identity) = (session.peer.claimed(), &session.peer_identity);
-        let standing = self.sender_standing(peer, identity).await?;
-        self.check_sender(peer, identity, &standing)?;
-        if let Some(vouched) = standing.vouched()
-            && !self.store.verify(vouched, self.now())?
-        {
-            return Err(ReceiveError::SenderNotConfirmed);
-        }
-        Ok(self.session(id)?)
+        let (peer, identity) = (session.peer.claimed().clone(), session.peer_identity);
+        let standing = self.sender_standing(&peer, &identity).await?;
+        let now = self.now();
+        let verify = move |store: &SqliteKeyStore| {
+            check_sender(store, &peer, &identity, &standing)?;
+            if let Some(vouched) = standing.vouched()
+                && !store.verify(vouched, now)?
+            {
+                return Err(ReceiveError::SenderNotConfirmed);
+            }
+            Ok(store.session(id)?)
+        };
+        self.run_on_store(move |store| Ok(verify(store))).await?
     }
 
     /// Asks the servers whether `identity` is the key of `peer`.
@@ -54,65 +58,64 @@ impl<T: Transport> Client<T> {
             Err(_) => Ok(Standing::Unknown),
         }
     }
+}
 
-    /// Fails when the servers or the pins contradict the sender.
-    pub(super) fn check_sender(
-        &self,
-        peer: &Address,
-        identity: &IdentityPublic,
-        standing: &Standing,
-    ) -> Result<(), ReceiveError> {
-        let expected = self.expected(peer)?;
-        match (expected.as_expectations().check(peer, identity), standing) {
-            (Err(IdentityError::Kind { .. }), _) => Err(ReceiveError::IdentityKind),
-            (_, Standing::NotRegistered) => Err(ReceiveError::SenderNotRegistered),
-            (Err(IdentityError::Changed), Standing::Unknown) => {
-                Err(ReceiveError::SenderNotConfirmed)
-            }
-            (Err(error), _) => Err(refusal(error, expected.identity, peer, identity)),
-            (Ok(()), _) => match self.store.questioned_by(peer, identity)? {
-                Some(event) => Err(ReceiveError::Questioned { event }),
-                None => Ok(()),
-            },
-        }
-    }
-
-    /// What is pinned for a peer.
-    pub(super) fn expected(&self, peer: &Address) -> Result<Expected, KeyStoreError> {
-        let devices = match peer.user_id() {
-            Some(user) => self.store.pinned_device_list(&user)?,
-            None => None,
-        };
-        Ok(Expected { identity: self.store.pinned_identity(peer)?, devices })
+/// Fails when the servers or the pins contradict the sender.
+pub(super) fn check_sender(
+    store: &SqliteKeyStore,
+    peer: &Address,
+    identity: &IdentityPublic,
+    standing: &Standing,
+) -> Result<(), ReceiveError> {
+    let pins = Pins::read(store, peer)?;
+    match (pins.as_expectations().check(peer, identity), standing) {
+        (Err(IdentityError::Kind { .. }), _) => Err(ReceiveError::IdentityKind),
+        (_, Standing::NotRegistered) => Err(ReceiveError::SenderNotRegistered),
+        (Err(IdentityError::Changed), Standing::Unknown) => Err(ReceiveError::SenderNotConfirmed),
+        (Err(error), _) => Err(pins.refusal(error, peer, identity)),
+        (Ok(()), _) => match store.questioned_by(peer, identity)? {
+            Some(event) => Err(ReceiveError::Questioned { event }),
+            None => Ok(()),
+        },
     }
 }
 
-pub(super) struct Expected {
-    pub(super) identity: Option<IdentityPublic>,
+/// What the key store has pinned for a peer: its identity key, and its user's device list.
+pub(super) struct Pins {
+    identity: Option<IdentityPublic>,
     devices: Option<PinnedDeviceList>,
 }
 
-impl Expected {
+impl Pins {
+    pub(super) fn read(store: &SqliteKeyStore, peer: &Address) -> Result<Self, KeyStoreError> {
+        let devices = match peer.user_id() {
+            Some(user) => store.pinned_device_list(&user)?,
+            None => None,
+        };
+        Ok(Self { identity: store.pinned_identity(peer)?, devices })
+    }
+
     pub(super) fn as_expectations(&self) -> Expectations<'_> {
         Expectations {
             identity: self.identity.as_ref(),
             devices: self.devices.as_ref().map(PinnedDeviceList::list),
         }
     }
-}
 
-pub(super) fn refusal(
-    error: IdentityError,
-    pinned: Option<IdentityPublic>,
-    peer: &Address,
-    offered: &IdentityPublic,
-) -> ReceiveError {
-    match (error, pinned) {
-        (IdentityError::Changed, Some(pinned)) => {
-            let (peer, offered) = (peer.clone(), *offered);
-            ReceiveError::IdentityChanged(Box::new(IdentityChanged { peer, pinned, offered }))
+    /// The error for a peer whose `offered` key has failed the check against these pins.
+    pub(super) fn refusal(
+        &self,
+        error: IdentityError,
+        peer: &Address,
+        offered: &IdentityPublic,
+    ) -> ReceiveError {
+        match (error, self.identity) {
+            (IdentityError::Changed, Some(pinned)) => {
+                let (peer, offered) = (peer.clone(), *offered);
+                ReceiveError::IdentityChanged(Box::new(IdentityChanged { peer, pinned, offered }))
+            }
+            (IdentityError::Kind { .. }, _) => ReceiveError::IdentityKind,
+            _ => ReceiveError::IdentityNotListed,
         }
-        (IdentityError::Kind { .. }, _) => ReceiveError::IdentityKind,
-        _ => ReceiveError::IdentityNotListed,
     }
 }
