@@ -218,9 +218,9 @@ fn confirm() -> Result<()> {
 
 fn progress(file: &ShardFile, shards: usize) {
     let ShardFile { shard, index, bytes, totals, .. } = file;
-    let number = shard.0 + 1;
     output::line(format_args!(
-        "shard {number} of {shards}: {}, {bytes} bytes, up to log entry {index}",
+        "shard {shard} ({} of {shards}): {}, {bytes} bytes, up to log entry {index}",
+        shard.0 + 1,
         amount(totals)
     ));
 }
@@ -235,11 +235,15 @@ fn describe(manifest: &Manifest, location: &Location) {
         amount(totals)
     ));
     if *without_quorum {
-        output::line(format_args!(
-            "it was taken without a quorum and may lack the last writes before the loss; its newest \
-             key was uploaded at {}",
-            date(totals.newest_signed_prekey)
-        ));
+        output::line(warning_without_quorum(totals));
+    }
+}
+
+fn warning_without_quorum(totals: &BackupTotals) -> String {
+    let warning = "it was taken without a quorum and may lack the last writes before the loss";
+    match totals.newest_signed_prekey {
+        TimestampMs(0) => format!("{warning}; it has no signed prekey that shows how old it is"),
+        newest => format!("{warning}; its newest key was uploaded at {}", date(newest)),
     }
 }
 
@@ -265,4 +269,17 @@ fn amount(totals: &BackupTotals) -> String {
 pub(crate) fn now() -> TimestampMs {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     TimestampMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_without_keys_is_not_dated_to_1970() {
+        let empty = BackupTotals::default();
+        assert!(!warning_without_quorum(&empty).contains("1970"));
+        let totals = BackupTotals { newest_signed_prekey: TimestampMs(1_790_000_000_000), ..empty };
+        assert!(warning_without_quorum(&totals).contains("2026-09-21"));
+    }
 }
