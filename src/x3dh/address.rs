@@ -14,10 +14,12 @@ pub struct Address {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the user has {bytes} bytes, over the limit of {limit}", limit = limits::USER_ID_MAX_BYTES)]
 pub struct UserTooLong {
+    /// The length of the name that was refused.
     pub bytes: usize,
 }
 
 impl Address {
+    /// The address of a device of a user whose name is valid on a server.
     pub fn new(user: &UserId, device: DeviceId) -> Self {
         Self { user: user.as_bytes().into(), device }
     }
@@ -30,6 +32,7 @@ impl Address {
         Ok(Self { user: user.into(), device })
     }
 
+    /// The user's name, as signatures and the key schedule cover it.
     pub fn user(&self) -> &[u8] {
         &self.user
     }
@@ -40,6 +43,7 @@ impl Address {
         UserId::new(name).ok()
     }
 
+    /// The number of the device among those of its user.
     pub fn device(&self) -> DeviceId {
         self.device
     }

@@ -41,28 +41,44 @@ pub struct Expectations<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {
+    /// The native profile takes only Ed25519 identity keys.
     #[error("only the plain profile supports identity keys of kind {kind:?}")]
-    Kind { kind: IdentityKind },
+    Kind {
+        /// The kind of the peer's key.
+        kind: IdentityKind,
+    },
+    /// The key differs from [`Expectations::identity`].
     #[error("the identity key is not the pinned one")]
     Changed,
+    /// [`Expectations::devices`] does not have the device with this key.
     #[error("the identity key is not in the signed device list")]
     NotListed,
 }
 
+/// Why a bundle must not be used for a handshake (X3DH, section 3.3).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BundleError {
+    /// The identity key has not signed this signed prekey, with these times and this suite, for this owner.
     #[error("the signature on the signed prekey is invalid")]
     SignedPreKeySignature,
+    /// The identity key has not signed this one-time prekey for this owner.
     #[error("the signature on the one-time prekey is invalid")]
     OneTimePreKeySignature,
+    /// The identity key has not signed this KEM prekey, as one of this kind, for this owner.
     #[error("the signature on the KEM prekey is invalid")]
     KemPreKeySignature,
     /// Only a server can cause this.
     #[error("the device requires PQXDH, but the bundle has no KEM prekey: ask another server")]
     KemPreKeyMissing,
+    /// The owner has not replaced its signed prekey in time, a server hands out an old one, or the local clock is
+    /// ahead.
     #[error("the signed prekey expired at {expires}")]
-    Expired { expires: UnixSeconds },
+    Expired {
+        /// The first second at which the key is no longer valid.
+        expires: UnixSeconds,
+    },
+    /// The identity key is not the one that the caller expects.
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }
@@ -122,6 +138,7 @@ impl Expectations<'_> {
 pub struct VerifiedBundle(pub(crate) Bundle);
 
 impl VerifiedBundle {
+    /// The keys whose signatures were verified.
     pub fn bundle(&self) -> &Bundle {
         &self.0
     }

@@ -24,6 +24,7 @@ pub struct FixedRng<const N: usize> {
 }
 
 impl<const N: usize> FixedRng<N> {
+    /// A generator that gives `bytes` over and over. `N` must not be 0.
     pub fn new(bytes: [u8; N]) -> Self {
         Self { bytes, next: 0 }
     }
@@ -57,49 +58,70 @@ impl<const N: usize> TryCryptoRng for FixedRng<N> {}
 /// All keys of a handshake of the native profile.
 #[derive(Clone, Copy)]
 pub struct Native<'a> {
+    /// The initiator.
     pub alice: &'a Address,
+    /// The responder.
     pub bob: &'a Address,
+    /// IK_A, the initiator's identity key.
     pub ik_a: &'a IdentityKeyPair,
     /// Secret of EK_A.
     pub ek_a: [u8; 32],
+    /// IK_B, the responder's identity key.
     pub ik_b: &'a IdentityKeyPair,
+    /// SPK_B, the responder's signed prekey.
     pub spk_b: &'a SignedPreKeyPair,
     /// OPK_B, if there is one.
     pub opk_b: Option<&'a OneTimePreKeyPair>,
     /// PQPK_B, if there is one, and the random bytes for its encapsulation.
     pub kem_b: Option<(&'a KemPreKeyPair, [u8; 32])>,
+    /// The associated data, which both sides use.
     pub app_ad: AppAd<'a>,
+    /// The plaintext of the first message.
     pub payload: &'a [u8],
 }
 
 /// All values of a handshake, named as in the formulas.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Trace {
+    /// CTX, the encoding of all that both sides must agree on.
     pub ctx: Vec<u8>,
+    /// The SHA-256 of CTX.
     pub th: [u8; 32],
+    /// SK, the shared secret.
     pub sk: [u8; 32],
+    /// K_init, which encrypts the payload.
     pub k_init: [u8; 32],
+    /// RK, the root key of the ratchet.
     pub rk: [u8; 32],
+    /// CK0, the responder's first chain key.
     pub ck0: [u8; 32],
+    /// The hash by which the responder detects a replay.
     pub dedup: [u8; 32],
+    /// The encrypted payload, followed by its tag of 16 bytes.
     pub ct: Vec<u8>,
+    /// The public key of EK_A.
     pub ek_a: [u8; 32],
     /// The whole initial message.
     pub message: Vec<u8>,
 }
 
+/// Why a handshake with the given keys has no [`Trace`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TraceError {
+    /// One of the two sides has refused the handshake.
     #[error(transparent)]
     Refused(#[from] Failure),
+    /// The payload does not fit into a first message.
     #[error(transparent)]
     Payload(#[from] initiator::PayloadTooLong),
+    /// The sides have derived different keys or plaintexts, which is a bug.
     #[error("the two sides disagree")]
     Disagreement,
 }
 
 impl Native<'_> {
+    /// Runs both sides of the handshake, and returns its values if they agree.
     pub fn run(&self) -> Result<Trace, TraceError> {
         let bundle = self.bundle();
         let alice = LocalDevice { address: self.alice, identity: self.ik_a };

@@ -29,13 +29,17 @@ use crate::{
 
 const LABEL_DEVICES: &str = "Oncekey v1 devices";
 
+/// The zeros that a user's first list has in place of the hash of a previous one.
 pub const FIRST_PREV_HASH: DeviceListHash = DeviceListHash([0; 32]);
 
+/// The SHA-256 of the signed bytes of a list, by which the next list names it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct DeviceListHash(pub [u8; 32]);
 
+/// One entry of a device list: the keys that the user vouches for under one device number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ListedDevice {
+    /// The number of the device, which is unique within the list.
     pub device: DeviceId,
     /// Its identity key (IK).
     pub identity: IdentityPublic,
@@ -45,27 +49,44 @@ pub struct ListedDevice {
     pub added_at: UnixSeconds,
 }
 
+/// Why bytes, or a set of devices, are not a valid device list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeviceListError {
+    /// The bytes end inside a field.
     #[error("the device list is truncated")]
     Truncated,
+    /// Bytes follow the last device.
     #[error("the device list has {bytes} trailing bytes")]
-    Trailing { bytes: usize },
+    Trailing {
+        /// How many are left over.
+        bytes: usize,
+    },
+    /// The list is over [`DEVICE_LIST_MAX_BYTES`](limits::DEVICE_LIST_MAX_BYTES).
     #[error("the device list has {bytes} bytes, over the limit")]
-    TooLong { bytes: usize },
+    TooLong {
+        /// The length of the encoded list.
+        bytes: usize,
+    },
     /// The list has more devices than [`DEVICES_PER_USER_MAX`](limits::DEVICES_PER_USER_MAX).
     #[error("the device list has {devices} devices, over the limit")]
-    TooManyDevices { devices: usize },
+    TooManyDevices {
+        /// How many devices it has.
+        devices: usize,
+    },
+    /// The device numbers do not increase, or one occurs twice.
     #[error("the devices are not in ascending order")]
     Order,
     /// Sequence numbers start at 1, and only the first list has a previous hash of zeros.
     #[error("the sequence number does not match the previous hash")]
     Start,
+    /// The user's name is over its limit.
     #[error(transparent)]
     User(#[from] UserTooLong),
+    /// An identity key or an authentication key is invalid.
     #[error(transparent)]
     Key(#[from] KeyError),
+    /// The account key has not signed the list.
     #[error(transparent)]
     Signature(#[from] SignatureInvalid),
 }
@@ -80,19 +101,34 @@ impl From<Truncated> for DeviceListError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SuccessionError {
+    /// The two lists name different users.
     #[error("the device list belongs to another user")]
     User,
+    /// The list is older than the pinned one, so it may have a device that was removed since.
     #[error("the device list was rolled back from {pinned} to {offered}")]
-    Rollback { pinned: Seq, offered: Seq },
+    Rollback {
+        /// The sequence number of the pinned list.
+        pinned: Seq,
+        /// The lower sequence number of this list.
+        offered: Seq,
+    },
     /// The list has the sequence number of the pinned one but another content, or it has another
     /// predecessor.
     #[error("the device list forks at {offered}")]
-    Fork { offered: Seq },
+    Fork {
+        /// The sequence number of this list.
+        offered: Seq,
+    },
     /// Lists between the pinned one and this one are missing. A server refuses this. A device that
     /// was offline may accept it, because the account key has signed it, and must show the change
     /// to the user.
     #[error("the device list skips from {pinned} to {offered}")]
-    Gap { pinned: Seq, offered: Seq },
+    Gap {
+        /// The sequence number of the pinned list.
+        pinned: Seq,
+        /// The sequence number of this list, higher by two or more.
+        offered: Seq,
+    },
 }
 
 /// A device list whose signature is not verified.
@@ -155,6 +191,7 @@ impl DeviceList {
         }
     }
 
+    /// Encodes the list as the [module](self) describes, without label and signature.
     pub fn to_bytes(&self) -> Vec<u8> {
         self.write(Writer::default())
     }
@@ -164,6 +201,7 @@ impl DeviceList {
         DeviceListHash(Sha256::digest(self.signed_bytes()).into())
     }
 
+    /// The name of the user whose devices these are.
     pub fn user(&self) -> &[u8] {
         self.user.user()
     }
@@ -173,6 +211,7 @@ impl DeviceList {
         self.seq
     }
 
+    /// The [hash](Self::hash) of the list before this one, or [`FIRST_PREV_HASH`].
     pub fn prev_hash(&self) -> DeviceListHash {
         self.prev_hash
     }
@@ -182,6 +221,7 @@ impl DeviceList {
         &self.devices
     }
 
+    /// Signs the label and the bytes of the list with the user's account key.
     pub fn sign(&self, account: &AccountKeyPair) -> Signature {
         account.sign(&self.signed_bytes())
     }
@@ -237,6 +277,7 @@ impl DeviceList {
 pub struct VerifiedDeviceList(DeviceList);
 
 impl VerifiedDeviceList {
+    /// The content that the account key has signed.
     pub fn list(&self) -> &DeviceList {
         &self.0
     }

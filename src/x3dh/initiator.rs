@@ -21,6 +21,7 @@ use crate::{
 /// The local device in a handshake.
 #[derive(Clone, Copy)]
 pub struct LocalDevice<'a> {
+    /// The user and the number of the device, to which the shared secret is bound.
     pub address: &'a Address,
     /// Its identity key pair (IK).
     pub identity: &'a IdentityKeyPair,
@@ -30,17 +31,23 @@ pub struct LocalDevice<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyAgreementError {
+    /// The local identity key is not an Ed25519 key.
     #[error("only the plain profile supports identity keys of kind {kind:?}")]
-    IdentityKind { kind: IdentityKind },
+    IdentityKind {
+        /// The kind that it has.
+        kind: IdentityKind,
+    },
     /// A key of the bundle has low order.
     #[error(transparent)]
     NonContributory(#[from] NonContributory),
 }
 
+/// The payload of a first message is over [`INITIAL_PAYLOAD_MAX_BYTES`](limits::INITIAL_PAYLOAD_MAX_BYTES).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the payload has {bytes} bytes, over the limit of {limit}",
     limit = limits::INITIAL_PAYLOAD_MAX_BYTES)]
 pub struct PayloadTooLong {
+    /// The length of the payload that was refused.
     pub bytes: usize,
 }
 

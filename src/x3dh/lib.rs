@@ -9,6 +9,8 @@
 //!   [`responder`].
 //! * The [`plain`] profile: X3DH as specified by Signal, compatible with the Python package X3DH.
 //!
+//! "X3DH" and "PQXDH" with a section refer to Signal's specifications, <https://signal.org/docs/>.
+//!
 //! A bundle with a KEM prekey leads to PQXDH, any other to X3DH ([`Suite`]). A device that always has
 //! a KEM prekey requires PQXDH in its signed prekey, so that no server can downgrade a handshake.
 //!
@@ -73,6 +75,7 @@
 //! (opk_b ∨ no OPK))) ∧ (kem_b ∨ X3DH)`. So one-time prekeys provide forward secrecy only if the
 //! device deletes their secrets. Quantum computers compute all of these but `kem_b`.
 #![no_std]
+#![deny(missing_docs)]
 
 extern crate alloc;
 #[cfg(test)]

@@ -24,20 +24,38 @@ const VERSION: u8 = 1;
 const FLAG_OPK: u8 = 0b01;
 const FLAG_PQ: u8 = 0b10;
 
+/// Why bytes are not an initial message in the format of this [module](self).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MessageError {
+    /// The bytes end inside a field.
     #[error("the message is truncated")]
     Truncated,
+    /// Bytes follow the ciphertext.
     #[error("the message has {bytes} trailing bytes")]
-    Trailing { bytes: usize },
+    Trailing {
+        /// How many are left over.
+        bytes: usize,
+    },
+    /// The format is not version 1.
     #[error("version {version} is not supported")]
-    Version { version: u8 },
+    Version {
+        /// The first byte of the message.
+        version: u8,
+    },
+    /// The number is not that of a [`Suite`].
     #[error("suite {suite:#06x} is not supported")]
-    Suite { suite: u16 },
+    Suite {
+        /// The number in the message.
+        suite: u16,
+    },
     /// Unknown flags, or flags of another suite.
     #[error("flags {flags:#010b} are not supported")]
-    Flags { flags: u8 },
+    Flags {
+        /// The fourth byte of the message.
+        flags: u8,
+    },
+    /// The name of the sender or of the recipient is over its limit.
     #[error(transparent)]
     User(#[from] UserTooLong),
     /// The identity key or the ephemeral key is invalid.
@@ -45,7 +63,10 @@ pub enum MessageError {
     Key(#[from] KeyError),
     /// The ciphertext is shorter than its tag or over the limit, or is not one of the KEM.
     #[error("a ciphertext must not have {bytes} bytes")]
-    CiphertextLength { bytes: usize },
+    CiphertextLength {
+        /// The length that the message gives.
+        bytes: usize,
+    },
 }
 
 impl From<Truncated> for MessageError {
@@ -106,6 +127,7 @@ impl InitialMessage {
         }
     }
 
+    /// Encodes the message. Every message has exactly one encoding.
     pub fn to_bytes(&self) -> Vec<u8> {
         let flags = if self.opk_id.is_some() { FLAG_OPK } else { 0 }
             | if self.kem.is_some() { FLAG_PQ } else { 0 };
@@ -142,6 +164,7 @@ impl InitialMessage {
         &self.sender
     }
 
+    /// The device for which the message claims to be.
     pub fn recipient(&self) -> &Address {
         &self.recipient
     }

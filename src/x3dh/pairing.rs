@@ -35,19 +35,32 @@ pub struct PairingData {
     signature: Signature,
 }
 
+/// Why bytes are not the [`PairingData`] of a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PairingDataError {
+    /// The format is not version 1.
     #[error("version {version} of the pairing data is not supported")]
-    Version { version: u8 },
+    Version {
+        /// The first byte of the data.
+        version: u8,
+    },
+    /// The bytes end inside a field.
     #[error("the pairing data is truncated")]
     Truncated,
+    /// Bytes follow the signature.
     #[error("the pairing data has {bytes} trailing bytes")]
-    Trailing { bytes: usize },
+    Trailing {
+        /// How many are left over.
+        bytes: usize,
+    },
+    /// The user's name is over its limit.
     #[error(transparent)]
     User(#[from] UserTooLong),
+    /// The identity key or the authentication key is invalid.
     #[error(transparent)]
     Key(#[from] KeyError),
+    /// The identity key has not signed this authentication key for this device.
     #[error(transparent)]
     Signature(#[from] SignatureInvalid),
 }
@@ -91,6 +104,7 @@ impl PairingData {
         Ok(Self { owner, identity, authentication, signature })
     }
 
+    /// Encodes the data as the [module](self) describes.
     pub fn to_bytes(&self) -> Vec<u8> {
         Writer::default()
             .u8(VERSION)
@@ -103,6 +117,7 @@ impl PairingData {
             .finish()
     }
 
+    /// The new device. Check that it is one of the own user before you add it.
     pub fn owner(&self) -> &Address {
         &self.owner
     }

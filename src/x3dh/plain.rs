@@ -32,7 +32,9 @@ use crate::{
 /// The hash of the key derivation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HashFunction {
+    /// SHA-256, which OMEMO 2 uses.
     Sha256,
+    /// SHA-512, the other hash that X3DH allows (section 2.1).
     Sha512,
 }
 
@@ -58,7 +60,9 @@ impl KeyEncoding {
 /// Parameters that both sides must share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Profile<'a> {
+    /// The hash of HKDF; the parameter `hash` of X3DH, section 2.1.
     pub hash: HashFunction,
+    /// The function `Encode` of X3DH, section 2.1.
     pub encoding: KeyEncoding,
     /// The name of the application.
     pub info: &'a [u8],
@@ -110,11 +114,14 @@ impl Agreed {
 
 impl ZeroizeOnDrop for Agreed {}
 
+/// Why a handshake of the plain profile gives no shared secret.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
+    /// IK_B has not signed the encoded SPK_B.
     #[error(transparent)]
     Signature(#[from] SignatureInvalid),
+    /// The responder has given other prekeys than those that the [`Header`] names.
     #[error("the prekey pairs do not match the header")]
     WrongPreKeys,
     /// A key has low order.

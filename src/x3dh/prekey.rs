@@ -37,12 +37,16 @@ const LABEL_PQSPK: &str = "Oncekey v1 PQSPK";
 const LABEL_PQOPK: &str = "Oncekey v1 PQOPK";
 const LABEL_AK: &str = "Oncekey v1 AK";
 
+/// A prekey that serves all handshakes of a device until it is replaced, as a bundle has it (X3DH, section 2.4).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SignedPreKey {
+    /// The number by which a first message names this key.
     pub id: SignedPreKeyId,
     /// The key (SPK).
     pub key: SignedPreKeyPublic,
+    /// When the device made the key, by its own clock.
     pub created: UnixSeconds,
+    /// The first second at which a bundle with this key is refused.
     pub expires: UnixSeconds,
     /// The weakest suite in which the device accepts handshakes.
     pub min_suite: Suite,
@@ -63,8 +67,10 @@ impl SignedPreKey {
     }
 }
 
+/// A prekey that serves one handshake, as a bundle has it (X3DH, section 2.4). Here it is signed, too.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OneTimePreKey {
+    /// The number by which a first message names this key.
     pub id: OneTimePreKeyId,
     /// The key (OPK).
     pub key: OneTimePreKeyPublic,
@@ -87,7 +93,9 @@ impl OneTimePreKey {
 /// A prekey that adds post-quantum secrecy to a handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KemPreKey {
+    /// The number by which a first message names this key.
     pub id: KemPreKeyId,
+    /// Whether the key serves one handshake or many. The signature covers it.
     pub kind: KemPreKeyKind,
     /// The key (PQOPK or PQSPK).
     pub key: KemPreKeyPublic,

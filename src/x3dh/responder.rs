@@ -16,8 +16,8 @@
 //! invalid messages cannot use up one-time prekeys.
 //!
 //! The dedup key needs the public keys of SPK and OPK, so the caller must keep the public key of a
-//! used OPK (a tombstone); of a used KEM prekey, the id is enough. It can delete a dedup key with the secret of its SPK: a replay fails
-//! then with [`Failure::SpkUnknown`].
+//! used OPK (a tombstone); of a used KEM prekey, the id is enough. It can delete a dedup key with the secret of its
+//! SPK: a replay fails then with [`Failure::SpkUnknown`].
 //!
 //! [`Failure::SpkUnknown`]: crate::Failure::SpkUnknown
 //! [`Failure::OpkReused`]: crate::Failure::OpkReused
@@ -47,8 +47,10 @@ use crate::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MessageRefused {
+    /// The bytes are not an initial message.
     #[error(transparent)]
     Message(#[from] MessageError),
+    /// The message names another user or device than the local one.
     #[error("the message is for another device")]
     WrongRecipient,
 }
@@ -57,6 +59,7 @@ pub enum MessageRefused {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
+    /// The caller has given another device or other prekeys than those that the message names.
     #[error("the prekey pairs do not match the message")]
     WrongPreKeys,
     /// Somebody removed the KEM prekey from the bundle or the message.
@@ -65,6 +68,7 @@ pub enum OpenError {
     /// A key of the message has low order.
     #[error(transparent)]
     NonContributory(#[from] NonContributory),
+    /// The tag is wrong: the message was changed, or the two sides differ in a key, a name or the associated data.
     #[error("the message is not authentic")]
     AeadFailed,
 }
@@ -83,6 +87,7 @@ impl ReceivedMessage {
         Ok(Self(message))
     }
 
+    /// The fields of the message, which say which prekeys to load. They are not authenticated yet.
     pub fn message(&self) -> &InitialMessage {
         &self.0
     }
@@ -176,8 +181,8 @@ impl Opened {
 pub struct Accepted(Opened);
 
 /// The data for the caller's transaction: insert [`dedup`](Self::dedup), delete the secrets of
-/// [`one_time_prekey_id`](Self::one_time_prekey_id) and
-/// [`one_time_kem_prekey_id`](Self::one_time_kem_prekey_id), store [`session`](Self::session).
+/// [`one_time_prekey_id`](Self::one_time_prekey_id) and [`one_time_kem_prekey_id`](Self::one_time_kem_prekey_id), store
+/// [`session`](Self::session).
 pub struct Commit {
     sender: Address,
     identity: IdentityPublic,
@@ -190,6 +195,7 @@ pub struct Commit {
 }
 
 impl Commit {
+    /// The device that the message names as its sender.
     pub fn sender(&self) -> &Address {
         &self.sender
     }
@@ -214,6 +220,7 @@ impl Commit {
         self.kem_id
     }
 
+    /// Whether the handshake was post-quantum.
     pub fn suite(&self) -> Suite {
         self.suite
     }
@@ -223,6 +230,7 @@ impl Commit {
         &self.dedup
     }
 
+    /// The keys from which the ratchet starts.
     pub fn session(&self) -> &SessionKeys {
         &self.session
     }
@@ -232,6 +240,7 @@ impl Commit {
 pub struct Delivered {
     /// The data of the transaction.
     pub record: Commit,
+    /// The plaintext, which the caller may use now that the transaction is committed.
     pub payload: Payload,
 }
 
@@ -241,6 +250,7 @@ pub struct Payload(Zeroizing<Vec<u8>>);
 impl ZeroizeOnDrop for Payload {}
 
 impl Payload {
+    /// The plaintext, of at most 64 KiB. The caller must erase its copies.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }

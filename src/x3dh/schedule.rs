@@ -77,10 +77,12 @@ pub struct AppAd<'a>(&'a [u8]);
 #[error("the associated data has {bytes} bytes, over the limit of {limit}",
     limit = limits::APP_AD_MAX_BYTES)]
 pub struct AppAdTooLong {
+    /// The length of the data that was refused.
     pub bytes: usize,
 }
 
 impl<'a> AppAd<'a> {
+    /// Takes `data`, unless it is over 65,535 bytes, which `lp` cannot encode.
     pub fn new(data: &'a [u8]) -> Result<Self, AppAdTooLong> {
         if data.len() > limits::APP_AD_MAX_BYTES {
             return Err(AppAdTooLong { bytes: data.len() });
@@ -131,6 +133,7 @@ impl Context<'_> {
 pub struct TranscriptHash([u8; 32]);
 
 impl TranscriptHash {
+    /// The SHA-256 of CTX.
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -164,6 +167,7 @@ impl DedupKey {
         &self.0
     }
 
+    /// Restores a key from what [`as_bytes`](Self::as_bytes) gave.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -333,6 +337,7 @@ impl SessionKeys {
         &self.transcript
     }
 
+    /// Restores the keys of a stored session from RK, CK0 and `th`.
     pub fn from_parts(
         root: Zeroizing<[u8; 32]>,
         chain: Zeroizing<[u8; 32]>,

@@ -12,6 +12,7 @@ pub enum Suite {
 }
 
 impl Suite {
+    /// The value that stands for the suite in messages, in signed prekeys and in the key schedule.
     pub fn number(self) -> u16 {
         self as u16
     }

@@ -56,6 +56,7 @@ impl KemPreKeyPublic {
         key.map(Self).map_err(|InvalidKey| KeyError::NotCanonical)
     }
 
+    /// The 1,568 bytes of the encapsulation key (FIPS 203, table 3).
     pub fn to_bytes(&self) -> [u8; KEY_BYTES] {
         self.0.to_bytes().0
     }
@@ -104,6 +105,7 @@ impl KemSecret {
     }
 }
 
+/// An ML-KEM-1024 key pair that a device publishes as a prekey (PQXDH, section 2.5). The secret is erased when dropped.
 pub struct KemPreKeyPair {
     id: KemPreKeyId,
     kind: KemPreKeyKind,
@@ -112,6 +114,7 @@ pub struct KemPreKeyPair {
 }
 
 impl KemPreKeyPair {
+    /// Makes a key pair from 64 random bytes.
     pub fn generate<R: CryptoRng + ?Sized>(
         id: KemPreKeyId,
         kind: KemPreKeyKind,
@@ -122,6 +125,7 @@ impl KemPreKeyPair {
         Self::from_seed(id, kind, &seed)
     }
 
+    /// Derives the key pair from its seed `d ‖ z` (FIPS 203, algorithm 16).
     pub fn from_seed(id: KemPreKeyId, kind: KemPreKeyKind, seed: &[u8; 64]) -> Self {
         let secret = DecapsulationKey1024::from_seed((*seed).into());
         let public = KemPreKeyPublic(secret.encapsulation_key().clone());
@@ -133,14 +137,17 @@ impl KemPreKeyPair {
         Zeroizing::new(self.secret.to_bytes().0)
     }
 
+    /// The number by which a first message names this key.
     pub fn id(&self) -> KemPreKeyId {
         self.id
     }
 
+    /// Whether the secret must be deleted after one handshake.
     pub fn kind(&self) -> KemPreKeyKind {
         self.kind
     }
 
+    /// The encapsulation key, which goes into a bundle.
     pub fn public(&self) -> &KemPreKeyPublic {
         &self.public
     }

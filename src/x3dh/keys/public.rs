@@ -10,16 +10,28 @@ use oncekey_types::debug_only;
 /// Length of a public key in bytes.
 pub(crate) const KEY_BYTES: usize = 32;
 
+/// Why bytes are not a valid public key; the [module](super) has the rules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
+    /// Keys of this algorithm have another length.
     #[error("the key has {bytes} bytes, expected {expected}")]
-    Length { bytes: usize, expected: usize },
+    Length {
+        /// The length that was given.
+        bytes: usize,
+        /// The length that the algorithm requires.
+        expected: usize,
+    },
     /// The key type is unknown or not supported by this build.
     #[error("keys of kind {kind} are not supported")]
-    Kind { kind: u8 },
+    Kind {
+        /// The tag of the key type.
+        kind: u8,
+    },
+    /// The bytes do not decode to a point (RFC 8032, section 5.1.3).
     #[error("the key is not a point of the curve")]
     NotOnCurve,
+    /// A number in the key is not reduced, so the same key has another encoding.
     #[error("the key is not canonically encoded")]
     NotCanonical,
     /// The point has low order: a Diffie-Hellman with it has a known result.
@@ -40,10 +52,12 @@ pub struct SignatureInvalid;
 pub struct Signature([u8; 64]);
 
 impl Signature {
+    /// Takes `R ‖ S` (RFC 8032, section 5.1.6). Nothing is checked before the signature is verified.
     pub fn from_bytes(bytes: [u8; 64]) -> Self {
         Self(bytes)
     }
 
+    /// `R ‖ S`, 32 bytes each.
     pub fn as_bytes(&self) -> &[u8; 64] {
         &self.0
     }
@@ -69,12 +83,14 @@ debug_only!(Signature {});
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum IdentityKind {
+    /// An Ed25519 key, which is converted to X25519 for Diffie-Hellman. The native profile takes no other.
     Ed25519 = 1,
     /// A Curve25519 key that signs with XEdDSA. Only with the feature `interop`.
     Curve25519 = 2,
 }
 
 impl IdentityKind {
+    /// The byte that stands for this type in device lists, pairing data and stored keys.
     pub fn tag(self) -> u8 {
         match self {
             Self::Ed25519 => 1,
@@ -141,6 +157,7 @@ impl IdentityPublic {
         tagged
     }
 
+    /// Says how the bytes of the key encode a point, and so how its signatures are verified.
     pub fn kind(&self) -> IdentityKind {
         self.kind
     }
@@ -201,10 +218,12 @@ macro_rules! ed25519_public {
                 Ok(Self(VerifyingKey::from(edwards_point(key_bytes(key)?)?)))
             }
 
+            /// The compressed Edwards point (RFC 8032, section 5.1.2).
             pub fn as_bytes(&self) -> &[u8; KEY_BYTES] {
                 self.0.as_bytes()
             }
 
+            /// Verifies that this key has signed `message`, by the strict rules of the [module](super).
             pub fn verify(
                 &self,
                 message: &[u8],
@@ -271,6 +290,7 @@ macro_rules! x25519_public {
                 DhPublic::from_bytes(key_bytes(key)?).map(Self)
             }
 
+            /// The u-coordinate, little-endian (RFC 7748, section 5).
             pub fn as_bytes(&self) -> &[u8; KEY_BYTES] {
                 self.0.0.as_bytes()
             }

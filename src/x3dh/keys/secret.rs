@@ -60,6 +60,7 @@ impl IdentityKeyPair {
         Self { secret: IdentitySecret::Seed(key), public }
     }
 
+    /// The half that peers pin and that verifies the device's prekeys.
     pub fn public(&self) -> &IdentityPublic {
         &self.public
     }
@@ -133,10 +134,12 @@ macro_rules! ed25519_pair {
         }
 
         impl $name {
+            /// Makes a key pair from 32 random bytes.
             pub fn generate<R: CryptoRng + ?Sized>(rng: &mut R) -> Self {
                 Self::from_seed(&random_seed(rng))
             }
 
+            /// Derives the key pair from its seed (RFC 8032, section 5.1.5).
             pub fn from_seed(seed: &[u8; 32]) -> Self {
                 let secret = SigningKey::from_bytes(seed);
                 let public = $public::of(&secret);
@@ -148,10 +151,12 @@ macro_rules! ed25519_pair {
                 Zeroizing::new(self.secret.to_bytes())
             }
 
+            /// The half that verifies the signatures of this pair.
             pub fn public(&self) -> &$public {
                 &self.public
             }
 
+            /// Signs `message` as it is, without a label or a hash (RFC 8032, section 5.1.6).
             $sign fn sign(&self, message: &[u8]) -> Signature {
                 Signature::from_bytes(self.secret.sign(message).to_bytes())
             }
@@ -187,6 +192,7 @@ macro_rules! x25519_pair {
         }
 
         impl $name {
+            /// Makes a key pair from 32 random bytes. A device must never use an `id` twice.
             pub fn generate<R: CryptoRng + ?Sized>(
                 id: $id,
                 $($field: $type,)?
@@ -195,6 +201,7 @@ macro_rules! x25519_pair {
                 Self::from_secret(id, $($field,)? &random_seed(rng))
             }
 
+            /// Restores the key pair from what [`to_secret`](Self::to_secret) gave.
             pub fn from_secret(id: $id, $($field: $type,)? secret: &[u8; 32]) -> Self {
                 let secret = StaticSecret::from(*secret);
                 let public = $public::of(x25519_dalek::PublicKey::from(&secret));
@@ -206,6 +213,7 @@ macro_rules! x25519_pair {
                 Zeroizing::new(self.secret.to_bytes())
             }
 
+            /// The number by which a first message names this key.
             pub fn id(&self) -> $id {
                 self.id
             }
@@ -215,6 +223,7 @@ macro_rules! x25519_pair {
                 self.$field
             })?
 
+            /// The half that is signed and goes into a bundle.
             pub fn public(&self) -> &$public {
                 &self.public
             }
