@@ -56,18 +56,23 @@ pub struct Ratchet {
     pub(crate) saves: u64,
 }
 
+/// Why a ratchet cannot be created, read or saved.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RatchetError {
+    /// This device has neither started nor accepted a session with this id.
     #[error("the key store has no such session")]
     NoSession,
+    /// The responder's first ratchet key is its signed prekey, so it must create the ratchet while that is retained.
     #[error("the signed prekey of the session is deleted")]
     SignedPreKeyDeleted,
     /// A ratchet of the application's own has continued, or the key store was an old copy.
     #[error(transparent)]
     Keys(#[from] KeysErased),
+    /// vodozemac cannot read or write the stored form of the ratchet.
     #[error("the state of the ratchet is damaged")]
     State,
+    /// The key store has failed, or another task has saved the ratchet first ([`KeyStoreError::Stale`]).
     #[error(transparent)]
     Store(#[from] KeyStoreError),
 }
@@ -81,6 +86,7 @@ pub struct EncryptError(#[from] EncryptionError);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecryptError {
+    /// The bytes are not an Olm message in its one valid encoding.
     #[error("the bytes are not a message of a ratchet")]
     Malformed,
     /// Not a message of this session, one that was opened before, or one that comes too late.
@@ -134,6 +140,7 @@ impl Ratchet {
         Self { session, id: SessionId::of(keys), saves: 0 }
     }
 
+    /// The session that this ratchet continues, under which the key store saves it.
     pub fn session(&self) -> SessionId {
         self.id
     }
@@ -142,7 +149,7 @@ impl Ratchet {
     pub fn encrypt(&mut self, plaintext: &[u8]) -> Result<Vec<u8>, EncryptError> {
         Ok(match self.session.encrypt(plaintext)? {
             OlmMessage::Normal(message) => message.to_bytes(),
-            // Around it is what Olm needs to do a handshake, which is done.
+            // A prekey message wraps the message in the keys of Olm's own handshake, which ours has replaced.
             OlmMessage::PreKey(message) => message.message().to_bytes(),
         })
     }

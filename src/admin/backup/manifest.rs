@@ -32,8 +32,7 @@ pub struct Manifest {
     pub totals: BackupTotals,
     /// SHA-256 of this manifest as JSON without spaces, without checksum and signature.
     pub checksum: ByteString,
-    /// The operator's signature over the checksum; see
-    /// [`backup_statement`](oncekey_api::operator::backup_statement).
+    /// The operator's signature over the checksum; see [`backup_statement`](oncekey_api::operator::backup_statement).
     pub signature: ByteString,
 }
 

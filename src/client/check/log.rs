@@ -10,20 +10,25 @@ use crate::protocol::PinnedDeviceList;
 /// Time after which a confirmed list is checked again, and after which the user is asked about an unconfirmed one.
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Why the transparency log does not confirm a device list. This may pass.
+/// Why the transparency log does not confirm a device list. A later check may succeed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unconfirmed {
+    /// The user has a device list, and a valid proof shows that the log has none yet.
     #[error(
         "the user's account key is not in the transparency log yet; it should be within a minute"
     )]
     NotLogged,
+    /// The log has an earlier list of the same account key.
     #[error("the user's newest device list is not in the transparency log yet")]
     LogBehind,
+    /// The servers have sent no proof, or one that is older than a proof that this device has seen.
     #[error("the servers give no current proof from the transparency log")]
     NoProof,
+    /// Too few witnesses have signed the proof, or it is from a log that the policy does not name.
     #[error("the transparency log cannot be checked: {0}")]
     InvalidProof(ProofError),
+    /// An earlier proof contradicts the keys that this device has pinned, and no later one agrees with them.
     #[error("the transparency log had other keys of the user, and the servers give no newer proof")]
     Disputed,
 }
@@ -31,6 +36,7 @@ pub enum Unconfirmed {
 /// What the log has said about a user; the default if it was never asked.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LogCheck {
+    /// When the user was last checked against the log.
     pub(crate) checked: TimestampMs,
     /// Since when the log does not confirm what the servers show.
     pub(crate) unconfirmed_since: Option<TimestampMs>,
@@ -40,6 +46,7 @@ pub(crate) struct LogCheck {
     disputed_by: Option<Proven>,
 }
 
+/// What a valid proof has shown about a user, and when.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Proven {
     /// None if the user has no list.

@@ -42,7 +42,7 @@ pub(crate) struct Known {
     pub(crate) log: LogCheck,
 }
 
-/// The configuration and the circumstances of a check.
+/// What a check needs besides the pins and the answer: the time, and the configuration of the client.
 pub(crate) struct CheckContext {
     pub(crate) now: TimestampMs,
     /// The epoch that the cluster reports.
@@ -54,6 +54,7 @@ pub(crate) struct CheckContext {
     pub(crate) own: Option<Own>,
 }
 
+/// What this device knows about its own user without any server.
 pub(crate) struct Own {
     pub(crate) device: ListedDevice,
     /// The account key, if this device has it.
@@ -145,6 +146,7 @@ impl Known {
     }
 }
 
+/// One run of [`check`], which collects its findings.
 struct Check<'a> {
     known: &'a Known,
     context: &'a CheckContext,
@@ -163,6 +165,7 @@ impl Check<'_> {
         self.conclude(self.known.list.clone(), registered, doubt)
     }
 
+    /// Checks the user by what servers have said: first against the log, then against the pins.
     fn answer(&mut self, Said { shown, is_agreed }: Said) -> Result<CheckedUser, UserRefused> {
         let shown = shown.inspect_err(|_| self.note_unconfirmed()).map_err(UserRefused::List)?;
         self.compare_with_log(&shown).map_err(UserRefused::List)?;
@@ -317,6 +320,7 @@ impl Check<'_> {
         (!changed.is_empty()).then_some(changed)
     }
 
+    /// Tells the user that the log contradicts what was `shown`, and keeps the proof as evidence.
     fn accuse(&mut self, shown: Option<Listed>, proof: &Proof) {
         let (user, proof) = (self.known.user.clone(), proof.clone());
         let contradiction = LogContradiction { user, shown, proof };

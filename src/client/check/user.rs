@@ -5,6 +5,8 @@ use oncekey_x3dh::{Address, keys::IdentityPublic};
 
 use crate::protocol::{PinnedDeviceList, wire};
 
+/// A user about whom nothing was refused. Not every key of it is vouched for: ask [`recipient`](Self::recipient) or
+/// [`sender`](Self::sender).
 pub(crate) struct CheckedUser {
     pub(super) user: UserId,
     pub(super) list: Option<PinnedDeviceList>,

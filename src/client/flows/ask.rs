@@ -27,6 +27,7 @@ use crate::{
 /// Most users that are read at the same time. By default, a node serves one caller twice as many requests at once.
 pub(super) const READS_MAX: usize = 32;
 
+/// What counts after several nodes were asked.
 pub(super) struct BestAnswer<V> {
     pub(super) value: V,
     /// Two nodes agree, or there is only one.
@@ -56,8 +57,8 @@ impl<T: Transport> Client<T> {
         self.ask_two_unless(call, view, rank, is_same, |_| false).await
     }
 
-    /// The same, but it does not wait for a second node if the first answer `is_proven`. One that has answered
-    /// already is heard all the same.
+    /// Like [`ask_two`](Self::ask_two), but does not wait for a second node if the first answer `is_proven`. A second
+    /// node that has answered already still counts.
     pub(super) async fn ask_two_unless<R, V, K: Ord>(
         &self,
         call: &Call,
@@ -73,6 +74,7 @@ impl<T: Transport> Client<T> {
         // The transport has asked a second node about a refusal.
         let confirmed =
             |error| view(Err(error)).map(|value| BestAnswer { value, is_confirmed: true });
+        // To save a round trip, the second request starts at once, to any node but the one that gets the first.
         let expected = Vec::from_iter(self.transport.first_node(call));
         let mut beside = pin!(maybe_done(async {
             match expected.is_empty() {
@@ -124,7 +126,7 @@ impl<T: Transport> Client<T> {
         Ok(BestAnswer { value: values.swap_remove(place), is_confirmed: is_only_node })
     }
 
-    /// Sends a write.
+    /// Sends a write until two nodes acknowledge it with the same reply.
     pub(super) async fn send<R>(&self, call: &Call) -> Result<R, CallError>
     where
         R: DeserializeOwned + PartialEq + Send,

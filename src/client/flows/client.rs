@@ -19,6 +19,7 @@ use crate::{
     transport::Transport,
 };
 
+/// The name of a device that [`Client::create`] is to make, and the account key that it gets, if any.
 pub struct NewDevice {
     user: UserId,
     device: DeviceId,
@@ -26,6 +27,8 @@ pub struct NewDevice {
 }
 
 impl NewDevice {
+    /// A device of `user` without an account key. The application chooses the number `device`, which must differ from
+    /// those of the user's other devices.
     pub fn new(user: UserId, device: u32) -> Self {
         Self { user, device: DeviceId(device), account: None }
     }
@@ -45,20 +48,22 @@ impl NewDevice {
     }
 }
 
-/// One device, able to publish, fetch and agree on keys; see the [crate](crate).
+/// One device of a user: it publishes its keys, fetches those of others, and starts and accepts sessions. Tasks may
+/// share it. The [crate's page](crate) has an example.
 pub struct Client<T> {
     pub(super) device: Arc<Device>,
     pub(super) store: Arc<SqliteKeyStore>,
     pub(super) transport: T,
     pub(super) config: Config,
-    /// Held through a write: a device has one write under way.
+    /// Held until a write is answered, because the key store keeps only one pending write.
     pub(super) write_lock: tokio::sync::Mutex<()>,
     pub(super) tally: Mutex<Tally>,
     pub(super) undelivered: Arc<Undelivered>,
 }
 
 impl<T: Transport> Client<T> {
-    /// Creates a device in an empty store, with new keys.
+    /// Creates a device with new keys in an empty store; [publish](Self::publish) next. Fails with
+    /// [`KeyStoreError::DeviceExists`] if the store has a device.
     pub fn create(
         store: SqliteKeyStore,
         transport: T,
@@ -79,7 +84,8 @@ impl<T: Transport> Client<T> {
         Self::open(store, transport)
     }
 
-    /// Opens the device in a store.
+    /// Opens the device in a store, with the default [`Config`]. Fails with [`KeyStoreError::NoDevice`] if there is
+    /// none.
     pub fn open(store: SqliteKeyStore, transport: T) -> Result<Self, KeyStoreError> {
         let device = Arc::new(store.device()?);
         if let Some(signed) = store.signed_epoch()? {
@@ -96,6 +102,7 @@ impl<T: Transport> Client<T> {
         })
     }
 
+    /// Replaces the default configuration. The key store does not keep it, so set it after every start.
     #[must_use]
     pub fn with_config(mut self, config: Config) -> Self {
         self.config = config;
@@ -119,14 +126,17 @@ impl<T: Transport> Client<T> {
         Client { device, store, transport, config, write_lock, tally, undelivered }
     }
 
+    /// The user to whom this device belongs.
     pub fn user(&self) -> &UserId {
         self.device.user()
     }
 
+    /// The user and the number of this device, by which peers know it.
     pub fn address(&self) -> &Address {
         self.device.address()
     }
 
+    /// The public identity key (IK), which peers pin. It never changes.
     pub fn identity(&self) -> &IdentityPublic {
         self.device.identity().public()
     }
@@ -136,19 +146,19 @@ impl<T: Transport> Client<T> {
         self.device.listed(self.now())
     }
 
-    /// What of the device may leave it in a backup; see [`Export`] for what that means.
+    /// Makes a backup of the device's identity and pins. Anyone who opens an [`Export`] can act as the device.
     pub fn export(&self) -> Result<Export, KeyStoreError> {
         self.store.export()
     }
 
-    /// How many handshakes failed since the client was opened, by reason. [`Reports`] says what the servers
-    /// learn of it.
+    /// How many handshakes failed since the client was opened, by reason. [`Reports`](crate::Reports) says what the
+    /// servers learn of it.
     pub fn failures(&self) -> BTreeMap<Failure, u64> {
         self.tally.lock().failures.clone()
     }
 
     /// How many attempts of reads and writes of this device failed and were repeated since the client was
-    /// opened. [`Fetched::attempts`] has those of a fetch.
+    /// opened. [`Fetched::attempts`](crate::Fetched::attempts) has those of a fetch.
     pub fn retries(&self) -> usize {
         self.tally.lock().retries
     }
@@ -161,14 +171,15 @@ impl<T: Transport> Client<T> {
         self.tally.lock().count(failure);
     }
 
-    /// Runs a transaction of the store where it may block.
+    /// Runs `run` on a blocking thread, because the key store waits for the disk and for other processes. If the future
+    /// is dropped, `run` still runs to its end.
     pub(super) async fn run_on_store<R: Send + 'static>(
         &self,
         run: impl FnOnce(&SqliteKeyStore) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, KeyStoreError> {
         let (store, result) = (Arc::clone(&self.store), Arc::new(Mutex::new(None)));
         let done = Arc::clone(&result);
-        // Boxed: a task of its own for every closure takes the compiler long.
+        // With a box, the compiler generates one kind of task instead of one for every closure, which takes it long.
         let run: Box<dyn FnOnce() + Send> = Box::new(move || *done.lock() = Some(run(&store)));
         if let Err(error) = tokio::task::spawn_blocking(run).await
             && let Ok(panic) = error.try_into_panic()
@@ -180,8 +191,8 @@ impl<T: Transport> Client<T> {
     }
 }
 
-/// The generator of the operating system. It panics when that has none, which no code here could
-/// mend.
+/// The generator of the operating system. It panics if the system gives no random bytes,
+/// because then no key is safe to make.
 pub(super) fn os_random() -> UnwrapErr<SysRng> {
     UnwrapErr(SysRng)
 }

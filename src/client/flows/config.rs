@@ -7,9 +7,12 @@ use oncekey_types::TimestampMs;
 
 use crate::protocol::{Lifetimes, NewDevices, PoolPlan};
 
-/// How a client behaves; see [`Preset`](crate::Preset) for two ways to fill it in.
+/// How a client behaves; start from a [`Preset`](crate::Preset). The nodes and timeouts are in
+/// [`http::Config`](crate::http::Config).
 pub struct Config {
+    /// When the signed prekey is replaced, and how long its secret is kept after that.
     pub lifetimes: Lifetimes,
+    /// When [`maintain`](crate::Client::maintain) uploads one-time prekeys, and how many.
     pub pool: PoolPlan,
     /// What to do with devices that a pinned account key adds.
     pub new_devices: NewDevices,
@@ -49,6 +52,7 @@ pub enum Reports {
     /// learns that keys get lost, or that a node hands one out twice.
     #[default]
     Enabled,
+    /// They get nothing. [`Client::failures`](crate::Client::failures) still has the counts.
     Disabled,
 }
 

@@ -1,8 +1,16 @@
-//! The client of one device: combines its keys, its key store and its transport.
+//! [`Client`] and its methods. They decide the order in which the key store and the servers are used, so that a crash
+//! between any two steps loses nothing.
+//!
+//! * `contacts/` reads users and asks the user about changes of trust.
+//! * `publish/` keeps this device's keys and its user's device list on the servers.
+//! * `sessions/` fetches bundles, and starts and accepts handshakes.
+//!
+//! The last two use the first, and all use the files of this folder: `client` has the state that they share, and `ask`
+//! gets the same answer from two nodes.
 //!
 //! [`publish`](Client::publish), [`rotate`](Client::rotate), [`replenish`](Client::replenish) and
-//! [`maintain`](Client::maintain) take turns within a client, and the key store keeps several clients of one
-//! device apart.
+//! [`maintain`](Client::maintain) take turns within a client, and the key store keeps several clients of one device
+//! apart.
 
 mod ask;
 mod client;

@@ -1,23 +1,4 @@
-//! Two ready-made configurations.
-//!
-//! | | [`AvailabilityFirst`](Preset::AvailabilityFirst) | [`SecurityFirst`](Preset::SecurityFirst) |
-//! |---|---|---|
-//! | a bundle without one-time prekey | used | refused |
-//! | a new contact that is not in the transparency log | used; unverified without a proof, with a warning after a day | refused until it is |
-//! | devices that an account adds | written to, and shown | written to when the user says so |
-//! | signed prekey replaced after | 7 days | 1 day |
-//! | signed prekey signed as valid for | 90 days | 21 days |
-//! | its secret kept after it was replaced | 30 days | 7 days |
-//! | pool lasts for an absence of | 14 days | 21 days |
-//!
-//! With `AvailabilityFirst`, a first message may have no one-time prekey. An attacker who later steals both the
-//! identity key and the signed prekey of its receiver can read it. A stolen signed prekey alone is enough to pose as
-//! any user to its owner. The owner holds it for up to 37 days, and longer while it is away.
-//!
-//! With `SecurityFirst`, nobody can start a session while the receiver's pool is empty or no quorum can be reached.
-//! First messages that arrive more than 7 days after their signed prekey was replaced are lost.
-//!
-//! A preset is a plain [`Config`]; every field of it can be changed.
+//! Ready-made configurations.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -26,7 +7,26 @@ use crate::protocol::{Demand, Lifetimes, NewDevices, PoolPlan};
 
 const DAY_S: u64 = 24 * 60 * 60;
 
-/// Whether availability or security has priority; see the [module](self).
+/// Two ready-made configurations, for when availability or security has priority.
+///
+/// | | [`AvailabilityFirst`](Preset::AvailabilityFirst) | [`SecurityFirst`](Preset::SecurityFirst) |
+/// |---|---|---|
+/// | a bundle without one-time prekey | used | refused |
+/// | a new contact that is not in the transparency log | used; unverified without a proof, with a warning after a day | refused until it is |
+/// | devices that an account adds | written to, and shown | written to when the user says so |
+/// | signed prekey replaced after | 7 days | 1 day |
+/// | signed prekey signed as valid for | 90 days | 21 days |
+/// | its secret kept after it was replaced | 30 days | 7 days |
+/// | pool lasts for an absence of | 14 days | 21 days |
+///
+/// With `AvailabilityFirst`, a first message may have no one-time prekey. An attacker who later steals both the
+/// identity key and the signed prekey of its receiver can read it. A stolen signed prekey alone is enough to pose as
+/// any user to its owner. The owner holds it for up to 37 days, and longer while it is away.
+///
+/// With `SecurityFirst`, nobody can start a session while the receiver's pool is empty or no quorum can be reached.
+/// First messages that arrive more than 7 days after their signed prekey was replaced are lost.
+///
+/// A preset is a plain [`Config`]; every field of it can be changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Preset {
     /// Sends even without a one-time prekey. The same as [`Config::default`].
@@ -36,19 +36,20 @@ pub enum Preset {
     SecurityFirst,
 }
 
+/// The text is neither `availability-first` nor `security-first`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a preset is availability-first or security-first")]
 pub struct ParsePresetError;
 
 impl Preset {
-    /// Both, the default first.
+    /// Both presets, the default first.
     pub const ALL: [Self; 2] = [Self::AvailabilityFirst, Self::SecurityFirst];
 
-    /// What a device that lives by this preset expects of its pool.
+    /// The demand for which this preset sizes a device's pool.
     pub fn demand(self) -> Demand {
         match self {
             Self::AvailabilityFirst => Demand::default(),
-            // As long as its signed prekey is valid.
+            // The pool lasts as long as the signed prekey is valid.
             Self::SecurityFirst => {
                 Demand { offline: Duration::from_secs(21 * DAY_S), ..Demand::default() }
             }

@@ -9,7 +9,7 @@ use oncekey_x3dh::Failure;
 /// Shortest time between two reports that [`maintain`](crate::Client::maintain) sends.
 const REPORT_EVERY: Duration = Duration::from_secs(60 * 60);
 
-/// What a client counts.
+/// The counts of one client since it was opened.
 #[derive(Default)]
 pub(super) struct Tally {
     /// Attempts of calls that failed and were followed by another.
@@ -49,7 +49,7 @@ impl Tally {
         report
     }
 
-    /// No server has taken the report.
+    /// Makes the counts of a report that no server has taken count as unreported again.
     pub(super) fn put_back(&mut self, report: &Report) {
         for (reason, count) in &report.0 {
             let reported = self.reported.entry(*reason).or_default();
@@ -58,8 +58,8 @@ impl Tally {
     }
 }
 
-/// The reason as servers know it. What says more about a sender's program than about keys, bytes
-/// that are no message or a message for another device, is counted here alone.
+/// The reason as servers know it. Malformed messages and messages for another device have none and are not reported:
+/// they say more about the sender's program than about keys.
 fn reason(failure: Failure) -> Option<Reason> {
     Reason::ALL.iter().copied().find(|reason| reason.as_str() == failure.reason())
 }

@@ -1,8 +1,8 @@
 //! Keeps the payload of a first message from its commit until a call returns it.
 //!
-//! [`receive`](crate::Client::receive) commits on a blocking thread, which goes on when the future is dropped. After the
-//! commit the message can never be decrypted again, so a payload that only the future held would be lost. The thread
-//! leaves it here instead, and the first call for the same message that gets this far takes it.
+//! [`receive`](crate::Client::receive) commits on a blocking thread, which goes on when the future is dropped. After
+//! the commit the message can never be decrypted again, so a payload that only the future held would be lost. The
+//! thread leaves it here instead, and the first call for the same message that gets this far takes it.
 //!
 //! There is no limit, because to evict a payload is to lose a message. One stays only if the application drops a
 //! future during the commit and never receives that message again.

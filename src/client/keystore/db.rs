@@ -65,7 +65,7 @@ pub(super) fn blob<'a>(
     row.get_ref(column)?.as_blob().map_err(|_| KeyStoreError::Damaged { record })
 }
 
-/// The same of a column that may be null.
+/// Like [`blob`], for a column that may be null.
 pub(super) fn blob_or_null<'a>(
     row: &'a Row<'_>,
     column: usize,

@@ -304,11 +304,11 @@ fn resync(db: Db<'_>, used: &Resync) -> Result<(), KeyStoreError> {
     Ok(())
 }
 
-/// Whether anything was deleted.
+/// Does the work of [`SqliteKeyStore::purge`], and returns whether it has deleted anything.
 fn purge(db: Db<'_>, replaced: Option<(TimestampMs, TimestampMs)>) -> Result<bool, KeyStoreError> {
     let replaced_until = match replaced {
         Some((until, now)) => {
-            // The clock was ahead then.
+            // A replacement that lies in the future was stored while the clock was ahead. It counts from now.
             let sql = "UPDATE signed_prekey SET replaced_ms = ?1 WHERE replaced_ms > ?1";
             db.execute(sql, [int(now.0)])?;
             until

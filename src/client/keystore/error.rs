@@ -1,29 +1,46 @@
 //! The errors of the key store.
 
-/// Why the key store could not do it. Nothing was changed.
+/// Why a key store or an export could not be opened, read or changed. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyStoreError {
+    /// The store is new. [Create](crate::Client::create) or [import](crate::Client::import) a device.
     #[error("the key store holds no device")]
     NoDevice,
+    /// A store holds one device. [Open](crate::Client::open) it, or use another folder.
     #[error("the key store already holds a device")]
     DeviceExists,
     /// Another task or process has changed the device's state in between. Load it again.
     #[error("the state of the device has changed in the meantime")]
     Stale,
+    /// Another version of this library, or another program, has written the store or the export.
     #[error("the key store has version {found}, this library reads {supported}")]
-    Version { found: i64, supported: i64 },
+    Version {
+        /// The version of the format in the file.
+        found: i64,
+        /// The only version that this library reads.
+        supported: i64,
+    },
+    /// A record cannot be decrypted or parsed.
     #[error("a record of the key store is damaged: {record}")]
-    Damaged { record: &'static str },
+    Damaged {
+        /// The kind of record, such as `session`; never its content.
+        record: &'static str,
+    },
     /// The passphrase or key is not the one that the store, or the export, was locked with; or
     /// the lock is damaged, which looks the same.
     #[error("wrong passphrase or key")]
     Locked,
+    /// A passphrase must have 1 to 1,024 bytes.
     #[error("a passphrase of {bytes} bytes is outside the limits")]
-    Passphrase { bytes: usize },
+    Passphrase {
+        /// The length of the passphrase in UTF-8.
+        bytes: usize,
+    },
     /// SQLite or the file system failed.
     #[error("the key store failed")]
     Backend(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The async runtime has stopped before the transaction could start.
     #[error("the runtime shuts down")]
     ShuttingDown,
 }

@@ -1,4 +1,4 @@
-//! Changes of trust, and the answers to them.
+//! Stores the changes of trust. One that waits for its answer is an open *question*.
 
 use oncekey_types::{TimestampMs, UserId, limits};
 use oncekey_x3dh::{Address, keys::IdentityPublic};

@@ -4,22 +4,6 @@
 //! export = "Oncekey export" ‖ u8 version = 1 ‖ box (see `lock`)
 //! secret = IK[32] ‖ AK[32] ‖ (0x01 ‖ UK[32] | 0x00) ‖ the rest in JSON
 //! ```
-//!
-//! An export has the identity of the device and the keys that it trusts, but no prekeys, sessions or
-//! accepted handshakes. A device that is restored from it cannot open messages to its old prekeys: it has
-//! forgotten which of them were used, so any such message could be a replay.
-//!
-//! What an attacker gains from an export:
-//!
-//! * Anyone who opens it can act as the device from then on: publish prekeys under its identity, read
-//!   and send as it, and sign device lists if it had the account key. Peers notice nothing.
-//!   The owner's device notices writes on the server that are not its own
-//!   ([`WriteError::KeyStoreRolledBack`](crate::WriteError::KeyStoreRolledBack)), unless the server lies.
-//! * Its passphrase can be guessed without any limit on attempts.
-//! * It cannot be revoked. Changing the passphrase does not change copies that exist; after a theft, create a
-//!   new identity, and a device list without the old one.
-//! * It does not open old messages: each took a prekey's secret that is not in it.
-//! * Its length shows about how many peers there are.
 
 use oncekey_types::{
     ByteString, DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId,
@@ -47,8 +31,25 @@ const MAGIC: &[u8] = b"Oncekey export";
 const VERSION: u8 = 1;
 const RECORD: &str = "export";
 
-/// What of a device may leave it in a backup.
+/// A backup of a device's identity.
+///
+/// An export has the identity of the device and the keys that it trusts, but no prekeys, sessions or
+/// accepted handshakes. A device that is restored from it cannot open messages to its old prekeys: it has
+/// forgotten which of them were used, so any such message could be a replay.
+///
+/// What an attacker gains from an export:
+///
+/// * Anyone who opens it can act as the device from then on: publish prekeys under its identity, read
+///   and send as it, and sign device lists if it had the account key. Peers notice nothing.
+///   The owner's device notices writes on the server that are not its own
+///   ([`WriteError::KeyStoreRolledBack`](crate::WriteError::KeyStoreRolledBack)), unless the server lies.
+/// * Its passphrase can be guessed without any limit on attempts.
+/// * It cannot be revoked. Changing the passphrase does not change copies that exist; after a theft, create a
+///   new identity, and a device list without the old one.
+/// * It does not open old messages: each took a prekey's secret that is not in it.
+/// * Its length shows about how many peers there are.
 pub struct Export {
+    /// The device with its long-term secret keys.
     pub device: Device,
     /// Number of the last write.
     pub seq: Seq,
@@ -56,8 +57,11 @@ pub struct Export {
     pub highest_signed_prekey: SignedPreKeyId,
     /// Highest one-time prekey id ever made or heard of.
     pub highest_one_time_prekey: OneTimePreKeyId,
+    /// The identity key that is pinned for each device of a peer.
     pub identities: Vec<(Address, IdentityPublic)>,
+    /// The device list that is pinned for each user.
     pub device_lists: Vec<(UserId, PinnedDeviceList)>,
+    /// The changes of trust, each with the user's decision if there is one, the oldest first.
     pub trust_events: Vec<(TrustEvent, Option<TrustDecision>)>,
 }
 

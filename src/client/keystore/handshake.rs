@@ -61,8 +61,8 @@ impl SqliteKeyStore {
         })
     }
 
-    /// Accepts a handshake: remembers it, erases the one-time prekey's secret and leaves a tombstone, and
-    /// stores the session. Pins and verifies the sender if it is `vouched` for. [`KeyStoreError::Stale`] when another task has
+    /// Accepts a handshake: remembers it, erases the one-time prekey's secret and leaves a tombstone, and stores the
+    /// session. Pins and verifies the sender if it is `vouched` for. [`KeyStoreError::Stale`] when another task has
     /// accepted the handshake, erased one of its prekeys or changed the pins since the message was opened.
     pub(crate) fn accept(
         &self,

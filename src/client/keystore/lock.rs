@@ -25,8 +25,7 @@ pub struct Passphrase(Zeroizing<String>);
 impl ZeroizeOnDrop for Passphrase {}
 
 impl Passphrase {
-    /// Takes `text` as it is, unless it is empty or over
-    /// [`PASSPHRASE_MAX_BYTES`](limits::PASSPHRASE_MAX_BYTES).
+    /// Takes `text` as it is, unless it is empty or over [`PASSPHRASE_MAX_BYTES`](limits::PASSPHRASE_MAX_BYTES).
     pub fn new(text: String) -> Result<Self, KeyStoreError> {
         let text = Zeroizing::new(text);
         match text.len() {
@@ -43,6 +42,7 @@ pub struct StoreKey(Zeroizing<[u8; 32]>);
 impl ZeroizeOnDrop for StoreKey {}
 
 impl StoreKey {
+    /// Makes a key of 32 bytes from the random generator of the operating system.
     pub fn generate() -> Self {
         let mut key = Zeroizing::new([0; 32]);
         UnwrapErr(SysRng).fill_bytes(&mut *key);
@@ -54,6 +54,7 @@ impl StoreKey {
         Self(Zeroizing::new(*bytes))
     }
 
+    /// The secret to put into the keychain. The copy is erased when it is dropped.
     pub fn to_bytes(&self) -> Zeroizing<[u8; 32]> {
         self.0.clone()
     }
@@ -63,10 +64,12 @@ impl StoreKey {
 pub enum Unlock {
     /// A passphrase that someone types. Takes a good part of a second and 64 MiB.
     Passphrase(Passphrase),
+    /// A random key, for applications that start unattended. Takes no noticeable time.
     Key(StoreKey),
 }
 
 impl Unlock {
+    /// Takes `text` as it is, without normalizing it. Fails unless it has 1 to 1,024 bytes.
     pub fn passphrase(text: impl Into<String>) -> Result<Self, KeyStoreError> {
         Passphrase::new(text.into()).map(Self::Passphrase)
     }
@@ -170,7 +173,7 @@ fn key_encryption_key(unlock: &Unlock, cost: Cost, salt: &[u8]) -> Result<StoreK
     Ok(StoreKey(kek))
 }
 
-/// `head ‖ nonce ‖ ciphertext`.
+/// Encrypts `secret` under a random nonce, and returns `head ‖ nonce ‖ ciphertext`.
 pub(super) fn encrypt(key: &StoreKey, aad: &[u8], head: &[u8], secret: &[u8]) -> Option<Vec<u8>> {
     let nonce = random::<NONCE_BYTES>();
     let start = head.len() + NONCE_BYTES;
@@ -264,9 +267,8 @@ mod tests {
         assert!(Passphrase::new("x".repeat(limits::PASSPHRASE_MAX_BYTES + 1)).is_err());
     }
 
-    /// The same parameters through the reference implementation:
-    /// `python3 -c "from argon2.low_level import *; print(hash_secret_raw(b'passphrase',
-    /// bytes(range(16)), 3, 65536, 4, 32, Type.ID).hex())"`
+    /// The same parameters through the reference implementation: `python3 -c "from argon2.low_level import *;
+    /// print(hash_secret_raw(b'passphrase', bytes(range(16)), 3, 65536, 4, 32, Type.ID).hex())"`
     #[test]
     fn the_key_of_a_passphrase_is_argon2id_as_specified() {
         let mut salt = [0; SALT_BYTES];

@@ -1,15 +1,13 @@
-//! The key store: all keys, sessions and trust decisions of a device, in one SQLite file.
+//! Keeps all that a device must remember. Whatever has to change together is one method of [`SqliteKeyStore`], and
+//! so one transaction; no SQL exists outside this folder.
 //!
-//! Each method is one transaction, which is on disk when the method returns (write-ahead log,
-//! `synchronous = FULL`). Tasks and processes may share a file; they take turns. Secrets and pins are
-//! sealed under a random data key, which a passphrase or a key kept elsewhere unlocks. An erased secret
-//! is overwritten in the file and gone from the log (`secure_delete`, then a checkpoint that truncates the
-//! log).
-//!
-//! Anyone who reads the file learns who the peers are, and how many handshakes there were and when. A file
-//! system or a flash translation layer may keep copies of blocks that were overwritten; they hold sealed
-//! secrets. A file that is replaced by an older copy of itself opens; see
-//! [`Client::discard_prekeys`](crate::Client::discard_prekeys).
+//! * `store` opens the file, `db` is an open transaction, and `schema.sql` has the tables.
+//! * `lock` encrypts the data key under a passphrase, and `seal` encrypts each secret under the data key.
+//! * `device` has the device's own keys and writes, and `handshake` its sessions, whose types are in `record`.
+//! * `events` has the changes of trust, encoded by `change`; `log_check` has what the transparency log has said; and
+//!   `pin` has the trusted keys. `check` and `decision` change all three at once, after servers or the user have
+//!   answered.
+//! * `export` makes a backup of the identity.
 
 pub(crate) mod change;
 mod check;

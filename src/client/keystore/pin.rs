@@ -47,8 +47,8 @@ impl SqliteKeyStore {
         self.read(|db| device_list(db, user))
     }
 
-    /// Pins a list of the own user that this device has put. [`KeyStoreError::Stale`] when a list with a higher sequence
-    /// number is pinned.
+    /// Pins a list of the own user that this device has put. [`KeyStoreError::Stale`] when a list with a higher
+    /// sequence number is pinned.
     pub(crate) fn pin_own_device_list(
         &self,
         user: &UserId,

@@ -11,14 +11,17 @@ use oncekey_x3dh::{
 pub enum MissingPreKey {
     /// The signed prekey was replaced longer ago than [`retain_for_s`](crate::Lifetimes::retain_for_s).
     #[error("was deleted after it was replaced at {replaced}")]
-    Expired { replaced: TimestampMs },
+    Expired {
+        /// When a server accepted the successor of the signed prekey.
+        replaced: TimestampMs,
+    },
     /// A server invented the id.
     #[error("was never created on this device")]
     NeverMade,
     /// The device discarded all its prekeys since, because it was restored from a backup.
     #[error("was discarded when the device was restored")]
     Discarded,
-    /// It was made, or skipped, too long ago.
+    /// The key store keeps a limited number of old prekeys, and this id is below them or was skipped.
     #[error("is too old to be remembered")]
     Forgotten,
 }
@@ -79,7 +82,10 @@ pub enum Peer {
     Verified(Address),
     /// The device claims this address; nobody has confirmed it, or something contradicts it. See
     /// [`verify_peer`](crate::Client::verify_peer).
-    Unverified { claimed: Address },
+    Unverified {
+        /// The user and the device that the peer says it is. Do not show it as a fact.
+        claimed: Address,
+    },
 }
 
 impl Peer {
@@ -101,14 +107,19 @@ impl Peer {
 
 /// A session: what a handshake leaves to the ratchet.
 pub struct Session {
+    /// The hash of the handshake, by which both sides know the session.
     pub id: SessionId,
+    /// Whether this device has sent the first message or received it.
     pub role: Role,
+    /// The other device, and whether it was verified when this value was read.
     pub peer: Peer,
+    /// The identity key (IK) that the peer has used in the handshake.
     pub peer_identity: IdentityPublic,
     /// The responder's signed prekey.
     pub signed_prekey: SignedPreKeyId,
     /// The responder's one-time prekey, if one was used.
     pub one_time_prekey: Option<OneTimePreKeyId>,
+    /// Whether the handshake was post-quantum.
     pub suite: Suite,
     /// The peer was removed or its key is no longer trusted, or this device has discarded its prekeys. The keys and the
     /// ratchet in the key store are erased; delete a ratchet that you keep elsewhere.

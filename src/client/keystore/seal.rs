@@ -17,7 +17,7 @@ use super::{
     lock::{DATA_KEY, StoreKey, Unlock, decrypt, encrypt, lock, unlock},
 };
 
-/// Under the data key. Stable, never reuse.
+/// The first byte of a blob that is sealed under the data key. Stable, never reuse.
 const SEALED: u8 = 1;
 
 const LABEL: &[u8] = b"Oncekey v1 record";
@@ -40,12 +40,12 @@ pub(super) enum Record<'a> {
 }
 
 impl Record<'_> {
-    /// For errors.
+    /// The name of the record in errors.
     pub(super) fn name(self) -> &'static str {
         self.kind().1
     }
 
-    /// Number, stable, never reuse; and name.
+    /// The number and the name of the kind of record. The numbers are stable, never reuse.
     fn kind(self) -> (u8, &'static str) {
         match self {
             Self::Identity(_) => (1, "device"),
@@ -93,7 +93,7 @@ pub(super) struct Sealer {
 }
 
 impl Sealer {
-    /// With a new data key.
+    /// A sealer with a new data key.
     pub(super) fn generate() -> Self {
         Self { data_key: StoreKey::generate() }
     }
@@ -103,7 +103,7 @@ impl Sealer {
         lock(with, DATA_KEY, &*self.data_key.to_bytes())
     }
 
-    /// With a data key that [`lock`](Self::lock) gave.
+    /// A sealer with a data key that [`lock`](Self::lock) gave.
     pub(super) fn unlock(with: &Unlock, locked: &[u8]) -> Result<Self, KeyStoreError> {
         let key = unlock(with, DATA_KEY, locked)?;
         let key: &[u8; 32] = key.as_slice().try_into().map_err(|_| KeyStoreError::Locked)?;

@@ -20,7 +20,18 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between attempts where SQLite does not wait by itself.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
-/// The key store in one SQLite file, or in memory; see the [module](self).
+/// The key store: all keys, sessions and trust decisions of a device, in one SQLite file.
+///
+/// Each method is one transaction, which is on disk when the method returns (write-ahead log,
+/// `synchronous = FULL`). Tasks and processes may share a file; they take turns. Secrets and pins are
+/// sealed under a random data key, which a passphrase or a key kept elsewhere unlocks. An erased secret
+/// is overwritten in the file and gone from the log (`secure_delete`, then a checkpoint that truncates the
+/// log).
+///
+/// Anyone who reads the file learns who the peers are, and how many handshakes there were and when. A file
+/// system or a flash translation layer may keep copies of blocks that were overwritten; they hold sealed
+/// secrets. A file that is replaced by an older copy of itself opens; see
+/// [`Client::discard_prekeys`](crate::Client::discard_prekeys).
 pub struct SqliteKeyStore {
     pub(super) connection: Mutex<Connection>,
     pub(super) sealer: Sealer,
@@ -69,7 +80,7 @@ impl SqliteKeyStore {
             #[cfg(test)]
             crash_at: Mutex::new(None),
         };
-        // A crash may have kept it from being emptied.
+        // After a crash, the write-ahead log may still hold erased secrets.
         store.truncate_wal();
         Ok(store)
     }
@@ -159,13 +170,13 @@ fn create_private(folder: &Path, file: &Path) -> io::Result<()> {
         Err(error) => return Err(error),
     }
     drop(creating);
-    // A file whose name is lost with the power holds nothing.
+    // Without a sync of the folder, a loss of power could lose the file's name, and with it every key.
     #[cfg(unix)]
     std::fs::File::open(folder)?.sync_all()?;
     Ok(())
 }
 
-/// Where tests make a write fail.
+/// The points at which tests make a write fail.
 #[cfg(test)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CrashPoint {

@@ -1,4 +1,4 @@
-//! The device without clock, random generator, storage and network: it makes writes and judges replies.
+//! A device's long-term keys, and the writes that it makes with them.
 //!
 //! A write gets the next sequence number, and its keys get ids above every id that this device ever made or
 //! heard of. A [`PreparedWrite`] has the secrets of the keys that the write publishes, so that the
@@ -67,18 +67,28 @@ impl Lifetimes {
     }
 }
 
+/// Why a device cannot make a write. Nothing was stored or sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlanError {
+    /// One write cannot carry this many one-time prekeys.
     #[error("{count} one-time prekeys in one upload, allowed are 1 to {limit}")]
-    UploadSize { count: usize, limit: usize },
+    UploadSize {
+        /// How many were asked for.
+        count: usize,
+        /// The most that one write may carry: [`UPLOAD_MAX`](limits::UPLOAD_MAX).
+        limit: usize,
+    },
+    /// Key ids and sequence numbers only increase, and one of them has reached its highest value.
     #[error("the ids of this device are used up; register another device")]
     IdsExhausted,
+    /// The body could not be written as JSON, which is a bug.
     #[error("the request could not be encoded")]
     Encoding,
 }
 
-/// A device with its long-term secrets. Never changes.
+/// A device with its long-term secrets. It makes writes, but neither stores nor sends them; applications use a
+/// [`Client`](crate::Client), which does.
 pub struct Device {
     user: UserId,
     address: Address,
@@ -114,10 +124,12 @@ impl Device {
         Self { user, address, identity, authentication, account }
     }
 
+    /// The user to whom the device belongs.
     pub fn user(&self) -> &UserId {
         &self.user
     }
 
+    /// The user and the number of the device, which every signature over its prekeys covers.
     pub fn address(&self) -> &Address {
         &self.address
     }
@@ -148,9 +160,8 @@ impl Device {
         LocalDevice { address: &self.address, identity: &self.identity }
     }
 
-    /// Registers the device with a new signed prekey and up to
-    /// [`UPLOAD_MAX`](limits::UPLOAD_MAX) one-time prekeys, in the place of the registration that it
-    /// `follows`, if there is one.
+    /// Registers the device with a new signed prekey and up to [`UPLOAD_MAX`](limits::UPLOAD_MAX) one-time prekeys, in
+    /// the place of the registration that it `follows`, if there is one.
     pub fn register(
         &self,
         state: &DeviceState,
@@ -178,6 +189,7 @@ impl Device {
         prepared(state, WriteKind::Register, seq, body, Some(spk), pairs)
     }
 
+    /// Makes the write that replaces the signed prekey and the last-resort KEM prekey with new ones.
     pub fn rotate(
         &self,
         state: &DeviceState,
@@ -219,6 +231,7 @@ impl Device {
         prepared(state, WriteKind::Replenish, seq, body, None, pairs)
     }
 
+    /// Makes the write that removes the device from the servers.
     pub fn remove(&self, state: &DeviceState) -> Result<PreparedWrite, PlanError> {
         let seq = next_seq(state)?;
         prepared(state, WriteKind::Remove, seq, Ok(Vec::new()), None, Vec::new())
@@ -266,13 +279,16 @@ debug_only!(Device { address });
 
 /// What making and signing a key takes besides the device.
 pub struct Signing<'a> {
+    /// The time at which a new signed prekey becomes valid.
     pub now: TimestampMs,
+    /// Says when that key expires.
     pub lifetimes: &'a Lifetimes,
+    /// The source of the new secrets.
     pub rng: &'a mut dyn CryptoRng,
 }
 
 fn next_seq(state: &DeviceState) -> Result<Seq, PlanError> {
-    // Stores and other languages keep numbers in 63 bits.
+    // SQLite and clients in other languages have only signed numbers of 64 bits.
     match state.seq.0.checked_add(1) {
         Some(next) if next < u64::MAX >> 1 => Ok(Seq(next)),
         _ => Err(PlanError::IdsExhausted),

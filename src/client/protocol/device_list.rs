@@ -16,32 +16,49 @@ use oncekey_x3dh::{
 
 use super::{Device, wire};
 
+/// Why this device does not accept what servers show about a user's devices.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeviceListRefused {
+    /// The bytes of the account key are not a valid Ed25519 key.
     #[error("the account key of the device list is invalid")]
     AccountKey(#[source] KeyError),
+    /// The signature does not have 64 bytes.
     #[error("the signature on the device list has the wrong length")]
     SignatureLength,
+    /// The list is malformed, or the account key has not signed it.
     #[error(transparent)]
     List(#[from] DeviceListError),
+    /// The signed bytes name another user than the one that was asked about.
     #[error("the device list is of another user")]
     OtherUser,
+    /// Another account key has signed the list. The user decides; see [`Change::Account`](crate::Change::Account).
     #[error("the account key is not the pinned one")]
     AccountChanged,
+    /// The list is older than the pinned one, or does not continue it.
     #[error(transparent)]
     Succession(SuccessionError),
+    /// A list of the user is pinned, and the servers show none.
     #[error("the device list has disappeared")]
     Disappeared,
     /// A server shows an older list than the bundles were made under.
     #[error("the device list is at {shown}, the bundles at {bundles}")]
-    Behind { shown: Seq, bundles: Seq },
+    Behind {
+        /// The sequence number of the list that the server shows; 0 if it shows none.
+        shown: Seq,
+        /// The sequence number that the bundles name, or that of the pinned list.
+        bundles: Seq,
+    },
+    /// The proof that came with the list is about another list; see
+    /// [`Change::LogContradiction`](crate::Change::LogContradiction).
     #[error("the transparency log has another device list of the user than the servers show")]
     ContradictsLog,
+    /// The proof is wrong in a way that no outage explains.
     #[error(
         "the proof from the transparency log is malformed, or the policy is of other servers: {0}"
     )]
     Proof(ProofError),
+    /// The reply does not fit the request.
     #[error("the answer is about another user, or its devices are not in order")]
     OtherAnswer,
 }
@@ -79,14 +96,17 @@ impl PinnedDeviceList {
         }
     }
 
+    /// The account key (UK) that has signed the list.
     pub fn account(&self) -> &AccountPublic {
         &self.account
     }
 
+    /// The devices with their keys.
     pub fn list(&self) -> &VerifiedDeviceList {
         &self.list
     }
 
+    /// The position of the list among those of its user, from 1.
     pub fn seq(&self) -> Seq {
         self.list.list().seq()
     }
@@ -117,6 +137,7 @@ impl PinnedDeviceList {
     }
 }
 
+/// What the next device list of a user has to say about one device.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ListChange {
     /// The device is in it with these keys, in place of others under its number.

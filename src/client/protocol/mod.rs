@@ -1,4 +1,12 @@
-//! The rules of the protocol, without I/O.
+//! The rules that a device follows, without I/O: time and random numbers are arguments.
+//!
+//! * `device` makes the writes of a device, and `write` says what their refusals mean. `pool_plan` says how many
+//!   one-time prekeys to keep on the servers, and `signer` signs requests.
+//! * `wire` parses bundles, and `device_list` parses, compares and makes signed device lists.
+//! * `trust` defines the changes that a user must be asked about.
+//! * `pairing` and `qr` carry keys and safety numbers from one screen to another device.
+//!
+//! Code that needs the key store or a server belongs in `flows`.
 
 mod device;
 mod device_list;

@@ -1,16 +1,4 @@
-//! Adding a device to a user's signed list, from one screen to another camera.
-//!
-//! ```text
-//! new device                                  device with the account key
-//! pairing_code() ── QR code, or text ──────▶  add_paired(&code)
-//! publish()                                      signs and puts the next list
-//! ```
-//!
-//! The text of a code is `oncekey-device:` and the bytes of a [`PairingData`] in base64url
-//! without padding; its QR code holds the same text.
-//!
-//! A code that parses was made by the device that it names, for this user; see [`PairingData`]. Do not send it
-//! through the server, which could replace it to add a device of its own.
+//! The text form of the keys that a new device shows.
 
 use std::{fmt, str::FromStr};
 
@@ -20,26 +8,45 @@ use oncekey_x3dh::pairing::{PairingData, PairingDataError};
 /// What the text of every code begins with.
 const PREFIX: &str = "oncekey-device:";
 
-/// What a new device shows to one that has the account key.
+/// What a new device shows on its screen, so that a device with the account key can scan it and add it to the user's
+/// signed list.
+///
+/// ```text
+/// new device                                  device with the account key
+/// pairing_code() ── QR code, or text ──────▶  add_paired(&code)
+/// publish()                                      signs and puts the next list
+/// ```
+///
+/// The text of a code is `oncekey-device:` and the bytes of a [`PairingData`] in base64url
+/// without padding; its QR code holds the same text.
+///
+/// A code that parses was made by the device that it names, for this user; see [`PairingData`]. Do not send it
+/// through the server, which could replace it to add a device of its own.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PairingCode(PairingData);
 
+/// Why a text cannot be used as a [`PairingCode`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PairingCodeError {
+    /// The text does not begin with `oncekey-device:`.
     #[error("the text is not a pairing code")]
     Prefix,
+    /// What follows the prefix is not base64url without padding.
     #[error("the pairing code is not base64url")]
     Base64,
+    /// The bytes are malformed, or the device that they name has not signed them.
     #[error(transparent)]
     Data(#[from] PairingDataError),
 }
 
 impl PairingCode {
+    /// Wraps the signed keys of a device. Applications call [`Client::pairing_code`](crate::Client::pairing_code).
     pub fn new(data: PairingData) -> Self {
         Self(data)
     }
 
+    /// The name and the public keys of the new device, whose signature is verified.
     pub fn data(&self) -> &PairingData {
         &self.0
     }

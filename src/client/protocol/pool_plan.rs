@@ -1,21 +1,4 @@
-//! How many one-time prekeys a device keeps out, and when it adds more.
-//!
-//! With λ fetches a day that take a key, away for up to T days, and an upload every U days:
-//!
-//! ```text
-//! expected  m = ⌈λ·T⌉
-//! watermark W = m + ⌈4·√m⌉ + 4
-//! batch     B = max(⌈λ·U⌉, 10), at most 200
-//! target      = W + B, at most 1000
-//! ```
-//!
-//! Fetches of strangers come independently, so their number in T days has a Poisson distribution
-//! with mean m and deviation √m. A device that goes away just above the watermark runs dry in less
-//! than one of 10,000 absences of length T: four deviations cover a large m, the constant a small
-//! one. While it is online it adds keys once in U days.
-//!
-//! When the limit of a pool is smaller than the plan, [`PoolPlan::covers_s`] says how long the pool lasts.
-//! Against an attack on the pool, whose fetches are not independent, the servers have rate limits.
+//! The size of a device's pool of one-time prekeys.
 
 use std::{fmt, time::Duration};
 
@@ -26,6 +9,7 @@ const BATCH_MIN: u64 = 10;
 const DEVIATIONS: u64 = 4;
 const MARGIN: u64 = 4;
 
+/// How fast a device's one-time prekeys are taken and how long it may be offline, from which a [`PoolPlan`] follows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Demand {
     /// Fetches a day that take a one-time prekey: new contacts, and new devices of old ones.
@@ -61,13 +45,31 @@ impl Demand {
     }
 }
 
-/// When to add one-time prekeys, and how many; see the [module](self) for the formula.
+/// How many one-time prekeys a device keeps on the servers, and when it adds more.
+///
+/// With λ fetches a day that take a key, away for up to T days, and an upload every U days:
+///
+/// ```text
+/// expected  m = ⌈λ·T⌉
+/// watermark W = m + ⌈4·√m⌉ + 4
+/// batch     B = max(⌈λ·U⌉, 10), at most 200
+/// target      = W + B, at most 1000
+/// ```
+///
+/// Fetches of strangers come independently, so their number in T days has a Poisson distribution
+/// with mean m and deviation √m. A device that goes away just above the watermark runs dry in less
+/// than one of 10,000 absences of length T: four deviations cover a large m, the constant a small
+/// one. While it is online it adds keys once in U days.
+///
+/// When the limit of a pool is smaller than the plan, [`PoolPlan::covers_s`] says how long the pool lasts.
+/// Against an attack on the pool, whose fetches are not independent, the servers have rate limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PoolPlan {
     /// At or below this count the device adds keys.
     pub watermark: u32,
     /// How many keys an upload adds when the pool is at the watermark.
     pub batch: u32,
+    /// The count up to which the device fills its pool: `watermark + batch`, at most 1,000.
     pub target: u32,
     /// For how long the watermark lasts, in seconds. Shorter than the absence that was asked for
     /// when the limit of a pool cuts the plan.
@@ -83,6 +85,7 @@ impl Default for PoolPlan {
 /// How a plan follows from a demand. Displays the formula with the numbers put in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PoolPlanSteps {
+    /// λ, T and U: the input of the formula.
     pub demand: Demand,
     /// m: arrivals expected in the longest absence.
     pub expected: u64,
@@ -92,10 +95,12 @@ pub struct PoolPlanSteps {
     pub wanted: u64,
     /// ⌈λ·U⌉: arrivals between two uploads.
     pub between_uploads: u64,
+    /// The result, within the limits of a pool and of an upload.
     pub plan: PoolPlan,
 }
 
 impl PoolPlan {
+    /// Computes the plan by the formula of [`PoolPlan`].
     pub fn new(demand: &Demand) -> Self {
         Self::steps(demand).plan
     }

@@ -7,11 +7,12 @@ use qrcode::{EcLevel, QrCode, render::unicode::Dense1x2, types::QrError};
 
 use super::PairingCode;
 
+/// The content does not fit into a QR code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the code could not be made: {0}")]
 pub struct QrCodeError(#[from] QrError);
 
-/// Which half of a character is in the colour of the text.
+/// The colours of the terminal. A QR code must be dark on light, so on a dark terminal it is drawn inverted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Background {
     /// Dark text on a light background.
@@ -21,12 +22,12 @@ pub enum Background {
     Dark,
 }
 
-/// The code of `number`, in lines.
+/// Draws the QR code of `number` as lines of Unicode blocks, for the other user to scan.
 pub fn draw(number: &SafetyNumber, background: Background) -> Result<String, QrCodeError> {
     draw_bytes(&number.to_code(), background)
 }
 
-/// The text of `code`, in lines.
+/// Draws the QR code of a pairing code as lines of Unicode blocks.
 pub fn draw_pairing(code: &PairingCode, background: Background) -> Result<String, QrCodeError> {
     draw_bytes(code.to_string().as_bytes(), background)
 }

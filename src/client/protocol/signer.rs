@@ -9,11 +9,16 @@ use oncekey_api::signature::{Components, LIFETIME_MAX_S, Parameters, content_dig
 use oncekey_types::{TimestampMs, UnixSeconds, debug_only};
 use oncekey_x3dh::keys::AuthenticationKeyPair;
 
+/// The HTTP methods that the servers' interface uses. Displays as in a request line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Method {
+    /// Reads a user, the status of a device, or its events.
     Get,
+    /// Registers a device, or replaces a signed prekey or a device list.
     Put,
+    /// Fetches bundles, adds one-time prekeys, or reports failures.
     Post,
+    /// Removes a device.
     Delete,
 }
 
@@ -40,13 +45,16 @@ pub struct Signer {
 /// The fields of a request that is signed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SignatureFields {
+    /// The value of the header `content-digest`: the hash of the body (RFC 9530).
     pub content_digest: String,
+    /// The value of the header `signature-input`: what is signed, by which key, and for how long (RFC 9421).
     pub signature_input: String,
+    /// The value of the header `signature`, made with the authentication key (RFC 9421).
     pub signature: String,
 }
 
 impl Signer {
-    /// Signs an attempt to the node at `authority`, so much `later` than the call was made. `target`
+    /// Signs an attempt to the node at `authority`, which is sent `later` than the call was made. `target`
     /// is path and query.
     pub fn sign(
         &self,

@@ -1,9 +1,4 @@
 //! Changes of trust that the application must ask its user about.
-//!
-//! A change is stored when it is noticed, and stays [pending](crate::Client::pending_trust_changes) until it
-//! is [answered](crate::Client::answer). What contradicts a pin takes no effect before the answer; see
-//! [`Change`]. The same change is one event, however often it is noticed, and a rejected one is not asked
-//! about again.
 
 use oncekey_tlog::{Listed, Proof};
 use oncekey_types::{DeviceId, Seq, TimestampMs, UserId};
@@ -16,25 +11,37 @@ use serde::{Deserialize, Serialize};
 
 use super::{DeviceListRefused, PinnedDeviceList};
 
+/// Identifies a [`TrustEvent`] within one key store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TrustEventId(pub u64);
 
 /// Something that the application must ask its user about, or at least show.
+///
+/// A change is stored when it is noticed, and stays [pending](crate::Client::pending_trust_changes) until it
+/// is [answered](crate::Client::answer). What contradicts a pin takes no effect before the answer; see
+/// [`Change`]. The same change is one event, however often it is noticed, and a rejected one is not asked
+/// about again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use = "a change of trust waits for an answer"]
 pub struct TrustEvent {
+    /// Errors name the event that blocks a device by this id.
     pub id: TrustEventId,
     /// When it was noticed, or noticed last with other keys.
     pub noticed: TimestampMs,
+    /// What the user must be told.
     pub change: Change,
 }
 
+/// Something about a user's keys that differs from what this device has trusted. `docs/client-guide.md` says what to
+/// tell the user about each.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Change {
     /// A device shows another identity key than the pinned one, and no signed list names
     /// it. Until it is accepted, nothing is sent to the device or taken from it.
     Identity(IdentityChanged),
+    /// The pinned account key has signed a new list. Rejecting blocks the added and renewed devices, and ends their
+    /// sessions.
     Devices(DevicesChanged),
     /// This device has trusted keys under the user's name, or has sessions with them, that are not on the user's device
     /// list. The sessions are unverified, and the safety number matches nobody's. Accepting and rejecting both
@@ -65,8 +72,11 @@ pub enum Change {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the identity key of a device has changed")]
 pub struct IdentityChanged {
+    /// The device whose key has changed.
     pub peer: Address,
+    /// The key that this device has trusted so far.
     pub pinned: IdentityPublic,
+    /// The key that accepting would pin in its place.
     pub offered: IdentityPublic,
 }
 
@@ -92,6 +102,7 @@ pub struct DevicesChanged {
 /// yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnlistedDevices {
+    /// The user under whose name the devices have appeared.
     pub user: UserId,
     /// Each with the identity key that it used.
     pub devices: Vec<(DeviceId, IdentityPublic)>,
@@ -102,6 +113,7 @@ pub struct UnlistedDevices {
 /// The user has lost every device that had the account key, the pinned key was false, or someone is intercepting.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AccountChanged {
+    /// The user whose account key has changed; it may be this device's own.
     pub user: UserId,
     /// The account key pinned; for the own user, the one that this device has.
     pub pinned: AccountPublic,
@@ -113,9 +125,11 @@ pub struct AccountChanged {
 /// The account system lets a device of this user replace the account key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StartOver {
+    /// This device's own user.
     pub user: UserId,
+    /// The device to [remove](crate::Client::remove_device) in order to object.
     pub device: DeviceId,
-    /// From when on it may.
+    /// The time from which it may do so.
     pub at: TimestampMs,
 }
 
@@ -123,7 +137,9 @@ pub struct StartOver {
 /// with the account key was restored from an old copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListContradiction {
+    /// The user whose list it is.
     pub user: UserId,
+    /// How the two lists differ.
     pub kind: Contradiction,
 }
 
@@ -134,6 +150,7 @@ pub struct ListContradiction {
 /// right again ([`is_over`](Self::is_over)).
 #[derive(Clone, Debug)]
 pub struct LogContradiction {
+    /// The user whose list it is.
     pub user: UserId,
     /// What the servers showed; none if they showed no list.
     pub shown: Option<Listed>,
@@ -161,7 +178,9 @@ impl Eq for LogContradiction {}
 /// A device list that the transparency log does not confirm: its witnesses are down, or the servers hide something.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnconfirmedList {
+    /// The user whose list it is.
     pub user: UserId,
+    /// When a check first failed to confirm the list, by this device's clock.
     pub since: TimestampMs,
 }
 
@@ -170,23 +189,31 @@ pub struct UnconfirmedList {
 #[serde(rename_all = "snake_case")]
 pub enum Contradiction {
     /// It is older.
-    RolledBack { pinned: Seq, offered: Seq },
+    RolledBack {
+        /// The sequence number of the pinned list.
+        pinned: Seq,
+        /// The lower sequence number of the list that was shown.
+        offered: Seq,
+    },
     /// It does not continue the pinned one.
-    Forked { offered: Seq },
+    Forked {
+        /// The sequence number of the list that was shown.
+        offered: Seq,
+    },
 }
 
-/// The user's answer. The numbers are stable, never reuse.
+/// The user's answer to a [`TrustEvent`]. The numbers are stable, never reuse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum TrustDecision {
     /// The change is right: what is offered takes the place of what was pinned.
     Accept = 1,
-    /// It is not: what was pinned stays, and what is offered stays refused.
+    /// The change is wrong: what was pinned stays, and what is offered stays refused.
     Reject = 2,
 }
 
 impl TrustDecision {
-    pub fn from_number(number: u8) -> Option<Self> {
+    pub(crate) fn from_number(number: u8) -> Option<Self> {
         match number {
             1 => Some(Self::Accept),
             2 => Some(Self::Reject),
@@ -207,6 +234,7 @@ pub enum NewDevices {
 }
 
 impl Change {
+    /// The name of the user whom the change is about, in UTF-8.
     pub fn user(&self) -> &[u8] {
         match self {
             Self::Identity(changed) => changed.peer.user(),

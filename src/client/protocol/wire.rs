@@ -12,11 +12,14 @@ use oncekey_x3dh::{
     prekey::{KemPreKey, OneTimePreKey, SignedPreKey},
 };
 
+/// Why a bundle in a server's reply cannot be parsed. Its signatures have not been looked at.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BundleMalformed {
+    /// A key has the wrong length or is not a valid point.
     #[error(transparent)]
     Key(#[from] KeyError),
+    /// A signature does not have 64 bytes.
     #[error("a signature has the wrong length")]
     SignatureLength,
     /// A one-time prekey is there and its status says otherwise, or the other way round.

@@ -14,6 +14,7 @@ use oncekey_x3dh::keys::{KemPreKeyPair, OneTimePreKeyPair, SignedPreKeyPair};
 /// Counters of a device, and the write whose answer it does not know.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeviceState {
+    /// The id that the servers gave this device when it registered; none while it is not registered.
     pub registration: Option<RegistrationId>,
     /// The cluster's epoch, for which keys are made.
     pub epoch: Epoch,
@@ -33,9 +34,13 @@ pub struct DeviceState {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum WriteKind {
+    /// Publishes the identity key, a signed prekey and the first one-time prekeys.
     Register = 1,
+    /// Replaces the signed prekey.
     Rotate = 2,
+    /// Adds one-time prekeys to the pool.
     Replenish = 3,
+    /// Takes the device and its keys off the servers.
     Remove = 4,
 }
 
@@ -49,7 +54,9 @@ impl WriteKind {
 /// A write as it is sent, and sent again byte for byte until it is answered.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PendingWrite {
+    /// The number of the write among those of its device. By it, the servers recognize a write that arrives twice.
     pub seq: Seq,
+    /// Decides the method and the path of the request.
     pub kind: WriteKind,
     /// The signed prekey that it publishes, if any.
     pub signed_prekey: Option<SignedPreKeyId>,
@@ -63,7 +70,9 @@ debug_only!(PendingWrite { seq, kind });
 pub struct PreparedWrite {
     /// Number of the last write in the state that this was made from.
     pub after: Seq,
+    /// What is sent. Store the secrets below before sending it.
     pub write: PendingWrite,
+    /// The new signed prekey of a registration or a rotation.
     pub signed_prekey: Option<HeldSignedPreKey>,
     /// New one-time prekeys, ids growing.
     pub one_time_prekeys: Vec<OneTimePreKeyPair>,
@@ -73,9 +82,11 @@ debug_only!(PreparedWrite { write });
 
 /// A signed prekey with its secret.
 pub struct HeldSignedPreKey {
+    /// The X25519 key pair (SPK) with its id.
     pub pair: SignedPreKeyPair,
     /// The last-resort KEM prekey that was made with it.
     pub kem: KemPreKeyPair,
+    /// When it was made, as signed. It is due for rotation by this time.
     pub created: UnixSeconds,
     /// When it stops being valid, as signed.
     pub expires: UnixSeconds,
@@ -95,7 +106,7 @@ pub(crate) enum WriteOutcome {
     Refused(Resync),
 }
 
-/// What a server says is used already.
+/// The numbers that a server says are used already, above which the device continues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Resync {
     /// Number of the last write accepted.
@@ -137,7 +148,7 @@ impl Resync {
         }
     }
 
-    /// The same, skipping no more than the limit.
+    /// Lowers each number so that the device skips no more than the limit.
     pub(crate) fn bounded(self, state: &DeviceState) -> Self {
         let most = |from: u64| from.saturating_add(limits::RESYNC_JUMP_MAX);
         let most_id = |from: u32| u32::try_from(most(from.into())).unwrap_or(u32::MAX);

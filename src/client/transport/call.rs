@@ -1,4 +1,5 @@
-//! Calls to the server, as the client sees them. [`HttpTransport`](crate::transport::http::HttpTransport) sends them over HTTP.
+//! Calls to the server, as the client sees them. [`HttpTransport`](crate::transport::http::HttpTransport) sends them
+//! over HTTP.
 //!
 //! An error says whether the request *may* have been carried out. A timeout or a lost connection is never
 //! reported as a refusal.
@@ -14,6 +15,9 @@ use serde::de::DeserializeOwned;
 use super::token::TokenError;
 use crate::protocol::{Method, Signer};
 
+/// Carries calls to the servers. Applications use [`HttpTransport`](crate::http::HttpTransport); implement this to
+/// record calls or to tunnel them. Only [`call`](Self::call) is required, but without
+/// [`call_others`](Self::call_others) the client has to believe a single node.
 pub trait Transport: Send + Sync + 'static {
     /// Carries one call, trying as often and at as many nodes as it sees fit. Every attempt is
     /// the same request, byte for byte.
@@ -60,6 +64,7 @@ pub trait Transport: Send + Sync + 'static {
 /// An epoch of a cluster that was restored, and the operator's signature over it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SignedEpoch {
+    /// The epoch, which is higher after every restore.
     pub epoch: Epoch,
     /// The signature; see [`epoch_statement`](oncekey_api::operator::epoch_statement).
     pub signature: Signature,
@@ -67,6 +72,7 @@ pub struct SignedEpoch {
 
 /// A transport over which servers can push.
 pub trait Subscribe: Transport {
+    /// An open stream.
     type Events: EventSource;
 
     /// Opens a stream of events, at any node.
@@ -76,14 +82,17 @@ pub trait Subscribe: Transport {
     ) -> impl Future<Output = Result<Self::Events, CallError>> + Send;
 }
 
+/// The events that one node pushes to one device, such as that its pool is low.
 pub trait EventSource: Send {
     /// The next event; none when the stream has ended or is of no further use. Nothing is lost
     /// when the future is dropped.
     fn next(&mut self) -> impl Future<Output = Option<Event>> + Send;
 }
 
+/// A request that is not addressed to a node yet, so that it can be sent to any, and more than once.
 #[derive(Clone, Debug)]
 pub struct Call {
+    /// The same for every attempt.
     pub method: Method,
     /// Path and query, as [`oncekey_api::path`] makes them.
     pub path: String,
@@ -93,6 +102,7 @@ pub struct Call {
     pub idempotency_key: Option<IdempotencyKey>,
     /// The slot of the user that the call is about; lets a transport remember who leads it.
     pub slot: Slot,
+    /// Whether the device signs each attempt, or a token alone says who sends it.
     pub credentials: Credentials,
 }
 
@@ -112,27 +122,35 @@ impl Call {
 /// What shows who sent a call.
 #[derive(Clone, Debug)]
 pub enum Credentials {
+    /// The token of the user, which the transport adds.
     Token,
-    /// A signature of the device, beside the token if one is to be had.
+    /// A signature of the device, and also the token if there is one.
     Signature(Signer),
 }
 
+/// The successful outcome of a [`Call`].
 #[derive(Debug)]
 pub struct Response<R> {
+    /// The parsed body. Nothing in it is verified.
     pub reply: R,
+    /// What the headers say about its origin.
     pub route: Route,
+    /// The attempts of the call, with the one that was answered.
     pub attempts: Attempts,
 }
 
 /// Where an answer came from, as far as the node said.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Route {
+    /// The shard that holds the user.
     pub shard: Option<ShardId>,
     /// Public address of the node that leads the shard.
     pub leader: Option<String>,
+    /// The position of the answer in the shard's Raft log; none if no quorum stands behind it.
     pub index: Option<LogIndex>,
     /// When the node replied, by its clock.
     pub date: Option<TimestampMs>,
+    /// The epoch of the node's cluster, which is higher after every restore from a backup.
     pub epoch: Option<Epoch>,
     /// The operator's signature over it, not verified.
     pub epoch_signature: Option<Signature>,
@@ -145,17 +163,18 @@ impl Route {
     }
 }
 
-/// The attempts of one or more calls, in order; at most
-/// [`ATTEMPTS_MAX`](limits::ATTEMPTS_MAX) of each call.
+/// The attempts of one or more calls, in order; at most [`ATTEMPTS_MAX`](limits::ATTEMPTS_MAX) of each call.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Attempts(pub(crate) Vec<Attempt>);
 
+/// One request to one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Attempt {
     /// The node that was asked, as configured.
     pub endpoint: String,
     /// Why it failed; none when the node answered.
     pub failure: Option<AttemptFailure>,
+    /// Time until the reply or the failure.
     pub took: Duration,
 }
 
@@ -197,21 +216,29 @@ impl std::ops::Deref for Attempts {
     }
 }
 
+/// Why one node has not answered one request. [`verdict`](Self::verdict) says whether it may have carried it out.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AttemptFailure {
+    /// No connection could be made, so nothing was sent.
     #[error("no connection to the node")]
     Connect,
+    /// The [`TokenSource`](crate::http::TokenSource) has failed, so nothing was sent.
     #[error("no token: {0}")]
     NoToken(TokenError),
+    /// The connection broke before the whole reply had arrived.
     #[error("the connection to the node was lost")]
     Lost,
+    /// The time for the attempt, or for the whole call, has run out.
     #[error("the node did not answer in time")]
     Timeout,
+    /// The body of the reply is over 8 MiB.
     #[error("the reply is over the limit of {limit} bytes", limit = limits::REPLY_MAX_BYTES)]
     ReplyTooLarge,
+    /// The status says success, but the body is not the expected JSON.
     #[error("the response body is malformed")]
     ReplyMalformed,
+    /// The node has replied with a problem document (RFC 9457).
     #[error("{0}")]
     Problem(Problem),
     /// A status without a problem document, as from a proxy.
@@ -219,9 +246,18 @@ pub enum AttemptFailure {
     Status(u16),
     /// The node belongs to an old cluster; the operator has signed a newer epoch.
     #[error("the node is in epoch {named}, the cluster is in epoch {current}")]
-    OlderEpoch { current: Epoch, named: Epoch },
+    OlderEpoch {
+        /// The newest epoch that the operator has signed.
+        current: Epoch,
+        /// The epoch that the node reports.
+        named: Epoch,
+    },
+    /// The node claims to belong to a restored cluster, and cannot prove it.
     #[error("the node reports epoch {named} without a valid signature by the operator")]
-    UnsignedEpoch { named: Epoch },
+    UnsignedEpoch {
+        /// The epoch that the node reports.
+        named: Epoch,
+    },
 }
 
 /// What a failed attempt says about the request.
@@ -236,6 +272,7 @@ pub enum Verdict {
 }
 
 impl AttemptFailure {
+    /// Whether the request may have been carried out, and whether another attempt can help.
     pub fn verdict(&self) -> Verdict {
         match self {
             Self::Connect | Self::NoToken(_) => Verdict::NotDone,
@@ -285,19 +322,35 @@ impl AttemptFailure {
     }
 }
 
+/// Why a call has failed after all its attempts. The variant says whether it may have changed something.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
     /// A node refused the request; nothing was changed.
     #[error("the request was refused: {failure}")]
-    Refused { failure: AttemptFailure, attempts: Attempts },
+    Refused {
+        /// The reason of the last node that refused.
+        failure: AttemptFailure,
+        /// Every attempt, in order.
+        attempts: Attempts,
+    },
     /// No node carried the request out in time; nothing was changed.
     #[error("no node could process the request: {failure}")]
-    Unavailable { failure: AttemptFailure, attempts: Attempts },
+    Unavailable {
+        /// Why the last attempt failed.
+        failure: AttemptFailure,
+        /// Every attempt, in order.
+        attempts: Attempts,
+    },
     /// Some node may have carried the request out. The same request, with the same idempotency
     /// key or `seq`, finds out.
     #[error("the outcome is unknown, the request may have been applied: {failure}")]
-    Unknown { failure: AttemptFailure, attempts: Attempts },
+    Unknown {
+        /// Why the last attempt failed.
+        failure: AttemptFailure,
+        /// Every attempt, in order.
+        attempts: Attempts,
+    },
 }
 
 impl CallError {
@@ -318,6 +371,7 @@ impl CallError {
         failures.filter(|other| other.agrees_with(failure)).count() > 1
     }
 
+    /// Which nodes were asked, and how each attempt ended.
     pub fn attempts(&self) -> &Attempts {
         match self {
             Self::Refused { attempts, .. }

@@ -1,4 +1,8 @@
-//! How a call reaches the servers.
+//! Carries calls to the servers. Nothing here knows what a call means or whether its answer is true.
+//!
+//! `call` has what the rest of the client sees: the trait [`Transport`], a [`Call`], and errors that say whether it may
+//! have been carried out. [`http`] is the transport of applications, and `token` gives it their tokens. Tests implement
+//! the trait with a server in the same process.
 
 mod call;
 pub mod http;

@@ -8,25 +8,36 @@ use hyper::header::{HeaderValue, InvalidHeaderValue};
 use oncekey_types::{debug_only, limits};
 use zeroize::Zeroizing;
 
+/// A bearer token of the operator's account system (`docs/authentication.md`). Parse it from 1 to 8,192 visible ASCII
+/// characters. It is erased when dropped, and `Debug` does not show it.
 pub struct Token(Zeroizing<String>);
 
+/// Why a [`TokenSource`] has no token.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenError {
-    /// Not of the form of a token: empty, too long, or with characters that none has.
+    /// The text is empty, is too long, or has characters other than visible ASCII.
     #[error("the token is malformed")]
     Form,
+    /// A [`TokenFile`] cannot be read.
     #[error("the token cannot be read from {path}: {reason}", path = path.display())]
-    File { path: PathBuf, reason: String },
-    /// The application has none.
+    File {
+        /// Where the token was expected.
+        path: PathBuf,
+        /// The error of the operating system.
+        reason: String,
+    },
+    /// The application's own source has failed, for this reason.
     #[error("{0}")]
     Source(String),
 }
 
+/// A token that [`TokenSource::token`] is getting.
 pub type TokenFuture = Pin<Box<dyn Future<Output = Result<Arc<Token>, TokenError>> + Send>>;
 
-/// Where tokens come from: a [`Token`] for good, a [`TokenFile`], or a closure of the application.
+/// Where tokens come from: an `Arc` of one [`Token`], a [`TokenFile`], or a closure of the application.
 pub trait TokenSource: Send + Sync + 'static {
+    /// The token for the next attempt. It is called before every attempt, so cache a token that is costly to get.
     fn token(&self) -> TokenFuture;
 }
 

@@ -1,4 +1,7 @@
-//! What this device believes about users.
+//! What this device believes about users, its own included.
+//!
+//! `users` asks the servers about a user and has the answer [checked](crate::check). `questions` shows the application
+//! the changes of trust that checks have found, takes its answers, and computes safety numbers.
 
 mod questions;
 mod users;

@@ -14,6 +14,7 @@ use crate::{
     transport::Transport,
 };
 
+/// Why there is no safety number. It is made of two account keys, so this device must know both.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SafetyNumberError {
@@ -24,6 +25,7 @@ pub enum SafetyNumberError {
     /// The other user has no account key, or its list was never read here.
     #[error("the other user's account key is not known")]
     OtherAccount,
+    /// The pins could not be read.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
 }

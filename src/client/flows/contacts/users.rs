@@ -28,19 +28,21 @@ use crate::{
 /// Most users that one maintenance checks again.
 const CHECKS_MAX: u32 = 16;
 
-/// Why a user's device list could not be had.
+/// Why a user's device list could not be read, or must not be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ListError {
-    /// The list is not to be believed. What there is to ask the user is an
-    /// [event](Client::pending_trust_changes).
+    /// The list is refused. If the user must be asked about it, a [change of trust](Client::pending_trust_changes) is
+    /// pending.
     #[error(transparent)]
     Refused(#[from] DeviceListRefused),
     /// [`require_tlog`](crate::Config::require_tlog) is set, or the log has contradicted the servers before.
     #[error("the user's keys are refused until the transparency log confirms them: {0}")]
     Unconfirmed(Unconfirmed),
+    /// No node has answered, or the servers do not know the user.
     #[error(transparent)]
     Call(#[from] CallError),
+    /// The pins could not be read or changed.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
 }
@@ -78,8 +80,8 @@ impl ListError {
 
 impl<T: Transport> Client<T> {
     /// Reads the signed device list of `user` and pins it, when it follows the one pinned. A user's first list is
-    /// pinned only if two nodes show it or the transparency log has its account key. For when a message comes from a
-    /// device that the pinned list does not have, and for the own user, to learn of devices that were added.
+    /// pinned only if two nodes show it or the transparency log has its account key. Call it when a message comes from
+    /// a device that the pinned list does not have, and for the own user, to learn of devices that were added.
     pub async fn refresh_device_list(
         &self,
         user: &UserId,
@@ -240,6 +242,8 @@ impl<T: Transport> Client<T> {
         }
     }
 
+    /// The device list of `user` that this device has accepted last; none if it has accepted none. It asks no server;
+    /// [`refresh_device_list`](Self::refresh_device_list) does.
     pub fn pinned_device_list(
         &self,
         user: &UserId,

@@ -19,6 +19,7 @@ const RECONNECT: Backoff =
     Backoff { first: Duration::from_secs(1), cap: Duration::from_secs(5 * 60) };
 /// A stream that lasted this long resets the pauses.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
+/// Pauses before a maintenance that has failed is tried again.
 const AFTER_FAILURE: Backoff =
     Backoff { first: Duration::from_secs(5), cap: Duration::from_secs(10 * 60) };
 /// Shortest time from one run to the next.
@@ -28,7 +29,7 @@ impl<T: Subscribe> Client<T> {
     /// [Maintains](Self::maintain) the device now, whenever a server sends an event, and when something is
     /// due in any case; calls `done` each time. Run it in a task of its own, and drop it to stop.
     ///
-    /// Returns when the device is not registered, or no more. Fails with an error that a retry cannot fix.
+    /// Returns when it finds that the device is not registered. Fails with an error that a retry cannot fix.
     pub async fn run_maintenance(
         &self,
         mut done: impl FnMut(MaintenanceResult),
@@ -71,7 +72,7 @@ impl<T: Subscribe> Client<T> {
                 Event::DeviceListChanged { seq } => match self.follow_own_list(seq).await {
                     // A refused list is a pending trust change by now.
                     Ok(()) | Err(ListError::Refused(_)) => {}
-                    // A stream opens with the position of the list.
+                    // Every new stream begins with the list's sequence number, so reopening it retries the read.
                     Err(error) if error.is_retryable() => events.lose(),
                     Err(error) => return Err(error.into()),
                 },

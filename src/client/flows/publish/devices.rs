@@ -25,7 +25,7 @@ use crate::{
 
 impl<T: Transport> Client<T> {
     /// What this device shows to one of the user's that has the account key; see
-    /// [`pairing`](crate::protocol).
+    /// [`PairingCode`].
     pub fn pairing_code(&self) -> PairingCode {
         let device = &self.device;
         PairingCode::new(PairingData::new(
@@ -76,7 +76,7 @@ impl<T: Transport> Client<T> {
         let current = current.transpose().map_err(ListError::from)?;
         let change = ListChange::StartOver(Box::new(self.listed()));
         let next = self.device.next_device_list(current.as_ref(), &change);
-        // When the last answer was lost, it is the current one.
+        // There is nothing to change if an earlier call has put the list and its reply was lost.
         let Some(list) = next.map_err(ListError::from)?.or(current) else { return Ok(None) };
         let epoch = self.transport.epoch().unwrap_or_default();
         Ok(self.put_device_list(&list, epoch).await?)
@@ -168,11 +168,11 @@ impl<T: Transport> Client<T> {
         }
     }
 
-    /// The own list to continue from.
+    /// The own user's newest list, which the next one must follow.
     pub(super) async fn own_device_list(&self) -> Result<Option<PinnedDeviceList>, ListError> {
         let user = self.user();
         match self.refresh_device_list(user).await {
-            // Before the first registration, and after the last removal.
+            // The servers know no user before its first device registers, or after its last one is removed.
             Err(ListError::Call(error)) if is_unregistered(&error) => {
                 Ok(self.pinned_list(user).await?)
             }
@@ -186,8 +186,7 @@ impl<T: Transport> Client<T> {
         }
     }
 
-    /// Gives a cluster that was restored the user's list back that came after the backup, if that
-    /// is pinned here.
+    /// Puts the pinned list of the own user again if the cluster was restored from a backup that is older than it.
     pub(super) async fn restore_device_list(&self, epoch: Epoch) -> Result<(), ListError> {
         let user = self.user();
         let Some(pinned) = self.pinned_list(user).await? else { return Ok(()) };
@@ -199,8 +198,8 @@ impl<T: Transport> Client<T> {
             result => return result.map(drop),
         }
         match self.put_device_list(&pinned, epoch).await.map(drop) {
-            // Another device was faster, or has to be: only the one that registered first gives back a
-            // first list.
+            // Another device has put the list already, or must do so: if the cluster has no list of the user, it takes
+            // one only from the device that registered first.
             Err(ListError::Call(error))
                 if is_out_of_date(&error) || is_refused_with(&error, &[Code::SignatureMissing]) =>
             {
@@ -237,11 +236,11 @@ impl<T: Transport> Client<T> {
                 return Err(WriteError::NoAccountKey);
             }
             let next = match self.device.next_device_list(current.as_ref(), change) {
-                // Its user has accepted another one.
+                // The user has accepted an account key that this device does not have.
                 Err(DeviceListRefused::AccountChanged) => return Err(WriteError::NoAccountKey),
                 next => next.map_err(ListError::from)?,
             };
-            // To remove a device from no list.
+            // There is no next list only if a device is to be removed and the user has no list.
             let next = next.ok_or(ListError::from(DeviceListRefused::Disappeared))?;
             let epoch = self.transport.epoch().unwrap_or_default();
             match self.put_device_list(&next, epoch).await {

@@ -2,22 +2,27 @@
 
 use crate::{flows::ListError, keystore::KeyStoreError, protocol::PlanError, transport::CallError};
 
+/// Why a change of this device's keys, or of its user's device list, has not been completed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
+    /// The write could not be made, and nothing was sent.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// The call. When its outcome is unknown the write stays stored and is sent again before the
-    /// next one.
+    /// The servers have refused the write or not answered. Unless they have refused it, it stays stored and is sent
+    /// again before the next one.
     #[error(transparent)]
     Call(#[from] CallError),
+    /// The own user's device list could not be read or replaced.
     #[error(transparent)]
     DeviceList(#[from] ListError),
     /// Only a device with the account key can change the device list.
     #[error("this device does not have the account key")]
     NoAccountKey,
+    /// A user's list can have only that user's devices.
     #[error("the pairing code is of another user's device")]
     OtherUser,
+    /// The write, or its outcome, could not be stored.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
     /// Another installation, with another identity key, has registered under this device's
@@ -34,10 +39,15 @@ pub enum WriteError {
     /// [Publish](crate::Client::publish) again, as [`maintain`](crate::Client::maintain) does by itself.
     #[error("the servers were restored from a backup that does not have this device")]
     Forgotten,
+    /// One node reports something that would make the device give up its keys, and no second node confirms it.
     #[error("the nodes disagree about the state of this device; try again later")]
     Contradicted,
+    /// Another process or device was faster, each time that the write was made again.
     #[error("the server refused the write as out of date {attempts} times")]
-    OutOfDate { attempts: usize },
+    OutOfDate {
+        /// How often the write was made: [`RESYNCS_MAX`](oncekey_types::limits::RESYNCS_MAX).
+        attempts: usize,
+    },
 }
 
 impl WriteError {

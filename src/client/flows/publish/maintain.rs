@@ -16,15 +16,19 @@ use crate::{
 /// Longest time between two polls.
 const POLL_EVERY: Duration = Duration::from_secs(6 * 60 * 60);
 
+/// What one run of [`Client::maintain`] has done, and when the next one is due.
 #[derive(Debug)]
 pub struct MaintenanceResult {
     /// The signed prekey that took the place of one that was due.
     pub rotated: Option<SignedPreKeyId>,
+    /// By how many one-time prekeys the pool has grown.
     pub added: u32,
     /// The servers' new epoch, when they were restored from a backup since the last maintenance. The
     /// device has published again what they had lost.
     pub restored: Option<Epoch>,
+    /// The device's pool on the servers after the run.
     pub pool: Pool,
+    /// Time until the signed prekey is due, and at most six hours.
     pub next_run_after: Duration,
 }
 
@@ -66,7 +70,7 @@ impl<T: Transport> Client<T> {
         // By now the servers have confirmed the clock, also in a new process.
         self.drop_expired_secrets().await?;
         let count = pool.count;
-        let plan = self.plan_beside(&pool);
+        let plan = self.effective_plan(&pool);
         if plan.missing(count) > 0 {
             let target = usize::try_from(plan.target).unwrap_or(limits::POOL_MAX);
             self.fill(target, &mut pool).await?;
@@ -134,8 +138,8 @@ impl<T: Transport> Client<T> {
         })
     }
 
-    /// The plan, raised to the server's watermark.
-    pub(super) fn plan_beside(&self, pool: &Pool) -> PoolPlan {
+    /// The configured plan, with the servers' watermark if that is higher.
+    pub(super) fn effective_plan(&self, pool: &Pool) -> PoolPlan {
         let own = self.config.pool;
         let most = u32::try_from(limits::POOL_MAX).unwrap_or(u32::MAX);
         let watermark = own.watermark.max(pool.low_watermark).min(most.saturating_sub(own.batch));

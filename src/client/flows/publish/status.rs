@@ -22,11 +22,13 @@ use crate::{
 /// What the server holds, and how it compares with the device.
 #[derive(Debug)]
 pub struct StatusReport {
+    /// The registration, the counters and the pool of this device, as the servers report them.
     pub server: Status,
     /// One-time prekeys that the server may still hand out and whose secrets are not here, as
     /// after restoring an old copy of the store.
     pub missing_secrets: u64,
-    /// Whether the device may act on it even if it contradicts what the device knows.
+    /// Two nodes agree on it, or there is only one. Only then may the device act on a status that contradicts what it
+    /// knows.
     pub(super) is_confirmed: bool,
 }
 
@@ -80,7 +82,8 @@ impl<T: Transport> Client<T> {
             Err(error) => return Err(error),
         };
         let own = self.state().await?.registration;
-        // This device's own, when its answer was lost or the servers were restored; else someone else's.
+        // An unexpected registration is this device's own if the reply to it was lost or the servers were restored.
+        // Its identity key tells.
         if own.is_some_and(|own| own != shown.server.registration)
             && self.own_registration().await?.is_none()
         {
@@ -89,7 +92,7 @@ impl<T: Transport> Client<T> {
         Ok(shown)
     }
 
-    /// What the server holds of the device with this device's number.
+    /// Asks two nodes what they hold under this device's number, and compares it with the key store. Changes nothing.
     pub async fn status(&self) -> Result<StatusReport, WriteError> {
         let state = self.state().await?;
         let path = path::prekeys(self.user(), self.address().device());
@@ -101,10 +104,10 @@ impl<T: Transport> Client<T> {
                 (Status { epoch, ..status }, missing)
             })
         };
-        // Its pool may have shrunk in between.
+        // Fetches may shrink the pool between two answers, so the nodes need only agree on whether it is low.
         let facts = |(status, missing): &(Status, Result<u64, _>)| {
             let Pool { count, signed_prekey, highest_accepted, .. } = status.pool;
-            let is_low = self.plan_beside(&status.pool).missing(count) > 0;
+            let is_low = self.effective_plan(&status.pool).missing(count) > 0;
             let Status { epoch, seq, registration, start_over, .. } = *status;
             let missing = missing.as_ref().ok().copied();
             (epoch, seq, registration, start_over, signed_prekey, highest_accepted, is_low, missing)

@@ -32,6 +32,7 @@ use crate::{
 /// How far the clocks of device and servers may be apart when secrets are deleted for their age.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(10 * 60);
 
+/// What a write is for. The write itself is made anew from this whenever the servers find it out of date.
 #[derive(Clone, Copy)]
 pub(super) enum Intent {
     Register(Registration),
@@ -67,7 +68,8 @@ impl<T: Transport> Client<T> {
         Ok(registered)
     }
 
-    /// The same, in the turn of the caller.
+    /// Publishes while the caller holds the write lock. If the device has the account key and `is_listed` is set, a
+    /// registration also adds it to its user's device list.
     pub(super) async fn publish_as(
         &self,
         one_time_prekeys: usize,
@@ -104,8 +106,7 @@ impl<T: Transport> Client<T> {
         Ok(pool)
     }
 
-    /// Replaces the signed prekey when it is older than
-    /// [`rotate_after_s`](crate::Lifetimes::rotate_after_s).
+    /// Replaces the signed prekey when it is older than [`rotate_after_s`](crate::Lifetimes::rotate_after_s).
     pub async fn rotate_if_due(&self) -> Result<Option<Pool>, WriteError> {
         self.drop_expired_secrets().await?;
         match self.state().await?.current {
@@ -123,8 +124,8 @@ impl<T: Transport> Client<T> {
         Ok(pool)
     }
 
-    /// Removes the device and its public keys from the servers. The store stays as it is. A
-    /// device that was not there is removed.
+    /// Removes the device and its public keys from the servers. Its secrets stay in the key store. Succeeds also if the
+    /// device was not registered.
     pub async fn remove(&self) -> Result<(), WriteError> {
         let _writing = self.write_lock.lock().await;
         self.resend_pending().await?;
@@ -135,7 +136,8 @@ impl<T: Transport> Client<T> {
         self.run_on_store(|store| store.state()).await
     }
 
-    /// Deletes nothing for its age unless the clock of a server confirms that of this device.
+    /// Deletes the secrets that are over the limits or too old. A clock that is ahead would destroy keys that are still
+    /// needed, so nothing is deleted for its age unless a server's clock confirms that of this device.
     pub(crate) async fn drop_expired_secrets(&self) -> Result<(), KeyStoreError> {
         let now = self.now();
         let is_near = |time: TimestampMs| now.since(time).max(time.since(now)) <= CLOCK_TOLERANCE;
@@ -154,7 +156,7 @@ impl<T: Transport> Client<T> {
             }
             let upload = Intent::Replenish(missing.min(limits::UPLOAD_MAX));
             *pool = match self.write_pool(upload).await {
-                // The count was wrong.
+                // The pool has more keys than its last count said.
                 Err(WriteError::Call(error)) if is_refused_with(&error, &[Code::PoolFull]) => break,
                 written => written?,
             };
@@ -180,7 +182,8 @@ impl<T: Transport> Client<T> {
     /// Makes a write, stores it, sends it and settles it; again when it was out of date, or when another
     /// process was faster.
     async fn write(&self, intent: Intent) -> Result<Option<Pool>, WriteError> {
-        // A device registers when the servers know none of its number.
+        // The first attempt to register expects no registration under this number. A later one names the
+        // registration that it replaces.
         let mut follows = None;
         let mut attempts = 0;
         while attempts < limits::RESYNCS_MAX {
@@ -197,7 +200,7 @@ impl<T: Transport> Client<T> {
                 Err(KeyStoreError::Stale) => {
                     self.resend_pending().await?;
                     if matches!(intent, Intent::Replenish(_)) {
-                        // Perhaps it has filled the pool.
+                        // The write of the other process may have filled the pool.
                         return Ok(Some(self.own_status().await?.server.pool));
                     }
                     continue;

@@ -13,13 +13,14 @@ pub struct FanOut {
     pub idempotency_key: Option<IdempotencyKey>,
     /// One outcome for each device, in the order of their ids.
     pub devices: Vec<DeviceOutcome>,
-    /// Age of the data when no quorum was within reach.
+    /// Set if the node had no quorum; see [`Fetched::as_of`](crate::Fetched::as_of).
     pub as_of: Option<TimestampMs>,
 }
 
 /// What became of a message to one device.
 #[derive(Debug)]
 pub struct DeviceOutcome {
+    /// The number of the recipient's device.
     pub device: DeviceId,
     /// What became of its one-time prekey; none when the server gave no bundle.
     pub one_time_prekey_status: Option<OneTimePreKeyStatus>,
@@ -31,8 +32,10 @@ pub struct DeviceOutcome {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
+    /// The device's bundle must not be used.
     #[error(transparent)]
     Bundle(#[from] BundleRefused),
+    /// The bundle was accepted, but no session could be started from it.
     #[error(transparent)]
     Handshake(#[from] InitiateError),
     /// The options or the user's signed list name it, and the server gave no bundle: it is not registered yet,
@@ -43,8 +46,9 @@ pub enum SendError {
 
 impl<T: Transport> Client<T> {
     /// Fetches once and starts a handshake with each device of `user`, sealing `payload` as its
-    /// first message. To the own user: with its other devices. On an error, nothing was sealed; what is wrong
-    /// with one device is in its [`DeviceOutcome`].
+    /// first message. For the own user, this device is left out.
+    ///
+    /// On an error, nothing was sealed; what is wrong with one device is in its [`DeviceOutcome`].
     pub async fn send_to_all(
         &self,
         user: &UserId,
@@ -55,7 +59,7 @@ impl<T: Transport> Client<T> {
         let mut options = options.clone();
         let me = Some(self.address().device()).filter(|_| user == self.user());
         if me.is_some() && options.devices.is_none() {
-            // So that no key of this very device is used up.
+            // The fetch names the other devices, so that it uses up no one-time prekey of this one.
             let list = self.pinned_list(user).await?;
             options.devices = list.map(|list| {
                 list.list().list().devices().iter().map(|listed| listed.device).collect()
@@ -74,7 +78,7 @@ impl<T: Transport> Client<T> {
             let named = options.devices.as_mut();
             let named = named.filter(|named| unknown.is_some_and(|device| named.contains(&device)));
             let (Some(device), Some(named)) = (unknown, named) else { break fetched? };
-            // It is listed, and will register. A refused request used up nothing.
+            // The device is on the list but has not registered yet. A refused request used up nothing.
             named.retain(|named| *named != device);
             unregistered.push(device);
             options.idempotency_key = None;

@@ -39,49 +39,59 @@ use crate::{
     transport::{Attempts, Call, CallError, Response, Route, Transport},
 };
 
+/// Narrows or repeats a [fetch](Client::fetch). The default is a new fetch for all devices of the user.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FetchOptions {
     /// Only these devices, in any order; all when absent.
     pub devices: Option<Vec<DeviceId>>,
-    /// Refuse, popping nothing, when any bundle would lack its one-time prekey. A bundle that
-    /// lacks it all the same is refused here.
+    /// Has the servers refuse the fetch, and hand out nothing, if any bundle would lack its one-time prekey. If they
+    /// send such a bundle all the same, the client refuses it.
     pub require_opk: bool,
     /// The idempotency key of an earlier fetch of the same user whose outcome is unknown, to be
     /// given its keys; a new one when absent.
     pub idempotency_key: Option<IdempotencyKey>,
 }
 
+/// The bundles of one user's devices, each accepted or refused.
 #[derive(Debug)]
 pub struct Fetched {
+    /// A fetch with this key gets the same one-time prekeys again, for ten minutes.
     pub idempotency_key: IdempotencyKey,
     /// One verdict for each device, in the order of their ids.
     pub bundles: Vec<DeviceBundle>,
     /// Devices that the fetch or the user's signed list names and of which the server gave no bundle: not
     /// registered yet, removed since the first attempt, or hidden.
     pub hidden: Vec<DeviceId>,
-    /// Since when the [transparency log](crate::Config::tlog_policy) does not confirm the user's device list, if it does not.
+    /// Set while the [transparency log](crate::Config::tlog_policy) does not confirm the user's device list: the time
+    /// since when.
     pub unconfirmed_since: Option<TimestampMs>,
     /// Whether the server had given this very answer before.
     pub repeated: bool,
-    /// Age of the data when no quorum was within reach.
+    /// Set if the node had no quorum: the time as of which its data is current. Then no bundle has a one-time prekey.
     pub as_of: Option<TimestampMs>,
+    /// The shard and the log entry that served the fetch.
     pub route: Route,
+    /// The nodes that were asked for the bundles, in order.
     pub attempts: Attempts,
 }
 
 /// What was fetched for one user of several.
 #[derive(Debug)]
 pub struct UserFetched {
+    /// One of the users that the fetch has named.
     pub user: UserId,
+    /// The user's bundles. An error here does not affect the other users.
     pub outcome: Result<Fetched, FetchError>,
 }
 
 /// What was fetched for one device.
 #[derive(Debug)]
 pub struct DeviceBundle {
+    /// The number of the device among those of its user.
     pub device: DeviceId,
     /// Its registration; another one than before means that the device started again from nothing.
     pub registration: RegistrationId,
+    /// Whether the server has handed out a one-time prekey, and if not, why.
     pub one_time_prekey_status: OneTimePreKeyStatus,
     /// The one-time prekey that the server handed out, if any.
     pub one_time_prekey: Option<OneTimePreKeyId>,
@@ -89,24 +99,31 @@ pub struct DeviceBundle {
     pub bundle: Result<CheckedBundle, BundleRefused>,
 }
 
+/// Why the bundle of one device must not be used. Other nodes were asked for a better one, if there are any.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BundleRefused {
-    /// It holds something that is not a key or a signature.
+    /// The bundle cannot be parsed.
     #[error(transparent)]
     Malformed(#[from] BundleMalformed),
+    /// The bundle has another identity key than the pinned one. [Answer](Client::answer) the pending
+    /// [`Change::Identity`] and fetch again.
     #[error(transparent)]
     IdentityChanged(Box<IdentityChanged>),
     /// The device is new in its user's list, and the user of this one has not said yes.
     /// [Answer](Client::answer) the event and fetch again.
     #[error("the device is new, and the user has not accepted it yet")]
-    Questioned { event: TrustEventId },
+    Questioned {
+        /// The [pending change](Client::pending_trust_changes) that names the device.
+        event: TrustEventId,
+    },
     /// The user has no device list, and other nodes show another identity key for the device, or no such device.
     #[error("the bundle's identity key is not registered for the device")]
     NotRegistered,
+    /// [`FetchOptions::require_opk`] or [`Config::require_opk`](crate::Config::require_opk) is set.
     #[error("the bundle has no one-time prekey, which is required")]
     NoOneTimePreKey,
-    /// A signature, a time, or the device list.
+    /// A signature is invalid, the signed prekey has expired, or the device is not on its user's list.
     #[error(transparent)]
     Invalid(BundleError),
 }
@@ -126,18 +143,34 @@ impl BundleRefused {
     }
 }
 
+/// Why a fetch has brought no bundles of a user at all.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FetchError {
-    /// The call. Fetch again with the same `idempotency_key` to be given the keys that it may have popped.
+    /// The servers have refused the fetch or not answered. Fetch again with the same `idempotency_key` to get the
+    /// one-time prekeys that they may have handed out.
     #[error("{error}")]
-    Call { idempotency_key: IdempotencyKey, error: CallError },
+    Call {
+        /// The key to put into [`FetchOptions::idempotency_key`] for the retry.
+        idempotency_key: IdempotencyKey,
+        /// Says whether the servers may have handed out one-time prekeys.
+        error: CallError,
+    },
     /// The server has no bundles of this user; others of the same request may have theirs.
     #[error("{problem}")]
-    Refused { idempotency_key: IdempotencyKey, problem: Problem },
+    Refused {
+        /// The key of the whole fetch.
+        idempotency_key: IdempotencyKey,
+        /// The server's reason, such as an unknown user or a rate limit.
+        problem: Problem,
+    },
+    /// [`fetch_many`](Client::fetch_many) was given no users or too many. Nothing was sent.
     #[error("{users} users in one fetch, allowed are 1 to {limit}",
         limit = limits::USERS_PER_FETCH_MAX)]
-    Users { users: usize },
+    Users {
+        /// How many different users were named.
+        users: usize,
+    },
     /// This is a retry, and none of the devices that the first attempt got is left.
     #[error(
         "the user's devices were removed after the first attempt; fetch with a new idempotency key"
@@ -146,9 +179,16 @@ pub enum FetchError {
     /// The reply is about another user or other devices than asked for.
     #[error("the reply does not answer the request")]
     OtherAnswer,
-    /// The user's device list. When that may pass, fetch again with the same `idempotency_key`.
+    /// The user's device list could not be read or was refused. If the error is retryable,
+    /// fetch again with the same `idempotency_key`.
     #[error("{error}")]
-    DeviceList { idempotency_key: IdempotencyKey, error: ListError },
+    DeviceList {
+        /// The key to put into [`FetchOptions::idempotency_key`] for the retry.
+        idempotency_key: IdempotencyKey,
+        /// Why the list could not be read or was refused.
+        error: ListError,
+    },
+    /// The pins could not be read or changed.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
 }
@@ -176,7 +216,7 @@ impl<T: Transport> Client<T> {
     ) -> Result<Fetched, FetchError> {
         let idempotency_key = given_or_new(options.idempotency_key.as_ref());
         let early = match self.config.require_tlog {
-            // Before a one-time prekey is used up.
+            // The user is checked first, so that a refusal wastes no one-time prekey.
             true => Some(vec![self.ask_first(user).await.map_err(list_error(&idempotency_key))?]),
             false => None,
         };
@@ -196,9 +236,8 @@ impl<T: Transport> Client<T> {
     }
 
     /// Fetches a bundle for each device of each of `users`, at most
-    /// [`USERS_PER_FETCH_MAX`](limits::USERS_PER_FETCH_MAX), in one request. Each user is a fetch
-    /// of its own; a retry with the same `idempotency_key` may name fewer of them. What is wrong with one user is in
-    /// its [`UserFetched`].
+    /// [`USERS_PER_FETCH_MAX`](limits::USERS_PER_FETCH_MAX), in one request. Each user is a fetch of its own; a retry
+    /// with the same `idempotency_key` may name fewer of them. What is wrong with one user is in its [`UserFetched`].
     pub async fn fetch_many(
         &self,
         users: &[UserId],
@@ -214,7 +253,7 @@ impl<T: Transport> Client<T> {
         let idempotency_key = given_or_new(idempotency_key);
         let (mut refused, mut early) = (Vec::new(), None);
         if self.config.require_tlog {
-            // Before one-time prekeys are used up.
+            // The users are checked first, so that a refusal wastes no one-time prekey.
             let lists = at_once(users.iter().map(|user| self.ask_first(user)).collect()).await;
             let early = early.insert(Vec::new());
             for (user, list) in std::mem::take(&mut users).into_iter().zip(lists) {
@@ -327,7 +366,7 @@ impl<T: Transport> Client<T> {
             }
             answer = match self.transport.call_others(call, &asked).await {
                 Ok(Some(next)) => next,
-                // Nobody has better ones.
+                // No other node answers, so the bundles that are there have to do.
                 Ok(None) | Err(_) => break,
             };
         }
@@ -394,6 +433,7 @@ impl<T: Transport> Client<T> {
         Ok(fetched)
     }
 
+    /// Verifies one bundle against its signatures, the checked user, and the pinned identity key.
     async fn verify(
         &self,
         user: &UserId,

@@ -22,6 +22,7 @@ pub struct CheckedBundle {
 }
 
 impl CheckedBundle {
+    /// The public keys of the device, with their signatures.
     pub fn bundle(&self) -> &Bundle {
         self.bundle.bundle()
     }
@@ -38,6 +39,7 @@ impl CheckedBundle {
 pub struct Outgoing {
     /// The bytes to send, and to send again until they are answered.
     pub message: Vec<u8>,
+    /// The new session, which is in the key store already.
     pub session: Session,
 }
 
@@ -45,26 +47,35 @@ pub struct Outgoing {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InitiateError {
+    /// The associated data is over 65,535 bytes.
     #[error(transparent)]
     AppAd(#[from] AppAdTooLong),
+    /// The payload is over 64 KiB. Send the rest in the session.
     #[error(transparent)]
     Payload(#[from] PayloadTooLong),
+    /// The keys of the bundle give no shared secret.
     #[error(transparent)]
     Handshake(#[from] KeyAgreementError),
+    /// Another key was pinned for the device since the fetch, or its user has removed it.
     #[error("the device's identity key is no longer trusted since the bundle was fetched")]
     IdentityChanged,
     /// This device has used the same one-time prekey before: the bundle came from a fetch that was
     /// repeated, or a server handed the key out twice. The peer would open only one of the two;
     /// [send](Client::first_message) the first message of that session again instead.
     #[error("the bundle's one-time prekey has served another session of this device")]
-    OneTimePreKeyUsed { session: SessionId },
+    OneTimePreKeyUsed {
+        /// The session that has used the one-time prekey.
+        session: SessionId,
+    },
+    /// The session could not be stored.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
 }
 
 impl<T: Transport> Client<T> {
-    /// Starts a handshake with the owner of `bundle` and seals `payload` as its first message.
-    /// Both sides must give the same `app_ad`.
+    /// Starts a handshake with the owner of `bundle` and seals `payload` as its first message. The payload may have 64
+    /// KiB. `app_ad` is associated data of up to 65,535 bytes that is not sent; the receiver must give the same. Blocks
+    /// until the session and the message are on disk.
     pub fn initiate(
         &self,
         bundle: CheckedBundle,
@@ -109,13 +120,15 @@ impl<T: Transport> Client<T> {
         self.store.first_message(id)
     }
 
+    /// Reads a session as it is now: since it began, it may have ended, or its peer may have become verified or
+    /// unverified. None if the key store has no such session.
     pub fn session(&self, id: SessionId) -> Result<Option<Session>, KeyStoreError> {
         self.store.session(id)
     }
 
-    /// Sessions that nothing has continued yet, the oldest first. Ask for them after a start: the process may
-    /// have ended right after it started or received one. Send the
-    /// [first message](Self::first_message) of those that this device started again.
+    /// Sessions that nothing has continued yet, the oldest first. Ask for them after a start: the process may have
+    /// ended right after it started or received one. Send the [first message](Self::first_message) of those that this
+    /// device started again.
     pub fn sessions_to_continue(&self) -> Result<Vec<Session>, KeyStoreError> {
         self.store.sessions_with_keys()
     }

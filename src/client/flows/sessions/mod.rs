@@ -1,4 +1,7 @@
 //! Starts and accepts sessions.
+//!
+//! A sender calls `fetch` and then `initiate` for each device, or `fan_out` for both. A receiver calls `receive`, which
+//! has `sender` check who wrote. On both sides, `ratchet` continues the session.
 
 mod fan_out;
 mod fetch;

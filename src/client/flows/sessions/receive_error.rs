@@ -19,17 +19,31 @@ pub enum ReceiveError {
     /// The bytes are not a message for this device.
     #[error(transparent)]
     Message(#[from] MessageRefused),
+    /// The associated data is over 65,535 bytes.
     #[error(transparent)]
     AppAd(#[from] AppAdTooLong),
     /// The signed prekey is neither current nor retained.
     #[error("signed prekey {id} {why}")]
-    UnknownSpk { id: SignedPreKeyId, why: MissingPreKey },
+    UnknownSpk {
+        /// The signed prekey that the message names.
+        id: SignedPreKeyId,
+        /// What has become of its secret.
+        why: MissingPreKey,
+    },
     /// The one-time prekey has served another handshake: it was handed out twice.
     #[error("one-time prekey {id} has been used")]
-    OpkAlreadyUsed { id: OneTimePreKeyId },
+    OpkAlreadyUsed {
+        /// The one-time prekey that the message names.
+        id: OneTimePreKeyId,
+    },
     /// The one-time prekey is not held and has served no handshake.
     #[error("one-time prekey {id} {why}")]
-    OpkUnknown { id: OneTimePreKeyId, why: MissingPreKey },
+    OpkUnknown {
+        /// The one-time prekey that the message names.
+        id: OneTimePreKeyId,
+        /// What has become of its secret.
+        why: MissingPreKey,
+    },
     /// The message does not open. The one-time prekey stays.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -50,11 +64,17 @@ pub enum ReceiveError {
     /// The sender's device is new in its user's list, and the user of this one has not said yes.
     /// [Answer](crate::Client::answer) the event and try again.
     #[error("the sender's device is new, and the user has not accepted it yet")]
-    Questioned { event: TrustEventId },
+    Questioned {
+        /// The [pending change](crate::Client::pending_trust_changes) that names the device.
+        event: TrustEventId,
+    },
+    /// The pinned device list of the sender's user does not have the device with this identity key.
     #[error("the sender's device is not in the user's signed device list")]
     IdentityNotListed,
+    /// The identity key is not an Ed25519 key.
     #[error("the sender's identity key is of a kind that is not supported")]
     IdentityKind,
+    /// The prekeys could not be read, or the session could not be stored.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
 }

@@ -175,7 +175,7 @@ impl HttpTransport {
         Ok(Response { reply: decode_reply(status, &body)?, route, attempts: Attempts::default() })
     }
 
-    /// The header that says who sends a call. None when the signature of a device has to do.
+    /// The header that says who sends a call. None when there is no token, and the signature of the device is enough.
     pub(super) async fn sender(
         &self,
         call: &Call,
@@ -258,15 +258,16 @@ impl Purpose {
 }
 
 impl HttpTransport {
-    /// Forgets the leader of the call's slot after `endpoint` has failed. A node that gives no reasons leads nothing
-    /// for now.
+    /// Forgets the leader of the call's slot after `endpoint` has failed. If it has not even sent a problem
+    /// document, it is probably down, and is forgotten as the leader of all slots.
     fn forget_leader(&self, call: &Call, endpoint: &Endpoint, failure: &AttemptFailure) {
         let is_down = !matches!(failure, AttemptFailure::Problem(_));
         let mut leaders = self.shared.leaders.lock();
         leaders.retain(|slot, leader| *slot != call.slot && !(is_down && leader == endpoint));
     }
 
-    /// Tries the endpoints of `order`, of which the first `endpoints` are different ones.
+    /// Tries the endpoints of `order` until one answers with a quorum, a refusal is final, or the deadline passes.
+    /// `order` may repeat itself; its first `endpoints` entries are all different.
     async fn carry<'a, R: DeserializeOwned + Send>(
         &self,
         call: &Call,
@@ -280,7 +281,7 @@ impl HttpTransport {
         let mut attempts = Attempts::default();
         let mut may_be_done = false;
         let mut last = AttemptFailure::Timeout;
-        // An answer without a quorum: better than none.
+        // An answer without a quorum is kept, in case no node has a better one.
         let mut alone = None;
         let mut refusals = Refusals::default();
         for endpoint in order {

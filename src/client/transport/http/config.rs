@@ -20,6 +20,7 @@ pub struct Config {
     pub attempt_timeout: Duration,
     /// Longest time for a call, all attempts and pauses together.
     pub deadline: Duration,
+    /// The pauses between the attempts of a call.
     pub backoff: Backoff,
     /// Whether to ask the leader of a shard first, when it is known and among the endpoints, and with
     /// [`ask_others`](Self::ask_others) the nearest nodes next. If not, the configured order holds.
@@ -30,12 +31,18 @@ pub struct Config {
     pub ask_others: bool,
 }
 
+/// Why [`Config::new`] refuses its arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
+    /// There must be 1 to 64 endpoints.
     #[error("{endpoints} endpoints given, allowed are 1 to {limit}",
         limit = limits::ENDPOINTS_MAX)]
-    Endpoints { endpoints: usize },
+    Endpoints {
+        /// How many were given.
+        endpoints: usize,
+    },
+    /// The caller's name cannot be the value of an HTTP header.
     #[error("the caller has a control character")]
     Caller,
 }

@@ -24,6 +24,7 @@ use tower_service::Service;
 #[cfg(feature = "tls")]
 use super::Tls;
 
+/// A stream of bytes to a node, over which the transport speaks HTTP/1.1. Every stream of tokio is one.
 pub trait NodeConnection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> NodeConnection for T {}
@@ -34,6 +35,7 @@ impl Connection for Box<dyn NodeConnection> {
     }
 }
 
+/// A connection that [`Dial::dial`] is making.
 pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn NodeConnection>>> + Send>>;
 
 /// Makes connections to nodes.

@@ -15,13 +15,17 @@ pub struct Endpoint {
     authority: Authority,
 }
 
+/// Why a text is not an [`Endpoint`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EndpointError {
+    /// The port is missing, or the text has a path, a query or a user name.
     #[error("an endpoint has the form https://host:port, http://host:port or host:port")]
     Form,
+    /// The scheme is neither `http` nor `https`.
     #[error("the scheme of an endpoint is http or https")]
     Scheme,
+    /// The library was built without its cargo feature `tls`.
     #[error("https needs the feature tls of this library")]
     WithoutTls,
 }

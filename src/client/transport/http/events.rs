@@ -15,6 +15,7 @@ use crate::transport::{
 /// Silence after which a stream is given up: three signs of life were missed.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
+/// Server-sent events from one node. The stream ends when the node has been silent for a minute.
 #[derive(Debug)]
 pub struct EventStream {
     body: Incoming,

@@ -50,7 +50,7 @@ struct Measurement {
     silent_until: Option<SystemTime>,
 }
 
-/// By the name of the endpoint.
+/// What is known about each node, by the name of its endpoint.
 #[derive(Debug, Default)]
 pub(super) struct Nodes(Mutex<BTreeMap<String, Node>>);
 

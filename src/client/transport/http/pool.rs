@@ -35,7 +35,7 @@ impl ConnectionPool {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(limits::IDLE_CONNECTIONS_MAX)
-            // A hidden second attempt would not be counted.
+            // The transport must see every attempt, to know whether a request may have been carried out.
             .retry_canceled_requests(false)
             .build(connector);
         Self(client)
@@ -97,8 +97,8 @@ pub(super) fn request(
         Method::Post => hyper::Method::POST,
         Method::Delete => hyper::Method::DELETE,
     };
-    // None can fail: paths are percent-encoded and the rest was checked. Were it otherwise,
-    // nothing would be sent.
+    // Paths are percent-encoded and the other values were checked, so these conversions cannot fail. If one did,
+    // nothing would be sent, as after a failure to connect.
     let uri = endpoint.uri(&call.path).ok_or(AttemptFailure::Connect)?;
     let value =
         |text: &str| HeaderValue::from_bytes(text.as_bytes()).map_err(|_| AttemptFailure::Connect);
@@ -122,7 +122,7 @@ pub(super) fn request(
     if let Some(key) = &call.idempotency_key {
         headers.insert(header::IDEMPOTENCY_KEY, value(key.as_str())?);
     }
-    // As it was signed.
+    // The signature covers the host in exactly this form.
     headers.insert(HOST, host);
     Ok(request)
 }

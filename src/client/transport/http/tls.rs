@@ -24,11 +24,14 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 #[derive(Clone)]
 pub struct Tls(Arc<ClientConfig>);
 
+/// Why certificates cannot be trusted as given.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
+    /// The text is malformed, or has no certificate.
     #[error("there are no certificates in PEM: {0}")]
     Pem(pem::Error),
+    /// A certificate cannot be parsed as a trust anchor.
     #[error("a certificate cannot be used as an authority: {0}")]
     Authority(rustls::Error),
 }
