@@ -2,13 +2,23 @@
 
 use std::{path::PathBuf, sync::LazyLock, time::Duration};
 
-use oncekey_api::{header, path, signature::{ACCEPT, LIFETIME_MAX_S, content_digest}};
+use oncekey_api::{
+    header, path,
+    signature::{ACCEPT, LIFETIME_MAX_S, content_digest},
+};
 use oncekey_client::Method;
-use oncekey_server::{config::auth::{Algorithm, KeySource, Tokens}, fuzzing::{KnownKeys, RequestParts, Signed, signature}};
+use oncekey_server::{
+    config::auth::{Algorithm, KeySource, Tokens},
+    fuzzing::{KnownKeys, RequestParts, Signed, signature},
+};
 use oncekey_types::{ByteString, DeviceId, limits};
 use serde_json::{Value, json};
 
-use crate::{choose, chosen, examples::{DEVICE, NOW, bob}, take};
+use crate::{
+    choose, chosen,
+    examples::{DEVICE, NOW, bob},
+    take,
+};
 
 const ALGORITHMS: &[Algorithm] = &[Algorithm::EdDSA, Algorithm::ES256];
 

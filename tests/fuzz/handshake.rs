@@ -4,9 +4,23 @@ use std::sync::LazyLock;
 
 use oncekey_client::PairingCode;
 use oncekey_types::{DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId, UnixSeconds, UserId, limits};
-use oncekey_x3dh::{Address, AppAd, Bundle, Expectations, LocalDevice, ReceivedMessage, Suite, device_list::{DeviceList, FIRST_PREV_HASH, ListedDevice}, keys::{AccountPublic, AuthenticationPublic, IdentityKeyPair, IdentityPublic, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, KemPreKeyPublic, OneTimePreKeyPair, OneTimePreKeyPublic, SignedPreKeyPair, SignedPreKeyPublic}, message::InitialMessage, pairing::PairingData};
+use oncekey_x3dh::{
+    Address, AppAd, Bundle, Expectations, LocalDevice, ReceivedMessage, Suite,
+    device_list::{DeviceList, FIRST_PREV_HASH, ListedDevice},
+    keys::{
+        AccountPublic, AuthenticationPublic, IdentityKeyPair, IdentityPublic, KemPreKeyId,
+        KemPreKeyKind, KemPreKeyPair, KemPreKeyPublic, OneTimePreKeyPair, OneTimePreKeyPublic,
+        SignedPreKeyPair, SignedPreKeyPublic,
+    },
+    message::InitialMessage,
+    pairing::PairingData,
+};
 
-use crate::{choose, chosen, examples::{DEVICE, NOW, rng}, one_encoding, take};
+use crate::{
+    choose, chosen,
+    examples::{DEVICE, NOW, rng},
+    one_encoding, take,
+};
 
 /// Prekeys of Bob's device, and what another device wrote to it.
 pub(crate) struct Story {

@@ -1,4 +1,4 @@
-//! Calls to the server, as the client sees them. [`HttpTransport`](crate::transport::http::HttpTransport) sends them
+//! Calls to the server, as the client sees them. [`HttpTransport`](crate::http::HttpTransport) sends them
 //! over HTTP.
 //!
 //! An error says whether the request *may* have been carried out. A timeout or a lost connection is never

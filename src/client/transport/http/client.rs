@@ -11,9 +11,12 @@ use tokio::time::{Instant, timeout_at};
 
 #[cfg(feature = "tls")]
 use super::Tls;
-use super::{Config, Connector, Dial, Endpoint, Measurements, pool};
-
-use super::{epochs::Epochs, nodes::Nodes, pool::ConnectionPool};
+use super::{
+    Config, Connector, Dial, Endpoint, Measurements,
+    epochs::Epochs,
+    nodes::Nodes,
+    pool::{self, ConnectionPool},
+};
 use crate::transport::{
     AttemptFailure, Attempts, Call, CallError, Credentials, Response, Route, SignedEpoch,
     Transport, Verdict, decode_reply,
