@@ -44,12 +44,12 @@ pub async fn connection(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let (mut ours, theirs) = tokio::io::duplex(PIPE_BYTES);
     ours.write_all(bytes.get(..PIPE_BYTES).unwrap_or(bytes)).await?;
     let limit = Duration::from_secs(1);
-    let limits = Timeouts { header: limit, body: limit, idle: limit, send: limit };
+    let timeouts = Timeouts { header: limit, body: limit, idle: limit, send: limit };
     let (_running, stop) = watch::channel(false);
     let client = ClientAddress::new(SocketAddr::from(([127, 0, 0, 1], 1)), None);
     let serving = async {
         // The connection ends with the bytes, in whatever way.
-        let _ = serve_http(theirs, client, routes(), limits, stop).await;
+        let _ = serve_http(theirs, client, routes(), timeouts, stop).await;
     };
     let reading = async move {
         let mut reply = Vec::new();

@@ -13,7 +13,7 @@
 //! 1. `http/listener.rs` accepts her connection, if `limits/connections.rs` has room for it, and reads the head.
 //! 2. `routes/router.rs` finds the operation. It will also count, trace and log the response.
 //! 3. `routes/admission.rs` has `auth/verifier.rs` check her token, and charges the request to her budget and to that
-//!    of her address (`limits/rate_limit.rs`). Only then it reads the body, and takes a permit for the request.
+//!    of her address (`limits/rate_limit.rs`). After that it reads the body, and takes a permit for the request.
 //! 4. `handlers/bundles.rs` makes a command of it and calls `Node::fetch` of `oncekey-raft`, which finds the leader of
 //!    Bob's shard and returns when the command is committed and applied. Without a quorum, the handler reads a
 //!    replica instead, and the bundles have no one-time prekeys.
@@ -35,7 +35,7 @@
 //! # Why it is built so
 //!
 //! - **A leader believes the client, never another node.** That is why requests are forwarded and not commands: one
-//!   compromised member can then write for no device.
+//!   compromised member cannot make up a write, because that needs a device's signature or a user's token.
 //! - **Checks stand before the handlers, not in them.** The table of operations says who may call each one, and
 //!   admission enforces it, so a new handler cannot forget authentication or rate limits.
 //! - **Whoever causes work pays for it.** Requests that prove nothing about their sender have small budgets of their
@@ -47,7 +47,7 @@
 //!
 //! # What it leaves out
 //!
-//! - It stores nothing about users, and decides nothing that must be the same on all replicas. Pools, retries, the
+//! - It keeps no keys of users, and decides nothing that must be the same on all replicas. Pools, retries, the
 //!   limits on handing out one-time prekeys, and rights that depend on a user's other devices are the state machine's.
 //! - Its rate limits are counted by each node alone, in memory. A client that asks three nodes has three budgets.
 //! - It has no accounts and issues no tokens; the operator's account system does. It delivers no messages.

@@ -70,8 +70,8 @@ impl Authenticator {
         }
     }
 
-    /// Like [`authenticate`](Self::authenticate), but somebody pays for the check of a signature first. For a replay, it
-    /// also returns the budgets that pay in place of the caller's.
+    /// Like [`authenticate`](Self::authenticate), but somebody pays for the check of a signature first. For a
+    /// replay, it also returns the budgets that pay in place of the caller's.
     pub(crate) async fn screen_and_authenticate(
         &self,
         head: &mut Parts,

@@ -176,7 +176,8 @@ impl Verifier {
         user: UserId,
         device: DeviceId,
     ) -> Result<Authenticated, Problem> {
-        // The leader checks a write again, so this node's replica is enough to pass it on. It is never enough to refuse.
+        // The leader checks a write again, so this node's replica is enough to pass it on. It may lag, so it is never
+        // enough to refuse.
         let local = match head.method {
             Method::GET | Method::HEAD => None,
             _ => Registered::read_local(&self.node, &user, device).await,

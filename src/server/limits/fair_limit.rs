@@ -1,6 +1,6 @@
 //! A limit that all clients share: for event streams, and for replies that are not read yet.
 //!
-//! At the limit, the address that uses most makes room: its oldest connections are closed for a prefix
+//! At the limit, the address that uses most makes room: its oldest connections are closed for a client
 //! that uses less, and it gets nothing more itself.
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -116,7 +116,7 @@ mod tests {
         let modest = take(2, 15).unwrap();
         assert_eq!((uses(1), uses(2)), (Some(80), Some(15)));
         assert!(take(3, 90).is_none(), "it would use most");
-        assert_eq!(uses(1), Some(80), "a refused prefix takes nothing from others");
+        assert_eq!(uses(1), Some(80), "a refused client takes nothing from others");
         drop((greedy, modest));
         assert!(shares.used.lock().by_prefix.is_empty());
         assert!(take(3, 900).is_some(), "the first share may exceed the limit");

@@ -219,32 +219,32 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .replies(RoutedEmpty)
         .or(&[&[UnknownUser, UnknownDevice, SeqMissing, StaleSeq, RegistrationChanged], &[RemovalNotAllowed]]),
     operation(Put, path::SIGNED_PREKEY, "replace_signed_prekey", handler!(devices::replace_signed_prekey))
-    .does("Replace the signed prekey of a device.")
-    .by(Access::Device)
-    .forwarded(Write(boxed!(devices::replace_signed_prekey_command)))
-    .takes(json::<device::ReplaceSignedPreKey>)
-    .replies(Routed(json::<device::Pool>))
-    .or(&[
-        &[
-            UnknownUser,
-            UnknownDevice,
-            StaleSeq,
-            EpochChanged,
-            RegistrationChanged,
-            SignedPreKeyIdNotGrowing,
-        ],
-        SIGNED_PREKEY,
-    ]),
+        .does("Replace the signed prekey of a device.")
+        .by(Access::Device)
+        .forwarded(Write(boxed!(devices::replace_signed_prekey_command)))
+        .takes(json::<device::ReplaceSignedPreKey>)
+        .replies(Routed(json::<device::Pool>))
+        .or(&[
+            &[
+                UnknownUser,
+                UnknownDevice,
+                StaleSeq,
+                EpochChanged,
+                RegistrationChanged,
+                SignedPreKeyIdNotGrowing,
+            ],
+            SIGNED_PREKEY,
+        ]),
     operation(Post, path::ONE_TIME_PREKEYS, "add_one_time_prekeys", handler!(devices::add_one_time_prekeys))
-    .does("Add one-time prekeys to the pool of a device.")
-    .by(Access::Device)
-    .forwarded(Write(boxed!(devices::add_one_time_prekeys_command)))
-    .takes(json::<device::AddOneTimePreKeys>)
-    .replies(Routed(json::<device::Pool>))
-    .or(&[
-        &[UnknownUser, UnknownDevice, StaleSeq, EpochChanged, RegistrationChanged],
-        ONE_TIME_PREKEYS,
-    ]),
+        .does("Add one-time prekeys to the pool of a device.")
+        .by(Access::Device)
+        .forwarded(Write(boxed!(devices::add_one_time_prekeys_command)))
+        .takes(json::<device::AddOneTimePreKeys>)
+        .replies(Routed(json::<device::Pool>))
+        .or(&[
+            &[UnknownUser, UnknownDevice, StaleSeq, EpochChanged, RegistrationChanged],
+            ONE_TIME_PREKEYS,
+        ]),
     operation(Get, path::PREKEYS, "status", handler!(devices::status))
         .does("The keys of a device that the server has.")
         .by(Access::Device)
