@@ -51,7 +51,10 @@ pub(crate) fn planted() -> Result<NotRun> {
 }
 
 pub(crate) fn ratchet() -> Result<NotRun> {
-    command("cargo test --locked -p oncekey-client --features ratchet ratchet").run()?;
+    // Not every test of the feature has its name. The generated lies of servers are slow and do not use it.
+    command("cargo test --locked -p oncekey-client --features ratchet")
+        .args(["--", "--skip", "::generated::"])
+        .run()?;
     Ok(Vec::new())
 }
 
