@@ -65,6 +65,8 @@ const AUDIT_CLIENTS: usize = 64;
 const CONCURRENT_USERS: usize = 16;
 /// Time without a change after which a state engine has written everything to disk.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// Fewer keys stay in the memtables, so the state engines have nothing to write.
+const SETTLE_KEYS_MIN: u64 = 10_000;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// With fewer keys, the size on disk is not reported: too many of them are only in the log and the memtables.
 const DISK_SIZE_KEYS_MIN: u64 = 2_000_000;
@@ -208,9 +210,12 @@ impl Bench {
         };
         if let Some(cluster) = &self.cluster {
             let nodes = cluster.nodes();
-            #[expect(clippy::cast_precision_loss, reason = "exact to 2^53")]
-            let per_key = settled_bytes(cluster).await? as f64 / (keys * nodes.len() as u64) as f64;
-            stored.state_bytes_per_key = (keys >= DISK_SIZE_KEYS_MIN).then_some(per_key);
+            if keys >= SETTLE_KEYS_MIN {
+                #[expect(clippy::cast_precision_loss, reason = "exact to 2^53")]
+                let per_key =
+                    settled_bytes(cluster).await? as f64 / (keys * nodes.len() as u64) as f64;
+                stored.state_bytes_per_key = (keys >= DISK_SIZE_KEYS_MIN).then_some(per_key);
+            }
             let ids = nodes.iter().filter_map(|node| cluster.process_id(*node));
             stored.peak_memory_bytes = ids.filter_map(peak_memory_bytes).max();
         }

@@ -4,8 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-/// Time between two looks at a condition.
-const INTERVAL: Duration = Duration::from_millis(20);
+/// The pause between two looks grows from the first to the second, because a look may cost the nodes more CPU time
+/// than the work that is waited for.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// What one look at a condition found.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -61,7 +63,7 @@ pub async fn until<T>(
         if start.elapsed() >= limit {
             bail!("waited {limit:?} for {what}; last seen: {last}");
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep((start.elapsed() / 5).clamp(PAUSE_MIN, PAUSE_MAX)).await;
     }
 }
 

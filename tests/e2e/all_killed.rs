@@ -2,12 +2,13 @@
 
 use anyhow::{Result, ensure};
 use oncekey_harness::workload::{Load, Workload};
+use oncekey_types::limits;
 
 use crate::support::{Bob, LIMIT, check_history, for_every_engine, small};
 
-const POOL: usize = 400;
+const POOL: usize = 150;
 /// Uploaded in several writes, so that the kill falls between two of them.
-const LARGE_POOL: usize = 1000;
+const LARGE_POOL: usize = 3 * limits::UPLOAD_MAX;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everything_acknowledged_survives_the_death_of_all_nodes() -> Result<()> {
@@ -19,13 +20,14 @@ async fn everything_acknowledged_survives_the_death_of_all_nodes() -> Result<()>
 
         let carol = Bob::publish(&cluster, "carol", 1, 0).await?;
         let uploading = async { carol.devices[0].publish(LARGE_POOL).await };
-        let workload = Workload::start(&fetcher, &Load::new("load", 16, 15));
+        let workload = Workload::start(&fetcher, &Load::endless("load", 16, 0));
         let dying = async {
             workload.decide(30, LIMIT).await?;
             for node in cluster.nodes() {
                 cluster.kill(node)?;
             }
             let in_flight = workload.in_flight();
+            workload.stop();
             cluster.start_all().await?;
             anyhow::Ok(in_flight)
         };

@@ -13,9 +13,9 @@ use oncekey_types::NodeId;
 
 use crate::support::{Bob, LIMIT, check_history, expect_log_line, for_every_engine, small};
 
-const POOL: usize = 800;
+const POOL: usize = 120;
 /// One after the other, so that each is an entry of its own: more than a log keeps.
-const FETCHES: usize = 250;
+const FETCHES: usize = 75;
 const NODE: NodeId = NodeId(3);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

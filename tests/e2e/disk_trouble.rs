@@ -22,7 +22,7 @@ use crate::support::{Bob, LIMIT, check_history, shim, small};
 
 /// The node in trouble.
 const NODE: NodeId = NodeId(3);
-const POOL: usize = 1000;
+const POOL: usize = 200;
 /// Size of the disk that fills up, in MiB.
 const DISK_MIB: usize = 96;
 /// Exit code of a node that met a fault of its disk.

@@ -9,9 +9,8 @@ use crate::support::{Bob, LIMIT, check_history, for_every_engine, small};
 
 const ROUNDS: usize = 3;
 const CALLERS: usize = 24;
-const FETCHES_EACH: usize = 16;
-/// More keys than fetches, so that no reply is `exhausted` before the drain.
-const POOL: usize = 500;
+/// More keys than a round takes, so that the leader is killed while it hands out keys.
+const POOL: usize = 150;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_key_is_issued_twice_when_leaders_are_killed_mid_pop() -> Result<()> {
@@ -23,14 +22,15 @@ async fn rounds(engine: Engine) -> Result<()> {
     let bob = Bob::publish(&cluster, "bob", 2, POOL).await?;
     let fetcher = bob.fetcher(&cluster.endpoints())?;
     for round in 0..ROUNDS {
+        bob.replenish(POOL).await?;
         let leader = cluster.leader_of(&bob.user).await?;
-        let load = Load::new(format!("round{round}"), CALLERS, FETCHES_EACH);
-        let workload = Workload::start(&fetcher, &load);
+        let workload =
+            Workload::start(&fetcher, &Load::endless(format!("round{round}"), CALLERS, 0));
         workload.decide(CALLERS, LIMIT).await?;
         cluster.kill(leader)?;
+        workload.stop();
         workload.finish().await?;
         cluster.restart(leader).await?;
-        bob.replenish(POOL).await?;
     }
     bob.settle(&fetcher).await?;
     let summary = check_history(cluster.recorder())?.summary;

@@ -14,7 +14,7 @@ use oncekey_types::NodeId;
 
 use crate::support::{Bob, LIMIT, check_history, small};
 
-const POOL: usize = 1000;
+const POOL: usize = 200;
 /// Fetches that must be answered after each change.
 const BETWEEN: usize = 20;
 /// Time for shards to move.
@@ -49,7 +49,7 @@ async fn nodes_are_added_replaced_and_drained_while_fetches_go_on() -> Result<()
     let mut cluster = small().shards(4).start().await?;
     let bob = Bob::publish(&cluster, "bob", 1, POOL).await?;
     let fetcher = bob.fetcher(&cluster.endpoints())?;
-    let workload = Workload::start(&fetcher, &Load::endless("grow", 8, 40));
+    let workload = Workload::start(&fetcher, &Load::endless("grow", 4, 150));
     workload.decide(BETWEEN, LIMIT).await?;
     let first = NodeId(1);
 

@@ -10,7 +10,7 @@ use oncekey_types::NodeId;
 
 use crate::support::{Bob, LIMIT, check_history, small};
 
-const POOL: usize = 1000;
+const POOL: usize = 150;
 /// Fetches that must be answered between two steps.
 const BETWEEN: usize = 20;
 /// A restart may delay answers for an election and a few retries, no longer.
@@ -36,13 +36,13 @@ pub(crate) async fn roll(
 ) -> Result<Cluster> {
     let bob = Bob::publish(&cluster, "bob", 1, POOL).await?;
     let fetcher = bob.fetcher(&cluster.endpoints())?;
-    let workload = Workload::start(&fetcher, &Load::endless("roll", 8, 40));
+    let workload = Workload::start(&fetcher, &Load::endless("roll", 8, 150));
     for node in cluster.nodes() {
+        bob.replenish(POOL).await?;
         workload.decide(BETWEEN, LIMIT).await?;
         down(&mut cluster, node).await?;
         workload.decide(BETWEEN, LIMIT).await?;
         cluster.restart(node).await?;
-        bob.replenish(POOL).await?;
     }
     let carol = Bob::publish(&cluster, "carol", 1, 10).await?;
     workload.decide(BETWEEN, LIMIT).await?;

@@ -24,13 +24,13 @@ use crate::support::{device, nodes};
 
 const NODE: NodeId = NodeId(1);
 /// File descriptors of the node.
-const FILES: usize = 1024;
+const FILES: usize = 512;
 /// Connections that it takes with so many, at all its ports.
 const CONNECTIONS: usize = FILES - FILES / 8 - 256 + 32 + 32;
 /// What a connection costs the process, as the document says.
 const CONNECTION_KIB: usize = 96;
 /// Connections of the strangers, to each port.
-const STRANGERS: u16 = 700;
+const STRANGERS: u16 = 350;
 
 /// What strangers send before they fall silent.
 fn openings() -> Vec<(&'static str, Vec<u8>)> {

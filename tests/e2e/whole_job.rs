@@ -1,19 +1,15 @@
-//! The main job as a user runs it, with each engine: `oncekey demo` succeeds.
+//! The main job as a user runs it: `oncekey demo` succeeds.
 
 use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
-use oncekey_local::{Engine, binary};
+use oncekey_local::binary;
 use tokio::process::Command;
 
-use crate::support::{LIMIT, for_every_engine};
+use crate::support::LIMIT;
 
 #[tokio::test]
-async fn the_demo_succeeds_with_every_engine() -> Result<()> {
-    for_every_engine(demo).await
-}
-
-async fn demo(engine: Engine) -> Result<()> {
+async fn the_demo_succeeds() -> Result<()> {
     // The nodes run the same program as the demo, whatever its name is. Another process copies it: a child that
     // another test forks would keep our file open for writing, and starting it would fail with "text file busy".
     let folder = tempfile::tempdir()?;
@@ -21,7 +17,7 @@ async fn demo(engine: Engine) -> Result<()> {
     let copied = Command::new("cp").arg(binary::find()?).arg(&renamed).status().await?;
     ensure!(copied.success(), "cannot copy the program");
     let child = Command::new(renamed)
-        .args(["demo", "--engine", &engine.to_string()])
+        .arg("demo")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -16,8 +16,8 @@ use crate::{
     workload::{Fetcher, Load, Workload},
 };
 
-/// Callers that drain a pool.
-const DRAINERS: usize = 8;
+/// Callers that drain a pool. Many fetches at once share a log entry, which is most of their cost.
+const DRAINERS: usize = 24;
 /// One in so many requests is sent again at the end.
 const RESEND_EVERY: usize = 5;
 /// Most answered requests of one Bob that are sent again.
@@ -78,20 +78,18 @@ impl Bob {
         Fetcher::new(self.user.clone(), endpoints, recorder, issuer)
     }
 
-    /// Sends every undecided request and some of the answered ones again, and drains the pools.
+    /// Sends every undecided request again, drains the pools, and repeats some of the answered requests.
     /// Afterwards a checker can account for every key.
     pub async fn settle(&self, fetcher: &Fetcher) -> Result<()> {
         self.resend(fetcher, false).await?;
-        self.resend(fetcher, true).await?;
         let mut left = 0;
         for device in &self.devices {
             left = retry(async || device.status().await).await?.server.pool.count.max(left);
         }
-        let each = usize::try_from(left)? / DRAINERS + 2;
+        let each = usize::try_from(left)? / DRAINERS + 1;
         // Requests of all users share a table in their shard, so the label contains the user.
         let drain = Load::new(format!("drain-{}", self.user), DRAINERS, each);
         Workload::start(fetcher, &drain).finish().await?;
-        // There may have been no requests before.
         self.resend(fetcher, true).await?;
         for device in &self.devices {
             let count = retry(async || device.status().await).await?.server.pool.count;

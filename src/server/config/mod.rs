@@ -188,7 +188,7 @@ fn node(settings: &Settings, sources: &Sources) -> Result<NodeConfig, Error> {
         shared_settings: sources.shared()?,
         timing: timing(settings)?,
         wal_segment_bytes: settings.storage.wal_segment_bytes.within(8 * MIB..=GIB)?,
-        log_entries_max: settings.raft.log_entries_max.within(100..=10_000_000)?,
+        log_entries_max: settings.raft.log_entries_max.within(10..=10_000_000)?,
         environment: Environment::default(),
     })
 }

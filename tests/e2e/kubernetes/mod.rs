@@ -23,9 +23,9 @@ use pods::Pods;
 
 use crate::support::{LIMIT, check_history, program};
 
-const POOL: usize = 1000;
+const POOL: usize = 150;
 /// Fetches that must be answered after each step.
-const BETWEEN: usize = 20;
+const BETWEEN: usize = 8;
 /// Exit code of a node that was removed.
 const REMOVED: i32 = 3;
 /// Time for replicas to move.

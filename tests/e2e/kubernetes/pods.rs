@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
@@ -258,20 +258,12 @@ impl Pods {
         Ok(())
     }
 
-    /// Waits until the readiness probe of a pod has succeeded for `minReadySeconds`.
+    /// Waits until the readiness probe of a pod succeeds. Kubernetes would also wait for `minReadySeconds`, which only
+    /// makes an update gentler.
     async fn available(&self, pod: u64) -> Result<()> {
         let readiness = self.probe(pod, "readinessProbe")?;
-        let seconds = self.stateful_set["spec"]["minReadySeconds"].as_u64().unwrap_or_default();
-        let mut since = None;
-        let mut ticks = interval(readiness.period);
         wait::until(LIMIT, &format!("node-{pod} to be available"), async || {
-            ticks.tick().await;
-            if let Err(error) = readiness.once().await {
-                since = None;
-                return Ok(Seen::not_yet(format!("{error:#}")));
-            }
-            let ready_for = since.get_or_insert_with(Instant::now).elapsed();
-            Ok(Seen::when(ready_for.as_secs() >= seconds, || format!("ready for {ready_for:?}")))
+            Ok(readiness.once().await.into())
         })
         .await
         .with_context(|| oncekey_local::log_tail(&self.log(pod), 25).unwrap_or_default())

@@ -33,7 +33,7 @@ pub(crate) fn small() -> Builder {
         .set("policy.per_caller_capacity", 0)
         .set("policy.per_target_capacity", 0)
         .set("storage.wal_segment_bytes", 8 * 1024 * 1024)
-        .set("raft.log_entries_max", 100)
+        .set("raft.log_entries_max", 30)
 }
 
 /// The path of `program`, which a test needs. Such a test is `#[ignore]`d, and `cargo xtask ignored` runs it.

@@ -1,8 +1,11 @@
 //! A few short runs. `oncekey-harness simulate` runs hundreds of seeds, for longer each.
 
-use std::process::Command;
+use std::{
+    process::Command,
+    thread::{self, JoinHandle},
+};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use oncekey_harness::simulate::{PROMISE_CHECKED, Run};
 
 fn run(seed: u64, seconds: u64) -> Result<Run> {
@@ -15,18 +18,21 @@ fn run(seed: u64, seconds: u64) -> Result<Run> {
     Ok(serde_json::from_str(out.lines().last().unwrap_or_default())?)
 }
 
-#[test]
-fn the_same_seed_is_the_same_run() -> Result<()> {
-    assert_eq!(run(65, 2)?, run(65, 2)?);
-    Ok(())
-}
+/// These draw distant nodes, disks that hang for ever, and a snapshot that takes longer than the log is kept.
+const SEEDS: [u64; 3] = [130, 49, 51];
 
 #[test]
-fn short_runs_break_no_invariant_and_keep_the_promise() -> Result<()> {
+fn short_runs_break_no_invariant_keep_the_promise_and_can_be_repeated() -> Result<()> {
+    let start = |seed| thread::spawn(move || run(seed, 6));
+    let finish = |thread: JoinHandle<Result<Run>>| {
+        thread.join().map_err(|_| anyhow!("a thread panicked"))?
+    };
+    let (runs, again) = (SEEDS.map(start), start(SEEDS[0]));
+    let runs = runs.into_iter().map(finish).collect::<Result<Vec<_>>>()?;
+    assert_eq!(runs[0], finish(again)?, "the same seed gave another run");
+
     let mut killed = 0;
-    // These draw distant nodes, disks that hang for ever, and a snapshot that takes longer than the log is kept.
-    for seed in [130, 49, 51] {
-        let summary = run(seed, 6)?.summary;
+    for (seed, Run { summary, .. }) in SEEDS.iter().zip(runs) {
         killed += summary.leaders_killed_in_flight;
         ensure!(summary.fetches_answered > 100, "seed {seed}: {summary}");
         ensure!(summary.events.contains_key(PROMISE_CHECKED), "seed {seed} leaves no majority");

@@ -60,16 +60,16 @@ fn a_local_cluster_is_measured_loses_its_leader_and_issues_no_key_twice() {
     let dir = tempfile::tempdir().expect("a folder");
     let json = dir.path().join("bench.json");
     let mut bench = bench(&json);
-    bench.args(["--shards", "2", "--clients", "1,8", "--stored", "1000,3000"]);
+    bench.args(["--shards", "2", "--clients", "8", "--stored", "1000,3000"]);
     bench.args(["--noop", "--kill-leader"]);
     let (report, said) = measured(bench, &json);
     assert!(said.contains("keys delivered twice"), "{said}");
-    // The nodes and the no-op server, with two numbers of clients and of keys.
-    assert_eq!(report["steps"].as_array().map(Vec::len), Some(8), "{report:#}");
+    // The nodes and the no-op server, with two numbers of keys.
+    assert_eq!(report["steps"].as_array().map(Vec::len), Some(4), "{report:#}");
     for figure in [
         "/steps/0/median/per_second",
-        "/steps/7/median/p999_ms",
-        "/steps/7/oncekey_over_it",
+        "/steps/3/median/p999_ms",
+        "/steps/3/oncekey_over_it",
         "/failovers/0/gap_ms",
         "/sync_ms",
     ] {
@@ -87,7 +87,7 @@ fn nodes_that_want_tokens_over_tls_are_measured_with_tokens() {
     let dir = tempfile::tempdir().expect("a folder");
     let json = dir.path().join("bench.json");
     let mut bench = bench(&json);
-    bench.args(["--tls", "--tokens", "--leader-first", "--clients", "8", "--stored", "1000"]);
+    bench.args(["--tls", "--tokens", "--leader-first", "--clients", "1,8", "--stored", "1000"]);
     let (report, _) = measured(bench, &json);
     assert!(number(&report, "/audit/delivered") > 0.0);
 }

@@ -19,6 +19,9 @@ use self::{
 use super::*;
 use crate::{Preset, keystore::SessionId, protocol::TrustDecision, transport::http::HttpTransport};
 
+/// The cases are spread over threads, because one thread would take longer than all other tests of the crate.
+const THREADS: usize = 3;
+
 type Alice = Client<HttpTransport>;
 
 #[derive(Clone, Debug)]
@@ -108,27 +111,42 @@ impl Case {
     }
 }
 
-#[tokio::test]
-async fn no_generated_lie_passes_as_verified() {
+#[test]
+fn no_generated_lie_passes_as_verified() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let seed = number("LIES_SEED").unwrap_or_else(rand::random);
     println!("LIES_SEED={seed}");
-    let mut rng = StdRng::seed_from_u64(seed);
+    let rounds = number("LIES_ROUNDS").unwrap_or(1);
+    let threads: [_; THREADS] =
+        std::array::from_fn(|part| std::thread::spawn(move || play_part(seed, rounds, part)));
     let mut violations: BTreeMap<&str, Vec<Case>> = BTreeMap::new();
     let mut cases = 0;
-    for _ in 0..number("LIES_ROUNDS").unwrap_or(1) {
-        let scenes = [Scene::new(false).await, Scene::new(true).await];
-        for case in Case::draw_all(&scenes[1].carol.fields(), &mut rng) {
-            for invariant in play(&scenes[usize::from(case.has_account_key)], &case).await {
-                violations.entry(invariant).or_default().push(case.clone());
-            }
-            cases += 1;
+    for (case, broken) in threads.into_iter().flat_map(|thread| thread.join().unwrap()) {
+        for invariant in broken {
+            violations.entry(invariant).or_default().push(case.clone());
         }
+        cases += 1;
     }
     for (invariant, broken) in &violations {
         println!("{} of {cases} cases break \"{invariant}\", first {:?}", broken.len(), broken[0]);
     }
     assert!(violations.is_empty(), "{:#?}", violations.keys());
+}
+
+/// Plays one thread's part of the cases of `seed`. Returns each with the invariants that it breaks.
+#[tokio::main(flavor = "current_thread")]
+async fn play_part(seed: u64, rounds: u64, part: usize) -> Vec<(Case, Vec<&'static str>)> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut played = Vec::new();
+    for _ in 0..rounds {
+        let scenes = [Scene::new(false).await, Scene::new(true).await];
+        let cases = Case::draw_all(&scenes[1].carol.fields(), &mut rng);
+        for case in cases.into_iter().skip(part).step_by(THREADS) {
+            let broken = play(&scenes[usize::from(case.has_account_key)], &case).await;
+            played.push((case, broken));
+        }
+    }
+    played
 }
 
 /// Plays one case, and returns the invariants that it breaks.
