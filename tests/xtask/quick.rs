@@ -22,7 +22,7 @@ const BEGIN_WITHIN: Duration = Duration::from_secs(80);
 /// The crates whose integration tests are fast, too. Those of the others start nodes.
 const WITHOUT_NODES: [&str; 2] = ["oncekey-x3dh", "oncekey-conformance"];
 /// The modules of unit tests that generate cases for many seconds.
-const SLOW: [&str; 2] = ["::generated::", "::model::"];
+const SLOW: [&str; 2] = ["::generated::", "::sequence::"];
 
 /// A member of the workspace.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
