@@ -106,8 +106,6 @@ pub mod environment;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod group;
-#[cfg(test)]
-mod import_order;
 mod membership;
 mod node;
 mod replication;
