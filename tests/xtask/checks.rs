@@ -8,7 +8,7 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result};
 
 use crate::{
-    NotRun,
+    not_run::NotRun,
     setup::ADVISORIES_FETCHED,
     shell::{Run as _, command, is_root, require, root, target_dir},
 };

@@ -7,6 +7,7 @@
 
 mod checks;
 mod no_std;
+mod not_run;
 mod quick;
 mod setup;
 mod shell;
@@ -15,14 +16,13 @@ use std::{env, process::ExitCode, time::Instant};
 
 use anyhow::Result;
 
+use crate::not_run::NotRun;
+
 struct Task {
     name: &'static str,
     about: &'static str,
     run: fn() -> Result<NotRun>,
 }
-
-/// The parts of a task that were left out, each with the reason.
-type NotRun = Vec<String>;
 
 #[rustfmt::skip]
 const TASKS: &[Task] = &[

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, Result};
 
 use crate::{
-    NotRun,
+    not_run::NotRun,
     shell::{Run as _, command, root, target_dir},
 };
 

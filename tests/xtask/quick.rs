@@ -13,7 +13,8 @@ use std::{
 use anyhow::Result;
 
 use crate::{
-    NotRun, checks,
+    checks,
+    not_run::NotRun,
     shell::{Run as _, command, root},
 };
 

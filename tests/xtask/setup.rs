@@ -8,8 +8,8 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    NotRun,
     no_std::{self, CONDA_RUST, MICROCONTROLLER, WASM},
+    not_run::NotRun,
     shell::{Run as _, VENV, command, is_installed, is_root, root},
 };
 

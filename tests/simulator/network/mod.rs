@@ -75,10 +75,6 @@ impl SimNetwork {
         Self { state: Arc::new(Mutex::new(state)), trace }
     }
 
-    pub(crate) fn of(&self, host: Host) -> Sockets {
-        Sockets { network: self.clone(), host }
-    }
-
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }

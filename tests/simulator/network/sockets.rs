@@ -30,6 +30,12 @@ pub(crate) struct Sockets {
     pub(super) host: Host,
 }
 
+impl SimNetwork {
+    pub(crate) fn of(&self, host: Host) -> Sockets {
+        Sockets { network: self.clone(), host }
+    }
+}
+
 impl Sockets {
     async fn open(&self, address: &str) -> io::Result<Socket> {
         let parse = |(host, port): (_, &str)| Some((Host::named(host)?, port.parse().ok()?));
