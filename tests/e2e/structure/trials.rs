@@ -15,11 +15,14 @@ fn only_demo_and_dev_start_local_clusters() -> Result<()> {
     for (_, root) in source::roots()?.iter().filter(|(package, _)| package == "oncekey-cli") {
         for (path, module) in Crate::read(root)?.modules {
             if module.paths.iter().any(|path| path[0] == "oncekey_local") {
-                users.insert(path.first().map_or("crate", String::as_str).to_owned());
+                users.insert(path[..path.len().min(2)].join("::"));
             }
         }
     }
-    ensure!(users.iter().eq(["demo", "dev"]), "in src/cli, {users:?} import oncekey_local");
+    ensure!(
+        users.iter().eq(["trials::demo", "trials::dev"]),
+        "in src/cli, {users:?} import oncekey_local"
+    );
     Ok(())
 }
 
