@@ -1,7 +1,5 @@
 //! The state in fjall.
 
-mod incremental_sync;
-
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +12,6 @@ use fjall::{
 
 use rustix::process::{Resource, getrlimit};
 
-use self::incremental_sync::IncrementalSync;
 use super::engine::{ChangeRef, Engine, Reader, delete_each};
 use super::{EngineError, EngineKind, Record};
 
@@ -51,10 +48,7 @@ impl Fjall {
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let open_tables = (files / 8).clamp(16, OPEN_TABLES_MAX);
-        let sync = IncrementalSync::default();
-        let factory = sync.clone();
         let database = Database::builder(dir)
-            .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::new(factory.clone()))))
             .max_cached_files(usize::try_from(open_tables).ok())
             .cache_size(cache_bytes)
             .max_journaling_size(JOURNAL_BYTES)
@@ -69,7 +63,6 @@ impl Fjall {
                 ))
         };
         let records = database.keyspace("state", tuning).map_err(fault("opening"))?;
-        sync.attach(&records);
         Ok(Self { database, records, unsynced: AtomicUsize::new(0) })
     }
 }
