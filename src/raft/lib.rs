@@ -31,7 +31,7 @@
 //!    key taken from its pool. Each caller gets its outcome back along the same way.
 //!
 //! An upload ([`Node::write`]) differs in step 2: the node forwards the client's own request instead of a command,
-//! and the leader checks it and derives the command (`environment/requests.rs`). So a compromised follower cannot forge
+//! and the leader checks it and derives the command (`environment/derive.rs`). So a compromised follower cannot forge
 //! the write of a device.
 //!
 //! # Reads

@@ -10,7 +10,7 @@
 //! | such as `register_response` | the command's outcome into a response | the receiving node |
 //!
 //! The handler calls the first, then [`commit`], then the second. A leader on another node authenticates the request
-//! again and calls only the first; see `routes::leader`. Changes of the membership and the beginning of a restore take
+//! again and calls only the first; see `routes::forwarded`. Changes of the membership and the beginning of a restore take
 //! the same way. Fetches need no permission of the user, so they are forwarded as commands.
 
 use axum::{

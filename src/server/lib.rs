@@ -28,7 +28,7 @@
 //! 2. `add_one_time_prekeys_command` in `handlers/devices.rs` parses the body and charges the signatures of the keys.
 //! 3. `forward.rs` hands the write to `Node::write`. If this node leads the shard, it checks every key now
 //!    (`keys/check.rs`, on a thread of `app/workers.rs` unless the upload is small) and proposes the command.
-//! 4. Otherwise Raft carries the request itself to the leader. There, `routes/leader.rs` authenticates it again and
+//! 4. Otherwise Raft carries the request itself to the leader. There, `routes/forwarded.rs` authenticates it again and
 //!    calls the same function, and the leader checks the keys.
 //! 5. On the node that has received the request, `pool_response` turns the outcome into the response.
 //!

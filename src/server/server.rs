@@ -24,7 +24,7 @@ use crate::{
         timeouts::Timeouts,
     },
     limits::addresses::Addresses,
-    routes::{leader::ForwardedRequests, operations::OPERATIONS, router},
+    routes::{forwarded::ForwardedRequests, operations::OPERATIONS, router},
     telemetry::{
         counters::{Metrics, SpanCounts},
         trace::Tracing,

@@ -6,10 +6,10 @@
 pub(crate) mod blocking;
 mod clock;
 pub(crate) mod cluster_clock;
+mod derive;
 pub(crate) mod fault;
 mod network;
 mod peer_security;
-mod requests;
 pub mod throttle;
 pub mod trace;
 
@@ -21,9 +21,9 @@ use crate::environment::trace::SpanSink;
 
 pub use blocking::{Blocking, Pause, Resource};
 pub use clock::Clock;
+pub use derive::{Derived, MembershipChange, NoRequests, RequestRefusal, Requests};
 pub use network::{Accepted, Listener, Network, ReadHalf, Stream, Tcp, WriteHalf};
 pub use peer_security::{Layered, PeerSecurity, Plaintext, Proof, SecuredStream};
-pub use requests::{Derived, MembershipChange, NoRequests, RequestRefusal, Requests};
 
 /// Network, disks, threads and clock of a node. The default is the machine that it runs on.
 #[derive(Clone)]

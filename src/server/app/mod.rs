@@ -3,6 +3,7 @@
 //! [`App`] holds the Raft node, the settings that handlers need, and whatever outlives a request: the open event
 //! [`streams`], the cache of [`tiles`], and the queues of [`workers`]. [`readiness`] judges that state as a whole.
 
+pub(crate) mod json_body;
 pub(crate) mod readiness;
 pub(crate) mod streams;
 pub(crate) mod tiles;

@@ -27,8 +27,7 @@ use oncekey_types::{CallerId, DeviceId, PreKeyKind, UserId, limits};
 use unicode_normalization::is_nfc;
 
 use crate::{
-    app::App,
-    handlers::json_body::JsonBody,
+    app::{App, json_body::JsonBody},
     http::{
         bundle_json,
         extract::{Idempotency, NOT_NFC, Params},

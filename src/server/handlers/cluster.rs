@@ -22,10 +22,9 @@ use oncekey_types::{LogIndex, NodeId, limits};
 use tokio::time::Instant;
 
 use crate::{
-    app::App,
+    app::{App, json_body::JsonBody},
     config,
     forward::WriteRequest,
-    handlers::json_body::JsonBody,
     http::reply::{Rejection, at, internal},
 };
 

@@ -4,7 +4,7 @@ use axum::{Json, extract::Path, http::StatusCode};
 use oncekey_api::{Code, Problem, cluster::Arm};
 use oncekey_raft::failpoint::{self, Point};
 
-use crate::{handlers::json_body::JsonBody, http::reply::Rejection};
+use crate::{app::json_body::JsonBody, http::reply::Rejection};
 
 /// `GET /failpoints`
 pub(crate) async fn list() -> Json<Vec<&'static str>> {

@@ -15,7 +15,6 @@ pub(crate) mod devices;
 pub(crate) mod events;
 #[cfg(feature = "failpoints")]
 pub(crate) mod failpoints;
-mod json_body;
 pub(crate) mod metrics;
 pub(crate) mod reports;
 pub(crate) mod status_page;

@@ -12,9 +12,8 @@ use oncekey_api::{
 use oncekey_types::limits;
 
 use crate::{
-    app::App,
+    app::{App, json_body::JsonBody},
     auth::{ReportPermission, Screened},
-    handlers::json_body::JsonBody,
     http::reply::{Rejection, at},
 };
 

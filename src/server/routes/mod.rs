@@ -2,10 +2,10 @@
 //!
 //! [`operations`] declares every operation once, and the other modules read that table. The [`router`] serves the
 //! two listeners. [`admission`] authenticates and charges the requests of clients, and [`operators`] checks those of
-//! operators. [`leader`] takes the requests that other nodes forward, and [`openapi`] describes the interface.
+//! operators. [`forwarded`] takes the requests that other nodes forward, and [`openapi`] describes the interface.
 
 mod admission;
-pub(crate) mod leader;
+pub(crate) mod forwarded;
 mod openapi;
 pub(crate) mod operations;
 mod operators;
