@@ -56,7 +56,7 @@
 //!
 //! # The folders
 //!
-//! Each imports only those above it.
+//! Each folder imports only from those listed before it.
 //!
 //! | folder | what it does |
 //! |---|---|
@@ -83,7 +83,8 @@
 //! 1. `flows/sessions/fetch.rs` chooses an idempotency key, and `transport/http/client.rs` sends the same bytes to one
 //!    node after the other until one answers. The key makes them all hand out the same one-time prekeys.
 //! 2. Meanwhile `flows/contacts/users.rs` asks two nodes for the user's devices and signed device list, unless the pins
-//!    may be enough. Both requests run at once, so that a first contact takes one round trip to the leader.
+//!    may be enough. Both requests run at once, so that a first contact takes one round trip to the leader. With
+//!    [`Config::require_tlog`], the user is checked before the fetch, which takes one more.
 //! 3. `keystore/check.rs` runs `check/` on what the nodes have said. It compares that with the pins and with the
 //!    transparency log, and stores the new list, or a question for the user, in the same transaction.
 //! 4. `fetch.rs` verifies the signatures of each bundle, and that its identity key is one of that user's. If a bundle

@@ -20,7 +20,7 @@ use crate::{
         known_members::MemberList,
         member::{Announcement, Incarnation, Location, Member, NodeInfo, Protocols},
     },
-    group::forwarder::{Submit, Submitted},
+    group::forwarder::{ForwardCommands, Outcomes},
     membership::{group::Propose, join::Join},
     node::{protocol, requests::ReadLeader},
     replication::{
@@ -155,7 +155,7 @@ fn requests() -> Vec<Vec<u8>> {
     vec![
         request(Append { group: GROUP, rpc }),
         request(PullSnapshot { transfer: 1 << 40, offset: 9000, length: 40, received: 7 }),
-        request(Submit { shard: GROUP, commands: vec![command], traces: Vec::new() }),
+        request(ForwardCommands { shard: GROUP, commands: vec![command], traces: Vec::new() }),
         request(ReadLeader(Query::Peek { user, devices: None })),
         request(Propose::Announcement(announcement)),
     ]
@@ -168,7 +168,7 @@ fn replies() -> Vec<Vec<u8>> {
     };
     vec![
         reply::<PullSnapshot>(Bytes::from_static(&[7; 40])),
-        reply::<Submit>(Ok(Submitted::new(
+        reply::<ForwardCommands>(Ok(Outcomes::new(
             &[Outcome::Refused(Refusal::UnknownUser)],
             LogIndex(77),
         ))),
@@ -212,12 +212,7 @@ fn node_info() -> NodeInfo {
 fn purposes() -> Vec<Purpose> {
     vec![
         Purpose::Serve { by: NodeId(2), class: Class::Data },
-        Purpose::Relay {
-            by: NodeId(2),
-            to: NodeId(3),
-            target: NodeId(4),
-            class: Class::Heartbeats,
-        },
+        Purpose::Relay { by: NodeId(2), to: NodeId(3), target: NodeId(4), class: Class::Control },
         Purpose::Relayed { by: NodeId(3) },
         Purpose::Ask { kind: Join::KIND, request: encoded(&Join(node_info())).into() },
     ]

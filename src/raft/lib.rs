@@ -30,9 +30,10 @@
 //! 5. When a quorum has the entry, `replication/state_machine.rs` applies it on the group's own thread. Only now is a
 //!    key taken from its pool. Each caller gets its outcome back along the same way.
 //!
-//! An upload ([`Node::write`]) differs in step 2: the node forwards the client's own request instead of a command,
-//! and the leader checks it and derives the command (`environment/derive.rs`). So a compromised follower cannot forge
-//! the write of a device.
+//! An upload ([`Node::write`]) does not pass `group/forwarder.rs`. `node/requests.rs` sends the client's own HTTP
+//! request instead of a command, on a connection of its own. On the leader, `node/service.rs` gives it to the server
+//! (through the trait in `environment/derive.rs`), which checks it and returns the command for step 3. So a compromised
+//! follower cannot forge the write of a device.
 //!
 //! # Reads
 //!
@@ -76,7 +77,7 @@
 //!
 //! # Folders
 //!
-//! Each folder imports only from those before it.
+//! Each folder imports only from those listed before it. Paths on this page are relative to this crate.
 //!
 //! | folder | what it holds |
 //! |---|---|

@@ -11,7 +11,10 @@
 //!
 //! The handler calls the first, then [`commit`], then the second. A leader on another node authenticates the request
 //! again and calls only the first; see `routes::forwarded`. Changes of the membership and the beginning of a restore take
-//! the same way. Fetches need no permission of the user, so they are forwarded as commands.
+//! the same way.
+//!
+//! A fetch is forwarded as a command, and the leader does not check its token again. Any user may fetch anybody's
+//! bundles, so a compromised node can use up keys this way, but it cannot change them.
 
 use axum::{
     body::Bytes,
@@ -53,21 +56,21 @@ pub(crate) struct WriteRequest {
     pub(crate) forwarded_by: Option<NodeId>,
 }
 
-/// A client's write that has passed the cheap checks.
-pub(crate) struct PendingWrite<'a> {
+/// A client's write that has passed the cheap checks, but whose keys are not checked yet.
+pub(crate) struct UncheckedWrite<'a> {
     /// The user whose shard commits the write.
     user: UserId,
     /// Checks the uploaded keys and yields the command. That can take hundreds of signature checks, which the leader
     /// could not rely on if another node made them. So only the leader awaits it, and any other node drops it.
-    pub(crate) command: BoxFuture<'a, Result<Command, Problem>>,
+    pub(crate) check: BoxFuture<'a, Result<Command, Problem>>,
 }
 
-impl<'a> PendingWrite<'a> {
+impl<'a> UncheckedWrite<'a> {
     pub(crate) fn new(
         user: UserId,
-        command: impl Future<Output = Result<Command, Problem>> + Send + 'a,
+        check: impl Future<Output = Result<Command, Problem>> + Send + 'a,
     ) -> Self {
-        Self { user, command: command.boxed() }
+        Self { user, check: check.boxed() }
     }
 }
 
@@ -75,10 +78,10 @@ impl<'a> PendingWrite<'a> {
 /// where in the log the command is, and its outcome. If the state machine refuses the command, that is a problem, too.
 pub(crate) async fn commit(
     app: &App,
-    write: PendingWrite<'_>,
+    write: UncheckedWrite<'_>,
     request: &WriteRequest,
 ) -> Result<(Route, Outcome), Problem> {
-    let command = write.command.map_err(to_refusal);
+    let command = write.check.map_err(to_refusal);
     let committed =
         app.node.write(&write.user, command, request.encode(), app.write_deadline()).await;
     let Committed { outcome, shard, index, leader, .. } =

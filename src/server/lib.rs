@@ -28,19 +28,20 @@
 //! 2. `add_one_time_prekeys_command` in `handlers/devices.rs` parses the body and charges the signatures of the keys.
 //! 3. `forward.rs` hands the write to `Node::write`. If this node leads the shard, it checks every key now
 //!    (`keys/check.rs`, on a thread of `app/workers.rs` unless the upload is small) and proposes the command.
-//! 4. Otherwise Raft carries the request itself to the leader. There, `routes/forwarded.rs` authenticates it again and
+//! 4. Otherwise `oncekey-raft` forwards the request itself to the leader. There, `routes/forwarded.rs` authenticates it again and
 //!    calls the same function, and the leader checks the keys.
 //! 5. On the node that has received the request, `pool_response` turns the outcome into the response.
 //!
 //! # Why it is built so
 //!
-//! - **A leader believes the client, never another node.** That is why requests are forwarded and not commands: one
-//!   compromised member cannot make up a write, because that needs a device's signature or a user's token.
+//! - **A leader believes the client, never another node.** That is why a write is forwarded as a request and not as
+//!   a command: one compromised member cannot make up a write, because that needs a device's signature or a user's
+//!   token. Only a fetch is forwarded as a command; `forward.rs` says why that is enough.
 //! - **Checks stand before the handlers, not in them.** The table of operations says who may call each one, and
 //!   admission enforces it, so a new handler cannot forget authentication or rate limits.
 //! - **Whoever causes work pays for it.** Requests that prove nothing about their sender have small budgets of their
 //!   own, so that they cannot use up those of honest callers at the same address.
-//! - **The async threads also answer Raft's heartbeats.** Work on many bytes leaves them, or a burst of uploads would
+//! - **The async threads also answer the pings of other nodes.** Work on many bytes leaves them, or a burst of uploads would
 //!   make other nodes take this one for lost.
 //! - **A timeout is not a failure.** A write without a result may have been applied. Its problem says so, and the
 //!   same request, sent again, finds out.
@@ -55,7 +56,7 @@
 //!
 //! # Modules
 //!
-//! Each module imports only those in the rows before it.
+//! Each module imports only from those listed before it.
 //!
 //! | module | what |
 //! |---|---|

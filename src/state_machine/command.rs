@@ -51,6 +51,14 @@ pub struct BucketPolicy {
 }
 
 /// One write to the state machine.
+///
+/// A variant's position is its encoding, here and in [`Outcome`](crate::outcome::Outcome), so new ones go at the end.
+/// A new command needs:
+///
+/// - its effect in `apply/`, with something by which a retry is recognized;
+/// - its place in the model (`apply/tests/model/`) and among the largest inputs (`apply/tests/largest.rs`);
+/// - a decision whether another node may submit it as it is (`needs_no_request` in `oncekey-raft`);
+/// - an operation of the HTTP interface (`handlers/mod.rs` in `oncekey-server`).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
     /// Register a device, or replace its registration. Boxed, because it would double the size of every command.

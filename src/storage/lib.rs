@@ -44,6 +44,9 @@
 //! **Tests can cut the power.** The log reaches its files only through [`disk::Disk`], so the same code runs on a
 //! simulated disk that loses unsynced writes. [`SimDisks`] adds a simulated engine, for the simulator.
 //!
+//! [`metrics`] and [`failpoint`] also serve `oncekey-raft` and the server. They are here because this is the lowest
+//! crate that needs them.
+//!
 //! # What is left out
 //!
 //! - Nothing is repaired. A node with a damaged log needs an empty disk and a new id.

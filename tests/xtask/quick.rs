@@ -20,7 +20,10 @@ use crate::{
 
 /// After this time, the tests of no further crate begin.
 const BEGIN_WITHIN: Duration = Duration::from_secs(80);
-/// The crates whose integration tests are fast, too. Those of the others start nodes.
+/// The crates whose integration tests start nodes.
+const WITH_NODES: [&str; 4] =
+    ["oncekey-raft", "oncekey-server", "oncekey-bench", "oncekey-simulator"];
+/// The crates whose integration tests are fast, too.
 const WITHOUT_NODES: [&str; 2] = ["oncekey-x3dh", "oncekey-conformance"];
 /// The modules of unit tests that generate cases for many seconds.
 const SLOW: [&str; 2] = ["::generated::", "::sequence::"];
@@ -48,8 +51,12 @@ pub(crate) fn run() -> Result<NotRun> {
                 command(&format!("cargo test --quiet -p {name} {targets} --"))
                     .args(SLOW.iter().flat_map(|module| ["--skip", module]))
                     .run()?;
+                if WITH_NODES.contains(&name.as_str()) {
+                    not_run.push(format!("`cargo test -p {name} --test '*'`, which start nodes"));
+                }
             }
-            Some(_) | None => not_run.push(format!("`cargo test -p {name}`, for lack of time")),
+            Some(_) => not_run.push(format!("`cargo test -p {name}`, for lack of time")),
+            None => not_run.push(format!("`cargo test -p {name}`, which start nodes")),
         }
     }
     Ok(not_run)

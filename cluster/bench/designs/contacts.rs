@@ -145,7 +145,9 @@ impl Recipients {
             match self.send(&contact, bundle, &mut outcome)? {
                 Ok(Received::New { .. }) if has_key => outcome.with_key += 1,
                 Ok(Received::New { .. }) => outcome.without_key += 1,
-                Err(ReceiveError::OpkAlreadyUsed { .. }) if sends_again => refused.push(contact),
+                Err(ReceiveError::OneTimePreKeyAlreadyUsed { .. }) if sends_again => {
+                    refused.push(contact)
+                }
                 Ok(Received::Duplicate { .. }) | Err(_) => outcome.lost += 1,
             }
         }
@@ -155,7 +157,7 @@ impl Recipients {
             let bundle = bundle.context("a sender got no second bundle")?;
             match self.send(&contact, bundle, &mut outcome)? {
                 Ok(Received::New { .. }) => outcome.sent_again += 1,
-                Err(ReceiveError::OpkAlreadyUsed { .. }) => refused.push(contact),
+                Err(ReceiveError::OneTimePreKeyAlreadyUsed { .. }) => refused.push(contact),
                 Ok(Received::Duplicate { .. }) | Err(_) => outcome.lost += 1,
             }
         }

@@ -21,8 +21,8 @@ use oncekey_x3dh::{
 
 pub use log::Unconfirmed;
 pub(crate) use log::{LogCheck, is_day_over};
-pub(crate) use shown::Shown;
-pub(crate) use user::{CheckedUser, Standing, Vouched};
+pub(crate) use shown::NodeClaim;
+pub(crate) use user::{CheckedUser, KeyStatus, Vouched};
 
 use self::user::RegisteredDevices;
 use crate::protocol::{
@@ -31,7 +31,7 @@ use crate::protocol::{
 };
 
 /// What the key store holds about a user.
-pub(crate) struct Known {
+pub(crate) struct Pinned {
     pub(crate) user: UserId,
     pub(crate) list: Option<PinnedDeviceList>,
     /// The cluster's epoch in which the list was shown.
@@ -63,8 +63,8 @@ pub(crate) struct Own {
 
 /// What servers say about a user.
 #[derive(Clone)]
-pub(crate) struct Said {
-    pub(crate) shown: Result<Shown, DeviceListRefused>,
+pub(crate) struct ServersClaim {
+    pub(crate) shown: Result<NodeClaim, DeviceListRefused>,
     /// Two nodes say the same, or the device knows only one.
     pub(crate) is_agreed: bool,
 }
@@ -86,8 +86,8 @@ pub(crate) struct Findings {
 /// Checks what servers have `said` about a user against the pins and the transparency log. If they have said nothing,
 /// the user is what the pins say.
 pub(crate) fn check(
-    known: &Known,
-    said: Option<Said>,
+    known: &Pinned,
+    said: Option<ServersClaim>,
     context: &CheckContext,
 ) -> (Result<CheckedUser, UserRefused>, Findings) {
     // Without a log, no proof could ever end a dispute.
@@ -110,7 +110,7 @@ pub(crate) fn check(
 ///
 /// A compromised node could get such a proof for false keys, but only by putting them into the log for all to see. An
 /// application that sets `require_tlog` does not accept that risk, and waits for the second node.
-pub(crate) fn is_proven(known: &Known, shown: &Shown, context: &CheckContext) -> bool {
+pub(crate) fn is_proven(known: &Pinned, shown: &NodeClaim, context: &CheckContext) -> bool {
     let is_no_change = match &known.list {
         Some(pinned) => shown.list.as_ref() == Some(pinned),
         None => shown.list.is_some() && known.identities.is_empty(),
@@ -120,11 +120,11 @@ pub(crate) fn is_proven(known: &Known, shown: &Shown, context: &CheckContext) ->
     if !(may_skip && is_no_change && is_logged && shown.is_current) {
         return false;
     }
-    let said = Said { shown: Ok(shown.clone()), is_agreed: false };
+    let said = ServersClaim { shown: Ok(shown.clone()), is_agreed: false };
     check(known, Some(said), context).0.is_ok_and(|user| user.unconfirmed_since.is_none())
 }
 
-impl Known {
+impl Pinned {
     /// Whether the pinned list has the device with this key or, without a list, the key was verified before.
     pub(crate) fn has(&self, device: DeviceId, key: &IdentityKey) -> bool {
         let is_it = |number, identity| number == device && wire::identity(identity) == *key;
@@ -148,7 +148,7 @@ impl Known {
 
 /// One run of [`check`], which collects its findings.
 struct Check<'a> {
-    known: &'a Known,
+    known: &'a Pinned,
     context: &'a CheckContext,
     findings: Findings,
 }
@@ -166,16 +166,19 @@ impl Check<'_> {
     }
 
     /// Checks the user by what servers have said: first against the log, then against the pins.
-    fn answer(&mut self, Said { shown, is_agreed }: Said) -> Result<CheckedUser, UserRefused> {
+    fn answer(
+        &mut self,
+        ServersClaim { shown, is_agreed }: ServersClaim,
+    ) -> Result<CheckedUser, UserRefused> {
         let shown = shown.inspect_err(|_| self.note_unconfirmed()).map_err(UserRefused::List)?;
         self.compare_with_log(&shown).map_err(UserRefused::List)?;
         self.compare_with_pin(&shown).map_err(UserRefused::List)?;
         let doubt = self.take_proof(&shown);
-        let Shown { list, devices, is_current, .. } = shown;
+        let NodeClaim { list, devices, is_current, .. } = shown;
         if list.is_none() && is_agreed && is_current {
             self.compare_identities(&devices);
         }
-        let registered = RegisteredDevices::Shown { devices, is_agreed, is_current };
+        let registered = RegisteredDevices::NodeClaim { devices, is_agreed, is_current };
         let user = self.conclude(list, registered, doubt)?;
         // Pinning a list closes the questions about other keys of the user. So one node alone may bring a newer list,
         // which the account key has signed, but it takes two to pin the same list again.
@@ -190,7 +193,7 @@ impl Check<'_> {
 
     /// Refuses a list that its own proof contradicts: honest servers send no such proof, even if the log is behind. If
     /// the proof contradicts the pins, too, no session with the user stays verified.
-    fn compare_with_log(&mut self, shown: &Shown) -> Result<(), DeviceListRefused> {
+    fn compare_with_log(&mut self, shown: &NodeClaim) -> Result<(), DeviceListRefused> {
         let (Ok(proof), Some(Agreement::Contradiction)) = (&shown.proof, shown.agreement()) else {
             return Ok(());
         };
@@ -203,7 +206,7 @@ impl Check<'_> {
     }
 
     /// Refuses a list that may not replace the pinned one, and asks the user unless the node may only be behind.
-    fn compare_with_pin(&mut self, shown: &Shown) -> Result<(), DeviceListRefused> {
+    fn compare_with_pin(&mut self, shown: &NodeClaim) -> Result<(), DeviceListRefused> {
         let (pinned, account) = (self.known.list.as_ref(), self.account());
         let Err(refused) = follows(account, pinned, shown.list.as_ref()) else { return Ok(()) };
         let position = pinned.map(PinnedDeviceList::seq);
@@ -241,7 +244,7 @@ impl Check<'_> {
     }
 
     /// Stores the proof that came with a list that is accepted. Returns why it does not confirm the list, if so.
-    fn take_proof(&mut self, shown: &Shown) -> Option<Unconfirmed> {
+    fn take_proof(&mut self, shown: &NodeClaim) -> Option<Unconfirmed> {
         let doubt = match &shown.proof {
             Ok(proof) if self.known.log.has_newer_than(proof) => Some(Unconfirmed::NoProof),
             Ok(proof) => {
@@ -308,7 +311,7 @@ impl Check<'_> {
     }
 
     fn devices_changed(&self, list: &PinnedDeviceList) -> Option<DevicesChanged> {
-        let Known { user, list: pinned, .. } = self.known;
+        let Pinned { user, list: pinned, .. } = self.known;
         let mut changed =
             DevicesChanged::between(user, pinned.as_ref()?, list, self.context.new_devices)?;
         if let Some(Own { device: me, .. }) = &self.context.own {

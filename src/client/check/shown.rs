@@ -9,7 +9,7 @@ use crate::protocol::{DeviceListRefused, PinnedDeviceList, wire};
 
 /// A well-formed answer about a user. It may still be a lie.
 #[derive(Clone)]
-pub(crate) struct Shown {
+pub(crate) struct NodeClaim {
     /// The registered devices.
     pub(super) devices: Vec<(DeviceId, IdentityKey)>,
     pub(super) list: Option<PinnedDeviceList>,
@@ -21,7 +21,7 @@ pub(crate) struct Shown {
     pub(super) is_current: bool,
 }
 
-impl Shown {
+impl NodeClaim {
     pub(crate) fn parse(
         reply: User,
         user: &UserId,

@@ -24,7 +24,7 @@ pub(crate) struct CheckedUser {
 pub(super) enum RegisteredDevices {
     /// No node has answered now. These keys were verified earlier.
     Earlier(Vec<(DeviceId, IdentityPublic)>),
-    Shown {
+    NodeClaim {
         devices: Vec<(DeviceId, IdentityKey)>,
         is_agreed: bool,
         is_current: bool,
@@ -33,7 +33,7 @@ pub(super) enum RegisteredDevices {
 
 /// Whether an identity key is that of a device.
 #[derive(Clone)]
-pub(crate) enum Standing {
+pub(crate) enum KeyStatus {
     Vouched(Box<Vouched>),
     /// Nobody can vouch for it now.
     Unknown,
@@ -58,14 +58,14 @@ impl CheckedUser {
     }
 
     /// The standing of the key in a bundle. The device list decides, and without one the servers.
-    pub(crate) fn recipient(&self, device: DeviceId, identity: &IdentityPublic) -> Standing {
+    pub(crate) fn recipient(&self, device: DeviceId, identity: &IdentityPublic) -> KeyStatus {
         let is_backed = match (&self.list, &self.registered) {
             (Some(_), _) => self.is_list_backed,
-            (None, _) if self.must_have_list => return Standing::NotRegistered,
+            (None, _) if self.must_have_list => return KeyStatus::NotRegistered,
             (None, RegisteredDevices::Earlier(verified)) => verified.contains(&(device, *identity)),
-            (None, RegisteredDevices::Shown { devices, is_agreed, .. }) => {
+            (None, RegisteredDevices::NodeClaim { devices, is_agreed, .. }) => {
                 if !devices.contains(&(device, wire::identity(identity))) {
-                    return Standing::NotRegistered;
+                    return KeyStatus::NotRegistered;
                 }
                 *is_agreed
             }
@@ -73,33 +73,33 @@ impl CheckedUser {
         let peer = Address::new(&self.user, device);
         let is_listed = self.list.as_ref().is_none_or(|list| list.list().lists(&peer, identity));
         match is_backed && is_listed && self.is_allowed_by_log {
-            true => Standing::Vouched(Box::new(Vouched { peer, identity: *identity })),
-            false => Standing::Unknown,
+            true => KeyStatus::Vouched(Box::new(Vouched { peer, identity: *identity })),
+            false => KeyStatus::Unknown,
         }
     }
 
     /// The standing of the key in a first message. A removed device can still send, so two nodes with a quorum must
     /// also show that it is registered.
-    pub(crate) fn sender(&self, device: DeviceId, identity: &IdentityPublic) -> Standing {
-        let RegisteredDevices::Shown { devices, is_agreed: true, is_current: true } =
+    pub(crate) fn sender(&self, device: DeviceId, identity: &IdentityPublic) -> KeyStatus {
+        let RegisteredDevices::NodeClaim { devices, is_agreed: true, is_current: true } =
             &self.registered
         else {
-            return Standing::Unknown;
+            return KeyStatus::Unknown;
         };
         match devices.contains(&(device, wire::identity(identity))) {
             true => self.recipient(device, identity),
-            false => Standing::NotRegistered,
+            false => KeyStatus::NotRegistered,
         }
     }
 }
 
 impl RegisteredDevices {
     pub(super) fn is_agreed(&self) -> bool {
-        matches!(self, Self::Shown { is_agreed: true, .. })
+        matches!(self, Self::NodeClaim { is_agreed: true, .. })
     }
 }
 
-impl Standing {
+impl KeyStatus {
     pub(crate) fn vouched(&self) -> Option<&Vouched> {
         match self {
             Self::Vouched(vouched) => Some(vouched),

@@ -31,7 +31,7 @@ pub(super) const READS_MAX: usize = 32;
 pub(super) struct BestAnswer<V> {
     pub(super) value: V,
     /// Two nodes agree, or there is only one.
-    pub(super) is_confirmed: bool,
+    pub(super) is_agreed: bool,
 }
 
 impl<T: Transport> Client<T> {
@@ -72,8 +72,7 @@ impl<T: Transport> Client<T> {
         V: Send,
     {
         // The transport has asked a second node about a refusal.
-        let confirmed =
-            |error| view(Err(error)).map(|value| BestAnswer { value, is_confirmed: true });
+        let confirmed = |error| view(Err(error)).map(|value| BestAnswer { value, is_agreed: true });
         // To save a round trip, the second request starts at once, to any node but the one that gets the first.
         let expected = Vec::from_iter(self.transport.first_node(call));
         let mut beside = pin!(maybe_done(async {
@@ -97,10 +96,10 @@ impl<T: Transport> Client<T> {
             self.tally.lock().retries += answer.attempts.retries();
             let value = view(Ok(answer.reply))?;
             if values.iter().any(|other| is_same(other, &value)) {
-                return Ok(BestAnswer { value, is_confirmed: true });
+                return Ok(BestAnswer { value, is_agreed: true });
             }
             if values.is_empty() && !beside.is_terminated() && is_proven(&value) {
-                return Ok(BestAnswer { value, is_confirmed: false });
+                return Ok(BestAnswer { value, is_agreed: false });
             }
             values.push(value);
             let next = match take_second(beside.as_mut(), &expected, &asked).await {
@@ -123,7 +122,7 @@ impl<T: Transport> Client<T> {
             };
         };
         let place = (0..values.len()).max_by_key(|place| rank(&values[*place])).unwrap_or(0);
-        Ok(BestAnswer { value: values.swap_remove(place), is_confirmed: is_only_node })
+        Ok(BestAnswer { value: values.swap_remove(place), is_agreed: is_only_node })
     }
 
     /// Sends a write until two nodes acknowledge it with the same reply.

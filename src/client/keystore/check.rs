@@ -3,14 +3,14 @@
 use oncekey_types::UserId;
 
 use super::{KeyStoreError, SqliteKeyStore, db::Db, events, log_check, pin};
-use crate::check::{CheckContext, CheckedUser, Findings, Known, Said, UserRefused, check};
+use crate::check::{CheckContext, CheckedUser, Findings, Pinned, ServersClaim, UserRefused, check};
 
 impl SqliteKeyStore {
     /// Checks what servers have `said` about `user`. Pins, sessions and questions change in one transaction.
     pub(crate) fn check(
         &self,
         user: &UserId,
-        said: Option<Said>,
+        said: Option<ServersClaim>,
         context: &CheckContext,
     ) -> Result<Result<CheckedUser, UserRefused>, KeyStoreError> {
         let (checked, may_have_erased) = self.write(|db| {
@@ -38,15 +38,15 @@ impl SqliteKeyStore {
         Ok(checked)
     }
 
-    pub(crate) fn known(&self, user: &UserId) -> Result<Known, KeyStoreError> {
+    pub(crate) fn known(&self, user: &UserId) -> Result<Pinned, KeyStoreError> {
         self.read(|db| known(db, user))
     }
 }
 
-fn known(db: Db<'_>, user: &UserId) -> Result<Known, KeyStoreError> {
+fn known(db: Db<'_>, user: &UserId) -> Result<Pinned, KeyStoreError> {
     let (identities, in_use) = (pin::pinned_keys(db, user)?, pin::keys_in_use(db, user, true)?);
     let verified = identities.iter().filter(|key| in_use.contains(key)).copied().collect();
-    Ok(Known {
+    Ok(Pinned {
         user: user.clone(),
         list: pin::device_list(db, user)?,
         list_epoch: pin::device_list_epoch(db, user)?,

@@ -69,9 +69,9 @@ pub struct Location {
 
 /// Versions of the peer protocol that a node speaks. Stable, never reuse.
 ///
-/// A version that only adds requests raises `newest` and leaves `oldest`: a node sends the new ones
-/// once the membership says that the other node speaks them. So nodes of two versions that follow
-/// each other work together, and a cluster is upgraded node by node.
+/// Two nodes connect if their ranges overlap, so that a cluster can be upgraded node by node. A version that only adds
+/// requests can raise `newest` and leave `oldest`, if it sends them only to nodes that speak them. No version has needed
+/// that yet, so nothing checks it today.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Protocols {
     /// The newest. Comes first in every greeting, in all versions.

@@ -2,8 +2,9 @@
 //!
 //! The leader derives each command from the client's or operator's own request, with the same
 //! checks as for its own requests. So a forwarding node cannot forge a device's write or an
-//! operator's change of the members. Fetches are forwarded without the request, because they need no
-//! permission of the user.
+//! operator's change of the members. A fetch is forwarded as a command instead, and the leader does not check
+//! its token again: any user may fetch anybody's bundles, so a compromised node can use up keys this way, but it
+//! cannot change them.
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, ready};
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 /// Derives commands from forwarded requests. The server implements it, because this crate does not know what a
 /// request means: to Raft it is only bytes.
-pub trait Requests: Send + Sync + 'static {
+pub trait DeriveCommand: Send + Sync + 'static {
     /// Checks a client's `request` that the node `by` has forwarded, and returns its command.
     fn command(&self, request: Bytes, by: NodeId) -> BoxFuture<'_, Derived<Command>>;
 
@@ -69,9 +70,9 @@ pub enum MembershipChange {
 
 /// Refuses all forwarded requests.
 #[derive(Clone, Copy, Debug)]
-pub struct NoRequests;
+pub struct RefuseAll;
 
-impl Requests for NoRequests {
+impl DeriveCommand for RefuseAll {
     fn command(&self, _: Bytes, _: NodeId) -> BoxFuture<'_, Derived<Command>> {
         ready(Err(Box::default())).boxed()
     }

@@ -21,7 +21,7 @@ use crate::environment::trace::SpanSink;
 
 pub use blocking::{Blocking, Pause, Resource};
 pub use clock::Clock;
-pub use derive::{Derived, MembershipChange, NoRequests, RequestRefusal, Requests};
+pub use derive::{DeriveCommand, Derived, MembershipChange, RefuseAll, RequestRefusal};
 pub use network::{Accepted, Listener, Network, ReadHalf, Stream, Tcp, WriteHalf};
 pub use peer_security::{Layered, PeerSecurity, Plaintext, Proof, SecuredStream};
 
@@ -31,7 +31,7 @@ pub struct Environment {
     pub network: Arc<dyn Network>,
     pub peer_security: Arc<dyn PeerSecurity>,
     /// Derives commands from requests that other nodes forward.
-    pub requests: Arc<dyn Requests>,
+    pub requests: Arc<dyn DeriveCommand>,
     pub disks: Disks,
     pub blocking: Blocking,
     pub clock: Clock,
@@ -52,7 +52,7 @@ impl Default for Environment {
         Self {
             network: Arc::new(Tcp),
             peer_security: Arc::new(Plaintext),
-            requests: Arc::new(NoRequests),
+            requests: Arc::new(RefuseAll),
             disks: Disks::Folder,
             blocking: Blocking::Threads,
             clock: Clock::system(),

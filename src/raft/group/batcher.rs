@@ -2,8 +2,10 @@
 //!
 //! Only a few entries of a shard are in flight: two on one network, and more the farther the voters are apart. While
 //! one is replicated, the clients of another get their responses and send again. Other commands wait for the next
-//! entry, so the number of entries depends on round trips and syncs, not on requests. Under load, an entry waits for
-//! its share of the clients: until an entry in flight is applied, then a little longer.
+//! entry, so the number of entries depends on round trips and syncs, not on requests. Clients that get their
+//! responses together also send again together. So the next entry waits until it has as many commands as were lately in
+//! flight, divided by the number of entries that may be in flight. It waits at most until an earlier entry is applied,
+//! and then up to [`GATHER_MAX`].
 //!
 //! An entry commits only after all earlier ones, so on a slow link a fetch would wait for every upload before it.
 //! That is why uploads have a [queue](crate::group::queue) of their own, and only as many are in flight as the shard
@@ -215,14 +217,14 @@ impl Proposer {
         let proposer = Arc::new(self);
         let mut in_flight = InFlight::default();
         // Commands in flight after each of the last two proposals.
-        let mut recent = [0; 2];
+        let mut commands_in_flight = [0; 2];
         loop {
             let in_flight_max = proposer.in_flight_max();
             while in_flight.entries.len() >= in_flight_max {
                 in_flight.next().await;
             }
-            let (mut gathered, room) = (Gathered::default(), in_flight.room());
-            queue.gather(&mut gathered, room);
+            let (mut gathered, upload_room) = (Gathered::default(), in_flight.room());
+            queue.gather(&mut gathered, upload_room);
             if gathered.replies.is_empty() {
                 tokio::select! {
                     biased;
@@ -232,16 +234,16 @@ impl Proposer {
                 }
             }
             // Clients that get their answers together send again at nearly the same time.
-            let expected = recent[0].max(recent[1]) / in_flight_max;
+            let expected = commands_in_flight[0].max(commands_in_flight[1]) / in_flight_max;
             if !in_flight.entries.is_empty() {
-                queue.gather_until(&mut gathered, room, expected, in_flight.next()).await;
+                queue.gather_until(&mut gathered, upload_room, expected, in_flight.next()).await;
             }
             if in_flight.entries.is_empty() && expected >= GATHER_MIN {
                 let end = sleep((in_flight.took / 2).min(GATHER_MAX));
                 queue.gather_until(&mut gathered, in_flight.room(), expected, end).await;
             }
             in_flight.propose(&proposer, gathered);
-            recent = [recent[1], in_flight.commands];
+            commands_in_flight = [commands_in_flight[1], in_flight.commands];
         }
     }
 

@@ -45,25 +45,25 @@ const INLINE_MAX_BYTES: usize = 256 * 1024;
 
 /// Asks the leader of a shard to propose commands in one entry: fetches, or a step of a restore.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Submit {
+pub(crate) struct ForwardCommands {
     pub(crate) shard: ShardId,
     pub(crate) commands: Vec<Command>,
     /// The trace contexts of the commands that are traced.
     pub(crate) traces: Vec<TraceContext>,
 }
 
-/// The reply to [`Submit`].
+/// The reply to [`ForwardCommands`].
 ///
 /// Its outcomes are encoded apart from the frame, so that both nodes can leave the work on large ones to a blocking
 /// thread. On an async thread, it would delay heartbeats.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Submitted {
+pub(crate) struct Outcomes {
     /// A `Vec<Option<Outcome>>` with one item for each command; none if it did not fit.
     outcomes: Bytes,
     index: LogIndex,
 }
 
-impl Submitted {
+impl Outcomes {
     /// The reply with as many `outcomes` of the entry `index` as fit. None if encoding has panicked.
     pub(crate) async fn encode(
         outcomes: Vec<Outcome>,
@@ -179,31 +179,31 @@ async fn run(
         }
         let Some(mut first) = carried.take() else { return };
         let (leader, mut commands) = (first.leader, mem::take(&mut first.command));
-        let mut group = vec![first];
-        while group.len() < COMMANDS_MAX {
+        let mut queued = vec![first];
+        while queued.len() < COMMANDS_MAX {
             let Ok(mut next) = waiting.try_recv() else { break };
             if next.leader != leader || commands.append(&mut next.command).is_err() {
                 carried = Some(next);
                 break;
             }
-            group.push(next);
+            queued.push(next);
         }
-        let traces = group.iter().filter_map(|waiting| waiting.trace).collect();
-        let request = Submit { shard, commands: commands.into_vec(), traces };
-        tokio::spawn(forward(request, leader, Arc::clone(&pool), blocking.clone(), group));
+        let traces = queued.iter().filter_map(|waiting| waiting.trace).collect();
+        let request = ForwardCommands { shard, commands: commands.into_vec(), traces };
+        tokio::spawn(forward(request, leader, Arc::clone(&pool), blocking.clone(), queued));
     }
 }
 
-/// Sends the `request` with the commands of `group` and passes each caller its outcome.
+/// Sends the `request` with the commands of `queued` and passes each caller its outcome.
 async fn forward(
-    request: Submit,
+    request: ForwardCommands,
     leader: NodeId,
     pool: Arc<PeerPool>,
     blocking: Blocking,
-    group: Vec<QueuedCommand>,
+    queued: Vec<QueuedCommand>,
 ) {
-    let timeout = group.iter().map(|waiting| waiting.timeout).max().unwrap_or_default();
-    let callers: Vec<_> = group.into_iter().map(|waiting| waiting.answer).collect();
+    let timeout = queued.iter().map(|waiting| waiting.timeout).max().unwrap_or_default();
+    let callers: Vec<_> = queued.into_iter().map(|waiting| waiting.answer).collect();
     let reply = pool.call(leader, request, timeout).await.unwrap_or_else(|error| Err(error.into()));
     let reply = async { reply?.decode(&blocking).await }.await;
     // Callers may have stopped waiting.
@@ -214,7 +214,7 @@ async fn forward(
             }
             return;
         }
-        // A leader declines only requests of clients, and there are none in here.
+        // A leader can refuse only a forwarded HTTP request, and this frame has only commands.
         Ok(_) | Err(LeaderError::Refused(_)) => LeaderError::Unknown,
         Err(rejected) => rejected,
     };
@@ -236,7 +236,7 @@ mod tests {
         let ids = vec![OneTimePreKeyId(u32::MAX); limits::MESSAGE_MAX_BYTES / 5 * 2 / 5];
         let large = Outcome::Refused(Refusal::OneTimePreKeysReused { ids });
         let outcomes = vec![large.clone(), large.clone(), large, Outcome::DeviceRemoved];
-        let reply = Submitted::new(&outcomes, LogIndex(u64::MAX));
+        let reply = Outcomes::new(&outcomes, LogIndex(u64::MAX));
         assert!(wire::encode(&Ok::<_, String>(Ok::<_, LeaderError>(&reply))).is_ok());
         let (decoded, _) = reply.decode(&Blocking::Threads).await.unwrap();
         let included: Vec<_> = decoded.iter().map(Option::is_some).collect();

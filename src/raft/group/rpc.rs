@@ -97,7 +97,8 @@ impl Group {
             return response(rpc.last_log_id >= last);
         }
         self.vote_requests.fetch_add(1, Ordering::Relaxed);
-        // This makes openraft ignore its lease, which `has_other_leader` replaces.
+        // openraft refuses votes during its leader lease, unless the request is marked as a transfer of leadership.
+        // `has_other_leader` has made that decision already, so every request is marked.
         rpc.leadership_transfer = true;
         self.raft.vote(rpc).await.map_err(|error| chain(&error))
     }

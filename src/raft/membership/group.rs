@@ -24,7 +24,7 @@ use crate::{
         member::Announcement,
         state::{ClusterCommand, ClusterState, Replicas, Verdict},
     },
-    environment::{Requests, throttle::Throttle},
+    environment::{DeriveCommand, throttle::Throttle},
     group::{batcher::LeaderError, raft_group::Group, voters::ChangeError},
     replication::{
         codec,
@@ -150,7 +150,7 @@ impl MembershipGroup {
         &self,
         from: NodeId,
         request: Propose,
-        requests: &dyn Requests,
+        requests: &dyn DeriveCommand,
     ) -> Result<Result<Verdict, LeaderError>, String> {
         if !self.leads() {
             return Ok(Err(LeaderError::NotLeader { leader: self.group.leader() }));

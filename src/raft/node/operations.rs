@@ -49,7 +49,7 @@ impl Node {
     }
 
     /// Submits `change` to the membership group. A leader on another node derives it again from the
-    /// operator's `request`; see [`Requests`](crate::environment::Requests). Returns when it is
+    /// operator's `request`; see [`DeriveCommand`](crate::environment::DeriveCommand). Returns when it is
     /// committed, or for a replacement when the old node is removed. The change continues even if
     /// the caller stops waiting. Safe to repeat.
     pub async fn change_membership(

@@ -55,14 +55,17 @@ pub struct Read {
 #[derive(Clone)]
 enum Payload {
     Command(Box<Command>),
-    /// A client's or operator's request. The leader derives the command from it, unless it is this node and has
-    /// done so.
-    Request(Bytes, Option<Box<Command>>),
+    /// A client's or operator's HTTP request, from which the leader derives the command.
+    Request {
+        http: Bytes,
+        /// The command, if this node has derived it already. It is used only if this node is the leader.
+        derived: Option<Box<Command>>,
+    },
 }
 
 /// Asks a shard's leader to derive a command from a client's request and propose it.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Write {
+pub(crate) struct ForwardRequest {
     pub(crate) shard: ShardId,
     pub(crate) request: Bytes,
     pub(crate) trace: Option<TraceContext>,
@@ -90,7 +93,7 @@ impl Node {
     }
 
     /// Applies the command of a client's `request` to the shard of `user`, once. Only the leader derives the
-    /// command: this node with `derive`, another from the request; see [`Requests`](crate::environment::Requests).
+    /// command: this node with `derive`, another from the request; see [`DeriveCommand`](crate::environment::DeriveCommand).
     ///
     /// # Errors
     ///
@@ -112,7 +115,7 @@ impl Node {
         };
         // The time that `derive` took does not count: uploads may queue for their checks.
         let deadline = deadline + began.elapsed();
-        self.submit(shard, Payload::Request(request, command), deadline).await
+        self.submit(shard, Payload::Request { http: request, derived: command }, deadline).await
     }
 
     /// Takes a step of a restore in `shard`. The first step needs the operator's `request`.
@@ -126,7 +129,9 @@ impl Node {
         let shards = &self.inner.groups.shards;
         let shard = shards.get(&shard).ok_or(SubmitError::NoQuorum(shard))?;
         let payload = match request {
-            Some(request) => Payload::Request(request, Some(Box::new(Command::Restore(step)))),
+            Some(http) => {
+                Payload::Request { http, derived: Some(Box::new(Command::Restore(step))) }
+            }
             None => Payload::Command(Box::new(Command::Restore(step))),
         };
         Ok(self.submit(shard, payload, deadline).await?.outcome)
@@ -192,8 +197,10 @@ impl Node {
                 return self.forward(shard, leader, payload.clone(), left).await;
             }
             let command = match payload {
-                Payload::Command(command) | Payload::Request(_, Some(command)) => command.clone(),
-                Payload::Request(request, None) => {
+                Payload::Command(command) | Payload::Request { derived: Some(command), .. } => {
+                    command.clone()
+                }
+                Payload::Request { http: request, derived: None } => {
                     let requests = &self.inner.environment.requests;
                     let derived = requests.command(request.clone(), leader).await;
                     Box::new(derived.map_err(LeaderError::Refused)?)
@@ -214,8 +221,8 @@ impl Node {
         left: Duration,
     ) -> Result<(Outcome, LogIndex), LeaderError> {
         let send = async |trace| match payload {
-            Payload::Request(request, _) => {
-                let write = Write { shard: shard.id(), request, trace };
+            Payload::Request { http: request, .. } => {
+                let write = ForwardRequest { shard: shard.id(), request, trace };
                 // Boxed to keep the future of a fetch small.
                 Box::pin(self.inner.groups.pool.call(leader, write, left)).await?
             }
@@ -294,11 +301,14 @@ impl Node {
                     Err(LeaderError::Unknown) => may_be_applied = true,
                 }
             }
+            // The next attempt waits for a new leader, or for a pause. In an outage, one pause without a new leader ends
+            // the request, so that a fetch can fall back to a replica long before its deadline.
             let is_outage = destination == Destination::Outage;
             let pause = Instant::now() + if is_outage { OUTAGE_TIMEOUT } else { RETRY_PAUSE };
             let changed = destinations.wait_for(|now| *now != destination);
-            let is_new = hint.is_some() || timeout_at(pause.min(deadline), changed).await.is_ok();
-            if Instant::now() >= deadline || is_outage && !is_new {
+            let has_new_leader =
+                hint.is_some() || timeout_at(pause.min(deadline), changed).await.is_ok();
+            if Instant::now() >= deadline || is_outage && !has_new_leader {
                 return Err(SubmitError::NoQuorum(shard.id()));
             }
         }

@@ -18,10 +18,10 @@ use tokio::sync::Semaphore;
 
 use crate::{
     cluster::identity::Identity,
-    environment::{Blocking, Requests, fault::chain},
+    environment::{Blocking, DeriveCommand, fault::chain},
     group::{
         batcher::LeaderError,
-        forwarder::{Submit, Submitted},
+        forwarder::{ForwardCommands, Outcomes},
         leadership::GetApplied,
         liveness::{Leads, Ping, Pong},
         raft_group::Group,
@@ -39,7 +39,7 @@ use crate::{
         local_read::{self, ReadReplica},
         remote_watch::{self, AwaitChange},
         reports::{GetReport, Reporter},
-        requests::{ReadIndex, ReadLeader, Write},
+        requests::{ForwardRequest, ReadIndex, ReadLeader},
     },
     replication::{
         network::{Append, Heartbeat, InstallSnapshot, RequestVote, TransferLeader, is_plausible},
@@ -74,7 +74,7 @@ pub(crate) struct Started {
     /// Limits the requests that are held open until records change.
     pub(crate) held: Semaphore,
     pub(crate) blocking: Blocking,
-    pub(crate) requests: Arc<dyn Requests>,
+    pub(crate) requests: Arc<dyn DeriveCommand>,
 }
 
 impl PeerService {
@@ -176,8 +176,8 @@ impl Started {
                 ready(Ok(applied.map(|applied| applied.index)))
             }),
             ChangeGroup::KIND => request.answer(|request| self.change_group(request)),
-            Submit::KIND => request.answer(|request| self.submit(request)),
-            Write::KIND => request.answer(move |request| self.write(from, request)),
+            ForwardCommands::KIND => request.answer(|request| self.submit(request)),
+            ForwardRequest::KIND => request.answer(move |request| self.write(from, request)),
             ReadLeader::KIND => request.answer(|ReadLeader(query)| async move {
                 let shard = self.groups.shard_for(&query).map_err(unknown_shard)?;
                 Ok(shard.query_as_leader(&query).await)
@@ -246,8 +246,8 @@ impl Started {
 
     async fn submit(
         self: Arc<Self>,
-        Submit { shard, commands, traces }: Submit,
-    ) -> Result<Result<Submitted, LeaderError>, String> {
+        ForwardCommands { shard, commands, traces }: ForwardCommands,
+    ) -> Result<Result<Outcomes, LeaderError>, String> {
         let shard = self.shard(shard)?;
         if !commands.iter().all(|command| self.needs_no_request(shard, command)) {
             return Err("the command lacks the client's request".to_owned());
@@ -255,7 +255,7 @@ impl Started {
         let reply = shard.batcher.submit_all(commands, traces).await;
         Ok(match reply {
             Ok((outcomes, index)) => {
-                Submitted::encode(outcomes, index, &self.blocking).await.ok_or(LeaderError::Unknown)
+                Outcomes::encode(outcomes, index, &self.blocking).await.ok_or(LeaderError::Unknown)
             }
             Err(error) => Err(error),
         })
@@ -279,7 +279,7 @@ impl Started {
     async fn write(
         self: Arc<Self>,
         by: NodeId,
-        Write { shard, request, trace }: Write,
+        ForwardRequest { shard, request, trace }: ForwardRequest,
     ) -> Result<Result<(Outcome, LogIndex), LeaderError>, String> {
         let shard = self.shard(shard)?;
         let leader = shard.group.leader();

@@ -102,7 +102,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> GroupClient {
-        GroupClient { class: Class::Heartbeats, ..self.new_client(target, node).await }
+        GroupClient { class: Class::Control, ..self.new_client(target, node).await }
     }
 }
 
@@ -207,7 +207,7 @@ impl GroupClient {
         let append = Append { group: self.group, rpc };
         let response = match self.class {
             Class::Data | Class::Writes => link.call(append, APPEND_TIMEOUT).await,
-            Class::Heartbeats => link.call(Heartbeat(append), APPEND_TIMEOUT).await,
+            Class::Control => link.call(Heartbeat(append), APPEND_TIMEOUT).await,
         };
         if has_entries {
             let is_success = response.as_ref().map(AppendEntriesResponse::is_success);

@@ -122,20 +122,20 @@ impl Applier {
         Ok(())
     }
 
-    fn apply_counted(&mut self, entry: &Entry, is_own: bool) -> Result<EntryResult, BoxError> {
+    fn apply_counted(&mut self, entry: &Entry, is_awaited: bool) -> Result<EntryResult, BoxError> {
         self.metrics.applying.begin();
-        let reply = self.apply_entry(entry, is_own);
+        let reply = self.apply_entry(entry, is_awaited);
         self.metrics.applying.finish();
         reply
     }
 
-    fn apply_entry(&mut self, entry: &Entry, is_own: bool) -> Result<EntryResult, BoxError> {
+    fn apply_entry(&mut self, entry: &Entry, is_awaited: bool) -> Result<EntryResult, BoxError> {
         if self.header.is_discarded {
             return Err(
                 format!("shard {} has an entry for a discarded replica", self.store.id()).into()
             );
         }
-        let is_own = is_own && matches!(entry.payload, EntryPayload::Normal(_));
+        let is_awaited = is_awaited && matches!(entry.payload, EntryPayload::Normal(_));
         let began = Instant::now();
         let mut reply = EntryResult::Outcomes(Vec::new(), None);
         let mut changes = Vec::new();
@@ -155,10 +155,10 @@ impl Applier {
                         index,
                         &batch,
                         idempotency_index,
-                        is_own,
+                        is_awaited,
                     )?;
                     clock.observe(applied.time);
-                    if is_own {
+                    if is_awaited {
                         self.metrics.applied(&applied.outcomes, &applied.observations);
                     }
                     reply = EntryResult::Outcomes(applied.outcomes, None);
@@ -252,13 +252,13 @@ impl StateMachine {
         responder: Option<ApplyResponder<TypeConfig>>,
     ) -> Result<(), io::Error> {
         let Some(last) = entries.pop() else { return Ok(()) };
-        let is_own = responder.is_some();
+        let is_awaited = responder.is_some();
         failpoint::BEFORE_APPLY.reach();
         let applying = self.run_blocking(move |applier| {
             for entry in &entries {
                 applier.apply_counted(entry, false)?;
             }
-            applier.apply_counted(&last, is_own)
+            applier.apply_counted(&last, is_awaited)
         });
         let reply = applying.await?;
         failpoint::BEFORE_OUTCOME.reach();

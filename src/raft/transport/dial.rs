@@ -172,7 +172,7 @@ impl PeerPool {
     ) -> Result<(Link, Proof), String> {
         let open = |class| self.open_connection(node, address, &route, class);
         let ((data, greeted, proof), (heartbeats, second, _), (writes, third, _)) =
-            try_join3(open(Class::Data), open(Class::Heartbeats), open(Class::Writes)).await?;
+            try_join3(open(Class::Data), open(Class::Control), open(Class::Writes)).await?;
         // The log positions in replies count for the run that has greeted.
         if greeted.run != second.run || greeted.run != third.run {
             return Err(format!("node {node} has restarted while this node connected"));

@@ -183,7 +183,7 @@ impl Calls {
     fn connection(&self, class: Class) -> &WriteQueue {
         match class {
             Class::Data => &self.data,
-            Class::Heartbeats => &self.heartbeats,
+            Class::Control => &self.heartbeats,
             Class::Writes => &self.writes,
         }
     }

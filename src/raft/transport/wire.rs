@@ -39,7 +39,7 @@ pub(crate) enum Class {
     /// Entries, snapshots, fetches and reads: their size or number depends on clients.
     Data,
     /// The small requests that decide who is alive and who leads.
-    Heartbeats,
+    Control,
     /// The writes of clients on their way to a leader. On a slow link, fetches would wait for seconds behind them.
     Writes,
 }

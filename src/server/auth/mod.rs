@@ -25,7 +25,7 @@ pub(crate) use self::{
     authenticator::{Authenticator, RequiredAuth},
     permission::{
         Access, AccountPermission, Action, Authenticated, DevicePermission, RegisterPermission,
-        Registered, RemovePermission, ReportPermission,
+        RemovePermission, ReportPermission, StoredRegistration,
     },
     screening::Screened,
 };

@@ -30,11 +30,11 @@ use crate::{
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     /// Anyone who reaches the admin listener: probes and collectors have no tokens.
-    Anyone,
-    /// Anyone: the transparency logs are public.
-    Public,
-    /// Anyone who reaches the public listener, without a rate limit.
-    LoadBalancer,
+    OpenOnAdmin,
+    /// Anyone, within the budget of strangers: the transparency logs are public.
+    OpenRateLimited,
+    /// Anyone who reaches the public listener, without a rate limit: the health check of load balancers.
+    OpenUnlimited,
     Operator,
     /// A user with a token. The request also needs an idempotency key.
     Fetch,
@@ -72,7 +72,10 @@ impl Action {
     /// a client.
     pub(crate) async fn of(access: Access, head: &mut Parts) -> Result<Option<Self>, Rejection> {
         match access {
-            Access::Anyone | Access::Public | Access::LoadBalancer | Access::Operator => {
+            Access::OpenOnAdmin
+            | Access::OpenRateLimited
+            | Access::OpenUnlimited
+            | Access::Operator => {
                 return Ok(None);
             }
             Access::Fetch | Access::ReadUser => return Ok(Some(Self::Read)),
@@ -138,7 +141,7 @@ pub(crate) struct DevicePermission {
     pub(crate) device: DeviceId,
     /// The registration that the permission is for; none at a node without authentication. For a write of keys it may
     /// come from a replica that lags, so the leader goes by [`current`](Self::current).
-    pub(crate) registered: Option<Registered>,
+    pub(crate) registered: Option<StoredRegistration>,
     /// When the token expires that came with the request, if a valid one did.
     pub(crate) token_expires: Option<UnixSeconds>,
 }
@@ -150,15 +153,18 @@ impl DevicePermission {
         &self,
         node: &Node,
         deadline: Instant,
-    ) -> Result<Registered, Problem> {
+    ) -> Result<StoredRegistration, Problem> {
         let known = match &self.registered {
             Some(known) => Some(known.clone()),
-            None => Registered::read_local(node, &self.user, self.device).await,
+            None => StoredRegistration::read_local(node, &self.user, self.device).await,
         };
         if let Some(known) = known.filter(|known| known.is_current) {
             return Ok(known);
         }
-        match (Registered::read(node, &self.user, self.device, deadline).await?, &self.registered) {
+        match (
+            StoredRegistration::read(node, &self.user, self.device, deadline).await?,
+            &self.registered,
+        ) {
             (Some(now), Some(then)) if now.authentication != then.authentication => {
                 Err(wrong_key())
             }
@@ -172,7 +178,7 @@ impl DevicePermission {
 
 /// A device as it was registered when its request came.
 #[derive(Clone)]
-pub(crate) struct Registered {
+pub(crate) struct StoredRegistration {
     pub(crate) registration: RegistrationId,
     pub(crate) identity: key::IdentityKey,
     /// None if only tokens authenticate the device.
@@ -185,7 +191,7 @@ pub(crate) struct Registered {
     is_current: bool,
 }
 
-impl Registered {
+impl StoredRegistration {
     /// Reads linearizably: a stale replica may have the key of a removed or replaced device.
     pub(crate) async fn read(
         node: &Node,
@@ -257,7 +263,7 @@ pub(crate) struct RegisterPermission {
 #[derive(Clone)]
 pub(super) enum Proof {
     /// The device signed it with its current key.
-    Registered(Box<Registered>),
+    Registered(Box<StoredRegistration>),
     /// The user's token came with it. The signature is not verified yet, because the body says which key must have
     /// made it.
     Token(SignedRequest),

@@ -1,8 +1,8 @@
-//! Decides who pays for checking a signed request, before the check costs a round of Raft.
+//! Decides who pays for checking a signed request, before the check costs a linearizable read.
 //!
-//! A signature is checked against a linearizable read, because a replica may still have the key of a removed
-//! device; only a write of keys is checked by its commit instead. But the nearest replica is good enough to decide who
-//! pays for that round:
+//! A signature is checked against such a read, because a replica may still have the key of a removed device. An upload
+//! needs none: the node checks it against its own replica, the leader checks it again, and the state machine refuses it
+//! if the registration has changed meanwhile. For all requests, the nearest replica is good enough to decide who pays:
 //!
 //! - **A new signature of the device** is paid by the device.
 //! - **A signature that this node has seen before** is a replay, and anyone may have sent it. It is still

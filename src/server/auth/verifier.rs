@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until};
 use super::{
     permission::{
         AccountPermission, Action, Authenticated, DevicePermission, Proof, RegisterPermission,
-        Registered, RemovePermission, ReportPermission,
+        RemovePermission, ReportPermission, StoredRegistration,
     },
     screening::{Screened, Screening},
     signature::{Expected, SignedRequest, wrong_key},
@@ -180,13 +180,13 @@ impl Verifier {
         // enough to refuse.
         let local = match head.method {
             Method::GET | Method::HEAD => None,
-            _ => Registered::read_local(&self.node, &user, device).await,
+            _ => StoredRegistration::read_local(&self.node, &user, device).await,
         };
         let (known, authenticated, identity) = match self.by_token(head, &user, device).await? {
             Some((authenticated, identity)) => {
                 // The read is paid even if the request is refused, like that for a signature.
                 authenticated.budget.iter().try_for_each(|budget| budget.spend(1))?;
-                let known = match local.filter(Registered::uses_tokens) {
+                let known = match local.filter(StoredRegistration::uses_tokens) {
                     None => self.registered(&user, device).await?,
                     local => local,
                 };
@@ -346,7 +346,7 @@ impl Verifier {
         if !by_token {
             authentication_key(&body.authentication_key)?;
         }
-        let signed_by = |known: Registered| (known.signer(device), Some(known));
+        let signed_by = |known: StoredRegistration| (known.signer(device), Some(known));
         let (signer, registered) = match (proof, body.follows) {
             // The state machine refuses it unless the device is not registered.
             (Proof::Token(signed), None) => {
@@ -500,7 +500,7 @@ impl Verifier {
         signed: &SignedRequest,
         user: &UserId,
         device: DeviceId,
-    ) -> Result<Registered, Problem> {
+    ) -> Result<StoredRegistration, Problem> {
         let has_token = self.bearer(head).await.is_ok();
         match self.registered(user, device).await? {
             Some(known) if known.has_signed(signed) => Ok(known),
@@ -518,9 +518,9 @@ impl Verifier {
         &self,
         user: &UserId,
         device: DeviceId,
-    ) -> Result<Option<Registered>, Problem> {
+    ) -> Result<Option<StoredRegistration>, Problem> {
         let deadline = Instant::now() + self.http.write_timeout + self.node.distance_time();
-        Registered::read(&self.node, user, device, deadline).await
+        StoredRegistration::read(&self.node, user, device, deadline).await
     }
 
     /// A request that a device has signed is charged to that device.

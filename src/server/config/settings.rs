@@ -4,6 +4,9 @@
 //! prints them, and `deploy/node.toml` is a copy of that. After a change, regenerate the copy with
 //! `UPDATE_EXPECT=1 cargo test -p oncekey-server --lib is_current`. A key's range, and its rules together with other
 //! keys, are checked where [`Config`](super::Config) reads it.
+//!
+//! The keys of `raft` and `policy` must be integers with a default, because nodes compare them (`Sources::shared`). A
+//! limit that the state machine applies also goes into its `Policy`, which is part of every log entry.
 
 #![allow(
     rustdoc::bare_urls,

@@ -24,8 +24,8 @@ use tokio::time::Instant;
 
 use crate::{
     app::App,
-    auth::{DevicePermission, RegisterPermission, Registered, RemovePermission},
-    forward::{PendingWrite, WriteRequest, commit},
+    auth::{DevicePermission, RegisterPermission, RemovePermission, StoredRegistration},
+    forward::{UncheckedWrite, WriteRequest, commit},
     http::{
         extract,
         reply::{Rejection, Routed, internal, unknown_device, with_route},
@@ -48,7 +48,7 @@ pub(crate) async fn register(
 pub(crate) async fn register_command<'a>(
     app: &'a App,
     request: &WriteRequest,
-) -> Result<PendingWrite<'a>, Problem> {
+) -> Result<UncheckedWrite<'a>, Problem> {
     let permission: RegisterPermission = request.extension()?;
     let body: device::Register = request.json(app).await?;
     let (digest, bytes) = (request.digest(), request.body.len());
@@ -59,7 +59,7 @@ pub(crate) async fn register_command<'a>(
     let signatures = body.one_time_prekeys.len() + 4;
     request.extension::<RequestBudgets>()?.spend(signatures)?;
     let now = app.now().to_seconds();
-    Ok(PendingWrite::new(user.clone(), async move {
+    Ok(UncheckedWrite::new(user.clone(), async move {
         let check = move || check::register(user, device, digest, body, by, now);
         Ok(Command::Register(app.verify(bytes, signatures, check).await?.into()))
     }))
@@ -83,7 +83,7 @@ pub(crate) async fn replace_signed_prekey(
 pub(crate) async fn replace_signed_prekey_command<'a>(
     app: &'a App,
     request: &WriteRequest,
-) -> Result<PendingWrite<'a>, Problem> {
+) -> Result<UncheckedWrite<'a>, Problem> {
     let permission: DevicePermission = request.extension()?;
     let body: device::ReplaceSignedPreKey = request.json(app).await?;
     let (tag, bytes) = (WriteTag { seq: body.seq, digest: request.digest() }, request.body.len());
@@ -91,7 +91,7 @@ pub(crate) async fn replace_signed_prekey_command<'a>(
     let signatures = if is_new(&permission, body.seq) { signatures } else { 0 };
     request.extension::<RequestBudgets>()?.spend(signatures)?;
     let now = app.now().to_seconds();
-    Ok(PendingWrite::new(permission.user.clone(), async move {
+    Ok(UncheckedWrite::new(permission.user.clone(), async move {
         let check = |owner| {
             app.verify(bytes, signatures, move || {
                 check::signed_prekey(&owner, body.signed_prekey, now)
@@ -122,7 +122,7 @@ pub(crate) async fn add_one_time_prekeys(
 pub(crate) async fn add_one_time_prekeys_command<'a>(
     app: &'a App,
     request: &WriteRequest,
-) -> Result<PendingWrite<'a>, Problem> {
+) -> Result<UncheckedWrite<'a>, Problem> {
     let permission: DevicePermission = request.extension()?;
     let body: device::AddOneTimePreKeys = request.json(app).await?;
     let (tag, bytes) = (WriteTag { seq: body.seq, digest: request.digest() }, request.body.len());
@@ -135,7 +135,7 @@ pub(crate) async fn add_one_time_prekeys_command<'a>(
     };
     request.extension::<RequestBudgets>()?.spend(signatures)?;
     let now = app.now().to_seconds();
-    Ok(PendingWrite::new(permission.user.clone(), async move {
+    Ok(UncheckedWrite::new(permission.user.clone(), async move {
         let (one_time, last_resort) = (body.one_time_prekeys, body.last_resort);
         let check = |owner| {
             app.verify(bytes, signatures, move || {
@@ -176,9 +176,10 @@ fn is_new(permission: &DevicePermission, seq: Seq) -> bool {
 /// Runs `check` on the keys of a write, with the identity key of the device's current registration. Returns that
 /// registration, and the checked keys. Only the leader calls it.
 ///
-/// The leader reads the registration from its own state, without asking the quorum. That is safe, because the command
-/// names the registration, and the state machine refuses keys that were checked for another one. The state machine
-/// also accepts nothing new under a `seq` that was used before, so the signatures of a retry are not checked again.
+/// A leader that has applied all earlier entries reads the registration from its own state, without asking the quorum.
+/// That is safe, because the command names the registration, and the state machine refuses keys that were checked for
+/// another one. The state machine also accepts nothing new under a `seq` that was used before, so the signatures of a
+/// retry are not checked again.
 async fn check_keys<T, F: Future<Output = Result<T, Problem>>>(
     app: &App,
     permission: &DevicePermission,
@@ -190,7 +191,7 @@ async fn check_keys<T, F: Future<Output = Result<T, Problem>>>(
     let known = permission.current(&app.node, app.write_deadline()).await?;
     let current = known.registration;
     // A signature is made with the key of one registration. A token is not, so its write must name one.
-    let must_name = permission.registered.as_ref().is_some_and(Registered::uses_tokens);
+    let must_name = permission.registered.as_ref().is_some_and(StoredRegistration::uses_tokens);
     let problem = if named.map_or(must_name, |named| named != current) {
         let extensions = Extensions { registration: Some(current), ..Extensions::default() };
         let detail = "the write is for another registration than the current one, or names none";
@@ -204,16 +205,21 @@ async fn check_keys<T, F: Future<Output = Result<T, Problem>>>(
         }
     };
     // A refusal does not pass through the log, and a leader that was deposed may have judged by an old registration.
-    let now = Registered::read(&app.node, user, *device, app.write_deadline()).await?;
-    if now.is_some_and(|now| now.registration == current) {
+    let latest = StoredRegistration::read(&app.node, user, *device, app.write_deadline()).await?;
+    if latest.is_some_and(|latest| latest.registration == current) {
         return Err(problem);
     }
     let detail = "the device's registration changed while the write was checked; send it again";
     Err(Problem::new(Code::NotReady, detail))
 }
 
-async fn registered(app: &App, user: &UserId, device: DeviceId) -> Result<Registered, Problem> {
-    let registered = Registered::read(&app.node, user, device, app.write_deadline()).await?;
+async fn registered(
+    app: &App,
+    user: &UserId,
+    device: DeviceId,
+) -> Result<StoredRegistration, Problem> {
+    let registered =
+        StoredRegistration::read(&app.node, user, device, app.write_deadline()).await?;
     registered.ok_or_else(|| unknown_device(device))
 }
 
@@ -255,7 +261,7 @@ pub(crate) async fn remove(
 pub(crate) async fn remove_command<'a>(
     app: &'a App,
     request: &WriteRequest,
-) -> Result<PendingWrite<'a>, Problem> {
+) -> Result<UncheckedWrite<'a>, Problem> {
     let RemovePermission { user, device, by, own } = request.extension()?;
     let (seq, named) = extract::removal(&request.head.uri)?;
     if own.is_some() && seq.is_none() {
@@ -278,7 +284,7 @@ pub(crate) async fn remove_command<'a>(
         }
     };
     let removal = RemoveDevice { user, device, seq, registration, by };
-    Ok(PendingWrite::new(removal.user.clone(), ready(Ok(Command::RemoveDevice(removal)))))
+    Ok(UncheckedWrite::new(removal.user.clone(), ready(Ok(Command::RemoveDevice(removal)))))
 }
 
 fn remove_response(outcome: &Outcome) -> Result<Response, Problem> {

@@ -16,7 +16,7 @@ use oncekey_types::{UserId, key::DeviceList};
 use crate::{
     app::App,
     auth::AccountPermission,
-    forward::{PendingWrite, WriteRequest, commit},
+    forward::{UncheckedWrite, WriteRequest, commit},
     http::{
         extract::Params,
         reply::{Rejection, Routed, internal},
@@ -77,12 +77,12 @@ pub(crate) async fn put_device_list(
 pub(crate) async fn put_device_list_command<'a>(
     app: &'a App,
     request: &WriteRequest,
-) -> Result<PendingWrite<'a>, Problem> {
+) -> Result<UncheckedWrite<'a>, Problem> {
     let AccountPermission { user, by } = request.extension()?;
     let list: DeviceList = request.json(app).await?;
     // The list has one signature, that of the account key.
     request.extension::<RequestBudgets>()?.spend(1)?;
-    Ok(PendingWrite::new(user.clone(), async move {
+    Ok(UncheckedWrite::new(user.clone(), async move {
         let (owner, bytes) = (user.clone(), list.list.0.len());
         let list = app.verify(bytes, 1, move || check::device_list(&owner, list, "")).await?;
         Ok(Command::PutDeviceList(PutDeviceList { user, list, by }))

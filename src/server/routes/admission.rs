@@ -71,7 +71,7 @@ pub(crate) async fn serve(
     request: Request,
     handler: impl FnOnce(Request) -> BoxFuture<'static, Response>,
 ) -> Result<Response, Rejection> {
-    if operation.is_some_and(|operation| operation.access == Access::LoadBalancer) {
+    if operation.is_some_and(|operation| operation.access == Access::OpenUnlimited) {
         // It reads no body, and costs no more than a refusal.
         return Ok(handler(request).await);
     }

@@ -15,7 +15,7 @@ use axum::{
 };
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _, ready};
 use oncekey_api::{Code, Problem};
-use oncekey_raft::environment::{Derived, MembershipChange, Requests};
+use oncekey_raft::environment::{DeriveCommand, Derived, MembershipChange};
 use oncekey_state_machine::command::Command;
 use oncekey_types::NodeId;
 use parking_lot::RwLock;
@@ -70,7 +70,7 @@ impl ForwardedRequests {
         let (operation, request) =
             self.admit(&app, &request, by).await.map_err(|Rejection(it)| it)?;
         match operation.to_command {
-            Some(ToCommand::Write(to_write)) => to_write(&app, &request).await?.command.await,
+            Some(ToCommand::Write(to_write)) => to_write(&app, &request).await?.check.await,
             Some(ToCommand::Restore(to_step)) => {
                 to_step(&app, &request).await.map(Command::Restore)
             }
@@ -126,7 +126,7 @@ impl ForwardedRequests {
     }
 }
 
-impl Requests for ForwardedRequests {
+impl DeriveCommand for ForwardedRequests {
     fn command(&self, request: Bytes, by: NodeId) -> BoxFuture<'_, Derived<Command>> {
         self.derive_command(request, by).map_err(to_refusal).boxed()
     }

@@ -159,7 +159,7 @@ fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
         SIGNATURE.iter().fold(other, |all: SecurityRequirement, (name, ..)| all.add(*name, [""; 0]))
     };
     match access {
-        Access::Anyone | Access::Public | Access::LoadBalancer => (vec![], vec![]),
+        Access::OpenOnAdmin | Access::OpenRateLimited | Access::OpenUnlimited => (vec![], vec![]),
         Access::Operator => (vec![operator()], [TOKEN_CODES, &[ScopeMissing]].concat()),
         Access::Fetch | Access::ReadUser => (vec![token(none())], TOKEN_CODES.to_vec()),
         Access::DeviceList => {
@@ -287,7 +287,7 @@ fn problems(operation: &Operation, auth_codes: &[Code]) -> BTreeMap<u16, BTreeSe
         if operation.method == HttpMethod::Post {
             codes.push(UnsupportedMediaType);
         }
-    } else if operation.access != Access::LoadBalancer {
+    } else if operation.access != Access::OpenUnlimited {
         codes.extend(CLIENT_CODES);
     }
     let mut problems = BTreeMap::<_, BTreeSet<_>>::new();

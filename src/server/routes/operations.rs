@@ -25,7 +25,7 @@ use utoipa::{
 use crate::{
     app::App,
     auth::Access,
-    forward::{PendingWrite, WriteRequest},
+    forward::{UncheckedWrite, WriteRequest},
     handlers::{
         admin, backup, bundles, cluster, devices, events,
         metrics::{self, CONTENT_TYPE},
@@ -48,7 +48,7 @@ pub(crate) use handler;
 #[derive(Clone, Copy)]
 pub(crate) enum ToCommand {
     /// A client writes to the shard of one user.
-    Write(for<'a> fn(&'a App, &'a WriteRequest) -> Checking<'a, PendingWrite<'a>>),
+    Write(for<'a> fn(&'a App, &'a WriteRequest) -> Checking<'a, UncheckedWrite<'a>>),
     /// An operator begins a restore, in every shard.
     Restore(for<'a> fn(&'a App, &'a WriteRequest) -> Checking<'a, command::Restore>),
     /// An operator changes the membership.
@@ -143,7 +143,7 @@ impl Operation {
     }
 
     pub(crate) fn is_for_operators(&self) -> bool {
-        matches!(self.access, Access::Operator | Access::Anyone)
+        matches!(self.access, Access::Operator | Access::OpenOnAdmin)
     }
 
     /// Says who may call the operation.
@@ -289,34 +289,34 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .or(&[&[LimitExceeded, TooManyReports]]),
     operation(Get, path::TLOG_CHECKPOINT, "tlog_checkpoint", handler!(tlog::checkpoint))
         .does("The head of the transparency log of a shard, with its signatures (c2sp.org/tlog-tiles).")
-        .by(Access::Public)
+        .by(Access::OpenRateLimited)
         .replies(Other(tlog::CHECKPOINT))
         .or(&[&[UnknownShard, NotFound, NoQuorum]]),
     operation(Get, path::TLOG_TILE, "tlog_tile", handler!(tlog::tile))
         .does("A part of the transparency log of a shard (c2sp.org/tlog-tiles).")
-        .by(Access::Public)
+        .by(Access::OpenRateLimited)
         .replies(Other(tlog::TILE))
         .or(&[&[UnknownShard, NotFound, NoQuorum]]),
     operation(Get, path::HEALTHZ, "healthz", handler!(admin::healthz))
         .does("Whether a load balancer should send clients to this node.")
-        .by(Access::LoadBalancer)
+        .by(Access::OpenUnlimited)
         .query(QueryParams::Any)
         .replies(Json(json::<cluster_types::Serving>))
         .or(&[&[NotReady]]),
     operation(Get, path::LIVEZ, "livez", handler!(admin::livez))
         .does("Whether the process runs.")
-        .by(Access::Anyone)
+        .by(Access::OpenOnAdmin)
         .query(QueryParams::Any)
         .replies(Json(json::<cluster_types::Health>)),
     operation(Get, path::READYZ, "readyz", handler!(admin::readyz))
         .does("Whether the node can serve all shards.")
-        .by(Access::Anyone)
+        .by(Access::OpenOnAdmin)
         .query(QueryParams::Any)
         .replies(Json(json::<cluster_types::Health>))
         .or(&[&[NotReady]]),
     operation(Get, path::METRICS, "metrics", handler!(metrics::metrics))
         .does("Metrics for Prometheus.")
-        .by(Access::Anyone)
+        .by(Access::OpenOnAdmin)
         .query(QueryParams::Any)
         .replies(Other(CONTENT_TYPE)),
     operation(Get, path::OPENAPI, "openapi", handler!(admin::openapi))
@@ -328,7 +328,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .replies(Json(json::<cluster_types::Cluster>)),
     operation(Get, path::STATUS_PAGE, "status_page", handler!(status_page::page))
         .does("A page that shows the cluster. It asks for a token itself.")
-        .by(Access::Anyone)
+        .by(Access::OpenOnAdmin)
         .replies(Other("text/html")),
     operation(Post, path::CLUSTER_REPLACE, "replace", handler!(cluster::replace))
         .does("Replace a lost node by a new one.")

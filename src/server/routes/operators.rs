@@ -30,7 +30,7 @@ pub(super) async fn admit(
     body: &mut Body,
 ) -> Result<Option<InUse>, Problem> {
     let mut in_use = None;
-    if operation.is_none_or(|operation| operation.access != Access::Anyone) {
+    if operation.is_none_or(|operation| operation.access != Access::OpenOnAdmin) {
         if app.required.operators {
             app.authenticator.operator(head).await?;
         }

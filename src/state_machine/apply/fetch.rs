@@ -78,8 +78,10 @@ impl<S: StateRead> Machine<'_, S> {
         let mut results = issued.iter().flat_map(|issued| &issued.one_time_prekeys);
         let takes_keys =
             results.any(|(_, result)| matches!(result, OneTimePreKeyResult::Issued(_)));
-        let tokens = if takes_keys { self.tokens(command, &account)? } else { None };
-        if takes_keys && tokens.is_none() {
+        let charge = if takes_keys { self.charge_for(command, &account)? } else { None };
+        if takes_keys && charge.is_none() {
+            // The fetch is over a rate limit. `issue` has moved the cursors of the pools only in this copy of the
+            // account, so reading it again puts the keys back.
             account = self.records.read(&key)?.unwrap_or_default();
             let results = issued.iter_mut().flat_map(|issued| &mut issued.one_time_prekeys);
             results.for_each(|(_, result)| *result = OneTimePreKeyResult::Withheld);
@@ -89,8 +91,8 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         // From here on the command is accepted.
-        if let Some(tokens) = tokens {
-            self.take_tokens(&command.user, &mut account, &tokens)?;
+        if let Some(charge) = charge {
+            self.pay(&command.user, &mut account, &charge)?;
             self.records.write(&key, &account);
         }
         for Issued { device, one_time_prekeys, .. } in &issued {

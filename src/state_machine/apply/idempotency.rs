@@ -133,7 +133,7 @@ impl<S: StateRead> Machine<'_, S> {
 
     /// Builds the bundles, unless no caller on this node waits for them.
     fn bundles(&mut self, user: &UserId, issued: &[Issued]) -> Result<Vec<Bundle>, ApplyFault> {
-        let issued = if self.has_callers { issued } else { &[] };
+        let issued = if self.is_awaited { issued } else { &[] };
         let mut bundles = Vec::with_capacity(issued.len());
         for issued in issued {
             bundles.push(self.bundle(user, issued)?);

@@ -39,25 +39,25 @@ const LIST_REFILL_MS: u64 = 10 * 60 * 1000;
 const SMALL_POOL: u32 = 8;
 
 /// The buckets after taking one token each; `None` where there is no limit.
-pub(super) struct Tokens {
+pub(super) struct Charge {
     caller: Option<CallerBucket>,
     target: Option<TimestampMs>,
 }
 
 impl<S: StateRead> Machine<'_, S> {
     /// The tokens for one fetch; `None` when a bucket is empty. Does not take them.
-    pub(super) fn tokens(
+    pub(super) fn charge_for(
         &mut self,
         command: &Fetch,
         account: &Account,
-    ) -> Result<Option<Tokens>, ApplyFault> {
+    ) -> Result<Option<Charge>, ApplyFault> {
         let (now, policy) = (self.now(), self.policy);
-        let mut tokens = Tokens { caller: None, target: None };
+        let mut charge = Charge { caller: None, target: None };
         if is_enabled(policy.per_target) {
             let Some(full_at) = take_token(account.full_at, policy.per_target, now) else {
                 return Ok(None);
             };
-            tokens.target = Some(full_at);
+            charge.target = Some(full_at);
         }
         if is_enabled(policy.per_caller) {
             let caller = digest::caller(&command.caller);
@@ -72,9 +72,9 @@ impl<S: StateRead> Machine<'_, S> {
             let Some(full_at) = take_token(full_at, policy.per_caller, now) else {
                 return Ok(None);
             };
-            tokens.caller = Some(CallerBucket { caller, full_at });
+            charge.caller = Some(CallerBucket { caller, full_at });
         }
-        Ok(Some(tokens))
+        Ok(Some(charge))
     }
 
     /// Decodes the user's overflow record with `decode`. Returns the default if all its buckets have refilled.
@@ -107,13 +107,13 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// Takes the tokens. Does not write the account.
-    pub(super) fn take_tokens(
+    pub(super) fn pay(
         &mut self,
         user: &UserId,
         account: &mut Account,
-        tokens: &Tokens,
+        charge: &Charge,
     ) -> Result<(), ApplyFault> {
-        let (Tokens { caller, target }, now) = (tokens, self.now());
+        let (Charge { caller, target }, now) = (charge, self.now());
         if let Some(full_at) = *target {
             account.full_at = full_at;
         }

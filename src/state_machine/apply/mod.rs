@@ -5,25 +5,26 @@
 //! - **One-time prekeys.** The ids of a device only grow, even across registrations and removals:
 //!   the account keeps the highest id of each removed identity key, and a new registration of that
 //!   key starts above it. So a key that was handed out cannot be uploaded again, and no device uses
-//!   up the ids of another. Nor under another id: the hashes of a user's last keys are stored.
-//! - **Numbers.** No write uses up the ids or sequence numbers above it: they must not be far from
-//!   the last one.
+//!   up the ids of another. A key cannot return under a new id either, because the account keeps
+//!   the hashes of its latest keys.
+//! - **Numbers.** An id or a sequence number may be only a little above the last one, so that one
+//!   write cannot use them all up.
 //! - **Device lists.** Once a user has a device list, a device counts only while the current list has
 //!   its keys. Otherwise its one-time prekeys are not handed out, and it makes room for a listed
 //!   device; if it was never listed, their ids are forgotten with it. So a stolen token harms no
-//!   listed device. The list goes with the last device if an operator removes that.
+//!   listed device. The list is deleted when an operator removes the last device.
 //! - **Rights.** See `rights`.
 //! - **Fetch.** A command pops one key of each kind asked for from each device, oldest first, or refuses and
 //!   pops nothing. Expired keys are deleted instead.
 //!   What it took is stored for retries, until that expires or
 //!   [`IDEMPOTENT_FETCHES_PER_SHARD_MAX`] newer fetches exist. Refusals are not stored. Until then a
 //!   retry takes no key and is not refused, whatever has changed in the account.
-//! - **Rate limits.** A fetch takes one token from the bucket of the target user and one from
-//!   the bucket of (target, caller). Without a token it returns the bundles without one-time
-//!   prekeys. When all pools are empty it takes no token.
+//! - **Rate limits.** A fetch is charged to the limit of the target user, to that of (target, caller),
+//!   and to that of each pool (see `limit`). Over a limit, it returns the bundles without one-time
+//!   prekeys. When all pools are empty, it is not charged.
 //! - **Writes of a device.** `seq` grows within a registration. A retry changes nothing and gets
-//!   the first answer: a write with the same `seq` and digest, the current signed prekey, or the
-//!   keys of the last upload, the latter two under any `seq`.
+//!   the first answer. A retry is a write with the same `seq` and digest, or one that repeats the
+//!   current signed prekey or the keys of the last upload under any `seq`.
 //! - **Registrations.** A registration names the current one and is refused when that has changed,
 //!   so a late duplicate of an old registration does not replace a newer one. These are not ordered
 //!   by `seq`, because a device that lost its state does not know it. But once a device was removed,
@@ -34,7 +35,7 @@
 //! - **Cost.** The work for a command is proportional to its size and to the pool that it replaces
 //!   or removes, plus a bounded number of expired records to delete.
 //!
-//! The caller has verified tokens and signatures.
+//! The server has verified the tokens and signatures of requests before.
 
 mod check;
 mod fetch;
@@ -120,7 +121,7 @@ pub fn apply(
 /// `idempotency_index` between them. Build that with [`IdempotencyIndex::of`] at startup and after installing a
 /// snapshot.
 ///
-/// Without `has_callers`, as on a follower, nobody waits for the outcomes. Then they have no bundles, which saves
+/// If `is_awaited` is false, as on a follower, nobody waits for the outcomes. Then they have no bundles, which saves
 /// reading the devices.
 ///
 /// Fails like [`apply()`], and with [`ApplyFault::StaleIdempotencyIndex`] when the index has missed a change of the
@@ -130,9 +131,9 @@ pub fn apply_next(
     index: LogIndex,
     batch: &Batch,
     idempotency_index: &mut IdempotencyIndex,
-    has_callers: bool,
+    is_awaited: bool,
 ) -> Result<Applied, ApplyFault> {
-    apply_within(state, index, batch, &Bounds::STANDARD, idempotency_index, has_callers)
+    apply_within(state, index, batch, &Bounds::STANDARD, idempotency_index, is_awaited)
 }
 
 /// Limits of what a shard stores. All replicas must use the same; tests use small ones.
@@ -169,7 +170,7 @@ fn apply_within(
     batch: &Batch,
     bounds: &Bounds,
     idempotency_index: &mut IdempotencyIndex,
-    has_callers: bool,
+    is_awaited: bool,
 ) -> Result<Applied, ApplyFault> {
     let commands = batch.commands.len();
     // One account per fetch, plus the meta record and the idempotency record.
@@ -191,7 +192,7 @@ fn apply_within(
         wall,
         bounds,
         idempotency_index,
-        has_callers,
+        is_awaited,
         record: IdempotencyRecord {
             expires,
             tags: Vec::with_capacity(commands),
@@ -225,7 +226,7 @@ struct Machine<'a, S> {
     bounds: &'a Bounds,
     idempotency_index: &'a mut IdempotencyIndex,
     /// Whether somebody waits for the outcomes on this node.
-    has_callers: bool,
+    is_awaited: bool,
     /// What the fetches of this batch took.
     record: IdempotencyRecord,
     /// Idempotency records that were read for retries, which often come together.

@@ -317,7 +317,7 @@ impl Request<'_> {
 
 /// The kind of an answer, as far as an attacker cares.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum Reaction {
     /// The request was carried out.
     Done,
     /// The other node refuses.
@@ -327,22 +327,22 @@ pub(crate) enum Answer {
 }
 
 impl Connection {
-    pub(crate) async fn ask(&mut self, request: Request<'_>) -> Result<Answer> {
+    pub(crate) async fn ask(&mut self, request: Request<'_>) -> Result<Reaction> {
         self.send(request).await?;
         let frame = read(&mut self.stream).await?;
         let (_, head) = decode::<(u64, (u64, u64))>(&frame)?;
         // A reason why there is no reply; or a reply, which may be a `Rejected` or a `ChangeFailure`.
         Ok(match (request, &frame[head..]) {
-            (_, [1, ..]) => Answer::Refused,
-            (Request::Write { .. }, [0, 1, 0, ..]) => Answer::NotLeader,
+            (_, [1, ..]) => Reaction::Refused,
+            (Request::Write { .. }, [0, 1, 0, ..]) => Reaction::NotLeader,
             (Request::Write { .. } | Request::TransferLeadership { .. }, [0, 1, ..]) => {
-                Answer::Refused
+                Reaction::Refused
             }
             (Request::Vote { .. }, [0, response @ ..]) => {
                 let (_, is_granted) = decode::<(((u64, u64), bool), bool)>(response)?.0;
-                if is_granted { Answer::Done } else { Answer::Refused }
+                if is_granted { Reaction::Done } else { Reaction::Refused }
             }
-            _ => Answer::Done,
+            _ => Reaction::Done,
         })
     }
 

@@ -7,7 +7,7 @@ mod attacker;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use attacker::{Answer, Compromised, Lie, Request};
+use attacker::{Compromised, Lie, Reaction, Request};
 use oncekey_client::{Client, FetchOptions, http::HttpTransport};
 use oncekey_harness::Cluster;
 use oncekey_local::wait::{self, Seen};
@@ -70,7 +70,7 @@ async fn a_compromised_member_stops_nobody_and_writes_for_no_device() -> Result<
     for node in &honest {
         let mut connection = attacker.connect(&cluster, *node).await?;
         // It is served as a member: the refusals are about what it asks for.
-        ensure!(connection.ask(Request::Ping).await? == Answer::Done);
+        ensure!(connection.ask(Request::Ping).await? == Reaction::Done);
         for shard in 0..SHARDS {
             for request in [
                 Request::RemoveDevice { shard, user: "bob", device: 1 },
@@ -80,9 +80,9 @@ async fn a_compromised_member_stops_nobody_and_writes_for_no_device() -> Result<
                 Request::Vote { shard, candidate: TAKEN.0, term: u64::MAX },
             ] {
                 match connection.ask(request).await? {
-                    Answer::Done => anyhow::bail!("node {node} obeyed {request:?}"),
-                    Answer::Refused => refused += 1,
-                    Answer::NotLeader => {}
+                    Reaction::Done => anyhow::bail!("node {node} obeyed {request:?}"),
+                    Reaction::Refused => refused += 1,
+                    Reaction::NotLeader => {}
                 }
             }
         }
@@ -142,7 +142,7 @@ async fn a_compromised_member_moves_leaderships_but_leads_only_with_votes() -> R
         for node in &honest {
             let mut connection = attacker.connect(&cluster, *node).await?;
             let answer = connection.ask(Request::TransferLeadership { shard, to: to.0 }).await?;
-            moved += usize::from(answer == Answer::Done);
+            moved += usize::from(answer == Reaction::Done);
         }
         still_serves(&mut cluster, &alice).await.context("leaderships move")?;
     }
@@ -159,7 +159,7 @@ async fn a_compromised_member_moves_leaderships_but_leads_only_with_votes() -> R
             Request::Vote { shard, candidate: TAKEN.0, term: 1000 },
         ] {
             let answer = connection.ask(request).await?;
-            ensure!(answer != Answer::Done, "node {node} obeyed {request:?}");
+            ensure!(answer != Reaction::Done, "node {node} obeyed {request:?}");
         }
     }
     still_serves(&mut cluster, &alice).await.context("it claims to lead")?;

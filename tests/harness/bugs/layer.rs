@@ -22,6 +22,16 @@ pub(super) enum Layer {
 }
 
 impl Layer {
+    /// Whether it runs code of the crate in this `folder` of `src`. If not, it cannot find a bug there.
+    pub(super) fn runs(self, folder: &str) -> bool {
+        match self {
+            Self::StateMachine | Self::Storage => self.folder() == Some(folder),
+            Self::Raft => ["state_machine", "storage", "raft"].contains(&folder),
+            Self::Client => ["state_machine", "client"].contains(&folder),
+            Self::Simulation | Self::Processes => true,
+        }
+    }
+
     /// The folder of the crate whose tests it runs, if it runs tests.
     pub(super) fn folder(self) -> Option<&'static str> {
         match self {

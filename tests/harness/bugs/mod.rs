@@ -42,13 +42,22 @@ struct Bug {
     name: &'static str,
     /// What it does, in a sentence.
     about: &'static str,
+    /// The folder in `src` of the crate that it is planted in.
+    folder: &'static str,
 }
 
 static ALL: LazyLock<Vec<Bug>> = LazyLock::new(|| {
-    let head = include_str!("../planted.patch").lines();
-    let head = head.take_while(|line| !line.starts_with("diff "));
+    let patch = include_str!("../planted.patch");
+    let folder_of = |name: &str| {
+        let diff = patch
+            .split("diff --git a/src/")
+            .skip(1)
+            .find(|diff| diff.contains(&format!("\"{name}\"")));
+        diff.and_then(|diff| diff.split('/').next()).unwrap_or_default()
+    };
+    let head = patch.lines().take_while(|line| !line.starts_with("diff "));
     let listed = head.filter_map(|line| line.strip_prefix("- ")?.split_once(": "));
-    listed.map(|(name, about)| Bug { name, about }).collect()
+    listed.map(|(name, about)| Bug { name, about, folder: folder_of(name) }).collect()
 });
 
 fn bug(text: &str) -> Result<Bug, String> {
@@ -82,7 +91,7 @@ pub fn run(options: Options) -> Result<ExitCode> {
     let mut found = 0;
     for bug in &bugs {
         let mut result = "**not found** | |".to_owned();
-        for (layer, limit) in &limits {
+        for (layer, limit) in limits.iter().filter(|(layer, _)| layer.runs(bug.folder)) {
             let began = Instant::now();
             if let Some(what) = layer.look(&programs, Some(*bug), *limit)? {
                 let (after_s, what) = (began.elapsed().as_secs(), what.replace('|', "\\|"));

@@ -4,17 +4,17 @@
 //! bundles and the [transparency log](crate::Config::tlog_policy) has confirmed them in the last day.
 //! [`maintain`](Client::maintain) rereads unconfirmed users, and once a day this device's own account.
 //!
-//! If the pins cannot be enough, the user is read beside the fetch. That *early* answer may be older than the bundles,
-//! so nothing of it is stored until they are there. It counts only if it covers them and passes the check; otherwise
-//! the user is read again, and so an early answer never raises an alarm.
+//! If the pins cannot be enough, the user is read *early*: beside the fetch, or before it with `require_tlog`. That
+//! answer may be older than the bundles, so nothing of it is stored until they are there. It counts only if it covers
+//! them and passes the check; otherwise the user is read again, and so an early answer never raises an alarm.
 
 use oncekey_api::{bundle::Fetched, user::User};
 use oncekey_types::{Epoch, UserId};
 
 use crate::{
     check::{
-        CheckContext, CheckedUser, Known, Own, Said, Shown, Unconfirmed, UserRefused, behind,
-        check, is_day_over, is_proven,
+        CheckContext, CheckedUser, NodeClaim, Own, Pinned, ServersClaim, Unconfirmed, UserRefused,
+        behind, check, is_day_over, is_proven,
     },
     flows::{
         Client,
@@ -96,10 +96,14 @@ impl<T: Transport> Client<T> {
     }
 
     /// Asks two nodes about a user. If the answer is only `for_bundles`, one may [prove](is_proven) it.
-    async fn ask_about(&self, known: &Known, for_bundles: bool) -> Result<Said, CallError> {
-        type Parsed = Result<Shown, DeviceListRefused>;
+    async fn ask_about(
+        &self,
+        known: &Pinned,
+        for_bundles: bool,
+    ) -> Result<ServersClaim, CallError> {
+        type Parsed = Result<NodeClaim, DeviceListRefused>;
         let (user, logs) = (&known.user, self.config.tlog_policy.as_ref());
-        let parse = |reply: Result<User, _>| Ok(Shown::parse(reply?, user, logs, self.now()));
+        let parse = |reply: Result<User, _>| Ok(NodeClaim::parse(reply?, user, logs, self.now()));
         let is_same = |one: &Parsed, two: &Parsed| match (one, two) {
             (Ok(one), Ok(two)) => one.is_same(two),
             (one, two) => one.is_err() && two.is_err(),
@@ -108,7 +112,7 @@ impl<T: Transport> Client<T> {
         // that the log or the pinned account key proves: one node must not be able to hide it.
         let context = self.check_context(user);
         let rank = |shown: &Parsed| {
-            let said = Said { shown: shown.clone(), is_agreed: false };
+            let said = ServersClaim { shown: shown.clone(), is_agreed: false };
             let (checked, findings) = check(known, Some(said), &context);
             (checked.is_ok(), findings.list_to_pin.is_some())
         };
@@ -116,12 +120,12 @@ impl<T: Transport> Client<T> {
             for_bundles && shown.as_ref().is_ok_and(|shown| is_proven(known, shown, &context))
         };
         let answer = self.ask_two_unless(&user_call(user), parse, rank, is_same, is_proven).await?;
-        Ok(Said { shown: answer.value, is_agreed: answer.is_confirmed })
+        Ok(ServersClaim { shown: answer.value, is_agreed: answer.is_agreed })
     }
 
     /// Asks about `user` before the bundles are there, unless the pins may be enough for them. Stores nothing. None
     /// also after an error, which the read after the fetch reports if it lasts.
-    pub(crate) async fn ask_early(&self, user: &UserId) -> Option<Said> {
+    pub(crate) async fn read_user_early(&self, user: &UserId) -> Option<ServersClaim> {
         let known = self.known(user).await.ok()?;
         let has_pins = known.list.is_some() || !known.verified.is_empty();
         if has_pins && self.is_confirmed(&known) {
@@ -130,10 +134,13 @@ impl<T: Transport> Client<T> {
         self.ask_about(&known, true).await.ok()
     }
 
-    /// Like [`ask_early`](Self::ask_early), but fails if the bundles of `user` would be refused.
-    pub(crate) async fn ask_first(&self, user: &UserId) -> Result<Option<Said>, ListError> {
+    /// Like [`read_user_early`](Self::read_user_early), but fails if the bundles of `user` would be refused.
+    pub(crate) async fn check_user_before_fetch(
+        &self,
+        user: &UserId,
+    ) -> Result<Option<ServersClaim>, ListError> {
         // Without an answer, the fetch has the same error, or goes by the pins.
-        let Some(said) = self.ask_early(user).await else { return Ok(None) };
+        let Some(said) = self.read_user_early(user).await else { return Ok(None) };
         if self.passes(&self.known(user).await?, &said) {
             return Ok(Some(said));
         }
@@ -144,7 +151,7 @@ impl<T: Transport> Client<T> {
     }
 
     /// Whether the check would accept what is `said`.
-    fn passes(&self, known: &Known, said: &Said) -> bool {
+    fn passes(&self, known: &Pinned, said: &ServersClaim) -> bool {
         check(known, Some(said.clone()), &self.check_context(&known.user)).0.is_ok()
     }
 
@@ -157,7 +164,7 @@ impl<T: Transport> Client<T> {
         user: &UserId,
         reply: &Fetched,
         epoch: Option<Epoch>,
-        early: Option<Said>,
+        early: Option<ServersClaim>,
     ) -> Result<CheckedUser, ListError> {
         let known = self.known(user).await?;
         let (pinned, named) =
@@ -168,7 +175,8 @@ impl<T: Transport> Client<T> {
         if is_pin_current && is_covered && self.is_confirmed(&known) {
             return self.check(user, None).await;
         }
-        let covers = |said: &Said| said.shown.as_ref().is_ok_and(|shown| shown.covers(reply));
+        let covers =
+            |said: &ServersClaim| said.shown.as_ref().is_ok_and(|shown| shown.covers(reply));
         if let Some(said) = early.filter(|said| covers(said) && self.passes(&known, said)) {
             return self.check(user, Some(said)).await;
         }
@@ -212,16 +220,20 @@ impl<T: Transport> Client<T> {
         Ok(())
     }
 
-    pub(crate) async fn known(&self, user: &UserId) -> Result<Known, KeyStoreError> {
+    pub(crate) async fn known(&self, user: &UserId) -> Result<Pinned, KeyStoreError> {
         let user = user.clone();
         self.run_on_store(move |store| store.known(&user)).await
     }
 
-    fn is_confirmed(&self, known: &Known) -> bool {
+    fn is_confirmed(&self, known: &Pinned) -> bool {
         self.config.tlog_policy.is_none() || known.is_confirmed(self.now())
     }
 
-    async fn check(&self, user: &UserId, said: Option<Said>) -> Result<CheckedUser, ListError> {
+    async fn check(
+        &self,
+        user: &UserId,
+        said: Option<ServersClaim>,
+    ) -> Result<CheckedUser, ListError> {
         let (context, user) = (self.check_context(user), user.clone());
         let check = move |store: &SqliteKeyStore| store.check(&user, said, &context);
         self.run_on_store(check).await?.map_err(|refusal| match refusal {

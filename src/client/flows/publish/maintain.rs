@@ -110,17 +110,17 @@ impl<T: Transport> Client<T> {
         if shown.as_ref().is_some_and(|shown| shown.missing_secrets > 0) {
             shown = self.registered(before.epoch).await?;
         }
-        let Some(StatusReport { server, missing_secrets, is_confirmed }) = shown else {
+        let Some(StatusReport { server, missing_secrets, is_agreed }) = shown else {
             return Ok(None);
         };
         // Every write, also of another process, was stored here before it was sent.
         let written = self.run_on_store(|store| store.written()).await?;
         match server.seq > written || missing_secrets > 0 {
-            true if is_confirmed => Err(WriteError::KeyStoreRolledBack),
+            true if is_agreed => Err(WriteError::KeyStoreRolledBack),
             true => Err(WriteError::Contradicted),
             false => {
                 // One node alone must not make the user remove a device.
-                let start_over = server.start_over.filter(|_| is_confirmed);
+                let start_over = server.start_over.filter(|_| is_agreed);
                 Ok(Some(Status { start_over, ..server }))
             }
         }

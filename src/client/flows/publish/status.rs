@@ -29,7 +29,7 @@ pub struct StatusReport {
     pub missing_secrets: u64,
     /// Two nodes agree on it, or there is only one. Only then may the device act on a status that contradicts what it
     /// knows.
-    pub(super) is_confirmed: bool,
+    pub(super) is_agreed: bool,
 }
 
 impl<T: Transport> Client<T> {
@@ -116,7 +116,7 @@ impl<T: Transport> Client<T> {
         let is_same = |one: &_, two: &_| facts(one) == facts(two);
         let answer = self.ask_two(&call, view, is_expected, is_same).await?;
         let (server, missing) = answer.value;
-        Ok(StatusReport { server, missing_secrets: missing?, is_confirmed: answer.is_confirmed })
+        Ok(StatusReport { server, missing_secrets: missing?, is_agreed: answer.is_agreed })
     }
 
     /// The registration under this device's number, if any. Fails with
@@ -133,7 +133,7 @@ impl<T: Transport> Client<T> {
         let answer = self.ask_two(&call, view, is_own, |one, two| one == two).await?;
         match answer.value {
             Some((registration, true)) => Ok(Some(registration)),
-            _ if !answer.is_confirmed => Err(WriteError::Contradicted),
+            _ if !answer.is_agreed => Err(WriteError::Contradicted),
             Some((_, false)) => Err(WriteError::Replaced),
             None => Ok(None),
         }

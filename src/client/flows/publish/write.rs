@@ -1,9 +1,9 @@
 //! Publishing: register, rotate, replenish, remove.
 //!
 //! A write is stored with its secrets before it is sent. A write without an answer is sent again, byte for
-//! byte, before any other. If the server finds it out of date, it is made again above what the server has; its
-//! secrets are kept, because an earlier attempt may yet be accepted, or was accepted by a cluster that was
-//! restored since.
+//! byte, before any other. If the server finds it out of date, it is made again with a sequence number and key
+//! ids higher than the server's. Its secrets are kept, because an earlier attempt may yet be accepted, or was accepted
+//! by a cluster that was restored since.
 
 use std::time::Duration;
 
@@ -79,18 +79,18 @@ impl<T: Transport> Client<T> {
         self.resend_pending().await?;
         let target = one_time_prekeys.min(limits::POOL_MAX);
         let known = self.state().await?.registration;
-        let (mut pool, known) = match self.registered(before.epoch).await {
-            Err(error) if !matches!(error, WriteError::Forgotten) => return Err(error),
+        let (mut pool, existing) = match self.registered(before.epoch).await {
             Ok(Some(shown)) => (shown.server.pool, Some(shown.server.registration)),
-            Ok(None) | Err(_) => {
+            Ok(None) | Err(WriteError::Forgotten) => {
                 let one_time_prekeys = target.min(limits::UPLOAD_MAX);
                 let register = Registration { one_time_prekeys, known, is_listed };
                 (self.write_pool(Intent::Register(register)).await?, None)
             }
+            Err(error) => return Err(error),
         };
         self.fill(target, &mut pool).await?;
         self.drop_expired_secrets().await?;
-        match known.or(self.state().await?.registration) {
+        match existing.or(self.state().await?.registration) {
             Some(registration) => Ok(Registered { registration, pool }),
             None => Err(KeyStoreError::Stale.into()),
         }
@@ -141,9 +141,9 @@ impl<T: Transport> Client<T> {
     pub(crate) async fn drop_expired_secrets(&self) -> Result<(), KeyStoreError> {
         let now = self.now();
         let is_near = |time: TimestampMs| now.since(time).max(time.since(now)) <= CLOCK_TOLERANCE;
-        let is_confirmed = self.transport.server_time().is_some_and(is_near);
+        let is_clock_right = self.transport.server_time().is_some_and(is_near);
         let until = self.config.lifetimes.replaced_until(now);
-        self.run_on_store(move |store| store.purge(is_confirmed.then_some((until, now)))).await
+        self.run_on_store(move |store| store.purge(is_clock_right.then_some((until, now)))).await
     }
 
     /// Adds one-time prekeys until the pool has `target`, or stops when others keep taking them.
@@ -320,7 +320,7 @@ impl<T: Transport> Client<T> {
         };
         // The refusal names one conflict; the status names everything that is used.
         if let Ok(shown) = self.status().await
-            && shown.is_confirmed
+            && shown.is_agreed
         {
             let used = Resync::of_status(&shown.server).bounded(state);
             self.run_on_store(move |store| store.resync(&used)).await?;

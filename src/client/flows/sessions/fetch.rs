@@ -26,7 +26,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::CheckedBundle;
 use crate::{
-    check::{CheckedUser, Said, Standing},
+    check::{CheckedUser, KeyStatus, ServersClaim},
     flows::{
         Client, ListError,
         ask::{READS_MAX, at_once, json},
@@ -217,7 +217,9 @@ impl<T: Transport> Client<T> {
         let idempotency_key = given_or_new(options.idempotency_key.as_ref());
         let early = match self.config.require_tlog {
             // The user is checked first, so that a refusal wastes no one-time prekey.
-            true => Some(vec![self.ask_first(user).await.map_err(list_error(&idempotency_key))?]),
+            true => Some(vec![
+                self.check_user_before_fetch(user).await.map_err(list_error(&idempotency_key))?,
+            ]),
             false => None,
         };
         let devices = options.devices.clone().map(|mut devices| {
@@ -254,7 +256,9 @@ impl<T: Transport> Client<T> {
         let (mut refused, mut early) = (Vec::new(), None);
         if self.config.require_tlog {
             // The users are checked first, so that a refusal wastes no one-time prekey.
-            let lists = at_once(users.iter().map(|user| self.ask_first(user)).collect()).await;
+            let lists =
+                at_once(users.iter().map(|user| self.check_user_before_fetch(user)).collect())
+                    .await;
             let early = early.insert(Vec::new());
             for (user, list) in std::mem::take(&mut users).into_iter().zip(lists) {
                 match list.map_err(list_error(&idempotency_key)) {
@@ -300,10 +304,10 @@ impl<T: Transport> Client<T> {
         &self,
         call: &Call,
         parts: &[UserFetch],
-        early: Option<Vec<Option<Said>>>,
-    ) -> Result<(Response<R>, Vec<Option<Said>>), CallError> {
+        early: Option<Vec<Option<ServersClaim>>>,
+    ) -> Result<(Response<R>, Vec<Option<ServersClaim>>), CallError> {
         let fetch = self.transport.call::<R>(call);
-        let users = at_once(parts.iter().map(|part| self.ask_early(&part.user)).collect());
+        let users = at_once(parts.iter().map(|part| self.read_user_early(&part.user)).collect());
         match early {
             Some(early) => Ok((fetch.await?, early)),
             // A node counts a fetch as one request for each user, and would refuse the reads beside a larger one.
@@ -320,7 +324,7 @@ impl<T: Transport> Client<T> {
         idempotency_key: &IdempotencyKey,
         require_opk: bool,
         parts: &[UserFetch],
-        early: Option<Vec<Option<Said>>>,
+        early: Option<Vec<Option<ServersClaim>>>,
         split: impl Fn(Response<R>) -> Vec<Result<(Route, WireFetched), FetchError>> + Send,
     ) -> Result<Vec<UserFetched>, FetchError> {
         let answer = self.fetch_with_users::<R>(call, parts, early).await;
@@ -384,7 +388,7 @@ impl<T: Transport> Client<T> {
         UserFetch { user, devices }: &UserFetch,
         require_opk: bool,
         reply: &WireFetched,
-        early: Option<Said>,
+        early: Option<ServersClaim>,
         mut fetched: Fetched,
     ) -> Result<Fetched, FetchError> {
         let asked = devices.as_deref();
@@ -455,7 +459,7 @@ impl<T: Transport> Client<T> {
         let standing = checked.recipient(wire.device, &offered);
         Ok(match (bundle.verify(self.now().to_seconds(), &expectations), pinned, event) {
             (Ok(_) | Err(BundleError::Identity(IdentityError::Changed)), ..)
-                if matches!(standing, Standing::NotRegistered) =>
+                if matches!(standing, KeyStatus::NotRegistered) =>
             {
                 Err(BundleRefused::NotRegistered)
             }

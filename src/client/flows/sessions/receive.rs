@@ -17,7 +17,7 @@ use super::{
     sender::{Pins, check_sender},
 };
 use crate::{
-    check::Standing,
+    check::KeyStatus,
     flows::{
         Client,
         undelivered::{FirstMessage, Undelivered},
@@ -76,7 +76,7 @@ impl<T: Transport> Client<T> {
                 Opening::Decrypted(opened) => {
                     self.sender_standing(opened.sender(), opened.sender_identity()).await?
                 }
-                Opening::Duplicate(_) => Standing::Unknown,
+                Opening::Duplicate(_) => KeyStatus::Unknown,
             };
             // The servers may have taken seconds to answer.
             let accepting = Incoming { now: self.now(), ..incoming.clone() };
@@ -91,7 +91,7 @@ impl<T: Transport> Client<T> {
     pub fn receive_offline(&self, message: &[u8], app_ad: &[u8]) -> Result<Received, ReceiveError> {
         let incoming = self.incoming(message, app_ad);
         let opening = incoming.open(&self.store);
-        let accepted = opening.and_then(|it| incoming.accept(&self.store, it, &Standing::Unknown));
+        let accepted = opening.and_then(|it| incoming.accept(&self.store, it, &KeyStatus::Unknown));
         self.hand_over(&incoming, accepted)
     }
 
@@ -161,7 +161,7 @@ impl Incoming {
             Some((_, OneTimePreKeyRecord::Held(pair))) => Some(*pair.public()),
             Some((_, OneTimePreKeyRecord::Used(public))) => Some(*public),
             Some((id, OneTimePreKeyRecord::Gone(why))) => {
-                return Err(ReceiveError::OpkUnknown { id: *id, why: *why });
+                return Err(ReceiveError::UnknownOneTimePreKey { id: *id, why: *why });
             }
         };
         // A replay names a key that is used: look for it before refusing that.
@@ -171,7 +171,7 @@ impl Incoming {
         }
         let opk = match opk {
             Some((_, OneTimePreKeyRecord::Held(pair))) => Some(pair),
-            Some((id, _)) => return Err(ReceiveError::OpkAlreadyUsed { id }),
+            Some((id, _)) => return Err(ReceiveError::OneTimePreKeyAlreadyUsed { id }),
             None => None,
         };
         let kem = received.message().kem_prekey_id().map(|_| &spk.kem);
@@ -185,7 +185,7 @@ impl Incoming {
         &self,
         store: &SqliteKeyStore,
         opening: Opening,
-        standing: &Standing,
+        standing: &KeyStatus,
     ) -> Result<Session, ReceiveError> {
         let commit = || match self.commit(store, opening, standing) {
             // Another task was faster, perhaps with the same message. Opening it again shows what has changed.
@@ -206,7 +206,7 @@ impl Incoming {
         &self,
         store: &SqliteKeyStore,
         opening: Opening,
-        standing: &Standing,
+        standing: &KeyStatus,
     ) -> Result<(Session, Option<Payload>), ReceiveError> {
         let opened = match opening {
             Opening::Decrypted(opened) => opened,
@@ -242,6 +242,6 @@ impl Incoming {
             },
             Err(why) => why,
         };
-        Err(ReceiveError::UnknownSpk { id, why })
+        Err(ReceiveError::UnknownSignedPreKey { id, why })
     }
 }

@@ -24,7 +24,7 @@ pub enum ReceiveError {
     AppAd(#[from] AppAdTooLong),
     /// The signed prekey is neither current nor retained.
     #[error("signed prekey {id} {why}")]
-    UnknownSpk {
+    UnknownSignedPreKey {
         /// The signed prekey that the message names.
         id: SignedPreKeyId,
         /// What has become of its secret.
@@ -32,13 +32,13 @@ pub enum ReceiveError {
     },
     /// The one-time prekey has served another handshake: it was handed out twice.
     #[error("one-time prekey {id} has been used")]
-    OpkAlreadyUsed {
+    OneTimePreKeyAlreadyUsed {
         /// The one-time prekey that the message names.
         id: OneTimePreKeyId,
     },
     /// The one-time prekey is not held and has served no handshake.
     #[error("one-time prekey {id} {why}")]
-    OpkUnknown {
+    UnknownOneTimePreKey {
         /// The one-time prekey that the message names.
         id: OneTimePreKeyId,
         /// What has become of its secret.
@@ -84,9 +84,9 @@ impl ReceiveError {
     pub fn failure(&self) -> Option<Failure> {
         Some(match self {
             Self::Message(error) => (*error).into(),
-            Self::UnknownSpk { .. } => Failure::SpkUnknown,
-            Self::OpkAlreadyUsed { .. } => Failure::OpkReused,
-            Self::OpkUnknown { .. } => Failure::OpkMissing,
+            Self::UnknownSignedPreKey { .. } => Failure::SpkUnknown,
+            Self::OneTimePreKeyAlreadyUsed { .. } => Failure::OpkReused,
+            Self::UnknownOneTimePreKey { .. } => Failure::OpkMissing,
             Self::Open(error) => (*error).into(),
             Self::IdentityChanged(_)
             | Self::IdentityNotListed

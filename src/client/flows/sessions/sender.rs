@@ -9,7 +9,7 @@ use oncekey_x3dh::{Address, Expectations, bundle::IdentityError, keys::IdentityP
 
 use super::ReceiveError;
 use crate::{
-    check::Standing,
+    check::KeyStatus,
     flows::{Client, ListError, ask::is_refused_with},
     keystore::{KeyStoreError, Session, SessionId, SqliteKeyStore},
     protocol::{IdentityChanged, PinnedDeviceList},
@@ -45,17 +45,17 @@ impl<T: Transport> Client<T> {
         &self,
         peer: &Address,
         identity: &IdentityPublic,
-    ) -> Result<Standing, KeyStoreError> {
-        let Some(user) = peer.user_id() else { return Ok(Standing::NotRegistered) };
+    ) -> Result<KeyStatus, KeyStoreError> {
+        let Some(user) = peer.user_id() else { return Ok(KeyStatus::NotRegistered) };
         // A malformed path means that no user can have such a name.
         let no_such_user = [Code::UnknownUser, Code::MalformedPath];
         match self.read_user(&user).await {
             Ok(checked) => Ok(checked.sender(peer.device(), identity)),
             Err(ListError::Store(error)) => Err(error),
             Err(ListError::Call(error)) if is_refused_with(&error, &no_such_user) => {
-                Ok(Standing::NotRegistered)
+                Ok(KeyStatus::NotRegistered)
             }
-            Err(_) => Ok(Standing::Unknown),
+            Err(_) => Ok(KeyStatus::Unknown),
         }
     }
 }
@@ -65,13 +65,13 @@ pub(super) fn check_sender(
     store: &SqliteKeyStore,
     peer: &Address,
     identity: &IdentityPublic,
-    standing: &Standing,
+    standing: &KeyStatus,
 ) -> Result<(), ReceiveError> {
     let pins = Pins::read(store, peer)?;
     match (pins.as_expectations().check(peer, identity), standing) {
         (Err(IdentityError::Kind { .. }), _) => Err(ReceiveError::IdentityKind),
-        (_, Standing::NotRegistered) => Err(ReceiveError::SenderNotRegistered),
-        (Err(IdentityError::Changed), Standing::Unknown) => Err(ReceiveError::SenderNotConfirmed),
+        (_, KeyStatus::NotRegistered) => Err(ReceiveError::SenderNotRegistered),
+        (Err(IdentityError::Changed), KeyStatus::Unknown) => Err(ReceiveError::SenderNotConfirmed),
         (Err(error), _) => Err(pins.refusal(error, peer, identity)),
         (Ok(()), _) => match store.questioned_by(peer, identity)? {
             Some(event) => Err(ReceiveError::Questioned { event }),

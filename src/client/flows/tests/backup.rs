@@ -79,7 +79,7 @@ fn an_export_opens_whole_and_with_its_own_key_or_not_at_all() {
 fn assert_discarded(device: &TestClient, message: &Outgoing) {
     let error = receive_error(device, &message.message);
     assert!(
-        matches!(error, ReceiveError::UnknownSpk { why: MissingPreKey::Discarded, .. }),
+        matches!(error, ReceiveError::UnknownSignedPreKey { why: MissingPreKey::Discarded, .. }),
         "{error}"
     );
 }

@@ -73,7 +73,7 @@ async fn an_error_says_why_a_prekey_is_missing() {
     };
     let error = refusal(opk_id - 4, 77);
     assert!(
-        matches!(error, ReceiveError::UnknownSpk { why: MissingPreKey::NeverMade, .. }),
+        matches!(error, ReceiveError::UnknownSignedPreKey { why: MissingPreKey::NeverMade, .. }),
         "{error}"
     );
     assert_eq!(error.to_string(), "signed prekey 77 was never created on this device");

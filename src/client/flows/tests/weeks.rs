@@ -230,7 +230,7 @@ impl Weeks {
                 prop_assert!(retained && sent.opened, "called a duplicate");
                 prop_assert_eq!(session.id, ours.id);
             }
-            Err(ReceiveError::UnknownSpk {
+            Err(ReceiveError::UnknownSignedPreKey {
                 id,
                 why: MissingPreKey::Expired { replaced: said },
             }) => {

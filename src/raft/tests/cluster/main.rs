@@ -32,7 +32,7 @@ use futures_util::future::{BoxFuture, FutureExt as _, join_all, ready};
 use oncekey_raft::{
     ChangeError, EngineKind, Environment, LocalRead, Location, Member, MemberState, Node,
     NodeConfig, Protocols, ShardStatus, StartError, SubmitError, Timing,
-    environment::{Derived, MembershipChange, Requests},
+    environment::{DeriveCommand, Derived, MembershipChange},
 };
 use oncekey_state_machine::{
     command::{BucketPolicy, Command, Fetch, Policy, Register},
@@ -240,7 +240,7 @@ async fn try_submit(node: &Node, command: Command) -> Result<Outcome, SubmitErro
 /// Accepts encoded commands as requests of clients, and a few words as orders of an operator.
 struct AcceptAll;
 
-impl Requests for AcceptAll {
+impl DeriveCommand for AcceptAll {
     fn command(&self, request: Bytes, _: NodeId) -> BoxFuture<'_, Derived<Command>> {
         let decoded = bincode::serde::decode_from_slice(&request, bincode::config::standard());
         ready(decoded.map(|(command, _)| command).map_err(|_| Box::default())).boxed()

@@ -49,14 +49,14 @@ impl Ca {
 }
 
 /// Certificate, status and body of a reply; without one, the connection is closed.
-type Answer = Option<(Arc<ServerConfig>, &'static str, String)>;
+type PlannedReply = Option<(Arc<ServerConfig>, &'static str, String)>;
 
 /// A server of keys.
 struct KeyServer {
     ca: Ca,
     url: String,
     /// What it answers, and how often it was asked.
-    state: Arc<Mutex<(Answer, usize)>>,
+    state: Arc<Mutex<(PlannedReply, usize)>>,
     folder: TempDir,
     serving: JoinHandle<()>,
 }
@@ -76,7 +76,7 @@ impl KeyServer {
         let answers = Arc::clone(&state);
         let serving = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let answer: Answer = answers.lock().0.clone();
+                let answer: PlannedReply = answers.lock().0.clone();
                 // A client that does not trust the server closes the connection.
                 let _ = reply(stream, answer).await;
                 answers.lock().1 += 1;
@@ -107,7 +107,7 @@ impl KeyServer {
     }
 
     /// Gives this answer, and waits until the node has got it.
-    async fn answer(&self, answer: Answer) {
+    async fn answer(&self, answer: PlannedReply) {
         let before = {
             let mut state = self.state.lock();
             state.0 = answer;
@@ -123,7 +123,7 @@ fn key_set(issuers: &[&Issuer]) -> String {
     json!({ "keys": keys }).to_string()
 }
 
-async fn reply(stream: TcpStream, answer: Answer) -> std::io::Result<()> {
+async fn reply(stream: TcpStream, answer: PlannedReply) -> std::io::Result<()> {
     let Some((tls, status, body)) = answer else { return Ok(()) };
     let mut stream = TlsAcceptor::from(tls).accept(stream).await?;
     let mut head = Vec::new();

@@ -42,14 +42,14 @@ fn kinds() -> Vec<PreKeyKind> {
 
 impl Largest {
     /// Applies `commands` as one entry, after encoding and decoding it.
-    fn apply(&mut self, commands: Vec<Command>, has_callers: bool) -> Vec<Outcome> {
+    fn apply(&mut self, commands: Vec<Command>, is_awaited: bool) -> Vec<Outcome> {
         let Shard { state, idempotency_index, time, policy, index } = &mut self.shard;
         let time = TimestampMs(*time);
         let (batch, bytes) = entry::Commands::new(commands).unwrap().encode(time, time, *policy);
         assert!(entry::decode(&bytes).unwrap() == batch);
         *index += 1;
         let applied =
-            apply_next(state, LogIndex(*index), &batch, idempotency_index, has_callers).unwrap();
+            apply_next(state, LogIndex(*index), &batch, idempotency_index, is_awaited).unwrap();
         state.commit(applied.changes);
         for outcome in &applied.outcomes {
             assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");

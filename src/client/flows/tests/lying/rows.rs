@@ -118,7 +118,7 @@ async fn a_server_that_replays_an_old_spk_is_refused_as_soon_as_it_has_expired()
     world.clock.pass_days(30);
     let replayed = first_message(&alice, "bob").await;
     let error = receive_error(&bob, &replayed.message);
-    let ReceiveError::UnknownSpk { why: MissingPreKey::Expired { .. }, .. } = error else {
+    let ReceiveError::UnknownSignedPreKey { why: MissingPreKey::Expired { .. }, .. } = error else {
         panic!("{error}");
     };
     assert_eq!(bob.failures()[&Failure::SpkUnknown], 1);
@@ -146,7 +146,7 @@ async fn the_same_opk_to_two_alices_gives_two_sks_and_bob_accepts_the_first_and_
     open(&bob, &first);
     bob.erase_keys(first.session.id).unwrap();
     let error = receive_error(&bob, &second.message);
-    assert!(matches!(error, ReceiveError::OpkAlreadyUsed { .. }), "{error}");
+    assert!(matches!(error, ReceiveError::OneTimePreKeyAlreadyUsed { .. }), "{error}");
     assert_eq!(bob.failures()[&Failure::OpkReused], 1);
     bob.report().await.unwrap();
     let report = Report([(Reason::OpkReused, 1)].into());
