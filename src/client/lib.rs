@@ -114,7 +114,9 @@
 //!
 //! **The key store is SQLite and not a trait,** because the guarantees above are its transactions. Methods that are not
 //! `async` block until theirs is on disk. The `async` ones commit on a blocking thread of tokio, except for
-//! [`send_to_all`](Client::send_to_all), which calls [`initiate`](Client::initiate).
+//! [`send_to_all`](Client::send_to_all), which calls [`initiate`](Client::initiate), and for
+//! [`receive`](Client::receive). On another thread, its commit would go on after the future was dropped, and the payload
+//! would be lost.
 //!
 //! # What it leaves out
 //!

@@ -12,7 +12,7 @@ use oncekey_x3dh::{
 use parking_lot::Mutex;
 use rand_core::UnwrapErr;
 
-use super::{Config, config::system_time, tally::Tally, undelivered::Undelivered};
+use super::{Config, config::system_time, tally::Tally};
 use crate::{
     keystore::{Export, KeyStoreError, SqliteKeyStore},
     protocol::Device,
@@ -58,7 +58,6 @@ pub struct Client<T> {
     /// Held until a write is answered, because the key store keeps only one pending write.
     pub(super) write_lock: tokio::sync::Mutex<()>,
     pub(super) tally: Mutex<Tally>,
-    pub(super) undelivered: Arc<Undelivered>,
 }
 
 impl<T: Transport> Client<T> {
@@ -98,7 +97,6 @@ impl<T: Transport> Client<T> {
             config: Config::default(),
             write_lock: tokio::sync::Mutex::new(()),
             tally: Mutex::default(),
-            undelivered: Arc::default(),
         })
     }
 
@@ -122,8 +120,8 @@ impl<T: Transport> Client<T> {
         if let Some(signed) = self.transport.signed_epoch() {
             transport.expect_epoch(&signed);
         }
-        let Self { device, store, config, write_lock, tally, undelivered, .. } = self;
-        Client { device, store, transport, config, write_lock, tally, undelivered }
+        let Self { device, store, config, write_lock, tally, .. } = self;
+        Client { device, store, transport, config, write_lock, tally }
     }
 
     /// The user to whom this device belongs.

@@ -20,7 +20,6 @@ mod preset;
 mod publish;
 mod sessions;
 mod tally;
-mod undelivered;
 
 pub use client::{Client, NewDevice};
 pub use config::{Config, Reports};

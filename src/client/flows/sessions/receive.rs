@@ -18,10 +18,7 @@ use super::{
 };
 use crate::{
     check::KeyStatus,
-    flows::{
-        Client,
-        undelivered::{FirstMessage, Undelivered},
-    },
+    flows::Client,
     keystore::{KeyStoreError, MissingPreKey, OneTimePreKeyRecord, Session, SqliteKeyStore},
     protocol::{Change, Device, HeldSignedPreKey, Lifetimes},
     transport::Transport,
@@ -64,9 +61,8 @@ impl<T: Transport> Client<T> {
     ///
     /// # Cancellation
     ///
-    /// If you drop the future, receive the message again with this client. If the session was stored already, the
-    /// client has kept the payload in memory, and that call returns it as [`Received::New`]. If you drop the client,
-    /// too, such a payload is lost as after a crash: see [`Received::Duplicate`].
+    /// Dropping the future loses nothing: the session is stored in the step that returns the payload. For that, this
+    /// one transaction runs on the calling thread, and blocks it until the disk has synced.
     pub async fn receive(&self, message: &[u8], app_ad: &[u8]) -> Result<Received, ReceiveError> {
         let incoming = self.incoming(message, app_ad);
         let accepted = async {
@@ -79,10 +75,9 @@ impl<T: Transport> Client<T> {
                 Opening::Duplicate(_) => KeyStatus::Unknown,
             };
             // The servers may have taken seconds to answer.
-            let accepting = Incoming { now: self.now(), ..incoming.clone() };
-            self.run_on_store(move |store| Ok(accepting.accept(store, opening, &standing))).await?
+            Incoming { now: self.now(), ..incoming }.accept(&self.store, opening, &standing)
         };
-        self.hand_over(&incoming, accepted.await)
+        self.counted(accepted.await)
     }
 
     /// Opens a first message without asking any server, and blocks until the session is on disk. [`Session::peer`] is
@@ -92,7 +87,7 @@ impl<T: Transport> Client<T> {
         let incoming = self.incoming(message, app_ad);
         let opening = incoming.open(&self.store);
         let accepted = opening.and_then(|it| incoming.accept(&self.store, it, &KeyStatus::Unknown));
-        self.hand_over(&incoming, accepted)
+        self.counted(accepted)
     }
 
     /// The address that the sender of a first message claims; not verified.
@@ -103,39 +98,34 @@ impl<T: Transport> Client<T> {
 
     fn incoming(&self, message: &[u8], app_ad: &[u8]) -> Incoming {
         Incoming {
-            message: Arc::new(FirstMessage { bytes: message.to_vec(), app_ad: app_ad.to_vec() }),
+            message: message.into(),
+            app_ad: app_ad.into(),
             device: Arc::clone(&self.device),
-            undelivered: Arc::clone(&self.undelivered),
             lifetimes: self.config.lifetimes,
             now: self.now(),
         }
     }
 
-    /// Takes the payload of an accepted message, and counts failures. Nothing may be awaited after this, or a dropped
-    /// future would lose the payload.
-    fn hand_over(
-        &self,
-        incoming: &Incoming,
-        accepted: Result<Session, ReceiveError>,
-    ) -> Result<Received, ReceiveError> {
-        if let Some(failure) = accepted.as_ref().err().and_then(ReceiveError::failure) {
+    /// Counts failures and replays, for the device's report.
+    fn counted(&self, result: Result<Received, ReceiveError>) -> Result<Received, ReceiveError> {
+        let failure = match &result {
+            Ok(Received::New { .. }) => None,
+            Ok(Received::Duplicate { .. }) => Some(Failure::Replay),
+            Err(error) => error.failure(),
+        };
+        if let Some(failure) = failure {
             self.count(failure);
         }
-        let session = accepted?;
-        let Some(payload) = self.undelivered.take(&incoming.message) else {
-            self.count(Failure::Replay);
-            return Ok(Received::Duplicate { session });
-        };
-        Ok(Received::New { payload, session })
+        result
     }
 }
 
-/// A first message with all that it takes to open and accept it, so that a blocking thread can own it.
+/// A first message with all that it takes to open and accept it. It owns these, so that a blocking thread can open it.
 #[derive(Clone)]
 struct Incoming {
-    message: Arc<FirstMessage>,
+    message: Arc<[u8]>,
+    app_ad: Arc<[u8]>,
     device: Arc<Device>,
-    undelivered: Arc<Undelivered>,
     lifetimes: Lifetimes,
     now: TimestampMs,
 }
@@ -149,8 +139,8 @@ enum Opening {
 impl Incoming {
     /// Decrypts the message. Changes nothing.
     fn open(&self, store: &SqliteKeyStore) -> Result<Opening, ReceiveError> {
-        let app_ad = AppAd::new(&self.message.app_ad)?;
-        let received = ReceivedMessage::parse(&self.message.bytes, self.device.address())?;
+        let app_ad = AppAd::new(&self.app_ad)?;
+        let received = ReceivedMessage::parse(&self.message, self.device.address())?;
         let spk = self.signed_prekey(store, received.message().signed_prekey_id())?;
         let opk = match received.message().one_time_prekey_id() {
             Some(id) => Some((id, store.one_time_prekey(id)?)),
@@ -179,38 +169,36 @@ impl Incoming {
         Ok(Opening::Decrypted(Box::new(opened)))
     }
 
-    /// Accepts the opened message, and leaves its payload in [`Undelivered`]. If the sender has a new identity key, it
-    /// stores the question for the user instead.
+    /// Accepts the opened message. If the sender has a new identity key, it stores the question for the user instead.
     fn accept(
         &self,
         store: &SqliteKeyStore,
         opening: Opening,
         standing: &KeyStatus,
-    ) -> Result<Session, ReceiveError> {
-        let commit = || match self.commit(store, opening, standing) {
+    ) -> Result<Received, ReceiveError> {
+        let accepted = match self.commit(store, opening, standing) {
             // Another task was faster, perhaps with the same message. Opening it again shows what has changed.
             Err(ReceiveError::Store(KeyStoreError::Stale)) => {
                 self.commit(store, self.open(store)?, standing)
             }
             committed => committed,
         };
-        let accepted = self.undelivered.keep(&self.message, commit);
         if let Err(ReceiveError::IdentityChanged(changed)) = &accepted {
             store.notice(&Change::Identity((**changed).clone()), self.now)?;
         }
         accepted
     }
 
-    /// Stores the session, if the sender may be who it claims to be. A duplicate has no payload.
+    /// Stores the session, if the sender may be who it claims to be.
     fn commit(
         &self,
         store: &SqliteKeyStore,
         opening: Opening,
         standing: &KeyStatus,
-    ) -> Result<(Session, Option<Payload>), ReceiveError> {
+    ) -> Result<Received, ReceiveError> {
         let opened = match opening {
             Opening::Decrypted(opened) => opened,
-            Opening::Duplicate(session) => return Ok((*session, None)),
+            Opening::Duplicate(session) => return Ok(Received::Duplicate { session: *session }),
         };
         let (peer, offered) = (opened.sender().clone(), *opened.sender_identity());
         check_sender(store, &peer, &offered, standing)?;
@@ -223,7 +211,7 @@ impl Incoming {
             session = Some(store.accept(commit, standing.vouched(), self.now)?);
             Ok::<_, KeyStoreError>(())
         })?;
-        Ok((session.ok_or(KeyStoreError::Stale)?, Some(payload)))
+        Ok(Received::New { payload, session: session.ok_or(KeyStoreError::Stale)? })
     }
 
     /// The signed prekey, if it is current or still retained. Its secret may be in the key store for longer, until the

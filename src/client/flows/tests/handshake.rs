@@ -30,29 +30,27 @@ async fn two_devices_agree_on_a_session_and_the_payload_arrives_once() {
 }
 
 #[test]
-fn a_payload_outlives_a_receive_that_is_dropped_after_its_commit() {
+fn a_receive_can_be_dropped_at_any_point_because_it_stores_only_when_it_returns() {
     let runtime = runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
     runtime.block_on(async {
         let world = World::new();
         let (alice, bob) = (world.published("alice", 1).await, world.published("bob", 1).await);
         let outgoing = first_message(&alice, "bob").await;
         let mut receiving = Box::pin(bob.receive(&outgoing.message, b"ad"));
-        while bob.session(outgoing.session.id).unwrap().is_none() {
-            // The only blocking thread is kept busy during the poll, so the future stops at each transaction.
+        for waits in 0.. {
+            // The only blocking thread is kept busy during the poll, so the future stops wherever it needs one.
             let (release, released) = mpsc::channel::<()>();
             spawn_blocking(move || released.recv());
             let polled = receiving.as_mut().now_or_never();
-            assert!(polled.is_none(), "receive has not waited for a blocking thread: {polled:?}");
             drop(release);
             spawn_blocking(|| ()).await.unwrap();
+            if let Some(received) = polled {
+                assert_eq!(new_session(received.unwrap()).id, outgoing.session.id);
+                assert!(waits > 0, "receive has never waited");
+                break;
+            }
+            assert!(bob.session(outgoing.session.id).unwrap().is_none(), "stored at wait {waits}");
         }
-        drop(receiving);
-
-        let with_other_data = bob.receive(&outgoing.message, b"another ad").await.unwrap();
-        assert!(matches!(with_other_data, Received::Duplicate { .. }));
-        let again = bob.receive(&outgoing.message, b"ad").await.unwrap();
-        assert_eq!(new_session(again).id, outgoing.session.id);
-        assert_eq!(open_again(&bob, &outgoing).id, outgoing.session.id);
     });
 }
 
