@@ -13,10 +13,12 @@ use hyper::{
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use oncekey_api::Problem;
 use oncekey_client::http::Connector;
+use oncekey_types::limits::REPLY_MAX_BYTES;
 use serde::{Serialize, de::DeserializeOwned};
 
 const LIMIT: Duration = Duration::from_secs(10);
-const REPLY_MAX_BYTES: usize = 16 * 1024 * 1024;
+/// The most characters of a body that an error quotes.
+const EXCERPT_MAX: usize = 200;
 
 /// An HTTP client that makes one attempt for each request.
 #[derive(Clone, Debug)]
@@ -136,7 +138,7 @@ impl Reply {
     pub fn parse<T: DeserializeOwned>(&self) -> Result<T> {
         self.expect_success()?;
         serde_json::from_slice(&self.body)
-            .with_context(|| format!("not the form of a reply: {}", self.text()))
+            .with_context(|| format!("not the form of a reply: {}", self.excerpt()))
     }
 
     pub fn expect_success(&self) -> Result<()> {
@@ -150,16 +152,37 @@ impl Reply {
             Ok(problem) => {
                 bail!("{}: {problem}: {}", self.status, problem.extensions.reasons.join("; "))
             }
-            Err(_) => bail!("{}: {}", self.status, self.text()),
+            Err(_) => bail!("{}: {}", self.status, self.excerpt()),
         }
     }
 
     pub fn problem(&self) -> Result<Problem> {
-        serde_json::from_slice(&self.body).with_context(|| format!("no problem: {}", self.text()))
+        serde_json::from_slice(&self.body)
+            .with_context(|| format!("no problem: {}", self.excerpt()))
     }
 
-    /// The body as text, for messages.
+    /// The body as text.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
+    }
+
+    /// The beginning of the body, quoted. The server may be anybody, and the error goes to a terminal.
+    fn excerpt(&self) -> String {
+        format!("{:?}", self.text().chars().take(EXCERPT_MAX).collect::<String>())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_quotes_little_of_a_body_and_no_control_character() {
+        let body = Bytes::from("\x1b[2J".repeat(10_000));
+        for status in [StatusCode::OK, StatusCode::BAD_GATEWAY] {
+            let reply = Reply { status, headers: HeaderMap::new(), body: body.clone() };
+            let error = format!("{:#}", reply.parse::<u64>().unwrap_err());
+            assert!(error.len() < 1000 && !error.contains(char::is_control), "{error:?}");
+        }
     }
 }
