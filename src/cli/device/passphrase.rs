@@ -1,9 +1,10 @@
 //! Passphrases: from a file, the environment or the terminal, but never from the command line, which other
 //! users of the machine can read.
 
-use std::{env, fs, path::Path};
+use std::{env, fs, io, path::Path};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use oncekey_cli::output;
 use oncekey_client::{Passphrase, Unlock};
 use rpassword::prompt_password;
 
@@ -39,19 +40,27 @@ impl<'a> Source<'a> {
         self.read(true)
     }
 
-    fn read(self, twice: bool) -> Result<Unlock> {
+    fn read(self, is_new: bool) -> Result<Unlock> {
         let text = if let Some(file) = self.file {
             first_line(file)?
         } else if let Some(text) = env::var_os(self.variable) {
             text.into_string().map_err(|_| anyhow!("{} is not UTF-8", self.variable))?
         } else {
-            self.ask(twice)?
+            self.ask(is_new)?
         };
+        // The prompt drops these, so such a passphrase could never be typed.
+        ensure!(
+            !(is_new && text.contains(char::is_control)),
+            Usage(
+                "the passphrase has a tab or another control character; choose one without"
+                    .to_owned()
+            )
+        );
         let passphrase = Passphrase::new(text).map_err(|error| Usage(error.to_string()))?;
         Ok(Unlock::Passphrase(passphrase))
     }
 
-    fn ask(self, twice: bool) -> Result<String> {
+    fn ask(self, is_new: bool) -> Result<String> {
         // rpassword asks on the terminal of the process, even if standard input is something else.
         fs::File::open("/dev/tty").map_err(|_| {
             Usage(format!(
@@ -59,13 +68,24 @@ impl<'a> Source<'a> {
                 self.variable
             ))
         })?;
-        let text = prompt_password(format!("Passphrase of {}: ", self.what))?;
-        if twice {
-            let again = prompt_password("Repeat the passphrase: ")?;
+        let text = prompt(&format!("Passphrase of {}: ", self.what))?;
+        if is_new {
+            let again = prompt("Repeat the passphrase: ")?;
             ensure!(text == again, Usage("the two passphrases differ".to_owned()));
         }
         Ok(text)
     }
+}
+
+fn prompt(question: &str) -> Result<String> {
+    prompt_password(question).map_err(|error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => {
+            // Ctrl-D leaves the cursor behind the question.
+            output::warn("");
+            Usage("no passphrase was entered".to_owned()).into()
+        }
+        _ => error.into(),
+    })
 }
 
 fn first_line(file: &Path) -> Result<String> {
