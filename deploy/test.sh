@@ -38,6 +38,7 @@ fi
 
 program=${ONCEKEY:-target/release/oncekey}
 [ -n "${ONCEKEY:-}" ] || cargo build --release --locked -p oncekey-cli --features otlp,sled
+cargo build --release --locked -p oncekey-bench
 if [ -z "${BASE:-}" ]; then
   deploy/base.sh "$program" oncekey-base > /dev/null
   export BASE=oncekey-base

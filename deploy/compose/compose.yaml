@@ -2,6 +2,7 @@
 #
 #   deploy/image.sh && deploy/compose/setup.sh
 #   docker-compose -f deploy/compose/compose.yaml up -d
+#   cargo build --release -p oncekey-bench
 #   docker-compose -f deploy/compose/compose.yaml run --rm load
 #
 # Clients reach each node over the network of its region, and the nodes reach each other over `wan`. `load`
@@ -87,8 +88,9 @@ services:
 
   load:
     <<: *container
+    # The image has only what a node needs, so the benchmark is mounted.
+    entrypoint: [/usr/bin/oncekey-bench]
     command:
-      - bench
       - --endpoints=https://node-1:8080,https://node-2:8080,https://node-3:8080
       - --ca=/secrets/ca.pem
       - --token-key=/secrets/issuer.jwk
@@ -98,6 +100,7 @@ services:
     networks: [eu, us, ap]
     healthcheck: { disable: true }
     volumes:
+      - ../../target/release/oncekey-bench:/usr/bin/oncekey-bench:ro
       - ./secrets/ca.pem:/secrets/ca.pem:ro
       - ./secrets/issuer/issuer.jwk:/secrets/issuer.jwk:ro
 

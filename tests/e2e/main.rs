@@ -3,6 +3,7 @@
 mod all_killed;
 mod chaos;
 mod commands;
+mod compose;
 mod compromised_node;
 mod disk_lost;
 #[cfg(target_os = "linux")]
