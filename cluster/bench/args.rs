@@ -22,6 +22,8 @@ use crate::{designs, population::POOL_KEYS, rival::Rival, server};
 /// one-time prekeys of this benchmark before the row's first run. `server CPU` is summed over the three nodes of
 /// `--local`. `Oncekey / server` is the throughput of Oncekey divided by that of the row's server (see `--noop`).
 /// The counts below the table include the warm-ups.
+///
+/// A build with `--features rivals` also has `--rivals`, which measures etcd, PostgreSQL and Redis.
 #[derive(Debug, Parser)]
 #[command(
     name = "oncekey-bench",

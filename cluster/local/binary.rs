@@ -41,7 +41,7 @@ pub fn find() -> Result<PathBuf> {
     };
     ensure!(
         path.is_file(),
-        "there is no program at {}; build it with `cargo build -p oncekey-cli` or name it in {VARIABLE}",
+        "there is no program at {}; build or install `oncekey` beside this program, or name it in {VARIABLE}",
         path.display(),
     );
     Ok(path)

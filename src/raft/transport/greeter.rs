@@ -151,8 +151,8 @@ impl PeerPool {
         let Some(protocol) = self.protocols.agree(theirs) else {
             let (me, mine) = (self.identity.node, self.protocols);
             let reason = format!(
-                "node {me} speaks version {mine} of the peer protocol and not {theirs}: upgrade one \
-                 version at a time"
+                "node {me} speaks version {mine} of the peer protocol and not {theirs}: skip no \
+                 release in an upgrade, or stop all nodes for it"
             );
             if self.refusal_warnings.is_due() {
                 tracing::warn!(reason, "rejected a node");

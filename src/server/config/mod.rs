@@ -236,7 +236,7 @@ fn label(setting: &Setting<String>) -> Result<String, Error> {
 fn engine(settings: &Settings) -> Result<EngineKind, Error> {
     let setting = &settings.storage.engine;
     if cfg!(not(feature = "sled")) && setting.parsed()? == "sled" {
-        return Err(setting.error("is sled; build this program with `--features sled`"));
+        return Err(setting.error("is sled; build `oncekey` with `--features sled`"));
     }
     let engines = [
         ("fjall", EngineKind::Fjall),
@@ -285,7 +285,7 @@ fn trace(settings: &Settings) -> Result<Trace, Error> {
     let endpoint: Option<String> = setting.optional()?;
     if let Some(endpoint) = &endpoint {
         if !cfg!(feature = "otlp") {
-            return Err(setting.error("is set; build this program with `--features otlp`"));
+            return Err(setting.error("is set; build `oncekey` with `--features otlp`"));
         }
         let host = endpoint.strip_prefix("http://").unwrap_or_default();
         host_port(host.trim_end_matches('/'))

@@ -77,7 +77,7 @@ pub(crate) async fn replace_signed_prekey(
 ) -> Result<Routed<device::Pool>, Rejection> {
     let write = replace_signed_prekey_command(&app, &request).await?;
     let (route, outcome) = commit(&app, write, &request).await?;
-    Ok(Routed(route, pool_response(&app, outcome)?))
+    Ok(Routed(route, pool_response(&app, &outcome)?))
 }
 
 pub(crate) async fn replace_signed_prekey_command<'a>(
@@ -116,7 +116,7 @@ pub(crate) async fn add_one_time_prekeys(
 ) -> Result<Routed<device::Pool>, Rejection> {
     let write = add_one_time_prekeys_command(&app, &request).await?;
     let (route, outcome) = commit(&app, write, &request).await?;
-    Ok(Routed(route, pool_response(&app, outcome)?))
+    Ok(Routed(route, pool_response(&app, &outcome)?))
 }
 
 pub(crate) async fn add_one_time_prekeys_command<'a>(
@@ -159,10 +159,10 @@ pub(crate) async fn add_one_time_prekeys_command<'a>(
 }
 
 /// Both uploads of keys respond with the state of the pool, from which the device sees whether to upload more.
-fn pool_response(app: &App, outcome: Outcome) -> Result<device::Pool, Problem> {
+fn pool_response(app: &App, outcome: &Outcome) -> Result<device::Pool, Problem> {
     match outcome {
         Outcome::SignedPreKeyReplaced(pool) | Outcome::OneTimePreKeysAdded(pool) => {
-            Ok(convert::pool(pool, app.low_watermark))
+            Ok(convert::pool(*pool, app.low_watermark))
         }
         _ => Err(internal()),
     }
