@@ -73,6 +73,25 @@ async fn operators_need_a_token_and_trust_and_then_see_change_and_keep_a_cluster
     }
     let status = format!("{status} --ca {} {operator}", renewed.ca().display());
     wait::until(LIMIT, "the new certificate", async || Ok(succeeds(&status).await.into())).await?;
+    restore(&format!("--from {dir}/backup --key {dir}/operator.jwk")).await?;
+    cluster.finish().await
+}
+
+/// Restores a backup into a new cluster, through a node that must forward the request with its token.
+async fn restore(backup: &str) -> Result<()> {
+    let mut cluster = small().exposed().set("cluster.starts_from", "backup").prepare()?;
+    for node in cluster.nodes() {
+        cluster.launch(node)?;
+    }
+    cluster.form().await?;
+    let shards = cluster.status(NodeId(1)).await?.shards;
+    let follower = cluster.nodes().into_iter().find(|node| shards[0].leader != Some(*node));
+    let admin = cluster.admin(follower.context("every node leads")?);
+    let ca = cluster.certs().context("no certificates")?.ca();
+    let restore = format!("restore --yes {backup} --admin {admin} --ca {}", ca.display());
+    fails(&restore, "token_missing").await?;
+    succeeds(&format!("{restore} {}", token(&cluster, &Claims::operator())?)).await?;
+    cluster.wait_ready().await?;
     cluster.finish().await
 }
 
