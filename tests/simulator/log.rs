@@ -34,9 +34,12 @@ impl Messages {
     }
 }
 
-/// Which messages are counted: those for operators.
+/// Which messages are counted: those that tell operators about a cluster's trouble. The server's other warnings, such as
+/// the one about open access, would let a silent node pass as one that has warned.
 pub(crate) fn counted() -> Targets {
-    Targets::new().with_target("oncekey_raft", Level::INFO)
+    Targets::new()
+        .with_target("oncekey_raft", Level::INFO)
+        .with_target("oncekey_server::background::failures", Level::INFO)
 }
 
 impl<S: Subscriber> Layer<S> for Messages {
