@@ -106,6 +106,8 @@ pub(crate) struct Freshness {
     current_at: Option<Instant>,
     /// A log index and a later time, which becomes `current_at` when that entry is applied.
     next: Option<(u64, Instant)>,
+    /// When a leader on another node last had a quorum. A node without a replica knows only this.
+    quorum_at: Option<Instant>,
 }
 
 impl Freshness {
@@ -364,6 +366,20 @@ impl Group {
             let applied = self.applied().map_or(0, |applied| applied.index);
             self.freshness.lock().note(point.index, at, applied);
         }
+    }
+
+    /// Notes that a leader had a quorum at the time of `point`, which it sent in reply to a ping at `asked`.
+    pub(crate) fn note_quorum(&self, point: ReadPoint, asked: Instant) {
+        let mut freshness = self.freshness.lock();
+        freshness.quorum_at =
+            freshness.quorum_at.max(asked.checked_sub(Duration::from_millis(point.ago_ms)));
+    }
+
+    /// Whether a leader on another node has had a quorum in the last seconds. A leader that was elected has none until
+    /// most voters take its entries, and one of them may need a snapshot first.
+    pub(crate) fn has_quorum_elsewhere(&self) -> bool {
+        let quorum_at = self.freshness.lock().quorum_at;
+        quorum_at.is_some_and(|at| at.elapsed() <= self.outage_after())
     }
 
     /// The time until which this replica reflects all answered requests. None if it has not caught up with a leader

@@ -135,9 +135,13 @@ impl Groups {
     /// Notes that `node` is alive and leads the groups `led`, as it said when it was `asked`.
     pub(crate) fn note_leader(&self, node: NodeId, led: &Leads, asked: Instant) {
         for (id, point) in led {
-            let Some(group) = self.get(*id).filter(|group| group.leader() == Some(node)) else {
+            let Some(group) = self.get(*id) else { continue };
+            if let Some(point) = point {
+                group.note_quorum(*point, asked);
+            }
+            if group.leader() != Some(node) {
                 continue;
-            };
+            }
             group.note_leader_contact(node);
             if let Some(point) = point {
                 group.note_read_point(*point, asked);

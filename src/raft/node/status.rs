@@ -61,6 +61,8 @@ pub struct MemberStatus {
 pub struct PlacementStatus {
     pub shard: ShardId,
     pub leader: Option<NodeId>,
+    /// Whether a leader on another node has had a quorum in the last seconds.
+    pub has_quorum_elsewhere: bool,
     /// The voters.
     pub replicas: Vec<NodeId>,
     pub learners: Vec<NodeId>,
@@ -116,6 +118,9 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
     let placed = |(shard, placement): (&u16, &Placement)| PlacementStatus {
         shard: ShardId(*shard),
         leader: groups.shards.get(&ShardId(*shard)).and_then(|shard| shard.group.destination()),
+        has_quorum_elsewhere: groups
+            .get(ShardId(*shard))
+            .is_some_and(|group| group.has_quorum_elsewhere()),
         replicas: ids(&placement.current.voters),
         learners: ids(&placement.current.learners),
         target: placement.target.as_ref().map(|to| (ids(&to.voters), ids(&to.learners))),

@@ -65,8 +65,15 @@ fn unready(status: &NodeStatus) -> Vec<String> {
         unready_shard(shard, status).map(|why| format!("shard {} {why}", shard.shard))
     });
     let is_hosted = |shard| status.shards.iter().any(|status| status.shard == shard);
-    let others = status.placement.iter().filter(|it| !is_hosted(it.shard) && it.leader.is_none());
-    own.chain(hosted).chain(others.map(|it| format!("shard {} has no leader", it.shard))).collect()
+    let others =
+        status.placement.iter().filter(|it| !is_hosted(it.shard)).filter_map(|it| {
+            match it.leader {
+                None => Some(format!("shard {} has no leader", it.shard)),
+                Some(_) if it.has_quorum_elsewhere => None,
+                Some(_) => Some(format!("shard {} has a leader without a quorum", it.shard)),
+            }
+        });
+    own.chain(hosted).chain(others).collect()
 }
 
 fn unready_shard(shard: &ShardStatus, status: &NodeStatus) -> Option<String> {

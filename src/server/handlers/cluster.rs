@@ -115,7 +115,7 @@ fn shard(status: ShardStatus, digest: Option<(LogIndex, [u8; 32])>) -> api::Shar
 }
 
 fn placement(status: PlacementStatus) -> api::Placement {
-    let PlacementStatus { shard, leader, replicas, learners, target } = status;
+    let PlacementStatus { shard, leader, replicas, learners, target, .. } = status;
     let (target, target_learners) = target.unzip();
     api::Placement { shard, leader, replicas, learners, target, target_learners }
 }
