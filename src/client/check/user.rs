@@ -5,8 +5,8 @@ use oncekey_x3dh::{Address, keys::IdentityPublic};
 
 use crate::protocol::{PinnedDeviceList, wire};
 
-/// A user about whom nothing was refused. Not every key of it is vouched for: ask [`recipient`](Self::recipient) or
-/// [`sender`](Self::sender).
+/// A user whose devices and device list have passed the check. That does not make each of their keys trusted: ask
+/// [`recipient`](Self::recipient) or [`sender`](Self::sender) about a key.
 pub(crate) struct CheckedUser {
     pub(super) user: UserId,
     pub(super) list: Option<PinnedDeviceList>,

@@ -124,7 +124,7 @@ impl<T: Transport> Client<T> {
         Client { device, store, transport, config, write_lock, tally }
     }
 
-    /// The user to whom this device belongs.
+    /// The user who owns this device.
     pub fn user(&self) -> &UserId {
         self.device.user()
     }

@@ -1,4 +1,4 @@
-//! Counts failed handshakes and retries, and remembers which counts the servers have been told.
+//! Counts failed handshakes and retries, and remembers which of them it has reported to the servers.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -124,7 +124,7 @@ impl Device {
         Self { user, address, identity, authentication, account }
     }
 
-    /// The user to whom the device belongs.
+    /// The user who owns the device.
     pub fn user(&self) -> &UserId {
         &self.user
     }

@@ -28,7 +28,7 @@ pub struct TrustEvent {
     pub id: TrustEventId,
     /// When it was noticed, or noticed last with other keys.
     pub noticed: TimestampMs,
-    /// What the user must be told.
+    /// The change that the application should show to its user.
     pub change: Change,
 }
 
@@ -234,7 +234,7 @@ pub enum NewDevices {
 }
 
 impl Change {
-    /// The name of the user whom the change is about, in UTF-8.
+    /// The name of the user whose keys or devices have changed, in UTF-8.
     pub fn user(&self) -> &[u8] {
         match self {
             Self::Identity(changed) => changed.peer.user(),

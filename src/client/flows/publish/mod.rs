@@ -1,7 +1,7 @@
 //! Keeps this device's keys, and its user's device list, on the servers.
 //!
 //! `status` reads what the servers have, `write` changes the device's keys, and `devices` changes the list. `maintain`
-//! finds out what is due and does it, `background` repeats that, and `report` tells the servers why handshakes fail.
+//! refills and rotates keys when that is due, `background` runs it regularly, and `report` reports failed handshakes.
 
 mod background;
 mod devices;

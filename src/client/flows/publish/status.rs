@@ -83,7 +83,7 @@ impl<T: Transport> Client<T> {
         };
         let own = self.state().await?.registration;
         // An unexpected registration is this device's own if the reply to it was lost or the servers were restored.
-        // Its identity key tells.
+        // Its identity key shows whether it is ours.
         if own.is_some_and(|own| own != shown.server.registration)
             && self.own_registration().await?.is_none()
         {

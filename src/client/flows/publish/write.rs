@@ -32,7 +32,7 @@ use crate::{
 /// How far the clocks of device and servers may be apart when secrets are deleted for their age.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(10 * 60);
 
-/// What a write is for. The write itself is made anew from this whenever the servers find it out of date.
+/// What a write should achieve. If the servers refuse the write as out of date, a new one is built from this.
 #[derive(Clone, Copy)]
 pub(super) enum Intent {
     Register(Registration),
