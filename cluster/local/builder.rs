@@ -163,7 +163,13 @@ impl<R: NodeRecorder> Builder<R> {
         self.tls().authenticated()
     }
 
-    /// Has the nodes publish transparency logs, which a witness on this machine cosigns. It listens `at` an address
+    /// Replicas of each shard, if not every first node is to have one.
+    pub fn replicas(mut self, replicas: u16) -> Self {
+        self.setup.replicas = Some(replicas);
+        self
+    }
+
+    /// Has the nodes publish a transparency log, which a witness on this machine cosigns. It listens `at` an address
     /// that all nodes reach, or on a free port of 127.0.0.1.
     pub fn witnessed(mut self, at: impl Into<Option<SocketAddr>>) -> Self {
         self.setup.witness = Some(at.into());

@@ -35,10 +35,11 @@ pub(crate) struct Setup {
     pub(crate) data_dirs: BTreeMap<NodeId, PathBuf>,
     pub(crate) environment: BTreeMap<NodeId, Vec<(String, String)>>,
     pub(crate) ready_limit: Option<Duration>,
+    pub(crate) replicas: Option<u16>,
     pub(crate) tls: bool,
     pub(crate) authenticated: bool,
     pub(crate) exposed: bool,
-    /// Whether there are transparency logs, and where their witness listens if that matters.
+    /// Whether there is a transparency log, and where its witness listens if that matters.
     pub(crate) witness: Option<Option<SocketAddr>>,
 }
 

@@ -1,4 +1,4 @@
-//! The transparency logs of a cluster, and the witness on this machine that cosigns them.
+//! The transparency log of a cluster, and the witness on this machine that cosigns it.
 
 use std::{
     fs::{self, OpenOptions},
@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail};
 use oncekey_admin::key_file;
 use oncekey_api::path;
 use oncekey_tlog::{Cosigner, Secret};
-use oncekey_types::{Epoch, ShardId};
+use oncekey_types::Epoch;
 use toml::Value;
 
 use crate::{
@@ -22,8 +22,8 @@ use crate::{
     process::{Process, describe},
 };
 
-/// What the names of the logs begin with.
-const LOGS_NAME: &str = "keys.example";
+/// The name of the log, without the epoch.
+const LOG_NAME: &str = "keys.example";
 const WITNESS_NAME: &str = "witness.example";
 
 const POLICY: &str = "policy";
@@ -39,7 +39,7 @@ pub(crate) struct Witness {
 }
 
 impl Witness {
-    /// Creates what is missing in `dir`: the secret of the logs, the key of the witness, and the file `policy`,
+    /// Creates what is missing in `dir`: the secret of the log, the key of the witness, and the file `policy`,
     /// which nodes, witness and clients read.
     pub(crate) fn prepare(
         dir: &Path,
@@ -63,20 +63,16 @@ impl Witness {
         let port = if at.is_none() { Some(Port::any()?) } else { None };
         let address =
             at.or(port.as_ref().map(Port::address)).context("the witness has no address")?;
-        // The witness reads the logs from different nodes.
-        let nodes: Vec<_> = plan.nodes.values().map(|at| at.public).collect();
+        let node = plan.nodes.values().next().context("the cluster has no node")?.public;
         let scheme = if ca.is_some() { "https" } else { "http" };
-        let url = |shard: ShardId| {
-            let node = nodes[usize::from(shard.0) % nodes.len()];
-            path::tlog(&format!("{scheme}://{node}"), shard)
-        };
-        let logs = secret.logs(LOGS_NAME, Epoch::FIRST, plan.shards, url);
+        let url = path::tlog(&format!("{scheme}://{node}"), Epoch::FIRST);
+        let log = secret.policy(LOG_NAME, Epoch::FIRST, Some(&url));
         let witness = Cosigner::new(WITNESS_NAME, &seed)
             .context("the name of the witness is invalid")?
             .public()
             .clone();
         let witnesses = format!("witness local {witness} http://{address}\nquorum local\n");
-        fs::write(dir.join(POLICY), logs + &witnesses)?;
+        fs::write(dir.join(POLICY), log + &witnesses)?;
         Ok(Self { dir: dir.to_owned(), address, ca, process: None, _port: port })
     }
 
@@ -87,13 +83,13 @@ impl Witness {
             Ok(path.to_str().context("the path of the folder is not UTF-8")?.into())
         };
         Ok([
-            ("tlog.name".into(), LOGS_NAME.into()),
+            ("tlog.name".into(), LOG_NAME.into()),
             ("tlog.key_file".into(), file("tlog.key")?),
             ("tlog.policy_file".into(), file(POLICY)?),
         ])
     }
 
-    /// What clients must know about the logs.
+    /// What clients must know about the log.
     pub(crate) fn policy_file(&self) -> PathBuf {
         self.dir.join(POLICY)
     }

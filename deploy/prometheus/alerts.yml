@@ -123,11 +123,11 @@ groups:
 
       # Clients ask their users after a day.
       - alert: OncekeyTransparencyLogBehind
-        expr: time() - max by (job, shard) (oncekey_tlog_complete_timestamp_seconds) > 3600
+        expr: time() - max by (job) (oncekey_tlog_complete_timestamp_seconds) > 3600
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.job }}: the transparency log of shard {{ $labels.shard }} is not published"
+          summary: "{{ $labels.job }}: the transparency log lacks new device lists"
           description: "After a day, clients ask their users about new contacts."
           runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#transparency-log-behind
 

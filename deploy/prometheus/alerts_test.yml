@@ -53,7 +53,7 @@ tests:
       - { series: 'oncekey_wall_clock_seconds{job="oncekey",instance="n1"}', values: '0+15x400' }
       - { series: 'oncekey_certificate_expiry_timestamp_seconds{job="oncekey",instance="n1",certificate="peer"}', values: '2592000x400' }
       - { series: 'oncekey_last_backup_timestamp_seconds{job="oncekey",instance="n1"}', values: '0+15x400' }
-      - { series: 'oncekey_tlog_complete_timestamp_seconds{job="oncekey",instance="n1",shard="0"}', values: '0+15x400' }
+      - { series: 'oncekey_tlog_complete_timestamp_seconds{job="oncekey",instance="n1"}', values: '0+15x400' }
     alert_rule_test: &nothing
       - { eval_time: 95m, alertname: OncekeyQuorumLost }
       - { eval_time: 95m, alertname: OncekeyShardWithoutLeader }
@@ -88,19 +88,19 @@ tests:
               description: "If all nodes are lost, all changes since the last backup are lost."
               runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#backup-overdue
 
-  - name: the second leader of a shard cannot publish its transparency log
+  - name: the second leader of shard 0 cannot publish the transparency log
     interval: 1m
     input_series:
-      - { series: 'oncekey_tlog_complete_timestamp_seconds{job="oncekey",instance="n1",shard="1"}', values: '600x400' }
-      - { series: 'oncekey_tlog_complete_timestamp_seconds{job="oncekey",instance="n2",shard="1"}', values: '0x400' }
+      - { series: 'oncekey_tlog_complete_timestamp_seconds{job="oncekey",instance="n1"}', values: '600x400' }
+      - { series: 'oncekey_tlog_complete_timestamp_seconds{job="oncekey",instance="n2"}', values: '0x400' }
     alert_rule_test:
       - { eval_time: 60m, alertname: OncekeyTransparencyLogBehind }
       - eval_time: 95m
         alertname: OncekeyTransparencyLogBehind
         exp_alerts:
-          - exp_labels: { severity: ticket, job: oncekey, shard: "1" }
+          - exp_labels: { severity: ticket, job: oncekey }
             exp_annotations:
-              summary: "oncekey: the transparency log of shard 1 is not published"
+              summary: "oncekey: the transparency log lacks new device lists"
               description: "After a day, clients ask their users about new contacts."
               runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#transparency-log-behind
 

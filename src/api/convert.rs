@@ -117,9 +117,9 @@ pub fn user(
     as_of: Option<TimestampMs>,
     logged: Option<outcome::TlogProof>,
 ) -> user::User {
-    // Without a quorum, the list may be older than the log.
+    // A proof would vouch for a list that may be out of date.
     let logged = logged.filter(|_| as_of.is_none());
-    let tlog = logged.and_then(|logged| logged.for_list(view.device_list.as_ref()));
+    let tlog = logged.and_then(|logged| logged.for_user(&view));
     let devices = view.devices.into_iter().map(|view| user::Device {
         device: view.device,
         registration: view.registration,

@@ -22,8 +22,8 @@ pub const USER_BUNDLES: &str = "/v1/users/{user}/bundles";
 pub const BUNDLES: &str = "/v1/bundles";
 pub const EVENTS: &str = "/v1/events";
 pub const REPORTS: &str = "/v1/reports";
-pub const TLOG_CHECKPOINT: &str = "/v1/tlog/{shard}/checkpoint";
-pub const TLOG_TILE: &str = "/v1/tlog/{shard}/tile/{*tile}";
+pub const TLOG_CHECKPOINT: &str = "/v1/tlog/{epoch}/checkpoint";
+pub const TLOG_TILE: &str = "/v1/tlog/{epoch}/tile/{*tile}";
 /// `GET`, for load balancers: whether to send clients to this node.
 pub const HEALTHZ: &str = "/healthz";
 
@@ -108,9 +108,9 @@ pub fn user_bundles(user: &UserId) -> String {
     USER_BUNDLES.replace("{user}", &segment(user))
 }
 
-/// The URL of the transparency log of a shard, at nodes that clients reach under `url`.
-pub fn tlog(url: &str, shard: ShardId) -> String {
-    format!("{}/v1/tlog/{shard}", url.trim_end_matches('/'))
+/// The URL of the transparency log of an epoch, at nodes that clients reach under `url`.
+pub fn tlog(url: &str, epoch: Epoch) -> String {
+    format!("{}/v1/tlog/{epoch}", url.trim_end_matches('/'))
 }
 
 pub fn shard_backup(shard: ShardId) -> String {

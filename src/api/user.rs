@@ -20,7 +20,8 @@ pub struct User {
     /// None when the data is current.
     pub as_of: Option<TimestampMs>,
     /// What the transparency log says about the device list. None if the cluster has no log, before its first
-    /// checkpoint, without a quorum, and while the log still has an account key that was replaced or removed.
+    /// checkpoint, without a quorum of the user's shard or of the first one, and until the log knows that an account
+    /// key was replaced or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tlog: Option<Proof>,
 }

@@ -35,10 +35,10 @@ enum Command {
         #[command(flatten)]
         set: Settings,
     },
-    /// Print the public keys of the transparency logs, in the format of c2sp.org/tlog-policy.
+    /// Print the public keys of the transparency log, in the format of c2sp.org/tlog-policy.
     ///
     /// With the lines of the witnesses and a quorum added, this is the policy file that nodes, witnesses and clients
-    /// need. The comment with the VRF key is for clients. The keys depend on tlog.key_file, tlog.name, cluster.shards and --epoch.
+    /// need. The comment with the VRF key is for clients. The keys depend on tlog.key_file, tlog.name and --epoch.
     Tlog {
         /// The configuration file, in TOML.
         #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
@@ -46,7 +46,7 @@ enum Command {
         /// The epoch of the cluster, as `oncekey restore` prints it.
         #[arg(long, default_value_t = 0)]
         epoch: u64,
-        /// Public URL of the cluster, where witnesses read the logs.
+        /// Public URL of the cluster, where witnesses read the log.
         #[arg(long)]
         url: Option<String>,
         #[command(flatten)]
@@ -62,10 +62,9 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
         }
         Some(Command::Tlog { file, epoch, url, set }) => {
             let config = set.load(file.as_deref())?;
-            let tlog = config.tlog.context("tlog.name is not set, so there are no logs")?;
-            let url = |shard| url.as_ref().map_or(String::new(), |url| path::tlog(url, shard));
-            let logs = tlog.secret.logs(&tlog.name, Epoch(epoch), config.node.shards, url);
-            output::line(logs.trim_end());
+            let tlog = config.tlog.context("tlog.name is not set, so there is no log")?;
+            let url = url.map(|url| path::tlog(&url, Epoch(epoch)));
+            output::line(tlog.secret.policy(&tlog.name, Epoch(epoch), url.as_deref()).trim_end());
             return Ok(());
         }
         Some(Command::Check { file, set }) => (file, set),

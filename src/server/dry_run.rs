@@ -50,7 +50,7 @@ impl Config {
         if let Some(tlog) = &self.tlog {
             let witnesses = tlog.witnesses.as_ref().map_or(0, |policy| policy.witnesses().len());
             let text = format!("{}, with {witnesses} witnesses", tlog.name);
-            findings.push(Finding { about: "logs", result: Ok(text) });
+            findings.push(Finding { about: "tlog", result: Ok(text) });
         }
         for address in &node.join {
             findings.push(Finding { about: "join", result: resolve(address).await });

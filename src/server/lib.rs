@@ -68,13 +68,13 @@
 //! | `keys` | the checks of uploaded keys |
 //! | [`auth`] | tokens and signatures of requests, and the permissions that they give |
 //! | `app` | the state that all handlers share |
-//! | `background` | tasks without a request: publishing the transparency logs, and logging failures |
+//! | `background` | tasks without a request: publishing the transparency log, and logging failures |
 //! | `forward` | commits a write, here or through the leader |
 //! | `handlers` | one function for each operation |
 //! | `routes` | the table of operations, and the checks on the way to a handler |
 //! | `server` | starts and stops all of that |
 //! | `dry_run` | checks a configuration without starting a node |
-//! | [`witness`] | a server of its own, which others run to cosign the transparency logs |
+//! | [`witness`] | a server of its own, which others run to cosign the transparency log |
 //! | `fuzzing` | opens parsers to the fuzz targets; only with the feature of that name |
 
 // The futures of handlers nest those of Raft, and computing their size goes deeper than the default limit.

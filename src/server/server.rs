@@ -131,7 +131,7 @@ impl Server {
                 background.spawn(async move { tlog::publish(&app, &client).await });
             }
             Some(None) => {
-                tracing::warn!("tlog.policy_file is not set: the transparency logs stay empty");
+                tracing::warn!("tlog.policy_file is not set: the transparency log stays empty");
             }
             None => {}
         }

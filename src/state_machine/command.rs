@@ -72,7 +72,7 @@ pub enum Command {
     Fetch(Fetch),
     /// One step of restoring a new shard from a backup.
     Restore(Restore),
-    /// One step of the transparency log. Only the shard's leader proposes it.
+    /// One step of the transparency log. Only the leader of the first shard takes them.
     Tlog(TlogStep),
 }
 
@@ -340,23 +340,24 @@ pub struct RestoredRecord {
 /// A step of the transparency log. Ordinals are stable, never reuse.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TlogStep {
-    /// Sequences the next entries.
+    /// Sequences the next entries, in the first shard.
     Sequence {
         /// The VRF public key that the labels are from. The first step fixes it.
         vrf_key: Hash,
-        /// Number of the first user in the queue.
-        first: u64,
-        /// The newest list of this user and of the following ones, at most
-        /// [`TLOG_BATCH_MAX`](oncekey_types::limits::TLOG_BATCH_MAX).
+        /// The log's step counter, as it was before the lists were read.
+        step: u64,
+        /// The newest lists of queued users, at most [`TLOG_BATCH_MAX`](oncekey_types::limits::TLOG_BATCH_MAX).
         lists: Vec<TlogList>,
     },
-    /// Publishes these entries.
+    /// Publishes these entries, in the first shard.
     Publish {
         /// The size of the log with them.
         size: u64,
         /// The checkpoint of that size, with the signatures of the log and of witnesses.
         checkpoint: String,
     },
+    /// Removes the numbers below `end` from the queue of any shard, after their lists were sequenced.
+    Dequeue { end: u64 },
 }
 
 impl DeviceList {
@@ -367,22 +368,44 @@ impl DeviceList {
     }
 }
 
+/// A user's device list at one time, or that the user had none.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ListVersion {
+    /// How often the user's account key had been removed or replaced.
+    pub resets: u32,
+    /// [`Listed::none`] for a user without a list.
+    pub listed: Listed,
+}
+
+impl ListVersion {
+    /// Grows with every change of the user's list.
+    pub(crate) fn position(&self) -> (u32, Seq) {
+        (self.resets, self.listed.seq)
+    }
+}
+
+impl Default for ListVersion {
+    /// The version of a user who never had a list.
+    fn default() -> Self {
+        Self { resets: 0, listed: Listed::none() }
+    }
+}
+
 /// A device list for the transparency log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TlogList {
     /// The label of the user.
     pub label: Hash,
-    /// [`Listed::none`] for a user without a list.
-    pub listed: Listed,
-    /// The commitment to `listed`.
+    pub version: ListVersion,
+    /// The commitment to the list.
     pub commitment: Hash,
 }
 
 impl TlogList {
     /// The list of `user`, whose name `key` hides.
-    pub fn new(key: &vrf::SecretKey, user: &UserId, listed: Listed) -> Self {
+    pub fn new(key: &vrf::SecretKey, user: &UserId, version: ListVersion) -> Self {
         let (output, _) = key.prove(user.as_str().as_bytes());
-        Self { label: label_of(&output), commitment: listed.commitment(&output), listed }
+        Self { label: label_of(&output), commitment: version.listed.commitment(&output), version }
     }
 }
 

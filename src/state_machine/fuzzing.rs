@@ -1,10 +1,10 @@
 //! Access to the record codec for fuzz targets.
 
-use oncekey_tlog::{Entry, Hash, Listed, map::Branch};
+use oncekey_tlog::{Entry, Hash, map::Branch};
 use oncekey_types::UserId;
 
 use crate::{
-    command::DeviceList,
+    command::{DeviceList, ListVersion},
     record::{
         Kind, Value, account::Account, callers::CallerOverflow, device::Device,
         idempotency::IdempotencyRecord, meta::Meta, pool::PreKeyChunk, tlog::Tlog,
@@ -29,7 +29,7 @@ pub fn record_again(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         Kind::TlogEntry => again::<Entry>(value),
         Kind::TlogTree => again::<Hash>(value),
         Kind::TlogMap => again::<Branch>(value),
-        Kind::TlogListed => again::<Listed>(value),
+        Kind::TlogListed => again::<ListVersion>(value),
         Kind::CallerOverflow => again::<CallerOverflow>(value),
     }
 }

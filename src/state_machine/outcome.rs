@@ -3,7 +3,9 @@
 //! A [`Refusal`] is replicated like any other outcome. A local fault is not an outcome but an error
 //! of [`apply()`](crate::apply()), and stops the node.
 
-use oncekey_tlog::{Agreement, Hash, Listed, Proof};
+use std::ops::Range;
+
+use oncekey_tlog::{Agreement, Hash, Proof};
 use oncekey_types::{
     ByteString, DeviceId, Epoch, LogIndex, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq,
     SignedPreKeyId, TimestampMs, UserId, key::OneTimePreKey,
@@ -11,7 +13,7 @@ use oncekey_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    command::{DeviceInfo, DeviceList, WriteTag},
+    command::{DeviceInfo, DeviceList, ListVersion, WriteTag},
     origin::EpochSignature,
 };
 
@@ -277,6 +279,8 @@ pub struct UserView {
     pub devices: Vec<DeviceView>,
     /// Its signed device list, when it has an account key.
     pub device_list: Option<DeviceList>,
+    /// How often the user's account key has been removed or replaced.
+    pub resets: u32,
 }
 
 /// The public data of a device.
@@ -293,41 +297,49 @@ pub struct DeviceView {
     pub registered_with: WriteTag,
 }
 
-/// The next users for the transparency log.
+/// The front of a shard's queue for the transparency log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TlogQueued {
-    /// Number of the first one in the queue.
-    pub first: u64,
-    /// Each with the newest device list, or [`Listed::none`].
-    pub lists: Vec<(UserId, Listed)>,
+    /// The epoch of the shard.
+    pub epoch: Epoch,
+    /// The numbers that were read. Some may have no user any more.
+    pub numbers: Range<u64>,
+    /// Whether more numbers follow.
+    pub has_more: bool,
+    /// The users, each with the newest device list.
+    pub lists: Vec<(UserId, ListVersion)>,
 }
 
 /// What the transparency log says about a user.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TlogProof {
     pub proof: Proof,
-    /// The user's entry that waits for the witnesses, if there is one.
-    pub unpublished: Option<Listed>,
+    /// The [`resets`](ListVersion::resets) of the list in the proof.
+    pub resets: u32,
 }
 
 impl TlogProof {
-    /// The proof to send with the user's current `list`, if there is one.
+    /// The proof to send with `user`, unless clients would take it for a lie.
     ///
-    /// After a start-over or an operator's reset, the log has the old account key until the witnesses have cosigned the
-    /// change. Clients would take that proof for a lie, so they get none. An old key that is still unpublished counts,
-    /// too: the user's new device would later see an entry that it has not signed.
-    pub fn for_list(self, list: Option<&DeviceList>) -> Option<Proof> {
-        let list = list.map(DeviceList::listed);
-        let is_other =
-            |logged| Agreement::between(logged, list.as_ref()) == Agreement::Contradiction;
-        let unpublished = self.unpublished.as_ref().and_then(Listed::as_list);
-        (!is_other(self.proof.list()) && !is_other(unpublished)).then_some(self.proof)
+    /// The user and the log are in different shards, so the proof may be older or newer than the list. It is sent only
+    /// if it is from the time of the same account key, and not ahead of the list. Comparing the lists is not enough: a
+    /// log without a list of the user may be about to get one that was read before a reset, and the user's new device
+    /// would then see an entry that it has not signed. The log never goes back, so once it has the user's last reset,
+    /// no such list can follow.
+    pub fn for_user(self, user: &UserView) -> Option<Proof> {
+        let list = user.device_list.as_ref().map(DeviceList::listed);
+        let agreement = Agreement::between(self.proof.list(), list.as_ref());
+        (self.resets == user.resets && agreement != Agreement::Contradiction).then_some(self.proof)
     }
 }
 
 /// The next head of the transparency log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TlogHead {
+    /// The epoch of the log.
+    pub epoch: Epoch,
+    /// The step counter, which the next [`Sequence`](crate::command::TlogStep::Sequence) must name.
+    pub step: u64,
     /// The VRF public key that the labels are from; none before the first entry.
     pub vrf_key: Option<Hash>,
     /// Number of entries, published or not.

@@ -4,7 +4,8 @@
 
 use oncekey_tlog::Hash;
 use oncekey_types::{
-    ByteString, DeviceId, OneTimePreKeyId, PreKeyKind, ShardId, TimestampMs, UnixSeconds, UserId,
+    ByteString, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, ShardId, TimestampMs, UnixSeconds,
+    UserId,
     key::{OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
@@ -45,12 +46,10 @@ pub enum Query {
         /// The devices; `None` for all.
         devices: Option<Vec<DeviceId>>,
     },
-    /// The transparency log of a shard.
+    /// The transparency log, which the first shard has, or any shard's queue for it.
     Tlog(ShardId, TlogQuery),
     /// The state of a device that is pushed to it when it changes. Of the pools it reads only what has expired.
     Summary { user: UserId, device: DeviceId, now: UnixSeconds },
-    /// [`User`](Self::User) and [`TlogQuery::Proof`] from one state, so that the proof is never newer than the list.
-    UserWithProof { user: UserId, label: Hash, vrf: ByteString },
 }
 
 impl Query {
@@ -59,12 +58,16 @@ impl Query {
         Self::Status { user, device, kind: PreKeyKind::X25519, now: UnixSeconds(0) }
     }
 
+    /// A read of the transparency log itself.
+    pub fn tlog(query: TlogQuery) -> Self {
+        Self::Tlog(ShardId::FIRST, query)
+    }
+
     /// The user, who determines the shard; none for the transparency log.
     pub fn user(&self) -> Option<&UserId> {
         match self {
             Self::Status { user, .. }
             | Self::User { user }
-            | Self::UserWithProof { user, .. }
             | Self::Peek { user, .. }
             | Self::Summary { user, .. } => Some(user),
             Self::Tlog(..) => None,
@@ -75,8 +78,8 @@ impl Query {
 /// A read of the transparency log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TlogQuery {
-    /// The next users in the queue.
-    Queue,
+    /// The users with the first `limit` numbers in the shard's queue.
+    Queue { limit: usize },
     /// The published checkpoint.
     Checkpoint,
     /// The next head, and how it extends the log of `old` entries.
@@ -84,9 +87,9 @@ pub enum TlogQuery {
     /// What the published log says about the user with this label. `vrf` proves the label.
     Proof { label: Hash, vrf: ByteString },
     /// A tile (c2sp.org/tlog-tiles) of so many hashes.
-    Tile { level: u8, index: u64, width: u64 },
+    Tile { epoch: Epoch, level: u8, index: u64, width: u64 },
     /// A bundle of so many entries.
-    Entries { index: u64, width: u64 },
+    Entries { epoch: Epoch, index: u64, width: u64 },
 }
 
 /// The result of a [`Query`]. It holds `None` when the user or a device does not exist.
@@ -98,13 +101,12 @@ pub enum QueryResult {
     Summary(Option<DeviceSummary>),
     TlogQueue(TlogQueued),
     TlogHead(TlogHead),
-    /// None before the first checkpoint.
-    TlogCheckpoint(Option<String>),
+    /// The epoch of the log, and its checkpoint if it has one.
+    TlogCheckpoint(Epoch, Option<String>),
     /// None before the first checkpoint.
     TlogProof(Option<TlogProof>),
-    /// A tile or a bundle; none if the log is too short for it.
+    /// A tile or a bundle; none if the log is too short for it, or of another epoch.
     TlogTile(Option<ByteString>),
-    UserWithProof(Option<UserView>, Option<Box<TlogProof>>),
 }
 
 /// Answers `query` from `state`.
@@ -116,25 +118,28 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
             QueryResult::Status(status(state, user, *device, *kind, *now)?)
         }
         Query::User { user } => QueryResult::User(user_view(state, user)?),
-        Query::UserWithProof { user, label, vrf } => {
-            let proof = tlog::proof(state, label, vrf)?.map(Box::new);
-            QueryResult::UserWithProof(user_view(state, user)?, proof)
-        }
         Query::Peek { user, devices } => QueryResult::Peek(peek(state, user, devices.as_deref())?),
         Query::Summary { user, device, now } => {
             QueryResult::Summary(summary(state, user, *device, *now)?)
         }
         Query::Tlog(_, query) => match query {
-            TlogQuery::Queue => QueryResult::TlogQueue(tlog::queued(state)?),
-            TlogQuery::Checkpoint => QueryResult::TlogCheckpoint(tlog::checkpoint(state)?),
+            TlogQuery::Queue { limit } => QueryResult::TlogQueue(tlog::queued(state, *limit)?),
+            TlogQuery::Checkpoint => {
+                QueryResult::TlogCheckpoint(origin(state)?.epoch(), tlog::checkpoint(state)?)
+            }
             TlogQuery::Head { old } => QueryResult::TlogHead(tlog::head(state, *old)?),
             TlogQuery::Proof { label, vrf } => {
                 QueryResult::TlogProof(tlog::proof(state, label, vrf)?)
             }
-            TlogQuery::Tile { level, index, width } => {
+            TlogQuery::Tile { epoch, .. } | TlogQuery::Entries { epoch, .. }
+                if *epoch != origin(state)?.epoch() =>
+            {
+                QueryResult::TlogTile(None)
+            }
+            TlogQuery::Tile { level, index, width, .. } => {
                 QueryResult::TlogTile(tlog::tile(state, *level, (*index, *width))?.map(ByteString))
             }
-            TlogQuery::Entries { index, width } => {
+            TlogQuery::Entries { index, width, .. } => {
                 QueryResult::TlogTile(tlog::entries(state, (*index, *width))?.map(ByteString))
             }
         },
@@ -251,7 +256,7 @@ fn user_view(state: &impl StateRead, user: &UserId) -> Result<Option<UserView>, 
             Some(list.ok_or_else(|| missing(Kind::DeviceList))?)
         }
     };
-    Ok(Some(UserView { user: user.clone(), devices, device_list }))
+    Ok(Some(UserView { user: user.clone(), devices, device_list, resets: account.resets }))
 }
 
 fn peek(

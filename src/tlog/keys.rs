@@ -1,7 +1,7 @@
 //! The keys of the servers, from one secret that all nodes have.
 
 use hkdf::Hkdf;
-use oncekey_types::{Epoch, ShardId, debug_only};
+use oncekey_types::{Epoch, debug_only};
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
@@ -10,7 +10,7 @@ use crate::{LogSigner, vrf};
 /// What the line with the VRF key begins with. It is a comment, so that witnesses of others can read the text.
 pub(crate) const VRF_LINE: &str = "# vrf ";
 
-/// The secret from which the keys of all logs are derived. `Debug` does not print it.
+/// The secret from which the keys of the log are derived. `Debug` does not print it.
 #[derive(Clone)]
 pub struct Secret(Zeroizing<[u8; 32]>);
 
@@ -52,21 +52,13 @@ impl Secret {
         LogSigner::new(origin, &seed)
     }
 
-    /// The public keys of the logs of a cluster, in the format of c2sp.org/tlog-policy: a line for each shard, and the
-    /// VRF key in a comment. `url` says where a shard has its log, or is empty.
-    pub fn logs(
-        &self,
-        name: &str,
-        epoch: Epoch,
-        shards: u16,
-        url: impl Fn(ShardId) -> String,
-    ) -> String {
-        let logs = (0..shards).map(ShardId).filter_map(|shard| {
-            let signer = self.signer(&origin(name, epoch, shard))?;
-            let line = format!("log {} {}", signer.public(), url(shard));
-            Some(line.trim_end().to_owned() + "\n")
-        });
-        format!("{VRF_LINE}{}\n{}", self.vrf().public(), logs.collect::<String>())
+    /// The public keys of a cluster's log, in the format of c2sp.org/tlog-policy: the VRF key in a comment, and a line
+    /// for the log, with its `url` if that is given.
+    pub fn policy(&self, name: &str, epoch: Epoch, url: Option<&str>) -> String {
+        let url = url.map(|url| format!(" {url}")).unwrap_or_default();
+        let signer = self.signer(&origin(name, epoch));
+        let log = signer.map(|signer| format!("log {}{url}\n", signer.public()));
+        format!("{VRF_LINE}{}\n{}", self.vrf().public(), log.unwrap_or_default())
     }
 
     fn derive(&self, purpose: &[u8], key: &mut [u8]) {
@@ -75,9 +67,9 @@ impl Secret {
     }
 }
 
-/// The name of the log of a shard. After a restore, each shard has a new log.
-pub fn origin(name: &str, epoch: Epoch, shard: ShardId) -> String {
-    format!("{name}/{epoch}/{shard}")
+/// The name of a cluster's log. A restored cluster has a new epoch, and so a new log.
+pub fn origin(name: &str, epoch: Epoch) -> String {
+    format!("{name}/{epoch}")
 }
 
 #[cfg(test)]
@@ -88,8 +80,8 @@ mod tests {
     fn every_log_has_a_key_and_no_text_but_a_secret_is_one() {
         let secret = Secret::from_text(&"0aF1".repeat(16)).unwrap();
         assert_eq!(secret.0[..2], [0x0a, 0xf1]);
-        let [one, two] = [0, 1].map(|shard| origin("keys.example", Epoch(7), ShardId(shard)));
-        assert_eq!(one, "keys.example/7/0");
+        let [one, two] = [7, 8].map(|epoch| origin("keys.example", Epoch(epoch)));
+        assert_eq!(one, "keys.example/7");
         let [one, two] = [one, two].map(|origin| secret.signer(&origin).unwrap().public().clone());
         assert!(!one.is_same_key(&two));
         for text in ["", "0a", &"0g".repeat(32), &"é".repeat(32), &"00".repeat(33)] {

@@ -1,6 +1,6 @@
 //! The transparency log of device lists: formats, proofs and their verification.
 //!
-//! Each shard has a log (RFC 6962, with the formats of c2sp.org). Each publication appends an [`Entry`] for every user
+//! A cluster has one log (RFC 6962, with the formats of c2sp.org). Each publication appends an [`Entry`] for every user
 //! whose device list has changed. An entry also has the root of a [map] from users to their newest lists.
 //! Witnesses cosign the head of the log if the log only grew. So all clients see the same list of a user, and so does
 //! the user.

@@ -86,22 +86,22 @@ impl Proof {
 
     /// Whether a quorum of the witnesses has cosigned the checkpoint less than [`FRESH_FOR`](crate::FRESH_FOR) before
     /// `now`. It does not [verify](Self::verify) the proof.
-    pub fn is_fresh(&self, logs: &TlogPolicy, now: UnixSeconds) -> bool {
-        self.checkpoint.parse::<Note>().is_ok_and(|note| logs.is_fresh(&note, now))
+    pub fn is_fresh(&self, policy: &TlogPolicy, now: UnixSeconds) -> bool {
+        self.checkpoint.parse::<Note>().is_ok_and(|note| policy.is_fresh(&note, now))
     }
 
-    /// What the proof says about `user`, if it is valid: it is from the log of the user's shard, which witnesses have
-    /// cosigned in the 24 hours before `now`.
+    /// What the proof says about `user`, if it is valid: it is from the log of the policy, and witnesses have
+    /// cosigned it in the 24 hours before `now`.
     pub fn verify(
         &self,
         user: &UserId,
-        logs: &TlogPolicy,
+        policy: &TlogPolicy,
         now: UnixSeconds,
     ) -> Result<Proven, ProofError> {
         let note: Note = self.checkpoint.parse()?;
-        let checkpoint = logs.check(&note, user, now)?;
+        let checkpoint = policy.check(&note, now)?;
         let proof = self.vrf.to_array().ok_or(ProofError::Wrong("VRF proof"))?;
-        let output = logs.vrf().verify(user.as_str().as_bytes(), &proof);
+        let output = policy.vrf().verify(user.as_str().as_bytes(), &proof);
         let output = output.ok_or(ProofError::Wrong("VRF proof"))?;
         let proven = Proven { listed: self.listed.clone(), count: self.count };
         let label = label_of(&output);
@@ -149,7 +149,7 @@ mod tests {
     use crate::{Cosigner, LogSigner, witness::Replay};
 
     const NOW: UnixSeconds = UnixSeconds(1_800_000_000);
-    const ORIGIN: &str = "keys.example/0/0";
+    const ORIGIN: &str = "keys.example/0";
 
     struct World {
         log: Replay,
@@ -192,7 +192,7 @@ mod tests {
             Proof { listed, ..proof }
         }
 
-        fn logs(&self) -> TlogPolicy {
+        fn policy(&self) -> TlogPolicy {
             let (vrf, log) = (self.vrf.public(), self.signer.public());
             let witness = self.witness.public();
             let text = format!("# vrf {vrf}\nlog {log}\nwitness w {witness}\nquorum w\n");
@@ -200,7 +200,7 @@ mod tests {
         }
 
         fn verify(&self, name: &str, proof: &Proof) -> Result<Proven, ProofError> {
-            proof.verify(&user(name), &self.logs(), NOW)
+            proof.verify(&user(name), &self.policy(), NOW)
         }
     }
 
@@ -242,14 +242,12 @@ mod tests {
         world.put("bob", &listed(1));
         let verify = |world: &World, proof: Proof, days: u64| {
             let now = UnixSeconds(NOW.0 + days * 24 * 60 * 60);
-            proof.verify(&user("bob"), &world.logs(), now).unwrap_err()
+            proof.verify(&user("bob"), &world.policy(), now).unwrap_err()
         };
         let proof = world.proof("bob", Some(listed(1)));
         assert!(matches!(verify(&world, proof.clone(), 2), ProofError::NoQuorum(_)));
-        let other = World {
-            signer: LogSigner::new("other.example/0/0", &[1; 32]).unwrap(),
-            ..World::new()
-        };
+        let other =
+            World { signer: LogSigner::new("other.example/0", &[1; 32]).unwrap(), ..World::new() };
         assert!(matches!(verify(&other, proof.clone(), 0), ProofError::OtherLog { .. }));
         let other = World { signer: LogSigner::new(ORIGIN, &[9; 32]).unwrap(), ..World::new() };
         assert!(matches!(verify(&other, proof.clone(), 0), ProofError::Note(_)));

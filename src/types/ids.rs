@@ -32,6 +32,12 @@ numeric_id! {
     #[derive(Debug)]
     ShardId(u16)
 }
+
+impl ShardId {
+    /// The shard that every cluster has. It keeps the transparency log.
+    pub const FIRST: Self = Self(0);
+}
+
 numeric_id! {
     /// A device of a user. Chosen by the application, unique within the user.
     #[derive(Debug)]

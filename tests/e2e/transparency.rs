@@ -1,16 +1,19 @@
-//! Transparency logs stay consistent while leaders are killed: a witness that checks every entry never has to refuse.
-//! Afterwards the logs prove the device list of every user.
+//! The transparency log stays consistent while leaders are killed: a witness that checks every entry never has to
+//! refuse. Afterwards the log proves the device list of every user. A shard that is down holds up no other.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use oncekey_admin::http::Http;
+use oncekey_api::{path, user::User};
 use oncekey_client::{Client, Config, NewDevice, SqliteKeyStore};
 use oncekey_local::wait::{self, Seen};
+use oncekey_types::{NodeId, ShardId, UserId};
 
-use crate::support::{LIMIT, nodes, small};
+use crate::support::{LIMIT, expect_log_line, nodes, small};
 
 const ROUNDS: usize = 6;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn transparency_logs_stay_consistent_while_leaders_are_killed() -> Result<()> {
+async fn the_transparency_log_stays_consistent_while_leaders_are_killed() -> Result<()> {
     let mut cluster =
         small().shards(2).witnessed(None).set("tlog.publish_every_ms", 20).start().await?;
     let device = |name: &str| -> Result<_> {
@@ -40,8 +43,50 @@ async fn transparency_logs_stay_consistent_while_leaders_are_killed() -> Result<
         .await?;
     }
     let questions = auditor.pending_trust_changes()?;
-    ensure!(questions.is_empty(), "the logs contradict the servers: {questions:?}");
+    ensure!(questions.is_empty(), "the log contradicts the servers: {questions:?}");
     let refusals = cluster.witness_refusals()?;
     ensure!(refusals.is_empty(), "the witness refused:\n{refusals}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shard_that_is_down_keeps_no_other_from_the_log_or_from_its_readers() -> Result<()> {
+    // Shard 0 is on the nodes 1 to 3, shard 1 on 2 to 4, and shard 2 on 3 to 5.
+    let builder = small().nodes(5).shards(3).replicas(3).witnessed(None);
+    let builder = builder.set("tlog.publish_every_ms", 20);
+    let mut cluster = builder.start().await?;
+    let mut names = (0..).flat_map(|number| UserId::new(format!("user-{number}")));
+    let user = names.find(|user| cluster.shard_of(user).is_ok_and(|shard| shard == ShardId(1)));
+    let user = user.context("shard 1 has no users")?;
+    let endpoint = cluster.endpoint(NodeId(3));
+    let (http, url) = (Http::with_limit(LIMIT), format!("{endpoint}{}", path::user(&user)));
+    let shows = async |what: &str, is_wanted: fn(&User) -> bool| {
+        wait::until(LIMIT, what, async || {
+            let reply = http.bare(hyper::Method::GET, &url).await?;
+            Ok(Seen::when(reply.parse().is_ok_and(|user| is_wanted(&user)), || reply.text()))
+        })
+        .await
+    };
+    let new = NewDevice::new(user.clone(), 1).with_new_account();
+    let nodes = nodes(&cluster, std::slice::from_ref(&endpoint), user.as_str())?;
+    let device = Client::create(SqliteKeyStore::in_memory()?, nodes, new)?;
+
+    cluster.kill(NodeId(4))?;
+    cluster.kill(NodeId(5))?;
+    device.publish(1).await?;
+    shows("the list in the log", |user| user.tlog.as_ref().is_some_and(|it| it.list().is_some()))
+        .await?;
+    wait::until(LIMIT, "a warning about shard 2", async || {
+        let warns = |node| expect_log_line(&cluster, node, "lists of shard 2 wait").is_ok();
+        Ok(Seen::when(cluster.running().into_iter().any(warns), || "none".to_owned()))
+    })
+    .await?;
+
+    cluster.restart(NodeId(4)).await?;
+    cluster.restart(NodeId(5)).await?;
+    cluster.kill(NodeId(1))?;
+    cluster.kill(NodeId(2))?;
+    shows("a current user without a proof", |user| user.as_of.is_none() && user.tlog.is_none())
+        .await?;
     cluster.finish().await
 }

@@ -81,7 +81,7 @@ export ONCEKEY_TOKEN ONCEKEY_PASSPHRASE='for a trial only'
 device() { "$program" device --home "$folder/bob" "$@" > "$folder/printed"; }
 device new --user bob --endpoints "http://127.0.0.1:$public"
 device publish
-# The transparency logs are public.
+# The transparency log is public.
 try stranger "$public" --include-tag clients --exclude-operation-id events --exclude-path-regex 'tlog|healthz'
 try bob "$public" --include-tag clients --exclude-operation-id events \
   --header "Authorization: Bearer $ONCEKEY_TOKEN"

@@ -45,7 +45,7 @@ policy_file = "witnesses"
 publish_every_ms = 100
 TOML
 log_key=$("$program" config tlog node.toml | grep ^log | cut -d ' ' -f 2)
-aics-witness add-log --origin keys.example/0/0 --vkey "$log_key"
+aics-witness add-log --origin keys.example/0 --vkey "$log_key"
 aics-witness serve --listen "127.0.0.1:$witness_port" --log-level ERROR &
 witness=$!
 
@@ -111,13 +111,13 @@ start node.toml
 until_ 'the witness to refuse a fork' grep -q 'it responded with 422' log
 has '' || { echo 'a fork was published' >&2; exit 1; }
 aics-witness evidence > evidence
-grep -q keys.example/0/0 evidence
+grep -q keys.example/0 evidence
 
 # A new witness does not know the old log. Readers do.
 stop
 mkdir other && cd other
 witness_key=$(aics-witness init --name other.example | grep -o 'other.example+.*')
-aics-witness add-log --origin keys.example/0/0 --vkey "$log_key"
+aics-witness add-log --origin keys.example/0 --vkey "$log_key"
 kill "$witness"
 aics-witness serve --listen "127.0.0.1:$other_port" --log-level ERROR &
 witness=$!

@@ -1,4 +1,4 @@
-//! What nodes, witnesses and clients of transparency logs send each other.
+//! What nodes, witnesses and clients of a transparency log send each other.
 
 use std::str::{FromStr, from_utf8};
 

@@ -241,7 +241,7 @@ impl Machine {
         config.http.caller_units.per_s = 0;
         config.node.policy.per_caller.capacity = 0;
         config.node.policy.per_target.capacity = 0;
-        config.tlog = Some(self.witness.for_nodes(self.plan.shards)?);
+        config.tlog = Some(self.witness.for_nodes()?);
         config.node.environment = self.environment();
         Ok(config)
     }

@@ -1,4 +1,4 @@
-//! A witness of the cluster's transparency logs (c2sp.org/tlog-witness). It must never have to refuse a head.
+//! A witness of the cluster's transparency log (c2sp.org/tlog-witness). It must never have to refuse a head.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ use crate::{
 
 const HOST: Host = Host::Witness;
 const PORT: u16 = 80;
-const LOGS: &str = "keys.example";
+const LOG: &str = "keys.example";
 /// Time between two publications.
 const PUBLISH_EVERY: Duration = Duration::from_millis(100);
 
@@ -47,21 +47,21 @@ impl Witness {
         }))
     }
 
-    /// The logs, as nodes and clients know them.
-    fn logs(&self, shards: u16) -> String {
-        let logs = self.secret.logs(LOGS, Epoch::FIRST, shards, |_| String::new());
-        format!("{logs}witness w {} http://{HOST}:{PORT}\nquorum w\n", self.key.public())
+    /// The log, as nodes and clients know it.
+    fn policy(&self) -> String {
+        let log = self.secret.policy(LOG, Epoch::FIRST, None);
+        format!("{log}witness w {} http://{HOST}:{PORT}\nquorum w\n", self.key.public())
     }
 
-    pub(crate) fn for_clients(&self, shards: u16) -> Result<TlogPolicy> {
-        Ok(self.logs(shards).parse()?)
+    pub(crate) fn for_clients(&self) -> Result<TlogPolicy> {
+        Ok(self.policy().parse()?)
     }
 
-    pub(crate) fn for_nodes(&self, shards: u16) -> Result<Tlog> {
+    pub(crate) fn for_nodes(&self) -> Result<Tlog> {
         Ok(Tlog {
-            name: LOGS.to_owned(),
+            name: LOG.to_owned(),
             secret: self.secret.clone(),
-            witnesses: Some(self.logs(shards).parse()?),
+            witnesses: Some(self.policy().parse()?),
             every: PUBLISH_EVERY,
         })
     }

@@ -92,9 +92,9 @@ impl World {
         {
             let (network, shared, recorder) =
                 (network.of(Host::Clients), Arc::clone(&shared), recorder.clone());
-            let logs = witness.for_clients(plan.shards)?;
+            let policy = witness.for_clients()?;
             sim.client(Host::Clients.to_string(), async move {
-                workload::run(plan, network, shared, recorder, logs).await.map_err(Into::into)
+                workload::run(plan, network, shared, recorder, policy).await.map_err(Into::into)
             });
         }
         let mut world = Self {

@@ -47,7 +47,7 @@ impl<R: NodeRecorder> Cluster<R> {
             return Ok(());
         }
         let first = *self.nodes.keys().next().context("there are no nodes")?;
-        let request = api::Init { peers: Vec::new(), replicas: None };
+        let request = api::Init { peers: Vec::new(), replicas: self.setup.replicas };
         let url = format!("{}{}", self.admin(first), path::CLUSTER_INIT);
         let (http, limit) = (self.http.clone(), self.ready_limit);
         let formed = wait::until(limit, "the nodes to form a cluster", async || {

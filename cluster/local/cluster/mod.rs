@@ -123,12 +123,12 @@ impl<R: NodeRecorder> Cluster<R> {
         self.network.as_ref().context("the cluster was built without regions")
     }
 
-    /// The file about the transparency logs that clients need; none without a [witness](crate::Builder::witnessed).
+    /// The file about the transparency log that clients need; none without a [witness](crate::Builder::witnessed).
     pub fn tlog_policy_file(&self) -> Option<PathBuf> {
         self.witness.as_ref().map(Witness::policy_file)
     }
 
-    /// The transparency logs, as clients check them.
+    /// The transparency log, as clients check it.
     pub fn tlog_policy(&self) -> Result<Option<TlogPolicy>> {
         self.tlog_policy_file().map(|file| Ok(fs::read_to_string(file)?.parse()?)).transpose()
     }

@@ -177,7 +177,7 @@ pub(super) struct NewSettings {
     /// cluster only if this key signed its epoch.
     #[arg(long, value_name = "KEY", env = "ONCEKEY_OPERATOR_KEY", allow_hyphen_values = true)]
     pub(super) operator_key: Option<OperatorKey>,
-    /// The servers' transparency logs and their witnesses, as the operator publishes them. The device then
+    /// The servers' transparency log and its witnesses, as the operator publishes them. The device then
     /// checks that everybody gets the same keys of a user. It reads the file each time.
     #[arg(long, value_name = "FILE", env = "ONCEKEY_TLOG_POLICY", value_hint = ValueHint::FilePath)]
     pub(super) tlog_policy: Option<PathBuf>,

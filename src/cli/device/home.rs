@@ -42,7 +42,7 @@ struct Settings {
     ca: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     operator_key: Option<ByteString>,
-    /// File with the transparency logs and their witnesses.
+    /// File with the transparency log and its witnesses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tlog_policy: Option<PathBuf>,
     preset: String,
@@ -227,7 +227,7 @@ impl Settings {
 
 fn read_policy(file: &Path) -> Result<TlogPolicy> {
     let policy = input::read(file)?.parse();
-    policy.with_context(|| format!("the transparency logs in {}", file.display()))
+    policy.with_context(|| format!("the transparency log in {}", file.display()))
 }
 
 /// Adds to `error` what the user can do about it.

@@ -181,7 +181,7 @@ fn print_usage(cluster: &Cluster, user: &UserId) {
          Show the state of the cluster, here or in a browser:\n\n  \
          oncekey cluster --admin {} status\n  \
          {}{}\n\n\
-         A witness cosigns the transparency logs. Create a device that checks them:\n\n  \
+         A witness cosigns the transparency log. Create a device that checks it:\n\n  \
          oncekey device new --user alice --endpoints {} --tlog-policy {}\n\n\
          Ctrl-C stops all nodes.",
         cluster.endpoint(first),

@@ -53,7 +53,7 @@ struct Proven {
     list: Option<Listed>,
     /// How many entries of the log are about the user.
     entries: u32,
-    /// The name of the log. A restored cluster has new ones.
+    /// The name of the log. A restored cluster has a new one.
     log: String,
     at: TimestampMs,
 }

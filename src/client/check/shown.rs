@@ -25,7 +25,7 @@ impl NodeClaim {
     pub(crate) fn parse(
         reply: User,
         user: &UserId,
-        logs: Option<&TlogPolicy>,
+        policy: Option<&TlogPolicy>,
         now: TimestampMs,
     ) -> Result<Self, DeviceListRefused> {
         // Without `..`, so that a new field does not compile until it is checked here.
@@ -34,9 +34,9 @@ impl NodeClaim {
             return Err(DeviceListRefused::OtherAnswer);
         }
         let list = device_list.map(|list| PinnedDeviceList::from_wire(&list, user)).transpose()?;
-        let proof = match logs.zip(tlog) {
+        let proof = match policy.zip(tlog) {
             None => Err(Unconfirmed::NoProof),
-            Some((logs, proof)) => match proof.verify(user, logs, now.to_seconds()) {
+            Some((policy, proof)) => match proof.verify(user, policy, now.to_seconds()) {
                 Ok(_) => Ok(proof),
                 // Honest servers send these when their witnesses are down, and after a restore.
                 Err(error @ (ProofError::NoQuorum(_) | ProofError::OtherLog { .. })) => {
@@ -49,8 +49,8 @@ impl NodeClaim {
             },
         };
         let devices = devices.into_iter().map(|it| (it.device, it.identity_key)).collect();
-        let is_fresh = (logs.zip(proof.as_ref().ok()))
-            .is_some_and(|(logs, proof)| proof.is_fresh(logs, now.to_seconds()));
+        let is_fresh = (policy.zip(proof.as_ref().ok()))
+            .is_some_and(|(policy, proof)| proof.is_fresh(policy, now.to_seconds()));
         Ok(Self { devices, list, proof, is_fresh, is_current: as_of.is_none() })
     }
 

@@ -6,7 +6,7 @@ use oncekey_state_machine::{
     query::{Query, QueryResult, TlogQuery},
 };
 use oncekey_tlog::{Cosigner, Secret, TlogPolicy, label_of, origin};
-use oncekey_types::{Epoch, ShardId, UserId};
+use oncekey_types::{Epoch, UserId};
 
 use super::{FakeServer, Inner, user_id};
 
@@ -39,10 +39,11 @@ impl Inner {
     /// Sequences the users in the queue, unless entries wait for the witness. With a `victim`, their lists are
     /// entered under that name.
     fn sequence(&mut self, victim: Option<&UserId>) {
-        let QueryResult::TlogQueue(TlogQueued { first, lists }) = self.ask_log(TlogQuery::Queue)
-        else {
+        let QueryResult::TlogHead(head) = self.ask_log(TlogQuery::Head { old: 0 }) else {
             panic!()
         };
+        let queued = self.ask_log(TlogQuery::Queue { limit: usize::MAX });
+        let QueryResult::TlogQueue(TlogQueued { numbers, lists, .. }) = queued else { panic!() };
         if lists.is_empty() {
             return;
         }
@@ -50,7 +51,10 @@ impl Inner {
         let lists = lists.into_iter();
         let lists = lists.map(|(user, list)| TlogList::new(&key, victim.unwrap_or(&user), list));
         let (vrf_key, lists) = (*key.public().as_bytes(), lists.collect());
-        self.commit(Command::Tlog(TlogStep::Sequence { vrf_key, first, lists })).unwrap();
+        let sequence = TlogStep::Sequence { vrf_key, step: head.step, lists };
+        if self.commit(Command::Tlog(sequence)).is_ok() {
+            self.commit(Command::Tlog(TlogStep::Dequeue { end: numbers.end })).unwrap();
+        }
     }
 
     /// Signs the head of the log, has it cosigned, and publishes it.
@@ -62,7 +66,7 @@ impl Inner {
             return;
         }
         let Keys { secret, witness } = &self.log;
-        let signer = secret.signer(&origin(NAME, Epoch::FIRST, ShardId(0))).unwrap();
+        let signer = secret.signer(&origin(NAME, Epoch::FIRST)).unwrap();
         let mut note = signer.sign(head.size, head.root);
         let cosignature = witness.cosign(&note.checkpoint, self.now().to_seconds());
         assert!(note.add_cosignature(&cosignature, witness.public()));
@@ -71,7 +75,7 @@ impl Inner {
     }
 
     fn ask_log(&self, query: TlogQuery) -> QueryResult {
-        self.ask(&Query::Tlog(ShardId(0), query))
+        self.ask(&Query::tlog(query))
     }
 }
 
@@ -79,8 +83,8 @@ impl FakeServer {
     /// What clients must know to check the log.
     pub(crate) fn tlog_policy(&self) -> TlogPolicy {
         let Keys { secret, witness } = &self.0.lock().log;
-        let logs = secret.logs(NAME, Epoch::FIRST, 1, |_| String::new());
-        format!("{logs}witness w {}\nquorum w\n", witness.public()).parse().unwrap()
+        let log = secret.policy(NAME, Epoch::FIRST, None);
+        format!("{log}witness w {}\nquorum w\n", witness.public()).parse().unwrap()
     }
 
     /// Takes the next step of a leader: publishes what is sequenced if the witness answers, and sequences the next

@@ -20,7 +20,7 @@ pub struct Config {
     pub reports: Reports,
     /// Refuse every bundle without a one-time prekey, whatever a single fetch says.
     pub require_opk: bool,
-    /// The servers' transparency logs and their witnesses: the client checks device lists against them. Must come
+    /// The servers' transparency log and its witnesses: the client checks device lists against them. Must come
     /// with the application, not from the servers.
     pub tlog_policy: Option<TlogPolicy>,
     /// Refuse the keys of a user until the transparency log has the account key, or proves that there is none.

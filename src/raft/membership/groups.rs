@@ -85,7 +85,6 @@ impl Groups {
             Query::Tlog(id, _) => self.shards.get(id).ok_or(*id),
             Query::Status { user, .. }
             | Query::User { user }
-            | Query::UserWithProof { user, .. }
             | Query::Peek { user, .. }
             | Query::Summary { user, .. } => Ok(self.shard_of(user)),
         }

@@ -137,22 +137,26 @@ impl Node {
         Ok(self.submit(shard, payload, deadline).await?.outcome)
     }
 
-    /// The shards that this node leads.
-    pub fn led_shards(&self) -> Vec<ShardId> {
-        let groups = &self.inner.groups;
-        groups.led().map(|(id, _)| id).filter(|id| groups.shards.contains_key(id)).collect()
+    /// Whether this node leads the first shard, which has the transparency log.
+    pub fn leads_tlog(&self) -> bool {
+        self.inner.groups.get(ShardId::FIRST).is_some_and(|group| group.leads())
     }
 
-    pub fn has_shard(&self, shard: ShardId) -> bool {
-        self.inner.groups.shards.contains_key(&shard)
-    }
-
-    /// Takes a step of the transparency log of `shard`. None if it may not have been taken, for example because
-    /// this node does not lead the shard.
-    pub async fn advance_tlog(&self, shard: ShardId, step: TlogStep) -> Option<Outcome> {
-        let shard = self.inner.groups.shards.get(&shard)?;
-        let committed = shard.batcher.submit(Command::Tlog(step), None).await;
-        committed.ok().map(|(outcome, _)| outcome)
+    /// Takes a step of the transparency log in `shard`. The leader of another node accepts only
+    /// [`Dequeue`](TlogStep::Dequeue).
+    ///
+    /// # Errors
+    ///
+    /// See [`SubmitError`]. The step may have been taken, unless the error says otherwise.
+    pub async fn advance_tlog(
+        &self,
+        shard: ShardId,
+        step: TlogStep,
+        deadline: Instant,
+    ) -> Result<Outcome, SubmitError> {
+        let shard = self.inner.groups.shards.get(&shard).ok_or(SubmitError::NoQuorum(shard))?;
+        let payload = Payload::Command(Box::new(Command::Tlog(step)));
+        Ok(self.submit(shard, payload, deadline).await?.outcome)
     }
 
     /// Reads linearizably from the shard of the query's user.

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::future::ready;
 use oncekey_state_machine::{
-    command::{Command, RestoreStep},
+    command::{Command, RestoreStep, TlogStep},
     outcome::Outcome,
 };
 use oncekey_storage::state::StateEngine;
@@ -176,7 +176,7 @@ impl Started {
                 ready(Ok(applied.map(|applied| applied.index)))
             }),
             ChangeGroup::KIND => request.answer(|request| self.change_group(request)),
-            ForwardCommands::KIND => request.answer(|request| self.submit(request)),
+            ForwardCommands::KIND => request.answer(move |request| self.submit(from, request)),
             ForwardRequest::KIND => request.answer(move |request| self.write(from, request)),
             ReadLeader::KIND => request.answer(|ReadLeader(query)| async move {
                 let shard = self.groups.shard_for(&query).map_err(unknown_shard)?;
@@ -246,10 +246,11 @@ impl Started {
 
     async fn submit(
         self: Arc<Self>,
+        from: NodeId,
         ForwardCommands { shard, commands, traces }: ForwardCommands,
     ) -> Result<Result<Outcomes, LeaderError>, String> {
         let shard = self.shard(shard)?;
-        if !commands.iter().all(|command| self.needs_no_request(shard, command)) {
+        if !commands.iter().all(|command| self.needs_no_request(from, shard, command)) {
             return Err("the command lacks the client's request".to_owned());
         }
         let reply = shard.batcher.submit_all(commands, traces).await;
@@ -261,12 +262,16 @@ impl Started {
         })
     }
 
-    /// Whether another node may submit `command` to `shard` without a client's request: only
-    /// fetches, and records for a restore that an operator has begun.
-    fn needs_no_request(&self, shard: &Shard, command: &Command) -> bool {
+    /// Whether the node `from` may submit `command` to `shard` without a client's request: only fetches, records for a
+    /// restore that an operator has begun, and dequeuing by a node that may publish the transparency log.
+    fn needs_no_request(&self, from: NodeId, shard: &Shard, command: &Command) -> bool {
         match command {
             Command::Fetch(fetch) => self.groups.shard_of(&fetch.user).id() == shard.id(),
             Command::Restore(restore) => !matches!(restore.step, RestoreStep::Begin(_)),
+            Command::Tlog(TlogStep::Dequeue { .. }) => {
+                let first = self.groups.get(ShardId::FIRST);
+                first.is_some_and(|first| self.groups.may_lead(from, first))
+            }
             Command::Register(_)
             | Command::ReplaceSignedPreKey(_)
             | Command::AddOneTimePreKeys(_)

@@ -1,17 +1,20 @@
-//! Reads tiles of the transparency logs for anyone, at a cost that does not grow with the number of readers.
+//! Reads tiles of the transparency log for anyone, at a cost that does not grow with the number of readers.
 //!
 //! A tile never changes, so any replica that has it can answer, and the answer can be cached. Only the leader can
 //! say that a tile does not exist, and a witness asks for new entries before the other replicas have applied them.
-//! So a node remembers how long each log is at least. Readers who ask for more share one linearizable read.
+//! So a node remembers how long the log is at least. Readers who ask for more share one linearizable read.
+//!
+//! A restore starts a new log while the node runs. So all that is remembered names its epoch, and a replica compares
+//! the epoch in the same state from which it reads a tile.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::body::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use oncekey_api::Problem;
 use oncekey_raft::{Node, SubmitError};
 use oncekey_state_machine::query::{Query, QueryResult, TlogQuery};
-use oncekey_types::ShardId;
+use oncekey_types::Epoch;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use tokio::{
@@ -26,10 +29,9 @@ use crate::{
 
 /// Tiles in the cache. The largest has 26 kB.
 const CACHED_MAX: usize = 512;
-/// Concurrent reads of the tiles of one log that are not in the cache. More wait for their turn. A shard that
-/// does not answer must not delay the logs of others.
+/// Concurrent reads of tiles that are not in the cache. More wait for their turn.
 const READS_MAX: usize = 2;
-/// Minimum time between two linearizable reads of the length of a log.
+/// Minimum time between two linearizable reads of the length of the log.
 const SIZE_EVERY: Duration = Duration::from_millis(50);
 
 /// A tile of c2sp.org/tlog-tiles.
@@ -51,89 +53,96 @@ impl Tile {
 }
 
 pub(crate) struct Tiles {
-    cached: Cache<(ShardId, Tile), Bytes>,
-    sizes: Arc<Mutex<BTreeMap<ShardId, Size>>>,
-    reads: Mutex<BTreeMap<ShardId, Arc<Semaphore>>>,
+    cached: Cache<(Epoch, Tile), Bytes>,
+    known: Arc<Mutex<Known>>,
+    reads: Semaphore,
 }
 
-/// What this node knows about the length of one log.
+/// The length of the log of an epoch, with the entries that wait for witnesses. A later one compares as greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+struct Length {
+    epoch: Epoch,
+    entries: u64,
+}
+
+impl Length {
+    fn covers(self, needed: Self) -> bool {
+        self.epoch == needed.epoch && self.entries >= needed.entries
+    }
+}
+
+type LengthRead = Shared<BoxFuture<'static, Result<Length, Problem>>>;
+
+/// What this node knows about the length of the log.
 #[derive(Default)]
-struct Size {
-    at_least: u64,
+struct Known {
+    at_least: Length,
     /// A read that has not begun yet, so its answer is current for everybody who waits for it.
-    next: Option<Shared<BoxFuture<'static, Result<u64, Problem>>>>,
+    next: Option<LengthRead>,
 }
 
 impl Tiles {
     pub(crate) fn new() -> Self {
-        Self { cached: Cache::new(CACHED_MAX), sizes: Arc::default(), reads: Mutex::default() }
+        let reads = Semaphore::new(READS_MAX);
+        Self { cached: Cache::new(CACHED_MAX), known: Arc::default(), reads }
     }
 
-    /// The bytes of `tile`; none if the log is too short for it.
+    /// The bytes of `tile`; none if the log is too short for it, or is not that of `epoch`.
     pub(crate) async fn read(
         &self,
         node: &Node,
-        shard: ShardId,
+        epoch: Epoch,
         tile: Tile,
         deadline: Instant,
     ) -> Result<Option<Bytes>, Problem> {
-        let key = (shard, tile);
+        let key = (epoch, tile);
         if let Some(bytes) = self.cached.get(&key) {
             return Ok(Some(bytes));
         }
-        let Some(needed) = tile.log_size() else { return Ok(None) };
-        let known = self.sizes.lock().get(&shard).map_or(0, |size| size.at_least);
-        if needed > known && needed > self.current_size(node, shard, deadline).await? {
+        let Some(entries) = tile.log_size() else { return Ok(None) };
+        let (needed, known) = (Length { epoch, entries }, self.known.lock().at_least);
+        if !known.covers(needed) && !self.current_length(node, deadline).await?.covers(needed) {
             return Ok(None);
         }
-        let new = || Arc::new(Semaphore::new(READS_MAX));
-        let reads = Arc::clone(self.reads.lock().entry(shard).or_insert_with(new));
         let read = self.cached.get_or_insert_async(&key, async {
-            let _turn = reads.acquire().await.map_err(|_| internal())?;
-            existing(node, shard, tile, deadline).await
+            let _turn = self.reads.acquire().await.map_err(|_| internal())?;
+            existing(node, epoch, tile, deadline).await
         });
         timeout_at(deadline, read).await.map_err(|_| overloaded())?.map(Some)
     }
 
-    /// The length of the log, with the entries that wait for witnesses.
-    fn current_size(
-        &self,
-        node: &Node,
-        shard: ShardId,
-        deadline: Instant,
-    ) -> Shared<BoxFuture<'static, Result<u64, Problem>>> {
+    fn current_length(&self, node: &Node, deadline: Instant) -> LengthRead {
         let start = || {
-            let (node, sizes) = (node.clone(), Arc::clone(&self.sizes));
+            let (node, known) = (node.clone(), Arc::clone(&self.known));
             // A task of its own, because the reader who starts it may disconnect.
             let task = tokio::spawn(async move {
                 sleep(SIZE_EVERY).await;
-                sizes.lock().entry(shard).or_default().next = None;
-                let query = Query::Tlog(shard, TlogQuery::Head { old: u64::MAX });
+                known.lock().next = None;
+                let query = Query::tlog(TlogQuery::Head { old: u64::MAX });
                 let read = node.query(&query, deadline).await.map_err(|it| unanswered(&it))?;
                 let QueryResult::TlogHead(head) = read.answer else { return Err(internal()) };
-                let mut sizes = sizes.lock();
-                let known = &mut sizes.entry(shard).or_default().at_least;
-                *known = head.size.max(*known);
-                Ok(head.size)
+                let length = Length { epoch: head.epoch, entries: head.size };
+                let mut known = known.lock();
+                known.at_least = known.at_least.max(length);
+                Ok(length)
             });
             task.map(|ended| ended.unwrap_or_else(|_| Err(internal()))).boxed().shared()
         };
-        self.sizes.lock().entry(shard).or_default().next.get_or_insert_with(start).clone()
+        self.known.lock().next.get_or_insert_with(start).clone()
     }
 }
 
 /// Reads a tile that exists: from the nearest replica, or from the leader if that replica lags.
 async fn existing(
     node: &Node,
-    shard: ShardId,
+    epoch: Epoch,
     Tile { level, index, width }: Tile,
     deadline: Instant,
 ) -> Result<Bytes, Problem> {
-    let query = match level {
-        Some(level) => TlogQuery::Tile { level, index, width },
-        None => TlogQuery::Entries { index, width },
-    };
-    let query = Query::Tlog(shard, query);
+    let query = Query::tlog(match level {
+        Some(level) => TlogQuery::Tile { epoch, level, index, width },
+        None => TlogQuery::Entries { epoch, index, width },
+    });
     let nearest = node.query_any_replica(&query, deadline).await;
     let nearest = nearest.map_err(|fault| unanswered(&SubmitError::Fault(fault)))?;
     let answer = match nearest.map(|read| read.answer) {

@@ -31,7 +31,7 @@ use crate::{
 pub(crate) enum Access {
     /// Anyone who reaches the admin listener: probes and collectors have no tokens.
     OpenOnAdmin,
-    /// Anyone, within the budget of strangers: the transparency logs are public.
+    /// Anyone, within the budget of strangers: the transparency log is public.
     OpenRateLimited,
     /// Anyone who reaches the public listener, without a rate limit: the health check of load balancers.
     OpenUnlimited,

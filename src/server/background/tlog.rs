@@ -1,9 +1,10 @@
-//! Publishes the transparency logs of the shards that this node leads: takes new device lists, has the head of the
-//! log cosigned by witnesses (c2sp.org/tlog-witness), and stores it with their signatures.
+//! Publishes the transparency log while this node leads the first shard: takes new device lists from the queues of all
+//! shards, has the head of the log cosigned by witnesses (c2sp.org/tlog-witness), and stores it with their signatures.
 //!
-//! Every step is committed before the next one begins, so a new leader goes on where the last one stopped.
+//! Every step is committed before the next one begins, so a new leader goes on where the last one stopped. The state
+//! machine's `apply::tlog` gives the reasons for the order of the steps.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::VecDeque, time::Duration};
 
 use axum::http::{Request, StatusCode};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -13,12 +14,12 @@ use futures_util::{
 };
 use http_body_util::{BodyExt as _, Limited};
 use oncekey_state_machine::{
-    command::{TlogList, TlogStep},
+    command::{ListVersion, TlogList, TlogStep},
     outcome::{Outcome, Refusal, TlogHead, TlogQueued},
     query::{Query, QueryResult, TlogQuery},
 };
 use oncekey_tlog::{FRESH_FOR, Note, Party, Policy, origin};
-use oncekey_types::ShardId;
+use oncekey_types::{Epoch, ShardId, UserId, limits::TLOG_BATCH_MAX};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
 use crate::{app::App, config::Tlog, http::client::HttpsClient};
@@ -30,11 +31,13 @@ const COSIGNATURE_AGE_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the other witnesses after a quorum has cosigned.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for one publication. After it, the node may not lead the shard any more.
+/// Time for one round. After it, the node may not lead the first shard any more.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Batches of one shard in a row. The other shards wait for it meanwhile.
+/// Batches in one round. Shards whose queues were empty when it began wait for the next round.
 const BATCHES_MAX: usize = 16;
-/// Minimum time between two equal warnings about a shard.
+/// Maximum age of a replica that is believed when it says that its queue is empty.
+const REPLICA_AGE_MAX: Duration = Duration::from_secs(5);
+/// Minimum time between two equal warnings.
 const WARN_EVERY: Duration = Duration::from_secs(10 * 60);
 const RESPONSE_MAX_BYTES: usize = 8192;
 
@@ -44,97 +47,137 @@ pub(crate) async fn publish(app: &App, client: &HttpsClient) {
     let Some(witnesses) = &settings.witnesses else { return };
     let mut ticks = interval(settings.every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut warned: BTreeMap<ShardId, (Instant, String)> = BTreeMap::new();
+    let publisher = Publisher { app, settings, witnesses, client };
+    let mut warned: Option<(Instant, String)> = None;
     loop {
         ticks.tick().await;
-        if app.check_restored().is_err() {
+        if !app.node.leads_tlog() || app.check_restored().is_err() {
             continue;
         }
-        let led = app.node.led_shards().into_iter().map(|shard| async move {
-            let publisher = Publisher { app, settings, witnesses, client, shard };
-            let published = timeout(TIMEOUT, publisher.publish_next()).await;
-            (shard, published.unwrap_or_else(|_| Err("timed out".to_owned())))
-        });
-        for (shard, published) in join_all(led).await {
-            let mut complete = app.metrics.tlog_complete.lock();
-            match published {
-                Ok(()) => {
-                    complete.insert(shard, app.now().to_seconds());
-                    if warned.remove(&shard).is_some() {
-                        tracing::info!(%shard, "the transparency log is published again");
-                    }
-                }
-                Err(error)
-                    if warned
-                        .get(&shard)
-                        .is_none_or(|(at, last)| at.elapsed() >= WARN_EVERY || *last != error) =>
-                {
-                    tracing::warn!(%shard, %error, "cannot publish the transparency log");
-                    warned.insert(shard, (Instant::now(), error));
-                    complete.entry(shard).or_default();
-                }
-                Err(_) => {}
+        let mut round = Round::default();
+        let ended = timeout(TIMEOUT, publisher.run(&mut round)).await;
+        let ended = ended.unwrap_or_else(|_| Err("timed out".to_owned()));
+        if ended.is_ok() && !round.waiting.is_empty() {
+            ticks.reset_immediately();
+        }
+        let mut complete = app.metrics.tlog_complete.lock();
+        let complete = complete.get_or_insert_default();
+        let Some(error) = ended.err().or(round.failure) else {
+            if round.waiting.is_empty() {
+                *complete = app.now().to_seconds();
             }
+            if warned.take().is_some() {
+                tracing::info!("the transparency log is published again");
+            }
+            continue;
+        };
+        if warned.as_ref().is_none_or(|(at, last)| at.elapsed() >= WARN_EVERY || *last != error) {
+            tracing::warn!(%error, "cannot publish the transparency log");
+            warned = Some((Instant::now(), error));
         }
     }
 }
 
-/// Publishes the log of one shard.
+/// One pass over the queues of all shards.
+#[derive(Default)]
+struct Round {
+    /// The shards that may have more lists for the log.
+    waiting: VecDeque<ShardId>,
+    /// Why the first shard that has failed did so. The round goes on without such shards.
+    failure: Option<String>,
+}
+
+impl Round {
+    /// The value of `result`; if there is none, notes that `shard` has failed.
+    fn unless_failed<T>(&mut self, shard: ShardId, result: Result<T, String>) -> Option<T> {
+        let note = |error| {
+            self.failure.get_or_insert(format!("the device lists of shard {shard} wait: {error}"));
+        };
+        result.map_err(note).ok()
+    }
+}
+
 struct Publisher<'a> {
     app: &'a App,
     settings: &'a Tlog,
     witnesses: &'a Policy,
     client: &'a HttpsClient,
-    shard: ShardId,
 }
 
 impl Publisher<'_> {
-    async fn ask(&self, query: TlogQuery) -> Result<QueryResult, String> {
-        let query = Query::Tlog(self.shard, query);
-        let read = self.app.node.query(&query, self.app.write_deadline()).await;
-        Ok(read.map_err(|error| error.to_string())?.answer)
-    }
-
-    /// Reads the head of the log, with the proof that it extends the log of `old` entries.
-    async fn head(&self, old: u64) -> Result<TlogHead, String> {
-        match self.ask(TlogQuery::Head { old }).await? {
-            QueryResult::TlogHead(head) => Ok(head),
-            other => Err(format!("unexpected answer: {other:?}")),
-        }
-    }
-
-    /// Commits a step of the publication.
-    async fn take(&self, step: TlogStep) -> Result<(), String> {
-        match self.app.node.advance_tlog(self.shard, step).await {
-            // Another leader goes on with it.
-            None | Some(Outcome::Refused(Refusal::TlogMoved)) => {
-                Err("this node does not lead the shard any more".to_owned())
-            }
-            Some(Outcome::Refused(refusal)) => Err(refusal.to_string()),
-            Some(_) => Ok(()),
-        }
-    }
-
-    /// Finishes the batch of the previous leader, then publishes the next users in the queue.
-    async fn publish_next(&self) -> Result<(), String> {
+    /// Finishes the batch of the previous leader, then publishes the next users in the queues.
+    async fn run(&self, round: &mut Round) -> Result<(), String> {
         self.publish().await?;
+        let check = async |shard| (!self.is_idle(shard).await).then_some(shard);
+        let busy = join_all(self.app.node.shards().map(check)).await;
+        round.waiting = busy.into_iter().flatten().collect();
         for _ in 0..BATCHES_MAX {
-            if !self.sequence().await? {
+            if round.waiting.is_empty() {
                 break;
             }
+            self.take_batch(round).await?;
             self.publish().await?;
         }
         Ok(())
     }
 
-    /// Appends the next device lists of the queue to the log, under labels that hide their users. Returns false if the
-    /// queue is empty.
-    async fn sequence(&self) -> Result<bool, String> {
-        let queued = self.ask(TlogQuery::Queue).await?;
-        let QueryResult::TlogQueue(TlogQueued { first, lists }) = queued else { return Ok(false) };
-        if lists.is_empty() {
-            return Ok(false);
+    /// Whether a recent replica of `shard` has an empty queue. Asking it needs no round of Raft, so the shards of an
+    /// idle cluster stay idle.
+    async fn is_idle(&self, shard: ShardId) -> bool {
+        let query = Query::Tlog(shard, TlogQuery::Queue { limit: 1 });
+        let read = self.app.node.query_any_replica(&query, self.app.nearby_deadline()).await;
+        let Ok(Some(read)) = read else { return false };
+        read.as_of.is_some_and(|as_of| as_of.plus(REPLICA_AGE_MAX) >= self.app.now())
+            && matches!(read.answer, QueryResult::TlogQueue(queued) if queued.numbers.is_empty())
+    }
+
+    /// Moves one batch of lists from the queues to the log. The waiting shards get equal parts of it.
+    async fn take_batch(&self, round: &mut Round) -> Result<(), String> {
+        let TlogHead { epoch, step, .. } = self.head(u64::MAX).await?;
+        let shards = Vec::from_iter(round.waiting.drain(..round.waiting.len().min(TLOG_BATCH_MAX)));
+        let limit = TLOG_BATCH_MAX / shards.len().max(1);
+        let read = async |shard| (shard, self.queued(shard, epoch, limit).await);
+        let (mut lists, mut taken) = (Vec::new(), Vec::new());
+        for (shard, queued) in join_all(shards.into_iter().map(read)).await {
+            let queued = round.unless_failed(shard, queued);
+            let Some(queued) = queued.filter(|it| !it.numbers.is_empty()) else { continue };
+            lists.extend(queued.lists);
+            taken.push((shard, queued.numbers.end, queued.has_more));
         }
+        if !lists.is_empty() {
+            self.sequence(step, lists).await?;
+        }
+        let dequeue = async |(shard, end, has_more)| {
+            (shard, self.take(shard, TlogStep::Dequeue { end }).await, has_more)
+        };
+        for (shard, dequeued, has_more) in join_all(taken.into_iter().map(dequeue)).await {
+            if round.unless_failed(shard, dequeued).is_some() && has_more {
+                round.waiting.push_back(shard);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the front of a shard's queue linearizably.
+    async fn queued(
+        &self,
+        shard: ShardId,
+        epoch: Epoch,
+        limit: usize,
+    ) -> Result<TlogQueued, String> {
+        match self.ask(&Query::Tlog(shard, TlogQuery::Queue { limit })).await? {
+            QueryResult::TlogQueue(queued) if queued.epoch == epoch => Ok(queued),
+            // After a write, the first shard could not be restored any more.
+            QueryResult::TlogQueue(queued) => Err(format!(
+                "it is in epoch {}, and the log in epoch {epoch}; finish the restore",
+                queued.epoch
+            )),
+            _ => Err("its answer is not a queue".to_owned()),
+        }
+    }
+
+    /// Appends device lists to the log, under labels that hide their users.
+    async fn sequence(&self, step: u64, lists: Vec<(UserId, ListVersion)>) -> Result<(), String> {
         let key = self.settings.secret.vrf();
         let vrf_key = *key.public().as_bytes();
         let hide = move || {
@@ -142,21 +185,45 @@ impl Publisher<'_> {
         };
         let lists = self.app.node.environment().blocking.compute(hide).await;
         let lists = lists.map_err(|error| error.to_string())?;
-        self.take(TlogStep::Sequence { vrf_key, first, lists }).await?;
-        Ok(true)
+        self.take(ShardId::FIRST, TlogStep::Sequence { vrf_key, step, lists }).await
+    }
+
+    async fn ask(&self, query: &Query) -> Result<QueryResult, String> {
+        let read = self.app.node.query(query, self.app.write_deadline()).await;
+        Ok(read.map_err(|error| error.to_string())?.answer)
+    }
+
+    /// Reads the head of the log, with the proof that it extends the log of `old` entries.
+    async fn head(&self, old: u64) -> Result<TlogHead, String> {
+        match self.ask(&Query::tlog(TlogQuery::Head { old })).await? {
+            QueryResult::TlogHead(head) => Ok(head),
+            other => Err(format!("unexpected answer: {other:?}")),
+        }
+    }
+
+    /// Commits a step of the publication in `shard`.
+    async fn take(&self, shard: ShardId, step: TlogStep) -> Result<(), String> {
+        if !self.app.node.leads_tlog() {
+            return Err("this node does not lead shard 0 any more".to_owned());
+        }
+        match self.app.node.advance_tlog(shard, step, self.app.write_deadline()).await {
+            Ok(Outcome::Refused(refusal)) => Err(refusal.to_string()),
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     /// Has the head cosigned, if it is new or the signatures are old, and stores it.
     async fn publish(&self) -> Result<(), String> {
-        let epoch = self.app.node.epoch().epoch.unwrap_or_default();
-        let signer = self.settings.secret.signer(&origin(&self.settings.name, epoch, self.shard));
+        let read = self.ask(&Query::tlog(TlogQuery::Checkpoint)).await?;
+        let QueryResult::TlogCheckpoint(epoch, published) = read else {
+            return Err(format!("unexpected answer: {read:?}"));
+        };
+        let signer = self.settings.secret.signer(&origin(&self.settings.name, epoch));
         let signer = signer.ok_or("the name is invalid")?;
         let now = self.app.now().to_seconds();
         let is_cosigned = |note: &Note| self.witnesses.check_quorum(note, now, COSIGNATURE_AGE_MAX);
-        let published = match self.ask(TlogQuery::Checkpoint).await? {
-            QueryResult::TlogCheckpoint(Some(checkpoint)) => checkpoint.parse::<Note>().ok(),
-            _ => None,
-        };
+        let published = published.and_then(|checkpoint| checkpoint.parse::<Note>().ok());
         let published = published.filter(|note| note.verify(signer.public()).is_ok());
         let old = published.as_ref().map_or(0, |note| note.checkpoint.size);
         let head = self.head(old).await?;
@@ -167,7 +234,7 @@ impl Publisher<'_> {
         let is_recent = |note: Note| self.witnesses.check_quorum(&note, now, COSIGN_AFTER).is_ok();
         let is_current = old == head.size && published.is_some_and(is_recent);
         // An empty log is not published: after the write, the cluster could not be restored from a backup.
-        if is_current || head.size == 0 {
+        if is_current || head.size == 0 || head.epoch != epoch {
             return Ok(());
         }
         let mut note = signer.sign(head.size, head.root);
@@ -202,7 +269,8 @@ impl Publisher<'_> {
                 failed.join("; ")
             ));
         }
-        self.take(TlogStep::Publish { size: head.size, checkpoint: note.to_string() }).await
+        let step = TlogStep::Publish { size: head.size, checkpoint: note.to_string() };
+        self.take(ShardId::FIRST, step).await
     }
 
     /// Asks a witness that has probably seen the log with `old` entries. Returns lines with signatures.

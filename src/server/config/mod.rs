@@ -48,7 +48,7 @@ pub struct Config {
     pub awaits_restore: bool,
     pub log: Log,
     pub trace: Trace,
-    /// The transparency logs; none if the cluster has none.
+    /// The transparency log; none if the cluster has none.
     pub tlog: Option<Tlog>,
 }
 

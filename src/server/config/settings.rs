@@ -255,13 +255,13 @@ settings! {
     }
 
     tlog: struct TlogSettings {
-        /// Name of the transparency logs, such as keys.example.org. Without it, there are none. If you change
+        /// Name of the transparency log, such as keys.example.org. Without it, there is none. If you change
         /// it, witnesses and clients need new keys: see `oncekey config tlog`.
         name: String,
-        /// File with the secret from which all keys of the logs are derived. The same on all nodes; it can
+        /// File with the secret from which all keys of the log are derived. The same on all nodes; it can
         /// never change: openssl rand -hex 32 > tlog.key
         key_file: PathBuf,
-        /// Policy file: the logs, the witnesses that cosign them, and a quorum (c2sp.org/tlog-policy).
+        /// Policy file: the log, the witnesses that cosign it, and a quorum (c2sp.org/tlog-policy).
         policy_file: PathBuf,
         /// How often new device lists are published.
         publish_every_ms: u64 = 10_000,

@@ -9,15 +9,15 @@ use super::{
     sources::{DAY_MS, Error, Setting},
 };
 
-/// The transparency logs.
+/// The transparency log.
 #[derive(Clone, Debug)]
 pub struct Tlog {
-    /// What the names of all logs begin with.
+    /// The name of the log, without the epoch.
     pub name: String,
     pub secret: Secret,
     /// The witnesses, with their URLs, and how many of them must cosign. Without them, nothing is published.
     pub witnesses: Option<Policy>,
-    /// How often the leader of a shard looks for new device lists to publish.
+    /// How often the leader of the first shard looks for new device lists to publish.
     pub every: Duration,
 }
 

@@ -1,4 +1,6 @@
-//! The transparency logs, as files of c2sp.org/tlog-tiles. Anyone may read them; see [`tiles`](crate::app::tiles).
+//! The transparency log, as files of c2sp.org/tlog-tiles. Anyone may read them; see [`tiles`](crate::app::tiles).
+//!
+//! Caches may keep a tile for ever, and a restored cluster starts a new log. So the URLs have the epoch.
 
 use std::sync::Arc;
 
@@ -10,7 +12,7 @@ use axum::{
 use oncekey_api::{Code, Problem};
 use oncekey_raft::SubmitError;
 use oncekey_state_machine::query::{Query, QueryResult, TlogQuery};
-use oncekey_types::ShardId;
+use oncekey_types::{Epoch, ShardId};
 
 use crate::{
     app::{App, tiles::Tile},
@@ -29,15 +31,19 @@ pub(crate) async fn checkpoint(
     State(app): State<Arc<App>>,
     params: Params,
 ) -> Result<Response, Rejection> {
-    let shard = shard(&app, &params)?;
+    let epoch = epoch(&app, &params)?;
     // Any replica will do: a checkpoint is signed, and its cosignatures say how old it is.
-    let query = Query::Tlog(shard, TlogQuery::Checkpoint);
+    let query = Query::tlog(TlogQuery::Checkpoint);
     let read = app.node.query_any_replica(&query, app.nearby_deadline()).await;
-    match read.map_err(SubmitError::Fault)?.ok_or(SubmitError::NoQuorum(shard))?.answer {
-        QueryResult::TlogCheckpoint(Some(checkpoint)) => {
+    match read.map_err(SubmitError::Fault)?.ok_or(SubmitError::NoQuorum(ShardId::FIRST))?.answer {
+        QueryResult::TlogCheckpoint(current, _) if current != epoch => {
+            let detail = format!("this node has the log of epoch {current}, not of {epoch}");
+            Err(Problem::new(Code::NotFound, detail).into())
+        }
+        QueryResult::TlogCheckpoint(_, Some(checkpoint)) => {
             Ok(([(CONTENT_TYPE, CHECKPOINT)], checkpoint).into_response())
         }
-        QueryResult::TlogCheckpoint(None) => {
+        QueryResult::TlogCheckpoint(_, None) => {
             Err(Problem::new(Code::NotFound, "the log has no checkpoint yet").into())
         }
         _ => Err(internal().into()),
@@ -50,20 +56,16 @@ pub(crate) async fn tile(
 ) -> Result<Response, Rejection> {
     let not_found = || Problem::new(Code::NotFound, "the log has no such tile");
     let tile = parse(&params.get::<String>("tile")?).ok_or_else(not_found)?;
-    let tile = app.tiles.read(&app.node, shard(&app, &params)?, tile, app.write_deadline());
+    let tile = app.tiles.read(&app.node, epoch(&app, &params)?, tile, app.write_deadline());
     let headers = [(CONTENT_TYPE, TILE), (CACHE_CONTROL, "public, max-age=31536000, immutable")];
     Ok((headers, tile.await?.ok_or_else(not_found)?).into_response())
 }
 
-fn shard(app: &App, params: &Params) -> Result<ShardId, Rejection> {
+fn epoch(app: &App, params: &Params) -> Result<Epoch, Rejection> {
     if app.tlog.is_none() {
-        return Err(Problem::new(Code::NotFound, "this cluster has no transparency logs").into());
+        return Err(Problem::new(Code::NotFound, "this cluster has no transparency log").into());
     }
-    let shard: ShardId = params.get("shard")?;
-    if !app.node.has_shard(shard) {
-        return Err(Problem::new(Code::UnknownShard, "").into());
-    }
-    Ok(shard)
+    Ok(params.get("epoch")?)
 }
 
 /// Reads `<level or entries>/<index>[.p/<width>]`, where the index is `x001/x234/067`.

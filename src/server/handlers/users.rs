@@ -1,17 +1,19 @@
 //! A user's devices and device list.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use axum::extract::State;
+use futures_util::future::{Either, select};
 use oncekey_api::{Code, Problem, convert, user};
 use oncekey_raft::{LocalRead, SubmitError};
 use oncekey_state_machine::{
     command::{Command, PutDeviceList},
-    outcome::Outcome,
-    query::{Query, QueryResult},
+    outcome::{Outcome, TlogProof},
+    query::{Query, QueryResult, TlogQuery},
 };
 use oncekey_tlog::label_of;
 use oncekey_types::{UserId, key::DeviceList};
+use tokio::time::timeout_at;
 
 use crate::{
     app::App,
@@ -32,11 +34,20 @@ pub(crate) async fn user(
     params: Params,
 ) -> Result<Routed<user::User>, Rejection> {
     let user: UserId = params.get("user")?;
-    let query = user_query(&app, user.clone());
-    let (route, answer, as_of) = match app.node.query(&query, app.write_deadline()).await {
+    let query = Query::User { user: user.clone() };
+    let (read, proof) = (app.node.query(&query, app.write_deadline()), proof(&app, &user));
+    // The log may be in another shard. If that one is down, the user is returned without a proof.
+    let (read, proof) = match select(pin!(read), pin!(proof)).await {
+        Either::Left((read @ Err(_), _)) => (read, None),
+        Either::Left((read, proof)) => {
+            let deadline = app.nearby_deadline() + app.node.round_trip();
+            (read, timeout_at(deadline, proof).await.ok().flatten())
+        }
+        Either::Right((proof, read)) => (read.await, proof),
+    };
+    let (route, answer, as_of) = match read {
         Ok(read) => (app.route(read.shard, Some(read.leader), Some(read.index)), read.answer, None),
         Err(error @ SubmitError::NoQuorum { .. }) => {
-            let query = Query::User { user };
             let read = app.node.query_any_replica(&query, app.nearby_deadline()).await;
             // A replica that lags may not know the user yet.
             let knows = |read: &LocalRead| !matches!(read.answer, QueryResult::User(None));
@@ -48,21 +59,20 @@ pub(crate) async fn user(
         }
         Err(error) => return Err(error.into()),
     };
-    let (view, proof) = match answer {
-        QueryResult::User(view) => (view, None),
-        QueryResult::UserWithProof(view, proof) => (view, proof.map(|proof| *proof)),
-        _ => return Err(internal().into()),
-    };
+    let QueryResult::User(view) = answer else { return Err(internal().into()) };
     let detail = "the user has no registered device and no device list";
     let view = view.ok_or_else(|| Problem::new(Code::UnknownUser, detail))?;
     Ok(Routed(route, convert::user(view, as_of, proof)))
 }
 
-/// The query for a user, with what the log says about the user if there is a log.
-fn user_query(app: &App, user: UserId) -> Query {
-    let Some(tlog) = &app.tlog else { return Query::User { user } };
-    let (output, vrf) = tlog.secret.vrf().prove(user.as_str().as_bytes());
-    Query::UserWithProof { user, label: label_of(&output), vrf: vrf.into() }
+/// What the transparency log says about a user, if there is a log and its shard answers.
+async fn proof(app: &App, user: &UserId) -> Option<TlogProof> {
+    let (output, vrf) = app.tlog.as_ref()?.secret.vrf().prove(user.as_str().as_bytes());
+    let query = Query::tlog(TlogQuery::Proof { label: label_of(&output), vrf: vrf.into() });
+    match app.node.query(&query, app.write_deadline()).await.ok()?.answer {
+        QueryResult::TlogProof(proof) => proof,
+        _ => None,
+    }
 }
 
 pub(crate) async fn put_device_list(

@@ -195,10 +195,11 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
         parameter.required(required).schema(Some(schema)).build()
     };
     let tile = ObjectBuilder::new().schema_type(Type::String).into();
-    let ids: [(&str, RefOr<Schema>); 6] = [
+    let ids: [(&str, RefOr<Schema>); 7] = [
         ("user", UserId::schema()),
         ("device", DeviceId::schema()),
         ("shard", ShardId::schema()),
+        ("epoch", Epoch::schema()),
         ("backup", BackupId::schema()),
         ("epoch", Epoch::schema()),
         ("tile", tile),

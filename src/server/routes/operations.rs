@@ -288,15 +288,15 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .takes(json::<report::Report>)
         .or(&[&[LimitExceeded, TooManyReports]]),
     operation(Get, path::TLOG_CHECKPOINT, "tlog_checkpoint", handler!(tlog::checkpoint))
-        .does("The head of the transparency log of a shard, with its signatures (c2sp.org/tlog-tiles).")
+        .does("The head of the transparency log of an epoch, with its signatures (c2sp.org/tlog-tiles).")
         .by(Access::OpenRateLimited)
         .replies(Other(tlog::CHECKPOINT))
-        .or(&[&[UnknownShard, NotFound, NoQuorum]]),
+        .or(&[&[NotFound, NoQuorum]]),
     operation(Get, path::TLOG_TILE, "tlog_tile", handler!(tlog::tile))
-        .does("A part of the transparency log of a shard (c2sp.org/tlog-tiles).")
+        .does("A part of the transparency log of an epoch (c2sp.org/tlog-tiles).")
         .by(Access::OpenRateLimited)
         .replies(Other(tlog::TILE))
-        .or(&[&[UnknownShard, NotFound, NoQuorum]]),
+        .or(&[&[NotFound, NoQuorum]]),
     operation(Get, path::HEALTHZ, "healthz", handler!(admin::healthz))
         .does("Whether a load balancer should send clients to this node.")
         .by(Access::OpenUnlimited)

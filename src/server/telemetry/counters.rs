@@ -4,7 +4,6 @@
 
 use std::{
     array,
-    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -14,7 +13,7 @@ use std::{
 
 use oncekey_api::{Code, event::Event, report::Reason};
 use oncekey_raft::metrics::{Counter, Histogram};
-use oncekey_types::{ShardId, UnixSeconds};
+use oncekey_types::UnixSeconds;
 use parking_lot::Mutex;
 
 use crate::limits::rate_limit::RateLimit;
@@ -36,8 +35,8 @@ pub(crate) struct Metrics {
     pub(crate) handshake_failures: [Counter; Reason::ALL.len()],
     /// Events sent to devices, in the order of [`Event::NAMES`].
     pub(crate) events: [Counter; Event::NAMES.len()],
-    /// When this node last had the transparency log of a shard complete; 0 if it failed to.
-    pub(crate) tlog_complete: Mutex<BTreeMap<ShardId, UnixSeconds>>,
+    /// When this node last had the transparency log complete; 0 if it never had, and none if it never tried.
+    pub(crate) tlog_complete: Mutex<Option<UnixSeconds>>,
 }
 
 pub(crate) struct OperationMetrics {

@@ -57,6 +57,10 @@ impl<S: StateRead> Machine<'_, S> {
             account.lists_full_at = self.lists_full_at(account).unwrap_or(account.lists_full_at);
             // A user who could sign the next list needs no new account key.
             account.start_over = None;
+            let stored = self.stored_list(user, account)?;
+            if stored.is_some_and(|stored| stored.signed.account_key != list.signed.account_key) {
+                account.resets = account.resets.saturating_add(1);
+            }
             self.queue_for_tlog(user, account);
         }
         account.list = Some(list.seq);
@@ -75,6 +79,7 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn delete_list(&mut self, user: &UserId, account: &mut Account) {
         if account.list.take().is_some() {
             self.records.delete(&DeviceListKey(user));
+            account.resets = account.resets.saturating_add(1);
             self.queue_for_tlog(user, account);
         }
     }

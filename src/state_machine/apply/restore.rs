@@ -103,7 +103,7 @@ impl<S: StateRead> Machine<'_, S> {
                 }
                 BackupRecord::DeviceList(user, list) => {
                     self.records.write(&DeviceListKey(&user), &list);
-                    // The logs of a new epoch are empty.
+                    // The log of a new epoch is empty.
                     let mut account = self.records.read(&AccountKey(&user))?.unwrap_or_default();
                     self.queue_for_tlog(&user, &mut account);
                     self.records.write(&AccountKey(&user), &account);
@@ -132,7 +132,8 @@ fn restored_account(mut account: Account, epoch: Epoch) -> Account {
     account.overflow_full_at = None;
     // The other devices may have objected since.
     account.start_over = None;
-    account.is_queued_for_tlog = false;
+    // The transparency log of a new epoch knows of no reset, and its queues are empty.
+    (account.resets, account.tlog_number) = (0, None);
     account.next_registration = account.next_registration.and_then(|next| {
         let skipped = next.0.checked_add(limits::RESTORE_REGISTRATIONS_SKIPPED)?;
         Some(RegistrationId(skipped).max(first_registration(epoch)))

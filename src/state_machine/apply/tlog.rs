@@ -1,8 +1,18 @@
-//! The transparency log of the shard's device lists.
+//! The transparency log of the cluster's device lists.
 //!
-//! Every accepted list puts its user into a queue. The leader takes users from it and sequences the next entries
-//! ([`TlogStep::Sequence`]), has the new head cosigned, and publishes it ([`TlogStep::Publish`]). If it fails in
-//! between, the next leader signs the same head, so witnesses never see a fork.
+//! The first shard has the log, and every shard has a queue of its users whose lists have changed. The leader of the
+//! first shard repeats these steps, and after a failure the next leader begins again:
+//!
+//! 1. It reads the log's step counter, and then the queues with the newest lists.
+//! 2. [`TlogStep::Sequence`] makes entries of the lists that the log lacks. It needs that value of the counter and
+//!    increments it, even if it adds nothing. So lists are sequenced in the order in which they were read, and a
+//!    stalled leader cannot take the log back to an older one.
+//! 3. [`TlogStep::Dequeue`] removes what was read from each queue. A change moves its user to the end of the queue, so
+//!    a list that has changed since step 1 stays in it.
+//! 4. It has the new head cosigned, and [`TlogStep::Publish`] stores it. Nothing is sequenced until then, so the next
+//!    leader signs the same head, and witnesses never see a fork.
+
+use std::collections::BTreeMap;
 
 use oncekey_tlog::{
     Entry, Hash, Listed, Log, Proof,
@@ -14,7 +24,7 @@ use oncekey_types::{ByteString, UserId, limits::TLOG_BATCH_MAX};
 use super::{CommandError, Machine, overlay::Overlay};
 use crate::{
     ApplyFault,
-    command::{DeviceList, TlogList, TlogStep},
+    command::{DeviceList, ListVersion, TlogList, TlogStep},
     outcome::{Outcome, Refusal, TlogHead, TlogProof, TlogQueued},
     record::{
         Kind,
@@ -30,18 +40,18 @@ use crate::{
 const TILE_WIDTH: u64 = 256;
 
 impl<S: StateRead> Machine<'_, S> {
-    /// Notes that the device list of `user` has changed. The caller writes the account.
+    /// Moves `user`, whose device list has changed, to the end of the queue. The caller writes the account.
     pub(super) fn queue_for_tlog(&mut self, user: &UserId, account: &mut Account) {
-        if std::mem::replace(&mut account.is_queued_for_tlog, true) {
-            return;
+        let number = self.meta.tlog_queue.end;
+        self.meta.tlog_queue.end += 1;
+        if let Some(earlier) = account.tlog_number.replace(number) {
+            self.records.delete(&TlogQueueKey(earlier));
         }
-        let queue = &mut self.meta.tlog_queue;
-        queue.end += 1;
-        self.records.write(&TlogQueueKey(queue.end - 1), user);
+        self.records.write(&TlogQueueKey(number), user);
     }
 
-    /// Gives the log an entry if nobody was ever queued: a log without entries proves nothing, not even that a user has
-    /// no list. The caller writes the account.
+    /// Queues the first user of the shard, so that the log gets an entry: an empty log proves nothing, not even that a
+    /// user has no list. The caller writes the account.
     pub(super) fn start_tlog(&mut self, user: &UserId, account: &mut Account) {
         if self.meta.tlog_queue.end == 0 {
             self.queue_for_tlog(user, account);
@@ -49,77 +59,90 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     pub(super) fn advance_tlog(&mut self, step: &TlogStep) -> Result<Outcome, CommandError> {
-        let mut tlog = self.records.read(&TlogKey)?.unwrap_or_default();
         match step {
-            TlogStep::Sequence { vrf_key, first, lists } => {
-                let queue = self.meta.tlog_queue;
-                let end = first.saturating_add(lists.len() as u64);
-                let is_next = *first == queue.start && end <= queue.end;
-                if !is_next || !tlog.unpublished.is_empty() || lists.len() > TLOG_BATCH_MAX {
-                    return Err(Refusal::TlogMoved.into());
-                }
-                if tlog.vrf_key != *vrf_key && tlog.vrf_key != Hash::default() {
-                    return Err(Refusal::TlogOtherSecret.into());
-                }
-                tlog.vrf_key = *vrf_key;
-                self.meta.tlog_queue.start = end;
-                for (number, list) in (*first..).zip(lists) {
-                    self.sequence(number, list, &mut tlog)?;
-                }
-            }
-            TlogStep::Publish { size, checkpoint } => {
-                if *size != tlog.size + tlog.unpublished.len() as u64 {
-                    return Err(Refusal::TlogMoved.into());
-                }
-                append_unpublished(&mut self.records, &mut tlog)?;
-                tlog.checkpoint.clone_from(checkpoint);
-            }
+            TlogStep::Sequence { vrf_key, step, lists } => self.sequence(vrf_key, *step, lists)?,
+            TlogStep::Publish { size, checkpoint } => self.publish(*size, checkpoint)?,
+            TlogStep::Dequeue { end } => self.dequeue(*end)?,
         }
-        self.records.write(&TlogKey, &tlog);
         Ok(Outcome::TlogAdvanced)
     }
 
-    /// Takes the user with this `number` from the queue. If the user has another list by now, the next step gets
-    /// that one.
     fn sequence(
         &mut self,
-        number: u64,
-        list: &TlogList,
-        tlog: &mut Tlog,
-    ) -> Result<(), ApplyFault> {
-        let key = TlogQueueKey(number);
-        let user = self.records.read(&key)?.ok_or_else(|| missing(Kind::TlogQueue))?;
-        self.records.delete(&key);
-        let mut account = self.records.read(&AccountKey(&user))?.unwrap_or_default();
-        account.is_queued_for_tlog = false;
-        let current = listed(self.stored_list(&user, &account)?.as_ref());
-        if current != list.listed {
-            self.queue_for_tlog(&user, &mut account);
-        } else if self.records.read(&TlogListedKey(list.label))?.unwrap_or_else(Listed::none)
-            != current
-            || tlog.size + tlog.unpublished.len() as u64 == 0
-        {
-            tlog.unpublished.push(list.clone());
+        vrf_key: &Hash,
+        step: u64,
+        lists: &[TlogList],
+    ) -> Result<(), CommandError> {
+        let mut tlog = self.records.read(&TlogKey)?.unwrap_or_default();
+        if step != tlog.step || !tlog.unpublished.is_empty() || lists.len() > TLOG_BATCH_MAX {
+            return Err(Refusal::TlogMoved.into());
         }
-        self.records.write(&AccountKey(&user), &account);
+        if tlog.vrf_key != *vrf_key && tlog.vrf_key != Hash::default() {
+            return Err(Refusal::TlogOtherSecret.into());
+        }
+        (tlog.vrf_key, tlog.step) = (*vrf_key, step + 1);
+        for list in newest_of_each_user(lists) {
+            let key = TlogListedKey(list.label);
+            let logged = self.records.read(&key)?.unwrap_or_default();
+            let is_empty = tlog.size == 0 && tlog.unpublished.is_empty();
+            if logged.listed != list.version.listed || is_empty {
+                tlog.unpublished.push(list.clone());
+            } else if logged != list.version {
+                // A reset has led back to what the log says already, which needs no entry.
+                self.records.write(&key, &list.version);
+            }
+        }
+        self.records.write(&TlogKey, &tlog);
+        Ok(())
+    }
+
+    fn publish(&mut self, size: u64, checkpoint: &str) -> Result<(), CommandError> {
+        let mut tlog = self.records.read(&TlogKey)?.unwrap_or_default();
+        if size != tlog.size + tlog.unpublished.len() as u64 {
+            return Err(Refusal::TlogMoved.into());
+        }
+        append_unpublished(&mut self.records, &mut tlog)?;
+        checkpoint.clone_into(&mut tlog.checkpoint);
+        self.records.write(&TlogKey, &tlog);
+        Ok(())
+    }
+
+    fn dequeue(&mut self, end: u64) -> Result<(), CommandError> {
+        let queue = self.meta.tlog_queue;
+        if end > queue.end.min(queue.start + TLOG_BATCH_MAX as u64) {
+            return Err(Refusal::TlogMoved.into());
+        }
+        for number in queue.start..end {
+            let Some(user) = self.records.read(&TlogQueueKey(number))? else { continue };
+            self.records.delete(&TlogQueueKey(number));
+            let mut account = self.records.read(&AccountKey(&user))?.unwrap_or_default();
+            if account.tlog_number == Some(number) {
+                account.tlog_number = None;
+                self.records.write(&AccountKey(&user), &account);
+            }
+        }
+        self.meta.tlog_queue.start = queue.start.max(end);
         Ok(())
     }
 }
 
-/// What the log says about a user with this device list.
-fn listed(list: Option<&DeviceList>) -> Listed {
-    list.map_or_else(Listed::none, DeviceList::listed)
+/// The queues are not read at the same moment, so a user who moves to another shard can be in two of them.
+fn newest_of_each_user(lists: &[TlogList]) -> impl Iterator<Item = &TlogList> {
+    let mut oldest_first = Vec::from_iter(lists);
+    oldest_first.sort_by_key(|list| list.version.position());
+    let by_label = oldest_first.into_iter().map(|list| (list.label, list));
+    by_label.collect::<BTreeMap<_, _>>().into_values()
 }
 
 fn append_unpublished<S: StateRead>(
     records: &mut Overlay<'_, S>,
     tlog: &mut Tlog,
 ) -> Result<(), ApplyFault> {
-    for TlogList { label, commitment, listed } in std::mem::take(&mut tlog.unpublished) {
+    for TlogList { label, commitment, version } in std::mem::take(&mut tlog.unpublished) {
         let entry = map::put(records, label, commitment)?;
         tree::append(records, tlog.size, &entry.to_bytes())?;
         records.write(&TlogEntryKey(tlog.size), &entry);
-        records.write(&TlogListedKey(label), &listed);
+        records.write(&TlogListedKey(label), &version);
         tlog.size += 1;
     }
     Ok(())
@@ -175,30 +198,33 @@ pub(crate) fn checkpoint(state: &impl StateRead) -> Result<Option<String>, Apply
     Ok((!checkpoint.is_empty()).then_some(checkpoint))
 }
 
-/// The next users in the queue, with their newest lists. Nobody while entries wait to be published.
-pub(crate) fn queued(state: &impl StateRead) -> Result<TlogQueued, ApplyFault> {
-    let (mut records, tlog) = view(state, 0)?;
-    let queue = records.read(&MetaKey)?.unwrap_or_default().tlog_queue;
-    let end = match tlog.unpublished.is_empty() {
-        true => queue.end.min(queue.start + TLOG_BATCH_MAX as u64),
-        false => queue.start,
-    };
+/// The users with the first `limit` numbers in the queue, and their newest lists. There are none during a restore,
+/// when an account may still lack its list.
+pub(crate) fn queued(state: &impl StateRead, limit: usize) -> Result<TlogQueued, ApplyFault> {
+    let mut records = Overlay::new(state, 0);
+    let meta = records.read(&MetaKey)?.unwrap_or_default();
+    let queue = meta.tlog_queue;
+    let last = if meta.origin.is_being_restored() { queue.start } else { queue.end };
+    let numbers = queue.start..last.min(queue.start + limit.min(TLOG_BATCH_MAX) as u64);
     let mut lists = Vec::new();
-    for number in queue.start..end {
-        let user = records.read(&TlogQueueKey(number))?.ok_or_else(|| missing(Kind::TlogQueue))?;
+    for number in numbers.clone() {
+        let Some(user) = records.read(&TlogQueueKey(number))? else { continue };
+        let resets = records.read(&AccountKey(&user))?.unwrap_or_default().resets;
         let list = records.read(&DeviceListKey(&user))?;
-        lists.push((user, listed(list.as_ref())));
+        let listed = list.as_ref().map_or_else(Listed::none, DeviceList::listed);
+        lists.push((user, ListVersion { resets, listed }));
     }
-    Ok(TlogQueued { first: queue.start, lists })
+    Ok(TlogQueued { epoch: meta.origin.epoch(), has_more: numbers.end < last, numbers, lists })
 }
 
 /// The head after all sequenced entries, with the proof that it extends the log of `old` entries.
 pub(crate) fn head(state: &impl StateRead, old: u64) -> Result<TlogHead, ApplyFault> {
-    let (mut records, Tlog { vrf_key, size, .. }) = view(state, u64::MAX)?;
+    let (mut records, Tlog { vrf_key, step, size, .. }) = view(state, u64::MAX)?;
+    let epoch = records.read(&MetaKey)?.unwrap_or_default().origin.epoch();
     let root = tree::root(&mut records, size)?;
     let proof = tree::prove_consistency(&mut records, old.min(size), size)?;
     let vrf_key = (size > 0).then_some(vrf_key);
-    Ok(TlogHead { vrf_key, size, root, proof })
+    Ok(TlogHead { epoch, step, vrf_key, size, root, proof })
 }
 
 /// What the published log says about a label; none before the first checkpoint.
@@ -207,12 +233,12 @@ pub(crate) fn proof(
     label: &Hash,
     vrf: &ByteString,
 ) -> Result<Option<TlogProof>, ApplyFault> {
-    let (mut records, Tlog { size, checkpoint, unpublished, .. }) = view(state, 0)?;
+    let (mut records, Tlog { size, checkpoint, .. }) = view(state, 0)?;
     let Some(last) = size.checked_sub(1) else { return Ok(None) };
     let proof = Proof::of(&mut records, last, checkpoint, label, vrf.clone())?;
-    let proof = Proof { listed: records.read(&TlogListedKey(*label))?, ..proof };
-    let unpublished = unpublished.into_iter().find(|list| list.label == *label);
-    Ok(Some(TlogProof { proof, unpublished: unpublished.map(|list| list.listed) }))
+    let ListVersion { resets, listed } = records.read(&TlogListedKey(*label))?.unwrap_or_default();
+    let listed = (proof.count > 0).then_some(listed);
+    Ok(Some(TlogProof { proof: Proof { listed, ..proof }, resets }))
 }
 
 /// A tile of hashes (c2sp.org/tlog-tiles); none if the log is too short for it.

@@ -40,8 +40,10 @@ pub(crate) struct Account {
     pub(crate) keys_uploaded: u64,
     /// Position of the device list in its chain; `None` when the user has no account key.
     pub(crate) list: Option<Seq>,
-    /// Whether the user waits for an entry in the transparency log.
-    pub(crate) is_queued_for_tlog: bool,
+    /// How often the account key has been removed or replaced.
+    pub(crate) resets: u32,
+    /// The user's number in this shard's queue for the transparency log, while the log may lack the newest list.
+    pub(crate) tlog_number: Option<u64>,
     /// The device that is about to replace the account key.
     pub(crate) start_over: Option<StartOver>,
     /// The log time at which the bucket that limits new device lists is full again.
@@ -210,7 +212,8 @@ impl Default for Account {
             opk_floor: None,
             keys_uploaded: 0,
             list: None,
-            is_queued_for_tlog: false,
+            resets: 0,
+            tlog_number: None,
             start_over: None,
             lists_full_at: TimestampMs(0),
             full_at: TimestampMs(0),

@@ -13,11 +13,11 @@
 //! | 0x06 | idempotency | number | which one-time prekeys the fetches of a batch took |
 //! | 0x07 | used keys | user, number | hashes of uploaded one-time prekeys |
 //! | 0x08 | tlog queue | number | users whose device list the transparency log may lack |
-//! | 0x09 | tlog | – | its size, next entries and checkpoint |
+//! | 0x09 | tlog | – | its step counter, size, next entries and checkpoint |
 //! | 0x0a | tlog entry | index | an entry |
 //! | 0x0b | tlog tree | level, index | the hash of a complete subtree |
 //! | 0x0c | tlog map | depth, prefix | a branch of the map |
-//! | 0x0d | tlog listed | label | what the map commits to |
+//! | 0x0d | tlog listed | label | what the map commits to, and after how many resets |
 //! | 0x0e | caller overflow | user | the callers' token buckets that do not fit in the account |
 
 pub(crate) mod account;
@@ -32,10 +32,10 @@ pub(crate) mod pool;
 pub(crate) mod tlog;
 pub(crate) mod used_keys;
 
-use oncekey_tlog::{Entry, Hash, Listed, map::Branch};
+use oncekey_tlog::{Entry, Hash, map::Branch};
 use oncekey_types::UserId;
 
-use crate::command::DeviceList;
+use crate::command::{DeviceList, ListVersion};
 use encoding::first_fields;
 pub(crate) use encoding::{BincodeValue, Key, KeyReader, KeyWriter, Value};
 pub use kind::{CorruptRecord, Kind};
@@ -62,7 +62,7 @@ impl Kind {
             Self::TlogEntry => check::<Entry>(key, value, |key| key.number()),
             Self::TlogTree => check::<Hash>(key, value, tlog::read_subtree),
             Self::TlogMap => check::<Branch>(key, value, tlog::read_place),
-            Self::TlogListed => check::<Listed>(key, value, tlog::read_label),
+            Self::TlogListed => check::<ListVersion>(key, value, tlog::read_label),
             Self::CallerOverflow => {
                 check::<callers::CallerOverflow>(key, value, |key| key.user().map(drop))
             }

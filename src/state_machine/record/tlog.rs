@@ -1,7 +1,8 @@
-//! The transparency log; see [`oncekey_tlog`]. Not in backups: a restored cluster starts new logs.
+//! The transparency log; see [`oncekey_tlog`]. Every shard has a queue, and only the first has the other records.
+//! They are not in backups: a restored cluster starts a new log.
 
 use oncekey_tlog::{
-    Entry, Hash, Listed,
+    Entry, Hash,
     map::{Branch, Place},
     tree::Subtree,
 };
@@ -9,9 +10,10 @@ use oncekey_types::UserId;
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, Key, KeyReader, KeyWriter, Kind};
-use crate::command::TlogList;
+use crate::command::{ListVersion, TlogList};
 
-/// Numbers of the users whose newest device list the log may lack, from `start` to before `end`.
+/// Numbers of the users whose newest device list the log may lack, from `start` to before `end`. A user who
+/// moves to the end leaves a number without a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct TlogQueue {
     pub(crate) start: u64,
@@ -38,6 +40,8 @@ pub(crate) struct TlogKey;
 pub(crate) struct Tlog {
     /// The VRF public key. With another one, each user would get a second label.
     pub(crate) vrf_key: Hash,
+    /// How often lists were sequenced, even if the log had them all.
+    pub(crate) step: u64,
     /// Number of published entries.
     pub(crate) size: u64,
     /// The next entries. They are sequenced, but witnesses may not have cosigned them yet, so the other records do
@@ -104,12 +108,12 @@ impl Key for TlogMapKey {
 /// The label of a user, for what the commitment in the map opens to.
 pub(crate) struct TlogListedKey(pub(crate) Hash);
 
-impl BincodeValue for Listed {
+impl BincodeValue for ListVersion {
     const KIND: Kind = Kind::TlogListed;
 }
 
 impl Key for TlogListedKey {
-    type Value = Listed;
+    type Value = ListVersion;
 
     fn write(&self, bytes: &mut KeyWriter<'_>) {
         bytes.raw(&self.0);

@@ -129,7 +129,7 @@ struct Clients {
     nodes: HttpTransport,
     /// The probes have connections of their own, which no earlier fault has left hanging.
     probing: HttpTransport,
-    logs: Arc<TlogPolicy>,
+    policy: Arc<TlogPolicy>,
 }
 
 pub(crate) async fn run(
@@ -137,13 +137,13 @@ pub(crate) async fn run(
     sockets: Sockets,
     shared: Arc<Shared>,
     recorder: Recorder,
-    logs: TlogPolicy,
+    policy: TlogPolicy,
 ) -> Result<()> {
     let first = [format!("{}:{ADMIN}", Host::Node(NodeId(1)))];
     let config = Config::new(vec![first[0].parse()?], CallerId::new("clients")?)?;
     let transport = || HttpTransport::with_dial(config.clone(), Arc::new(sockets.clone()));
-    let (nodes, probing, logs) = (transport(), transport(), Arc::new(logs));
-    let clients = Clients { plan, shared: Arc::clone(&shared), recorder, nodes, probing, logs };
+    let (nodes, probing, policy) = (transport(), transport(), Arc::new(policy));
+    let clients = Clients { plan, shared: Arc::clone(&shared), recorder, nodes, probing, policy };
     let users: Vec<_> = (0..plan.users)
         .map(|number| UserId::new(format!("user-{number}")))
         .collect::<Result<_, _>>()?;
@@ -302,7 +302,7 @@ impl Clients {
         let call = call(Method::Get, path::user(&user), Bytes::new(), &user);
         let is_logged = |shown: &User| {
             let now = UnixSeconds(EPOCH_MS / 1000 + now().as_secs());
-            let proof = shown.tlog.as_ref().and_then(|it| it.verify(&user, &self.logs, now).ok());
+            let proof = shown.tlog.as_ref().and_then(|it| it.verify(&user, &self.policy, now).ok());
             proof.and_then(|proven| proven.listed).is_some_and(|listed| listed.seq == list.seq())
         };
         self.decide(&CallerId::new("auditor")?, &mut rng, &call, is_logged).await?;

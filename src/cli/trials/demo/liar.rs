@@ -98,7 +98,7 @@ pub(super) async fn refuses_false_keys(cluster: &Cluster) -> Result<bool> {
     Ok(is_refused)
 }
 
-/// A device that checks the transparency logs of `cluster`.
+/// A device that checks the transparency log of `cluster`.
 fn new_alice<T: Transport>(cluster: &Cluster, transport: T) -> Result<Client<T>> {
     let new = NewDevice::new("alice".parse()?, 1);
     let config = Config { tlog_policy: cluster.tlog_policy()?, ..Config::default() };

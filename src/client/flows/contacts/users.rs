@@ -102,8 +102,8 @@ impl<T: Transport> Client<T> {
         for_bundles: bool,
     ) -> Result<ServersClaim, CallError> {
         type Parsed = Result<NodeClaim, DeviceListRefused>;
-        let (user, logs) = (&known.user, self.config.tlog_policy.as_ref());
-        let parse = |reply: Result<User, _>| Ok(NodeClaim::parse(reply?, user, logs, self.now()));
+        let (user, policy) = (&known.user, self.config.tlog_policy.as_ref());
+        let parse = |reply: Result<User, _>| Ok(NodeClaim::parse(reply?, user, policy, self.now()));
         let is_same = |one: &Parsed, two: &Parsed| match (one, two) {
             (Ok(one), Ok(two)) => one.is_same(two),
             (one, two) => one.is_err() && two.is_err(),

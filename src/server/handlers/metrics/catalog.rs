@@ -311,12 +311,12 @@ const SHARDS: &[Metric] = &[
     ),
     gauge(
         "oncekey_tlog_complete_timestamp_seconds",
-        &["shard"],
-        "When this node, as leader, last had all device lists in the [transparency \
-         log](operations.md#transparency-logs).",
+        &[],
+        "When this node, as leader of shard 0, last had all device lists in the [transparency \
+         log](operations.md#transparency-log).",
         |now, out| {
-            for (shard, complete) in now.app.metrics.tlog_complete.lock().iter() {
-                out.labelled(&[shard], complete.0);
+            if let Some(complete) = *now.app.metrics.tlog_complete.lock() {
+                out.value(complete.0);
             }
         },
     ),

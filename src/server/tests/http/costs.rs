@@ -1,16 +1,12 @@
 //! Everything is paid by who causes it. The routes come from the node's own description, so a new route is tested,
 //! too, or makes a test fail until it is added here.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::future::join_all;
 use oncekey_api::path;
-use oncekey_server::{
-    Config,
-    config::{Tlog, UnitRate},
-};
-use oncekey_tlog::{Cosigner, Secret};
-use oncekey_types::{Epoch, limits};
+use oncekey_server::{Config, config::UnitRate};
+use oncekey_types::limits;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -26,6 +22,7 @@ use crate::{
         device::now,
         registration, until,
     },
+    tlog::with_log,
 };
 
 /// An address that honest users share with a stranger.
@@ -36,16 +33,6 @@ fn budgets(config: &mut Config, caller: u32, address: u32) {
     config.addresses.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
     config.http.caller_units = UnitRate { per_s: 1, burst: caller };
     config.addresses.units = UnitRate { per_s: 1, burst: address };
-}
-
-/// Logs whose only witness is down, so their entries are served but never published.
-fn with_logs(config: &mut Config) {
-    let secret = Secret::from_text(&"02".repeat(32)).unwrap();
-    let witness = Cosigner::new("witness.example", &[1; 32]).unwrap();
-    let logs = secret.logs("keys.example", Epoch::FIRST, 2, |_| String::new());
-    let policy = format!("{logs}witness w {} http://127.0.0.1:1\nquorum w\n", witness.public());
-    let (name, every) = ("keys.example".to_owned(), Duration::from_millis(50));
-    config.tlog = Some(Tlog { name, secret, witnesses: Some(policy.parse().unwrap()), every });
 }
 
 fn from(address: &str, request: &Request) -> Request {
@@ -162,7 +149,7 @@ async fn limited(node: &Fixture, limit: &str) -> f64 {
 async fn strangers_spend_nothing_of_the_users_at_their_address_on_any_route() {
     let world = World::with(1, |config| {
         budgets(config, 30, 30);
-        with_logs(config);
+        with_log(config);
     })
     .await;
     let forger = Issuer::with(1, "one");
@@ -351,13 +338,12 @@ async fn without_quorum(change: impl Fn(&mut Config), before: impl AsyncFn(&Fixt
 /// Without a quorum, whatever needs a round of Raft fails.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_files_of_a_log_and_requests_over_a_budget_need_no_round_of_raft() {
-    let shard = async |node: &Fixture| node.raft.shard_of(&"bob".parse().unwrap());
     let file = async |node: &Fixture, name: &str| {
-        node.send(Request::get(format!("/v1/tlog/{}/{name}", shard(node).await))).await
+        node.send(Request::get(format!("/v1/tlog/0/{name}"))).await
     };
     let change = |config: &mut Config| {
         budgets(config, 1000, 4);
-        with_logs(config);
+        with_log(config);
     };
     let World { node, .. } = without_quorum(change, async |node| {
         until(async || file(node, "tile/entries/000.p/1").await.status == 200).await;

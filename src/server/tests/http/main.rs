@@ -19,4 +19,5 @@ mod protocol_page;
 mod rights;
 mod signatures;
 mod support;
+mod tlog;
 mod tls;

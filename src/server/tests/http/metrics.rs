@@ -59,13 +59,8 @@ async fn every_metric_is_documented_and_counts() {
     assert!(text.ends_with("# EOF\n") && !text.contains("bob"), "{text}");
     let mut documented = documented();
     for (name, (_, labels)) in &mut documented {
-        // This node has no certificates, no transparency log and no other replicas.
-        let others = [
-            "oncekey_certificate_",
-            "oncekey_peer_",
-            "oncekey_tlog_",
-            "oncekey_shard_replica_lag_entries",
-        ];
+        // This node has no certificates and no other replicas.
+        let others = ["oncekey_certificate_", "oncekey_peer_", "oncekey_shard_replica_lag_entries"];
         if others.iter().any(|other| name.starts_with(other)) {
             labels.clear();
         }

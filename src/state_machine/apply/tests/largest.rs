@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use oncekey_tlog::vrf;
 use oncekey_types::{
     ByteString, CallerId, DeviceId, IdempotencyKey, LogIndex, OneTimePreKeyId, PreKeyKind,
-    RegistrationId, ShardId, TimestampMs, UnixSeconds, UserId,
+    RegistrationId, TimestampMs, UnixSeconds, UserId,
     key::{KemPreKey, OneTimePreKey, SignedPreKey},
     limits::*,
 };
@@ -165,20 +165,22 @@ impl Largest {
 
     /// Puts the largest step into the transparency log.
     fn log_lists(&mut self) {
+        // The first user has changed its list, and left the first number empty.
+        self.apply_one(Command::Tlog(TlogStep::Dequeue { end: 1 }));
         for number in 1..TLOG_BATCH_MAX {
             let user = UserId::new(format!("{number:0>USER_ID_MAX_BYTES$}")).unwrap();
             let mut register = Register::sample(user, DeviceId(1), []);
             register.device_list = Some(self.list(1, std::slice::from_ref(&register)));
             self.apply_one(Command::Register(register.into()));
         }
-        let queue = self.answer(&Query::Tlog(ShardId(0), TlogQuery::Queue));
-        let QueryResult::TlogQueue(TlogQueued { first, lists }) = queue else { panic!() };
+        let queue = self.answer(&Query::tlog(TlogQuery::Queue { limit: usize::MAX }));
+        let QueryResult::TlogQueue(TlogQueued { lists, .. }) = queue else { panic!() };
         let key = vrf::SecretKey::from_seed(&[1; 64]);
         let lists: Vec<_> =
             lists.into_iter().map(|(user, list)| TlogList::new(&key, &user, list)).collect();
         assert_eq!(lists.len(), TLOG_BATCH_MAX);
         let vrf_key = *key.public().as_bytes();
-        self.apply_one(Command::Tlog(TlogStep::Sequence { vrf_key, first, lists }));
+        self.apply_one(Command::Tlog(TlogStep::Sequence { vrf_key, step: 0, lists }));
     }
 
     /// Checks the length of each record, and copies them through a snapshot. Returns their kinds.

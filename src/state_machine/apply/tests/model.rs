@@ -43,6 +43,7 @@ pub(super) struct User {
     /// The public keys of all uploads.
     uploaded: Vec<ByteString>,
     pub(super) lists: Vec<DeviceList>,
+    resets: u32,
     /// Whether its devices sign, once that is decided.
     pub(super) signs: Option<bool>,
     start_over: Option<StartOver>,
@@ -111,7 +112,13 @@ impl User {
         for device in self.devices.values_mut() {
             device.was_listed |= is_on(list, &device.register);
         }
+        let is_replaced = |last: &DeviceList| last.signed.account_key != list.signed.account_key;
+        self.resets += u32::from(self.lists.last().is_some_and(is_replaced));
         self.lists.push(list.clone());
+    }
+
+    fn delete_lists(&mut self) {
+        self.resets += u32::from(!std::mem::take(&mut self.lists).is_empty());
     }
 
     /// Whether the keys of `device` are handed out.
@@ -199,7 +206,7 @@ impl Model {
         new.deficits.retain(|(_, caller), _| caller.is_none());
         for user in new.users.values_mut() {
             user.uploaded.clear();
-            user.start_over = None;
+            (user.start_over, user.resets) = (None, 0);
             let skipped = user.registrations + RESTORE_REGISTRATIONS_SKIPPED;
             user.registrations = skipped.max((epoch.0 / 1000) as u32 - 1);
             for device in user.devices.values_mut() {
@@ -300,7 +307,7 @@ impl Model {
             user.signs = Some(signs);
         }
         if changes_to_tokens {
-            user.lists.clear();
+            user.delete_lists();
         }
         user.registrations = first.max(user.registrations + 1);
         user.uploaded.extend(keys.iter().map(|key| key.key.clone()));
@@ -430,7 +437,7 @@ impl Model {
         }
         user.remove(command.device);
         if command.by.token == Token::Operator && command.seq.is_none() && user.devices.is_empty() {
-            user.lists.clear();
+            user.delete_lists();
             user.signs = None;
         }
         Ok(Outcome::DeviceRemoved)
@@ -480,9 +487,7 @@ impl Model {
                     digest: pool_digest(Some(&device.signed), &shown(device)),
                 }))
             }
-            Query::Tlog(..) | Query::UserWithProof { .. } => {
-                unreachable!("the tests of the log ask")
-            }
+            Query::Tlog(..) => unreachable!("the tests of the log ask"),
             Query::Summary { user, device, .. } => {
                 let found = known(user).and_then(|user| {
                     let list = user.lists.last().map(|list| list.seq);
@@ -509,6 +514,7 @@ impl Model {
                     user: id.clone(),
                     devices: user.devices.values().map(Device::view).collect(),
                     device_list: user.lists.last().cloned(),
+                    resets: user.resets,
                 }))
             }
             Query::Peek { user, devices } => QueryResult::Peek(known(user).and_then(|user| {

@@ -1,7 +1,7 @@
 //! The transparency log, with real keys.
 
 use oncekey_tlog::{Cosigner, LogSigner, Note, Proven, label_of, tree, vrf};
-use oncekey_types::{ShardId, UnixSeconds};
+use oncekey_types::{Epoch, ShardId, UnixSeconds};
 
 use super::shard::*;
 use crate::{
@@ -11,10 +11,13 @@ use crate::{
 };
 
 const NOW: UnixSeconds = UnixSeconds(1_800_000_000);
-const ORIGIN: &str = "keys.example/0/0";
+const ORIGIN: &str = "keys.example/0";
 
-/// The leader of a shard, its keys, and a witness.
+/// The leader of the first shard, its keys, and a witness.
 struct Leader {
+    /// The first shard, which has the log.
+    first: Shard,
+    /// The shard of bob.
     shard: Shard,
     vrf: vrf::SecretKey,
     signer: LogSigner,
@@ -23,12 +26,21 @@ struct Leader {
     cosigned: (u64, oncekey_tlog::Hash),
 }
 
+/// What a leader has read before it sequences.
+#[derive(Clone)]
+struct Read {
+    step: u64,
+    lists: Vec<TlogList>,
+    end: u64,
+}
+
 impl Leader {
     /// Device 1 of bob is registered.
     fn new() -> Self {
         let mut shard = Shard::new();
         shard.register(1, 1, &[]);
         Self {
+            first: Shard::new(),
             shard,
             vrf: vrf::SecretKey::from_seed(&[1; 64]),
             signer: LogSigner::new(ORIGIN, &[2; 32]).unwrap(),
@@ -38,17 +50,38 @@ impl Leader {
     }
 
     fn ask(&self, query: TlogQuery) -> QueryResult {
-        query::answer(&self.shard.state, &Query::Tlog(ShardId(0), query)).unwrap()
+        query::answer(&self.first.state, &Query::tlog(query)).unwrap()
     }
 
-    /// The step for the users that are in the queue.
-    fn order(&self) -> Command {
-        let QueryResult::TlogQueue(TlogQueued { first, lists }) = self.ask(TlogQuery::Queue) else {
+    fn queued(&self) -> TlogQueued {
+        let query = Query::Tlog(ShardId(1), TlogQuery::Queue { limit: usize::MAX });
+        let Ok(QueryResult::TlogQueue(queued)) = query::answer(&self.shard.state, &query) else {
             panic!()
         };
+        queued
+    }
+
+    /// Reads the step counter and the queue.
+    fn read(&self) -> Read {
+        let QueryResult::TlogHead(head) = self.ask(TlogQuery::Head { old: 0 }) else { panic!() };
+        let TlogQueued { numbers, lists, .. } = self.queued();
         let lists = lists.into_iter().map(|(user, list)| TlogList::new(&self.vrf, &user, list));
-        let (vrf_key, lists) = (*self.vrf.public().as_bytes(), lists.collect());
-        Command::Tlog(TlogStep::Sequence { vrf_key, first, lists })
+        Read { step: head.step, lists: lists.collect(), end: numbers.end }
+    }
+
+    /// Sequences what was read, and dequeues it if that succeeds.
+    fn sequence(&mut self, Read { step, lists, end }: Read) -> Outcome {
+        let vrf_key = *self.vrf.public().as_bytes();
+        match self.first.apply(Command::Tlog(TlogStep::Sequence { vrf_key, step, lists })) {
+            Outcome::TlogAdvanced => self.shard.apply(Command::Tlog(TlogStep::Dequeue { end })),
+            refused => refused,
+        }
+    }
+
+    /// Takes all steps once.
+    fn advance(&mut self) {
+        assert_eq!(self.sequence(self.read()), Outcome::TlogAdvanced);
+        assert_eq!(self.publish(), Outcome::TlogAdvanced);
     }
 
     /// Has the next head cosigned. The witness refuses one that does not continue the last.
@@ -67,19 +100,32 @@ impl Leader {
     fn publish(&mut self) -> Outcome {
         let (size, note) = self.cosign();
         let checkpoint = note.to_string();
-        self.shard.apply(Command::Tlog(TlogStep::Publish { size, checkpoint }))
+        self.first.apply(Command::Tlog(TlogStep::Publish { size, checkpoint }))
+    }
+
+    fn proof(&self) -> TlogProof {
+        let (output, vrf) = self.vrf.prove(user().as_str().as_bytes());
+        let query = TlogQuery::Proof { label: label_of(&output), vrf: vrf.into() };
+        let QueryResult::TlogProof(Some(proof)) = self.ask(query) else { panic!() };
+        proof
+    }
+
+    /// Whether clients get a proof with bob.
+    fn sends_proof(&self) -> bool {
+        self.proof().for_user(&self.shard.view().unwrap()).is_some()
+    }
+
+    /// An operator removes bob's device, and a new one registers.
+    fn reset(&mut self, seq: u64) {
+        self.shard.remove(1);
+        self.shard.register(1, seq, &[]);
     }
 
     /// What the log proves about bob.
     fn proven(&self) -> Proven {
-        let (output, vrf) = self.vrf.prove(user().as_str().as_bytes());
-        let query = TlogQuery::Proof { label: label_of(&output), vrf: vrf.into() };
-        let QueryResult::TlogProof(Some(TlogProof { proof, .. })) = self.ask(query) else {
-            panic!()
-        };
         let (log, witness, vrf) = (self.signer.public(), self.witness.public(), self.vrf.public());
-        let logs = format!("# vrf {vrf}\nlog {log}\nwitness w {witness}\nquorum w");
-        proof.verify(&user(), &logs.parse().unwrap(), NOW).unwrap()
+        let policy = format!("# vrf {vrf}\nlog {log}\nwitness w {witness}\nquorum w");
+        self.proof().proof.verify(&user(), &policy.parse().unwrap(), NOW).unwrap()
     }
 
     fn proven_seq(&self) -> (Option<u64>, u32) {
@@ -92,11 +138,11 @@ impl Leader {
 fn a_device_list_is_proven_once_its_entry_is_published() {
     let mut leader = Leader::new();
     leader.shard.apply(put_list(1, &[1]));
-    let order = leader.order();
-    assert_eq!(leader.shard.apply(order.clone()), Outcome::TlogAdvanced);
+    assert_eq!(leader.sequence(leader.read()), Outcome::TlogAdvanced);
+    assert!(leader.queued().numbers.is_empty());
     let unpublished = leader.ask(TlogQuery::Proof { label: [0; 32], vrf: [0; 80].into() });
     assert_eq!(unpublished, QueryResult::TlogProof(None), "no witness has seen the entry");
-    assert_eq!(leader.shard.apply(order), Outcome::Refused(Refusal::TlogMoved));
+    assert_eq!(leader.sequence(leader.read()), Outcome::Refused(Refusal::TlogMoved));
     assert_eq!(leader.publish(), Outcome::TlogAdvanced);
     assert_eq!(leader.proven_seq(), (Some(1), 1));
     assert_eq!(leader.proven().listed.unwrap().account_key, [1; 32].into());
@@ -106,88 +152,134 @@ fn a_device_list_is_proven_once_its_entry_is_published() {
 fn leaders_that_die_between_two_steps_leave_one_history() {
     let mut leader = Leader::new();
     leader.shard.apply(put_list(1, &[1]));
-    // Read before the next list, proposed after it: the user is in the queue again.
-    let late = leader.order();
+    // Read before the next list, sequenced after it: the user stays in the queue.
+    let late = leader.read();
     leader.shard.apply(put_list(2, &[1]));
-    leader.shard.apply(late.clone());
-    let order = leader.order();
-    leader.shard.apply(order);
+    leader.sequence(late);
     // The old leader has the head cosigned and dies. The next one gets to the same head.
     let (size, lost) = leader.cosign();
-    assert_eq!(leader.shard.apply(late), Outcome::Refused(Refusal::TlogMoved));
     leader.publish();
-    leader.shard.apply(put_list(3, &[1]));
-    let order = leader.order();
-    leader.shard.apply(order);
-    leader.publish();
-    assert_eq!(leader.proven_seq(), (Some(3), 2));
+    leader.advance();
+    assert_eq!(leader.proven_seq(), (Some(2), 2));
     let checkpoint = lost.to_string();
-    let late = leader.shard.apply(Command::Tlog(TlogStep::Publish { size, checkpoint }));
+    let late = leader.first.apply(Command::Tlog(TlogStep::Publish { size, checkpoint }));
     assert_eq!(late, Outcome::Refused(Refusal::TlogMoved));
+}
+
+#[test]
+fn a_stalled_leader_is_refused_after_a_step_that_added_no_entry() {
+    let mut leader = Leader::new();
+    leader.advance();
+    leader.shard.apply(put_list(1, &[1]));
+    let stalled = leader.read();
+    leader.reset(9);
+    leader.advance();
+    assert_eq!(leader.sequence(stalled), Outcome::Refused(Refusal::TlogMoved));
+    assert_eq!(leader.proven_seq(), (None, 1));
+    assert!(leader.sends_proof(), "the log knows of the reset");
+}
+
+#[test]
+fn of_two_lists_of_a_user_in_one_step_the_log_takes_the_newer() {
+    for is_reversed in [false, true] {
+        let mut leader = Leader::new();
+        leader.shard.apply(put_list(1, &[1]));
+        leader.shard.apply(put_list(2, &[1]));
+        let older = leader.read();
+        leader.reset(9);
+        leader.shard.apply(put_list(1, &[1]));
+        let mut both = leader.read();
+        both.lists.extend(older.lists);
+        if is_reversed {
+            both.lists.reverse();
+        }
+        leader.sequence(both);
+        leader.publish();
+        assert_eq!(leader.proven_seq(), (Some(1), 1));
+    }
 }
 
 #[test]
 fn a_list_that_an_operator_removes_is_gone_from_the_log() {
     let mut leader = Leader::new();
-    let publish = |leader: &mut Leader| {
-        let order = leader.order();
-        leader.shard.apply(order);
-        leader.publish();
-        leader.proven_seq()
-    };
     leader.shard.apply(put_list(1, &[1]));
-    assert_eq!(publish(&mut leader), (Some(1), 1));
-    // Read before the removal, proposed after it.
+    leader.advance();
+    leader.reset(9);
+    leader.advance();
+    assert_eq!(leader.proven_seq(), (None, 2));
+    leader.shard.apply(put_list(1, &[1]));
+    leader.advance();
+    assert_eq!(leader.proven_seq(), (Some(1), 3));
+}
+
+#[test]
+fn no_proof_is_sent_while_a_list_from_before_a_reset_can_still_enter_the_log() {
+    let mut leader = Leader::new();
+    leader.advance();
+    leader.shard.apply(put_list(1, &[1]));
+    assert!(leader.sends_proof());
+    let (late, earlier_proof) = (leader.read(), leader.proof());
+    leader.reset(9);
+    assert!(!leader.sends_proof(), "the log agrees that bob has no list, but it will get one");
+    leader.sequence(late);
+    leader.publish();
+    assert!(!leader.sends_proof());
+    leader.advance();
+    assert!(leader.sends_proof());
+    assert_eq!(earlier_proof.for_user(&leader.shard.view().unwrap()), None);
+}
+
+#[test]
+fn no_proof_is_sent_with_a_list_that_is_older() {
+    let mut leader = Leader::new();
+    leader.shard.apply(put_list(1, &[1]));
+    let earlier = leader.shard.view().unwrap();
     leader.shard.apply(put_list(2, &[1]));
-    let late = leader.order();
-    leader.shard.remove(1);
-    leader.shard.apply(late);
-    assert_eq!(publish(&mut leader), (None, 2));
-    leader.shard.register(1, 9, &[]);
-    leader.shard.apply(put_list(1, &[1]));
-    assert_eq!(publish(&mut leader), (Some(1), 3));
+    leader.advance();
+    assert_eq!(leader.proof().for_user(&earlier), None);
+    leader.reset(9);
+    leader.advance();
+    assert_eq!(leader.proof().for_user(&earlier), None);
 }
 
 #[test]
 fn a_node_with_another_secret_adds_nothing() {
     let mut leader = Leader::new();
+    leader.advance();
     leader.shard.apply(put_list(1, &[1]));
-    let order = leader.order();
-    leader.shard.apply(order);
-    leader.publish();
-    leader.shard.apply(put_list(2, &[1]));
     let right = std::mem::replace(&mut leader.vrf, vrf::SecretKey::from_seed(&[9; 64]));
-    let order = leader.order();
-    assert_eq!(leader.shard.apply(order), Outcome::Refused(Refusal::TlogOtherSecret));
+    assert_eq!(leader.sequence(leader.read()), Outcome::Refused(Refusal::TlogOtherSecret));
     leader.vrf = right;
-    let order = leader.order();
-    assert_eq!(leader.shard.apply(order), Outcome::TlogAdvanced);
+    leader.advance();
 }
 
 #[test]
-fn tiles_have_all_hashes_and_entries_that_witnesses_are_asked_for() {
+fn tiles_have_all_hashes_and_entries_that_witnesses_are_asked_for_in_their_epoch() {
     let mut leader = Leader::new();
     for seq in 1..=3 {
         leader.shard.apply(put_list(seq, &[1]));
-        let order = leader.order();
-        leader.shard.apply(order);
+        leader.sequence(leader.read());
         if seq < 3 {
             leader.publish();
         }
     }
-    let tile = |level, index, width| match leader.ask(TlogQuery::Tile { level, index, width }) {
-        QueryResult::TlogTile(tile) => tile.map(|tile| tile.0.len()),
+    let read = |query| match leader.ask(query) {
+        QueryResult::TlogTile(tile) => tile.map(|tile| tile.0),
         other => panic!("{other:?}"),
+    };
+    let epoch = Epoch::FIRST;
+    let tile = |level, index, width| {
+        read(TlogQuery::Tile { epoch, level, index, width }).map(|tile| tile.len())
     };
     assert_eq!([tile(0, 0, 2), tile(0, 0, 3)], [Some(64), Some(96)]);
     assert_eq!([tile(0, 0, 0), tile(0, 0, 4), tile(0, 1, 1), tile(1, 0, 1)], [None; 4]);
     assert_eq!([tile(7, 0, 1), tile(255, 0, 1), tile(0, u64::MAX, 256)], [None; 3]);
-    let QueryResult::TlogTile(Some(bundle)) = leader.ask(TlogQuery::Entries { index: 0, width: 3 })
-    else {
-        panic!()
-    };
-    assert_eq!(bundle.0.len(), 3 * (2 + oncekey_tlog::Entry::BYTES));
-    assert_eq!(bundle.0[..3], [0, 101, 1]);
+    let bundle = read(TlogQuery::Entries { epoch, index: 0, width: 3 }).unwrap();
+    assert_eq!(bundle.len(), 3 * (2 + oncekey_tlog::Entry::BYTES));
+    assert_eq!(bundle[..3], [0, 101, 1]);
+    let epoch = Epoch(7);
+    assert_eq!(read(TlogQuery::Tile { epoch, level: 0, index: 0, width: 1 }), None);
+    assert_eq!(read(TlogQuery::Entries { epoch, index: 0, width: 1 }), None);
 }
 
 #[test]
