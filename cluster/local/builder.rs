@@ -298,7 +298,7 @@ fn planned(setup: &Setup, dir: &Path) -> Result<(Plan, BTreeMap<NodeId, Home>)> 
     let plan = Plan::new(
         name_of(dir),
         setup.engine.unwrap_or_default(),
-        setup.shards.unwrap_or(limits::SHARDS_DEFAULT),
+        setup.shards.unwrap_or(1),
         setup.regions.clone(),
         nodes,
     );

@@ -58,6 +58,7 @@ pub(crate) struct Plan {
     version: u32,
     pub(crate) cluster: String,
     pub(crate) engine: Engine,
+    /// The cluster is split into so many shards when it is formed.
     pub(crate) shards: u16,
     pub(crate) regions: Option<Regions>,
     /// Whether the nodes were made a cluster.
@@ -132,7 +133,6 @@ impl Plan {
         set(&mut config, "listen.peer", addresses.peer.to_string())?;
         set(&mut config, "listen.admin", addresses.admin.to_string())?;
         set(&mut config, "cluster.name", self.cluster.as_str())?;
-        set(&mut config, "cluster.shards", i64::from(self.shards))?;
         let others = self.nodes.iter().filter(|(id, _)| **id != node);
         let peers = others.map(|(_, other)| Value::from(other.peer.to_string()));
         set(&mut config, "cluster.join", peers.collect::<Vec<_>>())?;

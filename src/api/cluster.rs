@@ -27,12 +27,37 @@ pub struct Cluster {
     pub voting_regions: Vec<String>,
     /// Whether replicas are moving, or will.
     pub rebalancing: bool,
+    /// Set while shards split or wait to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub splitting: Option<Splitting>,
     /// The leader of the Raft group that decides on members and placement.
     pub membership_leader: Option<NodeId>,
     /// The nodes as they report themselves, in the order of their ids: the one that answers now, the
     /// others a second ago.
     pub nodes: Vec<NodeState>,
     pub differing: Vec<DifferingSetting>,
+}
+
+/// The splits that an operator has asked for, or that are due because nodes were added. One runs at a time.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Splitting {
+    /// The number of shards, without the one that a running split is filling.
+    pub shards: u16,
+    pub shards_wanted: u16,
+    pub running: Option<RunningSplit>,
+    /// Why no users move at the moment, and what to do, for people.
+    pub postponed: Option<String>,
+}
+
+/// Half of the users of a shard are moving to a new one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RunningSplit {
+    pub source: ShardId,
+    pub target: ShardId,
+    /// How many of them have arrived, 0 to 100.
+    pub percent: u8,
 }
 
 /// A setting that must be the same on all nodes and is not.
@@ -312,6 +337,17 @@ pub struct Pause {
 pub struct Regions {
     /// Values of `node.region`, in the order in which they should lead. With none, all regions vote alike.
     pub voting: Vec<String>,
+}
+
+/// `POST` [`CLUSTER_SPLIT`](crate::path::CLUSTER_SPLIT): split shards until there are so many. It replaces the number
+/// of an earlier request; a split that is running goes on. The reply has no body and comes when this is committed;
+/// [`Cluster`] shows how far it is.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Split {
+    /// 1 to 256, and no fewer than there are. Without it, the number that fits the nodes.
+    pub shards: Option<u16>,
 }
 
 /// `PUT` [`FAILPOINT`](crate::path::FAILPOINT): crash at this point.

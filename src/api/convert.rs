@@ -210,9 +210,11 @@ impl From<Refusal> for Problem {
             }
             Refusal::TokenRequired => (Code::TokenMissing, none),
             Refusal::RemovalNotAllowed => (Code::RemovalNotAllowed, none),
-            Refusal::BeingRestored => (Code::NotReady, none),
+            // Nodes follow a user who has moved, so only a step of a restore can end with the second.
+            Refusal::BeingRestored | Refusal::NotOwner { .. } => (Code::NotReady, none),
             // No client asks for a step of the transparency log.
             Refusal::TlogMoved | Refusal::TlogOtherSecret => (Code::Internal, none),
+            Refusal::SplitMoved => (Code::Internal, none),
             Refusal::NotNew | Refusal::NoRestore => (Code::ClusterNotNew, none),
         };
         Self::with(code, detail, extensions)

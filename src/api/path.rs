@@ -39,6 +39,7 @@ pub const CLUSTER_JOIN: &str = "/v1/cluster/join";
 pub const CLUSTER_DRAIN: &str = "/v1/cluster/drain";
 pub const CLUSTER_PAUSE: &str = "/v1/cluster/pause";
 pub const CLUSTER_REGIONS: &str = "/v1/cluster/regions";
+pub const CLUSTER_SPLIT: &str = "/v1/cluster/split";
 
 pub const BACKUP: &str = "/v1/cluster/backup";
 pub const SHARD_BACKUP: &str = "/v1/cluster/backup/{shard}";

@@ -111,10 +111,9 @@ impl Format {
 }
 
 const IDENTITY: &[u8] = br#"{
-  "version": 1,
+  "version": 2,
   "cluster": "oncekey",
   "node": 1,
-  "shards": 4,
   "incarnation": 11400714819323198485,
   "secret": [1, 2, 3, 4],
   "peers": { "2": 7, "3": 9 },
@@ -192,7 +191,6 @@ fn hello(purpose: Purpose) -> Hello {
     Hello {
         protocols: Protocols::default(),
         cluster: "oncekey".to_owned(),
-        shards: 4,
         node: NodeId(1),
         incarnation: incarnation(),
         progress: progress(),

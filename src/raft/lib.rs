@@ -128,6 +128,7 @@ pub use node::{
     backup::{BackupError, ShardBackup},
     config::NodeConfig,
     error::{StartError, SubmitError},
+    growth::{RunningSplit, SplitStatus},
     local_read::LocalRead,
     reports::{NodeHealth, NodeReport, ServerTroubles, ShardReport, Totals, TroubleReport},
     requests::{Committed, Read},
@@ -143,7 +144,7 @@ pub use oncekey_storage::{
     wal::{WalStats, WalTimes},
 };
 pub use replication::{
+    metas::EpochStatus,
     metrics::{KINDS, NodeMetrics, POOL_SIZES, ShardMetrics},
-    origins::EpochStatus,
     watchers::Watch,
 };

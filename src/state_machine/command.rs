@@ -6,13 +6,16 @@
 
 use oncekey_tlog::{Hash, Listed, label_of, vrf};
 use oncekey_types::{
-    BackupId, ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, PreKeyKind, RegistrationId,
-    Seq, TimestampMs, UnixSeconds, UserId,
+    BackupId, ByteString, CallerId, DeviceId, Epoch, HashRange, IdempotencyKey, LogIndex,
+    PreKeyKind, RegistrationId, Seq, TimestampMs, UnixSeconds, UserId,
     key::{self, IdentityKey, IdentityKind, OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
 
-use crate::origin::EpochSignature;
+use crate::{
+    origin::{EpochSignature, ShardOrigin},
+    retry::{FetchParams, Retry},
+};
 
 /// The content of one log entry: commands that are applied together, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -74,10 +77,14 @@ pub enum Command {
     Restore(Restore),
     /// One step of the transparency log. Only the leader of the first shard takes them.
     Tlog(TlogStep),
+    /// Give up users in a split. Only the shard's leader proposes it.
+    Release(Release),
+    /// Take over users in a split. Only the leader of the source sends it.
+    Import(Box<Import>),
 }
 
 impl Command {
-    /// The user whose records the command reads or writes; `None` for a restore and for the transparency log.
+    /// The user whose records the command reads or writes; `None` for a restore, a split and the transparency log.
     pub fn user(&self) -> Option<&UserId> {
         match self {
             Self::Register(command) => Some(&command.user),
@@ -86,7 +93,16 @@ impl Command {
             Self::RemoveDevice(command) => Some(&command.user),
             Self::PutDeviceList(command) => Some(&command.user),
             Self::Fetch(command) => Some(&command.user),
-            Self::Restore(_) | Self::Tlog(_) => None,
+            Self::Restore(_) | Self::Tlog(_) | Self::Release(_) | Self::Import(_) => None,
+        }
+    }
+
+    /// The hashes of the users who may leave or enter the shard with this command.
+    pub fn moving_users(&self) -> Option<HashRange> {
+        match self {
+            Self::Release(Release { adopted, to }) => Some(HashRange { start: *adopted, end: *to }),
+            Self::Import(import) => import.adopt.map(|_| import.range),
+            _ => None,
         }
     }
 
@@ -100,7 +116,9 @@ impl Command {
             | Self::PutDeviceList(_)
             | Self::Fetch(_)
             | Self::Restore(_)
-            | Self::Tlog(_) => None,
+            | Self::Tlog(_)
+            | Self::Release(_)
+            | Self::Import(_) => None,
         }
     }
 }
@@ -302,6 +320,15 @@ pub struct Fetch {
 }
 
 impl Fetch {
+    pub(crate) fn params(&self) -> FetchParams {
+        FetchParams {
+            user: self.user.clone(),
+            devices: self.devices.clone(),
+            kinds: self.kinds.clone(),
+            require_one_time_prekey: self.require_one_time_prekey,
+        }
+    }
+
     /// Whether it asks for the bundle of `device`.
     pub(crate) fn includes(&self, device: DeviceId) -> bool {
         self.devices.as_ref().is_none_or(|named| named.binary_search(&device).is_ok())
@@ -323,18 +350,56 @@ pub enum RestoreStep {
     Begin(Option<EpochSignature>),
     /// Records of the backup, at most
     /// [`RESTORE_PUT_MAX_BYTES`](oncekey_types::limits::RESTORE_PUT_MAX_BYTES) in total.
-    Put(Vec<RestoredRecord>),
+    Put(Vec<RawRecord>),
     /// Completes the restore and opens the shard.
     End,
 }
 
-/// A record from a backup.
+/// A record from a backup or from another shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct RestoredRecord {
+pub struct RawRecord {
     #[serde(with = "oncekey_types::octets")]
     pub key: Vec<u8>,
     #[serde(with = "oncekey_types::octets")]
     pub value: Vec<u8>,
+}
+
+/// The source's step in a split.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Release {
+    /// The target owns the hashes below this one. An old value does no harm.
+    pub adopted: u64,
+    /// If the target has adopted all users that were released so far, release those below this hash.
+    pub to: u64,
+}
+
+/// The target's step in a split: a part of what the source has of the users that it has released. An
+/// [`Export`](crate::split::Export) makes the parts.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Import {
+    /// The hashes of the users. The range must begin where that of the target ends.
+    pub range: HashRange,
+    /// The index of the source's state that all parts are from.
+    pub index: LogIndex,
+    /// The number of this part, from 0.
+    pub part: u64,
+    pub records: Vec<RawRecord>,
+    /// Fetches that took keys and can still be retried, oldest first.
+    pub retries: Vec<Retry>,
+    /// The users whose device list the transparency log may lack.
+    pub queued_for_tlog: Vec<UserId>,
+    /// Set in the last part, with which the target adopts the users.
+    pub adopt: Option<Inherited>,
+}
+
+/// What the target of a split takes from the source, besides the users.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Inherited {
+    /// The source's log time, to which the users' rate limits refer.
+    pub time: TimestampMs,
+    pub origin: ShardOrigin,
+    /// See [`ShardMeta::is_used`](crate::outcome::ShardMeta::is_used).
+    pub is_used: bool,
 }
 
 /// A step of the transparency log. Ordinals are stable, never reuse.

@@ -7,8 +7,8 @@ use crate::{
     command::{DeviceList, ListVersion},
     record::{
         Kind, Value, account::Account, callers::CallerOverflow, device::Device,
-        idempotency::IdempotencyRecord, meta::Meta, pool::PreKeyChunk, tlog::Tlog,
-        used_keys::UsedKeys,
+        idempotency::IdempotencyRecord, import::PendingImport, meta::Meta, pool::PreKeyChunk,
+        tlog::Tlog, used_keys::UsedKeys,
     },
 };
 
@@ -31,6 +31,7 @@ pub fn record_again(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         Kind::TlogMap => again::<Branch>(value),
         Kind::TlogListed => again::<ListVersion>(value),
         Kind::CallerOverflow => again::<CallerOverflow>(value),
+        Kind::PendingImport => again::<PendingImport>(value),
     }
 }
 

@@ -10,7 +10,8 @@
 //! [`apply()`] takes the state and a [`Batch`](command::Batch) of commands, the content of one log entry. It returns
 //! one [`Outcome`](outcome::Outcome) for each command, and the [`Changes`](state::Changes) that the caller must commit
 //! atomically. A node calls [`apply_next`], which does the same faster. [`query::answer`] reads. [`snapshot`] encodes a
-//! whole state, or the part of it that belongs in a backup, and [`codec`] encodes entries.
+//! whole state, or the part of it that belongs in a backup, and [`codec`] encodes entries. [`split`] explains how
+//! users move to another shard.
 //!
 //! The state is a map from bytes to bytes, behind [`StateRead`](state::StateRead). `record/mod.rs` lists its records,
 //! and `apply/mod.rs` lists the rules that commands follow.
@@ -56,7 +57,7 @@
 //!   spares every replica the work.
 //! - Nothing is made durable here, and nothing knows of Raft. `oncekey-raft` connects this crate to a log and to
 //!   `oncekey-storage`.
-//! - A shard knows nothing of other shards.
+//! - A shard knows only its own range of users, and nothing of other shards. Shards do not merge.
 //! - An account is never deleted, so that its ids never repeat.
 //! - Idempotency records expire. A fetch that is repeated later counts as a new one, and takes another key.
 
@@ -69,14 +70,19 @@ mod fault;
 pub mod fuzzing;
 mod origin;
 pub mod outcome;
+mod ownership;
+mod prekey_result;
 pub mod query;
 mod record;
+mod retry;
 pub mod snapshot;
+pub mod split;
 pub mod state;
 
 pub use apply::{Applied, IdempotencyIndex, Observation, apply, apply_next};
 pub use fault::ApplyFault;
 pub use origin::{EpochSignature, ShardOrigin};
+pub use ownership::Ownership;
 pub use record::{
     CorruptRecord, Kind,
     backup::{BackupTotals, owner_of},

@@ -7,14 +7,16 @@ use std::ops::Range;
 
 use oncekey_tlog::{Agreement, Hash, Proof};
 use oncekey_types::{
-    ByteString, DeviceId, Epoch, LogIndex, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq,
-    SignedPreKeyId, TimestampMs, UserId, key::OneTimePreKey,
+    ByteString, DeviceId, Epoch, HashRange, LogIndex, OneTimePreKeyId, PreKeyKind, RegistrationId,
+    Seq, SignedPreKeyId, TimestampMs, UserId,
 };
 use serde::{Deserialize, Serialize};
 
+pub use crate::prekey_result::OneTimePreKeyResult;
 use crate::{
     command::{DeviceInfo, DeviceList, ListVersion, WriteTag},
-    origin::EpochSignature,
+    origin::{EpochSignature, ShardOrigin},
+    ownership::Ownership,
 };
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -38,6 +40,18 @@ pub enum Outcome {
     Restored(Restored),
     /// A step of the transparency log is done.
     TlogAdvanced,
+    /// A step of a split is done, and leaves the shard with these users.
+    SplitAdvanced(Ownership),
+}
+
+/// What a shard says about itself.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ShardMeta {
+    pub ownership: Ownership,
+    /// The target of a split learns it when it adopts its first users.
+    pub origin: ShardOrigin,
+    /// Whether a device has ever registered in this shard, or in one that it was split from.
+    pub is_used: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -86,17 +100,6 @@ pub struct Bundle {
     pub info: DeviceInfo,
     /// One for each kind asked for, in that order.
     pub one_time_prekeys: Vec<(PreKeyKind, OneTimePreKeyResult)>,
-}
-
-/// A one-time prekey of a bundle, or the reason why there is none.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum OneTimePreKeyResult<K = OneTimePreKey> {
-    /// This key; it is never handed out again.
-    Issued(K),
-    /// The pool is empty, or the device is not on the user's device list.
-    Exhausted,
-    /// A rate limit of the caller or the target is reached; no key was popped.
-    Withheld,
 }
 
 /// Why a command was refused. It changed nothing.
@@ -203,6 +206,12 @@ pub enum Refusal {
          token; an operator can remove any device"
     )]
     RemovalNotAllowed,
+    /// The user belongs to another shard, or is on the way there. Nodes follow this refusal, so clients never see it.
+    #[error("the user belongs to another shard")]
+    NotOwner { owned: HashRange },
+    /// The step is a late duplicate, or another leader has taken a later one.
+    #[error("the split has moved on")]
+    SplitMoved,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -212,7 +221,7 @@ pub enum Malformed {
     DeviceList,
     Devices,
     Kinds,
-    /// A record that is damaged or does not belong in a backup, or too many records at once.
+    /// A record that is damaged or does not belong in a backup or an import, or too many records at once.
     Records,
 }
 
@@ -224,7 +233,7 @@ impl core::fmt::Display for Malformed {
             Self::DeviceList => "the device list",
             Self::Devices => "the list of devices",
             Self::Kinds => "the list of kinds of one-time prekeys",
-            Self::Records => "the list of backup records",
+            Self::Records => "the list of records",
         })
     }
 }

@@ -4,8 +4,8 @@
 
 use oncekey_tlog::Hash;
 use oncekey_types::{
-    ByteString, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, ShardId, TimestampMs, UnixSeconds,
-    UserId,
+    ByteString, DeviceId, Epoch, HashRange, OneTimePreKeyId, PreKeyKind, ShardId, TimestampMs,
+    UnixSeconds, UserHash, UserId,
     key::{OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
@@ -15,10 +15,9 @@ use crate::{
     apply::{pool_state, tlog},
     command::Fetch,
     digest,
-    origin::ShardOrigin,
     outcome::{
-        DeviceStatus, DeviceSummary, DeviceView, PeekedBundles, PoolState, TlogHead, TlogProof,
-        TlogQueued, UserView,
+        DeviceStatus, DeviceSummary, DeviceView, PeekedBundles, PoolState, ShardMeta, TlogHead,
+        TlogProof, TlogQueued, UserView,
     },
     record::{
         CorruptRecord, Key, Kind, Value,
@@ -26,7 +25,7 @@ use crate::{
         callers::CallerOverflowKey,
         corrupt,
         device::{Device, DeviceKey},
-        meta::MetaKey,
+        meta::{Meta, MetaKey},
         missing,
         pool::{Cursor, PreKeyChunkKey, chunk_keys},
     },
@@ -50,6 +49,8 @@ pub enum Query {
     Tlog(ShardId, TlogQuery),
     /// The state of a device that is pushed to it when it changes. Of the pools it reads only what has expired.
     Summary { user: UserId, device: DeviceId, now: UnixSeconds },
+    /// What a shard says about itself.
+    Meta(ShardId),
 }
 
 impl Query {
@@ -63,14 +64,14 @@ impl Query {
         Self::Tlog(ShardId::FIRST, query)
     }
 
-    /// The user, who determines the shard; none for the transparency log.
+    /// The user, who determines the shard; none for a query that names its shard.
     pub fn user(&self) -> Option<&UserId> {
         match self {
             Self::Status { user, .. }
             | Self::User { user }
             | Self::Peek { user, .. }
             | Self::Summary { user, .. } => Some(user),
-            Self::Tlog(..) => None,
+            Self::Tlog(..) | Self::Meta(_) => None,
         }
     }
 }
@@ -107,13 +108,24 @@ pub enum QueryResult {
     TlogProof(Option<TlogProof>),
     /// A tile or a bundle; none if the log is too short for it, or of another epoch.
     TlogTile(Option<ByteString>),
+    Meta(ShardMeta),
+    /// The shard owns only these hashes, and that of the user is not among them. Nodes follow this result, so their
+    /// callers never see it.
+    NotOwner(HashRange),
 }
 
 /// Answers `query` from `state`.
 ///
 /// Fails with [`ApplyFault`] when the state cannot be read; the node must stop.
 pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, ApplyFault> {
+    if let Some(user) = query.user() {
+        let owned = meta(state)?.ownership.owned;
+        if !owned.contains(UserHash::of(user)) {
+            return Ok(QueryResult::NotOwner(owned));
+        }
+    }
     Ok(match query {
+        Query::Meta(_) => QueryResult::Meta(meta(state)?),
         Query::Status { user, device, kind, now } => {
             QueryResult::Status(status(state, user, *device, *kind, *now)?)
         }
@@ -125,14 +137,14 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
         Query::Tlog(_, query) => match query {
             TlogQuery::Queue { limit } => QueryResult::TlogQueue(tlog::queued(state, *limit)?),
             TlogQuery::Checkpoint => {
-                QueryResult::TlogCheckpoint(origin(state)?.epoch(), tlog::checkpoint(state)?)
+                QueryResult::TlogCheckpoint(meta(state)?.origin.epoch(), tlog::checkpoint(state)?)
             }
             TlogQuery::Head { old } => QueryResult::TlogHead(tlog::head(state, *old)?),
             TlogQuery::Proof { label, vrf } => {
                 QueryResult::TlogProof(tlog::proof(state, label, vrf)?)
             }
             TlogQuery::Tile { epoch, .. } | TlogQuery::Entries { epoch, .. }
-                if *epoch != origin(state)?.epoch() =>
+                if *epoch != meta(state)?.origin.epoch() =>
             {
                 QueryResult::TlogTile(None)
             }
@@ -146,11 +158,12 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
     })
 }
 
-/// How the shard was created.
+/// What the shard says about itself.
 ///
 /// Fails with [`ApplyFault`] when the state cannot be read; the node must stop.
-pub fn origin(state: &impl StateRead) -> Result<ShardOrigin, ApplyFault> {
-    Ok(read(state, &MetaKey)?.map_or(ShardOrigin::New, |meta| meta.origin))
+pub fn meta(state: &impl StateRead) -> Result<ShardMeta, ApplyFault> {
+    let Meta { ownership, origin, is_used, .. } = read(state, &MetaKey)?.unwrap_or_default();
+    Ok(ShardMeta { ownership, origin, is_used })
 }
 
 /// The log time, and when the next idempotency record expires, if there is one.
@@ -209,7 +222,7 @@ fn status(
     Ok(Some(DeviceStatus {
         registration: entry.registration,
         seq: record.last_tag.seq,
-        epoch: origin(state)?.epoch(),
+        epoch: meta(state)?.origin.epoch(),
         pool: PoolState { count, ..pool_state(&record.info, entry, kind) },
         signed_prekey_accepted: record.signed_prekey_accepted,
         ids: ranges(&pool),

@@ -11,17 +11,23 @@
 //! checks every record. The caller must not use the records before [`Reader::finish`] succeeds.
 //!
 //! A snapshot has all records, idempotency records and rate limits included. A backup has neither
-//! one-time prekeys nor idempotency records, because no other cluster may use them.
+//! one-time prekeys nor idempotency records, because no other cluster may use them. Neither has the users whom
+//! another shard has adopted, whether or not this replica has deleted their records yet.
 
-use std::collections::VecDeque;
-
-use oncekey_types::limits::{RECORD_MAX_BYTES, SNAPSHOT_CHUNK_BYTES};
+use oncekey_types::{
+    HashRange,
+    limits::{RECORD_MAX_BYTES, SNAPSHOT_CHUNK_BYTES},
+};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    ApplyFault,
-    record::{CorruptRecord, KEY_RANGE, Kind, backup::BACKUP_KEY_RANGE},
-    state::{ReadFault, Record, StateScan},
+    ApplyFault, query,
+    record::{
+        CorruptRecord, Kind,
+        backup::BACKUP_KINDS,
+        scan::{self, Scan},
+    },
+    state::{Record, StateScan},
 };
 
 /// Version of the stream. The records have versions of their own.
@@ -48,11 +54,16 @@ impl Content {
         [&[HEADER], magic, &[VERSION]].concat()
     }
 
-    fn key_range(self) -> (&'static [u8], &'static [u8]) {
+    fn kinds(self) -> &'static [Kind] {
         match self {
-            Self::Snapshot => KEY_RANGE,
-            Self::Backup => BACKUP_KEY_RANGE,
+            Self::Snapshot => &Kind::ALL,
+            Self::Backup => &BACKUP_KINDS,
         }
+    }
+
+    /// Scans the records of the shard itself, and of the users in `hashes`.
+    fn scan(self, hashes: HashRange) -> Scan {
+        Scan::of(self.kinds().iter().map(|kind| scan::keys(*kind, hashes)))
     }
 }
 
@@ -60,17 +71,12 @@ const HEADER: u8 = 0x01;
 const RECORDS: u8 = 0x02;
 const TRAILER: u8 = 0x03;
 
-/// Number of records in one read from the state.
-const READ_RECORDS: usize = 64;
-
 /// Encodes a snapshot or a backup, chunk by chunk.
 #[derive(Debug)]
 pub struct Writer {
     content: Content,
     step: WriterStep,
-    /// The key to continue from.
-    from: Vec<u8>,
-    pending: VecDeque<Record>,
+    scan: Scan,
     records: u64,
     chunks: Sha256,
 }
@@ -79,21 +85,25 @@ pub struct Writer {
 enum WriterStep {
     Header,
     Records,
-    Trailer,
     End,
 }
 
 impl Writer {
-    /// A writer at the start of the stream.
-    pub fn of(content: Content) -> Self {
-        Self {
-            content,
-            step: WriterStep::Header,
-            from: content.key_range().0.to_vec(),
-            pending: VecDeque::new(),
-            records: 0,
-            chunks: Sha256::new(),
-        }
+    /// A writer of all records of `state`.
+    ///
+    /// Fails with [`ApplyFault`] when the state cannot be read.
+    pub fn snapshot(state: &impl StateScan) -> Result<Self, ApplyFault> {
+        Ok(Self::new(Content::Snapshot, kept(state)?))
+    }
+
+    /// A writer of the backup of the users in `hashes`. The state must own them or have released them.
+    pub fn backup(hashes: HashRange) -> Self {
+        Self::new(Content::Backup, hashes)
+    }
+
+    fn new(content: Content, hashes: HashRange) -> Self {
+        let scan = content.scan(hashes);
+        Self { content, step: WriterStep::Header, scan, records: 0, chunks: Sha256::new() }
     }
 
     /// The next chunk; `None` after the last one.
@@ -102,48 +112,40 @@ impl Writer {
     ///
     /// Fails with [`ApplyFault`] when the state cannot be read.
     pub fn next_chunk(&mut self, state: &impl StateScan) -> Result<Option<Vec<u8>>, ApplyFault> {
-        if self.step == WriterStep::Records && !self.fill(state)? {
-            self.step = WriterStep::Trailer;
-        }
         let chunk = match self.step {
             WriterStep::Header => {
                 self.step = WriterStep::Records;
                 self.content.header()
             }
-            WriterStep::Records => self.records_chunk(state)?,
-            WriterStep::Trailer => {
-                self.step = WriterStep::End;
-                return Ok(Some(trailer(self.records, &self.chunks)));
-            }
+            WriterStep::Records => match self.records_chunk(state)? {
+                Some(chunk) => chunk,
+                None => {
+                    self.step = WriterStep::End;
+                    return Ok(Some(trailer(self.records, &self.chunks)));
+                }
+            },
             WriterStep::End => return Ok(None),
         };
         self.chunks.update(&chunk);
         Ok(Some(chunk))
     }
 
-    fn records_chunk(&mut self, state: &impl StateScan) -> Result<Vec<u8>, ApplyFault> {
+    /// None if no records are left.
+    fn records_chunk(&mut self, state: &impl StateScan) -> Result<Option<Vec<u8>>, ApplyFault> {
         let mut chunk = vec![RECORDS];
-        while chunk.len() < SNAPSHOT_CHUNK_BYTES && self.fill(state)? {
-            if let Some((key, value)) = self.pending.pop_front() {
-                append(&mut chunk, &key, &value);
-                self.records += 1;
-            }
+        while chunk.len() < SNAPSHOT_CHUNK_BYTES
+            && let Some((key, value)) = self.scan.next(state)?
+        {
+            append(&mut chunk, &key, &value);
+            self.records += 1;
         }
-        Ok(chunk)
+        Ok((chunk.len() > 1).then_some(chunk))
     }
+}
 
-    /// Reads more records if none are pending; `false` at the end of the state.
-    fn fill(&mut self, state: &impl StateScan) -> Result<bool, ReadFault> {
-        if self.pending.is_empty() {
-            let end = self.content.key_range().1;
-            self.pending = state.range(&self.from, end, READ_RECORDS)?.into();
-            if let Some((last, _)) = self.pending.back() {
-                // The smallest key above `last`.
-                self.from = [last.as_slice(), &[0]].concat();
-            }
-        }
-        Ok(!self.pending.is_empty())
-    }
+/// The hashes of the users whose records are part of `state`. That includes those of an unfinished import.
+fn kept(state: &impl StateScan) -> Result<HashRange, ApplyFault> {
+    Ok(HashRange { start: query::meta(state)?.ownership.kept_from, ..HashRange::ALL })
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -260,7 +262,7 @@ impl Reader {
             if key <= self.last_key.as_slice() {
                 return Err(ReadError::Order);
             }
-            let kind = Kind::of(key).filter(|_| key < self.content.key_range().1);
+            let kind = Kind::of(key).filter(|kind| self.content.kinds().contains(kind));
             let kind = kind.ok_or(ReadError::UnknownKind)?;
             kind.check(key, value)?;
             self.last_key = key.to_vec();
@@ -296,12 +298,10 @@ pub fn records_of(chunk: &[u8]) -> Result<Vec<Record>, ReadError> {
 /// Fails with [`ApplyFault`] when the state cannot be read.
 pub fn state_digest(state: &impl StateScan) -> Result<[u8; 32], ApplyFault> {
     let mut hash = Sha256::new();
-    let mut records = Writer::of(Content::Snapshot);
-    while records.fill(state)? {
-        let mut bytes = Vec::new();
-        for (key, value) in records.pending.drain(..) {
-            append(&mut bytes, &key, &value);
-        }
+    let (mut records, mut bytes) = (Content::Snapshot.scan(kept(state)?), Vec::new());
+    while let Some((key, value)) = records.next(state)? {
+        bytes.clear();
+        append(&mut bytes, &key, &value);
         hash.update(&bytes);
     }
     Ok(hash.finalize().into())
@@ -360,7 +360,7 @@ mod tests {
     }
 
     fn chunks(state: &MemoryState) -> Vec<Vec<u8>> {
-        let mut writer = Writer::of(Content::Snapshot);
+        let mut writer = Writer::snapshot(state).unwrap();
         let mut chunks = Vec::new();
         while let Some(chunk) = writer.next_chunk(state).unwrap() {
             assert!(chunk.len() <= CHUNK_MAX_BYTES);
@@ -455,7 +455,7 @@ mod tests {
         let pool = state_with(3);
         let all = pool.records().map(|(key, value)| (key.to_vec(), value.to_vec()));
         let state: MemoryState = all.chain([account.clone()]).collect();
-        let mut writer = Writer::of(Content::Backup);
+        let mut writer = Writer::backup(HashRange::ALL);
         let mut backup = Vec::new();
         while let Some(chunk) = writer.next_chunk(&state).unwrap() {
             backup.push(chunk);

@@ -35,6 +35,9 @@ pub trait StateScan: StateRead {
 /// A key with its value.
 pub type Record = (Vec<u8>, Vec<u8>);
 
+/// The keys from `start` to before `end`.
+pub type KeyRange = std::ops::Range<Vec<u8>>;
+
 /// A local failure of the state engine.
 #[derive(Debug, thiserror::Error)]
 #[error("the state engine failed")]

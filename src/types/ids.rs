@@ -28,7 +28,7 @@ numeric_id! {
     NodeId(u64)
 }
 numeric_id! {
-    /// A shard: one Raft group that owns a set of [`Slot`](crate::Slot)s.
+    /// A shard: one Raft group that owns the users of a [`HashRange`](crate::HashRange).
     #[derive(Debug)]
     ShardId(u16)
 }

@@ -26,6 +26,6 @@ pub use ids::{
     SignedPreKeyId,
 };
 pub use kind::{PreKeyKind, UnknownPreKeyKind};
-pub use placement::{InvalidShardCount, Slot, SlotMap};
+pub use placement::{HashRange, InvalidShardCount, ShardMap, Slot, Split, UserHash};
 pub use text::{CallerId, IdempotencyKey, TextError, UserId};
 pub use time::{TimestampMs, UnixSeconds};

@@ -7,8 +7,6 @@
 pub const SLOTS: u16 = 1024;
 /// Shards of a cluster.
 pub const SHARDS_MAX: u16 = 256;
-/// Default number of shards.
-pub const SHARDS_DEFAULT: u16 = 1;
 
 /// Nodes of a cluster.
 pub const NODES_MAX: usize = 64;

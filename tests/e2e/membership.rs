@@ -71,7 +71,7 @@ async fn nodes_are_added_replaced_and_drained_while_fetches_go_on() -> Result<()
     ensure!(held.iter().all(|held| (2..=3).contains(held)), "of twelve replicas: {held:?}");
 
     // Nodes without a replica of Bob's shard serve him, too.
-    let shard = cluster.shard_of(&bob.user)?;
+    let shard = cluster.shard_of(&bob.user).await?;
     let replicas = status.placement.iter().find(|placed| placed.shard == shard);
     let replicas: BTreeSet<NodeId> =
         replicas.into_iter().flat_map(|placed| placed.replicas.clone()).collect();

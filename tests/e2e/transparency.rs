@@ -6,7 +6,7 @@ use oncekey_admin::http::Http;
 use oncekey_api::{path, user::User};
 use oncekey_client::{Client, Config, NewDevice, SqliteKeyStore};
 use oncekey_local::wait::{self, Seen};
-use oncekey_types::{NodeId, ShardId, UserId};
+use oncekey_types::{NodeId, ShardId, ShardMap, UserId};
 
 use crate::support::{LIMIT, expect_log_line, nodes, small};
 
@@ -56,7 +56,9 @@ async fn a_shard_that_is_down_keeps_no_other_from_the_log_or_from_its_readers() 
     let builder = builder.set("tlog.publish_every_ms", 20);
     let mut cluster = builder.start().await?;
     let mut names = (0..).flat_map(|number| UserId::new(format!("user-{number}")));
-    let user = names.find(|user| cluster.shard_of(user).is_ok_and(|shard| shard == ShardId(1)));
+    let user = names.find(|user| {
+        ShardMap::new(2).map(|map| map.shard_of(user)).is_ok_and(|shard| shard == ShardId(1))
+    });
     let user = user.context("shard 1 has no users")?;
     let endpoint = cluster.endpoint(NodeId(3));
     let (http, url) = (Http::with_limit(LIMIT), format!("{endpoint}{}", path::user(&user)));

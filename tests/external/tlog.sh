@@ -31,7 +31,6 @@ public = "127.0.0.1:$public"
 admin = "127.0.0.1:$admin"
 peer = "127.0.0.1:$peer"
 [cluster]
-shards = 1
 [auth]
 mode = "open"
 [log]

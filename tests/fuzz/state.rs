@@ -149,7 +149,10 @@ pub(crate) fn run_snapshot(data: &[u8]) {
 }
 
 fn chunks(content: Content, state: &MemoryState) -> Vec<Vec<u8>> {
-    let mut writer = snapshot::Writer::of(content);
+    let mut writer = match content {
+        Content::Snapshot => snapshot::Writer::snapshot(state).expect("no faults"),
+        Content::Backup => snapshot::Writer::backup(oncekey_types::HashRange::ALL),
+    };
     std::iter::from_fn(|| writer.next_chunk(state).expect("no faults")).collect()
 }
 

@@ -220,7 +220,6 @@ impl Machine {
             .set("node.region", self.plan.region(self.id.0))
             .set("node.data_dir", "/simulated")
             .set("cluster.name", "simulation")
-            .set("cluster.shards", self.plan.shards.to_string())
             .set("cluster.join", format!("[{}]", others.join(", ")))
             .set("advertise.peer", format!("{}:{PEER}", self.host()))
             .set("advertise.public", self.public())

@@ -148,7 +148,8 @@ impl World {
     pub(crate) fn is_whole(&self) -> bool {
         let members = self.members();
         let is_settled = |id: &NodeId| {
-            self.node(*id).map(|node| node.status()).is_some_and(|status| {
+            let node = self.node(*id).filter(|node| node.split_status().is_none());
+            node.map(|node| node.status()).is_some_and(|status| {
                 let mut voters = status.shards.iter().flat_map(|shard| &shard.voters);
                 status.members.keys().eq(&members) && voters.all(|voter| members.contains(voter))
             })

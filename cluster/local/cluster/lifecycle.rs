@@ -15,7 +15,7 @@ use crate::{
     ports::Port,
     process::{Process, describe, expect_success},
     setup::{Home, Host},
-    wait,
+    wait::{self, Seen},
 };
 
 /// Time for a node to stop after `SIGTERM`.
@@ -57,8 +57,45 @@ impl<R: NodeRecorder> Cluster<R> {
         })
         .await;
         formed.with_context(|| self.with_log(first, "formed no cluster"))?;
+        if self.plan.shards > 1 {
+            self.split(Some(self.plan.shards)).await?;
+            self.wait_split(self.ready_limit).await?;
+        }
         self.plan.is_formed = true;
         self.plan.write(self.dir())
+    }
+
+    /// Asks for so many `shards`, or for as many as fit the nodes. Returns when that is decided.
+    pub async fn split(&self, shards: Option<u16>) -> Result<()> {
+        let (node, request) =
+            (*self.running().first().context("no node runs")?, api::Split { shards });
+        let url = format!("{}{}", self.admin(node), path::CLUSTER_SPLIT);
+        self.http.json(Method::POST, &url, &[], &request).await?.expect_success()?;
+        // Otherwise a node could still say that no split is due.
+        wait::until(self.ready_limit, "all nodes to know of the split", async || {
+            for node in self.running() {
+                let status = self.status(node).await?;
+                let wanted = status.splitting.map(|it| usize::from(it.shards_wanted));
+                if wanted.unwrap_or(status.placement.len()) < shards.map_or(0, usize::from) {
+                    return Ok(Seen::not_yet(format!("node {node} does not")));
+                }
+            }
+            Ok(Seen::Done(()))
+        })
+        .await
+    }
+
+    /// Waits until every running node says that no split is running or due.
+    pub async fn wait_split(&self, limit: Duration) -> Result<()> {
+        wait::until(limit, "the splits to finish", async || {
+            for node in self.running() {
+                if let Some(splitting) = self.status(node).await?.splitting {
+                    return Ok(Seen::not_yet(format!("node {node}: {splitting:?}")));
+                }
+            }
+            Ok(Seen::Done(()))
+        })
+        .await
     }
 
     /// Lets `regions` vote, and lead in this order. Returns when that is decided; replicas and leaders move afterwards.

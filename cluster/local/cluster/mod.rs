@@ -20,7 +20,7 @@ use hyper::Method;
 use oncekey_admin::{http::Http, issuer::Issuer};
 use oncekey_api::{cluster as api, path};
 use oncekey_client::{TlogPolicy, http::Config};
-use oncekey_types::{NodeId, ShardId, SlotMap, UserId};
+use oncekey_types::{NodeId, ShardId, ShardMap, UserId};
 
 use crate::{
     certs::Certs,
@@ -200,13 +200,21 @@ impl<R: NodeRecorder> Cluster<R> {
         self.http.bare(Method::GET, &url).await?.parse()
     }
 
-    pub fn shard_of(&self, user: &UserId) -> Result<ShardId> {
-        Ok(SlotMap::new(self.plan.shards)?.shard_of(user))
+    /// The shard of `user`, when a split that is running has finished.
+    pub async fn shard_of(&self, user: &UserId) -> Result<ShardId> {
+        let mut count = self.plan.shards;
+        for node in self.running() {
+            if let Ok(status) = self.status(node).await {
+                count = count.max(status.placement.len().try_into()?);
+                break;
+            }
+        }
+        Ok(ShardMap::new(count)?.shard_of(user))
     }
 
     /// The running node that leads the shard of `user`, by its own account; waits for one.
     pub async fn leader_of(&self, user: &UserId) -> Result<NodeId> {
-        let shard = self.shard_of(user)?;
+        let shard = self.shard_of(user).await?;
         wait::until(LEADER_LIMIT, &format!("shard {shard} to have a leader"), async || {
             let mut seen = Vec::new();
             // A deposed leader may still believe in itself; the highest term is right.

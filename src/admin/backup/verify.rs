@@ -68,10 +68,10 @@ mod tests {
     use oncekey_state_machine::{
         BackupTotals, apply,
         command::{Batch, Command, Policy, Register},
-        snapshot::{Content, Writer},
+        snapshot::Writer,
         state::MemoryState,
     };
-    use oncekey_types::{DeviceId, LogIndex, ShardId, TimestampMs, limits};
+    use oncekey_types::{DeviceId, LogIndex, ShardId, TimestampMs};
     use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
     use tokio::io::AsyncWriteExt as _;
 
@@ -127,7 +127,8 @@ mod tests {
         for (number, users) in (0..).zip(users) {
             let state = shard(number, *users, &mut edit);
             let file = format!("shard-{number:05}.backup");
-            let (mut writer, mut frames) = (Writer::of(Content::Backup), Frames::new());
+            let (mut writer, mut frames) =
+                (Writer::backup(oncekey_types::HashRange::ALL), Frames::new());
             let mut to = location.writer(&file);
             while let Some(chunk) = writer.next_chunk(&state).unwrap() {
                 frames.push(&u32::try_from(chunk.len()).unwrap().to_be_bytes());
@@ -154,8 +155,7 @@ mod tests {
     #[ignore = "writes a backup of many users for cluster/sizing.sh"]
     async fn many_users() {
         let [place, users] = ["PLACE", "USERS"].map(|name| std::env::var(name).unwrap());
-        let per_shard = users.parse::<u64>().unwrap() / u64::from(limits::SHARDS_DEFAULT);
-        let shards = vec![per_shard; limits::SHARDS_DEFAULT.into()];
+        let shards = [users.parse().unwrap()];
         let (has_kem, mut rng) = (std::env::var_os("X3DH").is_none(), StdRng::seed_from_u64(1));
         let edit = |register: &mut Register| randomize(register, has_kem, &mut rng);
         write(&Location::create(&place).unwrap(), &shards, edit).await;

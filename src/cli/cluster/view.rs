@@ -258,6 +258,7 @@ mod tests {
             ],
             voting_regions: Vec::new(),
             rebalancing: true,
+            splitting: None,
             membership_leader: None,
             nodes: Vec::new(),
             differing: Vec::new(),

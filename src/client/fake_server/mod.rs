@@ -30,7 +30,7 @@ use oncekey_state_machine::{
     Kind,
     command::{
         self, AddOneTimePreKeys, Batch, BucketPolicy, Command, DeviceInfo, Policy, PutDeviceList,
-        RemoveDevice, ReplaceSignedPreKey, Restore, RestoreStep, RestoredRecord, Token, WriteTag,
+        RawRecord, RemoveDevice, ReplaceSignedPreKey, Restore, RestoreStep, Token, WriteTag,
     },
     outcome::{DeviceStatus, Outcome, Refusal, Registered},
     query::{self, Query, QueryResult},
@@ -225,7 +225,7 @@ impl FakeServer {
         let records = inner.backup.records();
         let records = records
             .filter(|(key, _)| Kind::of(key).is_some_and(|kind| kinds.contains(&kind)))
-            .map(|(key, value)| RestoredRecord { key: key.to_vec(), value: value.to_vec() });
+            .map(|(key, value)| RawRecord { key: key.to_vec(), value: value.to_vec() });
         let put = RestoreStep::Put(records.collect());
         inner.state = MemoryState::default();
         for step in [RestoreStep::Begin(None), put, RestoreStep::End] {
@@ -515,7 +515,7 @@ impl Inner {
     }
 
     fn epoch(&self) -> Epoch {
-        query::origin(&self.state).unwrap().epoch()
+        query::meta(&self.state).unwrap().origin.epoch()
     }
 
     fn now(&self) -> TimestampMs {

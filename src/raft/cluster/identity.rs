@@ -32,7 +32,7 @@ const FILE: &str = "identity.json";
 
 /// Version of the file and of the whole data folder. A program that finds another version does not
 /// start. Stable, never reuse.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -40,7 +40,6 @@ struct IdentityFile {
     version: u32,
     cluster: String,
     node: NodeId,
-    shards: u16,
     incarnation: Incarnation,
     secret: Secret,
     /// The other members that this node has connected to.
@@ -108,7 +107,6 @@ pub(crate) struct LogPosition {
 pub(crate) struct Identity {
     pub(crate) node: NodeId,
     pub(crate) cluster: String,
-    pub(crate) shards: u16,
     pub(crate) incarnation: Incarnation,
     disk: Arc<dyn Disk>,
     record: RwLock<IdentityFile>,
@@ -164,17 +162,15 @@ impl Identity {
         disk: Arc<dyn Disk>,
         cluster: &str,
         place: NodeId,
-        shards: u16,
     ) -> Result<Self, String> {
         let path = dir.join(FILE);
         let record = match read(&*disk) {
-            Ok(bytes) => parse(&path, &bytes, cluster, place, shards)?,
+            Ok(bytes) => parse(&path, &bytes, cluster, place)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let record = IdentityFile {
                     version: VERSION,
                     cluster: cluster.to_owned(),
                     node: place,
-                    shards,
                     incarnation: Incarnation(rand::random()),
                     secret: Secret(rand::random()),
                     peers: BTreeMap::new(),
@@ -196,7 +192,6 @@ impl Identity {
         Self {
             node: record.node,
             cluster: record.cluster.clone(),
-            shards: record.shards,
             incarnation: record.incarnation,
             disk,
             peer_progress: Mutex::new(record.progress.clone()),
@@ -354,16 +349,11 @@ impl Identity {
 }
 
 /// Whether the data folder `dir` has been part of a cluster. Changes nothing; the node may run meanwhile.
-pub(crate) fn has_data(
-    dir: &Path,
-    cluster: &str,
-    node: NodeId,
-    shards: u16,
-) -> Result<bool, String> {
+pub(crate) fn has_data(dir: &Path, cluster: &str, node: NodeId) -> Result<bool, String> {
     let path = dir.join(FILE);
     match fs::read(&path) {
         Ok(bytes) => {
-            let record = parse(&path, &bytes, cluster, node, shards)?;
+            let record = parse(&path, &bytes, cluster, node)?;
             record.excluded.map_or(Ok(!record.is_new()), |why| Err(why.advice(node)))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -371,13 +361,7 @@ pub(crate) fn has_data(
     }
 }
 
-fn parse(
-    path: &Path,
-    bytes: &[u8],
-    cluster: &str,
-    place: NodeId,
-    shards: u16,
-) -> Result<IdentityFile, String> {
+fn parse(path: &Path, bytes: &[u8], cluster: &str, place: NodeId) -> Result<IdentityFile, String> {
     let refuse = |why: String| format!("{}: {why}", path.display());
     let damaged = |error| refuse(format!("is damaged: {error}"));
     // The version comes first, because another one may have other fields.
@@ -401,13 +385,6 @@ fn parse(
             "the folder belongs to node {node}, the configuration says {place}"
         )));
     }
-    if record.shards != shards {
-        return Err(refuse(format!(
-            "the cluster was made with {} shards, the configuration says {shards}; the number of \
-             shards is set when a cluster is created",
-            record.shards
-        )));
-    }
     Ok(record)
 }
 
@@ -416,7 +393,7 @@ fn parse(
 pub(crate) fn reencoded(bytes: &[u8]) -> Option<Vec<u8>> {
     let stated: IdentityFile = serde_json::from_slice(bytes).ok()?;
     let path = Path::new(FILE);
-    let record = parse(path, bytes, &stated.cluster, stated.node.place(), stated.shards).ok()?;
+    let record = parse(path, bytes, &stated.cluster, stated.node.place()).ok()?;
     serde_json::to_vec_pretty(&record).ok()
 }
 
@@ -454,13 +431,13 @@ mod tests {
 
     use super::*;
 
-    fn try_open(disk: &SimDisk, cluster: &str, node: u64, shards: u16) -> Option<Identity> {
+    fn try_open(disk: &SimDisk, cluster: &str, node: u64) -> Option<Identity> {
         let mount = Arc::new(disk.mount());
-        Identity::open(Path::new("data"), mount, cluster, NodeId(node), shards).ok()
+        Identity::open(Path::new("data"), mount, cluster, NodeId(node)).ok()
     }
 
     fn open(disk: &SimDisk) -> Identity {
-        try_open(disk, "test", 1, 4).unwrap()
+        try_open(disk, "test", 1).unwrap()
     }
 
     #[test]
@@ -479,9 +456,8 @@ mod tests {
     fn a_folder_serves_one_node_of_one_cluster() {
         let disk = SimDisk::new();
         open(&disk);
-        assert!(try_open(&disk, "other", 1, 4).is_none());
-        assert!(try_open(&disk, "test", 2, 4).is_none());
-        assert!(try_open(&disk, "test", 1, 8).is_none());
+        assert!(try_open(&disk, "other", 1).is_none());
+        assert!(try_open(&disk, "test", 2).is_none());
     }
 
     #[test]
@@ -491,7 +467,7 @@ mod tests {
         let next = first.with_next_id().unwrap();
         assert_eq!((next.node, next.incarnation), (NodeId(1001), first.incarnation));
         assert_eq!(open(&disk).node, NodeId(1001));
-        assert!(try_open(&disk, "test", 2, 4).is_none());
+        assert!(try_open(&disk, "test", 2).is_none());
     }
 
     #[test]
@@ -502,7 +478,7 @@ mod tests {
             let other = IdentityFile { version, ..first.record.read().clone() };
             write(&disk.mount(), &other).unwrap();
             let mount = Arc::new(disk.mount());
-            let opened = Identity::open(Path::new("/data"), mount, "test", NodeId(1), 4);
+            let opened = Identity::open(Path::new("/data"), mount, "test", NodeId(1));
             let line = opened.err().unwrap();
             assert!(line.contains("the data folder has format") && !line.contains('\n'), "{line}");
         }

@@ -1,8 +1,8 @@
-//! The nodes that form a new cluster, and which of them begin with which shard.
+//! The nodes that form a new cluster, and which of them vote in its first groups.
 
 use std::collections::BTreeMap;
 
-use oncekey_types::{NodeId, ShardId, limits};
+use oncekey_types::{NodeId, limits};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::member::{Incarnation, Member};
@@ -10,7 +10,7 @@ use crate::cluster::member::{Incarnation, Member};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct InitialMembers {
     pub(crate) nodes: BTreeMap<NodeId, (Member, Incarnation)>,
-    /// Replicas of each shard. Without it, every initial member holds every shard.
+    /// Replicas of each shard. Without it, there are as many as initial members.
     pub(crate) replicas: Option<u16>,
 }
 
@@ -19,16 +19,10 @@ impl InitialMembers {
         self.nodes.get(&node).is_some_and(|(_, known)| *known == incarnation)
     }
 
-    /// The first voters of `shard`. The first of them initializes its group.
-    pub(crate) fn voters_in_order(&self, shard: ShardId) -> Vec<(NodeId, Member)> {
-        let count = self.replicas.map_or(self.nodes.len(), usize::from).min(self.nodes.len());
-        let first = usize::from(shard.0) % self.nodes.len().max(1);
-        let around = self.nodes.iter().cycle().skip(first).take(count);
-        around.map(|(node, (member, _))| (*node, member.clone())).collect()
-    }
-
-    pub(crate) fn voters(&self, shard: ShardId) -> BTreeMap<NodeId, Member> {
-        self.voters_in_order(shard).into_iter().collect()
+    /// The first voters of the first shard and of the membership group. The one with the lowest id initializes both.
+    pub(crate) fn voters(&self) -> BTreeMap<NodeId, Member> {
+        let voters = self.nodes.iter().take(self.replicas.map_or(usize::MAX, usize::from));
+        voters.map(|(node, (member, _))| (*node, member.clone())).collect()
     }
 
     /// The number of replicas that each shard should have once there are enough nodes.
@@ -48,13 +42,8 @@ mod tests {
     }
 
     #[test]
-    fn every_initial_member_initializes_its_part_of_the_shards() {
-        let initial_members = initial_members(5, Some(3));
-        let voters = |shard| initial_members.voters(ShardId(shard)).into_keys().collect::<Vec<_>>();
-        assert_eq!(voters(0), [1, 2, 3].map(NodeId));
-        assert_eq!(voters(4), [1, 2, 5].map(NodeId));
-        let first = |shard| initial_members.voters_in_order(ShardId(shard))[0].0;
-        assert_eq!((0..6).map(first).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 1].map(NodeId));
+    fn the_lowest_ids_are_the_first_voters() {
+        assert!(initial_members(5, Some(3)).voters().into_keys().eq([1, 2, 3].map(NodeId)));
     }
 
     #[test]
@@ -62,6 +51,6 @@ mod tests {
         assert_eq!(initial_members(1, None).replicas_wanted(), 3);
         assert_eq!(initial_members(5, None).replicas_wanted(), 5);
         assert_eq!(initial_members(5, Some(3)).replicas_wanted(), 3);
-        assert_eq!(initial_members(2, Some(3)).voters(ShardId(0)).len(), 2);
+        assert_eq!(initial_members(2, Some(3)).voters().len(), 2);
     }
 }

@@ -89,7 +89,7 @@ impl Protocols {
 
 impl Default for Protocols {
     fn default() -> Self {
-        Self { newest: 5, oldest: 5 }
+        Self { newest: 6, oldest: 6 }
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oncekey_types::{NodeId, ShardId, TimestampMs, limits};
+use oncekey_types::{InvalidShardCount, NodeId, ShardId, ShardMap, Split, TimestampMs, limits};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -25,7 +25,9 @@ pub(crate) struct ClusterState {
     /// Set when the cluster is formed.
     pub(crate) cluster: Option<Cluster>,
     pub(crate) nodes: BTreeMap<NodeId, MemberRecord>,
+    /// Their ids have no gaps. The target of a running split is the last one.
     pub(crate) shards: BTreeMap<u16, Placement>,
+    pub(crate) growth: Growth,
     /// The members that an operator has paused. They lead a group only if no other node can.
     pub(crate) paused: BTreeSet<NodeId>,
     /// The regions that vote, in the order in which they should lead; every other one gets learners. If there are
@@ -37,6 +39,18 @@ pub(crate) struct ClusterState {
     pub(crate) revision: u64,
     /// When the last backup was completed; 0 if there was none.
     pub(crate) last_backup: TimestampMs,
+}
+
+/// The splits that are decided. One runs at a time, in the order of the [`ShardMap`].
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Growth {
+    /// Shards split until there are so many.
+    pub(crate) shards_wanted: u16,
+    /// The number of active nodes when that was decided. The cluster splits by itself only when it has more, so it
+    /// never overrules an operator.
+    pub(crate) nodes: usize,
+    /// Set while a split runs: the first voters of its target. Each of them writes this as the first entry of its log.
+    pub(crate) first_voters: Option<BTreeMap<NodeId, Member>>,
 }
 
 /// Maximum number of nodes that wait to join. One more replaces the oldest, which will ask again.
@@ -142,7 +156,7 @@ pub(crate) enum ClusterCommand {
     Bootstrap {
         cluster: Cluster,
         nodes: BTreeMap<NodeId, (Member, Incarnation)>,
-        shards: BTreeMap<u16, BTreeSet<NodeId>>,
+        voters: BTreeSet<NodeId>,
     },
     /// A node announces itself. An unknown node asks to join this way.
     Announce { node: NodeId, announcement: Announcement },
@@ -164,6 +178,12 @@ pub(crate) enum ClusterCommand {
     Remove { node: NodeId },
     /// Record that a backup was completed.
     RecordBackup { at: TimestampMs },
+    /// Split until there are so many shards; without a number, as many as [fit](ClusterState::shards_that_fit).
+    RequestShards { count: Option<u16> },
+    /// Add the next shard on these nodes, and let it take over its users. A split cannot be cancelled.
+    BeginSplit { target: u16, on: Replicas },
+    /// Record that the target has all its users.
+    FinishSplit { target: u16 },
 }
 
 impl From<MembershipChange> for ClusterCommand {
@@ -175,6 +195,7 @@ impl From<MembershipChange> for ClusterCommand {
             MembershipChange::SetVotingRegions { regions } => Self::SetVotingRegions { regions },
             MembershipChange::Replace { old, new } => Self::Replace { old, new },
             MembershipChange::RecordBackup { at } => Self::RecordBackup { at },
+            MembershipChange::Split { shards } => Self::RequestShards { count: shards },
         }
     }
 }
@@ -213,6 +234,10 @@ pub enum ClusterRefusal {
     TooFewVoters { nodes: usize, replicas: u16 },
     #[error("node {0} still holds replicas")]
     StillHolds(NodeId),
+    #[error("{}", InvalidShardCount(*.0))]
+    InvalidShardCount(u16),
+    #[error("the cluster has {has} shards, and cannot go back to {wanted}: shards do not merge")]
+    FewerShards { wanted: u16, has: u16 },
 }
 
 pub(crate) type Verdict = Result<(), ClusterRefusal>;
@@ -225,8 +250,8 @@ pub(crate) fn apply(state: &mut ClusterState, command: ClusterCommand) -> Verdic
 
 fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
     match command {
-        ClusterCommand::Bootstrap { cluster, nodes, shards } => {
-            bootstrap(state, cluster, nodes, shards)
+        ClusterCommand::Bootstrap { cluster, nodes, voters } => {
+            bootstrap(state, cluster, nodes, voters)
         }
         ClusterCommand::Announce { node, announcement } => announce(state, node, announcement),
         ClusterCommand::Activate { node } => state.activate(node),
@@ -255,6 +280,14 @@ fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
         ClusterCommand::Remove { node } => remove(state, node),
         ClusterCommand::RecordBackup { at } => {
             state.last_backup = state.last_backup.max(at);
+            Ok(())
+        }
+        ClusterCommand::RequestShards { count } => state.request_shards(count),
+        ClusterCommand::BeginSplit { target, on } => state.begin_split(target, on),
+        ClusterCommand::FinishSplit { target } => {
+            if state.split().is_some_and(|split| split.target.0 == target) {
+                state.growth.first_voters = None;
+            }
             Ok(())
         }
     }
@@ -301,6 +334,69 @@ impl ClusterState {
     /// Whether voting regions are named, and that of `node` is not among them.
     pub(crate) fn is_outside(&self, node: NodeId) -> bool {
         !self.voting_regions.is_empty() && self.rank(node) == self.voting_regions.len()
+    }
+
+    /// The number of shards, with the target of a running split.
+    pub(crate) fn shard_count(&self) -> u16 {
+        u16::try_from(self.shards.len()).unwrap_or(limits::SHARDS_MAX)
+    }
+
+    /// The split that is running.
+    pub(crate) fn split(&self) -> Option<Split> {
+        self.growth.first_voters.as_ref()?;
+        Split::creating(ShardId(*self.shards.last_key_value()?.0))
+    }
+
+    /// The map of the shards whose splits have finished.
+    pub(crate) fn finished_map(&self) -> ShardMap {
+        let finished = self.shard_count() - u16::from(self.split().is_some());
+        ShardMap::new(finished).unwrap_or(ShardMap::ONE)
+    }
+
+    /// The number of shards that gives every active node a share of the work.
+    ///
+    /// While each node has a replica of everything, more shards would only make the batches smaller. Otherwise each
+    /// node should be able to lead a shard. Only with a power of two are all shards equally large.
+    pub(crate) fn shards_that_fit(&self) -> u16 {
+        let nodes = self.active().count();
+        let voters = self.cluster.as_ref().map_or(nodes, |cluster| cluster.replicas.into());
+        let has_learner =
+            |region: &&str| !self.voting_regions.iter().take(voters).any(|it| it == region);
+        let learners = match self.voting_regions.is_empty() {
+            true => 0,
+            false => self.regions().into_iter().filter(has_learner).count(),
+        };
+        let count = if nodes > voters + learners { nodes.next_power_of_two() } else { 1 };
+        u16::try_from(count).unwrap_or(u16::MAX).min(limits::SHARDS_MAX)
+    }
+
+    fn request_shards(&mut self, count: Option<u16>) -> Verdict {
+        self.cluster.as_ref().ok_or(ClusterRefusal::NotFormed)?;
+        let has = self.shard_count();
+        let wanted = count.unwrap_or(self.shards_that_fit().max(self.growth.shards_wanted));
+        ShardMap::new(wanted).map_err(|_| ClusterRefusal::InvalidShardCount(wanted))?;
+        if wanted < has {
+            return Err(ClusterRefusal::FewerShards { wanted, has });
+        }
+        (self.growth.shards_wanted, self.growth.nodes) = (wanted, self.active().count());
+        Ok(())
+    }
+
+    fn begin_split(&mut self, target: u16, on: Replicas) -> Verdict {
+        let is_next = self.split().is_none()
+            && target == self.shard_count()
+            && target < self.growth.shards_wanted;
+        let is_active = |node| self.active().any(|active| active == node);
+        if !is_next || on.voters.is_empty() || !on.all().all(is_active) {
+            return Err(ClusterRefusal::PlacementConflict(ShardId(target)));
+        }
+        let voters = self.nodes.iter().filter(|(id, _)| on.voters.contains(id));
+        self.growth.first_voters =
+            Some(voters.map(|(id, node)| (*id, node.member.clone())).collect());
+        // The rebalancer adds the learners, as it does for any shard.
+        let current = Replicas::of_voters(on.voters.clone());
+        self.shards.insert(target, Placement { target: (on != current).then_some(on), current });
+        Ok(())
     }
 
     fn known(&mut self, node: NodeId) -> Result<&mut MemberRecord, ClusterRefusal> {
@@ -380,7 +476,7 @@ fn bootstrap(
     state: &mut ClusterState,
     cluster: Cluster,
     nodes: BTreeMap<NodeId, (Member, Incarnation)>,
-    shards: BTreeMap<u16, BTreeSet<NodeId>>,
+    voters: BTreeSet<NodeId>,
 ) -> Verdict {
     if state.cluster.is_some() {
         return Ok(());
@@ -397,8 +493,9 @@ fn bootstrap(
         };
         state.nodes.insert(id, node);
     }
-    let placed = |voters| Placement { current: Replicas::of_voters(voters), target: None };
-    state.shards = shards.into_iter().map(|(shard, nodes)| (shard, placed(nodes))).collect();
+    let placement = Placement { current: Replicas::of_voters(voters), target: None };
+    state.shards = BTreeMap::from([(ShardId::FIRST.0, placement)]);
+    state.growth.shards_wanted = 1;
     Ok(())
 }
 

@@ -66,6 +66,8 @@ pub enum MembershipChange {
     Replace { old: NodeId, new: NodeId },
     /// Record that a backup was completed at this time.
     RecordBackup { at: TimestampMs },
+    /// Split until there are so many shards; without a number, as many as fit the nodes.
+    Split { shards: Option<u16> },
 }
 
 /// Refuses all forwarded requests.

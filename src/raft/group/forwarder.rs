@@ -43,7 +43,7 @@ const INLINE_PREKEYS_MAX: usize = 4 * COMMANDS_MAX;
 /// Longer outcomes are decoded on a blocking thread.
 const INLINE_MAX_BYTES: usize = 256 * 1024;
 
-/// Asks the leader of a shard to propose commands in one entry: fetches, or a step of a restore or of the
+/// Asks the leader of a shard to propose commands in one entry: fetches, or a step of a restore, of a split or of the
 /// transparency log.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ForwardCommands {

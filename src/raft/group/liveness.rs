@@ -64,12 +64,16 @@ pub struct Timing {
     /// Time without a reply after which a new disk with the same certificate replaces a node. Must be
     /// longer than a restart.
     pub replace_after_ms: u64,
+    /// Time for which all nodes must have been up before shards split by themselves. A split is permanent, and a node
+    /// may have been added only so that another one can be drained.
+    pub split_after_ms: u64,
 }
 
 impl Timing {
-    /// The timing in which a lost node is replaced after a hundred node timeouts.
+    /// The timing in which a lost node is replaced after a hundred node timeouts, and shards split after a thousand.
     pub fn new(heartbeat_ms: u64, node_timeout_ms: u64) -> Self {
-        Self { heartbeat_ms, node_timeout_ms, replace_after_ms: 100 * node_timeout_ms }
+        let (replace_after_ms, split_after_ms) = (100 * node_timeout_ms, 1000 * node_timeout_ms);
+        Self { heartbeat_ms, node_timeout_ms, replace_after_ms, split_after_ms }
     }
 }
 

@@ -31,13 +31,14 @@ const STALL_MAX: Duration = Duration::from_secs(2);
 /// How long a node lets others campaign first after trouble of its own, which might return if it led again.
 const YIELD_AFTER_TROUBLE: Duration = Duration::from_secs(30);
 
-/// Monitors `groups` for as long as the node runs. On standby, this node lets others campaign first.
+/// Monitors the groups for as long as the node runs. `groups_after` lists those that have started after so many
+/// others. On standby, this node lets others campaign first.
 pub(crate) async fn run(
-    groups: Vec<Arc<Group>>,
+    groups_after: impl Fn(usize) -> Vec<Arc<Group>>,
     liveness: Arc<Liveness>,
     is_on_standby: impl Fn() -> bool,
 ) {
-    let mut monitors: Vec<_> = groups.iter().cloned().map(Monitor::new).collect();
+    let (mut groups, mut monitors) = (Vec::new(), Vec::new());
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut logged = Vec::new();
@@ -46,6 +47,10 @@ pub(crate) async fn run(
             _ = ticks.tick() => false,
             () = liveness.changed.notified() => true,
         };
+        for group in groups_after(groups.len()) {
+            monitors.push(Monitor::new(Arc::clone(&group)));
+            groups.push(group);
+        }
         // All groups share one log, so the idle ones need not wait for a write of their own to get stuck.
         let stalled = monitors.iter_mut().map(Monitor::is_log_stalled).filter(|it| *it).count();
         let yields = is_on_standby();

@@ -1,6 +1,6 @@
 //! One shard on this node: its Raft group, its queues and its records.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicU64};
 
 use oncekey_state_machine::{
     query::{self, Query, QueryResult},
@@ -23,7 +23,6 @@ use crate::{
     replication::{
         codec::decode_header,
         records::{Records, read_header},
-        watchers::Watchers,
     },
 };
 
@@ -36,7 +35,9 @@ pub(crate) struct Shard {
     pub(crate) batcher: Batcher,
     pub(crate) forwarder: Forwarder,
     pub(crate) clock: Clock,
-    pub(crate) watchers: Watchers,
+    /// While this shard is the target of a split, the hash up to which it probably owns users; otherwise `u64::MAX`.
+    /// It is only a hint for `node::routing`.
+    pub(crate) adopted: AtomicU64,
     pub(crate) faults: FaultSink,
     pub(crate) blocking: Blocking,
     /// Has [`DISK_READS_MAX`] permits.
@@ -79,7 +80,7 @@ impl Shard {
     }
 
     /// Reads from this replica, and returns the index of the last entry in the same state. None if the replica
-    /// is discarded.
+    /// is discarded or has applied nothing yet.
     pub(crate) async fn query_replica(
         &self,
         query: &Query,
@@ -87,7 +88,7 @@ impl Shard {
         let query = query.clone();
         self.read(move |reader| {
             let header = reader.header().map(decode_header).transpose()?.unwrap_or_default();
-            if header.is_discarded {
+            if header.is_discarded || header.applied.is_none() {
                 return Ok(None);
             }
             Ok(Some((query::answer(&Records(reader), &query)?, LogIndex(header.applied_index()))))

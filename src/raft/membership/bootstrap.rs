@@ -1,8 +1,8 @@
 //! Forms a cluster of nodes with empty disks.
 //!
 //! A Raft group is initialized only after all initial members have stored each other's incarnation,
-//! so that another disk under the same id is always recognized later. Each node initializes, and
-//! first leads, its share of the groups. After a restart it continues where it stopped. There is no
+//! so that another disk under the same id is always recognized later. The node with the lowest id
+//! initializes the membership group and the only shard. After a restart it continues where it stopped. There is no
 //! timeout: the log says which nodes are missing.
 //!
 //! Only an operator forms a cluster, so that nodes whose disks are not mounted never do. All nodes are
@@ -25,7 +25,7 @@ use crate::{
         member::{Incarnation, Member},
     },
     environment::fault::{Fault, chain},
-    group::{raft_group::Group, voters::ChangeError},
+    group::voters::ChangeError,
     membership::groups::Groups,
     transport::{
         pool::{ListPeers, PeerPool},
@@ -61,20 +61,19 @@ pub(crate) struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// Initializes this node's share of the groups.
+    /// Initializes the groups of a new cluster, if that is up to this node.
     pub(crate) async fn form_groups(self: Arc<Self>, initial: InitialMembers) {
         let me = self.identity.node;
-        let is_mine = |group: &&Arc<Group>| {
-            let first = initial.voters_in_order(group.id).first().map(|(node, _)| *node);
-            group.log.is_pristine() && first == Some(me)
-        };
-        let mine: Vec<_> = self.groups.all().filter(is_mine).collect();
+        let voters = initial.voters();
+        let is_first = voters.keys().next() == Some(&me);
+        let mine = [&self.groups.shards.first().group, &self.groups.membership.group];
+        let mine: Vec<_> = mine.into_iter().filter(|it| is_first && it.log.is_pristine()).collect();
         if mine.is_empty() {
             return;
         }
         wait_until_connected(&self.identity, &self.groups.pool, &initial).await;
         for group in mine {
-            if let Err(error) = group.raft.initialize(initial.voters(group.id)).await {
+            if let Err(error) = group.raft.initialize(voters.clone()).await {
                 // This node has just received the log of another one.
                 tracing::debug!(shard = %group.name(), error = chain(&error), "group exists already");
             }
@@ -124,8 +123,7 @@ impl Bootstrap {
         self.take_part(initial)
     }
 
-    /// Stores the initial members, and initializes this node's share of the groups in the
-    /// background.
+    /// Stores the initial members, and initializes the groups in the background.
     fn take_part(self: &Arc<Self>, initial: InitialMembers) -> Result<(), String> {
         self.check(&initial)?;
         let me = self.identity.node;
@@ -195,7 +193,7 @@ async fn wait_until_connected(identity: &Identity, pool: &PeerPool, initial: &In
         let mut missing = BTreeMap::new();
         for (node, (member, _)) in initial.nodes.iter().filter(|(node, _)| **node != me) {
             // The operator's request may have ended before it reached this member. The member would connect all
-            // the same, but nobody would initialize its share of the groups.
+            // the same, but could still be made part of another cluster.
             if !told.contains(node) {
                 if let Err(error) = pool.ask(&member.peer, &FormCluster(initial.clone())).await {
                     missing.insert(*node, error);

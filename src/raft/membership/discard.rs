@@ -47,7 +47,7 @@ pub(crate) async fn run(groups: Arc<Groups>) {
     let (mut moved_at, warnings) = (BTreeMap::new(), Throttle::every(WARN_AFTER));
     loop {
         ticks.tick().await;
-        for (shard, Shard { group, .. }) in groups.shards.iter().map(|(id, it)| (id, &**it)) {
+        for (shard, group) in groups.shards.iter().map(|it| (&it.group.id, &it.group)) {
             let has_data = group.log.last().is_some() && !group.replica.is_discarded();
             if groups.is_placed_here(*shard) || !(has_data || group.replica.is_fetching()) {
                 moved_at.remove(shard);

@@ -1,13 +1,15 @@
 //! The Raft groups of this node, and where the replicas and leaders of the shards are.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    collections::BTreeSet,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU16, Ordering},
+    },
     time::Duration,
 };
 
-use oncekey_state_machine::query::Query;
-use oncekey_types::{NodeId, ShardId, SlotMap, UserId};
+use oncekey_types::{NodeId, ShardId, ShardMap, limits};
 use tokio::time::Instant;
 
 use crate::{
@@ -19,7 +21,7 @@ use crate::{
         shard::Shard,
     },
     membership::group::MembershipGroup,
-    replication::{metrics::NodeMetrics, origins::ShardOrigins},
+    replication::{metas::ShardMetas, metrics::NodeMetrics, watchers::Watchers},
     transport::pool::PeerPool,
 };
 
@@ -30,26 +32,74 @@ const LOST_AFTER: Duration = Duration::from_secs(15);
 /// The groups of all shards, and the membership group.
 pub(crate) struct Groups {
     pub(crate) me: NodeId,
-    pub(crate) slots: SlotMap,
-    pub(crate) shards: BTreeMap<ShardId, Arc<Shard>>,
+    pub(crate) shards: Shards,
     pub(crate) membership: Arc<MembershipGroup>,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) pool: Arc<PeerPool>,
     pub(crate) metrics: Arc<NodeMetrics>,
-    pub(crate) origins: Arc<ShardOrigins>,
+    pub(crate) metas: Arc<ShardMetas>,
+    pub(crate) watchers: Watchers,
     pub(crate) started: Instant,
 }
 
+/// The shards whose groups have started on this node, by id. Splits add to them, and nothing is ever removed, so
+/// requests read them without a lock.
+pub(crate) struct Shards {
+    first: Arc<Shard>,
+    /// The others, from shard 1 on.
+    added: Box<[OnceLock<Arc<Shard>>]>,
+    count: AtomicU16,
+}
+
+impl Shards {
+    pub(crate) fn new(first: Shard) -> Self {
+        let added = (1..limits::SHARDS_MAX).map(|_| OnceLock::new()).collect();
+        Self { first: Arc::new(first), added, count: AtomicU16::new(1) }
+    }
+
+    /// Adds the shard whose id is [`count`](Self::count). Only one task may call it.
+    pub(crate) fn push(&self, shard: Shard) {
+        let place = self.added.get(usize::from(self.count() - 1));
+        if place.is_some_and(|place| place.set(Arc::new(shard)).is_ok()) {
+            self.count.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    pub(crate) fn count(&self) -> u16 {
+        self.count.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn map(&self) -> ShardMap {
+        ShardMap::new(self.count()).unwrap_or(ShardMap::ONE)
+    }
+
+    pub(crate) fn first(&self) -> &Arc<Shard> {
+        &self.first
+    }
+
+    pub(crate) fn get(&self, id: ShardId) -> Option<&Arc<Shard>> {
+        match id.0.checked_sub(1) {
+            None => Some(&self.first),
+            Some(place) => self.added.get(usize::from(place))?.get(),
+        }
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<Shard>> {
+        [&self.first].into_iter().chain(self.added.iter().map_while(OnceLock::get))
+    }
+}
+
 impl Groups {
+    /// All groups, in the order in which they started.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Group>> {
-        self.shards.values().map(|shard| &shard.group).chain([&self.membership.group])
+        [&self.membership.group].into_iter().chain(self.shards.iter().map(|shard| &shard.group))
     }
 
     pub(crate) fn get(&self, id: ShardId) -> Option<&Arc<Group>> {
         match id {
             MEMBERSHIP_GROUP => Some(&self.membership.group),
-            _ => self.shards.get(&id).map(|shard| &shard.group),
+            _ => self.shards.get(id).map(|shard| &shard.group),
         }
     }
 
@@ -72,22 +122,6 @@ impl Groups {
     /// Whether this node has no trouble of its own.
     pub(crate) fn can_lead(&self) -> bool {
         !self.all().any(|group| group.trouble().is_some_and(|trouble| trouble.is_own()))
-    }
-
-    #[expect(clippy::expect_used, reason = "a node starts a group for every shard of the slot map")]
-    pub(crate) fn shard_of(&self, user: &UserId) -> &Arc<Shard> {
-        self.shards.get(&self.slots.shard_of(user)).expect("every shard has a group here")
-    }
-
-    /// The shard that `query` is for, or its id if there is none.
-    pub(crate) fn shard_for(&self, query: &Query) -> Result<&Arc<Shard>, ShardId> {
-        match query {
-            Query::Tlog(id, _) => self.shards.get(id).ok_or(*id),
-            Query::Status { user, .. }
-            | Query::User { user }
-            | Query::Peek { user, .. }
-            | Query::Summary { user, .. } => Ok(self.shard_of(user)),
-        }
     }
 
     /// Whether `node` may lead `group` or campaign for it, because it votes or will vote.

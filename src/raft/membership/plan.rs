@@ -91,6 +91,19 @@ pub(crate) fn next_move(state: &ClusterState, lost: &BTreeSet<NodeId>) -> Option
     })
 }
 
+/// The replicas of a new shard: where they are placed best, and then on the nodes that have the fewest.
+pub(crate) fn new_replicas(state: &ClusterState) -> Replicas {
+    let (none, mut voters) = (BTreeSet::new(), BTreeSet::new());
+    let view = View::of(state, &none, |replicas| &replicas.voters);
+    while voters.len() < view.wanted_voters()
+        && let Some(next) = view.best(&voters)
+    {
+        voters.insert(next);
+    }
+    let learners = View::of(state, &none, |replicas| &replicas.learners).learners(&voters, &none);
+    Replicas { voters, learners }
+}
+
 /// The nodes, as seen by a plan for voters or by one for learners.
 struct View<'a> {
     state: &'a ClusterState,

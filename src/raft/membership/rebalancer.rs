@@ -160,11 +160,10 @@ impl Rebalancer {
     fn bootstrap_command(&self) -> Option<ClusterCommand> {
         let identity = &self.identity;
         let initial = identity.initial_members()?;
-        let voters = |id: &ShardId| initial.voters(*id).into_keys().collect();
-        let shards = self.groups.shards.keys().map(|id| (id.0, voters(id))).collect();
+        let voters = initial.voters().into_keys().collect();
         let replicas = initial.replicas_wanted();
         let cluster = Cluster { name: identity.cluster.clone(), id: rand::random(), replicas };
-        Some(ClusterCommand::Bootstrap { cluster, nodes: initial.nodes, shards })
+        Some(ClusterCommand::Bootstrap { cluster, nodes: initial.nodes, voters })
     }
 
     /// Makes every member of the cluster a member of the membership group, and some of them voters.
@@ -235,7 +234,7 @@ impl Rebalancer {
         if !self.transfer.is_empty() || Instant::now() < self.next_transfer {
             return;
         }
-        let shards = self.groups.shards.values();
+        let shards = self.groups.shards.iter();
         let leaders =
             shards.filter_map(|shard| Some((shard.id().0, shard.group.destination()?))).collect();
         let is_ready = |node: &NodeId| {

@@ -6,7 +6,7 @@
 
 use std::{error::Error, iter, sync::Arc};
 
-use oncekey_state_machine::snapshot::{Content, Writer};
+use oncekey_state_machine::{query, snapshot::Writer};
 use oncekey_storage::state::{EngineError, ShardView};
 use oncekey_types::{LogIndex, ShardId};
 use tokio::time::{Instant, timeout_at};
@@ -71,7 +71,7 @@ impl Node {
         deadline: Instant,
     ) -> Result<ShardBackup, BackupError> {
         let groups = &self.inner.groups;
-        let hosted = groups.shards.get(&shard).filter(|hosted| groups.hosts(&hosted.group));
+        let hosted = groups.shards.get(shard).filter(|hosted| groups.hosts(&hosted.group));
         let hosted = Arc::clone(hosted.ok_or(BackupError::NotHosted(shard))?);
         let index = self.read_index(&hosted, deadline).await?;
         let caught_up = timeout_at(deadline, hosted.group.applied_up_to(index)).await;
@@ -82,7 +82,7 @@ impl Node {
     /// Begins a backup of this node's replica of `shard` as it is, for when there is no quorum. It
     /// may lack the newest commands.
     pub async fn backup_replica(&self, shard: ShardId) -> Result<ShardBackup, BackupError> {
-        let known = self.inner.groups.shards.get(&shard);
+        let known = self.inner.groups.shards.get(shard);
         let known = known.filter(|known| known.group.store.header().is_some());
         self.open_backup(Arc::clone(known.ok_or(BackupError::NotHosted(shard))?)).await
     }
@@ -108,6 +108,7 @@ fn open(shard: Arc<Shard>) -> Result<Option<ShardBackup>, Fault> {
     let header = header.map(|bytes| decode_header(&bytes)).transpose();
     let header = header.map_err(|error| shard.fault(&error))?.unwrap_or_default();
     let index = LogIndex(header.applied_index());
-    let backup = ShardBackup { shard, view, index, writer: Writer::of(Content::Backup) };
+    let meta = query::meta(&Records(&view)).map_err(|error| shard.fault(&error))?;
+    let backup = ShardBackup { shard, view, index, writer: Writer::backup(meta.ownership.owned) };
     Ok((!header.is_discarded).then_some(backup))
 }

@@ -34,8 +34,6 @@ pub struct NodeConfig {
     /// if this one leads the membership.
     pub admits_by_certificate: bool,
     pub location: Location,
-    /// The number of shards. Fixed when the cluster is formed.
-    pub shards: u16,
     pub engine: EngineKind,
     /// The size of the state engine's cache in bytes.
     pub state_cache_bytes: u64,
@@ -61,6 +59,6 @@ impl NodeConfig {
     ///
     /// Why the node would not start on it, and what to do.
     pub fn has_data(&self) -> Result<bool, String> {
-        identity::has_data(&self.data_dir, &self.cluster, self.node, self.shards)
+        identity::has_data(&self.data_dir, &self.cluster, self.node)
     }
 }

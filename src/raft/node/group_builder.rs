@@ -1,14 +1,11 @@
-//! Starts the Raft groups of a node.
+//! Starts the Raft groups of a node: those that it knows when it starts, and later the target of each split.
 //!
 //! If a group's state on disk was lost, it is fetched from another node first.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, atomic::AtomicU64},
-};
+use std::sync::{Arc, atomic::AtomicU64};
 
-use oncekey_storage::state::ShardStore;
-use oncekey_types::{ShardId, SlotMap};
+use oncekey_storage::{failpoint, state::ShardStore};
+use oncekey_types::ShardId;
 use openraft::SnapshotPolicy;
 use parking_lot::Mutex;
 use tokio::{
@@ -20,7 +17,7 @@ use crate::{
     cluster::state::{ClusterState, MEMBERSHIP_GROUP},
     environment::{
         cluster_clock::ClusterClock,
-        fault::{FaultSink, chain},
+        fault::{Fault, FaultSink, chain},
         throttle::Throttle,
     },
     group::{
@@ -32,14 +29,18 @@ use crate::{
         replica::{Installer, Replica},
         shard::{DISK_READS_MAX, Shard},
     },
-    membership::{group::MembershipGroup, groups::Groups, join::JOIN_PAUSE},
+    membership::{
+        group::MembershipGroup,
+        groups::{Groups, Shards},
+        join::JOIN_PAUSE,
+    },
     node::{config::NodeConfig, disk::OpenedDisk, error::StartError},
     replication::{
         log_clock::LogClock,
         log_store::LogStore,
+        metas::ShardMetas,
         metrics::{NodeMetrics, ShardMetrics},
         network::NetworkFactory,
-        origins::ShardOrigins,
         records::read_header,
         state_machine::{GroupKind, Raft, StateMachine},
         transfer,
@@ -48,44 +49,40 @@ use crate::{
     transport::pool::PeerPool,
 };
 
-struct GroupBuilder<'a> {
-    config: &'a NodeConfig,
-    disk: &'a OpenedDisk,
-    pool: &'a Arc<PeerPool>,
-    faults: &'a FaultSink,
+pub(crate) struct GroupBuilder {
+    config: NodeConfig,
+    disk: Arc<OpenedDisk>,
+    pool: Arc<PeerPool>,
+    faults: FaultSink,
     raft_config: Arc<openraft::Config>,
     metrics: Arc<NodeMetrics>,
-    origins: Arc<ShardOrigins>,
+    metas: Arc<ShardMetas>,
+    watchers: Watchers,
     liveness: Arc<Liveness>,
     cluster: watch::Receiver<Arc<ClusterState>>,
 }
 
-/// Starts the membership group, then the groups of all shards.
+/// Starts the membership group, then the groups of the shards that it knows.
 pub(crate) async fn start(
     config: &NodeConfig,
-    disk: &OpenedDisk,
+    disk: &Arc<OpenedDisk>,
     pool: &Arc<PeerPool>,
     faults: &FaultSink,
-    slots: SlotMap,
     clock: &Arc<ClusterClock>,
-) -> Result<Groups, StartError> {
-    let raft_config = Arc::new(raft_config(config)?);
-    let (metrics, origins) = (Arc::new(NodeMetrics::new()), Arc::default());
-    let liveness = Arc::new(Liveness::new(config.timing));
+) -> Result<(Groups, GroupBuilder), StartError> {
     let (published, state) = watch::channel(Arc::default());
-    let cluster = state.clone();
     let builder = GroupBuilder {
-        config,
-        disk,
-        pool,
-        faults,
-        raft_config,
-        metrics,
-        origins,
-        liveness,
-        cluster,
+        config: config.clone(),
+        disk: Arc::clone(disk),
+        pool: Arc::clone(pool),
+        faults: faults.clone(),
+        raft_config: Arc::new(raft_config(config)?),
+        metrics: Arc::new(NodeMetrics::new()),
+        metas: Arc::default(),
+        watchers: Watchers::default(),
+        liveness: Arc::new(Liveness::new(config.timing)),
+        cluster: state.clone(),
     };
-
     let membership = Arc::new(MembershipGroup {
         group: builder
             .group(MEMBERSHIP_GROUP, GroupKind::Membership(published), Arc::default())
@@ -95,22 +92,58 @@ pub(crate) async fn start(
         admits_by_certificate: config.admits_by_certificate,
     });
     pool.known_members.update(&membership.state());
-    let mut shards = BTreeMap::new();
-    for id in slots.shards() {
-        shards.insert(id, Arc::new(builder.shard(id).await?));
-    }
-    let GroupBuilder { metrics, origins, liveness, .. } = builder;
-    let (me, pool, started) = (config.node, Arc::clone(pool), Instant::now());
-    let clock = Arc::clone(clock);
-    Ok(Groups { me, slots, shards, membership, liveness, clock, pool, metrics, origins, started })
+    let groups = Groups {
+        me: config.node,
+        shards: Shards::new(builder.shard(ShardId::FIRST).await?),
+        membership,
+        liveness: Arc::clone(&builder.liveness),
+        clock: Arc::clone(clock),
+        pool: Arc::clone(pool),
+        metrics: Arc::clone(&builder.metrics),
+        metas: Arc::clone(&builder.metas),
+        watchers: builder.watchers.clone(),
+        started: Instant::now(),
+    };
+    builder.add_shards(&groups).await?;
+    Ok((groups, builder))
 }
 
-impl GroupBuilder<'_> {
+impl GroupBuilder {
+    /// Starts the group of each shard that the membership adds. The node stops if it cannot.
+    pub(crate) async fn run(self, groups: Arc<Groups>) {
+        let mut states = groups.membership.watch();
+        while states.changed().await.is_ok() {
+            if let Err(error) = self.add_shards(&groups).await {
+                return self.faults.raise(&Fault::new(error.to_string()));
+            }
+        }
+    }
+
+    async fn add_shards(&self, groups: &Groups) -> Result<(), StartError> {
+        let count = groups.membership.state().shard_count();
+        if groups.shards.count() >= count {
+            return Ok(());
+        }
+        // After a power cut, the node must know all shards in which it votes, even if the membership has no quorum.
+        let store = groups.membership.group.store.clone();
+        let synced = self.config.environment.blocking.run(move || store.checkpoint()).await;
+        let failed = |error: &dyn std::error::Error| StartError::State(chain(error));
+        synced.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+        for id in groups.shards.count()..count {
+            groups.shards.push(self.shard(ShardId(id)).await?);
+        }
+        Ok(())
+    }
+
     async fn shard(&self, id: ShardId) -> Result<Shard, StartError> {
-        let watchers = Watchers::default();
+        let split = self.cluster.borrow().split().filter(|split| split.target == id);
+        let adopted = AtomicU64::new(split.map_or(u64::MAX, |split| split.range.start));
         let log_clock = Arc::new(LogClock::default());
-        let kind =
-            GroupKind::Shard(watchers.clone(), Arc::clone(&self.origins), Arc::clone(&log_clock));
+        let kind = GroupKind::Shard(
+            self.watchers.clone(),
+            Arc::clone(&self.metas),
+            Arc::clone(&log_clock),
+        );
         let group = self.group(id, kind, Arc::clone(&log_clock)).await?;
         let environment = &self.config.environment;
         let blocking = environment.blocking.clone();
@@ -128,14 +161,14 @@ impl GroupBuilder<'_> {
             metrics: Arc::clone(&group.metrics),
             spans: environment.spans.clone(),
         });
-        let forwarder = Forwarder::start(id, Arc::clone(self.pool), blocking.clone());
+        let forwarder = Forwarder::start(id, Arc::clone(&self.pool), blocking.clone());
         let (clock, faults) = (environment.clock.clone(), self.faults.clone());
-        Ok(Shard { group, batcher, forwarder, clock, watchers, faults, blocking, disk_reads })
+        Ok(Shard { group, batcher, forwarder, clock, adopted, faults, blocking, disk_reads })
     }
 
     /// Opens the state and the log of a group, and makes them fit each other.
     async fn open_storage(&self, id: ShardId) -> Result<(ShardStore, LogStore), StartError> {
-        let Self { config, disk, pool, faults, .. } = *self;
+        let Self { config, disk, pool, faults, .. } = self;
         let failed =
             |error: &dyn std::error::Error| StartError::Shard { shard: id, reason: chain(error) };
         let store = disk.engine.shard(id).map_err(|error| failed(&error))?;
@@ -154,6 +187,15 @@ impl GroupBuilder<'_> {
         if let Some(applied) = header.applied {
             log.truncate_conflicting(applied).await.map_err(|error| failed(&error))?;
         }
+        let cluster = Arc::clone(&self.cluster.borrow());
+        if let Some(voters) = &cluster.growth.first_voters
+            && cluster.split().is_some_and(|split| split.target == id)
+            && voters.contains_key(&config.node)
+            && log.is_pristine()
+        {
+            log.initialize(voters.clone()).await.map_err(|error| failed(&error))?;
+            failpoint::BEFORE_TARGET_START.reach();
+        }
         Ok((store, log))
     }
 
@@ -163,7 +205,7 @@ impl GroupBuilder<'_> {
         kind: GroupKind,
         log_clock: Arc<LogClock>,
     ) -> Result<Arc<Group>, StartError> {
-        let Self { config, pool, faults, .. } = *self;
+        let Self { config, pool, faults, .. } = self;
         let failed =
             |error: &dyn std::error::Error| StartError::Shard { shard: id, reason: chain(error) };
         let (store, log) = self.open_storage(id).await?;

@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use oncekey_state_machine::query::{Query, QueryResult};
-use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs, UserId};
+use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    environment::fault::Fault, group::shard::Shard, membership::groups::Groups, node::running::Node,
+    environment::fault::Fault,
+    group::shard::Shard,
+    membership::groups::Groups,
+    node::{routing::shards_for, running::Node},
 };
 
 /// A read from one replica. It may be stale.
@@ -22,29 +25,33 @@ pub struct LocalRead {
     /// leader since its node started.
     pub as_of: Option<TimestampMs>,
     pub leader: Option<NodeId>,
+    /// Whether this node leads the shard and has applied all entries of earlier leaders. Then its replica reflects
+    /// every answered request, unless another leader was elected, and in that case it commits nothing more. So a
+    /// command can be prepared from the answer without a round to the quorum.
+    #[serde(skip)]
+    pub is_from_own_leader: bool,
 }
 
 /// Reads from the asked node's replica, if it has one.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ReadReplica(pub(crate) Query);
+pub(crate) struct ReadReplica {
+    pub(crate) shard: ShardId,
+    pub(crate) query: Query,
+}
 
 impl Node {
-    /// Reads from this node's replica, if it has one.
+    /// Reads from this node's replica, if it has one that owns the query's user.
     ///
     /// # Errors
     ///
     /// A [`Fault`] of the disk, which stops the node.
     pub async fn query_local(&self, query: &Query) -> Result<Option<LocalRead>, Fault> {
         let groups = &self.inner.groups;
-        let Ok(shard) = groups.shard_for(query) else { return Ok(None) };
-        read(groups, shard, query).await
-    }
-
-    /// Whether this node leads the shard of `user` and has applied all entries of earlier leaders. Then its replica
-    /// reflects every answered request, unless another leader was elected, and in that case it commits nothing more.
-    /// So a command can be prepared from the replica without a round to the quorum.
-    pub fn leads_with_current_state(&self, user: &UserId) -> bool {
-        self.inner.groups.shard_of(user).group.read_point().is_some()
+        let Ok((likely, other)) = shards_for(groups, query) else { return Ok(None) };
+        match (read(groups, likely, query).await?, other) {
+            (None, Some(other)) => read(groups, other, query).await,
+            (read, _) => Ok(read),
+        }
     }
 
     /// Reads from this node's replica, or from the nearest one if it has none. None if no replica
@@ -65,28 +72,41 @@ impl Node {
             return Ok(Some(read));
         }
         let groups = &self.inner.groups;
-        let Ok(shard) = groups.shard_for(query) else { return Ok(None) };
-        let placement = groups.membership.state().shards.get(&shard.id().0).cloned();
-        let has_replica =
-            |node: NodeId| placement.as_ref().is_some_and(|it| it.current.contains(node));
-        let mut paths = Vec::from_iter(groups.liveness.paths());
-        paths.sort_by_key(|(_, path)| path.round_trip);
-        for node in paths.into_iter().map(|(node, _)| node).filter(|node| has_replica(*node)) {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left == Duration::ZERO {
-                break;
-            }
-            let reply = groups.pool.call(node, ReadReplica(query.clone()), left).await;
-            if let Ok(Some(read)) = reply {
-                let leader = shard.group.destination();
-                return Ok(Some(LocalRead { shard: shard.id(), leader, ..read }));
+        let Ok((likely, other)) = shards_for(groups, query) else { return Ok(None) };
+        for shard in [likely].into_iter().chain(other) {
+            if let Some(read) = read_nearest(groups, shard, query, deadline).await {
+                return Ok(Some(read));
             }
         }
         Ok(None)
     }
 }
 
-/// Reads from this node's replica, if it has one and still belongs to the cluster.
+/// Reads from the nearest other node that has a replica of `shard` and answers.
+async fn read_nearest(
+    groups: &Groups,
+    shard: &Shard,
+    query: &Query,
+    deadline: Instant,
+) -> Option<LocalRead> {
+    let replicas = groups.membership.state().shards.get(&shard.id().0)?.current.clone();
+    let mut paths = Vec::from_iter(groups.liveness.paths());
+    paths.sort_by_key(|(_, path)| path.round_trip);
+    for node in paths.into_iter().map(|(node, _)| node).filter(|node| replicas.contains(*node)) {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left == Duration::ZERO {
+            break;
+        }
+        let request = ReadReplica { shard: shard.id(), query: query.clone() };
+        if let Ok(Some(read)) = groups.pool.call(node, request, left).await {
+            let leader = shard.group.destination();
+            return Some(LocalRead { shard: shard.id(), leader, ..read });
+        }
+    }
+    None
+}
+
+/// Reads from this node's replica, if it has one that owns the query's user, and still belongs to the cluster.
 pub(crate) async fn read(
     groups: &Groups,
     shard: &Shard,
@@ -95,8 +115,16 @@ pub(crate) async fn read(
     if !groups.hosts(&shard.group) || groups.pool.refused().is_some() {
         return Ok(None);
     }
-    let as_of = shard.current_as_of();
-    let Some((answer, index)) = shard.query_replica(query).await? else { return Ok(None) };
-    let leader = shard.group.destination();
-    Ok(Some(LocalRead { answer, shard: shard.id(), index, as_of, leader }))
+    let (as_of, is_from_own_leader) = (shard.current_as_of(), shard.group.read_point().is_some());
+    let read = shard.query_replica(query).await?;
+    let read = read.filter(|(answer, _)| !matches!(answer, QueryResult::NotOwner(_)));
+    let (shard, leader) = (shard.id(), shard.group.destination());
+    Ok(read.map(|(answer, index)| LocalRead {
+        answer,
+        shard,
+        index,
+        as_of,
+        leader,
+        is_from_own_leader,
+    }))
 }

@@ -1,9 +1,13 @@
 //! Regular work: [purges](crate::node::purge) the log, deletes what is outdated, and notices groups that have
 //! stopped.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use oncekey_state_machine::split;
+use oncekey_storage::state::EngineError;
+use oncekey_types::{ShardId, Split};
+use parking_lot::Mutex;
 use tokio::{
     task::JoinHandle,
     time::{MissedTickBehavior, interval, timeout},
@@ -36,6 +40,7 @@ pub(crate) async fn run(
     blocking: Blocking,
 ) {
     let (mut saving, mut deleting) = (None, None);
+    let deleted_below = Arc::default();
     let mut ticks = interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for round in 1u64.. {
@@ -62,31 +67,55 @@ pub(crate) async fn run(
         purger.step(&transfers).await;
         delete_expired(&groups).await;
         if deleting.as_ref().is_none_or(JoinHandle::is_finished) {
-            deleting = delete_outdated(&groups, &blocking, &faults);
+            deleting = delete_outdated(&groups, &deleted_below, &blocking, &faults);
         }
     }
 }
 
-/// Starts to delete the states that snapshots have replaced, if there are any.
+/// Starts to delete the states that snapshots have replaced, and the users whom other shards have adopted, if there
+/// are any. `deleted_below` has for each shard the hash below which that is done.
+///
+/// Adopted users wait until their split has finished. Then the engine can drop whole tables, which frees the disk at
+/// once.
 fn delete_outdated(
     groups: &Groups,
+    deleted_below: &Arc<Mutex<BTreeMap<ShardId, u64>>>,
     blocking: &Blocking,
     faults: &FaultSink,
 ) -> Option<JoinHandle<()>> {
     let stores = groups.all().map(|group| &group.store).filter(|store| store.has_outdated());
-    let (stores, faults): (Vec<_>, _) = (stores.cloned().collect(), faults.clone());
-    (!stores.is_empty()).then(|| {
-        blocking.spawn(move || {
-            if let Err(error) = stores.iter().try_for_each(|store| store.delete_outdated()) {
-                faults.raise(&Fault::new(format!("cannot delete an old state: {}", chain(&error))));
+    let replaced: Vec<_> = stores.cloned().collect();
+    let map = groups.membership.state().finished_map();
+    let split = map.shards().filter_map(|id| {
+        let below = groups.metas.ownership(id)?.kept_from.min(map.range(id).start);
+        let first = Split::creating(id).map_or(0, |split| split.range.start);
+        let is_due = below > deleted_below.lock().get(&id).copied().unwrap_or(first);
+        Some((groups.shards.get(id).filter(|_| is_due)?.group.store.clone(), below))
+    });
+    let split: Vec<_> = split.collect();
+    if replaced.is_empty() && split.is_empty() {
+        return None;
+    }
+    let (deleted_below, faults) = (Arc::clone(deleted_below), faults.clone());
+    let delete = move || -> Result<(), EngineError> {
+        replaced.iter().try_for_each(|store| store.delete_outdated())?;
+        for (store, below) in split {
+            if store.delete_unused(&split::adopted_keys(below))? {
+                deleted_below.lock().insert(store.id(), below);
             }
-        })
-    })
+        }
+        Ok(())
+    };
+    Some(blocking.spawn(move || {
+        if let Err(error) = delete() {
+            faults.raise(&Fault::new(format!("cannot delete old records: {}", chain(&error))));
+        }
+    }))
 }
 
 /// Deletes expired records of the shards that this node leads. In a busy shard, its commands do so.
 async fn delete_expired(groups: &Groups) {
-    let led = groups.shards.values().filter(|shard| shard.group.leader() == Some(groups.me));
+    let led = groups.shards.iter().filter(|shard| shard.group.leader() == Some(groups.me));
     // The next round tries again.
     let batches = led.map(|shard| async move {
         if shard.has_expired().await {

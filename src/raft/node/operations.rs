@@ -9,14 +9,14 @@ use crate::{
     environment::MembershipChange,
     group::voters::{Change, ChangeError},
     membership::{group::Propose, plan},
-    node::{reports::ServerTroubles, running::Node},
+    node::{growth::SplitStatus, reports::ServerTroubles, running::Node},
 };
 
 impl Node {
     /// Forms a new cluster of this node and those at the peer addresses `peers`, by default
-    /// [`NodeConfig::join`](crate::NodeConfig::join). None of them may belong to a cluster. Each shard gets
-    /// a replica on every node, or so many `replicas`. Returns when all have agreed; the shards start
-    /// in the background.
+    /// [`NodeConfig::join`](crate::NodeConfig::join). None of them may belong to a cluster. The cluster begins
+    /// with one shard, which gets a replica on every node, or so many `replicas`. Returns when all have agreed; the
+    /// shard starts in the background.
     ///
     /// # Errors
     ///
@@ -29,8 +29,8 @@ impl Node {
         self.inner.bootstrap.form_cluster(peers, replicas).await
     }
 
-    /// Waits until the cluster is formed, so that it survives the loss of a node: the membership knows the shards, and
-    /// each has a leader.
+    /// Waits until the cluster is formed, so that it survives the loss of a node: the membership knows the shard, and
+    /// both have a leader.
     ///
     /// # Errors
     ///
@@ -83,6 +83,11 @@ impl Node {
             || !state.voting_regions.is_empty() && plan::voters(&state, &voters, &lost) != voters
     }
 
+    /// How far the splits are that were decided or are due; none if there are none.
+    pub fn split_status(&self) -> Option<SplitStatus> {
+        self.inner.growth().status()
+    }
+
     pub fn membership_leader(&self) -> Option<NodeId> {
         self.inner.groups.membership.group.leader()
     }
@@ -101,7 +106,7 @@ impl Node {
         deadline: Instant,
     ) -> Result<(), ChangeError> {
         let groups = &self.inner.groups;
-        let shard = groups.shards.get(&shard).ok_or(ChangeError::UnknownShard)?;
+        let shard = groups.shards.get(shard).ok_or(ChangeError::UnknownShard)?;
         let change = Change::TransferLeadership { to };
         shard.group.change(&change, deadline).await
     }

@@ -24,7 +24,8 @@ use crate::{
         local_read::{LocalRead, ReadReplica},
         remote_watch::AwaitChange,
         reports::{GetReport, NodeReport},
-        requests::{ForwardRequest, ReadIndex, ReadLeader},
+        requests::{ForwardRequest, ReadIndex},
+        routing::ReadLeader,
     },
     replication::{
         network::{Append, Heartbeat, InstallSnapshot, RequestVote, TransferLeader},

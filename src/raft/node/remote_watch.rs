@@ -7,6 +7,7 @@
 use std::{future::pending, time::Duration};
 
 use oncekey_state_machine::query::{Query, QueryResult};
+use oncekey_types::ShardId;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::Semaphore,
@@ -16,7 +17,7 @@ use tokio::{
 use crate::{
     environment::fault::Fault,
     membership::groups::Groups,
-    node::{local_read, running::Node},
+    node::{local_read, routing::shards_for, running::Node},
 };
 
 /// Maximum number of requests that a node holds open.
@@ -31,9 +32,10 @@ const READ_PAUSE: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Reads from the asked node's replica when the result differs from `known`, or after a while. None
-/// if it has no replica, or too many requests wait.
+/// if it has no replica that owns the user, or too many requests wait.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AwaitChange {
+    pub(crate) shard: ShardId,
     pub(crate) query: Query,
     pub(crate) known: QueryResult,
 }
@@ -42,12 +44,14 @@ pub(crate) struct AwaitChange {
 pub(crate) async fn answer(
     held: &Semaphore,
     groups: &Groups,
-    AwaitChange { query, known }: AwaitChange,
+    AwaitChange { shard, query, known }: AwaitChange,
 ) -> Result<Option<QueryResult>, Fault> {
     let Ok(_permit) = held.try_acquire() else { return Ok(None) };
     let until = Instant::now() + HELD_FOR;
-    let (Ok(shard), Some(user)) = (groups.shard_for(&query), query.user()) else { return Ok(None) };
-    let mut watch = shard.watchers.watch(user);
+    let (Some(shard), Some(user)) = (groups.shards.get(shard), query.user()) else {
+        return Ok(None);
+    };
+    let mut watch = groups.watchers.watch(user);
     loop {
         let read = local_read::read(groups, shard, &query).await?;
         let answer = read.map(|read| read.answer);
@@ -67,11 +71,12 @@ impl Node {
     pub async fn remote_change(&self, query: &Query, known: &QueryResult) {
         let groups = &self.inner.groups;
         loop {
-            let Ok(shard) = groups.shard_for(query) else { return pending().await };
+            let Ok((shard, _)) = shards_for(groups, query) else { return pending().await };
             if groups.hosts(&shard.group) {
                 pending::<()>().await;
             }
-            let request = AwaitChange { query: query.clone(), known: known.clone() };
+            let request =
+                AwaitChange { shard: shard.id(), query: query.clone(), known: known.clone() };
             let answer = match shard.group.destination() {
                 Some(leader) => {
                     let call = groups.pool.call(leader, request, HELD_FOR + GRACE);

@@ -10,8 +10,8 @@ use std::{
     time::Duration,
 };
 
-use oncekey_storage::disk::DiskSpace;
-use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs};
+use oncekey_storage::{disk::DiskSpace, state::StateEngine};
+use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, TimestampMs};
 use openraft::metrics::RaftMetrics;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -54,6 +54,10 @@ pub struct NodeReport {
     pub pools: Vec<u64>,
     /// Total and free space on its disk in bytes, if known.
     pub disk: Option<(u64, u64)>,
+    /// About how many bytes the records of its replicas take on that disk.
+    pub state_bytes: u64,
+    /// Whether one of its shards is being restored from a backup.
+    pub is_being_restored: bool,
     /// The shards in which it is a voter or a learner, in order.
     pub shards: Vec<ShardReport>,
     /// Its settings that must be the same on all nodes, by name.
@@ -111,6 +115,8 @@ pub struct ShardReport {
     /// The last entry in the log.
     pub last_log: LogIndex,
     pub applied: LogIndex,
+    /// The hashes of the users that the replica owns.
+    pub owned: HashRange,
     /// If the node leads: how many entries each other replica is behind.
     pub lags: Option<BTreeMap<NodeId, u64>>,
 }
@@ -130,24 +136,31 @@ pub(crate) struct Reporter {
     folder: Option<PathBuf>,
     shared_settings: BTreeMap<String, i64>,
     groups: Arc<Groups>,
+    engine: StateEngine,
     pub(crate) server_troubles: Mutex<ServerTroubles>,
 }
 
 impl Reporter {
     /// `clock` is the node's own.
-    pub(crate) fn new(config: &NodeConfig, clock: Clock, groups: &Arc<Groups>) -> Self {
+    pub(crate) fn new(
+        config: &NodeConfig,
+        clock: Clock,
+        groups: &Arc<Groups>,
+        engine: &StateEngine,
+    ) -> Self {
         let folder = match config.environment.disks {
             Disks::Folder => Some(config.data_dir.clone()),
             Disks::Simulated(_) => None,
         };
         let shared_settings = config.shared_settings.clone();
         let (groups, server_troubles) = (Arc::clone(groups), Mutex::default());
-        Self { started: clock.now(), clock, folder, shared_settings, groups, server_troubles }
+        let (started, engine) = (clock.now(), engine.clone());
+        Self { started, clock, folder, shared_settings, groups, engine, server_troubles }
     }
 
     pub(crate) fn report(&self) -> NodeReport {
         let mut totals = Totals::default();
-        let shards = self.groups.shards.values().filter_map(|shard| {
+        let shards = self.groups.shards.iter().filter_map(|shard| {
             let metrics = &shard.group.metrics;
             for one_time in &metrics.one_time_prekeys {
                 totals.issued += one_time.issued.total();
@@ -170,6 +183,11 @@ impl Reporter {
                 shard: shard.id(),
                 last_log: LogIndex(last_log),
                 applied: LogIndex(metrics.last_applied.map_or(0, |log_id| log_id.index)),
+                owned: self
+                    .groups
+                    .metas
+                    .ownership(shard.id())
+                    .map_or(HashRange::EMPTY, |it| it.owned),
                 lags,
             })
         });
@@ -181,6 +199,8 @@ impl Reporter {
             totals,
             pools: self.groups.metrics.pool_sizes[0].distribution().counts,
             disk: self.disk_space().map(|space| (space.total, space.free)),
+            state_bytes: self.engine.disk_bytes(),
+            is_being_restored: self.groups.metas.status().is_being_restored,
             shards,
             shared_settings: self.shared_settings.clone(),
             paths: self.groups.liveness.paths(),

@@ -1,35 +1,34 @@
 //! Requests of clients. Any node can answer them.
 //!
 //! A request goes to the leader of its user's shard, on this node or another, and again when the
-//! leader changes, until it has an outcome or reaches its deadline. This is safe, because commands are
-//! idempotent: a duplicate gets the first outcome.
+//! leader changes or the user moves to another shard, until it has an outcome or reaches its deadline. This is safe,
+//! because commands are idempotent: a duplicate gets the first outcome.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use oncekey_state_machine::{
     command::{Command, Fetch, Restore, TlogStep},
-    outcome::Outcome,
+    outcome::{Outcome, Refusal},
     query::{Query, QueryResult},
 };
 use oncekey_storage::failpoint;
-use oncekey_types::{LogIndex, NodeId, ShardId, UserId};
+use oncekey_types::{LogIndex, NodeId, ShardId, UserHash, UserId};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use crate::{
     environment::{
         Derived,
         trace::{self, Attribute, Span, SpanKind, TraceContext},
     },
-    group::{batcher::LeaderError, raft_group::Destination, shard::Shard},
-    node::{error::SubmitError, running::Node},
+    group::{batcher::LeaderError, shard::Shard},
+    node::{
+        error::SubmitError,
+        routing::{self, ask_leader, shards_for},
+        running::Node,
+    },
 };
-
-/// How long a request waits for a leader during an [outage](Destination::Outage).
-const OUTAGE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Pause before the same leader is asked again.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The outcome of a command whose entry is durable on a quorum and applied on the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -71,10 +70,6 @@ pub(crate) struct ForwardRequest {
     pub(crate) trace: Option<TraceContext>,
 }
 
-/// Asks a shard's leader for a linearizable read.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct ReadLeader(pub(crate) Query);
-
 /// Asks a shard's leader up to which entry a linearizable read must wait.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ReadIndex {
@@ -88,8 +83,9 @@ impl Node {
     ///
     /// See [`SubmitError`]. Bundles may have been handed out, unless the error says otherwise.
     pub async fn fetch(&self, fetch: Fetch, deadline: Instant) -> Result<Committed, SubmitError> {
-        let shard = self.inner.groups.shard_of(&fetch.user);
-        self.submit(shard, Payload::Command(Box::new(Command::Fetch(fetch))), deadline).await
+        let hash = UserHash::of(&fetch.user);
+        self.submit_to_owner(hash, Payload::Command(Box::new(Command::Fetch(fetch))), deadline)
+            .await
     }
 
     /// Applies the command of a client's `request` to the shard of `user`, once. Only the leader derives the
@@ -106,8 +102,9 @@ impl Node {
         deadline: Instant,
     ) -> Result<Committed, SubmitError> {
         let (groups, began) = (&self.inner.groups, Instant::now());
-        let shard = groups.shard_of(user);
-        let command = if shard.group.destination() == Some(groups.me) {
+        let hash = UserHash::of(user);
+        let command = if routing::likely_owner(groups, hash).group.destination() == Some(groups.me)
+        {
             let derived = derive.await;
             Some(Box::new(derived.map_err(SubmitError::RefusedByLeader)?))
         } else {
@@ -115,7 +112,8 @@ impl Node {
         };
         // The time that `derive` took does not count: uploads may queue for their checks.
         let deadline = deadline + began.elapsed();
-        self.submit(shard, Payload::Request { http: request, derived: command }, deadline).await
+        self.submit_to_owner(hash, Payload::Request { http: request, derived: command }, deadline)
+            .await
     }
 
     /// Takes a step of a restore in `shard`. The first step needs the operator's `request`.
@@ -127,14 +125,14 @@ impl Node {
         deadline: Instant,
     ) -> Result<Outcome, SubmitError> {
         let shards = &self.inner.groups.shards;
-        let shard = shards.get(&shard).ok_or(SubmitError::NoQuorum(shard))?;
+        let shard = shards.get(shard).ok_or(SubmitError::NoQuorum(shard))?;
         let payload = match request {
             Some(http) => {
                 Payload::Request { http, derived: Some(Box::new(Command::Restore(step))) }
             }
             None => Payload::Command(Box::new(Command::Restore(step))),
         };
-        Ok(self.submit(shard, payload, deadline).await?.outcome)
+        Ok(self.submit(shard, &payload, &mut false, deadline).await?.outcome)
     }
 
     /// Whether this node leads the first shard, which has the transparency log.
@@ -154,23 +152,23 @@ impl Node {
         step: TlogStep,
         deadline: Instant,
     ) -> Result<Outcome, SubmitError> {
-        let shard = self.inner.groups.shards.get(&shard).ok_or(SubmitError::NoQuorum(shard))?;
+        let shard = self.inner.groups.shards.get(shard).ok_or(SubmitError::NoQuorum(shard))?;
         let payload = Payload::Command(Box::new(Command::Tlog(step)));
-        Ok(self.submit(shard, payload, deadline).await?.outcome)
+        Ok(self.submit(shard, &payload, &mut false, deadline).await?.outcome)
     }
 
     /// Reads linearizably from the shard of the query's user.
     pub async fn query(&self, query: &Query, deadline: Instant) -> Result<Read, SubmitError> {
         let groups = &self.inner.groups;
-        let shard = groups.shard_for(query).map_err(SubmitError::NoQuorum)?;
-        let attempt = move |leader: NodeId, left: Duration| async move {
-            if leader == groups.me {
-                return shard.query_as_leader(query).await;
-            }
-            groups.pool.call(leader, ReadLeader(query.clone()), left).await?
-        };
-        let ((answer, index), leader) = self.ask_leader(shard, deadline, attempt).await?;
-        Ok(Read { answer, shard: shard.id(), index, leader })
+        let mut shard = shards_for(groups, query).map_err(SubmitError::NoQuorum)?.0;
+        loop {
+            let ((answer, index), leader) = routing::read(groups, shard, query, deadline).await?;
+            let (QueryResult::NotOwner(owned), Some(user)) = (&answer, query.user()) else {
+                return Ok(Read { answer, shard: shard.id(), index, leader });
+            };
+            let found = routing::find_owner(groups, UserHash::of(user), (shard, *owned), deadline);
+            shard = Box::pin(found).await?;
+        }
     }
 
     /// Asks the leader of `shard` for the index of an entry that includes every command answered so far.
@@ -186,16 +184,35 @@ impl Node {
             }
             groups.pool.call(leader, ReadIndex { shard: shard.id() }, left).await?
         };
-        Ok(self.ask_leader(shard, deadline, attempt).await?.0)
+        Ok(ask_leader(shard, deadline, &mut false, attempt).await?.0)
+    }
+
+    /// Submits `payload` to the shard that owns `hash`, and follows the user if it moves meanwhile.
+    async fn submit_to_owner(
+        &self,
+        hash: UserHash,
+        payload: Payload,
+        deadline: Instant,
+    ) -> Result<Committed, SubmitError> {
+        let groups = &self.inner.groups;
+        // An attempt at the source counts at the target too, because its effects move with the user.
+        let (mut shard, mut may_be_applied) = (routing::likely_owner(groups, hash), false);
+        loop {
+            let committed = self.submit(shard, &payload, &mut may_be_applied, deadline).await?;
+            let Outcome::Refused(Refusal::NotOwner { owned }) = committed.outcome else {
+                return Ok(committed);
+            };
+            shard = Box::pin(routing::find_owner(groups, hash, (shard, owned), deadline)).await?;
+        }
     }
 
     async fn submit(
         &self,
         shard: &Shard,
-        payload: Payload,
+        payload: &Payload,
+        may_be_applied: &mut bool,
         deadline: Instant,
     ) -> Result<Committed, SubmitError> {
-        let payload = &payload;
         let attempt = move |leader: NodeId, left: Duration| async move {
             if leader != self.inner.groups.me {
                 return self.forward(shard, leader, payload.clone(), left).await;
@@ -212,7 +229,8 @@ impl Node {
             };
             shard.batcher.submit(*command, trace::current()).await
         };
-        let ((outcome, index), leader) = self.ask_leader(shard, deadline, attempt).await?;
+        let ((outcome, index), leader) =
+            ask_leader(shard, deadline, may_be_applied, attempt).await?;
         failpoint::BEFORE_REPLY.reach();
         Ok(Committed { outcome, shard: shard.id(), index, leader })
     }
@@ -259,62 +277,5 @@ impl Node {
             ],
         });
         answer
-    }
-
-    /// Calls `attempt` with the leader, and with the next one, until there is an answer.
-    async fn ask_leader<T, F>(
-        &self,
-        shard: &Shard,
-        deadline: Instant,
-        attempt: impl Fn(NodeId, Duration) -> F,
-    ) -> Result<(T, NodeId), SubmitError>
-    where
-        F: Future<Output = Result<T, LeaderError>>,
-    {
-        let mut destinations = shard.group.destination.subscribe();
-        let mut hint = None;
-        let mut may_be_applied = false;
-        loop {
-            if let Some(fault) = self.inner.faults.current() {
-                return Err(fault.into());
-            }
-            let destination = *destinations.borrow_and_update();
-            if let Some(leader) = hint.take().or(destination.leader()) {
-                let left = deadline.saturating_duration_since(Instant::now());
-                let attempt = shard.group.unless_replaced(leader, attempt(leader, left));
-                let result = timeout_at(deadline, attempt).await.ok().flatten();
-                match result.unwrap_or(Err(LeaderError::Unknown)) {
-                    Ok(value) => return Ok((value, leader)),
-                    // An earlier attempt may have been applied, and this one refused because of that.
-                    Err(LeaderError::Overloaded | LeaderError::Refused(_)) if may_be_applied => {
-                        return Err(SubmitError::NoQuorum(shard.id()));
-                    }
-                    Err(LeaderError::Overloaded) => {
-                        return Err(SubmitError::Overloaded(shard.id()));
-                    }
-                    Err(LeaderError::TooLarge) => return Err(SubmitError::TooLarge),
-                    Err(LeaderError::Refused(refusal)) => {
-                        return Err(SubmitError::RefusedByLeader(refusal));
-                    }
-                    Err(LeaderError::NotLeader { leader: Some(other) })
-                        if other != leader && Some(other) != shard.group.destination() =>
-                    {
-                        hint = Some(other);
-                    }
-                    Err(LeaderError::NotLeader { .. }) => {}
-                    Err(LeaderError::Unknown) => may_be_applied = true,
-                }
-            }
-            // The next attempt waits for a new leader, or for a pause. In an outage, one pause without a new leader ends
-            // the request, so that a fetch can fall back to a replica long before its deadline.
-            let is_outage = destination == Destination::Outage;
-            let pause = Instant::now() + if is_outage { OUTAGE_TIMEOUT } else { RETRY_PAUSE };
-            let changed = destinations.wait_for(|now| *now != destination);
-            let has_new_leader =
-                hint.is_some() || timeout_at(pause.min(deadline), changed).await.is_ok();
-            if Instant::now() >= deadline || is_outage && !has_new_leader {
-                return Err(SubmitError::NoQuorum(shard.id()));
-            }
-        }
     }
 }

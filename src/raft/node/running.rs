@@ -7,7 +7,7 @@ use oncekey_storage::{
     state::{StateEngine, StateTimes},
     wal::{Wal, WalTimes},
 };
-use oncekey_types::{LogIndex, NodeId, ShardId, UserId};
+use oncekey_types::{LogIndex, NodeId, ShardId, UserHash, UserId};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -19,12 +19,14 @@ use crate::{
     },
     membership::{bootstrap::Bootstrap, groups::Groups},
     node::{
+        growth::Growth,
         reports::{NodeHealth, NodeReport, Reporter, Reports},
+        routing,
         status::{self, NodeStatus},
     },
     replication::{
+        metas::EpochStatus,
         metrics::{NodeMetrics, ShardMetrics},
-        origins::EpochStatus,
         watchers::Watch,
     },
 };
@@ -51,27 +53,40 @@ pub(crate) struct Inner {
     pub(crate) tasks: Mutex<JoinSet<()>>,
 }
 
+impl Inner {
+    pub(crate) fn growth(&self) -> Growth {
+        let Self { groups, reporter, reports, .. } = self;
+        Growth {
+            groups: Arc::clone(groups),
+            reporter: Arc::clone(reporter),
+            reports: Arc::clone(reports),
+        }
+    }
+}
+
 impl Node {
     /// The address at which this node listens to other nodes.
     pub fn peer_addr(&self) -> SocketAddr {
         self.inner.peer_address
     }
 
+    /// The shard that owns `user`, as far as this node knows.
     pub fn shard_of(&self, user: &UserId) -> ShardId {
-        self.inner.groups.slots.shard_of(user)
+        routing::likely_owner(&self.inner.groups, UserHash::of(user)).id()
     }
 
     pub fn cluster(&self) -> String {
         self.inner.identity.cluster.clone()
     }
 
+    /// The shards that this node knows, with the target of a running split.
     pub fn shards(&self) -> impl Iterator<Item = ShardId> {
-        self.inner.groups.slots.shards()
+        self.inner.groups.shards.map().shards()
     }
 
     /// The epoch of the cluster, as this node knows it.
     pub fn epoch(&self) -> EpochStatus {
-        self.inner.groups.origins.status()
+        self.inner.groups.metas.status()
     }
 
     pub fn environment(&self) -> &Environment {
@@ -93,7 +108,7 @@ impl Node {
 
     /// Watches the records of `user` on this node.
     pub fn watch(&self, user: &UserId) -> Watch {
-        self.inner.groups.shard_of(user).watchers.watch(user)
+        self.inner.groups.watchers.watch(user)
     }
 
     /// The addresses of `node`, if it is a known member.
@@ -119,7 +134,7 @@ impl Node {
     }
 
     pub fn shard_metrics(&self) -> impl Iterator<Item = (ShardId, &ShardMetrics)> {
-        self.inner.groups.shards.values().map(|shard| (shard.id(), &*shard.group.metrics))
+        self.inner.groups.shards.iter().map(|shard| (shard.id(), &*shard.group.metrics))
     }
 
     pub fn wal_times(&self) -> &WalTimes {
@@ -153,7 +168,7 @@ impl Node {
     /// A [`Fault`] of the disk, which stops the node.
     pub fn digests(&self) -> Result<Vec<(ShardId, LogIndex, [u8; 32])>, Fault> {
         let groups = &self.inner.groups;
-        let hosted = groups.shards.values().filter(|shard| groups.hosts(&shard.group));
+        let hosted = groups.shards.iter().filter(|shard| groups.hosts(&shard.group));
         hosted.map(|shard| shard.digest()).collect()
     }
 

@@ -12,7 +12,7 @@ use oncekey_state_machine::{
     outcome::Outcome,
 };
 use oncekey_storage::state::StateEngine;
-use oncekey_types::{LogIndex, NodeId, ShardId};
+use oncekey_types::{HashRange, LogIndex, NodeId, ShardId};
 use openraft::raft::AppendEntriesResponse;
 use tokio::sync::Semaphore;
 
@@ -39,7 +39,8 @@ use crate::{
         local_read::{self, ReadReplica},
         remote_watch::{self, AwaitChange},
         reports::{GetReport, Reporter},
-        requests::{ForwardRequest, ReadIndex, ReadLeader},
+        requests::{ForwardRequest, ReadIndex},
+        routing::ReadLeader,
     },
     replication::{
         network::{Append, Heartbeat, InstallSnapshot, RequestVote, TransferLeader, is_plausible},
@@ -178,15 +179,14 @@ impl Started {
             ChangeGroup::KIND => request.answer(|request| self.change_group(request)),
             ForwardCommands::KIND => request.answer(move |request| self.submit(from, request)),
             ForwardRequest::KIND => request.answer(move |request| self.write(from, request)),
-            ReadLeader::KIND => request.answer(|ReadLeader(query)| async move {
-                let shard = self.groups.shard_for(&query).map_err(unknown_shard)?;
-                Ok(shard.query_as_leader(&query).await)
+            ReadLeader::KIND => request.answer(|ReadLeader { shard, query }| async move {
+                Ok(self.shard(shard)?.query_as_leader(&query).await)
             }),
             ReadIndex::KIND => request.answer(|ReadIndex { shard }| async move {
                 Ok(self.shard(shard)?.read_index().await)
             }),
-            ReadReplica::KIND => request.answer(|ReadReplica(query)| async move {
-                let shard = self.groups.shard_for(&query).map_err(unknown_shard)?;
+            ReadReplica::KIND => request.answer(|ReadReplica { shard, query }| async move {
+                let shard = self.shard(shard)?;
                 local_read::read(&self.groups, shard, &query).await.map_err(|fault| chain(&fault))
             }),
             AwaitChange::KIND => request.answer(|request| async move {
@@ -202,7 +202,7 @@ impl Started {
     }
 
     fn shard(&self, id: ShardId) -> Result<&Arc<Shard>, String> {
-        self.groups.shards.get(&id).ok_or_else(|| unknown_shard(id))
+        self.groups.shards.get(id).ok_or_else(|| unknown_shard(id))
     }
 
     /// The group `id`, if `from` speaks for itself and may lead the group or campaign for it.
@@ -263,10 +263,12 @@ impl Started {
     }
 
     /// Whether the node `from` may submit `command` to `shard` without a client's request: only fetches, records for a
-    /// restore that an operator has begun, and dequeuing by a node that may publish the transparency log.
+    /// restore that an operator has begun, users whom its own shard hands over, and dequeuing by a node that may
+    /// publish the transparency log.
     fn needs_no_request(&self, from: NodeId, shard: &Shard, command: &Command) -> bool {
         match command {
-            Command::Fetch(fetch) => self.groups.shard_of(&fetch.user).id() == shard.id(),
+            Command::Fetch(_) => true,
+            Command::Import(import) => self.may_import(from, shard, import.range),
             Command::Restore(restore) => !matches!(restore.step, RestoreStep::Begin(_)),
             Command::Tlog(TlogStep::Dequeue { .. }) => {
                 let first = self.groups.get(ShardId::FIRST);
@@ -277,8 +279,20 @@ impl Started {
             | Command::AddOneTimePreKeys(_)
             | Command::RemoveDevice(_)
             | Command::PutDeviceList(_)
+            | Command::Release(_)
             | Command::Tlog(_) => false,
         }
+    }
+
+    /// Whether a split is running that moves the users in `range` to `target`, and `from` leads its source.
+    fn may_import(&self, from: NodeId, target: &Shard, range: HashRange) -> bool {
+        let Some(split) = self.groups.membership.state().split() else { return false };
+        let leads = |source: &Arc<Group>| {
+            source.destination() == Some(from) && self.groups.may_lead(from, source)
+        };
+        split.target == target.id()
+            && split.range.covers(range)
+            && self.groups.get(split.source).is_some_and(leads)
     }
 
     async fn write(
@@ -295,10 +309,6 @@ impl Started {
             Ok(command) => command,
             Err(refusal) => return Ok(Err(LeaderError::Refused(refusal))),
         };
-        // The beginning of a restore belongs to no user.
-        if command.user().is_some_and(|user| self.groups.shard_of(user).id() != shard.id()) {
-            return Err(format!("shard {} has other users", shard.id()));
-        }
         Ok(shard.batcher.submit(command, trace).await)
     }
 }

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use oncekey_types::SlotMap;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, task::JoinSet};
 
@@ -32,6 +31,7 @@ use crate::{
         reports::{self, Reporter, Reports},
         running::{Inner, Node},
         service::{PeerService, Started},
+        split,
     },
     replication::outgoing::SnapshotTransfers,
     transport::{inbound, pool::PeerPool},
@@ -45,11 +45,10 @@ impl Node {
     ///
     /// A [`StartError`] that says what to do about it.
     pub async fn start(mut config: NodeConfig) -> Result<Self, StartError> {
-        let slots =
-            SlotMap::new(config.shards).map_err(|error| StartError::Config(error.to_string()))?;
         let faults = FaultSink::default();
         let mut disk = OpenedDisk::open(&config, &faults).await?;
         let joining = choose_id(&config, &mut disk, &faults).await?;
+        let disk = Arc::new(disk);
         config.node = disk.identity.node;
         let own_clock = config.environment.clock.clone();
         let clock = Arc::new(ClusterClock::new(config.node, own_clock.clone()));
@@ -77,14 +76,16 @@ impl Node {
         tasks.spawn(Search { pool: Arc::clone(&pool), join, info }.run());
         tasks.spawn(joining.run());
 
-        let groups = group_builder::start(&config, &disk, &pool, &faults, slots, &clock).await?;
+        let (groups, builder) =
+            group_builder::start(&config, &disk, &pool, &faults, &clock).await?;
         let groups = Arc::new(groups);
+        tasks.spawn(builder.run(Arc::clone(&groups)));
         let bootstrap = Arc::new(Bootstrap {
             identity: Arc::clone(&disk.identity),
             groups: Arc::clone(&groups),
             join: config.join.clone(),
         });
-        let reporter = Arc::new(Reporter::new(&config, own_clock, &groups));
+        let reporter = Arc::new(Reporter::new(&config, own_clock, &groups, &disk.engine));
         service.open(Started {
             groups: Arc::clone(&groups),
             bootstrap: Arc::clone(&bootstrap),
@@ -95,11 +96,11 @@ impl Node {
         });
 
         let node = Inner {
-            identity: disk.identity,
+            identity: Arc::clone(&disk.identity),
             groups,
             bootstrap,
-            wal: disk.wal,
-            engine: disk.engine,
+            wal: disk.wal.clone(),
+            engine: disk.engine.clone(),
             environment: config.environment.clone(),
             faults,
             reporter,
@@ -189,10 +190,11 @@ fn spawn_tasks(
     let contacted = Arc::clone(groups);
     let contact = move |node, leads: &_, asked| contacted.note_leader(node, leads, asked);
     tasks.spawn(pings::run(pool(), liveness(), Arc::new(contact)));
-    let all = groups.all().cloned().collect();
+    let known = Arc::clone(groups);
+    let groups_after = move |count| known.all().skip(count).cloned().collect();
     let known = Arc::clone(groups);
     let is_on_standby = move || known.is_on_standby(known.me);
-    tasks.spawn(monitor::run(all, liveness(), is_on_standby));
+    tasks.spawn(monitor::run(groups_after, liveness(), is_on_standby));
     let announcement = Announcement {
         member: config.me.clone(),
         incarnation: node.identity.incarnation,
@@ -203,6 +205,8 @@ fn spawn_tasks(
     let identity = Arc::clone(&node.identity);
     tasks.spawn(Rebalancer::new(Arc::clone(groups), identity).run());
     tasks.spawn(discard::run(Arc::clone(groups)));
+    tasks.spawn(node.growth().run());
+    tasks.spawn(split::run(node.growth(), config.environment.blocking.clone()));
     let purger =
         Purger::new(config, Arc::clone(groups), node.wal.clone(), Arc::clone(&node.reporter));
     let (identity, faults) = (Arc::clone(&node.identity), node.faults.clone());

@@ -14,7 +14,10 @@ use crate::{
     },
     group::shard::Shard,
     membership::groups::Groups,
-    node::reports::{self, TroubleReport},
+    node::{
+        reports::{self, TroubleReport},
+        routing,
+    },
     replication::types::LogId,
 };
 
@@ -63,6 +66,8 @@ pub struct PlacementStatus {
     pub leader: Option<NodeId>,
     /// Whether a leader on another node has had a quorum in the last seconds.
     pub has_quorum_elsewhere: bool,
+    /// False for the target of a split before it has users. Clients do not need it yet.
+    pub has_users: bool,
     /// The voters.
     pub replicas: Vec<NodeId>,
     pub learners: Vec<NodeId>,
@@ -117,10 +122,11 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
     let ids = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().collect::<Vec<_>>();
     let placed = |(shard, placement): (&u16, &Placement)| PlacementStatus {
         shard: ShardId(*shard),
-        leader: groups.shards.get(&ShardId(*shard)).and_then(|shard| shard.group.destination()),
+        leader: groups.shards.get(ShardId(*shard)).and_then(|shard| shard.group.destination()),
         has_quorum_elsewhere: groups
             .get(ShardId(*shard))
             .is_some_and(|group| group.has_quorum_elsewhere()),
+        has_users: routing::has_users(groups, ShardId(*shard)),
         replicas: ids(&placement.current.voters),
         learners: ids(&placement.current.learners),
         target: placement.target.as_ref().map(|to| (ids(&to.voters), ids(&to.learners))),
@@ -133,7 +139,7 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
         members: state.nodes.iter().map(member).collect(),
         shards: groups
             .shards
-            .values()
+            .iter()
             .filter(|shard| groups.hosts(&shard.group))
             .map(|shard| hosted(shard))
             .collect(),

@@ -6,6 +6,7 @@
 //! state machine skips.
 
 use std::{
+    collections::BTreeMap,
     collections::Bound,
     fmt::Debug,
     io,
@@ -18,15 +19,16 @@ use oncekey_storage::{
     failpoint,
     wal::{Done, RecoveredGroup, Wal, WalFault},
 };
-use oncekey_types::ShardId;
+use oncekey_types::{NodeId, ShardId};
 use openraft::{
-    OptionalSend, RaftLogReader,
+    EntryPayload, Membership, OptionalSend, RaftLogReader,
     storage::{IOFlushed, LogState, RaftLogStorage},
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::{
+    cluster::member::Member,
     environment::fault::FaultSink,
     replication::{
         backlog::Backlog,
@@ -94,6 +96,27 @@ impl LogStore {
     pub(crate) fn is_pristine(&self) -> bool {
         let positions = self.positions.lock();
         positions.vote.is_none() && positions.last.is_none()
+    }
+
+    /// Writes the first entry of a pristine log, which names the group's `voters`.
+    ///
+    /// Each of them does so before it starts the group, so any majority of them can elect a leader. openraft's
+    /// `initialize` would make them all campaign at once.
+    pub(crate) async fn initialize(
+        &self,
+        voters: BTreeMap<NodeId, Member>,
+    ) -> Result<(), io::Error> {
+        let ids = voters.keys().copied().collect();
+        let members = Membership::new(vec![ids], voters).map_err(io::Error::other)?;
+        // It is below the id of every entry of a leader.
+        let log_id = LogId::new(Vote::new(0, NodeId(0)).leader_id, 0);
+        let entry = Entry { log_id, payload: EntryPayload::Membership(members) };
+        let bytes = codec::encode_entry(&entry).map_err(io::Error::other)?;
+        let (done, durable) = self.waiter();
+        self.wal.append(self.group, 0, vec![bytes], done);
+        durable.await?;
+        self.positions.lock().last = Some(log_id);
+        Ok(())
     }
 
     pub(crate) fn last(&self) -> Option<LogId> {

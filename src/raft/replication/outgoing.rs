@@ -86,8 +86,8 @@ impl SnapshotTransfers {
         if decode_header(&header)?.is_discarded {
             return Err("the shard has moved to another node".into());
         }
-        let source =
-            SnapshotStream { view, encoder: Encoder::of(shard), buffer: BytesMut::new(), start: 0 };
+        let encoder = Encoder::of(shard, &view)?;
+        let source = SnapshotStream { view, encoder, buffer: BytesMut::new(), start: 0 };
         let mut open = self.open.lock();
         open.retain(|_, other| (other.shard, other.by) != (shard, by));
         if open.len() >= OPEN_MAX {

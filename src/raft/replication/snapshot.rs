@@ -49,11 +49,11 @@ pub(crate) enum Encoder {
 }
 
 impl Encoder {
-    pub(crate) fn of(group: ShardId) -> Self {
-        match group {
+    pub(crate) fn of(group: ShardId, view: &ShardView) -> Result<Self, BoxError> {
+        Ok(match group {
             MEMBERSHIP_GROUP => Self::Membership { is_done: false },
-            _ => Self::Shard(Writer::of(Content::Snapshot)),
-        }
+            _ => Self::Shard(Writer::snapshot(&Records(view))?),
+        })
     }
 
     pub(crate) fn next_chunk(&mut self, view: &ShardView) -> Result<Option<Vec<u8>>, BoxError> {

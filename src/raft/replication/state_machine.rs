@@ -16,9 +16,9 @@ use std::{
 };
 
 use futures_util::{Stream, TryStreamExt};
-use oncekey_state_machine::{IdempotencyIndex, codec::entry, command::Command, query};
+use oncekey_state_machine::{IdempotencyIndex, codec::entry, command::Command, query, split};
 use oncekey_storage::{failpoint, state::ShardStore};
-use oncekey_types::LogIndex;
+use oncekey_types::{HashRange, LogIndex, ShardId};
 use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder,
     storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot},
@@ -36,8 +36,8 @@ use crate::{
     replication::{
         codec::{self, StateHeader, encode_header},
         log_clock::LogClock,
+        metas::ShardMetas,
         metrics::ShardMetrics,
-        origins::ShardOrigins,
         records::{Records, read_header},
         snapshot::{CLUSTER_STATE_KEY, ShardSnapshot, SnapshotOf},
         types::{Entry, EntryResult, LogId, SnapshotMeta, StoredMembership, TypeConfig},
@@ -56,7 +56,7 @@ pub(crate) type Published = watch::Sender<Arc<ClusterState>>;
 #[derive(Clone)]
 pub(crate) enum GroupKind {
     /// Batches of commands of a shard.
-    Shard(Watchers, Arc<ShardOrigins>, Arc<LogClock>),
+    Shard(Watchers, Arc<ShardMetas>, Arc<LogClock>),
     /// Changes of the membership.
     Membership(Published),
 }
@@ -82,8 +82,8 @@ struct Applier {
     idempotency_index: IdempotencyIndex,
     metrics: Arc<ShardMetrics>,
     kind: GroupKind,
-    /// Whether [`ShardOrigins`] has the origin of this shard.
-    is_origin_noted: bool,
+    /// Whether [`ShardMetas`] has that of this shard.
+    is_meta_noted: bool,
     /// A copy of the flag in the header, for tasks that must not wait for the disk.
     is_discarded: Arc<AtomicBool>,
 }
@@ -94,14 +94,14 @@ impl Applier {
         self.header = read_header(&self.store)?;
         self.is_discarded.store(self.header.is_discarded, Ordering::Release);
         if self.header.applied.is_some() {
-            self.note_origin()?;
+            self.note_meta()?;
         }
         match &self.kind {
             GroupKind::Shard(watchers, _, clock) => {
                 // Through a view, so that this scan does not pollute the record cache.
                 self.idempotency_index = IdempotencyIndex::of(&Records(&self.store.view()?))?;
                 clock.observe(query::log_time(&Records(&self.store.read()))?.0);
-                watchers.wake_all();
+                watchers.wake_range(HashRange::ALL);
             }
             GroupKind::Membership(published) => {
                 let record = self.store.read().get(CLUSTER_STATE_KEY)?;
@@ -113,12 +113,12 @@ impl Applier {
         Ok(())
     }
 
-    fn note_origin(&mut self) -> Result<(), BoxError> {
-        if let GroupKind::Shard(_, origins, _) = &self.kind {
-            let origin = query::origin(&Records(&self.store.read()))?;
-            origins.record(self.store.id(), (!self.header.is_discarded).then_some(origin));
+    fn note_meta(&mut self) -> Result<(), BoxError> {
+        if let GroupKind::Shard(_, metas, _) = &self.kind {
+            let meta = query::meta(&Records(&self.store.read()))?;
+            metas.record(self.store.id(), (!self.header.is_discarded).then_some(meta));
         }
-        self.is_origin_noted = true;
+        self.is_meta_noted = true;
         Ok(())
     }
 
@@ -177,6 +177,11 @@ impl Applier {
             EntryPayload::Membership(membership) => {
                 self.header.membership =
                     StoredMembership::new(Some(entry.log_id), membership.clone());
+                // Every log begins with its members. From this entry on, the target of a split knows that it is one.
+                let is_shard = matches!(self.kind, GroupKind::Shard(..));
+                if is_shard && self.header.applied.is_none() && self.store.id() != ShardId::FIRST {
+                    changes = split::new_target().0;
+                }
             }
         }
         self.header.applied = Some(entry.log_id);
@@ -187,14 +192,28 @@ impl Applier {
         if let EntryResult::Outcomes(_, times) = &mut reply {
             *times = Some((began, ended));
         }
-        if !self.is_origin_noted
-            || commands.iter().any(|command| matches!(command, Command::Restore(_)))
-        {
-            self.note_origin()?;
+        self.notify(&commands, decided)?;
+        Ok(reply)
+    }
+
+    /// Tells other tasks about an applied entry, which had these `commands` or has `decided` this state.
+    fn notify(
+        &mut self,
+        commands: &[Command],
+        decided: Option<ClusterState>,
+    ) -> Result<(), BoxError> {
+        let changes_meta = |command: &Command| {
+            matches!(command, Command::Restore(_) | Command::Release(_) | Command::Import(_))
+        };
+        if !self.is_meta_noted || commands.iter().any(changes_meta) {
+            self.note_meta()?;
         }
         match &self.kind {
             GroupKind::Shard(watchers, ..) => {
-                watchers.wake(commands.iter().filter_map(Command::user))
+                watchers.wake(commands.iter().filter_map(Command::user));
+                for moving in commands.iter().filter_map(Command::moving_users) {
+                    watchers.wake_range(moving);
+                }
             }
             GroupKind::Membership(published) => {
                 if let Some(state) = decided {
@@ -202,7 +221,7 @@ impl Applier {
                 }
             }
         }
-        Ok(reply)
+        Ok(())
     }
 }
 
@@ -220,7 +239,7 @@ impl StateMachine {
             idempotency_index: IdempotencyIndex::default(),
             metrics,
             kind,
-            is_origin_noted: false,
+            is_meta_noted: false,
             is_discarded: Arc::default(),
         }));
         let thread = DedicatedThread::start(&blocking, format!("apply-{}", store.id()))?;

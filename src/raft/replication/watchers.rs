@@ -1,7 +1,7 @@
 //! Notifies about changes of a user's records on this node.
 //!
 //! Every applied entry that names the user wakes the user's watchers, and so does a snapshot that
-//! replaces the state. No change is missed between two waits, but several may be reported as one.
+//! replaces the state, and a step of a split that moves the user. No change is missed between two waits, but several may be reported as one.
 
 use std::{
     collections::BTreeMap,
@@ -11,11 +11,11 @@ use std::{
     },
 };
 
-use oncekey_types::UserId;
+use oncekey_types::{HashRange, UserHash, UserId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// The watchers of one shard. Clones share them.
+/// The watchers of all shards, so that a watch outlasts a split. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Watchers(Arc<Inner>);
 
@@ -23,15 +23,16 @@ pub(crate) struct Watchers(Arc<Inner>);
 struct Inner {
     /// The length of `users`, so that applying needs no lock while nobody watches.
     watched: AtomicUsize,
-    users: Mutex<BTreeMap<UserId, watch::Sender<()>>>,
+    /// Users with the same hash wake each other, which does no harm.
+    users: Mutex<BTreeMap<UserHash, watch::Sender<()>>>,
 }
 
 impl Watchers {
     pub(crate) fn watch(&self, user: &UserId) -> Watch {
-        let mut users = self.0.users.lock();
-        let changes = users.entry(user.clone()).or_insert_with(|| watch::channel(()).0).subscribe();
+        let (user, mut users) = (UserHash::of(user), self.0.users.lock());
+        let changes = users.entry(user).or_insert_with(|| watch::channel(()).0).subscribe();
         self.0.watched.store(users.len(), Ordering::Release);
-        Watch { user: user.clone(), changes: Some(changes), watchers: self.clone() }
+        Watch { user, changes: Some(changes), watchers: self.clone() }
     }
 
     pub(crate) fn wake<'a>(&self, users: impl Iterator<Item = &'a UserId>) {
@@ -40,14 +41,17 @@ impl Watchers {
         }
         let watched = self.0.users.lock();
         for user in users {
-            if let Some(changes) = watched.get(user) {
+            if let Some(changes) = watched.get(&UserHash::of(user)) {
                 changes.send_replace(());
             }
         }
     }
 
-    pub(crate) fn wake_all(&self) {
-        for changes in self.0.users.lock().values() {
+    pub(crate) fn wake_range(&self, range: HashRange) {
+        let Ok(start) = u32::try_from(range.start) else { return };
+        let watched = self.0.users.lock();
+        let from_start = watched.range(UserHash(start)..);
+        for (_, changes) in from_start.take_while(|(hash, _)| range.contains(**hash)) {
             changes.send_replace(());
         }
     }
@@ -55,7 +59,7 @@ impl Watchers {
 
 /// Watches the records of one user on this node.
 pub struct Watch {
-    user: UserId,
+    user: UserHash,
     changes: Option<watch::Receiver<()>>,
     watchers: Watchers,
 }
@@ -104,7 +108,7 @@ mod tests {
         assert!(bob.changed().now_or_never().is_some());
         assert!(bob.changed().now_or_never().is_none(), "two changes are one");
         assert!(alice.changed().now_or_never().is_none());
-        watchers.wake_all();
+        watchers.wake_range(HashRange::ALL);
         assert!(alice.changed().now_or_never().is_some() && bob.changed().now_or_never().is_some());
     }
 

@@ -317,7 +317,6 @@ impl PeerPool {
         let hello = Hello {
             protocols: self.protocols,
             cluster: self.identity.cluster.clone(),
-            shards: self.identity.shards,
             node: self.identity.node,
             incarnation: self.identity.incarnation,
             progress: self.identity.progress(),

@@ -184,9 +184,6 @@ impl PeerPool {
             return Err(format!("the certificate is that of node {proved}, not of node {says}"));
         }
         hello.member.check()?;
-        if hello.shards != self.identity.shards {
-            return Err(format!("node {me} has {} shards", self.identity.shards));
-        }
         // The address may be this node's own.
         let asks_itself = hello.incarnation == self.identity.incarnation
             && matches!(hello.purpose, Purpose::Ask { .. });

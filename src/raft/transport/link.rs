@@ -357,7 +357,7 @@ mod tests {
 
     fn positions() -> Arc<PeerPositions> {
         let disk = Arc::new(SimDisk::new().mount());
-        let identity = Identity::open(Path::new("data"), disk, "test", NodeId(1), 4).unwrap();
+        let identity = Identity::open(Path::new("data"), disk, "test", NodeId(1)).unwrap();
         let greeted = LogProgress { run: 1, at_start: 0, written: 0, proof: 1 };
         identity.check_peer(PEER, Incarnation(7), greeted).unwrap();
         Arc::new(PeerPositions { identity: Arc::new(identity), peer: PEER, greeted })

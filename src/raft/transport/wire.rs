@@ -49,7 +49,6 @@ pub(crate) enum Class {
 pub(crate) struct Hello {
     pub(crate) protocols: Protocols,
     pub(crate) cluster: String,
-    pub(crate) shards: u16,
     pub(crate) node: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) progress: LogProgress,

@@ -207,10 +207,9 @@ impl StoredRegistration {
     /// Reads this node's replica, which takes no round trip. None if there is none, or it lacks the device.
     pub(crate) async fn read_local(node: &Node, user: &UserId, device: DeviceId) -> Option<Self> {
         let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
-        let is_current = node.leads_with_current_state(user);
         // A fault stops the node, which the linearizable read reports.
         let read = node.query_local(&query).await.ok()??;
-        Self::in_answer(&read.answer, is_current).ok()?
+        Self::in_answer(&read.answer, read.is_from_own_leader).ok()?
     }
 
     fn in_answer(answer: &QueryResult, is_current: bool) -> Result<Option<Self>, Problem> {

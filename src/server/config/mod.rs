@@ -181,7 +181,6 @@ fn node(settings: &Settings, sources: &Sources) -> Result<NodeConfig, Error> {
             zone: label(&settings.node.zone)?,
         },
         protocols: Protocols::default(),
-        shards: settings.cluster.shards.within(1..=limits::SHARDS_MAX)?,
         engine: engine(settings)?,
         state_cache_bytes: settings.storage.cache_bytes.within(MIB..=1024 * GIB)?,
         policy: policy(settings)?,

@@ -86,10 +86,6 @@ settings! {
     cluster: struct ClusterSettings {
         /// Name of the cluster. Nodes of other clusters are refused.
         name: String = "oncekey",
-        /// Number of shards, 1 to 256. Fixed when the cluster is formed. Keep 1, the fastest, if one node can
-        /// hold all data and lead all writes. Otherwise take as many as you will have nodes; data spreads only
-        /// over more nodes than replicas.
-        shards: u16 = 1,
         /// Peer addresses of other nodes, such as ["10.0.0.2:7080", "10.0.0.3:7080"]. A new node asks to join
         /// their cluster. If they have none, `oncekey cluster init` forms one of all these nodes. The list may
         /// contain the node's own address, so it can be the same on all nodes.

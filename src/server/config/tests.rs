@@ -31,7 +31,6 @@ fn a_short_file_is_enough() {
     assert_eq!(config.node.node, NodeId(2));
     assert_eq!(config.node.me, Member { peer: "b:7080".into(), public: "b:8080".into() });
     assert_eq!(config.node.join.len(), 3);
-    assert_eq!(config.node.shards, limits::SHARDS_DEFAULT);
     assert_eq!(config.http.body_max_bytes, limits::BODY_MAX_BYTES);
     assert_eq!(config.node.policy, Policy::default());
 }
@@ -79,7 +78,6 @@ fn every_error_names_its_key_and_where_it_came_from() {
         ("node.id", "0", "node.id is 0, but must be 1 to 999"),
         ("node.id", "one", "node.id is \"one\", which is not valid TOML"),
         ("node.id", "\"1\"", "node.id must be a whole number"),
-        ("cluster.shards", "257", "cluster.shards is 257, but must be 1 to 256"),
         ("http.concurrency_max", "63", "http.concurrency_max is 63, but must be 64 to 1000000"),
         ("cluster.join", "[\"a\"]", "cluster.join has \"a\", which is not host:port"),
         ("listen.public", "localhost", "listen.public invalid socket address syntax"),

@@ -22,7 +22,7 @@ use oncekey_api::{
 use oncekey_raft::{BackupError, ShardBackup, environment::MembershipChange};
 use oncekey_state_machine::{
     EpochSignature,
-    command::{self, RestoreStep, RestoredRecord},
+    command::{self, RawRecord, RestoreStep},
     outcome::Outcome,
     owner_of, snapshot,
 };
@@ -209,15 +209,15 @@ fn outcome(outcome: Outcome) -> Result<oncekey_state_machine::outcome::Restored,
 
 /// The records of each shard, in parts that fit a command. The time of the old log, which belongs to no
 /// user, goes to all shards.
-fn by_shard(app: &App, records: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(ShardId, Vec<RestoredRecord>)> {
+fn by_shard(app: &App, records: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(ShardId, Vec<RawRecord>)> {
     let mut parts = Vec::new();
-    let mut open = BTreeMap::<ShardId, (usize, Vec<RestoredRecord>)>::new();
+    let mut open = BTreeMap::<ShardId, (usize, Vec<RawRecord>)>::new();
     for (key, value) in records {
         let shards: Vec<_> = match owner_of(&key) {
             Some(user) => vec![app.node.shard_of(&user)],
             None => app.node.shards().collect(),
         };
-        let record = RestoredRecord { key, value };
+        let record = RawRecord { key, value };
         let bytes = record.key.len() + record.value.len();
         for shard in shards {
             let (size, part) = open.entry(shard).or_default();

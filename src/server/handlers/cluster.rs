@@ -11,12 +11,13 @@ use oncekey_api::{
     Code, Problem,
     cluster::{
         self as api, Cluster, DifferingSetting, Drain, Init, Join, Pause, Regions, Replace,
-        SettingValue, WITH_STATE,
+        SettingValue, Split, WITH_STATE,
     },
 };
 use oncekey_raft::{
     MemberState, MemberStatus, NodeHealth, NodeReport, POOL_SIZES, Path, PlacementStatus,
-    ServerTroubles, ShardStatus, TroubleReport, environment::MembershipChange,
+    RunningSplit, ServerTroubles, ShardStatus, SplitStatus, TroubleReport,
+    environment::MembershipChange,
 };
 use oncekey_types::{LogIndex, NodeId, limits};
 use tokio::time::Instant;
@@ -71,6 +72,7 @@ pub(crate) async fn cluster(
         voting_regions: status.voting_regions,
         // It is read after the members, so that it covers every change that they show.
         rebalancing: app.node.is_rebalancing(),
+        splitting: app.node.split_status().map(splitting),
         membership_leader: app.node.membership_leader(),
         differing: differing(&app.node.report().shared_settings, &nodes),
         nodes: nodes.into_iter().map(node).collect(),
@@ -118,6 +120,16 @@ fn placement(status: PlacementStatus) -> api::Placement {
     let PlacementStatus { shard, leader, replicas, learners, target, .. } = status;
     let (target, target_learners) = target.unzip();
     api::Placement { shard, leader, replicas, learners, target, target_learners }
+}
+
+fn splitting(status: SplitStatus) -> api::Splitting {
+    let SplitStatus { shards, shards_wanted, running, postponed } = status;
+    let running = running.map(|RunningSplit { source, target, percent }| api::RunningSplit {
+        source,
+        target,
+        percent,
+    });
+    api::Splitting { shards, shards_wanted, running, postponed }
 }
 
 fn node((id, NodeHealth { alive, report }): (NodeId, NodeHealth)) -> api::NodeState {
@@ -283,6 +295,18 @@ pub(crate) async fn regions_change(
         return Err(Problem::new(Code::LimitExceeded, detail));
     }
     Ok(MembershipChange::SetVotingRegions { regions: voting })
+}
+
+pub(crate) async fn split(State(app): Shared, request: WriteRequest) -> Done {
+    submit(&app, split_change(&app, &request).await?, &request).await
+}
+
+pub(crate) async fn split_change(
+    app: &App,
+    request: &WriteRequest,
+) -> Result<MembershipChange, Problem> {
+    let Split { shards } = request.json(app).await?;
+    Ok(MembershipChange::Split { shards })
 }
 
 /// Commits `change` if this node leads the membership, and otherwise forwards `request`, from which it was made.

@@ -21,7 +21,7 @@ use oncekey_state_machine::{
     outcome::{DeviceSummary, Refusal},
     query::{Query, QueryResult},
 };
-use oncekey_types::{LogIndex, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs};
+use oncekey_types::{PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
@@ -70,7 +70,6 @@ pub(crate) async fn events(
         watch: app.node.watch(&user),
         query,
         registration,
-        registered_at: read.index,
         sent: SentEvents::default(),
         remote: None,
         permit,
@@ -90,8 +89,6 @@ struct Stream {
     query: Query,
     /// The registration that the stream is for.
     registration: RegistrationId,
-    /// The device had that registration at this index of the log.
-    registered_at: LogIndex,
     sent: SentEvents,
     /// The last answer of another node, while this one has no replica.
     remote: Option<QueryResult>,
@@ -134,24 +131,23 @@ impl Stream {
         if let Query::Summary { now, .. } = &mut self.query {
             *now = self.app.now().to_seconds();
         }
+        let (node, registration) = (&self.app.node, self.registration);
+        let own = |answer| match answer {
+            QueryResult::Summary(summary) => summary.filter(|it| it.registration == registration),
+            _ => None,
+        };
         // A fault ends the node, and with it the stream.
-        let (answer, index) = match self.app.node.query_local(&self.query).await.ok()? {
-            Some(read) => (read.answer, read.index),
-            None => match self.app.node.query(&self.query, self.app.write_deadline()).await {
+        let local = node.query_local(&self.query).await.ok()?;
+        let summary = match local.and_then(|read| own(read.answer)) {
+            Some(summary) => summary,
+            // Only the leader can say that the registration is gone. A replica here may be behind.
+            None => match node.query(&self.query, self.app.write_deadline()).await {
                 Ok(read) => {
                     self.remote = Some(read.answer.clone());
-                    (read.answer, read.index)
+                    own(read.answer)?
                 }
                 Err(_) => return Some(String::new()),
             },
-        };
-        let summary = match answer {
-            QueryResult::Summary(Some(summary)) if summary.registration == self.registration => {
-                summary
-            }
-            // This replica is behind.
-            QueryResult::Summary(_) if index < self.registered_at => return Some(String::new()),
-            _ => return None,
         };
         let due = self.app.signed_prekey_due;
         let events = self.sent.pending(&summary, self.app.low_watermark, due, self.app.now());

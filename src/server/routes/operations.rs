@@ -359,6 +359,11 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .forwarded(Membership(boxed!(cluster::regions_change)))
         .takes(json::<cluster_types::Regions>)
         .or(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
+    operation(Post, path::CLUSTER_SPLIT, "split", handler!(cluster::split))
+        .does("Split shards until there are so many, or as many as fit the nodes.")
+        .forwarded(Membership(boxed!(cluster::split_change)))
+        .takes(json::<cluster_types::Split>)
+        .or(&[&[MembershipConflict, NoQuorum]]),
     operation(Get, path::BACKUP, "backup_plan", handler!(backup::plan))
         .does("What there is to back up.")
         .replies(Json(json::<backup_types::Plan>))

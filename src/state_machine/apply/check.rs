@@ -13,6 +13,7 @@ use crate::{
     command::{AddOneTimePreKeys, DeviceInfo, DeviceList, Fetch, Register},
     outcome::{Malformed, Refusal},
     record::account::DeviceEntry,
+    retry::Retry,
 };
 
 pub(super) fn register(command: &Register) -> Result<(), Refusal> {
@@ -95,6 +96,13 @@ pub(super) fn fetch(command: &Fetch) -> Result<(), Refusal> {
         return Err(Refusal::Malformed { what: Malformed::Devices });
     }
     Ok(())
+}
+
+/// Whether a fetch could have left `retry`, as far as its size goes. Larger ones might not fit in a record.
+pub(super) fn is_within_limits(Retry { params, issued, .. }: &Retry) -> bool {
+    issued.len().max(params.devices.as_ref().map_or(0, Vec::len)) <= DEVICES_PER_USER_MAX
+        && params.kinds.len() <= PREKEY_KINDS_MAX
+        && issued.iter().all(|issued| issued.one_time_prekeys.len() <= PREKEY_KINDS_MAX)
 }
 
 /// One write must not use up the numbers above `last`.

@@ -10,9 +10,10 @@ use crate::{
     outcome::{OneTimePreKeyResult, Outcome, Refusal},
     record::{
         account::{Account, AccountKey, DeviceEntry},
-        idempotency::Issued,
+        idempotency::Taken,
         pool::Cursor,
     },
+    retry::Issued,
     state::StateRead,
 };
 
@@ -75,9 +76,7 @@ impl<S: StateRead> Machine<'_, S> {
     ) -> Result<Outcome, CommandError> {
         let key = AccountKey(&command.user);
         let mut issued = self.issue(command, &mut account);
-        let mut results = issued.iter().flat_map(|issued| &issued.one_time_prekeys);
-        let takes_keys =
-            results.any(|(_, result)| matches!(result, OneTimePreKeyResult::Issued(_)));
+        let takes_keys = issued.iter().any(Issued::has_key);
         let charge = if takes_keys { self.charge_for(command, &account)? } else { None };
         if takes_keys && charge.is_none() {
             // The fetch is over a rate limit. `issue` has moved the cursors of the pools only in this copy of the
@@ -91,7 +90,9 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         // From here on the command is accepted.
+        let mut previous = None;
         if let Some(charge) = charge {
+            previous = account.last_fetch.replace(self.meta.idempotency_queue.tail);
             self.pay(&command.user, &mut account, &charge)?;
             self.records.write(&key, &account);
         }
@@ -102,7 +103,8 @@ impl<S: StateRead> Machine<'_, S> {
                 self.observations.push(Observation::Pool { kind, left });
             }
         }
-        Ok(Outcome::Fetched(self.record_answer(command, tag, issued, account.list)?))
+        let taken = Taken { params: command.params(), issued, previous };
+        Ok(Outcome::Fetched(self.record_answer(tag, taken, account.list)?))
     }
 
     /// Pops a key from every pool wanted that has one and is within its limit. The caller writes the account.

@@ -4,7 +4,9 @@
 
 use std::collections::hash_map::Entry;
 
-use oncekey_types::{LogIndex, Seq, TimestampMs, UserId, key::SignedPreKey};
+use oncekey_types::{
+    LogIndex, Seq, TimestampMs, UserId, key::SignedPreKey, limits::BATCH_COMMANDS_MAX,
+};
 
 use super::{CommandError, Machine, Observation, overlay::Overlay};
 use crate::{
@@ -16,12 +18,11 @@ use crate::{
         Kind,
         account::AccountKey,
         device::{Device, DeviceKey},
-        idempotency::{
-            FetchParams, IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, Issued, Taken,
-        },
+        idempotency::{IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, Taken},
         missing,
         pool::chunk_keys,
     },
+    retry::{Issued, Retry},
     state::StateRead,
 };
 
@@ -69,7 +70,7 @@ impl<S: StateRead> Machine<'_, S> {
         if command.is_one_of_many && taken.params.user != command.user {
             return Ok(None);
         }
-        if taken.params != FetchParams::of(command) {
+        if taken.params != command.params() {
             return Err(Refusal::IdempotencyKeyReused.into());
         }
         Ok(Some((taken, index)))
@@ -117,18 +118,50 @@ impl<S: StateRead> Machine<'_, S> {
     /// Records what a fetch took, and returns the answer.
     pub(super) fn record_answer(
         &mut self,
-        command: &Fetch,
         tag: IdempotencyTag,
-        issued: Vec<Issued>,
+        taken: Taken,
         device_list_seq: Option<Seq>,
     ) -> Result<Fetched, ApplyFault> {
-        let bundles = self.bundles(&command.user, &issued)?;
+        let bundles = self.bundles(&taken.params.user, &taken.issued)?;
         let signed = bundles.iter().filter_map(|bundle| bundle.info.signed_prekey.as_ref());
         self.observations.extend(signed.map(|signed| observe(self.wall, signed)));
+        self.remember(tag, taken);
+        Ok(Fetched { index: self.record.index, repeated: false, device_list_seq, bundles })
+    }
+
+    /// Records a fetch of a user who has come from another shard, as if it had been made now.
+    pub(super) fn adopt_retry(&mut self, retry: Retry) -> Result<(), ApplyFault> {
+        let Retry { tag, params, issued } = retry;
+        let key = AccountKey(&params.user);
+        let Some(mut account) = self.records.read(&key)? else { return Ok(()) };
+        let previous = account.last_fetch.replace(self.meta.idempotency_queue.tail);
+        self.records.write(&key, &account);
+        self.remember(tag, Taken { params, issued, previous });
+        Ok(())
+    }
+
+    /// Adds a fetch to the open record. Only an import brings more fetches than fit in one.
+    fn remember(&mut self, tag: IdempotencyTag, taken: Taken) {
         self.idempotency_index.insert(tag, self.meta.idempotency_queue.tail);
         self.record.tags.push(tag);
-        self.record.taken.push(Taken { params: FetchParams::of(command), issued });
-        Ok(Fetched { index: self.record.index, repeated: false, device_list_seq, bundles })
+        self.record.taken.push(taken);
+        if self.record.tags.len() >= BATCH_COMMANDS_MAX {
+            self.close_record();
+        }
+    }
+
+    /// Appends the open record to the queue, unless it is empty.
+    fn close_record(&mut self) {
+        if self.record.tags.is_empty() {
+            return;
+        }
+        let queue = &mut self.meta.idempotency_queue;
+        queue.expires.get_or_insert(self.record.expires);
+        queue.fetches += self.record.tags.len() as u64;
+        queue.tail += 1;
+        self.records.write(&IdempotencyRecordKey(queue.tail - 1), &self.record);
+        self.record.tags.clear();
+        self.record.taken.clear();
     }
 
     /// Builds the bundles, unless no caller on this node waits for them.
@@ -162,13 +195,7 @@ impl<S: StateRead> Machine<'_, S> {
     /// Appends the record of this batch of `commands` commands, and deletes records that have expired or are
     /// too many.
     pub(super) fn end_batch(&mut self, commands: usize) -> Result<(), ApplyFault> {
-        if !self.record.tags.is_empty() {
-            let queue = &mut self.meta.idempotency_queue;
-            queue.expires.get_or_insert(self.record.expires);
-            queue.fetches += self.record.tags.len() as u64;
-            queue.tail += 1;
-            self.records.write(&IdempotencyRecordKey(queue.tail - 1), &self.record);
-        }
+        self.close_record();
         while self.meta.idempotency_queue.fetches > self.bounds.idempotent_fetches {
             self.delete_oldest()?;
         }
@@ -186,7 +213,7 @@ impl<S: StateRead> Machine<'_, S> {
         let queue = self.meta.idempotency_queue;
         let record = read(&mut self.records, queue.head)?;
         self.records.delete(&IdempotencyRecordKey(queue.head));
-        for Taken { params, issued } in &record.taken {
+        for Taken { params, issued, .. } in &record.taken {
             for Issued { registration, one_time_prekeys, .. } in issued {
                 for &(kind, ref result) in one_time_prekeys {
                     if let OneTimePreKeyResult::Issued(position) = *result

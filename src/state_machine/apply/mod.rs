@@ -30,6 +30,7 @@
 //!   by `seq`, because a device that lost its state does not know it. But once a device was removed,
 //!   its identity key needs a higher `seq`, so that a late duplicate does not bring it back.
 //! - **Removals** name a registration. One that is gone was removed by an earlier attempt.
+//! - **Ownership.** A command for a user whom the shard does not own is refused before anything else. See `split`.
 //! - **Epochs.** See `restore`.
 //! - **Transparency log.** See `tlog`.
 //! - **Cost.** The work for a command is proportional to its size and to the pool that it replaces
@@ -48,6 +49,7 @@ mod pool;
 mod register;
 mod restore;
 mod rights;
+mod split;
 pub(crate) mod tlog;
 mod used_keys;
 mod write;
@@ -181,12 +183,10 @@ fn apply_within(
         return Err(ApplyFault::StaleIdempotencyIndex);
     }
     meta.time = meta.time.max(batch.time);
-    let is_new = stored.is_none();
     let (policy, wall) = (batch.policy, batch.wall);
     let expires = meta.time.plus(Duration::from_millis(policy.retry_window_ms));
     let mut machine = Machine {
         records,
-        is_new,
         meta,
         policy,
         wall,
@@ -218,8 +218,6 @@ fn apply_within(
 /// Applies the commands of one batch. The other files of this folder add the methods for each kind of command.
 struct Machine<'a, S> {
     records: Overlay<'a, S>,
-    /// Whether this is the first batch of the shard.
-    is_new: bool,
     meta: Meta,
     policy: Policy,
     wall: TimestampMs,
@@ -252,6 +250,7 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     fn execute(&mut self, command: &Command) -> Result<Outcome, CommandError> {
+        command.user().map_or(Ok(()), |user| self.check_owner(user))?;
         self.check_epoch(command)?;
         match command {
             Command::Register(command) => self.register(command),
@@ -262,6 +261,8 @@ impl<S: StateRead> Machine<'_, S> {
             Command::Fetch(command) => self.fetch(command),
             Command::Restore(command) => self.restore(command),
             Command::Tlog(step) => self.advance_tlog(step),
+            Command::Release(command) => self.release(*command),
+            Command::Import(command) => self.import(command),
         }
     }
 

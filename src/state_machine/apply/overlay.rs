@@ -62,6 +62,12 @@ impl<'a, S: StateRead> Overlay<'a, S> {
         self.change(key, Some(self.scratch.clone()));
     }
 
+    /// Writes a record that is encoded already, and that the caller has checked.
+    pub(super) fn write_raw(&mut self, key: &[u8], value: &[u8]) {
+        self.changes.insert(key.to_vec(), Some(value.to_vec()));
+        self.writes += 1;
+    }
+
     pub(super) fn delete(&mut self, key: &impl Key) {
         self.change(key, None);
     }

@@ -168,6 +168,7 @@ impl<S: StateRead> Machine<'_, S> {
         if let Some(list) = &command.device_list {
             self.put_list(user, &mut account, list)?;
         }
+        self.meta.is_used = true;
         self.start_tlog(user, &mut account);
         self.records.write(&AccountKey(user), &account);
         Ok(registered)

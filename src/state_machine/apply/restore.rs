@@ -18,7 +18,7 @@ use oncekey_types::{Epoch, RegistrationId, limits};
 
 use super::{CommandError, Machine, check};
 use crate::{
-    command::{Command, Restore, RestoreStep, RestoredRecord},
+    command::{Command, RawRecord, Restore, RestoreStep},
     origin::ShardOrigin,
     outcome::{Malformed, Outcome, Refusal, Restored},
     record::{
@@ -27,6 +27,7 @@ use crate::{
         callers::CallerBuckets,
         device::{Device, DeviceKey},
         pool::Cursor,
+        scan::hash_in,
     },
     state::StateRead,
 };
@@ -50,7 +51,12 @@ impl<S: StateRead> Machine<'_, S> {
         let Restore { backup, epoch, ref step } = *command;
         match (self.meta.origin, step) {
             (ShardOrigin::New, &RestoreStep::Begin(signature)) => {
-                if !self.is_new || self.records.writes() > 0 || epoch.is_first() {
+                let owned = self.meta.ownership.owned;
+                // The target of a split gets its origin from the source.
+                if owned.is_empty() {
+                    return Err(Refusal::NotOwner { owned }.into());
+                }
+                if self.meta.is_used || epoch.is_first() {
                     return Err(Refusal::NotNew.into());
                 }
                 check::jump(epoch.0, 0, limits::EPOCH_MAX)?;
@@ -84,12 +90,16 @@ impl<S: StateRead> Machine<'_, S> {
         }
     }
 
-    fn put(&mut self, records: &[RestoredRecord]) -> Result<(), CommandError> {
+    fn put(&mut self, records: &[RawRecord]) -> Result<(), CommandError> {
         let bytes = records.iter().map(|record| record.key.len() + record.value.len());
         if bytes.sum::<usize>() > limits::RESTORE_PUT_MAX_BYTES {
             return Err(malformed().into());
         }
-        let parse = |record: &RestoredRecord| backup::parse(&record.key, &record.value);
+        let owned = self.meta.ownership.owned;
+        if !records.iter().filter_map(|it| hash_in(&it.key)).all(|hash| owned.contains(hash)) {
+            return Err(Refusal::NotOwner { owned }.into());
+        }
+        let parse = |record: &RawRecord| backup::parse(&record.key, &record.value);
         let parsed: Option<Vec<_>> = records.iter().map(parse).collect();
 
         // From here on the command is accepted.
@@ -130,6 +140,7 @@ fn restored_account(mut account: Account, epoch: Epoch) -> Account {
     // A backup has no overflow records, so all callers start with full buckets.
     account.callers = CallerBuckets::default();
     account.overflow_full_at = None;
+    account.last_fetch = None;
     // The other devices may have objected since.
     account.start_over = None;
     // The transparency log of a new epoch knows of no reset, and its queues are empty.

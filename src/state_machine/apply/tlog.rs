@@ -19,7 +19,7 @@ use oncekey_tlog::{
     map::{self, Branch, Branches, Place},
     tree::{self, Subtree, Subtrees},
 };
-use oncekey_types::{ByteString, UserId, limits::TLOG_BATCH_MAX};
+use oncekey_types::{ByteString, UserHash, UserId, limits::TLOG_BATCH_MAX};
 
 use super::{CommandError, Machine, overlay::Overlay};
 use crate::{
@@ -115,6 +115,10 @@ impl<S: StateRead> Machine<'_, S> {
         for number in queue.start..end {
             let Some(user) = self.records.read(&TlogQueueKey(number))? else { continue };
             self.records.delete(&TlogQueueKey(number));
+            // The log may lack this list, because `queued` skips such a user. The next owner queues the user again.
+            if self.check_owner(&user).is_err() {
+                continue;
+            }
             let mut account = self.records.read(&AccountKey(&user))?.unwrap_or_default();
             if account.tlog_number == Some(number) {
                 account.tlog_number = None;
@@ -199,7 +203,7 @@ pub(crate) fn checkpoint(state: &impl StateRead) -> Result<Option<String>, Apply
 }
 
 /// The users with the first `limit` numbers in the queue, and their newest lists. There are none during a restore,
-/// when an account may still lack its list.
+/// when an account may still lack its list. Users who have left the shard are skipped.
 pub(crate) fn queued(state: &impl StateRead, limit: usize) -> Result<TlogQueued, ApplyFault> {
     let mut records = Overlay::new(state, 0);
     let meta = records.read(&MetaKey)?.unwrap_or_default();
@@ -209,6 +213,9 @@ pub(crate) fn queued(state: &impl StateRead, limit: usize) -> Result<TlogQueued,
     let mut lists = Vec::new();
     for number in numbers.clone() {
         let Some(user) = records.read(&TlogQueueKey(number))? else { continue };
+        if !meta.ownership.owned.contains(UserHash::of(&user)) {
+            continue;
+        }
         let resets = records.read(&AccountKey(&user))?.unwrap_or_default().resets;
         let list = records.read(&DeviceListKey(&user))?;
         let listed = list.as_ref().map_or_else(Listed::none, DeviceList::listed);

@@ -89,7 +89,7 @@ mod tests {
     use oncekey_types::{BackupId, DeviceId, Epoch, UserId};
 
     use super::*;
-    use crate::command::{BucketPolicy, Register, Restore, RestoreStep, RestoredRecord};
+    use crate::command::{BucketPolicy, RawRecord, Register, Restore, RestoreStep};
 
     /// With the longest head that an entry can have.
     fn encode(commands: Commands) -> (Batch, Vec<u8>) {
@@ -105,7 +105,7 @@ mod tests {
 
     /// A command that consists of lengths of one byte each, which bincode counts as eight.
     fn empty_records(count: usize) -> Command {
-        let records = vec![RestoredRecord { key: Vec::new(), value: Vec::new() }; count];
+        let records = vec![RawRecord { key: Vec::new(), value: Vec::new() }; count];
         let step = RestoreStep::Put(records);
         Command::Restore(Restore { backup: BackupId([1; 16]), epoch: Epoch::FIRST, step })
     }

@@ -44,6 +44,8 @@ pub(crate) struct Account {
     pub(crate) resets: u32,
     /// The user's number in this shard's queue for the transparency log, while the log may lack the newest list.
     pub(crate) tlog_number: Option<u64>,
+    /// The number of the idempotency record with the last fetch that took a key. It may have been deleted.
+    pub(crate) last_fetch: Option<u64>,
     /// The device that is about to replace the account key.
     pub(crate) start_over: Option<StartOver>,
     /// The log time at which the bucket that limits new device lists is full again.
@@ -214,6 +216,7 @@ impl Default for Account {
             list: None,
             resets: 0,
             tlog_number: None,
+            last_fetch: None,
             start_over: None,
             lists_full_at: TimestampMs(0),
             full_at: TimestampMs(0),
@@ -231,7 +234,7 @@ impl Key for AccountKey<'_> {
     type Value = Account;
 
     fn write(&self, bytes: &mut KeyWriter<'_>) {
-        bytes.name(self.0.as_str());
+        bytes.user(self.0);
     }
 }
 
@@ -245,6 +248,6 @@ impl Key for DeviceListKey<'_> {
     type Value = DeviceList;
 
     fn write(&self, bytes: &mut KeyWriter<'_>) {
-        bytes.name(self.0.as_str());
+        bytes.user(self.0);
     }
 }

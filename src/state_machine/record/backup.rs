@@ -1,16 +1,16 @@
 //! The records in a backup: meta, accounts, device lists and devices.
 //!
-//! A restored cluster must not use one-time prekeys or idempotency records of the old one. The
-//! kinds in a backup have the lowest prefixes, so a backup is the first part of a snapshot.
+//! A restored cluster must not use one-time prekeys or idempotency records of the old one.
 
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
 
-use super::{KEY_RANGE, KeyReader, Kind, Value, account::Account, device::Device, meta::Meta};
+use super::{KeyReader, Kind, Value, account::Account, device::Device, meta::Meta};
 use crate::command::DeviceList;
 
-/// Start (inclusive) and end (exclusive) of the keys in a backup.
-pub(crate) const BACKUP_KEY_RANGE: (&[u8], &[u8]) = (KEY_RANGE.0, &[Kind::PreKeyChunk as u8]);
+/// The kinds of records in a backup, in the order of their keys.
+pub(crate) const BACKUP_KINDS: [Kind; 4] =
+    [Kind::Meta, Kind::Account, Kind::DeviceList, Kind::Device];
 
 #[expect(clippy::large_enum_variant, reason = "short-lived, one at a time")]
 pub(crate) enum BackupRecord {

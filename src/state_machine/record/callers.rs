@@ -89,7 +89,7 @@ impl Key for CallerOverflowKey<'_> {
     type Value = CallerOverflow;
 
     fn write(&self, bytes: &mut KeyWriter<'_>) {
-        bytes.name(self.0.as_str());
+        bytes.user(self.0);
     }
 }
 

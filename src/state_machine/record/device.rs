@@ -55,7 +55,7 @@ impl Key for DeviceKey<'_> {
     type Value = Device;
 
     fn write(&self, bytes: &mut KeyWriter<'_>) {
-        bytes.name(self.0.as_str());
+        bytes.user(self.0);
         bytes.device(self.1);
     }
 }

@@ -1,7 +1,7 @@
 //! How the keys and values of records become bytes. The type of a key names the type of its value, so a record
 //! cannot be read as another kind than it was written.
 
-use oncekey_types::{DeviceId, PreKeyKind, UserId};
+use oncekey_types::{DeviceId, PreKeyKind, UserHash, UserId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::kind::{CorruptRecord, Kind, corrupt};
@@ -56,8 +56,11 @@ impl<T: BincodeValue> Value for T {
 pub(crate) struct KeyWriter<'a>(&'a mut Vec<u8>);
 
 impl KeyWriter<'_> {
-    /// A name has at most 255 bytes, so that its length fits.
-    pub(super) fn name(&mut self, name: &str) {
+    /// The hash comes first, so that the users of a range of hashes are a range of keys. A name has at most 255
+    /// bytes, so that its length fits.
+    pub(super) fn user(&mut self, user: &UserId) {
+        let name = user.as_str();
+        self.0.extend_from_slice(&UserHash::of(user).0.to_be_bytes());
         debug_assert!(u8::try_from(name.len()).is_ok(), "a name of {} bytes", name.len());
         self.0.push(u8::try_from(name.len()).unwrap_or(u8::MAX));
         self.0.extend_from_slice(name.as_bytes());
@@ -86,7 +89,14 @@ pub(crate) struct KeyReader<'a>(pub(super) &'a [u8]);
 
 impl<'a> KeyReader<'a> {
     pub(super) fn user(&mut self) -> Option<UserId> {
-        UserId::new(self.name()?).ok()
+        let (hash, user) = (self.hash()?, UserId::new(self.name()?).ok()?);
+        (hash == UserHash::of(&user)).then_some(user)
+    }
+
+    pub(super) fn hash(&mut self) -> Option<UserHash> {
+        let (hash, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(UserHash(u32::from_be_bytes(*hash)))
     }
 
     pub(super) fn device(&mut self) -> Option<DeviceId> {
@@ -105,7 +115,7 @@ impl<'a> KeyReader<'a> {
         self.take(size_of::<u64>()).map(drop)
     }
 
-    pub(super) fn name(&mut self) -> Option<&'a str> {
+    fn name(&mut self) -> Option<&'a str> {
         let &[len] = self.take(1)? else { return None };
         core::str::from_utf8(self.take(usize::from(len))?).ok()
     }

@@ -2,9 +2,12 @@
 //!
 //! All fetches of a batch share one record, because they expire together. The records form a queue, first in,
 //! first out: one that expires early waits for those before it.
+//!
+//! When a user moves to another shard, the fetches that took keys must move too. They are a linked list that begins
+//! in the account, so they are found without a scan of the queue, and a fetch writes no record more.
 
 use oncekey_types::{
-    DeviceId, LogIndex, PreKeyKind, RegistrationId, TimestampMs, UserId,
+    LogIndex, TimestampMs,
     limits::{
         BATCH_COMMANDS_MAX, DEVICES_PER_USER_MAX, PREKEY_KINDS_MAX, RECORD_MAX_BYTES,
         USER_ID_MAX_BYTES,
@@ -13,7 +16,10 @@ use oncekey_types::{
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, CorruptRecord, Key, KeyWriter, Kind, first_fields};
-use crate::{command::Fetch, digest::IdempotencyTag, outcome::OneTimePreKeyResult};
+use crate::{
+    digest::IdempotencyTag,
+    retry::{FetchParams, Issued},
+};
 
 /// Start and end of the queue. Its records have the numbers `head` to `tail - 1`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -47,24 +53,8 @@ pub(crate) struct Taken {
     /// A retry must have the same parameters.
     pub(crate) params: FetchParams,
     pub(crate) issued: Vec<Issued>,
-}
-
-/// What a fetch took from the pools of one device. The rest of the bundle is in the device's record.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Issued {
-    pub(crate) device: DeviceId,
-    pub(crate) registration: RegistrationId,
-    /// What each device gave, with the positions of the keys in their pools.
-    pub(crate) one_time_prekeys: Vec<(PreKeyKind, OneTimePreKeyResult<u64>)>,
-}
-
-/// A fetch without its caller and idempotency key.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct FetchParams {
-    pub(crate) user: UserId,
-    devices: Option<Vec<DeviceId>>,
-    kinds: Vec<PreKeyKind>,
-    require_one_time_prekey: bool,
+    /// If it took a key: the number of the record with the user's previous fetch that did.
+    pub(crate) previous: Option<u64>,
 }
 
 /// Upper bound of an encoded [`Issued`]: 16 bytes for each kind, and 16 for the device and its registration.
@@ -87,17 +77,6 @@ impl IdempotencyRecord {
     pub(crate) fn tags_of(bytes: &[u8]) -> Result<Vec<IdempotencyTag>, CorruptRecord> {
         let (_, tags): (TimestampMs, _) = first_fields::<Self, _>(bytes)?;
         Ok(tags)
-    }
-}
-
-impl FetchParams {
-    pub(crate) fn of(command: &Fetch) -> Self {
-        Self {
-            user: command.user.clone(),
-            devices: command.devices.clone(),
-            kinds: command.kinds.clone(),
-            require_one_time_prekey: command.require_one_time_prekey,
-        }
     }
 }
 

@@ -24,10 +24,12 @@ pub enum Kind {
     TlogListed = 0x0d,
     /// Token buckets of a user's callers that do not fit in the account.
     CallerOverflow = 0x0e,
+    /// What a part of an import has brought besides records, until the last part adopts its users.
+    PendingImport = 0x0f,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 14] = [
+    pub(crate) const ALL: [Self; 15] = [
         Self::Meta,
         Self::Account,
         Self::DeviceList,
@@ -42,7 +44,29 @@ impl Kind {
         Self::TlogMap,
         Self::TlogListed,
         Self::CallerOverflow,
+        Self::PendingImport,
     ];
+
+    /// Whether each record of this kind belongs to one user, and moves with that user to another shard.
+    pub(crate) fn is_of_user(self) -> bool {
+        match self {
+            Self::Account
+            | Self::DeviceList
+            | Self::Device
+            | Self::PreKeyChunk
+            | Self::UsedKeys
+            | Self::CallerOverflow => true,
+            Self::Meta
+            | Self::Idempotency
+            | Self::TlogQueue
+            | Self::Tlog
+            | Self::TlogEntry
+            | Self::TlogTree
+            | Self::TlogMap
+            | Self::TlogListed
+            | Self::PendingImport => false,
+        }
+    }
 
     /// The kind of the record under `key`; `None` when it is unknown.
     pub fn of(key: &[u8]) -> Option<Self> {
@@ -68,6 +92,7 @@ impl fmt::Display for Kind {
             Self::TlogMap => "tlog map",
             Self::TlogListed => "tlog listed",
             Self::CallerOverflow => "caller overflow",
+            Self::PendingImport => "pending import",
         })
     }
 }

@@ -3,8 +3,11 @@
 use oncekey_types::TimestampMs;
 use serde::{Deserialize, Serialize};
 
-use super::{BincodeValue, Key, KeyWriter, Kind, idempotency::IdempotencyQueue, tlog::TlogQueue};
-use crate::origin::ShardOrigin;
+use super::{
+    BincodeValue, Key, KeyWriter, Kind, idempotency::IdempotencyQueue, import::ImportProgress,
+    tlog::TlogQueue,
+};
+use crate::{origin::ShardOrigin, ownership::Ownership};
 
 pub(crate) struct MetaKey;
 
@@ -15,6 +18,10 @@ pub(crate) struct Meta {
     pub(crate) idempotency_queue: IdempotencyQueue,
     pub(crate) origin: ShardOrigin,
     pub(crate) tlog_queue: TlogQueue,
+    pub(crate) ownership: Ownership,
+    pub(crate) import: Option<ImportProgress>,
+    /// Whether a device has ever registered in this shard, or in one that it was split from.
+    pub(crate) is_used: bool,
 }
 
 impl BincodeValue for Meta {

@@ -1,11 +1,11 @@
 //! The records of a shard.
 //!
-//! A key is the prefix byte of its kind followed by its parts: names as `u8 length ‖ bytes`,
-//! numbers big-endian. No key is a prefix of another one.
+//! A key is the prefix byte of its kind followed by its parts: a user as
+//! `u32 hash ‖ u8 length ‖ name`, numbers big-endian. No key is a prefix of another one.
 //!
 //! | prefix | kind | key | value |
 //! |---|---|---|---|
-//! | 0x01 | meta | – | log time, queue of idempotency records, origin |
+//! | 0x01 | meta | – | log time, queue of idempotency records, origin, the hashes that the shard owns |
 //! | 0x02 | account | user | devices with the cursors of their pools, next registration id, removed devices, position of the device list, rate limits |
 //! | 0x03 | device list | user | the signed device list |
 //! | 0x04 | device | user, device | registration, keys, last writes |
@@ -19,6 +19,7 @@
 //! | 0x0c | tlog map | depth, prefix | a branch of the map |
 //! | 0x0d | tlog listed | label | what the map commits to, and after how many resets |
 //! | 0x0e | caller overflow | user | the callers' token buckets that do not fit in the account |
+//! | 0x0f | pending import | part | retries and queued users that wait for the last part of an import |
 
 pub(crate) mod account;
 pub(crate) mod backup;
@@ -26,9 +27,11 @@ pub(crate) mod callers;
 pub(crate) mod device;
 mod encoding;
 pub(crate) mod idempotency;
+pub(crate) mod import;
 mod kind;
 pub(crate) mod meta;
 pub(crate) mod pool;
+pub(crate) mod scan;
 pub(crate) mod tlog;
 pub(crate) mod used_keys;
 
@@ -40,9 +43,6 @@ use encoding::first_fields;
 pub(crate) use encoding::{BincodeValue, Key, KeyReader, KeyWriter, Value};
 pub use kind::{CorruptRecord, Kind};
 pub(crate) use kind::{corrupt, missing};
-
-/// Start (inclusive) and end (exclusive) of all keys.
-pub(crate) const KEY_RANGE: (&[u8], &[u8]) = (&[0x01], &[0x0f]);
 
 impl Kind {
     /// Checks that a record from another node or a backup is well-formed.
@@ -66,6 +66,7 @@ impl Kind {
             Self::CallerOverflow => {
                 check::<callers::CallerOverflow>(key, value, |key| key.user().map(drop))
             }
+            Self::PendingImport => check::<import::PendingImport>(key, value, |key| key.number()),
         }
     }
 }
@@ -97,12 +98,12 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn every_prefix_is_unique_and_in_the_key_range() {
+    fn every_prefix_is_unique_and_the_kinds_are_in_the_order_of_their_keys() {
         for kind in Kind::ALL {
             assert_eq!(Kind::of(&[kind as u8]), Some(kind));
-            assert!(KEY_RANGE.0 <= &[kind as u8][..] && &[kind as u8][..] < KEY_RANGE.1);
         }
+        assert!(Kind::ALL.is_sorted());
         assert_eq!(Kind::of(&[]), None);
-        assert_eq!(Kind::of(&[0x0f]), None);
+        assert_eq!(Kind::of(&[0x10]), None);
     }
 }

@@ -134,7 +134,7 @@ impl Key for PreKeyChunkKey<'_> {
     type Value = PreKeyChunk;
 
     fn write(&self, bytes: &mut KeyWriter<'_>) {
-        bytes.name(self.user.as_str());
+        bytes.user(self.user);
         bytes.raw(&self.registration.0.to_be_bytes());
         bytes.kind(self.kind);
         bytes.number(self.number);

@@ -26,7 +26,7 @@ impl Key for UsedKeysKey<'_> {
     type Value = UsedKeys;
 
     fn write(&self, bytes: &mut KeyWriter<'_>) {
-        bytes.name(self.0.as_str());
+        bytes.user(self.0);
         bytes.number(self.1);
     }
 }

@@ -43,6 +43,9 @@ pub(super) trait Engine: Reader + Send + Sync {
         delete_each(self, from, to)
     }
 
+    /// About how many bytes the records take on disk.
+    fn disk_bytes(&self) -> u64;
+
     /// Makes everything durable that was applied before the call.
     fn checkpoint(&self) -> Result<(), EngineError>;
 

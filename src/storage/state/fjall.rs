@@ -110,6 +110,10 @@ impl Engine for Fjall {
         self.records.rotate_memtable().map(drop).map_err(fault("deleting"))
     }
 
+    fn disk_bytes(&self) -> u64 {
+        self.records.disk_space()
+    }
+
     fn checkpoint(&self) -> Result<(), EngineError> {
         self.database.persist(PersistMode::SyncAll).map_err(fault("syncing"))
     }

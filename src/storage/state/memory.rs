@@ -112,6 +112,10 @@ impl Engine for Memory {
         Ok(())
     }
 
+    fn disk_bytes(&self) -> u64 {
+        0
+    }
+
     fn checkpoint(&self) -> Result<(), EngineError> {
         self.device()?.make_durable();
         Ok(())

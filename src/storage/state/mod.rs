@@ -121,6 +121,11 @@ impl StateEngine {
         checkpoint(&*self.engine, &self.times)
     }
 
+    /// About how many bytes the records of all shards take on disk.
+    pub fn disk_bytes(&self) -> u64 {
+        self.engine.disk_bytes()
+    }
+
     pub fn times(&self) -> &StateTimes {
         &self.times
     }

@@ -6,6 +6,7 @@
 //! The cache is never out of date: a reader inserts a record only while it holds `current`, when
 //! there are no commits, and a flush updates the cache before its memtable is dropped.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Instant;
@@ -129,6 +130,24 @@ impl ShardStore {
             return Ok(());
         }
         outdated.into_iter().try_for_each(|generation| shard.delete(generation, generation))
+    }
+
+    /// Deletes the records in `ranges` behind the back of commits, so nobody may ever read them again: a cached record
+    /// stays, and a crash may bring some back. Everything that was committed before becomes durable first.
+    ///
+    /// This can take long, but blocks no commit. Returns false if a view still needs the records.
+    pub fn delete_unused(&self, ranges: &[Range<Vec<u8>>]) -> Result<bool, EngineError> {
+        let shard = &self.shard;
+        self.checkpoint()?;
+        if !shard.views.is_empty() {
+            return Ok(false);
+        }
+        let generation = shard.current.read().generation;
+        let key = |key| key::record(shard.id, generation, key);
+        for range in ranges {
+            shard.engine.delete_range(&key(&range.start), &key(&range.end))?;
+        }
+        Ok(true)
     }
 }
 

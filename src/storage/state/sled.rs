@@ -73,6 +73,10 @@ impl Engine for Sled {
         self.database.apply_batch(batch).map_err(fault("writing"))
     }
 
+    fn disk_bytes(&self) -> u64 {
+        self.database.size_on_disk().unwrap_or_default()
+    }
+
     fn checkpoint(&self) -> Result<(), EngineError> {
         self.database.flush().map_err(fault("syncing"))?;
         sync_files(&self.dir).map_err(|source| EngineError::Io { path: self.dir.clone(), source })

@@ -60,7 +60,6 @@ pub(crate) struct Compromised {
 #[derive(Deserialize)]
 struct Identity {
     cluster: String,
-    shards: u16,
     incarnation: u64,
 }
 
@@ -132,19 +131,11 @@ impl Compromised {
         let stream = TcpStream::connect(cluster.peer(other)).await?;
         let name = format!("node-{other}.{}.oncekey", self.identity.cluster);
         let mut stream = self.connector.connect(ServerName::try_from(name)?, stream).await?;
-        let Identity { cluster, shards, incarnation } = &self.identity;
+        let Identity { cluster, incarnation } = &self.identity;
         let member = (self.address.to_string(), "");
         let serve_data = (0u32, other.0, 0u32);
-        let hello = (
-            (PROTOCOL, PROTOCOL),
-            cluster,
-            shards,
-            self.node.0,
-            incarnation,
-            PROGRESS,
-            member,
-            serve_data,
-        );
+        let hello =
+            ((PROTOCOL, PROTOCOL), cluster, self.node.0, incarnation, PROGRESS, member, serve_data);
         write(&mut stream, &encode(hello)?).await?;
         let reply = read(&mut stream).await?;
         ensure!(reply.first() == Some(&0), "node {other} does not let it in: {reply:?}");
@@ -168,11 +159,11 @@ impl Compromised {
                 .then(|| lie.answer(node, heard.questions.fetch_add(1, Ordering::Relaxed)));
             answer.flatten().or_else(|| lie.frame(node, incarnation)).transpose()
         };
-        let (listener, shards) = (socket.listen(64)?, self.identity.shards);
+        let listener = socket.listen(64)?;
         let heard = Arc::new(Heard::default());
         let mut tasks = JoinSet::new();
         let acceptor = self.acceptor.clone();
-        tasks.spawn(answer_all(listener, acceptor, reply, shards, Arc::clone(&heard)));
+        tasks.spawn(answer_all(listener, acceptor, reply, Arc::clone(&heard)));
         Ok(Answering { heard, tasks })
     }
 }
@@ -181,7 +172,6 @@ async fn answer_all(
     listener: TcpListener,
     acceptor: TlsAcceptor,
     reply: impl Fn(&[u8], &Heard) -> Result<Option<Vec<u8>>> + Copy + Send + 'static,
-    shards: u16,
     heard: Arc<Heard>,
 ) {
     let mut connections = JoinSet::new();
@@ -193,19 +183,17 @@ async fn answer_all(
             if let Some(frame) = reply(&greeting, &heard).map_err(io::Error::other)? {
                 write(&mut stream, &frame).await?;
             }
-            answer_pings(&mut stream, shards).await
+            answer_pings(&mut stream).await
         });
         while connections.try_join_next().is_some() {}
     }
 }
 
-/// Says to lead all `shards`, with the last possible entry and log time, until the other side gives up.
-async fn answer_pings(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    shards: u16,
-) -> io::Result<()> {
+/// Says to lead all shards, with the last possible entry and log time, until the other side gives up.
+async fn answer_pings(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
     let read_point = Some((u64::MAX, 0u64, u64::MAX));
-    let leads: BTreeMap<_, _> = (0..shards).map(|shard| (shard, read_point)).collect();
+    let leads: BTreeMap<_, _> =
+        (0..oncekey_types::limits::SHARDS_MAX).map(|shard| (shard, read_point)).collect();
     loop {
         let request = read(stream).await?;
         let (id, kind) = match decode::<(u64, (u64, u64), u8)>(&request) {

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use oncekey_api::{
     bundle::{Bundle, Fetch, Fetched},
-    cluster::{Init, Regions, Replace},
+    cluster::{Init, Regions, Replace, Split},
     device::{Pool, Registered, Status},
     path,
     user::{DeviceListPut, User},
@@ -153,6 +153,10 @@ pub(crate) async fn run(
     let mut patience = 1;
     while !clients.change_cluster(&first, path::CLUSTER_INIT, &init, patience).await? {
         patience += 1;
+        sleep(Duration::from_millis(100)).await;
+    }
+    let split = Split { shards: Some(plan.shards) };
+    while !clients.change_cluster(&first, path::CLUSTER_SPLIT, &split, patience).await? {
         sleep(Duration::from_millis(100)).await;
     }
     let probed = probed::users(plan.shards)?;

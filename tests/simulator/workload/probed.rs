@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use oncekey_types::{SlotMap, UserId};
+use oncekey_types::{ShardMap, UserId};
 
 /// What a probe has seen.
 #[derive(Clone, Copy, Default)]
@@ -31,7 +31,7 @@ impl Probed {
 
 /// A user in each shard.
 pub(super) fn users(shards: u16) -> Result<Vec<UserId>> {
-    let slots = SlotMap::new(shards)?;
+    let slots = ShardMap::new(shards)?;
     let user_in = |shard| {
         let mut users = (0..).filter_map(|number| UserId::new(format!("probed-{number}")).ok());
         users.find(|user| slots.shard_of(user) == shard).context("a shard has no user")

@@ -13,7 +13,7 @@ use oncekey_client::{
     http::{Backoff, HttpTransport},
 };
 use oncekey_harness::Recorded;
-use oncekey_types::{CallerId, NodeId, ShardId, SlotMap, UserId};
+use oncekey_types::{CallerId, NodeId, ShardId, ShardMap, UserId};
 use parking_lot::Mutex;
 use rand::RngExt as _;
 use tokio::{task::JoinSet, time::sleep};
@@ -42,7 +42,7 @@ impl Clients {
         while self.shared.stage() == Stage::Faults {
             sleep(Duration::from_millis(50)).await;
         }
-        let (slots, mut tasks) = (SlotMap::new(self.plan.shards)?, JoinSet::new());
+        let (slots, mut tasks) = (ShardMap::new(self.plan.shards)?, JoinSet::new());
         for owner in owners {
             let user = owner.device.user();
             for node in self.shared.members.lock().clone() {

@@ -15,9 +15,10 @@ use oncekey_client::{
 use oncekey_local::{
     Cluster,
     continents::LEADING,
+    continents::SHARDS,
     wait::{self, Seen},
 };
-use oncekey_types::{DeviceId, IdempotencyKey, OneTimePreKeyId, ShardId, UserId};
+use oncekey_types::{DeviceId, IdempotencyKey, OneTimePreKeyId, ShardId, ShardMap, UserId};
 
 /// Devices of each Bob.
 pub(super) const DEVICES: u32 = 2;
@@ -35,7 +36,8 @@ impl Bob {
     /// A user in `shard`, whose devices have published `keys` one-time prekeys each.
     pub(super) async fn publish(cluster: &Cluster, shard: u16, keys: usize) -> Result<Self> {
         let mut users = (1..).filter_map(|number: u32| format!("bob-{number}").parse().ok());
-        let user = users.find(|user| cluster.shard_of(user).is_ok_and(|it| it == ShardId(shard)));
+        let map = ShardMap::new(SHARDS)?;
+        let user = users.find(|user| map.shard_of(user) == ShardId(shard));
         let user: UserId = user.context("no name belongs to the shard")?;
         let (account, mut devices) = (rand::random(), Vec::new());
         // Each device adds itself to the device list of the one before.

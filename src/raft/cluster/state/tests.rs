@@ -18,8 +18,14 @@ fn formed() -> ClusterState {
     let mut state = ClusterState::default();
     let cluster = Cluster { name: "test".to_owned(), id: 7, replicas: 3 };
     let nodes = (1..=3).map(|id| (NodeId(id), (Member::default(), Incarnation(1)))).collect();
-    let shards = (0..2).map(|shard| (shard, BTreeSet::from([1, 2, 3].map(NodeId)))).collect();
-    apply(&mut state, ClusterCommand::Bootstrap { cluster, nodes, shards }).unwrap();
+    let voters = BTreeSet::from([1, 2, 3].map(NodeId));
+    let commands = [
+        ClusterCommand::Bootstrap { cluster, nodes, voters: voters.clone() },
+        ClusterCommand::RequestShards { count: Some(2) },
+        ClusterCommand::BeginSplit { target: 1, on: Replicas::of_voters(voters) },
+        ClusterCommand::FinishSplit { target: 1 },
+    ];
+    commands.into_iter().for_each(|command| apply(&mut state, command).unwrap());
     state
 }
 

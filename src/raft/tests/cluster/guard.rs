@@ -119,7 +119,7 @@ async fn start_certified(cluster: &mut Cluster, node: NodeId, claimed: u64) {
     let mut config = NodeConfig { join, admits_by_certificate: true, ..cluster.config(node) };
     config.environment.peer_security = Claims::to_be(claimed);
     // On a busy machine, two nodes of three keep a leader only if the timeout is long.
-    config.timing = Timing { heartbeat_ms: 200, node_timeout_ms: 1_500, replace_after_ms: 2_000 };
+    config.timing = Timing { replace_after_ms: 2_000, ..Timing::new(200, 1_500) };
     cluster.start_with(config).await;
 }
 

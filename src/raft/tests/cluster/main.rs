@@ -18,6 +18,7 @@ mod paused_leader;
 mod peers;
 mod regions;
 mod replicas;
+mod split;
 mod time;
 
 use std::{
@@ -58,6 +59,7 @@ struct Cluster {
     members: BTreeMap<NodeId, Member>,
     ports: Vec<TcpSocket>,
     log_entries_max: u64,
+    split_after_ms: u64,
     nodes: BTreeMap<NodeId, Node>,
 }
 
@@ -84,7 +86,14 @@ impl Cluster {
             })
             .unzip();
         let dir = tempfile::tempdir().unwrap();
-        Self { dir, members, ports, log_entries_max, nodes: BTreeMap::new() }
+        Self {
+            dir,
+            members,
+            ports,
+            log_entries_max,
+            split_after_ms: Timing::default().split_after_ms,
+            nodes: BTreeMap::new(),
+        }
     }
 
     /// Forms a cluster of the running nodes. Safe to repeat.
@@ -95,9 +104,21 @@ impl Cluster {
         node.bootstrap(&others, replicas).await.unwrap();
     }
 
+    /// Splits the cluster into so many `shards`, and waits until that is done.
+    async fn split(&self, shards: u16) {
+        self.wait("the cluster is formed", |node| node.status().cluster_id.is_some()).await;
+        let node = self.nodes.values().next().unwrap();
+        change_membership(node, MembershipChange::Split { shards: Some(shards) }).await.unwrap();
+        self.wait("the shards have split", |node| {
+            node.shards().count() == usize::from(shards) && node.split_status().is_none()
+        })
+        .await;
+    }
+
     /// Forms a cluster of the running nodes, and waits until it works.
     async fn formed(&self) {
         self.form(None).await;
+        self.split(SHARDS).await;
         self.wait("every shard has a leader", |node| {
             let shards = node.status().shards;
             shards.len() == usize::from(SHARDS) && shards.iter().all(|shard| shard.is_ready())
@@ -127,7 +148,6 @@ impl Cluster {
             admits_by_certificate: false,
             location: Location::default(),
             protocols: Protocols::default(),
-            shards: SHARDS,
             engine: EngineKind::Fjall,
             state_cache_bytes: 8 << 20,
             policy: Policy {
@@ -136,7 +156,7 @@ impl Cluster {
                 ..Policy::default()
             },
             shared_settings: BTreeMap::new(),
-            timing: Timing::default(),
+            timing: Timing { split_after_ms: self.split_after_ms, ..Timing::default() },
             wal_segment_bytes: 1 << 20,
             log_entries_max: self.log_entries_max,
             environment: Environment { requests: Arc::new(AcceptAll), ..Environment::default() },
@@ -231,7 +251,8 @@ async fn try_submit(node: &Node, command: Command) -> Result<Outcome, SubmitErro
         Command::Fetch(fetch) => node.fetch(fetch, deadline).await,
         command => {
             let request = bincode::serde::encode_to_vec(&command, bincode::config::standard());
-            node.write(&bob(), ready(Ok(command)), request.unwrap().into(), deadline).await
+            let user = command.user().cloned().unwrap_or_else(bob);
+            node.write(&user, ready(Ok(command)), request.unwrap().into(), deadline).await
         }
     };
     Ok(committed?.outcome)
@@ -265,6 +286,9 @@ impl DeriveCommand for AcceptAll {
                 let regions = text.split(' ').skip(1).map(str::to_owned).collect();
                 MembershipChange::SetVotingRegions { regions }
             }
+            (Some(NodeId(6)), shards, None) => {
+                MembershipChange::Split { shards: shards.map(|it| it.0.try_into().unwrap()) }
+            }
             _ => return ready(Err(Box::default())).boxed(),
         };
         ready(Ok(order)).boxed()
@@ -279,6 +303,8 @@ async fn change_membership(node: &Node, change: MembershipChange) -> Result<(), 
         MembershipChange::Replace { old, new } => format!("3 {old} {new}"),
         MembershipChange::Pause { node, is_paused } => format!("4 {node} {}", u8::from(*is_paused)),
         MembershipChange::SetVotingRegions { regions } => format!("5 {}", regions.join(" ")),
+        MembershipChange::Split { shards: Some(shards) } => format!("6 {shards}"),
+        MembershipChange::Split { shards: None } => "6".to_owned(),
         MembershipChange::RecordBackup { .. } => panic!("no test makes backups"),
     };
     node.change_membership(change, request.into(), Instant::now() + DEADLINE).await

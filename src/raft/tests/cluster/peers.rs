@@ -111,7 +111,7 @@ impl Speaker {
     ) -> (Vec<u8>, TcpStream) {
         let who = (self.node, self.incarnation, PROGRESS, (&self.peer, ""));
         let Protocols { newest, oldest } = Protocols::default();
-        send(&mut stream, ((newest, oldest), "test", SHARDS, who, purpose)).await.unwrap();
+        send(&mut stream, ((newest, oldest), "test", who, purpose)).await.unwrap();
         let answer = tokio::time::timeout(DEADLINE, receive(&mut stream)).await.unwrap();
         (answer.unwrap(), stream)
     }

@@ -188,6 +188,6 @@ async fn a_node_that_has_formed_its_cluster_is_ready_and_stays_so() {
     assert!(is_ready().await);
     assert_eq!(cluster["node"], 1);
     assert_eq!(cluster["members"][0]["public"], "node-1.example:8080");
-    assert_eq!(cluster["shards"].as_array().unwrap().len(), 2);
+    assert_eq!(cluster["shards"].as_array().unwrap().len(), 1);
     assert_eq!(cluster["shards"][0]["leader"], 1);
 }

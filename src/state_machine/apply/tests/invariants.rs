@@ -218,6 +218,9 @@ pub(super) fn through_snapshot(state: &MemoryState) -> MemoryState {
 }
 
 pub(super) fn chunks(state: &MemoryState, content: Content) -> Vec<Vec<u8>> {
-    let mut writer = snapshot::Writer::of(content);
+    let mut writer = match content {
+        Content::Snapshot => snapshot::Writer::snapshot(state).unwrap(),
+        Content::Backup => snapshot::Writer::backup(oncekey_types::HashRange::ALL),
+    };
     std::iter::from_fn(|| writer.next_chunk(state).unwrap()).collect()
 }

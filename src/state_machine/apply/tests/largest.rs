@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use oncekey_tlog::vrf;
 use oncekey_types::{
-    ByteString, CallerId, DeviceId, IdempotencyKey, LogIndex, OneTimePreKeyId, PreKeyKind,
-    RegistrationId, TimestampMs, UnixSeconds, UserId,
+    ByteString, CallerId, DeviceId, HashRange, IdempotencyKey, LogIndex, OneTimePreKeyId,
+    PreKeyKind, RegistrationId, TimestampMs, UnixSeconds, UserId,
     key::{KemPreKey, OneTimePreKey, SignedPreKey},
     limits::*,
 };
@@ -14,10 +14,12 @@ use super::shard::*;
 use crate::{
     Kind, apply_next,
     codec::{self, entry},
+    command::Release,
     command::*,
     outcome::*,
     query::{self, Query, QueryResult, TlogQuery},
     snapshot::{Content, Reader, Writer},
+    split::{self, Export, PART_BYTES},
     state::MemoryState,
 };
 
@@ -183,12 +185,29 @@ impl Largest {
         self.apply_one(Command::Tlog(TlogStep::Sequence { vrf_key, step: 0, lists }));
     }
 
+    /// Moves all users to another shard, in parts of the full size. Returns the kinds of records that it had meanwhile.
+    fn hand_over(&mut self) -> BTreeSet<Kind> {
+        self.apply_one(Command::Release(Release { adopted: 0, to: HashRange::ALL.end - 1 }));
+        let mut target = Self { shard: Shard::new(), counter: 1 };
+        target.shard.state.commit(split::new_target());
+        let (source, mut kinds) = (&self.shard.state, BTreeSet::new());
+        let mut export = Export::of(source, LogIndex(1), PART_BYTES).unwrap().unwrap();
+        while let Some(part) = export.next_part(source).unwrap() {
+            let has_retries = !part.retries.is_empty();
+            target.apply_one(Command::Import(Box::new(part)));
+            if has_retries || kinds.is_empty() {
+                kinds.extend(target.check_records());
+            }
+        }
+        kinds
+    }
+
     /// Checks the length of each record, and copies them through a snapshot. Returns their kinds.
     fn check_records(&self) -> BTreeSet<Kind> {
         let state = &self.shard.state;
         assert!(state.records().all(|(_, value)| value.len() <= RECORD_MAX_BYTES));
         let (mut writer, mut reader) =
-            (Writer::of(Content::Snapshot), Reader::of(Content::Snapshot));
+            (Writer::snapshot(state).unwrap(), Reader::of(Content::Snapshot));
         let mut copy = Vec::new();
         while let Some(chunk) = writer.next_chunk(state).unwrap() {
             copy.extend(reader.push(&chunk).unwrap());
@@ -223,5 +242,6 @@ fn the_largest_commands_outcomes_and_records_fit_their_formats() {
     let checkpoint = "c".repeat(ENTRY_MAX_BYTES - 1024);
     largest.apply_one(Command::Tlog(TlogStep::Publish { size: TLOG_BATCH_MAX as u64, checkpoint }));
     kinds.extend(largest.check_records());
+    kinds.extend(largest.hand_over());
     assert_eq!(kinds, Kind::ALL.into(), "this test must make the largest record of every kind");
 }

@@ -222,7 +222,9 @@ impl Model {
             return Outcome::Refused(Refusal::OtherEpoch { given, current: self.epoch });
         }
         let result = match command {
-            Command::Restore(_) | Command::Tlog(_) => unreachable!("these are the tests' own"),
+            Command::Restore(_) | Command::Tlog(_) | Command::Release(_) | Command::Import(_) => {
+                unreachable!("these are the tests' own")
+            }
             Command::Register(command) => self.register(command),
             Command::ReplaceSignedPreKey(command) => self.replace(command),
             Command::AddOneTimePreKeys(command) => self.add(command),
@@ -470,6 +472,7 @@ impl Model {
     pub(super) fn answer(&self, query: &Query) -> QueryResult {
         let known = |user: &UserId| self.users.get(user).filter(|user| !user.devices.is_empty());
         match query {
+            Query::Meta(_) => unreachable!("the model has only one shard"),
             Query::Status { user, device, kind, .. } => {
                 let device = known(user).and_then(|user| user.devices.get(device));
                 let shown = |device: &Device| match kind {

@@ -7,7 +7,7 @@ use oncekey_types::{
 
 use super::shard::{Shard, fetch, register};
 use crate::{
-    command::{Command, Restore, RestoreStep, RestoredRecord},
+    command::{Command, RawRecord, Restore, RestoreStep},
     origin::EpochSignature,
     outcome::{Malformed, Outcome, Refusal, Restored},
     snapshot::{Content, Reader, Writer},
@@ -33,12 +33,13 @@ fn refused(refusal: Refusal) -> Outcome {
 }
 
 /// The records of a backup of `shard`.
-fn backup(shard: &Shard) -> Vec<RestoredRecord> {
-    let (mut writer, mut reader) = (Writer::of(Content::Backup), Reader::of(Content::Backup));
+fn backup(shard: &Shard) -> Vec<RawRecord> {
+    let (mut writer, mut reader) =
+        (Writer::backup(oncekey_types::HashRange::ALL), Reader::of(Content::Backup));
     let mut records = Vec::new();
     while let Some(chunk) = writer.next_chunk(&shard.state).unwrap() {
         let read = reader.push(&chunk).unwrap().into_iter();
-        records.extend(read.map(|(key, value)| RestoredRecord { key, value }));
+        records.extend(read.map(|(key, value)| RawRecord { key, value }));
     }
     records
 }
@@ -159,9 +160,9 @@ fn records_that_do_not_belong_in_a_backup_and_too_many_at_once_are_malformed() {
     let mut old = Shard::new();
     old.apply(register(1, 1, &[1]));
     let chunk = old.state.records().find(|(key, _)| key[0] == 0x05).unwrap();
-    let chunk = RestoredRecord { key: chunk.0.to_vec(), value: chunk.1.to_vec() };
-    let damaged = RestoredRecord { value: vec![9], ..backup(&old).remove(1) };
-    let huge = RestoredRecord { key: vec![2], value: vec![0; RESTORE_PUT_MAX_BYTES] };
+    let chunk = RawRecord { key: chunk.0.to_vec(), value: chunk.1.to_vec() };
+    let damaged = RawRecord { value: vec![9], ..backup(&old).remove(1) };
+    let huge = RawRecord { key: vec![2], value: vec![0; RESTORE_PUT_MAX_BYTES] };
     for record in [chunk, damaged, huge] {
         let mut shard = Shard::new();
         shard.apply(step(RestoreStep::Begin(signature())));

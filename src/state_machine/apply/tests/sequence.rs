@@ -166,7 +166,7 @@ impl Run {
         let mut reader = snapshot::Reader::of(Content::Backup);
         let mut steps = vec![RestoreStep::Begin(None)];
         for chunk in chunks {
-            let record = |(key, value)| RestoredRecord { key, value };
+            let record = |(key, value)| RawRecord { key, value };
             let records = reader.push(chunk).unwrap().into_iter().map(record).collect();
             // Each step is idempotent.
             steps.extend(vec![RestoreStep::Put(records); 2]);

@@ -32,13 +32,12 @@ pub(crate) struct Fixture {
     _disk: TempDir,
 }
 
-/// A configuration of a node, with two shards.
+/// A configuration of a node.
 pub(crate) fn config(disk: &TempDir) -> Config {
     let overrides = Overrides::default()
         .set("node.id", "1")
         .set("node.data_dir", disk.path().to_str().unwrap())
         .set("advertise.public", "node-1.example:8080")
-        .set("cluster.shards", "2")
         .set("storage.wal_segment_bytes", "8388608")
         .set("auth.mode", "open");
     let mut config = Config::from_sources(None, [], &overrides).unwrap();

@@ -1,0 +1,309 @@
+//! Decides when shards split, and says how far they are.
+//!
+//! The leader of the membership group begins one split after the other until there are as many shards as wanted, and
+//! records when each has finished. In between, the source's leader moves the users (`split`). A split cannot be
+//! cancelled, so it begins only in a healthy cluster that has room for it. Every node judges that from the same
+//! reports, so each can tell the operator why a split waits.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use oncekey_storage::failpoint;
+use oncekey_types::{HashRange, NodeId, ShardId, Split};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use crate::{
+    cluster::state::{ClusterCommand, ClusterState, MemberState, Replicas},
+    environment::throttle::Throttle,
+    membership::{groups::Groups, plan},
+    node::{
+        reports::{NodeReport, Reporter, Reports},
+        routing,
+    },
+};
+
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// A split is often postponed for a moment, which is not worth a warning.
+const WARN_EVERY: Duration = Duration::from_secs(60);
+/// Free space that a split leaves on every disk. A node whose disk is full stops.
+const DISK_RESERVE_BYTES: u64 = 256 << 20;
+
+/// The splits that are decided, or that are due because nodes were added.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SplitStatus {
+    /// The number of shards whose splits have finished.
+    pub shards: u16,
+    pub shards_wanted: u16,
+    pub running: Option<RunningSplit>,
+    /// Why no users move at the moment, and what to do about it.
+    pub postponed: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RunningSplit {
+    pub source: ShardId,
+    pub target: ShardId,
+    /// The share of its hashes that the target has adopted, 0 to 100.
+    pub percent: u8,
+}
+
+/// Why a split does not begin, or rests between two rounds.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum Obstacle {
+    #[error(
+        "nodes were added, so the shards will split by themselves in {0} s, unless a node is drained; `oncekey \
+         cluster split` begins at once"
+    )]
+    NotDue(u64),
+    #[error("node {0} is being drained; the split begins when it is removed")]
+    Draining(NodeId),
+    #[error("node {0} does not answer: start it, or replace or drain it")]
+    Lost(NodeId),
+    #[error("node {0} does not reach node {1}: check the network between them")]
+    Unconnected(NodeId, NodeId),
+    #[error("the cluster is being restored; the split goes on after that")]
+    Restoring,
+    #[error("the replicas of shard {0} are moving; the split goes on after that")]
+    Moving(ShardId),
+    #[error("shard {0} has no leader: start its nodes")]
+    NoLeader(ShardId),
+    #[error("the membership group has no leader: start most of the nodes")]
+    NoMembershipLeader,
+    #[error(
+        "node {node} has {} MiB free, but needs {} MiB for the new shard: free space on its disk, or enlarge it",
+        free >> 20,
+        needed >> 20
+    )]
+    DiskFull { node: NodeId, free: u64, needed: u64 },
+}
+
+/// The last reports of the nodes that are alive, with that of this node.
+type LiveReports = BTreeMap<NodeId, NodeReport>;
+
+pub(crate) struct Growth {
+    pub(crate) groups: Arc<Groups>,
+    pub(crate) reporter: Arc<Reporter>,
+    pub(crate) reports: Arc<Reports>,
+}
+
+impl Growth {
+    pub(crate) async fn run(self) {
+        let mut ticks = interval(CHECK_EVERY);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (warnings, mut postponed_since) = (Throttle::every(WARN_EVERY), None);
+        loop {
+            ticks.tick().await;
+            let state = self.groups.membership.state();
+            self.update_hints(&state);
+            let step = match self.groups.membership.leads() {
+                true => self.step(&state).await,
+                false => Ok(()),
+            };
+            let Err(reason) = step else {
+                postponed_since = None;
+                continue;
+            };
+            let since = *postponed_since.get_or_insert_with(Instant::now);
+            if since.elapsed() >= WARN_EVERY && warnings.is_due() {
+                tracing::warn!(%reason, "a split is postponed");
+            }
+        }
+    }
+
+    pub(crate) fn status(&self) -> Option<SplitStatus> {
+        let state = self.groups.membership.state();
+        let (split, has) = (state.split(), state.shard_count());
+        let due_in = self.due_in(&state);
+        let fitting = due_in.map_or(0, |_| state.shards_that_fit());
+        let shards_wanted = state.growth.shards_wanted.max(fitting);
+        if split.is_none() && shards_wanted <= has {
+            return None;
+        }
+        let reports = self.live_reports();
+        let obstacle = match (split, due_in) {
+            (Some(split), _) => self.check_running(&state, split).err(),
+            (None, Some(time)) if state.growth.shards_wanted <= has => {
+                check_nodes(&state, &reports).err().or(Some(Obstacle::NotDue(time.as_secs())))
+            }
+            (None, _) => self.next_split(&state).err(),
+        };
+        let running = split.map(|split| {
+            let moved = adopted(&reports, split) - split.range.start;
+            let percent = u8::try_from(100 * moved / split.range.width()).unwrap_or(100);
+            RunningSplit { source: split.source, target: split.target, percent }
+        });
+        let is_moving_users = running.is_some_and(|running| running.percent < 100);
+        let has_no_leader = !is_moving_users && self.groups.membership.leader().is_none();
+        let obstacle = obstacle.or(has_no_leader.then_some(Obstacle::NoMembershipLeader));
+        let (shards, postponed) =
+            (has - u16::from(split.is_some()), obstacle.map(|it| it.to_string()));
+        Some(SplitStatus { shards, shards_wanted, running, postponed })
+    }
+
+    /// Takes the next decision, as the leader of the membership group.
+    async fn step(&self, state: &ClusterState) -> Result<(), Obstacle> {
+        let membership = &self.groups.membership;
+        if let Some(split @ Split { source, target, .. }) = state.split() {
+            if !self.is_complete(split).await {
+                return self.check_running(state, split);
+            }
+            failpoint::BEFORE_SPLIT_FINISH.reach();
+            let verdict =
+                membership.decide(&ClusterCommand::FinishSplit { target: target.0 }).await;
+            if verdict == Some(Ok(())) {
+                tracing::info!(%source, %target, "a split has finished");
+            }
+        } else if let Some((Split { source, target, .. }, on)) = self.next_split(state)? {
+            tracing::info!(%source, %target, voters = ?on.voters, learners = ?on.learners, "splitting a shard");
+            membership.decide(&ClusterCommand::BeginSplit { target: target.0, on }).await;
+        } else if self.due_in(state) == Some(Duration::ZERO) {
+            check_nodes(state, &self.live_reports())?;
+            tracing::info!(
+                shards = state.shards_that_fit(),
+                "nodes were added, so the shards split"
+            );
+            membership.decide(&ClusterCommand::RequestShards { count: None }).await;
+        }
+        Ok(())
+    }
+
+    /// If added nodes call for more shards, how long the cluster still waits before it splits by itself.
+    fn due_in(&self, state: &ClusterState) -> Option<Duration> {
+        let Groups { me, liveness, started, .. } = &*self.groups;
+        let has_grown = state.cluster.is_some() && state.active().count() > state.growth.nodes;
+        if !has_grown || state.shards_that_fit() <= state.growth.shards_wanted {
+            return None;
+        }
+        let up_for =
+            |node| if node == *me { Some(started.elapsed()) } else { liveness.alive_for(node) };
+        let all_up_for = state.active().map(up_for).min().flatten().unwrap_or_default();
+        Some(Duration::from_millis(liveness.timing.split_after_ms).saturating_sub(all_up_for))
+    }
+
+    /// The next split and the replicas of its target, if one is wanted.
+    fn next_split(&self, state: &ClusterState) -> Result<Option<(Split, Replicas)>, Obstacle> {
+        let next = Some(state.shard_count()).filter(|has| *has < state.growth.shards_wanted);
+        let Some(split) = next.and_then(|id| Split::creating(ShardId(id))) else { return Ok(None) };
+        let (reports, on) = (self.live_reports(), plan::new_replicas(state));
+        check_nodes(state, &reports)?;
+        if let Some((shard, _)) = state.shards.iter().find(|(_, it)| it.target.is_some()) {
+            return Err(Obstacle::Moving(ShardId(*shard)));
+        }
+        self.check_leader(split.source)?;
+        // The engine needs as much again while it compacts.
+        check_disks(&on, &reports, 2 * bytes_to_move(split, &reports))?;
+        Ok(Some((split, on)))
+    }
+
+    /// Fails if the running `split` should release no more users now. A lost node is no reason, as long as both shards
+    /// have a quorum.
+    pub(crate) fn check_running(&self, state: &ClusterState, split: Split) -> Result<(), Obstacle> {
+        let Some(placement) = state.shards.get(&split.target.0) else { return Ok(()) };
+        let reports = self.live_reports();
+        self.check_leader(split.source)?;
+        self.check_leader(split.target)?;
+        if reports.values().any(|report| report.is_being_restored) {
+            return Err(Obstacle::Restoring);
+        }
+        // Users move only when the target has its learners, so that no region is without a replica of them.
+        if placement.target.is_some() && !routing::has_users(&self.groups, split.target) {
+            return Err(Obstacle::Moving(split.target));
+        }
+        check_disks(placement.wanted(), &reports, 0)
+    }
+
+    fn check_leader(&self, shard: ShardId) -> Result<(), Obstacle> {
+        let leader = self.groups.get(shard).and_then(|group| group.destination());
+        leader.map(drop).ok_or(Obstacle::NoLeader(shard))
+    }
+
+    /// Whether the source knows that the target has adopted all its users.
+    async fn is_complete(&self, split: Split) -> bool {
+        let Some(source) = self.groups.shards.get(split.source) else { return false };
+        let meta = routing::read_meta(&self.groups, source, Instant::now() + READ_TIMEOUT).await;
+        meta.is_ok_and(|meta| meta.ownership.kept_from >= split.range.end)
+    }
+
+    /// Keeps the hints for routing fresh on a node that has few requests. It would otherwise ask a source that may be
+    /// down for users who have moved long ago.
+    fn update_hints(&self, state: &ClusterState) {
+        let shards = &self.groups.shards;
+        for finished in state.finished_map().shards().filter_map(|id| shards.get(id)) {
+            finished.adopted.store(u64::MAX, Ordering::Relaxed);
+        }
+        if let Some(split) = state.split()
+            && let Some(target) = shards.get(split.target)
+        {
+            target.adopted.fetch_max(adopted(&self.live_reports(), split), Ordering::Relaxed);
+        }
+    }
+
+    fn live_reports(&self) -> LiveReports {
+        let others = self.reports.seen(&self.groups.pool, &self.groups.liveness);
+        let alive = others.into_iter().filter(|(_, health)| health.alive);
+        let reports = alive.filter_map(|(node, health)| Some((node, health.report?.0)));
+        reports.chain([(self.groups.me, self.reporter.report())]).collect()
+    }
+}
+
+/// The hash up to which the target of `split` owns its users, according to its newest replica.
+fn adopted(reports: &LiveReports, Split { target, range, .. }: Split) -> u64 {
+    let replicas = reports.values().flat_map(|report| &report.shards);
+    let ends = replicas.filter(|replica| replica.shard == target).map(|replica| replica.owned.end);
+    ends.max().unwrap_or_default().clamp(range.start, range.end)
+}
+
+/// Fails unless all members stay, answer, and reach each other. The last matters for safety too: voters must have
+/// connected to each other before they vote, so that they would recognize another disk under the same id (ADR 6).
+fn check_nodes(state: &ClusterState, reports: &LiveReports) -> Result<(), Obstacle> {
+    let mut members = state.nodes.iter();
+    let draining = members.find(|(_, it)| matches!(it.member_state, MemberState::Draining { .. }));
+    if let Some((node, _)) = draining {
+        return Err(Obstacle::Draining(*node));
+    }
+    // A node that has not announced itself would be placed without regard to its region.
+    let is_announced = |node: &NodeId| state.nodes.get(node).is_some_and(|it| it.info.is_some());
+    if let Some(node) = state.active().find(|it| !reports.contains_key(it) || !is_announced(it)) {
+        return Err(Obstacle::Lost(node));
+    }
+    for (node, report) in reports.iter().filter(|(node, _)| state.admits(**node)) {
+        if let Some(other) = state.active().find(|it| it != node && !report.paths.contains_key(it))
+        {
+            return Err(Obstacle::Unconnected(*node, other));
+        }
+        if report.is_being_restored {
+            return Err(Obstacle::Restoring);
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless the nodes of `replicas` have room for so many `bytes`.
+fn check_disks(replicas: &Replicas, reports: &LiveReports, bytes: u64) -> Result<(), Obstacle> {
+    let needed = bytes.saturating_add(DISK_RESERVE_BYTES);
+    for node in replicas.all() {
+        if let Some((_, free)) = reports.get(&node).and_then(|report| report.disk)
+            && free < needed
+        {
+            return Err(Obstacle::DiskFull { node, free, needed });
+        }
+    }
+    Ok(())
+}
+
+/// Estimates the size of the users who move. Hashes spread users evenly, so each takes the same share of a node's
+/// state. The smallest estimate counts, because a node may still have records that are waiting to be deleted.
+fn bytes_to_move(split: Split, reports: &LiveReports) -> u64 {
+    let estimate = |report: &NodeReport| {
+        report.shards.iter().find(|replica| replica.shard == split.source)?;
+        let widths =
+            report.shards.iter().map(|replica| replica.owned.width().min(HashRange::ALL.end));
+        let bytes = u128::from(report.state_bytes) * u128::from(split.range.width());
+        u64::try_from(bytes.checked_div(widths.sum::<u64>().into())?).ok()
+    };
+    reports.values().filter_map(estimate).min().unwrap_or_default().min(u64::MAX / 2)
+}

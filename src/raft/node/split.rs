@@ -1,0 +1,193 @@
+//! Moves the users of a split. Runs on the leader of its source.
+//!
+//! [`oncekey_state_machine::split`] explains the rounds, and why they are safe. The task has no state that matters: it
+//! asks the target how far that has come, and goes on from there. So it may end at any moment, and a new leader needs
+//! nothing from the old one.
+//!
+//! Requests for the users of a round wait until it ends, so rounds are small. Users differ in size by a factor of
+//! thousands, so each round takes as many of them as would have given the last one the right size.
+
+use std::{sync::Arc, time::Duration};
+
+use oncekey_state_machine::{
+    ApplyFault, Ownership,
+    command::{Command, Import, Release},
+    outcome::Outcome,
+    split::{self, Export, PART_BYTES},
+};
+use oncekey_storage::{failpoint, state::ShardView};
+use oncekey_types::{HashRange, LogIndex, NodeId, Split};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+
+use crate::{
+    environment::{
+        Blocking,
+        fault::{BoxError, chain},
+        throttle::Throttle,
+    },
+    group::shard::Shard,
+    node::{growth::Growth, routing},
+    replication::{codec::decode_header, records::Records},
+};
+
+const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// Time for the target to commit a part, which may have to cross a slow link twice.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(30);
+/// The [cost](Export::cost) that a round should have. Most rounds then need only one part.
+const ROUND_BYTES: usize = PART_BYTES / 4 * 3;
+/// Users in the first round, and in any round.
+const USERS_FIRST: usize = 8;
+const USERS_MAX: usize = 4096;
+/// After each round, the task rests as long as the round took, to leave the machines to the clients. What a round takes
+/// beyond this is mostly waiting for the network.
+const REST_MAX: Duration = Duration::from_millis(50);
+/// Failures are normal for a moment, while leaders change.
+const WARN_AFTER: Duration = Duration::from_secs(5);
+
+pub(crate) async fn run(growth: Growth, blocking: Blocking) {
+    let mut ticks = interval(CHECK_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (warnings, mut failing_since) = (Throttle::default(), None);
+    loop {
+        ticks.tick().await;
+        let Some(mover) = Mover::if_due(&growth, &blocking) else {
+            failing_since = None;
+            continue;
+        };
+        let Split { source, target, .. } = mover.split;
+        let result = mover.source.group.unless_replaced(growth.groups.me, mover.move_users()).await;
+        let Some(Err(error)) = result else {
+            failing_since = None;
+            continue;
+        };
+        let (since, error) = (*failing_since.get_or_insert_with(Instant::now), chain(&*error));
+        if since.elapsed() >= WARN_AFTER && warnings.is_due() {
+            tracing::warn!(%source, %target, error, "a split is stuck; requests for the users who are moving may fail");
+        } else {
+            tracing::debug!(%source, %target, error, "a round of a split failed and will be retried");
+        }
+    }
+}
+
+struct Mover<'a> {
+    growth: &'a Growth,
+    blocking: &'a Blocking,
+    split: Split,
+    source: &'a Arc<Shard>,
+    target: &'a Arc<Shard>,
+}
+
+/// The source's records at one moment, and the index of the last entry in them.
+type View = (Arc<ShardView>, LogIndex);
+
+impl<'a> Mover<'a> {
+    /// None unless this node leads the source of a split that has work to do.
+    fn if_due(growth: &'a Growth, blocking: &'a Blocking) -> Option<Self> {
+        let groups = &growth.groups;
+        let split = groups.membership.state().split()?;
+        let source = groups.shards.get(split.source).filter(|source| source.group.leads())?;
+        let mover =
+            Self { growth, blocking, split, source, target: groups.shards.get(split.target)? };
+        let ownership = groups.metas.ownership(split.source)?;
+        // Users who are on their way must arrive, whatever keeps the next ones from starting.
+        let has_work = !ownership.released().is_empty() || mover.may_release();
+        (ownership.kept_from < split.range.end && has_work).then_some(mover)
+    }
+
+    fn may_release(&self) -> bool {
+        self.growth.check_running(&self.growth.groups.membership.state(), self.split).is_ok()
+    }
+
+    /// Runs rounds until all users have moved, or the split must rest.
+    async fn move_users(&self) -> Result<(), BoxError> {
+        let (range, deadline) = (self.split.range, Instant::now() + TARGET_TIMEOUT);
+        // A view flushes the memtable. The first flush can be large, and nobody should wait for it.
+        let (mut view, mut users) = (self.view().await?, USERS_FIRST);
+        let mut target =
+            routing::read_meta(&self.growth.groups, self.target, deadline).await?.ownership;
+        loop {
+            let (began, adopted) = (Instant::now(), target.owned.end.clamp(range.start, range.end));
+            // The last round's view is good enough to choose by, because a round may have any size.
+            let rest = HashRange { start: adopted, end: range.end };
+            let choose = move |view: &ShardView| split::end_of_users(&Records(view), rest, users);
+            let to = if self.may_release() { self.read(&view, choose).await? } else { adopted };
+            let release = Command::Release(Release { adopted, to });
+            let released = self.source.batcher.submit(release, None).await;
+            let (outcome, _) =
+                released.map_err(|_| "this node does not lead the source with a quorum")?;
+            let released = advanced(outcome)?.released();
+            // If the range begins elsewhere, another leader has taken a step meanwhile.
+            if released.is_empty() || released.start != adopted {
+                return Ok(());
+            }
+            failpoint::AFTER_RELEASE.reach();
+            view = self.view().await?;
+            let cost;
+            (target, cost) = self.export(&view).await?;
+            users = (users * ROUND_BYTES / cost.max(1)).clamp(1, (4 * users).min(USERS_MAX));
+            sleep(began.elapsed().min(REST_MAX)).await;
+        }
+    }
+
+    /// Sends the users who are released in `view` to the target. Returns what that owns then, and the cost.
+    async fn export(&self, view: &View) -> Result<(Ownership, usize), BoxError> {
+        let index = view.1;
+        let export = self.read(view, move |view| Export::of(&Records(view), index, PART_BYTES));
+        let mut export = export.await?.ok_or("another leader has moved the released users")?;
+        loop {
+            let next = move |view: &ShardView| Ok((export.next_part(&Records(view))?, export));
+            let part;
+            (part, export) = self.read(view, next).await?;
+            let part = part.ok_or("the export has ended early")?;
+            let is_last = part.adopt.is_some();
+            let target = self.import(part).await?;
+            failpoint::AFTER_IMPORT.reach();
+            if is_last {
+                return Ok((target, export.cost()));
+            }
+        }
+    }
+
+    async fn import(&self, part: Import) -> Result<Ownership, BoxError> {
+        let (target, command) = (self.target, &Command::Import(Box::new(part)));
+        let attempt = move |leader: NodeId, left: Duration| async move {
+            match leader == target.group.me {
+                true => target.batcher.submit(command.clone(), None).await,
+                false => {
+                    target.forwarder.submit(leader, Box::new(command.clone()), None, left).await
+                }
+            }
+        };
+        let deadline = Instant::now() + TARGET_TIMEOUT;
+        let ((outcome, _), _) = routing::ask_leader(target, deadline, &mut false, attempt).await?;
+        advanced(outcome)
+    }
+
+    async fn view(&self) -> Result<View, BoxError> {
+        let source = Arc::clone(self.source);
+        let open = move || -> Result<View, BoxError> {
+            let view = source.group.store.view().map_err(|error| source.fault(&error))?;
+            let header = decode_header(&view.header()?.ok_or("the source has no state")?)?;
+            Ok((Arc::new(view), LogIndex(header.applied_index())))
+        };
+        self.blocking.run(open).await?
+    }
+
+    /// Runs `read` on a blocking thread. A failure is not a fault of the node, because a view may just have expired.
+    async fn read<T: Send + 'static>(
+        &self,
+        (view, _): &View,
+        read: impl FnOnce(&ShardView) -> Result<T, ApplyFault> + Send + 'static,
+    ) -> Result<T, BoxError> {
+        let view = Arc::clone(view);
+        Ok(self.blocking.run(move || read(&view)).await??)
+    }
+}
+
+fn advanced(outcome: Outcome) -> Result<Ownership, BoxError> {
+    match outcome {
+        Outcome::SplitAdvanced(ownership) => Ok(ownership),
+        Outcome::Refused(refusal) => Err(refusal.into()),
+        _ => Err("the leader's reply is not that of a split".into()),
+    }
+}

@@ -1,0 +1,140 @@
+//! Shards split while they serve.
+
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use futures_util::future::join_all;
+use oncekey_raft::{ChangeError, ClusterRefusal, Node, environment::MembershipChange};
+use oncekey_state_machine::{
+    command::{Command, Fetch, Register},
+    query::{Query, QueryResult},
+};
+use oncekey_types::{DeviceId, NodeId, ShardId, ShardMap, UserId};
+use tokio::time::{Instant, timeout};
+
+use super::{
+    Cluster, DEADLINE, KEYS, SHARDS, change_membership, fetch, issued, membership::join, submit,
+};
+
+const USERS: u32 = 120;
+
+fn user(number: u32) -> UserId {
+    UserId::new(format!("user-{}", number % USERS)).unwrap()
+}
+
+async fn register_all(node: &Node) {
+    let register = |number| Register::sample(user(number), DeviceId(1), 1..=KEYS);
+    join_all((0..USERS).map(|it| submit(node, Command::Register(register(it).into())))).await;
+}
+
+/// The id of the key that `request` gets. Requests go to the users in turn.
+async fn take(node: &Node, request: u32) -> u32 {
+    issued(&submit(node, Command::Fetch(Fetch { user: user(request), ..fetch(request) })).await)
+}
+
+async fn request_shards(node: &Node, shards: u16) -> Result<(), ChangeError> {
+    change_membership(node, MembershipChange::Split { shards: Some(shards) }).await
+}
+
+fn is_postponed(node: &Node, reason: &str) -> bool {
+    node.split_status().and_then(|it| it.postponed).is_some_and(|it| it.contains(reason))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_counts_and_retries_follow_their_users_to_new_shards() {
+    let mut cluster = Cluster::start(1000).await;
+    let nodes: Vec<_> = cluster.nodes.values().cloned().collect();
+    register_all(&nodes[0]).await;
+    let is_split = AtomicBool::new(false);
+    let load = async {
+        let mut keys = Vec::new();
+        while !is_split.load(Ordering::Relaxed) && keys.len() < (USERS * (KEYS - 1)) as usize {
+            let first = u32::try_from(keys.len()).unwrap();
+            let round = (first..first + USERS).map(|it| take(&nodes[it as usize % 3], it));
+            keys.extend(join_all(round).await);
+        }
+        keys
+    };
+    let split = async {
+        cluster.split(5).await;
+        is_split.store(true, Ordering::Relaxed);
+    };
+    let (keys, ()) = tokio::join!(load, split);
+    let rounds = u32::try_from(keys.len()).unwrap() / USERS;
+    assert!(keys.iter().copied().eq((0..rounds * USERS).map(|it| it / USERS + 1)), "{keys:?}");
+
+    // A restart shows that the groups of the new shards find their logs and states again.
+    drop(nodes);
+    cluster.stop(NodeId(3)).await;
+    cluster.start_node(NodeId(3)).await;
+    let (node, map) = (&cluster.nodes[&NodeId(3)], ShardMap::new(5).unwrap());
+    for round in [0, rounds / 2, rounds - 1, rounds] {
+        let keys = join_all((0..USERS).map(|it| take(node, round * USERS + it))).await;
+        assert_eq!(keys, [round + 1; USERS as usize], "round {round} of {rounds}");
+    }
+    for user in (0..USERS).map(user) {
+        let query = Query::status(user.clone(), DeviceId(1));
+        let read = node.query(&query, Instant::now() + DEADLINE).await.unwrap();
+        let QueryResult::Status(Some(status)) = read.answer else { panic!("{read:?}") };
+        assert_eq!((status.pool.count, read.shard), (KEYS - rounds - 1, map.shard_of(&user)));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_outlasts_the_move_of_its_user() {
+    let cluster = Cluster::start(1000).await;
+    let node = &cluster.nodes[&NodeId(1)];
+    register_all(node).await;
+    let moves = |it: &u32| ShardMap::new(3).unwrap().shard_of(&user(*it)) == ShardId(2);
+    let number = (0..USERS).find(moves).unwrap();
+    let mut watch = node.watch(&user(number));
+    cluster.split(3).await;
+    timeout(DEADLINE, watch.changed()).await.expect("the move wakes it");
+    take(node, number).await;
+    timeout(DEADLINE, watch.changed()).await.expect("a fetch in the new shard wakes it");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_split_waits_for_a_lost_node_and_says_so() {
+    let mut cluster = Cluster::start(1000).await;
+    cluster.stop(NodeId(3)).await;
+    cluster.wait("it is missed", |node| !node.status().members[&NodeId(3)].is_alive).await;
+    let node = cluster.nodes[&NodeId(1)].clone();
+    let refused = request_shards(&node, 1).await;
+    assert!(matches!(refused, Err(ChangeError::Refused(ClusterRefusal::FewerShards { .. }))));
+    request_shards(&node, SHARDS + 1).await.unwrap();
+    cluster.wait("it is postponed", |node| is_postponed(node, "node 3 does not answer")).await;
+    assert_eq!(node.shards().count(), usize::from(SHARDS));
+    cluster.start_node(NodeId(3)).await;
+    cluster
+        .wait("it has split", |it| it.shards().count() == 3 && it.split_status().is_none())
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_splits_by_itself_to_use_a_new_node() {
+    let mut cluster = Cluster::planned(3, 1000);
+    cluster.split_after_ms = 1000;
+    for node in 1..=3 {
+        cluster.start_node(NodeId(node)).await;
+    }
+    cluster.form(None).await;
+    register_all(&cluster.nodes[&NodeId(1)]).await;
+    assert_eq!(cluster.nodes[&NodeId(1)].split_status(), None, "three nodes need one shard");
+
+    let node = NodeId(4);
+    join(&mut cluster, node).await;
+    change_membership(&cluster.nodes[&NodeId(1)], MembershipChange::Activate { node })
+        .await
+        .unwrap();
+    cluster
+        .wait("each node has three of four shards", |node| {
+            let status = node.status();
+            node.split_status().is_none() && status.placement.len() == 4 && status.shards.len() == 3
+        })
+        .await;
+    let keys = join_all((0..USERS).map(|request| take(&cluster.nodes[&node], request))).await;
+    assert_eq!(BTreeSet::from_iter(keys), BTreeSet::from([1]));
+}

@@ -1,0 +1,124 @@
+//! Hands users over to another shard; [`split`](crate::split) explains the protocol.
+
+use std::time::Duration;
+
+use oncekey_types::{HashRange, UserHash, UserId};
+
+use super::{CommandError, Machine};
+use crate::{
+    ApplyFault,
+    command::{Import, Inherited, RawRecord, Release},
+    outcome::{Malformed, Outcome, Refusal},
+    ownership::Ownership,
+    record::{
+        Kind,
+        account::AccountKey,
+        import::{ImportProgress, PendingImport, PendingImportKey},
+        missing,
+        scan::hash_in,
+    },
+    state::StateRead,
+};
+
+impl<S: StateRead> Machine<'_, S> {
+    pub(super) fn check_owner(&self, user: &UserId) -> Result<(), Refusal> {
+        let owned = self.meta.ownership.owned;
+        if owned.contains(UserHash::of(user)) { Ok(()) } else { Err(Refusal::NotOwner { owned }) }
+    }
+
+    pub(super) fn release(&mut self, command: Release) -> Result<Outcome, CommandError> {
+        let Release { adopted, to } = command;
+        let Ownership { owned, kept_from } = &mut self.meta.ownership;
+        // A shard that owned nobody would look like a new one.
+        if adopted > owned.start || to >= owned.end {
+            return Err(Refusal::SplitMoved.into());
+        }
+        *kept_from = adopted.max(*kept_from);
+        if adopted == owned.start {
+            owned.start = to.max(owned.start);
+        }
+        Ok(Outcome::SplitAdvanced(self.meta.ownership))
+    }
+
+    pub(super) fn import(&mut self, command: &Import) -> Result<Outcome, CommandError> {
+        let owned = self.meta.ownership.owned;
+        // Without this check, a late duplicate would move the cursors of pools back.
+        if !owned.is_empty() && command.range.start != owned.end {
+            return Err(Refusal::SplitMoved.into());
+        }
+        // Parts of different exports must not mix: each has its own list of retries, because these expire.
+        let running = self.meta.import;
+        let arrived = match running {
+            Some(running) if running.index > command.index => {
+                return Err(Refusal::SplitMoved.into());
+            }
+            Some(running) if running.index == command.index => running.parts,
+            Some(_) | None => 0,
+        };
+        if command.part > arrived {
+            return Err(Refusal::SplitMoved.into());
+        }
+        if !is_well_formed(command) {
+            return Err(Refusal::Malformed { what: Malformed::Records }.into());
+        }
+
+        // From here on the command is accepted.
+        for part in arrived..running.map_or(0, |abandoned| abandoned.parts) {
+            self.records.delete(&PendingImportKey(part));
+        }
+        for RawRecord { key, value } in &command.records {
+            self.records.write_raw(key, value);
+        }
+        let Import { index, part, retries, queued_for_tlog, .. } = command;
+        let pending =
+            PendingImport { retries: retries.clone(), queued_for_tlog: queued_for_tlog.clone() };
+        self.records.write(&PendingImportKey(*part), &pending);
+        let parts = arrived.max(part + 1);
+        self.meta.import = Some(ImportProgress { index: *index, parts });
+        if let Some(inherited) = command.adopt {
+            self.adopt(command.range, parts, inherited)?;
+        }
+        Ok(Outcome::SplitAdvanced(self.meta.ownership))
+    }
+
+    /// Makes this shard the owner of the users in `range`, who came in so many `parts`.
+    fn adopt(&mut self, range: HashRange, parts: u64, source: Inherited) -> Result<(), ApplyFault> {
+        let meta = &mut self.meta;
+        if meta.ownership.owned.is_empty() {
+            meta.ownership = Ownership { owned: range, kept_from: range.start };
+            meta.origin = source.origin;
+        }
+        meta.ownership.owned.end = range.end;
+        meta.import = None;
+        meta.is_used |= source.is_used;
+        meta.time = meta.time.max(source.time);
+        self.record.expires = meta.time.plus(Duration::from_millis(self.policy.retry_window_ms));
+        for part in (0..parts).map(PendingImportKey) {
+            let pending = self.records.read(&part)?.ok_or_else(|| missing(Kind::PendingImport))?;
+            self.records.delete(&part);
+            for retry in pending.retries {
+                self.adopt_retry(retry)?;
+            }
+            for user in &pending.queued_for_tlog {
+                let Some(mut account) = self.records.read(&AccountKey(user))? else { continue };
+                self.queue_for_tlog(user, &mut account);
+                self.records.write(&AccountKey(user), &account);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether the records can be decoded, and everything belongs to users in the range of the import.
+fn is_well_formed(Import { range, records, retries, queued_for_tlog, .. }: &Import) -> bool {
+    let is_record = |RawRecord { key, value }: &RawRecord| {
+        hash_in(key).is_some_and(|hash| range.contains(hash))
+            && Kind::of(key).is_some_and(|kind| kind.check(key, value).is_ok())
+    };
+    let mut users = retries.iter().map(|retry| &retry.params.user).chain(queued_for_tlog);
+    !range.is_empty()
+        && HashRange::ALL.covers(*range)
+        && records.iter().all(is_record)
+        && retries.iter().all(super::check::is_within_limits)
+        && users.all(|user| range.contains(UserHash::of(user)))
+}

@@ -1,0 +1,37 @@
+//! Which users belong to a shard.
+
+use oncekey_types::HashRange;
+use serde::{Deserialize, Serialize};
+
+/// The users that a shard serves, and those that it is handing over in a split.
+///
+/// ```text
+///            kept_from      owned.start          owned.end
+/// ── adopted ────┼── released ───┼────── owned ──────┤
+/// ```
+///
+/// All three bounds only rise. The default is that of a cluster's first shard, which owns everybody.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Ownership {
+    /// Commands and queries about other users are refused.
+    pub owned: HashRange,
+    /// Users with lower hashes have been adopted by another shard. Their records are no part of the state any
+    /// more: nothing reads them, so each replica deletes them when it likes.
+    pub kept_from: u64,
+}
+
+impl Ownership {
+    /// That of the target of a split, until it adopts its first users.
+    pub(crate) const NOBODY: Self = Self { owned: HashRange::EMPTY, kept_from: 0 };
+
+    /// The users whom this shard has released, and whom it does not know to be adopted.
+    pub fn released(self) -> HashRange {
+        HashRange { start: self.kept_from, end: self.owned.start }
+    }
+}
+
+impl Default for Ownership {
+    fn default() -> Self {
+        Self { owned: HashRange::ALL, kept_from: 0 }
+    }
+}

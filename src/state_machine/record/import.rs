@@ -1,0 +1,38 @@
+//! The state of an import that has several parts; see `apply::split`.
+
+use oncekey_types::{LogIndex, UserId};
+use serde::{Deserialize, Serialize};
+
+use super::{BincodeValue, Key, KeyWriter, Kind};
+use crate::retry::Retry;
+
+/// The import that is not complete yet; a part of the meta record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ImportProgress {
+    /// The index of the source's state that its parts are from.
+    pub(crate) index: LogIndex,
+    /// The number of parts that have arrived. Each has a [`PendingImport`].
+    pub(crate) parts: u64,
+}
+
+/// The number of a part.
+pub(crate) struct PendingImportKey(pub(crate) u64);
+
+/// What a part has for the shard's two queues. It must not enter them before the shard owns its users.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct PendingImport {
+    pub(crate) retries: Vec<Retry>,
+    pub(crate) queued_for_tlog: Vec<UserId>,
+}
+
+impl BincodeValue for PendingImport {
+    const KIND: Kind = Kind::PendingImport;
+}
+
+impl Key for PendingImportKey {
+    type Value = PendingImport;
+
+    fn write(&self, bytes: &mut KeyWriter<'_>) {
+        bytes.number(self.0);
+    }
+}

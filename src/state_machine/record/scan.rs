@@ -1,0 +1,65 @@
+//! Reads the records of a range of users, in the order of their keys.
+
+use std::collections::VecDeque;
+
+use oncekey_types::{HashRange, UserHash, UserId};
+
+use super::{KeyReader, Kind};
+use crate::state::{KeyRange, ReadFault, Record, StateScan};
+
+/// Number of records in one read from the state.
+const READ_RECORDS: usize = 64;
+
+/// The keys of one `kind`. If its records belong to users, only those of the users in `hashes`.
+pub(crate) fn keys(kind: Kind, hashes: HashRange) -> KeyRange {
+    let bound = |hash: u64| match u32::try_from(hash) {
+        Ok(hash) => [&[kind as u8][..], &hash.to_be_bytes()].concat(),
+        Err(_) => vec![kind as u8 + 1],
+    };
+    match kind.is_of_user() {
+        true => bound(hashes.start)..bound(hashes.end),
+        false => vec![kind as u8]..vec![kind as u8 + 1],
+    }
+}
+
+/// The keys of all records of the users in `hashes`.
+pub(crate) fn keys_of_users(hashes: HashRange) -> impl Iterator<Item = KeyRange> {
+    Kind::ALL.into_iter().filter(|kind| kind.is_of_user()).map(move |kind| keys(kind, hashes))
+}
+
+/// The hash of the user to whom the record under `key` belongs, if it belongs to one.
+pub(crate) fn hash_in(key: &[u8]) -> Option<UserHash> {
+    Kind::of(key).filter(|kind| kind.is_of_user()).and_then(|_| KeyReader(&key[1..]).hash())
+}
+
+/// The user to whom the record under `key` belongs, if it belongs to one.
+pub(crate) fn user_in(key: &[u8]) -> Option<UserId> {
+    Kind::of(key).filter(|kind| kind.is_of_user()).and_then(|_| KeyReader(&key[1..]).user())
+}
+
+/// A cursor over ranges of keys. Every call must pass the same, unchanged state.
+#[derive(Debug)]
+pub(crate) struct Scan {
+    /// What is not read yet.
+    ranges: VecDeque<KeyRange>,
+    read: VecDeque<Record>,
+}
+
+impl Scan {
+    pub(crate) fn of(ranges: impl IntoIterator<Item = KeyRange>) -> Self {
+        Self { ranges: ranges.into_iter().collect(), read: VecDeque::new() }
+    }
+
+    pub(crate) fn next(&mut self, state: &impl StateScan) -> Result<Option<Record>, ReadFault> {
+        while self.read.is_empty()
+            && let Some(KeyRange { start, end }) = self.ranges.pop_front()
+        {
+            self.read = state.range(&start, &end, READ_RECORDS)?.into();
+            if let Some((last, _)) = self.read.back() {
+                // This is the smallest key above `last`.
+                self.ranges.push_front([last.as_slice(), &[0]].concat()..end);
+            }
+        }
+        Ok(self.read.pop_front())
+    }
+}

@@ -1,0 +1,206 @@
+//! Moves users from one shard, the *source*, to a new one, the *target*, while both serve (ADR 18).
+//!
+//! The users move in the order of their hashes, a few hundred in each *round*:
+//!
+//! 1. The source applies a [`Release`](crate::command::Release). From then on it refuses commands and queries for
+//!    these users, so their records do not change any more.
+//! 2. An [`Export`] reads the records from one view of the source that shows the release.
+//! 3. The target applies each part as an [`Import`]. With the last one it adopts the users: their keys, counts, limits
+//!    and retries change owner in one entry.
+//! 4. The next `Release` tells the source that they are adopted, and it forgets them.
+//!
+//! The source releases more users only when the target has adopted all earlier ones, and the target adopts only users
+//! that begin where its range ends. Neither range ever moves back. So a user has at most one owner, and the source
+//! keeps a user until the target owns it. Each step may be repeated at any later time, and two leaders may take steps
+//! at once. After a crash, the two ranges say what comes next.
+//!
+//! A fetch that got no key is not moved, because nothing links to it. Its retry counts as a new fetch.
+
+use std::collections::{BTreeSet, HashSet};
+
+use oncekey_types::{HashRange, LogIndex, UserId};
+
+pub use crate::retry::Retry;
+use crate::{
+    ApplyFault, codec,
+    command::{Import, Inherited, RawRecord},
+    ownership::Ownership,
+    query::read,
+    record::{
+        Key as _, Kind, Value as _,
+        account::Account,
+        corrupt,
+        idempotency::{IdempotencyRecord, IdempotencyRecordKey, Taken},
+        meta::{Meta, MetaKey},
+        missing,
+        scan::{self, Scan},
+    },
+    retry::Issued,
+    state::{Changes, KeyRange, Record, StateScan},
+};
+
+/// A part ends when it has this many bytes. With the largest record of a user after that, it fits in a log entry.
+pub const PART_BYTES: usize = 768 * 1024;
+/// Reading this many bytes of idempotency records takes about as long as moving one byte.
+const READ_BYTES_PER_MOVED: usize = 4;
+
+/// The first records of a target. Without them, a shard owns everybody.
+pub fn new_target() -> Changes {
+    let mut value = Vec::new();
+    Meta { ownership: Ownership::NOBODY, ..Meta::default() }.append_to(&mut value);
+    Changes(vec![(MetaKey.to_bytes(), Some(value))])
+}
+
+/// The keys that a replica may delete without a log entry, once a state with this
+/// [`kept_from`](Ownership::kept_from) is durable.
+pub fn adopted_keys(kept_from: u64) -> Vec<KeyRange> {
+    scan::keys_of_users(HashRange { start: 0, end: kept_from }).collect()
+}
+
+/// The hash at which the first `users` users in `range` end; the end of the range if it has no more.
+///
+/// Fails with [`ApplyFault`] when the state cannot be read.
+pub fn end_of_users(
+    state: &impl StateScan,
+    range: HashRange,
+    users: usize,
+) -> Result<u64, ApplyFault> {
+    let (mut accounts, mut end) = (Scan::of([scan::keys(Kind::Account, range)]), range.start);
+    for _ in 0..users {
+        let hash = accounts.next(state)?.and_then(|(key, _)| scan::hash_in(&key));
+        let Some(hash) = hash else { return Ok(range.end) };
+        end = u64::from(hash.0) + 1;
+    }
+    Ok(if accounts.next(state)?.is_some() { end } else { range.end })
+}
+
+/// Reads the released users of a source, part by part. It keeps one part and the users' retries in memory.
+///
+/// Every call must pass the same, unchanged state: a retry refers to a chunk of keys, and both expire together.
+#[derive(Debug)]
+pub struct Export {
+    meta: Meta,
+    index: LogIndex,
+    part_bytes: usize,
+    /// None after the last part.
+    next_part: Option<u64>,
+    records: Scan,
+    /// The users who have retries.
+    fetched: HashSet<UserId>,
+    /// The idempotency records that have such retries, and are not read yet.
+    linked: BTreeSet<u64>,
+    /// Newest first.
+    retries: Vec<Retry>,
+    cost: usize,
+}
+
+impl Export {
+    /// Begins to export from `state`, whose last entry has this `index`, in parts of about `part_bytes`. That must be
+    /// at most [`PART_BYTES`]. None if nobody is released in this state.
+    ///
+    /// Fails with [`ApplyFault`] when the state cannot be read.
+    pub fn of(
+        state: &impl StateScan,
+        index: LogIndex,
+        part_bytes: usize,
+    ) -> Result<Option<Self>, ApplyFault> {
+        let meta = read(state, &MetaKey)?.unwrap_or_default();
+        let range = meta.ownership.released();
+        let (fetched, linked, retries) = Default::default();
+        let (records, next_part) = (Scan::of(scan::keys_of_users(range)), Some(0));
+        let export =
+            Self { meta, index, part_bytes, next_part, records, fetched, linked, retries, cost: 0 };
+        Ok((!range.is_empty()).then_some(export))
+    }
+
+    /// The work so far, as a number of bytes to move.
+    pub fn cost(&self) -> usize {
+        self.cost
+    }
+
+    /// The next part; none after the last.
+    ///
+    /// Fails with [`ApplyFault`] when the state cannot be read.
+    pub fn next_part(&mut self, state: &impl StateScan) -> Result<Option<Import>, ApplyFault> {
+        let Some(number) = self.next_part else { return Ok(None) };
+        let Meta { time, origin, is_used, ownership, .. } = self.meta;
+        let mut part = Import {
+            range: ownership.released(),
+            index: self.index,
+            part: number,
+            records: Vec::new(),
+            retries: Vec::new(),
+            queued_for_tlog: Vec::new(),
+            adopt: None,
+        };
+        let mut bytes = 0;
+        while bytes < self.part_bytes && part.adopt.is_none() {
+            if let Some(record) = self.records.next(state)? {
+                bytes += self.add_record(record, &mut part)?;
+            } else if let Some(number) = self.linked.pop_last() {
+                self.read_retries(state, number)?;
+            } else if let Some(retry) = self.retries.pop() {
+                bytes += codec::size(&retry);
+                part.retries.push(retry);
+            } else {
+                part.adopt = Some(Inherited { time, origin, is_used });
+            }
+        }
+        self.cost += bytes;
+        self.next_part = part.adopt.is_none().then_some(number + 1);
+        Ok(Some(part))
+    }
+
+    /// Adds a record to `part`, and returns by how many bytes that grows. An account loses its positions in the
+    /// source's queues, because the target has queues of its own.
+    fn add_record(
+        &mut self,
+        (key, mut value): Record,
+        part: &mut Import,
+    ) -> Result<usize, ApplyFault> {
+        let mut bytes = 0;
+        if Kind::of(&key) == Some(Kind::Account) {
+            let user = scan::user_in(&key);
+            let user = user.ok_or_else(|| corrupt(Kind::Account, "key", "is malformed"))?;
+            let mut account = Account::from_bytes(&value)?;
+            if account.tlog_number.take().is_some() {
+                bytes += codec::size(&user);
+                part.queued_for_tlog.push(user.clone());
+            }
+            if self.follow(account.last_fetch.take()) {
+                self.fetched.insert(user);
+            }
+            value.clear();
+            account.append_to(&mut value);
+        }
+        let record = RawRecord { key, value };
+        bytes += codec::size(&record);
+        part.records.push(record);
+        Ok(bytes)
+    }
+
+    /// Notes that the idempotency record at the end of `link` must be read. False if it was deleted.
+    fn follow(&mut self, link: Option<u64>) -> bool {
+        let link = link.filter(|number| *number >= self.meta.idempotency_queue.head);
+        self.linked.extend(link);
+        link.is_some()
+    }
+
+    /// Takes the retries of the released users from one idempotency record. Links point to older records, so going
+    /// from the newest to the oldest reads each only once.
+    fn read_retries(&mut self, state: &impl StateScan, number: u64) -> Result<(), ApplyFault> {
+        let value = state.get(&IdempotencyRecordKey(number).to_bytes())?;
+        let value = value.ok_or_else(|| missing(Kind::Idempotency))?;
+        self.cost += value.len() / READ_BYTES_PER_MOVED;
+        let record = IdempotencyRecord::from_bytes(&value)?;
+        for (tag, Taken { params, issued, previous }) in
+            record.tags.into_iter().zip(record.taken).rev()
+        {
+            if issued.iter().any(Issued::has_key) && self.fetched.contains(&params.user) {
+                self.follow(previous.filter(|previous| *previous < number));
+                self.retries.push(Retry { tag, params, issued });
+            }
+        }
+        Ok(())
+    }
+}
