@@ -72,8 +72,9 @@ impl ElectionTimer {
             self.turns_from = Some(now + election * 2u32.pow(self.elections.min(DOUBLINGS_MAX)));
             self.elections += 1;
         }
-        // After a restart, it has learned the log time only when it has caught up with a leader.
-        let yields = yields || group.current_at().is_none();
+        // After a restart, it has learned the log time only when it has caught up with a leader. The target of a split
+        // has no log time before its first term.
+        let yields = yields || group.current_at().is_none() && metrics.current_term > 0;
         // In this time, the request for a vote arrives from a voter whose turn it was.
         let step = election / 2;
         let mut turn =

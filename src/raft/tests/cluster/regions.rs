@@ -49,6 +49,7 @@ pub(crate) async fn in_five_regions() -> Cluster {
         node.status().members.values().filter(|member| member.location.is_some()).count() == 5
     };
     cluster.wait("all have announced their regions", has_regions).await;
+    cluster.split(SHARDS).await;
     submit(&cluster.nodes[&NodeId(1)], register()).await;
     cluster
 }
