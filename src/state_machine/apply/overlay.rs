@@ -72,6 +72,11 @@ impl<'a, S: StateRead> Overlay<'a, S> {
         self.change(key, None);
     }
 
+    pub(super) fn delete_raw(&mut self, key: Vec<u8>) {
+        self.changes.insert(key, None);
+        self.writes += 1;
+    }
+
     pub(super) fn into_changes(self) -> Changes {
         Changes(self.changes.into_iter().collect())
     }

@@ -64,14 +64,20 @@ impl<S: StateRead> Machine<'_, S> {
 
         // From here on the command is accepted.
         for part in arrived..running.map_or(0, |abandoned| abandoned.parts) {
-            self.records.delete(&PendingImportKey(part));
+            for key in self.take_pending(part)?.chunks {
+                self.records.delete_raw(key.0);
+            }
         }
         for RawRecord { key, value } in &command.records {
             self.records.write_raw(key, value);
         }
-        let Import { index, part, retries, queued_for_tlog, .. } = command;
-        let pending =
-            PendingImport { retries: retries.clone(), queued_for_tlog: queued_for_tlog.clone() };
+        let Import { index, part, records, retries, queued_for_tlog, .. } = command;
+        let chunks = records.iter().filter(|it| Kind::of(&it.key) == Some(Kind::PreKeyChunk));
+        let pending = PendingImport {
+            retries: retries.clone(),
+            queued_for_tlog: queued_for_tlog.clone(),
+            chunks: chunks.map(|chunk| chunk.key.clone().into()).collect(),
+        };
         self.records.write(&PendingImportKey(*part), &pending);
         let parts = arrived.max(part + 1);
         self.meta.import = Some(ImportProgress { index: *index, parts });
@@ -93,9 +99,8 @@ impl<S: StateRead> Machine<'_, S> {
         meta.is_used |= source.is_used;
         meta.time = meta.time.max(source.time);
         self.record.expires = meta.time.plus(Duration::from_millis(self.policy.retry_window_ms));
-        for part in (0..parts).map(PendingImportKey) {
-            let pending = self.records.read(&part)?.ok_or_else(|| missing(Kind::PendingImport))?;
-            self.records.delete(&part);
+        for part in 0..parts {
+            let pending = self.take_pending(part)?;
             for retry in pending.retries {
                 self.adopt_retry(retry)?;
             }
@@ -106,6 +111,13 @@ impl<S: StateRead> Machine<'_, S> {
             }
         }
         Ok(())
+    }
+
+    fn take_pending(&mut self, part: u64) -> Result<PendingImport, ApplyFault> {
+        let key = PendingImportKey(part);
+        let pending = self.records.read(&key)?.ok_or_else(|| missing(Kind::PendingImport))?;
+        self.records.delete(&key);
+        Ok(pending)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The state of an import that has several parts; see `apply::split`.
 
-use oncekey_types::{LogIndex, UserId};
+use oncekey_types::{ByteString, LogIndex, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, Key, KeyWriter, Kind};
@@ -18,11 +18,14 @@ pub(crate) struct ImportProgress {
 /// The number of a part.
 pub(crate) struct PendingImportKey(pub(crate) u64);
 
-/// What a part has for the shard's two queues. It must not enter them before the shard owns its users.
+/// What a part leaves to do. Nothing may enter the shard's two queues before the shard owns its users.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct PendingImport {
     pub(crate) retries: Vec<Retry>,
     pub(crate) queued_for_tlog: Vec<UserId>,
+    /// The keys of its chunks of one-time prekeys, which are deleted if a later export replaces this one. A chunk may
+    /// expire with a retry between the two, and then nothing would refer to it.
+    pub(crate) chunks: Vec<ByteString>,
 }
 
 impl BincodeValue for PendingImport {

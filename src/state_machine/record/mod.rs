@@ -19,7 +19,7 @@
 //! | 0x0c | tlog map | depth, prefix | a branch of the map |
 //! | 0x0d | tlog listed | label | what the map commits to, and after how many resets |
 //! | 0x0e | caller overflow | user | the callers' token buckets that do not fit in the account |
-//! | 0x0f | pending import | part | retries and queued users that wait for the last part of an import |
+//! | 0x0f | pending import | part | retries and queued users that wait for the last part of an import, and the keys of its chunks |
 
 pub(crate) mod account;
 pub(crate) mod backup;
