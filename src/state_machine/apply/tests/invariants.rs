@@ -2,9 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oncekey_types::{DeviceId, PreKeyKind, TimestampMs, UserId, key::OneTimePreKey};
+use oncekey_types::{
+    DeviceId, HashRange, PreKeyKind, TimestampMs, UserHash, UserId, key::OneTimePreKey,
+};
 
 use crate::{
+    Ownership,
     apply::Bounds,
     command::Command,
     fuzzing::record_again,
@@ -15,12 +18,14 @@ use crate::{
         callers::CallerOverflowKey,
         device::DeviceKey,
         idempotency::{IdempotencyRecord, IdempotencyRecordKey},
+        import::PendingImportKey,
         meta::{Meta, MetaKey},
         pool::{PreKeyChunkKey, chunk_keys},
+        scan::{self, user_in},
         used_keys::{CHUNKS_MAX, UsedKeysKey},
     },
-    snapshot::{self, Content},
-    state::{MemoryState, StateRead},
+    snapshot::{Content, Reader, Writer},
+    state::{MemoryState, Record, StateRead, StateScan},
 };
 
 type Owner = (UserId, DeviceId, PreKeyKind);
@@ -53,14 +58,19 @@ impl History {
     }
 }
 
-pub(super) fn check(history: &mut History, state: &MemoryState, bounds: &Bounds) {
+pub(super) fn check_history(history: &mut History, first_shard: &MemoryState) {
     no_key_is_issued_twice(history);
     keys_are_issued_in_the_order_of_their_ids(history);
-    time_never_falls(history, state);
+    time_never_falls(history, first_shard);
+}
+
+/// `state` must not have the records of users whom another shard has adopted.
+pub(super) fn check_records(state: &MemoryState, bounds: &Bounds) {
     every_record_belongs_to_an_account(state, bounds);
     listed_means_on_the_current_list(state);
     the_idempotency_records_form_a_queue(state, bounds);
     the_buckets_in_a_record_are_unique_and_bounded(state, bounds);
+    only_a_running_import_has_pending_parts(state);
 }
 
 /// Every record is encoded in the one valid way, and its key has exactly its parts.
@@ -120,7 +130,9 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
         }
     }
     // Those whose last key was taken are deleted with the idempotency record.
-    for taken in idempotency_records(state).iter().flat_map(|record| &record.taken) {
+    let (records, kept) = (idempotency_records(state), kept(state));
+    let taken = records.iter().flat_map(|record| &record.taken);
+    for taken in taken.filter(|taken| kept.contains(UserHash::of(&taken.params.user))) {
         for issued in &taken.issued {
             for &(kind, ref result) in &issued.one_time_prekeys {
                 if let OneTimePreKeyResult::Issued(position) = *result
@@ -178,6 +190,12 @@ fn the_buckets_in_a_record_are_unique_and_bounded(state: &MemoryState, bounds: &
     }
 }
 
+fn only_a_running_import_has_pending_parts(state: &MemoryState) {
+    let parts = 0..meta(state).import.map_or(0, |import| import.parts);
+    let keys: Vec<_> = parts.map(|part| PendingImportKey(part).to_bytes()).collect();
+    assert_eq!(of_kind(state, Kind::PendingImport), keys);
+}
+
 /// Oldest first.
 fn idempotency_records(state: &MemoryState) -> Vec<IdempotencyRecord> {
     let queue = meta(state).idempotency_queue;
@@ -186,20 +204,28 @@ fn idempotency_records(state: &MemoryState) -> Vec<IdempotencyRecord> {
 }
 
 fn meta(state: &MemoryState) -> Meta {
-    read(state, &MetaKey).expect("a meta record")
+    read(state, &MetaKey).unwrap_or_default()
+}
+
+/// The users whom the shard owns or has released.
+fn kept(state: &MemoryState) -> HashRange {
+    let Ownership { owned, kept_from } = meta(state).ownership;
+    HashRange { start: kept_from, ..owned }
 }
 
 fn accounts(state: &MemoryState) -> Vec<(UserId, Account)> {
     let keys = of_kind(state, Kind::Account);
-    let users = keys
-        .iter()
-        .map(|key| UserId::new(String::from_utf8(key[2..].to_vec()).unwrap()).expect("a user"));
+    let users = keys.iter().map(|key| user_in(key).expect("a user"));
     users.map(|user| (user.clone(), read(state, &AccountKey(&user)).unwrap())).collect()
 }
 
+/// The keys of one `kind`, without those of users whose import is still running.
 fn of_kind(state: &MemoryState, kind: Kind) -> Vec<Vec<u8>> {
-    let keys = state.records().filter(|(key, _)| Kind::of(key) == Some(kind));
-    keys.map(|(key, _)| key.to_vec()).collect()
+    let Meta { import, ownership, .. } = meta(state);
+    let end = import.map_or(HashRange::ALL.end, |_| ownership.owned.end);
+    let keys = scan::keys(kind, HashRange { start: 0, end });
+    let records = state.range(&keys.start, &keys.end, usize::MAX).unwrap();
+    records.into_iter().map(|(key, _)| key).collect()
 }
 
 pub(super) fn read<K: Key>(state: &MemoryState, key: &K) -> Option<K::Value> {
@@ -208,19 +234,15 @@ pub(super) fn read<K: Key>(state: &MemoryState, key: &K) -> Option<K::Value> {
 }
 
 pub(super) fn through_snapshot(state: &MemoryState) -> MemoryState {
-    let mut reader = snapshot::Reader::of(Content::Snapshot);
-    let mut records = Vec::new();
-    for chunk in chunks(state, Content::Snapshot) {
+    records_in(state, Writer::snapshot(state).unwrap(), Content::Snapshot).into_iter().collect()
+}
+
+/// The records that a reader gets from `writer`.
+pub(super) fn records_in(state: &MemoryState, mut writer: Writer, content: Content) -> Vec<Record> {
+    let (mut reader, mut records) = (Reader::of(content), Vec::new());
+    while let Some(chunk) = writer.next_chunk(state).unwrap() {
         records.extend(reader.push(&chunk).unwrap());
     }
     assert_eq!(reader.finish().unwrap(), records.len() as u64);
-    records.into_iter().collect()
-}
-
-pub(super) fn chunks(state: &MemoryState, content: Content) -> Vec<Vec<u8>> {
-    let mut writer = match content {
-        Content::Snapshot => snapshot::Writer::snapshot(state).unwrap(),
-        Content::Backup => snapshot::Writer::backup(oncekey_types::HashRange::ALL),
-    };
-    std::iter::from_fn(|| writer.next_chunk(state).unwrap()).collect()
+    records
 }

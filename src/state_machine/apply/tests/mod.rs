@@ -2,16 +2,19 @@
 #![expect(clippy::cast_possible_truncation, reason = "test values are small")]
 
 mod counters;
+mod exhaustive;
 mod expiry;
 mod invariants;
 mod kinds;
 mod largest;
 mod model;
+mod replicas;
 mod restore;
 mod retries;
 mod rights;
 mod rules;
 mod sequence;
 mod shard;
+mod split;
 mod thief;
 mod tlog;

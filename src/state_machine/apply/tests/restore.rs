@@ -76,7 +76,8 @@ fn a_restored_shard_has_the_devices_and_none_of_their_one_time_prekeys() {
 #[test]
 fn only_an_unused_shard_can_be_restored() {
     let mut used = Shard::new();
-    used.apply(fetch("alice", "a"));
+    used.register(1, 1, &[]);
+    used.remove(1);
     assert_eq!(used.apply(step(RestoreStep::Begin(signature()))), refused(Refusal::NotNew));
     let outcomes =
         Shard::new().batch(vec![register(1, 1, &[1]), step(RestoreStep::Begin(signature()))]);

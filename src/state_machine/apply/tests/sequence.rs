@@ -1,6 +1,10 @@
 //! Random histories: outcomes and answers must equal the model's, invariants must hold after every
 //! batch, and snapshots must not change the state.
+//!
+//! In some histories the shards split meanwhile. The model has no shards, so it shows that a split changes nothing
+//! but what [`split`](crate::split) says about retries.
 
+mod cluster;
 mod senders;
 mod steps;
 
@@ -13,23 +17,23 @@ use oncekey_types::{
 };
 use proptest::{collection::vec, option, prelude::*, test_runner::TestRunner};
 
+use self::cluster::{Adoption, Cluster};
 use self::senders::{Holder, Sender, holder, sender, start};
 use self::steps::*;
 use super::{
-    invariants::{self, History, chunks, through_snapshot},
+    invariants::{self, History},
     model::{self, Model},
     retries::Retries,
     shard::as_listed,
 };
 use crate::{
-    apply,
-    apply::{Bounds, IdempotencyIndex, apply_within},
+    apply::{Bounds, IdempotencyIndex},
     codec::entry,
     command::*,
     outcome::{Outcome, Restored},
     query::{self, Query},
-    snapshot::{self, Content, state_digest},
-    state::MemoryState,
+    split::PART_BYTES,
+    state::{MemoryState, Record},
 };
 
 /// Small, so that short histories reach every limit.
@@ -47,21 +51,22 @@ const USERS: [&str; 2] = ["ann", "bob"];
 const DEVICES: u32 = 3;
 const KINDS: [PreKeyKind; 2] = [PreKeyKind::X25519, PreKeyKind::KeyPackage(1)];
 const BASE_MS: i64 = 1_000_000;
+/// The only retry window of histories with splits. So records expire in the order of their queue, and the model knows
+/// which are left to move.
+const SPLIT_RETRY_WINDOW_MS: u64 = 20_000;
 
-/// The state, a copy of it that never goes through a snapshot, and the model.
+/// The shards and the model.
 struct Run {
     model: Model,
-    state: MemoryState,
-    /// The index of `state`. That of `twin` is rebuilt for each batch.
-    idempotency_index: IdempotencyIndex,
-    twin: MemoryState,
+    cluster: Cluster,
+    bounds: Bounds,
+    may_split: bool,
     history: History,
     retries: Retries,
     commands: Vec<Command>,
     /// Every outcome as text.
     outcomes: Vec<String>,
     clock_ms: i64,
-    index: u64,
     backup: Option<Backup>,
     /// Highest one-time prekey id that each device has created.
     made: BTreeMap<(usize, u32), u32>,
@@ -72,23 +77,25 @@ struct Run {
 }
 
 struct Backup {
-    chunks: Vec<Vec<u8>>,
+    records: Vec<Record>,
     model: Model,
 }
 
 impl Run {
-    fn new() -> Self {
+    fn new(may_split: bool) -> Self {
+        // Each shard has this limit for itself, which the model cannot follow.
+        let idempotent_fetches = if may_split { u64::MAX } else { BOUNDS.idempotent_fetches };
+        let bounds = Bounds { idempotent_fetches, ..BOUNDS };
         Self {
-            model: Model::new(BOUNDS),
-            state: MemoryState::default(),
-            idempotency_index: IdempotencyIndex::default(),
-            twin: MemoryState::default(),
+            model: Model::new(bounds),
+            cluster: Cluster::new(bounds, 0),
+            bounds,
+            may_split,
             history: History::default(),
             retries: Retries::default(),
             commands: Vec::new(),
             outcomes: Vec::new(),
             clock_ms: BASE_MS,
-            index: 0,
             backup: None,
             made: BTreeMap::new(),
             made_before: BTreeMap::new(),
@@ -97,100 +104,103 @@ impl Run {
     }
 
     fn step(&mut self, step: &Step) {
-        match step {
-            Step::Snapshot => {
-                self.state = through_snapshot(&self.state);
-                self.idempotency_index = IdempotencyIndex::of(&self.state).unwrap();
-            }
+        match *step {
+            Step::Snapshot => self.cluster.restart(),
             Step::Backup => {
-                let chunks = chunks(&self.state, Content::Backup);
-                self.backup = Some(Backup { chunks, model: self.model.clone() });
+                let Some(records) = self.cluster.backup() else { return };
+                self.backup = Some(Backup { records, model: self.model.clone() });
             }
-            Step::Restore => self.restore(),
-            Step::Batch { clock_ms, policy, acts } => {
+            Step::Restore(ref users) => self.restore(users),
+            Step::Batch { clock_ms, policy, ref acts } => {
                 self.clock_ms = (self.clock_ms + clock_ms).max(0);
-                self.batch(policies()[*policy], acts);
+                self.batch(policies()[policy], acts);
             }
+            Step::Split { user, steps, users, part_bytes } => {
+                self.cluster.begin_split(&user_id(USERS[user]));
+                (0..steps).for_each(|_| self.advance_split(users, part_bytes));
+            }
+            Step::Crash => self.cluster.crash(),
+            Step::Late { back } => self.cluster.send_again(back),
         }
-        let digests = [&self.state, &self.twin].map(|state| state_digest(state).unwrap());
-        assert_eq!(digests[0], digests[1], "the snapshot lost or changed something");
-        if self.index > 0 {
-            invariants::check(&mut self.history, &self.state, &BOUNDS);
-        }
+        invariants::check_history(&mut self.history, self.cluster.states().next().unwrap());
+        self.cluster.states().for_each(|state| invariants::check_records(state, &self.bounds));
         self.compare_answers();
     }
 
-    fn batch(&mut self, policy: Policy, acts: &[Act]) {
-        self.index += 1;
-        let (index, time) = (LogIndex(self.index), TimestampMs(self.clock_ms as u64));
+    fn batch(&mut self, mut policy: Policy, acts: &[Act]) {
+        let (index, mut time) =
+            (LogIndex(self.cluster.index + 1), TimestampMs(self.clock_ms as u64));
         // As unreliable as wall clocks are.
         let wall = TimestampMs(time.0.wrapping_mul(7) % 1_000_003);
         self.model.tick(time.0, wall);
+        if self.may_split {
+            // The model has one log time, so no shard may miss the highest.
+            (time.0, policy.retry_window_ms) = (self.model.time, SPLIT_RETRY_WINDOW_MS);
+        }
         let mut expected = Vec::new();
         let mut commands = Vec::new();
         for act in acts {
             let Some(command) = self.command(act) else { continue };
-            let outcome = self.model.apply(index, &policy, &command);
+            let owner = command.user().and_then(|user| self.cluster.owner(user));
+            let outcome = owner.map(|_| self.model.apply(index, &policy, &command));
             expected.push((outcome, self.model.displaced.take()));
             self.commands.push(command.clone());
             commands.push(command);
         }
         let (_, bytes) = entry::Commands::new(commands).unwrap().encode(time, wall, policy);
         let batch = entry::decode(&bytes).unwrap();
-        let idempotency_index = &mut self.idempotency_index;
-        let applied =
-            apply_within(&self.state, index, &batch, &BOUNDS, idempotency_index, true).unwrap();
-        assert_eq!(applied.outcomes.len(), expected.len());
-        let all = batch.commands.iter().zip(&applied.outcomes).zip(&expected);
+        let all = batch.commands.iter().zip(self.cluster.serve(&batch)).zip(expected);
         for ((command, outcome), (expected, displaced)) in all {
             assert_eq!(outcome, expected, "outcome (left) is not the model's, of {command:?}");
-            self.history.record(command, outcome);
-            self.retries.check(command, outcome, (applied.time, &policy));
+            let Some(outcome) = outcome else {
+                self.outcomes.push("the user is on the way".to_owned());
+                continue;
+            };
             self.outcomes.push(format!("{outcome:?}, displaced: {displaced:?}"));
+            self.history.record(command, &outcome);
+            if !self.may_split {
+                self.retries.check(command, &outcome, (TimestampMs(self.model.time), &policy));
+            }
         }
-        self.retries.end_batch(BOUNDS.idempotent_fetches);
-        let rebuilt = &mut IdempotencyIndex::of(&self.twin).unwrap();
-        let followed = apply_within(&self.twin, index, &batch, &BOUNDS, rebuilt, false).unwrap();
-        self.twin.commit(followed.changes);
-        self.state.commit(applied.changes);
+        self.retries.end_batch(self.bounds.idempotent_fetches);
     }
 
-    fn restore(&mut self) {
-        let Some(Backup { chunks, model }) = &self.backup else { return };
+    /// Takes a step of the running split, and retries every fetch that has moved with it.
+    fn advance_split(&mut self, users: usize, part_bytes: usize) {
+        let adoption = self.cluster.advance(self.model.time, users, part_bytes);
+        let Some(Adoption { range, index, exported, adopted }) = adoption else { return };
+        let moved =
+            self.model.move_retries(range, exported, (index, adopted + SPLIT_RETRY_WINDOW_MS));
+        let (shard, epoch) = (self.cluster.len() - 1, self.model.epoch);
+        self.outcomes.extend(moved.iter().map(|_| format!("a retry moves to shard {shard}")));
+        self.outcomes.extend((!epoch.is_first()).then(|| "a split after a restore".to_owned()));
+        self.batch(policies()[1], &Vec::from_iter(moved.into_iter().map(Act::Retry)));
+    }
+
+    fn restore(&mut self, split_at: &[usize]) {
+        let Some(Backup { records, model }) = &self.backup else { return };
         let epoch = Epoch(self.model.epoch.0 + 1_000_000_000);
         self.model = model.restored(epoch);
         self.history.restored();
         self.retries = Retries::default();
         self.made_before = self.made.clone();
-        (self.state, self.twin, self.idempotency_index) = Default::default();
-        let mut reader = snapshot::Reader::of(Content::Backup);
-        let mut steps = vec![RestoreStep::Begin(None)];
-        for chunk in chunks {
-            let record = |(key, value)| RawRecord { key, value };
-            let records = reader.push(chunk).unwrap().into_iter().map(record).collect();
-            // Each step is idempotent.
-            steps.extend(vec![RestoreStep::Put(records); 2]);
+        let split_at: Vec<_> = split_at.iter().map(|user| user_id(USERS[*user])).collect();
+        self.cluster.restore(records, epoch, &split_at);
+        self.outcomes.push(format!("a restore into {} shards", self.cluster.len()));
+    }
+
+    /// Finishes the running split and lets all retries expire. Then every record must belong to an account.
+    fn end(&mut self) {
+        while self.cluster.is_splitting() {
+            self.advance_split(1, PART_BYTES);
         }
-        reader.finish().unwrap();
-        steps.push(RestoreStep::End);
-        for step in steps {
-            self.index += 1;
-            let is_done = step == RestoreStep::End;
-            let restore = Restore { backup: BackupId([7; 16]), epoch, step };
-            let batch = Batch {
-                time: TimestampMs(0),
-                wall: TimestampMs(0),
-                policy: Policy::default(),
-                commands: vec![Command::Restore(restore)],
-            };
-            for state in [&mut self.state, &mut self.twin] {
-                let applied = apply(state, LogIndex(self.index), &batch).unwrap();
-                let restored = Restored { epoch, signature: None, is_done };
-                assert_eq!(applied.outcomes, [Outcome::Restored(restored)]);
-                state.commit(applied.changes);
-            }
+        self.clock_ms = self.model.time as i64;
+        self.step(&Step::Batch { clock_ms: 1_000_000, policy: 0, acts: Vec::new() });
+        self.cluster.restart();
+        for state in self.cluster.states() {
+            assert_eq!(query::log_time(state).unwrap().1, None, "a retry does not expire");
+            invariants::every_record_is_well_formed(state);
         }
-        self.outcomes.push("a restore".to_owned());
     }
 
     fn compare_answers(&self) {
@@ -210,7 +220,7 @@ impl Run {
                 queries.push(Query::Summary { user: user.clone(), device, now });
             }
             for query in queries {
-                let answer = query::answer(&self.state, &query).unwrap();
+                let Some(answer) = self.cluster.answer(&query) else { continue };
                 assert_eq!(answer, self.model.answer(&query), "not the model's, of {query:?}");
             }
         }
@@ -275,17 +285,20 @@ impl Run {
                 by: self.credentials((*user, 1), by, None),
             }),
             Act::Fetch { user, devices, kinds, caller, idempotency_key, require } => {
+                // Only within a shard is it noticed that an idempotency key is used for two users.
+                let of_user = if self.may_split { USERS[*user] } else { "" };
+                let key = format!("request-{of_user}{idempotency_key}");
                 Command::Fetch(Fetch {
                     user: user_id(USERS[*user]),
                     devices: devices.as_ref().map(|d| d.iter().copied().map(DeviceId).collect()),
                     kinds: kinds.clone(),
                     caller: CallerId::new(format!("caller-{caller}")).unwrap(),
-                    idempotency_key: IdempotencyKey::new(format!("request-{idempotency_key}"))
-                        .unwrap(),
+                    idempotency_key: IdempotencyKey::new(key).unwrap(),
                     is_one_of_many: idempotency_key % 3 == 0,
                     require_one_time_prekey: *require,
                 })
             }
+            Act::Retry(fetch) => Command::Fetch(fetch.clone()),
             Act::Again { back, retag } => {
                 let place = self.commands.len().checked_sub(back + 1)?;
                 let mut command = self.commands[place].clone();
@@ -458,22 +471,28 @@ const EXPECTED_OUTCOMES: &str = "\
     a restore, OtherEpoch, valid_from: Some, AccountSigns, AccountUsesTokens, OtherSigner, \
     BothKeysChanged, TokenRequired, FirstListByNewerDevice, RemovalNotAllowed";
 
-#[test]
-fn every_outcome_is_the_models_and_every_invariant_holds() {
+/// Every run with splits must produce each of these.
+const EXPECTED_WITH_SPLITS: &str = "\
+    Registered, SignedPreKeyReplaced, OneTimePreKeysAdded, DeviceRemoved, DeviceListPut, Issued, \
+    Exhausted, Withheld, KeyPackage, OtherEpoch, a split after a restore, \
+    a restore into 2 shards, a retry moves to shard 1, a retry moves to shard 3, on the way";
+
+fn check_histories(cases: u32, may_split: bool, expected: &'static str) {
     let config = ProptestConfig {
-        cases: 300,
+        cases,
         source_file: Some(file!()),
         test_name: Some(concat!(module_path!(), "::every_outcome")),
         ..ProptestConfig::default()
     };
+    let step = if may_split { step_with_splits().boxed() } else { step().boxed() };
     let seen = RefCell::new(BTreeMap::<&str, u32>::new());
-    let result = TestRunner::new(config).run(&(start(), vec(step(), 1..60)), |(start, steps)| {
-        let mut run = Run::new();
+    let result = TestRunner::new(config).run(&(start(), vec(step, 1..60)), |(start, steps)| {
+        let mut run = Run::new(may_split);
         for step in start.iter().chain(&steps) {
             run.step(step);
         }
-        invariants::every_record_is_well_formed(&run.state);
-        for name in EXPECTED_OUTCOMES.split(", ") {
+        run.end();
+        for name in expected.split(", ") {
             let times = run.outcomes.iter().filter(|outcome| outcome.contains(name)).count();
             *seen.borrow_mut().entry(name).or_default() += times as u32;
         }
@@ -484,4 +503,14 @@ fn every_outcome_is_the_models_and_every_invariant_holds() {
     }
     let seen = seen.into_inner();
     assert!(seen.values().all(|times| *times > 0), "an outcome is missing: {seen:?}");
+}
+
+#[test]
+fn every_outcome_is_the_models_and_every_invariant_holds() {
+    check_histories(300, false, EXPECTED_OUTCOMES);
+}
+
+#[test]
+fn every_outcome_is_the_models_while_shards_split() {
+    check_histories(100, true, EXPECTED_WITH_SPLITS);
 }

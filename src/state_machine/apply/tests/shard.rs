@@ -2,7 +2,7 @@
 
 use oncekey_types::{
     ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, LogIndex, OneTimePreKeyId, PreKeyKind,
-    RegistrationId, Seq, TimestampMs, UserId,
+    RegistrationId, Seq, TimestampMs, UserHash, UserId,
     key::{self, OneTimePreKey, SignedPreKey},
     limits::ID_JUMP_MAX,
 };
@@ -93,6 +93,13 @@ pub(super) const VERY_HIGH: u32 = ID_JUMP_MAX as u32;
 
 pub(super) fn user() -> UserId {
     UserId::new("bob").unwrap()
+}
+
+/// So many users, in the order of their hashes.
+pub(super) fn users_by_hash(count: usize) -> Vec<UserId> {
+    let mut users = Vec::from_iter((0..count).map(|it| UserId::new(format!("user-{it}")).unwrap()));
+    users.sort_by_key(UserHash::of);
+    users
 }
 
 pub(super) fn tag(seq: u64, digest: u8) -> WriteTag {

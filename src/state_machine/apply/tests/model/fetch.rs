@@ -1,5 +1,7 @@
 //! How the model hands out keys, repeats its answers and limits callers.
 
+use oncekey_types::{HashRange, UserHash};
+
 use super::*;
 
 type Bucket = ((UserId, Option<CallerId>), BucketPolicy);
@@ -43,6 +45,27 @@ impl Model {
             return Ok(Outcome::Fetched(fetched));
         }
         self.hand_out(index, policy, command)
+    }
+
+    /// The users in `range` have moved from a view at the time `exported`. Their fetches that took keys and had not
+    /// expired then count as made at `index`, and the others are forgotten. Returns those that have moved.
+    pub(in super::super) fn move_retries(
+        &mut self,
+        range: HashRange,
+        exported: u64,
+        (index, due): (LogIndex, u64),
+    ) -> Vec<Fetch> {
+        let moves = |it: &Answered| range.contains(UserHash::of(&it.fetch.user));
+        let has_key = |it: &Answered| {
+            let mut results = it.fetched.bundles.iter().flat_map(|it| &it.one_time_prekeys);
+            results.any(|(_, result)| matches!(result, OneTimePreKeyResult::Issued(_)))
+        };
+        self.answers.retain(|it| !moves(it) || has_key(it) && exported < it.due);
+        let moved = self.answers.iter_mut().filter(|it| moves(it)).map(|it| {
+            (it.fetched.index, it.due) = (index, due);
+            it.fetch.clone()
+        });
+        moved.collect()
     }
 
     fn hand_out(

@@ -10,11 +10,25 @@ pub(super) enum Step {
         policy: usize,
         acts: Vec<Act>,
     },
-    /// The state is sent to another node.
+    /// The states are sent to other nodes.
     Snapshot,
     Backup,
-    /// The cluster is replaced by one that is restored from the last backup.
-    Restore,
+    /// The cluster is replaced by one that is restored from the last backup, after it has split at these users.
+    Restore(Vec<usize>),
+    /// So many steps of a split. If none is running, the shard of `user` begins one.
+    Split {
+        user: usize,
+        steps: usize,
+        /// The size of a new round.
+        users: usize,
+        part_bytes: usize,
+    },
+    /// The leader that moves the users crashes.
+    Crash,
+    /// An earlier command of a split arrives again.
+    Late {
+        back: usize,
+    },
 }
 
 /// A command, without the parts that depend on the state.
@@ -66,6 +80,7 @@ pub(super) enum Act {
         back: usize,
         retag: bool,
     },
+    Retry(Fetch),
 }
 
 /// Ids of an upload: the distance of the first one from the highest id, then that of each next one.
@@ -107,7 +122,19 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
     let batch = (clock, 0..policies().len(), vec(act(), 0..5))
         .prop_map(|(clock_ms, policy, acts)| Step::Batch { clock_ms, policy, acts });
     prop_oneof![
-        24 => batch, 2 => Just(Step::Snapshot), 2 => Just(Step::Backup), 1 => Just(Step::Restore),
+        24 => batch, 2 => Just(Step::Snapshot), 2 => Just(Step::Backup), 1 => Just(Step::Restore(Vec::new())),
+    ]
+}
+
+pub(super) fn step_with_splits() -> impl Strategy<Value = Step> {
+    let part_bytes = prop_oneof![1 => Just(1), 3 => 500..4000usize, 2 => Just(PART_BYTES)];
+    let split = (0..USERS.len(), 1..8usize, 1..3usize, part_bytes).prop_map(
+        |(user, steps, users, part_bytes)| Step::Split { user, steps, users, part_bytes },
+    );
+    prop_oneof![
+        40 => step(), 12 => split, 2 => Just(Step::Crash),
+        3 => (0..12usize).prop_map(|back| Step::Late { back }),
+        1 => vec(0..USERS.len(), 1..3).prop_map(Step::Restore),
     ]
 }
 

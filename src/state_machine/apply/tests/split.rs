@@ -1,0 +1,182 @@
+//! Single steps of a split. `exhaustive` tries them in every order, and `sequence` with all other commands.
+
+use oncekey_types::{
+    BackupId, DeviceId, Epoch, HashRange, LogIndex, PreKeyKind, UserHash, UserId,
+    limits::{BATCH_COMMANDS_MAX, DEVICES_PER_USER_MAX, PREKEY_KINDS_MAX},
+};
+use proptest::{prelude::*, sample::Index};
+
+use super::{invariants, shard::*};
+use crate::{
+    apply::Bounds,
+    command::*,
+    outcome::{Malformed, Outcome, Refusal},
+    query,
+    record::{
+        Key as _,
+        account::{Account, AccountKey},
+        meta::{Meta, MetaKey},
+        tests::to_bytes,
+    },
+    split::{self, Export, PART_BYTES},
+};
+
+fn hash(user: &UserId) -> u64 {
+    UserHash::of(user).0.into()
+}
+
+fn new_target() -> Shard {
+    let mut target = Shard::new();
+    target.state.commit(split::new_target());
+    target
+}
+
+/// Releases the hashes below `to`, and exports them.
+fn export(source: &mut Shard, to: u64) -> Vec<Import> {
+    source.apply(Command::Release(Release { adopted: 0, to }));
+    let mut export =
+        Export::of(&source.state, LogIndex(source.index), PART_BYTES).unwrap().unwrap();
+    std::iter::from_fn(|| export.next_part(&source.state).unwrap()).collect()
+}
+
+fn moved(mut source: Shard, to: u64) -> Shard {
+    let mut target = new_target();
+    for part in export(&mut source, to) {
+        let outcome = target.apply(Command::Import(part.into()));
+        assert!(matches!(outcome, Outcome::SplitAdvanced(_)), "{outcome:?}");
+    }
+    invariants::check_records(&target.state, &Bounds::STANDARD);
+    target
+}
+
+/// The only part that moves bob, who has a retry and a device list.
+fn import_of_bob() -> Import {
+    let mut source = Shard::new();
+    source.register(1, 1, &[1, 2]);
+    source.apply(put_list(1, &[1]));
+    source.fetch("alice", "a");
+    export(&mut source, hash(&user()) + 1).remove(0)
+}
+
+#[test]
+fn more_retries_than_fit_in_a_record_move_twice() {
+    let mut source = Shard::new();
+    let ids = Vec::from_iter(1..=BATCH_COMMANDS_MAX as u32 + 2);
+    source.register(1, 1, &[]);
+    for (seq, ids) in (2..).zip(ids.chunks(100)) {
+        source.apply(add(1, seq, seq as u8, ids));
+    }
+    let fetches: Vec<_> = ids.iter().map(|id| fetch("alice", &id.to_string())).collect();
+    fetches.chunks(100).for_each(|batch| drop(source.batch(batch.into())));
+    let mut target = moved(moved(source, hash(&user()) + 2), hash(&user()) + 1);
+    let retried = fetches.chunks(BATCH_COMMANDS_MAX).flat_map(|batch| target.batch(batch.into()));
+    assert_eq!(Vec::from_iter(retried.flat_map(|outcome| issued(&outcome))), ids);
+}
+
+#[test]
+fn a_source_forgets_only_users_that_it_has_released_and_keeps_some_hashes() {
+    let mut source = Shard::new();
+    source.apply(Command::Release(Release { adopted: 0, to: 10 }));
+    let before = source.state.clone();
+    for (adopted, to) in [(11, 20), (10, HashRange::ALL.end), (10, u64::MAX)] {
+        let outcome = source.apply(Command::Release(Release { adopted, to }));
+        assert_eq!(outcome, Outcome::Refused(Refusal::SplitMoved));
+    }
+    assert_eq!(source.state, before);
+}
+
+#[test]
+fn a_round_ends_after_so_many_users_or_at_the_end_of_the_range() {
+    let (users, mut shard) = (users_by_hash(5), Shard::new());
+    for user in &users {
+        shard.apply(Command::Register(Register::sample(user.clone(), DeviceId(1), []).into()));
+    }
+    let range = HashRange { start: hash(&users[1]), end: hash(&users[4]) };
+    let ends = [1, 2, 3, 4].map(|count| split::end_of_users(&shard.state, range, count).unwrap());
+    assert_eq!(ends, [hash(&users[1]) + 1, hash(&users[2]) + 1, range.end, range.end]);
+}
+
+#[test]
+fn a_target_can_be_restored_only_if_its_source_could() {
+    let step = RestoreStep::Begin(None);
+    let begin = Command::Restore(Restore { backup: BackupId([7; 16]), epoch: Epoch(1), step });
+    let refused = Outcome::Refused(Refusal::NotOwner { owned: HashRange::EMPTY });
+    assert_eq!(new_target().apply(begin.clone()), refused);
+    assert!(matches!(moved(Shard::new(), 10).apply(begin.clone()), Outcome::Restored(_)));
+    let mut used = Shard::new();
+    used.register(1, 1, &[]);
+    assert_eq!(moved(used, 10).apply(begin), Outcome::Refused(Refusal::NotNew));
+}
+
+#[test]
+fn an_import_with_anything_but_well_formed_records_of_its_own_users_is_refused() {
+    fn stranger() -> UserId {
+        users_by_hash(9).into_iter().find(|it| hash(it) > hash(&user())).unwrap()
+    }
+    fn account(key: Vec<u8>) -> RawRecord {
+        RawRecord { key, value: to_bytes(&Account::default()) }
+    }
+    let damages: [fn(&mut Import); 13] = [
+        |it| it.range.end -= 1,
+        |it| it.range.end = HashRange::ALL.end + 1,
+        |it| *it = Import { range: HashRange::EMPTY, ..export(&mut Shard::new(), 1).remove(0) },
+        |it| it.records.push(account(AccountKey(&stranger()).to_bytes())),
+        |it| {
+            let [own, other] = [user(), stranger()].map(|user| AccountKey(&user).to_bytes());
+            it.records.push(account([&own[..5], &other[5..]].concat()));
+        },
+        |it| it.records.push(account(Vec::new())),
+        |it| {
+            it.records
+                .push(RawRecord { key: MetaKey.to_bytes(), value: to_bytes(&Meta::default()) })
+        },
+        |it| it.records[0].value.truncate(3),
+        |it| it.queued_for_tlog.push(stranger()),
+        |it| it.retries[0].params.user = stranger(),
+        |it| it.retries[0].params.kinds = vec![PreKeyKind::X25519; PREKEY_KINDS_MAX + 1],
+        |it| it.retries[0].issued = vec![it.retries[0].issued[0].clone(); DEVICES_PER_USER_MAX + 1],
+        |it| {
+            let keys = &mut it.retries[0].issued[0].one_time_prekeys;
+            *keys = vec![keys[0].clone(); PREKEY_KINDS_MAX + 1];
+        },
+    ];
+    let mut target = new_target();
+    for (number, damage) in damages.iter().enumerate() {
+        let mut import = import_of_bob();
+        damage(&mut import);
+        let outcome = target.apply(Command::Import(import.into()));
+        assert_eq!(
+            outcome,
+            Outcome::Refused(Refusal::Malformed { what: Malformed::Records }),
+            "{number}"
+        );
+    }
+    assert_eq!(target.state.records().count(), 1, "it has only its meta record");
+    target.apply(Command::Import(import_of_bob().into()));
+    assert_eq!(target.fetch("alice", "a"), [1]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
+    #[test]
+    fn no_imports_cause_a_fault_or_leave_a_record_that_cannot_be_decoded(
+        imports in prop::collection::vec(
+            (0..3u64, prop_oneof![4 => 0..3u64, 1 => Just(u64::MAX)], any::<(bool, Option<(Index, Index, u8)>)>()),
+            1..8,
+        ),
+    ) {
+        let (mut target, sample) = (new_target(), import_of_bob());
+        for (index, part, (is_last, damage)) in imports {
+            let adopt = sample.adopt.filter(|_| is_last);
+            let mut import = Import { index: LogIndex(index), part, adopt, ..sample.clone() };
+            if let Some((record, byte, bits)) = damage {
+                *byte.get_mut(&mut record.get_mut(&mut import.records).value) ^= bits;
+            }
+            let owned = query::meta(&target.state).unwrap().ownership.owned;
+            let outcome = target.apply(Command::Import(import.into()));
+            prop_assert!(owned.is_empty() || outcome == Outcome::Refused(Refusal::SplitMoved));
+        }
+        prop_assert!(invariants::through_snapshot(&target.state) == target.state);
+    }
+}
