@@ -160,7 +160,35 @@ fn fault(action: &'static str) -> impl Fn(fjall::Error) -> EngineError {
 
 #[cfg(test)]
 mod tests {
+    use oncekey_types::ShardId;
+
     use super::*;
+    use crate::state::StateEngine;
+
+    #[test]
+    fn a_view_reads_unused_records_whose_table_is_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let fjall = Arc::new(Fjall::open(dir.path(), 1 << 20).unwrap());
+        let store =
+            StateEngine::with_engine(fjall.clone(), 1 << 20).unwrap().shard(ShardId(0)).unwrap();
+        let records = [1, 2, 3].map(|key| (vec![key], vec![key; 100]));
+        // A commit would put the header into each table, and only a table with nothing else is dropped.
+        let mut staging = store.stage().unwrap();
+        fjall.records.rotate_memtable_and_wait().unwrap();
+        staging.put(records[..2].to_vec()).unwrap();
+        fjall.records.rotate_memtable_and_wait().unwrap();
+        staging.put(records[2..].to_vec()).unwrap();
+        staging.install(b"header").unwrap();
+
+        let (view, entries) = (store.view().unwrap(), fjall.records.tree.approximate_len());
+        assert!(store.delete_unused(&[vec![0]..vec![1], vec![1]..vec![3]]).unwrap());
+        assert!(fjall.records.tree.approximate_len() < entries, "no table was dropped");
+        store.commit(&[], b"later").unwrap();
+        store.flush().unwrap();
+        fjall.records.rotate_memtable_and_wait().unwrap();
+        assert_eq!(view.range(&[], None, 9).unwrap(), records);
+        assert_eq!(store.view().unwrap().range(&[], None, 9).unwrap(), records[2..]);
+    }
 
     /// Fails if a new version of fjall keeps dropped tables for longer.
     #[test]

@@ -189,6 +189,23 @@ mod tests {
         }
     }
 
+    /// A node that lost the commit would apply the entries before it again, and these may need the records.
+    #[test]
+    fn a_power_cut_never_loses_the_commit_that_has_made_deleted_records_unused() {
+        for kept in 0..=2 {
+            let state = MemoryState::new();
+            let store = open(&state);
+            (1..=3).for_each(|number| commit(&store, number));
+            store.checkpoint().unwrap();
+            store.commit(&[], b"1 and 2 are unused").unwrap();
+            assert!(store.delete_unused(&[vec![1]..vec![2], vec![2]..vec![3]]).unwrap());
+            state.power_cut(kept);
+            let store = open(&state);
+            assert_eq!(store.header().unwrap(), b"1 and 2 are unused");
+            assert_eq!(store.view().unwrap().range(&[], None, 9).unwrap().len(), 3 - kept);
+        }
+    }
+
     #[test]
     fn a_state_that_is_opened_after_a_kill_survives_a_power_cut() {
         let state = MemoryState::new();

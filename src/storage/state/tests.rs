@@ -108,6 +108,34 @@ fn a_view_survives_the_installation_of_a_snapshot(kind: EngineKind) {
     assert_eq!(test.raw_keys(), keys, "two numbers of generations for a header and a record");
 }
 
+fn deleting_unused_records_spares_the_others_and_earlier_views(kind: EngineKind) {
+    let mut test = TestState::new(kind);
+    let keys = ["a", "b", "bb", "c", "d", "e"];
+    let (whole, rest) =
+        (keys.map(|key| record(key, "")), ["a", "c", "e"].map(|key| record(key, "")));
+    let (store, other) = (test.shard(1), test.shard(2));
+    // The records are in a later generation than the first, and some only in the memtable.
+    let mut staging = store.stage().unwrap();
+    staging.put(whole[..2].to_vec()).unwrap();
+    staging.install(b"h1").unwrap();
+    store.commit(&keys.map(|key| put(key, ""))[2..], b"h2").unwrap();
+    other.commit(&keys.map(|key| put(key, "")), b"h").unwrap();
+    assert!(store.delete_unused(&["d".into().."e".into()]).unwrap());
+
+    let unused = ["b".into().."c".into(), "x".into().."y".into()];
+    let (before, view) = (all(&store), store.view().unwrap());
+    let is_deleted = store.delete_unused(&unused).unwrap();
+    assert_eq!(view.range(&[], None, 9).unwrap(), before);
+    assert_eq!(all(&store) == rest, is_deleted, "it must say whether it has deleted them");
+    drop(view);
+    assert!(store.delete_unused(&unused).unwrap());
+    assert_eq!(all(&store), rest);
+    drop((store, other));
+    test.engine().checkpoint().unwrap();
+    test.reopen();
+    assert_eq!((all(&test.shard(1)), all(&test.shard(2))), (rest.into(), whole.into()));
+}
+
 fn an_unfinished_snapshot_leaves_nothing_behind(kind: EngineKind) {
     let mut test = TestState::new(kind);
     let store = test.shard(7);
@@ -408,6 +436,7 @@ macro_rules! for_every_engine {
 for_every_engine! {
     a_range_keeps_its_bounds_and_its_limit,
     a_view_survives_the_installation_of_a_snapshot,
+    deleting_unused_records_spares_the_others_and_earlier_views,
     an_unfinished_snapshot_leaves_nothing_behind,
     a_checkpoint_is_in_a_copy_of_the_files,
     the_state_of_another_version_is_refused,
