@@ -307,3 +307,6 @@ fn bytes_to_move(split: Split, reports: &LiveReports) -> u64 {
     };
     reports.values().filter_map(estimate).min().unwrap_or_default().min(u64::MAX / 2)
 }
+
+#[cfg(test)]
+mod tests;

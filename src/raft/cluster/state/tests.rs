@@ -149,6 +149,70 @@ fn voting_regions_must_exist_and_have_a_node_for_each_voter() {
     assert_eq!((state.rank(NodeId(2)), state.is_outside(NodeId(2))), (0, false));
 }
 
+fn request(state: &mut ClusterState, count: Option<u16>) -> Result<u16, ClusterRefusal> {
+    apply(state, ClusterCommand::RequestShards { count }).map(|()| state.growth.shards_wanted)
+}
+
+fn begin(state: &mut ClusterState, target: u16, voters: &[u64]) -> Verdict {
+    let on = Replicas::of_voters(voters.iter().copied().map(NodeId));
+    apply(state, ClusterCommand::BeginSplit { target, on })
+}
+
+#[test]
+fn a_request_for_shards_can_be_lowered_but_not_below_the_splits_that_have_begun() {
+    assert_eq!(request(&mut ClusterState::default(), None), Err(ClusterRefusal::NotFormed));
+    let mut state = formed();
+    for count in [0, limits::SHARDS_MAX + 1] {
+        assert_eq!(request(&mut state, Some(count)), Err(ClusterRefusal::InvalidShardCount(count)));
+    }
+    assert_eq!(request(&mut state, Some(8)), Ok(8));
+    assert_eq!(request(&mut state, None), Ok(8), "one shard would fit");
+    begin(&mut state, 2, &[1, 2, 3]).unwrap();
+    assert_eq!(
+        request(&mut state, Some(2)),
+        Err(ClusterRefusal::FewerShards { wanted: 2, has: 3 })
+    );
+    assert_eq!(request(&mut state, Some(3)), Ok(3));
+    apply(&mut state, announce_with(4, 1)).unwrap();
+    assert_eq!((request(&mut state, None), state.growth.nodes), (Ok(3), 3), "node 4 only waits");
+    apply(&mut state, ClusterCommand::Activate { node: NodeId(4) }).unwrap();
+    assert_eq!((request(&mut state, None), state.growth.nodes), (Ok(4), 4));
+}
+
+#[test]
+fn wanted_splits_run_one_at_a_time_in_their_order_and_begin_only_on_active_nodes() {
+    let mut state = formed();
+    assert!(begin(&mut state, 2, &[1, 2, 3]).is_err(), "nobody has asked for it");
+    request(&mut state, Some(4)).unwrap();
+    apply(&mut state, announce_with(4, 1)).unwrap();
+    apply(&mut state, ClusterCommand::Drain { node: NodeId(3) }).unwrap();
+    for (target, voters) in [(1, &[1][..]), (3, &[1]), (2, &[]), (2, &[1, 3]), (2, &[4]), (2, &[9])]
+    {
+        assert!(begin(&mut state, target, voters).is_err(), "shard {target} on {voters:?}");
+    }
+    begin(&mut state, 2, &[1, 2]).unwrap();
+    for other in [1, 3] {
+        apply(&mut state, ClusterCommand::FinishSplit { target: other }).unwrap();
+    }
+    assert_eq!(state.split(), Split::creating(ShardId(2)));
+    assert_eq!(Ok(state.finished_map()), ShardMap::new(2));
+    assert!(begin(&mut state, 2, &[1]).is_err() && begin(&mut state, 3, &[1]).is_err());
+    apply(&mut state, ClusterCommand::FinishSplit { target: 2 }).unwrap();
+    assert_eq!((state.split(), Ok(state.finished_map())), (None, ShardMap::new(3)));
+    begin(&mut state, 3, &[1]).unwrap();
+}
+
+#[test]
+fn a_new_shard_starts_with_its_voters_and_gets_its_learners_by_a_move() {
+    let mut state = formed();
+    request(&mut state, Some(3)).unwrap();
+    let current = Replicas::of_voters([1, 3].map(NodeId));
+    let on = Replicas { learners: [NodeId(2)].into(), ..current.clone() };
+    apply(&mut state, ClusterCommand::BeginSplit { target: 2, on: on.clone() }).unwrap();
+    assert!(state.growth.first_voters.iter().flat_map(BTreeMap::keys).eq(&current.voters));
+    assert_eq!(state.shards[&2], Placement { current, target: Some(on) });
+}
+
 fn encoded_and_decoded<T: Serialize + DeserializeOwned>(value: &T) -> T {
     let bytes = bincode::serde::encode_to_vec(value, bincode::config::standard()).unwrap();
     bincode::serde::decode_from_slice(&bytes, bincode::config::standard()).unwrap().0
@@ -174,6 +238,9 @@ fn command() -> impl Strategy<Value = ClusterCommand> {
         (0..2u16, set()).prop_map(|(shard, to)| ClusterCommand::FinishMove { shard, to }),
         node().prop_map(|node| ClusterCommand::Remove { node }),
         any::<u64>().prop_map(|at| ClusterCommand::RecordBackup { at: TimestampMs(at) }),
+        prop::option::of(0..6u16).prop_map(|count| ClusterCommand::RequestShards { count }),
+        (1..4u16, set()).prop_map(|(target, on)| ClusterCommand::BeginSplit { target, on }),
+        (1..4u16).prop_map(|target| ClusterCommand::FinishSplit { target }),
     ]
 }
 
@@ -193,6 +260,9 @@ proptest! {
             prop_assert!(state.removed.iter().all(|node| !state.nodes.contains_key(node)));
             prop_assert!(state.active().next().is_some(), "no node is active: {:?}", state);
             prop_assert!(state.paused.iter().all(|node| state.admits(*node)));
+            prop_assert!(state.shards.keys().copied().eq(0..state.shard_count()));
+            prop_assert!((before.shard_count()..=state.growth.shards_wanted).contains(&state.shard_count()));
+            prop_assert!(before.split().is_none() || state.shard_count() == before.shard_count());
             prop_assert_eq!(&encoded_and_decoded(&state), &state);
         }
     }

@@ -245,6 +245,62 @@ fn the_membership_has_an_odd_number_of_voters_and_keeps_those_it_has() {
     assert!(membership(&state, &current).is_superset(&current));
 }
 
+/// Splits until there are as many shards as fit the nodes.
+fn split(state: &mut ClusterState) {
+    apply(state, ClusterCommand::RequestShards { count: None }).unwrap();
+    for target in state.shard_count()..state.growth.shards_wanted {
+        let on = new_replicas(state);
+        apply(state, ClusterCommand::BeginSplit { target, on: on.clone() }).unwrap();
+        apply(state, ClusterCommand::FinishMove { shard: target, to: on }).unwrap();
+        apply(state, ClusterCommand::FinishSplit { target }).unwrap();
+    }
+}
+
+#[test]
+fn new_shards_are_spread_so_evenly_that_no_replica_must_move_afterwards() {
+    for (nodes, shards) in [(3, 1), (4, 4), (5, 8), (6, 8), (8, 8), (9, 16)] {
+        let mut state = in_regions(&vec![""; nodes], 1, &[]);
+        split(&mut state);
+        assert_eq!((state.shard_count(), settle(&mut state)), (shards, 0), "{nodes} nodes");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
+    #[test]
+    fn shards_split_when_a_node_has_no_replica_and_leave_nothing_to_repair_about_regions(
+        locations in prop::collection::vec(("[a-d]?", "[xy]?"), 3..9),
+        voting in prop::sample::subsequence(vec!["a", "b", "c", "d"], 0..=4).prop_shuffle(),
+        replicas in prop::sample::select(vec![1, 3, 3, 5]),
+    ) {
+        let nodes = (1..).zip(&locations).map(|(id, (region, zone))| (id, ACTIVE, &**region, &**zone));
+        let mut state = cluster(&Vec::from_iter(nodes), &[ALL]);
+        state.cluster.as_mut().unwrap().replicas = replicas;
+        let regions = voting.into_iter().filter(|it| state.regions().contains(it)).map(str::to_owned).collect();
+        // If these regions have too few nodes, all regions vote.
+        let _ = apply(&mut state, ClusterCommand::SetVotingRegions { regions });
+        settle(&mut state);
+        let is_everywhere = state.active().all(|node| state.holds_any(node));
+        split(&mut state);
+        let expected = if is_everywhere { 1 } else { locations.len().next_power_of_two() };
+        prop_assert_eq!(state.shards.len(), expected);
+
+        let quality = |state: &ClusterState| {
+            let view = View::of(state, NONE, |it| &it.voters);
+            let of_shard = |Placement { current: Replicas { voters, learners }, .. }: &Placement| {
+                let served = learners.iter().chain(voters).map(|node| state.region(*node));
+                let needed = served.filter(|it| !it.is_empty() && !state.voting_regions.is_empty());
+                (voters.len(), learners.len(), view.cost(voters), needed.collect::<BTreeSet<_>>().len())
+            };
+            Vec::from_iter(state.shards.values().map(of_shard))
+        };
+        let placed = quality(&state);
+        settle(&mut state);
+        prop_assert_eq!(placed, quality(&state));
+    }
+}
+
 proptest! {
     #[test]
     fn whatever_the_regions_each_has_a_replica_and_the_voting_ones_have_the_voters(
