@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use oncekey_state_machine::{
-    command::{Command, Fetch},
+    Ownership,
+    command::{Command, Fetch, Import, RawRecord},
     outcome::{Outcome, Refusal},
     query::Query,
 };
-use oncekey_types::{CallerId, IdempotencyKey, LogIndex, NodeId, ShardId, UserId};
+use oncekey_types::{CallerId, HashRange, IdempotencyKey, LogIndex, NodeId, ShardId, UserId};
 use openraft::{
     EntryPayload, Membership, raft::AppendEntriesRequest, vote::leader_id_adv::LeaderId,
 };
@@ -22,7 +23,7 @@ use crate::{
     },
     group::forwarder::{ForwardCommands, Outcomes},
     membership::{group::Propose, join::Join},
-    node::{protocol, requests::ReadLeader},
+    node::{protocol, routing::ReadLeader},
     replication::{
         codec::{self, StateHeader},
         network::Append,
@@ -154,8 +155,12 @@ fn requests() -> Vec<Vec<u8>> {
     vec![
         request(Append { group: GROUP, rpc }),
         request(PullSnapshot { transfer: 1 << 40, offset: 9000, length: 40, received: 7 }),
-        request(ForwardCommands { shard: GROUP, commands: vec![command], traces: Vec::new() }),
-        request(ReadLeader(Query::Peek { user, devices: None })),
+        request(ForwardCommands {
+            shard: GROUP,
+            commands: vec![command, import()],
+            traces: Vec::new(),
+        }),
+        request(ReadLeader { shard: GROUP, query: Query::Peek { user, devices: None } }),
         request(Propose::Announcement(announcement)),
     ]
 }
@@ -168,7 +173,11 @@ fn replies() -> Vec<Vec<u8>> {
     vec![
         reply::<PullSnapshot>(Bytes::from_static(&[7; 40])),
         reply::<ForwardCommands>(Ok(Outcomes::new(
-            &[Outcome::Refused(Refusal::UnknownUser)],
+            &[
+                Outcome::Refused(Refusal::UnknownUser),
+                Outcome::Refused(Refusal::NotOwner { owned: HashRange::EMPTY }),
+                Outcome::SplitAdvanced(Ownership::default()),
+            ],
             LogIndex(77),
         ))),
         reply::<ListPeers>(Peers { known: vec![NodeId(1), NodeId(2)], members }),
@@ -239,6 +248,18 @@ fn fetch() -> Option<Command> {
         idempotency_key: IdempotencyKey::new("0f8fad5b").ok()?,
         is_one_of_many: false,
         require_one_time_prekey: false,
+    }))
+}
+
+fn import() -> Command {
+    Command::Import(Box::new(Import {
+        range: HashRange { start: 0, end: 1 << 20 },
+        index: LogIndex(77),
+        part: 1,
+        records: vec![RawRecord { key: vec![2; 9], value: vec![7; 40] }],
+        retries: Vec::new(),
+        queued_for_tlog: UserId::new("bob").into_iter().collect(),
+        adopt: None,
     }))
 }
 

@@ -6,14 +6,18 @@ use oncekey_server::fuzzing;
 use oncekey_state_machine::{
     apply,
     codec::{self, entry},
-    command::{Batch, BucketPolicy, Command, Credentials, Fetch, Policy, RemoveDevice},
+    command::{
+        Batch, BucketPolicy, Command, Credentials, Fetch, ListVersion, Policy, Release,
+        RemoveDevice, TlogList, TlogStep,
+    },
     fuzzing::record_again,
     query::{self, Query},
     snapshot::{self, Content},
+    split::{self, Export},
     state::MemoryState,
 };
 use oncekey_types::{
-    CallerId, DeviceId, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, limits,
+    CallerId, DeviceId, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, UserHash, limits,
 };
 
 use crate::{
@@ -30,15 +34,22 @@ const POLICY: Policy = Policy {
 };
 
 /// A shard in which Bob has a device with one-time prekeys, and Alice has fetched once.
-static STATE: LazyLock<MemoryState> = LazyLock::new(|| {
-    let mut state = MemoryState::default();
-    for (batch, index) in batches().iter().zip(1..) {
+static STATE: LazyLock<MemoryState> = LazyLock::new(|| after(MemoryState::default(), &batches()));
+
+fn after(mut state: MemoryState, batches: &[Batch]) -> MemoryState {
+    for (batch, index) in batches.iter().zip(1..) {
         let applied =
             apply(&state, LogIndex(index), batch).expect("a state in memory has no faults");
         state.commit(applied.changes);
     }
     state
-});
+}
+
+fn new_target() -> MemoryState {
+    let mut state = MemoryState::default();
+    state.commit(split::new_target());
+    state
+}
 
 fn batch(commands: Vec<Command>) -> Batch {
     Batch { time: NOW, wall: NOW, policy: POLICY, commands }
@@ -74,6 +85,29 @@ fn batches() -> Vec<Batch> {
     ]
 }
 
+fn release_bob() -> Command {
+    Command::Release(Release { adopted: 0, to: u64::from(UserHash::of(&bob()).0) + 1 })
+}
+
+/// The parts in which Bob moves to another shard.
+fn imports() -> Vec<Command> {
+    let source = after(STATE.clone(), &[batch(vec![release_bob()])]);
+    let export = Export::of(&source, LogIndex(4), 500).expect("no faults");
+    let mut export = export.expect("Bob is released");
+    let parts = std::iter::from_fn(|| export.next_part(&source).expect("no faults"));
+    parts.map(|part| Command::Import(part.into())).collect()
+}
+
+fn tlog_steps() -> Vec<Command> {
+    let list = TlogList { label: [1; 32], version: ListVersion::default(), commitment: [2; 32] };
+    let steps = [
+        TlogStep::Sequence { vrf_key: [3; 32], step: 0, lists: vec![list] },
+        TlogStep::Dequeue { end: 1 },
+        TlogStep::Publish { size: 1, checkpoint: "a checkpoint".to_owned() },
+    ];
+    steps.map(Command::Tlog).into()
+}
+
 /// Applying takes any batch: it refuses, and never faults; and it does the same twice.
 pub(crate) fn run_entry(data: &[u8]) {
     comes_back(data, |bytes| encode(entry::decode(bytes).ok()?));
@@ -96,10 +130,17 @@ pub(crate) fn run_entry(data: &[u8]) {
     state.commit(applied.changes);
     let query = Query::status(bob(), DeviceId(1));
     query::answer(&state, &query).expect("the state can be read");
+
+    // A shard that owns everybody refuses every import. Other commands are left out, because a target trusts its source
+    // that no record is missing.
+    let mut imports = batch;
+    imports.commands.retain(|command| matches!(command, Command::Import(_)));
+    after(new_target(), &[imports]);
 }
 
 pub(crate) fn entries() -> Vec<Vec<u8>> {
-    batches().into_iter().map(|batch| encode(batch).expect("it is small")).collect()
+    let others = [vec![release_bob(), fetch("third")], imports(), tlog_steps()].map(batch);
+    batches().into_iter().chain(others).map(|batch| encode(batch).expect("it is small")).collect()
 }
 
 fn encode(Batch { time, wall, policy, commands }: Batch) -> Option<Vec<u8>> {
@@ -113,7 +154,12 @@ pub(crate) fn run_record(data: &[u8]) {
 }
 
 pub(crate) fn records() -> Vec<Vec<u8>> {
-    let records = STATE.records().map(|(key, value)| {
+    let mut unfinished = imports();
+    unfinished.pop();
+    let target = after(new_target(), &[batch(unfinished)]);
+    let logged = after(STATE.clone(), &[batch(tlog_steps())]);
+    let records = [&*STATE, &target, &logged].into_iter().flat_map(MemoryState::records);
+    let records = records.map(|(key, value)| {
         let length = u8::try_from(key.len()).expect("a key of short names is short");
         [&[length], key, value].concat()
     });

@@ -24,6 +24,7 @@ const REQUESTS: &[Again] = &[
     again::<bundle::FetchMany>,
     again::<report::Report>,
     again::<cluster::Replace>,
+    again::<cluster::Split>,
 ];
 
 const REPLIES: &[Again] = &[
@@ -108,6 +109,7 @@ pub(crate) fn request_bodies() -> Vec<Vec<u8>> {
         json!({"users": [{"user": "bob", "devices": [1]}, {"user": "carol"}]}),
         json!({"opk_missing": 3, "aead_failed": 1}),
         json!({"old": 1, "new": 4}),
+        json!({"shards": 8}),
     ])
 }
 
@@ -156,6 +158,10 @@ pub(crate) fn reply_bodies() -> Vec<Vec<u8>> {
             "placement": [{"shard": 0, "leader": 1, "replicas": [1], "learners": [], "target": null}],
             "voting_regions": ["eu"],
             "rebalancing": false, "membership_leader": 1,
+            "splitting": {
+                "shards": 1, "shards_wanted": 4, "postponed": "node 2 does not answer",
+                "running": {"source": 0, "target": 1, "percent": 40},
+            },
             "shards": [{
                 "shard": 0, "leader": 1, "term": 1, "last_log": 2, "applied": 2, "voters": [1],
                 "learners": [], "in_contact": true,
