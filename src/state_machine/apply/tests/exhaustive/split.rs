@@ -14,6 +14,7 @@ use crate::{
     outcome::Refusal,
     owner_of,
     query::{self, Query, QueryResult},
+    split::PART_BYTES,
 };
 
 /// Each key of this kind has a record of its own, which expires with the retry of its fetch.
@@ -259,23 +260,25 @@ impl Model<'_> {
     }
 }
 
-fn check(setup: &Setup) {
+/// Returns the number of parts of the longest export.
+fn check(setup: &Setup) -> Option<usize> {
     let inspect = |replicas: &Replicas| setup.inspect(replicas);
     let mut states = States::new(&inspect);
     let shards = [setup.source(), Replicas::of_new_target()].map(|it| states.add(it));
     let mut model = Model { setup, bounds: setup.bounds(), states };
     let first = World { shards, views: Vec::new(), answered: Vec::new() };
     let worlds = explore(first, |world| model.next(world));
-    let mut views = worlds.iter().flat_map(|world| &world.views);
-    assert!(views.any(|view| model.states[*view].export.len() > 2), "exports need several parts");
+    let views = worlds.iter().flat_map(|world| &world.views);
+    views.map(|view| model.states[*view].export.len()).max()
 }
 
 #[test]
 fn a_user_keeps_its_keys_and_retries_however_the_parts_of_exports_arrive() {
-    check(&Setup::new(1, &[0, 0, 0], 1));
+    assert!(check(&Setup::new(1, &[0, 0, 0], 1)) > Some(8));
 }
 
 #[test]
 fn users_keep_their_keys_and_retries_however_the_rounds_of_a_split_overlap() {
-    check(&Setup::new(2, &[1, 0, 1], 500));
+    assert!(check(&Setup::new(2, &[1, 0, 1], 500)) > Some(2));
+    assert_eq!(check(&Setup::new(2, &[1, 0], PART_BYTES)), Some(1));
 }
