@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
 use oncekey_admin::issuer::Issuer;
 use oncekey_client::{
     Client, NewDevice, SqliteKeyStore, WriteError,
@@ -12,7 +13,7 @@ use oncekey_types::UserId;
 
 use crate::{
     Cluster, Recorded,
-    history::{Recorder, record::Call},
+    history::{Operation, Recorder, record::Call},
     workload::{Fetcher, Load, Workload},
 };
 
@@ -81,16 +82,19 @@ impl Bob {
     /// Sends every undecided request again, drains the pools, and repeats some of the answered requests.
     /// Afterwards a checker can account for every key.
     pub async fn settle(&self, fetcher: &Fetcher) -> Result<()> {
-        self.resend(fetcher, false).await?;
+        // The reads come first, because they show whether the user has moved, which leaves more requests undecided.
         let mut left = 0;
         for device in &self.devices {
             left = retry(async || device.status().await).await?.server.pool.count.max(left);
         }
+        self.resend(fetcher, self.recorder.history()?.undecided(), usize::MAX).await?;
         let each = usize::try_from(left)? / DRAINERS + 1;
         // Requests of all users share a table in their shard, so the label contains the user.
         let drain = Load::new(format!("drain-{}", self.user), DRAINERS, each);
         Workload::start(fetcher, &drain).finish().await?;
-        self.resend(fetcher, true).await?;
+        let history = self.recorder.history()?;
+        let answered = history.fetches().filter(|fetch| fetch.answer().is_some());
+        self.resend(fetcher, answered.step_by(RESEND_EVERY), RESEND_MAX).await?;
         for device in &self.devices {
             let count = retry(async || device.status().await).await?.server.pool.count;
             ensure!(count == 0, "{count} keys are left after the drain");
@@ -98,21 +102,28 @@ impl Bob {
         Ok(())
     }
 
-    /// Sends some answered requests again, or all others.
-    async fn resend(&self, fetcher: &Fetcher, is_answered: bool) -> Result<()> {
-        let history = self.recorder.history()?;
-        let requests = history.fetches().filter_map(|fetch| match &fetch.call {
+    /// Sends those of the `operations` again that fetch this user's bundles, but no more than `most`.
+    async fn resend<'a>(
+        &self,
+        fetcher: &Fetcher,
+        operations: impl Iterator<Item = &'a Operation>,
+        most: usize,
+    ) -> Result<()> {
+        let requests = operations.filter_map(|operation| match &operation.call {
             // The fetcher asks for all devices, with or without a key.
             Call::Fetch { user, request, devices: None, require_opk: false, .. }
-                if *user == self.user && fetch.answer().is_some() == is_answered =>
+                if *user == self.user =>
             {
-                Some((&fetch.client, request))
+                Some((&operation.client, request))
             }
             _ => None,
         });
-        let (every, most) = if is_answered { (RESEND_EVERY, RESEND_MAX) } else { (1, usize::MAX) };
-        for (number, (client, request)) in requests.step_by(every).take(most).enumerate() {
-            fetcher.fetch(&client.parse()?, request, number).await?;
+        let requests: Vec<_> = requests.take(most).enumerate().collect();
+        for requests in requests.chunks(DRAINERS) {
+            let fetches = requests.iter().map(async |(number, (client, request))| {
+                fetcher.fetch(&client.parse()?, request, *number).await
+            });
+            try_join_all(fetches).await?;
         }
         Ok(())
     }

@@ -4,6 +4,9 @@
 //! ones. A device that has registered again since then has other keys, and withholds one-time prekeys. A device
 //! that was removed is missing. A retry after the servers have forgotten the answer is a new request; record it
 //! under another idempotency key.
+//!
+//! After its user has moved to another shard, a fetch has the log index of the import. If it got no key before, it
+//! counts as a new request there.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,24 +14,34 @@ use oncekey_types::DeviceId;
 
 use super::{Finding, Invariant};
 use crate::history::{
-    History,
+    Arrivals, History, Try,
     record::{Bundle, Issue, Outcome},
 };
 
 pub(super) fn check(history: &History) -> Finding {
     let mut finding = Finding::new(Invariant::Idempotence);
+    let arrivals = Arrivals::of(history);
     for operation in history.operations.iter().filter(|operation| !operation.is_read()) {
-        let answers: Vec<_> = operation.answers().map(|call| &call.outcome).collect();
-        let is_removed = |device| history.removals(operation.call.user()).contains(&device);
-        for pair in answers.windows(2) {
+        let user = operation.call.user();
+        let is_removed = |device| history.removals(user).contains(&device);
+        let is_in_place = |first: &Try, second: &Try| {
+            let index = |answer: &Try| answer.outcome.place()?.index;
+            match first.shard().zip(second.shard()) {
+                Some((from, to)) if from != to => arrivals.may_be_import(user, second),
+                _ => index(first).zip(index(second)).is_none_or(|(first, second)| first == second),
+            }
+        };
+        for pair in operation.executions().iter().flat_map(|answers| answers.windows(2)) {
             finding.checked += 1;
-            let (first, second) = (pair[0], pair[1]);
-            if !is_same(first, second, is_removed) {
+            let (first, second) = (&pair[0].outcome, &pair[1].outcome);
+            let is_misplaced = operation.is_fetch() && !is_in_place(pair[0], pair[1]);
+            if is_misplaced || !is_same(first, second, is_removed) {
                 finding.violation(format!("{operation} got {first:?} and then {second:?}"));
             }
         }
         let mut keys = BTreeMap::new();
-        for &Bundle { device, kind, opk, .. } in answers.iter().flat_map(|it| it.bundles()) {
+        let bundles = operation.answers().flat_map(|answer| answer.outcome.bundles());
+        for &Bundle { device, kind, opk, .. } in bundles {
             if matches!(opk, Issue::Issued(_)) && *keys.entry((device, kind)).or_insert(opk) != opk
             {
                 finding.violation(format!("{operation} got a second key of device {device}"));
@@ -43,12 +56,7 @@ pub(super) fn check(history: &History) -> Finding {
 
 fn is_same(first: &Outcome, second: &Outcome, is_removed: impl Fn(DeviceId) -> bool) -> bool {
     match (first, second) {
-        (
-            Outcome::Fetched { at, bundles },
-            Outcome::Fetched { at: other_at, bundles: other_bundles },
-        ) => {
-            let is_same_entry =
-                at.index.is_none_or(|index| other_at.index.is_none_or(|it| it == index));
+        (Outcome::Fetched { bundles, .. }, Outcome::Fetched { bundles: other_bundles, .. }) => {
             let is_later = |(first, second): (&Bundle, &Bundle)| {
                 let spk = if first.spk.0 < second.spk.0 { first.spk } else { second.spk };
                 let is_replaced =
@@ -60,12 +68,11 @@ fn is_same(first: &Outcome, second: &Outcome, is_removed: impl Fn(DeviceId) -> b
             };
             let pool = |bundle: &Bundle| (bundle.device, bundle.kind);
             let pools: BTreeSet<_> = bundles.iter().chain(other_bundles).map(pool).collect();
-            let has_same_keys = pools.into_iter().all(|(device, kind)| {
+            pools.into_iter().all(|(device, kind)| {
                 let [first, second] = [bundles, other_bundles]
                     .map(|all| all.iter().find(|it| pool(it) == (device, kind)));
                 first.zip(second).map_or_else(|| is_removed(device), is_later)
-            });
-            has_same_keys && is_same_entry
+            })
         }
         (
             Outcome::Written { registration, pool, .. },

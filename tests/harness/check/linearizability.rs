@@ -4,19 +4,23 @@
 //! to search:
 //!
 //! - An operation that was sent after the answer to another one has a higher index in the same shard.
-//! - In the order of the indexes, a correct [account](super::account) gives all answers about a
-//!   user. A lost key contradicts the next answer about its pool, so drain and read every pool at
-//!   the end of a run.
+//! - A user moves only to shards with higher ids. Indexes of different shards say nothing about each other.
+//! - In the order of the shards and their indexes, a correct [account](super::account) gives all answers about a
+//!   user. A lost key contradicts the next answer about its pool, so drain and read every pool at the end of a run.
 //!
-//! Operations of one entry may come in any order, and the index of a repeated write is too high. [`explain`]
-//! tries what is left, depth first (Wing and Gong, *Testing and verifying concurrent objects*, 1993).
+//! Operations of one entry may come in any order. The position of a repeated write is too late, and so is that of a
+//! fetch that has moved with its user: it names the import. [`explain`] tries what is left, depth first (Wing and
+//! Gong, *Testing and verifying concurrent objects*, 1993).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oncekey_types::{DeviceId, LogIndex, UserId};
+use oncekey_types::{DeviceId, LogIndex, ShardId, UserId};
 
 use super::{Finding, Invariant, account::Account};
-use crate::history::{History, Operation, Try, record::At};
+use crate::history::{
+    Arrivals, History, Operation, Try,
+    record::{At, Issue},
+};
 
 /// A search that takes more steps has found no order.
 const STEPS_MAX: usize = 1_000_000;
@@ -24,41 +28,73 @@ const STEPS_MAX: usize = 1_000_000;
 /// explains each device on its own, and so does not check that a fetch reads all of them at the same moment.
 const DEVICES_TOGETHER_MAX: usize = 3;
 
-/// An operation that was answered.
+/// A log entry. The entries about one user are in this order.
+type Position = (Option<ShardId>, LogIndex);
+
+/// For each position, the entries that may have been committed there although their answer names a later one.
+type Early = BTreeMap<Position, BTreeSet<usize>>;
+
+/// An operation that was carried out, with its first answer.
 #[derive(Clone, Copy)]
 struct Entry<'a> {
     operation: &'a Operation,
     answer: &'a Try,
-    index: LogIndex,
-    /// The highest index that was answered before the operation was sent.
-    floor: Option<LogIndex>,
+    position: Position,
+    /// Whether it may have been committed before that position.
+    may_be_early: bool,
 }
+
+/// The highest value that answers have named, as time goes by.
+struct Highest<'a, T>(Vec<(At, T, &'a Operation)>);
+
+impl<'a, T: Ord + Copy> Highest<'a, T> {
+    fn of(answers: impl Iterator<Item = (At, T, &'a Operation)>) -> Self {
+        let mut answers: Vec<_> = answers.collect();
+        answers.sort_by_key(|(returned, ..)| *returned);
+        answers.dedup_by(|(_, next, _), (_, highest, _)| next <= highest);
+        Self(answers)
+    }
+
+    fn before(&self, time: At) -> Option<(T, &'a Operation)> {
+        let earlier = self.0.partition_point(|(returned, ..)| *returned < time);
+        self.0[..earlier].last().map(|&(_, value, operation)| (value, operation))
+    }
+}
+
+/// What was answered when. An operation that is sent later must come after that.
+struct Floors<'a> {
+    indexes: BTreeMap<Log<'a>, Highest<'a, LogIndex>>,
+    shards: BTreeMap<&'a UserId, Highest<'a, ShardId>>,
+}
+
+/// A shard. Without one, an account is a log of its own.
+type Log<'a> = Result<ShardId, &'a UserId>;
 
 pub(super) fn check(history: &History) -> Finding {
     let mut finding = Finding::new(Invariant::Linearizability);
-    let (mut undecided, mut without_index) = (BTreeSet::new(), BTreeSet::new());
-    let mut logs: BTreeMap<_, Vec<Entry<'_>>> = BTreeMap::new();
+    let undecided: BTreeSet<_> = history.undecided().map(|it| it.call.user()).collect();
+    let (arrivals, mut without_index) = (Arrivals::of(history), BTreeSet::new());
+    let mut accounts: BTreeMap<&UserId, Vec<Entry<'_>>> = BTreeMap::new();
     for operation in &history.operations {
         let user = operation.call.user();
-        if operation.is_undecided() {
-            undecided.insert(user);
+        for answers in operation.executions() {
+            let Some(answer) = answers.into_iter().min_by_key(|it| it.returned) else { continue };
+            let Some(index) = answer.outcome.place().and_then(|place| place.index) else {
+                without_index.insert(user);
+                continue;
+            };
+            let may_be_early = match operation.is_fetch() {
+                true => arrivals.may_be_import(user, answer) && may_have_key(history, user, answer),
+                false => !operation.is_read(),
+            };
+            let entry =
+                Entry { operation, answer, position: (answer.shard(), index), may_be_early };
+            accounts.entry(user).or_default().push(entry);
         }
-        let Some(answer) = operation.answer() else { continue };
-        let Some(place) = answer.outcome.place() else { continue };
-        let Some(index) = place.index else {
-            without_index.insert(user);
-            continue;
-        };
-        // Without a shard, an account is a log of its own.
-        let log = (place.shard, place.shard.is_none().then_some(user));
-        logs.entry(log).or_default().push(Entry { operation, answer, index, floor: None });
     }
-    for log in logs.values_mut() {
-        check_times(log, &mut finding);
-    }
-    let mut accounts: BTreeMap<&UserId, Vec<Entry<'_>>> = BTreeMap::new();
-    for entry in logs.into_values().flatten() {
-        accounts.entry(entry.operation.call.user()).or_default().push(entry);
+    let floors = Floors::of(&accounts);
+    for entry in accounts.values().flatten() {
+        floors.check(entry, &mut finding);
     }
     for (users, why) in [
         (&undecided, "operations without an outcome"),
@@ -71,36 +107,94 @@ pub(super) fn check(history: &History) -> Finding {
     accounts.retain(|user, _| !undecided.contains(user) && !without_index.contains(user));
     for (user, entries) in &accounts {
         finding.checked += 1;
-        if let Some((operation, why)) = explain_account(entries, &history.removals(user)) {
+        if let Some((operation, why)) = explain_account(entries, &history.removals(user), &floors) {
             finding.violation(format!("the log does not explain {operation}: {why}"));
         }
     }
     finding
 }
 
-/// Fills in the floors. Indexes must grow with time.
-fn check_times(log: &mut [Entry<'_>], finding: &mut Finding) {
-    log.sort_by_key(|entry| entry.operation.invoked());
-    let answered = log.iter().map(|entry| (entry.answer.returned, entry.index, entry.operation));
-    let mut answered: Vec<_> = answered.collect();
-    answered.sort_by_key(|(returned, ..)| *returned);
-    let mut answered = answered.into_iter().peekable();
-    let mut highest: Option<(LogIndex, &Operation)> = None;
-    for entry in log {
-        let invoked: At = entry.operation.invoked();
-        while let Some((_, index, operation)) = answered.next_if(|(at, ..)| *at < invoked) {
-            if highest.is_none_or(|(highest, _)| highest < index) {
-                highest = Some((index, operation));
+/// Whether the fetch may have taken a key. A retry does not show the key of a device that has registered again, or
+/// was removed.
+fn may_have_key(history: &History, user: &UserId, answer: &Try) -> bool {
+    answer.outcome.bundles().iter().any(|bundle| bundle.opk != Issue::Exhausted)
+        || !history.removals(user).is_empty()
+}
+
+impl<'a> Floors<'a> {
+    fn of(accounts: &BTreeMap<&'a UserId, Vec<Entry<'a>>>) -> Self {
+        let (mut logs, mut shards) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        for (user, entries) in accounts {
+            for &Entry { operation, answer, position: (shard, index), .. } in entries {
+                logs.entry(shard.ok_or(*user)).or_default().push((
+                    answer.returned,
+                    index,
+                    operation,
+                ));
             }
+            let answers = entries.iter().flat_map(|&Entry { operation, .. }| {
+                operation
+                    .answers()
+                    .filter_map(move |it| Some((it.returned, it.shard()?, operation)))
+            });
+            shards.insert(*user, Highest::of(answers));
         }
-        let Some((floor, before)) = highest else { continue };
-        entry.floor = Some(floor);
-        let Entry { operation, index, .. } = entry;
-        if *index < floor || (*index == floor && !operation.is_read()) {
+        let logs = logs.into_iter().map(|(log, answers)| (log, Highest::of(answers.into_iter())));
+        Self { indexes: logs.collect(), shards }
+    }
+
+    /// The highest index of `shard` that was answered before `operation` was sent.
+    fn index(
+        &self,
+        shard: Option<ShardId>,
+        operation: &'a Operation,
+    ) -> Option<(LogIndex, &'a Operation)> {
+        self.indexes.get(&shard.ok_or(operation.call.user()))?.before(operation.invoked())
+    }
+
+    /// The last shard that has answered about the user of `operation` before `time`.
+    fn shard(&self, operation: &Operation, time: At) -> Option<(ShardId, &'a Operation)> {
+        self.shards.get(operation.call.user())?.before(time)
+    }
+
+    /// Indexes must grow with time, and so must the shard of a user.
+    fn check(&self, entry: &Entry<'a>, finding: &mut Finding) {
+        let Entry { operation, position: (shard, index), .. } = *entry;
+        if let Some((floor, before)) = self.index(shard, operation)
+            && (index < floor || (index == floor && !operation.is_read()))
+        {
             finding.violation(format!(
                 "{operation} has log index {index}, and {before}, which was answered before, has {floor}"
             ));
         }
+        for answer in operation.answers() {
+            if let Some((shard, (floor, before))) =
+                answer.shard().zip(self.shard(operation, answer.invoked))
+                && shard < floor
+            {
+                finding.violation(format!(
+                    "shard {shard} answered {operation}, although shard {floor} had answered {before}"
+                ));
+            }
+        }
+    }
+
+    /// Finds the earlier positions of the `entries` of one account, which must be in order.
+    fn early(&self, entries: &[Entry<'a>]) -> Early {
+        let mut early = Early::new();
+        for (place, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.may_be_early) {
+            let Entry { operation, position: named, .. } = *entry;
+            let first_shard = self.shard(operation, operation.invoked()).map(|(shard, _)| shard);
+            let is_possible = |&(shard, index): &Position| {
+                shard >= first_shard
+                    && self.index(shard, operation).is_none_or(|(floor, _)| index > floor)
+            };
+            let before = entries[..place].iter().rev().map(|entry| entry.position);
+            for position in before.take_while(is_possible).filter(|position| *position < named) {
+                early.entry(position).or_default().insert(place);
+            }
+        }
+        early
     }
 }
 
@@ -117,26 +211,32 @@ struct Step<'a> {
 fn explain_account<'a>(
     entries: &[Entry<'a>],
     removals: &BTreeSet<DeviceId>,
+    floors: &Floors<'a>,
 ) -> Option<(&'a Operation, String)> {
     let account = |only| Account::new(only, removals.clone());
     let devices: BTreeSet<_> = entries.iter().filter_map(|it| it.operation.call.device()).collect();
     if devices.len() <= DEVICES_TOGETHER_MAX {
-        return explain(&mut entries.to_vec(), account(None));
+        return explain(&mut entries.to_vec(), account(None), floors);
     }
     devices.into_iter().find_map(|device| {
         let concerns = |it: &&Entry<'_>| it.operation.call.device().is_none_or(|it| it == device);
         explain(
             &mut entries.iter().filter(concerns).copied().collect::<Vec<_>>(),
             account(Some(device)),
+            floors,
         )
     })
 }
 
 /// Looks for an order of the entries of an account in which each gets its answer. Returns the operation at
 /// which the longest attempt ended, and why, if there is none.
-fn explain<'a>(entries: &mut [Entry<'a>], account: Account<'a>) -> Option<(&'a Operation, String)> {
-    entries.sort_by_key(|it| (it.index, it.operation.is_read(), it.operation.invoked()));
-    let early = early_writes(entries);
+fn explain<'a>(
+    entries: &mut [Entry<'a>],
+    account: Account<'a>,
+    floors: &Floors<'a>,
+) -> Option<(&'a Operation, String)> {
+    entries.sort_by_key(|it| (it.position, it.operation.is_read(), it.operation.invoked()));
+    let early = floors.early(entries);
     let mut seen = BTreeSet::new();
     let mut first = Step { account, ..Step::default() };
     let mut longest = first.choose(entries, &early).map(|stuck| (0, stuck));
@@ -167,36 +267,16 @@ fn explain<'a>(entries: &mut [Entry<'a>], account: Account<'a>) -> Option<(&'a O
     Some((entries[place].operation, why))
 }
 
-/// For each index, the writes that may have been committed there although their answer names a later one.
-fn early_writes(entries: &[Entry<'_>]) -> BTreeMap<LogIndex, BTreeSet<usize>> {
-    let mut early: BTreeMap<_, BTreeSet<usize>> = BTreeMap::new();
-    for (place, write) in entries.iter().enumerate() {
-        if write.operation.is_fetch() || write.operation.is_read() {
-            continue;
-        }
-        let before = entries[..place].iter().rev().map(|entry| entry.index);
-        for index in before.take_while(|index| Some(*index) > write.floor) {
-            if index < write.index {
-                early.entry(index).or_default().insert(place);
-            }
-        }
-    }
-    early
-}
-
 impl<'a> Step<'a> {
     /// Fills in the choices. If there is none, returns the first entry that does not get its answer, and why.
-    fn choose(
-        &mut self,
-        entries: &[Entry<'a>],
-        early: &BTreeMap<LogIndex, BTreeSet<usize>>,
-    ) -> Option<(usize, String)> {
+    fn choose(&mut self, entries: &[Entry<'a>], early: &Early) -> Option<(usize, String)> {
         let first = entries.get(self.next)?;
         let is_due = |entry: &Entry<'_>| {
-            entry.index == first.index && entry.operation.is_read() == first.operation.is_read()
+            entry.position == first.position
+                && entry.operation.is_read() == first.operation.is_read()
         };
         let due = (self.next..).take_while(|place| entries.get(*place).is_some_and(is_due));
-        let early = early.get(&first.index).into_iter().flatten().copied();
+        let early = early.get(&first.position).into_iter().flatten().copied();
         let mut stuck = None;
         for place in due.chain(early).filter(|place| !self.ahead.contains(place)) {
             let Entry { operation, answer, .. } = &entries[place];

@@ -3,6 +3,7 @@
 //! [`Recorder`] writes a history to a file as it happens, [`History`] reads it back, and
 //! [`check`](crate::check) checks it. A call without an answer is undecided, never failed.
 
+mod arrivals;
 pub mod record;
 mod recorder;
 mod summary;
@@ -18,8 +19,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use oncekey_types::{DeviceId, Seq, UserId};
+use oncekey_types::{DeviceId, Seq, ShardId, UserId};
 
+pub(crate) use arrivals::Arrivals;
 use record::{
     At, Begin, Call, CallNumber, Event, FORMAT, Invoke, Outcome, Record, Replica, Return, VERSION,
 };
@@ -221,10 +223,32 @@ impl Operation {
         self.answer().map_or(At::NEVER, |call| call.returned)
     }
 
-    /// Whether it may have changed something and nobody knows.
-    pub fn is_undecided(&self) -> bool {
-        let refused = |call: &Try| matches!(call.outcome, Outcome::Refused { .. });
-        !self.is_read() && self.answer().is_none() && !self.tries.iter().all(refused)
+    /// The answers in the order of their shards, in one group for each time that the operation was carried out. Only a
+    /// fetch that was [forgotten](Self::is_forgotten) is carried out again.
+    pub(crate) fn executions(&self) -> Vec<Vec<&Try>> {
+        let mut answers: Vec<_> = self.answers().collect();
+        answers.sort_by_key(|answer| answer.shard());
+        let mut executions: Vec<Vec<&Try>> = Vec::new();
+        for answer in answers {
+            let is_moved = |last: &[&Try]| last.iter().all(|it| it.shard() < answer.shard());
+            match executions.last_mut() {
+                Some(last) if !(is_moved(last) && self.is_forgotten(last)) => last.push(answer),
+                _ => executions.push(vec![answer]),
+            }
+        }
+        executions
+    }
+
+    /// Whether a split leaves the operation with these `answers` behind, because it is a fetch that got no key.
+    fn is_forgotten(&self, answers: &[&Try]) -> bool {
+        self.is_fetch() && answers.iter().all(|answer| answer.outcome.issued().next().is_none())
+    }
+}
+
+impl Try {
+    /// The shard that answered, if that is known.
+    pub(crate) fn shard(&self) -> Option<ShardId> {
+        self.outcome.place()?.shard
     }
 }
 

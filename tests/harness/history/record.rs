@@ -151,7 +151,7 @@ pub struct Return {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Outcome {
     Fetched {
-        /// Where the fetch was first committed.
+        /// Where the fetch was first committed, or where a shard has imported it with its user.
         at: Place,
         /// One for each device and kind, in the order of the device ids and then of the kinds.
         bundles: Vec<Bundle>,

@@ -55,7 +55,7 @@ fn calls_of_a_client_with_the_same_content_are_one_operation() {
     let [alices, bobs] = &history.operations[..] else { panic!("{history:?}") };
     assert_eq!(alices.answer().unwrap().number, again);
     assert_eq!((alices.invoked(), alices.tries.len()), (alices.tries[0].invoked, 2));
-    assert!(!alices.is_undecided() && bobs.is_undecided());
+    assert!(history.undecided().map(|it| &it.client).eq([&bobs.client]));
     assert!(Recorder::create(&path, "another").is_err(), "a history was overwritten");
 }
 
@@ -69,7 +69,7 @@ fn an_incomplete_last_line_is_ignored() {
     for length in last + 1..whole.len() - 1 {
         let history = History::read(&whole.as_bytes()[..length]).unwrap();
         assert_eq!(history.torn_bytes, Some(length - last));
-        assert!(history.operations[0].is_undecided(), "cut at {length}");
+        assert_eq!(history.undecided().count(), 1, "cut at {length}");
     }
     // Only the line break is missing.
     let history = History::read(&whole.as_bytes()[..whole.len() - 1]).unwrap();

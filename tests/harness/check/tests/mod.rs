@@ -1,5 +1,7 @@
 //! Short histories, written call by call.
 
+mod splits;
+
 use oncekey_types::{
     DeviceId, LogIndex, NodeId, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, ShardId,
     SignedPreKeyId,
@@ -17,10 +19,12 @@ use crate::history::record::{
 /// When a call was sent and answered; 0 when it was not answered.
 type Span = (u64, u64);
 
-/// A history of one shard, about device 1 unless said otherwise. Each call has the next log index.
+/// A history about device 1 unless said otherwise. Each call has the next log index.
+#[derive(Clone)]
 struct Story {
     records: Vec<Record>,
     next: CallNumber,
+    shard: u16,
     /// Index of the last call.
     index: u64,
     user: &'static str,
@@ -41,6 +45,7 @@ impl Story {
         let mut story = Self {
             records,
             next: 0,
+            shard: 0,
             index: 0,
             user: "bob",
             registration: 1,
@@ -64,7 +69,7 @@ impl Story {
         self.records.push(Record::Invoke(Invoke { op, at_ns: At(span.0), client, call }));
         if span.1 > 0 {
             let index = Some(LogIndex(self.index));
-            let outcome = answer(Place { shard: Some(ShardId(0)), index, leader: None });
+            let outcome = answer(Place { shard: Some(ShardId(self.shard)), index, leader: None });
             let ended = Return { op, at_ns: At(span.1), node: None, attempts: 1, outcome };
             self.records.push(Record::Return(ended));
         }
@@ -221,7 +226,7 @@ fn a_retry_with_another_answer_is_found() {
     story.upload((8, 9), &[2], 1);
     story.holds();
     assert_eq!(story.check(Idempotence).checked, 2);
-    let mut pops_again = Story { records: story.records.clone(), ..story };
+    let mut pops_again = story;
     pops_again.fetch("a", (10, 11), &[Some(1)]);
     pops_again.breaks(Idempotence, "fetch a by alice (call 1, 2, 5)");
     pops_again.upload((12, 13), &[2], 2);
@@ -283,7 +288,7 @@ fn a_retry_lacks_a_device_only_if_that_was_removed_and_never_gets_a_second_key()
         };
         let mut story = Story::new(&[1, 2]);
         story.fetch("a", (2, first_answer), &[Some(1)]);
-        let mut not_removed = Story { records: story.records.clone(), ..story };
+        let mut not_removed = story.clone();
         retry(&mut not_removed, (6, 7), &[]);
         not_removed.breaks(if first_answer > 0 { Idempotence } else { Linearizability }, "fetch a");
         story.remove((4, 5));
