@@ -263,17 +263,14 @@ impl Started {
     }
 
     /// Whether the node `from` may submit `command` to `shard` without a client's request: only fetches, records for a
-    /// restore that an operator has begun, users whom its own shard hands over, and dequeuing by a node that may
-    /// publish the transparency log.
+    /// restore that an operator has begun, users whom its own shard hands over, and dequeuing by the node that
+    /// publishes the transparency log.
     fn needs_no_request(&self, from: NodeId, shard: &Shard, command: &Command) -> bool {
         match command {
             Command::Fetch(_) => true,
             Command::Import(import) => self.may_import(from, shard, import.range),
             Command::Restore(restore) => !matches!(restore.step, RestoreStep::Begin(_)),
-            Command::Tlog(TlogStep::Dequeue { .. }) => {
-                let first = self.groups.get(ShardId::FIRST);
-                first.is_some_and(|first| self.groups.may_lead(from, first))
-            }
+            Command::Tlog(TlogStep::Dequeue { .. }) => self.leads(from, ShardId::FIRST),
             Command::Register(_)
             | Command::ReplaceSignedPreKey(_)
             | Command::AddOneTimePreKeys(_)
@@ -287,12 +284,13 @@ impl Started {
     /// Whether a split is running that moves the users in `range` to `target`, and `from` leads its source.
     fn may_import(&self, from: NodeId, target: &Shard, range: HashRange) -> bool {
         let Some(split) = self.groups.membership.state().split() else { return false };
-        let leads = |source: &Arc<Group>| {
-            source.destination() == Some(from) && self.groups.may_lead(from, source)
-        };
-        split.target == target.id()
-            && split.range.covers(range)
-            && self.groups.get(split.source).is_some_and(leads)
+        split.target == target.id() && split.range.covers(range) && self.leads(from, split.source)
+    }
+
+    /// Whether this node takes `node` for the leader of `shard`.
+    fn leads(&self, node: NodeId, shard: ShardId) -> bool {
+        let group = self.groups.get(shard);
+        group.is_some_and(|it| it.destination() == Some(node) && self.groups.may_lead(node, it))
     }
 
     async fn write(

@@ -33,7 +33,7 @@ use tokio::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 
 /// Version of the peer protocol that is spoken here.
-const PROTOCOL: u32 = 5;
+const PROTOCOL: u32 = 6;
 /// A log position that no node has reached, and a proof that nobody made.
 const AHEAD: (u64, u64) = (1 << 40, 1);
 /// The same as nodes greet with it.
@@ -45,7 +45,7 @@ const OK: u8 = 0;
 const PING: u8 = 9;
 
 /// The fields of a greeting. The last one says whether it only asks a question.
-type Greeting = ((u32, u32), String, u16, u64, u64, (u64, u64, u64, u64), (String, String), u32);
+type Greeting = ((u32, u32), String, u64, u64, (u64, u64, u64, u64), (String, String), u32);
 
 /// A node's identity in the hands of an attacker. The node itself is stopped.
 pub(crate) struct Compromised {
@@ -248,11 +248,10 @@ pub(crate) struct Connection {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Request<'a> {
     Ping,
-    /// In the name of nobody.
-    RemoveDevice {
+    /// A command as it is, without a client's request.
+    Submit {
         shard: u16,
-        user: &'a str,
-        device: u32,
+        command: Command<'a>,
     },
     /// What a client's request asks for, as the other nodes encode it.
     Write {
@@ -277,16 +276,45 @@ pub(crate) enum Request<'a> {
     },
 }
 
+/// A command of the state machine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Command<'a> {
+    /// In the name of nobody.
+    RemoveDevice { user: &'a str, device: u32 },
+    /// Give up users, as the source of a split does.
+    Release,
+    /// Take over users, as the target of a split does.
+    Import,
+    /// Forget all device lists that wait for the transparency log.
+    Dequeue,
+}
+
+impl Command<'_> {
+    fn encode(self) -> Result<Vec<u8>> {
+        let (lower_half, none) = ((0u64, 1u64 << 31), 0u8);
+        // Each begins with its ordinal.
+        match self {
+            Self::RemoveDevice { user, device } => {
+                let by_operator = (None::<u8>, 3u32);
+                encode((3u32, user, device, None::<u64>, 1u32, by_operator))
+            }
+            Self::Dequeue => encode((7u32, 2u32, u64::MAX)),
+            Self::Release => encode((8u32, lower_half)),
+            Self::Import => encode((9u32, lower_half, AHEAD.0, 0u64, none, none, none, none)),
+        }
+    }
+}
+
 impl Request<'_> {
     fn encode(self) -> Result<Vec<u8>> {
         const ID: u64 = 1;
-        // Kinds of requests, and the ordinal of a `Command`.
+        // The numbers after the head are the kinds of requests.
         match self {
             Self::Ping => encode((ID, AHEAD, PING)),
-            Self::RemoveDevice { shard, user, device } => {
-                let by_operator = (None::<u8>, 3u32);
-                let command = (3u32, user, device, None::<u64>, 1u32, by_operator);
-                encode((ID, AHEAD, 7u8, shard, [command].as_slice(), [0u8; 0].as_slice()))
+            Self::Submit { shard, command } => {
+                let (commands, traces) = (1u8, 0u8);
+                let head = encode((ID, AHEAD, 7u8, shard, commands))?;
+                Ok([head, command.encode()?, encode(traces)?].concat())
             }
             Self::Write { shard, request } => encode((ID, AHEAD, 15u8, shard, request, None::<u8>)),
             Self::Vote { shard, candidate, term } => {
@@ -321,6 +349,12 @@ impl Connection {
         let (_, head) = decode::<(u64, (u64, u64))>(&frame)?;
         // A reason why there is no reply; or a reply, which may be a `Rejected` or a `ChangeFailure`.
         Ok(match (request, &frame[head..]) {
+            (Request::Submit { .. }, [1, reason @ ..]) => {
+                // A command that is encoded wrongly would be refused too, and prove nothing.
+                let reason = String::from_utf8_lossy(reason);
+                ensure!(reason.contains("lacks the client's request"), "{request:?}: {reason}");
+                Reaction::Refused
+            }
             (_, [1, ..]) => Reaction::Refused,
             (Request::Write { .. }, [0, 1, 0, ..]) => Reaction::NotLeader,
             (Request::Write { .. } | Request::TransferLeadership { .. }, [0, 1, ..]) => {

@@ -7,7 +7,7 @@ mod attacker;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use attacker::{Compromised, Lie, Reaction, Request};
+use attacker::{Command, Compromised, Lie, Reaction, Request};
 use oncekey_client::{Client, FetchOptions, http::HttpTransport};
 use oncekey_harness::Cluster;
 use oncekey_local::wait::{self, Seen};
@@ -72,8 +72,12 @@ async fn a_compromised_member_stops_nobody_and_writes_for_no_device() -> Result<
         // It is served as a member: the refusals are about what it asks for.
         ensure!(connection.ask(Request::Ping).await? == Reaction::Done);
         for shard in 0..SHARDS {
+            let submit = |command| Request::Submit { shard, command };
             for request in [
-                Request::RemoveDevice { shard, user: "bob", device: 1 },
+                submit(Command::RemoveDevice { user: "bob", device: 1 }),
+                submit(Command::Release),
+                submit(Command::Import),
+                submit(Command::Dequeue),
                 Request::Write { shard, request: b"a request that bob did not sign" },
                 Request::Vote { shard, candidate: 1, term: 1000 },
                 // With no term left, the shard would never have a leader again.
@@ -87,8 +91,8 @@ async fn a_compromised_member_stops_nobody_and_writes_for_no_device() -> Result<
             }
         }
     }
-    // Both nodes refuse the votes, and the leader of each shard refuses the writes.
-    ensure!(refused >= 6 * usize::from(SHARDS), "{refused} refusals");
+    // Both nodes refuse the commands and the votes.
+    ensure!(refused >= 12 * usize::from(SHARDS), "{refused} refusals");
 
     let mut flood = JoinSet::new();
     for node in &honest {
