@@ -102,6 +102,17 @@ groups:
           summary: "{{ $labels.job }}: each shard changed its leader {{ $value | humanize }} times in 15 minutes"
           description: "Nodes repeatedly lose contact. Each time, requests wait for a new leader."
           runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#leaders-change
+      # Progress counts whole percents, so even the split of a very large shard changes it within minutes.
+      - alert: OncekeySplitStuck
+        expr: >-
+          max by (job) (oncekey_shards_wanted - oncekey_shards) > 0
+          unless on (job) (changes(oncekey_split_progress_ratio[15m]) > 0 or changes(oncekey_shards[15m]) > 0)
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.job }}: splitting makes no progress; shards left to create: {{ $value }}"
+          description: "Added nodes do not get their share of the users. `oncekey cluster status` says what the split waits for."
+          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#split-stuck
       - alert: OncekeyOverloaded
         expr: sum by (job) (rate(oncekey_http_requests_total{code="overloaded"}[5m])) > 1
         for: 5m

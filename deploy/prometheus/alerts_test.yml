@@ -54,7 +54,10 @@ tests:
       - { series: 'oncekey_certificate_expiry_timestamp_seconds{job="oncekey",instance="n1",certificate="peer"}', values: '2592000x400' }
       - { series: 'oncekey_last_backup_timestamp_seconds{job="oncekey",instance="n1"}', values: '0+15x400' }
       - { series: 'oncekey_tlog_complete_timestamp_seconds{job="oncekey",instance="n1"}', values: '0+15x400' }
+      - { series: 'oncekey_shards{job="oncekey",instance="n1"}', values: '1x400' }
+      - { series: 'oncekey_shards_wanted{job="oncekey",instance="n1"}', values: '1x400' }
     alert_rule_test: &nothing
+      - { eval_time: 95m, alertname: OncekeySplitStuck }
       - { eval_time: 95m, alertname: OncekeyQuorumLost }
       - { eval_time: 95m, alertname: OncekeyShardWithoutLeader }
       - { eval_time: 95m, alertname: OncekeyNodeDown }
@@ -103,6 +106,45 @@ tests:
               summary: "oncekey: the transparency log lacks new device lists"
               description: "After a day, clients ask their users about new contacts."
               runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#transparency-log-behind
+
+  - name: a slow split raises nothing until it stops, and neither do many quick ones; one that never begins does
+    interval: 1m
+    input_series:
+      - { series: 'oncekey_shards{job="slow",instance="n1"}', values: '1x120' }
+      - { series: 'oncekey_shards_wanted{job="slow",instance="n1"}', values: '2x120' }
+      - { series: 'oncekey_split_progress_ratio{job="slow",instance="n1"}', values: '0+0.01x60 0.6x60' }
+      - { series: 'oncekey_shards{job="quick",instance="n1"}', values: '1+1x120' }
+      - { series: 'oncekey_shards_wanted{job="quick",instance="n1"}', values: '256x120' }
+      - { series: 'oncekey_split_progress_ratio{job="quick",instance="n1"}', values: '0x120' }
+      - { series: 'oncekey_shards{job="postponed",instance="n1"}', values: '1x120' }
+      - { series: 'oncekey_shards_wanted{job="postponed",instance="n1"}', values: '1x50 8x70' }
+      - { series: 'oncekey_split_progress_ratio{job="postponed",instance="n1"}', values: '0x120' }
+    alert_rule_test:
+      - { eval_time: 75m, alertname: OncekeySplitStuck }
+      - eval_time: 110m
+        alertname: OncekeySplitStuck
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: slow }
+            exp_annotations:
+              summary: "slow: splitting makes no progress; shards left to create: 1"
+              description: "Added nodes do not get their share of the users. `oncekey cluster status` says what the split waits for."
+              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#split-stuck
+          - exp_labels: { severity: ticket, job: postponed }
+            exp_annotations:
+              summary: "postponed: splitting makes no progress; shards left to create: 7"
+              description: "Added nodes do not get their share of the users. `oncekey cluster status` says what the split waits for."
+              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#split-stuck
+
+  - name: a new shard that has no leader for one scrape wakes nobody
+    interval: 15s
+    input_series:
+      - { series: 'oncekey_shard_leader{job="oncekey",instance="n1",shard="0"}', values: '1x20' }
+      - { series: 'oncekey_shard_in_contact{job="oncekey",instance="n1",shard="0"}', values: '1x20' }
+      - { series: 'oncekey_shard_leader{job="oncekey",instance="n1",shard="1"}', values: '_x4 0 1x15' }
+      - { series: 'oncekey_shard_in_contact{job="oncekey",instance="n1",shard="1"}', values: '_x4 0 1x15' }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: OncekeyShardWithoutLeader }
+      - { eval_time: 1m30s, alertname: OncekeyShardWithoutLeader }
 
   - name: a cluster without load raises nothing
     interval: 15s

@@ -19,6 +19,7 @@ pub(super) const GROUPS: &[(&str, &[Metric])] = &[
     ("Bundles and devices", BUNDLES_AND_DEVICES),
     ("Requests", REQUESTS),
     ("Shards", SHARDS),
+    ("Splits", SPLITS),
     ("Disk and process", DISK_AND_PROCESS),
 ];
 
@@ -330,6 +331,40 @@ const SHARDS: &[Metric] = &[
     histogram("oncekey_entry_commands", &[], "Commands per log entry.", |now, out| {
         out.histogram(&[], &now.app.node.metrics().entry_commands)
     }),
+];
+
+const SPLITS: &[Metric] = &[
+    gauge(
+        "oncekey_shards",
+        &[],
+        "Shards of the cluster, without the one that a split is filling.",
+        |now, out| {
+            let split = now.split.as_ref();
+            out.value(split.map_or(now.status.placement.len(), |it| it.shards.into()));
+        },
+    ),
+    gauge(
+        "oncekey_shards_wanted",
+        &[],
+        "Shards after all [splits](operations.md#grow-a-cluster) that are requested or due.",
+        |now, out| {
+            let split = now.split.as_ref();
+            out.value(split.map_or(now.status.placement.len(), |it| it.shards_wanted.into()));
+        },
+    ),
+    gauge(
+        "oncekey_split_progress_ratio",
+        &[],
+        "Share of the moving users that the new shard has taken over; 0 if no split runs.",
+        |now, out| {
+            let running = now.split.as_ref().and_then(|it| it.running);
+            out.value(running.map_or(0.0, |it| f64::from(it.percent) / 100.0));
+        },
+    ),
+    gauge("oncekey_split_postponed", &[], "1 while a split waits for something.", |now, out| {
+        out.value(u8::from(now.split.as_ref().is_some_and(|it| it.postponed.is_some())))
+    })
+    .advice("`oncekey cluster status` says what it waits for."),
 ];
 
 const DISK_AND_PROCESS: &[Metric] = &[

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use oncekey_raft::{
-    NodeReport, NodeStatus, ShardStatus,
+    NodeReport, NodeStatus, ShardStatus, SplitStatus,
     metrics::{Counter, Histogram},
 };
 
@@ -36,6 +36,7 @@ pub(super) struct Scrape<'a> {
     pub(super) app: &'a App,
     pub(super) status: NodeStatus,
     pub(super) report: NodeReport,
+    pub(super) split: Option<SplitStatus>,
 }
 
 pub(super) const fn counter(
