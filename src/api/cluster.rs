@@ -27,6 +27,8 @@ pub struct Cluster {
     pub voting_regions: Vec<String>,
     /// Whether replicas are moving, or will.
     pub rebalancing: bool,
+    /// The number of shards that gives every active node a share of the work.
+    pub shards_that_fit: u16,
     /// Set while shards split or wait to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub splitting: Option<Splitting>,
@@ -116,6 +118,8 @@ pub enum MemberState {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Placement {
     pub shard: ShardId,
+    /// Its share of the users, judged by the hashes that it owns. It is 0 only for a new shard that has no users yet.
+    pub users_per_million: u32,
     pub leader: Option<NodeId>,
     /// The replicas that vote.
     pub replicas: Vec<NodeId>,

@@ -26,6 +26,13 @@ async fn succeeds(cluster: &Cluster, command: &str) -> Result<()> {
     program::succeeds(&arguments(cluster, command)).await.map(drop)
 }
 
+/// Runs a command that must succeed, and print `text`.
+async fn says(cluster: &Cluster, command: &str, text: &str) -> Result<()> {
+    let said = program::succeeds(&arguments(cluster, command)).await?;
+    ensure!(said.contains(text), "{command}: not {text:?} but {said}");
+    Ok(())
+}
+
 /// Repeats a command that cannot have its effect, until it fails and says `why`. On a busy machine, it may not
 /// get that far in its time, or an election may bring about the effect for a moment.
 async fn times_out(cluster: &Cluster, command: &str, why: &str) -> Result<()> {
@@ -37,8 +44,8 @@ async fn times_out(cluster: &Cluster, command: &str, why: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn init_pause_and_regions_succeed_only_with_their_effect() -> Result<()> {
-    let mut builder = small().shards(3);
+async fn init_split_pause_and_regions_succeed_only_with_their_effect() -> Result<()> {
+    let mut builder = small();
     for (node, region) in (1..).map(NodeId).zip(["a", "b", "c"]) {
         builder = builder.variable(node, "ONCEKEY_NODE_REGION", region);
     }
@@ -48,8 +55,12 @@ async fn init_pause_and_regions_succeed_only_with_their_effect() -> Result<()> {
         wait::until(LIMIT, "an answer", async || Ok(cluster.status(node).await.into())).await?;
     }
     succeeds(&cluster, "init").await?;
+    says(&cluster, "split", "nothing to do: the cluster has 1 shard,").await?;
+    says(&cluster, "split --shards 3", "the cluster has 3 shards").await?;
     let shards = cluster.status(ASKED).await?.shards;
     ensure!(shards.len() == 3 && shards.iter().all(|it| it.applied > 0), "{shards:?}");
+    says(&cluster, "status", "\n1      50.0 %").await?;
+    program::fails(&arguments(&cluster, "split --shards 2"), "shards do not merge").await?;
 
     // Callers keep fetching while the leaders move and a backup is taken.
     let bob = Bob::publish(&cluster, "bob", 1, 100).await?;
@@ -107,7 +118,7 @@ async fn pause(cluster: &Cluster, node: NodeId) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn join_drain_and_replace_succeed_only_when_the_replicas_have_moved() -> Result<()> {
+async fn join_drain_replace_and_split_succeed_only_when_the_replicas_have_moved() -> Result<()> {
     let mut cluster = small().start().await?;
     let is_member = async |cluster: &Cluster, node| {
         anyhow::Ok(cluster.status(ASKED).await?.members.iter().any(|it| it.id == node))
@@ -126,16 +137,23 @@ async fn join_drain_and_replace_succeed_only_when_the_replicas_have_moved() -> R
     succeeds(&cluster, "replace 3 4").await?;
     ensure!(holds(&cluster, 4).await? && !is_member(&cluster, NodeId(3)).await?);
     cluster.wait_exit(NodeId(3), LIMIT).await?;
-    succeeds(&cluster, "join 5").await?;
+    let next = "next: splitting from 2 to 4 shards; postponed: ";
+    says(&cluster, "join 5", next).await?;
     ensure!(holds(&cluster, 5).await?, "node 5 has no replica");
+    says(&cluster, "split --shards 2", "does not split by itself").await?;
+    ensure!(cluster.status(ASKED).await?.splitting.is_none(), "it is going to split");
 
     program::fails(&arguments(&cluster, "drain 1"), "set --admin to another node").await?;
     cluster.kill(NodeId(5))?;
     // Its replicas have nowhere to go but to the node that is down.
     times_out(&cluster, "drain 2 --timeout-s 1", "node 5 does not answer").await?;
+    let why = "postponed: node 2 is being drained";
+    times_out(&cluster, "split --shards 3 --timeout-s 1", why).await?;
     cluster.launch(NodeId(5))?;
     succeeds(&cluster, "drain 2").await?;
     ensure!(!is_member(&cluster, NodeId(2)).await?, "node 2 is still a member");
     cluster.wait_exit(NodeId(2), LIMIT).await?;
+    cluster.wait_split(LIMIT).await?;
+    ensure!(cluster.status(ASKED).await?.placement.len() == 3, "the split was forgotten");
     cluster.finish().await
 }

@@ -1,5 +1,5 @@
 //! A node whose disk is full or fails to sync stops with one clear line; the others go on, and
-//! once the disk is well the node comes back.
+//! once the disk is well the node comes back. A split does not begin on a disk that it could fill.
 
 use std::{
     fs::{self, File},
@@ -18,7 +18,7 @@ use oncekey_types::NodeId;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::support::{Bob, LIMIT, check_history, shim, small};
+use crate::support::{Bob, LIMIT, check_history, program, shim, small};
 
 /// The node in trouble.
 const NODE: NodeId = NodeId(3);
@@ -33,9 +33,27 @@ const OPERATOR_LINE: &str = "this node stops";
 #[ignore = "needs root"]
 async fn a_full_disk_stops_the_node_and_not_the_cluster() -> Result<()> {
     let disk = SmallDisk::mount()?;
-    let cluster = small().data_dir(NODE, disk.path().join("data")).start().await?;
+    let cluster = small().shards(1).data_dir(NODE, disk.path().join("data")).start().await?;
     let filler = disk.path().join("filler");
     trouble(cluster, "No space left", || fill(&filler), || Ok(fs::remove_file(&filler)?)).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn a_split_waits_until_every_disk_has_room_for_it() -> Result<()> {
+    let disk = SmallDisk::mount()?;
+    let cluster = small().shards(1).data_dir(NODE, disk.path().join("data")).start().await?;
+    let admin = cluster.admin(NodeId(1));
+    let split = ["cluster", "split", "--shards", "2", "--timeout-s", "1", "--admin", &admin];
+    until(LIMIT, "the command to name the disk", async || {
+        Ok(program::fails(&split, "MiB for the new shard: free space on its disk").await.into())
+    })
+    .await?;
+    ensure!(cluster.status(NODE).await?.placement.len() == 1, "the split has begun");
+    disk.enlarge()?;
+    cluster.wait_split(LIMIT).await?;
+    ensure!(cluster.status(NODE).await?.placement.len() == 2, "the split was forgotten");
+    cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,15 +165,23 @@ struct SmallDisk(TempDir);
 
 impl SmallDisk {
     fn mount() -> Result<Self> {
-        let dir = TempDir::with_prefix("oncekey-disk-")?;
-        let size = format!("size={DISK_MIB}m");
+        let disk = Self(TempDir::with_prefix("oncekey-disk-")?);
+        disk.mount_with(&format!("size={DISK_MIB}m"))?;
+        Ok(disk)
+    }
+
+    fn enlarge(&self) -> Result<()> {
+        self.mount_with("remount,size=1g")
+    }
+
+    fn mount_with(&self, options: &str) -> Result<()> {
         let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
-            .arg(dir.path())
+            .args(["-t", "tmpfs", "-o", options, "tmpfs"])
+            .arg(self.path())
             .status()
             .context("cannot run mount")?;
         ensure!(mounted.success(), "cannot mount a tmpfs; run this test as root");
-        Ok(Self(dir))
+        Ok(())
     }
 
     fn path(&self) -> &Path {

@@ -238,13 +238,14 @@ const ZONES: [(u64, &str); 5] = [(1, "a"), (2, "a"), (3, "b"), (4, "b"), (5, "c"
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_more_nodes_than_replicas_each_shard_has_one_in_every_zone() -> Result<()> {
-    let builder = small().nodes(5).shards(4);
+    let builder = small().nodes(5);
     let builder = ZONES.into_iter().fold(builder, |builder, (node, zone)| {
         builder.variable(NodeId(node), "ONCEKEY_NODE_ZONE", zone)
     });
     let mut cluster = builder.prepare()?;
     launch(&mut cluster).await?;
     succeeds(&[&init(&cluster.admin(NodeId(1)), &[])[..], &["--replicas", "3"]].concat()).await?;
+    succeeds(&["cluster", "split", "--shards", "4", "--admin", &cluster.admin(NodeId(1))]).await?;
     cluster.wait_ready().await?;
     let bob = Bob::publish(&cluster, "bob", 1, POOL).await?;
     // The nodes may not know each other's state yet.

@@ -51,15 +51,16 @@ async fn the_transparency_log_stays_consistent_while_leaders_are_killed() -> Res
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_that_is_down_keeps_no_other_from_the_log_or_from_its_readers() -> Result<()> {
-    // Shard 0 is on the nodes 1 to 3, shard 1 on 2 to 4, and shard 2 on 3 to 5.
     let builder = small().nodes(5).shards(3).replicas(3).witnessed(None);
     let builder = builder.set("tlog.publish_every_ms", 20);
     let mut cluster = builder.start().await?;
+    let placement = cluster.status(NodeId(1)).await?.placement;
+    let planned = [[1, 2, 3], [1, 4, 5], [2, 3, 4]].map(|nodes| nodes.map(NodeId));
+    ensure!(placement.iter().map(|it| &it.replicas).eq(&planned), "{placement:?}");
+    let map = ShardMap::new(3)?;
     let mut names = (0..).flat_map(|number| UserId::new(format!("user-{number}")));
-    let user = names.find(|user| {
-        ShardMap::new(2).map(|map| map.shard_of(user)).is_ok_and(|shard| shard == ShardId(1))
-    });
-    let user = user.context("shard 1 has no users")?;
+    let user =
+        names.find(|user| map.shard_of(user) == ShardId(2)).context("shard 2 has no users")?;
     let endpoint = cluster.endpoint(NodeId(3));
     let (http, url) = (Http::with_limit(LIMIT), format!("{endpoint}{}", path::user(&user)));
     let shows = async |what: &str, is_wanted: fn(&User) -> bool| {
@@ -78,8 +79,8 @@ async fn a_shard_that_is_down_keeps_no_other_from_the_log_or_from_its_readers() 
     device.publish(1).await?;
     shows("the list in the log", |user| user.tlog.as_ref().is_some_and(|it| it.list().is_some()))
         .await?;
-    wait::until(LIMIT, "a warning about shard 2", async || {
-        let warns = |node| expect_log_line(&cluster, node, "lists of shard 2 wait").is_ok();
+    wait::until(LIMIT, "a warning about shard 1", async || {
+        let warns = |node| expect_log_line(&cluster, node, "lists of shard 1 wait").is_ok();
         Ok(Seen::when(cluster.running().into_iter().any(warns), || "none".to_owned()))
     })
     .await?;

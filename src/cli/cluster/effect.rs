@@ -14,6 +14,8 @@ pub(super) enum Effect<'a> {
     Formed,
     /// The node is an active member, answers, and has its share of the replicas.
     Joined(NodeId),
+    /// There are so many shards, or as many as fit the nodes. No split is left to do, and no replica to move.
+    Split(Option<u16>),
     Removed(NodeId),
     /// The node leads neither a shard nor the membership.
     Paused(NodeId),
@@ -40,6 +42,13 @@ impl Effect<'_> {
                 Some(it) if it.state == MemberState::Active => moves(cluster),
                 Some(_) | None => not_applied(cluster),
             },
+            Self::Split(count) => {
+                match unsplit(cluster, count.unwrap_or(cluster.shards_that_fit)) {
+                    Some(why) => vec![why],
+                    None if cluster.rebalancing => moves(cluster),
+                    None => shards.filter_map(|placed| unserved(cluster, placed)).collect(),
+                }
+            }
             Self::Removed(node) => match member(cluster, node) {
                 None => Vec::new(),
                 Some(it) if it.state != MemberState::Draining => not_applied(cluster),
@@ -66,6 +75,16 @@ fn member(cluster: &Cluster, node: NodeId) -> Option<&MemberStatus> {
 
 fn not_applied(cluster: &Cluster) -> Vec<String> {
     vec![format!("node {} has not applied the change yet{}", cluster.node, lost(cluster))]
+}
+
+/// Why the cluster is not at rest with at least `count` shards, if it is not.
+fn unsplit(cluster: &Cluster, count: u16) -> Option<String> {
+    let (node, has) = (cluster.node, cluster.placement.len());
+    let not_applied = || {
+        let why = "has not applied the change yet, or a later request has replaced it";
+        format!("node {node} {why}{}", lost(cluster))
+    };
+    cluster.splitting.as_ref().map(view::splits).or_else(|| (has < count.into()).then(not_applied))
 }
 
 /// Why the shard hands out no one-time prekeys, if it does not.

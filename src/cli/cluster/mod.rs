@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::{
-    cluster::{Cluster, Drain, Init, Join, Pause, Regions, Replace},
+    cluster::{Cluster, Drain, Init, Join, Pause, Regions, Replace, Split},
     path,
 };
 use oncekey_cli::output;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::effect::Effect;
 use crate::{credentials::OperatorAccess, exit::Usage};
 
-/// Default time for a change, and for one that moves replicas.
+/// Default time for a change, and for one that moves replicas or users.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MOVE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout of the request for a change. That for a replacement may be answered only after a minute.
@@ -43,6 +43,7 @@ Examples:
   oncekey cluster status
   oncekey cluster init
   oncekey cluster join 4
+  oncekey cluster split
   oncekey cluster drain 2
   oncekey cluster replace 3 4
   oncekey cluster pause 2
@@ -64,7 +65,7 @@ pub(crate) struct Arguments {
     /// Print what the node answers, as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// How many seconds to wait for a change. Default: 60, and 3600 for join, drain, replace and regions.
+    /// How many seconds to wait for a change. Default: 60, and 3600 for join, split, drain, replace and regions.
     #[arg(long, global = true, value_name = "S",
           value_parser = clap::value_parser!(u64).range(1..=7 * 24 * 3600))]
     timeout_s: Option<u64>,
@@ -77,8 +78,14 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show nodes, shards, leaders and moving replicas.
+    /// Show nodes, shards, leaders, moving replicas and splits.
     Status,
+    #[command(flatten)]
+    Change(Change),
+}
+
+#[derive(Debug, Subcommand)]
+enum Change {
     /// Form a new cluster of nodes without data. Run it once, on one of them.
     Init {
         /// Peer address of another node; may be given several times. Default: the addresses in the
@@ -94,6 +101,26 @@ enum Command {
     Join {
         /// The node. Default: the one at --admin.
         node: Option<NodeId>,
+    },
+    /// Split shards now, so that all nodes share the users. Clients are served meanwhile.
+    ///
+    /// Splits are permanent: shards never merge, and each shard more makes the batches of requests
+    /// smaller. One shard fits as long as every node has a replica of it. With more nodes than
+    /// that, the smallest power of two fits that is at least the number of nodes: 4 shards for 4
+    /// nodes, 8 for 5 to 8.
+    ///
+    /// The cluster splits to that number by itself when nodes were added and all nodes have been
+    /// up for five minutes. To prevent that, give --shards the number that it has now. That holds
+    /// until it has more nodes.
+    ///
+    /// Shards split one after the other. A split waits, and says why, while a node is lost or being
+    /// drained, a backup is being restored, or a disk is too full. A new request replaces the
+    /// number of an earlier one, but the split that is running always finishes.
+    Split {
+        /// Number of shards afterwards, no fewer than there are. Default: the number that fits the nodes.
+        #[arg(long, value_name = "N",
+              value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::SHARDS_MAX)))]
+        shards: Option<u16>,
     },
     /// Move everything away from a node, then remove it.
     Drain {
@@ -137,76 +164,106 @@ enum Command {
 
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let Arguments { admin, access, json, timeout_s, watch, command } = arguments;
-    let moves_replicas = matches!(
+    let moves_data = matches!(
         command,
-        Command::Join { .. }
-            | Command::Drain { .. }
-            | Command::Replace { .. }
-            | Command::Regions { .. }
+        Command::Change(
+            Change::Join { .. }
+                | Change::Split { .. }
+                | Change::Drain { .. }
+                | Change::Replace { .. }
+                | Change::Regions { .. }
+        )
     );
-    let default = if moves_replicas { MOVE_TIMEOUT } else { TIMEOUT };
+    let default = if moves_data { MOVE_TIMEOUT } else { TIMEOUT };
     let timeout = timeout_s.map_or(default, Duration::from_secs);
     let http = Http::default().through(access.connector()?).authorized(access.authorization()?);
     let operator = Operator { http, admin, json, timeout };
     let before = operator.cluster().await?;
-    let done = match command {
-        Command::Status => return operator.status(before, watch).await,
-        Command::Drain { node } | Command::Replace { old: node, .. } if node == before.node => {
+    match command {
+        Command::Status => operator.status(before, watch).await,
+        Command::Change(change) => {
+            let (done, after) = carry_out(&operator, change, &before).await?;
+            if !json {
+                output::line(done);
+                if let Some(splitting) = &after.splitting {
+                    output::line(format_args!("next: {}", view::splits(splitting)));
+                }
+            }
+            Ok(())
+        }
+    }
+}
+
+/// Returns a sentence about what has been done, and the cluster afterwards.
+async fn carry_out(
+    operator: &Operator,
+    change: Change,
+    before: &Cluster,
+) -> Result<(String, Cluster)> {
+    Ok(match change {
+        Change::Drain { node } | Change::Replace { old: node, .. } if node == before.node => {
             bail!(Usage(format!(
                 "node {node} stops when it is removed, so it cannot report that; set --admin to \
                  another node"
             )));
         }
-        Command::Init { peers, replicas } => {
-            operator.change(path::CLUSTER_INIT, &Init { peers, replicas }, Effect::Formed).await?;
-            "the nodes form a cluster, and every shard has a leader".to_owned()
+        Change::Init { peers, replicas } => {
+            let request = Init { peers, replicas };
+            let after = operator.change(path::CLUSTER_INIT, &request, Effect::Formed).await?;
+            ("the nodes form a cluster, and every shard has a leader".to_owned(), after)
         }
-        Command::Join { node } => {
+        Change::Join { node } => {
             let node = node.unwrap_or(before.node);
             let request = Join { node: Some(node) };
-            operator.change(path::CLUSTER_JOIN, &request, Effect::Joined(node)).await?;
-            format!("node {node} is a member, and the replicas are balanced")
+            let after = operator.change(path::CLUSTER_JOIN, &request, Effect::Joined(node)).await?;
+            (view::after_join(&after, node), after)
         }
-        Command::Drain { node } => {
-            for warning in view::after_drain(&before, node) {
+        Change::Split { shards } => {
+            if let Some(note) = view::before_split(before, shards) {
+                output::warn(format!("note: {note}"));
+            }
+            let effect = Effect::Split(shards);
+            let after = operator.change(path::CLUSTER_SPLIT, &Split { shards }, effect).await?;
+            (view::after_split(before, &after), after)
+        }
+        Change::Drain { node } => {
+            for warning in view::after_drain(before, node) {
                 output::warn(format!("warning: {warning}"));
             }
-            operator.change(path::CLUSTER_DRAIN, &Drain { node }, Effect::Removed(node)).await?;
-            format!("node {node} is removed and stops")
+            let effect = Effect::Removed(node);
+            let after = operator.change(path::CLUSTER_DRAIN, &Drain { node }, effect).await?;
+            (format!("node {node} is removed and stops"), after)
         }
-        Command::Replace { old, new } => {
-            let request = Replace { old, new };
-            operator.change(path::CLUSTER_REPLACE, &request, Effect::Removed(old)).await?;
-            format!("node {new} has replaced node {old}")
+        Change::Replace { old, new } => {
+            let (request, effect) = (Replace { old, new }, Effect::Removed(old));
+            let after = operator.change(path::CLUSTER_REPLACE, &request, effect).await?;
+            (format!("node {new} has replaced node {old}"), after)
         }
-        Command::Pause { node } => {
-            let request = Pause { node, paused: true };
-            operator.change(path::CLUSTER_PAUSE, &request, Effect::Paused(node)).await?;
-            format!("node {node} is paused and leads nothing")
+        Change::Pause { node } => {
+            let (request, effect) = (Pause { node, paused: true }, Effect::Paused(node));
+            let after = operator.change(path::CLUSTER_PAUSE, &request, effect).await?;
+            (format!("node {node} is paused and leads nothing"), after)
         }
-        Command::Resume { node } => {
-            let request = Pause { node, paused: false };
-            operator.change(path::CLUSTER_PAUSE, &request, Effect::Resumed(node)).await?;
-            format!("node {node} may lead shards again")
+        Change::Resume { node } => {
+            let (request, effect) = (Pause { node, paused: false }, Effect::Resumed(node));
+            let after = operator.change(path::CLUSTER_PAUSE, &request, effect).await?;
+            (format!("node {node} may lead shards again"), after)
         }
-        Command::Regions { voting, .. } => {
-            if let Some(why) = before.not_a_member {
+        Change::Regions { voting, .. } => {
+            if let Some(why) = &before.not_a_member {
                 bail!("{why}");
             }
-            let request = Regions { voting: voting.clone() };
-            operator.change(path::CLUSTER_REGIONS, &request, Effect::Placed(&voting)).await?;
-            match voting.first() {
+            let (request, effect) = (Regions { voting: voting.clone() }, Effect::Placed(&voting));
+            let after = operator.change(path::CLUSTER_REGIONS, &request, effect).await?;
+            let done = match voting.first() {
                 Some(first) => {
                     format!("the voters are in {}, and {first} leads", voting.join(", "))
                 }
                 None => "all regions vote and lead alike".to_owned(),
-            }
+            };
+            (done, after)
         }
-    };
-    if !json {
-        output::line(done);
-    }
-    Ok(())
+    })
 }
 
 struct Operator {
@@ -254,21 +311,23 @@ impl Operator {
         }
     }
 
-    /// Asks for a change, and returns once the cluster shows the `effect`.
-    async fn change(&self, path: &str, body: &impl Serialize, effect: Effect<'_>) -> Result<()> {
+    /// Asks for a change, and returns the cluster once it shows the `effect`.
+    async fn change(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+        effect: Effect<'_>,
+    ) -> Result<Cluster> {
         let unconfirmed = RefCell::new(Some("the cluster has not confirmed the change".to_owned()));
         let missing = RefCell::new(format!("{} has not answered", self.admin));
         // Both run at once, because a replacement is confirmed only when it is complete.
         let both = async {
             let submit = self.submit(path, body, &unconfirmed);
-            let wait = async {
-                self.wait(effect, &unconfirmed, &missing).await;
-                Ok(())
-            };
+            let wait = async { Ok(self.wait(effect, &unconfirmed, &missing).await) };
             tokio::try_join!(submit, wait)
         };
         if let Ok(result) = timeout(self.timeout, both).await {
-            return result.map(drop);
+            return result.map(|((), cluster)| cluster);
         }
         let goes_on = if unconfirmed.borrow().is_some() { "may go" } else { "goes" };
         bail!(
@@ -309,7 +368,7 @@ impl Operator {
         effect: Effect<'_>,
         unconfirmed: &RefCell<Option<String>>,
         missing: &RefCell<String>,
-    ) {
+    ) -> Cluster {
         let (mut shown, mut shown_at) = (String::new(), Instant::now());
         loop {
             // It is read first, so that only a status from after the confirmation ends the wait.
@@ -319,7 +378,7 @@ impl Operator {
                 Ok(cluster) => {
                     reasons.extend(effect.missing(&cluster));
                     if reasons.is_empty() {
-                        return;
+                        return cluster;
                     }
                     troubles.extend(view::troubles(&cluster).take(REASONS_MAX));
                 }

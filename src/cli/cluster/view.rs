@@ -3,17 +3,21 @@
 use std::time::Duration;
 
 use oncekey_api::cluster::{
-    Cluster, DifferingSetting, MemberState, MemberStatus, NodeReport, Placement,
+    Cluster, DifferingSetting, MemberState, MemberStatus, NodeReport, Placement, RunningSplit,
+    Splitting,
 };
 use oncekey_cli::table::Table;
 use oncekey_types::NodeId;
 
-/// Members, shards and round trips, each a table, and the problems.
+/// Members, shards and round trips, each a table, and the splits and problems.
 pub(super) fn table(cluster: &Cluster) -> String {
     if let Some(not_a_member) = &cluster.not_a_member {
         return not_a_member.clone();
     }
     let mut text = format!("{}\n\n{}", members(cluster), shards(cluster));
+    if let Some(splitting) = &cluster.splitting {
+        text += &format!("\n\n{}", splits(splitting));
+    }
     if !cluster.voting_regions.is_empty() {
         text += &format!("\n\nvoting regions: {}", cluster.voting_regions.join(", "));
     }
@@ -51,9 +55,6 @@ fn members(cluster: &Cluster) -> Table {
         ["node", "state", "health", "leaders", "replicas", "location", "version", "peer", "client"];
     let mut table = Table::new(&head);
     for member in &cluster.members {
-        let holds = |placed: &&Placement| {
-            placed.replicas.contains(&member.id) || placed.learners.contains(&member.id)
-        };
         let leads = |placed: &&Placement| placed.leader == Some(member.id);
         let this = if member.id == cluster.node { "*" } else { "" };
         table.row([
@@ -66,7 +67,7 @@ fn members(cluster: &Cluster) -> Table {
             }
             .to_owned(),
             cluster.placement.iter().filter(leads).count().to_string(),
-            cluster.placement.iter().filter(holds).count().to_string(),
+            replicas_on(cluster, member.id).to_string(),
             place(member),
             member.version.clone().unwrap_or_else(|| "-".to_owned()),
             member.peer.clone(),
@@ -77,7 +78,7 @@ fn members(cluster: &Cluster) -> Table {
 }
 
 fn shards(cluster: &Cluster) -> Table {
-    let mut table = Table::new(&["shard", "leader", "replicas", "moving to"]);
+    let mut table = Table::new(&["shard", "users", "leader", "replicas", "moving to"]);
     for placed in &cluster.placement {
         let leader = placed.leader.filter(|leader| !is_lost(cluster, *leader));
         let leader = leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
@@ -85,9 +86,72 @@ fn shards(cluster: &Cluster) -> Table {
         let target =
             target.map(|(voters, learners)| replicas(voters, learners)).unwrap_or_default();
         let now = replicas(&placed.replicas, &placed.learners);
-        table.row([placed.shard.to_string(), leader, now, target]);
+        let users = format!("{:.1} %", f64::from(placed.users_per_million) / 10_000.0);
+        table.row([placed.shard.to_string(), users, leader, now, target]);
     }
     table
+}
+
+fn replicas_on(cluster: &Cluster, node: NodeId) -> usize {
+    let holds = |it: &&Placement| it.replicas.contains(&node) || it.learners.contains(&node);
+    cluster.placement.iter().filter(holds).count()
+}
+
+/// How far the splits are, and what they wait for.
+pub(super) fn splits(
+    Splitting { shards, shards_wanted, running, postponed }: &Splitting,
+) -> String {
+    let mut text = format!("splitting from {shards} to {shards_wanted} shards");
+    if let Some(RunningSplit { source, target, percent }) = running {
+        text += &format!(
+            "; shard {source} moves half of its users to shard {target}, {percent} % done"
+        );
+    }
+    if let Some(reason) = postponed {
+        text += &format!("; postponed: {reason}");
+    }
+    text
+}
+
+/// What a request for so many `shards` means for the splits that are under way, if any are.
+pub(super) fn before_split(cluster: &Cluster, shards: Option<u16>) -> Option<String> {
+    let Splitting { shards_wanted, running, .. } = cluster.splitting.as_ref()?;
+    let wanted = shards.unwrap_or(cluster.shards_that_fit.max(*shards_wanted));
+    if wanted == *shards_wanted {
+        running.map(|_| format!("the cluster is already splitting to {wanted} shards"))
+    } else {
+        // The cluster refuses fewer shards than it has, and says why.
+        (usize::from(wanted) >= cluster.placement.len()).then(|| {
+            format!("the cluster was going to have {shards_wanted} shards; this request makes it {wanted}")
+        })
+    }
+}
+
+pub(super) fn after_split(before: &Cluster, after: &Cluster) -> String {
+    let (has, fit) = (after.placement.len(), usize::from(after.shards_that_fit));
+    let shards = if has == 1 { "1 shard".to_owned() } else { format!("{has} shards") };
+    if has < fit {
+        format!(
+            "the cluster has {shards}, and does not split by itself until it has more nodes; {fit} would fit its nodes"
+        )
+    } else if before.splitting.is_none() && before.placement.len() == has {
+        format!("nothing to do: the cluster has {shards}, and its nodes need no more")
+    } else {
+        format!("the cluster has {shards}, and the replicas are balanced")
+    }
+}
+
+pub(super) fn after_join(cluster: &Cluster, node: NodeId) -> String {
+    match replicas_on(cluster, node) {
+        0 if cluster.splitting.is_some() => {
+            format!("node {node} is a member; it stores nothing until the shards have split")
+        }
+        0 if cluster.placement.len() < cluster.shards_that_fit.into() => format!(
+            "node {node} is a member, but stores nothing; `oncekey cluster split` gives it a share"
+        ),
+        0 => format!("node {node} is a member, but no shard needs a replica on it"),
+        _ => format!("node {node} is a member, and the replicas are balanced"),
+    }
 }
 
 /// The reports of the nodes that answer.
@@ -241,6 +305,7 @@ mod tests {
             placement: vec![
                 Placement {
                     shard: ShardId(0),
+                    users_per_million: 875_000,
                     leader: Some(NodeId(1)),
                     replicas: ids(&[1, 2]),
                     target: Some(ids(&[1, 3])),
@@ -249,6 +314,7 @@ mod tests {
                 },
                 Placement {
                     shard: ShardId(1),
+                    users_per_million: 125_000,
                     leader: None,
                     replicas: ids(&[1]),
                     target: None,
@@ -258,6 +324,7 @@ mod tests {
             ],
             voting_regions: Vec::new(),
             rebalancing: true,
+            shards_that_fit: 1,
             splitting: None,
             membership_leader: None,
             nodes: Vec::new(),
@@ -273,12 +340,27 @@ node     state  health  leaders  replicas  location  version           peer     
 2     draining   alive        0         1        eu    0.1.0  10.0.0.2:7080  10.0.0.2:8080
 3       paused    lost        0         1        eu    0.1.0  10.0.0.3:7080  10.0.0.3:8080
 
-shard  leader        replicas  moving to
-0           1             1 2        1 3
-1        none  1 (learners 3)
+shard   users  leader        replicas  moving to
+0      87.5 %       1             1 2        1 3
+1      12.5 %    none  1 (learners 3)
 
 problem: node 3 does not answer; start or replace it before you stop another";
         assert_eq!(table(&cluster()), want);
+    }
+
+    #[test]
+    fn a_running_split_is_shown_and_a_second_request_is_told_about_it() {
+        let running = Some(RunningSplit { source: ShardId(0), target: ShardId(1), percent: 25 });
+        let postponed = Some("shard 1 has no leader".to_owned());
+        let splitting = Some(Splitting { shards: 1, shards_wanted: 4, running, postponed });
+        let cluster = Cluster { splitting, ..cluster() };
+        let line = "splitting from 1 to 4 shards; shard 0 moves half of its users to shard 1, 25 % \
+                    done; postponed: shard 1 has no leader";
+        assert!(table(&cluster).lines().any(|it| it == line), "{}", table(&cluster));
+        let notes = [None, Some(2), Some(1)].map(|shards| before_split(&cluster, shards));
+        let same = "the cluster is already splitting to 4 shards";
+        let fewer = "the cluster was going to have 4 shards; this request makes it 2";
+        assert_eq!(notes.each_ref().map(Option::as_deref), [Some(same), Some(fewer), None]);
     }
 
     #[test]
@@ -288,7 +370,7 @@ problem: node 3 does not answer; start or replace it before you stop another";
         let text = table(&cluster);
         let line = "problem: most nodes of the shards 0, 1 are lost, so they hand out no one-time prekeys.";
         assert!(text.lines().last().unwrap().starts_with(line), "{text}");
-        assert!(text.contains("0        none"), "a lost node leads nothing: {text}");
+        assert!(text.contains("87.5 %    none"), "a lost node leads nothing: {text}");
     }
 
     #[test]

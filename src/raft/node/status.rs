@@ -1,23 +1,23 @@
 //! What a node knows about its cluster. Nobody else is asked, so it may be outdated.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::Ordering,
+};
 
 use oncekey_storage::wal::WalStats;
-use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs};
+use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, ShardMap, TimestampMs};
 
 use crate::{
     cluster::{
         identity::Identity,
         member::{Location, Member},
         not_a_member::NotAMember,
-        state::{self, MemberState, Placement},
+        state::{self, ClusterState, MemberState, Placement},
     },
     group::shard::Shard,
     membership::groups::Groups,
-    node::{
-        reports::{self, TroubleReport},
-        routing,
-    },
+    node::reports::{self, TroubleReport},
     replication::types::LogId,
 };
 
@@ -35,6 +35,8 @@ pub struct NodeStatus {
     pub shards: Vec<ShardStatus>,
     /// The placement of all shards, in order; empty until the cluster is formed.
     pub placement: Vec<PlacementStatus>,
+    /// The number of shards that gives every active node a share of the work.
+    pub shards_that_fit: u16,
     /// The regions that vote, in the order in which they should lead; none if all vote alike.
     pub voting_regions: Vec<String>,
     /// When the last backup was completed; 0 if there was none.
@@ -66,13 +68,20 @@ pub struct PlacementStatus {
     pub leader: Option<NodeId>,
     /// Whether a leader on another node has had a quorum in the last seconds.
     pub has_quorum_elsewhere: bool,
-    /// False for the target of a split before it has users. Clients do not need it yet.
-    pub has_users: bool,
+    /// The hashes of its users, as far as this node knows.
+    pub owned: HashRange,
     /// The voters.
     pub replicas: Vec<NodeId>,
     pub learners: Vec<NodeId>,
     /// The voters and the learners that it will have, during a change.
     pub target: Option<(Vec<NodeId>, Vec<NodeId>)>,
+}
+
+impl PlacementStatus {
+    /// False for the target of a split before it has users. Clients do not need it yet.
+    pub fn has_users(&self) -> bool {
+        !self.owned.is_empty()
+    }
 }
 
 /// A replica on this node.
@@ -126,7 +135,7 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
         has_quorum_elsewhere: groups
             .get(ShardId(*shard))
             .is_some_and(|group| group.has_quorum_elsewhere()),
-        has_users: routing::has_users(groups, ShardId(*shard)),
+        owned: owned(groups, &state, ShardId(*shard)),
         replicas: ids(&placement.current.voters),
         learners: ids(&placement.current.learners),
         target: placement.target.as_ref().map(|to| (ids(&to.voters), ids(&to.learners))),
@@ -144,10 +153,26 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
             .map(|shard| hosted(shard))
             .collect(),
         placement: state.shards.iter().map(placed).collect(),
+        shards_that_fit: state.shards_that_fit(),
         voting_regions: state.voting_regions.clone(),
         last_backup: state.last_backup,
         wal,
         troubles: reports::troubles(groups),
+    }
+}
+
+/// The hashes that `shard` owns. Users who are on their way to the target of a split count for the source.
+fn owned(groups: &Groups, state: &ClusterState, shard: ShardId) -> HashRange {
+    let range = ShardMap::new(state.shard_count()).unwrap_or(ShardMap::ONE).range(shard);
+    let Some(split) = state.split() else { return range };
+    let adopted = groups.shards.get(split.target).map(|it| it.adopted.load(Ordering::Relaxed));
+    let adopted = adopted.unwrap_or_default().clamp(split.range.start, split.range.end);
+    if shard == split.target {
+        HashRange { end: adopted, ..range }
+    } else if shard == split.source {
+        HashRange { start: adopted, ..range }
+    } else {
+        range
     }
 }
 

@@ -62,13 +62,13 @@ fn unready(status: &NodeStatus) -> Vec<String> {
     let own = status.troubles.iter().filter(|it| it.trouble.is_own());
     let own = own.map(|it| it.trouble.to_string());
     // A new shard is without a leader for a moment, which must not make all nodes unready at once.
-    let is_needed = |shard| !status.placement.iter().any(|it| it.shard == shard && !it.has_users);
+    let is_needed = |shard| !status.placement.iter().any(|it| it.shard == shard && !it.has_users());
     let hosted = status.shards.iter().filter(|it| is_needed(it.shard)).filter_map(|shard| {
         unready_shard(shard, status).map(|why| format!("shard {} {why}", shard.shard))
     });
     let is_hosted = |shard| status.shards.iter().any(|status| status.shard == shard);
     let others =
-        status.placement.iter().filter(|it| it.has_users && !is_hosted(it.shard)).filter_map(
+        status.placement.iter().filter(|it| it.has_users() && !is_hosted(it.shard)).filter_map(
             |it| match it.leader {
                 None => Some(format!("shard {} has no leader", it.shard)),
                 Some(_) if it.has_quorum_elsewhere => None,

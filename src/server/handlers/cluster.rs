@@ -19,7 +19,7 @@ use oncekey_raft::{
     RunningSplit, ServerTroubles, ShardStatus, SplitStatus, TroubleReport,
     environment::MembershipChange,
 };
-use oncekey_types::{LogIndex, NodeId, limits};
+use oncekey_types::{HashRange, LogIndex, NodeId, limits};
 use tokio::time::Instant;
 
 use crate::{
@@ -72,6 +72,7 @@ pub(crate) async fn cluster(
         voting_regions: status.voting_regions,
         // It is read after the members, so that it covers every change that they show.
         rebalancing: app.node.is_rebalancing(),
+        shards_that_fit: status.shards_that_fit,
         splitting: app.node.split_status().map(splitting),
         membership_leader: app.node.membership_leader(),
         differing: differing(&app.node.report().shared_settings, &nodes),
@@ -117,9 +118,11 @@ fn shard(status: ShardStatus, digest: Option<(LogIndex, [u8; 32])>) -> api::Shar
 }
 
 fn placement(status: PlacementStatus) -> api::Placement {
-    let PlacementStatus { shard, leader, replicas, learners, target, .. } = status;
+    let PlacementStatus { shard, owned, leader, replicas, learners, target, .. } = status;
     let (target, target_learners) = target.unzip();
-    api::Placement { shard, leader, replicas, learners, target, target_learners }
+    let share = (1_000_000 * owned.width()).div_ceil(HashRange::ALL.width());
+    let users_per_million = u32::try_from(share).unwrap_or(u32::MAX);
+    api::Placement { shard, users_per_million, leader, replicas, learners, target, target_learners }
 }
 
 fn splitting(status: SplitStatus) -> api::Splitting {

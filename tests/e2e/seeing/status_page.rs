@@ -39,6 +39,11 @@ async fn the_status_page_shows_the_state_of_the_cluster() -> Result<()> {
     cluster.kill(NodeId(3))?;
     page.says("Node 3 does not answer.").await?;
     page.shows("a card", "return document.querySelectorAll('.node.gone').length === 1").await?;
+    cluster.split(Some(3)).await?;
+    let split = "return document.getElementById('split').textContent";
+    let reason = "Splitting from 2 to 3 shards is postponed: node 3 does not answer";
+    page.until(reason, split, |found| found.as_str().is_some_and(|it| it.starts_with(reason)))
+        .await?;
     page.fits_its_window().await?;
 
     cluster.kill(NodeId(2))?;
@@ -51,6 +56,9 @@ async fn the_status_page_shows_the_state_of_the_cluster() -> Result<()> {
         cluster.launch(NodeId(node))?;
     }
     page.says_that_all_is_well().await?;
+    let users =
+        "return [...document.querySelectorAll('td.users')].map((it) => it.textContent).join()";
+    page.until("the shares after the split", users, |found| found == "25 %,50 %,25 %").await?;
     load.stop();
     page.close().await?;
     cluster.finish().await
