@@ -1,6 +1,6 @@
 //! The cluster on three continents that `oncekey demo`, `oncekey dev --regions` and the benchmark run.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Result;
 use futures_util::future::try_join_all;
@@ -10,14 +10,14 @@ use crate::{
     wait::{self, Seen},
 };
 
-pub const SHARDS: u16 = 3;
+const SHARDS: u16 = 3;
 /// The region that leads. It is the nearest to the others.
 pub const LEADING: &str = "us";
 /// The region that is farthest from the others.
 pub const FARTHEST: &str = "asia";
 const SETTLE_LIMIT: Duration = Duration::from_secs(120);
 
-/// Three nodes, one in each region.
+/// Three nodes, one in each region, and three shards.
 pub fn builder() -> Result<Builder> {
     Ok(Cluster::builder().regions(Regions::continents()?).shards(SHARDS))
 }
@@ -44,18 +44,19 @@ pub async fn place_leaders(cluster: &Cluster) -> Result<()> {
 /// before the call.
 pub async fn settle(cluster: &Cluster) -> Result<()> {
     let regions = cluster.network()?.regions();
-    let mut committed = [0; SHARDS as usize];
+    let mut committed = BTreeMap::new();
     for node in cluster.nodes() {
-        for (shard, index) in cluster.status(node).await?.shards.iter().zip(&mut committed) {
+        for shard in cluster.status(node).await?.shards {
+            let index = committed.entry(shard.shard).or_default();
             *index = shard.applied.max(*index);
         }
     }
     wait::until(SETTLE_LIMIT, &format!("all shards to be led from {LEADING}"), async || {
         for node in cluster.nodes() {
             let shards = cluster.status(node).await?.shards;
-            let settled = shards.iter().zip(committed).filter(|(shard, index)| {
+            let settled = shards.iter().zip(committed.values()).filter(|(shard, index)| {
                 let is_led = shard.leader.is_some_and(|leader| regions.of(leader) == LEADING);
-                is_led && shard.in_contact && shard.applied >= *index
+                is_led && shard.in_contact && shard.applied >= **index
             });
             if settled.count() < committed.len() {
                 return Ok(Seen::not_yet(format!("node {node} has {shards:?}")));

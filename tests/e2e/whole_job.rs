@@ -30,11 +30,12 @@ async fn the_demo_succeeds() -> Result<()> {
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{}\n{text}\n{errors}", output.status);
     for row in [
+        "2 of the 3 users are in the new shard",
         "fetches served in asia during the cut         6 of 6",
-        "keys handed out                           108 of 108",
+        "keys handed out                           144 of 144",
         "keys handed out twice                              0",
-        "fetches repeated elsewhere, same keys       54 of 54",
-        "handshakes agreed, messages decrypted     120 of 120",
+        "fetches repeated elsewhere, same keys       72 of 72",
+        "handshakes agreed, messages decrypted     156 of 156",
     ] {
         ensure!(text.contains(row), "no row {row:?} in\n{text}");
     }

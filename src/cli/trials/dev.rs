@@ -46,8 +46,8 @@ pub(crate) struct Arguments {
     /// Number of nodes, 1 to 9; 3 in a new directory.
     #[arg(long, value_name = "N")]
     nodes: Option<u16>,
-    /// Run the cluster of `oncekey demo`: nodes in the regions us, eu and asia, with real distances
-    /// between them, and three shards. A client is in the region of the node that it asks. The
+    /// Run nodes in the regions us, eu and asia, with real distances between them as in `oncekey
+    /// demo`, and split the cluster into three shards. A client is in the region of the node that it asks. The
     /// directory remembers this.
     #[arg(long)]
     regions: bool,

@@ -1,5 +1,5 @@
-//! `oncekey demo`: clients on three continents fetch all keys of some users, while a region is cut off and a leader
-//! is killed.
+//! `oncekey demo`: clients on three continents fetch all keys of some users, while a region is cut off, a leader is
+//! killed and a shard splits.
 //!
 //! The verdict does not depend on how fast the machine is. Every step waits for a condition, and a fetch is repeated
 //! under its idempotency key until a quorum has answered it. Times are only shown.
@@ -19,10 +19,11 @@ use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_cli::{logging, output, runtime::interruptible};
 use oncekey_local::{
     Cluster, Engine,
-    continents::{self, FARTHEST, LEADING, SHARDS},
+    continents::{self, FARTHEST, LEADING},
     wait::{self, Seen},
 };
 use oncekey_server::config::LogFormat;
+use oncekey_types::{ShardId, ShardMap, UserId};
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep_until},
@@ -36,18 +37,22 @@ use self::{
 
 const ALICES_PER_REGION: usize = 2;
 /// In each round, every Alice fetches the bundles of every Bob.
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 4;
+/// The shard that each Bob is in after the split. Before it, all are in shard 0.
+const BOBS: [ShardId; 3] = [ShardId(0), ShardId(1), ShardId(1)];
+const SHARDS_AFTER_SPLIT: u16 = 2;
 /// Time between the starts of two fetches, so that their times show the distance and not a queue for the CPU.
 const PACE: Duration = Duration::from_millis(100);
 
-/// Run a demo: three regions, a cut and a killed leader, and no key is handed out twice.
+/// Run a demo: three regions, a cut, a killed leader and a split, and no key is handed out twice.
 ///
 /// Starts a node in each of the regions us, eu and asia, on free ports and temporary disks. Proxies
-/// delay all traffic between the regions as real distances do. A user in each shard publishes one-time
-/// prekeys, and clients in every region fetch all of them. Meanwhile asia is cut off and comes back,
-/// and the leader is killed with SIGKILL and restarted. Then every fetch is sent again from another
-/// region, under its old idempotency key, and each bundle is used for a first message. At last,
-/// servers show a client false keys, which are not in the transparency log.
+/// delay all traffic between the regions as real distances do. Three users publish one-time prekeys,
+/// and clients in every region fetch all of them. Meanwhile asia is cut off and comes back, the leader
+/// is killed with SIGKILL and restarted, and the shard splits, so that two of the users move to a new
+/// one. Then every fetch is sent again from another region, under its old idempotency key, and each
+/// bundle is used for a first message. At last, servers show a client false keys, which are not in the
+/// transparency log.
 ///
 /// Exits with 0 only if no key went to two fetches, asia served bundles while it was cut off, every
 /// repeated fetch got its own keys again, every message was decrypted and the false keys were refused.
@@ -67,7 +72,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
 
 async fn play(arguments: &Arguments) -> Result<Tally> {
     let clock = Clock(Instant::now());
-    let builder = continents::builder()?.program(std::env::current_exe()?);
+    let builder = continents::builder()?.shards(1).program(std::env::current_exe()?);
     let builder = builder.engine(arguments.engine).authenticated();
     // By default, the last keys of a pool are kept for later.
     let builder = builder.set("policy.per_target_capacity", 0);
@@ -82,12 +87,13 @@ async fn play(arguments: &Arguments) -> Result<Tally> {
 
     let count = people.alices.len();
     clock.say(format_args!(
-        "region {LEADING} leads all {SHARDS} shards; {count} clients fetch, each in its own region"
+        "region {LEADING} leads the only shard; {count} clients fetch, each in its own region"
     ));
     let mut fetches: Vec<_> = people.round(|_| true, PACE, Accept::Quorum).try_collect().await?;
     tally.times("first contact", &fetches);
     fetches.extend(cut_off(&cluster, &people, &mut tally).await?);
     fetches.extend(kill_leader(&mut cluster, &people, &mut tally).await?);
+    fetches.extend(split(&cluster, &people, &mut tally).await?);
 
     clock.say("sending first messages, repeating each fetch in another region, trying false keys");
     let messages = people.write(&mut fetches);
@@ -127,7 +133,7 @@ async fn cut_off(cluster: &Cluster, people: &People, tally: &mut Tally) -> Resul
     Ok(fetches)
 }
 
-/// Waits until the node in `region` reports trouble with all shards. Before that, it lets each fetch wait for a leader.
+/// Waits until the node in `region` reports trouble with the shard. Before that, it lets each fetch wait for a leader.
 async fn wait_for_trouble(cluster: &Cluster, region: &str) -> Result<()> {
     let regions = cluster.network()?.regions();
     let node = cluster.nodes().into_iter().find(|node| regions.of(*node) == region);
@@ -135,8 +141,8 @@ async fn wait_for_trouble(cluster: &Cluster, region: &str) -> Result<()> {
     wait::until(TIMEOUT, &format!("{region} to notice the cut"), async || {
         let own = cluster.status(node).await?.nodes.into_iter().find(|it| it.id == node);
         let troubles = own.and_then(|own| own.report).map(|it| it.troubles).unwrap_or_default();
-        let shards: usize = troubles.iter().map(|trouble| trouble.shards.len()).sum();
-        Ok(Seen::when(shards == usize::from(SHARDS), || format!("{troubles:?}")))
+        let has_noticed = troubles.iter().any(|trouble| !trouble.shards.is_empty());
+        Ok(Seen::when(has_noticed, || format!("{troubles:?}")))
     })
     .await
 }
@@ -167,6 +173,24 @@ async fn kill_leader(
     Ok(fetches)
 }
 
+/// A round during which the shard splits. The users who move take along their keys, and the answers to all earlier
+/// fetches, which the demo repeats afterwards.
+async fn split(cluster: &Cluster, people: &People, tally: &mut Tally) -> Result<Vec<Fetch>> {
+    let clock = people.clock;
+    clock.say("splitting the shard in two, as a growing cluster does; the clients go on fetching");
+    cluster.split(Some(SHARDS_AFTER_SPLIT)).await?;
+    let round = people.round(|_| true, PACE, Accept::Quorum).try_collect::<Vec<_>>();
+    let (fetches, ()) = try_join!(round, cluster.wait_split(TIMEOUT))?;
+    tally.times("shard splits", &fetches);
+    let mut moved = 0;
+    for bob in &people.bobs {
+        moved += usize::from(cluster.shard_of(&bob.user).await? != ShardId::FIRST);
+    }
+    let users = people.bobs.len();
+    clock.say(format_args!("{moved} of the {users} users are in the new shard, with their keys"));
+    Ok(fetches)
+}
+
 /// When the demo began.
 #[derive(Clone, Copy)]
 struct Clock(Instant);
@@ -181,7 +205,6 @@ struct People {
     clock: Clock,
     /// They take the regions in turn.
     alices: Vec<Arc<Alice>>,
-    /// One in each shard.
     bobs: Vec<Arc<Bob>>,
 }
 
@@ -193,10 +216,13 @@ impl People {
         let alices = homes.enumerate().map(|(number, home)| Alice::new(cluster, number, home));
         let alices = alices.map(|alice| alice.map(Arc::new)).collect::<Result<Vec<_>>>()?;
         let keys = ROUNDS * alices.len();
+        let (users, map) = (BOBS.len(), ShardMap::new(SHARDS_AFTER_SPLIT)?);
         clock.say(format_args!(
-            "{SHARDS} users with {DEVICES} devices each publish {keys} one-time prekeys per device"
+            "{users} users with {DEVICES} devices each publish {keys} one-time prekeys per device"
         ));
-        let bobs = (0..SHARDS).map(|shard| Bob::publish(cluster, shard, keys));
+        let mut names = (1..).flat_map(|number: u32| UserId::new(format!("bob-{number}")));
+        let users = BOBS.iter().filter_map(|shard| names.find(|it| map.shard_of(it) == *shard));
+        let bobs = users.map(|user| Bob::publish(cluster, user, keys));
         let (bobs, ()) = try_join!(try_join_all(bobs), liar::publish_carol(cluster))?;
         Ok(Self { clock, alices, bobs: bobs.into_iter().map(Arc::new).collect() })
     }
@@ -215,7 +241,7 @@ impl People {
     ) -> FuturesUnordered<impl Future<Output = Result<Fetch>> + use<>> {
         let now = Instant::now();
         let alices = self.alices.iter().filter(|alice| takes_part(&alice.region));
-        let pairs = self.bobs.iter().flat_map(|bob| alices.clone().map(move |alice| (alice, bob)));
+        let pairs = alices.flat_map(|alice| self.bobs.iter().map(move |bob| (alice, bob)));
         let fetches = pairs.zip(0..).map(|((alice, bob), number)| {
             let (alice, bob) = (Arc::clone(alice), Arc::clone(bob));
             async move {

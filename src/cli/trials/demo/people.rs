@@ -15,10 +15,9 @@ use oncekey_client::{
 use oncekey_local::{
     Cluster,
     continents::LEADING,
-    continents::SHARDS,
     wait::{self, Seen},
 };
-use oncekey_types::{DeviceId, IdempotencyKey, OneTimePreKeyId, ShardId, ShardMap, UserId};
+use oncekey_types::{DeviceId, IdempotencyKey, OneTimePreKeyId, UserId};
 
 /// Devices of each Bob.
 pub(super) const DEVICES: u32 = 2;
@@ -33,12 +32,8 @@ pub(super) struct Bob {
 }
 
 impl Bob {
-    /// A user in `shard`, whose devices have published `keys` one-time prekeys each.
-    pub(super) async fn publish(cluster: &Cluster, shard: u16, keys: usize) -> Result<Self> {
-        let mut users = (1..).filter_map(|number: u32| format!("bob-{number}").parse().ok());
-        let map = ShardMap::new(SHARDS)?;
-        let user = users.find(|user| map.shard_of(user) == ShardId(shard));
-        let user: UserId = user.context("no name belongs to the shard")?;
+    /// A user whose devices have published `keys` one-time prekeys each.
+    pub(super) async fn publish(cluster: &Cluster, user: UserId, keys: usize) -> Result<Self> {
         let (account, mut devices) = (rand::random(), Vec::new());
         // Each device adds itself to the device list of the one before.
         for device in 1..=DEVICES {
