@@ -75,10 +75,10 @@ services:
       - ./secrets/node-3.pem:/etc/oncekey/peer.pem:ro
       - ./secrets/node-3-key.pem:/etc/oncekey/peer-key.pem:ro
 
-  # Forms the cluster; later it changes nothing.
+  # Forms the cluster; later it changes nothing. With three replicas of each shard, further nodes share the users.
   init:
     <<: *container
-    command: [cluster, init]
+    command: [cluster, init, --replicas=3]
     # Operators need no token at the loopback address of a node.
     network_mode: "service:node-1"
     depends_on: [node-1, node-2, node-3]

@@ -1,8 +1,8 @@
 # The nodes, from node-1 on. The number in a pod's name is its `node.id`, and its certificate contains the
 # pod's name.
 #
-# To add nodes, raise `replicas`. Before you lower it, drain the nodes with the highest numbers
-# (docs/operations.md).
+# To add nodes, raise `replicas`; the cluster then splits its shards to use them. Before you lower it, drain the
+# nodes with the highest numbers (docs/operations.md).
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -99,7 +99,7 @@ async fn the_manifests_run_a_cluster_that_can_be_operated() -> Result<()> {
     for pod in pods.replicas()? {
         pods.start(pod)?;
     }
-    pods.exec(1, &["cluster", "init"]).await?;
+    pods.exec(1, &["cluster", "init", "--replicas", "3"]).await?;
     pods.all_available().await?;
     until_members_are(&pods, &[1, 2, 3]).await?;
     let clients = Clients::start(&pods).await?;
