@@ -1,15 +1,18 @@
 //! Taking a cluster's backup, and filling a new cluster from one, on the admin listener.
 //!
-//! A backup is read shard by shard: each reply to [`SHARD_BACKUP`](crate::path::SHARD_BACKUP) is a
-//! stream of frames, each a `u32` length, big-endian, and that many bytes: a chunk of the shard's
-//! backup. Its last chunk carries a digest over the others, so a stream that is cut off is found.
-//! Without a quorum, [`REPLICA_BACKUP`](crate::path::REPLICA_BACKUP) gives what one node has.
+//! A backup is read in the order of the users' hashes, which are the numbers below 2^32. Each reply to
+//! [`BACKUP_USERS`](crate::path::BACKUP_USERS) has the users from the given hash up to one that the node chooses and
+//! names in the header [`BACKUP_END`](crate::header::BACKUP_END). Begin at 0, and ask again at each end, at any node.
+//!
+//! The reply is a stream of frames, each a `u32` length, big-endian, and a chunk of that many bytes. The last chunk
+//! carries a digest over the others, so a stream that is cut off is found. Without a quorum,
+//! [`BACKUP_REPLICA`](crate::path::BACKUP_REPLICA) gives the same from one of the [`Plan::replicas`] of a node.
 //!
 //! A restore is a `POST` of [`RESTORE`](crate::path::RESTORE), then of every chunk to
 //! [`RESTORE_RECORDS`](crate::path::RESTORE_RECORDS), then of
 //! [`RESTORE_END`](crate::path::RESTORE_END). Each may be sent again, to any node.
 
-use oncekey_types::{BackupId, ByteString, Epoch, ShardId};
+use oncekey_types::{BackupId, ByteString, Epoch};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Member;
@@ -22,10 +25,21 @@ pub struct Plan {
     /// A random id, which distinguishes clusters of the same name.
     pub cluster_id: String,
     pub epoch: Epoch,
-    pub shards: Vec<ShardId>,
+    /// What the answering node has on its own disk.
+    pub replicas: Vec<Replica>,
     /// The members, as the answering node knows them. A cluster that is made from the backup has
     /// its own.
     pub members: Vec<Member>,
+}
+
+/// A node's copy of the users whose hashes are at least `from` and below `to`. It may be old.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = BackupReplica))]
+pub struct Replica {
+    pub from: u64,
+    pub to: u64,
+    /// Of two replicas that have the same user, the one with the greater value is newer. The first number counts first.
+    pub recency: [u64; 2],
 }
 
 /// `POST` [`BACKUP`](crate::path::BACKUP): a backup is complete. The nodes keep the time of the
@@ -61,6 +75,6 @@ pub struct Restored {
     /// The epoch of the cluster: that of the first step, should a restore have been interrupted and
     /// begun again. It goes into the paths of the steps that follow.
     pub epoch: Epoch,
-    /// Whether every shard has all its records: the cluster serves.
+    /// Whether the restore is complete, so that the cluster serves.
     pub is_done: bool,
 }

@@ -5,7 +5,7 @@
 //! `~`. A proxy may change this encoding; see [`normalized`]. A proxy that decodes `/`, or resolves the names
 //! `.` and `..`, makes such users unreachable.
 
-use oncekey_types::{BackupId, DeviceId, Epoch, RegistrationId, Seq, ShardId, UserId};
+use oncekey_types::{BackupId, DeviceId, Epoch, HashRange, RegistrationId, Seq, UserId};
 use percent_encoding::{
     AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode, utf8_percent_encode,
 };
@@ -42,8 +42,8 @@ pub const CLUSTER_REGIONS: &str = "/v1/cluster/regions";
 pub const CLUSTER_SPLIT: &str = "/v1/cluster/split";
 
 pub const BACKUP: &str = "/v1/cluster/backup";
-pub const SHARD_BACKUP: &str = "/v1/cluster/backup/{shard}";
-pub const REPLICA_BACKUP: &str = "/v1/cluster/backup/{shard}/replica";
+pub const BACKUP_USERS: &str = "/v1/cluster/backup/users/{from}";
+pub const BACKUP_REPLICA: &str = "/v1/cluster/backup/replica/{from}/{to}";
 pub const RESTORE: &str = "/v1/cluster/restore";
 pub const RESTORE_RECORDS: &str = "/v1/cluster/restore/{backup}/{epoch}/records";
 pub const RESTORE_END: &str = "/v1/cluster/restore/{backup}/{epoch}/end";
@@ -114,12 +114,12 @@ pub fn tlog(url: &str, epoch: Epoch) -> String {
     format!("{}/v1/tlog/{epoch}", url.trim_end_matches('/'))
 }
 
-pub fn shard_backup(shard: ShardId) -> String {
-    SHARD_BACKUP.replace("{shard}", &shard.to_string())
+pub fn backup_users(from: u64) -> String {
+    BACKUP_USERS.replace("{from}", &from.to_string())
 }
 
-pub fn replica_backup(shard: ShardId) -> String {
-    REPLICA_BACKUP.replace("{shard}", &shard.to_string())
+pub fn backup_replica(HashRange { start, end }: HashRange) -> String {
+    BACKUP_REPLICA.replace("{from}", &start.to_string()).replace("{to}", &end.to_string())
 }
 
 pub fn restore_records(backup: BackupId, epoch: Epoch) -> String {

@@ -112,8 +112,6 @@ codes! {
     UnknownUser = "unknown_user", 404, "The user has no registered device", No;
     UnknownDevice = "unknown_device", 404, "The device is not registered", No;
     UnknownNode = "unknown_node", 404, "The cluster has no such node", No;
-    /// The cluster, or the node that was asked, has no such shard.
-    UnknownShard = "unknown_shard", 404, "There is no such shard", No;
     MethodNotAllowed = "method_not_allowed", 405, "The method is not allowed here", No;
     RequestTimeout = "request_timeout", 408, "The body did not arrive in time", Yes;
 

@@ -9,13 +9,13 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueHint};
 use oncekey_admin::{
-    backup::{self, Admin, BackupTotals, Location, Manifest, ShardFile},
+    backup::{self, Admin, BackupFile, BackupTotals, Location, Manifest},
     key_file,
 };
 use oncekey_cli::{logging, output};
 use oncekey_client::OperatorKeyPair;
 use oncekey_server::config::LogFormat;
-use oncekey_types::{ByteString, TimestampMs};
+use oncekey_types::{ByteString, HashRange, TimestampMs};
 use time::OffsetDateTime;
 
 use crate::credentials::{OperatorAccess, OperatorKey};
@@ -25,7 +25,7 @@ use crate::credentials::{OperatorAccess, OperatorKey};
 /// The operator's key signs each backup, so `oncekey restore` detects forged ones. `oncekey backup key`
 /// creates the key; keep it away from the nodes.
 ///
-/// Reads every shard from one of the nodes, while they go on serving, and writes it to a new folder
+/// Reads all users through any of the nodes, while they go on serving, and writes them to a new folder
 /// in a place for backups: a folder, or s3://bucket/path (credentials, region and endpoint from the
 /// environment variables of the AWS clients; needs a build with the feature `s3`). A backup contains no
 /// one-time prekeys and no secrets, but it names every user. See docs/backup.md.
@@ -121,7 +121,7 @@ pub(crate) struct Restore {
 
 #[derive(Debug, Args)]
 struct Nodes {
-    /// URLs of the admin listeners of the nodes; some of them may be down.
+    /// URLs of admin listeners. One node is enough; with several, some may be down.
     #[arg(
         long,
         value_name = "URL,…",
@@ -216,13 +216,10 @@ fn confirm() -> Result<()> {
     Ok(())
 }
 
-fn progress(file: &ShardFile, shards: usize) {
-    let ShardFile { shard, index, bytes, totals, .. } = file;
-    output::line(format_args!(
-        "shard {shard} ({} of {shards}): {}, {bytes} bytes, up to log entry {index}",
-        shard.0 + 1,
-        amount(totals)
-    ));
+/// Hashes spread users evenly, so the share of the hashes is that of the work.
+fn progress(BackupFile { hashes, bytes, totals, .. }: &BackupFile) {
+    let percent = 100 * hashes.end / HashRange::ALL.end;
+    output::line(format_args!("{percent:3}%: {}, {bytes} bytes", amount(totals)));
 }
 
 fn describe(manifest: &Manifest, location: &Location) {

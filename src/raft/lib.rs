@@ -125,9 +125,9 @@ pub use group::{
     voters::ChangeError,
 };
 pub use node::{
-    backup::{BackupError, ShardBackup},
+    backup::{Backup, LocalReplica},
     config::NodeConfig,
-    error::{StartError, SubmitError},
+    error::{BackupError, StartError, SubmitError},
     growth::{RunningSplit, SplitStatus},
     local_read::LocalRead,
     reports::{NodeHealth, NodeReport, ServerTroubles, ShardReport, Totals, TroubleReport},

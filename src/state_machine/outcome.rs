@@ -50,7 +50,8 @@ pub struct ShardMeta {
     pub ownership: Ownership,
     /// The target of a split learns it when it adopts its first users.
     pub origin: ShardOrigin,
-    /// Whether a device has ever registered in this shard, or in one that it was split from.
+    /// Whether this shard, or one that it was split from, has ever had a registration or an entry for the transparency
+    /// log. Then no restore can begin in it.
     pub is_used: bool,
 }
 

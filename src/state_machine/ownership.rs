@@ -28,6 +28,11 @@ impl Ownership {
     pub fn released(self) -> HashRange {
         HashRange { start: self.kept_from, end: self.owned.start }
     }
+
+    /// The users who are owned or released, and whose records are therefore complete.
+    pub fn kept(self) -> HashRange {
+        HashRange { start: self.kept_from, end: self.owned.end }
+    }
 }
 
 impl Default for Ownership {

@@ -1,6 +1,7 @@
 //! End-to-end tests with real processes. They share one test binary, so that they run in parallel.
 
 mod all_killed;
+mod backups_and_splits;
 mod chaos;
 mod commands;
 mod compose;

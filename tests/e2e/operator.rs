@@ -9,7 +9,10 @@ use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 use serde_json::Value;
 
-use crate::support::{LIMIT, program, small};
+use crate::{
+    restored::awaiting_restore,
+    support::{LIMIT, program, small},
+};
 
 async fn succeeds(command: &str) -> Result<String> {
     program::succeeds(&command.split_whitespace().collect::<Vec<_>>()).await
@@ -79,11 +82,7 @@ async fn operators_need_a_token_and_trust_and_then_see_change_and_keep_a_cluster
 
 /// Restores a backup into a new cluster, through a node that must forward the request with its token.
 async fn restore(backup: &str) -> Result<()> {
-    let mut cluster = small().exposed().set("cluster.starts_from", "backup").prepare()?;
-    for node in cluster.nodes() {
-        cluster.launch(node)?;
-    }
-    cluster.form().await?;
+    let mut cluster = awaiting_restore(small().exposed()).await?;
     let shards = cluster.status(NodeId(1)).await?.shards;
     let follower = cluster.nodes().into_iter().find(|node| shards[0].leader != Some(*node));
     let admin = cluster.admin(follower.context("every node leads")?);

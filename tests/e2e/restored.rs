@@ -41,7 +41,7 @@ const POOL: usize = 40;
 
 /// The operator's key, and the file that it is in.
 #[expect(clippy::expect_used, reason = "without the key there is no test")]
-static OPERATOR: LazyLock<(String, OperatorKeyPair)> = LazyLock::new(|| {
+pub(crate) static OPERATOR: LazyLock<(String, OperatorKeyPair)> = LazyLock::new(|| {
     let folder = tempfile::tempdir().expect("a folder").keep();
     let path = folder.join("operator.jwk");
     let seed = key_file::create(&path).expect("a key");
@@ -50,14 +50,14 @@ static OPERATOR: LazyLock<(String, OperatorKeyPair)> = LazyLock::new(|| {
 
 /// Any node; keeps what was sent, and loses a reply on demand.
 #[derive(Clone)]
-struct Wire {
+pub(crate) struct Wire {
     nodes: HttpTransport,
     sent: Arc<Mutex<Vec<Call>>>,
     loses_next: Arc<AtomicBool>,
 }
 
 impl Wire {
-    fn to(cluster: &Cluster, caller: &str) -> Result<Self> {
+    pub(crate) fn to(cluster: &Cluster, caller: &str) -> Result<Self> {
         let endpoints = cluster.endpoints();
         let endpoints = endpoints.iter().map(|url| url.parse()).collect::<Result<_, _>>()?;
         let config = Config::new(endpoints, caller.parse::<CallerId>()?)?;
@@ -66,7 +66,7 @@ impl Wire {
     }
 
     /// What was written so far, byte for byte.
-    fn writes(&self) -> Vec<Call> {
+    pub(crate) fn writes(&self) -> Vec<Call> {
         let sent = self.sent.lock().map(|sent| sent.clone()).unwrap_or_default();
         sent.into_iter().filter(|call| call.method != Method::Get).collect()
     }
@@ -101,9 +101,9 @@ impl Transport for Wire {
     }
 }
 
-type Device = Client<Wire>;
+pub(crate) type Device = Client<Wire>;
 
-fn device(user: &str, number: u32, wire: &Wire) -> Result<Device> {
+pub(crate) fn device(user: &str, number: u32, wire: &Wire) -> Result<Device> {
     let new = NewDevice::new(user.parse()?, number).with_new_account();
     Ok(Client::create(SqliteKeyStore::in_memory()?, wire.clone(), new)?)
 }
@@ -165,7 +165,7 @@ fn nodes() -> Builder {
     small().set("policy.low_watermark", 1)
 }
 
-fn admins(cluster: &Cluster) -> String {
+pub(crate) fn admins(cluster: &Cluster) -> String {
     let urls: Vec<_> = cluster.nodes().into_iter().map(|node| cluster.admin(node)).collect();
     urls.join(",")
 }
@@ -179,17 +179,23 @@ fn verify(place: &str) -> Vec<String> {
     ["backup", "verify", place, "--operator-key", &key].map(str::to_owned).to_vec()
 }
 
-fn restore<'a>(place: &'a str, admin: &'a str) -> [&'a str; 8] {
+pub(crate) fn restore<'a>(place: &'a str, admin: &'a str) -> [&'a str; 8] {
     ["restore", "--yes", "--from", place, "--admin", admin, "--key", &OPERATOR.0]
 }
 
-/// Has a new cluster made from the backup in `place`.
-async fn restored(place: &str) -> Result<Cluster> {
-    let mut cluster = nodes().set("cluster.starts_from", "backup").prepare()?;
+/// Forms a cluster that serves nobody before it is restored.
+pub(crate) async fn awaiting_restore(nodes: Builder) -> Result<Cluster> {
+    let mut cluster = nodes.set("cluster.starts_from", "backup").prepare()?;
     for node in cluster.nodes() {
         cluster.launch(node)?;
     }
     cluster.form().await?;
+    Ok(cluster)
+}
+
+/// Has a new cluster made from the backup in `place`.
+async fn restored(place: &str) -> Result<Cluster> {
+    let mut cluster = awaiting_restore(nodes()).await?;
     let admin = admins(&cluster);
     let output = succeeds(&restore(place, &admin)).await?;
     ensure!(output.contains("the cluster is restored"), "{output}");
@@ -291,7 +297,7 @@ async fn what_the_old_cluster_handed_out_never_comes_again() -> Result<()> {
 }
 
 /// Sends writes that were made for the old cluster. Nothing of them may be taken.
-async fn refuse_all(wire: &Wire, writes: &[Call]) -> Result<()> {
+pub(crate) async fn refuse_all(wire: &Wire, writes: &[Call]) -> Result<()> {
     let keys = |call: &&Call| !call.path.ends_with("device-list");
     for call in writes.iter().filter(keys) {
         match wire.nodes.call::<Value>(call).await {
@@ -456,10 +462,8 @@ async fn only_signed_backups_are_restored_and_only_into_new_clusters() -> Result
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_waits_for_its_restore_serves_nobody() -> Result<()> {
-    let mut cluster = nodes().nodes(1).set("cluster.starts_from", "backup").prepare()?;
+    let cluster = awaiting_restore(nodes().nodes(1)).await?;
     let node = cluster.nodes()[0];
-    cluster.launch(node)?;
-    cluster.form().await?;
     let bob = device("bob", 1, &Wire::to(&cluster, "bob/1")?)?;
     let refused = bob.publish(POOL).await.map(drop);
     let error = refused.err().context("a device was registered")?;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use oncekey_admin::backup::fuzzing::{manifest_again, sealed, shard_again};
+use oncekey_admin::backup::fuzzing::{file_again, manifest_again, sealed};
 use oncekey_client::{
     Export, StoreKey, Unlock,
     fuzzing::{export_secret, export_secret_again},
@@ -29,7 +29,7 @@ const PARTS: &[Part] = &[
             comes_back(&manifest, manifest_again);
         }
     },
-    shard,
+    file,
 ];
 
 pub(crate) fn backup(data: &[u8]) {
@@ -39,25 +39,25 @@ pub(crate) fn backup(data: &[u8]) {
 }
 
 /// However a stream is cut, it is refused or written as it came.
-fn shard(data: &[u8]) {
+fn file(data: &[u8]) {
     let Some((cut, stream)) = data.split_first() else { return };
-    let whole = shard_again(std::iter::once(stream));
+    let whole = file_again(std::iter::once(stream));
     if let Some(written) = &whole {
         take();
         assert_eq!(written, stream, "what is written is not what came");
     }
-    let in_parts = shard_again(stream.chunks(usize::from(*cut) + 1));
+    let in_parts = file_again(stream.chunks(usize::from(*cut) + 1));
     assert_eq!(whole, in_parts, "the backup depends on the cuts");
 }
 
 pub(crate) fn backups() -> Vec<Vec<u8>> {
     let manifest = serde_json::json!({
-        "format": 3, "backup": "09".repeat(16), "cluster": "trial", "cluster_id": "c1", "epoch": 1,
+        "format": 4, "backup": "09".repeat(16), "cluster": "trial", "cluster_id": "c1", "epoch": 1,
         "without_quorum": false,
         "taken_ms": NOW, "program": "0.1.0",
         "members": [{"id": 1, "peer": "a:1", "public": "a:2"}],
-        "shards": [{
-            "shard": 0, "file": "shard-00000.backup", "index": 17, "bytes": 1000,
+        "files": [{
+            "name": "users-00000000.backup", "hashes": {"start": 0, "end": 1_u64 << 32}, "bytes": 1000,
             "sha256": "07".repeat(32), "users": 2, "devices": 3, "one_time_prekeys": 40,
             "newest_signed_prekey": NOW,
         }],

@@ -15,12 +15,12 @@ use hyper::{
     header::{self, HeaderValue},
 };
 use oncekey_api::{
-    Code, Problem,
+    Problem,
     backup::{Completed, Plan},
     header as names, path,
 };
 use oncekey_client::http::Connector;
-use oncekey_types::{BackupId, LogIndex, ShardId};
+use oncekey_types::{BackupId, HashRange};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};
 
@@ -101,22 +101,13 @@ impl Admin {
         .await
     }
 
-    /// Streams the replica of `shard` with the newest entry, of those that the nodes have. Asks
-    /// each node once; none if none has a replica.
-    pub(crate) async fn newest_replica(&self, shard: ShardId) -> Option<ShardStream> {
-        let mut newest: Option<ShardStream> = None;
-        for endpoint in &self.endpoints {
-            let endpoints = vec![endpoint.clone()];
-            let node = Self { endpoints, timeout: Duration::ZERO, ..self.clone() };
-            match node.stream(&path::replica_backup(shard)).await {
-                Ok(replica) if newest.as_ref().is_none_or(|it| it.index < replica.index) => {
-                    newest = Some(replica);
-                }
-                Ok(_) => {}
-                Err(error) => tracing::debug!(%shard, %error, "no replica"),
-            }
-        }
-        newest
+    /// A client for each of the nodes, which sends every request once.
+    pub(crate) fn each_node(&self) -> impl Iterator<Item = Self> {
+        self.endpoints.iter().map(|endpoint| Self {
+            http: self.http.clone(),
+            endpoints: vec![endpoint.clone()],
+            timeout: Duration::ZERO,
+        })
     }
 
     /// Has the cluster record that `backup` is complete.
@@ -125,13 +116,14 @@ impl Admin {
         self.retry(Method::POST, path::BACKUP, ("application/json", body), async |_| Ok(())).await
     }
 
-    /// Streams the backup of a shard.
-    pub(crate) async fn stream(&self, path: &str) -> Result<ShardStream, AdminError> {
+    /// Streams the users at `path`, whose hashes begin at `start`.
+    pub(crate) async fn stream(&self, path: &str, start: u64) -> Result<UserStream, AdminError> {
         let read = async |response: Response<Incoming>| {
-            let index = response.headers().get(names::INDEX).and_then(|text| text.to_str().ok());
-            let index =
-                index.and_then(|text| text.parse().ok()).context("the reply has no log index")?;
-            Ok(ShardStream { index, body: response.into_body() })
+            let end = response.headers().get(names::BACKUP_END).and_then(|it| it.to_str().ok());
+            let hashes = end.and_then(|end| Some(HashRange { start, end: end.parse().ok()? }));
+            let hashes = hashes.filter(|it| !it.is_empty() && HashRange::ALL.covers(*it));
+            let hashes = hashes.context("the reply does not say where its users end")?;
+            Ok(UserStream { hashes, body: response.into_body() })
         };
         self.retry(Method::GET, path, NO_BODY, read).await
     }
@@ -202,8 +194,7 @@ impl Admin {
         }
         let reply = self.http.read(response).await?;
         let problem = reply.problem().map_err(|_| anyhow!("status {}", reply.status))?;
-        // Another node may have the shard.
-        if problem.code == Code::UnknownShard || problem.code.is_retryable() {
+        if problem.code.is_retryable() {
             return Err(anyhow!("{problem}").into());
         }
         Err(AttemptError::Refused(problem))
@@ -216,14 +207,13 @@ impl fmt::Debug for Admin {
     }
 }
 
-/// The backup of a shard, streamed by a node.
-pub(crate) struct ShardStream {
-    /// Log index of the last applied entry.
-    pub(crate) index: LogIndex,
+/// A file of a backup, streamed by a node.
+pub(crate) struct UserStream {
+    pub(crate) hashes: HashRange,
     body: Incoming,
 }
 
-impl ShardStream {
+impl UserStream {
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, String> {
         loop {
             let frame = timeout(REQUEST_TIMEOUT, self.body.frame()).await;

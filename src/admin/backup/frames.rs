@@ -1,11 +1,11 @@
-//! The backup of one shard as a stream of frames: `u32 length ‖ chunk`.
+//! A file of a backup as a stream of frames: `u32 length ‖ chunk`.
 
 use bytes::{Bytes, BytesMut};
 use oncekey_state_machine::{
-    BackupTotals,
+    BackupTotals, owner_of,
     snapshot::{self, CHUNK_MAX_BYTES, Content, Reader},
 };
-use oncekey_types::ByteString;
+use oncekey_types::{ByteString, HashRange, UserHash};
 use sha2::{Digest as _, Sha256};
 
 /// Length of a frame's length prefix.
@@ -17,12 +17,15 @@ pub enum StreamError {
     FrameTooLong(usize),
     #[error("the stream is truncated")]
     Truncated,
+    #[error("it has a user from outside its range of hashes")]
+    OutOfRange,
     #[error(transparent)]
     Content(#[from] snapshot::ReadError),
 }
 
 /// Splits a stream into frames, checks them and sums up their content.
 pub(crate) struct Frames {
+    hashes: HashRange,
     buffer: BytesMut,
     reader: Reader,
     hash: Sha256,
@@ -30,7 +33,7 @@ pub(crate) struct Frames {
     totals: BackupTotals,
 }
 
-/// Summary of a complete backup of a shard.
+/// Summary of a complete stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Summary {
     pub(crate) sha256: ByteString,
@@ -39,8 +42,10 @@ pub(crate) struct Summary {
 }
 
 impl Frames {
-    pub(crate) fn new() -> Self {
+    /// For a stream that may have only the users in `hashes`.
+    pub(crate) fn new(hashes: HashRange) -> Self {
         Self {
+            hashes,
             buffer: BytesMut::new(),
             reader: Reader::of(Content::Backup),
             hash: Sha256::new(),
@@ -65,6 +70,9 @@ impl Frames {
         }
         let frame = self.buffer.split_to(LENGTH_BYTES + length).freeze();
         for (key, value) in self.reader.push(&frame[LENGTH_BYTES..])? {
+            if owner_of(&key).is_some_and(|user| !self.hashes.contains(UserHash::of(&user))) {
+                return Err(StreamError::OutOfRange);
+            }
             self.totals.count(&key, &value);
         }
         self.hash.update(&frame);

@@ -1,6 +1,7 @@
 //! Access to the decoders for fuzz targets.
 
 use oncekey_client::OperatorKeyPair;
+use oncekey_types::HashRange;
 
 use crate::backup::{frames::Frames, manifest::Manifest};
 
@@ -20,9 +21,9 @@ fn operator() -> OperatorKeyPair {
     OperatorKeyPair::from_seed(&[1; 32])
 }
 
-/// Decodes and encodes a shard's backup that arrives in `parts`; `None` when it is invalid.
-pub fn shard_again<'a>(parts: impl Iterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
-    let mut frames = Frames::new();
+/// Decodes and encodes a file of a backup that arrives in `parts`; `None` when it is invalid.
+pub fn file_again<'a>(parts: impl Iterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
+    let mut frames = Frames::new(HashRange::ALL);
     let mut written = Vec::new();
     for part in parts {
         frames.push(part);

@@ -14,7 +14,7 @@ use oncekey_client::OperatorPublic;
 use crate::backup::manifest::{Manifest, ManifestError};
 
 const MANIFEST: &str = "manifest.json";
-/// Ten times the size of a manifest with 256 shards.
+/// Ten times the size of a manifest with 256 files.
 const MANIFEST_MAX_BYTES: u64 = 1 << 20;
 const PART_BYTES: usize = 8 << 20;
 const CONCURRENT_PARTS: usize = 2;
@@ -169,7 +169,7 @@ impl Location {
             found => found?,
         };
         if found.meta.size > MANIFEST_MAX_BYTES {
-            return Err(ManifestError::Shards);
+            return Err(ManifestError::TooLarge);
         }
         Manifest::decode(&found.bytes().await?, operator)
     }

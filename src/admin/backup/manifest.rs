@@ -5,11 +5,11 @@
 use oncekey_api::{cluster::Member, operator::backup_statement};
 use oncekey_client::{OperatorKeyPair, OperatorPublic, Signature};
 use oncekey_state_machine::BackupTotals;
-use oncekey_types::{BackupId, ByteString, Epoch, LogIndex, ShardId, TimestampMs, limits};
+use oncekey_types::{BackupId, ByteString, Epoch, HashRange, TimestampMs};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-pub(crate) const FORMAT: u32 = 3;
+pub(crate) const FORMAT: u32 = 4;
 
 /// A backup. Unknown fields are ignored; another format version is an error.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -28,7 +28,8 @@ pub struct Manifest {
     pub program: String,
     /// The cluster's nodes at the time, for information.
     pub members: Vec<Member>,
-    pub shards: Vec<ShardFile>,
+    /// In the order of their hashes. Together they cover each hash once.
+    pub files: Vec<BackupFile>,
     pub totals: BackupTotals,
     /// SHA-256 of this manifest as JSON without spaces, without checksum and signature.
     pub checksum: ByteString,
@@ -36,12 +37,11 @@ pub struct Manifest {
     pub signature: ByteString,
 }
 
+/// The users in a range of hashes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ShardFile {
-    pub shard: ShardId,
-    pub file: String,
-    /// Log index of the last entry in it.
-    pub index: LogIndex,
+pub struct BackupFile {
+    pub name: String,
+    pub hashes: HashRange,
     pub bytes: u64,
     pub sha256: ByteString,
     #[serde(flatten)]
@@ -62,8 +62,10 @@ pub enum ManifestError {
     Checksum,
     #[error("the backup is not signed with this operator's key and may be forged")]
     Signature,
-    #[error("the manifest is damaged: its shards are not numbered from 0")]
-    Shards,
+    #[error("the manifest is damaged: it is too large")]
+    TooLarge,
+    #[error("the manifest is damaged: its files do not cover each user exactly once")]
+    Coverage,
 }
 
 impl Manifest {
@@ -100,13 +102,11 @@ impl Manifest {
         if signature.is_none_or(|signature| operator.verify(&statement, &signature).is_err()) {
             return Err(ManifestError::Signature);
         }
-        let numbers = manifest.shards.iter().map(|file| file.shard);
-        let most = usize::from(limits::SHARDS_MAX);
-        if manifest.shards.is_empty()
-            || manifest.shards.len() > most
-            || !numbers.eq((0..).map(ShardId).take(manifest.shards.len()))
-        {
-            return Err(ManifestError::Shards);
+        let end = manifest.files.iter().try_fold(0, |end, BackupFile { hashes, .. }| {
+            (hashes.start == end && !hashes.is_empty()).then_some(hashes.end)
+        });
+        if end != Some(HashRange::ALL.end) {
+            return Err(ManifestError::Coverage);
         }
         Ok(manifest)
     }
@@ -124,10 +124,9 @@ pub(crate) mod tests {
 
     pub(crate) fn manifest() -> Manifest {
         let totals = BackupTotals { users: 2, devices: 3, ..BackupTotals::default() };
-        let file = ShardFile {
-            shard: ShardId(0),
-            file: "shard-00000.backup".into(),
-            index: LogIndex(17),
+        let file = BackupFile {
+            name: "users-00000000.backup".into(),
+            hashes: HashRange::ALL,
             bytes: 1000,
             sha256: [7; 32].into(),
             totals,
@@ -142,7 +141,7 @@ pub(crate) mod tests {
             without_quorum: false,
             program: "0.1.0".into(),
             members: Vec::new(),
-            shards: vec![file],
+            files: vec![file],
             totals,
             checksum: ByteString::default(),
             signature: ByteString::default(),
@@ -195,14 +194,26 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn missing_shards_are_refused() {
-        let mut second = manifest();
-        second.shards[0].shard = ShardId(1);
-        let none = Manifest { shards: Vec::new(), ..manifest() };
-        for manifest in [second, none] {
-            let (_, bytes) = manifest.encode(&operator()).unwrap();
-            let refused = Manifest::decode(&bytes, operator().public());
-            assert!(matches!(refused, Err(ManifestError::Shards)));
-        }
+    fn only_files_that_cover_each_hash_once_are_accepted() {
+        const END: u64 = HashRange::ALL.end;
+        let bounds = [0, 5, END, END + 1];
+        let ranges = bounds.map(|start| bounds.map(|end| (start, end))).concat();
+        let pairs = ranges.iter().flat_map(|a| ranges.iter().map(|b| vec![*a, *b]));
+        let is_accepted = |ranges: &Vec<(u64, u64)>| {
+            let file = |&(start, end): &(u64, u64)| BackupFile {
+                hashes: HashRange { start, end },
+                ..manifest().files.remove(0)
+            };
+            let manifest = Manifest { files: ranges.iter().map(file).collect(), ..manifest() };
+            match Manifest::decode(&manifest.encode(&operator()).unwrap().1, operator().public()) {
+                Err(ManifestError::Coverage) => false,
+                other => other.map(|_| true).unwrap(),
+            }
+        };
+        let all = [Vec::new()].into_iter().chain(ranges.iter().map(|it| vec![*it])).chain(pairs);
+        assert_eq!(
+            Vec::from_iter(all.filter(is_accepted)),
+            [vec![(0, END)], vec![(0, 5), (5, END)]]
+        );
     }
 }

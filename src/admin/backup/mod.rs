@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! manifest.json            written last: a backup without it is incomplete
-//! shard-00000.backup …     one file per shard: the frames that a node streams
+//! users-00000000.backup …  the users from this hash up to that of the next file: the frames that a node streams
 //! ```
 //!
 //! A backup has the users, their devices with identity keys and signed prekeys, and their device
 //! lists. It has no one-time prekeys: the old cluster may hand them out after the backup, so
 //! another cluster must not. It contains no keys that are secret, but all user names.
 //!
-//! Each user's data is consistent; different shards may be from different times.
+//! Each user's data is consistent; different files may be from different times.
 
 mod admin;
 mod frames;
@@ -17,6 +17,7 @@ mod frames;
 pub mod fuzzing;
 mod location;
 mod manifest;
+mod replicas;
 mod restore;
 mod retention;
 mod take;
@@ -25,7 +26,7 @@ mod verify;
 pub use admin::{Admin, AdminError};
 pub use frames::StreamError;
 pub use location::{Location, LocationError};
-pub use manifest::{Manifest, ManifestError, ShardFile};
+pub use manifest::{BackupFile, Manifest, ManifestError};
 pub use oncekey_state_machine::BackupTotals;
 pub use restore::{RestoreError, restore};
 pub use retention::prune;

@@ -14,8 +14,8 @@ use oncekey_types::{Epoch, TimestampMs};
 use crate::backup::{
     admin::{Admin, AdminError},
     location::Location,
-    manifest::{Manifest, ShardFile},
-    verify::{VerifyError, read_shard},
+    manifest::{BackupFile, Manifest},
+    verify::{VerifyError, read_file},
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -35,14 +35,14 @@ pub enum RestoreError {
 /// Restores the new cluster of `admin` from the backup at `location`, whose `manifest` the caller
 /// has [verified](crate::backup::verify()). The new epoch is the time `now` in milliseconds. `operator`
 /// signs the epoch; without a signature, devices that know the operator's key refuse the cluster.
-/// Calls `progress` after each shard.
+/// Calls `progress` after each file.
 pub async fn restore(
     admin: &Admin,
     location: &Location,
     manifest: &Manifest,
     operator: Option<&OperatorKeyPair>,
     now: TimestampMs,
-    mut progress: impl FnMut(&ShardFile, usize),
+    mut progress: impl FnMut(&BackupFile),
 ) -> Result<Restored, RestoreError> {
     let mut epoch = Epoch(now.0);
     if now <= manifest.taken_ms || epoch <= manifest.epoch {
@@ -63,10 +63,10 @@ pub async fn restore(
         return Ok(started);
     }
     let records = path::restore_records(backup, started.epoch);
-    for file in &manifest.shards {
+    for file in &manifest.files {
         let put = async |chunk| Ok::<_, RestoreError>(admin.post_bytes(&records, chunk).await?);
-        read_shard(location, file, put).await?;
-        progress(file, manifest.shards.len());
+        read_file(location, file, put).await?;
+        progress(file);
     }
     let end = path::restore_end(backup, started.epoch);
     Ok(admin.post(&end, &serde_json::json!({})).await?)

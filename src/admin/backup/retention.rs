@@ -67,7 +67,7 @@ mod tests {
         put(&place, "another-operator", "c1", 1, &OperatorKeyPair::from_seed(&[2; 32])).await;
         let incomplete = dir.path().join("incomplete");
         fs::create_dir(&incomplete).unwrap();
-        fs::write(incomplete.join("shard-00000.backup"), "half").unwrap();
+        fs::write(incomplete.join("users-00000000.backup"), "half").unwrap();
         // The clock has been set back since.
         let newest = put(&place, "newest", "c1", 0, &operator).await;
 

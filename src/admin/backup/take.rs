@@ -1,19 +1,20 @@
-//! Taking a backup.
+//! Taking a backup: one file after the other, each from the hash at which the last one ended.
 
 use oncekey_api::path;
 use oncekey_client::OperatorKeyPair;
 use oncekey_state_machine::BackupTotals;
-use oncekey_types::{BackupId, ByteString, ShardId, TimestampMs};
+use oncekey_types::{BackupId, ByteString, HashRange, TimestampMs};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::backup::{
-    admin::{Admin, AdminError, ShardStream},
+    admin::{Admin, AdminError, UserStream},
     frames::{Frames, Summary},
     location::Location,
-    manifest::{FORMAT, Manifest, ShardFile},
+    manifest::{BackupFile, FORMAT, Manifest},
+    replicas::Replicas,
 };
 
-/// Attempts per shard: a node may stop while it streams.
+/// Attempts per file: a node may stop while it streams.
 const ATTEMPTS: usize = 5;
 
 #[derive(Debug, thiserror::Error)]
@@ -22,16 +23,17 @@ pub enum TakeError {
     Admin(#[from] AdminError),
     /// Only without a quorum.
     #[error(
-        "none of these nodes has a replica of the shards {}: start all nodes that still have their \
-         disks, and list them in --admin",
-        .0.iter().map(ShardId::to_string).collect::<Vec<_>>().join(", ")
+        "none of these nodes has a replica of {}% of the users (the hashes {}): start all nodes that still have \
+         their disks, and list them in --admin",
+        (100 * .0.iter().map(|gap| gap.width()).sum::<u64>()).div_ceil(HashRange::ALL.end),
+        .0.iter().map(|gap| format!("{:08x} to {:08x}", gap.start, gap.end - 1)).collect::<Vec<_>>().join(", ")
     )]
-    NoReplicas(Vec<ShardId>),
+    NoReplicas(Vec<HashRange>),
     #[error(
-        "the backup of shard {0} failed {ATTEMPTS} times, the last time with: {1}. If the cluster has lost most \
-         of its disks, use --without-quorum"
+        "the file {0} failed {ATTEMPTS} times, the last time with: {1}. Look for \"a backup broke off\" in the logs \
+         of the nodes"
     )]
-    Shard(ShardId, String),
+    File(String, String),
     #[error("the backup cannot be written")]
     Store(#[from] object_store::Error),
     #[error("the manifest cannot be encoded")]
@@ -41,16 +43,16 @@ pub enum TakeError {
 }
 
 /// Takes a backup of the cluster of `admin`, signs it with the key of `operator` and writes it to
-/// `location`, which must be new. Calls `progress` after each shard.
+/// `location`, which must be new. Calls `progress` after each file.
 ///
-/// With `without_quorum`, it reads of each shard the newest replica that the nodes have.
+/// With `without_quorum`, it reads of each user the newest replica that the nodes have.
 pub async fn take(
     admin: &Admin,
     location: &Location,
     operator: &OperatorKeyPair,
     now: TimestampMs,
     without_quorum: bool,
-    progress: impl FnMut(&ShardFile, usize),
+    progress: impl FnMut(&BackupFile),
 ) -> Result<Manifest, TakeError> {
     let manifest = match write(admin, location, operator, now, without_quorum, progress).await {
         Ok(manifest) => manifest,
@@ -73,27 +75,20 @@ async fn write(
     operator: &OperatorKeyPair,
     now: TimestampMs,
     without_quorum: bool,
-    mut progress: impl FnMut(&ShardFile, usize),
+    mut progress: impl FnMut(&BackupFile),
 ) -> Result<Manifest, TakeError> {
     let plan = admin.plan().await?;
-    if without_quorum {
-        let mut missing = Vec::new();
-        for shard in &plan.shards {
-            if admin.newest_replica(*shard).await.is_none() {
-                missing.push(*shard);
-            }
-        }
-        if !missing.is_empty() {
-            return Err(TakeError::NoReplicas(missing));
-        }
+    let mut replicas = if without_quorum { Some(Replicas::ask(admin).await) } else { None };
+    if let Some(gaps) = replicas.as_ref().map(Replicas::gaps).filter(|gaps| !gaps.is_empty()) {
+        return Err(TakeError::NoReplicas(gaps));
     }
-    let mut shards = Vec::with_capacity(plan.shards.len());
-    let mut totals = BackupTotals::default();
-    for shard in &plan.shards {
-        let file = take_shard(admin, location, *shard, without_quorum).await?;
+    let (mut files, mut totals, mut from) = (Vec::new(), BackupTotals::default(), 0);
+    while from < HashRange::ALL.end {
+        let file = take_file(admin, replicas.as_mut(), from, location).await?;
+        from = file.hashes.end;
         totals += file.totals;
-        progress(&file, plan.shards.len());
-        shards.push(file);
+        progress(&file);
+        files.push(file);
     }
     let manifest = Manifest {
         format: FORMAT,
@@ -105,7 +100,7 @@ async fn write(
         without_quorum,
         program: env!("CARGO_PKG_VERSION").to_owned(),
         members: plan.members,
-        shards,
+        files,
         totals,
         checksum: ByteString::default(),
         signature: ByteString::default(),
@@ -115,39 +110,40 @@ async fn write(
     Ok(manifest)
 }
 
-async fn take_shard(
+/// Writes the users from the hash `from` on to a file. Without a quorum, they come from one of the `replicas`.
+async fn take_file(
     admin: &Admin,
+    mut replicas: Option<&mut Replicas>,
+    from: u64,
     location: &Location,
-    shard: ShardId,
-    without_quorum: bool,
-) -> Result<ShardFile, TakeError> {
-    let file = format!("shard-{:05}.backup", shard.0);
+) -> Result<BackupFile, TakeError> {
+    let name = format!("users-{from:08x}.backup");
     let mut reason = String::new();
     for _ in 0..ATTEMPTS {
-        let stream = if without_quorum {
-            let replica = admin.newest_replica(shard).await;
-            replica.ok_or_else(|| TakeError::NoReplicas(vec![shard]))?
-        } else {
-            admin.stream(&path::shard_backup(shard)).await?
+        let stream = match &mut replicas {
+            Some(replicas) => {
+                replicas.stream(from).await.ok_or_else(|| TakeError::NoReplicas(replicas.gaps()))?
+            }
+            None => admin.stream(&path::backup_users(from), from).await?,
         };
-        let index = stream.index;
-        match copy(stream, location, &file).await {
+        let hashes = stream.hashes;
+        match copy(stream, location, &name).await {
             Ok(Summary { sha256, bytes, totals }) => {
-                return Ok(ShardFile { shard, file, index, bytes, sha256, totals });
+                return Ok(BackupFile { name, hashes, bytes, sha256, totals });
             }
             Err(error) => {
-                tracing::debug!(%shard, error, "the backup of a shard was interrupted");
+                tracing::debug!(name, error, "a file of the backup was interrupted");
                 reason = error;
             }
         }
     }
-    Err(TakeError::Shard(shard, reason))
+    Err(TakeError::File(name, reason))
 }
 
 /// Copies a stream to a file and checks it.
-async fn copy(mut stream: ShardStream, location: &Location, file: &str) -> Result<Summary, String> {
+async fn copy(mut stream: UserStream, location: &Location, file: &str) -> Result<Summary, String> {
     let mut writer = location.writer(file);
-    let mut frames = Frames::new();
+    let mut frames = Frames::new(stream.hashes);
     let copied = async {
         while let Some(bytes) = stream.next().await? {
             frames.push(&bytes);

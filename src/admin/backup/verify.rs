@@ -3,24 +3,23 @@
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use oncekey_client::OperatorPublic;
-use oncekey_types::ShardId;
 
 use crate::backup::{
     frames::{Frames, LENGTH_BYTES, StreamError, Summary},
     location::Location,
-    manifest::{Manifest, ManifestError, ShardFile},
+    manifest::{BackupFile, Manifest, ManifestError},
 };
 
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
     #[error(transparent)]
     Manifest(#[from] ManifestError),
-    #[error("the file of shard {0} cannot be read")]
-    Read(ShardId, #[source] object_store::Error),
-    #[error("the file of shard {0} is damaged")]
-    Stream(ShardId, #[source] StreamError),
-    #[error("the file of shard {0} does not belong to this backup")]
-    OtherFile(ShardId),
+    #[error("the file {0} cannot be read")]
+    Read(String, #[source] object_store::Error),
+    #[error("the file {0} is damaged")]
+    Stream(String, #[source] StreamError),
+    #[error("the file {0} does not belong to this backup")]
+    OtherFile(String),
 }
 
 /// Reads and checks the whole backup at `location`, which `operator` must have signed. Returns its
@@ -30,23 +29,23 @@ pub async fn verify(
     operator: &OperatorPublic,
 ) -> Result<Manifest, VerifyError> {
     let manifest = location.read_manifest(operator).await?;
-    for file in &manifest.shards {
-        read_shard(location, file, async |_| Ok::<_, VerifyError>(())).await?;
+    for file in &manifest.files {
+        read_file(location, file, async |_| Ok::<_, VerifyError>(())).await?;
     }
     Ok(manifest)
 }
 
-/// Reads and checks a shard's file and calls `each` with every chunk. The chunks are verified only
+/// Reads and checks a file and calls `each` with every chunk. The chunks are verified only
 /// when this has returned successfully.
-pub(crate) async fn read_shard<E: From<VerifyError>>(
+pub(crate) async fn read_file<E: From<VerifyError>>(
     location: &Location,
-    file: &ShardFile,
+    file: &BackupFile,
     mut each: impl AsyncFnMut(Bytes) -> Result<(), E>,
 ) -> Result<(), E> {
-    let unreadable = |source| VerifyError::Read(file.shard, source);
-    let damaged = |source| VerifyError::Stream(file.shard, source);
-    let mut bytes = location.read(&file.file).await.map_err(unreadable)?;
-    let mut frames = Frames::new();
+    let unreadable = |source| VerifyError::Read(file.name.clone(), source);
+    let damaged = |source| VerifyError::Stream(file.name.clone(), source);
+    let mut bytes = location.read(&file.name).await.map_err(unreadable)?;
+    let mut frames = Frames::new(file.hashes);
     while let Some(bytes) = bytes.try_next().await.map_err(unreadable)? {
         frames.push(&bytes);
         while let Some(frame) = frames.next().map_err(damaged)? {
@@ -55,7 +54,7 @@ pub(crate) async fn read_shard<E: From<VerifyError>>(
     }
     let Summary { sha256, bytes, totals } = frames.finish().map_err(damaged)?;
     if (sha256, bytes, totals) != (file.sha256.clone(), file.bytes, file.totals) {
-        return Err(VerifyError::OtherFile(file.shard).into());
+        return Err(VerifyError::OtherFile(file.name.clone()).into());
     }
     Ok(())
 }
@@ -71,7 +70,7 @@ mod tests {
         snapshot::Writer,
         state::MemoryState,
     };
-    use oncekey_types::{DeviceId, LogIndex, ShardId, TimestampMs};
+    use oncekey_types::{DeviceId, HashRange, LogIndex, TimestampMs};
     use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
     use tokio::io::AsyncWriteExt as _;
 
@@ -97,11 +96,11 @@ mod tests {
         }
     }
 
-    /// The shard `id` with `users` users, each with one device and two one-time prekeys.
-    fn shard(id: u16, users: u64, mut edit: impl FnMut(&mut Register)) -> MemoryState {
+    /// A state with `users` users, each with one device and two one-time prekeys.
+    fn state(users: u64, mut edit: impl FnMut(&mut Register)) -> MemoryState {
         let mut state = MemoryState::default();
         for number in 1..=users {
-            let user = format!("user-{id}-{number}").parse().unwrap();
+            let user = format!("user-{number}").parse().unwrap();
             let mut register = Register::sample(user, DeviceId(1), [1, 2]);
             edit(&mut register);
             let register = Command::Register(register.into());
@@ -113,39 +112,36 @@ mod tests {
         state
     }
 
-    /// Writes a backup with one shard for each number of users.
-    async fn back_up(store: &Arc<InMemory>, users: &[u64]) -> Location {
+    const MIDDLE: u64 = HashRange::ALL.end / 2;
+    const HALVES: [HashRange; 2] =
+        [HashRange { start: 0, end: MIDDLE }, HashRange { start: MIDDLE, ..HashRange::ALL }];
+    const FIRST: &str = "users-00000000.backup";
+    const SECOND: &str = "users-80000000.backup";
+
+    /// Writes a backup of so many `users`, in two files.
+    async fn back_up(store: &Arc<InMemory>, users: u64) -> Location {
         let store: Arc<dyn ObjectStore> = store.clone();
         let location = Location::within(store, Path::from("a/backup"), "memory");
-        write(&location, users, |_| {}).await;
+        write(&location, &state(users, |_| {}), &HALVES).await;
         location
     }
 
-    async fn write(location: &Location, users: &[u64], mut edit: impl FnMut(&mut Register)) {
-        let mut manifest = Manifest { shards: Vec::new(), ..manifest() };
+    async fn write(location: &Location, state: &MemoryState, ranges: &[HashRange]) {
+        let mut manifest = Manifest { files: Vec::new(), ..manifest() };
         manifest.totals = BackupTotals::default();
-        for (number, users) in (0..).zip(users) {
-            let state = shard(number, *users, &mut edit);
-            let file = format!("shard-{number:05}.backup");
-            let (mut writer, mut frames) =
-                (Writer::backup(oncekey_types::HashRange::ALL), Frames::new());
-            let mut to = location.writer(&file);
-            while let Some(chunk) = writer.next_chunk(&state).unwrap() {
+        for &hashes in ranges {
+            let name = format!("users-{:08x}.backup", hashes.start);
+            let (mut writer, mut frames) = (Writer::backup(hashes), Frames::new(hashes));
+            let mut to = location.writer(&name);
+            while let Some(chunk) = writer.next_chunk(state).unwrap() {
                 frames.push(&u32::try_from(chunk.len()).unwrap().to_be_bytes());
                 frames.push(&chunk);
                 to.put(frames.next().unwrap().unwrap()).await.unwrap();
             }
             to.shutdown().await.unwrap();
-            let summary = frames.finish().unwrap();
-            manifest.totals += summary.totals;
-            manifest.shards.push(ShardFile {
-                shard: ShardId(number),
-                file,
-                index: LogIndex(*users),
-                bytes: summary.bytes,
-                sha256: summary.sha256,
-                totals: summary.totals,
-            });
+            let Summary { sha256, bytes, totals } = frames.finish().unwrap();
+            manifest.totals += totals;
+            manifest.files.push(BackupFile { name, hashes, bytes, sha256, totals });
         }
         let (_, bytes) = manifest.encode(&operator()).unwrap();
         location.write_manifest(bytes).await.unwrap();
@@ -155,15 +151,15 @@ mod tests {
     #[ignore = "writes a backup of many users for cluster/sizing.sh"]
     async fn many_users() {
         let [place, users] = ["PLACE", "USERS"].map(|name| std::env::var(name).unwrap());
-        let shards = [users.parse().unwrap()];
         let (has_kem, mut rng) = (std::env::var_os("X3DH").is_none(), StdRng::seed_from_u64(1));
         let edit = |register: &mut Register| randomize(register, has_kem, &mut rng);
-        write(&Location::create(&place).unwrap(), &shards, edit).await;
+        let state = state(users.parse().unwrap(), edit);
+        write(&Location::create(&place).unwrap(), &state, &[HashRange::ALL]).await;
     }
 
     #[tokio::test]
     async fn a_complete_backup_in_an_object_store_is_valid() {
-        let location = back_up(&Arc::default(), &[2000, 0]).await;
+        let location = back_up(&Arc::default(), 2000).await;
         let manifest = verify(&location, operator().public()).await.unwrap();
         let all = BackupTotals {
             users: 2000,
@@ -172,38 +168,47 @@ mod tests {
             newest_signed_prekey: TimestampMs(2000),
         };
         assert_eq!(manifest.totals, all);
-        assert!(manifest.shards[0].bytes > 500_000, "several chunks: {manifest:?}");
+        assert!(manifest.files[0].bytes > 270_000, "several chunks: {manifest:?}");
     }
 
     #[tokio::test]
     async fn a_file_that_is_missing_changed_or_of_another_backup_is_detected() {
         let name = |file: &str| Path::from(format!("a/backup/{file}"));
-        let (first, second) = (name("shard-00000.backup"), name("shard-00001.backup"));
+        let (first, second) = (name(FIRST), name(SECOND));
         let store = Arc::<InMemory>::default();
 
-        let location = back_up(&store, &[3, 4]).await;
+        let location = back_up(&store, 20).await;
         store.delete(&second).await.unwrap();
         let missing = verify(&location, operator().public()).await.unwrap_err();
-        assert!(matches!(missing, VerifyError::Read(ShardId(1), _)), "{missing}");
+        assert!(matches!(&missing, VerifyError::Read(file, _) if file == SECOND), "{missing}");
 
-        let location = back_up(&store, &[3, 4]).await;
+        let location = back_up(&store, 20).await;
         store.copy(&second, &first).await.unwrap();
-        let other = verify(&location, operator().public()).await.unwrap_err();
-        assert!(matches!(other, VerifyError::OtherFile(ShardId(0))), "{other}");
+        let moved = verify(&location, operator().public()).await.unwrap_err();
+        assert!(matches!(moved, VerifyError::Stream(_, StreamError::OutOfRange)), "{moved}");
 
-        let location = back_up(&store, &[3, 4]).await;
+        let older = store.get(&second).await.unwrap().bytes().await.unwrap();
+        let location = back_up(&store, 40).await;
+        store.put(&second, older.into()).await.unwrap();
+        let other = verify(&location, operator().public()).await.unwrap_err();
+        assert!(matches!(&other, VerifyError::OtherFile(file) if file == SECOND), "{other}");
+
+        let location = back_up(&store, 20).await;
         let whole = store.get(&second).await.unwrap().bytes().await.unwrap();
         for kept in [0, 3, 40, whole.len() - 1] {
             store.put(&second, whole.slice(..kept).into()).await.unwrap();
             let cut = verify(&location, operator().public()).await.unwrap_err();
-            assert!(matches!(cut, VerifyError::Stream(ShardId(1), _)), "{kept}: {cut}");
+            assert!(
+                matches!(&cut, VerifyError::Stream(file, _) if file == SECOND),
+                "{kept}: {cut}"
+            );
         }
         let mut flipped = whole.to_vec();
         flipped[whole.len() / 2] ^= 1;
         store.put(&second, flipped.into()).await.unwrap();
         verify(&location, operator().public()).await.unwrap_err();
 
-        let location = back_up(&store, &[3, 4]).await;
+        let location = back_up(&store, 20).await;
         store.delete(&name("manifest.json")).await.unwrap();
         let unfinished = verify(&location, operator().public()).await.unwrap_err();
         assert!(matches!(unfinished, VerifyError::Manifest(ManifestError::Missing)));

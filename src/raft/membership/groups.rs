@@ -159,6 +159,16 @@ impl Groups {
         }
     }
 
+    /// The other nodes that have a replica of `shard` and are alive, the nearest first.
+    pub(crate) fn nearest_replicas(&self, shard: ShardId) -> Vec<NodeId> {
+        let state = self.membership.state();
+        let Some(placement) = state.shards.get(&shard.0) else { return Vec::new() };
+        let mut paths = Vec::from_iter(self.liveness.paths());
+        paths.sort_by_key(|(_, path)| path.round_trip);
+        let nodes = paths.into_iter().map(|(node, _)| node);
+        nodes.filter(|node| placement.current.contains(*node)).collect()
+    }
+
     /// Whether this node has a replica of `shard` or will have one, unless the membership says otherwise.
     pub(crate) fn is_placed_here(&self, shard: ShardId) -> bool {
         let state = self.membership.state();

@@ -1,114 +1,137 @@
-//! Backups of a shard, read from this node's replica.
+//! Backups of the users in a range of hashes.
 //!
-//! A backup contains every command that was answered before it was requested, and is consistent,
-//! whatever is applied in the meantime. It needs little memory, whatever the size of the shard.
-//! Without a quorum, it contains what this node's replica has.
+//! The caller names a hash, and gets the users from there to the end of their shard's range, from one view of a
+//! replica. It then asks again at that end. So it gets each hash once, however the shards split meanwhile, and a split
+//! never waits for a backup.
+//!
+//! A backup contains every command for its users that was answered before it was requested. It needs little memory,
+//! whatever its size. A node that has no replica of the users pulls the chunks from the nearest one.
 
-use std::{error::Error, iter, sync::Arc};
+use std::{sync::Arc, time::Duration};
 
-use oncekey_state_machine::{query, snapshot::Writer};
-use oncekey_storage::state::{EngineError, ShardView};
-use oncekey_types::{LogIndex, ShardId};
-use tokio::time::{Instant, timeout_at};
+use bytes::Bytes;
+use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, UserHash};
+use tokio::time::Instant;
 
 use crate::{
-    environment::fault::Fault,
-    group::shard::Shard,
-    node::{error::SubmitError, running::Node},
-    replication::{codec::decode_header, records::Records},
+    environment::fault::chain,
+    node::{
+        error::BackupError,
+        replica_backup::{CATCH_UP_TIMEOUT, OpenBackup, OpenedBackup, PullBackup, ReplicaBackup},
+        routing,
+        running::Node,
+    },
 };
 
-#[derive(Clone, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum BackupError {
-    /// Ask another node.
-    #[error("this node has no replica of shard {0}")]
-    NotHosted(ShardId),
-    /// The replica is behind. Try again.
-    #[error("the replica of shard {0} did not catch up in time")]
-    Behind(ShardId),
-    /// The engine could not keep the old state during so many writes.
-    #[error("shard {0} changed too much during the backup; try again, or ask another node")]
-    TooManyChanges(ShardId),
-    /// The shard's leader did not respond.
-    #[error(transparent)]
-    Unanswered(#[from] SubmitError),
+/// Time for another node to open a view, which flushes its memtable, or to send a chunk.
+const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The users in a range of hashes as a stream of chunks; see [`snapshot`](oncekey_state_machine::snapshot).
+pub struct Backup {
+    node: Node,
+    end: u64,
+    source: Source,
 }
 
-/// The state of a shard as a stream of chunks; see [`snapshot`](oncekey_state_machine::snapshot).
-pub struct ShardBackup {
-    shard: Arc<Shard>,
-    view: ShardView,
-    index: LogIndex,
-    writer: Writer,
+enum Source {
+    Local(Box<ReplicaBackup>),
+    Remote { peer: NodeId, transfer: u64 },
 }
 
-impl ShardBackup {
-    /// The index of the last entry in it.
-    pub fn index(&self) -> LogIndex {
-        self.index
+/// A replica on this node, whether or not it is up to date.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LocalReplica {
+    pub shard: ShardId,
+    pub applied: LogIndex,
+    /// The users whose records it has, including those that it has released.
+    pub hashes: HashRange,
+}
+
+impl LocalReplica {
+    /// Of two replicas that have the same user, the one with the greater value is newer. Users only move to shards with
+    /// higher ids, and they do not change any more in the shard that they have left.
+    pub fn recency(self) -> [u64; 2] {
+        [self.shard.0.into(), self.applied.0]
+    }
+}
+
+impl Backup {
+    /// The hash before which its users end.
+    pub fn end(&self) -> u64 {
+        self.end
     }
 
-    /// The next chunk; none after the last. Blocks.
-    ///
-    /// # Errors
-    ///
-    /// [`BackupError::TooManyChanges`], or a fault of the disk, which stops the node.
-    pub fn next_chunk(&mut self) -> Result<Option<Vec<u8>>, BackupError> {
-        let chunk = self.writer.next_chunk(&Records(&self.view));
-        chunk.map_err(|error| match is_view_lost(&error) {
-            true => BackupError::TooManyChanges(self.shard.id()),
-            false => SubmitError::Fault(self.shard.fault(&error)).into(),
-        })
+    /// The next chunk and the rest of the backup; none after the last chunk.
+    pub async fn next_chunk(self) -> Result<Option<(Bytes, Self)>, BackupError> {
+        let Self { node, end, source } = self;
+        let next = match source {
+            Source::Local(replica) => {
+                let next = replica.next_chunk(&node.inner.environment.blocking).await?;
+                next.map(|(chunk, rest)| (chunk, Source::Local(rest)))
+            }
+            Source::Remote { peer, transfer } => {
+                let pull = node.inner.groups.pool.call(peer, PullBackup { transfer }, PEER_TIMEOUT);
+                let chunk = pull.await.map_err(|error| BackupError::Peer(peer, chain(&error)))?;
+                chunk.map(|chunk| (chunk, source))
+            }
+        };
+        Ok(next.map(|(chunk, source)| (chunk, Self { node, end, source })))
     }
 }
 
 impl Node {
-    /// Begins a backup of `shard`.
-    pub async fn backup(
-        &self,
-        shard: ShardId,
-        deadline: Instant,
-    ) -> Result<ShardBackup, BackupError> {
+    /// Begins a backup of the users from the hash `from` to the end of their shard's range.
+    ///
+    /// The shard owns them at some moment of this call. If it releases them before the view is opened, their records
+    /// stay as they were then, which is still new enough.
+    pub async fn backup(&self, from: UserHash, deadline: Instant) -> Result<Backup, BackupError> {
+        let (groups, blocking) = (&self.inner.groups, &self.inner.environment.blocking);
+        let (shard, _, index) = routing::read_owner(groups, from, deadline).await?;
+        let request = OpenBackup {
+            shard,
+            index,
+            wanted: HashRange { start: from.0.into(), ..HashRange::ALL },
+        };
+        let mut failure = match ReplicaBackup::catch_up_and_open(groups, blocking, request).await {
+            Ok(replica) => return Ok(self.backup_of(replica)),
+            Err(error @ (BackupError::NoReplica | BackupError::Behind)) => error,
+            Err(error) => return Err(error),
+        };
+        for peer in groups.nearest_replicas(shard) {
+            match groups.pool.call(peer, request, CATCH_UP_TIMEOUT + PEER_TIMEOUT).await {
+                Ok(OpenedBackup { transfer, end }) => {
+                    let source = Source::Remote { peer, transfer };
+                    return Ok(Backup { node: self.clone(), end, source });
+                }
+                Err(error) => failure = BackupError::Peer(peer, chain(&error)),
+            }
+        }
+        Err(failure)
+    }
+
+    /// The replicas from which [`backup_replica`](Self::backup_replica) can read.
+    pub fn local_replicas(&self) -> impl Iterator<Item = LocalReplica> {
         let groups = &self.inner.groups;
-        let hosted = groups.shards.get(shard).filter(|hosted| groups.hosts(&hosted.group));
-        let hosted = Arc::clone(hosted.ok_or(BackupError::NotHosted(shard))?);
-        let index = self.read_index(&hosted, deadline).await?;
-        let caught_up = timeout_at(deadline, hosted.group.applied_up_to(index)).await;
-        caught_up.map_err(|_| BackupError::Behind(shard))?;
-        self.open_backup(hosted).await
+        groups.shards.iter().filter_map(|shard| {
+            let hashes = groups.metas.ownership(shard.id())?.kept();
+            let applied = LogIndex(shard.group.applied()?.index);
+            Some(LocalReplica { shard: shard.id(), applied, hashes })
+        })
     }
 
-    /// Begins a backup of this node's replica of `shard` as it is, for when there is no quorum. It
-    /// may lack the newest commands.
-    pub async fn backup_replica(&self, shard: ShardId) -> Result<ShardBackup, BackupError> {
-        let known = self.inner.groups.shards.get(shard);
-        let known = known.filter(|known| known.group.store.header().is_some());
-        self.open_backup(Arc::clone(known.ok_or(BackupError::NotHosted(shard))?)).await
+    /// Begins a backup for when there is no quorum, from this node's newest replica of the users at the start of
+    /// `wanted`. It ends where `wanted` or the replica's range does, and may lack the newest commands.
+    pub async fn backup_replica(&self, wanted: HashRange) -> Result<Backup, BackupError> {
+        let has_start =
+            |it: &LocalReplica| (it.hashes.start..it.hashes.end).contains(&wanted.start);
+        let newest = self.local_replicas().filter(has_start).max_by_key(|it| it.recency());
+        let shard = newest.and_then(|newest| self.inner.groups.shards.get(newest.shard));
+        let shard = Arc::clone(shard.ok_or(BackupError::NoReplica)?);
+        let replica = ReplicaBackup::open(shard, &self.inner.environment.blocking, wanted).await?;
+        Ok(self.backup_of(replica))
     }
 
-    async fn open_backup(&self, shard: Arc<Shard>) -> Result<ShardBackup, BackupError> {
-        let id = shard.id();
-        let opened = self.inner.environment.blocking.run(move || open(shard)).await;
-        // Fails only when the runtime shuts down.
-        let opened = opened.map_err(|_| SubmitError::ShuttingDown)?;
-        opened.map_err(SubmitError::Fault)?.ok_or(BackupError::NotHosted(id))
+    fn backup_of(&self, replica: ReplicaBackup) -> Backup {
+        Backup { node: self.clone(), end: replica.end, source: Source::Local(Box::new(replica)) }
     }
-}
-
-fn is_view_lost(error: &(dyn Error + 'static)) -> bool {
-    let mut causes = iter::successors(Some(error), |error| (**error).source());
-    causes.any(|cause| matches!(cause.downcast_ref(), Some(EngineError::ViewExpired)))
-}
-
-/// None if the replica is discarded.
-fn open(shard: Arc<Shard>) -> Result<Option<ShardBackup>, Fault> {
-    let view = shard.group.store.view().map_err(|error| shard.fault(&error))?;
-    let header = view.header().map_err(|error| shard.fault(&error))?;
-    let header = header.map(|bytes| decode_header(&bytes)).transpose();
-    let header = header.map_err(|error| shard.fault(&error))?.unwrap_or_default();
-    let index = LogIndex(header.applied_index());
-    let meta = query::meta(&Records(&view)).map_err(|error| shard.fault(&error))?;
-    let backup = ShardBackup { shard, view, index, writer: Writer::backup(meta.ownership.owned) };
-    Ok((!header.is_discarded).then_some(backup))
 }

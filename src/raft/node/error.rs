@@ -1,6 +1,6 @@
 //! Errors of starting a node and of requests.
 
-use oncekey_types::ShardId;
+use oncekey_types::{NodeId, ShardId};
 
 use crate::environment::{RequestRefusal, fault::Fault};
 
@@ -68,4 +68,26 @@ impl SubmitError {
             Self::TooLarge | Self::RefusedByLeader(_) | Self::Fault(_) => false,
         }
     }
+}
+
+/// Why a backup did not begin, or broke off. It may succeed later, or on another node.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    #[error("the node has no replica of these users")]
+    NoReplica,
+    #[error("the node's replica of these users did not catch up in time")]
+    Behind,
+    #[error("a split has just moved these users")]
+    Moved,
+    #[error("the cluster is being restored")]
+    BeingRestored,
+    /// The engine could not keep the old state during so many writes.
+    #[error("the replica changed too much during the backup")]
+    TooManyChanges,
+    #[error("the users cannot be read from node {0}: {1}")]
+    Peer(NodeId, String),
+    /// The shard's leader did not respond.
+    #[error(transparent)]
+    Unanswered(#[from] SubmitError),
 }

@@ -89,10 +89,7 @@ async fn read_nearest(
     query: &Query,
     deadline: Instant,
 ) -> Option<LocalRead> {
-    let replicas = groups.membership.state().shards.get(&shard.id().0)?.current.clone();
-    let mut paths = Vec::from_iter(groups.liveness.paths());
-    paths.sort_by_key(|(_, path)| path.round_trip);
-    for node in paths.into_iter().map(|(node, _)| node).filter(|node| replicas.contains(*node)) {
+    for node in groups.nearest_replicas(shard.id()) {
         let left = deadline.saturating_duration_since(Instant::now());
         if left == Duration::ZERO {
             break;

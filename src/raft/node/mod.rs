@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod config;
 pub(crate) mod disk;
+mod epoch;
 pub(crate) mod error;
 mod group_builder;
 pub(crate) mod growth;
@@ -12,6 +13,7 @@ pub(crate) mod operations;
 pub(crate) mod protocol;
 mod purge;
 pub(crate) mod remote_watch;
+mod replica_backup;
 pub(crate) mod reports;
 pub(crate) mod requests;
 pub(crate) mod routing;

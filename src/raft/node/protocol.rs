@@ -23,8 +23,9 @@ use crate::{
     node::{
         local_read::{LocalRead, ReadReplica},
         remote_watch::AwaitChange,
+        replica_backup::{OpenBackup, OpenedBackup, PullBackup},
         reports::{GetReport, NodeReport},
-        requests::{ForwardRequest, ReadIndex},
+        requests::ForwardRequest,
         routing::ReadLeader,
     },
     replication::{
@@ -80,11 +81,12 @@ requests! {
     14: Data, ReadReplica => Option<LocalRead>,
     15: Writes, ForwardRequest => Result<(Outcome, LogIndex), LeaderError>,
     16: Data, ReadLeader => Result<(QueryResult, LogIndex), LeaderError>,
-    17: Data, ReadIndex => Result<LogIndex, LeaderError>,
+    17: Data, OpenBackup => OpenedBackup,
     18: Data, AwaitChange => Option<QueryResult>,
     19: Data, GetReport => NodeReport,
     20: Control, Heartbeat => AppendEntriesResponse<TypeConfig>,
     21: Data, KeepAlive => (),
     22: Data, GetHeader => (Vote, Bytes),
     23: Control, GetApplied => Option<u64>,
+    24: Data, PullBackup => Option<Bytes>,
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use oncekey_state_machine::{
     command::{Command, Fetch, Restore, TlogStep},
-    outcome::{Outcome, Refusal},
+    outcome::{Outcome, Refusal, ShardMeta},
     query::{Query, QueryResult},
 };
 use oncekey_storage::failpoint;
@@ -70,12 +70,6 @@ pub(crate) struct ForwardRequest {
     pub(crate) trace: Option<TraceContext>,
 }
 
-/// Asks a shard's leader up to which entry a linearizable read must wait.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct ReadIndex {
-    pub(crate) shard: ShardId,
-}
-
 impl Node {
     /// Takes the bundles of a user. Repeating the fetch with the same idempotency key gets the same one-time prekeys.
     ///
@@ -114,6 +108,16 @@ impl Node {
         let deadline = deadline + began.elapsed();
         self.submit_to_owner(hash, Payload::Request { http: request, derived: command }, deadline)
             .await
+    }
+
+    /// The shard that owns `hash` at some moment of this call, and what it says about itself then.
+    pub async fn owner(
+        &self,
+        hash: UserHash,
+        deadline: Instant,
+    ) -> Result<(ShardId, ShardMeta), SubmitError> {
+        let (shard, meta, _) = routing::read_owner(&self.inner.groups, hash, deadline).await?;
+        Ok((shard, meta))
     }
 
     /// Takes a step of a restore in `shard`. The first step needs the operator's `request`.
@@ -169,22 +173,6 @@ impl Node {
             let found = routing::find_owner(groups, UserHash::of(user), (shard, *owned), deadline);
             shard = Box::pin(found).await?;
         }
-    }
-
-    /// Asks the leader of `shard` for the index of an entry that includes every command answered so far.
-    pub(crate) async fn read_index(
-        &self,
-        shard: &Shard,
-        deadline: Instant,
-    ) -> Result<LogIndex, SubmitError> {
-        let groups = &self.inner.groups;
-        let attempt = move |leader: NodeId, left: Duration| async move {
-            if leader == groups.me {
-                return shard.read_index().await;
-            }
-            groups.pool.call(leader, ReadIndex { shard: shard.id() }, left).await?
-        };
-        Ok(ask_leader(shard, deadline, &mut false, attempt).await?.0)
     }
 
     /// Submits `payload` to the shard that owns `hash`, and follows the user if it moves meanwhile.

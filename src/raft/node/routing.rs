@@ -124,14 +124,39 @@ pub(crate) async fn find_owner<'a>(
     }
 }
 
+/// Finds the shard that owns `hash`. Also returns what it says about itself in a linearizable read, and the index of
+/// the state that was read.
+pub(crate) async fn read_owner(
+    groups: &Groups,
+    hash: UserHash,
+    deadline: Instant,
+) -> Result<(ShardId, ShardMeta, LogIndex), SubmitError> {
+    let mut shard = likely_owner(groups, hash);
+    loop {
+        let (meta, index) = read_meta_and_index(groups, shard, deadline).await?;
+        if meta.ownership.owned.contains(hash) {
+            return Ok((shard.id(), meta, index));
+        }
+        shard = find_owner(groups, hash, (shard, meta.ownership.owned), deadline).await?;
+    }
+}
+
 /// Reads linearizably what `shard` says about itself.
 pub(crate) async fn read_meta(
     groups: &Groups,
     shard: &Shard,
     deadline: Instant,
 ) -> Result<ShardMeta, SubmitError> {
+    Ok(read_meta_and_index(groups, shard, deadline).await?.0)
+}
+
+async fn read_meta_and_index(
+    groups: &Groups,
+    shard: &Shard,
+    deadline: Instant,
+) -> Result<(ShardMeta, LogIndex), SubmitError> {
     match read(groups, shard, &Query::Meta(shard.id()), deadline).await? {
-        ((QueryResult::Meta(meta), _), _) => Ok(meta),
+        ((QueryResult::Meta(meta), index), _) => Ok((meta, index)),
         // Only a leader that lies gives another answer.
         _ => Err(SubmitError::NoQuorum(shard.id())),
     }

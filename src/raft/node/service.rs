@@ -38,8 +38,9 @@ use crate::{
     node::{
         local_read::{self, ReadReplica},
         remote_watch::{self, AwaitChange},
+        replica_backup::{BackupTransfers, OpenBackup, OpenedBackup, PullBackup, ReplicaBackup},
         reports::{GetReport, Reporter},
-        requests::{ForwardRequest, ReadIndex},
+        requests::ForwardRequest,
         routing::ReadLeader,
     },
     replication::{
@@ -74,6 +75,7 @@ pub(crate) struct Started {
     pub(crate) reporter: Arc<Reporter>,
     /// Limits the requests that are held open until records change.
     pub(crate) held: Semaphore,
+    pub(crate) backups: BackupTransfers,
     pub(crate) blocking: Blocking,
     pub(crate) requests: Arc<dyn DeriveCommand>,
 }
@@ -182,8 +184,9 @@ impl Started {
             ReadLeader::KIND => request.answer(|ReadLeader { shard, query }| async move {
                 Ok(self.shard(shard)?.query_as_leader(&query).await)
             }),
-            ReadIndex::KIND => request.answer(|ReadIndex { shard }| async move {
-                Ok(self.shard(shard)?.read_index().await)
+            OpenBackup::KIND => request.answer(move |request| self.open_backup(from, request)),
+            PullBackup::KIND => request.answer(move |pull| async move {
+                self.backups.pull(from, pull, &self.blocking).await.map_err(|error| chain(&*error))
             }),
             ReadReplica::KIND => request.answer(|ReadReplica { shard, query }| async move {
                 let shard = self.shard(shard)?;
@@ -226,6 +229,16 @@ impl Started {
             group.fetch_again(rpc.vote);
         }
         group.append(rpc).await
+    }
+
+    async fn open_backup(
+        self: Arc<Self>,
+        from: NodeId,
+        request: OpenBackup,
+    ) -> Result<OpenedBackup, String> {
+        let opened = ReplicaBackup::catch_up_and_open(&self.groups, &self.blocking, request).await;
+        let backup = opened.map_err(|error| chain(&error))?;
+        self.backups.add(from, backup).map_err(|error| chain(&*error))
     }
 
     async fn change_group(

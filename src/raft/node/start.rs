@@ -24,10 +24,12 @@ use crate::{
     node::{
         config::NodeConfig,
         disk::OpenedDisk,
+        epoch,
         error::StartError,
         group_builder, maintenance,
         purge::Purger,
         remote_watch::LONG_POLLS_MAX,
+        replica_backup::BackupTransfers,
         reports::{self, Reporter, Reports},
         running::{Inner, Node},
         service::{PeerService, Started},
@@ -86,11 +88,14 @@ impl Node {
             join: config.join.clone(),
         });
         let reporter = Arc::new(Reporter::new(&config, own_clock, &groups, &disk.engine));
+        let backups = BackupTransfers::default();
+        tasks.spawn(backups.clone().drop_idle());
         service.open(Started {
             groups: Arc::clone(&groups),
             bootstrap: Arc::clone(&bootstrap),
             reporter: Arc::clone(&reporter),
             held: Semaphore::new(LONG_POLLS_MAX),
+            backups,
             blocking: config.environment.blocking.clone(),
             requests: Arc::clone(&config.environment.requests),
         });
@@ -205,6 +210,7 @@ fn spawn_tasks(
     let identity = Arc::clone(&node.identity);
     tasks.spawn(Rebalancer::new(Arc::clone(groups), identity).run());
     tasks.spawn(discard::run(Arc::clone(groups)));
+    tasks.spawn(epoch::learn(Arc::clone(groups)));
     tasks.spawn(node.growth().run());
     tasks.spawn(split::run(node.growth(), config.environment.blocking.clone()));
     let purger =

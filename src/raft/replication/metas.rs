@@ -1,7 +1,7 @@
 //! What this node's replicas say about their shards, for tasks that must not wait for the disk. The epoch of the
 //! cluster follows from it.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, iter};
 
 use oncekey_state_machine::{EpochSignature, Ownership, ShardOrigin, outcome::ShardMeta};
 use oncekey_types::{Epoch, ShardId};
@@ -22,12 +22,24 @@ struct Known {
 /// The epoch of a cluster, as one of its nodes knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct EpochStatus {
-    /// The highest epoch of the node's shards; none while it has no state.
+    /// The highest epoch that the node has seen since it started, if any.
     pub epoch: Option<Epoch>,
     /// The operator's signature of that epoch, if the cluster was restored with one.
     pub signature: Option<EpochSignature>,
     /// Whether a shard is being restored from a backup and answers no requests.
     pub is_being_restored: bool,
+}
+
+impl EpochStatus {
+    /// The epoch never goes back: not when the node's last replica moves away, and not while a new replica applies
+    /// entries from before the restore.
+    fn update(&mut self, origins: &(impl Iterator<Item = ShardOrigin> + Clone)) {
+        let Some(newest) = origins.clone().max_by_key(|origin| origin.epoch()) else { return };
+        if self.epoch < Some(newest.epoch()) {
+            (self.epoch, self.signature) = (Some(newest.epoch()), newest.epoch_signature());
+        }
+        self.is_being_restored = origins.clone().any(ShardOrigin::is_being_restored);
+    }
 }
 
 impl ShardMetas {
@@ -38,13 +50,21 @@ impl ShardMetas {
         // The target of a split does not know the epoch before it has users.
         let meta = meta.filter(|meta| !meta.ownership.owned.is_empty());
         known.shards.extend(meta.map(|meta| (shard, (meta.origin, meta.ownership))));
-        let origins = || known.shards.values().map(|(origin, _)| *origin);
-        let newest = origins().max_by_key(|origin| origin.epoch());
-        known.status = EpochStatus {
-            epoch: newest.map(ShardOrigin::epoch),
-            signature: newest.and_then(ShardOrigin::epoch_signature),
-            is_being_restored: origins().any(ShardOrigin::is_being_restored),
-        };
+        let Known { shards, status } = &mut *known;
+        status.update(&shards.values().map(|(origin, _)| *origin));
+    }
+
+    /// Notes the origin of a shard on other nodes. It counts only while this node has no replica with users.
+    pub(crate) fn record_remote(&self, origin: ShardOrigin) {
+        let mut known = self.known.write();
+        if known.shards.is_empty() {
+            known.status.update(&iter::once(origin));
+        }
+    }
+
+    /// Whether this node has a replica with users.
+    pub(crate) fn has_any(&self) -> bool {
+        !self.known.read().shards.is_empty()
     }
 
     pub(crate) fn status(&self) -> EpochStatus {

@@ -1,75 +1,72 @@
-//! Reading a backup, and filling a new cluster from one.
+//! Reading a backup.
 //!
 //! A backup is linearizable when it starts, and takes the memory of one chunk. If this node fails, the stream
-//! is cut off, which its reader notices. Every step of a restore may be sent again.
+//! is cut off, which its reader notices.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use axum::{
     Json,
     body::{Body, Bytes},
-    extract::{Request, State},
+    extract::State,
     http::{StatusCode, header},
     response::{IntoResponse as _, Response},
 };
-use futures_util::stream;
+use futures_util::{TryStreamExt as _, stream};
 use oncekey_api::{
     Code, Problem,
-    backup::{Completed, Plan, Restore, Restored},
-    bundle::Route,
+    backup::{Completed, Plan, Replica},
     cluster::Member,
+    header as names,
 };
-use oncekey_raft::{BackupError, ShardBackup, environment::MembershipChange};
-use oncekey_state_machine::{
-    EpochSignature,
-    command::{self, RawRecord, RestoreStep},
-    outcome::Outcome,
-    owner_of, snapshot,
-};
-use oncekey_types::{BackupId, Epoch, ShardId, limits};
+use oncekey_raft::{Backup, BackupError, environment::MembershipChange};
+use oncekey_types::{HashRange, UserHash};
 
 use crate::{
     app::App,
     forward::WriteRequest,
     http::{
-        extract::{self, Params},
-        reply::{Rejection, internal, unanswered, with_route},
+        extract::Params,
+        reply::{Rejection, unanswered},
     },
-    limits::rate_limit::RequestBudgets,
 };
 
 type Shared = State<Arc<App>>;
 
-/// Tells the program that makes a backup which shards there are, and which nodes it can ask for them.
+/// Tells the program that makes a backup which cluster this is, and which users this node has without a quorum.
 pub(crate) async fn plan(State(app): Shared) -> Result<Json<Plan>, Rejection> {
     app.check_restored()?;
     let status = app.node.status();
     let forming = || Problem::new(Code::NotReady, "the cluster is forming");
+    let no_epoch = || Problem::new(Code::NotReady, "the node does not know the epoch yet");
     let members = status.members.into_iter().map(|(id, status)| {
         let oncekey_raft::Member { peer, public } = status.member;
         Member { id, peer, public }
     });
+    let replicas = app.node.local_replicas().map(|replica| {
+        let HashRange { start: from, end: to } = replica.hashes;
+        Replica { from, to, recency: replica.recency() }
+    });
     Ok(Json(Plan {
         cluster: status.cluster,
         cluster_id: format!("{:016x}", status.cluster_id.ok_or_else(forming)?),
-        epoch: app.node.epoch().epoch.unwrap_or(Epoch::FIRST),
-        shards: app.node.shards().collect(),
+        epoch: app.node.epoch().epoch.ok_or_else(no_epoch)?,
+        replicas: replicas.collect(),
         members: members.collect(),
     }))
 }
 
-/// Streams the backup of a shard, with every write that was acknowledged before the request.
-pub(crate) async fn shard(State(app): Shared, params: Params) -> Result<Response, Rejection> {
-    let shard: ShardId = params.get("shard")?;
-    let backup = app.node.backup(shard, app.write_deadline()).await.map_err(no_backup)?;
-    Ok(streamed(app, shard, backup))
+/// Streams the users from a hash on, with every write that was acknowledged before the request.
+pub(crate) async fn users(State(app): Shared, params: Params) -> Result<Response, Rejection> {
+    let from = params.get("from")?;
+    let backup = app.node.backup(UserHash(from), app.write_deadline()).await;
+    Ok(streamed(from.into(), backup.map_err(no_backup)?))
 }
 
-/// Streams this node's replica of a shard as it is, for when there is no quorum.
+/// Streams users as this node's replica has them, for when there is no quorum.
 pub(crate) async fn replica(State(app): Shared, params: Params) -> Result<Response, Rejection> {
-    let shard: ShardId = params.get("shard")?;
-    let backup = app.node.backup_replica(shard).await.map_err(no_backup)?;
-    Ok(streamed(app, shard, backup))
+    let wanted = HashRange { start: params.get::<u32>("from")?.into(), end: params.get("to")? };
+    Ok(streamed(wanted.start, app.node.backup_replica(wanted).await.map_err(no_backup)?))
 }
 
 /// Notes in the membership that a backup is complete, so that every node can show the age of the last one.
@@ -91,144 +88,29 @@ pub(crate) async fn record_change(
     Ok(MembershipChange::RecordBackup { at: app.now() })
 }
 
-fn streamed(app: Arc<App>, shard: ShardId, backup: ShardBackup) -> Response {
-    tracing::info!(%shard, index = backup.index().0, "backup of a shard started");
-    let route = Route { shard, leader: None, index: Some(backup.index()) };
-    let response = ([(header::CONTENT_TYPE, "application/octet-stream")], frames(app, backup));
-    with_route(&route, response.into_response())
+fn streamed(from: u64, backup: Backup) -> Response {
+    let end = backup.end();
+    tracing::info!(from, end, "backup of a range of users started");
+    let headers = [(header::CONTENT_TYPE, "application/octet-stream")];
+    (headers, [(names::BACKUP_END, end.to_string())], frames(backup)).into_response()
 }
 
 /// Makes a body of the chunks, each after its length. A chunk is read only when the one before it is on its way.
-fn frames(app: Arc<App>, backup: ShardBackup) -> Body {
+fn frames(backup: Backup) -> Body {
     type Error = Box<dyn std::error::Error + Send + Sync>;
-    let next = async |(app, mut backup): (Arc<App>, ShardBackup)| {
-        let read = move || (backup.next_chunk(), backup);
-        let (chunk, backup) = app.node.environment().blocking.run(read).await?;
-        let Some(chunk) = chunk? else { return Ok::<_, Error>(None) };
+    let next = async |backup: Backup| {
+        let Some((chunk, rest)) = backup.next_chunk().await? else { return Ok::<_, Error>(None) };
         let length = u32::try_from(chunk.len())?.to_be_bytes();
-        let frame: Bytes = [&length[..], &chunk].concat().into();
-        Ok(Some((frame, (app, backup))))
+        Ok(Some((Bytes::from([&length[..], &chunk].concat()), rest)))
     };
-    Body::from_stream(stream::try_unfold((app, backup), next))
+    // The reader sees only that the stream ends.
+    let warn = |error: &Error| tracing::warn!(%error, "a backup broke off");
+    Body::from_stream(stream::try_unfold(backup, next).inspect_err(warn))
 }
 
 fn no_backup(error: BackupError) -> Problem {
     match error {
-        BackupError::NotHosted { .. } => Problem::new(Code::UnknownShard, error.to_string()),
         BackupError::Unanswered(error) => unanswered(&error),
-        // What remains is a replica that is behind. The enum is not exhaustive.
         _ => Problem::new(Code::NotReady, error.to_string()),
     }
-}
-
-/// Begins a restore in every shard. Only this step forwards the operator's request. The later steps need none,
-/// because only a shard that is being restored takes them.
-pub(crate) async fn begin_restore(
-    State(app): Shared,
-    request: WriteRequest,
-) -> Result<Json<Restored>, Rejection> {
-    let begin = begin_restore_command(&app, &request).await?;
-    let (epoch, mut is_done) = (begin.epoch, true);
-    for shard in app.node.shards() {
-        let (begin, request) = (begin.clone(), Some(request.encode()));
-        let restored =
-            outcome(app.node.restore(shard, begin, request, app.write_deadline()).await?)?;
-        if restored.epoch != epoch {
-            // The restore began before; the operator must ask for that epoch.
-            return Ok(Json(Restored { epoch: restored.epoch, is_done: false }));
-        }
-        is_done &= restored.is_done;
-    }
-    Ok(Json(Restored { epoch, is_done }))
-}
-
-pub(crate) async fn begin_restore_command(
-    app: &App,
-    request: &WriteRequest,
-) -> Result<command::Restore, Problem> {
-    let Restore { backup, epoch, signature } = request.json(app).await?;
-    tracing::info!(%backup, %epoch, "restore started");
-    let signature = signature.map(|bytes| {
-        let text = "the epoch signature must have 64 bytes";
-        let bytes = bytes.to_array::<64>().ok_or_else(|| Problem::new(Code::InvalidBody, text));
-        bytes.map(EpochSignature::from)
-    });
-    Ok(command::Restore { backup, epoch, step: RestoreStep::Begin(signature.transpose()?) })
-}
-
-/// Puts the records of one chunk of a backup into the shards that own their users now. The new cluster may have
-/// another number of shards than the old one.
-pub(crate) async fn restore_records(
-    State(app): Shared,
-    params: Params,
-    request: Request,
-) -> Result<StatusCode, Rejection> {
-    let (backup, epoch) = (params.get("backup")?, params.get("epoch")?);
-    let (mut body, limit) = (request.into_body(), snapshot::CHUNK_MAX_BYTES);
-    let no_limits = RequestBudgets::default();
-    let chunk = extract::read(&mut body, limit, app.http.body_timeout, &no_limits).await?;
-    let records = snapshot::records_of(&chunk).map_err(|error| {
-        Problem::new(Code::InvalidBody, format!("the backup chunk is invalid: {error}"))
-    })?;
-    for (shard, records) in by_shard(&app, records) {
-        step(&app, shard, backup, epoch, RestoreStep::Put(records)).await?;
-    }
-    Ok(StatusCode::NO_CONTENT)
-}
-
-pub(crate) async fn end_restore(
-    State(app): Shared,
-    params: Params,
-) -> Result<Json<Restored>, Rejection> {
-    let (backup, epoch) = (params.get("backup")?, params.get("epoch")?);
-    for shard in app.node.shards() {
-        step(&app, shard, backup, epoch, RestoreStep::End).await?;
-    }
-    tracing::info!(%backup, %epoch, "restore finished");
-    Ok(Json(Restored { epoch, is_done: true }))
-}
-
-async fn step(
-    app: &App,
-    shard: ShardId,
-    backup: BackupId,
-    epoch: Epoch,
-    step: RestoreStep,
-) -> Result<oncekey_state_machine::outcome::Restored, Rejection> {
-    let step = command::Restore { backup, epoch, step };
-    outcome(app.node.restore(shard, step, None, app.write_deadline()).await?)
-}
-
-fn outcome(outcome: Outcome) -> Result<oncekey_state_machine::outcome::Restored, Rejection> {
-    match outcome {
-        Outcome::Restored(restored) => Ok(restored),
-        Outcome::Refused(refusal) => Err(refusal.into()),
-        _ => Err(internal().into()),
-    }
-}
-
-/// The records of each shard, in parts that fit a command. The time of the old log, which belongs to no
-/// user, goes to all shards.
-fn by_shard(app: &App, records: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(ShardId, Vec<RawRecord>)> {
-    let mut parts = Vec::new();
-    let mut open = BTreeMap::<ShardId, (usize, Vec<RawRecord>)>::new();
-    for (key, value) in records {
-        let shards: Vec<_> = match owner_of(&key) {
-            Some(user) => vec![app.node.shard_of(&user)],
-            None => app.node.shards().collect(),
-        };
-        let record = RawRecord { key, value };
-        let bytes = record.key.len() + record.value.len();
-        for shard in shards {
-            let (size, part) = open.entry(shard).or_default();
-            if *size + bytes > limits::RESTORE_PUT_MAX_BYTES {
-                parts.push((shard, std::mem::take(part)));
-                *size = 0;
-            }
-            *size += bytes;
-            part.push(record.clone());
-        }
-    }
-    parts.extend(open.into_iter().map(|(shard, (_, part))| (shard, part)));
-    parts
 }

@@ -17,6 +17,7 @@ pub(crate) mod events;
 pub(crate) mod failpoints;
 pub(crate) mod metrics;
 pub(crate) mod reports;
+pub(crate) mod restore;
 pub(crate) mod status_page;
 pub(crate) mod tlog;
 pub(crate) mod users;

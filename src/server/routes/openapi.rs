@@ -198,8 +198,8 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
     let ids: [(&str, RefOr<Schema>); 7] = [
         ("user", UserId::schema()),
         ("device", DeviceId::schema()),
-        ("shard", ShardId::schema()),
-        ("epoch", Epoch::schema()),
+        ("from", u32::schema()),
+        ("to", u64::schema()),
         ("backup", BackupId::schema()),
         ("epoch", Epoch::schema()),
         ("tile", tile),

@@ -29,7 +29,7 @@ use crate::{
     handlers::{
         admin, backup, bundles, cluster, devices, events,
         metrics::{self, CONTENT_TYPE},
-        reports, status_page, tlog, users,
+        reports, restore, status_page, tlog, users,
     },
     http::extract::QueryParams,
 };
@@ -373,24 +373,24 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .forwarded(Membership(boxed!(backup::record_change)))
         .takes(json::<backup_types::Completed>)
         .or(&[&[NoQuorum]]),
-    operation(Get, path::SHARD_BACKUP, "backup_shard", handler!(backup::shard))
-        .does("The backup of one shard, as frames: a length of four bytes and a chunk.")
+    operation(Get, path::BACKUP_USERS, "backup_users", handler!(backup::users))
+        .does("The users from this hash to oncekey-backup-end, as frames: a length of four bytes and a chunk.")
         .replies(Other("application/octet-stream"))
-        .or(&[&[UnknownShard, NotReady, NoQuorum]]),
-    operation(Get, path::REPLICA_BACKUP, "backup_replica", handler!(backup::replica))
+        .or(&[&[NotReady, NoQuorum]]),
+    operation(Get, path::BACKUP_REPLICA, "backup_replica", handler!(backup::replica))
         .does("The same from this node's replica, without a quorum. May lack the newest entries.")
         .replies(Other("application/octet-stream"))
-        .or(&[&[UnknownShard, NotReady]]),
-    operation(Post, path::RESTORE, "restore", handler!(backup::begin_restore))
+        .or(&[&[NotReady]]),
+    operation(Post, path::RESTORE, "restore", handler!(restore::begin))
         .does("Begin to fill a new cluster from a backup. If the reply has another epoch, ask for that one.")
-        .forwarded(Restore(boxed!(backup::begin_restore_command)))
+        .forwarded(Restore(boxed!(restore::begin_command)))
         .takes(json::<backup_types::Restore>)
         .replies(Json(json::<backup_types::Restored>))
         .or(&[&[ClusterNotNew, NoQuorum]]),
-    operation(Post, path::RESTORE_RECORDS, "restore_records", handler!(backup::restore_records))
-        .does("Add a chunk of a shard's backup, which is the body, to the new cluster.")
+    operation(Post, path::RESTORE_RECORDS, "restore_records", handler!(restore::records))
+        .does("Add a chunk of a backup, which is the body, to the new cluster.")
         .or(&[&[ClusterNotNew, EpochChanged, InvalidBody, LimitExceeded, BodyTooLarge, NoQuorum]]),
-    operation(Post, path::RESTORE_END, "restore_end", handler!(backup::end_restore))
+    operation(Post, path::RESTORE_END, "restore_end", handler!(restore::end))
         .does("Finish the restore. The cluster serves clients from then on.")
         .replies(Json(json::<backup_types::Restored>))
         .or(&[&[ClusterNotNew, EpochChanged, NoQuorum]]),

@@ -11,8 +11,12 @@
 //!   same backup;
 //! - idempotency records are not restored, because they belong to another log.
 //!
-//! The shard refuses everything else until the restore is complete. Every step is idempotent, and a
-//! restore that is resumed keeps its first epoch.
+//! The shard refuses clients until the restore is complete. Every step is idempotent, and a restore that is resumed
+//! keeps its first epoch.
+//!
+//! It does not refuse the steps of a split. A split rests once the nodes hear of a restore, but users may be on their
+//! way by then. Nobody owns them, so the restore cannot reach them until the target has adopted them: if the target
+//! refused, each would wait for the other. Restored records move like any others.
 
 use oncekey_types::{Epoch, RegistrationId, limits};
 
@@ -33,10 +37,12 @@ use crate::{
 };
 
 impl<S: StateRead> Machine<'_, S> {
-    /// Refuses keys of another epoch and, during a restore, everything but its steps.
+    /// Refuses keys of another epoch and, during a restore, everything but its steps and those of a split.
     pub(super) fn check_epoch(&self, command: &Command) -> Result<(), Refusal> {
         let origin = self.meta.origin;
-        if origin.is_being_restored() && !matches!(command, Command::Restore(_)) {
+        let goes_on =
+            matches!(command, Command::Restore(_) | Command::Release(_) | Command::Import(_));
+        if origin.is_being_restored() && !goes_on {
             return Err(Refusal::BeingRestored);
         }
         match (command.epoch(), origin.epoch()) {
@@ -108,6 +114,9 @@ impl<S: StateRead> Machine<'_, S> {
                 BackupRecord::Meta(meta) => self.meta.time = self.meta.time.max(meta.time),
                 BackupRecord::Account(user, account) => {
                     let mut account = restored_account(account, self.meta.origin.epoch());
+                    // After a duplicate, a split must still see that the user is queued.
+                    let earlier = self.records.read(&AccountKey(&user))?;
+                    account.tlog_number = earlier.and_then(|earlier| earlier.tlog_number);
                     self.start_tlog(&user, &mut account);
                     self.records.write(&AccountKey(&user), &account);
                 }
@@ -143,8 +152,8 @@ fn restored_account(mut account: Account, epoch: Epoch) -> Account {
     account.last_fetch = None;
     // The other devices may have objected since.
     account.start_over = None;
-    // The transparency log of a new epoch knows of no reset, and its queues are empty.
-    (account.resets, account.tlog_number) = (0, None);
+    // The transparency log of a new epoch knows of no reset.
+    account.resets = 0;
     account.next_registration = account.next_registration.and_then(|next| {
         let skipped = next.0.checked_add(limits::RESTORE_REGISTRATIONS_SKIPPED)?;
         Some(RegistrationId(skipped).max(first_registration(epoch)))

@@ -81,6 +81,8 @@ impl<S: StateRead> Machine<'_, S> {
             return Err(Refusal::TlogOtherSecret.into());
         }
         (tlog.vrf_key, tlog.step) = (*vrf_key, step + 1);
+        // The users may all be in other shards, but a restore must not continue their log in a new epoch.
+        self.meta.is_used |= !lists.is_empty();
         for list in newest_of_each_user(lists) {
             let key = TlogListedKey(list.label);
             let logged = self.records.read(&key)?.unwrap_or_default();

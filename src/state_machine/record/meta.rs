@@ -20,7 +20,8 @@ pub(crate) struct Meta {
     pub(crate) tlog_queue: TlogQueue,
     pub(crate) ownership: Ownership,
     pub(crate) import: Option<ImportProgress>,
-    /// Whether a device has ever registered in this shard, or in one that it was split from.
+    /// Whether this shard, or one that it was split from, has ever had a registration or an entry for the transparency
+    /// log. Then no restore can begin in it.
     pub(crate) is_used: bool,
 }
 

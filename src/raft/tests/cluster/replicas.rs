@@ -2,10 +2,7 @@
 
 use std::{io, net::SocketAddr};
 
-use oncekey_raft::{
-    BackupError,
-    environment::{Listener, Network, Stream, Tcp},
-};
+use oncekey_raft::environment::{Listener, Network, Stream, Tcp};
 use oncekey_types::{LogIndex, limits};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -220,11 +217,8 @@ async fn a_replica_that_moves_away_is_discarded_and_can_come_back() {
     }
     let old = (1..=3).map(NodeId).find(|node| !replicas(&first).contains(node)).unwrap();
     drop(first);
-    let is_discarded = |cluster: &Cluster| {
-        let backup = cluster.nodes[&old].backup_replica(id);
-        let backup = block_in_place(|| Handle::current().block_on(backup));
-        matches!(backup, Err(BackupError::NotHosted(_)))
-    };
+    let is_discarded =
+        |cluster: &Cluster| cluster.nodes[&old].local_replicas().all(|replica| replica.shard != id);
     cluster.wait("the replica is discarded", |_| is_discarded(&cluster)).await;
     cluster.stop(old).await;
     let (mut config, link) = (cluster.config(old), SlowLink::default());

@@ -84,7 +84,8 @@ fn bare(method: &'static str, target: &str) -> Request {
     let target_path = target
         .replace("{user}", "bob")
         .replace("{device}", "1")
-        .replace("{shard}", "0")
+        .replace("{from}", "0")
+        .replace("{to}", "1")
         .replace("{epoch}", "2")
         .replace("{backup}", &"0".repeat(32));
     match (method, target) {

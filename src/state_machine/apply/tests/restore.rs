@@ -1,16 +1,17 @@
 //! The steps of a restore. `sequence` has restores in random histories.
 
 use oncekey_types::{
-    BackupId, Epoch, RegistrationId,
+    BackupId, Epoch, LogIndex, RegistrationId, UserHash,
     limits::{EPOCH_MAX, RESTORE_PUT_MAX_BYTES},
 };
 
-use super::shard::{Shard, fetch, register};
+use super::shard::{Shard, fetch, register, user};
 use crate::{
-    command::{Command, RawRecord, Restore, RestoreStep},
+    command::{Command, ListVersion, RawRecord, Release, Restore, RestoreStep, TlogList, TlogStep},
     origin::EpochSignature,
     outcome::{Malformed, Outcome, Refusal, Restored},
     snapshot::{Content, Reader, Writer},
+    split::{self, Export},
 };
 
 const BACKUP: BackupId = BackupId([7; 16]);
@@ -171,4 +172,37 @@ fn records_that_do_not_belong_in_a_backup_and_too_many_at_once_are_malformed() {
         let malformed = Refusal::Malformed { what: Malformed::Records };
         assert_eq!(shard.apply(step(RestoreStep::Put(records))), refused(malformed));
     }
+}
+
+#[test]
+fn a_shard_with_the_transparency_log_of_other_shards_is_not_new() {
+    let list = TlogList { label: [1; 32], version: ListVersion::default(), commitment: [2; 32] };
+    let mut shard = Shard::new();
+    shard.apply(Command::Tlog(TlogStep::Sequence { vrf_key: [3; 32], step: 0, lists: vec![list] }));
+    assert_eq!(shard.apply(step(RestoreStep::Begin(signature()))), refused(Refusal::NotNew));
+}
+
+#[test]
+fn a_split_goes_on_during_a_restore_and_moves_what_is_restored() {
+    let mut old = Shard::new();
+    old.apply(register(1, 1, &[1]));
+    let (mut source, mut target) = (Shard::new(), Shard::new());
+    target.state.commit(split::new_target());
+    source.apply(step(RestoreStep::Begin(signature())));
+    for _ in 0..2 {
+        source.apply(step(RestoreStep::Put(backup(&old))));
+    }
+    let bob = u64::from(UserHash::of(&user()).0);
+    for (adopted, to) in [(0, bob), (bob, bob + 1)] {
+        source.apply(Command::Release(Release { adopted, to }));
+        let export = Export::of(&source.state, LogIndex(source.index), split::PART_BYTES);
+        let part = export.unwrap().unwrap().next_part(&source.state).unwrap().unwrap();
+        target.apply(Command::Import(Box::new(part)));
+    }
+    let late = source.apply(step(RestoreStep::Put(backup(&old))));
+    assert!(matches!(late, Outcome::Refused(Refusal::NotOwner { .. })), "{late:?}");
+    assert_eq!(target.apply(step(RestoreStep::End)), done(EPOCH, true));
+    assert_eq!(target.fetch("alice", "a"), [0]);
+    let queued = crate::apply::tlog::queued(&target.state, 1).unwrap();
+    assert_eq!(queued.lists.len(), 1, "the duplicate has hidden bob from the transparency log");
 }

@@ -1,0 +1,36 @@
+//! Tells a node that has no replica with users which epoch its cluster is in.
+//!
+//! Other nodes see that in their replicas. This one needs it too: it names the epoch in each reply, and with
+//! `cluster.starts_from = "backup"` it serves nobody until it knows that the restore is over. It asks the first shard,
+//! which has the highest hashes and is therefore the last to finish a restore.
+
+use std::{sync::Arc, time::Duration};
+
+use oncekey_state_machine::ShardOrigin;
+use tokio::time::{Instant, sleep};
+
+use crate::{membership::groups::Groups, node::routing};
+
+const CHECK_EVERY: Duration = Duration::from_millis(200);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) async fn learn(groups: Arc<Groups>) {
+    // Whether the origin that was read last cannot change any more.
+    let mut is_final = false;
+    loop {
+        sleep(CHECK_EVERY).await;
+        let first = groups.shards.first();
+        let is_known = is_final && !groups.metas.status().is_being_restored;
+        if is_known || groups.metas.has_any() || first.group.destination().is_none() {
+            continue;
+        }
+        let read = routing::read_meta(&groups, first, Instant::now() + READ_TIMEOUT).await;
+        let Ok(meta) = read else { continue };
+        groups.metas.record_remote(meta.origin);
+        is_final = match meta.origin {
+            ShardOrigin::New => meta.is_used,
+            ShardOrigin::BeingRestored { .. } => false,
+            ShardOrigin::Restored { .. } => true,
+        };
+    }
+}

@@ -1,0 +1,165 @@
+//! Reads a backup from a replica of this node, for the node itself or for another one that has no such replica.
+
+use std::{collections::BTreeMap, error::Error, iter, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use oncekey_state_machine::{query, snapshot::Writer};
+use oncekey_storage::state::{EngineError, ShardView};
+use oncekey_types::{HashRange, LogIndex, NodeId, ShardId};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, interval, timeout};
+
+use crate::{
+    environment::{Blocking, fault::BoxError},
+    group::shard::Shard,
+    membership::groups::Groups,
+    node::error::{BackupError, SubmitError},
+    replication::{codec::decode_header, records::Records},
+};
+
+/// A replica that needs longer to catch up leaves the backup to another one.
+pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of backups that a node holds open for others.
+const OPEN_MAX: usize = 64;
+/// Idle time after which an open backup is dropped.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+
+/// Opens a backup for [`PullBackup`], from a state that has the entry at `index`.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct OpenBackup {
+    pub(crate) shard: ShardId,
+    pub(crate) index: LogIndex,
+    pub(crate) wanted: HashRange,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct OpenedBackup {
+    pub(crate) transfer: u64,
+    /// See [`ReplicaBackup::end`].
+    pub(crate) end: u64,
+}
+
+/// Asks for the next chunk; there is none after the last. If a reply is lost, the backup must begin again.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PullBackup {
+    pub(crate) transfer: u64,
+}
+
+/// Users in one view of a replica.
+pub(crate) struct ReplicaBackup {
+    /// The end of the wanted hashes, or that of the replica's range if it comes first.
+    pub(crate) end: u64,
+    shard: Arc<Shard>,
+    view: ShardView,
+    writer: Writer,
+}
+
+impl ReplicaBackup {
+    /// Like [`open`](Self::open), once this node's replica has applied the entry that the request names.
+    pub(crate) async fn catch_up_and_open(
+        groups: &Groups,
+        blocking: &Blocking,
+        OpenBackup { shard, index, wanted }: OpenBackup,
+    ) -> Result<Self, BackupError> {
+        let hosted = groups.shards.get(shard).filter(|it| groups.hosts(&it.group));
+        let hosted = hosted.ok_or(BackupError::NoReplica)?;
+        let caught_up = timeout(CATCH_UP_TIMEOUT, hosted.group.applied_up_to(index)).await;
+        caught_up.map_err(|_| BackupError::Behind)?;
+        Self::open(Arc::clone(hosted), blocking, wanted).await
+    }
+
+    /// Fails unless the view has the users at the start of `wanted`. The range is read from that same view, because a
+    /// split may change it at any moment.
+    pub(crate) async fn open(
+        shard: Arc<Shard>,
+        blocking: &Blocking,
+        wanted: HashRange,
+    ) -> Result<Self, BackupError> {
+        let open = move || {
+            let fault = |error: &dyn Error| SubmitError::Fault(shard.fault(error));
+            let view = shard.group.store.view().map_err(|error| fault(&error))?;
+            let header = view.header().map_err(|error| fault(&error))?;
+            let header = header.ok_or(BackupError::NoReplica)?;
+            if decode_header(&header).map_err(|error| fault(&error))?.is_discarded {
+                return Err(BackupError::NoReplica);
+            }
+            let meta = query::meta(&Records(&view)).map_err(|error| fault(&error))?;
+            let kept = meta.ownership.kept();
+            if meta.origin.is_being_restored() {
+                return Err(BackupError::BeingRestored);
+            }
+            if !(kept.start..kept.end).contains(&wanted.start) {
+                return Err(BackupError::Moved);
+            }
+            let end = wanted.end.clamp(wanted.start, kept.end);
+            Ok(Self { end, shard, view, writer: Writer::backup(HashRange { end, ..wanted }) })
+        };
+        // Fails only when the runtime shuts down.
+        blocking.run(open).await.map_err(|_| SubmitError::ShuttingDown)?
+    }
+
+    /// The next chunk and the rest of the backup; none after the last chunk.
+    pub(crate) async fn next_chunk(
+        mut self: Box<Self>,
+        blocking: &Blocking,
+    ) -> Result<Option<(Bytes, Box<Self>)>, BackupError> {
+        let read = move || match self.writer.next_chunk(&Records(&self.view)) {
+            Ok(chunk) => Ok(chunk.map(|chunk| (chunk.into(), self))),
+            Err(error) if is_view_lost(&error) => Err(BackupError::TooManyChanges),
+            Err(error) => Err(SubmitError::Fault(self.shard.fault(&error)).into()),
+        };
+        blocking.run(read).await.map_err(|_| SubmitError::ShuttingDown)?
+    }
+}
+
+fn is_view_lost(error: &(dyn Error + 'static)) -> bool {
+    let mut causes = iter::successors(Some(error), |error| (**error).source());
+    causes.any(|cause| matches!(cause.downcast_ref(), Some(EngineError::ViewExpired)))
+}
+
+/// The backups that other nodes pull from this one. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct BackupTransfers {
+    open: Arc<Mutex<BTreeMap<(NodeId, u64), Transfer>>>,
+}
+
+struct Transfer {
+    backup: Box<ReplicaBackup>,
+    used: Instant,
+}
+
+impl BackupTransfers {
+    /// Holds `backup` open for the node `by`.
+    pub(crate) fn add(&self, by: NodeId, backup: ReplicaBackup) -> Result<OpenedBackup, BoxError> {
+        let mut open = self.open.lock();
+        if open.len() >= OPEN_MAX {
+            return Err("too many backups are open".into());
+        }
+        let (transfer, end) = (rand::random(), backup.end);
+        open.insert((by, transfer), Transfer { backup: Box::new(backup), used: Instant::now() });
+        Ok(OpenedBackup { transfer, end })
+    }
+
+    pub(crate) async fn pull(
+        &self,
+        by: NodeId,
+        PullBackup { transfer }: PullBackup,
+        blocking: &Blocking,
+    ) -> Result<Option<Bytes>, BoxError> {
+        let open = self.open.lock().remove(&(by, transfer));
+        let Transfer { backup, .. } = open.ok_or("the backup is no longer open")?;
+        let Some((chunk, backup)) = backup.next_chunk(blocking).await? else { return Ok(None) };
+        self.open.lock().insert((by, transfer), Transfer { backup, used: Instant::now() });
+        Ok(Some(chunk))
+    }
+
+    /// Runs for ever. A view keeps the engine from freeing space, so one that nobody reads must not stay.
+    pub(crate) async fn drop_idle(self) {
+        let mut ticks = interval(IDLE_MAX / 4);
+        loop {
+            ticks.tick().await;
+            self.open.lock().retain(|_, transfer| transfer.used.elapsed() < IDLE_MAX);
+        }
+    }
+}

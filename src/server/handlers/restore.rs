@@ -1,0 +1,189 @@
+//! Filling a new cluster from a backup. Every step may be sent again.
+//!
+//! The new cluster may have any number of shards, and this node may not know the newest ones. A split may also have
+//! users on their way when the restore begins. So no step goes by a list of shards: each asks who owns a hash, and goes
+//! on at the end of that shard's range. A shard that owns nobody takes no step. It learns of the restore from its
+//! source when it adopts its first users.
+
+use std::sync::Arc;
+
+use axum::{
+    Json,
+    body::Bytes,
+    extract::{Request, State},
+    http::StatusCode,
+};
+use oncekey_api::{
+    Code, Problem,
+    backup::{Restore, Restored},
+};
+use oncekey_state_machine::{
+    EpochSignature, ShardOrigin,
+    command::{self, RawRecord, RestoreStep},
+    outcome::{self, Outcome, Refusal, ShardMeta},
+    owner_of, snapshot,
+};
+use oncekey_types::{BackupId, Epoch, ShardId, UserHash, limits};
+
+use crate::{
+    app::App,
+    forward::WriteRequest,
+    http::{
+        extract::{self, Params},
+        reply::{Rejection, internal},
+    },
+    limits::rate_limit::RequestBudgets,
+};
+
+type Shared = State<Arc<App>>;
+
+/// Begins a restore in every shard. Only this step forwards the operator's request. The later steps need none,
+/// because only a shard that is being restored takes them.
+pub(crate) async fn begin(
+    State(app): Shared,
+    request: WriteRequest,
+) -> Result<Json<Restored>, Rejection> {
+    let begin = begin_command(&app, &request).await?;
+    Ok(Json(match check_new(&app, begin.backup).await? {
+        // The operator must sign the epoch in which the restore began, and ask again.
+        Some(epoch) if epoch != begin.epoch => Restored { epoch, is_done: false },
+        Some(_) | None => in_every_shard(&app, &begin, Some(&request.encode())).await?,
+    }))
+}
+
+pub(crate) async fn begin_command(
+    app: &App,
+    request: &WriteRequest,
+) -> Result<command::Restore, Problem> {
+    let Restore { backup, epoch, signature } = request.json(app).await?;
+    tracing::info!(%backup, %epoch, "restore started");
+    let signature = signature.map(|bytes| {
+        let text = "the epoch signature must have 64 bytes";
+        let bytes = bytes.to_array::<64>().ok_or_else(|| Problem::new(Code::InvalidBody, text));
+        bytes.map(EpochSignature::from)
+    });
+    Ok(command::Restore { backup, epoch, step: RestoreStep::Begin(signature.transpose()?) })
+}
+
+/// Puts the records of one chunk of a backup into the shards that own their users now.
+pub(crate) async fn records(
+    State(app): Shared,
+    params: Params,
+    request: Request,
+) -> Result<StatusCode, Rejection> {
+    let (backup, epoch) = (params.get("backup")?, params.get("epoch")?);
+    let put = |records| command::Restore { backup, epoch, step: RestoreStep::Put(records) };
+    let (mut body, limit) = (request.into_body(), snapshot::CHUNK_MAX_BYTES);
+    let no_limits = RequestBudgets::default();
+    let chunk = extract::read(&mut body, limit, app.http.body_timeout, &no_limits).await?;
+    let records = snapshot::records_of(&chunk).map_err(|error| {
+        Problem::new(Code::InvalidBody, format!("the backup chunk is invalid: {error}"))
+    })?;
+    let mut of_users = Vec::new();
+    for (key, value) in records {
+        let (user, record) = (owner_of(&key), RawRecord { key, value });
+        match user {
+            Some(user) => of_users.push((UserHash::of(&user), record)),
+            // The rate limits of all users refer to the time of the old log.
+            None => drop(in_every_shard(&app, &put(vec![record]), None).await?),
+        }
+    }
+    // The sort is stable, so an account stays before its device list.
+    of_users.sort_by_key(|(hash, _)| *hash);
+    let mut rest = of_users.as_slice();
+    while let Some((hash, _)) = rest.first() {
+        let (shard, meta) = app.node.owner(*hash, app.write_deadline()).await?;
+        let part = first_part(rest, &meta);
+        let taken = part.len();
+        if take_step(&app, shard, put(part), None).await?.is_some() {
+            rest = &rest[taken..];
+        }
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(crate) async fn end(State(app): Shared, params: Params) -> Result<Json<Restored>, Rejection> {
+    let (backup, epoch) = (params.get("backup")?, params.get("epoch")?);
+    let end = command::Restore { backup, epoch, step: RestoreStep::End };
+    let restored = in_every_shard(&app, &end, None).await?;
+    tracing::info!(%backup, %epoch, "restore finished");
+    Ok(Json(restored))
+}
+
+/// Fails if any shard would refuse to be restored from `backup`. Nothing undoes the first step, so a mistake must be
+/// found before the shards that happen to be empty take it. Returns the epoch if this restore has begun before.
+async fn check_new(app: &App, backup: BackupId) -> Result<Option<Epoch>, Rejection> {
+    let (mut next, mut begun) = (Some(UserHash(0)), None);
+    while let Some(hash) = next {
+        let (_, meta) = app.node.owner(hash, app.write_deadline()).await?;
+        match meta.origin {
+            ShardOrigin::New if !meta.is_used => {}
+            ShardOrigin::BeingRestored { backup: known, epoch, .. }
+            | ShardOrigin::Restored { backup: known, epoch, .. }
+                if known == backup =>
+            {
+                begun = Some(epoch);
+            }
+            _ => return Err(Refusal::NotNew.into()),
+        }
+        next = hash_after(&meta);
+    }
+    Ok(begun)
+}
+
+/// Takes `step` in the owner of every hash. Stops at a shard that is in another epoch, and returns that.
+async fn in_every_shard(
+    app: &App,
+    step: &command::Restore,
+    request: Option<&Bytes>,
+) -> Result<Restored, Rejection> {
+    let (mut next, mut is_done) = (Some(UserHash(0)), true);
+    while let Some(hash) = next {
+        let (shard, meta) = app.node.owner(hash, app.write_deadline()).await?;
+        let Some(restored) = take_step(app, shard, step.clone(), request).await? else { continue };
+        if restored.epoch != step.epoch {
+            return Ok(Restored { epoch: restored.epoch, is_done: false });
+        }
+        is_done &= restored.is_done;
+        // A shard gives away its lowest hashes first. So if it still has this one, the step has reached the rest of
+        // its range too. Otherwise users may have left before the step, and their new owner needs it.
+        if app.node.owner(hash, app.write_deadline()).await?.0 == shard {
+            next = hash_after(&meta);
+        }
+    }
+    Ok(Restored { epoch: step.epoch, is_done })
+}
+
+/// None if the shard does not own the users of the step any more.
+async fn take_step(
+    app: &App,
+    shard: ShardId,
+    step: command::Restore,
+    request: Option<&Bytes>,
+) -> Result<Option<outcome::Restored>, Rejection> {
+    match app.node.restore(shard, step, request.cloned(), app.write_deadline()).await? {
+        Outcome::Restored(restored) => Ok(Some(restored)),
+        Outcome::Refused(Refusal::NotOwner { .. }) => Ok(None),
+        Outcome::Refused(refusal) => Err(refusal.into()),
+        _ => Err(internal().into()),
+    }
+}
+
+/// The first hash of the next shard; none after the last.
+fn hash_after(shard: &ShardMeta) -> Option<UserHash> {
+    u32::try_from(shard.ownership.owned.end).ok().map(UserHash)
+}
+
+/// The first of `records`, and as many of the next ones as belong to its `owner` and fit a command.
+fn first_part(records: &[(UserHash, RawRecord)], owner: &ShardMeta) -> Vec<RawRecord> {
+    let (mut part, mut bytes) = (Vec::new(), 0);
+    for (hash, record) in records {
+        bytes += record.key.len() + record.value.len();
+        let fits = owner.ownership.owned.contains(*hash) && bytes <= limits::RESTORE_PUT_MAX_BYTES;
+        if !fits && !part.is_empty() {
+            break;
+        }
+        part.push(record.clone());
+    }
+    part
+}
