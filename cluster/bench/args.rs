@@ -11,7 +11,7 @@ use crate::{designs, population::POOL_KEYS, rival::Rival, server};
 /// Measure the throughput and latency of fetches.
 ///
 /// Each client sends its next fetch after the response to the last one, over one connection, to one
-/// endpoint (or see `--leader-first`). The one-time prekeys are published first, for new users in
+/// endpoint. The one-time prekeys are published first, for new users in
 /// every run, so a cluster in production is only affected by the load and by the records that
 /// remain. Every fetch has its own idempotency key. No caller fetches two keys of the same user,
 /// and no user is fetched more than 150 times, so the default rate limits withhold nothing. Exits
@@ -20,7 +20,7 @@ use crate::{designs, population::POOL_KEYS, rival::Rival, server};
 ///
 /// The table shows medians of the runs; `min..max` is the range of their throughput. `stored` counts the unused
 /// one-time prekeys of this benchmark before the row's first run. `server CPU` is summed over the three nodes of
-/// `--local`. `Oncekey / server` is the throughput of Oncekey divided by that of the row's server (see `--noop`).
+/// `--local`, and `busiest` is that of the node with the most. `Oncekey / server` is the throughput of Oncekey divided by that of the row's server (see `--noop`).
 /// The counts below the table include the warm-ups.
 ///
 /// A build with `--features rivals` also has `--rivals`, which measures etcd, PostgreSQL and Redis.
@@ -36,6 +36,7 @@ Examples:
   oncekey-bench --local --kill-leader 10 --clients 64
   oncekey-bench --local --stored 100000,10000000 --clients 64
   oncekey-bench --local --stored 8000000 --pool 8 --clients 16
+  oncekey-bench --local --idle-users 1000000 --stored 2000000 --clients 480 --grow 6
   oncekey-bench --endpoints https://10.0.0.1:8080,https://10.0.0.2:8080 --ca ca.pem \\
     --token-key issuer/issuer.jwk"
 )]
@@ -78,13 +79,13 @@ pub(crate) struct Arguments {
     /// Engine that keeps the state of the local nodes, fjall or sled.
     #[arg(long, value_name = "ENGINE", conflicts_with = "endpoints", default_value_t)]
     pub(crate) engine: Engine,
-    /// Number of shards of the local cluster; the default of a node when not said.
+    /// Split the local cluster into so many shards first.
     #[arg(long, value_name = "N", conflicts_with = "endpoints")]
     pub(crate) shards: Option<u16>,
-    /// Send each fetch to the leader of the user's shard, as the client library does. Without this
-    /// flag, each client keeps to one endpoint.
-    #[arg(long)]
-    pub(crate) leader_first: bool,
+    /// First restore so many more users to the local cluster. Each has a device with a KEM prekey, but no one-time
+    /// prekeys, and is never fetched. This is much faster than publishing.
+    #[arg(long, value_name = "N", conflicts_with = "endpoints", default_value = "0")]
+    pub(crate) idle_users: u32,
     /// Numbers of clients, measured one after the other.
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "1,16,64,256",
           value_parser = clap::value_parser!(u16).range(1..=1000))]
@@ -121,6 +122,11 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "N", conflicts_with = "endpoints", num_args = 0..=1, default_value = "0",
           default_missing_value = "1", value_parser = clap::value_parser!(u16).range(..=100))]
     pub(crate) kill_leader: u16,
+    /// Afterwards add local nodes until there are N, and split the shards under a steady, light load. Then measure
+    /// again, with as many clients for each node as before.
+    #[arg(long, value_name = "N", conflicts_with = "endpoints",
+          value_parser = clap::value_parser!(u16).range(4..=9))]
+    pub(crate) grow: Option<u16>,
     /// Write the result to this file, as JSON.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub(crate) json: Option<PathBuf>,

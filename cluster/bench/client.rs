@@ -8,7 +8,7 @@ use anyhow::Result;
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_cli::output;
 use oncekey_client::{AttemptFailure, Verdict, decode_reply};
-use oncekey_types::{OneTimePreKeyId, UserId};
+use oncekey_types::OneTimePreKeyId;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -50,7 +50,7 @@ struct PreKey {
 pub(crate) struct Client {
     target: Arc<Target>,
     population: Arc<Population>,
-    /// The endpoint that it asks first, unless it knows the leader.
+    /// The endpoint that it asks first.
     default_endpoint: usize,
     /// Indexed by endpoint; opened on first use.
     connections: Vec<Option<Connection>>,
@@ -72,11 +72,11 @@ impl Client {
     /// Fetches a key and records the result in the population's audit.
     pub(crate) async fn fetch(&mut self, claim: Claim) -> Result<Option<OneTimePreKeyId>> {
         let user = self.population.name(claim.user)?;
-        let mut endpoint = self.target.leader(&user).unwrap_or(self.default_endpoint);
+        let mut endpoint = self.default_endpoint;
         let deadline = Instant::now() + FETCH_TIMEOUT;
         loop {
             self.target.write_fetch(&mut self.request, endpoint, &user, claim.number)?;
-            let attempt = timeout(ATTEMPT_TIMEOUT, self.attempt(endpoint, &user)).await;
+            let attempt = timeout(ATTEMPT_TIMEOUT, self.attempt(endpoint)).await;
             let reason = match attempt.unwrap_or(Err(AttemptFailure::Timeout)) {
                 Ok(OneTimeResult { prekey: Some(PreKey { id }), .. }) => {
                     self.population.receive(claim, id);
@@ -96,7 +96,6 @@ impl Client {
                 Err(failure) => {
                     if !matches!(failure, AttemptFailure::Problem(_) | AttemptFailure::Status(_)) {
                         self.connections[endpoint] = None;
-                        self.target.forget_leader(endpoint);
                     }
                     failure.to_string()
                 }
@@ -112,19 +111,12 @@ impl Client {
         }
     }
 
-    async fn attempt(
-        &mut self,
-        endpoint: usize,
-        user: &UserId,
-    ) -> Result<OneTimeResult, AttemptFailure> {
+    async fn attempt(&mut self, endpoint: usize) -> Result<OneTimeResult, AttemptFailure> {
         let connection = match &mut self.connections[endpoint] {
             Some(connection) => connection,
             closed => closed.insert(self.target.open(endpoint).await?),
         };
-        let Response { status, leader, body } = connection.send(&self.request).await?;
-        if let Some(leader) = leader {
-            self.target.set_leader(user, &leader);
-        }
+        let Response { status, body } = connection.send(&self.request).await?;
         let FetchResponse { bundles: [bundle] } = decode_reply(status, body)?;
         let [result] = bundle.one_time_prekeys;
         Ok(result)

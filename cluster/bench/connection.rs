@@ -5,7 +5,6 @@
 use std::ops::Range;
 
 use hyper::{Uri, header::CONTENT_LENGTH};
-use oncekey_api::header;
 use oncekey_client::{
     AttemptFailure,
     http::{Connector, NodeConnection},
@@ -26,8 +25,6 @@ pub(crate) struct Connection {
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Response<'a> {
     pub(crate) status: u16,
-    /// The public address of the shard's leader.
-    pub(crate) leader: Option<String>,
     pub(crate) body: &'a [u8],
 }
 
@@ -50,7 +47,7 @@ impl Connection {
         self.stream.write_all(request).await.map_err(|_| AttemptFailure::Lost)?;
         self.stream.flush().await.map_err(|_| AttemptFailure::Lost)?;
         self.received.clear();
-        let Head { status, leader, body_range } = loop {
+        let Head { status, body_range } = loop {
             self.read().await?;
             if let Some(head) = Head::parse(&self.received)? {
                 break head;
@@ -59,7 +56,7 @@ impl Connection {
         while self.received.len() < body_range.end {
             self.read().await?;
         }
-        Ok(Response { status, leader, body: &self.received[body_range] })
+        Ok(Response { status, body: &self.received[body_range] })
     }
 
     async fn read(&mut self) -> Result<(), AttemptFailure> {
@@ -75,7 +72,6 @@ impl Connection {
 
 struct Head {
     status: u16,
-    leader: Option<String>,
     body_range: Range<usize>,
 }
 
@@ -94,7 +90,6 @@ impl Head {
         let body_bytes = body_bytes.ok_or(AttemptFailure::ReplyMalformed)?;
         Ok(Some(Self {
             status: response.code.unwrap_or_default(),
-            leader: value(header::LEADER).map(str::to_owned),
             body_range: head_bytes..head_bytes.saturating_add(body_bytes),
         }))
     }
@@ -106,7 +101,7 @@ mod tests {
 
     #[tokio::test]
     async fn responses_are_read_in_pieces_and_a_truncated_one_is_an_error() {
-        let response = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nOncekey-Leader: a:1\r\n\r\nhello";
+        let response = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello";
         let (ours, mut theirs) = tokio::io::duplex(3);
         tokio::spawn(async move {
             for length in [response.len(), response.len(), response.len() - 1] {
@@ -116,7 +111,7 @@ mod tests {
         });
         let mut connection = Connection::new(Box::new(ours));
         for _ in 0..2 {
-            let wanted = Response { status: 200, leader: Some("a:1".into()), body: b"hello" };
+            let wanted = Response { status: 200, body: b"hello" };
             assert_eq!(connection.send(b"?").await.unwrap(), wanted);
         }
         assert_eq!(connection.send(b"?").await, Err(AttemptFailure::Lost));

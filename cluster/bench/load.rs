@@ -3,14 +3,20 @@
 //! Each client sends its next fetch after the response to the last one.
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
 use oncekey_server::process::cpu_time;
 use serde::Serialize;
-use tokio::{task::JoinSet, time::sleep_until};
+use tokio::{
+    task::JoinSet,
+    time::{sleep, sleep_until},
+};
 
 use crate::{client::Client, population::Population, target::Target};
 
@@ -19,6 +25,8 @@ pub(crate) struct Plan {
     pub(crate) clients: u16,
     pub(crate) warm_up: Duration,
     pub(crate) duration: Duration,
+    /// How long each client waits after a response.
+    pub(crate) pause: Duration,
 }
 
 impl Plan {
@@ -44,40 +52,50 @@ pub(crate) struct Figures {
     pub(crate) p999_ms: f64,
     /// Summed over all nodes; only known for local ones.
     pub(crate) server_cpu_ms_per_key: Option<f64>,
+    pub(crate) busiest_cpu_ms_per_key: Option<f64>,
     pub(crate) client_cpu_ms_per_key: Option<f64>,
 }
 
 pub(crate) struct Load {
     pub(crate) started: Instant,
     clients: JoinSet<Result<Vec<Sample>>>,
+    is_stopped: Arc<AtomicBool>,
 }
 
 impl Load {
     /// Starts clients that send fetches for the length of `plan`.
     pub(crate) fn start(target: &Arc<Target>, population: &Arc<Population>, plan: Plan) -> Self {
         let started = Instant::now();
-        let mut clients = JoinSet::new();
+        let (mut clients, is_stopped) = (JoinSet::new(), Arc::<AtomicBool>::default());
         for number in 0..plan.clients.into() {
             let mut client = Client::new(target, population, number);
-            let population = Arc::clone(population);
+            let (population, is_stopped) = (Arc::clone(population), Arc::clone(&is_stopped));
             clients.spawn(async move {
                 let mut samples = Vec::new();
-                while started.elapsed() < plan.length() {
+                while started.elapsed() < plan.length() && !is_stopped.load(Ordering::Relaxed) {
                     let Some(claim) = population.claim() else { break };
                     let sent = started.elapsed();
                     if client.fetch(claim).await?.is_some() {
                         let at = started.elapsed();
                         samples.push(Sample { at_us: micros(at), took_us: micros(at - sent) });
                     }
+                    if !plan.pause.is_zero() {
+                        sleep(plan.pause).await;
+                    }
                 }
                 Ok(samples)
             });
         }
-        Self { started, clients }
+        Self { started, clients, is_stopped }
     }
 
     pub(crate) async fn wait_until(&self, time: Duration) {
         sleep_until((self.started + time).into()).await;
+    }
+
+    /// Lets the clients end after their next response.
+    pub(crate) fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
     }
 
     pub(crate) async fn finish(self) -> Result<Vec<Vec<Sample>>> {
@@ -85,12 +103,13 @@ impl Load {
     }
 }
 
-/// Measures the servers of `target`. CPU time is read at both ends of the measurement, without the warm-up.
+/// Measures the servers of `target`. CPU time is read at both ends of the measurement, without the warm-up;
+/// `server_cpu` returns that of each server.
 pub(crate) async fn measure(
     target: &Arc<Target>,
     population: &Arc<Population>,
     plan: Plan,
-    server_cpu: impl Fn() -> Option<Duration>,
+    server_cpu: impl Fn() -> Option<Vec<Duration>>,
 ) -> Result<Figures> {
     let load = Load::start(target, population, plan);
     let cpu = || (server_cpu(), cpu_time("self"));
@@ -99,14 +118,15 @@ pub(crate) async fn measure(
     load.wait_until(plan.length()).await;
     let after = cpu();
     let samples = load.finish().await?.concat();
-    let cpu = |after: Option<Duration>, before: Option<Duration>| after?.checked_sub(before?);
-    figures(&samples, plan, cpu(after.0, before.0), cpu(after.1, before.1))
+    let spent = |(after, before): (Duration, Duration)| after.saturating_sub(before);
+    let servers = after.0.into_iter().flatten().zip(before.0.into_iter().flatten()).map(spent);
+    figures(&samples, plan, &servers.collect::<Vec<_>>(), after.1.zip(before.1).map(spent))
 }
 
 fn figures(
     samples: &[Sample],
     plan: Plan,
-    server_cpu: Option<Duration>,
+    server_cpu: &[Duration],
     client_cpu: Option<Duration>,
 ) -> Result<Figures> {
     // If the keys ran out, the load ended with the last one.
@@ -127,7 +147,8 @@ fn figures(
         p50_ms: percentile(500),
         p99_ms: percentile(990),
         p999_ms: percentile(999),
-        server_cpu_ms_per_key: server_cpu.map(ms_per_key),
+        server_cpu_ms_per_key: server_cpu.iter().copied().map(ms_per_key).reduce(|a, b| a + b),
+        busiest_cpu_ms_per_key: server_cpu.iter().copied().max().map(ms_per_key),
         client_cpu_ms_per_key: client_cpu.map(ms_per_key),
     })
 }
@@ -142,6 +163,7 @@ impl Figures {
             p99_ms: of(|run| run.p99_ms),
             p999_ms: of(|run| run.p999_ms),
             server_cpu_ms_per_key: optional(|run| run.server_cpu_ms_per_key),
+            busiest_cpu_ms_per_key: optional(|run| run.busiest_cpu_ms_per_key),
             client_cpu_ms_per_key: optional(|run| run.client_cpu_ms_per_key),
         }
     }

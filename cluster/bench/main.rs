@@ -10,6 +10,8 @@ mod client;
 mod connection;
 mod designs;
 mod failover;
+mod growth;
+mod idle_users;
 mod load;
 mod population;
 mod report;
@@ -40,7 +42,7 @@ use oncekey_client::{NewDevice, SqliteKeyStore};
 use oncekey_local::Cluster;
 use oncekey_server::{config::LogFormat, process::cpu_time};
 use oncekey_types::NodeId;
-use tokio::{runtime::Handle, task::JoinSet, time::sleep};
+use tokio::{runtime::Handle, task::JoinSet};
 
 use self::{
     args::{Arguments, Command},
@@ -51,7 +53,7 @@ use self::{
     rival::Rival,
     server::Server,
     target::Target,
-    usage::{disk_bytes, peak_memory_bytes, sync_ms},
+    usage::{peak_memory_bytes, settled_bytes, sync_ms},
 };
 
 const NODES: u16 = 3;
@@ -63,11 +65,8 @@ const FAILOVER_CLIENTS: u16 = 64;
 const AUDIT_CLIENTS: usize = 64;
 /// Users that are published at the same time.
 const CONCURRENT_USERS: usize = 16;
-/// Time without a change after which a state engine has written everything to disk.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Fewer keys stay in the memtables, so the state engines have nothing to write.
 const SETTLE_KEYS_MIN: u64 = 10_000;
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// With fewer keys, the size on disk is not reported: too many of them are only in the log and the memtables.
 const DISK_SIZE_KEYS_MIN: u64 = 2_000_000;
 /// Keys that the no-op server can hand out: more than it will.
@@ -126,12 +125,14 @@ async fn bench(arguments: &Arguments) -> Result<Report> {
         stored: Vec::new(),
         steps: Vec::new(),
         failovers: Vec::new(),
+        growth: None,
         audit: Audit::default(),
     };
     let plan = |clients| Plan {
         clients,
         warm_up: Duration::from_millis(arguments.warm_up_ms),
         duration: Duration::from_millis(arguments.duration_ms),
+        pause: Duration::ZERO,
     };
     for keys in arguments.stored.iter().copied().collect::<BTreeSet<_>>() {
         let stored = bench.store(keys).await?;
@@ -155,6 +156,14 @@ async fn bench(arguments: &Arguments) -> Result<Report> {
         ));
         report.failovers.push(failover);
     }
+    if let Some(nodes) = arguments.grow {
+        report.growth = Some(bench.grow(arguments, nodes).await?);
+        for clients in &arguments.clients {
+            let steps = bench.step(plan(clients * nodes / NODES), &[], arguments.runs).await?;
+            let named = |step| Step { server: format!("oncekey, {nodes} nodes"), ..step };
+            report.steps.extend(steps.into_iter().map(named));
+        }
+    }
     report.audit = bench.audit().await?;
     if let Some(cluster) = bench.cluster {
         cluster.finish().await?;
@@ -168,7 +177,7 @@ async fn start_nodes(arguments: &Arguments) -> Result<Cluster> {
     if std::env::var_os(WORKER_THREADS).is_none() {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let share = (cores / usize::from(NODES)).max(1).to_string();
-        for node in 1..=NODES {
+        for node in 1..=arguments.grow.unwrap_or(NODES) {
             builder = builder.variable(NodeId(node.into()), WORKER_THREADS, share.clone());
         }
     }
@@ -182,7 +191,9 @@ async fn start_nodes(arguments: &Arguments) -> Result<Cluster> {
         // Each of the few callers sends more than a user would.
         builder = builder.authenticated().set("http.caller_units_per_s", 0);
     }
-    builder.start().await
+    let cluster = builder.start().await?;
+    idle_users::restore(&cluster, arguments.idle_users).await?;
+    Ok(cluster)
 }
 
 struct Bench {
@@ -204,7 +215,9 @@ impl Bench {
             keys,
             users: self.population.users(),
             published_s: started.elapsed().as_secs_f64(),
-            server_cpu_s: cpu.and_then(|cpu| Some((self.cpu()? - cpu).as_secs_f64())),
+            server_cpu_s: cpu
+                .zip(self.cpu())
+                .map(|(before, after)| usage::seconds_between(&before, &after)),
             state_bytes_per_key: None,
             peak_memory_bytes: None,
         };
@@ -212,8 +225,8 @@ impl Bench {
             let nodes = cluster.nodes();
             if keys >= SETTLE_KEYS_MIN {
                 #[expect(clippy::cast_precision_loss, reason = "exact to 2^53")]
-                let per_key =
-                    settled_bytes(cluster).await? as f64 / (keys * nodes.len() as u64) as f64;
+                let per_key = settled_bytes(cluster, &nodes).await?.iter().sum::<u64>() as f64
+                    / (keys * nodes.len() as u64) as f64;
                 stored.state_bytes_per_key = (keys >= DISK_SIZE_KEYS_MIN).then_some(per_key);
             }
             let ids = nodes.iter().filter_map(|node| cluster.process_id(*node));
@@ -262,9 +275,16 @@ impl Bench {
         self.publish(users).await
     }
 
-    fn cpu(&self) -> Option<Duration> {
-        let cluster = self.cluster.as_ref()?;
-        cluster.nodes().into_iter().map(|node| cpu_time(cluster.process_id(node)?)).sum()
+    fn cpu(&self) -> Option<Vec<Duration>> {
+        usage::cpu_times(self.cluster.as_ref()?)
+    }
+
+    /// Grows the cluster to so many `nodes`. From then on, the clients use all of them.
+    async fn grow(&mut self, arguments: &Arguments, nodes: u16) -> Result<growth::Growth> {
+        let cluster = self.cluster.as_mut().context("only a local cluster can grow")?;
+        let growth = growth::grow(cluster, nodes, &self.target, &self.population).await?;
+        self.target = Arc::new(Target::for_cluster(arguments, Some(cluster))?);
+        Ok(growth)
     }
 
     /// Measures the nodes and their rivals with one number of clients.
@@ -371,7 +391,7 @@ async fn measure_rival(rival: Rival, keys: u64, plan: Plan) -> Result<Figures> {
     let target = Arc::new(Target::for_server(server.address)?);
     let population = Arc::new(Population::new(users, POOL_KEYS));
     // That of a store is not known.
-    let cpu = || if is_no_op { cpu_time(server.id()?) } else { None };
+    let cpu = || if is_no_op { Some(vec![cpu_time(server.id()?)?]) } else { None };
     let run = measure(&target, &population, plan, cpu).await?;
     let Audit { delivered_twice, never_published, refused, .. } = population.audit();
     ensure!(
@@ -382,23 +402,4 @@ async fn measure_rival(rival: Rival, keys: u64, plan: Plan) -> Result<Figures> {
     #[cfg(feature = "rivals")]
     stores.stop().await?;
     Ok(run)
-}
-
-/// Waits until the engines of the nodes have written everything, and returns their size on disk.
-async fn settled_bytes(cluster: &Cluster) -> Result<u64> {
-    let size = || {
-        let dirs = cluster.nodes().into_iter().filter_map(|node| cluster.data_dir(node));
-        dirs.map(|dir| disk_bytes(&dir.join("state"))).sum::<std::io::Result<u64>>()
-    };
-    let started = Instant::now();
-    let mut last = size()?;
-    loop {
-        sleep(SETTLE_TIME).await;
-        let now = size()?;
-        // An idle node writes a little, too.
-        if now.abs_diff(last) <= last / 1000 || started.elapsed() > SETTLE_TIMEOUT {
-            return Ok(now);
-        }
-        last = now;
-    }
 }

@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use crate::{
     failover::Failover,
+    growth::Growth,
     load::{Figures, median},
     population::Audit,
 };
@@ -23,6 +24,7 @@ pub(crate) struct Report {
     pub(crate) stored: Vec<Stored>,
     pub(crate) steps: Vec<Step>,
     pub(crate) failovers: Vec<Failover>,
+    pub(crate) growth: Option<Growth>,
     pub(crate) audit: Audit,
 }
 
@@ -116,7 +118,13 @@ impl fmt::Display for Report {
             writeln!(f, "\nThis is a debug build; the figures mean nothing.")?;
         }
         let head = ["server", "clients", "stored", "keys/s", "min..max", "p50 ms", "p99 ms"];
-        let more = ["p99.9 ms", "server CPU µs/key", "client CPU µs/key", "Oncekey / server"];
+        let more = [
+            "p99.9 ms",
+            "server CPU µs/key",
+            "busiest µs/key",
+            "client CPU µs/key",
+            "Oncekey / server",
+        ];
         let mut table = Table::new(&[&head[..], &more].concat());
         let optional = |value: Option<f64>, digits: usize| {
             value.map_or_else(|| "-".to_owned(), |value| format!("{value:.digits$}"))
@@ -136,6 +144,7 @@ impl fmt::Display for Report {
                 format!("{p99_ms:.2}"),
                 format!("{p999_ms:.2}"),
                 optional(step.median.server_cpu_ms_per_key.map(|ms| ms * 1e3), 0),
+                optional(step.median.busiest_cpu_ms_per_key.map(|ms| ms * 1e3), 0),
                 optional(step.median.client_cpu_ms_per_key.map(|ms| ms * 1e3), 0),
                 optional(step.oncekey_over_it, 2),
             ]);
@@ -159,6 +168,9 @@ impl fmt::Display for Report {
                  {worst:.0} ms for the unluckiest client"
             )?;
         }
+        if let Some(growth) = &self.growth {
+            writeln!(f, "\n{growth}")?;
+        }
         let mut audit = Table::new(&["", "must be", "is"]);
         for (name, must_be_zero, count) in self.audit.rows() {
             let must_be = if must_be_zero { "0" } else { "" };
@@ -180,6 +192,7 @@ mod tests {
             p99_ms: 1.0,
             p999_ms: 1.0,
             server_cpu_ms_per_key: None,
+            busiest_cpu_ms_per_key: None,
             client_cpu_ms_per_key: None,
         };
         let oncekey = [10.0, 30.0, 20.0].map(run);

@@ -1,11 +1,10 @@
 //! The endpoints and credentials of a benchmark.
 
 use std::{
-    collections::BTreeMap,
     io::{self, Write as _},
     net::SocketAddr,
     path::PathBuf,
-    sync::{Arc, Mutex, Once},
+    sync::{Arc, Once},
     time::Duration,
 };
 
@@ -19,7 +18,7 @@ use oncekey_client::{
     http::{Config, Connector, Endpoint, HttpTransport, Tls, Token},
 };
 use oncekey_local::{Certs, Cluster};
-use oncekey_types::{Slot, UserId};
+use oncekey_types::UserId;
 
 use crate::{args::Arguments, connection::Connection, population::KEYS_PER_USER};
 
@@ -36,8 +35,6 @@ pub(crate) struct Target {
     issuer: Option<(Issuer, Claims)>,
     /// Rate limits are per caller and user, so each fetch from a user has a different caller.
     caller_headers: Vec<String>,
-    /// With `--leader-first`: the last known leader of each slot, as an index into `endpoints`.
-    leaders: Option<Mutex<BTreeMap<Slot, usize>>>,
 }
 
 impl Target {
@@ -61,8 +58,7 @@ impl Target {
             ..Claims::new("")
         };
         let issuer = key.map(|key| anyhow::Ok((Issuer::open(&key)?, claims()))).transpose()?;
-        let target = Self::new(&endpoints, tls(ca.as_deref())?, issuer)?;
-        Ok(Self { leaders: arguments.leader_first.then(Mutex::default), ..target })
+        Self::new(&endpoints, tls(ca.as_deref())?, issuer)
     }
 
     /// One server, without TLS and tokens.
@@ -79,15 +75,8 @@ impl Target {
         };
         let unreachable_warnings = endpoints.iter().map(|_| Once::new()).collect();
         let (endpoints, uris) = endpoints.iter().map(parse).collect::<Result<_>>()?;
-        let mut target = Self {
-            endpoints,
-            uris,
-            unreachable_warnings,
-            tls,
-            issuer,
-            caller_headers: Vec::new(),
-            leaders: None,
-        };
+        let mut target =
+            Self { endpoints, uris, unreachable_warnings, tls, issuer, caller_headers: Vec::new() };
         for caller in (0..KEYS_PER_USER).map(|number| format!("bench-{number}")) {
             target.caller_headers.push(match target.token(&caller) {
                 Some(token) => format!("authorization: Bearer {token}"),
@@ -150,27 +139,6 @@ impl Target {
             caller = self.caller_headers[number as usize],
             idempotency_key = header::IDEMPOTENCY_KEY,
         )
-    }
-
-    /// With `--leader-first`: the endpoint that last led the shard of `user`.
-    pub(crate) fn leader(&self, user: &UserId) -> Option<usize> {
-        self.leaders.as_ref()?.lock().ok()?.get(&Slot::of(user)).copied()
-    }
-
-    pub(crate) fn set_leader(&self, user: &UserId, address: &str) {
-        if let Some(Ok(mut leaders)) = self.leaders.as_ref().map(Mutex::lock)
-            && let Ok(leader) = address.parse()
-            && let Some(endpoint) =
-                self.uris.iter().position(|it| authority(it) == authority(&leader))
-        {
-            leaders.insert(Slot::of(user), endpoint);
-        }
-    }
-
-    pub(crate) fn forget_leader(&self, endpoint: usize) {
-        if let Some(Ok(mut leaders)) = self.leaders.as_ref().map(Mutex::lock) {
-            leaders.retain(|_, leader| *leader != endpoint);
-        }
     }
 }
 

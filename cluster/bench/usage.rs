@@ -1,4 +1,4 @@
-//! Memory and disk space, as Linux reports them.
+//! CPU time, memory and disk space, as Linux reports them.
 
 use std::{
     fs, io,
@@ -9,6 +9,44 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context as _, Result};
+use oncekey_local::Cluster;
+use oncekey_server::process::cpu_time;
+use oncekey_types::NodeId;
+use tokio::time::sleep;
+
+/// Time without a change after which a state engine has written everything to disk.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The CPU time of each node since it started.
+pub(crate) fn cpu_times(cluster: &Cluster) -> Option<Vec<Duration>> {
+    cluster.nodes().into_iter().map(|node| cpu_time(cluster.process_id(node)?)).collect()
+}
+
+/// The CPU time of all nodes between two readings of [`cpu_times`].
+pub(crate) fn seconds_between(before: &[Duration], after: &[Duration]) -> f64 {
+    after.iter().sum::<Duration>().saturating_sub(before.iter().sum()).as_secs_f64()
+}
+
+/// Waits until the engines of `nodes` have written everything, and returns the size of each on disk.
+pub(crate) async fn settled_bytes(cluster: &Cluster, nodes: &[NodeId]) -> Result<Vec<u64>> {
+    let size = |node: &NodeId| {
+        anyhow::Ok(disk_bytes(&cluster.data_dir(*node).context("no such node")?.join("state"))?)
+    };
+    let (started, mut last) = (Instant::now(), None);
+    loop {
+        let sizes = nodes.iter().map(size).collect::<Result<Vec<_>>>()?;
+        let now: u64 = sizes.iter().sum();
+        // An idle node writes a little, too.
+        let is_settled = last.replace(now).is_some_and(|last| now.abs_diff(last) <= last / 1000);
+        if is_settled || started.elapsed() > SETTLE_TIMEOUT {
+            return Ok(sizes);
+        }
+        sleep(SETTLE_TIME).await;
+    }
+}
+
 /// The most memory that the process `id` has had resident.
 pub(crate) fn peak_memory_bytes(id: u32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{id}/status")).ok()?;
@@ -17,7 +55,7 @@ pub(crate) fn peak_memory_bytes(id: u32) -> Option<u64> {
 }
 
 /// Disk space of the files below `dir`.
-pub(crate) fn disk_bytes(dir: &Path) -> io::Result<u64> {
+fn disk_bytes(dir: &Path) -> io::Result<u64> {
     const BLOCK_BYTES: u64 = 512;
     let mut sum = 0;
     for entry in fs::read_dir(dir)? {

@@ -15,7 +15,7 @@ pub const SIGNATURE: &str = "signature";
 pub const ACCEPT_SIGNATURE: &str = "accept-signature";
 /// Reply: the shard that answered.
 pub const SHARD: &str = "oncekey-shard";
-/// Reply: public address of the node that leads the shard, if it is in the same region; ask it first next time.
+/// Reply: public address of the node that leads the shard, if it is in the same region.
 pub const LEADER: &str = "oncekey-leader";
 /// Reply: log index of the commit; a repeated answer carries the original one. An answer without a
 /// quorum has none.

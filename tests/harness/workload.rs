@@ -139,7 +139,7 @@ fn config(endpoints: &[String], caller: CallerId) -> Result<Config> {
     let mut config = Config::new(endpoints, caller)?;
     config.attempt_timeout = ATTEMPT_LIMIT;
     // To check the answers of every node, not those of the leader only.
-    (config.leader_first, config.ask_others) = (false, false);
+    (config.nearest_first, config.ask_others) = (false, false);
     Ok(config)
 }
 

@@ -214,7 +214,7 @@ impl Clients {
         let mut endpoints: Vec<_> = self.shared.members.lock().iter().map(public).collect();
         endpoints.shuffle(rng);
         let mut config = self.config(&endpoints, caller.clone())?;
-        config.leader_first = rng.random();
+        config.nearest_first = rng.random();
         let nodes = self.nodes.with_config(config);
         Ok(Recorded::new(nodes, self.recorder.clone(), caller.clone()))
     }

@@ -83,11 +83,23 @@ fn a_local_cluster_is_measured_loses_its_leader_and_issues_no_key_twice() {
 }
 
 #[test]
+fn a_cluster_with_idle_users_grows_under_load() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let json = dir.path().join("bench.json");
+    let mut bench = bench(&json);
+    bench.args(["--idle-users", "500", "--clients", "3", "--stored", "9000", "--grow", "4"]);
+    let (report, _) = measured(bench, &json);
+    assert_eq!(report["growth"]["shards"], 4, "{report:#}");
+    assert_eq!(report["steps"][1]["clients"], 4, "{report:#}");
+    assert!(number(&report, "/growth/longest_wait_ms") > 0.0);
+}
+
+#[test]
 fn nodes_that_want_tokens_over_tls_are_measured_with_tokens() {
     let dir = tempfile::tempdir().expect("a folder");
     let json = dir.path().join("bench.json");
     let mut bench = bench(&json);
-    bench.args(["--tls", "--tokens", "--leader-first", "--clients", "1,8", "--stored", "1000"]);
+    bench.args(["--tls", "--tokens", "--clients", "1,8", "--stored", "1000"]);
     let (report, _) = measured(bench, &json);
     assert!(number(&report, "/audit/delivered") > 0.0);
 }

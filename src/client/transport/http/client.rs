@@ -1,10 +1,16 @@
 //! Carries a call from node to node until one gives an answer that counts; the [module](super) has the rules.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use oncekey_api::header;
-use oncekey_types::{Epoch, Slot, TimestampMs, limits};
+use oncekey_types::{Epoch, TimestampMs, limits};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
@@ -18,13 +24,16 @@ use super::{
     pool::{self, ConnectionPool},
 };
 use crate::transport::{
-    AttemptFailure, Attempts, Call, CallError, Credentials, Response, Route, SignedEpoch,
-    Transport, Verdict, decode_reply,
+    AttemptFailure, Attempts, Call, CallError, Credentials, Response, SignedEpoch, Transport,
+    Verdict, decode_reply,
 };
 
 /// Time for all other endpoints together once one has answered without a quorum: enough for an election
 /// among them.
 const OTHERS_LIMIT: Duration = Duration::from_secs(1);
+
+/// Calls after which a client is busy enough to measure the distances, so that it can spread its calls.
+const BUSY_AFTER_CALLS: usize = 16;
 
 /// An HTTP client that can use every node of a cluster. Cheap to clone; clones share connections.
 #[derive(Clone, Debug)]
@@ -37,8 +46,7 @@ pub struct HttpTransport {
 pub(super) struct Shared {
     pub(super) pool: ConnectionPool,
     nodes: Arc<Nodes>,
-    /// The endpoints that led the shards of slots when last heard of.
-    leaders: Mutex<BTreeMap<Slot, Endpoint>>,
+    calls: AtomicUsize,
     epochs: Epochs,
     /// The date of the last reply, and when it came.
     date: Mutex<Option<(TimestampMs, Instant)>>,
@@ -66,7 +74,7 @@ impl HttpTransport {
         let shared = Shared {
             pool: ConnectionPool::new(connector),
             nodes: Arc::default(),
-            leaders: Mutex::default(),
+            calls: AtomicUsize::default(),
             epochs: Epochs::default(),
             date: Mutex::default(),
         };
@@ -92,46 +100,31 @@ impl HttpTransport {
         self
     }
 
-    /// All endpoints, the best first.
-    pub(super) fn ranked(&self) -> Vec<&Endpoint> {
+    /// All endpoints, the best for `call` first.
+    pub(super) fn ranked(&self, call: &Call) -> Vec<&Endpoint> {
         let mut endpoints: Vec<_> = self.config.endpoints.iter().collect();
-        if self.config.leader_first && self.config.ask_others {
-            self.shared.nodes.sort(&mut endpoints);
+        if self.config.nearest_first && self.config.ask_others {
+            self.shared.nodes.sort(&mut endpoints, call.slot);
         }
         endpoints
     }
 
-    /// The endpoints to try, over and over: the shard's leader once, then all by their rank.
+    /// The endpoints to try, over and over.
     fn order(&self, call: &Call) -> impl Iterator<Item = &Endpoint> {
-        let leader = match self.config.leader_first {
-            true => self.shared.leaders.lock().get(&call.slot).cloned(),
-            false => None,
-        };
-        let ranked = self.ranked();
-        let mut first_round = ranked.clone();
-        first_round.sort_by_key(|endpoint| Some(*endpoint) != leader.as_ref());
-        first_round.into_iter().chain(ranked.into_iter().cycle())
+        self.ranked(call).into_iter().cycle()
     }
 
-    /// Probes the silent nodes in the background. A client that asks for second opinions measures distances, too.
+    /// Probes the silent nodes in the background. A client that asks for second opinions or is busy measures distances,
+    /// too.
     fn probe(&self, purpose: Purpose) {
         let (Config { endpoints, attempt_timeout, .. }, shared) = (&*self.config, &self.shared);
         if self.config.ask_others && endpoints.len() > 1 {
-            let measures = purpose == Purpose::SecondOpinion && self.config.leader_first;
+            let is_busy = shared.calls.fetch_add(1, Ordering::Relaxed) >= BUSY_AFTER_CALLS;
+            let measures =
+                (purpose == Purpose::SecondOpinion || is_busy) && self.config.nearest_first;
             for endpoint in endpoints {
                 shared.nodes.probe(&shared.pool, endpoint, measures, *attempt_timeout);
             }
-        }
-    }
-
-    /// Remembers who leads the shard, if that is an endpoint: no response can send the client elsewhere.
-    fn learn(&self, call: &Call, route: &Route) {
-        let Some(address) = route.leader.as_ref().filter(|_| self.config.leader_first) else {
-            return;
-        };
-        let mut endpoints = self.config.endpoints.iter();
-        if let Some(leader) = endpoints.find(|endpoint| endpoint.is_at(address)) {
-            self.shared.leaders.lock().insert(call.slot, leader.clone());
         }
     }
 
@@ -171,10 +164,6 @@ impl HttpTransport {
             *self.shared.date.lock() = Some((date, Instant::now()));
         }
         self.shared.epochs.check(self.config.operator.as_ref(), &route)?;
-        // A distant node may name a distant leader.
-        if purpose != Purpose::SecondOpinion {
-            self.learn(call, &route);
-        }
         Ok(Response { reply: decode_reply(status, &body)?, route, attempts: Attempts::default() })
     }
 
@@ -235,7 +224,7 @@ impl Transport for HttpTransport {
         asked: &[String],
     ) -> Result<Option<Response<R>>, CallError> {
         let is_other = |endpoint: &&Endpoint| !asked.contains(&endpoint.to_string());
-        let others: Vec<_> = self.ranked().into_iter().filter(is_other).collect();
+        let others: Vec<_> = self.ranked(call).into_iter().filter(is_other).collect();
         if others.is_empty() || !self.config.ask_others {
             return Ok(None);
         }
@@ -261,14 +250,6 @@ impl Purpose {
 }
 
 impl HttpTransport {
-    /// Forgets the leader of the call's slot after `endpoint` has failed. If it has not even sent a problem
-    /// document, it is probably down, and is forgotten as the leader of all slots.
-    fn forget_leader(&self, call: &Call, endpoint: &Endpoint, failure: &AttemptFailure) {
-        let is_down = !matches!(failure, AttemptFailure::Problem(_));
-        let mut leaders = self.shared.leaders.lock();
-        leaders.retain(|slot, leader| *slot != call.slot && !(is_down && leader == endpoint));
-    }
-
     /// Tries the endpoints of `order` until one answers with a quorum, a refusal is final, or the deadline passes.
     /// `order` may repeat itself; its first `endpoints` entries are all different.
     async fn carry<'a, R: DeserializeOwned + Send>(
@@ -302,7 +283,6 @@ impl HttpTransport {
                     if self.config.ask_others && has_others && answer.route.is_without_quorum() =>
                 {
                     tracing::debug!(%endpoint, number, "an answer without a quorum");
-                    self.shared.leaders.lock().remove(&call.slot);
                     deadline = deadline.min(Instant::now() + OTHERS_LIMIT);
                     // The request may have reached a leader all the same.
                     may_be_done = true;
@@ -314,7 +294,6 @@ impl HttpTransport {
                 Err(failure) => failure,
             };
             tracing::debug!(%endpoint, failure = failure.kind(), number, "an attempt failed");
-            self.forget_leader(call, endpoint, &failure);
             last = failure.clone();
             match failure.verdict() {
                 Verdict::Refused => {

@@ -22,9 +22,9 @@ pub struct Config {
     pub deadline: Duration,
     /// The pauses between the attempts of a call.
     pub backoff: Backoff,
-    /// Whether to ask the leader of a shard first, when it is known and among the endpoints, and with
-    /// [`ask_others`](Self::ask_others) the nearest nodes next. If not, the configured order holds.
-    pub leader_first: bool,
+    /// Whether to ask the nearest nodes first, and to spread the users over nodes that are equally near. It needs
+    /// [`ask_others`](Self::ask_others). Without it, and until the distances are measured, the configured order holds.
+    pub nearest_first: bool,
     /// Whether to ask other endpoints before accepting a refusal, and, for up to a second, before
     /// accepting an answer without a quorum. The latter does not apply to a fetch for many users, as
     /// some of them may have a quorum.
@@ -63,7 +63,7 @@ impl Config {
             attempt_timeout: Duration::from_secs(4),
             deadline: Duration::from_secs(20),
             backoff: Backoff::default(),
-            leader_first: true,
+            nearest_first: true,
             ask_others: true,
         })
     }

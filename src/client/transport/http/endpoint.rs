@@ -44,13 +44,6 @@ impl Endpoint {
     pub(super) fn authority(&self) -> &str {
         self.authority.as_str()
     }
-
-    /// Whether this is the node at `address`, in the form in which nodes name each other, with or
-    /// without a scheme.
-    pub(super) fn is_at(&self, address: &str) -> bool {
-        let authority = address.split_once("://").map_or(address, |(_, authority)| authority);
-        self.authority == *authority
-    }
 }
 
 impl FromStr for Endpoint {
@@ -106,8 +99,6 @@ mod tests {
         assert_eq!(secure.to_string(), "https://node.example:8443");
         assert_eq!(secure.uri("/v1").unwrap(), "https://node.example:8443/v1");
         assert_ne!("node.example:8443".parse(), Ok(secure.clone()));
-        assert!(secure.is_at("node.example:8443") && secure.is_at("https://node.example:8443"));
-        assert!(!secure.is_at("node.example:8080"));
     }
 
     #[test]

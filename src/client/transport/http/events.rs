@@ -46,7 +46,7 @@ impl Subscribe for HttpTransport {
         let mut attempts = Attempts::default();
         let mut last = AttemptFailure::Connect;
         let mut refusal = None;
-        for endpoint in self.ranked() {
+        for endpoint in self.ranked(call) {
             let started = Instant::now();
             let result = self.open(endpoint, call, called.elapsed()).await;
             attempts.record(endpoint.to_string(), &result, started.elapsed());

@@ -7,7 +7,7 @@
 //! endpoint has a better one. Calls have a deadline, and replies a size limit.
 //!
 //! The nearest node is asked first, and nodes that have just failed last. A read or a fetch that has an answer does not
-//! wait for those again.
+//! wait for those again. The users are spread over nodes that are equally near.
 //!
 //! Endpoints with `https` need the cargo feature `tls`, which is on by default. For client certificates, use a
 //! [`Dial`] of your own.

@@ -10,10 +10,12 @@
 
 use std::{
     collections::BTreeMap,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
+use oncekey_types::Slot;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -34,7 +36,7 @@ const FAILED_FOR: Duration = Duration::from_secs(10);
 const MEASURE_EVERY: Duration = Duration::from_secs(60 * 60);
 /// Probes of one measurement. The fastest counts, because the others may have opened a connection.
 const SAMPLES: usize = 3;
-/// Nodes whose round trips are the same in this unit keep their configured order, which may spread the load.
+/// Nodes whose round trips are the same in this unit count as equally near.
 const DISTANCE_UNIT_MS: u128 = 10;
 
 /// What a transport has measured, for the next process; see
@@ -72,11 +74,22 @@ struct Probe {
 
 impl Nodes {
     /// Sorts `endpoints`: the nearest first, then those that were not measured, then those that have just failed.
-    pub(super) fn sort(&self, endpoints: &mut [&Endpoint]) {
+    ///
+    /// Equally near nodes get an order of their own for each `slot` (rendezvous hashing). So the users spread over
+    /// them, although every copy of an application lists the same endpoints. Asking a shard's leader would save the
+    /// nodes one hop, but the leader has the most work already, and with one shard it would get all clients.
+    pub(super) fn sort(&self, endpoints: &mut [&Endpoint], slot: Slot) {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
         endpoints.sort_by_cached_key(|endpoint| {
             self.with(endpoint, |node| {
                 let distance = node.round_trip.unwrap_or(Duration::MAX).as_millis();
-                (lasts(node.silent_until), lasts(node.failed_until), distance / DISTANCE_UNIT_MS)
+                let lot = node.round_trip.map(|_| hasher.hash_one((slot, endpoint.to_string())));
+                (
+                    lasts(node.silent_until),
+                    lasts(node.failed_until),
+                    distance / DISTANCE_UNIT_MS,
+                    lot,
+                )
             })
         });
     }
@@ -182,4 +195,30 @@ impl Nodes {
 
 fn lasts(until: Option<Instant>) -> bool {
     until.is_some_and(|until| Instant::now() < until)
+}
+
+#[cfg(test)]
+mod tests {
+    use oncekey_types::UserId;
+
+    use super::*;
+
+    #[test]
+    fn users_spread_evenly_over_the_nearest_nodes() {
+        let endpoints =
+            ["far:80", "a:80", "b:80", "c:80"].map(|it| it.parse::<Endpoint>().unwrap());
+        let nodes = Nodes::default();
+        let first_of = |number: u32| {
+            let mut order = endpoints.each_ref();
+            nodes.sort(&mut order, Slot::of(&UserId::new(format!("user-{number}")).unwrap()));
+            order[0]
+        };
+        assert!((0..30).all(|user| *first_of(user) == endpoints[0]), "nothing is measured yet");
+        for (endpoint, ms) in endpoints.iter().zip([80, 1, 2, 3]) {
+            nodes.with(endpoint, |node| node.round_trip = Some(Duration::from_millis(ms)));
+        }
+        let users =
+            endpoints.each_ref().map(|it| (0..3000).filter(|user| first_of(*user) == it).count());
+        assert!(users[0] == 0 && users[1..].iter().all(|it| (800..1200).contains(it)), "{users:?}");
+    }
 }

@@ -320,7 +320,7 @@ async fn a_call_ends_at_its_deadline_and_after_its_attempts() {
 }
 
 #[tokio::test]
-async fn a_known_leader_is_asked_first_and_forgotten_when_it_fails() {
+async fn a_leader_is_reported_but_not_preferred() {
     let nodes = Nodes::start(&[&[], &[], &[]]).await;
     let leader: &'static str = nodes.nodes[2].endpoint.to_string().leak();
     nodes.nodes[0].script.lock().push_back(Act::Lead(leader));
@@ -329,26 +329,19 @@ async fn a_known_leader_is_asked_first_and_forgotten_when_it_fails() {
     assert_eq!(answer.route.leader.as_deref(), Some(leader));
     assert_eq!(answer.route.index.unwrap().0, 99);
     call(&client).await.unwrap();
-    assert_eq!(nodes.asked(), [0, 2]);
-
-    nodes.nodes[2].script.lock().push_back(Act::Close);
-    let answer = call(&client).await.unwrap();
-    assert_eq!(answer.attempts.retries(), 1);
-    call(&client).await.unwrap();
-    assert_eq!(nodes.asked(), [0, 2, 2, 0, 0], "back to the configured order");
+    assert_eq!(nodes.asked(), [0, 0]);
 }
 
 #[tokio::test]
-async fn a_leader_that_is_no_endpoint_is_never_asked() {
+async fn a_busy_client_measures_its_nodes() {
     let nodes = Nodes::start(&[&[], &[]]).await;
-    let elsewhere = nodes.nodes[1].endpoint.to_string().leak();
-    nodes.nodes[0].script.lock().push_back(Act::Lead(elsewhere));
-    let mut config = nodes.config();
-    config.endpoints.truncate(1);
-    let client = HttpTransport::new(config);
-    call(&client).await.unwrap();
-    call(&client).await.unwrap();
-    assert_eq!(nodes.asked(), [0, 0]);
+    let (client, deadline) = (nodes.client(), Instant::now() + Duration::from_secs(30));
+    let measured =
+        || serde_json::to_string(&client.measurements()).unwrap().matches("nanos\"").count();
+    while measured() < 2 {
+        assert!(Instant::now() < deadline, "{:?}", client.measurements());
+        call(&client).await.unwrap();
+    }
 }
 
 /// A client with one connection, and the other end of it.
