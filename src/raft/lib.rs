@@ -16,9 +16,9 @@
 //!
 //! # A fetch
 //!
-//! 1. [`Node::fetch`] (`node/requests.rs`) looks up the leader of the user's shard. It repeats the following steps when
-//!    the leader changes, until it has an outcome or reaches its deadline. That is safe, because commands are
-//!    idempotent.
+//! 1. [`Node::fetch`] (`node/requests.rs`) looks up the user's shard and its leader (`node/routing.rs`). It repeats
+//!    the following steps when either changes, until it has an outcome or reaches its deadline. That is safe, because
+//!    commands are idempotent.
 //! 2. If another node leads, `group/forwarder.rs` sends it the command, in one frame with others that are ready.
 //!    `transport/` carries the frame, and `node/service.rs` receives it there.
 //! 3. On the leader, `group/batcher.rs` puts the waiting commands into one log entry, adds the time and the limits that
@@ -75,6 +75,13 @@
 //! id on an empty disk or on an old copy (`cluster/identity.rs`, ADRs 6 and 10). Such a node joins again under a new
 //! id.
 //!
+//! # Splits
+//!
+//! A cluster begins with one shard. When it has more nodes than a shard has replicas, the leader of the membership
+//! group adds an empty shard (`node/growth.rs`), and every node starts its group (`node/group_builder.rs`). The leader
+//! of the old shard then hands half of its users over, a few hundred at a time (`node/split.rs`, ADR 18). A request that
+//! meets a user on the way waits for the new owner. Afterwards `node/maintenance.rs` deletes the old records.
+//!
 //! # Folders
 //!
 //! Each folder imports only from those listed before it. Paths on this page are relative to this crate.
@@ -87,14 +94,13 @@
 //! | `replication` | openraft's log, state machine and network, and snapshots |
 //! | `group` | one Raft group: proposals, elections, leadership and voters |
 //! | `membership` | forming a cluster, joining it, and moving replicas between its nodes |
-//! | `node` | starting a node, answering clients and other nodes, and status |
+//! | `node` | starting a node, answering clients and other nodes, splits, and status |
 //!
 //! The ADRs are in `docs/adr`.
 //!
 //! # What is left out
 //!
-//! - The number of shards is fixed when the cluster is formed. Shards do not split or merge, and the rebalancer counts
-//!   them without looking at their load.
+//! - Shards do not merge, and the rebalancer counts them without looking at their size or their load.
 //! - No command spans shards. A request for several users is one command for each.
 //! - Raft does not tolerate a leader that lies. Nodes refuse what no honest peer would send
 //!   (`replication/plausible.rs`), but a compromised node that is elected can write valid entries.

@@ -1,4 +1,4 @@
-//! A node: its start, requests of clients and other nodes, and its status.
+//! A node: its start, requests of clients and other nodes, splits, and its status.
 
 pub(crate) mod backup;
 pub(crate) mod config;
