@@ -82,6 +82,10 @@ impl<T: Transport> Client<T> {
         let (mut pool, existing) = match self.registered(before.epoch).await {
             Ok(Some(shown)) => (shown.server.pool, Some(shown.server.registration)),
             Ok(None) | Err(WriteError::Forgotten) => {
+                // In a restored cluster, a new device would otherwise make and upload all its keys twice.
+                if let (None, Some(epoch)) = (known, self.transport.epoch()) {
+                    self.enter_epoch(epoch).await?;
+                }
                 let one_time_prekeys = target.min(limits::UPLOAD_MAX);
                 let register = Registration { one_time_prekeys, known, is_listed };
                 (self.write_pool(Intent::Register(register)).await?, None)
