@@ -27,6 +27,9 @@
 //! A snapshot is read from a [`ShardView`](state::ShardView), which stays the same while commits go on. The receiver
 //! writes it beside its current records ([`Staging`](state::Staging)), and switches to it in one step.
 //!
+//! After a split, [`ShardStore::delete_unused`](state::ShardStore::delete_unused) deletes the records of the users who
+//! have left, without a commit.
+//!
 //! # Why it is built so
 //!
 //! **The log is our own,** because the libraries that we tried lose acknowledged data without saying so, or are several

@@ -43,6 +43,11 @@ pub(super) trait Engine: Reader + Send + Sync {
         delete_each(self, from, to)
     }
 
+    /// Frees the space of deleted records now, if that is cheap.
+    fn compact(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
+
     /// About how many bytes the records take on disk.
     fn disk_bytes(&self) -> u64;
 

@@ -25,6 +25,8 @@ const JOURNAL_BYTES: u64 = 256 << 20;
 const MEMTABLE_BYTES: Range<u64> = (32 << 20)..(48 << 20);
 /// Size of a table that a compaction writes. Small ones keep compactions short.
 const TABLE_BYTES: u64 = 16 << 20;
+/// A database up to this size is compacted as a whole after a split. That takes seconds, which the memtables outlast.
+const COMPACTED_MAX_BYTES: u64 = 512 << 20;
 /// Number of bytes after which the journal is synced. Durability does not need this before a
 /// checkpoint, but fjall syncs the rest of the journal before it flushes a memtable, and blocks all
 /// writers meanwhile.
@@ -64,6 +66,13 @@ impl Fjall {
         };
         let records = database.keyspace("state", tuning).map_err(fault("opening"))?;
         Ok(Self { database, records, unsynced: AtomicUsize::new(0) })
+    }
+
+    /// fjall deletes the files of old tables when it rotates a memtable that has a later write. So this removes a
+    /// key that is too short to be in use.
+    fn delete_old_files(&self) -> Result<(), EngineError> {
+        self.records.remove([0]).map_err(fault("deleting"))?;
+        self.records.rotate_memtable().map(drop).map_err(fault("deleting"))
     }
 }
 
@@ -105,9 +114,20 @@ impl Engine for Fjall {
         let dropped = self.records.tree.drop_range(from..to);
         dropped.map_err(|error| fault("deleting")(error.into()))?;
         delete_each(self, from, to)?;
-        // fjall deletes the files of dropped tables when it rotates a memtable that has a later write.
-        self.records.remove(from).map_err(fault("deleting"))?;
-        self.records.rotate_memtable().map(drop).map_err(fault("deleting"))
+        self.delete_old_files()
+    }
+
+    /// In a large database, nearly all records of a range are in tables of their own, which `delete_range` has
+    /// dropped. In a small one, most share a table with other records.
+    fn compact(&self) -> Result<(), EngineError> {
+        if self.disk_bytes() > COMPACTED_MAX_BYTES {
+            return Ok(());
+        }
+        self.records.rotate_memtable_and_wait().map_err(fault("compacting"))?;
+        let unread_below = self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
+        let compacted = self.records.tree.major_compact(TABLE_BYTES, unread_below);
+        compacted.map_err(|error| fault("compacting")(error.into()))?;
+        self.delete_old_files()
     }
 
     fn disk_bytes(&self) -> u64 {
@@ -180,14 +200,33 @@ mod tests {
         staging.put(records[2..].to_vec()).unwrap();
         staging.install(b"header").unwrap();
 
-        let (view, entries) = (store.view().unwrap(), fjall.records.tree.approximate_len());
+        let view = store.view().unwrap();
         assert!(store.delete_unused(&[vec![0]..vec![1], vec![1]..vec![3]]).unwrap());
-        assert!(fjall.records.tree.approximate_len() < entries, "no table was dropped");
         store.commit(&[], b"later").unwrap();
         store.flush().unwrap();
         fjall.records.rotate_memtable_and_wait().unwrap();
         assert_eq!(view.range(&[], None, 9).unwrap(), records);
         assert_eq!(store.view().unwrap().range(&[], None, 9).unwrap(), records[2..]);
+    }
+
+    #[test]
+    fn a_small_database_shrinks_although_the_unused_records_share_their_table() {
+        let dir = tempfile::tempdir().unwrap();
+        let fjall = Arc::new(Fjall::open(dir.path(), 1 << 20).unwrap());
+        let store =
+            StateEngine::with_engine(fjall.clone(), 1 << 20).unwrap().shard(ShardId(0)).unwrap();
+        let record = |key| (vec![key], Some((0..10_000).map(|_| rand::random()).collect()));
+        store.commit(&Vec::from_iter((0..100).map(record)), b"header").unwrap();
+        assert!(store.delete_unused(&[vec![0]..vec![25], vec![25]..vec![50]]).unwrap());
+        let on_disk = || {
+            let files = std::fs::read_dir(fjall.records.path().join("tables")).unwrap();
+            files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum::<u64>()
+        };
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
+        while !(500_000..600_000).contains(&on_disk()) {
+            assert!(std::time::Instant::now() < deadline, "{} bytes are on disk", on_disk());
+            std::thread::yield_now();
+        }
     }
 
     /// Fails if a new version of fjall keeps dropped tables for longer.

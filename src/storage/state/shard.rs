@@ -144,8 +144,14 @@ impl ShardStore {
         }
         let generation = shard.current.read().generation;
         let key = |key| key::record(shard.id, generation, key);
+        let mut had_records = false;
         for range in ranges {
-            shard.engine.delete_range(&key(&range.start), &key(&range.end))?;
+            let (from, to) = (key(&range.start), key(&range.end));
+            had_records |= !shard.engine.range(&from, &to, 1)?.is_empty();
+            shard.engine.delete_range(&from, &to)?;
+        }
+        if had_records {
+            shard.engine.compact()?;
         }
         Ok(true)
     }
