@@ -6,12 +6,14 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use oncekey_raft::{ChangeError, ClusterRefusal, Node, environment::MembershipChange};
+use oncekey_raft::{BackupError, ChangeError, ClusterRefusal, Node, environment::MembershipChange};
 use oncekey_state_machine::{
+    BackupTotals,
     command::{Command, Fetch, Register},
     query::{Query, QueryResult},
+    snapshot::records_of,
 };
-use oncekey_types::{DeviceId, NodeId, ShardId, ShardMap, UserId};
+use oncekey_types::{DeviceId, NodeId, ShardId, ShardMap, UserHash, UserId};
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -79,6 +81,39 @@ async fn keys_counts_and_retries_follow_their_users_to_new_shards() {
         let read = node.query(&query, Instant::now() + DEADLINE).await.unwrap();
         let QueryResult::Status(Some(status)) = read.answer else { panic!("{read:?}") };
         assert_eq!((status.pool.count, read.shard), (KEYS - rounds - 1, map.shard_of(&user)));
+    }
+}
+
+/// Walks the hashes as a backup does, and counts the users.
+async fn users_in_backup(node: &Node) -> u64 {
+    let (mut from, mut totals) = (0, BackupTotals::default());
+    while let Ok(hash) = u32::try_from(from) {
+        let mut backup = match node.backup(UserHash(hash), Instant::now() + DEADLINE).await {
+            Err(BackupError::Moved | BackupError::Peer(..)) => continue,
+            backup => backup.unwrap(),
+        };
+        from = backup.end();
+        while let Some((chunk, rest)) = backup.next_chunk().await.unwrap() {
+            records_of(&chunk).unwrap().iter().for_each(|(key, value)| totals.count(key, value));
+            backup = rest;
+        }
+    }
+    totals.users
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_backup_during_splits_has_every_user_once() {
+    let cluster = Cluster::start(1000).await;
+    let node = &cluster.nodes[&NodeId(1)];
+    register_all(node).await;
+    let backups = async {
+        loop {
+            assert_eq!(users_in_backup(node).await, u64::from(USERS));
+        }
+    };
+    tokio::select! {
+        () = cluster.split(6) => {}
+        () = backups => {}
     }
 }
 

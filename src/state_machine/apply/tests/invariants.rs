@@ -7,7 +7,6 @@ use oncekey_types::{
 };
 
 use crate::{
-    Ownership,
     apply::Bounds,
     command::Command,
     fuzzing::record_again,
@@ -130,7 +129,7 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
         }
     }
     // Those whose last key was taken are deleted with the idempotency record.
-    let (records, kept) = (idempotency_records(state), kept(state));
+    let (records, kept) = (idempotency_records(state), meta(state).ownership.kept());
     let taken = records.iter().flat_map(|record| &record.taken);
     for taken in taken.filter(|taken| kept.contains(UserHash::of(&taken.params.user))) {
         for issued in &taken.issued {
@@ -205,12 +204,6 @@ fn idempotency_records(state: &MemoryState) -> Vec<IdempotencyRecord> {
 
 fn meta(state: &MemoryState) -> Meta {
     read(state, &MetaKey).unwrap_or_default()
-}
-
-/// The users whom the shard owns or has released.
-fn kept(state: &MemoryState) -> HashRange {
-    let Ownership { owned, kept_from } = meta(state).ownership;
-    HashRange { start: kept_from, ..owned }
 }
 
 fn accounts(state: &MemoryState) -> Vec<(UserId, Account)> {
