@@ -4,10 +4,12 @@
 //! user which sockets the user's own processes hold: Linux in `/proc`, and macOS through its program `lsof`.
 
 use std::{
+    collections::{BTreeMap, HashMap},
     fs::{self, File},
     io::{BufRead as _, BufReader},
     path::{Path, PathBuf},
     process::Command,
+    time::Instant,
 };
 
 use anyhow::{Result, ensure};
@@ -19,7 +21,7 @@ const ESTABLISHED: &str = "01";
 /// The kernel writes the table in parts, and may skip a socket when others close meanwhile.
 const READS_MAX: usize = 3;
 
-/// Fails on a machine where [`find`] would never find anything.
+/// Fails on a machine where [`Diallers::find`] would never find anything.
 pub(super) fn check() -> Result<()> {
     ensure!(
         Path::new(SOCKETS).exists() || Command::new("lsof").arg("-v").output().is_ok(),
@@ -29,11 +31,34 @@ pub(super) fn check() -> Result<()> {
     Ok(())
 }
 
-/// Which of `processes` has connected from the port `from` to the port `to`.
-pub(super) fn find(from: u16, to: u16, processes: &[u32]) -> Option<u32> {
-    match Path::new(SOCKETS).exists() {
-        true => find_in_proc(from, to, processes),
-        false => find_with_lsof(from, to, processes),
+/// The local and the remote port of a connection.
+type Ports = (u16, u16);
+
+/// Remembers the connections of all processes. Listing them takes tens of milliseconds, and new nodes open a hundred
+/// at once. With a listing for each, they would time out and dial again for ever.
+#[derive(Debug, Default)]
+pub(super) struct Diallers {
+    connections: BTreeMap<Ports, u32>,
+    listed: Option<Instant>,
+}
+
+impl Diallers {
+    /// The process that has opened the connection that was `accepted` at that time, if the last listing shows it.
+    pub(super) fn known(&self, ports: Ports, accepted: Instant) -> Option<u32> {
+        // In an older listing, another connection may have had these ports.
+        self.connections.get(&ports).copied().filter(|_| self.listed > Some(accepted))
+    }
+
+    /// Asks the system which of `processes` has opened a connection.
+    pub(super) fn find(&mut self, ports: Ports, processes: &[u32]) -> Option<u32> {
+        if !Path::new(SOCKETS).exists() {
+            return find_with_lsof(ports.0, ports.1, processes);
+        }
+        (0..READS_MAX).find_map(|_| {
+            self.listed = Some(Instant::now());
+            self.connections = connections(processes);
+            self.connections.get(&ports).copied()
+        })
     }
 }
 
@@ -48,23 +73,29 @@ fn find_with_lsof(from: u16, to: u16, processes: &[u32]) -> Option<u32> {
     before.lines().rev().find_map(|line| line.strip_prefix('p'))?.parse().ok()
 }
 
-fn find_in_proc(from: u16, to: u16, processes: &[u32]) -> Option<u32> {
-    let socket = (0..READS_MAX).find_map(|_| socket(from, to))?;
-    processes.iter().copied().find(|process| {
+fn connections(processes: &[u32]) -> BTreeMap<Ports, u32> {
+    let sockets = &sockets().unwrap_or_default();
+    let of_process = |&process: &u32| {
         let files = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
-        files.filter_map(|file| fs::read_link(file.path()).ok()).any(|file| file == socket)
-    })
+        files.filter_map(move |file| {
+            Some((*sockets.get(&fs::read_link(file.path()).ok()?)?, process))
+        })
+    };
+    processes.iter().flat_map(of_process).collect()
 }
 
-/// The name that the socket has among the open files of its process.
-fn socket(from: u16, to: u16) -> Option<PathBuf> {
-    let (from, to) = (format!(":{from:04X}"), format!(":{to:04X}"));
-    BufReader::new(File::open(SOCKETS).ok()?).lines().map_while(Result::ok).find_map(|line| {
+/// The connected sockets, by the name that each has among the open files of its process.
+fn sockets() -> Option<HashMap<PathBuf, Ports>> {
+    let port = |address: &str| u16::from_str_radix(address.split_once(':')?.1, 16).ok();
+    let lines = BufReader::new(File::open(SOCKETS).ok()?).lines().map_while(Result::ok);
+    let sockets = lines.filter_map(|line| {
         let fields: Vec<_> = line.split_whitespace().collect();
-        let [_, local, remote, state, _, _, _, _, _, inode, ..] = fields[..] else { return None };
-        (local.ends_with(&from) && remote.ends_with(&to) && state == ESTABLISHED)
-            .then(|| format!("socket:[{inode}]").into())
-    })
+        let [_, local, remote, ESTABLISHED, _, _, _, _, _, inode, ..] = fields[..] else {
+            return None;
+        };
+        Some((format!("socket:[{inode}]").into(), (port(local)?, port(remote)?)))
+    });
+    Some(sockets.collect())
 }
 
 #[cfg(test)]

@@ -30,11 +30,12 @@ use tokio::{
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
     runtime::{self, Handle},
-    sync::{mpsc, oneshot, watch},
+    sync::{Mutex as AsyncMutex, mpsc, oneshot, watch},
     task::{AbortHandle, spawn_blocking},
     time::{Instant, sleep, sleep_until},
 };
 
+use self::dialler::Diallers;
 pub use self::regions::Regions;
 use crate::ports::Port;
 
@@ -63,6 +64,7 @@ struct Shared {
     /// The process of each node that was started last.
     processes: watch::Sender<BTreeMap<NodeId, u32>>,
     cuts: watch::Sender<Cuts>,
+    diallers: Arc<AsyncMutex<Diallers>>,
 }
 
 #[derive(Debug, Default)]
@@ -123,7 +125,7 @@ impl Network {
             .name("network".to_owned())
             .spawn(move || runtime.block_on(stopped))?;
         let (processes, cuts) = Default::default();
-        let shared = Arc::new(Shared { regions, processes, cuts });
+        let shared = Arc::new(Shared { regions, processes, cuts, diallers: Arc::default() });
         let (proxies, routes) = Default::default();
         Ok(Self { shared, proxies, routes, runtime: handle, _stop: stop })
     }
@@ -231,21 +233,26 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener, way: Way) {
 async fn carry(shared: Arc<Shared>, dialler: TcpStream, way: Way) -> io::Result<()> {
     let accepted = Instant::now();
     let Way { from, to, behind } = way;
-    let from = match from {
-        Some(from) => from,
-        None => shared.end(shared.node_of(&dialler).await?),
-    };
-    let one_way = shared.regions.round_trip(&from.region, &to.region) / 2;
-    let link = Link { shared: &shared, from, to, one_way };
+    let ports = (dialler.peer_addr()?.port(), dialler.local_addr()?.port());
     dialler.set_nodelay(true)?;
     let (from_dialler, to_dialler) = dialler.into_split();
     let (send_there, there) = mpsc::channel(CHUNKS_MAX);
     let mut reading = pin!(read(from_dialler, send_there));
-    tokio::select! {
+    let handshake = async {
+        let from = match from {
+            Some(from) => from,
+            None => shared.end(shared.node_of(ports, accepted).await?),
+        };
+        let one_way = shared.regions.round_trip(&from.region, &to.region) / 2;
+        let link = Link { shared: &shared, from, to, one_way };
+        link.pass(accepted).await;
+        io::Result::Ok(link)
+    };
+    let link = tokio::select! {
         // The node never hears of a dialler that gives up before the handshake is over.
         () = &mut reading => return Ok(()),
-        () = link.pass(accepted) => {}
-    }
+        link = handshake => link?,
+    };
     let connected = Instant::now().max(accepted + 2 * link.one_way);
     let node = match TcpStream::connect(behind).await {
         Ok(node) => node,
@@ -271,15 +278,19 @@ impl Shared {
         End { region: self.regions.of(node).to_owned(), node: Some(node) }
     }
 
-    /// The node that has opened `stream`.
-    async fn node_of(&self, stream: &TcpStream) -> io::Result<NodeId> {
-        let (from, to) = (stream.peer_addr()?.port(), stream.local_addr()?.port());
+    /// The node that has opened the connection with these `ports`, its own first.
+    ///
+    /// Lookups take turns, so that each can use what the one before has listed.
+    async fn node_of(&self, ports: (u16, u16), accepted: Instant) -> io::Result<NodeId> {
+        let mut diallers = Arc::clone(&self.diallers).lock_owned().await;
         let processes = self.processes.borrow().clone();
-        let find = move || {
-            let process = dialler::find(from, to, &Vec::from_iter(processes.values().copied()))?;
-            processes.into_iter().find(|(_, it)| *it == process).map(|(node, _)| node)
-        };
-        spawn_blocking(find).await?.ok_or_else(|| io::Error::other("no node holds the connection"))
+        let mut process = diallers.known(ports, accepted.into_std());
+        if process.is_none() {
+            let all = Vec::from_iter(processes.values().copied());
+            process = spawn_blocking(move || diallers.find(ports, &all)).await?;
+        }
+        let node = processes.into_iter().find(|(_, it)| Some(*it) == process).map(|(node, _)| node);
+        node.ok_or_else(|| io::Error::other("no node holds the connection"))
     }
 }
 
