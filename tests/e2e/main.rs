@@ -14,6 +14,8 @@ mod events;
 mod examples;
 mod formation;
 #[cfg(target_os = "linux")]
+mod growth;
+#[cfg(target_os = "linux")]
 mod kubernetes;
 mod lagging;
 mod leader_killed;
