@@ -137,7 +137,7 @@ async fn join_drain_replace_and_split_succeed_only_when_the_replicas_have_moved(
     succeeds(&cluster, "replace 3 4").await?;
     ensure!(holds(&cluster, 4).await? && !is_member(&cluster, NodeId(3)).await?);
     cluster.wait_exit(NodeId(3), LIMIT).await?;
-    let next = "next: splitting from 2 to 4 shards; postponed: ";
+    let next = "next: splitting from 2 to 4 shards; postponed: nodes were added";
     says(&cluster, "join 5", next).await?;
     ensure!(holds(&cluster, 5).await?, "node 5 has no replica");
     says(&cluster, "split --shards 2", "does not split by itself").await?;

@@ -12,7 +12,7 @@ use super::view::{self, is_lost, replicas};
 pub(super) enum Effect<'a> {
     /// Every shard has a leader that commits.
     Formed,
-    /// The node is an active member, answers, and has its share of the replicas.
+    /// The node is an active member, is connected to the others, and has its share of the replicas.
     Joined(NodeId),
     /// There are so many shards, or as many as fit the nodes. No split is left to do, and no replica to move.
     Split(Option<u16>),
@@ -38,7 +38,9 @@ impl Effect<'_> {
                 Some(it) if it.state == MemberState::Active && !it.alive => {
                     vec![format!("node {node} does not answer")]
                 }
-                Some(it) if it.state == MemberState::Active && !cluster.rebalancing => Vec::new(),
+                Some(it) if it.state == MemberState::Active && !cluster.rebalancing => {
+                    unconnected(cluster, node)
+                }
                 Some(it) if it.state == MemberState::Active => moves(cluster),
                 Some(_) | None => not_applied(cluster),
             },
@@ -75,6 +77,20 @@ fn member(cluster: &Cluster, node: NodeId) -> Option<&MemberStatus> {
 
 fn not_applied(cluster: &Cluster) -> Vec<String> {
     vec![format!("node {} has not applied the change yet{}", cluster.node, lost(cluster))]
+}
+
+/// The members that answer, but whose reports show no connection with `node` in both directions yet. Until they do,
+/// the cluster names that as the reason why it does not split.
+fn unconnected(cluster: &Cluster, node: NodeId) -> Vec<String> {
+    let reaches = |from: NodeId, to: NodeId| {
+        let report =
+            cluster.nodes.iter().find(|it| it.id == from).and_then(|it| it.report.as_ref());
+        report.is_some_and(|report| report.paths.iter().any(|path| path.node == to))
+    };
+    let active = cluster.members.iter().filter(|it| it.alive && it.state == MemberState::Active);
+    let others = active.map(|it| it.id).filter(|other| *other != node);
+    let missing = others.filter(|other| !reaches(node, *other) || !reaches(*other, node));
+    missing.map(|other| format!("nodes {node} and {other} have not connected yet")).collect()
 }
 
 /// Why the cluster is not at rest with at least `count` shards, if it is not.
