@@ -18,6 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use crate::{
     cluster::state::{ClusterCommand, ClusterState, MemberState, Replicas},
     environment::throttle::Throttle,
+    group::trouble::Trouble,
     membership::{groups::Groups, plan},
     node::{
         reports::{NodeReport, Reporter, Reports},
@@ -65,6 +66,8 @@ pub(crate) enum Obstacle {
     Lost(NodeId),
     #[error("node {0} does not reach node {1}: check the network between them")]
     Unconnected(NodeId, NodeId),
+    #[error("node {0} has trouble: {1}")]
+    Troubled(NodeId, Trouble),
     #[error("the cluster is being restored; the split goes on after that")]
     Restoring,
     #[error("the replicas of shard {0} are moving; the split goes on after that")]
@@ -257,7 +260,7 @@ fn adopted(reports: &LiveReports, Split { target, range, .. }: Split) -> u64 {
     ends.max().unwrap_or_default().clamp(range.start, range.end)
 }
 
-/// Fails unless all members stay, answer, and reach each other. The last matters for safety too: voters must have
+/// Fails unless all members stay, answer, work, and reach each other. The last matters for safety too: voters must have
 /// connected to each other before they vote, so that they would recognize another disk under the same id (ADR 6).
 fn check_nodes(state: &ClusterState, reports: &LiveReports) -> Result<(), Obstacle> {
     let mut members = state.nodes.iter();
@@ -274,6 +277,10 @@ fn check_nodes(state: &ClusterState, reports: &LiveReports) -> Result<(), Obstac
         if let Some(other) = state.active().find(|it| it != node && !report.paths.contains_key(it))
         {
             return Err(Obstacle::Unconnected(*node, other));
+        }
+        // A node whose disk hangs still passes requests on, but it could not start the new shard's group for that.
+        if let Some(own) = report.troubles.iter().find(|it| it.trouble.is_own()) {
+            return Err(Obstacle::Troubled(*node, own.trouble.clone()));
         }
         if report.is_being_restored {
             return Err(Obstacle::Restoring);

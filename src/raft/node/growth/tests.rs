@@ -7,7 +7,7 @@ use crate::{
         state::MemberRecord,
     },
     group::liveness::Path,
-    node::reports::{ServerTroubles, ShardReport, Totals},
+    node::reports::{ServerTroubles, ShardReport, Totals, TroubleReport},
 };
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -84,6 +84,17 @@ fn a_split_waits_for_any_member_that_is_draining_lost_unconnected_or_being_resto
                 after(&|_, reports| drop(reports.get_mut(&node).unwrap().paths.remove(&other)));
             assert_eq!(cut, Some(Obstacle::Unconnected(node, other)));
         }
+    }
+}
+
+#[test]
+fn a_split_waits_for_a_node_with_trouble_of_its_own() {
+    for (trouble, waits) in [(Trouble::LogStalled, true), (Trouble::Behind, false)] {
+        let (state, mut reports) = healthy();
+        let report = TroubleReport { trouble: trouble.clone(), shards: vec![], membership: true };
+        reports.get_mut(&NODES[1]).unwrap().troubles.push(report);
+        let expected = waits.then_some(Obstacle::Troubled(NODES[1], trouble));
+        assert_eq!(check_nodes(&state, &reports).err(), expected);
     }
 }
 
