@@ -14,8 +14,9 @@ use anyhow::{Context, Result};
 
 use super::tools::{self, text};
 
-/// With room for a second copy of a node's data after minutes of load. The file behind it is sparse.
-const SIZE_BYTES: u64 = 384 << 20;
+/// With room for a second copy of a node's data after minutes of load, and for the 256 MiB without which nodes
+/// postpone a split. The file behind it is sparse.
+const SIZE_BYTES: u64 = (384 + 256) << 20;
 
 /// Mount options for the journal of ext4. With `writeback`, a crash may show blocks that were never written.
 pub(super) const JOURNALS: [&str; 2] = ["loop,data=ordered", "loop,data=writeback"];

@@ -16,6 +16,14 @@ pub(super) enum Fault {
     MidCheckpoint,
     /// A node that is far behind is killed when it installs a snapshot
     MidInstall,
+    /// A node is killed when it starts the group of a split's target
+    BeforeTargetStart,
+    /// The leader of a split's source is killed when it has released users
+    AfterRelease,
+    /// The leader of a split's source is killed when the target has imported a part
+    AfterImport,
+    /// The leader of the membership is killed when all users of a split have moved
+    BeforeSplitFinish,
     /// A node is killed
     Kill,
     /// All nodes are killed at once

@@ -14,26 +14,29 @@ use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::{cluster::Arm, path};
 use oncekey_local::wait::{self, Seen};
-use oncekey_types::NodeId;
+use oncekey_types::{NodeId, ShardId, Split};
 use rand::{RngExt as _, seq::SliceRandom as _};
 
 use super::{
     fault::{Fault, Queue},
     hosts, report,
-    round::{LOG_ENTRIES_MAX, READY_LIMIT, Round, SHARDS},
+    round::{LOG_ENTRIES_MAX, READY_LIMIT, Round},
     tools,
 };
 
 /// Time for a node to reach a failpoint.
 const FAILPOINT_LIMIT: Duration = Duration::from_secs(3);
-/// Time for a node that is behind to be sent a snapshot.
-const INSTALL_LIMIT: Duration = Duration::from_secs(30);
+/// Time for a node that is behind to be sent a snapshot, and for a split to reach a failpoint.
+const TRANSFER_LIMIT: Duration = Duration::from_secs(30);
 /// Time for a node to stop by itself, when its disk is full or it was replaced.
 const EXIT_LIMIT: Duration = Duration::from_secs(120);
 /// Fetches while a disk that will come back is put aside: entries for more than a whole log.
 const AWAY: usize = 600;
-/// Entries by which a node falls behind, all shards together, until one of them must send it a snapshot.
-const BEHIND: u64 = 2 * LOG_ENTRIES_MAX as u64 * SHARDS as u64;
+/// Entries by which a node falls behind in an average shard, until one of them must send it a snapshot.
+const BEHIND: u64 = 2 * LOG_ENTRIES_MAX as u64;
+/// A split begins before one in so many faults, while there are fewer shards than this. More only cost time.
+const SPLIT_EVERY: u32 = 4;
+const SHARDS_MAX: u16 = 6;
 /// Exit code of a node whose disk failed.
 const DISK_FAILED: i32 = 3;
 
@@ -88,8 +91,13 @@ impl Round<'_> {
         self.end(Duration::ZERO).await
     }
 
-    /// One fault or two, and the healing.
+    /// One fault or two, perhaps during a split, and the healing.
     async fn step(&mut self, queue: &mut Queue) -> Result<()> {
+        if self.shards < SHARDS_MAX && self.rng.random_ratio(1, SPLIT_EVERY) {
+            let node = self.any_node()?;
+            self.request_split(node).await?;
+            self.pause(0, 600).await;
+        }
         let fault = queue.next(&mut self.rng, |_| true).context("no faults to choose from")?;
         self.inject(fault).await.with_context(|| format!("during {fault}"))?;
         if fault.lasts() {
@@ -116,6 +124,10 @@ impl Round<'_> {
                 is_injected = self.die_at(node, point, 1).await?;
             }
             Fault::MidInstall => is_injected = self.kill_mid_install().await?,
+            Fault::BeforeTargetStart
+            | Fault::AfterRelease
+            | Fault::AfterImport
+            | Fault::BeforeSplitFinish => is_injected = self.kill_mid_split(fault).await?,
             Fault::Kill => {
                 let node = self.any_node()?;
                 self.cluster.kill(node)?;
@@ -139,19 +151,8 @@ impl Round<'_> {
             Fault::Partition => self.partition()?,
             Fault::OneWay => self.cut_one_way()?,
             Fault::LeaderCutOff => self.cut_off_leader().await?,
-            Fault::Loss => {
-                let percent = self.rng.random_range(2..25);
-                let network = &self.hosts.network;
-                network.hosts().try_for_each(|host| network.lose(host, percent))?;
-                self.event("loss", None, format!("{percent} %"));
-            }
-            Fault::Delay => {
-                let longest = Duration::from_millis(self.rng.random_range(5..120));
-                for host in self.hosts.network.hosts() {
-                    self.hosts.network.delay(host, longest, self.rng.random())?;
-                }
-                self.event("delay", None, format!("up to {longest:?}"));
-            }
+            Fault::Loss => self.lose_packets()?,
+            Fault::Delay => self.delay_packets()?,
             Fault::PowerCut => {
                 let node = self.any_node_or_leader().await?;
                 self.cut_power(&[node])?;
@@ -229,7 +230,7 @@ impl Round<'_> {
     async fn kill_mid_install(&mut self) -> Result<bool> {
         let node = self.any_node()?;
         let (host, others) = self.hosts.split(node)?;
-        let goal = self.log_entries(&[node]).await? + BEHIND;
+        let goal = self.log_entries(&[node]).await? + BEHIND * u64::from(self.shards);
         self.cluster.kill(node)?;
         wait::until(READY_LIMIT, &format!("node {node} to fall behind"), async || {
             let longest = self.log_entries(&self.cluster.running()).await?;
@@ -241,7 +242,31 @@ impl Round<'_> {
         self.cluster.launch(node)?;
         self.arm(node, INSTALL, 1).await?;
         self.hosts.network.heal()?;
-        self.wait_for(node, INSTALL, INSTALL_LIMIT).await
+        self.wait_for(node, INSTALL, TRANSFER_LIMIT).await
+    }
+
+    /// Begins a split, and has the node die that reaches the failpoint of the same name as `fault`.
+    async fn kill_mid_split(&mut self, fault: Fault) -> Result<bool> {
+        self.finish_splits().await?;
+        let source = Split::creating(ShardId(self.shards)).context("no split is next")?.source;
+        let any = self.any_node()?;
+        let node = wait::until(READY_LIMIT, "the leaders of a split", async || {
+            let status = self.cluster.status(any).await?;
+            let node = match fault {
+                Fault::BeforeTargetStart => Some(any),
+                Fault::BeforeSplitFinish => status.membership_leader,
+                _ => status.placement.iter().find(|it| it.shard == source).and_then(|it| it.leader),
+            };
+            Ok(node.map_or_else(|| Seen::not_yet("there is none".to_owned()), Seen::Done))
+        })
+        .await?;
+        let point = fault.to_string().replace('-', "_");
+        self.arm(node, &point, 1).await?;
+        let other = self.cluster.running().into_iter().find(|other| *other != node);
+        self.request_split(other.context("no other node runs")?).await?;
+        let is_reached = self.wait_for(node, &point, TRANSFER_LIMIT).await?;
+        self.pause(0, 1500).await;
+        Ok(is_reached)
     }
 
     /// Has `node` die when it reaches `point` for the `count`-th time. False when it does not.
@@ -289,6 +314,22 @@ impl Round<'_> {
         let (one, other) = hosts.split_at(self.rng.random_range(1..hosts.len()));
         self.event("partition", None, format!("{one:?} and {other:?}"));
         self.hosts.network.part(one, other)
+    }
+
+    fn lose_packets(&mut self) -> Result<()> {
+        let (percent, network) = (self.rng.random_range(2..25), &self.hosts.network);
+        network.hosts().try_for_each(|host| network.lose(host, percent))?;
+        self.event("loss", None, format!("{percent} %"));
+        Ok(())
+    }
+
+    fn delay_packets(&mut self) -> Result<()> {
+        let longest = Duration::from_millis(self.rng.random_range(5..120));
+        for host in self.hosts.network.hosts() {
+            self.hosts.network.delay(host, longest, self.rng.random())?;
+        }
+        self.event("delay", None, format!("up to {longest:?}"));
+        Ok(())
     }
 
     fn cut_one_way(&mut self) -> Result<()> {

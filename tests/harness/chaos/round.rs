@@ -6,7 +6,10 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum as _;
 use hyper::Method;
 use oncekey_admin::http::Http;
-use oncekey_api::{cluster::Shard, path};
+use oncekey_api::{
+    cluster::{Shard, Split},
+    path,
+};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{LogIndex, NodeId};
 use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -23,8 +26,8 @@ use crate::{
 pub(super) const READY_LIMIT: Duration = Duration::from_secs(240);
 /// Fetches that show that the cluster works.
 const PROGRESS: usize = 20;
-/// More shards only cost time.
-pub(super) const SHARDS: u16 = 3;
+/// Most shards before the first fault.
+const SHARDS_FIRST_MAX: u16 = 2;
 const USERS: usize = 4;
 const WITNESS_PORT: u16 = 7380;
 /// Few, so that logs are purged and snapshots sent all the time.
@@ -37,6 +40,8 @@ pub(super) struct Round<'a> {
     pub(super) hosts: &'a mut Hosts,
     pub(super) clients: Clients,
     pub(super) faults: Vec<String>,
+    /// The number of shards that was asked for.
+    pub(super) shards: u16,
     pub(super) rng: StdRng,
     pub(super) has_failpoints: bool,
 }
@@ -51,11 +56,12 @@ impl<'a> Round<'a> {
     ) -> Result<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
         hosts.renew(disk::JOURNALS[rng.random_range(0..disk::JOURNALS.len())])?;
+        let shards = rng.random_range(1..=SHARDS_FIRST_MAX);
         let mut builder = crate::builder()
             .dir(dir)
             .nodes(options.nodes)
             .engine(options.engine)
-            .shards(SHARDS)
+            .shards(shards)
             .witnessed(SocketAddr::from((network::HARNESS, WITNESS_PORT)))
             .set("tlog.publish_every_ms", 100)
             .ready_limit(READY_LIMIT)
@@ -78,7 +84,7 @@ impl<'a> Round<'a> {
         clients.progress(PROGRESS, READY_LIMIT).await?;
         let url = format!("{}{}", cluster.admin(NodeId(1)), path::FAILPOINTS);
         let has_failpoints = Http::default().bare(Method::GET, &url).await?.status.is_success();
-        Ok(Self { cluster, hosts, clients, faults: Vec::new(), rng, has_failpoints })
+        Ok(Self { cluster, hosts, clients, faults: Vec::new(), shards, rng, has_failpoints })
     }
 
     /// Repairs everything, and waits until the cluster works.
@@ -96,6 +102,7 @@ impl<'a> Round<'a> {
     /// Ends the load, and checks what the clients saw.
     pub(super) async fn end(mut self, chaos: Duration) -> Result<report::Round> {
         self.heal().await?;
+        self.finish_splits().await?;
         let settled = self.clients.settle().await;
         self.cluster.check_running()?;
         settled?;
@@ -106,6 +113,37 @@ impl<'a> Round<'a> {
         let report = check::check(&history).require(Invariant::value_variants())?;
         self.cluster.finish().await?;
         Ok(report::Round { chaos, faults: self.faults, summary: report.summary })
+    }
+
+    /// Asks `node` for one more shard. The other nodes may not know of it yet when this returns.
+    pub(super) async fn request_split(&mut self, node: NodeId) -> Result<()> {
+        self.shards += 1;
+        let url = format!("{}{}", self.cluster.admin(node), path::CLUSTER_SPLIT);
+        let request = Split { shards: Some(self.shards) };
+        self.cluster.recorder().event("split", None, format!("{} shards", self.shards));
+        wait::until(READY_LIMIT, &format!("node {node} to confirm a split"), async || {
+            let reply = Http::default().json(Method::POST, &url, &[], &request).await;
+            Ok(match reply.and_then(|reply| reply.expect_success()) {
+                Ok(()) => Seen::Done(()),
+                Err(error) => Seen::not_yet(format!("{error:#}")),
+            })
+        })
+        .await
+    }
+
+    /// Waits until every node has the shards that were asked for.
+    pub(super) async fn finish_splits(&self) -> Result<()> {
+        wait::until(READY_LIMIT, &format!("{} shards", self.shards), async || {
+            for node in self.cluster.running() {
+                let status = self.cluster.status(node).await?;
+                let (has, splitting) = (status.placement.len(), status.splitting);
+                if has != usize::from(self.shards) || splitting.is_some() {
+                    return Ok(Seen::not_yet(format!("node {node} has {has}: {splitting:?}")));
+                }
+            }
+            Ok(Seen::Done(()))
+        })
+        .await
     }
 
     pub(super) fn any_node(&mut self) -> Result<NodeId> {
