@@ -32,9 +32,18 @@ const ANSWERED_PER_S_MIN: u64 = 5;
 pub const PROMISE_CHECKED: &str = "promise_checked";
 /// The event of a run in which lasting faults have kept keys from a node's clients, and the node has said so.
 pub const OUTAGE_REPORTED: &str = "outage_reported";
+/// The event of a split that has moved all its users.
+pub const SPLIT: &str = "split";
+/// The event of a node that is added, so that the shards split by themselves.
+pub const NODE_ADDED: &str = "node_added";
+/// The event of a node that dies while the source of a split has released users whom the target has not adopted.
+pub const DIED_IN_TRANSIT: &str = "died_with_users_in_transit";
 
 /// Events of a history that must have happened in some run.
-const EVENTS: [&str; 21] = [
+const EVENTS: [&str; 24] = [
+    SPLIT,
+    NODE_ADDED,
+    DIED_IN_TRANSIT,
     PROMISE_CHECKED,
     OUTAGE_REPORTED,
     "cannot_dial",

@@ -2,6 +2,9 @@
 //!
 //! All is drawn from the seed and from the state of the world, so a run repeats. Leaders die while fetches
 //! are in flight. Most of the time, a majority of the nodes runs.
+//!
+//! A split is short, and begins only while all nodes answer, so faults at random times would seldom meet one. Some
+//! faults therefore follow a step of a split, and hit one of the leaders that take part in it.
 
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::atomic::Ordering, time::Duration};
 
@@ -12,6 +15,7 @@ use crate::{
     damage::Damage,
     network::{Host, LinkFault},
     plan::{self, Kind, Plan},
+    splits::Splits,
     world::World,
 };
 
@@ -33,6 +37,11 @@ const LOSS_AFTER_MS: RangeInclusive<u64> = 20..=200;
 const LOSS_DOWN_MS: RangeInclusive<u64> = 20..=150;
 /// Changing operations of a disk within which it is made to stop.
 const OPERATIONS_MAX: u64 = 12;
+
+/// A fault follows one in so many steps of a split.
+const STRIKE_EVERY: u32 = 2;
+/// Longest time between the step and the fault, besides a round trip. With near nodes, a round takes about so long.
+const STRIKE_AFTER_MAX_MS: u64 = 30;
 
 /// The ways in which a leader dies, and how often each is chosen.
 const DEATHS: [(Kind, u32); 3] = [(Kind::Kill, 2), (Kind::PowerCut, 1), (Kind::DiskStops, 1)];
@@ -68,10 +77,16 @@ pub(crate) struct Faults {
     damages: Vec<(Duration, Damage)>,
     /// Machines whose disk stops soon.
     stopping: BTreeSet<NodeId>,
+    next_growth: Duration,
+    /// The splits at the last step.
+    splits: Splits,
+    /// When the next fault is aimed at a split.
+    next_strike: Option<Duration>,
 }
 
 impl Faults {
-    pub(crate) fn new(plan: Plan, now: Duration) -> Self {
+    pub(crate) fn new(world: &World) -> Self {
+        let (plan, now) = (world.plan, world.now());
         let mut rng = plan::rng(plan.seed, "faults");
         let mut within = |ms| now + Duration::from_millis(rng.random_range(ms));
         Self {
@@ -82,6 +97,9 @@ impl Faults {
             next_kill: within(0..=plan.kill_every_max_ms),
             next_fault: within(0..=plan.fault_every_max_ms),
             next_replacement: now + plan.safety.mul_f64(rng.random_range(0.1..0.9)),
+            next_growth: now + plan.safety.mul_f64(rng.random_range(0.0..0.4)),
+            splits: world.splits,
+            next_strike: None,
             rng,
             plan,
             damages: Vec::new(),
@@ -92,11 +110,15 @@ impl Faults {
     pub(crate) fn step(&mut self, world: &mut World) {
         let now = world.now();
         self.repair(world, now);
+        self.grow(world, now);
+        self.follow_split(world, now);
         if now >= self.next_kill && self.kill_a_leader(world) {
             self.next_kill = now + self.draw_ms(300..=self.plan.kill_every_max_ms);
         }
         if now >= self.next_fault {
-            self.disturb(world);
+            if let Some(id) = world.members().choose(&mut self.rng).copied() {
+                self.disturb(world, id);
+            }
             self.next_fault = now + self.draw_ms(100..=self.plan.fault_every_max_ms);
         }
         if self.plan.has(Kind::Outage) && now >= self.next_outage {
@@ -110,15 +132,12 @@ impl Faults {
         if self.plan.has(Kind::StateLost) {
             self.lose_states(world, now);
         }
-        if self.plan.has(Kind::Replacement) && now >= self.next_replacement && world.lacking() == 0
+        if self.plan.has(Kind::Replacement)
+            && now >= self.next_replacement
+            && world.lacking() == 0
+            && let Some(old) = world.members().choose(&mut self.rng).copied()
         {
-            let members = world.members();
-            if let Some(old) = members.choose(&mut self.rng).copied()
-                && world.replace(old)
-            {
-                self.stopping.remove(&old);
-                self.next_replacement = now + self.plan.safety;
-            }
+            self.replace(world, old);
         }
     }
 
@@ -140,18 +159,80 @@ impl Faults {
         world.event("heal", None, "everything");
     }
 
+    /// Has the operator add a node, or ask for more shards once the last ones are there.
+    fn grow(&mut self, world: &mut World, now: Duration) {
+        let (has, most) =
+            (world.shards_wanted, self.plan.shards_max - u16::from(self.plan.splits_last));
+        if now < self.next_growth || has >= most || world.splits.filled() < has {
+            return;
+        }
+        if self.plan.split_after_ms.is_some() {
+            world.grow();
+        } else {
+            world.request_shards(most.min(has + self.rng.random_range(1..=2)));
+            self.next_growth = now + self.plan.safety.mul_f64(self.rng.random_range(0.0..0.4));
+        }
+    }
+
+    /// Aims a fault at a leader of the split, shortly after some of its steps.
+    fn follow_split(&mut self, world: &mut World, now: Duration) {
+        let has_stepped = std::mem::replace(&mut self.splits, world.splits) != world.splits;
+        if has_stepped && self.next_strike.is_none() && self.rng.random_ratio(1, STRIKE_EVERY) {
+            let longest = self.draw_ms(0..=STRIKE_AFTER_MAX_MS) + self.plan.round_trip_max();
+            self.next_strike = Some(now + longest.mul_f64(self.rng.random()));
+        }
+        let Some(split) = self.next_strike.take_if(|at| *at <= now).and(world.splits.newest())
+        else {
+            return;
+        };
+        let group = [Some(split.source), Some(split.target), None].choose(&mut self.rng).copied();
+        // A target may have no leader yet.
+        let victim = world.leader_of(group.flatten());
+        let Some(victim) = victim.or_else(|| world.living().choose(&mut self.rng).copied()) else {
+            return;
+        };
+        let is_to_be_replaced =
+            self.plan.has(Kind::Replacement) && self.next_replacement != Duration::MAX;
+        match self.rng.random_range(0..8) {
+            0 if is_to_be_replaced && world.lacking() == 0 => self.replace(world, victim),
+            1 if self.plan.has(Kind::StateLost) && self.losing.is_none() => {
+                self.losing = Some((victim, now));
+            }
+            0..=4 if self.may_kill(world) => self.kill(world, victim),
+            _ => self.disturb(world, victim),
+        }
+    }
+
+    /// Replaces `old`, unless another machine is on its way. A run has one replacement.
+    fn replace(&mut self, world: &mut World, old: NodeId) {
+        if world.replace(old) {
+            self.stopping.remove(&old);
+            self.next_replacement = Duration::MAX;
+        }
+    }
+
+    fn may_kill(&self, world: &World) -> bool {
+        let minority = (world.members().len() - 1) / 2;
+        world.lacking() < minority && self.stopping.len() < minority
+    }
+
     /// Takes down a leader while a fetch is on its way; `false` when that cannot be done now.
     fn kill_a_leader(&mut self, world: &mut World) -> bool {
-        let minority = (world.members().len() - 1) / 2;
-        if !is_busy(world) || world.lacking() >= minority || self.stopping.len() >= minority {
+        if !is_busy(world) || !self.may_kill(world) {
             return false;
         }
-        let Some(death) = self.draw_kind(&DEATHS) else { return true };
         let mut leaders = world.leaders();
         // It is to find out that it does not lead any more.
         let apart = self.outage.filter(|(_, until)| world.now() < *until).map(|(id, _)| id);
         leaders.retain(|leader| Some(*leader) != apart);
         let Some(leader) = leaders.choose(&mut self.rng).copied() else { return false };
+        self.kill(world, leader);
+        true
+    }
+
+    /// Takes down `leader` in one of the ways that this run has, if it has any.
+    fn kill(&mut self, world: &mut World, leader: NodeId) {
+        let Some(death) = self.draw_kind(&DEATHS) else { return };
         let back_after = self.draw_ms(20..=DOWN_MAX_MS);
         self.stopping.remove(&leader);
         match death {
@@ -166,19 +247,17 @@ impl Faults {
             }
             Kind::PowerCut => world.power_cut(leader, back_after, self.rng.random(), ""),
             _ => {
-                let Some(machine) = world.machine(leader) else { return false };
+                let Some(machine) = world.machine(leader) else { return };
                 let log = &machine.disks.log;
                 log.crash_at(log.operations() + self.rng.random_range(0..OPERATIONS_MAX));
                 self.stopping.insert(leader);
             }
         }
-        true
     }
 
-    /// One fault that kills nobody.
-    fn disturb(&mut self, world: &World) {
+    /// One fault of the node `id` that does not kill it.
+    fn disturb(&mut self, world: &World, id: NodeId) {
         let Some(kind) = self.draw_kind(&DISTURBANCES) else { return };
-        let Some(id) = world.members().choose(&mut self.rng).copied() else { return };
         let Some(other) = self.other(world, id) else { return };
         let longest = if self.rng.random_ratio(1, 4) { LONG_FAULT_MAX_MS } else { FAULT_MAX_MS };
         let lasts = self.draw_ms(50..=longest);

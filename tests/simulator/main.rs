@@ -15,6 +15,7 @@ mod node;
 mod plan;
 mod promise;
 mod run;
+mod splits;
 mod trace;
 mod witness;
 mod workload;

@@ -236,6 +236,9 @@ impl Machine {
         config.node.wal_segment_bytes = SEGMENT_BYTES;
         config.node.state_cache_bytes = 1 << 20;
         config.node.log_entries_max = self.plan.log_entries_max;
+        if let Some(after_ms) = self.plan.split_after_ms {
+            config.node.timing.split_after_ms = after_ms;
+        }
         config.addresses.units.per_s = 0;
         config.http.caller_units.per_s = 0;
         config.node.policy.per_caller.capacity = 0;

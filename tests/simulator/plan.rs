@@ -19,11 +19,20 @@ pub(crate) struct Plan {
     pub(crate) safety: Duration,
     pub(crate) nodes: u64,
     pub(crate) replicas: u16,
-    pub(crate) shards: u16,
+    /// The shards before the faults begin.
+    pub(crate) shards_first: u16,
+    /// The shards that splits may lead to.
+    pub(crate) shards_max: u16,
+    /// If set, the operator adds a node and asks for no split. The cluster splits by itself after so long.
+    pub(crate) split_after_ms: Option<u64>,
+    /// Whether the lasting faults begin during a split.
+    pub(crate) splits_last: bool,
     /// The nodes take so many regions in turn. With more than one, an operator keeps changing which of them vote.
     pub(crate) regions: u64,
     pub(crate) users: usize,
     pub(crate) devices: u32,
+    /// Users who publish once and are seldom fetched. With them, a split has several rounds.
+    pub(crate) quiet_users: usize,
     /// Devices of the user who sends the largest requests.
     pub(crate) large_devices: u32,
     /// Bytes of keys that this user uploads before the faults begin. They make one shard's snapshot large.
@@ -122,7 +131,11 @@ impl Plan {
             safety,
             nodes,
             replicas: if nodes == 5 { one_of(rng, [3, 5]) } else { 3 },
-            shards: rng.random_range(1..=3),
+            shards_first: one_of(rng, [1, 1, 2]),
+            shards_max: rng.random_range(2..=5),
+            split_after_ms: None,
+            splits_last: rng.random(),
+            quiet_users: one_of(rng, [0, 40, 40, 120]),
             users: rng.random_range(2..=5),
             devices: rng.random_range(1..=2),
             large_devices,
@@ -147,6 +160,12 @@ impl Plan {
         if is_too_few || large_devices > 4 && (farthest > 80 || !plan.has_large_rounds()) {
             plan.large_devices = 4;
         }
+        plan.shards_max = plan.shards_max.max(plan.shards_first + 1);
+        // With more regions, the added node could be needed as a learner, and then no split would be due.
+        if nodes == 3 && plan.regions <= 2 && rng.random() {
+            plan.split_after_ms = Some(rng.random_range(0..=2_000));
+            (plan.shards_max, plan.splits_last) = (4, false);
+        }
         plan
     }
 
@@ -170,6 +189,13 @@ impl Plan {
         Duration::from_millis(self.round_trips_ms.1)
     }
 
+    /// How long one round of a split may spend on its links: the users cross one to the target's leader, and from there
+    /// another to its followers.
+    pub(crate) fn transit_time(&self) -> Duration {
+        let bytes = u64::try_from(self.state_bytes).unwrap_or(u64::MAX);
+        Duration::from_micros(2 * 8 * bytes / self.megabits_per_s)
+    }
+
     /// Whether the large user sends rounds of requests, which would be more than a narrow link carries.
     pub(crate) fn has_large_rounds(&self) -> bool {
         self.megabits_per_s >= 100
@@ -178,12 +204,17 @@ impl Plan {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { nodes, regions, shards, replicas, jitter_max_ms, megabits_per_s, .. } = *self;
-        write!(
-            f,
-            "{nodes} nodes in {regions} regions, {shards} shards of {replicas} replicas; round trips in ms:"
-        )?;
-        let last = nodes + u64::from(self.has(Kind::Replacement));
+        let Self { nodes, regions, replicas, jitter_max_ms, megabits_per_s, .. } = *self;
+        let Self { shards_first, shards_max, quiet_users, .. } = *self;
+        write!(f, "{nodes} nodes in {regions} regions, ")?;
+        if self.split_after_ms.is_some() {
+            write!(f, "and one is added; ")?;
+        }
+        write!(f, "{shards_first} to {shards_max} shards of {replicas} replicas; ")?;
+        write!(f, "{quiet_users} quiet users; round trips in ms:")?;
+        let last = nodes
+            + u64::from(self.has(Kind::Replacement))
+            + u64::from(self.split_after_ms.is_some());
         for (a, b) in (1..=last).flat_map(|a| (a + 1..=last).map(move |b| (a, b))) {
             write!(f, " {a}-{b} {},", self.round_trip(NodeId(a), NodeId(b)).as_millis())?;
         }

@@ -5,8 +5,11 @@
 //! seconds or thirty round trips, whichever is longer. And a node that hands out none for so long says so, promised
 //! or not: it is not ready, and it logs a warning.
 //!
-//! The condition is read from the world again and again, because voters change and logs are purged meanwhile. The
-//! time counts from when it became true, or from the node's last key.
+//! During a split, a user in transit needs such a majority in both shards, and the time that its round spends on the
+//! links. A node whose own disk hangs cannot start the group of a new shard, so it need not serve that.
+//!
+//! The condition is read from the world again and again, because voters change, logs are purged and users move
+//! meanwhile. The time counts from when it became true, or from the node's last key.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +17,7 @@ use std::{
 };
 
 use oncekey_raft::{NodeStatus, ShardStatus};
-use oncekey_types::{LogIndex, NodeId, ShardId};
+use oncekey_types::{LogIndex, NodeId, ShardId, UserHash};
 
 use crate::{
     network::Host,
@@ -63,9 +66,13 @@ impl Replicas {
     }
 
     /// The last entry of each shard that is known to be committed.
-    pub(crate) fn committed(&self, world: &World) -> BTreeMap<ShardId, LogIndex> {
-        let committed = |shard| self.of_shard(shard).map(|(_, it)| it.committed).max();
-        shards(world).filter_map(|shard| Some((shard, committed(shard)?))).collect()
+    pub(crate) fn committed(&self) -> BTreeMap<ShardId, LogIndex> {
+        let mut committed = BTreeMap::new();
+        for replica in self.0.values().flat_map(|status| &status.shards) {
+            let highest = committed.entry(replica.shard).or_insert(replica.committed);
+            *highest = replica.committed.max(*highest);
+        }
+        committed
     }
 
     /// Any replica may become the leader, so a replica needs no snapshot only if all have the entries that it lacks.
@@ -121,17 +128,19 @@ impl Replicas {
     }
 }
 
-/// Watches all nodes and shards for one stage of a run.
+/// Watches all nodes and probed users for one stage of a run.
 pub(crate) struct Watch {
     limit: Duration,
     began: Duration,
     /// Since when each node has been running.
     running: BTreeMap<NodeId, Duration>,
-    /// Since when the promise has applied to a node and a shard.
-    promised: BTreeMap<(NodeId, ShardId), Duration>,
+    /// Since when the promise has applied to a node and a user.
+    promised: BTreeMap<(NodeId, UserHash), Duration>,
+    /// When each user was last seen in transit.
+    in_transit: BTreeMap<UserHash, Duration>,
     /// The nodes that were reported, each only once.
     reported: BTreeSet<NodeId>,
-    /// Whether every member has handed out a key of each shard since the stage began, or was reported.
+    /// Whether every member has handed out a key of each user since the stage began, or was reported.
     pub(crate) has_served: bool,
     /// Whether the promise has applied to some node for longer than the limit, so that it could have been broken.
     pub(crate) was_promised: bool,
@@ -146,6 +155,7 @@ impl Watch {
             began: world.now(),
             running: BTreeMap::new(),
             promised: BTreeMap::new(),
+            in_transit: BTreeMap::new(),
             reported: BTreeSet::new(),
             has_served: false,
             was_promised: false,
@@ -164,18 +174,40 @@ impl Watch {
         self.running.retain(|id, _| replicas.0.contains_key(id));
         self.promised.retain(|(id, _), _| replicas.0.contains_key(id));
         self.has_served = replicas.0.len() == world.members().len();
-        for shard in shards(world) {
-            let majorities = replicas.healthy_majorities(world, shard);
+        for user in world.shared.probed_users.lock().clone() {
+            let shards = world.splits.needed_by(user);
+            if shards.len() > 1 {
+                self.in_transit.insert(user, now);
+            }
+            let majorities: Vec<_> =
+                shards.iter().map(|shard| replicas.healthy_majorities(world, *shard)).collect();
             for (id, status) in replicas.0.iter().map(|(id, status)| (*id, status)) {
                 let running = *self.running.entry(id).or_insert(now);
-                let probed = world.shared.probed(id, shard);
+                let probed = world.shared.probed(id, user);
                 self.has_served &= probed.served > self.began || self.reported.contains(&id);
                 let is_reached = |set: &&Vec<_>| set.iter().any(|to| reaches(world, id, *to));
                 let is_joining = id.0 > world.plan.nodes && !status.members.contains_key(&id);
-                let majority = majorities.iter().find(is_reached).filter(|_| !is_joining);
-                let broken = self.check_keys(now, (id, shard), majority, probed);
-                let silent = self.check_report(world, (id, shard), running, probed);
-                if let Some(violation) = broken.or(silent)
+                let reached: Option<Vec<_>> = majorities
+                    .iter()
+                    .map(|sets| Some(names(sets.iter().find(is_reached)?)))
+                    .collect();
+                let knows = |shard: &ShardId| {
+                    world.node(id).is_some_and(|it| it.shards().any(|it| it == *shard))
+                };
+                let can_route = world.has_working_disks(id) || shards.iter().all(knows);
+                let has_moved = self.in_transit.get(&user).is_some_and(|at| *at > probed.served);
+                let limit = self.limit + u32::from(has_moved) * world.plan.transit_time();
+                let reached = reached.filter(|_| can_route && !is_joining);
+                let broken = self.check_keys(now, (id, user), reached, probed, limit);
+                let silent = self.check_report(world, id, running, probed, limit);
+                let violation = broken.or(silent).map(|how| {
+                    let shards: Vec<_> = shards.iter().map(ToString::to_string).collect();
+                    format!(
+                        "node-{id} handed out no one-time prekey of shard {} {how}",
+                        shards.join(" and ")
+                    )
+                });
+                if let Some(violation) = violation
                     && self.reported.insert(id)
                 {
                     tracing::error!(at = ?now, violation);
@@ -189,22 +221,22 @@ impl Watch {
     fn check_keys(
         &mut self,
         now: Duration,
-        (id, shard): (NodeId, ShardId),
-        majority: Option<&Vec<NodeId>>,
+        probe: (NodeId, UserHash),
+        majorities: Option<Vec<String>>,
         probed: Probed,
+        limit: Duration,
     ) -> Option<String> {
-        let Some(majority) = majority else {
-            self.promised.remove(&(id, shard));
+        let Some(majorities) = majorities else {
+            self.promised.remove(&probe);
             return None;
         };
-        let promised = *self.promised.entry((id, shard)).or_insert(now);
-        self.was_promised |= now - promised > self.limit;
+        let promised = *self.promised.entry(probe).or_insert(now);
+        self.was_promised |= now - promised > limit;
         let since = promised.max(probed.served);
-        (now.saturating_sub(since) > self.limit).then(|| {
+        (now.saturating_sub(since) > limit).then(|| {
             format!(
-                "node-{id} handed out no one-time prekey of shard {shard} from {since:.1?} to {now:.1?}, \
-                 although it reaches the healthy majority of {}",
-                names(majority)
+                "from {since:.1?} to {now:.1?}, although it reaches the healthy majority of {}",
+                majorities.join(" and ")
             )
         })
     }
@@ -212,13 +244,14 @@ impl Watch {
     fn check_report(
         &mut self,
         world: &World,
-        (id, shard): (NodeId, ShardId),
+        id: NodeId,
         running: Duration,
         probed: Probed,
+        limit: Duration,
     ) -> Option<String> {
         let since = running.max(probed.served);
         let Readiness { is_ready, first, asked } =
-            probed.ready.filter(|it| it.asked > since + self.limit)?;
+            probed.ready.filter(|it| it.asked > since + limit)?;
         // A node that has just become ready may have its first key on the way.
         if is_ready && asked < first + Limit::AFTER_READY.observed(world) {
             return None;
@@ -231,19 +264,12 @@ impl Watch {
             (false, false) => "has logged no warning",
             (false, true) => return None,
         };
-        Some(format!(
-            "node-{id} handed out no one-time prekey of shard {shard} from {since:.1?} to {asked:.1?}, \
-             and {silence}"
-        ))
+        Some(format!("from {since:.1?} to {asked:.1?}, and {silence}"))
     }
 }
 
 fn replica(status: &NodeStatus, shard: ShardId) -> Option<&ShardStatus> {
     status.shards.iter().find(|replica| replica.shard == shard)
-}
-
-fn shards(world: &World) -> impl Iterator<Item = ShardId> {
-    (0..world.plan.shards).map(ShardId)
 }
 
 fn reaches(world: &World, from: NodeId, to: NodeId) -> bool {

@@ -24,8 +24,10 @@ const FORM_MAX: Duration = Duration::from_secs(120);
 /// How long the lasting faults stay beyond the limit of the promise. A cluster that has got around them must not
 /// undo that, for example by moving leadership back to a node that has answered for ten seconds.
 const LASTING_BEYOND: Duration = Duration::from_secs(15);
-/// Time for all replicas to catch up under load, which is many times what the largest snapshot takes.
+/// Time for all replicas to catch up under load, and for each split. It is many times what the largest snapshot takes.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+/// Time for the last split to release users. The lasting faults begin even if it does not.
+const RELEASE_MAX: Duration = Duration::from_secs(10);
 /// Time for every call to get an outcome when the faults are over, and for the pools to be drained.
 const SETTLE_MAX: Duration = Duration::from_secs(90);
 /// Time for all replicas to apply the same entries then.
@@ -41,7 +43,7 @@ pub(crate) fn run(
 ) -> Result<(simulate::Run, Vec<u8>)> {
     let history = Arc::new(Mutex::new(Vec::new()));
     let mut world = World::new(plan, Arc::clone(&history), messages.clone())?;
-    let mut run = Run { faults: Faults::new(plan, Duration::ZERO), violations: Vec::new() };
+    let mut run = Run { faults: Faults::new(&world), violations: Vec::new() };
     if let Err(error) = run.live(&mut world) {
         run.violations.push(format!("{error:#}"));
     }
@@ -82,8 +84,11 @@ struct Run {
 impl Run {
     fn live(&mut self, world: &mut World) -> Result<()> {
         // `oncekey cluster init` waits for all members as well.
-        let is_formed =
-            |world: &World| world.shared.registered.load(Ordering::Relaxed) && world.is_whole();
+        let is_formed = |world: &World| {
+            world.shared.registered.load(Ordering::Relaxed)
+                && world.is_whole()
+                && world.unfinished_split().is_none()
+        };
         if !self.until(world, FORM_MAX, is_formed)? {
             self.violations.push(format!(
                 "the cluster did not form and take its first writes within {FORM_MAX:?}"
@@ -91,7 +96,7 @@ impl Run {
             return Ok(());
         }
         let begun = world.now();
-        self.faults = Faults::new(world.plan, begun);
+        self.faults = Faults::new(world);
         while world.now() < begun + world.plan.safety {
             self.step(world)?;
             self.faults.step(world);
@@ -135,6 +140,12 @@ impl Run {
     /// Begins faults that nobody repairs, and demands the promise.
     fn keep_faults(&mut self, world: &mut World) -> Result<Lasting> {
         world.shared.enter(Stage::Lasting);
+        if world.plan.splits_last {
+            if world.splits.filled() == world.shards_wanted {
+                world.request_shards(world.shards_wanted + 1);
+            }
+            self.until(world, RELEASE_MAX, |world| world.splits.has_users_in_transit())?;
+        }
         let lasting = Lasting::begin(world);
         let mut watch = Watch::new(world, Limit::PROMISED);
         let end = world.now() + Limit::PROMISED.of(world) + LASTING_BEYOND;
@@ -152,14 +163,16 @@ impl Run {
         Ok(lasting)
     }
 
-    /// Demands that keys flow soon after the `faults` were repaired, and that all replicas catch up under load.
-    /// Returns whether they have.
+    /// Demands that keys flow soon after the `faults` were repaired, that all replicas catch up under load, and
+    /// that all splits finish. Returns whether they have.
     fn recover(&mut self, world: &mut World, faults: &str) -> Result<bool> {
         world.shared.enter(Stage::Recovery);
         let repaired = world.now();
         let after = format!("after the repair of {faults} at {repaired:.1?}");
-        let wanted = Replicas::of(world).committed(world);
+        let wanted = Replicas::of(world).committed();
         let mut watch = Watch::new(world, Limit::AFTER_REPAIR);
+        let splits = world.shards_wanted.saturating_sub(world.splits.filled());
+        let limit = CATCH_UP_MAX * u32::from(splits.max(1));
         loop {
             let replicas = Replicas::of(world);
             let violations = watch.look(world, &replicas).into_iter();
@@ -168,11 +181,11 @@ impl Run {
             if watch.has_served {
                 watch.set_limit(world, Limit::PROMISED);
             }
-            match replicas.behind(world, &wanted) {
+            match replicas.behind(world, &wanted).or_else(|| world.unfinished_split()) {
                 None if watch.has_served => return Ok(true),
-                behind if world.now() > repaired + CATCH_UP_MAX => {
+                behind if world.now() > repaired + limit => {
                     let behind = behind.as_deref().unwrap_or("not all nodes hand out keys");
-                    self.violations.push(format!("{behind}, {CATCH_UP_MAX:?} {after}"));
+                    self.violations.push(format!("{behind}, {limit:?} {after}"));
                     return Ok(false);
                 }
                 _ => self.wait(world)?,

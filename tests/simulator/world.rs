@@ -12,12 +12,15 @@ use std::{
 };
 
 use anyhow::{Result, anyhow};
-use oncekey_harness::history::{
-    Recorder,
-    record::{At, KILL, POWER_CUT, Replica, START},
+use oncekey_harness::{
+    history::{
+        Recorder,
+        record::{At, KILL, POWER_CUT, Replica, START},
+    },
+    simulate::{DIED_IN_TRANSIT, NODE_ADDED, SPLIT},
 };
 use oncekey_raft::Node;
-use oncekey_types::NodeId;
+use oncekey_types::{NodeId, ShardId};
 use parking_lot::Mutex;
 use turmoil::Sim;
 
@@ -27,9 +30,10 @@ use crate::{
     network::{Host, SimNetwork},
     node::Machine,
     plan::Plan,
+    splits::Splits,
     trace::Trace,
     witness::Witness,
-    workload::{self, Shared},
+    workload::{self, Newcomer, Shared},
 };
 
 pub(crate) struct World {
@@ -38,6 +42,9 @@ pub(crate) struct World {
     pub(crate) recorder: Recorder,
     pub(crate) shared: Arc<Shared>,
     pub(crate) trace: Trace,
+    pub(crate) splits: Splits,
+    /// The shards that the operator has asked for, or that fit the nodes since one was added.
+    pub(crate) shards_wanted: u16,
     machines: BTreeMap<NodeId, Arc<Machine>>,
     /// Machines without a process.
     down: BTreeMap<NodeId, Down>,
@@ -75,7 +82,7 @@ impl World {
             .enable_random_order()
             .build();
         let now_ns = Arc::new(AtomicU64::new(0));
-        let recorder = recorder(plan, history, Arc::clone(&now_ns));
+        let recorder = recorder(plan, Arc::clone(&history), Arc::clone(&now_ns));
         let witness = Witness::new()?;
         {
             let (witness, sockets) = (Arc::clone(&witness), network.of(Host::Witness));
@@ -84,7 +91,7 @@ impl World {
         let machines: BTreeMap<_, _> = (1..=plan.nodes)
             .map(|id| (NodeId(id), Machine::new(id, plan, network.clone(), Arc::clone(&witness))))
             .collect();
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(Shared::new(history));
         *shared.members.lock() = machines.keys().copied().collect();
         for machine in machines.values() {
             add_host(&mut sim, machine);
@@ -103,6 +110,8 @@ impl World {
             recorder,
             shared,
             trace,
+            splits: Splits::default(),
+            shards_wanted: plan.shards_first,
             machines,
             down: BTreeMap::new(),
             gone: BTreeSet::new(),
@@ -127,7 +136,37 @@ impl World {
         self.network.step(self.now());
         let now = u64::try_from(self.now().as_nanos()).unwrap_or(u64::MAX);
         self.now_ns.store(now, Ordering::Relaxed);
+        self.observe_splits();
         Ok(())
+    }
+
+    fn observe_splits(&mut self) {
+        let filled = self.splits.filled();
+        for node in self.machines.values().filter_map(|machine| machine.node()) {
+            self.splits.observe(&node);
+        }
+        // The splits at the start have neither users nor faults.
+        for shard in filled.max(self.plan.shards_first)..self.splits.filled() {
+            self.event(SPLIT, None, &format!("shard {shard} has all its users"));
+        }
+    }
+
+    /// Has the operator ask for so many `shards`.
+    pub(crate) fn request_shards(&mut self, shards: u16) {
+        self.shards_wanted = shards;
+        self.shared.shards_requested.store(shards, Ordering::Relaxed);
+        self.event("split_requested", None, &format!("{shards} shards"));
+    }
+
+    /// What keeps the cluster from having the wanted shards, if anything does.
+    pub(crate) fn unfinished_split(&self) -> Option<String> {
+        self.members().into_iter().find_map(|id| {
+            let node = self.node(id)?;
+            let (has, wanted, status) =
+                (node.shards().count(), self.shards_wanted, node.split_status());
+            (status.is_some() || has != usize::from(wanted))
+                .then(|| format!("node-{id} has {has} of {wanted} shards and reports {status:?}"))
+        })
     }
 
     /// The members, down or not.
@@ -148,13 +187,12 @@ impl World {
     pub(crate) fn is_whole(&self) -> bool {
         let members = self.members();
         let is_settled = |id: &NodeId| {
-            let node = self.node(*id).filter(|node| node.split_status().is_none());
-            node.map(|node| node.status()).is_some_and(|status| {
+            self.node(*id).map(|node| node.status()).is_some_and(|status| {
                 let mut voters = status.shards.iter().flat_map(|shard| &shard.voters);
                 status.members.keys().eq(&members) && voters.all(|voter| members.contains(voter))
             })
         };
-        members.iter().all(is_settled) && self.shared.replacement.lock().is_none()
+        members.iter().all(is_settled) && self.shared.newcomer.lock().is_none()
     }
 
     /// Whether a machine that is gone may still be a voter.
@@ -195,6 +233,15 @@ impl World {
             shards.iter().any(|shard| shard.leader == Some(*id) && shard.in_contact)
         };
         self.living().into_iter().filter(leads).collect()
+    }
+
+    /// The living member that leads `shard`, or without one the membership group, as it sees it.
+    pub(crate) fn leader_of(&self, shard: Option<ShardId>) -> Option<NodeId> {
+        let leader = |node: Node| match shard {
+            Some(shard) => node.status().shards.iter().find(|it| it.shard == shard)?.leader,
+            None => node.membership_leader(),
+        };
+        self.living().into_iter().find(|id| self.node(*id).and_then(leader) == Some(*id))
     }
 
     /// Starts the processes that are due, and takes those down that ended by themselves. Returns
@@ -246,6 +293,9 @@ impl World {
     }
 
     fn take_down(&mut self, id: NodeId, back_after: Duration, powerless: bool) {
+        if self.splits.has_users_in_transit() {
+            self.event(DIED_IN_TRANSIT, Some(id), "");
+        }
         self.down.insert(id, Down { until: self.now().saturating_add(back_after), powerless });
     }
 
@@ -271,30 +321,41 @@ impl World {
         }
     }
 
-    /// Puts a new machine in the place of `old`, whose disk is lost, as soon as an administrator
-    /// gets it done. `false` while another one is on its way.
+    /// Puts a new machine in the place of `old`, whose disk is lost, as soon as the operator gets it done. `false` while
+    /// another one is on its way.
     pub(crate) fn replace(&mut self, old: NodeId) -> bool {
-        if self.shared.replacement.lock().is_some() {
+        if self.shared.newcomer.lock().is_some() {
             return false;
         }
-        let Some(new) = self.machines.keys().last().map(|last| last.0 + 1) else { return false };
         self.power_cut(old, Duration::ZERO, 0, "for good");
         self.down.remove(&old);
         self.gone.insert(old);
-        let machine = Machine::new(new, self.plan, self.network.clone(), Arc::clone(&self.witness));
-        add_host(&mut self.sim, &machine);
-        let others: Vec<_> = self.members();
-        let admin = |id: &NodeId| format!("{}:{}", Host::Node(*id), crate::node::ADMIN);
-        *self.shared.replacement.lock() = Some(workload::Replacement {
-            old,
-            new: machine.id,
-            admins: others.iter().map(admin).collect(),
-        });
-        self.machines.insert(machine.id, machine);
-        *self.shared.members.lock() = self.members();
+        let new = self.add_machine(Some(old));
         self.event("membership", Some(old), &format!("replaced by node {new}"));
-        self.start(NodeId(new));
         true
+    }
+
+    /// Adds a node, so that the cluster splits by itself. `false` while another one is on its way.
+    pub(crate) fn grow(&mut self) -> bool {
+        if self.shared.newcomer.lock().is_some() {
+            return false;
+        }
+        let new = self.add_machine(None);
+        self.shards_wanted = self.plan.shards_max;
+        self.event(NODE_ADDED, Some(new), "");
+        true
+    }
+
+    fn add_machine(&mut self, replaces: Option<NodeId>) -> NodeId {
+        let id = self.machines.keys().last().map_or(1, |last| last.0 + 1);
+        let machine = Machine::new(id, self.plan, self.network.clone(), Arc::clone(&self.witness));
+        let new = machine.id;
+        add_host(&mut self.sim, &machine);
+        self.machines.insert(new, machine);
+        *self.shared.newcomer.lock() = Some(Newcomer { new, replaces });
+        *self.shared.members.lock() = self.members();
+        self.start(new);
+        new
     }
 
     /// Notes in the history and in the trace that something was done.

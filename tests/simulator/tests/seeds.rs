@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, anyhow, ensure};
-use oncekey_harness::simulate::{PROMISE_CHECKED, Run};
+use oncekey_harness::simulate::{PROMISE_CHECKED, Run, SPLIT};
 
 fn run(seed: u64, seconds: u64) -> Result<Run> {
     let arguments = ["--seed", &seed.to_string(), "--seconds", &seconds.to_string()];
@@ -18,8 +18,9 @@ fn run(seed: u64, seconds: u64) -> Result<Run> {
     Ok(serde_json::from_str(out.lines().last().unwrap_or_default())?)
 }
 
-/// These draw distant nodes, disks that hang for ever, and a snapshot that takes longer than the log is kept.
-const SEEDS: [u64; 3] = [130, 49, 51];
+/// These draw a snapshot that takes longer than the log is kept, a replaced node, and distant nodes to which one is
+/// added. All of them split shards.
+const SEEDS: [u64; 3] = [51, 15, 19];
 
 #[test]
 fn short_runs_break_no_invariant_keep_the_promise_and_can_be_repeated() -> Result<()> {
@@ -34,6 +35,7 @@ fn short_runs_break_no_invariant_keep_the_promise_and_can_be_repeated() -> Resul
     let mut killed = 0;
     for (seed, Run { summary, .. }) in SEEDS.iter().zip(runs) {
         killed += summary.leaders_killed_in_flight;
+        ensure!(summary.events.contains_key(SPLIT), "seed {seed} splits no shard");
         ensure!(summary.fetches_answered > 100, "seed {seed}: {summary}");
         ensure!(summary.events.contains_key(PROMISE_CHECKED), "seed {seed} leaves no majority");
     }

@@ -3,6 +3,7 @@
 //! A call without an outcome is sent again, under the same idempotency key or number, until it has one. In
 //! the end, every pool is drained and read.
 
+mod operator;
 mod probed;
 mod probes;
 
@@ -10,7 +11,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -20,7 +21,6 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use oncekey_api::{
     bundle::{Bundle, Fetch, Fetched},
-    cluster::{Init, Regions, Replace, Split},
     device::{Pool, Registered, Status},
     path,
     user::{DeviceListPut, User},
@@ -29,13 +29,22 @@ use oncekey_client::{
     Call, CallError, Credentials, Method, TlogPolicy, Transport as _,
     http::{Config, HttpTransport},
 };
-use oncekey_harness::{Recorded, history::Recorder, large::LargeUser, workload::fetch_call};
+use oncekey_harness::{
+    Recorded,
+    history::{History, Recorder, record},
+    large::LargeUser,
+    workload::fetch_call,
+};
 use oncekey_types::{
-    CallerId, DeviceId, NodeId, PreKeyKind, ShardId, Slot, TimestampMs, UnixSeconds, UserId,
+    CallerId, DeviceId, NodeId, PreKeyKind, Slot, TimestampMs, UnixSeconds, UserHash, UserId,
 };
 use parking_lot::Mutex;
-use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
-use serde::{Serialize, de::DeserializeOwned};
+use rand::{
+    RngExt as _,
+    rngs::StdRng,
+    seq::{IndexedRandom as _, SliceRandom as _},
+};
+use serde::de::DeserializeOwned;
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
@@ -60,8 +69,6 @@ const UPLOAD_TIME: Duration = Duration::from_secs(1);
 const ATTEMPTS: u32 = 4;
 /// Longest pause before a call without an outcome is sent again.
 const PAUSE_MAX_MS: u64 = 60;
-/// Longest time between two changes of the voting regions.
-const REGIONS_EVERY_MAX_MS: u64 = 10_000;
 
 /// What the clients do.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -93,12 +100,21 @@ pub(crate) struct Shared {
     pub(crate) drained: AtomicBool,
     pub(crate) in_flight: AtomicUsize,
     pub(crate) members: Mutex<Vec<NodeId>>,
-    probes: Mutex<BTreeMap<(NodeId, ShardId), Probed>>,
-    /// Requested and not done yet.
-    pub(crate) replacement: Mutex<Option<Replacement>>,
+    pub(crate) probed_users: Mutex<Vec<UserHash>>,
+    probes: Mutex<BTreeMap<(NodeId, UserHash), Probed>>,
+    /// A machine that the operator has yet to admit.
+    pub(crate) newcomer: Mutex<Option<Newcomer>>,
+    /// The number of shards that the operator is to ask for.
+    pub(crate) shards_requested: AtomicU16,
+    /// The history so far, as in a file.
+    history: Arc<Mutex<Vec<u8>>>,
 }
 
 impl Shared {
+    pub(crate) fn new(history: Arc<Mutex<Vec<u8>>>) -> Self {
+        Self { history, ..Self::default() }
+    }
+
     pub(crate) fn stage(&self) -> Stage {
         *self.stage.lock()
     }
@@ -107,18 +123,15 @@ impl Shared {
         *self.stage.lock() = stage;
     }
 
-    pub(crate) fn probed(&self, node: NodeId, shard: ShardId) -> Probed {
-        self.probes.lock().get(&(node, shard)).copied().unwrap_or_default()
+    pub(crate) fn probed(&self, node: NodeId, user: UserHash) -> Probed {
+        self.probes.lock().get(&(node, user)).copied().unwrap_or_default()
     }
 }
 
-/// A node in the place of another.
-#[derive(Clone, Debug)]
-pub(crate) struct Replacement {
-    pub(crate) old: NodeId,
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Newcomer {
     pub(crate) new: NodeId,
-    /// Admin addresses of the others.
-    pub(crate) admins: Vec<String>,
+    pub(crate) replaces: Option<NodeId>,
 }
 
 #[derive(Clone)]
@@ -139,30 +152,23 @@ pub(crate) async fn run(
     recorder: Recorder,
     policy: TlogPolicy,
 ) -> Result<()> {
-    let first = [format!("{}:{ADMIN}", Host::Node(NodeId(1)))];
-    let config = Config::new(vec![first[0].parse()?], CallerId::new("clients")?)?;
+    let first = format!("{}:{ADMIN}", Host::Node(NodeId(1)));
+    let config = Config::new(vec![first.parse()?], CallerId::new("clients")?)?;
     let transport = || HttpTransport::with_dial(config.clone(), Arc::new(sockets.clone()));
     let (nodes, probing, policy) = (transport(), transport(), Arc::new(policy));
     let clients = Clients { plan, shared: Arc::clone(&shared), recorder, nodes, probing, policy };
-    let users: Vec<_> = (0..plan.users)
-        .map(|number| UserId::new(format!("user-{number}")))
-        .collect::<Result<_, _>>()?;
+    let named = |name: &str, count| -> Result<Vec<_>, _> {
+        (0..count).map(|number| UserId::new(format!("{name}-{number}"))).collect()
+    };
+    let (users, quiet) = (named("user", plan.users)?, named("quiet", plan.quiet_users)?);
+    let probed = probed::users(plan.shards_max)?;
+    *shared.probed_users.lock() = probed.iter().map(UserHash::of).collect();
 
-    let init = Init { peers: Vec::new(), replicas: Some(plan.replicas) };
-    // The nodes may still be starting. With many distant ones, the first requests end too early, as an operator's may.
-    let mut patience = 1;
-    while !clients.change_cluster(&first, path::CLUSTER_INIT, &init, patience).await? {
-        patience += 1;
-        sleep(Duration::from_millis(100)).await;
-    }
-    let split = Split { shards: Some(plan.shards) };
-    while !clients.change_cluster(&first, path::CLUSTER_SPLIT, &split, patience).await? {
-        sleep(Duration::from_millis(100)).await;
-    }
-    let probed = probed::users(plan.shards)?;
-    let (owners, probed_owners, large) = tokio::try_join!(
+    clients.form().await?;
+    let (owners, probed_owners, _, large) = tokio::try_join!(
         clients.register_all(&users, plan.devices),
         clients.register_all(&probed, 1),
+        clients.register_all(&quiet, 1),
         clients.register_large(),
     )?;
     shared.registered.store(true, Ordering::Relaxed);
@@ -172,10 +178,11 @@ pub(crate) async fn run(
         tasks.spawn(clients.clone().publish(owner));
     }
     for caller in 0..plan.callers {
-        tasks.spawn(clients.clone().call_for_bundles(caller, users.clone()));
+        tasks.spawn(clients.clone().call_for_bundles(caller, users.clone(), quiet.clone()));
     }
     tasks.spawn(clients.clone().send_large(large));
-    tasks.spawn(clients.clone().administer());
+    tasks.spawn(clients.clone().admit());
+    tasks.spawn(clients.clone().split());
     tasks.spawn(clients.clone().change_regions());
     tasks.spawn(clients.clone().probe_all(probed_owners));
     while let Some(ended) = tasks.join_next().await {
@@ -184,8 +191,10 @@ pub(crate) async fn run(
     let read = async |user| clients.status(user, DeviceId(1), &mut clients.rng("read")).await;
     tokio::try_join!(
         try_join_all(users.iter().map(|user| clients.drain(user))),
-        try_join_all(probed.iter().map(read)),
+        try_join_all(probed.iter().chain(&quiet).map(read)),
     )?;
+    // Only now does the history show all users who have moved.
+    clients.decide_late_attempts().await?;
     shared.drained.store(true, Ordering::Relaxed);
     Ok(())
 }
@@ -322,7 +331,12 @@ impl Clients {
 
     /// Fetches, sometimes twice under one key, sometimes without waiting for the answer; those are sent again
     /// at the end.
-    async fn call_for_bundles(self, number: usize, users: Vec<UserId>) -> Result<()> {
+    async fn call_for_bundles(
+        self,
+        number: usize,
+        users: Vec<UserId>,
+        quiet: Vec<UserId>,
+    ) -> Result<()> {
         let mut rng = self.rng(&format!("caller {number}"));
         let caller = CallerId::new(format!("caller-{number}"))?;
         let mut abandoned = Vec::new();
@@ -332,8 +346,9 @@ impl Clients {
             }
             let think = rng.random_range(0..=self.plan.think_max_ms);
             sleep(Duration::from_millis(think)).await;
-            let user = &users[rng.random_range(0..users.len())];
-            let devices = (rng.random_ratio(1, 8))
+            let quiet = quiet.choose(&mut rng).filter(|_| rng.random_ratio(1, 6));
+            let user = quiet.unwrap_or(&users[rng.random_range(0..users.len())]);
+            let devices = (quiet.is_none() && rng.random_ratio(1, 8))
                 .then(|| vec![DeviceId(rng.random_range(1..=self.plan.devices))]);
             let fetch = fetch(user, &format!("c{number}-{request}"), devices)?;
             let _flight = Flight::new(&self.shared);
@@ -389,67 +404,18 @@ impl Clients {
         large.settle().await
     }
 
-    /// Replaces nodes when that is requested.
-    async fn administer(self) -> Result<()> {
-        let mut rng = self.rng("administrator");
-        loop {
-            let replacement = self.shared.replacement.lock().clone();
-            let Some(Replacement { old, new, admins }) = replacement else {
-                if self.is_ending() {
-                    return Ok(());
-                }
-                sleep(Duration::from_millis(50)).await;
-                continue;
+    /// Sends the fetches again that a split has left [undecided](History::undecided).
+    async fn decide_late_attempts(&self) -> Result<()> {
+        let history = History::read(self.shared.history.lock().as_slice())?;
+        let again = history.undecided().map(async |operation| {
+            let record::Call::Fetch { user, request, devices, .. } = &operation.call else {
+                bail!("{operation} has no outcome");
             };
-            let mut admins = admins;
-            admins.shuffle(&mut rng);
-            let replace = Replace { old, new };
-            if self.change_cluster(&admins, path::CLUSTER_REPLACE, &replace, 1).await? {
-                *self.shared.replacement.lock() = None;
-            } else {
-                sleep(Duration::from_millis(100)).await;
-            }
-        }
-    }
-
-    /// Names other voting regions again and again, so that voters and learners change places during the faults.
-    async fn change_regions(self) -> Result<()> {
-        let mut rng = self.rng("regions");
-        while self.plan.regions > 1 && !self.is_ending() {
-            let mut voting: Vec<_> =
-                (0..self.plan.regions).map(|it| self.plan.region(it)).collect();
-            voting.shuffle(&mut rng);
-            // Some of these have too few nodes and are refused.
-            voting.truncate(if rng.random_ratio(1, 8) { 0 } else { rng.random_range(2..=4) });
-            let mut admins: Vec<_> = self
-                .shared
-                .members
-                .lock()
-                .iter()
-                .map(|id| format!("{}:{ADMIN}", Host::Node(*id)))
-                .collect();
-            admins.shuffle(&mut rng);
-            self.change_cluster(&admins, path::CLUSTER_REGIONS, &Regions { voting }, 1).await?;
-            sleep(Duration::from_millis(rng.random_range(0..=REGIONS_EVERY_MAX_MS))).await;
-        }
-        Ok(())
-    }
-
-    /// Asks the nodes at `admins` for a change of the cluster, with `patience` times the usual timeout. False if it
-    /// was not done.
-    async fn change_cluster(
-        &self,
-        admins: &[String],
-        path: &str,
-        change: &impl Serialize,
-        patience: u32,
-    ) -> Result<bool> {
-        let mut config = self.config(admins, CallerId::new("administrator")?)?;
-        config.attempt_timeout *= patience;
-        let nodes = self.nodes.with_config(config);
-        let (user, body) = (UserId::new("nobody")?, serde_json::to_vec(change)?);
-        let call = call(Method::Post, path.to_owned(), body.into(), &user);
-        Ok(nodes.call::<()>(&call).await.is_ok())
+            let (caller, fetch) =
+                (operation.client.parse()?, fetch(user, request.as_str(), devices.clone())?);
+            self.decide(&caller, &mut self.rng(&operation.to_string()), &fetch, is_committed).await
+        });
+        try_join_all(again).await.map(drop)
     }
 
     /// Empties the pools of `user` and reads what is left.

@@ -29,12 +29,12 @@ impl Probed {
     }
 }
 
-/// A user in each shard.
+/// A user in each of so many `shards`. While there are fewer, each has at least one, too.
 pub(super) fn users(shards: u16) -> Result<Vec<UserId>> {
-    let slots = ShardMap::new(shards)?;
+    let map = ShardMap::new(shards)?;
     let user_in = |shard| {
         let mut users = (0..).filter_map(|number| UserId::new(format!("probed-{number}")).ok());
-        users.find(|user| slots.shard_of(user) == shard).context("a shard has no user")
+        users.find(|user| map.shard_of(user) == shard).context("a shard has no user")
     };
-    slots.shards().map(user_in).collect()
+    map.shards().map(user_in).collect()
 }

@@ -1,4 +1,4 @@
-//! Callers that each ask one node for keys of one shard, to see whether that node keeps the promise.
+//! Callers that each ask one node for keys of one user, to see whether that node keeps the promise.
 //!
 //! A probe asks at regular times, whether or not its last fetch has an answer, so a fetch that hangs does not hide
 //! that the node serves again.
@@ -13,7 +13,7 @@ use oncekey_client::{
     http::{Backoff, HttpTransport},
 };
 use oncekey_harness::Recorded;
-use oncekey_types::{CallerId, NodeId, ShardId, ShardMap, UserId};
+use oncekey_types::{CallerId, NodeId, UserHash, UserId};
 use parking_lot::Mutex;
 use rand::RngExt as _;
 use tokio::{task::JoinSet, time::sleep};
@@ -42,19 +42,19 @@ impl Clients {
         while self.shared.stage() == Stage::Faults {
             sleep(Duration::from_millis(50)).await;
         }
-        let (slots, mut tasks) = (ShardMap::new(self.plan.shards)?, JoinSet::new());
+        let mut tasks = JoinSet::new();
         for owner in owners {
             let user = owner.device.user();
             for node in self.shared.members.lock().clone() {
-                tasks.spawn(self.clone().probe(node, slots.shard_of(user), user.clone()));
+                tasks.spawn(self.clone().probe(node, user.clone()));
             }
             tasks.spawn(self.clone().refill(owner));
         }
         tasks.join_all().await.into_iter().collect()
     }
 
-    async fn probe(self, node: NodeId, shard: ShardId, user: UserId) -> Result<()> {
-        let caller = CallerId::new(format!("probe-{node}-{shard}"))?;
+    async fn probe(self, node: NodeId, user: UserId) -> Result<()> {
+        let (caller, hash) = (CallerId::new(format!("probe-{node}-{user}"))?, UserHash::of(&user));
         let mut rng = self.rng(caller.as_str());
         let public = self.only(node, PUBLIC, FETCH_TIMEOUT, &caller)?;
         let public = Recorded::new(public, self.recorder.clone(), caller.clone());
@@ -72,19 +72,19 @@ impl Clients {
             asking.spawn(async move {
                 match public.call::<Fetched>(&fetch).await {
                     Ok(answer) if is_committed(&answer.reply) => {
-                        shared.probes.lock().entry((node, shard)).or_default().served = now();
+                        shared.probes.lock().entry((node, hash)).or_default().served = now();
                     }
                     _ => undecided.lock().push(fetch),
                 }
             });
-            if now() > self.shared.probed(node, shard).served + SUSPECT_AFTER {
+            if now() > self.shared.probed(node, hash).served + SUSPECT_AFTER {
                 let (admin, readyz, shared) =
                     (admin.clone(), readyz.clone(), Arc::clone(&self.shared));
                 asking.spawn(async move {
                     let asked = now();
                     if let Some(is_ready) = is_ready(&admin, &readyz).await {
                         let mut probes = shared.probes.lock();
-                        probes.entry((node, shard)).or_default().note_readiness(is_ready, asked);
+                        probes.entry((node, hash)).or_default().note_readiness(is_ready, asked);
                     }
                 });
             }
