@@ -21,7 +21,7 @@ pub struct Ownership {
 }
 
 impl Ownership {
-    /// That of the target of a split, until it adopts its first users.
+    /// The target of a split owns nobody until it adopts its first users.
     pub(crate) const NOBODY: Self = Self { owned: HashRange::EMPTY, kept_from: 0 };
 
     /// The users whom this shard has released, and whom it does not know to be adopted.

@@ -3,7 +3,7 @@
 //! All replicas must agree on the limits that the state machine enforces, so changing one of those
 //! is a change of the format.
 
-/// Hash slots that users are assigned to. Must never change.
+/// Groups of users that a client spreads over the nodes; a power of two.
 pub const SLOTS: u16 = 1024;
 /// Shards of a cluster.
 pub const SHARDS_MAX: u16 = 256;

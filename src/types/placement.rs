@@ -19,8 +19,8 @@ impl UserHash {
     }
 }
 
-/// The top bits of a [`UserHash`]. Except during a split, all users of a slot are in the same shard, so a client can
-/// remember leaders by slot without knowing the shards.
+/// The top bits of a [`UserHash`]. Clients spread users over nodes by it, and unlike the hash it says too little about
+/// a user to be a secret.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(u16);
 
@@ -158,7 +158,7 @@ mod tests {
 
     /// The expected values are from `printf bob | sha256sum`.
     #[test]
-    fn the_hash_and_the_slot_of_a_user_never_change() {
+    fn the_hash_of_a_user_never_changes() {
         let bob = UserId::new("bob").unwrap();
         assert_eq!((UserHash::of(&bob).0, Slot::of(&bob).number()), (0x81b6_37d8, 0x206));
         assert!(!format!("{:?}", UserHash::of(&bob)).contains(char::is_numeric));

@@ -100,7 +100,7 @@ pub struct Call {
     pub body: Bytes,
     /// Names a fetch, so that a retry gets the same answer.
     pub idempotency_key: Option<IdempotencyKey>,
-    /// The slot of the user that the call is about; lets a transport remember who leads it.
+    /// The slot of the user, which chooses among nodes that are equally near.
     pub slot: Slot,
     /// Whether the device signs each attempt, or a token alone says who sends it.
     pub credentials: Credentials,

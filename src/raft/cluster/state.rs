@@ -27,7 +27,7 @@ pub(crate) struct ClusterState {
     pub(crate) nodes: BTreeMap<NodeId, MemberRecord>,
     /// Their ids have no gaps. The target of a running split is the last one.
     pub(crate) shards: BTreeMap<u16, Placement>,
-    pub(crate) growth: Growth,
+    pub(crate) growth: SplitPlan,
     /// The members that an operator has paused. They lead a group only if no other node can.
     pub(crate) paused: BTreeSet<NodeId>,
     /// The regions that vote, in the order in which they should lead; every other one gets learners. If there are
@@ -43,7 +43,7 @@ pub(crate) struct ClusterState {
 
 /// The splits that are decided. One runs at a time, in the order of the [`ShardMap`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Growth {
+pub(crate) struct SplitPlan {
     /// Shards split until there are so many.
     pub(crate) shards_wanted: u16,
     /// The number of active nodes when that was decided. The cluster splits by itself only when it has more, so it
@@ -184,6 +184,8 @@ pub(crate) enum ClusterCommand {
     BeginSplit { target: u16, on: Replicas },
     /// Record that the target has all its users.
     FinishSplit { target: u16 },
+    /// Split to use added nodes, unless an operator has chosen a number since they were added.
+    SplitForAddedNodes,
 }
 
 impl From<MembershipChange> for ClusterCommand {
@@ -283,6 +285,8 @@ fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
             Ok(())
         }
         ClusterCommand::RequestShards { count } => state.request_shards(count),
+        ClusterCommand::SplitForAddedNodes if state.has_grown() => state.request_shards(None),
+        ClusterCommand::SplitForAddedNodes => Ok(()),
         ClusterCommand::BeginSplit { target, on } => state.begin_split(target, on),
         ClusterCommand::FinishSplit { target } => {
             if state.split().is_some_and(|split| split.target.0 == target) {
@@ -370,6 +374,18 @@ impl ClusterState {
         u16::try_from(count).unwrap_or(u16::MAX).min(limits::SHARDS_MAX)
     }
 
+    /// Whether there are more active nodes than when the number of shards was last decided.
+    pub(crate) fn has_grown(&self) -> bool {
+        self.cluster.is_some() && self.active().count() > self.growth.nodes
+    }
+
+    /// A node that is being drained, if there is one.
+    pub(crate) fn draining(&self) -> Option<NodeId> {
+        let is_draining =
+            |it: &MemberRecord| matches!(it.member_state, MemberState::Draining { .. });
+        self.nodes.iter().find(|(_, node)| is_draining(node)).map(|(id, _)| *id)
+    }
+
     fn request_shards(&mut self, count: Option<u16>) -> Verdict {
         self.cluster.as_ref().ok_or(ClusterRefusal::NotFormed)?;
         let has = self.shard_count();
@@ -385,7 +401,8 @@ impl ClusterState {
     fn begin_split(&mut self, target: u16, on: Replicas) -> Verdict {
         let is_next = self.split().is_none()
             && target == self.shard_count()
-            && target < self.growth.shards_wanted;
+            && target < self.growth.shards_wanted
+            && self.draining().is_none();
         let is_active = |node| self.active().any(|active| active == node);
         if !is_next || on.voters.is_empty() || !on.all().all(is_active) {
             return Err(ClusterRefusal::PlacementConflict(ShardId(target)));

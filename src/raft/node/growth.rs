@@ -16,9 +16,9 @@ use oncekey_types::{HashRange, NodeId, ShardId, Split};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::{
-    cluster::state::{ClusterCommand, ClusterState, MemberState, Replicas},
+    cluster::state::{ClusterCommand, ClusterState, Replicas},
     environment::throttle::Throttle,
-    group::trouble::Trouble,
+    group::{raft_group::Destination, trouble::Trouble},
     membership::{groups::Groups, plan},
     node::{
         reports::{NodeReport, Reporter, Reports},
@@ -52,7 +52,7 @@ pub struct RunningSplit {
     pub percent: u8,
 }
 
-/// Why a split does not begin, or rests between two rounds.
+/// Why a split does not begin, or pauses between two rounds.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Obstacle {
     #[error(
@@ -74,6 +74,9 @@ pub(crate) enum Obstacle {
     Moving(ShardId),
     #[error("shard {0} has no leader: start its nodes")]
     NoLeader(ShardId),
+    /// This is how every split begins, so the status leaves it out.
+    #[error("shard {0} is electing its first leader")]
+    Electing(ShardId),
     #[error("the membership group has no leader: start most of the nodes")]
     NoMembershipLeader,
     #[error(
@@ -128,12 +131,13 @@ impl Growth {
         }
         let reports = self.live_reports();
         let obstacle = match (split, due_in) {
-            (Some(split), _) => self.check_running(&state, split).err(),
+            (Some(split), _) => self.check_may_release(&state, split).err(),
             (None, Some(time)) if state.growth.shards_wanted <= has => {
                 check_nodes(&state, &reports).err().or(Some(Obstacle::NotDue(time.as_secs())))
             }
             (None, _) => self.next_split(&state).err(),
         };
+        let obstacle = obstacle.filter(|it| !matches!(it, Obstacle::Electing(_)));
         let running = split.map(|split| {
             let moved = adopted(&reports, split) - split.range.start;
             let percent = u8::try_from(100 * moved / split.range.width()).unwrap_or(100);
@@ -152,7 +156,7 @@ impl Growth {
         let membership = &self.groups.membership;
         if let Some(split @ Split { source, target, .. }) = state.split() {
             if !self.is_complete(split).await {
-                return self.check_running(state, split);
+                return self.check_may_release(state, split);
             }
             failpoint::BEFORE_SPLIT_FINISH.reach();
             let verdict =
@@ -169,7 +173,7 @@ impl Growth {
                 shards = state.shards_that_fit(),
                 "nodes were added, so the shards split"
             );
-            membership.decide(&ClusterCommand::RequestShards { count: None }).await;
+            membership.decide(&ClusterCommand::SplitForAddedNodes).await;
         }
         Ok(())
     }
@@ -177,8 +181,7 @@ impl Growth {
     /// If added nodes call for more shards, how long the cluster still waits before it splits by itself.
     fn due_in(&self, state: &ClusterState) -> Option<Duration> {
         let Groups { me, liveness, started, .. } = &*self.groups;
-        let has_grown = state.cluster.is_some() && state.active().count() > state.growth.nodes;
-        if !has_grown || state.shards_that_fit() <= state.growth.shards_wanted {
+        if !state.has_grown() || state.shards_that_fit() <= state.growth.shards_wanted {
             return None;
         }
         let up_for =
@@ -204,7 +207,11 @@ impl Growth {
 
     /// Fails if the running `split` should release no more users now. A lost node is no reason, as long as both shards
     /// have a quorum.
-    pub(crate) fn check_running(&self, state: &ClusterState, split: Split) -> Result<(), Obstacle> {
+    pub(crate) fn check_may_release(
+        &self,
+        state: &ClusterState,
+        split: Split,
+    ) -> Result<(), Obstacle> {
         let Some(placement) = state.shards.get(&split.target.0) else { return Ok(()) };
         let reports = self.live_reports();
         self.check_leader(split.source)?;
@@ -220,8 +227,11 @@ impl Growth {
     }
 
     fn check_leader(&self, shard: ShardId) -> Result<(), Obstacle> {
-        let leader = self.groups.get(shard).and_then(|group| group.destination());
-        leader.map(drop).ok_or(Obstacle::NoLeader(shard))
+        match self.groups.get(shard).map(|group| *group.destination.borrow()).unwrap_or_default() {
+            Destination::Leader(_) => Ok(()),
+            Destination::Unknown => Err(Obstacle::Electing(shard)),
+            Destination::Outage => Err(Obstacle::NoLeader(shard)),
+        }
     }
 
     /// Whether the source knows that the target has adopted all its users.
@@ -263,10 +273,8 @@ fn adopted(reports: &LiveReports, Split { target, range, .. }: Split) -> u64 {
 /// Fails unless all members stay, answer, work, and reach each other. The last matters for safety too: voters must have
 /// connected to each other before they vote, so that they would recognize another disk under the same id (ADR 6).
 fn check_nodes(state: &ClusterState, reports: &LiveReports) -> Result<(), Obstacle> {
-    let mut members = state.nodes.iter();
-    let draining = members.find(|(_, it)| matches!(it.member_state, MemberState::Draining { .. }));
-    if let Some((node, _)) = draining {
-        return Err(Obstacle::Draining(*node));
+    if let Some(node) = state.draining() {
+        return Err(Obstacle::Draining(node));
     }
     // A node that has not announced itself would be placed without regard to its region.
     let is_announced = |node: &NodeId| state.nodes.get(node).is_some_and(|it| it.info.is_some());

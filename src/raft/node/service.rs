@@ -264,7 +264,7 @@ impl Started {
     ) -> Result<Result<Outcomes, LeaderError>, String> {
         let shard = self.shard(shard)?;
         if !commands.iter().all(|command| self.needs_no_request(from, shard, command)) {
-            return Err("the command lacks the client's request".to_owned());
+            return Err(format!("node {from} may not submit this command to shard {}", shard.id()));
         }
         let reply = shard.batcher.submit_all(commands, traces).await;
         Ok(match reply {

@@ -25,7 +25,7 @@ use crate::{
         fault::{BoxError, chain},
         throttle::Throttle,
     },
-    group::shard::Shard,
+    group::{batcher::LeaderError, shard::Shard},
     node::{growth::Growth, routing},
     replication::{codec::decode_header, records::Records},
 };
@@ -95,10 +95,10 @@ impl<'a> Mover<'a> {
     }
 
     fn may_release(&self) -> bool {
-        self.growth.check_running(&self.growth.groups.membership.state(), self.split).is_ok()
+        self.growth.check_may_release(&self.growth.groups.membership.state(), self.split).is_ok()
     }
 
-    /// Runs rounds until all users have moved, or the split must rest.
+    /// Runs rounds until all users have moved, or the split must pause.
     async fn move_users(&self) -> Result<(), BoxError> {
         let (range, deadline) = (self.split.range, Instant::now() + TARGET_TIMEOUT);
         // A view flushes the memtable. The first flush can be large, and nobody should wait for it.
@@ -113,8 +113,8 @@ impl<'a> Mover<'a> {
             let to = if self.may_release() { self.read(&view, choose).await? } else { adopted };
             let release = Command::Release(Release { adopted, to });
             let released = self.source.batcher.submit(release, None).await;
-            let (outcome, _) =
-                released.map_err(|_| "this node does not lead the source with a quorum")?;
+            let (outcome, _) = released
+                .map_err(|error| format!("the source did not commit the release: {error:?}"))?;
             let released = advanced(outcome)?.released();
             // If the range begins elsewhere, another leader has taken a step meanwhile.
             if released.is_empty() || released.start != adopted {
@@ -151,12 +151,17 @@ impl<'a> Mover<'a> {
     async fn import(&self, part: Import) -> Result<Ownership, BoxError> {
         let (target, command) = (self.target, &Command::Import(Box::new(part)));
         let attempt = move |leader: NodeId, left: Duration| async move {
-            match leader == target.group.me {
+            let result = match leader == target.group.me {
                 true => target.batcher.submit(command.clone(), None).await,
                 false => {
                     target.forwarder.submit(leader, Box::new(command.clone()), None, left).await
                 }
-            }
+            };
+            // The users of the round wait, so a full queue is no reason to give up. This asks again after a pause.
+            result.map_err(|error| match error {
+                LeaderError::Overloaded => LeaderError::NotLeader { leader: None },
+                error => error,
+            })
         };
         let deadline = Instant::now() + TARGET_TIMEOUT;
         let ((outcome, _), _) = routing::ask_leader(target, deadline, &mut false, attempt).await?;

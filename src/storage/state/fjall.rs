@@ -14,6 +14,7 @@ use rustix::process::{Resource, getrlimit};
 
 use super::engine::{ChangeRef, Engine, Reader, delete_each};
 use super::{EngineError, EngineKind, Record};
+use crate::disk::DiskSpace;
 
 /// Maximum size of all journals. They must hold all memtables that are not flushed yet.
 const JOURNAL_BYTES: u64 = 256 << 20;
@@ -120,7 +121,9 @@ impl Engine for Fjall {
     /// In a large database, nearly all records of a range are in tables of their own, which `delete_range` has
     /// dropped. In a small one, most share a table with other records.
     fn compact(&self) -> Result<(), EngineError> {
-        if self.disk_bytes() > COMPACTED_MAX_BYTES {
+        // The new tables are written before the old ones go, and a full disk would stop the node.
+        let free = DiskSpace::of(self.records.path()).map_or(0, |space| space.free);
+        if self.disk_bytes() > COMPACTED_MAX_BYTES || free < 2 * COMPACTED_MAX_BYTES {
             return Ok(());
         }
         self.records.rotate_memtable_and_wait().map_err(fault("compacting"))?;

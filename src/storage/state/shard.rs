@@ -138,6 +138,10 @@ impl ShardStore {
     /// This can take long, but blocks no commit. Returns false if a view still needs the records.
     pub fn delete_unused(&self, ranges: &[Range<Vec<u8>>]) -> Result<bool, EngineError> {
         let shard = &self.shard;
+        // The second check is the one that counts. The first saves a checkpoint at each attempt during a long backup.
+        if !shard.views.is_empty() {
+            return Ok(false);
+        }
         self.checkpoint()?;
         if !shard.views.is_empty() {
             return Ok(false);

@@ -352,7 +352,7 @@ impl Connection {
             (Request::Submit { .. }, [1, reason @ ..]) => {
                 // A command that is encoded wrongly would be refused too, and prove nothing.
                 let reason = String::from_utf8_lossy(reason);
-                ensure!(reason.contains("lacks the client's request"), "{request:?}: {reason}");
+                ensure!(reason.contains("may not submit this command"), "{request:?}: {reason}");
                 Reaction::Refused
             }
             (_, [1, ..]) => Reaction::Refused,

@@ -83,12 +83,12 @@ impl Nodes {
         endpoints.sort_by_cached_key(|endpoint| {
             self.with(endpoint, |node| {
                 let distance = node.round_trip.unwrap_or(Duration::MAX).as_millis();
-                let lot = node.round_trip.map(|_| hasher.hash_one((slot, endpoint.to_string())));
+                let weight = node.round_trip.map(|_| hasher.hash_one((slot, endpoint.to_string())));
                 (
                     lasts(node.silent_until),
                     lasts(node.failed_until),
                     distance / DISTANCE_UNIT_MS,
-                    lot,
+                    weight,
                 )
             })
         });

@@ -180,14 +180,28 @@ fn a_request_for_shards_can_be_lowered_but_not_below_the_splits_that_have_begun(
 }
 
 #[test]
+fn an_automatic_split_that_comes_late_does_not_overrule_the_operator() {
+    let mut state = formed();
+    apply(&mut state, announce_with(4, 1)).unwrap();
+    apply(&mut state, ClusterCommand::Activate { node: NodeId(4) }).unwrap();
+    let mut decided = state.clone();
+    request(&mut decided, Some(2)).unwrap();
+    for (mut state, wanted) in [(state, 4), (decided, 2)] {
+        apply(&mut state, ClusterCommand::SplitForAddedNodes).unwrap();
+        assert_eq!(state.growth.shards_wanted, wanted);
+    }
+}
+
+#[test]
 fn wanted_splits_run_one_at_a_time_in_their_order_and_begin_only_on_active_nodes() {
     let mut state = formed();
     assert!(begin(&mut state, 2, &[1, 2, 3]).is_err(), "nobody has asked for it");
     request(&mut state, Some(4)).unwrap();
     apply(&mut state, announce_with(4, 1)).unwrap();
     apply(&mut state, ClusterCommand::Drain { node: NodeId(3) }).unwrap();
-    for (target, voters) in [(1, &[1][..]), (3, &[1]), (2, &[]), (2, &[1, 3]), (2, &[4]), (2, &[9])]
-    {
+    assert!(begin(&mut state, 2, &[1, 2]).is_err(), "a node is being drained");
+    apply(&mut state, ClusterCommand::Activate { node: NodeId(3) }).unwrap();
+    for (target, voters) in [(1, &[1][..]), (3, &[1]), (2, &[]), (2, &[4]), (2, &[9])] {
         assert!(begin(&mut state, target, voters).is_err(), "shard {target} on {voters:?}");
     }
     begin(&mut state, 2, &[1, 2]).unwrap();
@@ -238,6 +252,7 @@ fn command() -> impl Strategy<Value = ClusterCommand> {
         (0..2u16, set()).prop_map(|(shard, to)| ClusterCommand::FinishMove { shard, to }),
         node().prop_map(|node| ClusterCommand::Remove { node }),
         any::<u64>().prop_map(|at| ClusterCommand::RecordBackup { at: TimestampMs(at) }),
+        Just(ClusterCommand::SplitForAddedNodes),
         prop::option::of(0..6u16).prop_map(|count| ClusterCommand::RequestShards { count }),
         (1..4u16, set()).prop_map(|(target, on)| ClusterCommand::BeginSplit { target, on }),
         (1..4u16).prop_map(|target| ClusterCommand::FinishSplit { target }),
