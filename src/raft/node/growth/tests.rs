@@ -1,6 +1,7 @@
 use oncekey_types::{LogIndex, ShardMap, TimestampMs};
 
 use super::*;
+use crate::cluster::state::MemberState;
 use crate::{
     cluster::{
         member::{Incarnation, Location, Member, NodeInfo, Protocols},
