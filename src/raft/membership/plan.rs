@@ -52,7 +52,8 @@ pub(crate) fn next_move(state: &ClusterState, lost: &BTreeSet<NodeId>) -> Option
         Some(Move { shard, from, to: Replicas { voters, learners } })
     };
     let mut shards = state.shards.iter();
-    if let Some(next) = shards.find_map(|(shard, it)| Some((*shard, voters.avoid_lost(it)?))) {
+    let unblock = |it| voters.avoid_lost(it).or_else(|| voters.drop_lost_first(it));
+    if let Some(next) = shards.find_map(|(shard, it)| Some((*shard, unblock(it)?))) {
         return move_voters(next);
     }
     // A change whose target is no longer active is planned again.
@@ -216,6 +217,18 @@ impl<'a> View<'a> {
         let instead = || self.fix_count(current).unwrap_or_else(|| current.clone());
         let instead = adds_lost(&placement.wanted().voters).then(instead);
         instead.filter(|voters| !adds_lost(voters) && voters.is_subset(&self.active))
+    }
+
+    /// Other voters for a shard whose move keeps a lost voter, if moving that one is an improvement too. The move was
+    /// planned before the loss was noticed, and would wait until the voter is back.
+    fn drop_lost_first(&self, placement: &Placement) -> Option<BTreeSet<NodeId>> {
+        let (current, wanted) = (&placement.current.voters, &placement.wanted().voters);
+        let drops_lost =
+            |voters: &BTreeSet<NodeId>| current.difference(voters).any(|it| self.lost.contains(it));
+        if wanted == current || drops_lost(wanted) || self.fix_count(current).is_some() {
+            return None;
+        }
+        self.spread(current).filter(drops_lost)
     }
 
     /// Moves one voter to a better region or zone. A lost voter moves first, because all that stay must connect to the

@@ -204,6 +204,18 @@ fn voters_move_away_from_lost_nodes_first_and_not_towards_them() {
 }
 
 #[test]
+fn a_voter_that_is_lost_during_a_move_leaves_first() {
+    let mut state = in_regions(&["a", "b", "c", "d", "e"], 1, &["d", "e", "a"]);
+    let (from, to) = (state.shards[&0].clone(), replicas(&[1, 3, 4], &[2]));
+    apply(&mut state, ClusterCommand::Move { shard: 0, from, to }).unwrap();
+    assert_eq!(next_move(&state, &ids(&[5])), None, "the move does not need node 5");
+    let Move { shard, from, to } = next_move(&state, &ids(&[3])).unwrap();
+    assert_eq!(to.voters, ids(&[1, 2, 4]));
+    apply(&mut state, ClusterCommand::Move { shard, from, to }).unwrap();
+    assert_eq!(next_move(&state, &ids(&[3])), None);
+}
+
+#[test]
 fn learners_do_not_move_to_a_node_that_is_lost() {
     let mut state = in_regions(&["us", "us", "us", "eu"], 4, &["us"]);
     settle(&mut state);
