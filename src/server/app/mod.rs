@@ -12,7 +12,7 @@ mod workers;
 use std::{sync::Arc, time::Duration};
 
 use oncekey_api::{Code, Problem, bundle::Route, cluster::Serving};
-use oncekey_raft::Node;
+use oncekey_raft::{Node, environment::throttle::Throttle};
 use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs, limits};
 use parking_lot::Mutex;
 use tokio::{
@@ -65,6 +65,8 @@ pub(crate) struct App {
     pub(crate) request_permits: Arc<Semaphore>,
     pub(crate) tlog: Option<Tlog>,
     pub(crate) tiles: Tiles,
+    /// Limits the warning that a proof could not be read.
+    pub(crate) warned_of_proof: Throttle,
     /// Checks uploaded keys.
     checks: Workers,
     /// Parses and writes JSON. It has its own queue, so that no fetch waits for the signatures of an upload.
@@ -105,6 +107,7 @@ impl App {
             request_permits: Arc::new(Semaphore::new(http.concurrency_max)),
             tlog: config.tlog.clone(),
             tiles: Tiles::new(),
+            warned_of_proof: Throttle::default(),
             checks: Workers::new(&blocking, INLINE_CHECK_MAX_BYTES),
             json: Workers::new(&blocking, INLINE_JSON_MAX_BYTES),
             last_health: Mutex::default(),

@@ -1,6 +1,6 @@
 //! A user's devices and device list.
 
-use std::{pin::pin, sync::Arc};
+use std::{fmt::Display, pin::pin, sync::Arc};
 
 use axum::extract::State;
 use futures_util::future::{Either, select};
@@ -41,7 +41,7 @@ pub(crate) async fn user(
         Either::Left((read @ Err(_), _)) => (read, None),
         Either::Left((read, proof)) => {
             let deadline = app.nearby_deadline() + app.node.round_trip();
-            (read, timeout_at(deadline, proof).await.ok().flatten())
+            (read, timeout_at(deadline, proof).await.unwrap_or_else(|late| no_proof(&app, late)))
         }
         Either::Right((proof, read)) => (read.await, proof),
     };
@@ -69,10 +69,22 @@ pub(crate) async fn user(
 async fn proof(app: &App, user: &UserId) -> Option<TlogProof> {
     let (output, vrf) = app.tlog.as_ref()?.secret.vrf().prove(user.as_str().as_bytes());
     let query = Query::tlog(TlogQuery::Proof { label: label_of(&output), vrf: vrf.into() });
-    match app.node.query(&query, app.write_deadline()).await.ok()?.answer {
-        QueryResult::TlogProof(proof) => proof,
-        _ => None,
+    match app.node.query(&query, app.write_deadline()).await.map(|read| read.answer) {
+        Ok(QueryResult::TlogProof(proof)) => proof,
+        Ok(_) => no_proof(app, "the leader answered another query"),
+        Err(error) => no_proof(app, error),
     }
+}
+
+/// Tells the operator that a proof could not be read. The client only sees that there is none.
+fn no_proof(app: &App, error: impl Display) -> Option<TlogProof> {
+    if app.warned_of_proof.is_due() {
+        tracing::warn!(
+            %error,
+            "users are served without a proof, because shard 0 is slow or down; see `oncekey cluster status`"
+        );
+    }
+    None
 }
 
 pub(crate) async fn put_device_list(
