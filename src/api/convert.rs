@@ -210,7 +210,7 @@ impl From<Refusal> for Problem {
             }
             Refusal::TokenRequired => (Code::TokenMissing, none),
             Refusal::RemovalNotAllowed => (Code::RemovalNotAllowed, none),
-            // Nodes follow a user who has moved, so no request ends with the second.
+            // Clients should never see `NotOwner`, because nodes pass the request on to the new owner.
             Refusal::BeingRestored | Refusal::NotOwner { .. } => (Code::NotReady, none),
             // No client asks for a step of the transparency log.
             Refusal::TlogMoved | Refusal::TlogOtherSecret => (Code::Internal, none),

@@ -24,7 +24,7 @@ impl Ownership {
     /// The target of a split owns nobody until it adopts its first users.
     pub(crate) const NOBODY: Self = Self { owned: HashRange::EMPTY, kept_from: 0 };
 
-    /// The users whom this shard has released, and whom it does not know to be adopted.
+    /// The range that this shard has released. It keeps the records until it learns that the target has adopted them.
     pub fn released(self) -> HashRange {
         HashRange { start: self.kept_from, end: self.owned.start }
     }

@@ -11,8 +11,8 @@
 //! checks every record. The caller must not use the records before [`Reader::finish`] succeeds.
 //!
 //! A snapshot has all records, idempotency records and rate limits included. A backup has neither
-//! one-time prekeys nor idempotency records, because no other cluster may use them. Neither has the users whom
-//! another shard has adopted, whether or not this replica has deleted their records yet.
+//! one-time prekeys nor idempotency records, because no other cluster may use them. Both leave out users who have
+//! moved to another shard, even if this replica has not deleted their records yet.
 
 use oncekey_types::{
     HashRange,

@@ -36,7 +36,7 @@ pub const OUTAGE_REPORTED: &str = "outage_reported";
 pub const SPLIT: &str = "split";
 /// The event of a node that is added, so that the shards split by themselves.
 pub const NODE_ADDED: &str = "node_added";
-/// The event of a node that dies while the source of a split has released users whom the target has not adopted.
+/// The event of a node that dies while users are in transit: released by the source, but not yet adopted.
 pub const DIED_IN_TRANSIT: &str = "died_with_users_in_transit";
 
 /// Events of a history that must have happened in some run.

@@ -76,7 +76,8 @@ impl<R: NodeRecorder> Cluster<R> {
             for node in self.running() {
                 let status = self.status(node).await?;
                 let wanted = status.splitting.map(|it| usize::from(it.shards_wanted));
-                if wanted.unwrap_or(status.placement.len()) < shards.map_or(0, usize::from) {
+                let asked = usize::from(shards.unwrap_or(status.shards_that_fit));
+                if wanted.unwrap_or(status.placement.len()) < asked {
                     return Ok(Seen::not_yet(format!("node {node} does not")));
                 }
             }

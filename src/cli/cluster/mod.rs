@@ -104,8 +104,8 @@ enum Change {
     },
     /// Split shards now, so that all nodes share the users. Clients are served meanwhile.
     ///
-    /// Splits are permanent: shards never merge, and each shard more makes the batches of requests
-    /// smaller. One shard fits as long as every node has a replica of it. With more nodes than
+    /// Splits are permanent: shards never merge, and more shards mean smaller batches of
+    /// requests. One shard fits as long as every node has a replica of it. With more nodes than
     /// that, the smallest power of two fits that is at least the number of nodes: 4 shards for 4
     /// nodes, 8 for 5 to 8.
     ///

@@ -3,7 +3,7 @@
 //! The leader of the membership group begins one split after the other until there are as many shards as wanted, and
 //! records when each has finished. In between, the source's leader moves the users (`split`). A split cannot be
 //! cancelled, so it begins only in a healthy cluster that has room for it. Every node judges that from the same
-//! reports, so each can tell the operator why a split waits.
+//! reports, so each can tell the operator why a split is postponed.
 
 use std::{
     collections::BTreeMap,

@@ -72,10 +72,10 @@ pub(crate) async fn run(
     }
 }
 
-/// Starts to delete the states that snapshots have replaced, and the users whom other shards have adopted, if there
-/// are any. `deleted_below` has for each shard the hash below which that is done.
+/// Starts to delete unused data: states that snapshots have replaced, and the records of users who have moved to
+/// another shard. For each shard, `deleted_below` is the hash up to which those records are already gone.
 ///
-/// Adopted users wait until their split has finished. Then the engine can drop whole tables, which frees the disk at
+/// The records are kept until their split has finished. Then the engine can drop whole tables, which frees the disk at
 /// once.
 fn delete_outdated(
     groups: &Groups,

@@ -81,7 +81,6 @@ requests! {
     14: Data, ReadReplica => Option<LocalRead>,
     15: Writes, ForwardRequest => Result<(Outcome, LogIndex), LeaderError>,
     16: Data, ReadLeader => Result<(QueryResult, LogIndex), LeaderError>,
-    17: Data, OpenBackup => OpenedBackup,
     18: Data, AwaitChange => Option<QueryResult>,
     19: Data, GetReport => NodeReport,
     20: Control, Heartbeat => AppendEntriesResponse<TypeConfig>,
@@ -89,4 +88,5 @@ requests! {
     22: Data, GetHeader => (Vote, Bytes),
     23: Control, GetApplied => Option<u64>,
     24: Data, PullBackup => Option<Bytes>,
+    25: Data, OpenBackup => OpenedBackup,
 }

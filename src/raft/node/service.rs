@@ -275,9 +275,9 @@ impl Started {
         })
     }
 
-    /// Whether the node `from` may submit `command` to `shard` without a client's request: only fetches, records for a
-    /// restore that an operator has begun, users whom its own shard hands over, and dequeuing by the node that
-    /// publishes the transparency log.
+    /// Whether the node `from` may submit `command` to `shard` without a client's request. It may do so only to fetch,
+    /// to load a restore that an operator has begun, to hand over users of its own shard in a split, and to dequeue
+    /// users while it publishes the transparency log.
     fn needs_no_request(&self, from: NodeId, shard: &Shard, command: &Command) -> bool {
         match command {
             Command::Fetch(_) => true,

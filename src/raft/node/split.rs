@@ -38,7 +38,7 @@ const ROUND_BYTES: usize = PART_BYTES / 4 * 3;
 /// Users in the first round, and in any round.
 const USERS_FIRST: usize = 8;
 const USERS_MAX: usize = 4096;
-/// After each round, the task rests as long as the round took, to leave the machines to the clients. What a round takes
+/// After each round, the task idles as long as the round took, to leave the machines to the clients. What a round takes
 /// beyond this is mostly waiting for the network.
 const REST_MAX: Duration = Duration::from_millis(50);
 /// Failures are normal for a moment, while leaders change.

@@ -30,7 +30,7 @@
 //!   by `seq`, because a device that lost its state does not know it. But once a device was removed,
 //!   its identity key needs a higher `seq`, so that a late duplicate does not bring it back.
 //! - **Removals** name a registration. One that is gone was removed by an earlier attempt.
-//! - **Ownership.** A command for a user whom the shard does not own is refused before anything else. See `split`.
+//! - **Ownership.** A shard first checks that it owns the command's user, and refuses otherwise. See `split`.
 //! - **Epochs.** See `restore`.
 //! - **Transparency log.** See `tlog`.
 //! - **Cost.** The work for a command is proportional to its size and to the pool that it replaces

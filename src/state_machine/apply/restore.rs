@@ -14,7 +14,7 @@
 //! The shard refuses clients until the restore is complete. Every step is idempotent, and a restore that is resumed
 //! keeps its first epoch.
 //!
-//! It does not refuse the steps of a split. A split rests once the nodes hear of a restore, but users may be on their
+//! It does not refuse the steps of a split. A split pauses once the nodes hear of a restore, but users may be on their
 //! way by then. Nobody owns them, so the restore cannot reach them until the target has adopted them: if the target
 //! refused, each would wait for the other. Restored records move like any others.
 

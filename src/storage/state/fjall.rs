@@ -189,7 +189,7 @@ mod tests {
     use crate::state::StateEngine;
 
     #[test]
-    fn a_view_reads_unused_records_whose_table_is_dropped() {
+    fn a_view_still_reads_unused_records_after_they_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let fjall = Arc::new(Fjall::open(dir.path(), 1 << 20).unwrap());
         let store =

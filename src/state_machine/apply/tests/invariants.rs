@@ -63,7 +63,7 @@ pub(super) fn check_history(history: &mut History, first_shard: &MemoryState) {
     time_never_falls(history, first_shard);
 }
 
-/// `state` must not have the records of users whom another shard has adopted.
+/// `state` must not contain records of users who have moved to another shard.
 pub(super) fn check_records(state: &MemoryState, bounds: &Bounds) {
     every_record_belongs_to_an_account(state, bounds);
     listed_means_on_the_current_list(state);

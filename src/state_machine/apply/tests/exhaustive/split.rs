@@ -220,7 +220,7 @@ impl Model<'_> {
         let [source, target] = world.shards.map(|id| &self.states[id]);
         let (Ownership { owned, kept_from }, adopted) =
             (source.ownership, target.ownership.owned.end);
-        assert!(kept_from <= adopted, "the source forgets users whom the target does not own");
+        assert!(kept_from <= adopted, "the source forgets users before the target owns them");
         assert!(adopted <= owned.start, "both shards own a hash");
         for (user, &start) in self.bounds.iter().enumerate() {
             let left = Some(KEYS - self.setup.taken(user, world.answered.len()));

@@ -29,7 +29,7 @@ pub(super) struct Cluster {
 struct Shard {
     replicas: Replicas,
     idempotency_index: IdempotencyIndex,
-    /// The latest time that it has been told.
+    /// The latest timestamp in its log.
     time: u64,
 }
 
@@ -72,7 +72,7 @@ impl Cluster {
 
     /// Sends a batch to all shards, and returns the outcomes from the owners. The other shards must refuse.
     ///
-    /// A target without users is not told the time. Its leader would count from zero, so it must inherit the time.
+    /// A target without users gets no batch. Its clock stays at zero, so it must take the time from the source.
     pub(super) fn serve(&mut self, batch: &Batch) -> Vec<Option<Outcome>> {
         self.index += 1;
         let owners: Vec<_> = batch.commands.iter().map(|it| self.owner(it.user()?)).collect();
