@@ -55,11 +55,14 @@ fn explore<W: Clone + Eq + Hash, S: Copy + Debug>(
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Id(usize);
 
+/// The state after an entry, and the outcomes of its commands.
+type Applied = (Id, Rc<[Outcome]>);
+
 /// The states of shards that were seen. `E` names a log entry, and `F` is what a model wants to know about a state.
 struct States<'a, E, F> {
     /// By digest.
     known: IndexMap<[u8; 32], (Replicas, F)>,
-    applied: HashMap<(Id, E), (Id, Rc<[Outcome]>), RandomState>,
+    applied: HashMap<(Id, E), Applied, RandomState>,
     /// Called once for each state.
     inspect: &'a dyn Fn(&Replicas) -> F,
 }
@@ -91,7 +94,7 @@ impl<'a, E: Copy + Eq + Hash, F> States<'a, E, F> {
         id: Id,
         entry: E,
         content: impl FnOnce(&Self) -> (TimestampMs, Vec<Command>),
-    ) -> (Id, Rc<[Outcome]>) {
+    ) -> Applied {
         if let Some(known) = self.applied.get(&(id, entry)) {
             return known.clone();
         }
