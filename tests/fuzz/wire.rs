@@ -155,7 +155,11 @@ pub(crate) fn reply_bodies() -> Vec<Vec<u8>> {
                 "id": 1, "peer": "a:1", "public": "a:2", "state": "active", "version": "0.1.0",
                 "alive": true, "paused": false,
             }],
-            "placement": [{"shard": 0, "leader": 1, "replicas": [1], "learners": [], "target": null}],
+            "placement": [{
+                "shard": 0, "users_per_million": 1_000_000, "leader": 1, "replicas": [1],
+                "learners": [], "target": null,
+            }],
+            "shards_that_fit": 1,
             "voting_regions": ["eu"],
             "rebalancing": false, "membership_leader": 1,
             "splitting": {

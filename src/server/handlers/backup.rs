@@ -66,6 +66,10 @@ pub(crate) async fn users(State(app): Shared, params: Params) -> Result<Response
 /// Streams users as this node's replica has them, for when there is no quorum.
 pub(crate) async fn replica(State(app): Shared, params: Params) -> Result<Response, Rejection> {
     let wanted = HashRange { start: params.get::<u32>("from")?.into(), end: params.get("to")? };
+    if wanted.end > HashRange::ALL.end {
+        let detail = format!("invalid to in the path (at most {})", HashRange::ALL.end);
+        return Err(Problem::new(Code::MalformedPath, detail).into());
+    }
     Ok(streamed(wanted.start, app.node.backup_replica(wanted).await.map_err(no_backup)?))
 }
 

@@ -7,8 +7,8 @@ use oncekey_api::{
     Problem, cluster, header,
 };
 use oncekey_types::{
-    BackupId, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq, ShardId,
-    UserId,
+    BackupId, DeviceId, Epoch, HashRange, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId,
+    Seq, ShardId, UserId,
 };
 use utoipa::{
     PartialSchema as _, ToSchema as _,
@@ -195,11 +195,15 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
         parameter.required(required).schema(Some(schema)).build()
     };
     let tile = ObjectBuilder::new().schema_type(Type::String).into();
+    // The schema of `u32` is an int32, which holds only half of the hashes.
+    let hash = |max: u64| {
+        ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0)).maximum(Some(max)).into()
+    };
     let ids: [(&str, RefOr<Schema>); 7] = [
         ("user", UserId::schema()),
         ("device", DeviceId::schema()),
-        ("from", u32::schema()),
-        ("to", u64::schema()),
+        ("from", hash(HashRange::ALL.end - 1)),
+        ("to", hash(HashRange::ALL.end)),
         ("backup", BackupId::schema()),
         ("epoch", Epoch::schema()),
         ("tile", tile),
