@@ -19,6 +19,7 @@ use crate::{
         liveness::{Leads, Liveness, ReadPoint},
         raft_group::Group,
         shard::Shard,
+        trouble::Trouble,
     },
     membership::group::MembershipGroup,
     replication::{metas::ShardMetas, metrics::NodeMetrics, watchers::Watchers},
@@ -119,9 +120,11 @@ impl Groups {
         others.filter(|node| self.liveness.silent_for(*node) > LOST_AFTER).collect()
     }
 
-    /// Whether this node has no trouble of its own.
+    /// Whether this node has no trouble of its own, and is behind in no group. Catching up can fill its link or its disk,
+    /// and the requests for the groups that it leads would wait behind that.
     pub(crate) fn can_lead(&self) -> bool {
-        !self.all().any(|group| group.trouble().is_some_and(|trouble| trouble.is_own()))
+        let mut troubles = self.all().filter_map(|group| group.trouble());
+        !troubles.any(|trouble| trouble.is_own() || trouble == Trouble::Behind)
     }
 
     /// Whether `node` may lead `group` or campaign for it, because it votes or will vote.
@@ -133,8 +136,8 @@ impl Groups {
         state.shards.get(&group.id.0).is_none_or(|placement| placement.has_voter(node))
     }
 
-    /// Whether `node` leads no group while another can, because its clock is wrong, it has trouble of its own,
-    /// or an operator has paused it.
+    /// Whether `node` leads no group while another can, because its clock is wrong, it [cannot
+    /// lead](Self::can_lead), or an operator has paused it.
     pub(crate) fn is_on_standby(&self, node: NodeId) -> bool {
         let is_troubled =
             if node == self.me { !self.can_lead() } else { self.liveness.cannot_lead(node) };

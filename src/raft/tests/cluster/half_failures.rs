@@ -126,6 +126,28 @@ async fn a_leader_whose_entries_never_arrive_gives_up_although_its_pings_do() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_behind_in_one_shard_hands_over_the_others() {
+    let (linked, slow) = (Linked::start().await, OTHERS[0]);
+    let (leader, other) = (&linked.cluster.nodes[&LEADER], ShardId(1 - linked.shard.0));
+    let deadline = Instant::now() + DEADLINE;
+    while let Err(error) = leader.transfer_leader(other, slow, deadline).await {
+        assert!(Instant::now() < deadline, "{error}");
+    }
+    linked.cluster.wait("it leads", |node| shard(node, other).leader == Some(slow)).await;
+
+    for from in [LEADER, OTHERS[1]] {
+        let link = linked.links[&from].to(&linked.cluster.members[&slow]);
+        link.packet_max_bytes.store(1000, Ordering::Relaxed);
+    }
+    let large = Register::sample(bob(), DeviceId(2), 1..=KEYS);
+    submit(leader, Command::Register(large.into())).await;
+    let is_led_by_another = |node: &Node| shard(node, other).leader.is_some_and(|it| it != slow);
+    linked.cluster.wait("another node leads", is_led_by_another).await;
+    let troubles = linked.cluster.nodes[&slow].status().troubles;
+    assert!(troubles.iter().any(|it| it.trouble == Trouble::Behind), "{troubles:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_fetch_does_not_wait_behind_an_upload_on_its_way_to_the_leader() {
     // No node gives up on a connection, so the upload stays where it is.
     let (cluster, links) = linked(&[LEADER, OTHERS[0], OTHERS[1]]).await;
