@@ -48,9 +48,9 @@ impl Programs {
         let workspace = &copy;
         let mut programs = Self { tests: Vec::new(), simulator: None, server: None };
         if layers.iter().any(|layer| layer.folder().is_some()) {
-            let crates =
-                ["oncekey-state-machine", "oncekey-storage", "oncekey-raft", "oncekey-client"];
-            let crates = crates.map(|name| ["-p", name]).concat();
+            let crates = ["state-machine", "storage", "raft", "server", "client"];
+            let crates = crates.map(|name| format!("--package=oncekey-{name}"));
+            let crates = crates.each_ref().map(String::as_str);
             let built = cargo(workspace, &[&["test", "--no-run"], &crates[..]].concat())?;
             let tests = built.into_iter().filter(|artifact| artifact.profile.test);
             let tests = tests.filter_map(|artifact| {

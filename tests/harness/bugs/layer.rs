@@ -13,6 +13,8 @@ pub(super) enum Layer {
     Storage,
     /// The tests of `oncekey-raft`
     Raft,
+    /// The tests of `oncekey-server`
+    Server,
     /// The tests of `oncekey-client`
     Client,
     /// Simulated clusters
@@ -27,6 +29,7 @@ impl Layer {
         match self {
             Self::StateMachine | Self::Storage => self.folder() == Some(folder),
             Self::Raft => ["state_machine", "storage", "raft"].contains(&folder),
+            Self::Server => ["state_machine", "storage", "raft", "server"].contains(&folder),
             Self::Client => ["state_machine", "client"].contains(&folder),
             Self::Simulation | Self::Processes => true,
         }
@@ -38,6 +41,7 @@ impl Layer {
             Self::StateMachine => Some("state_machine"),
             Self::Storage => Some("storage"),
             Self::Raft => Some("raft"),
+            Self::Server => Some("server"),
             Self::Client => Some("client"),
             Self::Simulation | Self::Processes => None,
         }

@@ -1,14 +1,24 @@
 //! The files of the transparency log.
 
-use std::time::Duration;
+use std::{
+    future::{pending, ready},
+    sync::Arc,
+    time::Duration,
+};
 
 use oncekey_api::path;
+use oncekey_raft::environment::{Blocking, Resource};
 use oncekey_server::{Config, config::Tlog};
+use oncekey_state_machine::query::{Query, QueryResult, TlogQuery};
 use oncekey_tlog::{Cosigner, Secret};
 use oncekey_types::{BackupId, Epoch};
 use serde_json::json;
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout},
+};
 
-use crate::support::{Device, Fixture, Request, until};
+use crate::support::{Device, Fixture, LONG, Request, until};
 
 /// A log whose only witness is down, so its entries are served but never published.
 pub(crate) fn with_log(config: &mut Config) {
@@ -45,4 +55,30 @@ async fn after_a_restore_the_new_log_is_served_only_under_the_urls_of_its_epoch(
         let checkpoint = file(other, "checkpoint").await;
         assert!(checkpoint.body.contains(&format!("the log of epoch {epoch}")), "{checkpoint:?}");
     }
+}
+
+#[tokio::test]
+async fn a_list_stays_queued_if_the_leader_stops_before_it_is_in_the_log() {
+    // The publisher stops where it computes the labels of the users. Small requests compute nothing on other threads.
+    let has_stopped = Arc::new(Notify::new());
+    let notify = Arc::clone(&has_stopped);
+    let blocking = Blocking::Inline(Arc::new(move |resource| match resource {
+        Resource::Processor => {
+            notify.notify_one();
+            Box::pin(pending())
+        }
+        Resource::Log | Resource::State => Box::pin(ready(())),
+    }));
+    let node = Fixture::start_with(|config| {
+        with_log(config);
+        config.node.environment.blocking = blocking;
+    });
+    let node = node.await;
+    node.register(&mut Device::new("bob", 1), 0).await;
+    timeout(LONG, has_stopped.notified()).await.unwrap();
+
+    let query = Query::tlog(TlogQuery::Queue { limit: 1 });
+    let read = node.raft.query(&query, Instant::now() + LONG).await.unwrap();
+    let QueryResult::TlogQueue(queued) = read.answer else { panic!("{:?}", read.answer) };
+    assert_eq!(queued.lists.len(), 1);
 }
