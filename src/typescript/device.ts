@@ -1,0 +1,288 @@
+import { fetchMany, fetchOne, readMany, type Fetch, type UserDevices } from './directory.js';
+import { encode, encodeUser, type Bytes } from './encoding.js';
+import { DeviceGoneError, StateError, UnavailableError, type RefusedError } from './errors.js';
+import { eventsOf } from './events.js';
+import { Nodes, backoff, sleep, type TokenSource } from './nodes.js';
+import { Outbox, signerOf, type Home } from './outbox.js';
+import { LIFETIME_S, Publisher, type Plan, type Profile } from './publisher.js';
+import { SIGNED, newState, parseState, type State } from './state.js';
+import { withLock, type Storage } from './storage.js';
+import type * as wire from './wire.js';
+
+const DAY_MS = 86_400_000;
+
+/** What devices of libsignal and of MLS both need. */
+export type DeviceOptions = {
+  /** The URLs of the nodes, nearest first, or that of their load balancer. */
+  nodes: readonly string[];
+  /** The user, exactly as the tokens name them. */
+  user: string;
+  /** The number of this device; with libsignal from 1 to 127. */
+  device: number;
+  token: TokenSource;
+  storage: Storage;
+  /** How many one-time keys of each kind the cluster should have, from 2 to 500. The default is 100. */
+  poolSize?: number;
+  /** The age at which signed prekeys and last-resort keys are replaced, at most six weeks. The default is a week. */
+  rotateAfterMs?: number;
+  /**
+   * How long a private key stays after the cluster has stopped handing out its public key. Choose more than the time
+   * for which your messenger keeps a message that it cannot deliver. The default is 45 days.
+   */
+  deleteAfterMs?: number;
+  /** How long one request is repeated before it fails with an {@link UnavailableError}. The default is 30 seconds. */
+  timeoutMs?: number;
+} & (
+  | {
+      /**
+       * A token is enough to change the device's keys, and so is a stolen one. The nodes need the setting
+       * `auth.devices`. All devices of a user must choose the same, and imported devices use tokens.
+       */
+      authentication: 'token';
+    }
+  | {
+      /** The device signs its requests with a key that the package makes, and keeps in the storage. */
+      authentication: 'signature';
+      /** Signs with the private identity key, which must be that of libsignal or an Ed25519 key. */
+      sign(message: Bytes): Uint8Array | Promise<Uint8Array>;
+    }
+);
+
+export interface FetchOptions {
+  /**
+   * Fetches with the same key get the same one-time keys for ten minutes. Pass one, of at most 64 visible ASCII
+   * characters, if you repeat a fetch after an error or a crash. The default is a random one.
+   */
+  idempotencyKey?: string;
+  signal?: AbortSignal;
+}
+
+export interface WatchOptions {
+  /** It ends the watch. */
+  signal?: AbortSignal;
+  /** It gets each error after which the watch tries again, such as a lost network or a refused token. Log it. */
+  onError(error: unknown): void;
+}
+
+/**
+ * One device of one user. It keeps the device's keys published, and fetches those of others.
+ *
+ * Any number of tabs can have an object for the same device, and calls may overlap: those that write take turns.
+ * Every method that uses the network can fail with a {@link RefusedError} or an {@link UnavailableError}, and those
+ * that write also with a {@link DeviceGoneError} or a {@link StateError}. After an error or a crash, call it again.
+ */
+export abstract class Device<Bundle, Ids extends Record<string, number>, Options extends FetchOptions> {
+  readonly #home: Home;
+  readonly #profile: Profile;
+  readonly #plan: Plan;
+
+  protected constructor(options: DeviceOptions, profile: Profile) {
+    const { user, device, storage, timeoutMs = 30_000 } = options;
+    within('device', device, 0, 2 ** 32 - 1);
+    const nodes = new Nodes(options.nodes, options.token, within('timeoutMs', timeoutMs, 1, DAY_MS));
+    this.#home = { nodes, storage, user, device, name: `oncekey/${encodeUser(user)}/${device}` };
+    this.#profile = profile;
+    this.#plan = planOf(options);
+  }
+
+  /** The kinds of one-time keys that a fetch takes. */
+  protected abstract kindsToFetch(options?: Options): string[];
+
+  /** Returns nothing if a sender cannot use the bundle. */
+  protected abstract parse(bundle: wire.Bundle): Bundle | undefined;
+
+  /**
+   * Registers a new device and publishes its keys. Call it at every start: once the storage has the registration, it
+   * only does what {@link maintain} does, so it never brings back a device that was removed.
+   *
+   * @param nextIds Where the counters of a new device start. The default is a random place.
+   * @throws {@link StateError} `already_registered` if the cluster has a device with this number, and the storage has
+   * not. Call {@link registerAgain} or {@link takeOver} then.
+   */
+  register(nextIds?: Partial<Ids>): Promise<void> {
+    return this.#write({ nextIds: nextIds ?? {} }, async (publisher) => {
+      await publisher.resume();
+      if (publisher.state.registration === undefined) await publisher.register(false);
+      await publisher.maintain();
+    });
+  }
+
+  /**
+   * Registers the device with new keys, in place of whatever the cluster has under its number. Call it once after a
+   * reinstall, or when the user wants a device back that is gone. The identity key may be a new one.
+   */
+  registerAgain(): Promise<void> {
+    return this.#write({ nextIds: {}, anyIdentity: true }, async (publisher) => {
+      await publisher.register(true);
+      await publisher.maintain();
+    });
+  }
+
+  /**
+   * Takes charge of a device whose public keys an operator has imported, and whose private keys you have. Like
+   * {@link register}, it can be called at every start. It replaces the signed prekey and the last-resort key, or all
+   * KeyPackages. One-time prekeys of libsignal stay. `deleteKey` is never called for imported keys.
+   *
+   * @param nextIds The next unused id of each of your counters. A used one would overwrite a private key.
+   * @throws {@link StateError} `not_imported` or `other_identity` if the cluster does not have this device.
+   */
+  async takeOver(nextIds: Ids): Promise<void> {
+    if (this.#plan.sign) throw new TypeError("an imported device needs `authentication: 'token'`");
+    const missing = this.#profile.hasSignedPreKey && [SIGNED, ...this.#profile.kinds].find((it) => !(it in nextIds));
+    if (missing) throw new TypeError(`the next id of ${missing} is missing`);
+    await this.#write({ nextIds }, async (publisher) => {
+      await publisher.resume();
+      if (publisher.state.registration === undefined) await publisher.takeOver();
+      await publisher.maintain();
+    });
+  }
+
+  /**
+   * Does what is due: repeats saved writes, refills pools, rotates keys, and deletes old private keys. It replaces all
+   * keys if the cluster was restored from a backup, or if somebody else has written for this device. {@link watch}
+   * calls it for you; an app that cannot stay connected calls it whenever it wakes up.
+   */
+  maintain(): Promise<void> {
+    return this.#maintain(() => false);
+  }
+
+  /** Replaces the signed prekey and the last-resort Kyber prekey, or all KeyPackages, before they are due. */
+  rotate(): Promise<void> {
+    return this.#maintain(() => true);
+  }
+
+  /**
+   * Listens to the cluster, and maintains the device when it is asked to and at least once an hour. It connects again
+   * after every error. Call it in every tab: one listens, and another goes on when that one closes. Of several
+   * processes, only one should call it, because a device has only one stream.
+   *
+   * @returns A promise that is fulfilled when the signal aborts.
+   * @throws {@link DeviceGoneError} as soon as the device is removed or replaced, or a {@link StateError}.
+   */
+  async watch({ signal, onError }: WatchOptions): Promise<void> {
+    const listen = async () => {
+      for (let failures = 0; !signal?.aborted; ) {
+        let retryAfterMs = 0;
+        try {
+          await this.#listen(signal);
+          failures = 0;
+        } catch (error) {
+          if (signal?.aborted || error instanceof DeviceGoneError || error instanceof StateError) throw error;
+          if (error instanceof UnavailableError) retryAfterMs = error.retryAfterMs;
+          failures++;
+          onError(error);
+        }
+        await sleep(Math.max(retryAfterMs, backoff(failures, 1000, 60_000)), signal);
+      }
+    };
+    await withLock(`${this.#home.name}/events`, signal, listen).catch((error) => {
+      if (!signal?.aborted) throw error;
+    });
+  }
+
+  /** Removes the device and its public keys from the cluster. Afterwards, you can delete its private keys and state. */
+  remove(): Promise<void> {
+    return this.#write({}, (publisher) => publisher.remove());
+  }
+
+  /**
+   * Fetches a bundle for each device of `user`, or for those in `devices`. Nobody else gets the same one-time keys.
+   * Devices whose keys have expired, or are for another library or cipher suite, are left out. A bundle has no
+   * one-time key if the pool is empty, you have fetched too often, or no node has a quorum.
+   *
+   * @throws {@link RefusedError} `unknown_user` if the user has no device.
+   */
+  async fetchBundles(user: string, options?: Options & { devices?: readonly number[] }): Promise<Bundle[]> {
+    const devices = options?.devices && [...new Set(options.devices)].sort((a, b) => a - b);
+    return this.#usable(await fetchOne(this.#home.nodes, user, { ...this.#fetch(options), devices }));
+  }
+
+  /** Like {@link fetchBundles}, for any number of users in few requests. Each has bundles or an error of their own. */
+  async fetchBundlesOfMany(
+    users: readonly string[],
+    options?: Options,
+  ): Promise<Map<string, Bundle[] | RefusedError | UnavailableError>> {
+    const outcomes = [...(await fetchMany(this.#home.nodes, users, this.#fetch(options)))];
+    return new Map(outcomes.map(([user, it]) => [user, it instanceof Error ? it : this.#usable(it)]));
+  }
+
+  /** Reads the devices of any number of users, and takes no keys. It shows with which devices you lack a session. */
+  readDevices(users: readonly string[], options?: { signal?: AbortSignal }): Promise<Map<string, UserDevices>> {
+    return readMany(this.#home.nodes, users, options?.signal);
+  }
+
+  #fetch(options?: Options): Fetch {
+    const idempotencyKey = options?.idempotencyKey ?? encode(crypto.getRandomValues(new Uint8Array(16)));
+    return { kinds: this.kindsToFetch(options), idempotencyKey, signal: options?.signal };
+  }
+
+  #usable({ bundles }: wire.Fetched): Bundle[] {
+    return bundles.map((bundle) => this.parse(bundle)).filter((bundle) => bundle !== undefined);
+  }
+
+  /** Maintains the device during one stream. A node ends each stream within an hour. */
+  async #listen(signal?: AbortSignal): Promise<void> {
+    await this.#maintain(() => false, signal);
+    const { nodes, user, device } = this.#home;
+    const state = await this.#load();
+    const path = `/v1/events?user=${encodeUser(user)}&device=${device}`;
+    const stream = await nodes.open({ method: 'GET', path, signer: state && signerOf(this.#home, state), signal });
+    for await (const { name, data } of eventsOf(stream)) {
+      // The event may be about a signed prekey that has been replaced since.
+      const isDue = ({ published }: State) => name === 'signed_prekey_due' &&
+        published.some(({ kind, ids }) => kind === SIGNED && ids[0] === data.signed_prekey);
+      await this.#maintain(isDue, signal);
+    }
+  }
+
+  #maintain(rotates: (state: State) => boolean, signal?: AbortSignal): Promise<void> {
+    return this.#write({ signal }, async (publisher) => {
+      await publisher.resume();
+      if (publisher.state.registration === undefined) throw new StateError('not_registered');
+      if (rotates(publisher.state)) await publisher.expire();
+      await publisher.maintain();
+    });
+  }
+
+  /**
+   * Runs `work` under the lock of the device, with the state as another tab may have left it. If there is no state,
+   * a new one starts at `nextIds`; without them, that is an error.
+   */
+  #write(
+    { nextIds, anyIdentity, signal }: { nextIds?: object; anyIdentity?: boolean; signal?: AbortSignal },
+    work: (publisher: Publisher) => Promise<void>,
+  ): Promise<void> {
+    const { name, storage } = this.#home;
+    const identityKey = this.#profile.identityKey.key;
+    const run = async () => {
+      const state = (await this.#load()) ?? (nextIds && newState(identityKey, { ...nextIds }));
+      if (!state) throw new StateError('not_registered');
+      if (state.identityKey !== identityKey && !anyIdentity) throw new StateError('other_identity');
+      await work(new Publisher(new Outbox(this.#home, state, signal), this.#profile, this.#plan));
+    };
+    return storage.lock ? storage.lock(name, run) : withLock(name, signal, run);
+  }
+
+  async #load(): Promise<State | undefined> {
+    const text = await this.#home.storage.get(this.#home.name);
+    return text == null ? undefined : parseState(text);
+  }
+}
+
+function planOf(options: DeviceOptions): Plan {
+  const { poolSize = 100, rotateAfterMs = 7 * DAY_MS, deleteAfterMs = 45 * DAY_MS } = options;
+  if (options.authentication !== 'token' && !(options.authentication === 'signature' && options.sign)) {
+    throw new TypeError("`authentication` must be 'token', or 'signature' with the function `sign`");
+  }
+  return {
+    poolSize: within('poolSize', poolSize, 2, 500),
+    rotateAfterMs: within('rotateAfterMs', rotateAfterMs, 1, (LIFETIME_S * 1000) / 2),
+    deleteAfterMs: within('deleteAfterMs', deleteAfterMs, 0, Number.MAX_SAFE_INTEGER),
+    sign: options.authentication === 'signature' ? (message) => options.sign(message) : undefined,
+  };
+}
+
+function within(option: string, value: number, min: number, max: number): number {
+  if (Number.isInteger(value) && value >= min && value <= max) return value;
+  throw new TypeError(`\`${option}\` must be a whole number from ${min} to ${max}`);
+}

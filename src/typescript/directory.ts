@@ -1,0 +1,117 @@
+// Reads about other users. They need only a token, and touch no state.
+
+import { decode, encodeUser, type Bytes } from './encoding.js';
+import { RefusedError, UnavailableError, isRefusal } from './errors.js';
+import { isTemporary, type Nodes, type Reply, type Request } from './nodes.js';
+import type * as wire from './wire.js';
+
+/** A device of a user, as the cluster reports it. Nothing in it is signed. */
+export interface DeviceInfo {
+  device: number;
+  /** The identity key of libsignal, or the signature key of MLS. */
+  identityKey: Bytes;
+  /** It changes when the device is installed again, and then your sessions with the device are void. */
+  registration: number;
+  /** When the device has last uploaded a key. */
+  lastActive: Date;
+  /** From when fetches leave the device out, if the cluster lets silent devices expire. */
+  expires?: Date;
+}
+
+export interface UserDevices {
+  /** It is empty if the user is unknown. */
+  devices: DeviceInfo[];
+  /** It is set if no node had a quorum. Changes since then are missing. */
+  asOf?: Date;
+}
+
+/** The outcome for each user of a request for many. */
+export type Outcomes<T> = Map<string, T | RefusedError | UnavailableError>;
+
+export interface Fetch {
+  kinds: string[];
+  idempotencyKey: string;
+  devices?: number[];
+  signal?: AbortSignal;
+}
+
+const USERS_PER_REQUEST = 64;
+
+export async function fetchOne(nodes: Nodes, user: string, fetch: Fetch): Promise<wire.Fetched> {
+  const { kinds, devices, idempotencyKey, signal } = fetch;
+  const [path, body] = [`/v1/users/${encodeUser(user)}/bundles`, JSON.stringify({ kinds, devices })];
+  return (await nodes.call<wire.Fetched>({ method: 'POST', path, body, idempotencyKey, signal })).body;
+}
+
+export function fetchMany(nodes: Nodes, users: readonly string[], fetch: Fetch): Promise<Outcomes<wire.Fetched>> {
+  const { kinds, idempotencyKey, signal } = fetch;
+  const request = (some: string[]): Request => {
+    const body = JSON.stringify({ kinds, users: some.map((user) => ({ user })) });
+    return { method: 'POST', path: '/v1/bundles', body, idempotencyKey, signal };
+  };
+  return askForMany(nodes, users, request, 'fetched', (user) => fetchOne(nodes, user, fetch));
+}
+
+/** A user whom the cluster does not know has no devices. */
+export async function readOne(nodes: Nodes, user: string, signal?: AbortSignal): Promise<Reply<wire.User>> {
+  try {
+    return await nodes.call({ method: 'GET', path: `/v1/users/${encodeUser(user)}`, signal });
+  } catch (error) {
+    if (isRefusal(error, 'unknown_user')) return { body: { devices: [] }, epoch: error.epoch };
+    throw error;
+  }
+}
+
+export async function readMany(nodes: Nodes, users: readonly string[], signal?: AbortSignal) {
+  const request = (some: string[]): Request =>
+    ({ method: 'POST', path: '/v1/users', body: JSON.stringify({ users: some }), signal });
+  const alone = async (user: string) => (await readOne(nodes, user, signal)).body;
+  const all = new Map<string, UserDevices>();
+  for (const [user, outcome] of await askForMany(nodes, users, request, 'found', alone)) {
+    if (outcome instanceof Error && !isRefusal(outcome, 'unknown_user')) throw outcome;
+    const { devices, as_of }: wire.User = outcome instanceof Error ? { devices: [] } : outcome;
+    all.set(user, { devices: devices.map(deviceInfo), asOf: as_of == null ? undefined : new Date(as_of) });
+  }
+  return all;
+}
+
+/** Asks for the users in groups, and again `alone` for each user who may get a better answer that way. */
+async function askForMany<Field extends 'fetched' | 'found', T extends wire.Results['results'][0][Field] & {}>(
+  nodes: Nodes,
+  users: readonly string[],
+  request: (some: string[]) => Request,
+  field: Field,
+  alone: (user: string) => Promise<T>,
+): Promise<Outcomes<T>> {
+  const outcomes: Outcomes<T> = new Map();
+  const rest = [...new Set(users)];
+  while (rest.length > 0) {
+    const some = rest.splice(0, USERS_PER_REQUEST);
+    const reply = await nodes.call<wire.Results>(request(some)).catch(asOutcome);
+    const settle = async (user: string, at: number) => {
+      if (reply instanceof Error) return reply;
+      const { problem, [field]: value } = reply.body.results[at]!;
+      if (value && value.as_of == null) return value as T;
+      if (problem && !isTemporary(problem) && problem.code !== 'reply_too_large') return new RefusedError(problem);
+      return alone(user).catch(asOutcome);
+    };
+    (await Promise.all(some.map(settle))).forEach((outcome, at) => outcomes.set(some[at]!, outcome));
+  }
+  return outcomes;
+}
+
+/** One user's failure must not lose the keys that were taken for the others. */
+function asOutcome(error: unknown): RefusedError | UnavailableError {
+  if (error instanceof RefusedError || error instanceof UnavailableError) return error;
+  throw error;
+}
+
+function deviceInfo({ device, identity_key, registration, last_active, expires }: wire.Device): DeviceInfo {
+  return {
+    device,
+    identityKey: decode(identity_key.key),
+    registration,
+    lastActive: new Date(last_active * 1000),
+    expires: expires == null ? undefined : new Date(expires * 1000),
+  };
+}

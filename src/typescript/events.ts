@@ -1,0 +1,29 @@
+/** A node writes at least every 20 seconds, so a stream that is silent for so long is broken. */
+const SILENCE_MS = 50_000;
+
+export interface Event {
+  name: string;
+  data: { signed_prekey?: number };
+}
+
+/** Yields the server-sent events of a stream, and ends when the stream ends, breaks or falls silent. */
+export async function* eventsOf(stream: ReadableStream<Uint8Array>): AsyncGenerator<Event> {
+  const [reader, decoder] = [stream.getReader(), new TextDecoder()];
+  const close = () => reader.cancel().catch(() => {});
+  try {
+    for (let rest = ''; ; ) {
+      const timer = setTimeout(close, SILENCE_MS);
+      const chunk = await reader.read().catch(() => undefined);
+      clearTimeout(timer);
+      if (!chunk?.value) return;
+      const blocks = (rest + decoder.decode(chunk.value, { stream: true })).split('\n\n');
+      rest = blocks.pop()!;
+      for (const block of blocks) {
+        const [name, data] = [/^event: ?(.*)$/m, /^data: ?(.*)$/m].map((field) => field.exec(block)?.[1]);
+        if (name && data) yield { name, data: JSON.parse(data) };
+      }
+    }
+  } finally {
+    await close();
+  }
+}

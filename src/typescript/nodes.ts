@@ -1,0 +1,161 @@
+// Sends a request until its outcome is known. A request without a reply may have taken effect, so the next node gets
+// exactly the same one, and recognizes it by its `seq` or its idempotency key.
+
+import { RefusedError, UnavailableError, type Problem } from './errors.js';
+import type { Signer } from './signing.js';
+import type { MaybeStale } from './wire.js';
+
+/**
+ * Returns the user's access token. It is called before every request, so return a cached one, unless `refresh` says
+ * that a node has refused it.
+ */
+export type TokenSource = (request: { refresh: boolean }) => string | Promise<string>;
+
+export interface Request {
+  method: 'GET' | 'PUT' | 'POST' | 'DELETE';
+  path: string;
+  body?: string;
+  idempotencyKey?: string;
+  signer?: Signer;
+  signal?: AbortSignal;
+}
+
+export interface Reply<T> {
+  body: T;
+  epoch?: number;
+}
+
+/** An attempt that is worth repeating. */
+interface Failure {
+  cause: unknown;
+  retryAfterMs: number;
+}
+
+/** A node gives up on a quorum earlier, so only a node or a network that hangs takes so long. */
+const ATTEMPT_MS = 10_000;
+const PAUSE_MAX_MS = 2_000;
+
+export class Nodes {
+  readonly #origins: string[];
+  readonly #token: TokenSource;
+  readonly #timeoutMs: number;
+  /** The node that is asked first, until it fails. */
+  #preferred = 0;
+
+  constructor(urls: readonly string[], token: TokenSource, timeoutMs: number) {
+    this.#origins = urls.map(originOf);
+    if (urls.length === 0) throw new TypeError('`nodes` is empty; list the URLs of the nodes');
+    this.#token = token;
+    this.#timeoutMs = timeoutMs;
+  }
+
+  /** Returns a reply without a quorum only if no node has a better one. */
+  call<T>(request: Request): Promise<Reply<T>> {
+    const read = async (response: Response) => (response.status === 204 ? {} : response.json());
+    return this.#repeat(request, read);
+  }
+
+  /** Opens a stream, which stays open until the node ends it or the request's signal aborts. */
+  async open(request: Request): Promise<ReadableStream<Uint8Array>> {
+    return (await this.#repeat(request, async (response) => response.body!)).body;
+  }
+
+  async #repeat<T>(request: Request, read: (response: Response) => Promise<T>): Promise<Reply<T>> {
+    const [deadline, count] = [performance.now() + this.#timeoutMs, this.#origins.length];
+    let [node, refreshed] = [this.#preferred, false];
+    let stale: Reply<T> | undefined;
+    for (let failures = 0, refresh = false; ; ) {
+      const token = await this.#token({ refresh });
+      const limitMs = Math.min(ATTEMPT_MS, deadline - performance.now());
+      const outcome = await attempt(this.#origins[node]!, request, token, limitMs, read);
+      request.signal?.throwIfAborted();
+      refresh = outcome instanceof RefusedError && outcome.code.startsWith('token_') && !refreshed;
+      refreshed ||= refresh;
+      if (refresh) continue;
+      if (outcome instanceof RefusedError) throw outcome;
+      if ('body' in outcome) {
+        if ((outcome.body as MaybeStale).as_of == null) return outcome;
+        stale = outcome;
+      }
+      this.#preferred = node = (node + 1) % count;
+      failures++;
+      const failure = 'body' in outcome ? { cause: undefined, retryAfterMs: 0 } : outcome;
+      // Another node may be well, so it is asked at once. But a rate limit is not evaded that way.
+      const isLimited = failure.cause instanceof RefusedError && failure.cause.problem.status === 429;
+      const pauses = isLimited || failures % count === 0;
+      const pauseMs = pauses ? Math.max(failure.retryAfterMs, backoff(failures / count, 100, PAUSE_MAX_MS)) : 0;
+      const isLate = performance.now() + pauseMs >= deadline;
+      if (stale && (isLate || failures > count)) return stale;
+      if (isLate) throw new UnavailableError(failure.cause, failure.retryAfterMs);
+      await sleep(pauseMs, request.signal);
+    }
+  }
+}
+
+/** Whether the same request can succeed later, or at another node. */
+export function isTemporary({ status }: Problem): boolean {
+  return status >= 500 || status === 408 || status === 429;
+}
+
+async function attempt<T>(
+  origin: string,
+  { method, path, body, idempotencyKey, signer, signal }: Request,
+  token: string,
+  limitMs: number,
+  read: (response: Response) => Promise<T>,
+): Promise<Reply<T> | RefusedError | Failure> {
+  // The error of `Headers` would contain the token.
+  if (typeof token !== 'string' || !/^[!-~]+$/.test(token)) throw new TypeError('`token` has not returned a token');
+  const url = new URL(origin + path);
+  const headers = new Headers({ authorization: `Bearer ${token}`, ...(await signer?.(method, url, body ?? '')) });
+  if (body !== undefined) headers.set('content-type', 'application/json');
+  if (idempotencyKey !== undefined) headers.set('idempotency-key', idempotencyKey);
+  const timeout = new AbortController();
+  const timer = setTimeout(() => timeout.abort(new Error('the node has not answered')), limitMs);
+  let retryAfterMs = 0;
+  try {
+    const either = signal ? AbortSignal.any([signal, timeout.signal]) : timeout.signal;
+    const response = await fetch(url, { method, headers, body, signal: either, redirect: 'error', cache: 'no-store' });
+    const epoch = numberIn(response, 'oncekey-epoch');
+    if (response.ok) return { body: await read(response), epoch };
+    retryAfterMs = 1000 * (numberIn(response, 'retry-after') ?? 0);
+    const problem: Problem | null = await response.json().catch(() => null);
+    // The error page of a proxy does not say what the cluster has done.
+    if (!problem?.code || !problem.status) throw new Error(`a proxy has answered with the status ${response.status}`);
+    const refusal = new RefusedError(problem, epoch);
+    return isTemporary(problem) ? { cause: refusal, retryAfterMs } : refusal;
+  } catch (cause) {
+    return { cause, retryAfterMs };
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
+function numberIn(response: Response, header: string): number | undefined {
+  const text = response.headers.get(header) ?? '';
+  return /^\d+$/.test(text) ? Number(text) : undefined;
+}
+
+function originOf(node: string): string {
+  const url = new URL(node);
+  if (/^https?:$/.test(url.protocol) && url.href === `${url.origin}/`) return url.origin;
+  throw new TypeError('each of `nodes` must be a URL without a path, such as https://keys.example');
+}
+
+/** A pause that doubles with each round. It is partly random, so that devices do not come back all at once. */
+export function backoff(round: number, firstMs: number, maxMs: number): number {
+  return Math.min(maxMs, firstMs * 2 ** round) * (0.5 + Math.random() / 2);
+}
+
+/** Ends early, and without an error, when `signal` aborts. */
+export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
+  return new Promise((resolve) => {
+    const end = () => {
+      clearTimeout(timer);
+      signal?.removeEventListener('abort', end);
+      resolve();
+    };
+    const timer = setTimeout(end, signal?.aborted ? 0 : ms);
+    signal?.addEventListener('abort', end);
+  });
+}

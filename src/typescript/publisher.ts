@@ -1,0 +1,292 @@
+// Decides what a device uploads. Each upload takes four steps, and a crash after any of them loses nothing:
+//
+// 1. Its ids are reserved and saved, so that no id ever names two private keys.
+// 2. The application makes the keys, and stores the private ones.
+// 3. The requests are saved.
+// 4. They are sent until the cluster has answered (outbox.ts).
+
+import { readOne } from './directory.js';
+import { encode, unixSeconds, type Bytes } from './encoding.js';
+import { DeviceGoneError, StateError, isRefusal } from './errors.js';
+import type { Outbox } from './outbox.js';
+import { endorsement, newAuthenticationKey } from './signing.js';
+import { SIGNED, abandonWrites, catchUp, keepNewest, reserve } from './state.js';
+import type { Keys, State, Write } from './state.js';
+import type * as wire from './wire.js';
+
+export const KYBER = 'ml-kem-1024';
+
+/** Names one private key of the application. */
+export interface KeyName {
+  kind: string;
+  id: number;
+  lastResort: boolean;
+}
+
+/** The keys of a device, in the same form for libsignal and MLS. */
+export interface Profile {
+  identityKey: wire.IdentityKey;
+  registrationId?: number;
+  /** The kinds of its one-time prekeys. */
+  kinds: string[];
+  /** Without a signed prekey, each kind has a last resort of its own, and all keys expire. */
+  hasSignedPreKey: boolean;
+  make(key: KeyName, lifetime: { notBefore: number; notAfter: number }): Promise<Omit<wire.PreKey, 'id'>>;
+  delete(key: KeyName): unknown;
+}
+
+export interface Plan {
+  poolSize: number;
+  rotateAfterMs: number;
+  deleteAfterMs: number;
+  /** It is set if the device signs its requests. */
+  sign?: (message: Bytes) => Uint8Array | Promise<Uint8Array>;
+}
+
+/** Senders can reach a device that is offline for twelve weeks, the default lifetime in OpenMLS. */
+export const LIFETIME_S = 84 * 86_400;
+/** Clocks of senders and nodes may be so far behind that of the device. */
+const SKEW_S = 3600;
+const UPLOAD_MAX = 200;
+/** A body can have 64 KiB, and its other fields need less than one. */
+const UPLOAD_MAX_BYTES = 63 * 1024;
+/** Each kind may clash with its old ids a few times. A cluster that refuses more often has another reason. */
+const ROUNDS_MAX = 12;
+
+/** It is used only while the lock of the device is held. */
+export class Publisher {
+  readonly state: State;
+
+  constructor(
+    readonly outbox: Outbox,
+    readonly profile: Profile,
+    readonly plan: Plan,
+  ) {
+    this.state = outbox.state;
+  }
+
+  /** Repeats the writes that an earlier call has left. If they are out of date, later steps make new ones. */
+  async resume(): Promise<void> {
+    await this.outbox.flush().catch((error) => {
+      if (!isOutOfDate(error) && !isRefusal(error, 'invalid_validity')) throw error;
+    });
+    // A crash may have left ids that were reserved for no write.
+    abandonWrites(this.state);
+  }
+
+  /** Registers the device. Only with `again` does it take the place of an earlier registration. */
+  async register(again: boolean): Promise<void> {
+    await repeat(
+      () => this.#register(again),
+      (error) => isOutOfDate(error) || (again && error instanceof DeviceGoneError),
+    );
+  }
+
+  async #register(again: boolean): Promise<void> {
+    const { state, profile, plan: { sign }, outbox: { home } } = this;
+    const { current, epoch } = await this.#lookUp();
+    if (current && !again) throw new StateError('already_registered');
+    if (current?.authentication_key && current.authentication_key !== state.authenticationKey?.public) {
+      throw new StateError('authentication_key_lost');
+    }
+    abandonWrites(state);
+    const key = sign && (state.authenticationKey ?? (await newAuthenticationKey()));
+    const signature = key && (await sign(endorsement(home.user, home.device, profile.identityKey.key, key)));
+    const signed = profile.hasSignedPreKey ? await this.#makeSignedPreKey() : undefined;
+    const identityKey = profile.identityKey.key;
+    Object.assign(state, { identityKey, authenticationKey: key, registration: undefined, epoch, renewed: {} });
+    if (state.seq >= 2 ** 52) state.seq = 0;
+    this.#queue({ method: 'PUT', path: '', keys: signed?.keys ?? [], renews: signed && SIGNED }, {
+      follows: current?.registration,
+      identity_key: profile.identityKey,
+      registration_id: profile.registrationId,
+      authentication_key: key?.public,
+      authentication_signature: signature && encode(signature),
+      signed_prekey: signed?.signed_prekey,
+    });
+    await this.#send();
+  }
+
+  /** Continues a registration that the device has not made itself, and keeps its one-time prekeys. */
+  async takeOver(): Promise<void> {
+    const { state, profile } = this;
+    const { current } = await this.#lookUp();
+    if (!current || current.authentication_key) throw new StateError('not_imported');
+    if (current.identity_key.key !== profile.identityKey.key) throw new StateError('other_identity');
+    state.registration = current.registration;
+    for (const kind of profile.kinds) {
+      const status = await this.#status(kind);
+      Object.assign(state, { epoch: status.epoch, seq: status.seq });
+      this.#catchUp(kind, status);
+      // The device does not know when KeyPackages expire that it has not uploaded, so they stay due.
+      if (profile.hasSignedPreKey) state.renewed[kind] = Date.now();
+    }
+    await this.outbox.save();
+  }
+
+  /** Replaces the keys that are due, refills the pools that are low, and deletes old private keys. */
+  async maintain(): Promise<void> {
+    await repeat(async () => {
+      const pools = await this.#readPools();
+      if (this.profile.hasSignedPreKey && this.#isDue(SIGNED)) await this.#rotateSignedPreKey();
+      for (const [kind, { count, low_watermark }] of pools) {
+        const { poolSize } = this.plan;
+        if (this.#isDue(kind)) await this.#upload(kind, poolSize, true);
+        // A pool that was imported may be low although it is larger than planned. Only an upload lifts its limit.
+        else if (count <= low_watermark) await this.#upload(kind, Math.max(poolSize - count, poolSize >> 1), false);
+      }
+    }, isOutOfDate);
+    await this.#deleteOldKeys();
+    await this.outbox.save();
+  }
+
+  /** Makes the keys due that senders can use more than once. */
+  async expire(): Promise<void> {
+    for (const kind of this.#rotatingKinds()) delete this.state.renewed[kind];
+    await this.outbox.save();
+  }
+
+  async remove(): Promise<void> {
+    const { state } = this;
+    try {
+      await this.resume();
+      await this.#readPools();
+      const query = state.authenticationKey ? `seq=${++state.seq}` : `registration=${state.registration}`;
+      state.writes.push({ method: 'DELETE', path: `?${query}`, keys: [] });
+      await this.#send();
+    } catch (error) {
+      if (!(error instanceof DeviceGoneError && error.reason === 'removed')) throw error;
+    }
+  }
+
+  async #lookUp(): Promise<{ current?: wire.Device; epoch: number }> {
+    const { home, signal } = this.outbox;
+    const { body, epoch = 0 } = await readOne(home.nodes, home.user, signal);
+    return { current: body.devices.find(({ device }) => device === home.device), epoch };
+  }
+
+  async #status(kind: string): Promise<wire.Status> {
+    const status = await this.outbox.call<wire.Status>('GET', `/prekeys?kind=${kind}`);
+    // Only a thief's write has a `seq` that JavaScript cannot count on from, and only a registration resets it.
+    if (status.registration !== this.state.registration || status.seq >= 2 ** 52) {
+      throw this.outbox.gone('replaced', status.epoch);
+    }
+    return status;
+  }
+
+  async #readPools(): Promise<Map<string, wire.Status['pool']>> {
+    const { state } = this;
+    const statuses = new Map<string, wire.Status>();
+    for (const kind of this.profile.kinds) statuses.set(kind, await this.#status(kind));
+    // Somebody else has written with the device's token, or the storage was put back to an older state.
+    const isBehind = [...statuses.values()].some(({ seq }) => seq > state.seq);
+    for (const [kind, status] of statuses) {
+      if (isBehind) this.#catchUp(kind, status);
+      if (isBehind || status.epoch !== state.epoch) state.renewed = {};
+      Object.assign(state, { epoch: status.epoch, seq: Math.max(state.seq, status.seq) });
+      if (!isBehind) keepNewest(state, kind, false, status.pool.count);
+    }
+    return new Map([...statuses].map(([kind, { pool }]) => [kind, pool]));
+  }
+
+  #catchUp(kind: string, { pool }: wire.Status): void {
+    catchUp(this.state, kind, pool.highest_accepted);
+    catchUp(this.state, SIGNED, pool.signed_prekey);
+  }
+
+  #rotatingKinds(): string[] {
+    return this.profile.hasSignedPreKey ? [SIGNED] : this.profile.kinds;
+  }
+
+  #isDue(kind: string): boolean {
+    const renewed = this.state.renewed[kind];
+    if (renewed === undefined) return true;
+    // A time far in the future comes from a clock that was wrong.
+    return this.#rotatingKinds().includes(kind) && Math.abs(Date.now() - renewed) >= this.plan.rotateAfterMs;
+  }
+
+  async #rotateSignedPreKey(): Promise<void> {
+    const { keys, signed_prekey } = await this.#makeSignedPreKey();
+    this.#queue({ method: 'PUT', path: '/signed-prekey', keys, renews: SIGNED }, { signed_prekey });
+    await this.#send();
+  }
+
+  async #makeSignedPreKey() {
+    const [signed, kem] = [await this.#make(SIGNED, false, 1), await this.#make(KYBER, true, 1)];
+    const created = unixSeconds();
+    const signed_prekey = { ...signed[0], created, expires: created + LIFETIME_S, kem: kem[0] };
+    return { signed_prekey, keys: [idsOf(SIGNED, false, signed), idsOf(KYBER, true, kem)] };
+  }
+
+  /** Uploads `count` new one-time prekeys, in as many requests as they need. */
+  async #upload(kind: string, count: number, replace: boolean): Promise<void> {
+    let lastResort = replace && !this.profile.hasSignedPreKey ? await this.#make(kind, true, 1) : [];
+    const rest = await this.#make(kind, false, count);
+    for (; rest.length > 0; replace = false, lastResort = []) {
+      const prekeys = rest.splice(0, fitting(rest, lastResort));
+      const keys = [idsOf(kind, false, prekeys), ...lastResort.map((prekey) => idsOf(kind, true, [prekey]))];
+      this.#queue(
+        { method: 'POST', path: '/one-time-prekeys', keys, renews: replace ? kind : undefined },
+        { kind, replace, one_time_prekeys: prekeys, last_resort: lastResort[0] },
+      );
+    }
+    await this.#send();
+  }
+
+  async #make(kind: string, lastResort: boolean, count: number): Promise<wire.PreKey[]> {
+    const { ids } = reserve(this.state, kind, lastResort, count);
+    await this.outbox.save();
+    const now = unixSeconds();
+    const lifetime = { notBefore: now - SKEW_S, notAfter: now + LIFETIME_S };
+    const prekeys = [];
+    for (const id of ids) prekeys.push({ id, ...(await this.profile.make({ kind, id, lastResort }, lifetime)) });
+    return prekeys;
+  }
+
+  #queue(write: Write, fields: object): void {
+    const { registration, epoch } = this.state;
+    const body = JSON.stringify({ seq: ++this.state.seq, registration, epoch, ...fields });
+    this.state.writes.push({ ...write, body });
+  }
+
+  async #send(): Promise<void> {
+    await this.outbox.save();
+    await this.outbox.flush();
+  }
+
+  async #deleteOldKeys(): Promise<void> {
+    const isOld = ({ at }: { at: number }) => Date.now() - at >= this.plan.deleteAfterMs;
+    const { retired } = this.state;
+    const old = retired.filter(isOld);
+    for (const { kind, lastResort, ids } of old) {
+      for (const id of ids) await this.profile.delete({ kind, id, lastResort });
+    }
+    this.state.retired = retired.filter((keys) => !old.includes(keys));
+  }
+}
+
+/** Whether new keys under new numbers would be accepted. */
+function isOutOfDate(error: unknown): boolean {
+  return isRefusal(error, 'stale_seq', 'prekey_id_used', 'epoch_changed');
+}
+
+async function repeat(work: () => Promise<void>, isWorthRepeating: (error: unknown) => boolean): Promise<void> {
+  for (let round = 1; ; round++) {
+    try {
+      return await work();
+    } catch (error) {
+      if (round === ROUNDS_MAX || !isWorthRepeating(error)) throw error;
+    }
+  }
+}
+
+function idsOf(kind: string, lastResort: boolean, prekeys: wire.PreKey[]): Keys {
+  return { kind, lastResort, ids: prekeys.map(({ id }) => id) };
+}
+
+/** How many of `prekeys` fit into one request beside `others`. A key that is too large is sent, to be refused. */
+function fitting(prekeys: wire.PreKey[], others: wire.PreKey[]): number {
+  let bytes = JSON.stringify(others).length;
+  const tooMany = prekeys.findIndex((prekey) => (bytes += JSON.stringify(prekey).length + 1) > UPLOAD_MAX_BYTES);
+  return Math.min(UPLOAD_MAX, tooMany < 0 ? prekeys.length : Math.max(tooMany, others.length > 0 ? 0 : 1));
+}

@@ -1,0 +1,127 @@
+// All that a device remembers, and the changes to it that need no I/O.
+//
+// Each key that the package asks for is first `reserved`, then `published` when the cluster has acknowledged it, and
+// `retired` when the cluster no longer hands it out. Some time later, its private key is deleted.
+
+import { StateError } from './errors.js';
+import type { AuthenticationKey } from './signing.js';
+
+/** The kind of signed prekeys, which have a counter like the kinds of one-time prekeys. */
+export const SIGNED = 'signed';
+
+/** Signal's apps keep ids in 24 bits. */
+const WRAP = 2 ** 24;
+const ID_MAX = 2 ** 31 - 1;
+const FORMAT = 1;
+
+export interface Keys {
+  kind: string;
+  lastResort: boolean;
+  ids: number[];
+}
+
+/** A request that is saved before it is sent, and repeated unchanged until its outcome is known. */
+export interface Write {
+  method: 'PUT' | 'POST' | 'DELETE';
+  /** What follows the path of the device. It is empty for a registration. */
+  path: string;
+  body?: string;
+  keys: Keys[];
+  /** The kind whose earlier keys this write replaces. */
+  renews?: string;
+}
+
+export interface State {
+  format: typeof FORMAT;
+  identityKey: string;
+  authenticationKey?: AuthenticationKey;
+  /** It is missing until the cluster has acknowledged the registration. */
+  registration?: number;
+  epoch: number;
+  /** The number of the last write that was saved. */
+  seq: number;
+  nextIds: Record<string, number>;
+  /** When the keys of each kind were last replaced, in Unix milliseconds. A kind that is missing is due. */
+  renewed: Record<string, number>;
+  writes: Write[];
+  reserved: Keys[];
+  published: Keys[];
+  retired: (Keys & { at: number })[];
+}
+
+export function newState(identityKey: string, nextIds: Record<string, number>): State {
+  for (const [kind, id] of Object.entries(nextIds)) {
+    if (Number.isInteger(id) && id >= 0 && id <= ID_MAX) continue;
+    throw new TypeError(`the next id of ${kind} must be a whole number from 0 to ${ID_MAX}`);
+  }
+  const keys = { reserved: [], published: [], retired: [] };
+  return { format: FORMAT, identityKey, epoch: 0, seq: 0, nextIds: { ...nextIds }, renewed: {}, writes: [], ...keys };
+}
+
+export function parseState(text: string): State {
+  try {
+    const state: State = JSON.parse(text);
+    if (state.format === FORMAT) return state;
+  } catch {
+    // The error of the parser could quote the authentication key.
+  }
+  throw new StateError('unknown_format');
+}
+
+/** Takes the next `count` ids of a kind. A new counter starts anywhere, so a reinstall rarely meets its old ids. */
+export function reserve(state: State, kind: string, lastResort: boolean, count: number): Keys {
+  const ids = Array.from({ length: count }, () => {
+    const id = state.nextIds[kind] ?? 1 + Math.floor(Math.random() * (WRAP - 1));
+    state.nextIds[kind] = after(id);
+    return id;
+  });
+  state.reserved.push({ kind, lastResort, ids });
+  return { kind, lastResort, ids };
+}
+
+function after(id: number): number {
+  return id === WRAP - 1 || id === ID_MAX ? 1 : id + 1;
+}
+
+/** Goes on where the cluster says that ids are free. That is beyond 2^24 if all lower ids are used. */
+export function continueAbove(state: State, kind: string, highest: number): void {
+  state.nextIds[kind] = highest < ID_MAX ? highest + 1 : 1;
+}
+
+/** Moves a counter past an id that the cluster has, unless it has passed it within the last half round (RFC 1982). */
+export function catchUp(state: State, kind: string, used: number | null | undefined): void {
+  const next = state.nextIds[kind];
+  if (used != null && (next === undefined || ((used - next) & (WRAP - 1)) < WRAP / 2)) {
+    state.nextIds[kind] = after(used);
+  }
+}
+
+/** Notes that the cluster has accepted the first of the saved writes. */
+export function acknowledge(state: State, write: Write): void {
+  state.writes.shift();
+  if (write.renews !== undefined) state.renewed[write.renews] = Date.now();
+  for (const { kind, lastResort, ids } of write.keys) {
+    const isSame = (keys: Keys) => keys.kind === kind && keys.lastResort === lastResort;
+    for (const keys of state.reserved.filter(isSame)) keys.ids = keys.ids.filter((id) => !ids.includes(id));
+    if (write.renews !== undefined) keepNewest(state, kind, lastResort, 0);
+    const published = state.published.find(isSame);
+    if (published) published.ids.push(...ids);
+    else state.published.push({ kind, lastResort, ids: [...ids] });
+  }
+}
+
+/** Retires all published keys of a kind but the newest `count`, because the cluster hands out the oldest first. */
+export function keepNewest(state: State, kind: string, lastResort: boolean, count: number): void {
+  const ids = state.published.find((keys) => keys.kind === kind && keys.lastResort === lastResort)?.ids ?? [];
+  retire(state, [{ kind, lastResort, ids: ids.splice(0, ids.length - count) }]);
+}
+
+/** Gives up the saved writes. Their keys are never sent again, but a sender may have got some, so they are retired. */
+export function abandonWrites(state: State): void {
+  state.writes = [];
+  retire(state, state.reserved.splice(0));
+}
+
+export function retire(state: State, all: Keys[]): void {
+  state.retired.push(...all.filter(({ ids }) => ids.length > 0).map((keys) => ({ ...keys, at: Date.now() })));
+}
