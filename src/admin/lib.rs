@@ -1,6 +1,8 @@
-//! What an operator's commands are made of: requests to admin listeners, backups, and the operator's keys.
+//! What an operator's commands are made of: requests to admin listeners, backups, imports, and the operator's keys.
 
 pub mod backup;
 pub mod http;
+pub mod import;
 pub mod issuer;
 pub mod key_file;
+pub mod nodes;

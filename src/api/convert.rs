@@ -250,6 +250,10 @@ impl From<Refusal> for Problem {
                 let pointer = Some("/authentication_key".to_owned());
                 (Code::InvalidKey, Extensions { pointer, ..none })
             }
+            Refusal::ImportOfFormerDevice => {
+                let pointer = Some("/device".to_owned());
+                (Code::ImportConflict, Extensions { pointer, ..none })
+            }
             Refusal::TokenRequired => (Code::TokenMissing, none),
             Refusal::RemovalNotAllowed => (Code::RemovalNotAllowed, none),
             // Clients should never see `NotOwner`, because nodes pass the request on to the new owner.

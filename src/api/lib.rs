@@ -16,6 +16,7 @@ pub mod convert;
 pub mod device;
 pub mod event;
 pub mod header;
+pub mod import;
 pub mod operator;
 pub mod path;
 mod prekey_status;

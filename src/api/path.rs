@@ -50,6 +50,9 @@ pub const RESTORE: &str = "/v1/cluster/restore";
 pub const RESTORE_RECORDS: &str = "/v1/cluster/restore/{backup}/{epoch}/records";
 pub const RESTORE_END: &str = "/v1/cluster/restore/{backup}/{epoch}/end";
 
+pub const IMPORT: &str = "/v1/import";
+pub const IMPORT_DRY_RUN: &str = "/v1/import/dry-run";
+
 /// `GET`, admin, in a build with failpoints only: the names of the points at which a node can be
 /// made to crash.
 pub const FAILPOINTS: &str = "/failpoints";

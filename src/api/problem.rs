@@ -136,6 +136,8 @@ codes! {
     EpochChanged = "epoch_changed", 409, "The cluster is in another epoch", No;
     /// Only a cluster in which nothing was ever done can be restored.
     ClusterNotNew = "cluster_not_new", 409, "The cluster is already in use", No;
+    /// An import would replace a device, or bring back one that is gone.
+    ImportConflict = "import_conflict", 409, "The device cannot be imported", No;
     MembershipConflict =
         "membership_conflict", 409, "The cluster membership does not allow this change", No;
 

@@ -3,13 +3,13 @@
 use std::{
     io::{self, IsTerminal as _},
     path::{Path, PathBuf},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueHint};
 use oncekey_admin::{
-    backup::{self, Admin, BackupFile, BackupTotals, Location, Manifest},
+    backup::{self, BackupFile, BackupTotals, Location, Manifest},
     key_file,
 };
 use oncekey_cli::{logging, output};
@@ -18,7 +18,7 @@ use oncekey_server::config::LogFormat;
 use oncekey_types::{ByteString, HashRange, TimestampMs};
 use time::OffsetDateTime;
 
-use crate::credentials::{OperatorAccess, OperatorKey};
+use crate::credentials::{Nodes, OperatorKey};
 
 /// Take a backup of a running cluster, or check one.
 ///
@@ -117,32 +117,6 @@ pub(crate) struct Restore {
     /// new cluster.
     #[arg(long)]
     trial: bool,
-}
-
-#[derive(Debug, Args)]
-struct Nodes {
-    /// URLs of admin listeners. One node is enough; with several, some may be down.
-    #[arg(
-        long,
-        value_name = "URL,…",
-        value_delimiter = ',',
-        default_value = "http://127.0.0.1:9080"
-    )]
-    admin: Vec<String>,
-    #[command(flatten)]
-    access: OperatorAccess,
-    /// How many seconds to retry while no node answers.
-    #[arg(long, value_name = "S", default_value = "60",
-          value_parser = clap::value_parser!(u64).range(1..=3600))]
-    timeout_s: u64,
-}
-
-impl Nodes {
-    fn open(&self) -> Result<Admin> {
-        let timeout = Duration::from_secs(self.timeout_s);
-        let admin = Admin::new(&self.admin, self.access.connector()?, timeout)?;
-        Ok(admin.authorized(self.access.authorization()?))
-    }
 }
 
 pub(crate) async fn backup(arguments: &Backup) -> Result<()> {

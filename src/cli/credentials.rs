@@ -1,10 +1,11 @@
 //! Certificates, tokens and operators' keys from the command line.
 
-use std::{convert::Infallible, path::PathBuf, str::FromStr};
+use std::{convert::Infallible, path::PathBuf, str::FromStr, time::Duration};
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueHint};
 use hyper::header::HeaderValue;
+use oncekey_admin::nodes::Admin;
 use oncekey_cli::input::{read, tls};
 use oncekey_client::{
     OperatorPublic,
@@ -59,6 +60,33 @@ impl OperatorAccess {
             None => self.token.token()?,
         };
         Ok(token.as_ref().map(Token::bearer).transpose()?)
+    }
+}
+
+/// The nodes that an operator's command asks in turn.
+#[derive(Debug, Args)]
+pub(crate) struct Nodes {
+    /// URLs of admin listeners. One node is enough; with several, some may be down.
+    #[arg(
+        long,
+        value_name = "URL,…",
+        value_delimiter = ',',
+        default_value = "http://127.0.0.1:9080"
+    )]
+    admin: Vec<String>,
+    #[command(flatten)]
+    access: OperatorAccess,
+    /// How many seconds to retry while no node answers.
+    #[arg(long, value_name = "S", default_value = "60",
+          value_parser = clap::value_parser!(u64).range(1..=3600))]
+    timeout_s: u64,
+}
+
+impl Nodes {
+    pub(crate) fn open(&self) -> Result<Admin> {
+        let timeout = Duration::from_secs(self.timeout_s);
+        let admin = Admin::new(&self.admin, self.access.connector()?, timeout)?;
+        Ok(admin.authorized(self.access.authorization()?))
     }
 }
 

@@ -14,6 +14,11 @@ pub(crate) struct Usage(pub(crate) String);
 #[error("{0} waits for your answer: see `oncekey device trust`")]
 pub(crate) struct Questioned(pub(crate) &'static str);
 
+/// An import has read its whole file, and has not imported every line.
+#[derive(Debug, thiserror::Error)]
+#[error("some lines were refused; they are listed on standard output")]
+pub(crate) struct LinesRefused;
+
 /// The code for a command that failed with `error`.
 pub(crate) fn code(error: &anyhow::Error) -> ExitCode {
     let start = error.downcast_ref::<StartError>();
@@ -29,6 +34,8 @@ pub(crate) fn code(error: &anyhow::Error) -> ExitCode {
         3
     } else if error.is::<Questioned>() {
         4
+    } else if error.is::<LinesRefused>() {
+        5
     } else {
         1
     })

@@ -10,6 +10,7 @@ mod credentials;
 mod device;
 mod exit;
 mod health;
+mod import;
 mod serve;
 mod token;
 mod trials;
@@ -60,6 +61,7 @@ enum Command {
     Token(token::Arguments),
     Backup(backup::Backup),
     Restore(backup::Restore),
+    Import(import::Arguments),
     Certs(certs::Arguments),
     Witness(witness::Arguments),
     Config(config::Arguments),
@@ -100,6 +102,7 @@ fn run(command: Command) -> Result<()> {
         Command::Token(arguments) => token::run(&arguments),
         Command::Backup(arguments) => block_on(backup::backup(&arguments)),
         Command::Restore(arguments) => block_on(backup::restore(&arguments)),
+        Command::Import(arguments) => block_on(import::run(&arguments)),
         Command::Certs(arguments) => certs::run(&arguments),
         Command::Witness(arguments) => block_on(witness::run(&arguments)),
         Command::Config(arguments) => block_on(config::run(arguments)),

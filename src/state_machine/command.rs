@@ -242,6 +242,8 @@ pub enum Token {
     /// A token of the user, with which the account system approves a start-over.
     StartOver,
     Operator,
+    /// An operator's token, with which a device is imported from another server.
+    Import,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -236,6 +236,8 @@ pub enum Refusal {
     SplitMoved,
     #[error("the devices have been silent for so long that they have expired")]
     DevicesExpired,
+    #[error("the user's device with this number was removed, and an import does not bring it back")]
+    ImportOfFormerDevice,
 }
 
 /// A prekey in a write.

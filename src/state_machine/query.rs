@@ -10,14 +10,15 @@ use oncekey_types::{
 };
 use serde::{Deserialize, Serialize};
 
+pub use crate::apply::trial::{PlannedWrite, Trial};
 use crate::{
     ApplyFault,
-    apply::{pool_state, tlog},
+    apply::{pool_state, tlog, trial},
     command::Fetch,
     digest,
     outcome::{
-        DeviceStatus, DeviceSummary, DeviceView, PeekedBundles, PoolState, PoolSummary, ShardMeta,
-        TlogHead, TlogProof, TlogQueued, UserView,
+        DeviceStatus, DeviceSummary, DeviceView, PeekedBundles, PoolState, PoolSummary, Refusal,
+        ShardMeta, TlogHead, TlogProof, TlogQueued, UserView,
     },
     record::{
         Key, Kind, Value,
@@ -51,6 +52,8 @@ pub enum Query {
     Summary { user: UserId, device: DeviceId, now: UnixSeconds },
     /// What a shard says about itself.
     Meta(ShardId),
+    /// Whether writes would be accepted. It changes nothing.
+    Trial(Box<Trial>),
 }
 
 impl Query {
@@ -71,6 +74,7 @@ impl Query {
             | Self::User { user }
             | Self::Peek { user, .. }
             | Self::Summary { user, .. } => Some(user),
+            Self::Trial(trial) => Some(&trial.user),
             Self::Tlog(..) | Self::Meta(_) => None,
         }
     }
@@ -112,6 +116,8 @@ pub enum QueryResult {
     /// The shard owns only these hashes, and that of the user is not among them. Nodes follow this result, so their
     /// callers never see it.
     NotOwner(HashRange),
+    /// The position of the first write that would be refused, and why; `None` if all would be accepted.
+    Trial(Option<(usize, Refusal)>),
 }
 
 /// Answers `query` from `state`.
@@ -134,6 +140,7 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
         Query::Summary { user, device, now } => {
             QueryResult::Summary(summary(state, user, *device, *now)?)
         }
+        Query::Trial(writes) => QueryResult::Trial(trial::first_refusal(state, writes)?),
         Query::Tlog(_, query) => match query {
             TlogQuery::Queue { limit } => QueryResult::TlogQueue(tlog::queued(state, *limit)?),
             TlogQuery::Checkpoint => {

@@ -108,6 +108,9 @@ pub const RESTORE_PUT_MAX_BYTES: usize = 512 * 1024;
 pub const HEAD_MAX_BYTES: usize = 32 * 1024;
 /// Length of the body of an HTTP request in bytes.
 pub const BODY_MAX_BYTES: usize = 64 * 1024;
+/// Length of one imported device in bytes, as JSON. It holds a full pool of KeyPackages, and fits into a message between
+/// nodes.
+pub const IMPORT_LINE_MAX_BYTES: usize = 6 * 1024 * 1024;
 /// Length of a token in bytes. Entra lists up to 200 groups of a user, which take 11 KiB, and Keycloak all roles.
 pub const TOKEN_MAX_BYTES: usize = 28 * 1024;
 /// Verified tokens that a node caches.

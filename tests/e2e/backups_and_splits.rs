@@ -6,8 +6,9 @@ use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::Method;
 use oncekey_admin::{
-    backup::{self, Admin, Location, Manifest},
+    backup::{self, Location, Manifest},
     http::Http,
+    nodes::Admin,
 };
 use oncekey_api::{backup::Restore, header, path};
 use oncekey_client::http::Connector;

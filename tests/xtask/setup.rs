@@ -30,7 +30,11 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("xfs_io", "xfsprogs"),
     ("mount", "mount"),
     ("setsid", "util-linux"),
+    ("setpriv", "util-linux"),
     ("lsof", "lsof"),
+    // Debian keeps the server's own programs out of the path.
+    ("pg_ctlcluster", "postgresql"),
+    ("psql", "postgresql"),
     ("node", "nodejs"),
     ("npm", "npm"),
     ("python3", "python3-venv"),

@@ -11,7 +11,6 @@
 //!
 //! Each user's data is consistent; different files may be from different times.
 
-mod admin;
 mod frames;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -23,7 +22,6 @@ mod retention;
 mod take;
 mod verify;
 
-pub use admin::{Admin, AdminError};
 pub use frames::StreamError;
 pub use location::{Location, LocationError};
 pub use manifest::{BackupFile, Manifest, ManifestError};

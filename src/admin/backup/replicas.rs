@@ -5,7 +5,7 @@
 use oncekey_api::{backup::Replica, path};
 use oncekey_types::HashRange;
 
-use crate::backup::admin::{Admin, UserStream};
+use crate::nodes::{Admin, UserStream};
 
 /// Replicas, each with the node that has it.
 pub(crate) struct Replicas<Node = Admin>(Vec<(Node, Replica)>);

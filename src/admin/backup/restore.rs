@@ -11,11 +11,13 @@ use oncekey_api::{
 use oncekey_client::OperatorKeyPair;
 use oncekey_types::{Epoch, TimestampMs};
 
-use crate::backup::{
-    admin::{Admin, AdminError},
-    location::Location,
-    manifest::{BackupFile, Manifest},
-    verify::{VerifyError, read_file},
+use crate::{
+    backup::{
+        location::Location,
+        manifest::{BackupFile, Manifest},
+        verify::{VerifyError, read_file},
+    },
+    nodes::{Admin, AdminError},
 };
 
 #[derive(Debug, thiserror::Error)]

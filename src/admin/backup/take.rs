@@ -6,12 +6,14 @@ use oncekey_state_machine::BackupTotals;
 use oncekey_types::{BackupId, ByteString, HashRange, TimestampMs};
 use tokio::io::AsyncWriteExt as _;
 
-use crate::backup::{
-    admin::{Admin, AdminError, UserStream},
-    frames::{Frames, Summary},
-    location::Location,
-    manifest::{BackupFile, FORMAT, Manifest, ManifestError},
-    replicas::Replicas,
+use crate::{
+    backup::{
+        frames::{Frames, Summary},
+        location::Location,
+        manifest::{BackupFile, FORMAT, Manifest, ManifestError},
+        replicas::Replicas,
+    },
+    nodes::{Admin, AdminError, UserStream},
 };
 
 /// Attempts per file: a node may stop while it streams.

@@ -26,6 +26,7 @@ struct State {
 }
 
 impl Progress {
+    /// `length` is zero if it is unknown.
     pub fn new(what: &'static str, length: usize) -> Self {
         let state = State { done: 0, last_line: Instant::now() };
         Self { what, length, state: Arc::new(Mutex::new(state)) }
@@ -34,7 +35,10 @@ impl Progress {
     pub fn advance(&self, by: usize) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.done += by;
-        let text = format!("{}: {} of {}", self.what, state.done, self.length);
+        let text = match self.length {
+            0 => format!("{}: {}", self.what, state.done),
+            length => format!("{}: {} of {length}", self.what, state.done),
+        };
         if !show(&text) && state.last_line.elapsed() >= LINE_INTERVAL {
             state.last_line = Instant::now();
             output::warn(text);

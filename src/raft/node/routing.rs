@@ -70,6 +70,7 @@ pub(crate) fn shards_for<'a>(
         | Query::User { user }
         | Query::Peek { user, .. }
         | Query::Summary { user, .. } => Ok(possible_owners(groups, UserHash::of(user))),
+        Query::Trial(trial) => Ok(possible_owners(groups, UserHash::of(&trial.user))),
     }
 }
 

@@ -18,7 +18,7 @@ use super::{
     verifier::Verifier,
 };
 use crate::{
-    config::{Auth, Config},
+    config::{Auth, Config, auth::DeviceAuth},
     http::extract::{on_behalf_of, single_header},
     limits::{
         addresses::ClientAddress,
@@ -61,6 +61,11 @@ impl Authenticator {
     /// Says why the node has no keys of the issuer at all, if so. It then refuses every token.
     pub(crate) fn missing_keys(&self) -> Option<KeyTrouble> {
         self.key_trouble().filter(|trouble| !trouble.has_keys)
+    }
+
+    /// Whether a device without an authentication key can do nothing.
+    pub(crate) fn requires_signatures(&self) -> bool {
+        matches!(self, Self::Required(verifier) if verifier.settings.devices == DeviceAuth::Signature)
     }
 
     pub(crate) fn limits(&self) -> &[Arc<RateLimit>] {

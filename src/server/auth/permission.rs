@@ -186,7 +186,7 @@ pub(crate) struct StoredRegistration {
     /// The number and digest of the device's last write, by which a retry is recognized.
     pub(crate) last_write: WriteTag,
     /// The request that registered it.
-    pub(super) registered_with: WriteTag,
+    pub(crate) registered_with: WriteTag,
     /// Whether it was read linearizably or from the state of the leader. If not, it may have been replaced long ago.
     is_current: bool,
 }

@@ -61,7 +61,7 @@ pub(crate) struct Verifier {
     pub(super) limits: [Arc<RateLimit>; 4],
     node: Node,
     me: NodeId,
-    settings: Box<auth::Tokens>,
+    pub(super) settings: Box<auth::Tokens>,
     http: Http,
 }
 

@@ -15,6 +15,7 @@ pub(crate) mod devices;
 pub(crate) mod events;
 #[cfg(feature = "failpoints")]
 pub(crate) mod failpoints;
+pub(crate) mod import;
 mod many;
 pub(crate) mod metrics;
 pub(crate) mod reports;

@@ -299,7 +299,7 @@ fn listed_device(listed: &ListedDevice) -> command::ListedDevice {
 }
 
 /// Puts `parent` in front of the pointer of `problem`.
-fn prefix_pointer(parent: &str, mut problem: Problem) -> Problem {
+pub(super) fn prefix_pointer(parent: &str, mut problem: Problem) -> Problem {
     problem.extensions.pointer.get_or_insert_default().insert_str(0, parent);
     problem
 }

@@ -5,6 +5,7 @@
 //! A check that depends on what is stored does not belong here, but in the state machine.
 
 pub(crate) mod check;
+pub(crate) mod import;
 pub(crate) mod key_package;
 mod libsignal;
 mod mls;

@@ -168,7 +168,8 @@ pub(crate) async fn read_body(
     let mut bytes = Bytes::new();
     if operation.request.is_some() {
         check_json(&head.headers)?;
-        bytes = read(body, app.http.body_max_bytes, app.http.body_timeout, as_it_comes).await?;
+        let limit = operation.body_max_bytes.unwrap_or(app.http.body_max_bytes);
+        bytes = read(body, limit, app.http.body_timeout, as_it_comes).await?;
     }
     authenticated.check_body(&bytes)?;
     afterwards.spend(bytes.len() / BODY_UNIT_BYTES)?;

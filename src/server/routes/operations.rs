@@ -9,11 +9,11 @@ use oncekey_api::{
     Code::{self, *},
     Problem, backup as backup_types, bundle, cluster as cluster_types, device,
     event::EVENT_STREAM,
-    path, report, user,
+    import as import_types, path, report, user,
 };
 use oncekey_raft::environment::MembershipChange;
 use oncekey_state_machine::command;
-use oncekey_types::key;
+use oncekey_types::{key, limits};
 use utoipa::{
     ToSchema,
     openapi::{
@@ -27,7 +27,7 @@ use crate::{
     auth::Access,
     forward::{UncheckedWrite, WriteRequest},
     handlers::{
-        admin, backup, bundles, cluster, devices, events,
+        admin, backup, bundles, cluster, devices, events, import,
         metrics::{self, CONTENT_TYPE},
         reports, restore, status_page, tlog, users,
     },
@@ -78,6 +78,8 @@ pub(crate) struct Operation {
     pub(crate) query: QueryParams,
     /// The JSON body, if it takes one.
     pub(crate) request: Option<Schemas>,
+    /// The limit of that body, if it is not `http.body_max_bytes`.
+    pub(crate) body_max_bytes: Option<usize>,
     pub(crate) reply: Reply,
     /// Its own problems. The description adds those of its path, body and authentication.
     pub(crate) codes: &'static [&'static [Code]],
@@ -126,6 +128,7 @@ const fn operation(
         to_command: None,
         query: QueryParams::None,
         request: None,
+        body_max_bytes: None,
         reply: Empty,
         codes: &[],
     }
@@ -169,6 +172,11 @@ impl Operation {
         Self { request: Some(body), ..self }
     }
 
+    /// Gives its body another limit.
+    const fn up_to(self, bytes: usize) -> Self {
+        Self { body_max_bytes: Some(bytes), ..self }
+    }
+
     const fn replies(self, reply: Reply) -> Self {
         Self { reply, ..self }
     }
@@ -182,6 +190,15 @@ impl Operation {
 const ONE_TIME_PREKEYS: &[Code] =
     &[PreKeyIdUsed, PoolFull, LimitExceeded, InvalidKey, InvalidSignature];
 const SIGNED_PREKEY: &[Code] = &[InvalidKey, InvalidSignature, InvalidValidity];
+const IMPORT: &[Code] = &[
+    ImportConflict,
+    EpochChanged,
+    TooManyDevices,
+    SignatureMissing,
+    NotReady,
+    NoQuorum,
+    Overloaded,
+];
 const DEVICE_LIST: &[Code] = &[
     DeviceListOutOfOrder,
     DeviceListBrokenChain,
@@ -400,4 +417,17 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .does("Finish the restore. The cluster serves clients from then on.")
         .replies(Json(json::<backup_types::Restored>))
         .or(&[&[ClusterNotNew, EpochChanged, NoQuorum]]),
+    operation(Post, path::IMPORT, "import_device", handler!(import::import))
+        .does("Import a device and its keys from another prekey server.")
+        .forwarded(Write(boxed!(import::import_command)))
+        .takes(json::<import_types::Device>)
+        .up_to(limits::IMPORT_LINE_MAX_BYTES)
+        .replies(Json(json::<import_types::Imported>))
+        .or(&[IMPORT, ONE_TIME_PREKEYS, SIGNED_PREKEY]),
+    operation(Post, path::IMPORT_DRY_RUN, "import_dry_run", handler!(import::dry_run))
+        .does("Check whether a device would be imported. Changes nothing.")
+        .takes(json::<import_types::Device>)
+        .up_to(limits::IMPORT_LINE_MAX_BYTES)
+        .replies(Json(json::<import_types::Imported>))
+        .or(&[IMPORT, ONE_TIME_PREKEYS, SIGNED_PREKEY]),
 ];

@@ -27,6 +27,7 @@
 //!   so a late duplicate of an old registration does not replace a newer one. These are not ordered
 //!   by `seq`, because a device that lost its state does not know it. But once a device was removed,
 //!   the same keys need a higher `seq` under its number, so that a late duplicate does not bring it back.
+//! - **Imported devices** are registered like any other, but never under a number that the user has had.
 //! - **Removals** name a registration. One that is gone was removed by an earlier attempt.
 //! - **Ownership.** A shard first checks that it owns the command's user, and refuses otherwise. See `split`.
 //! - **Epochs.** See `restore`.
@@ -49,6 +50,7 @@ mod restore;
 mod rights;
 mod split;
 pub(crate) mod tlog;
+pub(crate) mod trial;
 mod used_ids;
 mod used_keys;
 mod write;

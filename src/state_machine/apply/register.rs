@@ -62,6 +62,10 @@ impl<S: StateRead> Machine<'_, S> {
         let follows = previous.as_ref().filter(|_| command.follows.is_some());
         self.may_register(command, &account, follows.map(|(device, _)| device))?;
         let mut former = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
+        // A later export may have other keys for the device, so only its number tells.
+        if command.by.token == Token::Import && former.may_have(command.device) {
+            return Err(Refusal::ImportOfFormerDevice.into());
+        }
         check::jump(command.tag.seq.0, 0, SEQ_JUMP_MAX)?;
         if command.follows.is_none()
             && let Some(last) = former.last_seq(installation(command))

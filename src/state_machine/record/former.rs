@@ -23,9 +23,16 @@ pub(crate) struct FormerDevices {
     /// The last `seq` of each installation. A registration without a higher one is a late duplicate.
     seqs: Vec<(InstallationTag, Seq)>,
     ids: Vec<(OwnerTag, UsedIds)>,
+    /// A bit for each device number, modulo 128. Unlike the lists, it never loses a device.
+    numbers: u128,
 }
 
 impl FormerDevices {
+    /// Whether a registration under this number may have ended. That is exact for the numbers of libsignal.
+    pub(crate) fn may_have(&self, device: DeviceId) -> bool {
+        self.numbers & bit(device) != 0
+    }
+
     pub(crate) fn last_seq(&self, installation: InstallationTag) -> Option<Seq> {
         self.seqs.iter().find(|(tag, _)| *tag == installation).map(|(_, seq)| *seq)
     }
@@ -39,6 +46,7 @@ impl FormerDevices {
     /// With a stolen token, a thief can write under the keys of a device that uses tokens, and use up its ids and
     /// sequence numbers. So such amounts are forgotten, and only the hashes of used keys protect.
     pub(crate) fn remember(&mut self, device: DeviceId, record: &Device) {
+        self.numbers |= bit(device);
         let signs = Authentication::of(&record.authentication_key) == Authentication::Signatures;
         let (installation, seq) = (record.installation, record.last_tag.seq);
         if signs || seq <= TOKEN_DEVICE_SEQ_MAX {
@@ -65,6 +73,10 @@ impl FormerDevices {
     pub(crate) fn forget_keys(&mut self) {
         self.ids.iter_mut().for_each(|(_, ids)| ids.first_key = None);
     }
+}
+
+fn bit(device: DeviceId) -> u128 {
+    1 << (device.0 % u128::BITS)
 }
 
 impl BincodeValue for FormerDevices {

@@ -14,7 +14,7 @@ use crate::support::{Device, Fixture, Request, World};
 const OTHER: NodeId = NodeId(2);
 
 /// The command that the node derives from a forwarded write, or the code of its refusal.
-async fn write(node: &Fixture, request: &Request) -> Result<Command, String> {
+pub(crate) async fn write(node: &Fixture, request: &Request) -> Result<Command, String> {
     let command = node.raft.environment().requests.command(encoded(request).into(), OTHER).await;
     command.map_err(|refusal| refusal.code)
 }

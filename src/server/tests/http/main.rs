@@ -13,6 +13,7 @@ mod fairness;
 mod forward;
 mod health;
 mod hostile;
+mod import;
 mod key_server;
 mod limits;
 mod metrics;

@@ -5,6 +5,7 @@ mod counters;
 mod exhaustive;
 mod expiry;
 mod ids;
+mod import;
 mod invariants;
 mod kinds;
 mod largest;

@@ -43,6 +43,8 @@ pub(super) struct User {
     registrations: u32,
     /// The last `seq` of each installation that has ended.
     former_seqs: BTreeMap<Vec<u8>, Seq>,
+    /// The numbers of the registrations that have ended.
+    former_numbers: Vec<DeviceId>,
     /// What ended registrations have uploaded, by their number and identity key.
     former_ids: BTreeMap<(Vec<u8>, PreKeyKind), Uploads>,
     /// The public keys of all uploads.
@@ -294,6 +296,7 @@ impl Model {
     pub(super) fn answer(&self, query: &Query) -> QueryResult {
         let known = |user: &UserId| self.users.get(user).filter(|user| !user.devices.is_empty());
         match query {
+            Query::Trial(_) => unreachable!("a trial is compared with its writes, in `import`"),
             Query::Meta(_) => unreachable!("the model has only one shard"),
             Query::Status { user, device, kind, .. } => {
                 let device = known(user).and_then(|user| user.devices.get(device));

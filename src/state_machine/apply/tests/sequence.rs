@@ -483,7 +483,7 @@ const EXPECTED_OUTCOMES: &str = "\
     what: Devices, DeviceListOutOfOrder, DeviceListBrokenChain, DeviceListOtherAccount, \
     IdempotencyKeyReused, withheld: true, withheld: false, registration: RegistrationId(3), \
     a restore, OtherEpoch, valid_from: Some, AccountSigns, AccountUsesTokens, OtherSigner, \
-    BothKeysChanged, TokenRequired, FirstListByNewerDevice, RemovalNotAllowed";
+    BothKeysChanged, TokenRequired, FirstListByNewerDevice, RemovalNotAllowed, ImportOfFormerDevice";
 
 /// Every run with splits must produce each of these.
 const EXPECTED_WITH_SPLITS: &str = "\

@@ -125,7 +125,7 @@ impl Device {
     }
 
     /// A KeyPackage (RFC 9420, section 10) whose credential fills it.
-    fn largest_key_package(&mut self, suite: u8) -> ByteString {
+    pub(crate) fn largest_key_package(&mut self, suite: u8) -> ByteString {
         let vector = |bytes: &[u8]| {
             let length = (u16::try_from(bytes.len()).unwrap() | 0x4000).to_be_bytes();
             [&length[usize::from(bytes.len() < 0x40)..], bytes].concat()
@@ -189,7 +189,7 @@ impl Device {
         key::SignedPreKey { id, key, created, expires, signature, kem: Some(kem) }
     }
 
-    fn prekeys(&mut self, number: u32) -> Vec<key::OneTimePreKey> {
+    pub(crate) fn prekeys(&mut self, number: u32) -> Vec<key::OneTimePreKey> {
         let (first, owner) = (self.next_prekey, self.owner());
         self.next_prekey += number;
         let prekey = |id| {

@@ -41,6 +41,9 @@ impl Model {
         user.may_register(command)?;
         let mut after = user.clone();
         old.iter().for_each(|old| after.remember(old));
+        if command.by.token == Token::Import && user.former_numbers.contains(&command.device) {
+            return Err(Refusal::ImportOfFormerDevice);
+        }
         if let Some(&last) = user.former_seqs.get(&used::installation(command))
             && command.follows.is_none()
             && command.tag.seq <= last

@@ -3,6 +3,10 @@
 
 use std::{
     fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -42,11 +46,14 @@ pub enum AdminError {
     Refused { endpoint: String, problem: Problem },
 }
 
-/// Retries the requests of backup and restore, each of which [`Http`] sends once.
+/// Retries the requests of backup, restore and import, each of which [`Http`] sends once.
 #[derive(Clone)]
 pub struct Admin {
     http: Http,
     endpoints: Vec<String>,
+    /// The position of the endpoint that has answered last. It is tried first, so that a node that hangs delays only
+    /// one request.
+    first: Arc<AtomicUsize>,
     timeout: Duration,
 }
 
@@ -84,7 +91,7 @@ impl Admin {
         });
         let endpoints = endpoints.collect::<Result<_, _>>()?;
         let http = Http::reusing_connections(connector, REQUEST_TIMEOUT);
-        Ok(Self { http, endpoints, timeout })
+        Ok(Self { http, endpoints, first: Arc::default(), timeout })
     }
 
     /// Sends `value` in the header `authorization` of every request.
@@ -106,8 +113,15 @@ impl Admin {
         self.endpoints.iter().map(|endpoint| Self {
             http: self.http.clone(),
             endpoints: vec![endpoint.clone()],
+            first: Arc::default(),
             timeout: Duration::ZERO,
         })
+    }
+
+    /// A client for each of the nodes, which asks that node first.
+    pub(crate) fn beginning_at_each_node(&self) -> impl Iterator<Item = Self> {
+        (0..self.endpoints.len())
+            .map(|first| Self { first: Arc::new(first.into()), ..self.clone() })
     }
 
     /// Has the cluster record that `backup` is complete.
@@ -134,7 +148,15 @@ impl Admin {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, AdminError> {
-        let body = serde_json::to_vec(body).unwrap_or_default().into();
+        self.post_json(path, serde_json::to_vec(body).unwrap_or_default().into()).await
+    }
+
+    /// Posts a body that is JSON already.
+    pub(crate) async fn post_json<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: Bytes,
+    ) -> Result<T, AdminError> {
         self.retry(Method::POST, path, ("application/json", body), async |response| {
             self.http.read(response).await?.parse()
         })
@@ -158,7 +180,9 @@ impl Admin {
         let started = Instant::now();
         loop {
             let mut last = (String::new(), String::new());
-            for endpoint in &self.endpoints {
+            let in_turn = self.endpoints.iter().enumerate().cycle();
+            let first = self.first.load(Ordering::Relaxed);
+            for (position, endpoint) in in_turn.skip(first).take(self.endpoints.len()) {
                 let request = Request::builder()
                     .method(method.clone())
                     .uri(format!("{endpoint}{path}"))
@@ -172,7 +196,10 @@ impl Admin {
                     }
                 };
                 match result {
-                    Ok(answer) => return Ok(answer),
+                    Ok(answer) => {
+                        self.first.store(position, Ordering::Relaxed);
+                        return Ok(answer);
+                    }
                     Err(reason) => last = (endpoint.clone(), format!("{reason:#}")),
                 }
             }

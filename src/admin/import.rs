@@ -1,0 +1,174 @@
+//! Imports a file with one device in each line, as `docs/import.md` describes it.
+//!
+//! Nothing is remembered here: the nodes recognize what they have imported before. So an import is resumed by running
+//! it again. They also make all checks, and get each line as it is.
+
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    io::{self, BufRead, Read as _},
+    thread,
+};
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use oncekey_api::{Code, Problem, import::Imported, path};
+use oncekey_types::limits::IMPORT_LINE_MAX_BYTES;
+use serde::Deserialize;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::nodes::{Admin, AdminError};
+
+/// An admin listener takes 32 connections. This leaves some to probes and operators, even if a node also gets the
+/// requests of one that is down.
+const REQUESTS_PER_NODE: usize = 12;
+/// Lines that wait for each concurrent request. The devices of a user usually follow each other, and must not hold up
+/// the other requests.
+const QUEUED_LINES: usize = 4;
+
+/// Why an import has stopped before the end of its file.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    #[error("cannot read the file: {0}")]
+    Read(io::Error),
+    #[error("line {line}: {reason}")]
+    Nodes { line: u64, reason: AdminError },
+}
+
+/// What has become of a line.
+#[derive(Debug)]
+pub struct LineReport {
+    /// Its number, from 1.
+    pub number: u64,
+    /// Its length in the file.
+    pub bytes: usize,
+    pub result: Result<Imported, Problem>,
+}
+
+struct Line {
+    number: u64,
+    bytes: usize,
+    /// None if it is too long.
+    text: Option<Bytes>,
+}
+
+/// Imports the lines of `file`, or only checks them, and calls `report` for each one that is not blank. Lines of the
+/// same user are sent in their order, and others concurrently.
+///
+/// A refused line does not stop the import. It fails if the file cannot be read, if no node answers, or if the nodes
+/// refuse the operator.
+pub async fn import(
+    admin: &Admin,
+    file: impl BufRead + Send + 'static,
+    is_dry_run: bool,
+    report: impl Fn(LineReport),
+) -> Result<(), ImportError> {
+    let path = if is_dry_run { path::IMPORT_DRY_RUN } else { path::IMPORT };
+    let (mut queues, mut senders, report) = (Vec::new(), Vec::new(), &report);
+    for admin in (0..REQUESTS_PER_NODE).flat_map(|_| admin.beginning_at_each_node()) {
+        let (queue, mut lines) = mpsc::channel::<Line>(QUEUED_LINES);
+        queues.push(queue);
+        senders.push(async move {
+            while let Some(Line { number, bytes, text }) = lines.recv().await {
+                let result = send(&admin, path, text).await;
+                let result =
+                    result.map_err(|reason| ImportError::Nodes { line: number, reason })?;
+                report(LineReport { number, bytes, result });
+            }
+            Ok(())
+        });
+    }
+    // It is no task of the runtime, which would wait for it at its end, even while a pipe is silent.
+    let (done, read) = oneshot::channel();
+    thread::spawn(move || done.send(distribute(file, &queues)));
+    try_join_all(senders).await?;
+    read.await.map_err(io::Error::other).flatten().map_err(ImportError::Read)
+}
+
+/// Puts each line into the queue of its user, until the file ends or nobody takes lines any more.
+fn distribute(mut file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Result<()> {
+    #[derive(Deserialize, Hash)]
+    struct Owner {
+        user: String,
+    }
+    let hasher = RandomState::new();
+    for number in 1.. {
+        let Some(line) = read_line(&mut file, number)? else { break };
+        let text = line.text.as_deref();
+        if text.is_some_and(|text| text.trim_ascii().is_empty()) {
+            continue;
+        }
+        // A node will say what is wrong with a line that has no user.
+        let owner = text.and_then(|text| serde_json::from_slice::<Owner>(text).ok());
+        let place = hasher.hash_one(owner) % queues.len() as u64;
+        if queues[usize::try_from(place).unwrap_or_default()].blocking_send(line).is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Reads the next line, and passes over the rest of one that is too long.
+fn read_line(file: &mut impl BufRead, number: u64) -> io::Result<Option<Line>> {
+    let mut text = Vec::new();
+    let mut bytes = file.take(IMPORT_LINE_MAX_BYTES as u64 + 1).read_until(b'\n', &mut text)?;
+    let is_too_long = text.pop_if(|last| *last == b'\n').is_none() && bytes > IMPORT_LINE_MAX_BYTES;
+    if is_too_long {
+        bytes += file.skip_until(b'\n')?;
+    }
+    Ok((bytes > 0).then(|| Line { number, bytes, text: (!is_too_long).then(|| text.into()) }))
+}
+
+/// The inner error refuses only this line.
+async fn send(
+    admin: &Admin,
+    path: &str,
+    text: Option<Bytes>,
+) -> Result<Result<Imported, Problem>, AdminError> {
+    let Some(text) = text else {
+        let detail =
+            format!("the line has more than {IMPORT_LINE_MAX_BYTES} bytes; export fewer keys");
+        return Ok(Err(Problem::new(Code::BodyTooLarge, detail)));
+    };
+    match admin.post_json(path, text).await {
+        Err(AdminError::Refused { problem, .. })
+            if matches!(problem.code.status(), 400 | 409 | 413 | 422) =>
+        {
+            Ok(Err(problem))
+        }
+        answer => answer.map(Ok),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn distributed(file: &str, queues: usize) -> Vec<Vec<Line>> {
+        let (queues, lines): (Vec<_>, Vec<_>) = (0..queues).map(|_| mpsc::channel(1000)).unzip();
+        distribute(file.as_bytes(), &queues).unwrap();
+        let all = |mut lines: mpsc::Receiver<Line>| {
+            Vec::from_iter(std::iter::from_fn(|| lines.try_recv().ok()))
+        };
+        lines.into_iter().map(all).collect()
+    }
+
+    #[test]
+    fn the_lines_of_a_user_stay_in_one_queue_and_in_their_order() {
+        let file =
+            String::from_iter((0..300).map(|it| format!("{{\"user\":\"u{}\"}}\n", it % 100)));
+        let queues = distributed(&file, 4);
+        for queue in &queues {
+            let numbers = Vec::from_iter(queue.iter().map(|line| line.number));
+            assert!(!numbers.is_empty() && numbers.is_sorted());
+            assert!(numbers.iter().all(|it| numbers.contains(&((it + 99) % 300 + 1))));
+        }
+    }
+
+    #[test]
+    fn long_and_blank_lines_do_not_shift_the_numbers_of_later_ones() {
+        let longest = "x".repeat(IMPORT_LINE_MAX_BYTES);
+        let lines = distributed(&format!("{longest}\n{longest}yz\n\r\nlast"), 1).remove(0);
+        let found = lines.iter().map(|line| (line.number, line.text.as_ref().map(Bytes::len)));
+        assert_eq!(Vec::from_iter(found), [(1, Some(longest.len())), (2, None), (4, Some(4))]);
+    }
+}

@@ -1,0 +1,73 @@
+//! `oncekey import`.
+
+use std::{cell::Cell, fs::File, io::BufReader, path::PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::{Args, ValueHint};
+use oncekey_admin::import::{LineReport, import};
+use oncekey_api::{Problem, import::Imported};
+use oncekey_cli::{output, progress::Progress};
+
+use crate::{credentials::Nodes, exit::LinesRefused};
+
+/// Import devices and their keys from another prekey server.
+///
+/// The file has one device in each line, as JSON. The other server must have stopped handing out these
+/// keys for good. Each refused line is printed with its number, the item and the reason, and the import
+/// goes on. To resume an interrupted import, run the command again: it never brings back a key or a
+/// device, and changes no device that the cluster has. See docs/import.md.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  oncekey import --dry-run devices.jsonl
+  oncekey import devices.jsonl --admin https://10.0.0.1:9080,https://10.0.0.2:9080 \\
+    --ca ca.pem --token-file operator.jwt > refused.txt
+
+The exit code is 5 if the whole file was read and some lines were refused.")]
+pub(crate) struct Arguments {
+    /// The file, or a pipe such as /dev/stdin.
+    #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
+    file: PathBuf,
+    /// Check the keys of each line, and its conflicts with what the cluster has, but change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
+    let Arguments { file, dry_run, nodes } = arguments;
+    let admin = nodes.open()?;
+    let file = File::open(file).with_context(|| format!("cannot open {}", file.display()))?;
+    let progress = Progress::new("bytes done", usize::try_from(file.metadata()?.len())?);
+    let [new, earlier, refused] = [const { Cell::new(0u64) }; 3];
+    let report = |LineReport { number, bytes, result }| {
+        let count = match result {
+            Ok(Imported { repeated: false }) => &new,
+            Ok(Imported { repeated: true }) => &earlier,
+            Err(problem) => {
+                progress.finish();
+                output::line(refusal(number, &problem));
+                &refused
+            }
+        };
+        count.update(|count| count + 1);
+        progress.advance(bytes);
+    };
+    let result = import(&admin, BufReader::with_capacity(1 << 20, file), *dry_run, report).await;
+    progress.finish();
+    let [new, earlier, refused] = [new, earlier, refused].map(Cell::into_inner);
+    let verb = if *dry_run { "would be imported" } else { "imported" };
+    output::warn(format_args!(
+        "devices: {new} {verb}, {earlier} imported before, {refused} refused"
+    ));
+    result.context("the import has stopped; run it again to go on")?;
+    ensure!(refused == 0, LinesRefused);
+    Ok(())
+}
+
+/// A reason may quote the file, so its control characters are replaced.
+fn refusal(number: u64, problem: &Problem) -> String {
+    let item = problem.extensions.pointer.as_deref().unwrap_or("/");
+    format!("line {number}: {item}: {problem}").replace(char::is_control, " ")
+}

@@ -1,0 +1,173 @@
+//! Imports a device from another prekey server, with the commands of a device's own writes.
+//!
+//! A request has the whole device, and [`Plan`] splits it into writes. All of them are checked and tried before the
+//! first is committed, so a device that is refused leaves nothing behind. A dry run ends there.
+//!
+//! A request may come again at any time, and concurrently with the device's own writes. These rules make that safe:
+//!
+//! - The registration follows none, so it replaces none. The state machine also refuses it if the user has had a device
+//!   with this number, or was erased.
+//! - An upload is derived only if the device's last write is the one before it in the plan, and it has the very next
+//!   `seq`. If anything is written in between, that `seq` is used up, and the state machine refuses the upload. So no
+//!   part is uploaded twice, and none after the device has taken over.
+
+use std::sync::Arc;
+
+use axum::{Json, extract::State};
+use oncekey_api::{Code, Problem, import::Imported};
+use oncekey_state_machine::query::{PlannedWrite, Query, QueryResult, Trial};
+use oncekey_types::RegistrationId;
+
+use crate::{
+    app::App,
+    auth::StoredRegistration,
+    forward::{UncheckedWrite, WriteRequest, commit},
+    http::{
+        extract::parse_json,
+        reply::{Rejection, at, internal, unanswered},
+    },
+    keys::import::Plan,
+};
+
+type Shared = State<Arc<App>>;
+
+/// The next write of an import that is not complete.
+#[derive(Clone, Copy)]
+struct Next {
+    position: usize,
+    /// None before the first write.
+    registration: Option<RegistrationId>,
+}
+
+pub(crate) async fn import(
+    State(app): Shared,
+    request: WriteRequest,
+) -> Result<Json<Imported>, Rejection> {
+    let plan = plan(&app, &request).await?;
+    let Some(first) = read_progress(&app, &plan).await? else {
+        return Ok(Json(Imported { repeated: true }));
+    };
+    let writes = try_writes(&app, &plan, first).await?;
+    for _ in &writes {
+        let write = UncheckedWrite::new(plan.user(), async {
+            let Next { position, registration } = next_at_leader(&app, &plan).await?;
+            let write = position.checked_sub(first.position).and_then(|it| writes.get(it));
+            Ok(write.ok_or_else(changed)?.clone().command(registration))
+        });
+        commit(&app, write, &request).await.map_err(|problem| match problem.code {
+            // The trial has passed, so somebody else has written since.
+            Code::StaleSeq
+            | Code::RegistrationChanged
+            | Code::UnknownUser
+            | Code::UnknownDevice
+            | Code::SignatureMissing => changed(),
+            _ => problem,
+        })?;
+    }
+    // The leader has chosen each write, so only the state shows that none is left.
+    match read_progress(&app, &plan).await? {
+        None => Ok(Json(Imported { repeated: false })),
+        Some(_) => Err(changed().into()),
+    }
+}
+
+/// Derives the next write of an import, on a leader to which another node has forwarded the request.
+pub(crate) async fn import_command<'a>(
+    app: &'a App,
+    request: &WriteRequest,
+) -> Result<UncheckedWrite<'a>, Problem> {
+    let plan = plan(app, request).await?;
+    Ok(UncheckedWrite::new(plan.user(), async move {
+        let Next { position, registration } = next_at_leader(app, &plan).await?;
+        Ok(checked_write(app, &plan, position).await?.command(registration))
+    }))
+}
+
+pub(crate) async fn dry_run(
+    State(app): Shared,
+    request: WriteRequest,
+) -> Result<Json<Imported>, Rejection> {
+    let plan = plan(&app, &request).await?;
+    let next = read_progress(&app, &plan).await?;
+    if let Some(first) = next {
+        try_writes(&app, &plan, first).await?;
+    }
+    Ok(Json(Imported { repeated: next.is_none() }))
+}
+
+async fn plan(app: &App, request: &WriteRequest) -> Result<Arc<Plan>, Problem> {
+    // An admin listener on loopback asks for no token. Then any node could make up a device for any user.
+    app.authenticator.operator(&request.head).await?;
+    app.check_restored()?;
+    if app.authenticator.requires_signatures() {
+        let detail = "imported devices cannot sign their requests; set auth.devices = \"token\" on all nodes";
+        return Err(Problem::new(Code::SignatureMissing, detail));
+    }
+    let body = request.body.clone();
+    app.json.run(body.len(), move || Plan::new(parse_json(&body)?).map(Arc::new)).await
+}
+
+/// Checks the keys of the writes from `first` on, and tries them on the state of the leader.
+async fn try_writes(
+    app: &App,
+    plan: &Arc<Plan>,
+    first: Next,
+) -> Result<Vec<PlannedWrite>, Problem> {
+    let (wall, mut writes) = (app.now(), Vec::new());
+    // One by one, so that the uploads of devices need not wait for a whole import.
+    for position in first.position..plan.len() {
+        writes.push(checked_write(app, plan, position).await?);
+    }
+    let (user, policy, registration) = (plan.user(), app.policy, first.registration);
+    let query =
+        Query::Trial(Trial { user, wall, policy, registration, writes: writes.clone() }.into());
+    let read = app.node.query(&query, app.write_deadline()).await;
+    let QueryResult::Trial(refused) = read.map_err(|error| unanswered(&error))?.answer else {
+        return Err(internal());
+    };
+    let Some((position, refusal)) = refused else { return Ok(writes) };
+    // An earlier attempt of the same request may still be running.
+    if read_progress(app, plan).await?.is_none_or(|now| now.position != first.position) {
+        return Err(changed());
+    }
+    Err(plan.explain(first.position + position, refusal))
+}
+
+async fn checked_write(
+    app: &App,
+    plan: &Arc<Plan>,
+    position: usize,
+) -> Result<PlannedWrite, Problem> {
+    let (plan, now) = (Arc::clone(plan), app.now().to_seconds());
+    // Whatever its size, it waits for a blocking thread, because many imports run at once.
+    app.verify(usize::MAX, plan.signatures(position), move || plan.write(position, now)).await
+}
+
+/// Reads linearizably what is left of the import.
+async fn read_progress(app: &App, plan: &Plan) -> Result<Option<Next>, Problem> {
+    let (user, device) = (&plan.given.user, plan.given.device);
+    progress(plan, StoredRegistration::read(&app.node, user, device, app.write_deadline()).await?)
+}
+
+/// The next write by the leader's own state, which saves a round trip. If that state is old, the write is refused.
+async fn next_at_leader(app: &App, plan: &Plan) -> Result<Next, Problem> {
+    let local =
+        StoredRegistration::read_local(&app.node, &plan.given.user, plan.given.device).await;
+    progress(plan, local).ok().flatten().ok_or_else(changed)
+}
+
+/// None if all keys are imported, or if the imported device has written since.
+fn progress(plan: &Plan, stored: Option<StoredRegistration>) -> Result<Option<Next>, Problem> {
+    let Some(stored) = stored else { return Ok(Some(Next { position: 0, registration: None })) };
+    if stored.registered_with != plan.tag(0) {
+        let detail = "the device has registered itself, or was imported with other keys; it keeps the keys that it has";
+        return Err(Problem::with(Code::ImportConflict, detail, at("/device")));
+    }
+    let position = (1..plan.len()).find(|next| plan.tag(next - 1) == stored.last_write);
+    Ok(position.map(|position| Next { position, registration: Some(stored.registration) }))
+}
+
+/// The next attempt begins with the new state, and finds out what that means.
+fn changed() -> Problem {
+    Problem::new(Code::NotReady, "the device has changed while it was imported; send it again")
+}

@@ -1,0 +1,80 @@
+//! Tries writes on a copy of the state, so that a dry run is judged by the same rules as the writes themselves.
+
+use std::collections::HashMap;
+
+use oncekey_types::{LogIndex, RegistrationId, TimestampMs, UserId};
+use serde::{Deserialize, Serialize};
+
+use super::{Bounds, IdempotencyIndex, Machine, overlay::Overlay};
+use crate::{
+    ApplyFault,
+    command::{AddOneTimePreKeys, Command, Policy, Register},
+    outcome::{Outcome, Refusal},
+    record::{idempotency::IdempotencyRecord, meta::MetaKey},
+    state::StateRead,
+};
+
+/// Writes of one device that are to be tried in order.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Trial {
+    pub user: UserId,
+    /// As in a [`Batch`](crate::command::Batch).
+    pub wall: TimestampMs,
+    pub policy: Policy,
+    /// The device's registration, unless the first write makes it.
+    pub registration: Option<RegistrationId>,
+    pub writes: Vec<PlannedWrite>,
+}
+
+/// A write that is planned before the registration of its device is known.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum PlannedWrite {
+    Register(Box<Register>),
+    /// Its `registration` is replaced.
+    Upload(AddOneTimePreKeys),
+}
+
+impl PlannedWrite {
+    /// The command for a device that has this `registration` by now.
+    pub fn command(self, registration: Option<RegistrationId>) -> Command {
+        match self {
+            Self::Register(register) => Command::Register(register),
+            Self::Upload(upload) => Command::AddOneTimePreKeys(AddOneTimePreKeys {
+                registration: registration.unwrap_or(upload.registration),
+                ..upload
+            }),
+        }
+    }
+}
+
+/// The position of the first write that would be refused, and why.
+pub(crate) fn first_refusal(
+    state: &impl StateRead,
+    trial: &Trial,
+) -> Result<Option<(usize, Refusal)>, ApplyFault> {
+    let mut records = Overlay::new(state, 0);
+    let meta = records.read(&MetaKey)?.unwrap_or_default();
+    // Only fetches use the idempotency records, and there are none here.
+    let (tags, taken) = (Vec::new(), Vec::new());
+    let mut machine = Machine {
+        records,
+        meta,
+        policy: trial.policy,
+        wall: trial.wall,
+        bounds: &Bounds::STANDARD,
+        idempotency_index: &mut IdempotencyIndex::default(),
+        is_awaited: true,
+        record: IdempotencyRecord { expires: meta.time, tags, taken, index: LogIndex(0) },
+        retried: HashMap::new(),
+        observations: Vec::new(),
+    };
+    let mut registration = trial.registration;
+    for (position, write) in trial.writes.iter().enumerate() {
+        match machine.apply(&write.clone().command(registration))? {
+            Outcome::Refused(refusal) => return Ok(Some((position, refusal))),
+            Outcome::Registered(registered) => registration = Some(registered.registration),
+            _ => {}
+        }
+    }
+    Ok(None)
+}
