@@ -23,8 +23,8 @@ mod load_balancer;
 mod logins;
 mod membership;
 mod moved;
+mod openmls;
 mod operator;
-mod other_clients;
 mod other_keys;
 mod proxies;
 mod quorum_lost;
@@ -41,6 +41,7 @@ mod threat_model;
 mod tls;
 mod transparency;
 mod two_terminals;
+mod typescript;
 #[cfg(target_os = "linux")]
 mod upgraded;
 mod whole_job;

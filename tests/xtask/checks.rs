@@ -5,7 +5,7 @@
 
 use std::{fs, path::Path};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::{
     not_run::NotRun,
@@ -21,6 +21,7 @@ const MOUNTING_TESTS: [(&str, &str); 2] = [
 
 pub(crate) fn format() -> Result<NotRun> {
     command("cargo fmt --all --check").run()?;
+    command("cargo fmt --check --manifest-path tests/openmls/Cargo.toml").run()?;
     Ok(Vec::new())
 }
 
@@ -54,6 +55,14 @@ pub(crate) fn ratchet() -> Result<NotRun> {
     // Not every test of the feature has its name. The generated lies of servers are slow and do not use it.
     command("cargo test --locked -p oncekey-client --features ratchet")
         .args(["--", "--skip", "::generated::"])
+        .run()?;
+    Ok(Vec::new())
+}
+
+pub(crate) fn typescript() -> Result<NotRun> {
+    let compiler = root().join("src/typescript/node_modules/.bin/tsc");
+    ensure!(compiler.exists(), "TypeScript is not installed; run `cargo xtask setup`");
+    command("npm exec --offline --prefix src/typescript -- tsc --noEmit -p src/typescript")
         .run()?;
     Ok(Vec::new())
 }

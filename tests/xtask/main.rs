@@ -40,6 +40,8 @@ const TASKS: &[Task] = &[
         about: "Check that the patch with the planted bugs applies" },
     Task { name: "ratchet", run: checks::ratchet,
         about: "Test the client library's feature `ratchet`" },
+    Task { name: "typescript", run: checks::typescript,
+        about: "Check the types of the TypeScript package; the task `ignored` runs its tests" },
     Task { name: "ignored", run: checks::ignored,
         about: "Run the tests that `cargo test` ignores: they need other programs, root or time" },
     Task { name: "no-std", run: no_std::run,

@@ -1,7 +1,7 @@
 //! The task `setup`, the only one that installs anything.
 //!
 //! Debian's packages go into the system, rustup's targets into the toolchain, and the advisory database into cargo's
-//! home. Everything else goes into `target`.
+//! home. The compiler of TypeScript goes into `src/typescript/node_modules`, and everything else into `target`.
 
 use std::{fs, path::Path};
 
@@ -89,14 +89,16 @@ fn debian_packages() -> Result<()> {
         .run()
 }
 
-/// Installs libsignal, a library of MLS and an OpenID provider, which tests in `tests/e2e` run.
+/// Installs libsignal, a library of MLS and an OpenID provider, which tests in `tests/e2e` run, and the compiler of
+/// TypeScript.
 fn npm_packages() -> Result<()> {
     let (from, to) = (root().join("tests/e2e/clients"), root().join("target/clients"));
     fs::create_dir_all(&to)?;
     for file in ["package.json", "package-lock.json"] {
         fs::copy(from.join(file), to.join(file)).with_context(|| format!("cannot copy {file}"))?;
     }
-    command("npm ci --no-fund --no-audit --prefix target/clients").run()
+    command("npm ci --no-fund --no-audit --prefix target/clients").run()?;
+    command("npm ci --no-fund --no-audit --prefix src/typescript").run()
 }
 
 fn python_packages() -> Result<()> {

@@ -1,189 +1,131 @@
-// Two users of libsignal write to each other while a leader is killed. `oncekey.mjs`, beside this file, is the
-// code of docs/libsignal.md.
-//
-// After `ready to kill`, the program waits for a line on standard input: by then, the leader of the user
-// `signal-bob` must be dead. ONCEKEY_ENDPOINTS names the nodes, which must not limit fetches. If they need
-// tokens, ONCEKEY_TOKENS has one of `signal-alice`, a comma, and one of `signal-bob`.
+// Two users of libsignal write to each other while a leader is killed. Then Bob uploads by hand what the cluster must
+// refuse.
 
 import assert from 'node:assert/strict';
-import { createInterface } from 'node:readline';
 import * as signal from '@signalapp/libsignal-client';
-import { Device, addPreKeys, call, decrypt, encrypt, fetchBundles, publish, rotate } from './oncekey.mjs';
+import { Stores, connect, decrypt, encrypt, makeKey, toPreKeyBundle } from './guide.mjs';
+import { ask, byHand, encode, nodes, step, tokenOf } from './support.mjs';
 
-const input = createInterface({ input: process.stdin });
-const lines = input[Symbol.asyncIterator]();
-const tokens = process.env.ONCEKEY_TOKENS?.split(',') ?? [];
-const [alice, bob] = ['signal-alice', 'signal-bob'].map((user, at) => new Device(user, tokens[at]));
-
-async function step(name, run) {
-  console.log(`${name} ...`);
-  console.log(`${name}: ${(await run()) ?? 'done'}`);
-}
-
-// What the server has of Bob's prekeys, of both kinds.
-function state() {
-  return Promise.all(['x25519', 'ml-kem-1024'].map(async (kind) => {
-    const { signed_prekey_age_ms, ...status } = await call(bob, 'GET', `${bob.path}/prekeys?kind=${kind}`);
-    return status;
-  }));
-}
-
+const [CURVE, KYBER] = ['x25519', 'ml-kem-1024'];
+const leader = await ask('leader of', 'bob');
+const [alice, bob] = await Promise.all(['alice', 'bob'].map(async (user) => {
+  const [stores, token] = [new Stores(user), await tokenOf(user)];
+  // The leader comes first, so that a request is likely to be cut off.
+  const device = connect(stores, () => token, { nodes: [...new Set([leader, ...nodes()])], poolSize: 60 });
+  await device.register({ [CURVE]: 1000, [KYBER]: 1000 });
+  return Object.assign(stores, { device, hand: byHand(token, user) });
+}));
+const state = () => Promise.all([CURVE, KYBER].map((kind) => bob.hand.status(kind)));
 const counts = async () => (await state()).map(({ pool }) => pool.count);
-
-// The one-time prekeys that Bob's senders got.
-const issued = { ec: new Set(), kyber: new Set() };
-const encode = (bytes) => Buffer.from(bytes).toString('base64url');
-
-function add(keys, key) {
-  const text = encode(key.serialize());
-  assert(!keys.has(text), 'a one-time prekey was handed out twice');
-  keys.add(text);
-}
+const issued = { [CURVE]: new Set(), [KYBER]: new Set() };
 
 async function fetchFromBob(idempotencyKey) {
-  const [bundle, ...others] = await fetchBundles(alice, 'signal-bob', idempotencyKey);
+  const [bundle, ...others] = await alice.device.fetchBundles('bob', { idempotencyKey });
   assert.equal(others.length, 0);
-  if (bundle.preKeyId() !== null) add(issued.ec, bundle.preKeyPublic());
-  if (bundle.kyberPreKeyId() !== bundle.signedPreKeyId()) add(issued.kyber, bundle.kyberPreKeyPublic());
+  for (const [kind, prekey] of [[CURVE, bundle.preKey], [KYBER, bundle.kyberPreKey]]) {
+    if (!prekey || prekey.lastResort) continue;
+    assert(!issued[kind].has(encode(prekey.key)), 'a one-time prekey was handed out twice');
+    issued[kind].add(encode(prekey.key));
+  }
   return bundle;
 }
 
 async function talk(from, to, bundle) {
-  await signal.processPreKeyBundle(bundle, to.address, from.address, from, from);
-  for (const text of ['first', 'second']) {
-    assert.equal(await decrypt(from, to, await encrypt(from, to, text)), text);
-    assert.equal(await decrypt(to, from, await encrypt(to, from, `${text} answer`)), `${text} answer`);
+  await signal.processPreKeyBundle(toPreKeyBundle(bundle), to.address, from.address, from, from);
+  for (const [sender, reader] of [[from, to], [to, from], [from, to], [to, from]]) {
+    assert.equal(await decrypt(reader, sender.address, await encrypt(sender, reader.address, 'text')), 'text');
   }
 }
 
-let uploaded;
-await step('publish', async () => {
-  await publish(alice);
-  await publish(bob);
-  await addPreKeys(bob, 'ml-kem-1024', 25);
-  uploaded = await counts();
-  assert.deepEqual(uploaded, [100, 50]);
+await step('messages both ways', async () => {
+  assert.deepEqual(await counts(), [60, 60]);
+  await talk(alice, bob, await fetchFromBob());
 });
 
-await step('messages both ways', async () => talk(alice, bob, await fetchFromBob()));
-
-const unfinished = await fetchFromBob('unfinished');
-console.log('ready to kill');
-await step('fetches while the leader is killed', async () => {
+await step('fetches while the leader is killed, and a retry through the other nodes', async () => {
+  const unfinished = await fetchFromBob('unfinished');
   let isKilled = false;
-  const line = lines.next().then(({ done }) => {
-    assert(!done, 'standard input ended before the leader was killed');
-    isKilled = true;
-  });
-  let fetched = 0;
-  while (!isKilled && fetched < 40) {
-    await fetchFromBob();
-    fetched++;
-  }
-  await line;
-  return `${fetched} fetches`;
-});
-
-await step('retry through the other nodes', async () => {
-  const [bundle] = await fetchBundles(alice, 'signal-bob', 'unfinished');
-  assert.deepEqual(bundle.preKeyPublic().serialize(), unfinished.preKeyPublic().serialize());
-  assert.deepEqual(bundle.kyberPreKeyPublic().serialize(), unfinished.kyberPreKeyPublic().serialize());
-  assert.deepEqual(await counts(), [uploaded[0] - issued.ec.size, uploaded[1] - issued.kyber.size]);
+  const killed = ask('kill', await ask('leader of', 'bob')).then(() => isKilled = true);
+  while (!isKilled && issued[CURVE].size < 40) await fetchFromBob();
+  await killed;
+  await fetchFromBob();
+  assert.deepEqual(await counts(), [60 - issued[CURVE].size, 60 - issued[KYBER].size]);
+  const [bundle] = await alice.device.fetchBundles('bob', { idempotencyKey: 'unfinished' });
+  assert.deepEqual(bundle, unfinished);
   await talk(alice, bob, bundle);
 });
 
-await step('a session that Bob starts', async () => {
-  const [bundle] = await fetchBundles(bob, 'signal-alice');
-  await talk(bob, alice, bundle);
-});
+await step('a session that Bob starts', async () => talk(bob, alice, (await bob.device.fetchBundles('alice'))[0]));
 
-await step('drain the pools', async () => {
+await step('drain the pools, and use the last resort', async () => {
   let bundle;
-  do bundle = await fetchFromBob(); while (bundle.preKeyId() !== null);
-  assert.equal(bundle.kyberPreKeyId(), bundle.signedPreKeyId());
-  assert.deepEqual(await counts(), [0, 0]);
-  assert.deepEqual([issued.ec.size, issued.kyber.size], uploaded);
+  do bundle = await fetchFromBob(); while (bundle.preKey);
+  assert(bundle.kyberPreKey.lastResort);
+  assert.deepEqual([await counts(), issued[CURVE].size, issued[KYBER].size], [[0, 0], 60, 60]);
   await talk(alice, bob, bundle);
-  return `${uploaded} keys, none twice; messages with the last resort`;
 });
 
 await step('new keys', async () => {
-  bob.lastSeq = 2 ** 40; // as after a thief has used a high `seq`
-  await rotate(bob);
-  await addPreKeys(bob, 'x25519', 10);
-  await addPreKeys(bob, 'ml-kem-1024', 10);
-  assert.deepEqual(await counts(), [10, 10]);
+  await bob.device.rotate();
+  assert.deepEqual(await counts(), [60, 60]);
   await talk(alice, bob, await fetchFromBob());
-  assert.deepEqual(await counts(), [9, 9]);
 });
 
+let lastId = 5000;
 const ecKey = () => signal.PrivateKey.generate().getPublicKey().serialize();
 const kyberKey = () => signal.KEMKeyPair.generate().getPublicKey().serialize();
-const ec = (key = ecKey(), id = bob.nextId()) => ({ id, key: encode(key) });
+const ec = (key = ecKey(), id = ++lastId) => ({ id, key: encode(key) });
 const kyber = (key = kyberKey(), signed = key) =>
-  ({ id: bob.nextId(), key: encode(key), signature: encode(bob.identity.privateKey.sign(signed)) });
-const upload = (kind, one_time_prekeys) =>
-  call(bob, 'POST', `${bob.path}/one-time-prekeys`,
-    { seq: bob.nextSeq(), registration: bob.registration, kind, one_time_prekeys });
+  ({ id: ++lastId, key: encode(key), signature: encode(bob.identity.privateKey.sign(signed)) });
 
 // One of two prekeys is invalid: the error names it, and neither is stored.
 async function refused(name, kind, prekeys, expected) {
   await step(`refused: ${name}`, async () => {
     const before = await state();
-    await assert.rejects(upload(kind, prekeys), expected);
+    await assert.rejects(bob.hand.upload(kind, prekeys), expected);
     assert.deepEqual(await state(), before);
   });
 }
 
 const key = kyberKey();
 const [{ pool: { highest_accepted: highest } }] = await state();
-await refused('wrong type byte', 'x25519', [ec(), ec(ecKey().with(0, 6))],
+await refused('wrong type byte', CURVE, [ec(), ec(ecKey().with(0, 6))],
   { code: 'invalid_key', pointer: '/one_time_prekeys/1/key', detail: /type byte 0x06, expected 0x05/ });
-await refused('Kyber key of the wrong length', 'ml-kem-1024', [kyber(), kyber(key.slice(0, -1))],
+await refused('Kyber key of the wrong length', KYBER, [kyber(), kyber(key.slice(0, -1))],
   { code: 'invalid_key', pointer: '/one_time_prekeys/1/key', detail: /1568 bytes, expected 1569/ });
-await refused('signature over the bare key', 'ml-kem-1024', [kyber(), kyber(key, key.slice(1))],
+await refused('signature over the bare key', KYBER, [kyber(), kyber(key, key.slice(1))],
   { code: 'invalid_signature', pointer: '/one_time_prekeys/1/signature', detail: /cover the key with its type byte/ });
-await refused('id that was used', 'x25519', [ec(ecKey(), highest), ec()],
+await refused('id that was used', CURVE, [ec(ecKey(), highest), ec()],
   { code: 'prekey_id_used', pointer: '/one_time_prekeys/0/id', conflicts: [highest] });
-const lastResort = bob.kyberPreKeys.get(Math.max(...bob.signedPreKeys.keys())).publicKey().serialize();
-const notOneTime = [kyber(), kyber(lastResort)];
-await refused('last-resort Kyber key as a one-time prekey', 'ml-kem-1024', notOneTime,
+const notOneTime = [kyber(), kyber(bob.kyberPreKeys.get(Math.max(...bob.lastResorts)).publicKey().serialize())];
+await refused('last-resort Kyber key as a one-time prekey', KYBER, notOneTime,
   { code: 'invalid_key', conflicts: [notOneTime[1].id] });
-for (const [kind, [used]] of [['x25519', issued.ec], ['ml-kem-1024', issued.kyber]]) {
-  const make = kind === 'x25519' ? ec : kyber;
+for (const [kind, [used]] of Object.entries(issued)) {
+  const make = kind === CURVE ? ec : kyber;
   const prekeys = [make(), make(Buffer.from(used, 'base64url'))];
   await refused(`used key under another id, ${kind}`, kind, prekeys,
     { code: 'invalid_key', conflicts: [prekeys[1].id], detail: /uploaded before/ });
 }
 
 await step('accepted: the Kyber key with the right length and signature', async () => {
-  assert.equal((await upload('ml-kem-1024', [kyber(), kyber(key)])).count, 11);
+  assert.equal((await bob.hand.upload(KYBER, [kyber(), kyber(key)])).count, 61);
 });
 
-await step('ids of each kind that wrap, and a last resort with its own id', async () => {
-  const replace = (kind, one_time_prekeys) => call(bob, 'POST', `${bob.path}/one-time-prekeys`,
-    { seq: bob.nextSeq(), registration: bob.registration, kind, replace: true, one_time_prekeys });
+await step('the ids 2^24 - 1 and 0, and a new last resort beside the same signed prekey', async () => {
+  const make = async (kind, id, lastResort) => {
+    const { key, signature = [] } = await makeKey(bob, { kind, id, lastResort });
+    return { id, key: encode(key), signature: encode(signature) };
+  };
   const ids = [2 ** 24 - 1, 0];
-  await replace('x25519', ids.map((id) => {
-    const secret = signal.PrivateKey.generate();
-    bob.preKeys.set(id, signal.PreKeyRecord.new(id, secret.getPublicKey(), secret));
-    return ec(secret.getPublicKey().serialize(), id);
-  }));
-  const [oneTime, kem] = ids.map((id) => {
-    const pair = signal.KEMKeyPair.generate();
-    const prekey = { ...kyber(pair.getPublicKey().serialize()), id };
-    bob.kyberPreKeys.set(id, signal.KyberPreKeyRecord.new(id, Date.now(), pair, Buffer.from(prekey.signature, 'base64url')));
-    return prekey;
-  });
-  await replace('ml-kem-1024', [oneTime]);
-  const headers = { 'idempotency-key': 'signed-prekey' };
-  const { bundles } = await call(alice, 'POST', '/v1/users/signal-bob/bundles', { kinds: [] }, headers);
-  const signed_prekey = { ...bundles[0].signed_prekey, kem };
-  await call(bob, 'PUT', `${bob.path}/signed-prekey`, { seq: bob.nextSeq(), registration: bob.registration, signed_prekey });
+  const { signedPreKey: { id, key, signature } } = await fetchFromBob();
+  await bob.hand.upload(CURVE, [await make(CURVE, ids[0]), await make(CURVE, ids[1])], { replace: true });
+  await bob.hand.upload(KYBER, [await make(KYBER, ids[0])], { replace: true });
+  const [created, kem] = [Math.floor(Date.now() / 1000), await make(KYBER, ids[1], true)];
+  const signed_prekey = { id, key: encode(key), signature: encode(signature), created, expires: created + 3600, kem };
+  await bob.hand.write('PUT', 'signed-prekey', { signed_prekey });
   for (const id of ids) {
-    const [bundle] = await fetchBundles(alice, 'signal-bob');
-    assert.deepEqual([bundle.registrationId(), bundle.preKeyId(), bundle.kyberPreKeyId()], [bob.registrationId, id, id]);
+    const bundle = await fetchFromBob();
+    assert.deepEqual([bundle.registrationId, bundle.preKey.id, bundle.kyberPreKey.id], [bob.registrationId, id, id]);
     await talk(alice, bob, bundle);
   }
 });
-input.close();

@@ -17,7 +17,7 @@ use crate::support::installed;
 /// Time for one command; a browser starts slowly on a busy machine.
 const COMMAND_LIMIT: Duration = Duration::from_secs(90);
 
-/// A browser with one window. It ends when this is dropped.
+/// A browser that starts with one tab. It ends when this is dropped.
 pub(crate) struct Browser {
     http: Http,
     session: String,
@@ -64,6 +64,16 @@ impl Browser {
     /// Opens a page and waits until it has loaded.
     pub(crate) async fn open(&self, url: &str) -> Result<()> {
         self.command("url", &json!({"url": url})).await.map(drop)
+    }
+
+    /// Opens a tab, and returns its handle.
+    pub(crate) async fn new_tab(&self) -> Result<Value> {
+        Ok(self.command("window/new", &json!({"type": "tab"})).await?["handle"].take())
+    }
+
+    /// Sends all further commands to this tab.
+    pub(crate) async fn switch_to(&self, tab: &Value) -> Result<()> {
+        self.command("window", &json!({"handle": tab})).await.map(drop)
     }
 
     /// What `script` returns in the page.

@@ -3,6 +3,7 @@
 //! The tests run real `oncekey` processes, and [`oncekey_local::binary`] builds the program first. A test that fails
 //! leaves configurations, logs and data of its nodes and prints where.
 
+pub(crate) mod node;
 pub(crate) mod provider;
 pub(crate) mod shim;
 

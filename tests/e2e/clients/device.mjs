@@ -1,0 +1,221 @@
+// The life of a device that uses the package: crashes, counters, rotation, reinstalls, removals and a restore.
+
+import assert from 'node:assert/strict';
+import * as signal from '@signalapp/libsignal-client';
+import { Stores, connect, decrypt, encrypt, makeKey, toPreKeyBundle } from './guide.mjs';
+import { ask, byHand, call, encode, intercepting, step, tokenOf } from './support.mjs';
+
+const [CURVE, KYBER, POOL, WRAP] = ['x25519', 'ml-kem-1024', 4, 2 ** 24];
+const gone = (reason) => ({ name: 'DeviceGoneError', reason });
+const mismatch = (code) => ({ name: 'StateError', code });
+const signing = (stores) => ({ authentication: 'signature', sign: (bytes) => stores.identity.privateKey.sign(bytes) });
+
+// A new installation. `open` is like a start of the app, or another tab.
+async function install(user, { identity, signs } = {}) {
+  const stores = new Stores(user);
+  stores.identity = identity ?? stores.identity;
+  stores.logIn = async () => {
+    stores.token = await tokenOf(user);
+    stores.hand = byHand(stores.token, user);
+  };
+  stores.open = (options) =>
+    connect(stores, () => stores.token, { poolSize: POOL, ...signs && signing(stores), ...options });
+  await stores.logIn();
+  return stores;
+}
+
+async function registered(user, options) {
+  const stores = await install(user, options);
+  await stores.open().register();
+  return stores;
+}
+
+// Takes all one-time prekeys and the last resort, and checks that the device reads a message to each.
+async function drain(bob) {
+  const [bundles, sender] = [[], connect(new Stores('alice'), () => bob.token)];
+  do {
+    const [[bundle], alice] = [await sender.fetchBundles(bob.address.name()), new Stores(crypto.randomUUID())];
+    await signal.processPreKeyBundle(toPreKeyBundle(bundle), bob.address, alice.address, alice, alice);
+    assert.equal(await decrypt(bob, alice.address, await encrypt(alice, bob.address, 'text')), 'text');
+    bundles.push(bundle);
+  } while (bundles.at(-1).preKey || !bundles.at(-1).kyberPreKey.lastResort);
+  return bundles;
+}
+
+const assertFull = async (bob) => assert.equal((await drain(bob)).length, POOL + 1);
+const operator = async (method, path) => call(await ask("operator's token"), method, path);
+
+// Runs `register`, and stops it for good at its effect number `at`. Returns whether it got so far.
+function crashes(bob, at, seen) {
+  return new Promise((resolve, reject) => {
+    const effect = () => at-- === 0 && new Promise(() => resolve(true));
+    const storage = {
+      get: (name) => bob.storage.get(name),
+      set: async (name, text) => [await effect(), bob.storage.set(name, text)],
+      lock: (_, work) => work(),
+    };
+    const make = async (key) => {
+      await effect();
+      assert(!seen.ids.has(`${key.kind} ${key.id}`), 'an id names two private keys');
+      seen.ids.add(`${key.kind} ${key.id}`);
+      return makeKey(bob, key);
+    };
+    const around = async ({ method, body }, send) => {
+      if (method === 'GET') return send();
+      if (![...bob.storage.values()][0].includes(JSON.stringify(body))) reject(new Error('a write was not saved'));
+      seen.writes.add(body);
+      await effect();
+      const response = await send();
+      await effect();
+      return response;
+    };
+    intercepting(around, () => bob.open({ storage, makeKey: make }).register()).then(() => resolve(false), reject);
+  });
+}
+
+await step('a crash at any point loses nothing, and a write is repeated unchanged', async () => {
+  for (let at = 0; ; at++) {
+    const [bob, seen] = [await install(`crash-${at}`), { ids: new Set(), writes: new Set() }];
+    if (!await crashes(bob, at, seen)) {
+      assert(at > 20);
+      return `${at} points`;
+    }
+    await crashes(bob, Infinity, seen);
+    assert.deepEqual([...seen.writes].map((body) => JSON.parse(body).seq), [1, 2, 3]);
+    await assertFull(bob);
+  }
+});
+
+await step('calls that overlap take turns', async () => {
+  const bob = await install('overlap');
+  await Promise.all([1, 2, 3].map(() => bob.open().register()));
+  assert.deepEqual([bob.preKeys.size, bob.signedPreKeys.size], [POOL, 1]);
+  await assertFull(bob);
+});
+
+await step('each kind has its own counter, which wraps', async () => {
+  const bob = await install('wrap');
+  await bob.open().register({ [CURVE]: WRAP - 2, [KYBER]: WRAP - 2, signed: WRAP - 1 });
+  assert.deepEqual((await drain(bob)).map(({ preKey, kyberPreKey }) => [preKey?.id, kyberPreKey.id]),
+    [[WRAP - 2, WRAP - 1], [WRAP - 1, 1], [1, 2], [2, 3], [undefined, WRAP - 2]]);
+  await bob.open().rotate();
+  const [{ preKey, signedPreKey }] = await drain(bob);
+  assert.deepEqual([preKey.id, signedPreKey.id], [3, 1]);
+});
+
+await step('keys rotate when they are due, and only keys that are no longer handed out are deleted', async () => {
+  const bob = await registered('rotation');
+  const [unused] = await bob.open().fetchBundles('rotation');
+  const held = () => [bob.signedPreKeys, bob.preKeys, bob.kyberPreKeys].map(({ size }) => size);
+  await bob.open().maintain();
+  assert.deepEqual(held(), [1, POOL, POOL + 1]);
+  await bob.open({ rotateAfterMs: 1 }).maintain();
+  assert.deepEqual(held(), [2, POOL, POOL + 2]);
+  await bob.open({ deleteAfterMs: 0 }).maintain();
+  assert.deepEqual(held(), [1, POOL - 1, POOL]);
+  assert(!bob.signedPreKeys.has(unused.signedPreKey.id) && !bob.preKeys.has(unused.preKey.id));
+  assert.equal((await drain(bob)).length, POOL);
+});
+
+await step("a thief's keys are replaced, however high the seq", async () => {
+  const bob = await registered('robbed');
+  const stolen = (id) => [{ id, key: encode(signal.PrivateKey.generate().getPublicKey().serialize()) }];
+  await bob.hand.upload(CURVE, stolen(WRAP + 1), { seq: 2 ** 40 });
+  await bob.open().maintain();
+  await assertFull(bob);
+  await bob.hand.upload(CURVE, stolen(2 * WRAP), { seq: 2 ** 60 });
+  await assert.rejects(bob.open().maintain(), gone('replaced'));
+  await bob.open().registerAgain();
+  await assertFull(bob);
+});
+
+await step('a device takes over keys that it has not uploaded', async () => {
+  const bob = await install('imported');
+  const nextIds = { signed: 8, [CURVE]: 5, [KYBER]: 6 };
+  await assert.rejects(bob.open().takeOver(nextIds), mismatch('not_imported'));
+  await bob.open({ storage: new Map() }).register({ signed: 7, [CURVE]: 1, [KYBER]: 1 });
+  await assert.rejects((await install('imported')).open().takeOver(nextIds), mismatch('other_identity'));
+  await assert.rejects(bob.open().maintain(), mismatch('not_registered'));
+  for (const _ of [1, 2]) await bob.open({ deleteAfterMs: 0 }).takeOver(nextIds);
+  const [{ preKey, signedPreKey }] = await drain(bob);
+  assert.deepEqual([preKey.id, signedPreKey.id, bob.signedPreKeys.has(7)], [1, 8, true]);
+  await bob.open().maintain();
+  assert.equal((await drain(bob))[0].preKey.id, 5);
+});
+
+await step('a reinstall takes the place of the old installation only when it is told to', async () => {
+  const [old, bob] = [await registered('reinstall'), await install('reinstall')];
+  await assert.rejects(bob.open().register(), mismatch('already_registered'));
+  await assert.rejects(bob.open({ storage: old.storage }).maintain(), mismatch('other_identity'));
+  await bob.open().registerAgain();
+  await assert.rejects(old.open().register(), gone('replaced'));
+  await assertFull(bob);
+});
+
+for (const signs of [false, true]) {
+  await step(`a removed device stays away, ${signs ? 'with signatures' : 'with tokens'}`, async () => {
+    const user = `auth0|zoë (${signs})/*`;
+    const bob = await registered(user, { signs });
+    await bob.open().rotate();
+    await bob.open().registerAgain();
+    await assertFull(bob);
+    if (signs) {
+      await assert.rejects(bob.hand.status(CURVE), { code: 'signature_missing' });
+      await assert.rejects((await install(user, { signs })).open().registerAgain(), mismatch('authentication_key_lost'));
+    }
+    for (const remove of [() => bob.open().remove(), () => operator('DELETE', bob.hand.path)]) {
+      await remove();
+      await bob.open().remove();
+      await assert.rejects(bob.open().register(), gone('removed'));
+      await assert.rejects(bob.open().fetchBundles(user), { name: 'RefusedError', code: 'unknown_user' });
+      await bob.open().registerAgain();
+      await assertFull(bob);
+    }
+    await operator('DELETE', bob.hand.path);
+    await registered(user, { signs });
+    await assert.rejects(bob.open().register(), gone('replaced'));
+  });
+}
+
+const withoutReplies = (work) => assert.rejects(intercepting(async ({ method }, send) => {
+  const response = await send();
+  if (method === 'GET') return response;
+  throw new Error('the reply is lost');
+}, work), { name: 'UnavailableError' });
+
+await step('a registration whose reply was lost does not undo a removal', async () => {
+  const bob = await install('late');
+  await withoutReplies(() => bob.open({ timeoutMs: 1500 }).register());
+  await operator('DELETE', bob.hand.path);
+  for (const _ of [1, 2]) await assert.rejects(bob.open().register(), gone('removed'));
+});
+
+await step('after a restore, devices publish new keys, and no old one comes back', async () => {
+  const [quiet, busy] = [await registered('quiet'), await registered('busy')];
+  const unused = await install('same-ids');
+  await unused.open().register({ [CURVE]: 1, [KYBER]: 1 });
+  await unused.open().remove();
+  await ask('backup');
+  const newer = await registered('newer');
+  await drain(busy);
+  await withoutReplies(() => busy.open({ timeoutMs: 1500 }).maintain());
+  const old = new Set([...quiet.preKeys.keys(), ...busy.preKeys.keys(), ...quiet.signedPreKeys.keys()]);
+
+  process.env.ONCEKEY_ENDPOINTS = await ask('restore');
+  for (const bob of [quiet, busy, newer]) await bob.logIn();
+  for (const bob of [quiet, busy]) {
+    await bob.open().maintain();
+    const bundles = await drain(bob);
+    assert.equal(bundles.length, POOL + 1);
+    assert(!bundles.some(({ preKey, signedPreKey }) => old.has(preKey?.id) || old.has(signedPreKey.id)));
+  }
+  await assert.rejects(newer.open().register(), gone('restored'));
+  await newer.open().registerAgain();
+  await assertFull(newer);
+
+  // The cluster no longer knows the keys that had these ids, so it refuses the ids, and names free ones.
+  const again = await install('same-ids', { identity: unused.identity });
+  await again.open().register({ [CURVE]: 1, [KYBER]: 1 });
+  const bundles = await drain(again);
+  assert.deepEqual([bundles.length, bundles[0].preKey.id], [POOL + 1, POOL + 1]);
+});
