@@ -6,4 +6,5 @@ pub(crate) mod initial_members;
 pub(crate) mod known_members;
 pub(crate) mod member;
 pub(crate) mod not_a_member;
+pub(crate) mod placement;
 pub(crate) mod state;

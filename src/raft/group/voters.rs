@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    cluster::state::{ClusterRefusal, Replicas},
+    cluster::{placement::Replicas, state::ClusterRefusal},
     environment::{RequestRefusal, fault::chain},
     group::{leadership::LAG_MAX, raft_group::Group},
     replication::types::LogId,

@@ -22,7 +22,8 @@ use tokio::{
 use crate::{
     cluster::{
         member::Announcement,
-        state::{ClusterCommand, ClusterState, Replicas, Verdict},
+        placement::Replicas,
+        state::{ClusterCommand, ClusterState, Verdict},
     },
     environment::{DeriveCommand, throttle::Throttle},
     group::{batcher::LeaderError, raft_group::Group, voters::ChangeError},

@@ -13,7 +13,7 @@ use oncekey_types::{NodeId, ShardId, ShardMap, limits};
 use tokio::time::Instant;
 
 use crate::{
-    cluster::state::{MEMBERSHIP_GROUP, Placement},
+    cluster::{placement::Placement, state::MEMBERSHIP_GROUP},
     environment::cluster_clock::ClusterClock,
     group::{
         liveness::{Leads, Liveness, ReadPoint},

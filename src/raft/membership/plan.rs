@@ -18,7 +18,8 @@ use oncekey_types::NodeId;
 
 use crate::cluster::{
     member::Location,
-    state::{ClusterState, MemberState, Placement, Replicas},
+    placement::{Placement, Replicas},
+    state::{ClusterState, MemberState},
 };
 
 /// Maximum number of shards whose voters change at the same time, and of those that get new learners.

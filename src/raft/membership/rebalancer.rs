@@ -22,9 +22,10 @@ use tokio::{
 use crate::{
     cluster::{
         identity::Identity,
+        placement::Replicas,
         state::{
             Cluster, ClusterCommand, ClusterRefusal, ClusterState, MEMBERSHIP_GROUP, MemberState,
-            Replicas, Verdict,
+            Verdict,
         },
     },
     group::{

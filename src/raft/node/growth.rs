@@ -16,7 +16,10 @@ use oncekey_types::{HashRange, NodeId, ShardId, Split};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::{
-    cluster::state::{ClusterCommand, ClusterState, Replicas},
+    cluster::{
+        placement::Replicas,
+        state::{ClusterCommand, ClusterState},
+    },
     environment::throttle::Throttle,
     group::{raft_group::Destination, trouble::Trouble},
     membership::{groups::Groups, plan},

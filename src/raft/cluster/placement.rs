@@ -1,0 +1,54 @@
+//! Which nodes hold the replicas of a group, and as what.
+
+use std::collections::BTreeSet;
+
+use oncekey_types::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// Which nodes hold a shard.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Placement {
+    /// The replicas after the last finished change.
+    pub(crate) current: Replicas,
+    /// The replicas after the change that is in progress.
+    pub(crate) target: Option<Replicas>,
+}
+
+/// The members of a Raft group.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Replicas {
+    pub(crate) voters: BTreeSet<NodeId>,
+    /// They get the log, but never vote, lead, or count towards a quorum.
+    pub(crate) learners: BTreeSet<NodeId>,
+}
+
+impl Replicas {
+    pub(crate) fn of_voters(voters: impl IntoIterator<Item = NodeId>) -> Self {
+        Self { voters: voters.into_iter().collect(), learners: BTreeSet::new() }
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = NodeId> {
+        self.voters.iter().chain(&self.learners).copied()
+    }
+
+    pub(crate) fn contains(&self, node: NodeId) -> bool {
+        self.voters.contains(&node) || self.learners.contains(&node)
+    }
+}
+
+impl Placement {
+    /// The replicas after the change that is in progress, or the current ones.
+    pub(crate) fn wanted(&self) -> &Replicas {
+        self.target.as_ref().unwrap_or(&self.current)
+    }
+
+    /// Whether `node` has a replica or will have one.
+    pub(crate) fn includes(&self, node: NodeId) -> bool {
+        self.current.contains(node) || self.wanted().contains(node)
+    }
+
+    /// Whether `node` votes or will vote.
+    pub(crate) fn has_voter(&self, node: NodeId) -> bool {
+        self.current.voters.contains(&node) || self.wanted().voters.contains(&node)
+    }
+}
