@@ -227,6 +227,7 @@ impl From<Refusal> for Problem {
             }
             Refusal::DeviceListBrokenChain => (Code::DeviceListBrokenChain, none),
             Refusal::DeviceListOtherAccount => (Code::DeviceListOtherAccount, none),
+            Refusal::KeyOfErasedUser | Refusal::ImportOfErasedUser => (Code::UserErased, none),
             Refusal::IdempotencyKeyReused => (Code::IdempotencyKeyReused, none),
             Refusal::OneTimePreKeyRequired { device, kind, withheld } => {
                 let status = match withheld {

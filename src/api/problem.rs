@@ -130,6 +130,9 @@ codes! {
     /// The device list is of another account key than the user's first one.
     DeviceListOtherAccount =
         "device_list_other_account", 409, "The device list is signed by another account key", No;
+    /// The identity key or the account key is that of an erased user who had this name, or an import names such a
+    /// user.
+    UserErased = "user_erased", 409, "The keys belong to a user who was erased", No;
     /// One-time prekeys were required and no device can give them; nothing was popped.
     OneTimePreKeyRequired = "one_time_prekey_required", 409, "No one-time prekey is available", No;
     /// The write's keys were made for another epoch of the cluster: make new ones.

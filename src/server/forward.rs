@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// The headers that the leader needs to check a request. No others leave this node.
-const HEADERS: [HeaderName; 7] = [
+const HEADERS: [HeaderName; 8] = [
     header::AUTHORIZATION,
     header::CONTENT_TYPE,
     header::HOST,
@@ -46,6 +46,7 @@ const HEADERS: [HeaderName; 7] = [
     HeaderName::from_static(names::SIGNATURE_INPUT),
     HeaderName::from_static(names::SIGNATURE),
     HeaderName::from_static(names::CALLER),
+    HeaderName::from_static(names::IDEMPOTENCY_KEY),
 ];
 
 /// The request of a forwarded operation. It has been authenticated, and its body has been read.

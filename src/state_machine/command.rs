@@ -13,6 +13,7 @@ use oncekey_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    digest,
     origin::{EpochSignature, ShardOrigin},
     retry::{FetchParams, Retry},
 };
@@ -96,6 +97,8 @@ pub enum Command {
     Release(Release),
     /// Take over users in a split. Only the leader of the source sends it.
     Import(Box<Import>),
+    /// Delete all records of a user. Only operators may.
+    Erase(Erase),
 }
 
 impl Command {
@@ -108,6 +111,7 @@ impl Command {
             Self::RemoveDevice(command) => Some(&command.user),
             Self::PutDeviceList(command) => Some(&command.user),
             Self::Fetch(command) => Some(&command.user),
+            Self::Erase(command) => Some(&command.user),
             Self::Restore(_) | Self::Tlog(_) | Self::Release(_) | Self::Import(_) => None,
         }
     }
@@ -130,6 +134,7 @@ impl Command {
             Self::RemoveDevice(_)
             | Self::PutDeviceList(_)
             | Self::Fetch(_)
+            | Self::Erase(_)
             | Self::Restore(_)
             | Self::Tlog(_)
             | Self::Release(_)
@@ -316,6 +321,13 @@ pub struct RemoveDevice {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Erase {
+    pub user: UserId,
+    /// Another erasure of this name with the same key is a retry, and leaves the name's next owner alone.
+    pub idempotency_key: IdempotencyKey,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PutDeviceList {
     pub user: UserId,
     pub list: DeviceList,
@@ -343,7 +355,7 @@ pub struct Fetch {
 impl Fetch {
     pub(crate) fn params(&self) -> FetchParams {
         FetchParams {
-            user: self.user.clone(),
+            user: digest::user(&self.user),
             devices: self.devices.clone(),
             kinds: self.kinds.clone(),
             require_one_time_prekey: self.require_one_time_prekey,

@@ -1,4 +1,4 @@
-//! Digests to compare uploads, pools, callers, devices and keys.
+//! Digests to compare uploads, pools, users, callers, devices and keys.
 //!
 //! `lp(x)` is `u16 length of x ‖ x`; numbers are big-endian.
 
@@ -30,6 +30,52 @@ pub(crate) struct IdempotencyTag(#[serde(with = "oncekey_types::octets")] pub(cr
 /// A short hash of a public key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct KeyTag(pub(crate) [u8; 8]);
+
+/// Stands for a user where an erasure could not remove the name. It begins with the
+/// [`UserHash`](oncekey_types::UserHash), and is so long that nobody finds two names with the same tag.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct UserTag(#[serde(with = "oncekey_types::octets")] pub(crate) [u8; 24]);
+
+// Whoever knows a user's name could find the user by the tag.
+impl core::fmt::Debug for UserTag {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        f.write_str("UserTag")
+    }
+}
+
+/// A short keyed hash of something of an erased user. The hashes of public keys are keyed with the name, so a public
+/// key alone does not lead to them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct ErasedTag([u8; 8]);
+
+/// The first 24 bytes of `SHA-256(user)`.
+pub(crate) fn user(user: &UserId) -> UserTag {
+    let mut first = [0; 24];
+    first.copy_from_slice(&Sha256::digest(user.as_bytes())[..24]);
+    UserTag(first)
+}
+
+/// The first eight bytes of `SHA-256(lp("Oncekey v1 erased key") ‖ lp(user) ‖ lp(tag))`.
+pub(crate) fn erased_key(user: &UserId, tag: KeyTag) -> ErasedTag {
+    keyed("Oncekey v1 erased key", user.as_bytes(), &tag.0)
+}
+
+/// The first eight bytes of `SHA-256(lp("Oncekey v1 erasure") ‖ lp(user) ‖ lp(idempotency key))`.
+pub(crate) fn erasure(user: &UserId, key: &IdempotencyKey) -> ErasedTag {
+    keyed("Oncekey v1 erasure", user.as_bytes(), key.as_str().as_bytes())
+}
+
+/// The first eight bytes of `SHA-256(lp("Oncekey v1 erased name") ‖ lp(key) ‖ lp(user))`.
+pub(crate) fn erased_name(key: ErasedTag, user: &UserId) -> ErasedTag {
+    keyed("Oncekey v1 erased name", &key.0, user.as_bytes())
+}
+
+fn keyed(label: &str, key: &[u8], bytes: &[u8]) -> ErasedTag {
+    let mut hash = Hash::new(label);
+    hash.lp(key);
+    hash.lp(bytes);
+    ErasedTag(hash.finish_short().to_be_bytes())
+}
 
 /// Digest of an upload. Keys that are signed again are the same upload.
 ///
@@ -76,9 +122,11 @@ pub(crate) fn idempotency(
     IdempotencyTag(first)
 }
 
-/// The first eight bytes of `SHA-256(lp("Oncekey v1 caller") ‖ lp(caller))`.
-pub(crate) fn caller(caller: &CallerId) -> CallerTag {
+/// The first eight bytes of `SHA-256(lp("Oncekey v1 caller") ‖ lp(user) ‖ lp(caller))`. It is keyed with the `user`
+/// who is fetched, so that the buckets of one caller cannot be linked.
+pub(crate) fn caller(user: &UserId, caller: &CallerId) -> CallerTag {
     let mut hash = Hash::new("Oncekey v1 caller");
+    hash.lp(user.as_bytes());
     hash.lp(caller.as_str().as_bytes());
     CallerTag(hash.finish_short())
 }

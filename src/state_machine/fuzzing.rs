@@ -6,9 +6,18 @@ use oncekey_types::UserId;
 use crate::{
     command::{DeviceList, ListVersion},
     record::{
-        Kind, Value, account::Account, callers::CallerOverflow, device::Device,
-        former::FormerDevices, idempotency::IdempotencyRecord, import::PendingImport, meta::Meta,
-        pool::PreKeyChunk, tlog::Tlog, used_keys::UsedKeys,
+        Kind, Value,
+        account::Account,
+        callers::CallerOverflow,
+        device::Device,
+        erased::Erased,
+        former::FormerDevices,
+        idempotency::IdempotencyRecord,
+        import::PendingImport,
+        meta::Meta,
+        pool::PreKeyChunk,
+        tlog::{QueuedHash, Tlog},
+        used_keys::UsedKeys,
     },
 };
 
@@ -24,7 +33,7 @@ pub fn record_again(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         Kind::PreKeyChunk => again::<PreKeyChunk>(value),
         Kind::Idempotency => again::<IdempotencyRecord>(value),
         Kind::UsedKeys => again::<UsedKeys>(value),
-        Kind::TlogQueue => again::<UserId>(value),
+        Kind::TlogQueue => again::<QueuedHash>(value),
         Kind::Tlog => again::<Tlog>(value),
         Kind::TlogEntry => again::<Entry>(value),
         Kind::TlogTree => again::<Hash>(value),
@@ -33,6 +42,8 @@ pub fn record_again(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         Kind::CallerOverflow => again::<CallerOverflow>(value),
         Kind::PendingImport => again::<PendingImport>(value),
         Kind::FormerDevices => again::<FormerDevices>(value),
+        Kind::QueuedName => again::<UserId>(value),
+        Kind::Erased => again::<Erased>(value),
     }
 }
 

@@ -59,7 +59,7 @@
 //! - Nothing is made durable here, and nothing knows of Raft. `oncekey-raft` connects this crate to a log and to
 //!   `oncekey-storage`.
 //! - A shard knows only its own range of users, and nothing of other shards. Shards do not merge.
-//! - An account is never deleted, so that its ids never repeat.
+//! - An account outlasts its devices. Even its erasure leaves a record, so that its ids never repeat (`apply/erase.rs`).
 //! - Idempotency records expire. A fetch that is repeated later counts as a new one, and takes another key.
 
 mod apply;
@@ -84,7 +84,4 @@ pub use apply::{Applied, IdempotencyIndex, Observation, apply, apply_next};
 pub use fault::ApplyFault;
 pub use origin::{EpochSignature, ShardOrigin};
 pub use ownership::Ownership;
-pub use record::{
-    CorruptRecord, Kind,
-    backup::{BackupTotals, owner_of},
-};
+pub use record::{CorruptRecord, Kind, backup::BackupTotals, scan::hash_in};

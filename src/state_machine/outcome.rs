@@ -42,6 +42,8 @@ pub enum Outcome {
     TlogAdvanced,
     /// A step of a split is done, and leaves the shard with these users.
     SplitAdvanced(Ownership),
+    /// The user was erased, now or earlier.
+    Erased,
 }
 
 /// What a shard says about itself.
@@ -50,8 +52,8 @@ pub struct ShardMeta {
     pub ownership: Ownership,
     /// The target of a split learns it when it adopts its first users.
     pub origin: ShardOrigin,
-    /// Whether this shard, or one that it was split from, has ever had a registration or an entry for the transparency
-    /// log. Then no restore can begin in it.
+    /// Whether this shard, or one that it was split from, has ever had a registration, an erasure or an entry for the
+    /// transparency log. Then no restore can begin in it.
     pub is_used: bool,
 }
 
@@ -238,6 +240,13 @@ pub enum Refusal {
     DevicesExpired,
     #[error("the user's device with this number was removed, and an import does not bring it back")]
     ImportOfFormerDevice,
+    #[error(
+        "the identity key or the account key belongs to a user who had this name and was erased; start again with \
+         new keys"
+    )]
+    KeyOfErasedUser,
+    #[error("a user with this name was erased, and an import does not bring the user back")]
+    ImportOfErasedUser,
 }
 
 /// A prekey in a write.

@@ -359,7 +359,7 @@ pub(crate) fn pool(
     let Some(cursor) = entry.pool(kind) else { return Ok(Vec::new()) };
     let mut keys = Vec::new();
     for number in cursor.chunks() {
-        let registration = entry.registration;
+        let (user, registration) = (digest::user(user), entry.registration);
         let chunk = read(state, &PreKeyChunkKey { user, registration, kind, number })?;
         let chunk = chunk.ok_or_else(|| missing(Kind::PreKeyChunk))?;
         keys.extend(chunk.keys);

@@ -3,11 +3,15 @@
 use oncekey_types::{DeviceId, PreKeyKind, RegistrationId, UserId};
 use serde::{Deserialize, Serialize};
 
-use crate::{digest::IdempotencyTag, prekey_result::OneTimePreKeyResult};
+use crate::{
+    digest::{IdempotencyTag, UserTag},
+    prekey_result::OneTimePreKeyResult,
+};
 
 /// A fetch that can still be retried, on its way to another shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Retry {
+    pub(crate) user: UserId,
     pub(crate) tag: IdempotencyTag,
     pub(crate) params: FetchParams,
     pub(crate) issued: Vec<Issued>,
@@ -32,7 +36,7 @@ impl Issued {
 /// A fetch without its caller and idempotency key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct FetchParams {
-    pub(crate) user: UserId,
+    pub(crate) user: UserTag,
     pub(crate) devices: Option<Vec<DeviceId>>,
     pub(crate) kinds: Vec<PreKeyKind>,
     pub(crate) require_one_time_prekey: bool,

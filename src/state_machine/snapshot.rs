@@ -24,7 +24,7 @@ use crate::{
     ApplyFault, query,
     record::{
         CorruptRecord, Kind,
-        backup::BACKUP_KINDS,
+        backup::{self, BACKUP_KINDS},
         scan::{self, Scan},
     },
     state::{Record, StateScan},
@@ -136,6 +136,10 @@ impl Writer {
         while chunk.len() < SNAPSHOT_CHUNK_BYTES
             && let Some((key, value)) = self.scan.next(state)?
         {
+            let value = match self.content {
+                Content::Snapshot => value,
+                Content::Backup => backup::reduced(&key, value)?,
+            };
             append(&mut chunk, &key, &value);
             self.records += 1;
         }
@@ -354,7 +358,8 @@ mod tests {
         let keys = (0..count).map(|number| {
             let registration = oncekey_types::RegistrationId(1);
             let kind = oncekey_types::PreKeyKind::X25519;
-            PreKeyChunkKey { user: &user, registration, kind, number }.to_bytes()
+            PreKeyChunkKey { user: crate::digest::user(&user), registration, kind, number }
+                .to_bytes()
         });
         keys.map(|key| (key, chunk.clone())).collect()
     }

@@ -15,9 +15,10 @@
 //! keeps a user until the target owns it. Each step may be repeated at any later time, and two leaders may take steps
 //! at once. After a crash, the two ranges say what comes next.
 //!
-//! A fetch that got no key is not moved, because nothing links to it. Its retry counts as a new fetch.
+//! A fetch that got no key is not moved, because nothing links to it. Its retry counts as a new fetch. The same
+//! holds for a fetch of a user who was erased since.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap};
 
 use oncekey_types::{HashRange, LogIndex, UserId};
 
@@ -25,6 +26,7 @@ pub use crate::retry::Retry;
 use crate::{
     ApplyFault, codec,
     command::{Import, Inherited, RawRecord},
+    digest::{self, UserTag},
     ownership::Ownership,
     query::read,
     record::{
@@ -105,7 +107,7 @@ pub struct Export {
     next_part: Option<u64>,
     records: Scan,
     /// The users who have retries.
-    fetched: HashSet<UserId>,
+    fetched: HashMap<UserTag, UserId>,
     /// The idempotency records that have such retries, and are not read yet.
     linked: BTreeSet<u64>,
     /// Newest first.
@@ -170,13 +172,16 @@ impl Export {
         Ok(Some(part))
     }
 
-    /// Adds a record to `part`, and returns by how many bytes that grows. An account loses its positions in the
-    /// source's queues, because the target has queues of its own.
+    /// Adds a record to `part`, and returns by how many bytes that grows. A user's positions in the
+    /// source's queues stay behind, because the target has queues of its own.
     fn add_record(
         &mut self,
         (key, mut value): Record,
         part: &mut Import,
     ) -> Result<usize, ApplyFault> {
+        if Kind::of(&key) == Some(Kind::QueuedName) {
+            return Ok(0);
+        }
         let mut bytes = 0;
         if Kind::of(&key) == Some(Kind::Account) {
             let user = scan::user_in(&key);
@@ -187,7 +192,7 @@ impl Export {
                 part.queued_for_tlog.push(user.clone());
             }
             if self.follow(account.last_fetch.take()) {
-                self.fetched.insert(user);
+                self.fetched.insert(digest::user(&user), user);
             }
             value.clear();
             account.append_to(&mut value);
@@ -215,10 +220,14 @@ impl Export {
         for (tag, Taken { params, issued, previous }) in
             record.tags.into_iter().zip(record.taken).rev()
         {
-            if issued.iter().any(Issued::has_key) && self.fetched.contains(&params.user) {
-                self.follow(previous.filter(|previous| *previous < number));
-                self.retries.push(Retry { tag, params, issued });
+            let user = self.fetched.get(&params.user).cloned();
+            let Some(user) = user.filter(|_| issued.iter().any(Issued::has_key)) else { continue };
+            // Any fetch before an account's first one was of an erased owner of the name.
+            if previous.is_none() {
+                self.fetched.remove(&params.user);
             }
+            self.follow(previous.filter(|previous| *previous < number));
+            self.retries.push(Retry { user, tag, params, issued });
         }
         Ok(())
     }

@@ -33,6 +33,11 @@ pub const DEVICES_PER_USER_MAX: usize = 32;
 /// Ended registrations of one user that are stored; beyond, the oldest is dropped. Used prekey ids are stored for as
 /// many devices with two kinds of prekeys.
 pub const REMOVED_DEVICES_MAX: usize = 128;
+/// Identity and account keys of the erased owners of one name that are stored; beyond, the oldest is dropped. The same
+/// limit holds for their prekeys, and for erased names with the same hash.
+pub const ERASED_KEYS_MAX: usize = 4096;
+/// Erasures of one name whose retries are recognized; beyond, the oldest is dropped.
+pub const ERASURES_REMEMBERED_MAX: usize = 64;
 /// Ranges in which the used ids of one kind of a device are stored; beyond, the two closest are joined.
 pub const ID_RANGES_MAX: usize = 64;
 /// How many positions a device list may skip after a restore, so that no write uses them up.

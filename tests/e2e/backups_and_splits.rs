@@ -44,14 +44,14 @@ fn now() -> Result<TimestampMs> {
 
 /// A verified backup. Its files have disjoint ranges, and no user twice. So if it has as many users as the cluster, it
 /// has each exactly once.
-struct Taken {
+pub(crate) struct Taken {
     folder: TempDir,
     manifest: Manifest,
 }
 
 impl Taken {
     /// Takes a backup through `nodes`, which must have so many `users`.
-    async fn through(
+    pub(crate) async fn through(
         cluster: &Cluster,
         nodes: &[NodeId],
         without_quorum: bool,
@@ -68,7 +68,7 @@ impl Taken {
         Ok(Self { folder, manifest })
     }
 
-    fn place(&self) -> String {
+    pub(crate) fn place(&self) -> String {
         self.folder.path().display().to_string()
     }
 }

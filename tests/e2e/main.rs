@@ -10,6 +10,7 @@ mod disk_lost;
 #[cfg(target_os = "linux")]
 mod disk_trouble;
 mod drained;
+mod erased;
 mod events;
 mod examples;
 mod formation;

@@ -7,7 +7,7 @@ use oncekey_state_machine::{
     apply,
     codec::{self, entry},
     command::{
-        Batch, BucketPolicy, Command, Credentials, Fetch, ListVersion, Policy, Release,
+        Batch, BucketPolicy, Command, Credentials, Erase, Fetch, ListVersion, Policy, Release,
         RemoveDevice, TlogList, TlogStep,
     },
     fuzzing::record_again,
@@ -79,10 +79,15 @@ fn batches() -> Vec<Batch> {
         registration: RegistrationId(1),
         by: Credentials::OPERATOR,
     };
+    let erase = Erase {
+        user: UserId::new("carol").expect("it is a name"),
+        idempotency_key: IdempotencyKey::new("erasure").expect("it is a name"),
+    };
     vec![
         batch(vec![register]),
         batch(vec![fetch("first"), fetch("first")]),
         batch(vec![fetch("second"), Command::RemoveDevice(gone)]),
+        batch(vec![Command::Erase(erase)]),
     ]
 }
 

@@ -7,6 +7,7 @@ pub mod chaos;
 pub mod check;
 pub mod history;
 pub mod large;
+pub mod leaving;
 pub mod program;
 mod recorded;
 mod report;

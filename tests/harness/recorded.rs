@@ -35,6 +35,11 @@ impl<T> Recorded<T> {
     pub fn new(inner: T, recorder: Recorder, client: CallerId) -> Self {
         Self { inner, recorder, client }
     }
+
+    /// The transport, for calls that a history cannot explain.
+    pub(crate) fn unrecorded(self) -> T {
+        self.inner
+    }
 }
 
 impl<T: Transport> Transport for Recorded<T> {

@@ -2,10 +2,10 @@
 
 use bytes::{Bytes, BytesMut};
 use oncekey_state_machine::{
-    BackupTotals, owner_of,
+    BackupTotals, hash_in,
     snapshot::{self, CHUNK_MAX_BYTES, Content, Reader},
 };
-use oncekey_types::{ByteString, HashRange, UserHash};
+use oncekey_types::{ByteString, HashRange};
 use sha2::{Digest as _, Sha256};
 
 /// Length of a frame's length prefix.
@@ -70,7 +70,7 @@ impl Frames {
         }
         let frame = self.buffer.split_to(LENGTH_BYTES + length).freeze();
         for (key, value) in self.reader.push(&frame[LENGTH_BYTES..])? {
-            if owner_of(&key).is_some_and(|user| !self.hashes.contains(UserHash::of(&user))) {
+            if hash_in(&key).is_some_and(|hash| !self.hashes.contains(hash)) {
                 return Err(StreamError::OutOfRange);
             }
             self.totals.count(&key, &value);

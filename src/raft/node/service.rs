@@ -289,6 +289,7 @@ impl Started {
             | Command::AddOneTimePreKeys(_)
             | Command::RemoveDevice(_)
             | Command::PutDeviceList(_)
+            | Command::Erase(_)
             | Command::Release(_)
             | Command::Tlog(_) => false,
         }

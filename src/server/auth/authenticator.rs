@@ -11,8 +11,8 @@ use oncekey_types::{CallerId, UserId};
 
 use super::{
     permission::{
-        AccountPermission, Action, Authenticated, DevicePermission, Proof, RegisterPermission,
-        RemovePermission, ReportPermission,
+        AccountPermission, Action, Authenticated, DevicePermission, ErasePermission, Proof,
+        RegisterPermission, RemovePermission, ReportPermission,
     },
     tokens::{KeyTrouble, KeysError},
     verifier::Verifier,
@@ -83,9 +83,9 @@ impl Authenticator {
         action: Action,
         client: &ClientAddress,
     ) -> Result<(Authenticated, Option<RequestBudgets>), Problem> {
-        // A read needs a token and ignores signatures.
-        let is_signed =
-            !matches!(action, Action::Read) && head.headers.contains_key(header::SIGNATURE_INPUT);
+        // A read and an erasure need a token, and ignore signatures.
+        let is_signed = !matches!(action, Action::Read | Action::Erase(_))
+            && head.headers.contains_key(header::SIGNATURE_INPUT);
         match self {
             Self::Required(verifier) if is_signed => {
                 // Boxed, because it would make the future of every fetch large.
@@ -167,6 +167,9 @@ fn accept_unauthenticated(head: &mut Parts, action: Action) -> Result<(), Proble
         Action::Remove(user, device) => {
             let by = Credentials::OPERATOR;
             head.extensions.insert(RemovePermission { user, device, by, own: None });
+        }
+        Action::Erase(user) => {
+            head.extensions.insert(ErasePermission(user));
         }
     }
     Ok(())

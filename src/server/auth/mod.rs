@@ -24,8 +24,8 @@ pub use self::tokens::KeysError;
 pub(crate) use self::{
     authenticator::{Authenticator, RequiredAuth},
     permission::{
-        Access, AccountPermission, Action, Authenticated, DevicePermission, RegisterPermission,
-        RemovePermission, ReportPermission, StoredRegistration,
+        Access, AccountPermission, Action, Authenticated, DevicePermission, ErasePermission,
+        RegisterPermission, RemovePermission, ReportPermission, StoredRegistration,
     },
     screening::Screened,
 };

@@ -50,6 +50,8 @@ pub(crate) enum Access {
     Register,
     /// An operator, the device in the path, or another device of the user.
     Remove,
+    /// An operator, at the listener for clients, where the account system can reach it.
+    Erase,
     /// Any device.
     Report,
 }
@@ -64,6 +66,7 @@ pub(crate) enum Action {
     UseDevice(UserId, DeviceId),
     Register(UserId, DeviceId),
     Remove(UserId, DeviceId),
+    Erase(UserId),
     Report,
 }
 
@@ -89,12 +92,18 @@ impl Action {
                 })?;
                 return Ok(Some(Self::UseDevice(user, device)));
             }
-            Access::DeviceList | Access::Device | Access::Register | Access::Remove => {}
+            Access::DeviceList
+            | Access::Device
+            | Access::Register
+            | Access::Remove
+            | Access::Erase => {}
         }
         let params = Params::from_request_parts(head, &()).await?;
         let user = params.get("user")?;
-        if access == Access::DeviceList {
-            return Ok(Some(Self::PutDeviceList(user)));
+        match access {
+            Access::DeviceList => return Ok(Some(Self::PutDeviceList(user))),
+            Access::Erase => return Ok(Some(Self::Erase(user))),
+            _ => {}
         }
         let device = params.get("device")?;
         Ok(Some(match access {
@@ -281,6 +290,10 @@ pub(crate) struct RemovePermission {
     /// The registration that has signed the request, if the device removes itself.
     pub(crate) own: Option<RegistrationId>,
 }
+
+/// Allows a request to erase this user.
+#[derive(Clone)]
+pub(crate) struct ErasePermission(pub(crate) UserId);
 
 /// Allows a request to report failed handshakes. It names the reporter, for the rate limit.
 #[derive(Clone)]

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     permission::{
-        AccountPermission, Action, Authenticated, DevicePermission, Proof, RegisterPermission,
-        RemovePermission, ReportPermission, StoredRegistration,
+        AccountPermission, Action, Authenticated, DevicePermission, ErasePermission, Proof,
+        RegisterPermission, RemovePermission, ReportPermission, StoredRegistration,
     },
     screening::{Screened, Screening},
     signature::{Expected, SignedRequest, wrong_key},
@@ -137,6 +137,7 @@ impl Verifier {
             Action::UseDevice(user, device) => self.device(head, user, device).boxed(),
             Action::Register(user, device) => self.registrant(head, user, device).boxed(),
             Action::Remove(user, device) => self.remover(head, user, device).boxed(),
+            Action::Erase(user) => self.eraser(head, user).boxed(),
             Action::Report => self.reporter(head).boxed(),
         }
     }
@@ -320,6 +321,14 @@ impl Verifier {
         let authenticated = self.by_device(&user, signer, signed);
         head.extensions.insert(RemovePermission { user, device, by, own });
         Ok(authenticated)
+    }
+
+    /// Authenticates an erasure. A user's own token is not enough, because a thief could destroy the account with it.
+    async fn eraser(&self, head: &mut Parts, user: UserId) -> Result<Authenticated, Problem> {
+        let bearer = self.bearer(head).await?;
+        self.check_scope(&bearer)?;
+        head.extensions.insert(ErasePermission(user));
+        Ok(Authenticated { budget: Some(bearer.budget), ..Authenticated::default() })
     }
 
     /// Authenticates a report, which any registered device may sign.

@@ -20,8 +20,9 @@ use oncekey_api::{
 use oncekey_state_machine::{
     EpochSignature, ShardOrigin,
     command::{self, RawRecord, RestoreStep},
+    hash_in,
     outcome::{self, Outcome, Refusal, ShardMeta},
-    owner_of, snapshot,
+    snapshot,
 };
 use oncekey_types::{BackupId, Epoch, ShardId, UserHash, limits};
 
@@ -81,9 +82,9 @@ pub(crate) async fn records(
     })?;
     let mut of_users = Vec::new();
     for (key, value) in records {
-        let (user, record) = (owner_of(&key), RawRecord { key, value });
-        match user {
-            Some(user) => of_users.push((UserHash::of(&user), record)),
+        let (hash, record) = (hash_in(&key), RawRecord { key, value });
+        match hash {
+            Some(hash) => of_users.push((hash, record)),
             // The rate limits of all users refer to the time of the old log.
             None => drop(in_every_shard(&app, &put(vec![record]), None).await?),
         }

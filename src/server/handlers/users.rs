@@ -1,17 +1,22 @@
-//! A user's devices and device list.
+//! A user's devices and device list, and the erasure of a user.
 
-use std::{fmt::Display, pin::pin, sync::Arc};
+use std::{fmt::Display, future::ready, pin::pin, sync::Arc};
 
-use axum::{Extension, extract::State, response::Response};
+use axum::{
+    Extension,
+    extract::State,
+    http::StatusCode,
+    response::{IntoResponse as _, Response},
+};
 use futures_util::future::{Either, join_all, select};
 use oncekey_api::{
-    Code, Problem, convert,
+    Code, Problem, convert, header,
     user::{self, ReadOutcome, ReadResult},
 };
 use oncekey_raft::{LocalRead, SubmitError};
 use oncekey_state_machine::{
     codec,
-    command::{Command, PutDeviceList},
+    command::{Command, Erase, PutDeviceList},
     outcome::{Outcome, TlogProof},
     query::{Query, QueryResult, TlogQuery},
 };
@@ -22,11 +27,11 @@ use tokio::time::timeout_at;
 use super::many;
 use crate::{
     app::{App, json_body::JsonBody},
-    auth::AccountPermission,
+    auth::{AccountPermission, ErasePermission},
     forward::{UncheckedWrite, WriteRequest, commit},
     http::{
-        extract::Params,
-        reply::{Rejection, Routed, internal, json_response},
+        extract::{self, Params},
+        reply::{Rejection, Routed, internal, json_response, with_route},
     },
     keys::check,
     limits::rate_limit::RequestBudgets,
@@ -162,4 +167,27 @@ fn put_device_list_response(outcome: &Outcome) -> Result<user::DeviceListPut, Pr
         Outcome::DeviceListPut { seq, valid_from } => Ok(user::DeviceListPut { seq, valid_from }),
         _ => Err(internal()),
     }
+}
+
+pub(crate) async fn erase(
+    State(app): State<Arc<App>>,
+    mut request: WriteRequest,
+) -> Result<Response, Rejection> {
+    // Nodes repeat a request that has no outcome yet, and no such duplicate may erase the name's next owner.
+    let random = || rand::random::<u64>().into();
+    request.head.headers.entry(header::IDEMPOTENCY_KEY).or_insert_with(random);
+    let write = erase_command(&app, &request).await?;
+    let (route, outcome) = commit(&app, write, &request).await?;
+    let Outcome::Erased = outcome else { return Err(internal().into()) };
+    Ok(with_route(&route, StatusCode::NO_CONTENT.into_response()))
+}
+
+pub(crate) async fn erase_command<'a>(
+    _: &'a App,
+    request: &WriteRequest,
+) -> Result<UncheckedWrite<'a>, Problem> {
+    let ErasePermission(user) = request.extension()?;
+    let idempotency_key = extract::idempotency_key(&request.head)?;
+    let command = Command::Erase(Erase { user: user.clone(), idempotency_key });
+    Ok(UncheckedWrite::new(user, ready(Ok(command))))
 }

@@ -165,15 +165,18 @@ impl<S: Sync> FromRequestParts<S> for Idempotency {
     type Rejection = Rejection;
 
     async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Rejection> {
-        let name = names::IDEMPOTENCY_KEY;
-        let Some(value) = single_header(head, name)? else {
-            let detail = "set a unique Idempotency-Key, and reuse it for retries";
-            return Err(Problem::new(Code::IdempotencyKeyMissing, detail).into());
-        };
-        let key = IdempotencyKey::new(value);
-        let malformed = |error| Problem::new(Code::MalformedHeader, format!("{name} {error}"));
-        Ok(Self(key.map_err(malformed)?))
+        Ok(Self(idempotency_key(head)?))
     }
+}
+
+pub(crate) fn idempotency_key(head: &Parts) -> Result<IdempotencyKey, Problem> {
+    let name = names::IDEMPOTENCY_KEY;
+    let Some(value) = single_header(head, name)? else {
+        let detail = "set a unique Idempotency-Key, and reuse it for retries";
+        return Err(Problem::new(Code::IdempotencyKeyMissing, detail));
+    };
+    let malformed = |error| Problem::new(Code::MalformedHeader, format!("{name} {error}"));
+    IdempotencyKey::new(value).map_err(malformed)
 }
 
 /// The bytes of a body that was already [read](read).

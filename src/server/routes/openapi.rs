@@ -187,7 +187,9 @@ fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
     };
     match access {
         Access::OpenOnAdmin | Access::OpenRateLimited | Access::OpenUnlimited => (vec![], vec![]),
-        Access::Operator => (vec![operator()], [TOKEN_CODES, &[ScopeMissing]].concat()),
+        Access::Operator | Access::Erase => {
+            (vec![operator()], [TOKEN_CODES, &[ScopeMissing]].concat())
+        }
         Access::Fetch | Access::ReadUser => {
             (vec![token(none())], [TOKEN_CODES, &[ScopeMissing]].concat())
         }
@@ -261,9 +263,11 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
     for (name, schema) in query {
         parameters.push(parameter(name, ParameterIn::Query, required.clone(), schema));
     }
-    if operation.access == Access::Fetch {
+    if matches!(operation.access, Access::Fetch | Access::Erase) {
+        let required =
+            if operation.access == Access::Fetch { Required::True } else { Required::False };
         let (name, schema) = (header::IDEMPOTENCY_KEY, IdempotencyKey::schema());
-        parameters.push(parameter(name, ParameterIn::Header, Required::True, schema));
+        parameters.push(parameter(name, ParameterIn::Header, required, schema));
     }
     if matches!(operation.access, Access::Fetch | Access::ReadUser) {
         // The limits of a user's name hold after it is decoded.

@@ -192,6 +192,7 @@ const ONE_TIME_PREKEYS: &[Code] =
 const SIGNED_PREKEY: &[Code] = &[InvalidKey, InvalidSignature, InvalidValidity];
 const IMPORT: &[Code] = &[
     ImportConflict,
+    UserErased,
     EpochChanged,
     TooManyDevices,
     SignatureMissing,
@@ -216,6 +217,12 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .by(Access::ReadUser)
         .replies(Routed(json::<user::User>))
         .or(&[&[UnknownUser]]),
+    operation(Delete, path::USER, "erase", handler!(users::erase))
+        .does("Erase a user, and free the name. With an Idempotency-Key, a retry spares the name's next owner.")
+        .by(Access::Erase)
+        .forwarded(Write(boxed!(users::erase_command)))
+        .replies(RoutedEmpty)
+        .or(&[&[MalformedHeader]]),
     operation(Post, path::USERS, "users", handler!(users::users))
         .does("The devices and device lists of several users. Takes no key.")
         .by(Access::ReadUser)
@@ -229,7 +236,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .takes(json::<device::Register>)
         .replies(Routed(json::<device::Registered>))
         .or(&[
-            &[RegistrationChanged, UnknownDevice, EpochChanged, TooManyDevices],
+            &[RegistrationChanged, UnknownDevice, EpochChanged, TooManyDevices, UserErased],
             DEVICE_LIST,
             ONE_TIME_PREKEYS,
             SIGNED_PREKEY,
@@ -280,7 +287,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .forwarded(Write(boxed!(users::put_device_list_command)))
         .takes(json::<key::DeviceList>)
         .replies(Routed(json::<user::DeviceListPut>))
-        .or(&[&[UnknownUser], DEVICE_LIST]),
+        .or(&[&[UnknownUser, UserErased], DEVICE_LIST]),
     operation(Post, path::USER_BUNDLES, "fetch", handler!(bundles::fetch))
         .does("A bundle for each device of a user, each with a one-time prekey.")
         .by(Access::Fetch)

@@ -107,7 +107,7 @@ impl<S: StateRead> Machine<'_, S> {
             }
         }
         let taken = Taken { params: command.params(), issued, previous };
-        Ok(Outcome::Fetched(self.record_answer(tag, taken, account.list)?))
+        Ok(Outcome::Fetched(self.record_answer(&command.user, tag, taken, account.list)?))
     }
 
     /// Pops a key from every pool wanted that has one and is within its limit. The caller writes the account.

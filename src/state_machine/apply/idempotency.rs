@@ -20,7 +20,7 @@ use crate::{
         device::{Device, DeviceKey},
         idempotency::{IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, Taken},
         missing,
-        pool::chunk_keys,
+        pool::{PreKeyChunkKey, chunk_keys},
     },
     retry::{Issued, Retry},
     state::StateRead,
@@ -67,7 +67,7 @@ impl<S: StateRead> Machine<'_, S> {
             found => found,
         };
         let Some((taken, index)) = found else { return Ok(None) };
-        if command.is_one_of_many && taken.params.user != command.user {
+        if command.is_one_of_many && taken.params.user != digest::user(&command.user) {
             return Ok(None);
         }
         if taken.params != command.params() {
@@ -93,7 +93,7 @@ impl<S: StateRead> Machine<'_, S> {
             let fetches = record.tags.iter().zip(&record.taken).rev();
             for (_, taken) in fetches.filter(|(other, _)| **other == tag) {
                 let found = (record.expires > now).then(|| (taken.clone(), record.index));
-                if found.is_none() || taken.params.user == *user {
+                if found.is_none() || taken.params.user == digest::user(user) {
                     return Ok(found.or(of_other_user));
                 }
                 of_other_user = of_other_user.or(found);
@@ -127,11 +127,12 @@ impl<S: StateRead> Machine<'_, S> {
     /// Records what a fetch took, and returns the answer.
     pub(super) fn record_answer(
         &mut self,
+        user: &UserId,
         tag: IdempotencyTag,
         taken: Taken,
         device_list_seq: Option<Seq>,
     ) -> Result<Fetched, ApplyFault> {
-        let bundles = self.bundles(&taken.params.user, &taken.issued)?;
+        let bundles = self.bundles(user, &taken.issued)?;
         let signed = bundles.iter().filter_map(|bundle| bundle.info.signed_prekey.as_ref());
         self.observations.extend(signed.map(|signed| observe(self.wall, signed)));
         self.remember(tag, taken);
@@ -140,8 +141,8 @@ impl<S: StateRead> Machine<'_, S> {
 
     /// Records a fetch of a user who has come from another shard, as if it had been made now.
     pub(super) fn adopt_retry(&mut self, retry: Retry) -> Result<(), ApplyFault> {
-        let Retry { tag, params, issued } = retry;
-        let key = AccountKey(&params.user);
+        let Retry { user, tag, params, issued } = retry;
+        let key = AccountKey(&user);
         let Some(mut account) = self.records.read(&key)? else { return Ok(()) };
         let previous = account.last_fetch.replace(self.meta.idempotency_queue.tail);
         self.records.write(&key, &account);
@@ -222,18 +223,7 @@ impl<S: StateRead> Machine<'_, S> {
         let queue = self.meta.idempotency_queue;
         let record = read(&mut self.records, queue.head)?;
         self.records.delete(&IdempotencyRecordKey(queue.head));
-        for Taken { params, issued, .. } in &record.taken {
-            for Issued { registration, one_time_prekeys, .. } in issued {
-                for &(kind, ref result) in one_time_prekeys {
-                    if let OneTimePreKeyResult::Issued(position) = *result
-                        && (position + 1).is_multiple_of(chunk_keys(kind))
-                    {
-                        let number = position / chunk_keys(kind);
-                        self.delete_chunks(&params.user, *registration, kind, number..number + 1);
-                    }
-                }
-            }
-        }
+        record.taken.iter().for_each(|taken| self.delete_emptied_chunks(taken));
         let (head, deleted) = (queue.head + 1, record.taken.len());
         let mut expires = None;
         if head < queue.tail {
@@ -244,6 +234,42 @@ impl<S: StateRead> Machine<'_, S> {
         let fetches = queue.fetches.saturating_sub(deleted as u64);
         self.meta.idempotency_queue = IdempotencyQueue { head, expires, fetches, ..queue };
         Ok(deleted)
+    }
+
+    /// Deletes the keys that wait for retries of the fetches of a user who is erased. The newest of these fetches is
+    /// in the record with the number `last_fetch`.
+    pub(super) fn delete_issued_keys(
+        &mut self,
+        user: &UserId,
+        last_fetch: Option<u64>,
+    ) -> Result<(), ApplyFault> {
+        let (user, queue, mut link) = (digest::user(user), self.meta.idempotency_queue, last_fetch);
+        while let Some(number) = link.take().filter(|number| *number >= queue.head) {
+            let fetches = match number == queue.tail {
+                true => self.record.taken.clone(),
+                false => read(&mut self.records, number)?.taken,
+            };
+            for taken in fetches.iter().filter(|taken| taken.params.user == user) {
+                self.delete_emptied_chunks(taken);
+                link = link.or(taken.previous.filter(|previous| *previous < number));
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the chunks whose last key a fetch has taken.
+    fn delete_emptied_chunks(&mut self, taken: &Taken) {
+        let user = taken.params.user;
+        for &Issued { registration, ref one_time_prekeys, .. } in &taken.issued {
+            for &(kind, ref result) in one_time_prekeys {
+                if let OneTimePreKeyResult::Issued(position) = *result
+                    && (position + 1).is_multiple_of(chunk_keys(kind))
+                {
+                    let number = position / chunk_keys(kind);
+                    self.records.delete(&PreKeyChunkKey { user, registration, kind, number });
+                }
+            }
+        }
     }
 }
 

@@ -61,7 +61,7 @@ impl<S: StateRead> Machine<'_, S> {
             charge.target = Some(full_at);
         }
         if is_enabled(policy.per_caller) {
-            let caller = digest::caller(&command.caller);
+            let caller = digest::caller(&command.user, &command.caller);
             let bucket = match account.callers.find(caller) {
                 Some(bucket) => Some(bucket),
                 None => {

@@ -136,6 +136,7 @@ impl<S: StateRead> Machine<'_, S> {
         may_change_account_key: bool,
     ) -> Result<(), CommandError> {
         let account_key = &list.signed.account_key;
+        self.check_not_erased(user, account_key)?;
         let (expected, prev_hash) = match self.stored_list(user, account)? {
             None => (Seq(1), [0; 32]),
             // Perhaps signed again.

@@ -29,15 +29,18 @@
 //!   the same keys need a higher `seq` under its number, so that a late duplicate does not bring it back.
 //! - **Imported devices** are registered like any other, but never under a number that the user has had.
 //! - **Removals** name a registration. One that is gone was removed by an earlier attempt.
+//! - **Erasure.** See `erase`.
 //! - **Ownership.** A shard first checks that it owns the command's user, and refuses otherwise. See `split`.
 //! - **Epochs.** See `restore`.
 //! - **Transparency log.** See `tlog`.
 //! - **Cost.** The work for a command is proportional to its size and to the pool that it replaces
-//!   or removes, plus a bounded number of expired records to delete.
+//!   or removes, plus a bounded number of expired records to delete. An erasure also reads the idempotency records of
+//!   the fetches that took keys of its user.
 //!
 //! The server has verified the tokens and signatures of requests before.
 
 mod check;
+mod erase;
 mod fetch;
 mod idempotency;
 mod idempotency_index;
@@ -264,6 +267,7 @@ impl<S: StateRead> Machine<'_, S> {
             Command::Tlog(step) => self.advance_tlog(step),
             Command::Release(command) => self.release(*command),
             Command::Import(command) => self.import(command),
+            Command::Erase(command) => self.erase(command),
         }
     }
 

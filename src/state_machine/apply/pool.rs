@@ -8,7 +8,7 @@ use oncekey_types::{
 
 use super::Machine;
 use crate::{
-    ApplyFault,
+    ApplyFault, digest,
     outcome::Refusal,
     record::{
         Kind,
@@ -151,6 +151,7 @@ impl<S: StateRead> Machine<'_, S> {
         numbers: Range<u64>,
     ) {
         for number in numbers {
+            let user = digest::user(user);
             self.records.delete(&PreKeyChunkKey { user, registration, kind, number });
         }
     }

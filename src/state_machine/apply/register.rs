@@ -8,7 +8,6 @@ use oncekey_types::{
 
 use super::{
     CommandError, Machine, check, pool_state,
-    restore::first_registration,
     rights::chooses_authentication,
     used_ids::{Uploader, items, last_resort_id},
     used_keys::NewKey,
@@ -52,10 +51,15 @@ impl<S: StateRead> Machine<'_, S> {
             let (registration, pool) = (entry.registration, device.registration_answer);
             return Ok(Outcome::Registered(Registered { registration, pool }));
         }
-        let epoch = self.meta.origin.epoch();
-        let new =
-            || Account { next_registration: Some(first_registration(epoch)), ..Account::default() };
-        let account = self.records.read(&AccountKey(user))?.unwrap_or_else(new);
+        // An export may have devices that this cluster has never seen, so only the name tells.
+        if command.by.token == Token::Import && self.erased(user)?.is_some() {
+            return Err(Refusal::ImportOfErasedUser.into());
+        }
+        self.check_not_erased(user, &command.info.identity_key.key)?;
+        let account = match self.records.read(&AccountKey(user))? {
+            Some(account) => account,
+            None => self.new_account(user)?,
+        };
         if command.follows != current && !self.takes_number_back(command, &account)? {
             return Err(Refusal::RegistrationChanged { current }.into());
         }
@@ -144,6 +148,10 @@ impl<S: StateRead> Machine<'_, S> {
         let (user, device) = (&command.user, command.device);
         let Accepted { registration, is_listed, displaced, ends_list } = *accepted;
         let authentication = Authentication::of(&command.authentication_key);
+        // An account that has resets from the start follows an erased user, whose list the log may still have.
+        if account.resets > 0 && self.records.read(&AccountKey(user))?.is_none() {
+            self.queue_for_tlog(user, &mut account);
+        }
         if account.devices.is_empty() {
             account.authentication = Some(authentication);
         }

@@ -28,8 +28,8 @@ use crate::{
     record::{
         account::{Account, AccountKey, DeviceListKey},
         backup::{self, BackupRecord},
-        callers::CallerBuckets,
         device::{Device, DeviceKey},
+        erased::ErasedKey,
         former::FormerDevicesKey,
         pool::Cursor,
         scan::hash_in,
@@ -139,6 +139,12 @@ impl<S: StateRead> Machine<'_, S> {
                     former.forget_keys();
                     self.records.write(&FormerDevicesKey(&user), &former);
                 }
+                BackupRecord::Erased(hash, mut erased) => {
+                    let epoch = self.meta.origin.epoch();
+                    erased.next_registration = skip_registrations(erased.next_registration, epoch);
+                    erased.resets = 0;
+                    self.records.write(&ErasedKey(hash), &erased);
+                }
             }
         }
         Ok(())
@@ -152,19 +158,21 @@ fn restored_account(mut account: Account, epoch: Epoch) -> Account {
     }
     // The hashes of used keys are not in a backup.
     account.keys_uploaded = 0;
-    // A backup has no overflow records, so all callers start with full buckets.
-    account.callers = CallerBuckets::default();
+    // A backup has no buckets of callers, so all start with full ones.
     account.overflow_full_at = None;
     account.last_fetch = None;
     // The other devices may have objected since.
     account.start_over = None;
     // The transparency log of a new epoch knows of no reset.
     account.resets = 0;
-    account.next_registration = account.next_registration.and_then(|next| {
-        let skipped = next.0.checked_add(limits::RESTORE_REGISTRATIONS_SKIPPED)?;
-        Some(RegistrationId(skipped).max(first_registration(epoch)))
-    });
+    account.next_registration = skip_registrations(account.next_registration, epoch);
     account
+}
+
+/// Where registration ids go on in `epoch` if they were at `next` in the backup.
+fn skip_registrations(next: Option<RegistrationId>, epoch: Epoch) -> Option<RegistrationId> {
+    let skipped = next?.0.checked_add(limits::RESTORE_REGISTRATIONS_SKIPPED)?;
+    Some(RegistrationId(skipped).max(first_registration(epoch)))
 }
 
 /// The first registration id of an account that is created in `epoch`. An older cluster may have

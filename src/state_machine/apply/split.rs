@@ -8,6 +8,7 @@ use super::{CommandError, Machine};
 use crate::{
     ApplyFault,
     command::{Import, Inherited, RawRecord, Release},
+    digest,
     outcome::{Malformed, Outcome, Refusal},
     ownership::Ownership,
     record::{
@@ -127,10 +128,11 @@ fn is_well_formed(Import { range, records, retries, queued_for_tlog, .. }: &Impo
         hash_in(key).is_some_and(|hash| range.contains(hash))
             && Kind::of(key).is_some_and(|kind| kind.check(key, value).is_ok())
     };
-    let mut users = retries.iter().map(|retry| &retry.params.user).chain(queued_for_tlog);
+    let mut users = retries.iter().map(|retry| &retry.user).chain(queued_for_tlog);
     !range.is_empty()
         && HashRange::ALL.covers(*range)
         && records.iter().all(is_record)
         && retries.iter().all(super::check::is_within_limits)
+        && retries.iter().all(|retry| retry.params.user == digest::user(&retry.user))
         && users.all(|user| range.contains(UserHash::of(user)))
 }

@@ -19,7 +19,7 @@ use oncekey_tlog::{
     map::{self, Branch, Branches, Place},
     tree::{self, Subtree, Subtrees},
 };
-use oncekey_types::{ByteString, UserHash, UserId, limits::TLOG_BATCH_MAX};
+use oncekey_types::{ByteString, HashRange, UserHash, UserId, limits::TLOG_BATCH_MAX};
 
 use super::{CommandError, Machine, overlay::Overlay};
 use crate::{
@@ -31,7 +31,10 @@ use crate::{
         account::{Account, AccountKey, DeviceListKey},
         meta::MetaKey,
         missing,
-        tlog::{Tlog, TlogEntryKey, TlogKey, TlogListedKey, TlogMapKey, TlogQueueKey, TlogTreeKey},
+        tlog::{
+            QueuedHash, QueuedNameKey, Tlog, TlogEntryKey, TlogKey, TlogListedKey, TlogMapKey,
+            TlogQueueKey, TlogTreeKey,
+        },
     },
     state::StateRead,
 };
@@ -45,9 +48,16 @@ impl<S: StateRead> Machine<'_, S> {
         let number = self.meta.tlog_queue.end;
         self.meta.tlog_queue.end += 1;
         if let Some(earlier) = account.tlog_number.replace(number) {
-            self.records.delete(&TlogQueueKey(earlier));
+            self.delete_from_tlog_queue(user, earlier);
         }
-        self.records.write(&TlogQueueKey(number), user);
+        let hash = UserHash::of(user);
+        self.records.write(&TlogQueueKey(number), &QueuedHash(hash.0));
+        self.records.write(&QueuedNameKey(hash, number), user);
+    }
+
+    pub(super) fn delete_from_tlog_queue(&mut self, user: &UserId, number: u64) {
+        self.records.delete(&TlogQueueKey(number));
+        self.records.delete(&QueuedNameKey(UserHash::of(user), number));
     }
 
     /// Queues the first user of the shard, so that the log gets an entry: an empty log proves nothing, not even that a
@@ -115,12 +125,13 @@ impl<S: StateRead> Machine<'_, S> {
             return Err(Refusal::TlogMoved.into());
         }
         for number in queue.start..end {
-            let Some(user) = self.records.read(&TlogQueueKey(number))? else { continue };
-            self.records.delete(&TlogQueueKey(number));
-            // The log may lack this list, because `queued` skips such a user. The next owner queues the user again.
-            if self.check_owner(&user).is_err() {
+            // A user who has left the shard stays marked as queued, so that the next shard queues the user again.
+            let owned = self.meta.ownership.owned;
+            let Some(user) = queued_user(&mut self.records, number, owned)? else {
+                self.records.delete(&TlogQueueKey(number));
                 continue;
-            }
+            };
+            self.delete_from_tlog_queue(&user, number);
             let mut account = self.records.read(&AccountKey(&user))?.unwrap_or_default();
             if account.tlog_number == Some(number) {
                 account.tlog_number = None;
@@ -130,6 +141,18 @@ impl<S: StateRead> Machine<'_, S> {
         self.meta.tlog_queue.start = queue.start.max(end);
         Ok(())
     }
+}
+
+/// The user with this `number` in the queue, if there is one whose hash is among the `owned` ones.
+fn queued_user<S: StateRead>(
+    records: &mut Overlay<'_, S>,
+    number: u64,
+    owned: HashRange,
+) -> Result<Option<UserId>, ApplyFault> {
+    let hash = records.read(&TlogQueueKey(number))?.map(|QueuedHash(hash)| UserHash(hash));
+    let Some(hash) = hash.filter(|hash| owned.contains(*hash)) else { return Ok(None) };
+    let user = records.read(&QueuedNameKey(hash, number))?;
+    Ok(Some(user.ok_or_else(|| missing(Kind::QueuedName))?))
 }
 
 /// The queues are not read at the same moment, so a user who moves to another shard can be in two of them.
@@ -214,10 +237,7 @@ pub(crate) fn queued(state: &impl StateRead, limit: usize) -> Result<TlogQueued,
     let numbers = queue.start..last.min(queue.start + limit.min(TLOG_BATCH_MAX) as u64);
     let mut lists = Vec::new();
     for number in numbers.clone() {
-        let Some(user) = records.read(&TlogQueueKey(number))? else { continue };
-        if !meta.ownership.owned.contains(UserHash::of(&user)) {
-            continue;
-        }
+        let Some(user) = queued_user(&mut records, number, meta.ownership.owned)? else { continue };
         let resets = records.read(&AccountKey(&user))?.unwrap_or_default().resets;
         let list = records.read(&DeviceListKey(&user))?;
         let listed = list.as_ref().map_or_else(Listed::none, DeviceList::listed);

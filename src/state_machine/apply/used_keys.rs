@@ -1,6 +1,8 @@
 //! Recognises public keys that were uploaded before, by the hashes of the user's last ones. `used_ids` covers the
 //! older ones.
 
+use std::collections::BTreeSet;
+
 use oncekey_types::{
     OneTimePreKeyId, PreKeyKind, UserId,
     key::{OneTimePreKey, SignedPreKey},
@@ -52,7 +54,8 @@ impl NewKey {
 }
 
 impl<S: StateRead> Machine<'_, S> {
-    /// Refuses public keys that a device of the user has uploaded before, under whatever id.
+    /// Refuses public keys that a device of the user, or of an erased owner of the name, has uploaded before, under
+    /// whatever id.
     ///
     /// `current` is what the device has published, and `None` in a registration. A registration may keep a signed
     /// prekey, because that is reusable anyway. A rotation may not go back to an earlier one.
@@ -86,11 +89,37 @@ impl<S: StateRead> Machine<'_, S> {
             let used = self.records.read(&UsedKeysKey(user, number))?.unwrap_or_default();
             found.extend(used.0.into_iter().filter_map(find));
         }
+        found.extend(self.of_erased_user(user, keys)?);
         found.sort_unstable();
         found.dedup();
         let Some(&first) = found.first() else { return Ok(()) };
         let ids = found.iter().filter_map(|place| keys[*place].id).collect();
         Err(Refusal::KeysReused { item: keys[first].item, ids }.into())
+    }
+
+    /// The places of those `keys` that an erased owner of the name had.
+    fn of_erased_user(&mut self, user: &UserId, keys: &[NewKey]) -> Result<Vec<usize>, ApplyFault> {
+        let Some(erased) = self.erased(user)? else { return Ok(Vec::new()) };
+        let erased: BTreeSet<_> = erased.prekeys.iter().collect();
+        let is_erased = |tag| erased.contains(&digest::erased_key(user, tag));
+        let had = |key: &NewKey| is_erased(key.tag) || is_erased(key.tag.as_signed());
+        Ok((0..keys.len()).filter(|place| had(&keys[*place])).collect())
+    }
+
+    /// Deletes the hashes of the user's keys, and returns them, oldest first.
+    pub(super) fn take_used_keys(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+    ) -> Result<Vec<KeyTag>, ApplyFault> {
+        // A chunk is deleted only when the one that replaces it gets its first key.
+        let end = account.keys_uploaded.div_ceil(self.bounds.used_keys);
+        let mut tags = Vec::new();
+        for number in end.saturating_sub(CHUNKS_MAX)..end {
+            tags.extend(self.records.read(&UsedKeysKey(user, number))?.unwrap_or_default().0);
+            self.records.delete(&UsedKeysKey(user, number));
+        }
+        Ok(tags)
     }
 
     /// Whether [`check_unused`](Self::check_unused) recognizes every key that had one of these `ids`.

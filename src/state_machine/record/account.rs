@@ -4,7 +4,7 @@
 //! the rate limits. So a fetch reads and writes it once, however many devices there are. The
 //! device list has its own record, because a fetch needs only its position.
 //!
-//! An account is never deleted, so that registration ids never repeat.
+//! An account outlasts its devices, so that registration ids never repeat. Only an erasure deletes it.
 
 use oncekey_types::{
     ByteString, DeviceId, PreKeyKind, RegistrationId, Seq, TimestampMs, UnixSeconds, UserId,

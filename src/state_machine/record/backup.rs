@@ -1,18 +1,19 @@
-//! The records in a backup: meta, accounts, device lists, devices and former devices.
+//! The records in a backup: meta, accounts, device lists, devices, former devices and erased users.
 //!
 //! A restored cluster must not use one-time prekeys or idempotency records of the old one.
 
-use oncekey_types::{DeviceId, TimestampMs, UserId};
+use oncekey_types::{DeviceId, TimestampMs, UserHash, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    KeyReader, Kind, Value, account::Account, device::Device, former::FormerDevices, meta::Meta,
+    CorruptRecord, KeyReader, Kind, Value, account::Account, callers::CallerBuckets,
+    device::Device, erased::Erased, former::FormerDevices, meta::Meta,
 };
 use crate::command::DeviceList;
 
 /// The kinds of records in a backup, in the order of their keys.
-pub(crate) const BACKUP_KINDS: [Kind; 5] =
-    [Kind::Meta, Kind::Account, Kind::DeviceList, Kind::Device, Kind::FormerDevices];
+pub(crate) const BACKUP_KINDS: [Kind; 6] =
+    [Kind::Meta, Kind::Account, Kind::DeviceList, Kind::Device, Kind::FormerDevices, Kind::Erased];
 
 #[expect(clippy::large_enum_variant, reason = "short-lived, one at a time")]
 pub(crate) enum BackupRecord {
@@ -21,6 +22,7 @@ pub(crate) enum BackupRecord {
     DeviceList(UserId, DeviceList),
     Device(UserId, DeviceId, Device),
     FormerDevices(UserId, FormerDevices),
+    Erased(UserHash, Erased),
 }
 
 /// Decodes a record of a backup; `None` when it is damaged or does not belong in one.
@@ -44,19 +46,24 @@ pub(crate) fn parse(key: &[u8], value: &[u8]) -> Option<BackupRecord> {
         Kind::FormerDevices => {
             Some(BackupRecord::FormerDevices(parts.user()?, FormerDevices::from_bytes(value).ok()?))
         }
+        Kind::Erased => Some(BackupRecord::Erased(parts.hash()?, Erased::from_bytes(value).ok()?)),
         _ => None,
     }
 }
 
-/// The user of a record in a backup; `None` for the meta record and for records that do not belong
-/// in one.
-pub fn owner_of(key: &[u8]) -> Option<UserId> {
-    match Kind::of(key)? {
-        Kind::Account | Kind::DeviceList | Kind::Device | Kind::FormerDevices => {
-            KeyReader(&key[1..]).user()
+/// The value of a record as a backup has it: without what a restore does not use. So a backup does not show who has
+/// fetched whose keys, and has no trace of an erased caller.
+pub(crate) fn reduced(key: &[u8], value: Vec<u8>) -> Result<Vec<u8>, CorruptRecord> {
+    let mut reduced = Vec::new();
+    match Kind::of(key) {
+        Some(Kind::Account) => {
+            let callers = CallerBuckets::default();
+            Account { callers, ..Account::from_bytes(&value)? }.append_to(&mut reduced);
         }
-        _ => None,
+        Some(Kind::Erased) => Erased::from_bytes(&value)?.without_prekeys().append_to(&mut reduced),
+        _ => return Ok(value),
     }
+    Ok(reduced)
 }
 
 /// How much a backup contains.
@@ -97,7 +104,8 @@ impl BackupTotals {
             Some(
                 BackupRecord::Meta(_)
                 | BackupRecord::DeviceList(..)
-                | BackupRecord::FormerDevices(..),
+                | BackupRecord::FormerDevices(..)
+                | BackupRecord::Erased(..),
             )
             | None => {}
         }

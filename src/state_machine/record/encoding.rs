@@ -60,10 +60,14 @@ impl KeyWriter<'_> {
     /// bytes, so that its length fits.
     pub(super) fn user(&mut self, user: &UserId) {
         let name = user.as_str();
-        self.0.extend_from_slice(&UserHash::of(user).0.to_be_bytes());
+        self.hash(UserHash::of(user));
         debug_assert!(u8::try_from(name.len()).is_ok(), "a name of {} bytes", name.len());
         self.0.push(u8::try_from(name.len()).unwrap_or(u8::MAX));
         self.0.extend_from_slice(name.as_bytes());
+    }
+
+    pub(super) fn hash(&mut self, hash: UserHash) {
+        self.0.extend_from_slice(&hash.0.to_be_bytes());
     }
 
     pub(super) fn device(&mut self, device: DeviceId) {

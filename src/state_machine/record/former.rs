@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     BincodeValue, Key, KeyWriter, Kind, account::Authentication, device::Device, used_ids::UsedIds,
 };
-use crate::digest::{self, InstallationTag, OwnerTag};
+use crate::digest::{self, InstallationTag, KeyTag, OwnerTag};
 
 /// The most ids of one kind that outlast the registrations of a device that uses tokens. Signal's apps have ids below
 /// 2^24, so a thief cannot use up more than half of theirs.
@@ -17,7 +17,7 @@ const TOKEN_DEVICE_SEQ_MAX: Seq = Seq(1 << 52);
 
 pub(crate) struct FormerDevicesKey<'a>(pub(crate) &'a UserId);
 
-/// Both lists have their oldest entry first.
+/// All lists have their oldest entry first.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct FormerDevices {
     /// The last `seq` of each installation. A registration without a higher one is a late duplicate.
@@ -25,6 +25,8 @@ pub(crate) struct FormerDevices {
     ids: Vec<(OwnerTag, UsedIds)>,
     /// A bit for each device number, modulo 128. Unlike the lists, it never loses a device.
     numbers: u128,
+    /// Their identity keys, which an erasure of the user bars from the name.
+    pub(crate) identities: Vec<KeyTag>,
 }
 
 impl FormerDevices {
@@ -65,6 +67,10 @@ impl FormerDevices {
                 self.ids.push((owner, ids));
             }
         }
+        let identity = digest::key(&record.info.identity_key.key.0);
+        self.identities.retain(|earlier| *earlier != identity);
+        self.identities.push(identity);
+        self.identities.drain(..self.identities.len().saturating_sub(REMOVED_DEVICES_MAX));
         self.seqs.drain(..self.seqs.len().saturating_sub(REMOVED_DEVICES_MAX));
         self.ids.drain(..self.ids.len().saturating_sub(2 * REMOVED_DEVICES_MAX));
     }

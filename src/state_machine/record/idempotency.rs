@@ -5,19 +5,18 @@
 //!
 //! When a user moves to another shard, the fetches that took keys must move too. They are a linked list that begins
 //! in the account, so they are found without a scan of the queue, and a fetch writes no record more.
+//!
+//! The records have no names, only hashes. So an erasure need not change them, also in a shard that the user has left.
 
 use oncekey_types::{
     LogIndex, TimestampMs,
-    limits::{
-        BATCH_COMMANDS_MAX, DEVICES_PER_USER_MAX, PREKEY_KINDS_MAX, RECORD_MAX_BYTES,
-        USER_ID_MAX_BYTES,
-    },
+    limits::{BATCH_COMMANDS_MAX, DEVICES_PER_USER_MAX, PREKEY_KINDS_MAX, RECORD_MAX_BYTES},
 };
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, CorruptRecord, Key, KeyWriter, Kind, first_fields};
 use crate::{
-    digest::IdempotencyTag,
+    digest::{IdempotencyTag, UserTag},
     retry::{FetchParams, Issued},
 };
 
@@ -60,8 +59,10 @@ pub(crate) struct Taken {
 /// Upper bound of an encoded [`Issued`]: 16 bytes for each kind, and 16 for the device and its registration.
 const ISSUED_MAX_BYTES: usize = 16 * PREKEY_KINDS_MAX + 16;
 /// Upper bound of an encoded [`Taken`] and its tag. The parameters may name each device and kind.
-const TAKEN_MAX_BYTES: usize =
-    64 + USER_ID_MAX_BYTES + PREKEY_KINDS_MAX * 8 + DEVICES_PER_USER_MAX * (8 + ISSUED_MAX_BYTES);
+const TAKEN_MAX_BYTES: usize = 64
+    + size_of::<UserTag>()
+    + PREKEY_KINDS_MAX * 8
+    + DEVICES_PER_USER_MAX * (8 + ISSUED_MAX_BYTES);
 const _: () = assert!(
     BATCH_COMMANDS_MAX * TAKEN_MAX_BYTES < RECORD_MAX_BYTES,
     "the fetches of a batch do not fit in a record"

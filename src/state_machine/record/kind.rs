@@ -28,10 +28,14 @@ pub enum Kind {
     PendingImport = 0x0f,
     /// What is remembered of a user's registrations that have ended.
     FormerDevices = 0x10,
+    /// The name of a user who is in the queue for the transparency log.
+    QueuedName = 0x11,
+    /// What stays of erased users.
+    Erased = 0x12,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 16] = [
+    pub(crate) const ALL: [Self; 18] = [
         Self::Meta,
         Self::Account,
         Self::DeviceList,
@@ -48,9 +52,11 @@ impl Kind {
         Self::CallerOverflow,
         Self::PendingImport,
         Self::FormerDevices,
+        Self::QueuedName,
+        Self::Erased,
     ];
 
-    /// Whether each record of this kind belongs to one user, and moves with that user to another shard.
+    /// Whether each record of this kind is under the hash of a user, and leaves the shard with that hash.
     pub(crate) fn is_of_user(self) -> bool {
         match self {
             Self::Account
@@ -59,7 +65,9 @@ impl Kind {
             | Self::PreKeyChunk
             | Self::UsedKeys
             | Self::CallerOverflow
-            | Self::FormerDevices => true,
+            | Self::FormerDevices
+            | Self::QueuedName
+            | Self::Erased => true,
             Self::Meta
             | Self::Idempotency
             | Self::TlogQueue
@@ -98,6 +106,8 @@ impl fmt::Display for Kind {
             Self::CallerOverflow => "caller overflow",
             Self::PendingImport => "pending import",
             Self::FormerDevices => "former devices",
+            Self::QueuedName => "queued name",
+            Self::Erased => "erased users",
         })
     }
 }

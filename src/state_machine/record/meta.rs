@@ -20,8 +20,8 @@ pub(crate) struct Meta {
     pub(crate) tlog_queue: TlogQueue,
     pub(crate) ownership: Ownership,
     pub(crate) import: Option<ImportProgress>,
-    /// Whether this shard, or one that it was split from, has ever had a registration or an entry for the transparency
-    /// log. Then no restore can begin in it.
+    /// Whether this shard, or one that it was split from, has ever had a registration, an erasure or an entry for the
+    /// transparency log. Then no restore can begin in it.
     pub(crate) is_used: bool,
 }
 

@@ -3,16 +3,18 @@
 //! A key is the prefix byte of its kind followed by its parts: a user as
 //! `u32 hash ‖ u8 length ‖ name`, numbers big-endian. No key is a prefix of another one.
 //!
+//! A name may only be in a record whose key begins with the hash of its user, or an erasure would not find it.
+//!
 //! | prefix | kind | key | value |
 //! |---|---|---|---|
 //! | 0x01 | meta | – | log time, queue of idempotency records, origin, the hashes that the shard owns |
 //! | 0x02 | account | user | devices with the cursors of their pools, next registration id, position of the device list, rate limits |
 //! | 0x03 | device list | user | the signed device list |
 //! | 0x04 | device | user, device | registration, keys, last writes, used prekey ids |
-//! | 0x05 | prekey chunk | user, registration, kind, number | up to eight one-time prekeys of the pool |
+//! | 0x05 | prekey chunk | tag of the user, registration, kind, number | up to eight one-time prekeys of the pool |
 //! | 0x06 | idempotency | number | which one-time prekeys the fetches of a batch took |
 //! | 0x07 | used keys | user, number | hashes of uploaded prekeys |
-//! | 0x08 | tlog queue | number | users whose device list the transparency log may lack |
+//! | 0x08 | tlog queue | number | the hash of a user whose device list the transparency log may lack |
 //! | 0x09 | tlog | – | its step counter, size, next entries and checkpoint |
 //! | 0x0a | tlog entry | index | an entry |
 //! | 0x0b | tlog tree | level, index | the hash of a complete subtree |
@@ -20,13 +22,16 @@
 //! | 0x0d | tlog listed | label | what the map commits to, and after how many resets |
 //! | 0x0e | caller overflow | user | the callers' token buckets that do not fit in the account |
 //! | 0x0f | pending import | part | retries and queued users that wait for the last part of an import, and the keys of its chunks |
-//! | 0x10 | former devices | user | the last `seq` and the used prekey ids of registrations that have ended |
+//! | 0x10 | former devices | user | the last `seq`, the used prekey ids and the hashes of the identity keys of registrations that have ended |
+//! | 0x11 | queued name | hash, number | the name of the user with this number in the tlog queue |
+//! | 0x12 | erased users | hash | keyed hashes of their keys, and the numbers at which the next owner of a name begins |
 
 pub(crate) mod account;
 pub(crate) mod backup;
 pub(crate) mod callers;
 pub(crate) mod device;
 mod encoding;
+pub(crate) mod erased;
 pub(crate) mod former;
 pub(crate) mod idempotency;
 pub(crate) mod import;
@@ -60,7 +65,7 @@ impl Kind {
                 check::<idempotency::IdempotencyRecord>(key, value, |key| key.number())
             }
             Self::UsedKeys => check::<used_keys::UsedKeys>(key, value, used_keys::read_key),
-            Self::TlogQueue => check::<UserId>(key, value, |key| key.number()),
+            Self::TlogQueue => check::<tlog::QueuedHash>(key, value, |key| key.number()),
             Self::Tlog => check::<tlog::Tlog>(key, value, |_| Some(())),
             Self::TlogEntry => check::<Entry>(key, value, |key| key.number()),
             Self::TlogTree => check::<Hash>(key, value, tlog::read_subtree),
@@ -73,6 +78,8 @@ impl Kind {
             Self::FormerDevices => {
                 check::<former::FormerDevices>(key, value, |key| key.user().map(drop))
             }
+            Self::QueuedName => check::<UserId>(key, value, |key| key.hash().and(key.number())),
+            Self::Erased => check::<erased::Erased>(key, value, |key| key.hash().map(drop)),
         }
     }
 }

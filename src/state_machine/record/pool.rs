@@ -14,7 +14,10 @@ use oncekey_types::{
 use serde::{Deserialize, Serialize};
 
 use super::{CorruptRecord, Key, KeyReader, KeyWriter, Kind, Value, corrupt, first_fields};
-use crate::codec::value;
+use crate::{
+    codec::value,
+    digest::{self, UserTag},
+};
 
 const CHUNK_KEYS_MAX: usize = 8;
 
@@ -57,22 +60,23 @@ impl Cursor {
     }
 }
 
-pub(crate) struct PreKeyChunkKey<'a> {
-    pub(crate) user: &'a UserId,
+pub(crate) struct PreKeyChunkKey {
+    /// Not the name, because an idempotency record must find the chunks that expire with it.
+    pub(crate) user: UserTag,
     pub(crate) registration: RegistrationId,
     pub(crate) kind: PreKeyKind,
     pub(crate) number: u64,
 }
 
-impl<'a> PreKeyChunkKey<'a> {
+impl PreKeyChunkKey {
     /// The chunk with the key at this position of a pool.
     pub(crate) fn at(
-        user: &'a UserId,
+        user: &UserId,
         registration: RegistrationId,
         kind: PreKeyKind,
         position: u64,
     ) -> Self {
-        Self { user, registration, kind, number: position / chunk_keys(kind) }
+        Self { user: digest::user(user), registration, kind, number: position / chunk_keys(kind) }
     }
 }
 
@@ -120,11 +124,11 @@ impl Value for PreKeyChunk {
     }
 }
 
-impl Key for PreKeyChunkKey<'_> {
+impl Key for PreKeyChunkKey {
     type Value = PreKeyChunk;
 
     fn write(&self, bytes: &mut KeyWriter<'_>) {
-        bytes.user(self.user);
+        bytes.raw(&self.user.0);
         bytes.raw(&self.registration.0.to_be_bytes());
         bytes.kind(self.kind);
         bytes.number(self.number);
@@ -132,7 +136,7 @@ impl Key for PreKeyChunkKey<'_> {
 }
 
 pub(super) fn read_chunk_key(key: &mut KeyReader<'_>) -> Option<()> {
-    key.user()?;
+    key.take(size_of::<UserTag>())?;
     key.take(4)?;
     key.kind()?;
     key.number()

@@ -27,12 +27,12 @@ pub(crate) fn keys_of_users(hashes: HashRange) -> impl Iterator<Item = KeyRange>
     Kind::ALL.into_iter().filter(|kind| kind.is_of_user()).map(move |kind| keys(kind, hashes))
 }
 
-/// The user hash in `key`, or None if the record is not a user's.
-pub(crate) fn hash_in(key: &[u8]) -> Option<UserHash> {
+/// The hash of the user whose record has this `key`, or `None` if the record is not a user's.
+pub fn hash_in(key: &[u8]) -> Option<UserHash> {
     Kind::of(key).filter(|kind| kind.is_of_user()).and_then(|_| KeyReader(&key[1..]).hash())
 }
 
-/// The user id in `key`, or None if the record is not a user's.
+/// The user id in the `key` of an account, or of another record that is under a name.
 pub(crate) fn user_in(key: &[u8]) -> Option<UserId> {
     Kind::of(key).filter(|kind| kind.is_of_user()).and_then(|_| KeyReader(&key[1..]).user())
 }

@@ -6,7 +6,7 @@ use oncekey_tlog::{
     map::{Branch, Place},
     tree::Subtree,
 };
-use oncekey_types::UserId;
+use oncekey_types::{UserHash, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, Key, KeyReader, KeyWriter, Kind};
@@ -22,15 +22,38 @@ pub(crate) struct TlogQueue {
 
 pub(crate) struct TlogQueueKey(pub(crate) u64);
 
-impl BincodeValue for UserId {
+/// The [`UserHash`] of a queued user.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct QueuedHash(pub(crate) u32);
+
+impl BincodeValue for QueuedHash {
     const KIND: Kind = Kind::TlogQueue;
 }
 
 impl Key for TlogQueueKey {
-    type Value = UserId;
+    type Value = QueuedHash;
 
     fn write(&self, bytes: &mut KeyWriter<'_>) {
         bytes.number(self.0);
+    }
+}
+
+/// The hash of a user, and the user's number in the queue.
+///
+/// The name is not in the queue itself, because that stays behind in a split. A cluster without a transparency log
+/// never empties it, so it would keep the name of a user who is erased in another shard.
+pub(crate) struct QueuedNameKey(pub(crate) UserHash, pub(crate) u64);
+
+impl BincodeValue for UserId {
+    const KIND: Kind = Kind::QueuedName;
+}
+
+impl Key for QueuedNameKey {
+    type Value = UserId;
+
+    fn write(&self, bytes: &mut KeyWriter<'_>) {
+        bytes.hash(self.0);
+        bytes.number(self.1);
     }
 }
 

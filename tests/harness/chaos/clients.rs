@@ -18,7 +18,8 @@ use tokio::task::JoinSet;
 use crate::{
     Cluster,
     bob::{self, Bob},
-    large::LargeUser,
+    large::{Connect, LargeUser},
+    leaving,
     workload::{self, Fetcher, Load, Workload},
 };
 
@@ -67,7 +68,8 @@ impl Clients {
         };
         let is_stopped = Arc::clone(&clients.is_stopped);
         clients.writers.spawn(sign(carol, is_stopped));
-        let large = register_large(cluster, rng.random()).await?;
+        let devices = limits::DEVICES_PER_USER_MAX.try_into()?;
+        let large = LargeUser::register(devices, connect(cluster), clock, rng.random()).await?;
         for user in 0..users {
             let devices = 1 + u32::try_from(user % 2)?;
             let bob = Arc::new(Bob::publish(cluster, &format!("bob-{user}"), devices, POOL).await?);
@@ -81,8 +83,16 @@ impl Clients {
             }
             clients.users.push((bob, fetcher));
         }
-        // Last, because the devices above give up if their first upload waits too long.
+        // Late, because the devices above give up if their first upload waits too long.
         clients.writers.spawn(send_large(large, Arc::clone(&clients.is_stopped)));
+        let is_stopped = Arc::clone(&clients.is_stopped);
+        let is_stopped = move || is_stopped.load(Ordering::SeqCst);
+        clients.writers.spawn(leaving::come_and_go(
+            connect(cluster),
+            clock,
+            rng.random(),
+            is_stopped,
+        ));
         Ok(clients)
     }
 
@@ -124,20 +134,18 @@ impl Clients {
     }
 }
 
-async fn register_large(cluster: &Cluster, seed: u64) -> Result<LargeUser> {
+fn connect(cluster: &Cluster) -> Arc<Connect> {
     let (endpoints, recorder) = (cluster.endpoints(), cluster.recorder().clone());
     let issuer = cluster.issuer().cloned();
-    let connect = move |caller: &CallerId, user: &UserId, rng: &mut StdRng| {
+    Arc::new(move |caller: &CallerId, user: &UserId, rng: &mut StdRng| {
         let mut endpoints = endpoints.clone();
         endpoints.shuffle(rng);
         bob::of_user(&endpoints, caller.as_str(), user, &recorder, issuer.as_ref())
-    };
-    let clock = || {
-        let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        TimestampMs(0).plus(elapsed)
-    };
-    LargeUser::register(limits::DEVICES_PER_USER_MAX.try_into()?, Arc::new(connect), clock, seed)
-        .await
+    })
+}
+
+fn clock() -> TimestampMs {
+    TimestampMs(0).plus(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
 async fn send_large(mut large: LargeUser, stop: Arc<AtomicBool>) -> Result<()> {

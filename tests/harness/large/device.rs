@@ -24,7 +24,7 @@ const KEY_PACKAGE_BYTES: usize = KEY_PACKAGES_PER_FETCH_MAX_BYTES / DEVICES_PER_
 /// The wall clock of the nodes, roughly.
 pub type Clock = fn() -> TimestampMs;
 
-pub(super) struct LargeDevice {
+pub(crate) struct LargeDevice {
     device: Device,
     identity: SigningKey,
     seq: Seq,
@@ -35,7 +35,7 @@ pub(super) struct LargeDevice {
 }
 
 impl LargeDevice {
-    pub(super) fn new(user: UserId, id: DeviceId, clock: Clock, mut rng: StdRng) -> Result<Self> {
+    pub(crate) fn new(user: UserId, id: DeviceId, clock: Clock, mut rng: StdRng) -> Result<Self> {
         let device = Device::generate(user, id, None, &mut rng);
         let seed = device.identity().to_seed().context("the identity key is not Ed25519")?;
         Ok(Self {
@@ -53,7 +53,7 @@ impl LargeDevice {
     }
 
     /// The first registration, with this many one-time prekeys.
-    pub(super) fn register(&mut self, keys: usize) -> Result<Call> {
+    pub(crate) fn register(&mut self, keys: usize) -> Result<Call> {
         let state = DeviceState {
             epoch: Epoch::FIRST,
             registration: None,

@@ -4,7 +4,7 @@
 //! In every third round, these keys replace their pools. Meanwhile callers fetch every kind from all devices.
 //! Everything is recorded, so the checkers account for these keys like for all others.
 
-mod device;
+pub(crate) mod device;
 
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration};
 

@@ -32,7 +32,8 @@ use oncekey_client::{
 use oncekey_harness::{
     Recorded,
     history::{History, Recorder, record},
-    large::LargeUser,
+    large::{Connect, LargeUser},
+    leaving,
     workload::fetch_call,
 };
 use oncekey_types::{
@@ -181,6 +182,7 @@ pub(crate) async fn run(
         tasks.spawn(clients.clone().call_for_bundles(caller, users.clone(), quiet.clone()));
     }
     tasks.spawn(clients.clone().send_large(large));
+    tasks.spawn(clients.clone().erase_users());
     tasks.spawn(clients.clone().admit());
     tasks.spawn(clients.clone().split());
     tasks.spawn(clients.clone().change_regions());
@@ -375,13 +377,20 @@ impl Clients {
         Ok(())
     }
 
-    async fn register_large(&self) -> Result<LargeUser> {
+    fn connect(&self) -> Arc<Connect> {
         let clients = self.clone();
-        let connect =
-            move |caller: &CallerId, _: &UserId, rng: &mut StdRng| clients.nodes(caller, rng);
+        Arc::new(move |caller: &CallerId, _: &UserId, rng: &mut StdRng| clients.nodes(caller, rng))
+    }
+
+    async fn erase_users(self) -> Result<()> {
+        let (clock, seed) = (|| TimestampMs(EPOCH_MS), self.rng("leaving").random());
+        leaving::come_and_go(self.connect(), clock, seed, || self.is_ending()).await
+    }
+
+    async fn register_large(&self) -> Result<LargeUser> {
         let mut large = LargeUser::register(
             self.plan.large_devices,
-            Arc::new(connect),
+            self.connect(),
             || TimestampMs(EPOCH_MS),
             self.plan.seed,
         )

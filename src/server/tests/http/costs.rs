@@ -75,6 +75,7 @@ impl Route {
         match &*self.name {
             "user" => Request::get(device.user_path()),
             "users" => Request::json("POST", path::USERS, &json!({"users": [device.user]})),
+            "erase" => Request::new("DELETE", "/v1/users/nobody"),
             "register" => device.register(1),
             "remove" => {
                 Request::new("DELETE", format!("{}/devices/9?registration=9", device.user_path()))
@@ -262,7 +263,9 @@ async fn replies_cost_their_bytes_on_every_route() {
         world.node.ok(register.bearer(&world.issuer.token("bob"))).await;
     }
     let mut bob = Device::new("bob", 1);
-    for route in routes(&world.node).await.iter().filter(|it| !it.is_signed && !it.is_public) {
+    // The reply to an erasure has no body.
+    let is_read = |it: &&Route| !it.is_signed && !it.is_public && it.name != "erase";
+    for route in routes(&world.node).await.iter().filter(is_read) {
         let request = route.request(&mut bob).bearer(&world.issuer.token(&route.name));
         let (began, mut replies) = (Instant::now(), Vec::<Reply>::new());
         while replies.last().is_none_or(|reply| reply.status == 200) {

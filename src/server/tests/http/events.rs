@@ -174,6 +174,18 @@ async fn a_stream_ends_when_its_device_is_removed_or_the_node_stops() {
 }
 
 #[tokio::test]
+async fn a_stream_ends_when_its_user_is_erased() {
+    let World { node, issuer, .. } = World::new().await;
+    let (mut phone, token) = (Device::new("carol", 1), issuer.device_token("carol", 1));
+    node.ok(phone.register_for_tokens(1).bearer(&token)).await;
+    let header = format!("Authorization: Bearer {token}");
+    let mut stream = Stream::open_with(&node, &phone, &header).await;
+    stream.until("pool_low").await;
+    node.ok(Request::new("DELETE", phone.user_path()).bearer(&issuer.operator())).await;
+    stream.end().await;
+}
+
+#[tokio::test]
 async fn a_stream_ends_when_its_token_expires_or_its_device_is_replaced() {
     let World { node, issuer, .. } = World::with(0, |config| {
         let Auth::Tokens(tokens) = &mut config.auth else { unreachable!() };

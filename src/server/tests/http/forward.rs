@@ -50,6 +50,10 @@ async fn a_write_is_checked_again_by_the_node_that_has_to_decide() {
     let Command::Register(made) = command else { panic!("{command:?}") };
     assert_eq!(made.one_time_prekeys.len(), 3);
 
+    let erasure = Request::new("DELETE", world.bob.user_path()).header("idempotency-key", "a");
+    let command = write(&world.node, &erasure.clone().bearer(&world.issuer.operator())).await;
+    assert!(matches!(command, Ok(Command::Erase(_))), "{command:?}");
+
     let read = Request::get(world.bob.user_path()).bearer(&token);
     for (request, code) in [
         (removal.clone(), "signature_missing"),
@@ -57,6 +61,7 @@ async fn a_write_is_checked_again_by_the_node_that_has_to_decide() {
         (Request { target: world.bob.path("?seq=3"), ..signed }, "request_signature_invalid"),
         (removal.bearer(&token), "scope_missing"),
         (register, "token_missing"),
+        (erasure.bearer(&token), "scope_missing"),
         (read.clone(), "not_found"),
         (Request::json("POST", path::CLUSTER_DRAIN, &json!({"node": 1})), "not_found"),
         (Request::new("", ""), "not_found"),

@@ -133,6 +133,18 @@ async fn no_export_changes_a_device_that_is_there_or_brings_back_one_that_is_gon
 }
 
 #[tokio::test]
+async fn no_import_brings_back_an_erased_user() {
+    let (node, mut bob) = (Fixture::start().await, Device::new("bob", 1));
+    let first = line(&mut bob, 2);
+    assert!(!is_repeated(&node, &first).await);
+    node.ok(Request::new("DELETE", bob.user_path())).await;
+    for line in [first, line(&mut Device::new("bob", 2), 1)] {
+        assert_eq!(import(&node, &line).await.problem_code(), "user_erased");
+    }
+    assert_eq!(node.send(Request::get(bob.user_path())).await.status, 404);
+}
+
+#[tokio::test]
 async fn a_refused_line_names_its_item_and_leaves_nothing_behind() {
     let (node, mut bob) = (Fixture::start().await, Device::new("bob", 1));
     let mut line = line(&mut bob, 202);

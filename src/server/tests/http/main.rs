@@ -8,6 +8,7 @@ mod browsers;
 mod connections;
 mod costs;
 mod endpoints;
+mod erase;
 mod events;
 mod fairness;
 mod forward;

@@ -9,6 +9,7 @@ use oncekey_types::{
 use crate::{
     apply::Bounds,
     command::Command,
+    digest,
     fuzzing::record_again,
     outcome::{OneTimePreKeyResult, Outcome},
     record::{
@@ -16,13 +17,16 @@ use crate::{
         account::{Account, AccountKey, DeviceEntry, DeviceListKey},
         callers::CallerOverflowKey,
         device::DeviceKey,
+        erased::ErasedKey,
         idempotency::{IdempotencyRecord, IdempotencyRecordKey},
         import::PendingImportKey,
         meta::{Meta, MetaKey},
         pool::{PreKeyChunkKey, chunk_keys},
         scan::{self, user_in},
+        tlog::QueuedNameKey,
         used_keys::{CHUNKS_MAX, UsedKeysKey},
     },
+    retry::Issued,
     snapshot::{Content, Reader, Writer},
     state::{MemoryState, Record, StateRead, StateScan},
 };
@@ -82,6 +86,17 @@ pub(super) fn every_record_is_well_formed(state: &MemoryState) {
     }
 }
 
+/// The name of `user` is in no record, unless the user has moved in a split that the shard has not finished.
+pub(super) fn name_is_in_no_record(state: &MemoryState, user: &UserId) {
+    let released = meta(state).ownership.released();
+    let has_name =
+        |bytes: &[u8]| bytes.windows(user.as_bytes().len()).any(|it| it == user.as_bytes());
+    for (key, value) in state.records() {
+        let is_released = scan::hash_in(key).is_some_and(|hash| released.contains(hash));
+        assert!(is_released || !has_name(key) && !has_name(value), "{:?}", Kind::of(key));
+    }
+}
+
 /// Under another id, a key is recognized only for a while, as the model says.
 fn no_key_is_issued_twice(history: &History) {
     for (owner, issued) in &history.issued {
@@ -102,7 +117,7 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
         for &DeviceEntry { device, registration, ref pools, .. } in &account.devices {
             owned.insert(DeviceKey(&user, device).to_bytes());
             for pool in pools {
-                let (user, kind) = (&user, pool.kind);
+                let (user, kind) = (digest::user(&user), pool.kind);
                 owned.extend(
                     pool.chunks().map(|number| {
                         PreKeyChunkKey { user, registration, kind, number }.to_bytes()
@@ -113,6 +128,8 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
         if account.list.is_some() {
             owned.insert(DeviceListKey(&user).to_bytes());
         }
+        let queued = |number| QueuedNameKey(UserHash::of(&user), number).to_bytes();
+        owned.extend(account.tlog_number.map(queued));
         if account.overflow_full_at.is_some() {
             owned.insert(CallerOverflowKey(&user).to_bytes());
         }
@@ -125,14 +142,19 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
     // Those whose last key was taken are deleted with the idempotency record.
     let (records, kept) = (idempotency_records(state), meta(state).ownership.kept());
     let taken = records.iter().flat_map(|record| &record.taken);
-    for taken in taken.filter(|taken| kept.contains(UserHash::of(&taken.params.user))) {
-        for issued in &taken.issued {
+    for taken in taken {
+        let user = taken.params.user;
+        let hash = UserHash(u32::from_be_bytes(*user.0.first_chunk().unwrap()));
+        // An erasure has deleted those of all registrations before it.
+        let erased = read(state, &ErasedKey(hash)).unwrap_or_default().next_registration;
+        let is_kept = |it: &&Issued| kept.contains(hash) && Some(it.registration) >= erased;
+        for issued in taken.issued.iter().filter(is_kept) {
             for &(kind, ref result) in &issued.one_time_prekeys {
                 if let OneTimePreKeyResult::Issued(position) = *result
                     && position % chunk_keys(kind) == chunk_keys(kind) - 1
                 {
-                    let (user, registration) = (&taken.params.user, issued.registration);
-                    owned.insert(PreKeyChunkKey::at(user, registration, kind, position).to_bytes());
+                    let (registration, number) = (issued.registration, position / chunk_keys(kind));
+                    owned.insert(PreKeyChunkKey { user, registration, kind, number }.to_bytes());
                 }
             }
         }
@@ -140,8 +162,14 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
     for key in of_kind(state, Kind::FormerDevices) {
         assert!(read(state, &AccountKey(&user_in(&key).expect("a user"))).is_some());
     }
-    let kinds =
-        [Kind::DeviceList, Kind::Device, Kind::PreKeyChunk, Kind::UsedKeys, Kind::CallerOverflow];
+    let kinds = [
+        Kind::DeviceList,
+        Kind::Device,
+        Kind::PreKeyChunk,
+        Kind::UsedKeys,
+        Kind::CallerOverflow,
+        Kind::QueuedName,
+    ];
     let found: BTreeSet<Vec<u8>> =
         kinds.into_iter().flat_map(|kind| of_kind(state, kind)).collect();
     assert_eq!(found, owned, "records without an account, or missing records");

@@ -259,6 +259,7 @@ fn the_largest_commands_outcomes_and_records_fit_their_formats() {
     largest.come_and_go();
     let mut kinds = largest.check_records();
     largest.log_lists();
+    largest.apply_one(erase("a"));
     kinds.extend(largest.check_records());
     let checkpoint = "c".repeat(ENTRY_MAX_BYTES - 1024);
     largest.apply_one(Command::Tlog(TlogStep::Publish { size: TLOG_BATCH_MAX as u64, checkpoint }));

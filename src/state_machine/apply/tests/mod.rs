@@ -2,6 +2,7 @@
 #![expect(clippy::cast_possible_truncation, reason = "test values are small")]
 
 mod counters;
+mod erase;
 mod exhaustive;
 mod expiry;
 mod ids;

@@ -1,11 +1,12 @@
 //! A reference model: the same behaviour as the state machine, with plain vectors and maps.
 
+mod erase;
 mod fetch;
 mod rights;
 mod used;
 mod write;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use oncekey_types::{
     ByteString, CallerId, DeviceId, Epoch, LogIndex, OneTimePreKeyId, PreKeyKind, RegistrationId,
@@ -14,7 +15,10 @@ use oncekey_types::{
     limits::RESTORE_REGISTRATIONS_SKIPPED,
 };
 
-use self::used::{Key, Uploads};
+use self::{
+    erase::Erased,
+    used::{Key, Uploads},
+};
 use super::shard::as_listed;
 use crate::{
     apply::Bounds,
@@ -29,6 +33,7 @@ pub(super) struct Model {
     wall: TimestampMs,
     pub(super) epoch: Epoch,
     pub(super) users: BTreeMap<UserId, User>,
+    pub(super) erased: BTreeMap<UserId, Erased>,
     answers: Vec<Answered>,
     /// Missing tokens of a bucket, in milliseconds of refill, and the time of the last change.
     deficits: BTreeMap<(UserId, Option<CallerId>), (u64, u64)>,
@@ -47,6 +52,10 @@ pub(super) struct User {
     former_numbers: Vec<DeviceId>,
     /// What ended registrations have uploaded, by their number and identity key.
     former_ids: BTreeMap<(Vec<u8>, PreKeyKind), Uploads>,
+    /// The identity keys of all registrations.
+    identities: BTreeSet<Vec<u8>>,
+    /// The last prekeys of erased owners of the name.
+    erased_prekeys: Vec<ByteString>,
     /// The public keys of all uploads.
     uploaded: Vec<Key>,
     pub(super) lists: Vec<DeviceList>,
@@ -80,6 +89,8 @@ pub(super) struct Device {
 struct Answered {
     fetch: Fetch,
     due: u64,
+    /// Whether its user was erased since.
+    is_of_erased: bool,
     fetched: Fetched,
 }
 
@@ -189,7 +200,17 @@ impl Model {
         let (users, deficits) = (BTreeMap::new(), BTreeMap::new());
         let (answers, displaced) = (Vec::new(), None);
         let (epoch, wall) = (Epoch::FIRST, TimestampMs(0));
-        Self { time: 0, wall, epoch, users, answers, deficits, displaced, bounds }
+        Self {
+            time: 0,
+            wall,
+            epoch,
+            users,
+            erased: BTreeMap::new(),
+            answers,
+            deficits,
+            displaced,
+            bounds,
+        }
     }
 
     pub(super) fn tick(&mut self, time: u64, wall: TimestampMs) {
@@ -206,12 +227,18 @@ impl Model {
     pub(super) fn restored(&self, epoch: Epoch) -> Self {
         let mut new = Self { epoch, answers: Vec::new(), ..self.clone() };
         new.deficits.retain(|(_, caller), _| caller.is_none());
+        let skip =
+            |last: u32| (last + RESTORE_REGISTRATIONS_SKIPPED).max((epoch.0 / 1000) as u32 - 1);
+        for erased in new.erased.values_mut() {
+            (erased.registrations, erased.resets) = (skip(erased.registrations), 0);
+            erased.prekeys.clear();
+        }
         for user in new.users.values_mut() {
             user.uploaded.clear();
+            user.erased_prekeys.clear();
             user.former_ids.values_mut().for_each(|uploads| uploads.since = None);
             (user.start_over, user.resets) = (None, 0);
-            let skipped = user.registrations + RESTORE_REGISTRATIONS_SKIPPED;
-            user.registrations = skipped.max((epoch.0 / 1000) as u32 - 1);
+            user.registrations = skip(user.registrations);
             for device in user.devices.values_mut() {
                 device.pools.values_mut().for_each(VecDeque::clear);
                 device.upload = None;
@@ -234,6 +261,7 @@ impl Model {
             Command::AddOneTimePreKeys(command) => self.add(command),
             Command::RemoveDevice(command) => self.remove(command),
             Command::PutDeviceList(command) => self.put_list(policy, command),
+            Command::Erase(command) => Ok(self.erase(command)),
             Command::Fetch(command) => self.fetch(index, policy, command),
         };
         result.unwrap_or_else(Outcome::Refused)
@@ -271,9 +299,11 @@ impl Model {
 
     fn put_list(&mut self, policy: &Policy, command: &PutDeviceList) -> Result<Outcome, Refusal> {
         let (epoch, now, wall) = (self.epoch, TimestampMs(self.time), self.wall);
+        let is_new_key = self.check_not_erased(&command.user, &command.list.signed.account_key);
         let user = self.user(&command.user)?;
         user.may_put_list(&command.by)?;
         let start_over = user.start_over_by(command, now, wall, policy)?;
+        is_new_key?;
         chained(epoch, &user.lists, &command.list, start_over.is_some())?;
         let waits = start_over.filter(|it| now < it.at && user.can_object_to(it.device));
         match waits {

@@ -24,7 +24,7 @@ use super::{
     invariants::{self, History},
     model::{self, Model},
     retries::Retries,
-    shard::as_listed,
+    shard::{as_listed, erase_user},
 };
 use crate::{
     apply::{Bounds, IdempotencyIndex},
@@ -47,7 +47,7 @@ const BOUNDS: Bounds = Bounds {
     lists: 1_000_000,
 };
 
-const USERS: [&str; 2] = ["ann", "bob"];
+const USERS: [&str; 2] = ["annabel", "bobby"];
 const DEVICES: u32 = 3;
 const KINDS: [PreKeyKind; 2] = [PreKeyKind::X25519, PreKeyKind::KeyPackage(1)];
 const BASE_MS: i64 = 1_000_000;
@@ -121,6 +121,11 @@ impl Run {
         }
         invariants::check_history(&mut self.history, self.cluster.states().next().unwrap());
         self.cluster.states().for_each(|state| invariants::check_records(state, &self.bounds));
+        for user in
+            USERS.map(user_id).into_iter().filter(|user| !self.model.users.contains_key(user))
+        {
+            self.cluster.states().for_each(|state| invariants::name_is_in_no_record(state, &user));
+        }
         self.compare_answers();
     }
 
@@ -243,7 +248,7 @@ impl Run {
                     device: DeviceId(owner.1),
                     tag: self.tag(*owner, seq),
                     registration: self.registration(*owner),
-                    signed_prekey: self.signed_prekey(current + id_step),
+                    signed_prekey: self.signed_prekey(owner.0, current + id_step),
                     epoch: self.model.epoch,
                 })
             }
@@ -279,6 +284,9 @@ impl Run {
                 },
                 by: self.credentials(*owner, by, None),
             }),
+            Act::Erase { user } => {
+                erase_user(user_id(USERS[*user]), &self.commands.len().to_string())
+            }
             Act::PutList { user, list, members, by } => Command::PutDeviceList(PutDeviceList {
                 user: user_id(USERS[*user]),
                 list: self.list(*user, list, *members),
@@ -322,14 +330,15 @@ impl Run {
             // An app that is installed again counts from its first id.
             self.counters.remove(&owner);
         }
+        let identity = identity_key(owner.1, self.erasures(owner.0));
         let mut register = Register {
             tag: WriteTag { seq: Seq(seq), digest: self.fresh() },
-            one_time_prekeys: self.keys(owner, (&identity_key(owner.1), 0), keys),
+            one_time_prekeys: self.keys(owner, (&identity, 0), keys),
             epoch: self.model.epoch,
             ..Register::sample(user_id(USERS[owner.0]), DeviceId(owner.1), [])
         };
-        register.info.identity_key.key = identity_key(owner.1);
-        register.info.signed_prekey = Some(self.signed_prekey(1));
+        register.info.identity_key.key = identity;
+        register.info.signed_prekey = Some(self.signed_prekey(owner.0, 1));
         holder.give_keys(&mut register);
         let mut device_list = list.map(|list| self.list(owner.0, list, seq as u8));
         let listed = Some(as_listed(&register)).filter(|it| !it.authentication_key.0.is_empty());
@@ -401,7 +410,9 @@ impl Run {
         let last = lists.and_then(|lists| lists.last());
         let mut next = DeviceList {
             signed: key::DeviceList {
-                account_key: last.map_or([1; 32].into(), |list| list.signed.account_key.clone()),
+                account_key: last.map_or([self.erasures(user); 32].into(), |list| {
+                    list.signed.account_key.clone()
+                }),
                 list: b"devices".to_vec().into(),
                 signature: [2; 64].into(),
             },
@@ -424,16 +435,23 @@ impl Run {
         next
     }
 
-    fn signed_prekey(&mut self, id: u32) -> SignedPreKey {
+    fn signed_prekey(&mut self, user: usize, id: u32) -> SignedPreKey {
         let key = ByteString(self.fresh().to_vec());
         // Wall clocks pass this time, and go back.
         let expires = UnixSeconds(if self.fresh.is_multiple_of(5) { 60 } else { u64::MAX });
-        SignedPreKey { key, expires, ..SignedPreKey::sample(id) }
+        let mut signed = SignedPreKey { key, expires, ..SignedPreKey::sample(id) };
+        signed.kem.iter_mut().for_each(|kem| kem.key.0.push(self.erasures(user)));
+        signed
     }
 
     fn device(&self, owner: (usize, u32)) -> Option<&model::Device> {
         let user = self.model.users.get(&user_id(USERS[owner.0]))?;
         user.devices.get(&DeviceId(owner.1))
+    }
+
+    /// How often the name was erased. Each owner has other keys.
+    fn erasures(&self, user: usize) -> u8 {
+        self.model.erased.get(&user_id(USERS[user])).map_or(0, |it| it.erasures.len() as u8)
     }
 
     fn registration(&self, owner: (usize, u32)) -> RegistrationId {
@@ -466,8 +484,8 @@ fn policies() -> [Policy; 4] {
 }
 
 /// A device has the same identity key at each registration, and the devices 2 and 3 share one.
-fn identity_key(device: u32) -> ByteString {
-    ByteString(vec![device.min(2) as u8; 32])
+fn identity_key(device: u32, erasures: u8) -> ByteString {
+    ByteString([device.min(2) as u8, erasures].repeat(16))
 }
 
 fn user_id(name: &str) -> UserId {
@@ -483,13 +501,15 @@ const EXPECTED_OUTCOMES: &str = "\
     what: Devices, DeviceListOutOfOrder, DeviceListBrokenChain, DeviceListOtherAccount, \
     IdempotencyKeyReused, withheld: true, withheld: false, registration: RegistrationId(3), \
     a restore, OtherEpoch, valid_from: Some, AccountSigns, AccountUsesTokens, OtherSigner, \
-    BothKeysChanged, TokenRequired, FirstListByNewerDevice, RemovalNotAllowed, ImportOfFormerDevice";
+    BothKeysChanged, TokenRequired, FirstListByNewerDevice, RemovalNotAllowed, ImportOfFormerDevice, \
+    KeyOfErasedUser, ImportOfErasedUser";
 
 /// Every run with splits must produce each of these.
 const EXPECTED_WITH_SPLITS: &str = "\
     Registered, SignedPreKeyReplaced, OneTimePreKeysAdded, DeviceRemoved, DeviceListPut, Issued, \
     Exhausted, Withheld, KeyPackage, OtherEpoch, a split after a restore, \
-    a restore into 2 shards, a retry moves to shard 1, a retry moves to shard 3, on the way";
+    a restore into 2 shards, a retry moves to shard 1, a retry moves to shard 3, on the way, \
+    KeyOfErasedUser";
 
 fn check_histories(cases: u32, may_split: bool, expected: &'static str) {
     let config = ProptestConfig {

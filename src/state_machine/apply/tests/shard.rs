@@ -154,6 +154,14 @@ pub(super) fn remove(device: u32, registration: RegistrationId, seq: Option<Seq>
     })
 }
 
+pub(super) fn erase(idempotency_key: &str) -> Command {
+    erase_user(user(), idempotency_key)
+}
+
+pub(super) fn erase_user(user: UserId, idempotency_key: &str) -> Command {
+    Command::Erase(Erase { user, idempotency_key: IdempotencyKey::new(idempotency_key).unwrap() })
+}
+
 pub(super) fn authentication_key(device: u8) -> ByteString {
     Register::sample(user(), DeviceId(device.into()), []).authentication_key
 }

@@ -154,7 +154,7 @@ fn an_import_with_anything_but_well_formed_records_of_its_own_users_is_refused()
     fn account(key: Vec<u8>) -> RawRecord {
         RawRecord { key, value: to_bytes(&Account::default()) }
     }
-    let damages: [fn(&mut Import); 13] = [
+    let damages: [fn(&mut Import); 14] = [
         |it| it.range.end -= 1,
         |it| it.range.end = HashRange::ALL.end + 1,
         |it| *it = Import { range: HashRange::EMPTY, ..export(&mut Shard::new(), 1).remove(0) },
@@ -170,7 +170,8 @@ fn an_import_with_anything_but_well_formed_records_of_its_own_users_is_refused()
         },
         |it| it.records[0].value.truncate(3),
         |it| it.queued_for_tlog.push(stranger()),
-        |it| it.retries[0].params.user = stranger(),
+        |it| it.retries[0].user = stranger(),
+        |it| it.retries[0].params.user = crate::digest::user(&stranger()),
         |it| it.retries[0].params.kinds = vec![PreKeyKind::X25519; PREKEY_KINDS_MAX + 1],
         |it| it.retries[0].issued = vec![it.retries[0].issued[0].clone(); DEVICES_PER_USER_MAX + 1],
         |it| {

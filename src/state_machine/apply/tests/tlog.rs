@@ -3,7 +3,7 @@
 use oncekey_tlog::{Cosigner, LogSigner, Note, Proven, label_of, tree, vrf};
 use oncekey_types::{Epoch, ShardId, UnixSeconds};
 
-use super::shard::*;
+use super::{erase::next_owner, shard::*};
 use crate::{
     command::*,
     outcome::*,
@@ -227,6 +227,26 @@ fn no_proof_is_sent_while_a_list_from_before_a_reset_can_still_enter_the_log() {
     leader.advance();
     assert!(leader.sends_proof());
     assert_eq!(earlier_proof.for_user(&leader.shard.view().unwrap()), None);
+}
+
+#[test]
+fn the_next_owner_of_an_erased_name_gets_no_proof_until_the_log_has_left_the_old_list() {
+    let mut leader = Leader::new();
+    leader.advance();
+    leader.shard.apply(put_list(1, &[1]));
+    let late = leader.read();
+    leader.shard.apply(erase("a"));
+    assert!(leader.queued().lists.is_empty());
+    leader.shard.apply(next_owner(&[]));
+    assert!(!leader.sends_proof(), "the log has no list of bob, but it will get the erased one");
+    leader.sequence(late);
+    leader.publish();
+    assert!(!leader.sends_proof());
+    leader.advance();
+    assert_eq!((leader.proven_seq(), leader.sends_proof()), ((None, 3), true));
+    leader.shard.apply(put(of_other_account(device_list(1, &[]))));
+    leader.advance();
+    assert_eq!((leader.proven_seq(), leader.sends_proof()), ((Some(1), 4), true));
 }
 
 #[test]

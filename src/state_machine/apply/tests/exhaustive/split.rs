@@ -12,8 +12,8 @@ use crate::{
     Kind, Ownership,
     command::{AddOneTimePreKeys, Fetch, Import, Register, Release},
     outcome::Refusal,
-    owner_of,
     query::{self, Query, QueryResult},
+    record::scan::user_in,
     split::PART_BYTES,
 };
 
@@ -125,7 +125,7 @@ impl Setup {
             let records = replicas.backup(hashes);
             for kind in [Kind::Account, Kind::Device] {
                 let keys = records.iter().filter(|(key, _)| Kind::of(key) == Some(kind));
-                let found = keys.filter_map(|(key, _)| owner_of(key));
+                let found = keys.filter_map(|(key, _)| user_in(key));
                 let users = self.users.iter().filter(|user| hashes.contains(UserHash::of(user)));
                 assert!(found.eq(users.cloned()), "the backup of {hashes:?} has other users");
             }

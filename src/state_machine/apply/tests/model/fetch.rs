@@ -28,7 +28,7 @@ impl Model {
                 return Err(Refusal::IdempotencyKeyReused);
             }
             let mut fetched = Fetched { repeated: true, ..before.fetched.clone() };
-            let user = &self.users[&command.user];
+            let user = self.users.get(&command.user).cloned().unwrap_or_default();
             fetched.device_list_seq = user.lists.last().map(|list| list.seq);
             fetched.bundles.retain(|bundle| user.devices.contains_key(&bundle.device));
             for bundle in &mut fetched.bundles {
@@ -48,7 +48,7 @@ impl Model {
     }
 
     /// The users in `range` have moved from a view at the time `exported`. Their fetches that took keys and had not
-    /// expired then count as made at `index`, and the others are forgotten. Returns those that have moved.
+    /// expired then, nor lost their user, count as made at `index`, and the others are forgotten. Returns those that have moved.
     pub(in super::super) fn move_retries(
         &mut self,
         range: HashRange,
@@ -60,7 +60,8 @@ impl Model {
             let mut results = it.fetched.bundles.iter().flat_map(|it| &it.one_time_prekeys);
             results.any(|(_, result)| matches!(result, OneTimePreKeyResult::Issued(_)))
         };
-        self.answers.retain(|it| !moves(it) || has_key(it) && exported < it.due);
+        self.answers
+            .retain(|it| !moves(it) || has_key(it) && !it.is_of_erased && exported < it.due);
         let moved = self.answers.iter_mut().filter(|it| moves(it)).map(|it| {
             (it.fetched.index, it.due) = (index, due);
             it.fetch.clone()
@@ -132,6 +133,7 @@ impl Model {
         self.answers.push(Answered {
             fetch: command.clone(),
             due: now.saturating_add(policy.retry_window_ms),
+            is_of_erased: false,
             fetched: fetched.clone(),
         });
         Ok(Outcome::Fetched(fetched))

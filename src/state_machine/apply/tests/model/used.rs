@@ -97,6 +97,7 @@ impl User {
         let is_used = |(place, (item, _, key)): &(usize, &Key)| {
             let may_stay = |earlier| device.is_none() && is_signed(*item) && is_signed(earlier);
             known.iter().any(|(earlier, _, other)| other == key && !may_stay(*earlier))
+                || self.erased_prekeys.contains(key)
                 || keys[..*place].iter().any(|(.., other)| other == key)
                 || device.is_some_and(|device| device.reusable().contains(key))
         };

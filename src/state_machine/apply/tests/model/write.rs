@@ -9,7 +9,7 @@ impl Model {
         command: &Register,
     ) -> Result<Outcome, Refusal> {
         let now = self.wall;
-        let unknown = User::default();
+        let unknown = self.new_user(&command.user);
         let user = self.users.get(&command.user).unwrap_or(&unknown);
         let old = user.devices.get(&command.device);
         if let Some(old) = old.filter(|old| old.register.tag == command.tag) {
@@ -25,6 +25,10 @@ impl Model {
         {
             return Ok(Outcome::Registered(old.registered.clone()));
         }
+        if command.by.token == Token::Import && self.erased.contains_key(&command.user) {
+            return Err(Refusal::ImportOfErasedUser);
+        }
+        self.check_not_erased(&command.user, &command.info.identity_key.key)?;
         let changes_to_tokens = command.by.token == Token::StartOver
             && user.devices.is_empty()
             && command.authentication_key.0.is_empty();
@@ -72,6 +76,7 @@ impl Model {
         }
         user.check_unused(None, &all, &self.bounds)?;
         if let Some(list) = &command.device_list {
+            self.check_not_erased(&command.user, &list.signed.account_key)?;
             chained(self.epoch, &user.lists, list, false)?;
         }
 
@@ -82,7 +87,8 @@ impl Model {
         pools.values_mut().for_each(VecDeque::clear);
         pools.insert(PreKeyKind::X25519, keys.iter().cloned().collect());
         let first = ((self.epoch.0 / 1000) as u32).max(1);
-        let user = self.users.entry(command.user.clone()).or_default();
+        let user = self.users.entry(command.user.clone()).or_insert(unknown);
+        user.identities.insert(command.info.identity_key.key.0.clone());
         if user.devices.is_empty() {
             user.signs = Some(signs);
         }

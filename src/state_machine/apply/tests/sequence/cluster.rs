@@ -6,8 +6,8 @@ use oncekey_types::{HashRange, UserHash};
 
 use super::{super::replicas::Replicas, *};
 use crate::{
+    hash_in,
     outcome::Refusal,
-    owner_of,
     query::QueryResult,
     split::{self, PART_BYTES},
     state::Record,
@@ -202,8 +202,8 @@ impl Cluster {
             }
         }
         for shard in 0..self.len() {
-            let is_here =
-                |key: &[u8]| owner_of(key).is_none_or(|it| self.owner(&it) == Some(shard));
+            let owned = self.shards[shard].owned();
+            let is_here = |key: &[u8]| hash_in(key).is_none_or(|hash| owned.contains(hash));
             let here = records.iter().filter(|(key, _)| is_here(key)).cloned();
             let put = RestoreStep::Put(here.map(|(key, value)| RawRecord { key, value }).collect());
             // Each step is idempotent.

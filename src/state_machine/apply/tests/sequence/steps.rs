@@ -63,6 +63,9 @@ pub(super) enum Act {
         owner: (usize, u32),
         by: Sender,
     },
+    Erase {
+        user: usize,
+    },
     PutList {
         user: usize,
         list: List,
@@ -184,6 +187,7 @@ pub(super) fn act() -> impl Strategy<Value = Act> {
             },
         ),
         2 => (owner(), sender()).prop_map(|(owner, by)| Act::Remove { owner, by }),
+        1 => (0..USERS.len()).prop_map(|user| Act::Erase { user }),
         3 => (0..USERS.len(), list(), any::<u8>(), sender())
             .prop_map(|(user, list, members, by)| Act::PutList { user, list, members, by }),
         9 => (

@@ -1,0 +1,83 @@
+//! The erasure of a user.
+
+use serde_json::json;
+
+use crate::support::{Device, Request, World, case, registration};
+
+fn erasure(world: &World) -> Request {
+    Request::new("DELETE", world.bob.user_path())
+}
+
+/// A device with other keys than Bob's first one.
+fn next_owner(world: &World) -> Device {
+    let mut device = Device::new("bob", 9);
+    device.device = world.bob.device;
+    device
+}
+
+#[tokio::test]
+async fn only_an_operator_erases_a_user() {
+    let world = World::new().await;
+    let (token, operator) = (world.issuer.token("bob"), world.issuer.operator());
+    let long_key = erasure(&world).bearer(&operator).header("Idempotency-Key", &"k".repeat(65));
+    let cases = vec![
+        case("nobody", erasure(&world), "token_missing"),
+        case("the device", erasure(&world).signed(&world.bob), "token_missing"),
+        case("the user", erasure(&world).bearer(&token), "scope_missing"),
+        case("both", erasure(&world).signed(&world.bob).bearer(&token), "scope_missing"),
+        case("a long key", long_key, "malformed_header"),
+    ];
+    world.refuse_all(cases).await;
+}
+
+#[tokio::test]
+async fn no_old_request_brings_back_an_erased_user_or_harms_the_next_owner() {
+    let mut world = World::new().await;
+    let (token, operator) = (world.issuer.token("bob"), world.issuer.operator());
+    let mut tablet = Device::new("bob", 2);
+    let register = tablet.register(1).signed(&tablet).bearer(&token);
+    let list = world.bob.put_first_device_list().signed(&world.bob).bearer(&token);
+    let upload = world.bob.add(2).signed(&world.bob);
+    let fetch = |key| Request::fetch(world.bob.bundles_path(), key, &json!({})).bearer(&token);
+    let erase = erasure(&world).bearer(&operator).header("Idempotency-Key", "job-1");
+    for request in [&register, &list, &upload, &fetch("old"), &erase] {
+        world.node.ok(request.clone()).await;
+    }
+
+    let read = Request::get(world.bob.user_path()).bearer(&token);
+    let look = async || world.node.send(read.clone()).await.json()["devices"].clone();
+    let old = |list_code| {
+        vec![
+            case("registration", register.clone(), "user_erased"),
+            case("upload", upload.clone(), "request_signature_invalid"),
+            case("list", list.clone(), list_code),
+        ]
+    };
+    world.node.refuse_all(old("unknown_user"), look).await;
+    let unknown = [read.clone(), fetch("new")].map(|it| case("read", it, "unknown_user"));
+    world.node.refuse_all(unknown.into(), look).await;
+    assert_eq!(world.node.ok(fetch("old")).await.json()["bundles"], json!([]));
+
+    let mut next = next_owner(&world);
+    let reply = world.node.ok(next.register(1).signed(&next).bearer(&token)).await;
+    assert!(Some(registration(&reply)) > world.bob.registration);
+    world.node.ok(erase).await;
+    world.node.refuse_all(old("request_signature_invalid"), look).await;
+    world.node.ok(next.put_first_device_list().signed(&next).bearer(&token)).await;
+    let fetched = world.node.ok(fetch("new")).await.json();
+    assert_eq!(fetched["bundles"][0]["one_time_prekeys"][0]["status"], "issued");
+}
+
+#[tokio::test]
+async fn without_an_idempotency_key_each_request_is_a_new_erasure() {
+    let world = World::new().await;
+    let (token, erase) =
+        (world.issuer.token("bob"), erasure(&world).bearer(&world.issuer.operator()));
+    for _ in 0..2 {
+        assert_eq!(world.node.send(erase.clone()).await.status, 204);
+    }
+    let mut next = next_owner(&world);
+    world.node.ok(next.register(1).signed(&next).bearer(&token)).await;
+    world.node.ok(erase).await;
+    assert_eq!(world.node.send(Request::get(next.user_path()).bearer(&token)).await.status, 404);
+}

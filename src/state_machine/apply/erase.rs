@@ -1,0 +1,113 @@
+//! Erases a user, and keeps the erased keys away from the name's next owner.
+//!
+//! A name is only in records that are under the hash of its user. The two queues that all users of a shard share have
+//! hashes in its place. So an erasure deletes the user's own records, and needs neither a search nor the help of a shard
+//! that the user has left in a split.
+//!
+//! The transparency log is not told of an erasure, because its queue would need the name for that. It gets its next
+//! entry for the name when the next owner registers, as after a reset of the account key.
+
+use oncekey_types::{ByteString, UserHash, UserId};
+
+use super::{CommandError, Machine, restore::first_registration};
+use crate::{
+    ApplyFault,
+    command::Erase,
+    digest::{self, KeyTag},
+    outcome::{Outcome, Refusal},
+    record::{
+        Kind,
+        account::{Account, AccountKey, DeviceListKey},
+        callers::CallerOverflowKey,
+        device::DeviceKey,
+        erased::{Erased, ErasedKey},
+        former::FormerDevicesKey,
+        missing,
+    },
+    state::StateRead,
+};
+
+impl<S: StateRead> Machine<'_, S> {
+    /// Erases a name even if it has no user, because an import may still bring one.
+    pub(super) fn erase(&mut self, command: &Erase) -> Result<Outcome, CommandError> {
+        let user = &command.user;
+        let key = ErasedKey(UserHash::of(user));
+        let mut erased = self.records.read(&key)?.unwrap_or_default();
+        let erasure = digest::erasure(user, &command.idempotency_key);
+        if erased.erasures.contains(erasure) {
+            return Ok(Outcome::Erased);
+        }
+        erased.add(user, erasure);
+        if let Some(account) = self.records.read(&AccountKey(user))? {
+            let keyed = |tag| digest::erased_key(user, tag);
+            erased.identities.extend(self.identities(user, &account)?.into_iter().map(keyed));
+            erased.prekeys.extend(self.take_used_keys(user, &account)?.into_iter().map(keyed));
+            let both = erased.next_registration.zip(account.next_registration);
+            erased.next_registration = both.map(|(earlier, own)| earlier.max(own));
+            let resets = account.resets.saturating_add(account.list.is_some().into());
+            erased.resets = erased.resets.max(resets);
+            self.delete_account(user, account)?;
+        }
+        self.records.write(&key, &erased);
+        // A restore would undo the erasure.
+        self.meta.is_used = true;
+        Ok(Outcome::Erased)
+    }
+
+    /// What stays of earlier owners of the name; `None` if the name was never erased.
+    pub(super) fn erased(&mut self, user: &UserId) -> Result<Option<Erased>, ApplyFault> {
+        let erased = self.records.read(&ErasedKey(UserHash::of(user)))?;
+        Ok(erased.filter(|erased| erased.has_name(user)))
+    }
+
+    /// The account of a user who has none yet.
+    pub(super) fn new_account(&mut self, user: &UserId) -> Result<Account, ApplyFault> {
+        let Erased { next_registration, resets, .. } = self.erased(user)?.unwrap_or_default();
+        let first = first_registration(self.meta.origin.epoch());
+        let next_registration = next_registration.map(|next| next.max(first));
+        Ok(Account { next_registration, resets, ..Account::default() })
+    }
+
+    /// Refuses an identity key or an account key that an erased owner of the name had.
+    pub(super) fn check_not_erased(
+        &mut self,
+        user: &UserId,
+        key: &ByteString,
+    ) -> Result<(), CommandError> {
+        let Some(erased) = self.erased(user)? else { return Ok(()) };
+        match erased.identities.contains(digest::erased_key(user, digest::key(&key.0))) {
+            true => Err(Refusal::KeyOfErasedUser.into()),
+            false => Ok(()),
+        }
+    }
+
+    /// The identity keys of the user's former and current devices, and the account key.
+    fn identities(&mut self, user: &UserId, account: &Account) -> Result<Vec<KeyTag>, ApplyFault> {
+        let mut tags = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default().identities;
+        for entry in &account.devices {
+            let record = self.records.read(&DeviceKey(user, entry.device))?;
+            let record = record.ok_or_else(|| missing(Kind::Device))?;
+            tags.push(digest::key(&record.info.identity_key.key.0));
+        }
+        let list = self.stored_list(user, account)?;
+        tags.extend(list.map(|list| digest::key(&list.signed.account_key.0)));
+        Ok(tags)
+    }
+
+    /// Deletes the account and all that it refers to, except the hashes of used keys.
+    fn delete_account(&mut self, user: &UserId, mut account: Account) -> Result<(), ApplyFault> {
+        for entry in &mut account.devices {
+            self.empty_pools(user, entry);
+            self.records.delete(&DeviceKey(user, entry.device));
+        }
+        self.delete_issued_keys(user, account.last_fetch)?;
+        if let Some(number) = account.tlog_number {
+            self.delete_from_tlog_queue(user, number);
+        }
+        self.records.delete(&DeviceListKey(user));
+        self.records.delete(&CallerOverflowKey(user));
+        self.records.delete(&FormerDevicesKey(user));
+        self.records.delete(&AccountKey(user));
+        Ok(())
+    }
+}

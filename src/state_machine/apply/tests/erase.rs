@@ -1,0 +1,168 @@
+//! Erasure. `sequence` has erasures in random histories with splits and restores, and `tlog` their effect on the log.
+
+use oncekey_types::{
+    ByteString, CallerId, DeviceId, HashRange, RegistrationId, UserHash, UserId, key::OneTimePreKey,
+};
+
+use super::{
+    invariants::{name_is_in_no_record, records_in},
+    shard::*,
+};
+use crate::{
+    Kind,
+    command::{AddOneTimePreKeys, Command, Credentials, Policy, Register, Token},
+    digest,
+    outcome::{Outcome, Refusal},
+    snapshot::{Content, Writer},
+};
+
+const OF_ERASED_USER: Outcome = Outcome::Refused(Refusal::KeyOfErasedUser);
+
+/// Bob has a device list and device 1, has removed device 2, and has handed out the keys 1 to 4.
+fn used_shard() -> Shard {
+    let mut shard = Shard::new();
+    shard.policy = Policy::default();
+    shard.register(2, 1, &[1]);
+    shard.register(1, 1, &Vec::from_iter(1..=30));
+    shard.remove(2);
+    shard.apply(put_list(1, &[1]));
+    for id in 1..=4 {
+        assert_eq!(shard.fetch("alice", &id.to_string()), [id]);
+    }
+    shard
+}
+
+fn erased_shard() -> Shard {
+    let mut shard = used_shard();
+    assert_eq!(shard.apply(erase("first")), Outcome::Erased);
+    shard
+}
+
+fn kinds(shard: &Shard) -> Vec<Kind> {
+    let mut kinds = Vec::from_iter(shard.state.records().filter_map(|(key, _)| Kind::of(key)));
+    kinds.dedup();
+    kinds
+}
+
+#[test]
+fn an_erased_user_is_unknown_and_leaves_only_records_without_the_name() {
+    let mut shard = used_shard();
+    // So many callers that their buckets overflow, and a fetch that gets no key.
+    for caller in 0..12 {
+        shard.fetch(&format!("caller-{caller}"), "a");
+    }
+    let Command::Fetch(mut without_keys) = fetch("alice", "none") else { unreachable!() };
+    without_keys.kinds.clear();
+    assert!(kinds(&shard).contains(&Kind::CallerOverflow));
+    // The last fetches empty a chunk, and their idempotency record is not written yet.
+    let last = [fetch("carol", "a"), fetch("carol", "b"), Command::Fetch(without_keys)];
+    let outcomes = shard.batch(last.into_iter().chain([erase("first")]).collect());
+    assert_eq!((issued(&outcomes[1]), &outcomes[3]), (vec![18], &Outcome::Erased));
+
+    assert_eq!(kinds(&shard), [Kind::Meta, Kind::Idempotency, Kind::Erased]);
+    name_is_in_no_record(&shard.state, &user());
+    assert_eq!(shard.view(), None);
+    assert_eq!(shard.apply(fetch("alice", "new")), Outcome::Refused(Refusal::UnknownUser));
+    assert_eq!(shard.fetch("carol", "b"), [0; 0], "a retry gets no bundle");
+}
+
+#[test]
+fn no_identity_key_of_an_erased_user_registers_again_under_any_number_or_seq() {
+    let mut shard = erased_shard();
+    for (former_device, number) in [(1, 1), (2, 2), (1, 7)] {
+        let old = Register::sample(user(), DeviceId(former_device), [100]);
+        let again = Register { device: DeviceId(number), tag: tag(99, 99), ..old };
+        assert_eq!(again.by, Credentials::OPERATOR);
+        assert_eq!(shard.apply(Command::Register(again.into())), OF_ERASED_USER);
+    }
+    name_is_in_no_record(&shard.state, &user());
+}
+
+#[test]
+fn the_next_owner_starts_anew_and_no_old_write_or_retry_reaches_it() {
+    let mut shard = erased_shard();
+    let Outcome::Registered(registered) = shard.apply(next_owner(&[1, 2])) else { panic!() };
+    assert_eq!(registered.registration, RegistrationId(3));
+    let changed = Outcome::Refused(Refusal::RegistrationChanged { current: shard.registration(1) });
+    assert_eq!(shard.apply(add(2, 9, 9, &[31])), changed);
+    assert_eq!(shard.apply(remove(1, RegistrationId(2), None)), changed);
+    assert_eq!(shard.apply(register(2, 1, &[1])), OF_ERASED_USER);
+    assert_eq!(shard.apply(put_list(1, &[1])), OF_ERASED_USER);
+    assert_eq!(shard.apply(erase("first")), Outcome::Erased);
+    assert_eq!(shard.fetch("alice", "4"), [0], "a retry takes no key of the next owner");
+
+    assert_eq!(shard.fetch("alice", "new"), [1]);
+    let first_list = put(of_other_account(device_list(1, &[])));
+    assert!(matches!(shard.apply(first_list), Outcome::DeviceListPut { .. }));
+    assert_eq!(shard.apply(erase("second")), Outcome::Erased);
+    assert_eq!(shard.view(), None);
+    assert_eq!(shard.apply(register(1, 1, &[])), OF_ERASED_USER, "the first owner stays erased");
+}
+
+#[test]
+fn no_prekey_of_an_erased_user_enters_a_pool_of_the_next_owner() {
+    let mut shard = erased_shard();
+    shard.apply(next_owner(&[]));
+    // An old device may learn the new registration from a refusal, and its token may still be valid.
+    let Command::AddOneTimePreKeys(upload) = add(3, 9, 9, &[]) else { unreachable!() };
+    let one_time_prekeys = OneTimePreKey::samples(1, [4, 30, 31]);
+    let upload = Command::AddOneTimePreKeys(AddOneTimePreKeys { one_time_prekeys, ..upload });
+    assert_eq!(reused(shard.apply(upload)), [4, 30]);
+}
+
+#[test]
+fn no_device_of_an_erased_name_is_imported_even_if_the_erasure_came_first() {
+    let import = |device| {
+        let by = Credentials { signer: None, token: Token::Import };
+        Command::Register(Register { by, ..Register::sample(user(), DeviceId(device), [1]) }.into())
+    };
+    let refused = Outcome::Refused(Refusal::ImportOfErasedUser);
+    let mut shard = Shard::new();
+    shard.apply(erase("early"));
+    assert_eq!(shard.apply(import(1)), refused);
+    assert!(matches!(shard.apply(next_owner(&[])), Outcome::Registered(_)));
+    assert_eq!(shard.apply(import(2)), refused);
+}
+
+#[test]
+fn a_retry_of_an_erasure_that_found_nobody_spares_the_first_owner() {
+    let mut shard = Shard::new();
+    assert_eq!(shard.apply(erase("early")), Outcome::Erased);
+    shard.register(1, 1, &[1]);
+    assert_eq!(shard.apply(erase("early")), Outcome::Erased);
+    assert_eq!(shard.fetch("alice", "a"), [1]);
+}
+
+#[test]
+fn another_name_with_the_same_hash_is_not_affected() {
+    let [erased, other] = ["user-20491", "user-32057"].map(|name| UserId::new(name).unwrap());
+    assert_eq!(UserHash::of(&erased), UserHash::of(&other));
+    let register = |user| Command::Register(Register::sample(user, DeviceId(1), [1]).into());
+    let mut shard = Shard::new();
+    let first = shard.apply(register(erased.clone()));
+    shard.apply(erase_user(erased.clone(), "a"));
+    assert_eq!(shard.apply(register(other.clone())), first);
+    shard.apply(erase_user(other.clone(), "a"));
+    for user in [erased, other] {
+        name_is_in_no_record(&shard.state, &user);
+        assert_eq!(shard.apply(register(user)), OF_ERASED_USER);
+    }
+}
+
+#[test]
+fn a_backup_has_no_hash_of_a_caller() {
+    let shard = used_shard();
+    let tag = digest::caller(&user(), &CallerId::new("alice").unwrap()).0.to_be_bytes();
+    let has_tag = |value: &[u8]| value.windows(tag.len()).any(|bytes| bytes == tag);
+    assert!(shard.state.records().any(|(_, value)| has_tag(value)));
+    let backup = records_in(&shard.state, Writer::backup(HashRange::ALL), Content::Backup);
+    assert!(!backup.iter().any(|(_, value)| has_tag(value)));
+}
+
+/// The first registration of device 1 with keys that bob never had, and with these ids.
+pub(super) fn next_owner(ids: &[u32]) -> Command {
+    let mut register = Register::sample(user(), DeviceId(9), ids.iter().copied());
+    let signed = register.info.signed_prekey.as_mut().unwrap();
+    (signed.key, signed.kem) = (ByteString(vec![9; 32]), None);
+    Command::Register(Register { device: DeviceId(1), ..register }.into())
+}

@@ -1,0 +1,102 @@
+//! An operator erases a user who has moved in a split, and the name gets its next owner.
+
+use std::{fs, path::Path};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use hyper::{Method, StatusCode};
+use oncekey_admin::http::Http;
+use oncekey_api::path;
+use oncekey_client::{Change, Config, TrustDecision};
+use oncekey_harness::Cluster;
+use oncekey_local::wait::{self, Seen};
+use oncekey_types::{ShardId, ShardMap, UserId};
+
+use crate::{
+    backups_and_splits::Taken,
+    restored::{self, Device, Wire, admins, awaiting_restore, restore},
+    support::{LIMIT, program::succeeds, small},
+};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_owner() -> Result<()> {
+    // Callers have limits, so that the user leaves a token bucket with a contact.
+    let builder = small().shards(1).set("policy.per_caller_capacity", 100);
+    let cluster = builder.witnessed(None).set("tlog.publish_every_ms", 20).start().await?;
+    let map = ShardMap::new(3)?;
+    let mut names = (0..).flat_map(|number| UserId::new(format!("b.smith-{number}@example.org")));
+    let name = names.find(|name| map.shard_of(name) == ShardId(2)).context("no name")?;
+    let (erased, contact) = (join(&cluster, name.as_str()).await?, join(&cluster, "alice").await?);
+    expect_confirmed(&contact, &name).await?;
+    expect_confirmed(&erased, contact.user()).await?;
+    cluster.split(Some(3)).await?;
+    cluster.wait_split(LIMIT).await?;
+    let before = Taken::through(&cluster, &cluster.nodes(), false, 2).await?;
+    ensure!(has_name(before.place().as_ref(), &name)?, "a search of a backup finds no names");
+
+    let leader = cluster.leader_of(&name).await?;
+    let other = cluster.nodes().into_iter().find(|node| *node != leader).context("one node")?;
+    let url = format!("{}{}", cluster.endpoint(other), path::user(&name));
+    let http = Http::with_limit(LIMIT);
+    ensure!(http.bare(Method::DELETE, &url).await?.status == StatusCode::NO_CONTENT);
+    ensure!(http.bare(Method::GET, &url).await?.status == StatusCode::NOT_FOUND);
+    expect_refused(&erased).await?;
+    let after = Taken::through(&cluster, &cluster.nodes(), false, 1).await?;
+    ensure!(!has_name(after.place().as_ref(), &name)?, "the new backup has the name");
+
+    let next = join(&cluster, name.as_str()).await?;
+    let stranger = join(&cluster, "carol").await?;
+    expect_confirmed(&stranger, &name).await?;
+    // The old contact must not take the next owner for the person whom she knew.
+    ensure!(contact.fetch(&name, &Default::default()).await.is_err());
+    let questions = contact.pending_trust_changes()?;
+    let [question] = &questions[..] else { bail!("{questions:?}") };
+    ensure!(matches!(question.change, Change::Account(_)), "{question:?}");
+    contact.answer(question, TrustDecision::Accept)?;
+    expect_confirmed(&contact, &name).await?;
+    next.maintain().await?;
+    for device in [&next, &stranger, &contact] {
+        let questions = device.pending_trust_changes()?;
+        ensure!(questions.is_empty(), "{}: {questions:?}", device.user());
+    }
+    ensure!(cluster.witness_refusals()?.is_empty());
+    cluster.finish().await?;
+
+    let mut new = awaiting_restore(small().nodes(1).shards(2)).await?;
+    succeeds(&restore(&after.place(), &admins(&new))).await?;
+    new.wait_ready().await?;
+    expect_refused(&erased.with_transport(Wire::to(&new, "late")?)).await?;
+    join(&new, name.as_str()).await?;
+    new.finish().await
+}
+
+/// A new user with a device list, who checks others against the cluster's transparency log.
+async fn join(cluster: &Cluster, name: &str) -> Result<Device> {
+    let config = Config { tlog_policy: cluster.tlog_policy()?, ..Config::default() };
+    let device = restored::device(name, 1, &Wire::to(cluster, name)?)?.with_config(config);
+    device.publish(5).await?;
+    Ok(device)
+}
+
+/// Waits until `device` gets a bundle of `user` that the transparency log confirms.
+async fn expect_confirmed(device: &Device, user: &UserId) -> Result<()> {
+    wait::until(LIMIT, "a user in the log", async || {
+        let fetched = device.fetch(user, &Default::default()).await?;
+        let is_confirmed = fetched.bundles.len() == 1 && fetched.unconfirmed_since.is_none();
+        Ok(Seen::when(is_confirmed, || format!("{fetched:?}")))
+    })
+    .await
+}
+
+/// A device that is not registered registers again when it publishes. That must not undo the erasure.
+async fn expect_refused(erased: &Device) -> Result<()> {
+    let error = erased.publish(5).await.err().context("the erased user is back")?;
+    ensure!(format!("{error:?}").contains("UserErased"), "{error:?}");
+    Ok(())
+}
+
+fn has_name(path: &Path, name: &UserId) -> Result<bool> {
+    if path.is_file() {
+        return Ok(fs::read(path)?.windows(name.as_bytes().len()).any(|it| it == name.as_bytes()));
+    }
+    fs::read_dir(path)?.try_fold(false, |found, entry| Ok(found || has_name(&entry?.path(), name)?))
+}
