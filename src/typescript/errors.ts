@@ -53,6 +53,7 @@ export class UnavailableError extends OncekeyError {
 
 const GONE = {
   removed: 'the device was removed, or its user was erased',
+  erased: 'the user was erased, so this identity key cannot be registered any more; make a new one',
   replaced: 'another installation has taken the place of this device',
   restored: 'the cluster was restored from a backup that does not have this registration',
 };

@@ -76,6 +76,7 @@ export class Outbox {
       return (await nodes.call<T>({ ...request, signer: signerOf(this.home, this.state), signal: this.signal })).body;
     } catch (error) {
       if (isRefusal(error, 'unknown_device', 'unknown_user')) throw this.gone('removed', error.epoch);
+      if (isRefusal(error, 'user_erased')) throw new DeviceGoneError('erased');
       if (isRefusal(error, 'registration_changed')) throw this.gone('replaced', error.epoch);
       if (isRefusal(error, 'request_signature_invalid') && (await this.#hasOtherKey())) {
         throw this.gone('replaced', error.epoch);

@@ -78,7 +78,7 @@ export class Publisher {
   async register(again: boolean): Promise<void> {
     await repeat(
       () => this.#register(again),
-      (error) => isOutOfDate(error) || (again && error instanceof DeviceGoneError),
+      (error) => isOutOfDate(error) || (again && error instanceof DeviceGoneError && error.reason !== 'erased'),
     );
   }
 
