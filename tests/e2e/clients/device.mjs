@@ -190,6 +190,18 @@ await step('a registration whose reply was lost does not undo a removal', async 
   for (const _ of [1, 2]) await assert.rejects(bob.open().register(), gone('removed'));
 });
 
+await step('an erased user stays away, also when the name has a new owner', async () => {
+  const [bob, late] = [await registered('erased'), await install('erased-early')];
+  await withoutReplies(() => late.open({ timeoutMs: 1500 }).register());
+  for (const user of ['erased', 'erased-early']) await operator('DELETE', `/v1/users/${user}`);
+  await assert.rejects(bob.open().register(), gone('removed'));
+  for (const _ of [1, 2]) await assert.rejects(late.open().register(), gone('erased'));
+  const owner = await registered('erased');
+  await assert.rejects(bob.open().register(), gone('replaced'));
+  await assert.rejects(bob.open().registerAgain(), gone('erased'));
+  await assertFull(owner);
+});
+
 await step('after a restore, devices publish new keys, and no old one comes back', async () => {
   const [quiet, busy] = [await registered('quiet'), await registered('busy')];
   const unused = await install('same-ids');
