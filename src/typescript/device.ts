@@ -1,6 +1,6 @@
 import { fetchMany, fetchOne, readMany, type Fetch, type UserDevices } from './directory.js';
 import { encode, encodeUser, type Bytes } from './encoding.js';
-import { DeviceGoneError, StateError, UnavailableError, type RefusedError } from './errors.js';
+import { DeviceGoneError, RefusedError, StateError, UnavailableError, isMismatch } from './errors.js';
 import { eventsOf } from './events.js';
 import { Nodes, backoff, sleep, type TokenSource } from './nodes.js';
 import { Outbox, signerOf, type Home } from './outbox.js';
@@ -27,7 +27,8 @@ export type DeviceOptions = {
   rotateAfterMs?: number;
   /**
    * How long a private key stays after the cluster has stopped handing out its public key. Choose more than the time
-   * for which your messenger keeps a message that it cannot deliver. The default is 45 days.
+   * for which your messenger keeps a message that it cannot deliver. The default is 45 days. Of the time
+   * between two calls, at most a week counts.
    */
   deleteAfterMs?: number;
   /** How long one request is repeated before it fails with an {@link UnavailableError}. The default is 30 seconds. */
@@ -91,6 +92,11 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   /** Returns nothing if a sender cannot use the bundle. */
   protected abstract parse(bundle: wire.Bundle): Bundle | undefined;
 
+  /** Whether the storage has a registration, so that {@link watch} can begin. It does not use the network. */
+  async isRegistered(): Promise<boolean> {
+    return (await this.#load())?.registration !== undefined;
+  }
+
   /**
    * Registers a new device and publishes its keys. Call it at every start: once the storage has the registration, it
    * only does what {@link maintain} does, so it never brings back a device that was removed.
@@ -131,8 +137,10 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     const missing = this.#profile.hasSignedPreKey && [SIGNED, ...this.#profile.kinds].find((it) => !(it in nextIds));
     if (missing) throw new TypeError(`the next id of ${missing} is missing`);
     await this.#write({ nextIds }, async (publisher) => {
-      await publisher.resume();
-      if (publisher.state.registration === undefined) await publisher.takeOver();
+      await publisher.resume().catch((error) => {
+        if (!isMismatch(error, 'already_registered')) throw error;
+      });
+      if (publisher.state.registration === undefined) await publisher.takeOver(nextIds);
       await publisher.maintain();
     });
   }
@@ -162,17 +170,19 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   async watch({ signal, onError }: WatchOptions): Promise<void> {
     const listen = async () => {
       for (let failures = 0; !signal?.aborted; ) {
-        let retryAfterMs = 0;
+        let [retryAfterMs, pauseMaxMs] = [0, 60_000];
         try {
           await this.#listen(signal);
           failures = 0;
         } catch (error) {
           if (signal?.aborted || error instanceof DeviceGoneError || error instanceof StateError) throw error;
           if (error instanceof UnavailableError) retryAfterMs = error.retryAfterMs;
+          // Each attempt may make a whole pool of keys, so the pause after a refusal grows to hours.
+          if (error instanceof RefusedError && ![401, 403].includes(error.problem.status)) pauseMaxMs = DAY_MS / 4;
           failures++;
           onError(error);
         }
-        await sleep(Math.max(retryAfterMs, backoff(failures, 1000, 60_000)), signal);
+        await sleep(Math.max(retryAfterMs, backoff(failures, 1000, pauseMaxMs)), signal);
       }
     };
     await withLock(`${this.#home.name}/events`, signal, listen).catch((error) => {

@@ -49,7 +49,7 @@ export function fetchMany(nodes: Nodes, users: readonly string[], fetch: Fetch):
     const body = JSON.stringify({ kinds, users: some.map((user) => ({ user })) });
     return { method: 'POST', path: '/v1/bundles', body, idempotencyKey, signal };
   };
-  return askForMany(nodes, users, request, 'fetched', (user) => fetchOne(nodes, user, fetch));
+  return askForMany(nodes, users, request, 'fetched');
 }
 
 /** A user whom the cluster does not know has no devices. */
@@ -65,9 +65,8 @@ export async function readOne(nodes: Nodes, user: string, signal?: AbortSignal):
 export async function readMany(nodes: Nodes, users: readonly string[], signal?: AbortSignal) {
   const request = (some: string[]): Request =>
     ({ method: 'POST', path: '/v1/users', body: JSON.stringify({ users: some }), signal });
-  const alone = async (user: string) => (await readOne(nodes, user, signal)).body;
   const all = new Map<string, UserDevices>();
-  for (const [user, outcome] of await askForMany(nodes, users, request, 'found', alone)) {
+  for (const [user, outcome] of await askForMany<'found', wire.User>(nodes, users, request, 'found')) {
     if (outcome instanceof Error && !isRefusal(outcome, 'unknown_user')) throw outcome;
     const { devices, as_of }: wire.User = outcome instanceof Error ? { devices: [] } : outcome;
     all.set(user, { devices: devices.map(deviceInfo), asOf: as_of == null ? undefined : new Date(as_of) });
@@ -75,13 +74,15 @@ export async function readMany(nodes: Nodes, users: readonly string[], signal?: 
   return all;
 }
 
-/** Asks for the users in groups, and again `alone` for each user who may get a better answer that way. */
+/**
+ * Asks for the users in groups, and again alone for each user who may get a better answer that way. That is the same
+ * kind of request, because the cluster would not take a request at the path of one user for a retry.
+ */
 async function askForMany<Field extends 'fetched' | 'found', T extends wire.Results['results'][0][Field] & {}>(
   nodes: Nodes,
   users: readonly string[],
   request: (some: string[]) => Request,
   field: Field,
-  alone: (user: string) => Promise<T>,
 ): Promise<Outcomes<T>> {
   const outcomes: Outcomes<T> = new Map();
   const rest = [...new Set(users)];
@@ -93,7 +94,7 @@ async function askForMany<Field extends 'fetched' | 'found', T extends wire.Resu
       const { problem, [field]: value } = reply.body.results[at]!;
       if (value && value.as_of == null) return value as T;
       if (problem && !isTemporary(problem) && problem.code !== 'reply_too_large') return new RefusedError(problem);
-      return alone(user).catch(asOutcome);
+      return nodes.callForOne<T>(request([user]), field).catch(asOutcome);
     };
     (await Promise.all(some.map(settle))).forEach((outcome, at) => outcomes.set(some[at]!, outcome));
   }

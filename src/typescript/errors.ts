@@ -76,7 +76,9 @@ const MISMATCH = {
   already_registered:
     'the cluster has this device, but the storage does not; call takeOver() if you have its private prekeys, ' +
     'or registerAgain() after a reinstall',
-  not_imported: 'the cluster has no such device that uses tokens; import it, or call register()',
+  not_imported:
+    'the cluster has no such device that uses tokens: it was not imported, or it was removed since; ' +
+    'call register() only after the user has logged in again',
   other_identity: 'the device was registered with another identity key; pass that key, or call registerAgain()',
   authentication_key_lost:
     'the device was registered with an authentication key that the storage does not have; remove the device first, ' +
@@ -91,6 +93,10 @@ export class StateError extends OncekeyError {
   constructor(readonly code: keyof typeof MISMATCH) {
     super(MISMATCH[code]);
   }
+}
+
+export function isMismatch(error: unknown, code: StateError['code']): boolean {
+  return error instanceof StateError && error.code === code;
 }
 
 /** Whether `error` is a refusal with one of these codes. */

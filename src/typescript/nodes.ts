@@ -3,7 +3,7 @@
 
 import { RefusedError, UnavailableError, type Problem } from './errors.js';
 import type { Signer } from './signing.js';
-import type { MaybeStale } from './wire.js';
+import type { MaybeStale, Results } from './wire.js';
 
 /**
  * Returns the user's access token. It is called before every request, so return a cached one, unless `refresh` says
@@ -53,6 +53,16 @@ export class Nodes {
   call<T>(request: Request): Promise<Reply<T>> {
     const read = async (response: Response) => (response.status === 204 ? {} : response.json());
     return this.#repeat(request, read);
+  }
+
+  /** Like {@link call}, for a request for many users that names only one. It returns the result for that user. */
+  async callForOne<T>(request: Request, field: 'fetched' | 'found'): Promise<T> {
+    const read = async (response: Response) => {
+      const { problem, [field]: value } = ((await response.json()) as Results).results[0]!;
+      if (problem) throw new RefusedError(problem);
+      return value as T;
+    };
+    return (await this.#repeat(request, read)).body;
   }
 
   /** Opens a stream, which stays open until the node ends it or the request's signal aborts. */
@@ -122,10 +132,9 @@ async function attempt<T>(
     const problem: Problem | null = await response.json().catch(() => null);
     // The error page of a proxy does not say what the cluster has done.
     if (!problem?.code || !problem.status) throw new Error(`a proxy has answered with the status ${response.status}`);
-    const refusal = new RefusedError(problem, epoch);
-    return isTemporary(problem) ? { cause: refusal, retryAfterMs } : refusal;
+    throw new RefusedError(problem, epoch);
   } catch (cause) {
-    return { cause, retryAfterMs };
+    return cause instanceof RefusedError && !isTemporary(cause.problem) ? cause : { cause, retryAfterMs };
   } finally {
     clearTimeout(timer);
   }

@@ -2,7 +2,7 @@
 
 import { readOne } from './directory.js';
 import { encodeUser } from './encoding.js';
-import { DeviceGoneError, RefusedError, isRefusal } from './errors.js';
+import { DeviceGoneError, RefusedError, StateError, isRefusal } from './errors.js';
 import type { Nodes, Request } from './nodes.js';
 import { signer } from './signing.js';
 import { abandonWrites, acknowledge, continueAbove, retire, type State } from './state.js';
@@ -46,6 +46,12 @@ export class Outbox {
         }
         acknowledge(state, write);
       } catch (error) {
+        // Another registration, or an import, has come first.
+        if (error instanceof DeviceGoneError && error.reason === 'replaced' && state.registration === undefined) {
+          abandonWrites(state);
+          await this.save();
+          throw new StateError('already_registered');
+        }
         if (!(error instanceof RefusedError) || [401, 403].includes(error.problem.status)) throw error;
         // The cluster remembers the `seq` of a removed device, so that a late registration does not bring it back.
         if (error.code === 'stale_seq' && state.registration === undefined) {

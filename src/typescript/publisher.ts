@@ -7,10 +7,10 @@
 
 import { readOne } from './directory.js';
 import { encode, unixSeconds, type Bytes } from './encoding.js';
-import { DeviceGoneError, StateError, isRefusal } from './errors.js';
+import { DeviceGoneError, StateError, UnavailableError, isMismatch, isRefusal } from './errors.js';
 import type { Outbox } from './outbox.js';
 import { endorsement, newAuthenticationKey } from './signing.js';
-import { SIGNED, abandonWrites, catchUp, keepNewest, reserve } from './state.js';
+import { SIGNED, abandonWrites, catchUp, keepNewest, reserve, tick } from './state.js';
 import type { Keys, State, Write } from './state.js';
 import type * as wire from './wire.js';
 
@@ -76,10 +76,9 @@ export class Publisher {
 
   /** Registers the device. Only with `again` does it take the place of an earlier registration. */
   async register(again: boolean): Promise<void> {
-    await repeat(
-      () => this.#register(again),
-      (error) => isOutOfDate(error) || (again && error instanceof DeviceGoneError && error.reason !== 'erased'),
-    );
+    const isOvertaken = (error: unknown) =>
+      isMismatch(error, 'already_registered') || (error instanceof DeviceGoneError && error.reason !== 'erased');
+    await repeat(() => this.#register(again), (error) => isOutOfDate(error) || (again && isOvertaken(error)));
   }
 
   async #register(again: boolean): Promise<void> {
@@ -88,6 +87,9 @@ export class Publisher {
     if (current && !again) throw new StateError('already_registered');
     if (current?.authentication_key && current.authentication_key !== state.authenticationKey?.public) {
       throw new StateError('authentication_key_lost');
+    }
+    if (current?.authentication_key && !sign) {
+      throw new TypeError("this device signs its requests; pass `authentication: 'signature'`, or remove it first");
     }
     abandonWrites(state);
     const key = sign && (state.authenticationKey ?? (await newAuthenticationKey()));
@@ -108,12 +110,13 @@ export class Publisher {
   }
 
   /** Continues a registration that the device has not made itself, and keeps its one-time prekeys. */
-  async takeOver(): Promise<void> {
+  async takeOver(nextIds: Record<string, number>): Promise<void> {
     const { state, profile } = this;
     const { current } = await this.#lookUp();
     if (!current || current.authentication_key) throw new StateError('not_imported');
     if (current.identity_key.key !== profile.identityKey.key) throw new StateError('other_identity');
     state.registration = current.registration;
+    Object.assign(state.nextIds, nextIds);
     for (const kind of profile.kinds) {
       const status = await this.#status(kind);
       Object.assign(state, { epoch: status.epoch, seq: status.seq });
@@ -135,9 +138,10 @@ export class Publisher {
         // A pool that was imported may be low although it is larger than planned. Only an upload lifts its limit.
         else if (count <= low_watermark) await this.#upload(kind, Math.max(poolSize - count, poolSize >> 1), false);
       }
-    }, isOutOfDate);
-    await this.#deleteOldKeys();
-    await this.outbox.save();
+    }, isOutOfDate).finally(async () => {
+      await this.#deleteOldKeys();
+      await this.outbox.save();
+    });
   }
 
   /** Makes the keys due that senders can use more than once. */
@@ -162,6 +166,7 @@ export class Publisher {
   async #lookUp(): Promise<{ current?: wire.Device; epoch: number }> {
     const { home, signal } = this.outbox;
     const { body, epoch = 0 } = await readOne(home.nodes, home.user, signal);
+    if (body.as_of != null) throw new UnavailableError(new Error('no node has a quorum'), 0);
     return { current: body.devices.find(({ device }) => device === home.device), epoch };
   }
 
@@ -255,7 +260,8 @@ export class Publisher {
   }
 
   async #deleteOldKeys(): Promise<void> {
-    const isOld = ({ at }: { at: number }) => Date.now() - at >= this.plan.deleteAfterMs;
+    const now = tick(this.state);
+    const isOld = ({ at }: { at: number }) => now - at >= this.plan.deleteAfterMs;
     const { retired } = this.state;
     const old = retired.filter(isOld);
     for (const { kind, lastResort, ids } of old) {

@@ -13,6 +13,7 @@ export const SIGNED = 'signed';
 const WRAP = 2 ** 24;
 const ID_MAX = 2 ** 31 - 1;
 const FORMAT = 1;
+const TICK_MAX_MS = 7 * 86_400_000;
 
 export interface Keys {
   kind: string;
@@ -46,7 +47,9 @@ export interface State {
   writes: Write[];
   reserved: Keys[];
   published: Keys[];
+  /** `at` is a time of {@link tick}. */
   retired: (Keys & { at: number })[];
+  clock: { elapsedMs: number; readAt: number };
 }
 
 export function newState(identityKey: string, nextIds: Record<string, number>): State {
@@ -54,8 +57,9 @@ export function newState(identityKey: string, nextIds: Record<string, number>): 
     if (Number.isInteger(id) && id >= 0 && id <= ID_MAX) continue;
     throw new TypeError(`the next id of ${kind} must be a whole number from 0 to ${ID_MAX}`);
   }
-  const keys = { reserved: [], published: [], retired: [] };
-  return { format: FORMAT, identityKey, epoch: 0, seq: 0, nextIds: { ...nextIds }, renewed: {}, writes: [], ...keys };
+  const empty = { renewed: {}, writes: [], reserved: [], published: [], retired: [] };
+  const clock = { elapsedMs: 0, readAt: Date.now() };
+  return { format: FORMAT, identityKey, epoch: 0, seq: 0, nextIds: { ...nextIds }, clock, ...empty };
 }
 
 export function parseState(text: string): State {
@@ -123,5 +127,16 @@ export function abandonWrites(state: State): void {
 }
 
 export function retire(state: State, all: Keys[]): void {
-  state.retired.push(...all.filter(({ ids }) => ids.length > 0).map((keys) => ({ ...keys, at: Date.now() })));
+  state.retired.push(...all.filter(({ ids }) => ids.length > 0).map((keys) => ({ ...keys, at: tick(state) })));
+}
+
+/**
+ * The time by which retired keys age. It follows the clock, but by at most a week at once. So no key is deleted early
+ * because a wrong clock was corrected, or because the device was off while messages waited for it.
+ */
+export function tick({ clock }: State): number {
+  const now = Date.now();
+  clock.elapsedMs += Math.min(Math.max(now - clock.readAt, 0), TICK_MAX_MS);
+  clock.readAt = now;
+  return clock.elapsedMs;
 }

@@ -117,6 +117,15 @@ await step('keys rotate when they are due, and only keys that are no longer hand
   assert.equal((await drain(bob)).length, POOL);
 });
 
+await step('a clock that is corrected deletes no key early', async () => {
+  const [bob, now] = [await registered('clock'), Date.now];
+  const [{ preKey }] = await bob.open().fetchBundles('clock');
+  Date.now = () => now() - 100 * 86_400_000;
+  await assert.rejects(bob.open().maintain(), { name: 'RefusedError' }).finally(() => Date.now = now);
+  await bob.open().maintain();
+  assert(bob.preKeys.has(preKey.id));
+});
+
 await step("a thief's keys are replaced, however high the seq", async () => {
   const bob = await registered('robbed');
   const stolen = (id) => [{ id, key: encode(signal.PrivateKey.generate().getPublicKey().serialize()) }];
@@ -143,6 +152,20 @@ await step('a device takes over keys that it has not uploaded', async () => {
   assert.equal((await drain(bob))[0].preKey.id, 5);
 });
 
+await step('a device takes over although an import has overtaken its registration', async () => {
+  const bob = await install('overtaken');
+  let imported;
+  await assert.rejects(intercepting(async ({ method }, send) => {
+    const other = { storage: Object.assign(new Map(), { lock: (_, work) => work() }) };
+    if (method === 'PUT' && !imported) await (imported = bob.open(other).register({ [CURVE]: 1, [KYBER]: 1 }));
+    return send();
+  }, () => bob.open().register()), mismatch('already_registered'));
+  await bob.open().takeOver({ signed: 1, [CURVE]: 100, [KYBER]: 100 });
+  await assertFull(bob);
+  await bob.open().maintain();
+  assert.equal((await drain(bob))[0].preKey.id, 100);
+});
+
 await step('a reinstall takes the place of the old installation only when it is told to', async () => {
   const [old, bob] = [await registered('reinstall'), await install('reinstall')];
   await assert.rejects(bob.open().register(), mismatch('already_registered'));
@@ -160,6 +183,7 @@ for (const signs of [false, true]) {
     await bob.open().registerAgain();
     await assertFull(bob);
     if (signs) {
+      await assert.rejects(bob.open({ authentication: 'token' }).registerAgain(), TypeError);
       await assert.rejects(bob.hand.status(CURVE), { code: 'signature_missing' });
       await assert.rejects((await install(user, { signs })).open().registerAgain(), mismatch('authentication_key_lost'));
     }

@@ -152,5 +152,5 @@ await step('refused under an id that was used, and accepted under a new one', as
 await step('expired KeyPackages are passed over', async () => {
   await until('the KeyPackages to expire', async () => await count(alice) === 1);
   assert.deepEqual((await claim(bob.device, ['alice'])).map(prekey).map(({ key }) => key), [prekey(stays).key]);
-  await until('the last resort to expire', async () => (await claim(bob.device, ['alice'])).length === 0);
+  await until('the last resort to expire', async () => (await bob.device.fetchBundles('alice')).length === 0);
 });

@@ -67,6 +67,19 @@ await step('a lost reply takes no second key', async () => {
   assert.deepEqual([keys.length, new Set(keys).size, (await dave.hand.status('x25519')).pool.count], [3, 1, 29]);
 });
 
+await step('users whose part of a request has failed get the same keys when they are asked for alone', async () => {
+  const users = ['erin', 'eric'];
+  for (const user of users) await (await open(user, { poolSize: 30 })).device.register();
+  let taken;
+  const fetched = await intercepting(async (_, send) => {
+    if (taken) return send();
+    taken = (await (await send()).json()).results;
+    return Response.json({ results: users.map(() => ({ problem: { status: 503, code: 'no_quorum', detail: '' } })) });
+  }, () => alice.device.fetchBundlesOfMany(users));
+  assert.deepEqual(users.map((user) => fetched.get(user)[0].preKey.id),
+    taken.map(({ fetched }) => fetched.bundles[0].one_time_prekeys.find(({ kind }) => kind === 'x25519').prekey.id));
+});
+
 await step('a rate limit is waited for', async () => {
   const eager = await open('eager');
   const users = Array.from({ length: 64 }, (_, at) => `nobody-${at}`);
