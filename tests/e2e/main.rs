@@ -24,6 +24,7 @@ mod load_balancer;
 mod logins;
 mod membership;
 mod moved;
+mod moving_in;
 mod openmls;
 mod operator;
 mod other_keys;

@@ -1,11 +1,11 @@
 // An OpenID provider, which signs access tokens for Oncekey with RS256. It prints its issuer, and then answers each
 // line of standard input with one line:
 //
-//   user NAME      logs the user in, with an authorization code and PKCE, and prints the access token
+//   user N NAME    logs the user in on device N, with an authorization code and PKCE, and prints the access token
 //   program SCOPE  prints an access token from client credentials
 //   rotate         replaces the signing key, under the same id
 //
-// A user's token has the device "1" in the claim https://keys.example/device. ONCEKEY_AUDIENCE is the audience.
+// A user's token has the device, as text, in the claim https://keys.example/device. ONCEKEY_AUDIENCE is the audience.
 
 import { createHash, generateKeyPairSync, randomBytes } from 'node:crypto';
 import { once } from 'node:events';
@@ -38,7 +38,7 @@ function serveWithNewKeys() {
       { client_id: 'program', client_secret: secret, grant_types: ['client_credentials'], response_types: [] },
     ],
     findAccount: (_, accountId) => ({ accountId, claims: () => ({ sub: accountId }) }),
-    extraTokenClaims: (_, token) => (token.accountId ? { 'https://keys.example/device': '1' } : {}),
+    extraTokenClaims: ({ oidc }, token) => (token.accountId ? { 'https://keys.example/device': oidc.body.device } : {}),
     features: {
       clientCredentials: { enabled: true },
       devInteractions: { enabled: false },
@@ -70,7 +70,8 @@ async function accessToken(parameters, headers) {
   return reply.access_token;
 }
 
-async function user(login_hint) {
+async function user(argument) {
+  const [device, login_hint] = argument.split(/ (.*)/);
   const code_verifier = randomBytes(32).toString('base64url');
   const code_challenge = createHash('sha256').update(code_verifier).digest('base64url');
   const client = { client_id: 'app', redirect_uri };
@@ -84,7 +85,7 @@ async function user(login_hint) {
     url = new URL(response.headers.get('location'), url);
   }
   const code = url.searchParams.get('code');
-  return accessToken({ ...client, grant_type: 'authorization_code', code, code_verifier });
+  return accessToken({ ...client, grant_type: 'authorization_code', code, code_verifier, device });
 }
 
 function program(scope) {

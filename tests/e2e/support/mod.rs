@@ -4,6 +4,7 @@
 //! leaves configurations, logs and data of its nodes and prints where.
 
 pub(crate) mod node;
+pub(crate) mod postgres;
 pub(crate) mod provider;
 pub(crate) mod shim;
 

@@ -47,7 +47,7 @@ impl Provider {
         Ok(Self { issuer, input, output, _process: process, _dir: dir })
     }
 
-    /// Makes a cluster accept the provider's tokens, also in place of the signatures of each user's device 1.
+    /// Makes a cluster accept the provider's tokens, also in place of the signatures of devices.
     pub(crate) fn trusted_by(&self, cluster: Builder) -> Builder {
         cluster
             .set("auth.issuer", &*self.issuer)
@@ -56,9 +56,13 @@ impl Provider {
             .set("auth.device_claim", "https://keys.example/device")
     }
 
-    /// Logs `user` in, and returns the access token.
+    /// Logs `user` in on device 1, and returns the access token.
     pub(crate) async fn user_token(&mut self, user: &str) -> Result<String> {
-        self.ask(&format!("user {user}")).await
+        self.device_token(user, 1).await
+    }
+
+    pub(crate) async fn device_token(&mut self, user: &str, device: u32) -> Result<String> {
+        self.ask(&format!("user {device} {user}")).await
     }
 
     /// An access token from client credentials, with the scope of backends or of operators.
