@@ -24,6 +24,7 @@ const REQUESTS_PER_NODE: usize = 12;
 /// Lines that wait for each concurrent request. The devices of a user usually follow each other, and must not hold up
 /// the other requests.
 const QUEUED_LINES: usize = 4;
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Why an import has stopped before the end of its file.
 #[derive(Debug, thiserror::Error)]
@@ -115,6 +116,10 @@ fn read_line(file: &mut impl BufRead, number: u64) -> io::Result<Option<Line>> {
     if is_too_long {
         bytes += file.skip_until(b'\n')?;
     }
+    // Tools of Windows begin a file with a byte order mark.
+    if number == 1 && text.starts_with(BYTE_ORDER_MARK) {
+        text.drain(..BYTE_ORDER_MARK.len());
+    }
     Ok((bytes > 0).then(|| Line { number, bytes, text: (!is_too_long).then(|| text.into()) }))
 }
 
@@ -162,6 +167,11 @@ mod tests {
             assert!(!numbers.is_empty() && numbers.is_sorted());
             assert!(numbers.iter().all(|it| numbers.contains(&((it + 99) % 300 + 1))));
         }
+    }
+
+    #[test]
+    fn a_byte_order_mark_is_not_part_of_the_first_line() {
+        assert_eq!(distributed("\u{feff}{}\n", 1)[0][0].text.as_deref(), Some(&b"{}"[..]));
     }
 
     #[test]

@@ -66,8 +66,9 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// A reason may quote the file, so its control characters are replaced.
+/// A reason may quote the file, so it is shortened, and its control characters are replaced.
 fn refusal(number: u64, problem: &Problem) -> String {
     let item = problem.extensions.pointer.as_deref().unwrap_or("/");
-    format!("line {number}: {item}: {problem}").replace(char::is_control, " ")
+    let text = format!("line {number}: {item}: {problem}").replace(char::is_control, " ");
+    text.chars().take(1000).collect()
 }

@@ -21,7 +21,10 @@ export type DeviceOptions = {
   device: number;
   token: TokenSource;
   storage: Storage;
-  /** How many one-time keys of each kind the cluster should have, from 2 to 500. The default is 100. */
+  /**
+   * How many one-time keys of each kind the cluster should have, from 2 to 500. The default is 100. A pool is
+   * always filled above the cluster's low watermark, which is 20 by default.
+   */
   poolSize?: number;
   /** The age at which signed prekeys and last-resort keys are replaced, at most six weeks. The default is a week. */
   rotateAfterMs?: number;

@@ -40,7 +40,7 @@ const USERS_PER_REQUEST = 64;
 export async function fetchOne(nodes: Nodes, user: string, fetch: Fetch): Promise<wire.Fetched> {
   const { kinds, devices, idempotencyKey, signal } = fetch;
   const [path, body] = [`/v1/users/${encodeUser(user)}/bundles`, JSON.stringify({ kinds, devices })];
-  return (await nodes.call<wire.Fetched>({ method: 'POST', path, body, idempotencyKey, signal })).body;
+  return (await nodes.call<wire.Fetched>({ method: 'POST', path, body, idempotencyKey, signal }, 'bundles')).body;
 }
 
 export function fetchMany(nodes: Nodes, users: readonly string[], fetch: Fetch): Promise<Outcomes<wire.Fetched>> {
@@ -55,7 +55,7 @@ export function fetchMany(nodes: Nodes, users: readonly string[], fetch: Fetch):
 /** A user whom the cluster does not know has no devices. */
 export async function readOne(nodes: Nodes, user: string, signal?: AbortSignal): Promise<Reply<wire.User>> {
   try {
-    return await nodes.call({ method: 'GET', path: `/v1/users/${encodeUser(user)}`, signal });
+    return await nodes.call({ method: 'GET', path: `/v1/users/${encodeUser(user)}`, signal }, 'devices');
   } catch (error) {
     if (isRefusal(error, 'unknown_user')) return { body: { devices: [] }, epoch: error.epoch };
     throw error;
@@ -88,13 +88,13 @@ async function askForMany<Field extends 'fetched' | 'found', T extends wire.Resu
   const rest = [...new Set(users)];
   while (rest.length > 0) {
     const some = rest.splice(0, USERS_PER_REQUEST);
-    const reply = await nodes.call<wire.Results>(request(some)).catch(asOutcome);
-    const settle = async (user: string, at: number) => {
+    const reply = await nodes.call<wire.Results>(request(some), 'results').catch(asOutcome);
+    const settle = async (user: string) => {
       if (reply instanceof Error) return reply;
-      const { problem, [field]: value } = reply.body.results[at]!;
+      const { problem, [field]: value } = reply.body.results.find((result) => result.user === user) ?? {};
       if (value && value.as_of == null) return value as T;
       if (problem && !isTemporary(problem) && problem.code !== 'reply_too_large') return new RefusedError(problem);
-      return nodes.callForOne<T>(request([user]), field).catch(asOutcome);
+      return nodes.callForOne<T>(request([user]), user, field).catch(asOutcome);
     };
     (await Promise.all(some.map(settle))).forEach((outcome, at) => outcomes.set(some[at]!, outcome));
   }

@@ -34,6 +34,7 @@ interface Failure {
 /** A node gives up on a quorum earlier, so only a node or a network that hangs takes so long. */
 const ATTEMPT_MS = 10_000;
 const PAUSE_MAX_MS = 2_000;
+const RETRY_AFTER_MAX_MS = 3_600_000;
 
 export class Nodes {
   readonly #origins: string[];
@@ -49,17 +50,27 @@ export class Nodes {
     this.#timeoutMs = timeoutMs;
   }
 
-  /** Returns a reply without a quorum only if no node has a better one. */
-  call<T>(request: Request): Promise<Reply<T>> {
-    const read = async (response: Response) => (response.status === 204 ? {} : response.json());
-    return this.#repeat(request, read);
+  /**
+   * Returns a reply without a quorum only if no node has a better one.
+   *
+   * @param field It is in every reply of a node. A success without it is from something else, such as a captive portal.
+   */
+  call<T>(request: Request, field: string): Promise<Reply<T>> {
+    return this.#repeat(request, async (response) => {
+      if (request.method === 'DELETE' && response.status === 204) return {};
+      const body = await response.json();
+      if (body?.[field] == null) throw new Error('the reply is not that of an Oncekey node');
+      return body;
+    });
   }
 
   /** Like {@link call}, for a request for many users that names only one. It returns the result for that user. */
-  async callForOne<T>(request: Request, field: 'fetched' | 'found'): Promise<T> {
+  async callForOne<T>(request: Request, user: string, field: 'fetched' | 'found'): Promise<T> {
     const read = async (response: Response) => {
-      const { problem, [field]: value } = ((await response.json()) as Results).results[0]!;
+      const { results } = (await response.json()) as Results;
+      const { problem, [field]: value } = results.find((result) => result.user === user) ?? {};
       if (problem) throw new RefusedError(problem);
+      if (!value) throw new Error('the reply lacks the user');
       return value as T;
     };
     return (await this.#repeat(request, read)).body;
@@ -128,10 +139,12 @@ async function attempt<T>(
     const response = await fetch(url, { method, headers, body, signal: either, redirect: 'error', cache: 'no-store' });
     const epoch = numberIn(response, 'oncekey-epoch');
     if (response.ok) return { body: await read(response), epoch };
-    retryAfterMs = 1000 * (numberIn(response, 'retry-after') ?? 0);
+    retryAfterMs = Math.min(1000 * (numberIn(response, 'retry-after') ?? 0), RETRY_AFTER_MAX_MS);
     const problem: Problem | null = await response.json().catch(() => null);
     // The error page of a proxy does not say what the cluster has done.
-    if (!problem?.code || !problem.status) throw new Error(`a proxy has answered with the status ${response.status}`);
+    if (typeof problem?.code !== 'string' || problem.status !== response.status) {
+      throw new Error(`a proxy has answered with the status ${response.status}`);
+    }
     throw new RefusedError(problem, epoch);
   } catch (cause) {
     return cause instanceof RefusedError && !isTemporary(cause.problem) ? cause : { cause, retryAfterMs };

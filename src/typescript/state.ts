@@ -54,7 +54,7 @@ export interface State {
 
 export function newState(identityKey: string, nextIds: Record<string, number>): State {
   for (const [kind, id] of Object.entries(nextIds)) {
-    if (Number.isInteger(id) && id >= 0 && id <= ID_MAX) continue;
+    if (isId(id)) continue;
     throw new TypeError(`the next id of ${kind} must be a whole number from 0 to ${ID_MAX}`);
   }
   const empty = { renewed: {}, writes: [], reserved: [], published: [], retired: [] };
@@ -72,15 +72,25 @@ export function parseState(text: string): State {
   throw new StateError('unknown_format');
 }
 
-/** Takes the next `count` ids of a kind. A new counter starts anywhere, so a reinstall rarely meets its old ids. */
+/**
+ * Takes the next `count` ids of a kind. A new counter starts anywhere, so a reinstall rarely meets its old ids. Ids whose
+ * private keys still exist are passed over, because a node can set the counter back.
+ */
 export function reserve(state: State, kind: string, lastResort: boolean, count: number): Keys {
+  const held = [...state.reserved, ...state.published, ...state.retired].filter((keys) => keys.kind === kind);
+  const taken = new Set(held.flatMap(({ ids }) => ids));
   const ids = Array.from({ length: count }, () => {
-    const id = state.nextIds[kind] ?? 1 + Math.floor(Math.random() * (WRAP - 1));
+    let id = state.nextIds[kind] ?? 1 + Math.floor(Math.random() * (WRAP - 1));
+    while (taken.has(id)) id = after(id);
     state.nextIds[kind] = after(id);
     return id;
   });
   state.reserved.push({ kind, lastResort, ids });
   return { kind, lastResort, ids };
+}
+
+function isId(id: unknown): id is number {
+  return typeof id === 'number' && Number.isInteger(id) && id >= 0 && id <= ID_MAX;
 }
 
 function after(id: number): number {
@@ -89,13 +99,13 @@ function after(id: number): number {
 
 /** Goes on where the cluster says that ids are free. That is beyond 2^24 if all lower ids are used. */
 export function continueAbove(state: State, kind: string, highest: number): void {
-  state.nextIds[kind] = highest < ID_MAX ? highest + 1 : 1;
+  state.nextIds[kind] = isId(highest) && highest < ID_MAX ? highest + 1 : 1;
 }
 
 /** Moves a counter past an id that the cluster has, unless it has passed it within the last half round (RFC 1982). */
 export function catchUp(state: State, kind: string, used: number | null | undefined): void {
   const next = state.nextIds[kind];
-  if (used != null && (next === undefined || ((used - next) & (WRAP - 1)) < WRAP / 2)) {
+  if (isId(used) && (next === undefined || ((used - next) & (WRAP - 1)) < WRAP / 2)) {
     state.nextIds[kind] = after(used);
   }
 }

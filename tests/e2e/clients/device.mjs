@@ -126,6 +126,22 @@ await step('a clock that is corrected deletes no key early', async () => {
   assert(bob.preKeys.has(preKey.id));
 });
 
+await step('replies of gateways are not believed, and a false refusal overwrites no private key', async () => {
+  const bob = await install('deceived');
+  await bob.open().register({ signed: 100 });
+  const first = bob.signedPreKeys.get(100);
+  const lies = [
+    () => Response.json({ status: 409, code: 'prekey_id_used', kind: 'signed', highest: 99 }, { status: 409 }),
+    () => Response.json({}),
+    async (send) => (await send(), Response.json({ status: 'error', code: 'BAD_GATEWAY' }, { status: 502 })),
+  ];
+  await intercepting(({ method }, send) => method === 'PUT' && lies.length > 0 ? lies.shift()(send) : send(),
+    () => bob.open().rotate());
+  assert.equal(bob.signedPreKeys.get(100), first);
+  await bob.open({ deleteAfterMs: 0 }).maintain();
+  await assertFull(bob);
+});
+
 await step("a thief's keys are replaced, however high the seq", async () => {
   const bob = await registered('robbed');
   const stolen = (id) => [{ id, key: encode(signal.PrivateKey.generate().getPublicKey().serialize()) }];
