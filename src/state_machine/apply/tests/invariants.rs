@@ -17,7 +17,6 @@ use crate::{
         account::{Account, AccountKey, DeviceEntry, DeviceListKey},
         callers::CallerOverflowKey,
         device::DeviceKey,
-        erased::ErasedKey,
         idempotency::{IdempotencyRecord, IdempotencyRecordKey},
         import::PendingImportKey,
         meta::{Meta, MetaKey},
@@ -141,14 +140,22 @@ fn every_record_belongs_to_an_account(state: &MemoryState, bounds: &Bounds) {
     }
     // Those whose last key was taken are deleted with the idempotency record.
     let (records, kept) = (idempotency_records(state), meta(state).ownership.kept());
-    let taken = records.iter().flat_map(|record| &record.taken);
-    for taken in taken {
+    // An erasure has deleted those of earlier owners, so only the chain of fetches of the current account counts.
+    let has_fetched =
+        |(user, account): (UserId, Account)| account.last_fetch.map(|_| digest::user(&user));
+    let mut chains: Vec<_> = accounts(state).into_iter().filter_map(has_fetched).collect();
+    for taken in records.iter().flat_map(|record| &record.taken).rev() {
         let user = taken.params.user;
         let hash = UserHash(u32::from_be_bytes(*user.0.first_chunk().unwrap()));
-        // An erasure has deleted those of all registrations before it.
-        let erased = read(state, &ErasedKey(hash)).unwrap_or_default().next_registration;
-        let is_kept = |it: &&Issued| kept.contains(hash) && Some(it.registration) >= erased;
-        for issued in taken.issued.iter().filter(is_kept) {
+
+        let has_key = taken.issued.iter().any(Issued::has_key);
+        if !(has_key && kept.contains(hash) && chains.contains(&user)) {
+            continue;
+        }
+        if taken.previous.is_none() {
+            chains.retain(|other| *other != user);
+        }
+        for issued in &taken.issued {
             for &(kind, ref result) in &issued.one_time_prekeys {
                 if let OneTimePreKeyResult::Issued(position) = *result
                     && position % chunk_keys(kind) == chunk_keys(kind) - 1
