@@ -6,7 +6,11 @@
 //! the other voters that looks like a lost leader. Nothing here waits for openraft or for the disk, because these may
 //! be what hangs. If the trouble ends before another leader is elected, the node simply goes on leading.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::FutureExt as _;
 use openraft::{async_runtime::Instant as _, metrics::RaftMetrics};
@@ -98,7 +102,9 @@ struct Monitor {
     elections: ElectionTimer,
     writes: Stall,
     applies: Stall,
+    /// It counts only while this node leads.
     commits: Stall,
+    uncommitted: Stall,
     lags: Stall,
     /// When a live leader was last seen, or else when the node started.
     leader_seen: Instant,
@@ -113,7 +119,8 @@ struct Monitor {
 
 impl Monitor {
     fn new(group: Arc<Group>) -> Self {
-        let (elections, writes, applies, commits, lags, led, troubled) = Default::default();
+        let (elections, writes, applies, commits, uncommitted, lags) = Default::default();
+        let (led, troubled) = (None, None);
         let [leader_seen, joined, heartbeat_at] = [Instant::now(); 3];
         Self {
             group,
@@ -121,6 +128,7 @@ impl Monitor {
             writes,
             applies,
             commits,
+            uncommitted,
             lags,
             leader_seen,
             joined,
@@ -154,6 +162,7 @@ impl Monitor {
             self.troubled = Some(Instant::now());
         }
         *self.group.trouble.lock() = trouble;
+        self.update_is_stuck(&metrics);
         self.update_destination();
         let was_troubled = self.troubled.is_some_and(|at| at.elapsed() < YIELD_AFTER_TROUBLE);
         self.elections.check(&self.group, &metrics, yields || was_troubled);
@@ -234,6 +243,16 @@ impl Monitor {
             && group.is_member()
             && group.current_at().map_or_else(|| group.has_voter(group.me), is_old);
         self.lags.check(is_behind, 0) > self.stall_max()
+    }
+
+    /// A voter that fetches a snapshot answers heartbeats, so a leader can have a quorum and yet commit nothing. That is
+    /// no [`Trouble`], because another leader would only begin the snapshot again. But clients get no keys meanwhile.
+    fn update_is_stuck(&mut self, metrics: &RaftMetrics<TypeConfig>) {
+        let committed = metrics.local_committed.map(|log_id| log_id.index);
+        let is_waiting = metrics.last_log_index > committed;
+        let waited = self.uncommitted.check(is_waiting, committed.unwrap_or(0));
+        let limit = self.stall_max() + 2 * self.group.liveness.round_trip();
+        self.group.is_stuck.store(waited > limit, Ordering::Relaxed);
     }
 
     /// While a lost leader is replaced, requests still go to it: it may come back first.

@@ -7,7 +7,7 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -70,9 +70,11 @@ pub(crate) struct Group {
     pub(crate) log_held_since: Mutex<Option<Instant>>,
     /// Counts the requests for a vote that went to openraft. Its metrics show a vote only when that is on disk.
     pub(crate) vote_requests: AtomicU64,
-    /// Kept up to date by the `monitor`, as is `trouble`.
+    /// Kept up to date by the `monitor`, as are the next two.
     pub(crate) destination: watch::Sender<Destination>,
     pub(crate) trouble: Mutex<Option<Trouble>>,
+    /// Whether entries have waited for seconds, and none was committed.
+    pub(crate) is_stuck: AtomicBool,
     pub(crate) freshness: Mutex<Freshness>,
     /// The last term whose leader has transferred leadership to another node.
     pub(crate) transferred_term: AtomicU64,

@@ -265,6 +265,7 @@ impl GroupBuilder {
             vote_requests: AtomicU64::default(),
             destination: watch::Sender::default(),
             trouble: Mutex::default(),
+            is_stuck: false.into(),
             freshness: Mutex::default(),
             transferred_term: AtomicU64::default(),
         }))

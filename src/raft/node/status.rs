@@ -102,6 +102,8 @@ pub struct ShardStatus {
     pub learners: Vec<NodeId>,
     /// Whether the replica was up to date in the last seconds.
     pub in_contact: bool,
+    /// Whether entries have waited for seconds, and none was committed.
+    pub is_stuck: bool,
     /// The number of commands that wait on this node.
     pub queued: usize,
     /// The last entry that each other replica has, if this node leads.
@@ -195,6 +197,7 @@ fn hosted(shard: &Shard) -> ShardStatus {
             .group
             .current_at()
             .is_some_and(|at| at.elapsed() <= shard.group.outage_after()),
+        is_stuck: shard.group.is_stuck.load(Ordering::Relaxed),
         queued: shard.batcher.queued(),
         followers: reports::followers(&metrics),
     }

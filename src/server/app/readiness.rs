@@ -87,6 +87,11 @@ fn unready_shard(shard: &ShardStatus, status: &NodeStatus) -> Option<String> {
         Some("has no leader".to_owned())
     } else if !shard.in_contact || silent * 2 >= shard.voters.len() {
         Some("has lost contact with its leader or quorum".to_owned())
+    } else if shard.is_stuck {
+        Some(
+            "commits nothing, because most voters are down, slow, or fetching a snapshot"
+                .to_owned(),
+        )
     } else if lag > READY_LAG_MAX {
         Some(format!("is {lag} entries behind"))
     } else {
