@@ -17,7 +17,8 @@ use oncekey_state_machine::{
     state::MemoryState,
 };
 use oncekey_types::{
-    CallerId, DeviceId, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, UserHash, limits,
+    CallerId, DeviceId, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, UserHash, UserId,
+    limits,
 };
 
 use crate::{
