@@ -126,9 +126,15 @@ impl Engine for Fjall {
         if self.disk_bytes() > COMPACTED_MAX_BYTES || free < 2 * COMPACTED_MAX_BYTES {
             return Ok(());
         }
-        // With an empty memtable, fjall would not wait for the earlier ones, which have the tombstones.
-        self.records.remove([0]).map_err(fault("compacting"))?;
-        self.records.rotate_memtable_and_wait().map_err(fault("compacting"))?;
+        // The memtables have the tombstones. fjall's own wait for their flush would never end if that has failed.
+        self.records.rotate_memtable().map_err(fault("compacting"))?;
+        let began = std::time::Instant::now();
+        while self.records.tree.sealed_memtable_count() > 0 {
+            if began.elapsed().as_secs() >= 20 {
+                return Ok(());
+            }
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
         let unread_below = self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
         let compacted = self.records.tree.major_compact(TABLE_BYTES, unread_below);
         compacted.map_err(|error| fault("compacting")(error.into()))?;
