@@ -46,7 +46,7 @@ async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_own
     let next = join(&cluster, name.as_str()).await?;
     let stranger = join(&cluster, "carol").await?;
     expect_confirmed(&stranger, &name).await?;
-    // The old contact must not take the next owner for the person whom she knew.
+    // The old contact must not mistake the next owner for the erased user.
     ensure!(contact.fetch(&name, &Default::default()).await.is_err());
     let questions = contact.pending_trust_changes()?;
     let [question] = &questions[..] else { bail!("{questions:?}") };

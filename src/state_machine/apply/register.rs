@@ -51,7 +51,7 @@ impl<S: StateRead> Machine<'_, S> {
             let (registration, pool) = (entry.registration, device.registration_answer);
             return Ok(Outcome::Registered(Registered { registration, pool }));
         }
-        // An export may have devices that this cluster has never seen, so only the name tells.
+        // An export may have devices that this cluster has never seen, so the check is by name.
         if command.by.token == Token::Import && self.erased(user)?.is_some() {
             return Err(Refusal::ImportOfErasedUser.into());
         }
@@ -66,7 +66,7 @@ impl<S: StateRead> Machine<'_, S> {
         let follows = previous.as_ref().filter(|_| command.follows.is_some());
         self.may_register(command, &account, follows.map(|(device, _)| device))?;
         let mut former = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
-        // A later export may have other keys for the device, so only its number tells.
+        // A later export may have other keys for the device, so the check is by device number.
         if command.by.token == Token::Import && former.may_have(command.device) {
             return Err(Refusal::ImportOfFormerDevice.into());
         }
