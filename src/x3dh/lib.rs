@@ -1,4 +1,4 @@
-//! The handshakes X3DH and PQXDH: keys, bundles, initiator, responder.
+//! The handshakes X3DH and PQXDH, the Double Ratchet, and envelopes that hide their sender.
 //!
 //! Two profiles:
 //!
@@ -68,8 +68,9 @@
 //! # }
 //! ```
 //!
-//! The crate does no I/O: times and random generators are arguments. A Double Ratchet can start
-//! from [`SessionKeys`].
+//! The crate does no I/O: times and random generators are arguments. After the handshake, the
+//! [`ratchet`] or one of your own starts from [`SessionKeys`]. An [`envelope`] hides from the carrier
+//! of a message who sent it.
 //!
 //! An attacker can compute SK with these secret keys: `(ik_a ∨ spk_b) ∧ (ek_a ∨ (ik_b ∧ spk_b ∧
 //! (opk_b ∨ no OPK))) ∧ (kem_b ∨ X3DH)`. So one-time prekeys provide forward secrecy only if the
@@ -87,6 +88,7 @@ pub mod bundle;
 pub mod conformance;
 pub mod device_list;
 mod encode;
+pub mod envelope;
 mod failure;
 pub mod initiator;
 pub mod keys;
@@ -94,6 +96,7 @@ pub mod message;
 pub mod pairing;
 pub mod plain;
 pub mod prekey;
+pub mod ratchet;
 pub mod responder;
 mod safety_number;
 pub mod schedule;

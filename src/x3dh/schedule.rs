@@ -314,7 +314,8 @@ impl InitialKey {
 /// The keys of a session, from which a ratchet starts.
 ///
 /// The initiator starts a Double Ratchet with `(RK1, CKs) = HKDF(salt = RK, DH(T_A, SPK_B), info,
-/// 64)`; CK0 is the responder's chain under SPK_B.
+/// 64)`; CK0 is the responder's chain under SPK_B. Our [`ratchet`](crate::ratchet) does not use CK0,
+/// because its responder sends only after it has read a message.
 pub struct SessionKeys {
     root: RootKey,
     chain: ChainKey,
@@ -374,6 +375,25 @@ session_key! {
 session_key! {
     /// CK0: a chain key.
     ChainKey
+}
+
+/// HKDF-SHA-256 of a Diffie-Hellman result. Without a salt, it takes one of zeros.
+pub(crate) fn derive<const N: usize>(
+    salt: Option<&[u8]>,
+    secret: &SharedSecret,
+    label: &[u8],
+) -> Zeroizing<[u8; N]> {
+    let (mut prk, hkdf) = Hkdf::<Sha256>::extract(salt, secret.as_bytes());
+    prk.as_mut_slice().zeroize();
+    let mut okm = Zeroizing::new([0; N]);
+    expand(&hkdf, &[label], &mut *okm);
+    okm
+}
+
+/// Starts an HMAC-SHA-256.
+#[expect(clippy::expect_used, reason = "HMAC takes keys of every length")]
+pub(crate) fn hmac(key: &[u8; 32]) -> Hmac<Sha256> {
+    KeyInit::new_from_slice(key).expect("a key of 32 bytes")
 }
 
 #[expect(clippy::expect_used, reason = "all outputs are far below 255 hashes long")]

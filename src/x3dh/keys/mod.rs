@@ -9,6 +9,7 @@
 //! | SPK signed prekey | X25519 | device |
 //! | OPK one-time prekey | X25519 | device, one handshake |
 //! | EK ephemeral | X25519 | initiator, one handshake |
+//! | ratchet key | X25519 | one side of a session, one sending chain |
 //! | KEM prekeys | ML-KEM-1024 | device, one handshake or as the last resort |
 //!
 //! * All public keys are checked when they are parsed. Ed25519: valid point, canonical encoding, no
@@ -29,6 +30,7 @@ mod xeddsa;
 
 pub(crate) use kem::{KemCiphertext, KemSecret};
 pub use kem::{KemPreKeyId, KemPreKeyKind, KemPreKeyPair, KemPreKeyPublic};
+pub(crate) use public::DhPublic;
 pub use public::{
     AccountPublic, AuthenticationPublic, EphemeralPublic, IdentityKind, IdentityPublic, KeyError,
     OneTimePreKeyPublic, OperatorPublic, Signature, SignatureInvalid, SignedPreKeyPublic,
@@ -37,4 +39,4 @@ pub use secret::{
     AccountKeyPair, AuthenticationKeyPair, IdentityKeyPair, NonContributory, OneTimePreKeyPair,
     OperatorKeyPair, SignedPreKeyPair,
 };
-pub(crate) use secret::{EphemeralKey, SharedSecret};
+pub(crate) use secret::{EphemeralKey, RatchetKey, SharedSecret};

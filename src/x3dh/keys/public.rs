@@ -268,6 +268,10 @@ impl DhPublic {
         }
         Ok(Self(bytes.into()))
     }
+
+    pub(crate) fn as_bytes(&self) -> &[u8; KEY_BYTES] {
+        self.0.as_bytes()
+    }
 }
 
 impl From<MontgomeryPoint> for DhPublic {

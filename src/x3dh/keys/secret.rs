@@ -4,7 +4,7 @@ use ed25519_dalek::{Signer, SigningKey};
 use oncekey_types::{OneTimePreKeyId, SignedPreKeyId};
 use rand_core::CryptoRng;
 use x25519_dalek::{ReusableSecret, StaticSecret};
-use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
+use zeroize::{ZeroizeOnDrop, Zeroizing};
 
 use super::public::{
     AccountPublic, AuthenticationPublic, DhPublic, EphemeralPublic, IdentityPublic,
@@ -89,16 +89,16 @@ impl IdentityKeyPair {
     }
 
     pub(crate) fn diffie_hellman(&self, other: &DhPublic) -> Result<SharedSecret, NonContributory> {
-        match &self.secret {
-            IdentitySecret::Seed(key) => {
-                let mut scalar = key.to_scalar_bytes();
-                let secret = StaticSecret::from(scalar);
-                scalar.zeroize();
-                SharedSecret::new(secret.diffie_hellman(&other.0))
-            }
+        SharedSecret::new(StaticSecret::from(*self.dh_secret()).diffie_hellman(&other.0))
+    }
+
+    /// The secret in its X25519 form.
+    pub(crate) fn dh_secret(&self) -> Zeroizing<[u8; 32]> {
+        Zeroizing::new(match &self.secret {
+            IdentitySecret::Seed(key) => key.to_scalar_bytes(),
             #[cfg(feature = "interop")]
-            IdentitySecret::Scalar(scalar) => SharedSecret::new(scalar.diffie_hellman(&other.0)),
-        }
+            IdentitySecret::Scalar(scalar) => scalar.to_bytes(),
+        })
     }
 }
 
@@ -277,6 +277,35 @@ impl EphemeralKey {
     }
 }
 
+/// The key pair that one side of a Double Ratchet uses for one sending chain.
+pub(crate) struct RatchetKey {
+    secret: StaticSecret,
+    public: DhPublic,
+}
+
+impl RatchetKey {
+    pub(crate) fn generate<R: CryptoRng + ?Sized>(rng: &mut R) -> Self {
+        Self::from_secret(&random_seed(rng))
+    }
+
+    pub(crate) fn from_secret(secret: &[u8; 32]) -> Self {
+        let secret = StaticSecret::from(*secret);
+        Self { public: DhPublic(x25519_dalek::PublicKey::from(&secret)), secret }
+    }
+
+    pub(crate) fn secret(&self) -> &[u8; 32] {
+        self.secret.as_bytes()
+    }
+
+    pub(crate) fn public(&self) -> &DhPublic {
+        &self.public
+    }
+
+    pub(crate) fn diffie_hellman(&self, other: &DhPublic) -> Result<SharedSecret, NonContributory> {
+        SharedSecret::new(self.secret.diffie_hellman(&other.0))
+    }
+}
+
 fn random_seed<R: CryptoRng + ?Sized>(rng: &mut R) -> Zeroizing<[u8; 32]> {
     let mut seed = Zeroizing::new([0; 32]);
     rng.fill_bytes(&mut *seed);
@@ -314,6 +343,7 @@ mod tests {
         crate::schedule::ChainKey,
         crate::plain::Agreed,
         crate::responder::Payload,
+        crate::ratchet::Ratchet,
     );
     // The inner types erase themselves.
     assert_impl_all!(SigningKey: ZeroizeOnDrop);
@@ -322,6 +352,8 @@ mod tests {
     assert_impl_all!(x25519_dalek::SharedSecret: ZeroizeOnDrop);
     assert_impl_all!(ml_kem::DecapsulationKey1024: ZeroizeOnDrop);
     assert_not_impl_any!(EphemeralKey: Clone, Debug, Serialize);
+    assert_not_impl_any!(RatchetKey: Clone, Debug, Serialize);
+    assert_not_impl_any!(crate::envelope::Unsealed: Clone, Debug, Serialize);
     assert_not_impl_any!(SharedSecret: Clone, Debug, Serialize);
     assert_not_impl_any!(KemSecret: Clone, Debug, Serialize);
     assert_not_impl_any!(crate::schedule::Ikm: Clone, Debug, Serialize);

@@ -3,10 +3,12 @@
 #![expect(clippy::expect_used, clippy::panic, reason = "tests may panic")]
 #![expect(clippy::print_stdout, reason = "a failed test prints the name of its vector")]
 
+mod envelope;
 mod leaks;
 mod native;
 mod party;
 mod plain;
+mod ratchet;
 mod refused;
 mod scenarios;
 mod signed;

@@ -1,0 +1,273 @@
+//! Sealed sender: an envelope shows its carrier only the recipient and one of a few sizes.
+//!
+//! ```text
+//! envelope = header ‖ HPKE-Seal(IK_R, info = "Oncekey v1 envelope", aad = header, content)
+//! header   = u8 version = 1 ‖ enc[32] ‖ hint("address", R) ‖ hint("identity", IK_R) ‖ check[4]
+//! content  = S ‖ IK_S ‖ mac[32] ‖ u32 len ‖ body ‖ zeros up to the next size
+//!
+//! hint(name, x) = the first 4 bytes of SHA-256(lp("Oncekey v1 envelope " ‖ name) ‖ enc ‖ x)
+//! check = hint("check", both hints)
+//! K     = HKDF-SHA256(salt = 0³², ikm = DH(IK_S, IK_R), info = "Oncekey v1 envelope MAC", 32)
+//! mac   = HMAC-SHA256(K, S ‖ IK_S ‖ R ‖ IK_R ‖ enc ‖ body)
+//! ```
+//!
+//! S and R are the addresses of the sender and the recipient, as `lp(user) ‖ u32 device`. An identity key is
+//! `u8 kind ‖ key[32]`. HPKE is RFC 9180 in base mode with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and
+//! ChaCha20-Poly1305; it takes the identity key in its X25519 form.
+//!
+//! The MAC proves to the recipient that the holder of IK_S sealed the body, even if the body cannot be
+//! read. It proves nothing to others, because the recipient could have computed it, too. The hints only choose
+//! the error for an envelope that was delivered to the wrong device, and `check` keeps damage from looking
+//! like that.
+//!
+//! An envelope has no forward secrecy and does not detect replays; its body must provide both. A thief of the
+//! recipient's identity key opens all recorded envelopes, and can forge envelopes from anybody to that recipient.
+
+use alloc::vec::Vec;
+
+use hkdf::hmac::{Hmac, Mac};
+use hpke::{
+    Deserializable, HpkeError, Kem, OpModeR, OpModeS, Serializable,
+    aead::{AeadTag, ChaCha20Poly1305},
+    inout::InOutBuf,
+    kdf::HkdfSha256,
+    kem::X25519HkdfSha256,
+};
+use oncekey_types::{DeviceId, limits};
+use rand_core::CryptoRng;
+use sha2::{Digest, Sha256};
+use zeroize::Zeroizing;
+
+use crate::{
+    address::Address,
+    encode::{Reader, Truncated, Writer},
+    initiator::LocalDevice,
+    keys::{IdentityPublic, NonContributory, SharedSecret},
+    schedule::{TAG_BYTES, derive, hmac},
+};
+
+/// The lengths that envelopes have, in bytes. The smallest has room for a PQXDH handshake beside a short text,
+/// so that a first message looks like a later one.
+pub const SIZES: [usize; 4] = [2560, 8 * 1024, 32 * 1024, 96 * 1024];
+
+/// The longest body, in bytes. It fits whatever name the sender has.
+pub const BODY_MAX_BYTES: usize =
+    SIZES[SIZES.len() - 1] - OVERHEAD_BYTES - limits::USER_ID_MAX_BYTES;
+
+/// Stable, never reuse.
+const VERSION: u8 = 1;
+const LABEL_HPKE: &[u8] = b"Oncekey v1 envelope";
+const LABEL_MAC: &[u8] = b"Oncekey v1 envelope MAC";
+const LABEL_ADDRESS: &[u8] = b"Oncekey v1 envelope address";
+const LABEL_IDENTITY: &[u8] = b"Oncekey v1 envelope identity";
+const LABEL_CHECK: &[u8] = b"Oncekey v1 envelope check";
+
+const HEADER_BYTES: usize = 1 + 32 + 3 * 4;
+/// Everything but the sender's name, the body and the padding.
+const OVERHEAD_BYTES: usize = HEADER_BYTES + (2 + 4) + 33 + 32 + 4 + TAG_BYTES;
+
+type Dhkem = X25519HkdfSha256;
+
+/// Why a body was not sealed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum SealError {
+    /// The body is over [`BODY_MAX_BYTES`].
+    #[error("the body has {bytes} bytes, over the limit of {BODY_MAX_BYTES}")]
+    TooLong {
+        /// The length of the body that was refused.
+        bytes: usize,
+    },
+    /// The recipient's identity key is unfit for a key agreement.
+    #[error(transparent)]
+    NonContributory(#[from] NonContributory),
+}
+
+/// Why an envelope was not opened. The reason follows from bytes that the carrier can choose.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum EnvelopeError {
+    /// The format is not version 1.
+    #[error("version {version} of envelopes is not supported")]
+    Version {
+        /// The first byte of the envelope.
+        version: u8,
+    },
+    /// The envelope is cut off or changed, or the identity key in it has not sealed it.
+    #[error("the envelope is damaged or not authentic")]
+    Damaged,
+    /// The envelope is for another address.
+    #[error("the envelope is for another device")]
+    OtherDevice,
+    /// The envelope is for this address with another identity key, as after a reinstallation.
+    #[error("the envelope is for another installation of this device")]
+    OtherInstallation,
+}
+
+impl From<Truncated> for EnvelopeError {
+    fn from(_: Truncated) -> Self {
+        Self::Damaged
+    }
+}
+
+/// The content of an envelope.
+pub struct Unsealed {
+    /// Who the sender claims to be. Believe it only if `identity` is the key that you trust for this address.
+    pub sender: Address,
+    /// The identity key whose holder has sealed the envelope.
+    pub identity: IdentityPublic,
+    /// The body, without padding.
+    pub body: Zeroizing<Vec<u8>>,
+}
+
+/// Seals `body` for the device `to`, in the smallest of the [`SIZES`] that holds it.
+pub fn seal<R: CryptoRng + ?Sized>(
+    from: LocalDevice<'_>,
+    to: &Address,
+    to_identity: &IdentityPublic,
+    body: &[u8],
+    mut rng: &mut R,
+) -> Result<Vec<u8>, SealError> {
+    let too_long = SealError::TooLong { bytes: body.len() };
+    let needed = OVERHEAD_BYTES + from.address.user().len() + body.len();
+    let size = SIZES.into_iter().find(|size| needed <= *size && body.len() <= BODY_MAX_BYTES);
+    let size = size.ok_or(too_long)?;
+    let len = u32::try_from(body.len()).map_err(|_| too_long)?;
+
+    let (enc, mut context) = <Dhkem as Kem>::PublicKey::from_bytes(to_identity.dh().as_bytes())
+        .and_then(|key| {
+            hpke::setup_sender_with_rng::<ChaCha20Poly1305, HkdfSha256, Dhkem>(
+                &OpModeS::Base,
+                &key,
+                LABEL_HPKE,
+                &mut rng,
+            )
+        })
+        .map_err(|_| NonContributory)?;
+    let header = Header::new(enc.to_bytes().into(), to, to_identity);
+    let sender = device_bytes(from.address, from.identity.public());
+    let secret = from.identity.diffie_hellman(to_identity.dh())?;
+    let mac = mac(&secret, &sender, &device_bytes(to, to_identity), &header.enc, body);
+
+    // The buffer never grows and is encrypted in place, so no copy of the body stays in memory.
+    let mut envelope = Writer::with_capacity(size)
+        .raw(&header.to_bytes())
+        .raw(&sender)
+        .raw(&mac.finalize().into_bytes())
+        .u32(len)
+        .raw(body)
+        .finish();
+    envelope.resize(size - TAG_BYTES, 0);
+    let (header, content) = envelope.split_at_mut(HEADER_BYTES);
+    let tag = context.seal_inout_detached(content.into(), header).map_err(|_| too_long)?;
+    envelope.extend_from_slice(&tag.to_bytes());
+    Ok(envelope)
+}
+
+/// Opens an envelope for the device `me`, and verifies that the identity key in it has sealed it.
+pub fn open(me: LocalDevice<'_>, bytes: &[u8]) -> Result<Unsealed, EnvelopeError> {
+    let header = Header::parse(bytes)?;
+    let expected = Header::new(header.enc, me.address, me.identity.public());
+    if header.address != expected.address {
+        return Err(EnvelopeError::OtherDevice);
+    }
+    if header.identity != expected.identity {
+        return Err(EnvelopeError::OtherInstallation);
+    }
+    let content = decrypt(me, &header.enc, bytes).map_err(|_| EnvelopeError::Damaged)?;
+    authenticate(me, &header.enc, &content).ok_or(EnvelopeError::Damaged)
+}
+
+/// Decrypts an envelope that has one of the [`SIZES`].
+fn decrypt(
+    me: LocalDevice<'_>,
+    enc: &[u8; 32],
+    envelope: &[u8],
+) -> Result<Zeroizing<Vec<u8>>, HpkeError> {
+    let (header, rest) = envelope.split_at(HEADER_BYTES);
+    let (ciphertext, tag) = rest.split_at(rest.len() - TAG_BYTES);
+    let mut content = Zeroizing::new(ciphertext.to_vec());
+    hpke::single_shot_open_inout_detached::<ChaCha20Poly1305, HkdfSha256, Dhkem>(
+        &OpModeR::Base,
+        &Deserializable::from_bytes(&*me.identity.dh_secret())?,
+        &Deserializable::from_bytes(enc)?,
+        LABEL_HPKE,
+        InOutBuf::from(content.as_mut_slice()),
+        header,
+        &AeadTag::from_bytes(tag)?,
+    )?;
+    Ok(content)
+}
+
+/// Parses the content and verifies its MAC. Anybody can encrypt to an identity key, so the content can be anything.
+fn authenticate(me: LocalDevice<'_>, enc: &[u8; 32], content: &[u8]) -> Option<Unsealed> {
+    let mut reader = Reader::new(content);
+    let sender = Address::from_bytes(reader.lp().ok()?, DeviceId(reader.u32().ok()?)).ok()?;
+    let identity = IdentityPublic::from_tagged_bytes(reader.take(33).ok()?).ok()?;
+    let claimed = reader.take(32).ok()?;
+    let len = usize::try_from(reader.u32().ok()?).ok()?;
+    let body = reader.take(len).ok()?;
+    let padding = reader.take(reader.remaining()).ok()?;
+
+    let secret = me.identity.diffie_hellman(identity.dh()).ok()?;
+    let recipient = device_bytes(me.address, me.identity.public());
+    let mac = mac(&secret, &device_bytes(&sender, &identity), &recipient, enc, body);
+    let valid = mac.verify_slice(claimed).is_ok() && padding.iter().all(|byte| *byte == 0);
+    valid.then(|| Unsealed { sender, identity, body: Zeroizing::new(body.to_vec()) })
+}
+
+fn mac(
+    secret: &SharedSecret,
+    sender: &[u8],
+    recipient: &[u8],
+    enc: &[u8; 32],
+    body: &[u8],
+) -> Hmac<Sha256> {
+    let mac = hmac(&derive(None, secret, LABEL_MAC));
+    mac.chain_update(sender).chain_update(recipient).chain_update(enc).chain_update(body)
+}
+
+fn address_bytes(address: &Address) -> Vec<u8> {
+    Writer::default().lp(address.user()).u32(address.device().0).finish()
+}
+
+fn device_bytes(address: &Address, identity: &IdentityPublic) -> Vec<u8> {
+    [address_bytes(address).as_slice(), &identity.to_tagged_bytes()].concat()
+}
+
+/// The part of an envelope that is not encrypted.
+struct Header {
+    /// The encapsulated key of HPKE. It is new for every envelope and salts the hints, so that they do not repeat.
+    enc: [u8; 32],
+    address: [u8; 4],
+    identity: [u8; 4],
+}
+
+impl Header {
+    fn new(enc: [u8; 32], to: &Address, to_identity: &IdentityPublic) -> Self {
+        let address = hint(LABEL_ADDRESS, &enc, &address_bytes(to));
+        let identity = hint(LABEL_IDENTITY, &enc, &to_identity.to_tagged_bytes());
+        Self { enc, address, identity }
+    }
+
+    fn parse(envelope: &[u8]) -> Result<Self, EnvelopeError> {
+        let mut reader = Reader::new(envelope);
+        match reader.u8()? {
+            VERSION => {}
+            version => return Err(EnvelopeError::Version { version }),
+        }
+        let header =
+            Self { enc: reader.array()?, address: reader.array()?, identity: reader.array()? };
+        let intact = SIZES.contains(&envelope.len()) && envelope.starts_with(&header.to_bytes());
+        if intact { Ok(header) } else { Err(EnvelopeError::Damaged) }
+    }
+
+    fn to_bytes(&self) -> Vec<u8> {
+        let hints = [self.address, self.identity].concat();
+        let check = hint(LABEL_CHECK, &self.enc, &hints);
+        Writer::default().u8(VERSION).raw(&self.enc).raw(&hints).raw(&check).finish()
+    }
+}
+
+fn hint(label: &[u8], enc: &[u8; 32], value: &[u8]) -> [u8; 4] {
+    let hash = Sha256::digest(Writer::default().lp(label).raw(enc).raw(value).finish());
+    core::array::from_fn(|index| hash[index])
+}

@@ -1,0 +1,97 @@
+//! The wire format and the encryption of one message.
+
+use alloc::vec::Vec;
+
+use chacha20poly1305::{
+    AeadInOut, KeyInit, XChaCha20Poly1305,
+    aead::{Aead, Payload},
+};
+use rand_core::CryptoRng;
+use zeroize::Zeroizing;
+
+use super::chain::Key;
+use crate::{
+    encode::{Reader, Writer},
+    keys::DhPublic,
+    schedule::TAG_BYTES,
+};
+
+/// Stable, never reuse.
+const VERSION: u8 = 1;
+const HEADER_BYTES: usize = 1 + 32 + 4 + 4;
+const NONCE_BYTES: usize = 24;
+
+/// How many bytes a message is longer than its plaintext.
+pub const OVERHEAD_BYTES: usize = HEADER_BYTES + NONCE_BYTES + TAG_BYTES;
+
+/// Says which key a message is encrypted with.
+#[derive(Clone, Copy)]
+pub(super) struct Header {
+    pub(super) ratchet_key: DhPublic,
+    /// PN: how many messages the sender's previous chain has.
+    pub(super) previous: u32,
+    /// N: the number of the message in its chain.
+    pub(super) number: u32,
+}
+
+impl Header {
+    fn write(&self, writer: Writer) -> Writer {
+        writer.u8(VERSION).raw(self.ratchet_key.as_bytes()).u32(self.previous).u32(self.number)
+    }
+
+    fn associated_data(&self, transcript: &[u8; 32]) -> Vec<u8> {
+        self.write(Writer::default().raw(transcript)).finish()
+    }
+
+    /// Returns the whole message with this header.
+    pub(super) fn seal<R: CryptoRng + ?Sized>(
+        &self,
+        key: &Key,
+        transcript: &[u8; 32],
+        plaintext: &[u8],
+        rng: &mut R,
+    ) -> Vec<u8> {
+        let mut nonce = [0; NONCE_BYTES];
+        rng.fill_bytes(&mut nonce);
+        let payload = Payload { msg: plaintext, aad: &self.associated_data(transcript) };
+        #[expect(clippy::expect_used, reason = "the cipher refuses only more than 256 GiB")]
+        let ciphertext = XChaCha20Poly1305::new((&**key).into())
+            .encrypt(&nonce.into(), payload)
+            .expect("a plaintext of less than 256 GiB");
+        let writer = Writer::with_capacity(OVERHEAD_BYTES + plaintext.len());
+        self.write(writer).raw(&nonce).raw(&ciphertext).finish()
+    }
+}
+
+/// A well-formed message. Nothing in it is authentic before it is opened.
+pub(super) struct Message<'a> {
+    pub(super) header: Header,
+    nonce: [u8; NONCE_BYTES],
+    ciphertext: &'a [u8],
+}
+
+impl<'a> Message<'a> {
+    pub(super) fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        if bytes.len() < OVERHEAD_BYTES || reader.u8().ok()? != VERSION {
+            return None;
+        }
+        let header = Header {
+            ratchet_key: DhPublic::from_bytes(reader.array().ok()?).ok()?,
+            previous: reader.u32().ok()?,
+            number: reader.u32().ok()?,
+        };
+        let nonce = reader.array().ok()?;
+        Some(Self { header, nonce, ciphertext: reader.take(reader.remaining()).ok()? })
+    }
+
+    /// Returns the plaintext if the message is authentic.
+    pub(super) fn open(&self, key: &Key, transcript: &[u8; 32]) -> Option<Zeroizing<Vec<u8>>> {
+        let mut buffer = Zeroizing::new(self.ciphertext.to_vec());
+        let associated_data = self.header.associated_data(transcript);
+        XChaCha20Poly1305::new((&**key).into())
+            .decrypt_in_place(&self.nonce.into(), &associated_data, &mut *buffer)
+            .ok()?;
+        Some(buffer)
+    }
+}

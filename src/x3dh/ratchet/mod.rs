@@ -1,0 +1,41 @@
+//! The Double Ratchet of Signal's specification (section 3), without header encryption.
+//!
+//! ```text
+//! RK ‖ CK = HKDF-SHA256(salt = RK, ikm = DH, info = "Oncekey v1 ratchet", 64)
+//! MK      = HMAC-SHA256(CK, 0x01)
+//! next CK = HMAC-SHA256(CK, 0x02)
+//! header  = u8 version = 1 ‖ ratchet key[32] ‖ u32 PN ‖ u32 N
+//! message = header ‖ nonce[24] ‖ XChaCha20-Poly1305(MK, nonce, aad = th ‖ header, plaintext)
+//! ```
+//!
+//! The first RK and `th` come from the handshake, and the responder's first ratchet key is its signed
+//! prekey. As in section 3.5, a side makes its next ratchet key when it reads a new one of its peer.
+//!
+//! Every message has a random nonce. A restored copy of a ratchet repeats message keys, which then
+//! reveals nothing about the plaintexts.
+//!
+//! ```
+//! use oncekey_types::{SignedPreKeyId, UnixSeconds};
+//! use oncekey_x3dh::{SessionKeys, Suite, keys::SignedPreKeyPair, ratchet::Ratchet};
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let (rng, now) = (&mut rand::rng(), UnixSeconds(1_790_000_000));
+//! # let keys = SessionKeys::from_parts([1; 32].into(), [2; 32].into(), [3; 32]);
+//! # let spk_b = SignedPreKeyPair::generate(SignedPreKeyId(1), Suite::Pqxdh, rng);
+//! let mut alice = Ratchet::initiator(&keys, spk_b.public(), rng)?;
+//! let message = alice.encrypt(b"hello, bob", rng);
+//!
+//! let (mut bob, text) = Ratchet::responder(&keys, &spk_b, &message, now, rng)?;
+//! assert_eq!(*text, b"hello, bob");
+//! let reply = bob.encrypt(b"hello, alice", rng);
+//! assert_eq!(*alice.decrypt(&reply, now, rng)?, b"hello, alice");
+//! # Ok(())
+//! # }
+//! ```
+
+mod chain;
+mod message;
+mod session;
+
+pub use message::OVERHEAD_BYTES;
+pub use session::{Ratchet, RatchetError, SKIPPED_MAX};
