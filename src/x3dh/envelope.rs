@@ -271,3 +271,42 @@ fn hint(label: &[u8], enc: &[u8; 32], value: &[u8]) -> [u8; 4] {
     let hash = Sha256::digest(Writer::default().lp(label).raw(enc).raw(value).finish());
     core::array::from_fn(|index| hash[index])
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keys::IdentityKeyPair;
+
+    /// Whoever encrypts an envelope chooses its content, so only the MAC stands against these changes.
+    #[test]
+    fn the_mac_binds_the_sender_the_recipient_the_encapsulation_and_the_body() {
+        let rng = &mut rand::rng();
+        let [alice, bob, carol] = [b"alice", b"bobby", b"carol"].map(|user| {
+            (Address::from_bytes(user, DeviceId(1)).unwrap(), IdentityKeyPair::generate(rng))
+        });
+        let [alice, bob, carol] =
+            [&alice, &bob, &carol].map(|(address, identity)| LocalDevice { address, identity });
+        let sealed = seal(alice, bob.address, bob.identity.public(), b"hello", rng).unwrap();
+        let enc = Header::parse(&sealed).unwrap().enc;
+        let content = decrypt(bob, &enc, &sealed).unwrap();
+        assert!(authenticate(bob, &enc, &content).is_some());
+
+        assert!(authenticate(bob, &[9; 32], &content).is_none());
+        assert!(authenticate(carol, &enc, &content).is_none());
+        assert!(
+            authenticate(LocalDevice { address: carol.address, ..bob }, &enc, &content).is_none()
+        );
+        // Bob and Alice have the same MAC key, so a reflection must fail on the order of the names.
+        for (claimed, me) in [(carol, bob), (bob, alice)] {
+            let sender = device_bytes(claimed.address, claimed.identity.public());
+            let forged = [&sender, &content[sender.len()..]].concat();
+            assert!(authenticate(me, &enc, &forged).is_none());
+        }
+        // The bits are those of all fields and of some padding. The sign of IK_S does not change the MAC key.
+        for bit in 0..8 * 100 {
+            let mut changed = content.clone();
+            changed[bit / 8] ^= 1 << (bit % 8);
+            assert!(authenticate(bob, &enc, &changed).is_none(), "bit {bit}");
+        }
+    }
+}

@@ -17,6 +17,7 @@ mod files;
 mod handshake;
 mod log;
 mod peers;
+mod session;
 mod state;
 mod tlog;
 mod wire;
@@ -82,6 +83,9 @@ const RECORD_MAX: usize = decode_limit(limits::RECORD_MAX_BYTES);
 pub const TARGETS: &[Target] = &[
     // What people and devices send each other.
     target("initial_message", handshake::initial_message, || handshake::STORY.messages.clone()),
+    target("ratchet_message", session::ratchet_message, || session::CONVERSATION.messages.clone()),
+    target("ratchet_state", session::ratchet_state, session::ratchet_states),
+    target("envelope", session::envelope, session::envelopes),
     target("device_list", handshake::device_list, handshake::device_lists),
     target("pairing_code", handshake::pairing_code, handshake::pairing_codes),
     target("public_key", handshake::public_key, handshake::public_keys),
