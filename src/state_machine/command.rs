@@ -348,7 +348,8 @@ pub struct Fetch {
     pub idempotency_key: IdempotencyKey,
     /// Whether this is one user's part of a fetch for several users, which all have the same idempotency key.
     pub is_one_of_many: bool,
-    /// Take keys only from devices that can give one of each kind, and refuse the request if no device can.
+    /// Take keys only from devices that can give one of each kind, and refuse the request if no device can. Beside
+    /// X25519, a one-time KEM prekey is not required.
     pub require_one_time_prekey: bool,
 }
 
@@ -360,6 +361,14 @@ impl Fetch {
             kinds: self.kinds.clone(),
             require_one_time_prekey: self.require_one_time_prekey,
         }
+    }
+
+    /// Whether a bundle is of no use without a one-time prekey of this `kind`. KEM prekeys are large, so their pool is
+    /// often the smaller one. The last-resort KEM prekey stands in for them, so that this pool does not decide whether
+    /// a device can be reached.
+    pub(crate) fn requires(&self, kind: PreKeyKind) -> bool {
+        let is_optional = kind == PreKeyKind::MlKem1024 && self.kinds.contains(&PreKeyKind::X25519);
+        self.require_one_time_prekey && !is_optional
     }
 
     /// Whether it asks for the bundle of `device`.

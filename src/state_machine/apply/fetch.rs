@@ -89,7 +89,7 @@ impl<S: StateRead> Machine<'_, S> {
             results.for_each(|(_, result)| *result = OneTimePreKeyResult::Withheld);
         }
         if command.require_one_time_prekey {
-            require_keys(&account, &issued)?;
+            require_keys(command, &account, &issued)?;
         }
 
         // From here on the command is accepted.
@@ -116,8 +116,8 @@ impl<S: StateRead> Machine<'_, S> {
         for entry in account.devices.iter_mut().filter(|entry| self.is_wanted(command, entry)) {
             let (device, registration) = (entry.device, entry.registration);
             // The sender would refuse a bundle that lacks a required key, and the other keys in it would be lost.
-            let is_of_no_use = command.require_one_time_prekey
-                && command.kinds.iter().any(|kind| self.offer(entry, *kind).is_err());
+            let mut required = command.kinds.iter().filter(|kind| command.requires(**kind));
+            let is_of_no_use = required.any(|kind| self.offer(entry, *kind).is_err());
             let pop = |&kind: &PreKeyKind| match self.offer(entry, kind) {
                 Err(result) => (kind, result),
                 Ok(_) if is_of_no_use => (kind, OneTimePreKeyResult::Withheld),
@@ -164,11 +164,12 @@ fn require_devices(command: &Fetch, account: &Account) -> Result<(), Refusal> {
     }
 }
 
-/// Refuses when no device has given a key of each kind, so that one device cannot keep senders from the others. The
-/// refusal names the first listed device.
-fn require_keys(account: &Account, issued: &[Issued]) -> Result<(), Refusal> {
+/// Refuses when no device has given a key of each required kind, so that one device cannot keep senders from the
+/// others. The refusal names the first listed device.
+fn require_keys(command: &Fetch, account: &Account, issued: &[Issued]) -> Result<(), Refusal> {
     let refusal = |issued: &Issued| {
-        let first = |result| issued.one_time_prekeys.iter().find(|(_, other)| *other == result);
+        let required = issued.one_time_prekeys.iter().filter(|(kind, _)| command.requires(*kind));
+        let first = |result| required.clone().find(|(_, other)| *other == result);
         let exhausted = first(OneTimePreKeyResult::Exhausted);
         let &(kind, _) = exhausted.or_else(|| first(OneTimePreKeyResult::Withheld))?;
         let (device, withheld) = (issued.device, exhausted.is_none());

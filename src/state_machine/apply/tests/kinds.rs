@@ -48,19 +48,39 @@ fn fetch_kinds(idempotency_key: &str, kinds: &[PreKeyKind], require: bool) -> Co
 fn a_fetch_takes_one_key_of_each_kind_or_none() {
     let mut shard = Shard::new();
     shard.register(1, 1, &[1, 2, 3]);
-    shard.apply(upload(2, PreKeyKind::MlKem1024, &[10], false));
-    let both = [PreKeyKind::X25519, PreKeyKind::MlKem1024];
+    shard.apply(upload(2, MLS, &[10], false));
+    let both = [PreKeyKind::X25519, MLS];
     let fetched = shard.apply(fetch_kinds("a", &both, true));
     assert_eq!(issued(&fetched), [1, 10]);
     let refused = Outcome::Refused(Refusal::OneTimePreKeyRequired {
         device: DeviceId(1),
-        kind: PreKeyKind::MlKem1024,
+        kind: MLS,
         withheld: false,
     });
     assert_eq!(shard.apply(fetch_kinds("b", &both, true)), refused);
     assert_eq!(issued(&shard.apply(fetch_kinds("c", &both, false))), [2, 0]);
     assert!(issued(&shard.apply(fetch_kinds("d", &[], true))).is_empty());
     assert_eq!(issued(&shard.apply(fetch_kinds("e", &both[..1], true))), [3]);
+}
+
+#[test]
+fn a_one_time_kem_prekey_is_not_required_beside_one_for_x25519() {
+    let mut shard = Shard::new();
+    shard.register(1, 1, &[1, 2]);
+    let both = [PreKeyKind::X25519, PreKeyKind::MlKem1024];
+    let refused = |kind| {
+        Outcome::Refused(Refusal::OneTimePreKeyRequired {
+            device: DeviceId(1),
+            kind,
+            withheld: false,
+        })
+    };
+    assert_eq!(issued(&shard.apply(fetch_kinds("a", &both, true))), [1, 0]);
+    assert_eq!(shard.apply(fetch_kinds("b", &both[1..], true)), refused(both[1]));
+    shard.apply(upload(2, PreKeyKind::MlKem1024, &[10, 11], false));
+    assert_eq!(issued(&shard.apply(fetch_kinds("c", &both, true))), [2, 10]);
+    assert_eq!(shard.apply(fetch_kinds("d", &both, true)), refused(both[0]));
+    assert_eq!(issued(&shard.apply(fetch_kinds("e", &both, false))), [0, 11]);
 }
 
 /// An upload of KeyPackages that expire so many `seconds` after the start of a new shard.

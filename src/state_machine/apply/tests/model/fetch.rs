@@ -95,7 +95,11 @@ impl Model {
             let is_usable = kind != PreKeyKind::X25519 || wall.to_seconds() < device.signed.expires;
             is_usable && old.serves(id) && !device.pool(kind).is_empty()
         };
-        let lacks = |id| command.kinds.iter().copied().find(|kind| !has(id, *kind));
+        let mut needed = command.kinds.clone();
+        if needed.contains(&PreKeyKind::X25519) {
+            needed.retain(|kind| *kind != PreKeyKind::MlKem1024);
+        }
+        let lacks = |id| needed.iter().copied().find(|kind| !has(id, *kind));
         let gives =
             |id, kind| has(id, kind) && !(command.require_one_time_prekey && lacks(id).is_some());
         let any = named.iter().any(|id| command.kinds.iter().any(|kind| gives(*id, *kind)));
