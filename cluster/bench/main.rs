@@ -246,7 +246,9 @@ impl Bench {
         });
         for_each("publishing users", devices, move |(nodes, device)| async move {
             let client = oncekey_client::Client::create(SqliteKeyStore::in_memory()?, nodes, device)?;
-            let published = client.publish(pool).await;
+            // The load fetches only prekeys for X25519.
+            let config = oncekey_client::Config { one_time_kem_prekeys: 0, ..Default::default() };
+            let published = client.with_config(config).publish(pool).await;
             published.context("cannot publish. Nodes that require tokens need --token-key; nodes beyond this machine need this \
                  address in http.exempt_addresses")?;
             Ok(())

@@ -16,6 +16,7 @@ mod examples;
 mod formation;
 #[cfg(target_os = "linux")]
 mod growth;
+mod kem_prekeys;
 #[cfg(target_os = "linux")]
 mod kubernetes;
 mod lagging;

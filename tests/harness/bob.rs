@@ -61,7 +61,10 @@ impl Bob {
         for device in 1..=devices {
             let nodes = bob.nodes(endpoints, device)?;
             let new = NewDevice::new(bob.user.clone(), device);
-            bob.devices.push(Client::create(SqliteKeyStore::in_memory()?, nodes, new)?);
+            // The workloads fetch only prekeys for X25519.
+            let config = oncekey_client::Config { one_time_kem_prekeys: 0, ..Default::default() };
+            let device = Client::create(SqliteKeyStore::in_memory()?, nodes, new)?;
+            bob.devices.push(device.with_config(config));
         }
         Ok(bob)
     }

@@ -83,7 +83,9 @@ pub(super) struct Contact {
 
 fn device(name: &str, nodes: HttpTransport) -> Result<Device> {
     let new = NewDevice::new(name.parse()?, 1);
-    Ok(Arc::new(Client::create(SqliteKeyStore::in_memory()?, nodes, new)?))
+    // The designs that are compared keep only prekeys for X25519.
+    let config = oncekey_client::Config { one_time_kem_prekeys: 0, ..Default::default() };
+    Ok(Arc::new(Client::create(SqliteKeyStore::in_memory()?, nodes, new)?.with_config(config)))
 }
 
 impl Recipients {

@@ -317,7 +317,8 @@ impl Inner {
                 self.replenish(owner(), parse(call))
             }
             (Method::Get, ["users", _, "devices", _, "prekeys"]) => {
-                let status = self.status(&owner())?;
+                let kind = query.strip_prefix("kind=").map(|kind| kind.parse().unwrap());
+                let status = self.status_of(&owner(), kind.unwrap_or_default())?;
                 Ok(json(&convert::status(status, self.low_watermark, self.now())))
             }
             (Method::Delete, ["users", _, "devices", _]) => {
@@ -506,8 +507,13 @@ impl Inner {
         Ok(convert::user(view, self.as_of, self.proof(user), &Policy::default()))
     }
 
-    fn status(&self, (user, device): &Owner) -> Result<DeviceStatus, Problem> {
-        match self.ask(&Query::status(user.clone(), *device)) {
+    fn status(&self, owner: &Owner) -> Result<DeviceStatus, Problem> {
+        self.status_of(owner, PreKeyKind::X25519)
+    }
+
+    fn status_of(&self, (user, device): &Owner, kind: PreKeyKind) -> Result<DeviceStatus, Problem> {
+        let now = self.now().to_seconds();
+        match self.ask(&Query::Status { user: user.clone(), device: *device, kind, now }) {
             QueryResult::Status(Some(status)) => Ok(status),
             _ => Err(Refusal::UnknownDevice { device: *device }.into()),
         }

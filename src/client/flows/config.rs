@@ -14,12 +14,20 @@ pub struct Config {
     pub lifetimes: Lifetimes,
     /// When [`maintain`](crate::Client::maintain) uploads one-time prekeys, and how many.
     pub pool: PoolPlan,
+    /// How many one-time KEM prekeys the device keeps on the servers, where each takes 1.7 kB. The default is 40.
+    /// [`maintain`](crate::Client::maintain) uploads more when half of them are gone. When all are gone, senders use the
+    /// last-resort KEM prekey. With 0, the device neither publishes one-time KEM prekeys nor fetches those of others.
+    pub one_time_kem_prekeys: u32,
     /// What to do with devices that a pinned account key adds.
     pub new_devices: NewDevices,
     /// Whether to report to the servers why handshakes fail.
     pub reports: Reports,
     /// Refuse every bundle without a one-time prekey, whatever a single fetch says.
     pub require_opk: bool,
+    /// Refuse every bundle without a KEM prekey. It is set by default, because every device of this library has one.
+    /// Clear it only to write to devices of another implementation that has no PQXDH. First messages without a KEM
+    /// prekey are refused in either case.
+    pub require_post_quantum: bool,
     /// The servers' transparency log and its witnesses: the client checks device lists against them. Must come
     /// with the application, not from the servers.
     pub tlog_policy: Option<TlogPolicy>,
@@ -35,9 +43,11 @@ impl Default for Config {
         Self {
             lifetimes: Lifetimes::default(),
             pool: PoolPlan::default(),
+            one_time_kem_prekeys: 40,
             new_devices: NewDevices::default(),
             reports: Reports::default(),
             require_opk: false,
+            require_post_quantum: true,
             tlog_policy: None,
             require_tlog: false,
             clock: Box::new(system_time),

@@ -26,6 +26,8 @@ const DAY_S: u64 = 24 * 60 * 60;
 /// With `SecurityFirst`, nobody can start a session with a device whose pool is empty, or while no quorum can be reached.
 /// First messages that arrive more than 7 days after their signed prekey was replaced are lost.
 ///
+/// Both refuse a handshake that is not [post-quantum](Config::require_post_quantum).
+///
 /// A preset is a plain [`Config`]; every field of it can be changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Preset {

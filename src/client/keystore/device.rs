@@ -13,6 +13,7 @@ use super::{
     KeyStoreError, SqliteKeyStore,
     db::{Db, blob, blob_or_null, int, number, user_of},
     handshake::seal_signed_prekey,
+    prekeys::insert_kem_prekeys,
     seal::Record,
 };
 use crate::{
@@ -59,6 +60,8 @@ impl SqliteKeyStore {
     /// longer the one that it was made from.
     pub(crate) fn stage(&self, staged: &PreparedWrite) -> Result<(), KeyStoreError> {
         let write = &staged.write;
+        let last_opk = staged.one_time_prekeys.last().map_or(0, |pair| pair.id().0);
+        let last_kem = staged.one_time_kem_prekeys.last().map_or(0, |(id, _)| id.0);
         self.write(|db| {
             let updated = db.execute(
                 "UPDATE device
@@ -69,7 +72,7 @@ impl SqliteKeyStore {
                     int(staged.after.0),
                     int(write.seq.0),
                     write.signed_prekey.map_or(0, |id| id.0),
-                    staged.one_time_prekeys.last().map_or(0, |pair| pair.id().0)
+                    last_opk.max(last_kem)
                 ],
             )?;
             if updated == 0 {
@@ -99,7 +102,7 @@ impl SqliteKeyStore {
                     db.sealer.seal(Record::OneTimePreKey(pair.id()), &*pair.to_secret())?;
                 insert.execute(params![pair.id().0, sealed, pair.public().as_bytes()])?;
             }
-            Ok(())
+            insert_kem_prekeys(db, &staged.one_time_kem_prekeys)
         })
     }
 
@@ -328,6 +331,8 @@ fn purge(db: Db<'_>, replaced: Option<(TimestampMs, TimestampMs)>) -> Result<boo
     for (table, kind, limit) in [
         ("one_time_prekey", "sealed IS NOT NULL", limits::SECRETS_HELD_MAX),
         ("one_time_prekey", "sealed IS NULL", limits::TOMBSTONES_MAX),
+        ("one_time_kem_prekey", "sealed IS NOT NULL", limits::SECRETS_HELD_MAX),
+        ("one_time_kem_prekey", "sealed IS NULL", limits::TOMBSTONES_MAX),
         ("signed_prekey", "sealed IS NULL", limits::SPK_TOMBSTONES_MAX),
     ] {
         deleted += db.execute(
@@ -346,6 +351,7 @@ pub(super) fn discard_prekeys(db: Db<'_>) -> Result<(), KeyStoreError> {
     db.execute_batch(
         "DELETE FROM handshake;
          DELETE FROM one_time_prekey;
+         DELETE FROM one_time_kem_prekey;
          DELETE FROM signed_prekey;
          DELETE FROM pending_write;
          UPDATE session SET peer_verified = 0, ended = 1, sealed = NULL, ratchet_sealed = NULL;",

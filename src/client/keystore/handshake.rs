@@ -17,6 +17,7 @@ use super::{
     SqliteKeyStore, Started,
     db::{Db, address_of, blob, blob_or_null, int, number},
     pin,
+    prekeys::{erase_kem_prekey, why_gone},
     seal::Record,
 };
 use crate::{check::Vouched, protocol::HeldSignedPreKey};
@@ -71,7 +72,7 @@ impl SqliteKeyStore {
         now: TimestampMs,
     ) -> Result<Session, KeyStoreError> {
         let session = self.write(|db| accept(db, commit, vouched, now))?;
-        if commit.one_time_prekey_id().is_some() {
+        if commit.one_time_prekey_id().is_some() || commit.one_time_kem_prekey_id().is_some() {
             self.truncate_wal();
         }
         Ok(session)
@@ -240,18 +241,6 @@ fn one_time_prekey(
     }
 }
 
-/// Why there is no row for a prekey of `kind`.
-fn why_gone(db: Db<'_>, kind: &str, id: u32) -> Result<MissingPreKey, KeyStoreError> {
-    let sql = format!("SELECT discarded_{kind}, highest_{kind} FROM device");
-    let read = |row: &Row<'_>| Ok((row.get::<_, u32>(0)?, row.get::<_, u32>(1)?));
-    let (discarded, highest) = db.row(&sql, [], read)?.ok_or(KeyStoreError::NoDevice)?;
-    Ok(match id {
-        _ if id > highest || id == 0 => MissingPreKey::NeverMade,
-        _ if id <= discarded => MissingPreKey::Discarded,
-        _ => MissingPreKey::Forgotten,
-    })
-}
-
 fn accept(
     db: Db<'_>,
     commit: &Commit,
@@ -273,6 +262,7 @@ fn accept(
     if !is_new || is_erased != opk.is_some() || !pin::allows(db, &sender, &identity)? {
         return Err(KeyStoreError::Stale);
     }
+    erase_kem_prekey(db, commit)?;
     let session = Session {
         id,
         role: Role::Responder,

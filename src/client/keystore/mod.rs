@@ -4,6 +4,7 @@
 //! * `store` opens the file, `db` is an open transaction, and `schema.sql` has the tables.
 //! * `lock` encrypts the data key under a passphrase, and `seal` encrypts each secret under the data key.
 //! * `device` has the device's own keys and writes, and `handshake` its sessions, whose types are in `record`.
+//!   `prekeys` has its one-time KEM prekeys.
 //! * `events` has the changes of trust, encoded by `change`; `log_check` has what the transparency log has said; and
 //!   `pin` has the trusted keys. `check` and `decision` change all three at once, after servers or the user have
 //!   answered.
@@ -21,6 +22,7 @@ mod handshake;
 mod lock;
 mod log_check;
 mod pin;
+mod prekeys;
 mod record;
 mod schema;
 mod seal;
@@ -29,6 +31,7 @@ mod store;
 pub use error::KeyStoreError;
 pub use export::Export;
 pub use lock::{Passphrase, StoreKey, Unlock};
+pub(crate) use prekeys::KemPreKeyRecord;
 pub use record::{KeysErased, MissingPreKey, Peer, Role, Session, SessionId};
 pub(crate) use record::{OneTimePreKeyRecord, Started};
 #[cfg(test)]

@@ -56,6 +56,13 @@ CREATE TABLE one_time_prekey (
     used_ms INTEGER
 ) STRICT;
 
+-- The same for KEM prekeys, under their ids on the servers. The secret is the seed. Both tables take their ids from
+-- highest_opk.
+CREATE TABLE one_time_kem_prekey (
+    id     INTEGER PRIMARY KEY,
+    sealed BLOB
+) STRICT;
+
 -- Handshakes that were accepted, for as long as the secret of their signed prekey is held.
 CREATE TABLE handshake (
     dedup   BLOB    PRIMARY KEY,

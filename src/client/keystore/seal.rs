@@ -30,6 +30,7 @@ pub(super) enum Record<'a> {
     Account(&'a Address),
     SignedPreKey(SignedPreKeyId),
     OneTimePreKey(OneTimePreKeyId),
+    OneTimeKemPreKey(OneTimePreKeyId),
     Session(SessionId),
     PinnedIdentity(&'a Address),
     PinnedAccount(&'a [u8]),
@@ -53,6 +54,7 @@ impl Record<'_> {
             Self::Account(_) => (3, "device"),
             Self::SignedPreKey(_) => (4, "signed prekey"),
             Self::OneTimePreKey(_) => (5, "one-time prekey"),
+            Self::OneTimeKemPreKey(_) => (32, "one-time KEM prekey"),
             Self::Session(_) => (6, "session"),
             Self::PinnedIdentity(_) => (7, "pinned identity"),
             Self::PinnedAccount(_) => (8, "pinned device list"),
@@ -76,7 +78,9 @@ impl Record<'_> {
                 aad.extend_from_slice(of.user());
             }
             Self::SignedPreKey(id) => aad.extend_from_slice(&id.0.to_be_bytes()),
-            Self::OneTimePreKey(id) => aad.extend_from_slice(&id.0.to_be_bytes()),
+            Self::OneTimePreKey(id) | Self::OneTimeKemPreKey(id) => {
+                aad.extend_from_slice(&id.0.to_be_bytes());
+            }
             Self::Session(id) => aad.extend_from_slice(&id.0),
             #[cfg(feature = "ratchet")]
             Self::Ratchet(id) => aad.extend_from_slice(&id.0),

@@ -218,19 +218,31 @@ impl Device {
         if one_time_prekeys == 0 {
             return Err(PlanError::UploadSize { count: 0, limit: limits::UPLOAD_MAX });
         }
-        let seq = next_seq(state)?;
-        let (pairs, one_time_prekeys) = self.one_time_prekeys(state, one_time_prekeys, rng)?;
-        let epoch = state.epoch;
-        let body = serde_json::to_vec(&AddOneTimePreKeys {
-            seq,
-            registration: None,
-            kind: PreKeyKind::X25519,
-            replace: false,
-            one_time_prekeys,
-            last_resort: None,
-            epoch,
-        });
-        prepared(state, WriteKind::Replenish, seq, body, None, pairs)
+        let (pairs, signed) = self.one_time_prekeys(state, one_time_prekeys, rng)?;
+        Ok(PreparedWrite { one_time_prekeys: pairs, ..upload(state, PreKeyKind::X25519, signed)? })
+    }
+
+    /// Adds `count` one-time KEM prekeys, which must fit into one request.
+    pub(crate) fn replenish_kem(
+        &self,
+        state: &DeviceState,
+        count: usize,
+        rng: &mut dyn CryptoRng,
+    ) -> Result<PreparedWrite, PlanError> {
+        let mut id = state.highest_one_time_prekey;
+        let (mut pairs, mut signed) = (Vec::with_capacity(count), Vec::with_capacity(count));
+        for _ in 0..count {
+            id = OneTimePreKeyId(next_id(id.0)?);
+            let pair =
+                KemPreKeyPair::generate(KemPreKeyId::one_time(id), KemPreKeyKind::OneTime, rng);
+            signed.push(wire::one_time_kem_prekey(
+                id,
+                &pair.sign(&self.identity, &self.address, rng),
+            ));
+            pairs.push((id, pair));
+        }
+        let write = upload(state, PreKeyKind::MlKem1024, signed)?;
+        Ok(PreparedWrite { one_time_kem_prekeys: pairs, ..write })
     }
 
     /// Makes the write that removes the device from the servers.
@@ -252,7 +264,7 @@ impl Device {
         let mut id = state.highest_one_time_prekey;
         let (mut pairs, mut signed) = (Vec::with_capacity(count), Vec::with_capacity(count));
         for _ in 0..count {
-            id = OneTimePreKeyId(id.0.checked_add(1).ok_or(PlanError::IdsExhausted)?);
+            id = OneTimePreKeyId(next_id(id.0)?);
             let pair = OneTimePreKeyPair::generate(id, rng);
             signed.push(wire::one_time_prekey(&pair.sign(&self.identity, &self.address, rng)));
             pairs.push(pair);
@@ -266,7 +278,7 @@ impl Device {
         state: &DeviceState,
         Signing { now, lifetimes, rng }: &mut Signing<'_>,
     ) -> Result<(HeldSignedPreKey, SignedPreKey), PlanError> {
-        let id = state.highest_signed_prekey.0.checked_add(1).ok_or(PlanError::IdsExhausted)?;
+        let id = next_id(state.highest_signed_prekey.0)?;
         let pair = SignedPreKeyPair::generate(SignedPreKeyId(id), Suite::Pqxdh, *rng);
         let kem = KemPreKeyPair::generate(KemPreKeyId(id), KemPreKeyKind::LastResort, *rng);
         let created = now.to_seconds();
@@ -297,6 +309,30 @@ fn next_seq(state: &DeviceState) -> Result<Seq, PlanError> {
     }
 }
 
+/// Ids stay below 2^31, because a first message marks a KEM prekey as one-time with that bit.
+fn next_id(id: u32) -> Result<u32, PlanError> {
+    if id < limits::PREKEY_ID_MAX { Ok(id + 1) } else { Err(PlanError::IdsExhausted) }
+}
+
+/// The write that adds prekeys to the pool of their `kind`. The caller adds their secrets.
+fn upload(
+    state: &DeviceState,
+    kind: PreKeyKind,
+    one_time_prekeys: Vec<OneTimePreKey>,
+) -> Result<PreparedWrite, PlanError> {
+    let seq = next_seq(state)?;
+    let body = serde_json::to_vec(&AddOneTimePreKeys {
+        seq,
+        registration: None,
+        kind,
+        replace: false,
+        one_time_prekeys,
+        last_resort: None,
+        epoch: state.epoch,
+    });
+    prepared(state, WriteKind::Replenish, seq, body, None, Vec::new())
+}
+
 fn prepared(
     state: &DeviceState,
     kind: WriteKind,
@@ -315,6 +351,7 @@ fn prepared(
         },
         signed_prekey,
         one_time_prekeys,
+        one_time_kem_prekeys: Vec::new(),
     })
 }
 

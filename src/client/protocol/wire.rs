@@ -2,7 +2,7 @@
 //! signatures later.
 
 use oncekey_api::bundle::{Bundle as WireBundle, BundledPreKey, OneTimePreKeyStatus};
-use oncekey_types::{ByteString, PreKeyKind, UserId, key};
+use oncekey_types::{ByteString, OneTimePreKeyId, PreKeyKind, UserId, key, limits};
 use oncekey_x3dh::{
     Address, Bundle, Suite,
     keys::{
@@ -76,11 +76,25 @@ pub(crate) fn one_time_prekey(opk: &OneTimePreKey) -> key::OneTimePreKey {
     }
 }
 
+pub(crate) fn one_time_kem_prekey(id: OneTimePreKeyId, kem: &KemPreKey) -> key::OneTimePreKey {
+    key::OneTimePreKey {
+        id,
+        key: kem.key.to_bytes().into(),
+        signature: (*kem.signature.as_bytes()).into(),
+    }
+}
+
+/// The id on the servers of the KEM prekey that a message names; none for a last-resort prekey.
+pub(crate) fn one_time_kem_id(id: KemPreKeyId) -> Option<OneTimePreKeyId> {
+    let stored = OneTimePreKeyId(id.0 & limits::PREKEY_ID_MAX);
+    (KemPreKeyId::one_time(stored) == id).then_some(stored)
+}
+
 pub(crate) fn signature(bytes: &ByteString) -> Option<Signature> {
     bytes.to_array().map(Signature::from_bytes)
 }
 
-/// Parses the bundle of a device of `user`.
+/// Parses the bundle of a device of `user`. A one-time KEM prekey takes the place of the last-resort one.
 pub(crate) fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleMalformed> {
     let identity = parse_identity(&wire.identity_key)?;
     let spk = wire.signed_prekey.as_ref().ok_or(BundleMalformed::OtherProtocol)?;
@@ -97,14 +111,20 @@ pub(crate) fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleM
         }),
         None => None,
     };
-    let kem_prekey = match &spk.kem {
-        Some(kem) => Some(KemPreKey {
+    let kem_prekey = match (wire.issued(PreKeyKind::MlKem1024), &spk.kem) {
+        (Some(kem), _) => Some(KemPreKey {
+            id: KemPreKeyId::one_time(kem.id),
+            kind: KemPreKeyKind::OneTime,
+            key: KemPreKeyPublic::from_bytes(&kem.key.0)?,
+            signature: signature(&kem.signature).ok_or(BundleMalformed::SignatureLength)?,
+        }),
+        (None, Some(kem)) => Some(KemPreKey {
             id: KemPreKeyId::last_resort(spk.id),
             kind: KemPreKeyKind::LastResort,
             key: KemPreKeyPublic::from_bytes(&kem.key.0)?,
             signature: signature(&kem.signature).ok_or(BundleMalformed::SignatureLength)?,
         }),
-        None => None,
+        (None, None) => None,
     };
     Ok(Bundle {
         owner: Address::new(user, wire.device),

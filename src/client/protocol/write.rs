@@ -4,7 +4,10 @@
 //! what the server says is used. A server may lie about that: one lie makes a device skip at most
 //! [`RESYNC_JUMP_MAX`](limits::RESYNC_JUMP_MAX) ids, and a skipped id costs nothing else.
 
-use oncekey_api::{Code, Problem, device::Status};
+use oncekey_api::{
+    Code, Problem,
+    device::{Pool, Status},
+};
 use oncekey_types::{
     Epoch, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId, TimestampMs, UnixSeconds,
     debug_only, limits,
@@ -24,7 +27,7 @@ pub struct DeviceState {
     pub current: Option<SignedPreKeyId>,
     /// Highest signed prekey id ever made or heard of; 0 before the first.
     pub highest_signed_prekey: SignedPreKeyId,
-    /// Highest one-time prekey id ever made or heard of; 0 before the first.
+    /// Highest one-time prekey id ever made or heard of; 0 before the first. X25519 and KEM prekeys share this counter.
     pub highest_one_time_prekey: OneTimePreKeyId,
     /// The write that was stored and whose answer is not known.
     pub pending: Option<PendingWrite>,
@@ -38,7 +41,7 @@ pub enum WriteKind {
     Register = 1,
     /// Replaces the signed prekey.
     Rotate = 2,
-    /// Adds one-time prekeys to the pool.
+    /// Adds one-time prekeys to the pool of their kind.
     Replenish = 3,
     /// Takes the device and its keys off the servers.
     Remove = 4,
@@ -76,6 +79,8 @@ pub struct PreparedWrite {
     pub signed_prekey: Option<HeldSignedPreKey>,
     /// New one-time prekeys, ids growing.
     pub one_time_prekeys: Vec<OneTimePreKeyPair>,
+    /// New one-time KEM prekeys with the ids that they have on the servers, ids growing.
+    pub(crate) one_time_kem_prekeys: Vec<(OneTimePreKeyId, KemPreKeyPair)>,
 }
 
 debug_only!(PreparedWrite { write });
@@ -138,12 +143,13 @@ pub(crate) fn refused(state: &DeviceState, problem: &Problem) -> (WriteOutcome, 
 }
 
 impl Resync {
-    /// What a status says is used.
-    pub(crate) fn of_status(status: &Status) -> Self {
+    /// What a status and the pool of KEM prekeys say is used.
+    pub(crate) fn of_status(status: &Status, kem_pool: Option<Pool>) -> Self {
+        let highest_kem = kem_pool.and_then(|pool| pool.highest_accepted);
         Self {
             seq: Some(status.seq),
             signed_prekey: status.pool.signed_prekey,
-            one_time_prekey: status.pool.highest_accepted,
+            one_time_prekey: status.pool.highest_accepted.max(highest_kem),
         }
     }
 

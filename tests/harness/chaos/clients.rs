@@ -53,7 +53,9 @@ impl Clients {
         let device = |name: &str| -> Result<_> {
             let new = NewDevice::new(name.parse()?, 1).with_new_account();
             let nodes = crate::nodes(cluster, &cluster.endpoints(), name)?;
-            let config = Config { tlog_policy: cluster.tlog_policy()?, ..Config::default() };
+            // The checks of these clients count only prekeys for X25519.
+            let tlog_policy = cluster.tlog_policy()?;
+            let config = Config { tlog_policy, one_time_kem_prekeys: 0, ..Config::default() };
             Ok(Client::create(SqliteKeyStore::in_memory()?, nodes, new)?.with_config(config))
         };
         let carol = Arc::new(device("carol")?);

@@ -21,7 +21,7 @@ const POLL_EVERY: Duration = Duration::from_secs(6 * 60 * 60);
 pub struct MaintenanceResult {
     /// The signed prekey that took the place of one that was due.
     pub rotated: Option<SignedPreKeyId>,
-    /// By how many one-time prekeys the pool has grown.
+    /// By how many one-time prekeys the pool for X25519 has grown.
     pub added: u32,
     /// The servers' new epoch, when they were restored from a backup since the last maintenance. The
     /// device has published again what they had lost.
@@ -35,7 +35,8 @@ pub struct MaintenanceResult {
 impl<T: Transport> Client<T> {
     /// Does what is due: deletes secrets whose time is over, sends a write that was left
     /// unanswered, replaces the signed prekey when it is old, adds one-time prekeys when the pool
-    /// is at the watermark of the [`PoolPlan`] or of the server, checks device lists against the
+    /// is at the watermark of the [`PoolPlan`] or of the server, does the same for
+    /// [one-time KEM prekeys](crate::Config::one_time_kem_prekeys), checks device lists against the
     /// [transparency log](crate::Config::tlog_policy), and [reports](Self::report) why
     /// handshakes failed. None when the device is not registered.
     ///
@@ -52,7 +53,7 @@ impl<T: Transport> Client<T> {
         self.drop_expired_secrets().await?;
         let before = self.state().await?;
         self.resend_pending().await?;
-        let Some(status) = self.checked_status(&before).await? else { return Ok(None) };
+        let Some((status, kem_pool)) = self.checked_status(&before).await? else { return Ok(None) };
         self.notice_start_over(status.start_over).await?;
         let restored = (status.epoch != before.epoch).then_some(status.epoch);
         match self.restore_device_list(status.epoch).await {
@@ -75,6 +76,9 @@ impl<T: Transport> Client<T> {
             let target = usize::try_from(plan.target).unwrap_or(limits::POOL_MAX);
             self.fill(target, &mut pool).await?;
         }
+        if let Some(kem_pool) = kem_pool.filter(|pool| self.is_kem_pool_low(pool)) {
+            self.fill_kem(kem_pool.count, limits::POOL_MAX).await?;
+        }
         let due = self.due_in(pool.signed_prekey).await?;
         self.check_lists().await?;
         self.report_if_due().await;
@@ -95,9 +99,12 @@ impl<T: Transport> Client<T> {
         self.run_on_store(|store| store.discard_prekeys()).await
     }
 
-    /// What the servers hold of the device, which registers again when they have forgotten it. None
-    /// when it is not registered.
-    async fn checked_status(&self, before: &DeviceState) -> Result<Option<Status>, WriteError> {
+    /// What the servers hold of the device, and its pool of KEM prekeys. It registers again when they have
+    /// forgotten it. None when it is not registered.
+    async fn checked_status(
+        &self,
+        before: &DeviceState,
+    ) -> Result<Option<(Status, Option<Pool>)>, WriteError> {
         let mut shown = match self.registered(before.epoch).await {
             Err(WriteError::Forgotten) => {
                 let target = usize::try_from(self.config.pool.target).unwrap_or(limits::POOL_MAX);
@@ -110,7 +117,7 @@ impl<T: Transport> Client<T> {
         if shown.as_ref().is_some_and(|shown| shown.missing_secrets > 0) {
             shown = self.registered(before.epoch).await?;
         }
-        let Some(StatusReport { server, missing_secrets, is_agreed }) = shown else {
+        let Some(StatusReport { server, kem_pool, missing_secrets, is_agreed }) = shown else {
             return Ok(None);
         };
         // Every write, also of another process, was stored here before it was sent.
@@ -121,7 +128,7 @@ impl<T: Transport> Client<T> {
             false => {
                 // One node alone must not make the user remove a device.
                 let start_over = server.start_over.filter(|_| is_agreed);
-                Ok(Some(Status { start_over, ..server }))
+                Ok(Some((Status { start_over, ..server }, kem_pool)))
             }
         }
     }

@@ -6,6 +6,7 @@
 mod background;
 mod devices;
 mod error;
+mod kem;
 mod maintain;
 mod report;
 mod status;

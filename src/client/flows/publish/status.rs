@@ -1,6 +1,7 @@
 //! What the servers hold of this device.
 
 use bytes::Bytes;
+use futures_util::future::join;
 use oncekey_api::{
     device::{Pool, Status},
     path,
@@ -24,12 +25,20 @@ use crate::{
 pub struct StatusReport {
     /// The registration, the counters and the pool of this device, as the servers report them.
     pub server: Status,
+    /// The pool of one-time KEM prekeys; none if the device [keeps none](crate::Config::one_time_kem_prekeys).
+    pub kem_pool: Option<Pool>,
     /// One-time prekeys that the server may still hand out and whose secrets are not here, as
-    /// after restoring an old copy of the store.
+    /// after restoring an old copy of the store. Of the KEM prekeys, only the newest is checked.
     pub missing_secrets: u64,
     /// Two nodes agree on it, or there is only one. Only then may the device act on a status that contradicts what it
     /// knows.
     pub(super) is_agreed: bool,
+}
+
+impl StatusReport {
+    pub(super) fn kem_count(&self) -> u32 {
+        self.kem_pool.map_or(0, |pool| pool.count)
+    }
 }
 
 impl<T: Transport> Client<T> {
@@ -114,9 +123,20 @@ impl<T: Transport> Client<T> {
         };
         let is_expected = |(status, missing): &_| fits(&state, status) && matches!(missing, Ok(0));
         let is_same = |one: &_, two: &_| facts(one) == facts(two);
-        let answer = self.ask_two(&call, view, is_expected, is_same).await?;
+        let asked = self.ask_two(&call, view, is_expected, is_same);
+        let (answer, kem) = join(asked, self.kem_status()).await;
+        let answer = answer?;
         let (server, missing) = answer.value;
-        Ok(StatusReport { server, missing_secrets: missing?, is_agreed: answer.is_agreed })
+        let (missing_secrets, is_agreed) = (missing?, answer.is_agreed);
+        let mut report = StatusReport { server, kem_pool: None, missing_secrets, is_agreed };
+        if let Some(kem) = kem? {
+            let (pool, lacks_secret) = kem.value;
+            report.kem_pool = Some(pool);
+            report.missing_secrets = missing_secrets.saturating_add(lacks_secret.into());
+            // A node that differs only about this pool must not hide what two nodes say about the rest.
+            report.is_agreed &= kem.is_agreed || !lacks_secret;
+        }
+        Ok(report)
     }
 
     /// The registered devices of this device's user, with the time at which each was last active. It is the word of one

@@ -38,6 +38,7 @@ pub(super) enum Intent {
     Register(Registration),
     Rotate,
     Replenish(usize),
+    ReplenishKem(usize),
     Remove,
 }
 
@@ -59,7 +60,8 @@ enum Delivery {
 
 impl<T: Transport> Client<T> {
     /// Registers the device if it is not registered, and fills its pool up to
-    /// `one_time_prekeys`, at most [`POOL_MAX`](limits::POOL_MAX). May be repeated at will.
+    /// `one_time_prekeys`, at most [`POOL_MAX`](limits::POOL_MAX). It publishes as many one-time KEM prekeys, but no
+    /// more than [configured](crate::Config::one_time_kem_prekeys). May be repeated at will.
     pub async fn publish(&self, one_time_prekeys: usize) -> Result<Registered, WriteError> {
         let _writing = self.write_lock.lock().await;
         let registered = self.publish_as(one_time_prekeys, true).await?;
@@ -79,8 +81,10 @@ impl<T: Transport> Client<T> {
         self.resend_pending().await?;
         let target = one_time_prekeys.min(limits::POOL_MAX);
         let known = self.state().await?.registration;
-        let (mut pool, existing) = match self.registered(before.epoch).await {
-            Ok(Some(shown)) => (shown.server.pool, Some(shown.server.registration)),
+        let (mut pool, kem_count, existing) = match self.registered(before.epoch).await {
+            Ok(Some(shown)) => {
+                (shown.server.pool, shown.kem_count(), Some(shown.server.registration))
+            }
             Ok(None) | Err(WriteError::Forgotten) => {
                 // In a restored cluster, a new device would otherwise make and upload all its keys twice.
                 if let (None, Some(epoch)) = (known, self.transport.epoch()) {
@@ -88,11 +92,12 @@ impl<T: Transport> Client<T> {
                 }
                 let one_time_prekeys = target.min(limits::UPLOAD_MAX);
                 let register = Registration { one_time_prekeys, known, is_listed };
-                (self.write_pool(Intent::Register(register)).await?, None)
+                (self.write_pool(Intent::Register(register)).await?, 0, None)
             }
             Err(error) => return Err(error),
         };
         self.fill(target, &mut pool).await?;
+        self.fill_kem(kem_count, target).await?;
         self.drop_expired_secrets().await?;
         match existing.or(self.state().await?.registration) {
             Some(registration) => Ok(Registered { registration, pool }),
@@ -119,12 +124,14 @@ impl<T: Transport> Client<T> {
         }
     }
 
-    /// Fills the pool up to `target` one-time prekeys, at most [`POOL_MAX`](limits::POOL_MAX).
+    /// Fills the pools up to `target` one-time prekeys, within the same limits as [`publish`](Self::publish).
     pub async fn replenish(&self, target: usize) -> Result<Pool, WriteError> {
         let _writing = self.write_lock.lock().await;
         self.resend_pending().await?;
-        let mut pool = self.own_status().await?.server.pool;
+        let shown = self.own_status().await?;
+        let mut pool = shown.server.pool;
         self.fill(target.min(limits::POOL_MAX), &mut pool).await?;
+        self.fill_kem(shown.kem_count(), target).await?;
         Ok(pool)
     }
 
@@ -203,9 +210,18 @@ impl<T: Transport> Client<T> {
             match self.run_on_store(move |store| store.stage(&prepared)).await {
                 Err(KeyStoreError::Stale) => {
                     self.resend_pending().await?;
-                    if matches!(intent, Intent::Replenish(_)) {
-                        // The write of the other process may have filled the pool.
-                        return Ok(Some(self.own_status().await?.server.pool));
+                    // The write of the other process may have filled the pool.
+                    match intent {
+                        Intent::Replenish(_) => {
+                            return Ok(Some(self.own_status().await?.server.pool));
+                        }
+                        Intent::ReplenishKem(_) => {
+                            let shown = self.own_status().await?.kem_pool;
+                            if shown.is_some_and(|pool| !self.is_kem_pool_low(&pool)) {
+                                return Ok(shown);
+                            }
+                        }
+                        Intent::Register(_) | Intent::Rotate | Intent::Remove => {}
                     }
                     continue;
                 }
@@ -239,6 +255,7 @@ impl<T: Transport> Client<T> {
             }
             Intent::Rotate => self.device.rotate(state, at)?,
             Intent::Replenish(count) => self.device.replenish(state, count, at.rng)?,
+            Intent::ReplenishKem(count) => self.device.replenish_kem(state, count, at.rng)?,
             Intent::Remove => self.device.remove(state)?,
         })
     }
@@ -326,7 +343,7 @@ impl<T: Transport> Client<T> {
         if let Ok(shown) = self.status().await
             && shown.is_agreed
         {
-            let used = Resync::of_status(&shown.server).bounded(state);
+            let used = Resync::of_status(&shown.server, shown.kem_pool).bounded(state);
             self.run_on_store(move |store| store.resync(&used)).await?;
         }
         Ok(Delivery::OutOfDate(current))

@@ -123,6 +123,9 @@ pub enum BundleRefused {
     /// [`FetchOptions::require_opk`] or [`Config::require_opk`](crate::Config::require_opk) is set.
     #[error("the bundle has no one-time prekey, which is required")]
     NoOneTimePreKey,
+    /// [`Config::require_post_quantum`](crate::Config::require_post_quantum) is set.
+    #[error("the bundle has no KEM prekey, so the handshake would not be post-quantum")]
+    NotPostQuantum,
     /// A signature is invalid, the signed prekey has expired, or the device is not on its user's list.
     #[error(transparent)]
     Invalid(BundleError),
@@ -138,6 +141,7 @@ impl BundleRefused {
             }
             // This counts only if no bundle has a one-time prekey. An honest server refuses such a fetch.
             Self::NoOneTimePreKey => Failure::Malformed,
+            Self::NotPostQuantum => Failure::Downgrade,
             Self::Invalid(error) => (*error).into(),
         }
     }
@@ -228,7 +232,7 @@ impl<T: Transport> Client<T> {
             devices
         });
         let require_opk = options.require_opk || self.config.require_opk;
-        let body = Fetch { devices: devices.clone(), require_opk, ..Fetch::default() };
+        let body = Fetch { devices: devices.clone(), kinds: self.kinds_to_fetch(), require_opk };
         let call = fetch_call(path::user_bundles(user), &body, &idempotency_key, user);
         let part = UserFetch { user: user.clone(), devices };
         let split = |answer: Response<WireFetched>| vec![Ok((answer.route, answer.reply))];
@@ -273,8 +277,7 @@ impl<T: Transport> Client<T> {
         let Some(first) = users.first() else { return Ok(refused) };
         let require_opk = require_opk || self.config.require_opk;
         let parts = users.iter().map(|user| UserFetch { user: user.clone(), devices: None });
-        let Fetch { kinds, .. } = Fetch::default();
-        let body = FetchMany { users: parts.collect(), kinds, require_opk };
+        let body = FetchMany { users: parts.collect(), kinds: self.kinds_to_fetch(), require_opk };
         let call = fetch_call(path::BUNDLES.to_owned(), &body, &idempotency_key, first);
         let split = |answer: Response<FetchedMany>| {
             let node = answer.route;
@@ -399,10 +402,14 @@ impl<T: Transport> Client<T> {
         let checked = checked.map_err(list_error(&fetched.idempotency_key))?;
         fetched.unconfirmed_since = checked.unconfirmed_since();
         let list = checked.list().map(PinnedDeviceList::list);
+        let require_post_quantum = self.config.require_post_quantum;
         for wire in &reply.bundles {
             let bundle = match self.verify(user, wire, &checked).await? {
                 Ok(bundle) if require_opk && bundle.bundle().one_time_prekey.is_none() => {
                     Err(BundleRefused::NoOneTimePreKey)
+                }
+                Ok(bundle) if require_post_quantum && bundle.bundle().kem_prekey.is_none() => {
+                    Err(BundleRefused::NotPostQuantum)
                 }
                 verified => verified,
             };

@@ -6,6 +6,7 @@
 mod fan_out;
 mod fetch;
 mod initiate;
+mod kem;
 #[cfg(feature = "ratchet")]
 mod ratchet;
 mod receive;

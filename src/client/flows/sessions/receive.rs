@@ -13,7 +13,7 @@ use oncekey_x3dh::{
 };
 
 use super::{
-    ReceiveError,
+    ReceiveError, kem,
     sender::{Pins, check_sender},
 };
 use crate::{
@@ -164,8 +164,9 @@ impl Incoming {
             Some((id, _)) => return Err(ReceiveError::OneTimePreKeyAlreadyUsed { id }),
             None => None,
         };
-        let kem = received.message().kem_prekey_id().map(|_| &spk.kem);
-        let opened = received.open(self.device.local(), &spk.pair, opk.as_ref(), kem, app_ad)?;
+        let kem = kem::named_prekey(store, received.message().kem_prekey_id(), spk.kem)?;
+        let opened =
+            received.open(self.device.local(), &spk.pair, opk.as_ref(), kem.as_ref(), app_ad)?;
         Ok(Opening::Decrypted(Box::new(opened)))
     }
 

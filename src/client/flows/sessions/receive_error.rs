@@ -44,6 +44,20 @@ pub enum ReceiveError {
         /// What has become of its secret.
         why: MissingPreKey,
     },
+    /// The one-time KEM prekey has served another handshake: it was handed out twice.
+    #[error("one-time KEM prekey {id} has been used")]
+    KemPreKeyAlreadyUsed {
+        /// The one-time KEM prekey that the message names, by its id on the servers.
+        id: OneTimePreKeyId,
+    },
+    /// The one-time KEM prekey is not held and has served no handshake.
+    #[error("one-time KEM prekey {id} {why}")]
+    UnknownKemPreKey {
+        /// The one-time KEM prekey that the message names, by its id on the servers.
+        id: OneTimePreKeyId,
+        /// What has become of its secret.
+        why: MissingPreKey,
+    },
     /// The message does not open. The one-time prekey stays.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -87,6 +101,8 @@ impl ReceiveError {
             Self::UnknownSignedPreKey { .. } => Failure::SpkUnknown,
             Self::OneTimePreKeyAlreadyUsed { .. } => Failure::OpkReused,
             Self::UnknownOneTimePreKey { .. } => Failure::OpkMissing,
+            Self::KemPreKeyAlreadyUsed { .. } => Failure::KemReused,
+            Self::UnknownKemPreKey { .. } => Failure::KemMissing,
             Self::Open(error) => (*error).into(),
             Self::IdentityChanged(_)
             | Self::IdentityNotListed

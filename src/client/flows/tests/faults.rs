@@ -68,7 +68,7 @@ proptest! {
         steps in prop::collection::vec(step(), 1..14)
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let world = World::new();
+        let world = World { one_time_kem_prekeys: 3, ..World::new() };
         let folder = tempfile::tempdir().unwrap();
         let mut client = world.device_in(folder.path(), "bob");
         runtime.block_on(async {
@@ -86,7 +86,9 @@ proptest! {
             let _ = client.replenish(1).await;
             let published = client.publish(5).await.unwrap();
             assert!(published.pool.count >= 5, "{:?}", published.pool);
-            assert_eq!(client.status().await.unwrap().missing_secrets, 0);
+            let status = client.status().await.unwrap();
+            assert!(status.kem_pool.unwrap().count >= 3, "{status:?}");
+            assert_eq!(status.missing_secrets, 0);
             assert_nothing_is_used_twice(&world);
         });
     }

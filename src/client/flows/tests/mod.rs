@@ -8,6 +8,7 @@ mod faults;
 mod fetch;
 mod handshake;
 mod honest;
+mod kem;
 mod lying;
 mod maintain;
 mod publish;
@@ -73,17 +74,20 @@ impl TestClock {
 struct World {
     server: FakeServer,
     clock: TestClock,
+    /// For each device. It is 0 unless a test is about them, so that a test can count calls and ids.
+    one_time_kem_prekeys: u32,
 }
 
 impl World {
     fn new() -> Self {
         let clock = TestClock(Arc::new(AtomicU64::new(1_790_000_000_000)));
-        Self { server: FakeServer::default().with_clock(&clock.0), clock }
+        Self { server: FakeServer::default().with_clock(&clock.0), clock, one_time_kem_prekeys: 0 }
     }
 
     fn config(&self) -> Config {
         let clock = self.clock.clone();
-        Config { clock: Box::new(move || clock.now()), ..Config::default() }
+        let one_time_kem_prekeys = self.one_time_kem_prekeys;
+        Config { clock: Box::new(move || clock.now()), one_time_kem_prekeys, ..Config::default() }
     }
 
     fn create(&self, store: SqliteKeyStore, new: NewDevice) -> TestClient {

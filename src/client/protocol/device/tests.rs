@@ -21,14 +21,16 @@ fn state() -> DeviceState {
 fn used_up_ids_and_uploads_of_another_size_are_errors() {
     let rng = &mut StdRng::seed_from_u64(1);
     let device = Device::generate(UserId::new("bob").unwrap(), DeviceId(1), None, rng);
-    let spk = DeviceState { highest_signed_prekey: SignedPreKeyId(u32::MAX), ..state() };
-    let opk = DeviceState { highest_one_time_prekey: OneTimePreKeyId(u32::MAX - 1), ..state() };
+    let last = limits::PREKEY_ID_MAX;
+    let spk = DeviceState { highest_signed_prekey: SignedPreKeyId(last), ..state() };
+    let opk = DeviceState { highest_one_time_prekey: OneTimePreKeyId(last - 1), ..state() };
     let seq = DeviceState { seq: Seq(u64::MAX >> 1), ..state() };
     let signing = Signing { now: TimestampMs(0), lifetimes: &Lifetimes::default(), rng: &mut *rng };
     assert_eq!(device.rotate(&spk, signing).unwrap_err(), PlanError::IdsExhausted);
     assert!(device.replenish(&opk, 1, rng).is_ok());
     let replenished = device.replenish(&opk, 2, rng).unwrap_err();
     assert_eq!(replenished, PlanError::IdsExhausted);
+    assert_eq!(device.replenish_kem(&opk, 2, rng).unwrap_err(), PlanError::IdsExhausted);
     assert_eq!(device.remove(&seq).unwrap_err(), PlanError::IdsExhausted);
     for count in [0, limits::UPLOAD_MAX + 1] {
         let error = device.replenish(&state(), count, rng).unwrap_err();

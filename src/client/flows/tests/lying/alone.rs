@@ -290,7 +290,7 @@ async fn a_node_that_answers_twice_is_not_two_nodes() {
 #[tokio::test]
 async fn one_node_passes_off_a_removed_device_only_to_a_sender_and_while_its_proof_is_fresh() {
     let three = Three::new().await;
-    let World { server, clock } = &three.world;
+    let World { server, clock, .. } = &three.world;
     let bob = User::new(&three.world, "bob").device(1).await;
     let laptop = three.world.published("bob", 2).await;
     bob.add_device(laptop.listed()).await.unwrap();

@@ -1,0 +1,82 @@
+//! The pool of one-time KEM prekeys. It is smaller than the pool for X25519, because a key has 1,568 bytes instead of
+//! 32, and because the last-resort KEM prekey stands in when it is empty.
+
+use bytes::Bytes;
+use oncekey_api::{
+    Code,
+    device::{Pool, Status},
+    path,
+};
+use oncekey_types::{PreKeyKind, limits};
+
+use super::{WriteError, write::Intent};
+use crate::{
+    flows::{
+        Client,
+        ask::{BestAnswer, is_refused_with},
+    },
+    keystore::{KemPreKeyRecord, KeyStoreError},
+    protocol::Method,
+    transport::{CallError, Transport},
+};
+
+/// KEM prekeys in one upload. They take 45 kB of the [64 KiB](limits::BODY_MAX_BYTES) that a request may have.
+const KEM_UPLOAD_MAX: usize = 20;
+
+impl<T: Transport> Client<T> {
+    /// Asks two nodes about the pool, and returns it with whether a secret of it is missing here. None if the device
+    /// keeps no such pool.
+    pub(super) async fn kem_status(&self) -> Result<Option<BestAnswer<(Pool, bool)>>, WriteError> {
+        if self.config.one_time_kem_prekeys == 0 {
+            return Ok(None);
+        }
+        let path = path::prekeys(self.user(), self.address().device());
+        let path = format!("{path}?kind={}", PreKeyKind::MlKem1024);
+        let call = self.signed_call(Method::Get, path, Bytes::new());
+        let view = |answer: Result<Status, CallError>| {
+            answer.map(|Status { pool, .. }| (pool, self.lacks_kem_secret(&pool)))
+        };
+        // Fetches may shrink the pool between two answers, so the nodes need only agree on whether it is low.
+        let facts = |(pool, lacks): &(Pool, Result<bool, _>)| {
+            (pool.highest_accepted, self.is_kem_pool_low(pool), lacks.as_ref().ok().copied())
+        };
+        let is_expected = |(_, lacks): &_| matches!(lacks, Ok(false));
+        let is_same = |one: &_, two: &_| facts(one) == facts(two);
+        let BestAnswer { value: (pool, lacks), is_agreed } =
+            self.ask_two(&call, view, is_expected, is_same).await?;
+        Ok(Some(BestAnswer { value: (pool, lacks?), is_agreed }))
+    }
+
+    /// Whether the newest key of the pool has no secret here. The servers do not list the ids in this pool. But they hand
+    /// out the newest key last, and it is the first that an old copy of the key store lacks.
+    fn lacks_kem_secret(&self, pool: &Pool) -> Result<bool, KeyStoreError> {
+        let Some(newest) = pool.highest_accepted.filter(|_| pool.count > 0) else {
+            return Ok(false);
+        };
+        Ok(!matches!(self.store.one_time_kem_prekey(newest)?, KemPreKeyRecord::Held(_)))
+    }
+
+    /// Whether half of the keys are gone, or the pool is at the servers' watermark.
+    pub(super) fn is_kem_pool_low(&self, pool: &Pool) -> bool {
+        pool.count <= pool.low_watermark.max(self.config.one_time_kem_prekeys / 2)
+    }
+
+    /// Adds keys to a pool that has `count`, up to the configured number but not above `most`. Keys that senders take
+    /// meanwhile are not replaced.
+    pub(super) async fn fill_kem(&self, count: u32, most: usize) -> Result<(), WriteError> {
+        let size = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
+        let target = size(self.config.one_time_kem_prekeys).min(most).min(limits::POOL_MAX);
+        let mut count = size(count);
+        while count < target {
+            let upload = (target - count).min(KEM_UPLOAD_MAX);
+            count = match self.write_pool(Intent::ReplenishKem(upload)).await {
+                // Another process may have added keys, too.
+                Ok(pool) => size(pool.count).max(count + upload),
+                // The pool has more keys than its last count said.
+                Err(WriteError::Call(error)) if is_refused_with(&error, &[Code::PoolFull]) => break,
+                Err(error) => return Err(error),
+            };
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,85 @@
+//! One-time KEM prekeys, and why a prekey of any kind is missing.
+//!
+//! A one-time KEM prekey serves one handshake, which erases its secret and leaves a tombstone.
+
+use oncekey_types::OneTimePreKeyId;
+use oncekey_x3dh::{
+    keys::{KemPreKeyId, KemPreKeyKind, KemPreKeyPair},
+    responder::Commit,
+};
+use rusqlite::{Row, params};
+
+use super::{
+    KeyStoreError, MissingPreKey, SqliteKeyStore,
+    db::{Db, blob_or_null},
+    seal::Record,
+};
+use crate::protocol::wire;
+
+/// What a device knows of one of its one-time KEM prekeys.
+pub(crate) enum KemPreKeyRecord {
+    Held(Box<KemPreKeyPair>),
+    /// It has served a handshake and its secret is erased.
+    Used,
+    Gone(MissingPreKey),
+}
+
+impl SqliteKeyStore {
+    /// The one-time KEM prekey that has this `id` on the servers.
+    pub(crate) fn one_time_kem_prekey(
+        &self,
+        id: OneTimePreKeyId,
+    ) -> Result<KemPreKeyRecord, KeyStoreError> {
+        let record = Record::OneTimeKemPreKey(id);
+        let sql = "SELECT sealed FROM one_time_kem_prekey WHERE id = ?1";
+        self.read(|db| {
+            let seed = db.row(sql, [id.0], |row| {
+                let sealed = blob_or_null(row, 0, record.name())?;
+                sealed.map(|sealed| db.sealer.open_array::<64>(record, sealed)).transpose()
+            })?;
+            Ok(match seed {
+                Some(Some(seed)) => {
+                    let id = KemPreKeyId::one_time(id);
+                    let pair = KemPreKeyPair::from_seed(id, KemPreKeyKind::OneTime, &seed);
+                    KemPreKeyRecord::Held(Box::new(pair))
+                }
+                Some(None) => KemPreKeyRecord::Used,
+                None => KemPreKeyRecord::Gone(why_gone(db, "opk", id.0)?),
+            })
+        })
+    }
+}
+
+pub(super) fn insert_kem_prekeys(
+    db: Db<'_>,
+    pairs: &[(OneTimePreKeyId, KemPreKeyPair)],
+) -> Result<(), KeyStoreError> {
+    for (id, pair) in pairs {
+        let sealed = db.sealer.seal(Record::OneTimeKemPreKey(*id), &*pair.to_seed())?;
+        let sql = "INSERT INTO one_time_kem_prekey (id, sealed) VALUES (?1, ?2)";
+        db.execute(sql, params![id.0, sealed])?;
+    }
+    Ok(())
+}
+
+/// Erases the secret of the one-time KEM prekey of a handshake, if it has one. [`KeyStoreError::Stale`] when another
+/// task has erased it since the message was opened.
+pub(super) fn erase_kem_prekey(db: Db<'_>, commit: &Commit) -> Result<(), KeyStoreError> {
+    let Some(id) = commit.one_time_kem_prekey_id().and_then(wire::one_time_kem_id) else {
+        return Ok(());
+    };
+    let sql = "UPDATE one_time_kem_prekey SET sealed = NULL WHERE id = ?1 AND sealed IS NOT NULL";
+    if db.execute(sql, [id.0])? == 0 { Err(KeyStoreError::Stale) } else { Ok(()) }
+}
+
+/// Why there is no row for a prekey of `kind`.
+pub(super) fn why_gone(db: Db<'_>, kind: &str, id: u32) -> Result<MissingPreKey, KeyStoreError> {
+    let sql = format!("SELECT discarded_{kind}, highest_{kind} FROM device");
+    let read = |row: &Row<'_>| Ok((row.get::<_, u32>(0)?, row.get::<_, u32>(1)?));
+    let (discarded, highest) = db.row(&sql, [], read)?.ok_or(KeyStoreError::NoDevice)?;
+    Ok(match id {
+        _ if id > highest || id == 0 => MissingPreKey::NeverMade,
+        _ if id <= discarded => MissingPreKey::Discarded,
+        _ => MissingPreKey::Forgotten,
+    })
+}
