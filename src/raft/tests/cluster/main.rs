@@ -109,6 +109,10 @@ impl Cluster {
         self.wait("the cluster is formed", |node| node.status().cluster_id.is_some()).await;
         let node = self.nodes.values().next().unwrap();
         change_membership(node, MembershipChange::Split { shards: Some(shards) }).await.unwrap();
+        // The splits run one after the other, so each has its own deadline.
+        for count in 2..=usize::from(shards) {
+            self.wait("the next shard is added", |node| node.shards().count() >= count).await;
+        }
         self.wait("the shards have split", |node| {
             node.shards().count() == usize::from(shards) && node.split_status().is_none()
         })
