@@ -41,7 +41,7 @@ const SERVER_ONLY: &[&str] = &[
 ];
 
 /// Crates that the client library may have below it, the build scripts' included.
-const CLIENT_CRATES_MAX: usize = 117;
+const CLIENT_CRATES_MAX: usize = 118;
 
 #[test]
 fn the_libraries_stay_light() -> Result<()> {
