@@ -29,6 +29,9 @@ async fn without_a_quorum_bundles_have_no_one_time_prekey_and_say_so() -> Result
     }
     let recorder = cluster.recorder().clone();
     let alice = device("alice", any_node(&[cluster.endpoint(*survivor)], "alice", &recorder)?)?;
+    // The fetcher repeats her request at the end, so both must ask for the same kinds of prekeys.
+    let config = oncekey_client::Config { one_time_kem_prekeys: 0, ..Default::default() };
+    let alice = alice.with_config(config);
     let request =
         FetchOptions { idempotency_key: Some("request".parse()?), ..FetchOptions::default() };
     let fetched = alice.fetch(&bob.user, &request).await?;
