@@ -31,6 +31,7 @@ pub struct Fetch {
     pub kinds: Vec<PreKeyKind>,
     /// Take keys only from devices that can give a one-time prekey of each kind. The bundles of the others have none,
     /// and if no device can, the answer is a problem. A retry of a fetch that has succeeded is never refused for this.
+    /// Beside `x25519`, `ml-kem-1024` is not required: the last-resort KEM prekey stands in for it.
     #[serde(default)]
     pub require_opk: bool,
 }
