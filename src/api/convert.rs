@@ -128,6 +128,7 @@ pub fn status(
             registration: start.registration,
             at: start.date,
         }),
+        access_key: status.access_key,
     }
 }
 
@@ -255,6 +256,11 @@ impl From<Refusal> for Problem {
                 let pointer = Some("/device".to_owned());
                 (Code::ImportConflict, Extensions { pointer, ..none })
             }
+            Refusal::WrongAccessKey => (Code::AccessKeyInvalid, none),
+            Refusal::StaleAccessKey { given: _, stored } => {
+                (Code::StaleAccessKey, Extensions { access_key_version: Some(stored), ..none })
+            }
+            Refusal::DeviceNotListed => (Code::DeviceNotListed, none),
             Refusal::TokenRequired => (Code::TokenMissing, none),
             Refusal::RemovalNotAllowed => (Code::RemovalNotAllowed, none),
             // Clients should never see `NotOwner`, because nodes pass the request on to the new owner.

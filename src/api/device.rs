@@ -1,13 +1,13 @@
 //! What a device writes and reads about itself.
 //!
-//! Every write carries the device's `seq`; the same bytes sent again under the same `seq` are answered as
+//! Every write of prekeys carries the device's `seq`; the same bytes sent again under the same `seq` are answered as
 //! before. A removal has its `seq` as a query parameter ([`path::remove_device`](crate::path::remove_device)),
 //! or the registration to remove if another device asks
 //! ([`path::remove_other_device`](crate::path::remove_other_device)), and its reply has no body.
 
 use oncekey_types::{
-    ByteString, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq,
-    SignalRegistrationId, SignedPreKeyId, TimestampMs,
+    AccessKeyHash, ByteString, DeviceId, Epoch, HashedAccessKey, OneTimePreKeyId, PreKeyKind,
+    RegistrationId, Seq, SignalRegistrationId, SignedPreKeyId, TimestampMs,
     key::{DeviceList, IdentityKey, OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
@@ -103,6 +103,20 @@ pub struct AddOneTimePreKeys {
     pub epoch: Epoch,
 }
 
+/// `PUT` [`ACCESS_KEY`](crate::path::ACCESS_KEY). The same version and hash may be sent again. The reply has no body.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PutAccessKey {
+    /// It must be higher than the stored version, by at most 65536. A user without an access key has the version 0.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 9_007_199_254_740_991_u64))]
+    pub version: u64,
+    pub hash: AccessKeyHash,
+    /// The device's current registration. Required if a token authenticates the device.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registration: Option<RegistrationId>,
+}
+
 /// A device's pool of one-time prekeys of one kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -137,6 +151,9 @@ pub struct Status {
     /// The device that is about to replace the user's account key, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_over: Option<StartOver>,
+    /// The user's access key, if one is set. After a restore it may be an older one; put the current key again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access_key: Option<HashedAccessKey>,
 }
 
 /// A device is about to replace the account key of its user. Another device on the device list can remove it

@@ -8,6 +8,9 @@ pub const CALLER: &str = "oncekey-caller";
 /// Request: the user on whose behalf a backend acts, percent-encoded as in a path. Limits and retries are that
 /// user's. The token needs the backend scope.
 pub const ON_BEHALF_OF: &str = "oncekey-on-behalf-of";
+/// Request: the access key of the user in the path, in base64url, in place of a token. Only the read and the fetch of
+/// one user take it.
+pub const ACCESS_KEY: &str = "oncekey-access-key";
 /// Request: the digest of the body that a signature covers (RFC 9530).
 pub const CONTENT_DIGEST: &str = "content-digest";
 /// Request: what a signature covers (RFC 9421).

@@ -19,6 +19,8 @@ pub const ONE_TIME_PREKEYS: &str = "/v1/users/{user}/devices/{device}/one-time-p
 /// `GET`: what the server has of a device's keys. `?kind=` names a kind of one-time prekeys other than
 /// `x25519`.
 pub const PREKEYS: &str = "/v1/users/{user}/devices/{device}/prekeys";
+/// `PUT`: the device sets the access key of its user.
+pub const ACCESS_KEY: &str = "/v1/users/{user}/devices/{device}/access-key";
 pub const DEVICE_LIST: &str = "/v1/users/{user}/device-list";
 pub const USER_BUNDLES: &str = "/v1/users/{user}/bundles";
 pub const BUNDLES: &str = "/v1/bundles";
@@ -104,6 +106,10 @@ pub fn one_time_prekeys(user: &UserId, device: DeviceId) -> String {
 
 pub fn prekeys(user: &UserId, device: DeviceId) -> String {
     of_device(PREKEYS, user, device)
+}
+
+pub fn access_key(user: &UserId, device: DeviceId) -> String {
+    of_device(ACCESS_KEY, user, device)
 }
 
 pub fn device_list(user: &UserId) -> String {

@@ -105,6 +105,10 @@ codes! {
     RemovalNotAllowed = "removal_not_allowed", 403, "The device may not remove that device", No;
     /// The user's devices authenticate with tokens, so none can have an authentication key or a device list.
     AccountUsesTokens = "account_uses_tokens", 403, "The user's devices use tokens", No;
+    /// The access key is wrong or was replaced, or the user has none or does not exist. The reply does not say which.
+    AccessKeyInvalid = "access_key_invalid", 403, "The access key is not valid", No;
+    /// The user has a device list, and the device is not on it.
+    DeviceNotListed = "device_not_listed", 403, "The device is not on the device list", No;
     /// A browser sent the request for a page of another site, or `Host` is not a loopback name.
     OtherSite = "other_site", 403, "Cross-site request refused", No;
 
@@ -117,6 +121,8 @@ codes! {
 
     /// The write's `seq` is lower than the last one accepted, or names another write.
     StaleSeq = "stale_seq", 409, "The write's seq was used before", No;
+    /// The servers have an access key with a higher version, or another key with this version.
+    StaleAccessKey = "stale_access_key", 409, "The version of the access key was used before", No;
     /// The write was made for another registration than the device's current one, or the
     /// registration follows another.
     RegistrationChanged = "registration_changed", 409, "The device has a newer registration", No;
@@ -239,6 +245,9 @@ pub struct Extensions {
     /// Number of the last write accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seq: Option<Seq>,
+    /// The version of the stored access key; 0 if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access_key_version: Option<u64>,
     /// The device's current registration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registration: Option<RegistrationId>,

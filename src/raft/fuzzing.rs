@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use oncekey_state_machine::{
     Ownership,
-    command::{Command, Fetch, Import, RawRecord},
+    command::{Caller, Command, Fetch, Import, RawRecord},
     outcome::{Outcome, Refusal},
     query::Query,
 };
@@ -244,7 +244,7 @@ fn fetch() -> Option<Command> {
         kinds: vec![oncekey_types::PreKeyKind::X25519],
         user: UserId::new("bob").ok()?,
         devices: None,
-        caller: CallerId::new("alice").ok()?,
+        caller: Caller::Named(CallerId::new("alice").ok()?),
         idempotency_key: IdempotencyKey::new("0f8fad5b").ok()?,
         is_one_of_many: false,
         require_one_time_prekey: false,

@@ -6,8 +6,9 @@
 
 use oncekey_tlog::{Hash, Listed, label_of, vrf};
 use oncekey_types::{
-    BackupId, ByteString, CallerId, DeviceId, Epoch, HashRange, IdempotencyKey, LogIndex,
-    PreKeyKind, RegistrationId, Seq, SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
+    AccessKeyHash, BackupId, ByteString, CallerId, DeviceId, Epoch, HashRange, HashedAccessKey,
+    IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq, SignalRegistrationId, TimestampMs,
+    UnixSeconds, UserId,
     key::{self, IdentityKey, IdentityKind, OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
@@ -37,9 +38,9 @@ pub struct Batch {
 pub struct Policy {
     /// How long an idempotency record is kept, in milliseconds of log time.
     pub retry_window_ms: u64,
-    /// Rate limit per caller and target user.
+    /// Rate limit per named caller and target user.
     pub per_caller: BucketPolicy,
-    /// Rate limit per target user, over all callers.
+    /// Rate limit per target user, over all callers. Nameless callers together get half of it.
     pub per_target: BucketPolicy,
     /// How long the other devices of a user may object to a new account key, in milliseconds of log time.
     pub start_over_wait_ms: u64,
@@ -99,6 +100,8 @@ pub enum Command {
     Import(Box<Import>),
     /// Delete all records of a user. Only operators may.
     Erase(Erase),
+    /// Set or replace the access key of a user.
+    PutAccessKey(PutAccessKey),
 }
 
 impl Command {
@@ -112,6 +115,7 @@ impl Command {
             Self::PutDeviceList(command) => Some(&command.user),
             Self::Fetch(command) => Some(&command.user),
             Self::Erase(command) => Some(&command.user),
+            Self::PutAccessKey(command) => Some(&command.user),
             Self::Restore(_) | Self::Tlog(_) | Self::Release(_) | Self::Import(_) => None,
         }
     }
@@ -135,6 +139,7 @@ impl Command {
             | Self::PutDeviceList(_)
             | Self::Fetch(_)
             | Self::Erase(_)
+            | Self::PutAccessKey(_)
             | Self::Restore(_)
             | Self::Tlog(_)
             | Self::Release(_)
@@ -335,6 +340,23 @@ pub struct PutDeviceList {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PutAccessKey {
+    pub user: UserId,
+    pub device: DeviceId,
+    /// The registration for which the server has authenticated the request.
+    pub registration: RegistrationId,
+    pub key: HashedAccessKey,
+}
+
+/// Who fetches, for rate limits and idempotency.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Caller {
+    Named(CallerId),
+    /// Somebody who has shown an access key with this hash. All holders of a user's keys are one caller.
+    Nameless(AccessKeyHash),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Fetch {
     pub user: UserId,
     /// 1 to [`DEVICES_PER_USER_MAX`](oncekey_types::limits::DEVICES_PER_USER_MAX) devices in
@@ -342,8 +364,7 @@ pub struct Fetch {
     pub devices: Option<Vec<DeviceId>>,
     /// The kinds of one-time prekeys wanted, one of each, in ascending order.
     pub kinds: Vec<PreKeyKind>,
-    /// Who asks, for rate limits and idempotency.
-    pub caller: CallerId,
+    pub caller: Caller,
     /// The idempotency key, unique within the caller.
     pub idempotency_key: IdempotencyKey,
     /// Whether this is one user's part of a fetch for several users, which all have the same idempotency key.

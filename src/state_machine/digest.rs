@@ -105,6 +105,15 @@ pub(crate) fn pool(signed_prekey: Option<&SignedPreKey>, pool: &[OneTimePreKey])
     hash.finish()
 }
 
+/// The first 16 bytes of `SHA-256(lp("Oncekey v1 nameless request") ‖ lp(user) ‖ lp(idempotency key))`. The access key
+/// is not in it, so that a retry with the user's next key is recognized.
+pub(crate) fn nameless_idempotency(user: &UserId, key: &IdempotencyKey) -> IdempotencyTag {
+    let mut hash = Hash::new("Oncekey v1 nameless request");
+    hash.lp(user.as_bytes());
+    hash.lp(key.as_str().as_bytes());
+    hash.finish_tag()
+}
+
 /// The first 16 bytes of `SHA-256(lp("Oncekey v1 request") ‖ lp(caller) ‖ lp(idempotency key) [‖ lp(user)])`.
 pub(crate) fn idempotency(
     caller: &CallerId,
@@ -117,9 +126,7 @@ pub(crate) fn idempotency(
     if let Some(user) = user {
         hash.lp(user.as_bytes());
     }
-    let mut first = [0; 16];
-    first.copy_from_slice(&hash.finish()[..16]);
-    IdempotencyTag(first)
+    hash.finish_tag()
 }
 
 /// The first eight bytes of `SHA-256(lp("Oncekey v1 caller") ‖ lp(user) ‖ lp(caller))`. It is keyed with the `user`
@@ -191,6 +198,13 @@ impl Hash {
 
     fn finish(self) -> [u8; 32] {
         self.0.finalize().into()
+    }
+
+    /// The first 16 bytes.
+    fn finish_tag(self) -> IdempotencyTag {
+        let mut first = [0; 16];
+        first.copy_from_slice(&self.finish()[..16]);
+        IdempotencyTag(first)
     }
 
     /// The first eight bytes.

@@ -21,7 +21,8 @@
 //! 1. `apply/mod.rs` advances the log time to that of the batch, and runs the commands in order. They write to an
 //!    overlay (`apply/overlay.rs`), so each sees what those before it did.
 //! 2. `apply/fetch.rs` first looks for an earlier attempt with the same caller and idempotency key
-//!    (`apply/idempotency.rs`). A retry gets the keys of that attempt and takes no others.
+//!    (`apply/idempotency.rs`). A retry gets the keys of that attempt and takes no others. A fetch without a name must
+//!    have the user's current access key even for that (`apply/access_key.rs`).
 //! 3. Otherwise it reads the user's account, and moves the cursor of each requested pool by one key. The keys
 //!    themselves are in chunks that a fetch does not rewrite (`record/pool.rs`), so a large pool makes a fetch no
 //!    slower.

@@ -7,8 +7,9 @@ use std::ops::Range;
 
 use oncekey_tlog::{Agreement, Hash, Proof};
 use oncekey_types::{
-    ByteString, DeviceId, Epoch, HashRange, LogIndex, OneTimePreKeyId, PreKeyKind, RegistrationId,
-    Seq, SignedPreKeyId, TimestampMs, UnixSeconds, UserId, limits::UPLOAD_MAX,
+    AccessKeyHash, ByteString, DeviceId, Epoch, HashRange, HashedAccessKey, LogIndex,
+    OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs, UnixSeconds,
+    UserId, limits::UPLOAD_MAX,
 };
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +45,8 @@ pub enum Outcome {
     SplitAdvanced(Ownership),
     /// The user was erased, now or earlier.
     Erased,
+    /// The access key was stored, now or earlier.
+    AccessKeyPut,
 }
 
 /// What a shard says about itself.
@@ -247,6 +250,19 @@ pub enum Refusal {
     KeyOfErasedUser,
     #[error("a user with this name was erased, and an import does not bring the user back")]
     ImportOfErasedUser,
+    /// It does not say whether the user exists.
+    #[error(
+        "this is not the current access key of such a user; ask the user for it, or send a token instead"
+    )]
+    WrongAccessKey,
+    #[error(
+        "the access key has version {given}, which must be higher than the stored version {stored}"
+    )]
+    StaleAccessKey { given: u64, stored: u64 },
+    #[error(
+        "only a device on the user's device list may set the access key; add this device to the list first"
+    )]
+    DeviceNotListed,
 }
 
 /// A prekey in a write.
@@ -340,6 +356,8 @@ pub struct DeviceStatus {
     pub digest: [u8; 32],
     /// The device that is about to replace the user's account key, if any.
     pub start_over: Option<StartOver>,
+    /// The user's access key, if one is set.
+    pub access_key: Option<HashedAccessKey>,
 }
 
 /// The state of a device that is pushed to it when it changes.
@@ -374,6 +392,8 @@ pub struct UserView {
     pub device_list: Option<DeviceList>,
     /// How often the user's account key has been removed or replaced.
     pub resets: u32,
+    /// The server compares it with the key of a nameless request, and sends it to no caller.
+    pub access_key: Option<AccessKeyHash>,
 }
 
 /// The public data of a device.

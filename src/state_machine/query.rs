@@ -4,8 +4,8 @@
 
 use oncekey_tlog::Hash;
 use oncekey_types::{
-    ByteString, DeviceId, Epoch, HashRange, OneTimePreKeyId, PreKeyKind, ShardId, TimestampMs,
-    UnixSeconds, UserHash, UserId,
+    AccessKeyHash, ByteString, DeviceId, Epoch, HashRange, OneTimePreKeyId, PreKeyKind, ShardId,
+    TimestampMs, UnixSeconds, UserHash, UserId,
     key::{OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
@@ -54,6 +54,8 @@ pub enum Query {
     Meta(ShardId),
     /// Whether writes would be accepted. It changes nothing.
     Trial(Box<Trial>),
+    /// The hash of a user's access key. It reads one record, whether the user exists or not.
+    AccessKey { user: UserId },
 }
 
 impl Query {
@@ -72,6 +74,7 @@ impl Query {
         match self {
             Self::Status { user, .. }
             | Self::User { user }
+            | Self::AccessKey { user }
             | Self::Peek { user, .. }
             | Self::Summary { user, .. } => Some(user),
             Self::Trial(trial) => Some(&trial.user),
@@ -118,6 +121,7 @@ pub enum QueryResult {
     NotOwner(HashRange),
     /// The position of the first write that would be refused, and why; `None` if all would be accepted.
     Trial(Option<(usize, Refusal)>),
+    AccessKey(Option<AccessKeyHash>),
 }
 
 /// Answers `query` from `state`.
@@ -140,6 +144,9 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
         Query::Summary { user, device, now } => {
             QueryResult::Summary(summary(state, user, *device, *now)?)
         }
+        Query::AccessKey { user } => QueryResult::AccessKey(
+            read(state, &AccountKey(user))?.and_then(|it| it.access_key_hash()),
+        ),
         Query::Trial(writes) => QueryResult::Trial(trial::first_refusal(state, writes)?),
         Query::Tlog(_, query) => match query {
             TlogQuery::Queue { limit } => QueryResult::TlogQueue(tlog::queued(state, *limit)?),
@@ -235,6 +242,7 @@ fn status(
         ids: ranges(&pool),
         digest: pool_digest(record.info.signed_prekey.as_ref(), &pool),
         start_over: account.start_over,
+        access_key: account.access_key,
     }))
 }
 
@@ -265,8 +273,7 @@ fn summary(
 /// A device that comes back continues the device list, even if no device is registered.
 fn user_view(state: &impl StateRead, user: &UserId) -> Result<Option<UserView>, ApplyFault> {
     let account = read(state, &AccountKey(user))?;
-    let is_known = |account: &Account| !account.devices.is_empty() || account.list.is_some();
-    let Some(account) = account.filter(is_known) else { return Ok(None) };
+    let Some(account) = account.filter(Account::is_known) else { return Ok(None) };
     let mut devices = Vec::with_capacity(account.devices.len());
     for entry in &account.devices {
         devices.push(view(state, user, entry)?);
@@ -278,7 +285,8 @@ fn user_view(state: &impl StateRead, user: &UserId) -> Result<Option<UserView>, 
             Some(list.ok_or_else(|| missing(Kind::DeviceList))?)
         }
     };
-    Ok(Some(UserView { user: user.clone(), devices, device_list, resets: account.resets }))
+    let (resets, access_key) = (account.resets, account.access_key_hash());
+    Ok(Some(UserView { user: user.clone(), devices, device_list, resets, access_key }))
 }
 
 fn peek(

@@ -4,6 +4,7 @@
 
 extern crate alloc;
 
+mod access_key;
 mod backup;
 mod bytes;
 mod debug;
@@ -19,6 +20,7 @@ mod placement;
 mod text;
 mod time;
 
+pub use access_key::{AccessKey, AccessKeyHash, HashedAccessKey};
 pub use backup::{BackupId, InvalidBackupId};
 pub use bytes::ByteString;
 pub use ids::{

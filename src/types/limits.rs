@@ -44,6 +44,8 @@ pub const ID_RANGES_MAX: usize = 64;
 pub const LIST_JUMP_MAX: u64 = 1 << 28;
 /// The same for the sequence numbers of writes, which clients may take from a clock.
 pub const SEQ_JUMP_MAX: u64 = 1 << 62;
+/// The same for the version of an access key. It is so low that versions stay exact in JavaScript.
+pub const ACCESS_KEY_JUMP_MAX: u64 = 1 << 16;
 /// The highest id of a prekey. libsignal for Java takes no higher one, and the native profile marks one-time KEM
 /// prekeys with the next bit.
 pub const PREKEY_ID_MAX: u32 = (1 << 31) - 1;
@@ -152,6 +154,8 @@ pub const REPLY_MAX_BYTES: usize = 8 * 1024 * 1024;
 pub const ENDPOINTS_MAX: usize = 64;
 /// Idle connections that a client keeps to one endpoint.
 pub const IDLE_CONNECTIONS_MAX: usize = 256;
+/// Access keys for which a client keeps idle connections, one to each endpoint.
+pub const IDLE_ACCESS_KEYS_MAX: usize = 32;
 /// Attempts of a client per call.
 pub const ATTEMPTS_MAX: usize = 64;
 /// Times that a device updates a refused write to the server's state and sends it again.

@@ -11,9 +11,9 @@ use utoipa::{
 };
 
 use crate::{
-    BackupId, ByteString, DeviceId, Epoch, IdempotencyKey, LogIndex, NodeId, OneTimePreKeyId,
-    PreKeyKind, RegistrationId, Seq, ShardId, SignalRegistrationId, SignedPreKeyId, TimestampMs,
-    UnixSeconds, UserId, limits,
+    AccessKeyHash, BackupId, ByteString, DeviceId, Epoch, IdempotencyKey, LogIndex, NodeId,
+    OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, ShardId, SignalRegistrationId,
+    SignedPreKeyId, TimestampMs, UnixSeconds, UserId, limits,
 };
 
 macro_rules! numbers {
@@ -136,6 +136,18 @@ impl PartialSchema for PublicKey {
 }
 
 impl ToSchema for PublicKey {}
+
+impl PartialSchema for AccessKeyHash {
+    fn schema() -> RefOr<Schema> {
+        text(
+            "^[A-Za-z0-9_-]{42}[AEIMQUYcgkosw048]$",
+            "The SHA-256 of the text `Oncekey v1 access key`, the 16 bytes of the key and the user's name, in \
+             base64url without padding.",
+        )
+    }
+}
+
+impl ToSchema for AccessKeyHash {}
 
 impl PartialSchema for Signature {
     fn schema() -> RefOr<Schema> {

@@ -7,8 +7,8 @@ use oncekey_state_machine::{
     apply,
     codec::{self, entry},
     command::{
-        Batch, BucketPolicy, Command, Credentials, Erase, Fetch, ListVersion, Policy, Release,
-        RemoveDevice, TlogList, TlogStep,
+        Batch, BucketPolicy, Caller, Command, Credentials, Erase, Fetch, ListVersion, Policy,
+        PutAccessKey, Release, RemoveDevice, TlogList, TlogStep,
     },
     fuzzing::record_again,
     query::{self, Query},
@@ -17,8 +17,8 @@ use oncekey_state_machine::{
     state::MemoryState,
 };
 use oncekey_types::{
-    CallerId, DeviceId, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, UserHash, UserId,
-    limits,
+    AccessKey, CallerId, DeviceId, HashedAccessKey, IdempotencyKey, LogIndex, PreKeyKind,
+    RegistrationId, UserHash, UserId, limits,
 };
 
 use crate::{
@@ -58,11 +58,15 @@ fn batch(commands: Vec<Command>) -> Batch {
 }
 
 fn fetch(key: &str) -> Command {
+    fetch_by(Caller::Named(CallerId::new("alice").expect("it is a name")), key)
+}
+
+fn fetch_by(caller: Caller, key: &str) -> Command {
     Command::Fetch(Fetch {
         user: bob(),
         devices: None,
         kinds: vec![PreKeyKind::X25519],
-        caller: CallerId::new("alice").expect("it is a name"),
+        caller,
         idempotency_key: IdempotencyKey::new(key).expect("it is a name"),
         is_one_of_many: false,
         require_one_time_prekey: false,
@@ -84,11 +88,19 @@ fn batches() -> Vec<Batch> {
         user: UserId::new("carol").expect("it is a name"),
         idempotency_key: IdempotencyKey::new("erasure").expect("it is a name"),
     };
+    let hash = AccessKey::from_bytes([7; 16]).hash_for(&bob());
+    let access_key = PutAccessKey {
+        user: bob(),
+        device: DeviceId(1),
+        registration: RegistrationId(1),
+        key: HashedAccessKey { version: 1, hash },
+    };
     vec![
         batch(vec![register]),
         batch(vec![fetch("first"), fetch("first")]),
         batch(vec![fetch("second"), Command::RemoveDevice(gone)]),
         batch(vec![Command::Erase(erase)]),
+        batch(vec![Command::PutAccessKey(access_key), fetch_by(Caller::Nameless(hash), "third")]),
     ]
 }
 

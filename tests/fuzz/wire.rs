@@ -26,6 +26,7 @@ const REQUESTS: &[Again] = &[
     again::<cluster::Replace>,
     again::<cluster::Split>,
     again::<user::ReadUsers>,
+    again::<device::PutAccessKey>,
 ];
 
 const REPLIES: &[Again] = &[
@@ -113,6 +114,7 @@ pub(crate) fn request_bodies() -> Vec<Vec<u8>> {
         json!({"old": 1, "new": 4}),
         json!({"shards": 8}),
         json!({"users": ["bob", "carol"]}),
+        json!({"version": 2, "hash": KEY, "registration": 7}),
     ])
 }
 
@@ -138,7 +140,7 @@ pub(crate) fn reply_bodies() -> Vec<Vec<u8>> {
         pool.clone(),
         json!({
             "registration": 7, "seq": 9, "epoch": 1, "pool": pool, "signed_prekey_age_ms": 1000,
-            "ids": [[1, 3], [9, 9]], "digest": KEY,
+            "ids": [[1, 3], [9, 9]], "digest": KEY, "access_key": {"version": 2, "hash": KEY},
         }),
         json!({
             "user": "bob", "device_list": list(), "as_of": null,

@@ -13,14 +13,14 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use oncekey_api::header;
-use oncekey_types::IdempotencyKey;
+use oncekey_types::{AccessKey, IdempotencyKey};
 use serde_json::Value;
 use tokio::{net::TcpListener, task::JoinSet};
 
 use super::{FakeServer, Reply, json, user_id};
 use crate::{
     protocol::Method,
-    transport::{Call, Transport as _, http::Endpoint},
+    transport::{Call, Credentials, Transport as _, http::Endpoint},
 };
 
 /// A node of a fake server, until it is dropped.
@@ -53,6 +53,10 @@ pub(super) async fn answer(
     let body = body.collect().await.unwrap().to_bytes();
     let mut call = Call::new(method, head.uri.to_string(), body, &user_id("anyone"));
     call.idempotency_key = key.map(|key| IdempotencyKey::new(key).unwrap());
+    if let Some(key) = head.headers.get(header::ACCESS_KEY) {
+        let key = AccessKey::from_text(key.to_str().unwrap()).unwrap();
+        call.credentials = Credentials::AccessKey(key);
+    }
     let Reply { body, epoch } = server.answer(&call);
     let (status, body) = match body {
         Ok(body) => (200, body),

@@ -4,6 +4,7 @@
 //! checks only the signature of authentication keys. It lets anybody register, and takes
 //! every signed call as having a token of the user.
 
+mod access_key;
 mod events;
 mod http;
 mod lies;
@@ -29,16 +30,17 @@ use oncekey_api::{
 use oncekey_state_machine::{
     Kind,
     command::{
-        self, AddOneTimePreKeys, Batch, BucketPolicy, Command, DeviceInfo, Policy, PutDeviceList,
-        RawRecord, RemoveDevice, ReplaceSignedPreKey, Restore, RestoreStep, Token, WriteTag,
+        self, AddOneTimePreKeys, Batch, BucketPolicy, Caller, Command, DeviceInfo, Policy,
+        PutDeviceList, RawRecord, RemoveDevice, ReplaceSignedPreKey, Restore, RestoreStep, Token,
+        WriteTag,
     },
     outcome::{DeviceStatus, Outcome, Refusal, Registered},
     query::{self, Query, QueryResult},
     state::MemoryState,
 };
 use oncekey_types::{
-    BackupId, CallerId, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq,
-    ShardId, TimestampMs, UserId,
+    BackupId, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq, ShardId,
+    TimestampMs, UserId,
     key::{DeviceList, OneTimePreKey, SignedPreKey},
 };
 use oncekey_x3dh::{
@@ -50,6 +52,7 @@ use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
 
+use access_key::anyone;
 pub(crate) use http::{Node, serve};
 pub(crate) use lies::{Lie, Reply, another_world, fetched, shown, status};
 pub(crate) use regions::{Region, Regions};
@@ -148,7 +151,7 @@ impl FakeServer {
     /// A bundle of `user`, as the server holds it.
     pub(crate) fn bundle(&self, user: &str) -> Bundle {
         let request = IdempotencyKey::new("of-the-server").unwrap();
-        let fetched = self.0.lock().fetch(&user_id(user), request, Fetch::default());
+        let fetched = self.0.lock().fetch(&user_id(user), anyone(), request, Fetch::default());
         fetched.unwrap().bundles.remove(0)
     }
 
@@ -187,7 +190,7 @@ impl FakeServer {
             let request = IdempotencyKey::new(format!("{}", inner.index)).unwrap();
             let devices = Some(vec![owner.1]);
             let fetch = Fetch { devices, require_opk: true, ..Fetch::default() };
-            inner.fetch(&owner.0, request, fetch).unwrap();
+            inner.fetch(&owner.0, anyone(), request, fetch).unwrap();
         }
     }
 
@@ -296,6 +299,8 @@ impl Inner {
             path.trim_start_matches("/v1").trim_start_matches('/').split('/').collect();
         let user = || user_id(parts[1]);
         let owner = || (user(), parts[3].parse().unwrap());
+        let takes_access_key = matches!(parts[..], ["users", _] | ["users", _, "bundles"]);
+        assert!(takes_access_key || !matches!(call.credentials, Credentials::AccessKey(_)));
         match (call.method, &parts[..]) {
             (Method::Get, ["healthz"]) => Ok(Vec::new()),
             (Method::Post, ["reports"]) => {
@@ -305,9 +310,15 @@ impl Inner {
             (Method::Post, ["bundles"]) => Ok(json(&self.fetch_many(call))),
             (Method::Post, ["users", _, "bundles"]) => {
                 let request = call.idempotency_key.clone().unwrap();
-                Ok(json(&self.fetch(&user(), request, parse(call))?))
+                Ok(json(&self.fetch(&user(), self.caller(&user(), call)?, request, parse(call))?))
             }
-            (Method::Get, ["users", _]) => Ok(json(&self.user(&user())?)),
+            (Method::Get, ["users", _]) => {
+                self.caller(&user(), call)?;
+                Ok(json(&self.user(&user())?))
+            }
+            (Method::Put, ["users", _, "devices", _, "access-key"]) => {
+                self.put_access_key(owner(), call)
+            }
             (Method::Put, ["users", _, "device-list"]) => self.put_device_list(user(), call),
             (Method::Put, ["users", _, "devices", _]) => self.register(owner(), parse(call)),
             (Method::Put, ["users", _, "devices", _, "signed-prekey"]) => {
@@ -460,7 +471,7 @@ impl Inner {
         let results = users.into_iter().map(|UserFetch { user, devices }| {
             let request = IdempotencyKey::new(format!("{request}-{user}")).unwrap();
             let fetch = Fetch { devices, kinds: kinds.clone(), require_opk };
-            let outcome = match self.fetch(&user, request, fetch) {
+            let outcome = match self.fetch(&user, anyone(), request, fetch) {
                 Ok(fetched) => UserOutcome::Fetched(fetched),
                 Err(problem) => UserOutcome::Problem(problem),
             };
@@ -473,6 +484,7 @@ impl Inner {
     fn fetch(
         &mut self,
         user: &UserId,
+        caller: Caller,
         request: IdempotencyKey,
         Fetch { devices, kinds, require_opk }: Fetch,
     ) -> Result<Fetched, Problem> {
@@ -489,7 +501,7 @@ impl Inner {
             user: user.clone(),
             devices,
             kinds,
-            caller: CallerId::new("anyone").unwrap(),
+            caller,
             idempotency_key: request,
             is_one_of_many: false,
             require_one_time_prekey: require_opk,

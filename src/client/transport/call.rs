@@ -8,7 +8,9 @@ use std::{collections::BTreeSet, future::Future, time::Duration};
 
 use bytes::Bytes;
 use oncekey_api::{Code, Problem, event::Event};
-use oncekey_types::{Epoch, IdempotencyKey, LogIndex, ShardId, Slot, TimestampMs, UserId, limits};
+use oncekey_types::{
+    AccessKey, Epoch, IdempotencyKey, LogIndex, ShardId, Slot, TimestampMs, UserId, limits,
+};
 use oncekey_x3dh::keys::Signature;
 use serde::de::DeserializeOwned;
 
@@ -102,7 +104,7 @@ pub struct Call {
     pub idempotency_key: Option<IdempotencyKey>,
     /// The slot of the user, which chooses among nodes that are equally near.
     pub slot: Slot,
-    /// Whether the device signs each attempt, or a token alone says who sends it.
+    /// Whether the device signs each attempt, a token alone says who sends it, or the call has no name.
     pub credentials: Credentials,
 }
 
@@ -119,13 +121,16 @@ impl Call {
     }
 }
 
-/// What shows who sent a call.
+/// What shows that the sender may make a call.
 #[derive(Clone, Debug)]
 pub enum Credentials {
     /// The token of the user, which the transport adds.
     Token,
     /// A signature of the device, and also the token if there is one.
     Signature(Signer),
+    /// The access key of the user whom the call is about. The transport must add nothing that identifies the sender, and
+    /// must not use a connection that has carried other credentials.
+    AccessKey(AccessKey),
 }
 
 /// The successful outcome of a [`Call`].

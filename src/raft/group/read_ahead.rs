@@ -101,7 +101,7 @@ impl ReadAhead {
 mod tests {
     use oncekey_state_machine::{
         IdempotencyIndex,
-        command::{Fetch, Policy, Register},
+        command::{Caller, Fetch, Policy, Register},
         outcome::Outcome,
     };
     use oncekey_storage::state::{MemoryState, StateEngine};
@@ -123,7 +123,7 @@ mod tests {
             user,
             devices: None,
             kinds: vec![PreKeyKind::X25519],
-            caller: CallerId::new("alice").unwrap(),
+            caller: Caller::Named(CallerId::new("alice").unwrap()),
             is_one_of_many: false,
             require_one_time_prekey: true,
         })

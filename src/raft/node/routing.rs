@@ -68,6 +68,7 @@ pub(crate) fn shards_for<'a>(
         Query::Tlog(id, _) | Query::Meta(id) => Ok((groups.shards.get(*id).ok_or(*id)?, None)),
         Query::Status { user, .. }
         | Query::User { user }
+        | Query::AccessKey { user }
         | Query::Peek { user, .. }
         | Query::Summary { user, .. } => Ok(possible_owners(groups, UserHash::of(user))),
         Query::Trial(trial) => Ok(possible_owners(groups, UserHash::of(&trial.user))),

@@ -290,6 +290,7 @@ impl Started {
             | Command::RemoveDevice(_)
             | Command::PutDeviceList(_)
             | Command::Erase(_)
+            | Command::PutAccessKey(_)
             | Command::Release(_)
             | Command::Tlog(_) => false,
         }

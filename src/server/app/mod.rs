@@ -23,7 +23,7 @@ use tokio::{
 
 use crate::{
     app::{streams::Streams, tiles::Tiles, workers::Workers},
-    auth::{Authenticator, RequiredAuth},
+    auth::{AccessKeys, Authenticator, RequiredAuth},
     config::{Config, Http, Tlog},
     http::cors::Origins,
     limits::{
@@ -49,6 +49,7 @@ const NEARBY_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct App {
     pub(crate) node: Node,
     pub(crate) authenticator: Authenticator,
+    pub(crate) access_keys: AccessKeys,
     pub(crate) required: RequiredAuth,
     pub(crate) http: Http,
     pub(crate) origins: Origins,
@@ -90,14 +91,17 @@ impl App {
         required: RequiredAuth,
         certificates: Vec<Arc<Certificate>>,
         tracing: Tracing,
-        metrics: Metrics,
+        mut metrics: Metrics,
     ) -> Self {
         let http = config.http;
         let blocking = node.environment().blocking.clone();
         let reports = RateLimit::every("reports", "the device has", Duration::from_secs(60), 1);
+        let (access_keys, their_limits) = AccessKeys::new(&node, http, required.clients);
+        metrics.limits.extend(their_limits);
         Self {
             node,
             authenticator,
+            access_keys,
             required,
             http,
             origins: Origins::new(config.allowed_origins.clone()),

@@ -6,7 +6,7 @@ use axum::http::request::Parts;
 use futures_util::future::{BoxFuture, FutureExt as _, ready};
 use oncekey_api::{Code, Problem, device, header};
 use oncekey_raft::Node;
-use oncekey_state_machine::command::{Credentials, Token, WriteTag};
+use oncekey_state_machine::command::{Caller, Credentials, Token, WriteTag};
 use oncekey_types::{CallerId, UserId};
 
 use super::{
@@ -146,7 +146,7 @@ fn accept_unauthenticated(head: &mut Parts, action: Action) -> Result<(), Proble
     };
     match action {
         Action::Read => {
-            let caller = caller()?;
+            let caller = Caller::Named(caller()?);
             head.extensions.insert(caller);
         }
         Action::Report => {

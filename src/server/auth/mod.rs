@@ -12,7 +12,9 @@
 //! | `tokens/` | the tokens of users and operators (JWT), and the issuer's keys |
 //! | `signature.rs` | the signatures of devices on their requests (RFC 9421) |
 //! | `screening.rs` | who pays for checking a signature that may be forged or replayed |
+//! | `access_key.rs` | requests without a name, which carry the access key of the user in their path |
 
+mod access_key;
 mod authenticator;
 mod permission;
 pub(crate) mod screening;
@@ -22,6 +24,7 @@ mod verifier;
 
 pub use self::tokens::KeysError;
 pub(crate) use self::{
+    access_key::AccessKeys,
     authenticator::{Authenticator, RequiredAuth},
     permission::{
         Access, AccountPermission, Action, Authenticated, DevicePermission, ErasePermission,

@@ -25,7 +25,7 @@ use oncekey_x3dh::keys::{AuthenticationKeyPair, AuthenticationPublic};
 use quick_cache::sync::Cache;
 use tokio::{
     sync::Semaphore,
-    time::{Instant, timeout_at},
+    time::{Instant, sleep_until, timeout_at},
 };
 
 use super::{
@@ -42,13 +42,41 @@ use crate::{
 };
 
 /// Linearizable reads for all strangers together.
-const STRANGERS_READS: UnitRate = UnitRate { per_s: 100, burst: 500 };
+pub(super) const STRANGERS_READS: UnitRate = UnitRate { per_s: 100, burst: 500 };
 /// Concurrent reads of the nearest replica, which may be on another node. More wait for their turn.
 const READS_MAX: usize = 128;
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
+const REFUSALS_EVERY: Duration = Duration::from_millis(25);
+
+/// Waits until a multiple of [`REFUSALS_EVERY`] has passed since a check `began`, so that the time of its refusal does not
+/// reveal who is registered.
+pub(super) async fn delay_refusal(began: Instant) {
+    let periods = began.elapsed().as_millis() / REFUSALS_EVERY.as_millis() + 1;
+    sleep_until(began + REFUSALS_EVERY * u32::try_from(periods).unwrap_or(u32::MAX)).await;
+}
+
+/// Reads for requests that nobody has paid for yet, so their number and their time are limited.
+pub(super) struct NearestReplica {
+    node: Node,
+    reads: Semaphore,
+}
+
+impl NearestReplica {
+    pub(super) fn new(node: Node) -> Self {
+        Self { node, reads: Semaphore::new(READS_MAX) }
+    }
+
+    /// None if no replica answers in time.
+    pub(super) async fn read(&self, query: &Query) -> Option<QueryResult> {
+        let deadline = Instant::now() + READ_TIMEOUT + self.node.round_trip();
+        let _turn = timeout_at(deadline, self.reads.acquire()).await.ok()?.ok()?;
+        // A fault stops the node, which the linearizable read reports.
+        Some(self.node.query_any_replica(query, deadline).await.ok()??.answer)
+    }
+}
 
 pub(super) struct Screening {
-    node: Node,
+    replica: NearestReplica,
     callers: Arc<Budgets<BudgetOwner>>,
     replays: Budgets<(BudgetOwner, Sender)>,
     /// The replays of all signatures that an address has sent first, because one account can make many devices.
@@ -56,7 +84,6 @@ pub(super) struct Screening {
     all_strangers: Arc<Budget>,
     /// Whose each signature is, and the address that sent it first.
     seen: Cache<SignatureId, (BudgetOwner, IpPrefix)>,
-    reads: Semaphore,
     /// Used in place of the key of an unregistered device, so that the check takes as long.
     pub(super) dummy_key: AuthenticationPublic,
 }
@@ -91,13 +118,12 @@ impl Screening {
         );
         let strangers = RateLimit::new("signatures", "unknown signatures have", STRANGERS_READS);
         let screening = Self {
-            node,
+            replica: NearestReplica::new(node),
             callers,
             replays: Budgets::new(Arc::clone(&replays), limits::CALLERS_REMEMBERED_MAX),
             replays_by_address: Budgets::new(Arc::clone(&by_address), limits::ADDRESSES_MAX),
             all_strangers: strangers.budget(),
             seen: Cache::new(limits::SIGNATURES_REMEMBERED_MAX),
-            reads: Semaphore::new(READS_MAX),
             dummy_key: *AuthenticationKeyPair::from_seed(&[0; 32]).public(),
         };
         (screening, [replays, by_address, strangers])
@@ -181,12 +207,8 @@ impl Screening {
     }
 
     async fn key(&self, user: &UserId, device: DeviceId) -> Option<AuthenticationPublic> {
-        let deadline = Instant::now() + READ_TIMEOUT + self.node.round_trip();
-        let _turn = timeout_at(deadline, self.reads.acquire()).await.ok()?.ok()?;
         let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
-        // A fault stops the node, which the linearizable read reports.
-        let read = self.node.query_any_replica(&query, deadline).await.ok()??;
-        let QueryResult::Peek(Some(peeked)) = read.answer else { return None };
+        let QueryResult::Peek(Some(peeked)) = self.replica.read(&query).await? else { return None };
         AuthenticationPublic::from_bytes(&peeked.devices.first()?.authentication_key.0).ok()
     }
 }

@@ -14,18 +14,18 @@ use oncekey_api::{
 };
 use oncekey_raft::Node;
 use oncekey_state_machine::{
-    command::{Credentials, Signer, Token, WriteTag},
+    command::{Caller, Credentials, Signer, Token, WriteTag},
     outcome::Refusal,
 };
 use oncekey_types::{CallerId, DeviceId, NodeId, UserId, limits};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use super::{
     permission::{
         AccountPermission, Action, Authenticated, DevicePermission, ErasePermission, Proof,
         RegisterPermission, RemovePermission, ReportPermission, StoredRegistration,
     },
-    screening::{Screened, Screening},
+    screening::{Screened, Screening, delay_refusal},
     signature::{Expected, SignedRequest, wrong_key},
     tokens::{
         Bearer, BudgetOwner, KeysError, TokenVerifier,
@@ -48,10 +48,6 @@ use crate::{
         rate_limit::{Budgets, RateLimit, RequestBudgets},
     },
 };
-
-/// Refusals that could reveal whether a device is registered are sent at a multiple of this after the
-/// request arrived, so that their timing reveals nothing.
-const REFUSALS_EVERY: Duration = Duration::from_millis(25);
 
 pub(crate) struct Verifier {
     pub(super) tokens: TokenVerifier,
@@ -89,7 +85,7 @@ impl Verifier {
     }
 
     /// Authenticates a signed request, after [`Screening`] has found somebody to pay for that. For a replay, it also
-    /// returns the budgets that pay for the rest. Without a valid token, a refusal is delayed; see [`REFUSALS_EVERY`].
+    /// returns the budgets that pay for the rest. Without a valid token, a refusal is delayed; see [`delay_refusal`].
     pub(super) async fn screen_and_authenticate(
         &self,
         head: &mut Parts,
@@ -116,11 +112,7 @@ impl Verifier {
                 user.or(signer).and_then(|owner| self.screening.remember(&signed, &owner, client));
             }
             (Err(_), Some(_)) => {}
-            (Err(_), None) => {
-                let periods = began.elapsed().as_millis() / REFUSALS_EVERY.as_millis() + 1;
-                let periods = u32::try_from(periods).unwrap_or(u32::MAX);
-                sleep_until(began + REFUSALS_EVERY * periods).await;
-            }
+            (Err(_), None) => delay_refusal(began).await,
         }
         checked
     }
@@ -158,7 +150,7 @@ impl Verifier {
         let user = user.ok_or_else(|| no_user(&self.settings))?;
         // This cannot fail, because a caller's id may be as long as a user's.
         let caller = CallerId::new(user.as_str()).map_err(|_| internal())?;
-        head.extensions.insert(caller);
+        head.extensions.insert(Caller::Named(caller));
         let now = self.node.environment().clock.now().to_seconds();
         let token_left = Some(Duration::from_secs(identity.valid_until.0.saturating_sub(now.0)));
         Ok(Authenticated { budget: Some(budget), digest: None, token_left })

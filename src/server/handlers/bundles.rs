@@ -19,11 +19,12 @@ use oncekey_api::{
 };
 use oncekey_raft::{Committed, SubmitError};
 use oncekey_state_machine::{
-    codec, command,
+    codec,
+    command::{self, Caller},
     outcome::Outcome,
     query::{Query, QueryResult},
 };
-use oncekey_types::{CallerId, DeviceId, PreKeyKind, UserId, limits};
+use oncekey_types::{DeviceId, PreKeyKind, UserId, limits};
 
 use super::many;
 use crate::{
@@ -40,7 +41,7 @@ use crate::{
 pub(crate) async fn fetch(
     State(app): State<Arc<App>>,
     params: Params,
-    Extension(caller): Extension<CallerId>,
+    Extension(caller): Extension<Caller>,
     Idempotency(idempotency_key): Idempotency,
     JsonBody(body): JsonBody<Fetch>,
 ) -> Result<Response, Rejection> {
@@ -65,7 +66,7 @@ pub(crate) async fn fetch(
 /// shard, so some may fail while others succeed.
 pub(crate) async fn fetch_many(
     State(app): State<Arc<App>>,
-    Extension(caller): Extension<CallerId>,
+    Extension(caller): Extension<Caller>,
     Extension(budgets): Extension<RequestBudgets>,
     Idempotency(idempotency_key): Idempotency,
     JsonBody(body): JsonBody<FetchMany>,

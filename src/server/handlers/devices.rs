@@ -14,11 +14,14 @@ use axum::{
 use oncekey_api::{Code, Problem, bundle::Route, convert, device, problem::Extensions};
 use oncekey_raft::Read;
 use oncekey_state_machine::{
-    command::{AddOneTimePreKeys, Command, RemoveDevice, ReplaceSignedPreKey, Token, WriteTag},
+    command::{
+        AddOneTimePreKeys, Command, PutAccessKey, RemoveDevice, ReplaceSignedPreKey, Token,
+        WriteTag,
+    },
     outcome::Outcome,
     query::{Query, QueryResult},
 };
-use oncekey_types::{DeviceId, PreKeyKind, RegistrationId, Seq, UserId};
+use oncekey_types::{DeviceId, HashedAccessKey, PreKeyKind, RegistrationId, Seq, UserId};
 use oncekey_x3dh::Address;
 use tokio::time::Instant;
 
@@ -223,6 +226,32 @@ async fn registered(
     let registered =
         StoredRegistration::read(&app.node, user, device, app.write_deadline()).await?;
     registered.ok_or_else(|| unknown_device(device))
+}
+
+pub(crate) async fn put_access_key(
+    State(app): Shared,
+    request: WriteRequest,
+) -> Result<Response, Rejection> {
+    let write = put_access_key_command(&app, &request).await?;
+    let (route, outcome) = commit(&app, write, &request).await?;
+    let Outcome::AccessKeyPut = outcome else { return Err(internal().into()) };
+    Ok(with_route(&route, StatusCode::NO_CONTENT.into_response()))
+}
+
+pub(crate) async fn put_access_key_command<'a>(
+    app: &'a App,
+    request: &WriteRequest,
+) -> Result<UncheckedWrite<'a>, Problem> {
+    let permission: DevicePermission = request.extension()?;
+    let device::PutAccessKey { version, hash, registration: named } = request.json(app).await?;
+    Ok(UncheckedWrite::new(permission.user.clone(), async move {
+        // The write has no signed keys and no `seq`, so only its registration is checked.
+        let (registration, ()) =
+            check_keys(app, &permission, Seq(0), named, |_| ready(Ok(()))).await?;
+        let DevicePermission { user, device, .. } = permission;
+        let key = HashedAccessKey { version, hash };
+        Ok(Command::PutAccessKey(PutAccessKey { user, device, registration, key }))
+    }))
 }
 
 /// Tells a device which of its keys the server has, from a linearizable read.

@@ -16,12 +16,12 @@ use oncekey_api::{
 use oncekey_raft::{LocalRead, SubmitError};
 use oncekey_state_machine::{
     codec,
-    command::{Command, Erase, PutDeviceList},
-    outcome::{Outcome, TlogProof},
+    command::{Caller, Command, Erase, PutDeviceList},
+    outcome::{Outcome, Refusal, TlogProof},
     query::{Query, QueryResult, TlogQuery},
 };
 use oncekey_tlog::label_of;
-use oncekey_types::{UserId, key::DeviceList, limits};
+use oncekey_types::{AccessKeyHash, UserId, key::DeviceList, limits};
 use tokio::time::timeout_at;
 
 use super::many;
@@ -42,8 +42,13 @@ use crate::{
 pub(crate) async fn user(
     State(app): State<Arc<App>>,
     params: Params,
+    Extension(caller): Extension<Caller>,
 ) -> Result<Routed<user::User>, Rejection> {
-    read(&app, &params.get("user")?).await
+    let shown = match caller {
+        Caller::Named(_) => None,
+        Caller::Nameless(hash) => Some(hash),
+    };
+    read(&app, &params.get("user")?, shown).await
 }
 
 /// Returns the same for several users. Each is read on its own, perhaps in another shard, so some may fail while others
@@ -56,7 +61,7 @@ pub(crate) async fn users(
     many::check_users(body.users.iter(), "")?;
     let _admitted = many::admit(&app, &budgets, body.users.len())?;
     let reads = body.users.into_iter().map(async |user| {
-        let outcome = match read(&app, &user).await {
+        let outcome = match read(&app, &user, None).await {
             Ok(Routed(_, found)) => ReadOutcome::Found(Box::new(found)),
             Err(Rejection(problem)) => {
                 // The request as a whole succeeds, so admission will not count this failure.
@@ -84,8 +89,18 @@ pub(crate) async fn users(
     Ok(json_response(app.json.run(bytes, encode).await?))
 }
 
-async fn read(app: &App, user: &UserId) -> Result<Routed<user::User>, Rejection> {
+/// Reads `user`. For a nameless caller, `shown` is the hash of its access key. Admission may have found that at a replica
+/// that lags, so it is compared again with the state that answers.
+async fn read(
+    app: &App,
+    user: &UserId,
+    shown: Option<AccessKeyHash>,
+) -> Result<Routed<user::User>, Rejection> {
     let query = Query::User { user: user.clone() };
+    let is_shut_out = |answer: &QueryResult| match answer {
+        QueryResult::User(Some(view)) => shown.is_some() && view.access_key != shown,
+        _ => shown.is_some(),
+    };
     let (read, proof) = (app.node.query(&query, app.write_deadline()), proof(app, user));
     // The log may be in another shard. If that one is down, the user is returned without a proof.
     let (read, proof) = match select(pin!(read), pin!(proof)).await {
@@ -100,8 +115,10 @@ async fn read(app: &App, user: &UserId) -> Result<Routed<user::User>, Rejection>
         Ok(read) => (app.route(read.shard, Some(read.leader), Some(read.index)), read.answer, None),
         Err(error @ SubmitError::NoQuorum { .. }) => {
             let read = app.node.query_any_replica(&query, app.nearby_deadline()).await;
-            // A replica that lags may not know the user yet.
-            let knows = |read: &LocalRead| !matches!(read.answer, QueryResult::User(None));
+            // A replica that lags may not know the user or the access key yet.
+            let knows = |read: &LocalRead| {
+                !matches!(read.answer, QueryResult::User(None)) && !is_shut_out(&read.answer)
+            };
             let Some(read) = read.map_err(SubmitError::Fault)?.filter(knows) else {
                 return Err(error.into());
             };
@@ -110,6 +127,9 @@ async fn read(app: &App, user: &UserId) -> Result<Routed<user::User>, Rejection>
         }
         Err(error) => return Err(error.into()),
     };
+    if is_shut_out(&answer) {
+        return Err(Refusal::WrongAccessKey.into());
+    }
     let QueryResult::User(view) = answer else { return Err(internal().into()) };
     let detail = "the user has no registered device and no device list";
     let view = view.ok_or_else(|| Problem::new(Code::UnknownUser, detail))?;

@@ -182,6 +182,7 @@ pub(crate) fn to_refusal(problem: Problem) -> Box<RequestRefusal> {
         highest: _,
         signed_prekey: _,
         seq: _,
+        access_key_version: _,
         expected: _,
         epoch: _,
         count: _,

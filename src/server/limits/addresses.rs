@@ -34,9 +34,10 @@ pub(crate) struct ClientAddress {
     budgets: Option<Arc<AddressBudgets>>,
 }
 
-/// The budgets of one address. They are separate, so that strangers spend nothing that its callers need.
+/// The budgets of one address. They are separate, so that none of these groups spends what another one needs.
 struct AddressBudgets {
     callers: Arc<Budget>,
+    nameless: Arc<Budget>,
     strangers: Strangers,
 }
 
@@ -50,6 +51,11 @@ impl ClientAddress {
         self.budgets.as_ref().map(|budgets| Arc::clone(&budgets.callers))
     }
 
+    /// The budget of all requests with a valid access key from there.
+    pub(crate) fn nameless(&self) -> Option<Arc<Budget>> {
+        self.budgets.as_ref().map(|budgets| Arc::clone(&budgets.nameless))
+    }
+
     /// The budget of all other requests from there.
     pub(crate) fn strangers(&self) -> Option<Arc<Budget>> {
         self.budgets.as_ref().map(|budgets| Arc::clone(&budgets.strangers.budget))
@@ -60,6 +66,7 @@ impl ClientAddress {
 pub(crate) struct Addresses {
     limits: AddressLimits,
     callers: Arc<RateLimit>,
+    nameless: Arc<RateLimit>,
     strangers: Arc<RateLimit>,
     budgets: Cache<IpPrefix, Arc<AddressBudgets>>,
 }
@@ -67,7 +74,9 @@ pub(crate) struct Addresses {
 impl Addresses {
     pub(crate) fn new(limits: AddressLimits) -> Self {
         let strangers = "requests without valid credentials from the client's address have";
+        let nameless = "requests with access keys from the client's address have";
         Self {
+            nameless: RateLimit::new("address_nameless", nameless, limits.units.small()),
             callers: RateLimit::new("address", "the client's address has", limits.units),
             strangers: RateLimit::new("strangers", strangers, limits.units.small()),
             budgets: Cache::new(limits::ADDRESSES_MAX),
@@ -75,8 +84,8 @@ impl Addresses {
         }
     }
 
-    pub(crate) fn limits(&self) -> [Arc<RateLimit>; 2] {
-        [&self.callers, &self.strangers].map(Arc::clone)
+    pub(crate) fn limits(&self) -> [Arc<RateLimit>; 3] {
+        [&self.callers, &self.nameless, &self.strangers].map(Arc::clone)
     }
 
     /// The number of connections that `address` may have open. A proxy has no limit, because it carries many clients.
@@ -105,7 +114,8 @@ impl Addresses {
         }
         let Ok(budgets) = self.budgets.get_or_insert_with(&client.prefix, || {
             let (callers, strangers) = (self.callers.budget(), Strangers::new(&self.strangers));
-            Ok::<_, Infallible>(Arc::new(AddressBudgets { callers, strangers }))
+            let nameless = self.nameless.budget();
+            Ok::<_, Infallible>(Arc::new(AddressBudgets { callers, nameless, strangers }))
         });
         client.budgets = Some(budgets);
     }

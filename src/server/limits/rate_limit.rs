@@ -87,8 +87,10 @@ impl RateLimit {
     /// The setting from which the rate follows, unless it is fixed.
     fn setting(&self) -> Option<&'static str> {
         match self.name {
-            "address" | "strangers" => Some("http.address_units_per_s"),
-            "caller" | "replays" | "address_replays" => Some("http.caller_units_per_s"),
+            "address" | "address_nameless" | "strangers" => Some("http.address_units_per_s"),
+            "caller" | "access_key" | "replays" | "address_replays" => {
+                Some("http.caller_units_per_s")
+            }
             _ => None,
         }
     }
@@ -159,7 +161,7 @@ impl Budget {
     }
 
     /// Counts `requests` more as concurrent, unless there are `max` already.
-    fn begin(self: &Arc<Self>, requests: usize, max: usize) -> Result<Active, Problem> {
+    pub(crate) fn begin(self: &Arc<Self>, requests: usize, max: usize) -> Result<Active, Problem> {
         let add = |active| (active < max).then_some(active + requests);
         match self.active.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) {
             Ok(_) => Ok(Active(Arc::clone(self), requests)),

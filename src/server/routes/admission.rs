@@ -7,6 +7,7 @@
 //! |---|---|
 //! | with a token, or with a signature that is new | the caller's, and that of the callers at its address |
 //! | with a signature that this node has seen before | see [`screening`](crate::auth::screening) |
+//! | with a valid access key | that of all its holders, and that of the nameless requests at its address |
 //! | public, or refused before its handler | that of the [strangers](crate::limits::strangers) at its address |
 //! | the health check of a load balancer | none, or strangers behind it could make every node look unhealthy |
 //! | the preflight of a browser | none, or strangers could stop every browser at their address |
@@ -24,7 +25,7 @@ use axum::{
 };
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
-use oncekey_api::{Code, Problem};
+use oncekey_api::{Code, Problem, header};
 use tokio::{
     runtime::Handle,
     sync::OwnedSemaphorePermit,
@@ -61,8 +62,9 @@ struct Admitted {
     _in_use: Option<InUse>,
 }
 
-/// What a caller's request holds while it is served: one of the caller's concurrent requests, and one of the node's.
-type Permits = (Option<Active>, OwnedSemaphorePermit);
+/// What a caller's request holds while it is served: one of the caller's concurrent requests, one of those of all nameless
+/// callers if it is one, and one of the node's.
+type Permits = ([Option<Active>; 2], OwnedSemaphorePermit);
 
 /// Answers `request` with `handler`, if it is admitted. There is no `operation` for an unknown path or method.
 pub(crate) async fn serve(
@@ -136,6 +138,9 @@ async fn admit(
     operation.query.check(&head.uri)?;
     app.check_restored()?;
     let Some(action) = Action::of(operation.access, head).await? else { return stranger() };
+    if head.headers.contains_key(header::ACCESS_KEY) {
+        return admit_nameless(app, client, operation, head, body).await;
+    }
     let (authenticated, replay) =
         app.authenticator.screen_and_authenticate(head, action, client).await?;
     // Anyone may have sent a replay, so it does not keep its connection from being replaced.
@@ -148,8 +153,33 @@ async fn admit(
     let active = budgets.begin(app.http.caller_active_max())?;
     budgets.spend(1)?;
     let body = read_body(app, operation, head, body, &authenticated, &budgets).await?;
-    let permit = Arc::clone(&app.request_permits).try_acquire_owned().map_err(|_| overloaded())?;
-    Ok(Admitted { body, budgets, permits: Some((active, permit)), _in_use: in_use })
+    Ok(Admitted { body, budgets, permits: Some(([active, None], permit(app)?)), _in_use: in_use })
+}
+
+/// Does the same for a request with an access key.
+async fn admit_nameless(
+    app: &App,
+    client: &ClientAddress,
+    operation: &Operation,
+    head: &mut Parts,
+    body: &mut Body,
+) -> Result<Admitted, Rejection> {
+    if !operation.takes_access_key {
+        let detail =
+            "only the read and the fetch of one user take an access key; send a token instead";
+        return Err(Problem::new(Code::MalformedHeader, detail).into());
+    }
+    let budgets = app.access_keys.authenticate(head, client).await?;
+    let in_use = client.connection.as_ref().map(Connection::begin);
+    let active = budgets.begin(app.http.caller_active_max())?;
+    budgets.spend(1)?;
+    let body = read_body(app, operation, head, body, &Authenticated::default(), &budgets).await?;
+    let permits = Some(([active, Some(app.access_keys.begin()?)], permit(app)?));
+    Ok(Admitted { body, budgets, permits, _in_use: in_use })
+}
+
+fn permit(app: &App) -> Result<OwnedSemaphorePermit, Problem> {
+    Arc::clone(&app.request_permits).try_acquire_owned().map_err(|_| overloaded())
 }
 
 /// Reads the body, if the operation takes one, and charges it.

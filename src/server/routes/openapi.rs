@@ -67,6 +67,7 @@ const SIGNATURE_CODES: &[Code] =
     &[SignatureMissing, RequestSignatureInvalid, SignatureExpired, MalformedHeader];
 
 const TOKEN: &str = "token";
+const ACCESS_KEY: &str = "access_key";
 const OPERATOR_TOKEN: &str = "operator_token";
 /// The three headers of a signature (RFC 9421). OpenAPI has no scheme for it, so each is described as a
 /// key in a header.
@@ -128,9 +129,14 @@ fn components() -> Components {
          that.",
     );
     let operator = bearer("The same with the scope of operators.");
+    let access_key = ApiKeyValue::with_description(
+        header::ACCESS_KEY,
+        "The access key of the user in the path: 16 bytes in base64url. Send no other credentials with it.",
+    );
     let components = ComponentsBuilder::new()
         .schemas_from_iter(schemas)
         .security_scheme(TOKEN, user)
+        .security_scheme(ACCESS_KEY, SecurityScheme::ApiKey(ApiKey::Header(access_key)))
         .security_scheme(OPERATOR_TOKEN, operator);
     let signature = SIGNATURE.into_iter();
     let components = signature.fold(components, |components, (name, field, description)| {
@@ -145,7 +151,11 @@ fn described(operation: &Operation, required: RequiredAuth) -> OperationBuilder 
         true => (OPERATORS, required.operators),
         false => (CLIENTS, required.clients),
     };
-    let (mut securities, auth_codes) = authentication(operation.access);
+    let (mut securities, mut auth_codes) = authentication(operation.access);
+    if operation.takes_access_key {
+        securities.push(SecurityRequirement::new(ACCESS_KEY, [""; 0]));
+        auth_codes.push(AccessKeyInvalid);
+    }
     if !is_required && !securities.is_empty() {
         securities.insert(0, SecurityRequirement::default());
     }

@@ -73,6 +73,8 @@ pub(crate) struct Operation {
     pub(crate) handler: Handler,
     pub(crate) summary: &'static str,
     pub(crate) access: Access,
+    /// Whether the access key of the user in the path is enough, too.
+    pub(crate) takes_access_key: bool,
     /// What a leader on another node calls in place of the handler; none if the request is never forwarded.
     pub(crate) to_command: Option<ToCommand>,
     pub(crate) query: QueryParams,
@@ -125,6 +127,7 @@ const fn operation(
         handler,
         summary: "",
         access: Access::Operator,
+        takes_access_key: false,
         to_command: None,
         query: QueryParams::None,
         request: None,
@@ -152,6 +155,11 @@ impl Operation {
     /// Says who may call the operation.
     const fn by(self, access: Access) -> Self {
         Self { access, ..self }
+    }
+
+    /// Lets the holders of the user's access key call it without a name.
+    const fn or_nameless(self) -> Self {
+        Self { takes_access_key: true, ..self }
     }
 
     /// Gives it a summary for the OpenAPI description.
@@ -215,6 +223,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Get, path::USER, "user", handler!(users::user))
         .does("The devices of a user and its device list. Takes no key.")
         .by(Access::ReadUser)
+        .or_nameless()
         .replies(Routed(json::<user::User>))
         .or(&[&[UnknownUser]]),
     operation(Delete, path::USER, "erase", handler!(users::erase))
@@ -281,6 +290,13 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .query(QueryParams::PreKeyKind)
         .replies(Routed(json::<device::Status>))
         .or(&[&[UnknownUser, UnknownDevice]]),
+    operation(Put, path::ACCESS_KEY, "put_access_key", handler!(devices::put_access_key))
+        .does("Set or replace the access key of the device's user, with which contacts ask without a name.")
+        .by(Access::Device)
+        .forwarded(Write(boxed!(devices::put_access_key_command)))
+        .takes(json::<device::PutAccessKey>)
+        .replies(RoutedEmpty)
+        .or(&[&[UnknownUser, UnknownDevice, RegistrationChanged, DeviceNotListed, StaleAccessKey, LimitExceeded]]),
     operation(Put, path::DEVICE_LIST, "put_device_list", handler!(users::put_device_list))
         .does("Store the next signed device list of a user.")
         .by(Access::DeviceList)
@@ -291,6 +307,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Post, path::USER_BUNDLES, "fetch", handler!(bundles::fetch))
         .does("A bundle for each device of a user, each with a one-time prekey.")
         .by(Access::Fetch)
+        .or_nameless()
         .takes(json::<bundle::Fetch>)
         .replies(Routed(json::<bundle::Fetched>))
         .or(&[&[

@@ -20,7 +20,9 @@ use crate::{
 impl<S: StateRead> Machine<'_, S> {
     pub(super) fn fetch(&mut self, command: &Fetch) -> Result<Outcome, CommandError> {
         check::fetch(command)?;
-        // The idempotency record is checked before the account. Whatever has become of the devices, a retry is neither
+        // A caller who was shut out gets nothing, not even an earlier answer.
+        self.check_access_key(command)?;
+        // The idempotency record is checked before the devices. Whatever has become of them, a retry is neither
         // refused nor carried out again.
         let tags = IdempotencyTags::of(command);
         match self.taken_before(command, &tags)? {
@@ -117,8 +119,8 @@ impl<S: StateRead> Machine<'_, S> {
             let (device, registration) = (entry.device, entry.registration);
             // The sender would refuse a bundle that lacks a required key, and the other keys in it would be lost.
             let mut required = command.kinds.iter().filter(|kind| command.requires(**kind));
-            let is_of_no_use = required.any(|kind| self.offer(entry, *kind).is_err());
-            let pop = |&kind: &PreKeyKind| match self.offer(entry, kind) {
+            let is_of_no_use = required.any(|kind| self.offer(command, entry, *kind).is_err());
+            let pop = |&kind: &PreKeyKind| match self.offer(command, entry, kind) {
                 Err(result) => (kind, result),
                 Ok(_) if is_of_no_use => (kind, OneTimePreKeyResult::Withheld),
                 Ok(full_at) => {
@@ -143,13 +145,14 @@ impl<S: StateRead> Machine<'_, S> {
     /// When the bucket of a pool is full again after its next key, or why the pool gives none.
     fn offer(
         &self,
+        command: &Fetch,
         entry: &DeviceEntry,
         kind: PreKeyKind,
     ) -> Result<TimestampMs, OneTimePreKeyResult<u64>> {
         let pool = entry.pool(kind).filter(|pool| pool.count() > 0);
         let pool = pool.filter(|_| entry.serves(kind, self.wall.to_seconds()));
         let pool = pool.ok_or(OneTimePreKeyResult::Exhausted)?;
-        self.pool_full_at(pool).ok_or(OneTimePreKeyResult::Withheld)
+        self.pool_full_at(pool, &command.caller).ok_or(OneTimePreKeyResult::Withheld)
     }
 }
 

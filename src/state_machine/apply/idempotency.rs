@@ -11,7 +11,7 @@ use oncekey_types::{
 use super::{CommandError, Machine, Observation, overlay::Overlay};
 use crate::{
     ApplyFault,
-    command::Fetch,
+    command::{Caller, Fetch},
     digest::{self, IdempotencyTag},
     outcome::{Bundle, Fetched, OneTimePreKeyResult, Refusal},
     record::{
@@ -44,7 +44,11 @@ pub(super) struct IdempotencyTags {
 
 impl IdempotencyTags {
     pub(super) fn of(command: &Fetch) -> Self {
-        let tag = |user| digest::idempotency(&command.caller, &command.idempotency_key, user);
+        let key = &command.idempotency_key;
+        let tag = |user| match &command.caller {
+            Caller::Named(caller) => digest::idempotency(caller, key, user),
+            Caller::Nameless(_) => digest::nameless_idempotency(&command.user, key),
+        };
         Self { alone: tag(None), one_of_many: tag(Some(&command.user)) }
     }
 

@@ -8,6 +8,11 @@
 //! Each pool has a bucket, too. The fewer keys are left, the more tokens the next one costs: callers get
 //! three quarters of a pool at once, and the rest lasts until the device is back. A device that is online is
 //! asked to refill [before that](crate::outcome::low_watermark).
+//!
+//! Nameless callers cannot be told apart, so one of them may take all that they get together. They share one bucket with
+//! half the capacity and half the rate of the user's, and pay the user's bucket, too. They get keys only from the upper
+//! half of a pool, which costs less than half of its tokens. That half ends at the low watermark: with a smaller share,
+//! a pool that only they use would never be refilled.
 
 use core::{mem, time::Duration};
 
@@ -16,7 +21,7 @@ use oncekey_types::{TimestampMs, UserId};
 use super::Machine;
 use crate::{
     ApplyFault,
-    command::{BucketPolicy, Fetch},
+    command::{BucketPolicy, Caller, Fetch},
     digest,
     record::{
         CorruptRecord, Kind, Value as _,
@@ -42,7 +47,13 @@ const SMALL_POOL: u32 = 8;
 /// The buckets after taking one token each; `None` where there is no limit.
 pub(super) struct Charge {
     caller: Option<CallerBucket>,
+    nameless: Option<TimestampMs>,
     target: Option<TimestampMs>,
+}
+
+/// How many keys of a pool are kept for named callers, after an upload has `filled` it with so many.
+pub(super) fn reserved(filled: u32) -> u32 {
+    (filled / 2).max(1)
 }
 
 impl<S: StateRead> Machine<'_, S> {
@@ -53,15 +64,25 @@ impl<S: StateRead> Machine<'_, S> {
         account: &Account,
     ) -> Result<Option<Charge>, ApplyFault> {
         let (now, policy) = (self.now(), self.policy);
-        let mut charge = Charge { caller: None, target: None };
+        let mut charge = Charge { caller: None, nameless: None, target: None };
         if is_enabled(policy.per_target) {
-            let Some(full_at) = take_token(account.full_at, policy.per_target, now) else {
+            let Some(full_at) = take_tokens(account.full_at, 1, policy.per_target, now) else {
                 return Ok(None);
             };
             charge.target = Some(full_at);
+            if let Caller::Nameless(_) = command.caller {
+                let Some(full_at) =
+                    take_tokens(account.nameless_full_at, 2, policy.per_target, now)
+                else {
+                    return Ok(None);
+                };
+                charge.nameless = Some(full_at);
+            }
         }
-        if is_enabled(policy.per_caller) {
-            let caller = digest::caller(&command.user, &command.caller);
+        if let Caller::Named(caller) = &command.caller
+            && is_enabled(policy.per_caller)
+        {
+            let caller = digest::caller(&command.user, caller);
             let bucket = match account.callers.find(caller) {
                 Some(bucket) => Some(bucket),
                 None => {
@@ -70,7 +91,7 @@ impl<S: StateRead> Machine<'_, S> {
                 }
             };
             let full_at = bucket.map_or(now, |bucket| bucket.full_at);
-            let Some(full_at) = take_token(full_at, policy.per_caller, now) else {
+            let Some(full_at) = take_tokens(full_at, 1, policy.per_caller, now) else {
                 return Ok(None);
             };
             charge.caller = Some(CallerBucket { caller, full_at });
@@ -92,10 +113,14 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(overflow.ok_or_else(|| missing(Kind::CallerOverflow))?)
     }
 
-    /// When the bucket of a pool is full again after one key more; `None` when it has too few tokens.
-    pub(super) fn pool_full_at(&self, pool: &Cursor) -> Option<TimestampMs> {
+    /// When the bucket of a pool is full again after one key more; `None` when it has too few tokens, or the key is not
+    /// for this `caller`.
+    pub(super) fn pool_full_at(&self, pool: &Cursor, caller: &Caller) -> Option<TimestampMs> {
         if !is_enabled(self.policy.per_target) {
             return Some(pool.full_at);
+        }
+        if matches!(caller, Caller::Nameless(_)) && pool.count() <= pool.reserved {
+            return None;
         }
         let cost = POOL_REFILL_MS / u64::from(pool.count().max(SMALL_POOL));
         take(pool.full_at, cost, POOL_CAPACITY_MS, self.now())
@@ -114,9 +139,12 @@ impl<S: StateRead> Machine<'_, S> {
         account: &mut Account,
         charge: &Charge,
     ) -> Result<(), ApplyFault> {
-        let (Charge { caller, target }, now) = (charge, self.now());
+        let (Charge { caller, nameless, target }, now) = (charge, self.now());
         if let Some(full_at) = *target {
             account.full_at = full_at;
+        }
+        if let Some(full_at) = *nameless {
+            account.nameless_full_at = full_at;
         }
         if let Some(bucket) = *caller {
             account.callers.put(bucket, now);
@@ -147,9 +175,14 @@ fn is_enabled(policy: BucketPolicy) -> bool {
     policy.capacity > 0 && policy.refill_ms > 0
 }
 
-fn take_token(full_at: TimestampMs, policy: BucketPolicy, now: TimestampMs) -> Option<TimestampMs> {
+fn take_tokens(
+    full_at: TimestampMs,
+    tokens: u64,
+    policy: BucketPolicy,
+    now: TimestampMs,
+) -> Option<TimestampMs> {
     let capacity_ms = policy.refill_ms.saturating_mul(u64::from(policy.capacity));
-    take(full_at, policy.refill_ms, capacity_ms, now)
+    take(full_at, policy.refill_ms.saturating_mul(tokens), capacity_ms, now)
 }
 
 /// When the bucket is full again after taking tokens that refill in `cost_ms`; `None` when it has too few.

@@ -16,7 +16,8 @@
 //!   pops nothing. Expired keys are deleted instead.
 //!   What it took is stored for retries, until that expires or
 //!   [`IDEMPOTENT_FETCHES_PER_SHARD_MAX`] newer fetches exist. Refusals are not stored. Until then a
-//!   retry takes no key and is not refused, whatever has changed in the account.
+//!   retry takes no key and is not refused, whatever has changed in the account, except for its access key.
+//! - **Access keys.** See `access_key`.
 //! - **Rate limits.** A fetch is charged to the limit of the target user, to that of (target, caller),
 //!   and to that of each pool (see `limit`). Over a limit, it returns the bundles without one-time
 //!   prekeys. When all pools are empty, it is not charged.
@@ -39,6 +40,7 @@
 //!
 //! The server has verified the tokens and signatures of requests before.
 
+mod access_key;
 mod check;
 mod erase;
 mod fetch;
@@ -268,6 +270,7 @@ impl<S: StateRead> Machine<'_, S> {
             Command::Release(command) => self.release(*command),
             Command::Import(command) => self.import(command),
             Command::Erase(command) => self.erase(command),
+            Command::PutAccessKey(command) => self.put_access_key(command),
         }
     }
 

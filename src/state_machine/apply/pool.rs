@@ -65,6 +65,7 @@ impl<S: StateRead> Machine<'_, S> {
             rest = later;
         }
         cursor.full_at = TimestampMs(0);
+        cursor.reserved = super::limit::reserved(cursor.count());
         history.ids.insert(keys.iter().map(|key| key.id));
         history.last_id = Some(last.id);
         history.filled = cursor.count();

@@ -291,6 +291,10 @@ impl<S: StateRead> Machine<'_, S> {
             account.authentication = None;
             self.delete_list(user, &mut account);
         }
+        if !account.is_known() {
+            // The next device may be somebody else's, who must not inherit the contacts.
+            account.access_key = None;
+        }
         self.records.write(&AccountKey(user), &account);
         Ok(Outcome::DeviceRemoved)
     }

@@ -16,8 +16,9 @@
 //! - **Objections.** A listed device can remove any device that is about to start over, even a listed one.
 //!   That needs no token, because whoever has taken over the user's login may have ended all sessions.
 //!
-//! A write of prekeys has no credentials here. It names the registration that the server has checked it for,
-//! and the authentication key of a registration never changes.
+//! A write of prekeys or of the access key has no credentials here. It names the registration that the server has
+//! checked it for, and the authentication key of a registration never changes. If the user has a device list, only a
+//! listed device may put the access key.
 
 use oncekey_types::UserId;
 

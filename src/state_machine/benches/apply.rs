@@ -9,7 +9,7 @@ use std::time::Duration;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use oncekey_state_machine::{
     IdempotencyIndex, apply_next,
-    command::{Batch, Command, Fetch, Policy, Register},
+    command::{Batch, Caller, Command, Fetch, Policy, Register},
     outcome::Outcome,
     state::{ReadFault, StateRead},
 };
@@ -128,7 +128,9 @@ fn fetch(number: u32) -> Command {
         user: user_id(number),
         devices: None,
         kinds: vec![PreKeyKind::X25519],
-        caller: CallerId::new(format!("caller-{}", number % FETCHES / USERS)).unwrap(),
+        caller: Caller::Named(
+            CallerId::new(format!("caller-{}", number % FETCHES / USERS)).unwrap(),
+        ),
         idempotency_key: IdempotencyKey::new(format!("request-{number}")).unwrap(),
         is_one_of_many: false,
         require_one_time_prekey: false,

@@ -7,7 +7,8 @@
 //! An account outlasts its devices, so that registration ids never repeat. Only an erasure deletes it.
 
 use oncekey_types::{
-    ByteString, DeviceId, PreKeyKind, RegistrationId, Seq, TimestampMs, UnixSeconds, UserId,
+    AccessKeyHash, ByteString, DeviceId, HashedAccessKey, PreKeyKind, RegistrationId, Seq,
+    TimestampMs, UnixSeconds, UserId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +41,10 @@ pub(crate) struct Account {
     pub(crate) lists_full_at: TimestampMs,
     /// The log time at which the user's own bucket is full again.
     pub(crate) full_at: TimestampMs,
+    /// The same for the bucket of all nameless callers. It outlasts a replacement of the access key.
+    pub(crate) nameless_full_at: TimestampMs,
+    /// Only a [known](Self::is_known) user has one.
+    pub(crate) access_key: Option<HashedAccessKey>,
     /// The callers' buckets that have not moved to the overflow record yet.
     #[serde(with = "oncekey_types::octets")]
     pub(crate) callers: CallerBuckets,
@@ -110,6 +115,15 @@ impl DeviceEntry {
 }
 
 impl Account {
+    /// Whether the user has a device or a device list. Otherwise a read reports the user as unknown.
+    pub(crate) fn is_known(&self) -> bool {
+        !self.devices.is_empty() || self.list.is_some()
+    }
+
+    pub(crate) fn access_key_hash(&self) -> Option<AccessKeyHash> {
+        self.access_key.map(|key| key.hash)
+    }
+
     /// The position of `device`, or the position at which to insert it.
     pub(crate) fn place(&self, device: DeviceId) -> Result<usize, usize> {
         self.devices.binary_search_by_key(&device, |entry| entry.device)
@@ -156,6 +170,8 @@ impl Default for Account {
             start_over: None,
             lists_full_at: TimestampMs(0),
             full_at: TimestampMs(0),
+            nameless_full_at: TimestampMs(0),
+            access_key: None,
             callers: CallerBuckets::default(),
             overflow_full_at: None,
         }

@@ -41,11 +41,13 @@ pub(crate) struct Cursor {
     pub(crate) tail: u64,
     /// The log time at which the bucket that limits fetches from this pool is full again. An upload fills it.
     pub(crate) full_at: TimestampMs,
+    /// The last so many keys go only to named callers. An upload sets it; see `apply::limit`.
+    pub(crate) reserved: u32,
 }
 
 impl Cursor {
     pub(crate) fn empty(kind: PreKeyKind) -> Self {
-        Self { kind, head: 0, tail: 0, full_at: TimestampMs(0) }
+        Self { kind, head: 0, tail: 0, full_at: TimestampMs(0), reserved: 0 }
     }
 
     /// Keys in the pool.

@@ -2,7 +2,9 @@
 //!
 //! `status` reads what the servers have, `write` changes the device's keys, and `devices` changes the list. `maintain`
 //! refills and rotates keys when that is due, `background` runs it regularly, and `report` reports failed handshakes.
+//! `access_key` sets the key with which contacts ask about the user without a name.
 
+mod access_key;
 mod background;
 mod devices;
 mod error;

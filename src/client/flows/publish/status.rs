@@ -117,9 +117,10 @@ impl<T: Transport> Client<T> {
         let facts = |(status, missing): &(Status, Result<u64, _>)| {
             let Pool { count, signed_prekey, highest_accepted, .. } = status.pool;
             let is_low = self.effective_plan(&status.pool).missing(count) > 0;
-            let Status { epoch, seq, registration, start_over, .. } = *status;
+            let Status { epoch, seq, registration, start_over, access_key, .. } = *status;
+            let of_user = (start_over, access_key);
             let missing = missing.as_ref().ok().copied();
-            (epoch, seq, registration, start_over, signed_prekey, highest_accepted, is_low, missing)
+            (epoch, seq, registration, of_user, signed_prekey, highest_accepted, is_low, missing)
         };
         let is_expected = |(status, missing): &_| fits(&state, status) && matches!(missing, Ok(0));
         let is_same = |one: &_, two: &_| facts(one) == facts(two);

@@ -1,6 +1,6 @@
 //! The servers were lost, and others made from a backup take their place.
 
-use oncekey_types::{DeviceId, Epoch, limits};
+use oncekey_types::{AccessKey, DeviceId, Epoch, HashedAccessKey, limits};
 
 use super::*;
 use crate::{
@@ -154,4 +154,27 @@ async fn a_device_makes_keys_for_the_current_epoch_of_its_servers() {
         bob.rotate().await.unwrap();
         assert_eq!(bob.state().await.unwrap().epoch, epoch);
     }
+}
+
+#[tokio::test]
+async fn the_status_shows_that_a_restore_has_brought_back_a_replaced_access_key() {
+    let (world, _, bob) = alice_and_bob().await;
+    let [old, new] = [1, 2].map(|number| AccessKey::from_bytes([number; 16]));
+    let stored = async || bob.status().await.unwrap().server.access_key;
+    bob.put_access_key(&old, 1).await.unwrap();
+    world.server.back_up();
+    bob.put_access_key(&new, 2).await.unwrap();
+    let stale = bob.put_access_key(&old, 1).await.unwrap_err();
+    assert_eq!(stale.refusal().unwrap().extensions.access_key_version, Some(2));
+
+    world.server.restore(EPOCH);
+    assert_eq!(
+        stored().await,
+        Some(HashedAccessKey { version: 1, hash: old.hash_for(bob.user()) })
+    );
+    bob.put_access_key(&new, 2).await.unwrap();
+    assert_eq!(
+        stored().await,
+        Some(HashedAccessKey { version: 2, hash: new.hash_for(bob.user()) })
+    );
 }

@@ -20,6 +20,7 @@ use super::Tls;
 use super::{
     Config, Connector, Dial, Endpoint, Measurements,
     epochs::Epochs,
+    nameless::NamelessPools,
     nodes::Nodes,
     pool::{self, ConnectionPool},
 };
@@ -39,12 +40,13 @@ const BUSY_AFTER_CALLS: usize = 16;
 #[derive(Clone, Debug)]
 pub struct HttpTransport {
     pub(super) config: Arc<Config>,
-    pub(super) shared: Arc<Shared>,
+    shared: Arc<Shared>,
 }
 
 #[derive(Debug)]
-pub(super) struct Shared {
-    pub(super) pool: ConnectionPool,
+struct Shared {
+    pool: Arc<ConnectionPool>,
+    nameless: NamelessPools,
     nodes: Arc<Nodes>,
     calls: AtomicUsize,
     epochs: Epochs,
@@ -72,7 +74,8 @@ impl HttpTransport {
 
     fn over(config: Config, connector: Connector) -> Self {
         let shared = Shared {
-            pool: ConnectionPool::new(connector),
+            nameless: NamelessPools::new(&connector),
+            pool: Arc::new(ConnectionPool::new(connector)),
             nodes: Arc::default(),
             calls: AtomicUsize::default(),
             epochs: Epochs::default(),
@@ -114,16 +117,25 @@ impl HttpTransport {
         self.ranked(call).into_iter().cycle()
     }
 
+    /// The connections that may carry `call`.
+    pub(super) fn pool(&self, call: &Call) -> Arc<ConnectionPool> {
+        match &call.credentials {
+            Credentials::Token | Credentials::Signature(_) => Arc::clone(&self.shared.pool),
+            Credentials::AccessKey(key) => self.shared.nameless.of(key),
+        }
+    }
+
     /// Probes the silent nodes in the background. A client that asks for second opinions or is busy measures distances,
-    /// too.
-    fn probe(&self, purpose: Purpose) {
+    /// too. Probes use the connections of `call`, or a nameless call would cause traffic on named ones at the same time.
+    fn probe(&self, call: &Call, purpose: Purpose) {
         let (Config { endpoints, attempt_timeout, .. }, shared) = (&*self.config, &self.shared);
         if self.config.ask_others && endpoints.len() > 1 {
             let is_busy = shared.calls.fetch_add(1, Ordering::Relaxed) >= BUSY_AFTER_CALLS;
             let measures =
                 (purpose == Purpose::SecondOpinion || is_busy) && self.config.nearest_first;
+            let pool = self.pool(call);
             for endpoint in endpoints {
-                shared.nodes.probe(&shared.pool, endpoint, measures, *attempt_timeout);
+                shared.nodes.probe(&pool, endpoint, measures, *attempt_timeout);
             }
         }
     }
@@ -141,8 +153,9 @@ impl HttpTransport {
         }
         let request = pool::request(endpoint, call, self.sender(call).await?, later)?;
         let (shared, node) = (Arc::clone(&self.shared), endpoint.clone());
+        let pool = self.pool(call);
         let sent = async move {
-            let reply = timeout_at(until, shared.pool.send(request)).await;
+            let reply = timeout_at(until, pool.send(request)).await;
             let reply = reply.unwrap_or(Err(AttemptFailure::Timeout));
             match reply {
                 Ok(_) => shared.nodes.note_reply(&node),
@@ -167,11 +180,18 @@ impl HttpTransport {
         Ok(Response { reply: decode_reply(status, &body)?, route, attempts: Attempts::default() })
     }
 
-    /// The header that says who sends a call. None when there is no token, and the signature of the device is enough.
+    /// The header that says who sends a call, or has its access key. None when there is no token, and the signature of the
+    /// device is enough.
     pub(super) async fn sender(
         &self,
         call: &Call,
     ) -> Result<Option<(HeaderName, HeaderValue)>, AttemptFailure> {
+        if let Credentials::AccessKey(key) = &call.credentials {
+            let mut value =
+                HeaderValue::try_from(key.to_text()).map_err(|_| AttemptFailure::Connect)?;
+            value.set_sensitive(true);
+            return Ok(Some((HeaderName::from_static(header::ACCESS_KEY), value)));
+        }
         let Some(tokens) = &self.config.tokens else {
             let name = HeaderName::from_static(header::CALLER);
             return Ok(Some((name, self.config.caller.clone())));
@@ -182,7 +202,7 @@ impl HttpTransport {
                 Ok(Some((AUTHORIZATION, bearer)))
             }
             (Err(_), Credentials::Signature(_)) => Ok(None),
-            (Err(error), Credentials::Token) => Err(AttemptFailure::NoToken(error)),
+            (Err(error), _) => Err(AttemptFailure::NoToken(error)),
         }
     }
 }
@@ -259,7 +279,7 @@ impl HttpTransport {
         endpoints: usize,
         mut purpose: Purpose,
     ) -> Result<Response<R>, CallError> {
-        self.probe(purpose);
+        self.probe(call, purpose);
         let called = Instant::now();
         let mut deadline = called + self.config.deadline;
         let mut attempts = Attempts::default();

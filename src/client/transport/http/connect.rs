@@ -42,6 +42,21 @@ pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn NodeConnection
 pub trait Dial: Send + Sync + 'static {
     /// Connects to the node at `address`, as `host:port`.
     fn dial(&self, address: &str) -> Dialing;
+
+    /// Connects for calls with an access key, which must not identify the device. Override it if [`dial`](Self::dial)
+    /// shows a client certificate or resumes TLS sessions, or to send these calls through a proxy that hides the address.
+    fn dial_nameless(&self, address: &str) -> Dialing {
+        self.dial(address)
+    }
+}
+
+/// Makes all connections with [`Dial::dial_nameless`].
+struct NamelessDial(Arc<dyn Dial>);
+
+impl Dial for NamelessDial {
+    fn dial(&self, address: &str) -> Dialing {
+        self.0.dial_nameless(address)
+    }
 }
 
 /// Makes the connections of a hyper client to nodes: over TCP, with TLS for `https`. For operators'
@@ -77,6 +92,17 @@ impl Connector {
 
     pub(super) fn with_dial(dial: Arc<dyn Dial>) -> Self {
         Self(ConnectorKind::Other(dial))
+    }
+
+    /// A connector whose connections a node cannot link to any other, except by their address and their time.
+    pub(super) fn nameless(&self) -> Self {
+        match &self.0 {
+            #[cfg(feature = "tls")]
+            ConnectorKind::Tcp { tls, .. } => Self::with_tls(tls.without_resumption()),
+            #[cfg(not(feature = "tls"))]
+            ConnectorKind::Tcp { .. } => self.clone(),
+            ConnectorKind::Other(dial) => Self::with_dial(Arc::new(NamelessDial(Arc::clone(dial)))),
+        }
     }
 }
 

@@ -71,7 +71,8 @@ impl HttpTransport {
         later: Duration,
     ) -> Result<EventStream, AttemptFailure> {
         let request = pool::request(endpoint, call, self.sender(call).await?, later)?;
-        let opened = self.shared.pool.open_events(request);
+        let pool = self.pool(call);
+        let opened = pool.open_events(request);
         let body = timeout(self.config.attempt_timeout, opened);
         let body = body.await.map_err(|_| AttemptFailure::Timeout)??;
         Ok(EventStream { body, reader: EventReader::default(), ready: VecDeque::new() })

@@ -9,6 +9,8 @@
 //! The nearest node is asked first, and nodes that have just failed last. A read or a fetch that has an answer does not
 //! wait for those again. The users are spread over nodes that are equally near.
 //!
+//! A call with an access key has no name, and goes over connections that carry only that key.
+//!
 //! Endpoints with `https` need the cargo feature `tls`, which is on by default. For client certificates, use a
 //! [`Dial`] of your own.
 
@@ -18,6 +20,7 @@ mod connect;
 mod endpoint;
 mod epochs;
 mod events;
+mod nameless;
 mod nodes;
 mod pool;
 mod retry;

@@ -31,10 +31,15 @@ pub(super) struct ConnectionPool(Client<Connector, Full<Bytes>>);
 
 impl ConnectionPool {
     pub(super) fn new(connector: Connector) -> Self {
+        Self::keeping(connector, limits::IDLE_CONNECTIONS_MAX, IDLE_TIMEOUT)
+    }
+
+    /// A pool that keeps so many `idle` connections to each node, for the time `timeout`.
+    pub(super) fn keeping(connector: Connector, idle: usize, timeout: Duration) -> Self {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .pool_max_idle_per_host(limits::IDLE_CONNECTIONS_MAX)
+            .pool_idle_timeout(timeout)
+            .pool_max_idle_per_host(idle)
             // The transport must see every attempt, to know whether a request may have been carried out.
             .retry_canceled_requests(false)
             .build(connector);
@@ -84,7 +89,7 @@ impl ConnectionPool {
 }
 
 /// The request of `call` to the node at `endpoint`, so much `later` than the call was made. `sender` is the
-/// header that says who sends it.
+/// header with its token, its caller or its access key.
 pub(super) fn request(
     endpoint: &Endpoint,
     call: &Call,

@@ -7,7 +7,7 @@ use rustls::{
     CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore,
     SignatureScheme, WantsVerifier,
     client::{
-        WantsClientCert,
+        Resumption, WantsClientCert,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
     crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature},
@@ -69,6 +69,13 @@ impl Tls {
 
     fn of(builder: ConfigBuilder<ClientConfig, WantsClientCert>) -> Self {
         Self(Arc::new(builder.with_no_client_auth()))
+    }
+
+    /// Trusts the same, but neither stores nor shows session tickets, by which a node would recognize the client.
+    pub(super) fn without_resumption(&self) -> Self {
+        let mut config = ClientConfig::clone(&self.0);
+        config.resumption = Resumption::disabled();
+        Self(Arc::new(config))
     }
 
     /// Starts TLS over `stream` with the node that `host` names.
@@ -141,7 +148,7 @@ debug_only!(Tls {});
 #[cfg(test)]
 mod tests {
     use rcgen::{CertifiedKey, KeyPair, generate_simple_self_signed};
-    use rustls::{ServerConfig, pki_types::PrivateKeyDer};
+    use rustls::{HandshakeKind, ServerConfig, pki_types::PrivateKeyDer};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
     use tokio_rustls::TlsAcceptor;
 
@@ -152,8 +159,7 @@ mod tests {
         generate_simple_self_signed(names).unwrap()
     }
 
-    /// Whether a client that trusts `tls` says hello to `host`, which shows `shown`.
-    async fn greets(tls: &Tls, host: &str, shown: &CertifiedKey<KeyPair>) -> bool {
+    fn server(shown: &CertifiedKey<KeyPair>) -> TlsAcceptor {
         let key = PrivateKeyDer::from_pem_slice(shown.signing_key.serialize_pem().as_bytes());
         let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
@@ -161,9 +167,19 @@ mod tests {
             .with_no_client_auth()
             .with_single_cert(vec![shown.cert.der().clone()], key.unwrap())
             .unwrap();
+        TlsAcceptor::from(Arc::new(config))
+    }
+
+    /// Whether a client that trusts `tls` says hello to `host`, which shows `shown`.
+    async fn greets(tls: &Tls, host: &str, shown: &CertifiedKey<KeyPair>) -> bool {
+        handshake(tls, host, server(shown)).await.is_some()
+    }
+
+    /// The kind of the handshake with `server`, if it succeeds.
+    async fn handshake(tls: &Tls, host: &str, server: TlsAcceptor) -> Option<HandshakeKind> {
         let (here, there) = duplex(16 * 1024);
         let server = tokio::spawn(async move {
-            let mut stream = TlsAcceptor::from(Arc::new(config)).accept(there).await?;
+            let mut stream = server.accept(there).await?;
             stream.read_u8().await?;
             stream.write_u8(7).await?;
             stream.shutdown().await
@@ -172,11 +188,23 @@ mod tests {
             let mut stream = tls.connect(host, here).await?;
             stream.write_u8(7).await?;
             stream.flush().await?;
-            stream.read_u8().await
+            stream.read_u8().await.map(|_| stream.get_ref().1.handshake_kind().unwrap())
         };
-        let greeted = greeting.await.is_ok();
-        assert_eq!(server.await.unwrap().is_ok(), greeted);
-        greeted
+        let kind = greeting.await.ok();
+        assert_eq!(server.await.unwrap().is_ok(), kind.is_some());
+        kind
+    }
+
+    #[tokio::test]
+    async fn without_resumption_a_server_recognizes_no_earlier_connection() {
+        use HandshakeKind::{Full, Resumed};
+        let shown = certificate();
+        let (server, named) = (server(&shown), Tls::from_pem(shown.cert.pem().as_bytes()).unwrap());
+        let nameless = named.without_resumption();
+        for (tls, kind) in [(&named, Full), (&named, Resumed), (&nameless, Full), (&nameless, Full)]
+        {
+            assert_eq!(handshake(tls, "node.example", server.clone()).await, Some(kind));
+        }
     }
 
     #[tokio::test]

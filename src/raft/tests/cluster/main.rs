@@ -36,7 +36,7 @@ use oncekey_raft::{
     environment::{DeriveCommand, Derived, MembershipChange},
 };
 use oncekey_state_machine::{
-    command::{BucketPolicy, Command, Fetch, Policy, Register},
+    command::{BucketPolicy, Caller, Command, Fetch, Policy, Register},
     outcome::{OneTimePreKeyResult, Outcome},
     query::{Query, QueryResult},
 };
@@ -234,7 +234,7 @@ fn fetch(request: u32) -> Fetch {
         user: bob(),
         devices: None,
         kinds: vec![PreKeyKind::X25519],
-        caller: CallerId::new("alice").unwrap(),
+        caller: Caller::Named(CallerId::new("alice").unwrap()),
         idempotency_key: IdempotencyKey::new(format!("request-{request}")).unwrap(),
         is_one_of_many: false,
         require_one_time_prekey: false,

@@ -149,16 +149,28 @@ const REQUESTS: &[Metric] = &[
     })
     .advice("Near `http.concurrency_max`: requests are refused."),
     counter(
+        "oncekey_nameless_requests_total",
+        &["access_key"],
+        "Reads and fetches with an access key in place of a token, by whether admission found it `valid` or \
+         `invalid`.",
+        |now, out| {
+            let keys = &now.app.access_keys;
+            out.counters([("valid", &keys.accepted), ("invalid", &keys.refused)]);
+        },
+    )
+    .advice("Many `invalid`: somebody guesses, or a restore has brought back replaced keys."),
+    counter(
         "oncekey_http_rate_limited_total",
         &["limit"],
         "Requests refused by a rate limit: `address`, `caller` (a user or device), `strangers` \
          (no valid credentials), `replays` (a signature was sent before), `address_replays` \
-         (all of those from one address) or `signatures` (unknown signatures of all strangers \
-         together).",
+         (all of those from one address), `signatures` (unknown signatures of all strangers \
+         together), `access_key` (its holders), `address_nameless` (all valid access keys from one \
+         address) or `unknown_access_keys` (those of all strangers together).",
         |now, out| out.counters(now.app.metrics.limits.iter().map(|it| (it.name, &it.refused))),
     )
     .advice(
-        "`address` or `caller`: users wait; see [limits](operations.md#limits). The others: an \
+        "`address`, `caller`, `address_nameless` or `access_key`: users wait; see [limits](operations.md#limits). The others: an \
          attack or a broken client.",
     ),
     counter(

@@ -1,6 +1,7 @@
 //! A node of its own cluster, asked over real sockets.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests fail like tests")]
 
+mod access_keys;
 mod admin;
 mod auth;
 mod backends;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use oncekey_tlog::vrf;
 use oncekey_types::{
-    ByteString, CallerId, DeviceId, HashRange, IdempotencyKey, LogIndex, OneTimePreKeyId,
-    PreKeyKind, RegistrationId, TimestampMs, UnixSeconds, UserId,
+    AccessKeyHash, ByteString, CallerId, DeviceId, HashRange, HashedAccessKey, IdempotencyKey,
+    LogIndex, OneTimePreKeyId, PreKeyKind, RegistrationId, TimestampMs, UnixSeconds, UserId,
     key::{KemPreKey, OneTimePreKey, SignedPreKey},
     limits::*,
 };
@@ -137,7 +137,9 @@ impl Largest {
             user: longest_user(),
             devices: Some((1..=DEVICES).map(DeviceId).collect()),
             kinds: kinds(),
-            caller: CallerId::new(format!("{number:0>CALLER_ID_MAX_BYTES$}")).unwrap(),
+            caller: Caller::Named(
+                CallerId::new(format!("{number:0>CALLER_ID_MAX_BYTES$}")).unwrap(),
+            ),
             idempotency_key: IdempotencyKey::new("r".repeat(IDEMPOTENCY_KEY_MAX_BYTES)).unwrap(),
             require_one_time_prekey: false,
             is_one_of_many: false,
@@ -171,6 +173,9 @@ impl Largest {
         self.apply_one(Command::ReplaceSignedPreKey(rotate));
         let Command::PutDeviceList(sample) = put(self.list(2, &devices)) else { unreachable!() };
         self.apply_one(Command::PutDeviceList(PutDeviceList { user: longest_user(), ..sample }));
+        let (user, device, registration) = (longest_user(), DeviceId(1), RegistrationId(1));
+        let key = HashedAccessKey { version: ACCESS_KEY_JUMP_MAX, hash: AccessKeyHash([1; 32]) };
+        self.apply_one(Command::PutAccessKey(PutAccessKey { user, device, registration, key }));
     }
 
     /// Another user has had more devices than are remembered, each with more ranges of ids than are stored.

@@ -1,6 +1,7 @@
 //! The state machine against a reference model, and its invariants.
 #![expect(clippy::cast_possible_truncation, reason = "test values are small")]
 
+mod access_keys;
 mod counters;
 mod erase;
 mod exhaustive;

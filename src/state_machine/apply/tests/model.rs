@@ -9,17 +9,17 @@ mod write;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use oncekey_types::{
-    ByteString, CallerId, DeviceId, Epoch, LogIndex, OneTimePreKeyId, PreKeyKind, RegistrationId,
-    Seq, TimestampMs, UnixSeconds, UserId,
+    ByteString, CallerId, DeviceId, Epoch, HashedAccessKey, LogIndex, OneTimePreKeyId, PreKeyKind,
+    RegistrationId, Seq, TimestampMs, UnixSeconds, UserId,
     key::{OneTimePreKey, SignedPreKey},
-    limits::RESTORE_REGISTRATIONS_SKIPPED,
+    limits::{ACCESS_KEY_JUMP_MAX, RESTORE_REGISTRATIONS_SKIPPED},
 };
 
 use self::{
     erase::Erased,
     used::{Key, Uploads},
 };
-use super::shard::as_listed;
+use super::shard::{as_listed, is_same_caller};
 use crate::{
     apply::Bounds,
     command::*,
@@ -36,10 +36,18 @@ pub(super) struct Model {
     pub(super) erased: BTreeMap<UserId, Erased>,
     answers: Vec<Answered>,
     /// Missing tokens of a bucket, in milliseconds of refill, and the time of the last change.
-    deficits: BTreeMap<(UserId, Option<CallerId>), (u64, u64)>,
+    deficits: BTreeMap<(UserId, Payer), (u64, u64)>,
     /// The device that the last registration has displaced.
     pub(super) displaced: Option<(UserId, DeviceId)>,
     bounds: Bounds,
+}
+
+/// Whose bucket it is, among those of a user.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Payer {
+    All,
+    Nameless,
+    Named(CallerId),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -63,6 +71,7 @@ pub(super) struct User {
     /// Whether its devices sign, once that is decided.
     pub(super) signs: Option<bool>,
     start_over: Option<StartOver>,
+    access_key: Option<HashedAccessKey>,
 }
 
 /// The kind and the keys of an upload, and whether they replace the pool.
@@ -96,8 +105,8 @@ struct Answered {
 
 impl Answered {
     fn is_of(&self, command: &Fetch) -> bool {
-        (&self.fetch.caller, &self.fetch.idempotency_key)
-            == (&command.caller, &command.idempotency_key)
+        is_same_caller(&self.fetch, command)
+            && self.fetch.idempotency_key == command.idempotency_key
     }
 }
 
@@ -226,7 +235,7 @@ impl Model {
     /// The cluster restored from a backup: without one-time prekeys, idempotency records or callers' buckets.
     pub(super) fn restored(&self, epoch: Epoch) -> Self {
         let mut new = Self { epoch, answers: Vec::new(), ..self.clone() };
-        new.deficits.retain(|(_, caller), _| caller.is_none());
+        new.deficits.retain(|(_, payer), _| !matches!(payer, Payer::Named(_)));
         let skip =
             |last: u32| (last + RESTORE_REGISTRATIONS_SKIPPED).max((epoch.0 / 1000) as u32 - 1);
         for erased in new.erased.values_mut() {
@@ -262,6 +271,7 @@ impl Model {
             Command::RemoveDevice(command) => self.remove(command),
             Command::PutDeviceList(command) => self.put_list(policy, command),
             Command::Erase(command) => Ok(self.erase(command)),
+            Command::PutAccessKey(command) => self.put_access_key(command),
             Command::Fetch(command) => self.fetch(index, policy, command),
         };
         result.unwrap_or_else(Outcome::Refused)
@@ -294,7 +304,32 @@ impl Model {
             user.delete_lists();
             user.signs = None;
         }
+        if user.devices.is_empty() && user.lists.is_empty() {
+            user.access_key = None;
+        }
         Ok(Outcome::DeviceRemoved)
+    }
+
+    fn put_access_key(&mut self, command: &PutAccessKey) -> Result<Outcome, Refusal> {
+        signed_for(self.device(&command.user, command.device)?, command.registration)?;
+        let user = self.user(&command.user)?;
+        let (given, stored) = (command.key.version, user.access_key.map_or(0, |it| it.version));
+        let highest = stored + ACCESS_KEY_JUMP_MAX;
+        if !user.serves(command.device) {
+            return Err(Refusal::DeviceNotListed);
+        }
+        if given <= stored && user.access_key != Some(command.key) {
+            return Err(Refusal::StaleAccessKey { given, stored });
+        }
+        if given > highest {
+            return Err(Refusal::NumberTooHigh { given, highest });
+        }
+        user.access_key = Some(command.key);
+        Ok(Outcome::AccessKeyPut)
+    }
+
+    pub(super) fn access_key(&self, user: &UserId) -> Option<HashedAccessKey> {
+        self.users.get(user)?.access_key
     }
 
     fn put_list(&mut self, policy: &Policy, command: &PutDeviceList) -> Result<Outcome, Refusal> {
@@ -336,6 +371,7 @@ impl Model {
                 };
                 QueryResult::Status(device.map(|device| DeviceStatus {
                     start_over: self.users[user].start_over,
+                    access_key: self.access_key(user),
                     registration: device.registered.registration,
                     seq: Seq(device.seq()),
                     epoch: self.epoch,
@@ -344,6 +380,9 @@ impl Model {
                     ids: ranges(&shown(device)),
                     digest: pool_digest(Some(&device.signed), &shown(device)),
                 }))
+            }
+            Query::AccessKey { user } => {
+                QueryResult::AccessKey(self.access_key(user).map(|it| it.hash))
             }
             Query::Tlog(..) => unreachable!("the tests of the log ask"),
             Query::Summary { user, device, .. } => {
@@ -367,6 +406,7 @@ impl Model {
                     devices: user.devices.values().map(Device::view).collect(),
                     device_list: user.lists.last().cloned(),
                     resets: user.resets,
+                    access_key: user.access_key.map(|it| it.hash),
                 }))
             }
             Query::Peek { user, devices } => QueryResult::Peek(known(user).and_then(|user| {

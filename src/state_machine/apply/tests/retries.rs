@@ -25,16 +25,18 @@ impl Retries {
         (now, policy): (TimestampMs, &Policy),
     ) {
         let Command::Fetch(retry) = command else { return };
-        let key = |it: &Fetch| (it.caller.clone(), it.idempotency_key.clone(), it.user.clone());
+        let key = |it: &Fetch| (it.idempotency_key.clone(), it.user.clone());
+        let is_first = |it: &Fetch| is_same_caller(it, retry) && key(it) == key(retry);
         let question =
             |it: &Fetch| (it.devices.clone(), it.kinds.clone(), it.require_one_time_prekey);
         let mut known = self.first.iter().filter(|(.., expires)| now < *expires);
-        match (known.find(|(fetch, ..)| key(fetch) == key(retry)), outcome) {
+        match (known.find(|(fetch, ..)| is_first(fetch)), outcome) {
             (None, Outcome::Fetched(fetched)) => {
                 let expires = now.plus(Duration::from_millis(policy.retry_window_ms));
                 self.first.push_back((retry.clone(), fetched.clone(), expires));
             }
-            (None, _) => {}
+            // The model says whether the access key was replaced.
+            (None, _) | (_, Outcome::Refused(Refusal::WrongAccessKey)) => {}
             (Some((_, first, _)), Outcome::Fetched(again)) => {
                 assert!(
                     again.repeated && again.index == first.index,

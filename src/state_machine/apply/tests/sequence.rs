@@ -11,8 +11,8 @@ mod steps;
 use std::{cell::RefCell, collections::BTreeMap};
 
 use oncekey_types::{
-    BackupId, ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind,
-    RegistrationId, Seq, TimestampMs, UnixSeconds, UserId,
+    BackupId, ByteString, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId,
+    Seq, TimestampMs, UnixSeconds, UserId,
     key::{self, OneTimePreKey, SignedPreKey},
 };
 use proptest::{collection::vec, option, prelude::*, test_runner::TestRunner};
@@ -208,6 +208,7 @@ impl Run {
         for user in USERS.map(user_id) {
             let mut queries = vec![
                 Query::User { user: user.clone() },
+                Query::AccessKey { user: user.clone() },
                 Query::Peek { user: user.clone(), devices: None },
             ];
             for device in (1..=DEVICES).map(DeviceId) {
@@ -300,11 +301,14 @@ impl Run {
                     user: user_id(USERS[*user]),
                     devices: devices.as_ref().map(|d| d.iter().copied().map(DeviceId).collect()),
                     kinds: kinds.clone(),
-                    caller: CallerId::new(format!("caller-{caller}")).unwrap(),
+                    caller: self.caller(&user_id(USERS[*user]), *caller),
                     idempotency_key: IdempotencyKey::new(key).unwrap(),
                     is_one_of_many: idempotency_key % 3 == 0,
                     require_one_time_prekey: *require,
                 })
+            }
+            Act::PutAccessKey { owner, ahead, key } => {
+                Command::PutAccessKey(self.put_access_key(*owner, *ahead, *key))
             }
             Act::Retry(fetch) => Command::Fetch(fetch.clone()),
             Act::Again { back, retag } => {
@@ -364,6 +368,9 @@ impl Run {
             }
             Command::AddOneTimePreKeys(command) => {
                 ((&command.user, command.device), &mut command.tag)
+            }
+            Command::Fetch(Fetch { user, caller: caller @ Caller::Nameless(_), .. }) => {
+                return *caller = self.caller(user, 2);
             }
             Command::Fetch(command) => return command.is_one_of_many ^= true,
             _ => return,
@@ -502,14 +509,15 @@ const EXPECTED_OUTCOMES: &str = "\
     IdempotencyKeyReused, withheld: true, withheld: false, registration: RegistrationId(3), \
     a restore, OtherEpoch, valid_from: Some, AccountSigns, AccountUsesTokens, OtherSigner, \
     BothKeysChanged, TokenRequired, FirstListByNewerDevice, RemovalNotAllowed, ImportOfFormerDevice, \
-    KeyOfErasedUser, ImportOfErasedUser";
+    KeyOfErasedUser, ImportOfErasedUser, AccessKeyPut, WrongAccessKey, StaleAccessKey, DeviceNotListed, \
+    NumberTooHigh";
 
 /// Every run with splits must produce each of these.
 const EXPECTED_WITH_SPLITS: &str = "\
     Registered, SignedPreKeyReplaced, OneTimePreKeysAdded, DeviceRemoved, DeviceListPut, Issued, \
     Exhausted, Withheld, KeyPackage, OtherEpoch, a split after a restore, \
     a restore into 2 shards, a retry moves to shard 1, a retry moves to shard 3, on the way, \
-    KeyOfErasedUser";
+    KeyOfErasedUser, AccessKeyPut, WrongAccessKey";
 
 fn check_histories(cases: u32, may_split: bool, expected: &'static str) {
     let config = ProptestConfig {

@@ -4,7 +4,8 @@ use oncekey_types::{HashRange, UserHash};
 
 use super::*;
 
-type Bucket = ((UserId, Option<CallerId>), BucketPolicy);
+/// A bucket, and the tokens that a fetch takes from it.
+type Bucket = ((UserId, Payer), BucketPolicy, u64);
 
 impl Model {
     pub(super) fn fetch(
@@ -18,13 +19,18 @@ impl Model {
         {
             return Err(Refusal::Malformed { what: Malformed::Devices });
         }
+        if let Caller::Nameless(shown) = command.caller
+            && self.access_key(&command.user).is_none_or(|key| key.hash != shown)
+        {
+            return Err(Refusal::WrongAccessKey);
+        }
         let now = self.time;
         let mut answers = self.answers.iter().filter(|it| it.is_of(command) && now < it.due);
         let of_user = answers.clone().find(|it| it.fetch.user == command.user);
         let alone = answers.find(|it| !it.fetch.is_one_of_many && !command.is_one_of_many);
         if let Some(before) = of_user.or(alone) {
-            let is_one_of_many = before.fetch.is_one_of_many;
-            if before.fetch != (Fetch { is_one_of_many, ..command.clone() }) {
+            let Fetch { is_one_of_many, caller, .. } = before.fetch.clone();
+            if before.fetch != (Fetch { is_one_of_many, caller, ..command.clone() }) {
                 return Err(Refusal::IdempotencyKeyReused);
             }
             let mut fetched = Fetched { repeated: true, ..before.fetched.clone() };
@@ -100,13 +106,16 @@ impl Model {
             needed.retain(|kind| *kind != PreKeyKind::MlKem1024);
         }
         let lacks = |id| needed.iter().copied().find(|kind| !has(id, *kind));
+        let offers = |id, kind| has(id, kind) && !old.devices[&id].reserves(kind, policy, command);
+        let offers_all = |id| needed.iter().all(|kind| offers(id, *kind));
         let gives =
-            |id, kind| has(id, kind) && !(command.require_one_time_prekey && lacks(id).is_some());
+            |id, kind| offers(id, kind) && (offers_all(id) || !command.require_one_time_prekey);
         let any = named.iter().any(|id| command.kinds.iter().any(|kind| gives(*id, *kind)));
         let withheld = any && !self.has_tokens(policy, command);
-        let without =
-            if withheld { command.kinds.first().copied() } else { lacks(first).filter(|_| !any) };
+        let lacking = lacks(first).filter(|_| !withheld);
+        let without = lacking.or(command.kinds.first().copied()).filter(|_| withheld || !any);
         if let Some(kind) = without.filter(|_| command.require_one_time_prekey) {
+            let withheld = lacking.is_none();
             return Err(Refusal::OneTimePreKeyRequired { device: first, kind, withheld });
         }
         if any && !withheld {
@@ -144,28 +153,44 @@ impl Model {
     }
 
     fn has_tokens(&self, policy: &Policy, command: &Fetch) -> bool {
-        buckets(policy, command).into_iter().all(|(key, bucket)| {
-            self.deficit(&key) + bucket.refill_ms <= u64::from(bucket.capacity) * bucket.refill_ms
+        buckets(policy, command).into_iter().all(|(key, bucket, tokens)| {
+            self.deficit(&key) + tokens * bucket.refill_ms
+                <= u64::from(bucket.capacity) * bucket.refill_ms
         })
     }
 
     fn take_tokens(&mut self, policy: &Policy, command: &Fetch) {
-        for (key, bucket) in buckets(policy, command) {
-            let deficit = self.deficit(&key) + bucket.refill_ms;
+        for (key, bucket, tokens) in buckets(policy, command) {
+            let deficit = self.deficit(&key) + tokens * bucket.refill_ms;
             self.deficits.insert(key, (deficit, self.time));
         }
     }
 
-    fn deficit(&self, key: &(UserId, Option<CallerId>)) -> u64 {
+    fn deficit(&self, key: &(UserId, Payer)) -> u64 {
         let (deficit, since) = self.deficits.get(key).copied().unwrap_or((0, self.time));
         deficit.saturating_sub(self.time - since)
     }
 }
 
 fn buckets(policy: &Policy, command: &Fetch) -> Vec<Bucket> {
-    let both = [
-        ((command.user.clone(), Some(command.caller.clone())), policy.per_caller),
-        ((command.user.clone(), None), policy.per_target),
-    ];
-    both.into_iter().filter(|(_, bucket)| bucket.capacity > 0 && bucket.refill_ms > 0).collect()
+    let of = |payer| (command.user.clone(), payer);
+    let own = match &command.caller {
+        Caller::Named(caller) => (of(Payer::Named(caller.clone())), policy.per_caller, 1),
+        Caller::Nameless(_) => (of(Payer::Nameless), policy.per_target, 2),
+    };
+    let both = [own, (of(Payer::All), policy.per_target, 1)];
+    both.into_iter().filter(|(_, bucket, _)| is_on(*bucket)).collect()
+}
+
+fn is_on(bucket: BucketPolicy) -> bool {
+    bucket.capacity > 0 && bucket.refill_ms > 0
+}
+
+impl Device {
+    /// Whether the next key of this `kind` is kept for other callers than that of `command`.
+    fn reserves(&self, kind: PreKeyKind, policy: &Policy, command: &Fetch) -> bool {
+        let PoolSummary { count, filled, .. } = self.summary(kind);
+        let is_limited = matches!(command.caller, Caller::Nameless(_)) && is_on(policy.per_target);
+        is_limited && (count == 1 || 2 * count <= filled)
+    }
 }

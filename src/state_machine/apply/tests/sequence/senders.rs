@@ -1,10 +1,10 @@
 //! Who sends the commands of a random history, and whose keys a registration has.
 
-use oncekey_types::ByteString;
+use oncekey_types::{AccessKey, ByteString, CallerId, DeviceId, HashedAccessKey, UserId};
 use proptest::prelude::*;
 
-use super::{Act, After, DEVICES, Keys, List, Run, Step, USERS, as_listed};
-use crate::command::{Credentials, ListedDevice, Register, Signer, Token};
+use super::{Act, After, DEVICES, Keys, List, Run, Step, USERS, as_listed, user_id};
+use crate::command::{Caller, Credentials, ListedDevice, PutAccessKey, Register, Signer, Token};
 
 #[derive(Clone, Debug)]
 pub(super) struct Sender {
@@ -34,7 +34,7 @@ pub(super) enum Holder {
     Token,
 }
 
-/// Most histories begin with users who have two devices and a device list. Few would get there by chance, and
+/// Most histories begin with users who have two devices, an access key and a device list. Few would get there by chance, and
 /// most rights concern only such users.
 pub(super) fn start() -> impl Strategy<Value = Option<Step>> {
     let by = || Sender { signer: Signs::Nobody, token: Token::Operator };
@@ -50,7 +50,8 @@ pub(super) fn start() -> impl Strategy<Value = Option<Step>> {
     let step = (1..4u8).prop_map(move |members| {
         let acts = (0..USERS.len()).flat_map(|user| {
             let list = Act::PutList { user, list: List::Next, members, by: by() };
-            [register((user, 1)), register((user, 2)), list]
+            let access_key = Act::PutAccessKey { owner: (user, 1), ahead: 1, key: 0 };
+            [register((user, 1)), register((user, 2)), access_key, list]
         });
         Step::Batch { clock_ms: 0, policy: 0, acts: acts.collect() }
     });
@@ -103,6 +104,28 @@ impl Holder {
 }
 
 impl Run {
+    /// The caller with this `number`; see [`Act::Fetch`].
+    pub(super) fn caller(&self, user: &UserId, number: u8) -> Caller {
+        match (number, self.model.access_key(user)) {
+            (0 | 1, _) => Caller::Named(CallerId::new(format!("caller-{number}")).unwrap()),
+            (2, Some(current)) => Caller::Nameless(current.hash),
+            _ => Caller::Nameless(AccessKey::from_bytes([0; 16]).hash_for(user)),
+        }
+    }
+
+    pub(super) fn put_access_key(&self, owner: (usize, u32), ahead: i64, key: u8) -> PutAccessKey {
+        let user = user_id(USERS[owner.0]);
+        let stored = self.model.access_key(&user).map_or(0, |it| it.version);
+        let hash = AccessKey::from_bytes([key; 16]).hash_for(&user);
+        let key = HashedAccessKey { version: stored.saturating_add_signed(ahead), hash };
+        PutAccessKey {
+            user,
+            device: DeviceId(owner.1),
+            registration: self.registration(owner),
+            key,
+        }
+    }
+
     /// The credentials of a command about `owner`. A first registration is signed by its `new` key.
     pub(super) fn credentials(
         &self,

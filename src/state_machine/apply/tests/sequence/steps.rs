@@ -73,15 +73,23 @@ pub(super) enum Act {
         members: u8,
         by: Sender,
     },
+    PutAccessKey {
+        owner: (usize, u32),
+        /// How far its version is above the stored one.
+        ahead: i64,
+        key: u8,
+    },
     Fetch {
         user: usize,
         devices: Option<Vec<u32>>,
         kinds: Vec<PreKeyKind>,
+        /// 0 and 1 have names. 2 has the current access key, and 3 the key with the number 0.
         caller: u8,
         idempotency_key: u8,
         require: bool,
     },
-    /// A retry of an earlier command; with `retag`, a device's write gets a new tag, and a fetch the other form.
+    /// A retry of an earlier command; with `retag`, a device's write gets a new tag, and a fetch the other form or
+    /// the current access key.
     Again {
         back: usize,
         retag: bool,
@@ -190,11 +198,13 @@ pub(super) fn act() -> impl Strategy<Value = Act> {
         1 => (0..USERS.len()).prop_map(|user| Act::Erase { user }),
         3 => (0..USERS.len(), list(), any::<u8>(), sender())
             .prop_map(|(user, list, members, by)| Act::PutList { user, list, members, by }),
-        9 => (
+        2 => (owner(), prop_oneof![6 => 1i64..3, 2 => -1i64..1, 1 => Just(1 << 16 | 1)], 0u8..3)
+            .prop_map(|(owner, ahead, key)| Act::PutAccessKey { owner, ahead, key }),
+        12 => (
             0..USERS.len(),
             option::weighted(0.3, vec(1..=DEVICES, 0..3)),
             kinds,
-            0u8..2,
+            prop_oneof![6 => 0u8..2, 3 => Just(2), 1 => Just(3)],
             0u8..12,
             weighted(0.2),
         )

@@ -1,0 +1,38 @@
+//! Access keys: setting one, and calls that carry one.
+
+use oncekey_api::{Problem, device};
+use oncekey_state_machine::{
+    command::{Caller, Command, PutAccessKey},
+    outcome::Refusal,
+    query::{Query, QueryResult},
+};
+use oncekey_types::{CallerId, HashedAccessKey, UserId};
+
+use super::{Body, Inner, Owner, parse};
+use crate::transport::{Call, Credentials};
+
+/// The caller of all fetches with a name.
+pub(super) fn anyone() -> Caller {
+    Caller::Named(CallerId::new("anyone").unwrap())
+}
+
+impl Inner {
+    pub(super) fn put_access_key(&mut self, owner: Owner, call: &Call) -> Body {
+        let (registration, (user, device)) = (self.status(&owner)?.registration, owner);
+        let device::PutAccessKey { version, hash, .. } = parse(call);
+        let put =
+            PutAccessKey { user, device, registration, key: HashedAccessKey { version, hash } };
+        self.commit(Command::PutAccessKey(put)).map(|_| Vec::new())
+    }
+
+    /// Who makes a call about `user`. Refuses an access key that is not the user's.
+    pub(super) fn caller(&self, user: &UserId, call: &Call) -> Result<Caller, Problem> {
+        let Credentials::AccessKey(key) = &call.credentials else { return Ok(anyone()) };
+        let hash = key.hash_for(user);
+        if self.ask(&Query::AccessKey { user: user.clone() }) != QueryResult::AccessKey(Some(hash))
+        {
+            return Err(Refusal::WrongAccessKey.into());
+        }
+        Ok(Caller::Nameless(hash))
+    }
+}

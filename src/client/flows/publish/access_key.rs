@@ -1,0 +1,26 @@
+//! Sets the access key of this device's user on the servers.
+
+use oncekey_api::{device::PutAccessKey, path};
+use oncekey_types::AccessKey;
+
+use crate::{
+    flows::{Client, ask::json},
+    protocol::Method,
+    transport::{CallError, Transport},
+};
+
+impl<T: Transport> Client<T> {
+    /// Makes `key` the user's access key. The servers get only its hash. The same key and `version` may be put again.
+    ///
+    /// It is refused with `stale_access_key` if the servers have a higher version, or another key with this one.
+    pub(crate) async fn put_access_key(
+        &self,
+        key: &AccessKey,
+        version: u64,
+    ) -> Result<(), CallError> {
+        let body =
+            json(&PutAccessKey { version, hash: key.hash_for(self.user()), registration: None });
+        let path = path::access_key(self.user(), self.address().device());
+        self.send(&self.signed_call(Method::Put, path, body)).await
+    }
+}

@@ -1,0 +1,139 @@
+//! Admits nameless requests: those that carry the access key of the user in their path, in place of a token.
+//!
+//! - **A key that the nearest replica has** is admitted at once. All its holders share one budget, and all nameless
+//!   requests from an address share another, which is as small as that of the strangers there. The replica may lag behind
+//!   a replacement, so the key is compared again with the state that answers the request.
+//! - **Any other key** is wrong, or newer than the replica. A linearizable read decides, and the strangers pay for it. So
+//!   a wrong key writes nothing to the log. It gets the same answer, after the same reads and the same time, whether the
+//!   user exists or not.
+//!
+//! A node without authentication checks access keys, too, so that an application behaves there as it will later.
+
+use std::sync::Arc;
+
+use axum::{extract::FromRequestParts as _, http::request::Parts};
+use oncekey_api::{Code, Problem, header};
+use oncekey_raft::{Node, metrics::Counter};
+use oncekey_state_machine::{
+    command::Caller,
+    outcome::Refusal,
+    query::{Query, QueryResult},
+};
+use oncekey_types::{AccessKey, AccessKeyHash, UserId, limits};
+use tokio::time::Instant;
+
+use super::screening::{NearestReplica, STRANGERS_READS, delay_refusal};
+use crate::{
+    config::Http,
+    http::{
+        extract::{Params, single_header},
+        reply::{Rejection, unanswered},
+    },
+    limits::{
+        addresses::ClientAddress,
+        rate_limit::{Active, Budget, Budgets, RateLimit, RequestBudgets},
+    },
+};
+
+/// The headers that say who sends a request.
+const NAMING_HEADERS: [&str; 4] =
+    ["authorization", header::SIGNATURE_INPUT, header::ON_BEHALF_OF, header::CALLER];
+
+pub(crate) struct AccessKeys {
+    node: Node,
+    replica: NearestReplica,
+    /// One budget for each key, so that the holders of a replaced key spend nothing that the others need.
+    holders: Budgets<AccessKeyHash>,
+    /// Pays for the linearizable reads of all strangers together.
+    all_strangers: Arc<Budget>,
+    /// Counts the concurrent requests of all holders.
+    all_holders: Arc<Budget>,
+    http: Http,
+    /// The requests whose key was valid.
+    pub(crate) accepted: Counter,
+    pub(crate) refused: Counter,
+}
+
+impl AccessKeys {
+    /// Also returns the rate limits, for the metrics. Holders have no budget if `are_limited` is false.
+    pub(crate) fn new(node: &Node, http: Http, are_limited: bool) -> (Self, [Arc<RateLimit>; 2]) {
+        let mut rate = http.caller_units;
+        if !are_limited {
+            rate.per_s = 0;
+        }
+        let holders = RateLimit::new("access_key", "the holders of access keys have", rate);
+        let unknown =
+            RateLimit::new("unknown_access_keys", "unknown access keys have", STRANGERS_READS);
+        let keys = Self {
+            node: node.clone(),
+            replica: NearestReplica::new(node.clone()),
+            all_strangers: unknown.budget(),
+            all_holders: holders.budget(),
+            holders: Budgets::new(Arc::clone(&holders), limits::CALLERS_REMEMBERED_MAX),
+            http,
+            accepted: Counter::default(),
+            refused: Counter::default(),
+        };
+        (keys, [holders, unknown])
+    }
+
+    /// Checks the access key of a request, and adds its [`Caller`] to the extensions. Returns the budgets that pay for it.
+    pub(crate) async fn authenticate(
+        &self,
+        head: &mut Parts,
+        client: &ClientAddress,
+    ) -> Result<RequestBudgets, Rejection> {
+        let key = key_of(head)?;
+        let user: UserId = Params::from_request_parts(head, &()).await?.get("user")?;
+        let (began, hash) = (Instant::now(), key.hash_for(&user));
+        let (query, valid) = (Query::AccessKey { user }, QueryResult::AccessKey(Some(hash)));
+        if self.replica.read(&query).await.as_ref() != Some(&valid) {
+            // Boxed, because it is rare and would make the future of every request large.
+            if let Err(problem) = Box::pin(self.ask_leader(&query, &valid, client)).await {
+                delay_refusal(began).await;
+                return Err(problem.into());
+            }
+        }
+        self.accepted.increment();
+        head.extensions.insert(Caller::Nameless(hash));
+        let caller = Some(self.holders.of(&hash));
+        Ok(RequestBudgets { caller, address: client.nameless(), token_left: None })
+    }
+
+    /// Counts a concurrent nameless request. Whoever has the keys of many users could otherwise take all permits of the
+    /// node, so they get half of them.
+    pub(crate) fn begin(&self) -> Result<Active, Problem> {
+        self.all_holders.begin(1, self.http.concurrency_max.div_ceil(2))
+    }
+
+    /// Fails unless a linearizable read gives the answer that makes the key `valid`.
+    async fn ask_leader(
+        &self,
+        query: &Query,
+        valid: &QueryResult,
+        client: &ClientAddress,
+    ) -> Result<(), Problem> {
+        client.strangers().iter().chain([&self.all_strangers]).try_for_each(|it| it.spend(1))?;
+        let deadline = Instant::now() + self.http.write_timeout + self.node.distance_time();
+        let read = self.node.query(query, deadline).await.map_err(|error| unanswered(&error))?;
+        if read.answer != *valid {
+            self.refused.increment();
+            return Err(Refusal::WrongAccessKey.into());
+        }
+        Ok(())
+    }
+}
+
+/// Parses the access key of a request. One that also names its sender is refused, or the developer of a client that
+/// gives its user away would never notice.
+fn key_of(head: &Parts) -> Result<AccessKey, Problem> {
+    let malformed =
+        |what: &str| Problem::new(Code::MalformedHeader, format!("{} {what}", header::ACCESS_KEY));
+    if let Some(name) = NAMING_HEADERS.iter().find(|name| head.headers.contains_key(**name)) {
+        return Err(malformed(&format!(
+            "comes with {name}, which names the sender; send only one"
+        )));
+    }
+    let key = single_header(head, header::ACCESS_KEY)?.and_then(AccessKey::from_text);
+    key.ok_or_else(|| malformed("must be 16 bytes in base64url without padding"))
+}

@@ -1,0 +1,177 @@
+//! Requests with an access key in place of a token, and the write that sets the key.
+
+use std::time::Duration;
+
+use oncekey_api::path;
+use oncekey_server::config::UnitRate;
+use oncekey_types::AccessKey;
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::{
+    outage::three_nodes,
+    support::{Device, Fixture, Request, World, case, registration, until},
+};
+
+const HEADER: &str = "Oncekey-Access-Key";
+
+fn key(number: u8) -> AccessKey {
+    AccessKey::from_bytes([number; 16])
+}
+
+fn put(device: &Device, number: u8, version: u64) -> Request {
+    let body = json!({"version": version, "hash": key(number).hash_for(&device.user)});
+    Request::json("PUT", path::access_key(&device.user, device.device), &body)
+}
+
+fn read(user: &str, number: u8) -> Request {
+    Request::get(format!("/v1/users/{user}")).header(HEADER, &key(number).to_text())
+}
+
+fn fetch(user: &str, number: u8, idempotency_key: &str) -> Request {
+    Request::fetch(format!("/v1/users/{user}/bundles"), idempotency_key, &json!({}))
+        .header(HEADER, &key(number).to_text())
+}
+
+#[tokio::test]
+async fn only_a_listed_device_sets_the_key_and_only_with_a_higher_version() {
+    let world = World::new().await;
+    let (bob, mut thief, token) = (&world.bob, Device::new("bob", 2), world.issuer.token("bob"));
+    world.node.ok(bob.put_first_device_list().signed(bob).bearer(&token)).await;
+    world.node.ok(thief.register(1).signed(&thief).bearer(&token)).await;
+    for _ in 0..2 {
+        world.node.ok(put(bob, 1, 7).signed(bob)).await;
+    }
+    let [user, status] = world.look().await;
+    let hash = json!(key(1).hash_for(&bob.user));
+    assert_eq!(status["access_key"], json!({"version": 7, "hash": hash}));
+    assert!(!user.to_string().contains(hash.as_str().unwrap()), "{user}");
+
+    let short = put(bob, 2, 8).edit(|body| body["hash"] = key(2).to_text().into());
+    let device_token = world.issuer.device_token("bob", 1);
+    let cases = vec![
+        case("a token", put(bob, 2, 8).bearer(&device_token), "signature_missing"),
+        case("a holder", put(bob, 2, 8).header(HEADER, &key(1).to_text()), "malformed_header"),
+        case("another device", put(bob, 2, 8).signed(&thief), "request_signature_invalid"),
+        case("an unlisted device", put(&thief, 2, 8).signed(&thief), "device_not_listed"),
+        case("the same version", put(bob, 2, 7).signed(bob), "stale_access_key"),
+        case("the last version", put(bob, 2, u64::MAX).signed(bob), "limit_exceeded"),
+        case("the key for its hash", short.signed(bob), "invalid_body"),
+    ];
+    world.refuse_all(cases).await;
+    assert_eq!(world.node.send(put(bob, 2, 1).signed(bob)).await.json()["access_key_version"], 7);
+}
+
+#[tokio::test]
+async fn a_late_write_with_a_token_does_not_set_the_key_for_the_next_registration() {
+    let world = World::new().await;
+    let (mut carol, token) = (Device::new("carol", 1), world.issuer.device_token("carol", 1));
+    let first = registration(&world.node.ok(carol.register_for_tokens(1).bearer(&token)).await);
+    let unnamed = put(&carol, 1, 1).bearer(&token);
+    assert_eq!(world.node.send(unnamed.clone()).await.problem_code(), "registration_changed");
+    let named = unnamed.edit(|body| body["registration"] = json!(first));
+    world.node.ok(named.clone()).await;
+    world.node.ok(read("carol", 1)).await;
+
+    world.node.ok(Request::new("DELETE", carol.path("")).bearer(&world.issuer.operator())).await;
+    world.node.ok(carol.register_for_tokens(1).bearer(&token)).await;
+    assert_eq!(world.node.send(named).await.problem_code(), "registration_changed");
+    assert_eq!(world.node.send(read("carol", 1)).await.problem_code(), "access_key_invalid");
+}
+
+#[tokio::test]
+async fn a_key_opens_only_the_read_and_the_fetch_of_its_user_and_never_comes_with_a_name() {
+    let world = World::with(9, |config| config.allowed_origins = vec!["*".to_owned()]).await;
+    world.node.ok(put(&world.bob, 1, 1).signed(&world.bob)).await;
+    assert_eq!(world.node.ok(read("bob", 1)).await.json(), world.look().await[0]);
+    let fetched = world.node.ok(fetch("bob", 1, "a").header("Origin", "https://app.example")).await;
+    assert_eq!(fetched.json()["bundles"][0]["one_time_prekeys"][0]["status"], "issued");
+    assert!(fetched.header("access-control-allow-origin").is_some());
+
+    let (text, token) = (key(1).to_text(), world.issuer.token("alice"));
+    let many = Request::fetch("/v1/bundles", "b", &json!({"users": [{"user": "bob"}]}));
+    let malformed = [
+        many.header(HEADER, &text),
+        Request::json("POST", "/v1/users", &json!({"users": ["bob"]})).header(HEADER, &text),
+        Request::get(world.bob.path("/prekeys")).header(HEADER, &text),
+        Request::new("DELETE", world.bob.user_path()).header(HEADER, &text),
+        fetch("bob", 1, "b").bearer(&token),
+        fetch("bob", 1, "b").signed(&world.bob),
+        fetch("bob", 1, "b").header("Oncekey-Caller", "alice"),
+        fetch("bob", 1, "b").header(HEADER, &text[..20]),
+        fetch("bob", 1, "b").header(HEADER, ""),
+    ];
+    world.refuse_all(malformed.map(|it| case("malformed", it, "malformed_header")).into()).await;
+}
+
+#[tokio::test]
+async fn every_invalid_key_gets_the_same_delayed_answer_and_writes_nothing_even_at_an_open_node() {
+    let node = Fixture::start().await;
+    let [mut bob, mut carol, mut dave] = ["bob", "carol", "dave"].map(|it| Device::new(it, 1));
+    for device in [&mut bob, &mut carol, &mut dave] {
+        node.register(device, 3).await;
+    }
+    for request in [put(&bob, 1, 1), put(&bob, 2, 2), put(&carol, 3, 1)] {
+        node.ok(request).await;
+    }
+    let index = async || node.ok(read("bob", 2)).await.headers["oncekey-index"].clone();
+    let (before, expected) = (index().await, node.send(read("nobody", 2)).await);
+    assert_eq!(expected.problem_code(), "access_key_invalid");
+    for (user, number) in [("bob", 9), ("bob", 1), ("bob", 3), ("dave", 2), ("nobody", 2)] {
+        for request in [read(user, number), fetch(user, number, "a")] {
+            let began = Instant::now();
+            assert_eq!(node.send(request).await, expected, "{user} with the key {number}");
+            assert!(began.elapsed() >= Duration::from_millis(25));
+        }
+    }
+    assert_eq!(index().await, before);
+    let counted = |it| format!("oncekey_nameless_requests_total{{access_key=\"{it}\"}}");
+    assert_eq!(node.metric(&counted("valid")).await, 2.0);
+    assert_eq!(node.metric(&counted("invalid")).await, 11.0);
+}
+
+#[tokio::test]
+async fn guessers_holders_and_named_callers_at_one_address_do_not_spend_each_others_budgets() {
+    let world = World::with(3, |config| {
+        (config.addresses.exempt, config.addresses.units) =
+            (vec![], UnitRate { per_s: 1, burst: 40 });
+    })
+    .await;
+    let node = &world.node;
+    node.ok(put(&world.bob, 1, 1).signed(&world.bob)).await;
+    let refused = |it| format!("oncekey_http_rate_limited_total{{limit=\"{it}\"}}");
+    until(async || node.send(read("bob", 9)).await.status == 429).await;
+    assert_eq!(node.metric(&refused("strangers")).await, 1.0);
+    node.ok(read("bob", 1)).await;
+    until(async || node.send(read("bob", 1)).await.status == 429).await;
+    assert_eq!(node.metric(&refused("address_nameless")).await, 1.0);
+    node.ok(Request::get("/v1/users/bob").bearer(&world.issuer.token("alice"))).await;
+}
+
+#[tokio::test]
+async fn the_holders_of_a_key_share_a_budget_and_the_next_key_has_a_full_one() {
+    let world =
+        World::with(3, |config| config.http.caller_units = UnitRate { per_s: 1, burst: 30 }).await;
+    world.node.ok(put(&world.bob, 1, 1).signed(&world.bob)).await;
+    until(async || world.node.send(read("bob", 1)).await.status == 429).await;
+    world.node.ok(put(&world.bob, 2, 2).signed(&world.bob)).await;
+    world.node.ok(read("bob", 2)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_quorum_a_replica_serves_the_key_that_it_has_and_judges_no_other() {
+    let (mut nodes, _held) = three_nodes(|_| {}).await;
+    let mut bob = Device::new("bob", 1);
+    for request in [bob.register(3), put(&bob, 1, 1)] {
+        until(async || nodes[0].send(request.clone()).await.status < 300).await;
+    }
+    while nodes.len() > 1 {
+        nodes.pop().unwrap().ended().await.unwrap();
+    }
+    for request in [read("bob", 1), fetch("bob", 1, "a")] {
+        until(async || nodes[0].send(request.clone()).await.json()["as_of"].is_u64()).await;
+    }
+    for request in [read("bob", 2), fetch("bob", 2, "a"), read("nobody", 1)] {
+        assert_eq!(nodes[0].send(request).await.problem_code(), "no_quorum");
+    }
+}

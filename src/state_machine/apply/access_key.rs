@@ -1,0 +1,57 @@
+//! Access keys, with which a user's contacts fetch bundles without a name.
+//!
+//! The account has the hash of one key, and a version that orders the writes of the user's devices. The key stays when a
+//! device is removed or the user starts over, because contacts must be able to read just these changes without a name.
+//! Whoever has lost a device replaces the key. It is deleted when the user has neither a device nor a device list.
+//!
+//! The key is a part of the account, so it moves in a split, is in a backup, and ends with an erasure. After a restore,
+//! the status of a device shows the older version, and the device puts its key again.
+
+use oncekey_types::limits::ACCESS_KEY_JUMP_MAX;
+
+use super::{CommandError, Machine, check, write::check_registration};
+use crate::{
+    command::{Caller, Fetch, PutAccessKey},
+    outcome::{Outcome, Refusal},
+    record::account::AccountKey,
+    state::StateRead,
+};
+
+impl<S: StateRead> Machine<'_, S> {
+    pub(super) fn put_access_key(
+        &mut self,
+        command: &PutAccessKey,
+    ) -> Result<Outcome, CommandError> {
+        let PutAccessKey { ref user, device, registration, key } = *command;
+        let mut account = self.account(user)?;
+        let entry = account.entry(device).ok_or(Refusal::UnknownDevice { device })?;
+        check_registration(entry, registration)?;
+        if !entry.is_listed {
+            return Err(Refusal::DeviceNotListed.into());
+        }
+        if account.access_key == Some(key) {
+            return Ok(Outcome::AccessKeyPut);
+        }
+        let stored = account.access_key.map_or(0, |stored| stored.version);
+        if key.version <= stored {
+            return Err(Refusal::StaleAccessKey { given: key.version, stored }.into());
+        }
+        check::jump(key.version, stored, ACCESS_KEY_JUMP_MAX)?;
+
+        // From here on the command is accepted.
+        account.access_key = Some(key);
+        self.records.write(&AccountKey(user), &account);
+        Ok(Outcome::AccessKeyPut)
+    }
+
+    /// Refuses a nameless fetch unless it has the user's current key. The server has checked that, too, but perhaps at
+    /// a replica that lags.
+    pub(super) fn check_access_key(&mut self, command: &Fetch) -> Result<(), CommandError> {
+        let Caller::Nameless(shown) = command.caller else { return Ok(()) };
+        let account = self.records.read(&AccountKey(&command.user))?;
+        if account.and_then(|account| account.access_key_hash()) != Some(shown) {
+            return Err(Refusal::WrongAccessKey.into());
+        }
+        Ok(())
+    }
+}
