@@ -1,5 +1,6 @@
 //! End-to-end tests with real processes. They share one test binary, so that they run in parallel.
 
+mod access_keys;
 mod all_killed;
 mod backups_and_splits;
 mod chaos;

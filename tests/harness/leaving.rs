@@ -1,6 +1,7 @@
-//! Names whose users are erased, and which then get their next owners. Simulation and chaos both have some.
+//! Names whose users are erased, and which then get their next owners. Simulation and chaos both have some. Each
+//! owner also replaces an access key while a contact fetches with it.
 //!
-//! A history has no erasures, so nothing here is recorded. Each name has one client that waits for every outcome,
+//! A history has neither erasures nor access keys, so nothing here is recorded. Each name has one client that waits for every outcome,
 //! and so knows what each answer must be. Its attempts that timed out may still arrive later, and must change nothing.
 
 use std::{sync::Arc, time::Duration};
@@ -13,10 +14,11 @@ use oncekey_api::{
     path,
     user::User,
 };
-use oncekey_client::{Call, Method, Transport as _};
-use oncekey_types::{CallerId, DeviceId, PreKeyKind, UserId};
+use oncekey_client::{Call, Credentials, Method, Transport as _};
+use oncekey_types::{AccessKey, CallerId, DeviceId, PreKeyKind, RegistrationId, UserId};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::{
@@ -57,8 +59,8 @@ struct Name<'a> {
     connect: &'a Connect,
     clock: Clock,
     rng: StdRng,
-    /// The registration and the erasure of the last owner.
-    erased: Option<(Call, Call)>,
+    /// The registration, the erasure and the access key of the last owner.
+    erased: Option<(Call, Call, AccessKey)>,
 }
 
 impl Name<'_> {
@@ -66,12 +68,13 @@ impl Name<'_> {
     async fn own(&mut self, owner: u64) -> Result<()> {
         let keys = StdRng::from_rng(&mut self.rng);
         let mut device = LargeDevice::new(self.user.clone(), DeviceId(1), self.clock, keys)?;
-        let register = device.register(2)?;
+        let register = device.register(4)?;
         let registered: Registered = self.accepted(&register, |_| true).await?;
         self.pause().await;
-        if let Some((old_register, old_erase)) = self.erased.take() {
+        if let Some((old_register, old_erase, old_key)) = self.erased.take() {
             self.accepted::<IgnoredAny>(&old_erase, |_| true).await?;
             self.refused(&old_register, Code::UserErased).await?;
+            self.shut_out(&nameless(&self.call(Method::Get), old_key)).await?;
         }
         let request = format!("{}-{owner}", self.user).parse()?;
         let fetch = fetch_call(&self.user, &request, &Fetch::default())?;
@@ -79,6 +82,7 @@ impl Name<'_> {
         let [bundle] = &fetched.bundles[..] else { bail!("not one bundle: {fetched:?}") };
         let has_key = bundle.issued(PreKeyKind::X25519).is_some();
         ensure!(bundle.registration == registered.registration && has_key, "got {bundle:?}");
+        let key = self.replace_access_key(&device, registered.registration, &fetch).await?;
 
         let erase = Call { idempotency_key: Some(request), ..self.call(Method::Delete) };
         self.accepted::<IgnoredAny>(&erase, |_| true).await?;
@@ -86,7 +90,45 @@ impl Name<'_> {
         self.refused(&register, Code::UserErased).await?;
         let read = self.decide(&self.call(Method::Get), |it: &User| it.as_of.is_none()).await?;
         ensure!(matches!(read, Err(Code::UnknownUser)), "after the erasure: {read:?}");
-        self.erased = Some((register, erase));
+        self.shut_out(&nameless(&fetch, key)).await?;
+        self.erased = Some((register, erase, key));
+        Ok(())
+    }
+
+    /// Sets an access key and replaces it, around a nameless `fetch` and its retries. The pool has given one key before.
+    /// Returns the new access key.
+    async fn replace_access_key(
+        &mut self,
+        device: &LargeDevice,
+        registration: RegistrationId,
+        fetch: &Call,
+    ) -> Result<AccessKey> {
+        let [old, new] = [(); 2].map(|()| AccessKey::from_bytes(self.rng.random()));
+        let put_old = device.put_access_key(&old, 1, registration)?;
+        self.accepted::<()>(&put_old, |_| true).await?;
+        self.expect_prekey(&nameless(fetch, old), 2).await?;
+        self.accepted::<()>(&device.put_access_key(&new, 2, registration)?, |_| true).await?;
+        // Without a pause, so that some replicas still have the old key.
+        self.shut_out(&nameless(fetch, old)).await?;
+        self.shut_out(&nameless(&self.call(Method::Get), old)).await?;
+        self.refused(&put_old, Code::StaleAccessKey).await?;
+        self.expect_prekey(&nameless(fetch, new), 2).await?;
+        let next = Some(format!("{registration}-next").parse()?);
+        self.expect_prekey(&Call { idempotency_key: next, ..nameless(fetch, new) }, 3).await?;
+        Ok(new)
+    }
+
+    async fn expect_prekey(&mut self, fetch: &Call, id: u32) -> Result<()> {
+        let fetched = self.accepted(fetch, |it: &Fetched| it.as_of.is_none()).await?;
+        let issued = fetched.bundles.first().and_then(|bundle| bundle.issued(PreKeyKind::X25519));
+        ensure!(issued.map(|key| key.id.0) == Some(id), "not the prekey {id}: {fetched:?}");
+        Ok(())
+    }
+
+    /// Fails unless the access key of `call` is refused. A replica without a quorum may still take it.
+    async fn shut_out(&mut self, call: &Call) -> Result<()> {
+        let outcome = self.decide(call, |reply: &Value| reply["as_of"].is_null()).await?;
+        ensure!(outcome == Err(Code::AccessKeyInvalid), "an old access key got {outcome:?}");
         Ok(())
     }
 
@@ -105,7 +147,7 @@ impl Name<'_> {
 
     async fn refused(&mut self, call: &Call, code: Code) -> Result<()> {
         let outcome = self.decide::<IgnoredAny>(call, |_| true).await?;
-        ensure!(outcome.err() == Some(code), "an old registration got {outcome:?}");
+        ensure!(outcome.err() == Some(code), "an old write got {outcome:?}");
         Ok(())
     }
 
@@ -134,4 +176,8 @@ impl Name<'_> {
     async fn pause(&mut self) {
         sleep(Duration::from_millis(self.rng.random_range(1..=PAUSE_MAX_MS))).await;
     }
+}
+
+fn nameless(call: &Call, key: AccessKey) -> Call {
+    Call { credentials: Credentials::AccessKey(key), ..call.clone() }
 }

@@ -5,10 +5,14 @@
 
 use anyhow::{Context as _, Result};
 use ed25519_dalek::{Signer as _, SigningKey};
-use oncekey_api::{device::AddOneTimePreKeys, path};
+use oncekey_api::{
+    device::{AddOneTimePreKeys, PutAccessKey},
+    path,
+};
 use oncekey_client::{Call, Credentials, Device, DeviceState, Lifetimes, Method, Signing};
 use oncekey_types::{
-    DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs, UserId,
+    AccessKey, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignedPreKeyId,
+    TimestampMs, UserId,
     key::OneTimePreKey,
     limits::{BODY_MAX_BYTES, DEVICES_PER_USER_MAX, KEY_PACKAGES_PER_FETCH_MAX_BYTES, UPLOAD_MAX},
 };
@@ -103,6 +107,18 @@ impl LargeDevice {
         self.last_id = last_id;
         let path = path::one_time_prekeys(self.device.user(), self.id());
         Ok(self.call(Method::Post, path, serde_json::to_vec(&upload)?))
+    }
+
+    /// A write that makes `key` the access key of the user.
+    pub(crate) fn put_access_key(
+        &self,
+        key: &AccessKey,
+        version: u64,
+        registration: RegistrationId,
+    ) -> Result<Call> {
+        let (user, registration) = (self.device.user(), Some(registration));
+        let put = PutAccessKey { version, hash: key.hash_for(user), registration };
+        Ok(self.call(Method::Put, path::access_key(user, self.id()), serde_json::to_vec(&put)?))
     }
 
     /// A read of the pool of `kind`.

@@ -1,0 +1,157 @@
+//! Contacts ask with an access key, at a cluster with TLS, tokens and the default limits. One of them abuses it.
+
+use std::{collections::BTreeSet, fs, time::SystemTime};
+
+use anyhow::{Context as _, Result, ensure};
+use futures_util::future::try_join_all;
+use oncekey_api::{
+    Code,
+    bundle::{Fetch, Fetched},
+    device::PutAccessKey,
+    path,
+};
+use oncekey_client::{
+    Call, CallError, Client, Credentials, Method, Transport as _, http::HttpTransport,
+};
+use oncekey_harness::{Cluster, workload::fetch_call};
+use oncekey_local::wait::{self, Seen};
+use oncekey_types::{AccessKey, DeviceId, NodeId, PreKeyKind, TimestampMs, UserId};
+use serde_json::Value;
+
+use crate::support::{LIMIT, device, nodes};
+
+const BOB: &str = "bob-the-recipient";
+const CAROL: &str = "carol-the-other";
+const POOL: usize = 40;
+const OLD: AccessKey = AccessKey::from_bytes(*b"the old key 0123");
+const NEW: AccessKey = AccessKey::from_bytes(*b"the new key 4567");
+const CAROLS: AccessKey = AccessKey::from_bytes(*b"carol's key 89ab");
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn holders_get_half_of_a_pool_and_a_replaced_key_gets_nothing() -> Result<()> {
+    let builder = oncekey_harness::builder().nodes(4).shards(1).tls().authenticated();
+    let cluster = builder.set("log.filter", "info,oncekey_server=trace").start().await?;
+    // Of four nodes, one leads, two follow, and one has no replica.
+    let each = cluster.endpoints().into_iter().map(|it| nodes(&cluster, &[it], "alice"));
+    let each: Vec<_> = each.collect::<Result<_>>()?;
+    let bob = publish(&cluster, BOB, &OLD).await?;
+    publish(&cluster, CAROL, &CAROLS).await?;
+
+    let first = prekey(&each[0], &fetch(BOB, Some(OLD), "first")?).await?.context("no key")?;
+    let flood = (0..3 * POOL).map(async |number| {
+        prekey(&each[number % each.len()], &fetch(BOB, Some(OLD), &format!("flood-{number}"))?)
+            .await
+    });
+    let flood: Vec<_> = try_join_all(flood).await?.into_iter().flatten().collect();
+    let distinct: BTreeSet<_> = flood.iter().chain([&first]).collect();
+    ensure!(distinct.len() == POOL / 2 && flood.len() + 1 == POOL / 2, "they got {flood:?}");
+    ensure!(prekey(&each[1], &fetch(BOB, None, "named")?).await?.is_some(), "Alice is starved");
+
+    put(&cluster, &bob, &NEW, 2).await?;
+    for node in &each {
+        expect_invalid(node, &fetch(BOB, Some(OLD), "first")?).await?;
+        let retried = prekey(node, &fetch(BOB, Some(NEW), "first")?).await?;
+        ensure!(retried == Some(first), "the retry got {retried:?}, not {first}");
+    }
+    invalid_keys_get_one_answer_and_write_nothing(&cluster, &each).await?;
+    let left = bob.status().await?.server.pool.count;
+    ensure!(usize::try_from(left)? == POOL / 2 - 1, "{left} keys are left");
+    bob.replenish(POOL).await?;
+    ensure!(prekey(&each[2], &fetch(BOB, Some(NEW), "refilled")?).await?.is_some());
+
+    for node in cluster.nodes() {
+        let log = fs::read_to_string(cluster.log(node))?;
+        ensure!(log.contains("access_key_invalid"), "node {node} does not log its responses");
+        let keys = [OLD, NEW, CAROLS].map(|key| key.to_text());
+        for secret in keys.iter().map(String::as_str).chain([BOB, CAROL, "alice"]) {
+            ensure!(!log.contains(secret), "the log of node {node} has {secret}");
+        }
+    }
+    cluster.finish().await
+}
+
+async fn invalid_keys_get_one_answer_and_write_nothing(
+    cluster: &Cluster,
+    each: &[HttpTransport],
+) -> Result<()> {
+    // A replica that still had the old key would pass a fetch on to the leader.
+    let before = wait::until(LIMIT, "all replicas to be up to date", async || {
+        let indexes = applied(cluster).await?;
+        Ok(if indexes.len() == 1 {
+            Seen::Done(indexes)
+        } else {
+            Seen::NotYet(format!("{indexes:?}"))
+        })
+    })
+    .await?;
+    let (guess, mut answers) = (AccessKey::from_bytes([0; 16]), BTreeSet::new());
+    for node in each {
+        for (user, key) in [(BOB, guess), (BOB, OLD), (BOB, CAROLS), ("nobody", NEW)] {
+            let fetch = fetch(user, Some(key), "invalid")?;
+            let read =
+                Call { method: Method::Get, path: path::user(&user.parse()?), ..fetch.clone() };
+            for call in [fetch, Call { body: Vec::new().into(), ..read }] {
+                answers.insert(expect_invalid(node, &call).await?);
+            }
+        }
+    }
+    ensure!(answers.len() == 1, "{answers:?}");
+    ensure!(applied(cluster).await? == before, "an invalid key has cost a log entry");
+    Ok(())
+}
+
+/// The different indexes that the replicas have applied.
+async fn applied(cluster: &Cluster) -> Result<BTreeSet<u64>> {
+    let all = cluster.nodes().into_iter().map(async |node: NodeId| cluster.status(node).await);
+    let shards = try_join_all(all).await?.into_iter().flat_map(|status| status.shards);
+    Ok(shards.map(|shard| shard.applied).collect())
+}
+
+async fn publish(cluster: &Cluster, user: &str, key: &AccessKey) -> Result<Client<HttpTransport>> {
+    let client = device(user, nodes(cluster, &cluster.endpoints(), user)?)?;
+    client.publish(POOL).await?;
+    put(cluster, &client, key, 1).await?;
+    Ok(client)
+}
+
+/// Sets the access key through a node that has to forward the write.
+async fn put(
+    cluster: &Cluster,
+    owner: &Client<HttpTransport>,
+    key: &AccessKey,
+    version: u64,
+) -> Result<()> {
+    let (user, now) = (owner.user(), TimestampMs(0).plus(SystemTime::UNIX_EPOCH.elapsed()?));
+    let put = PutAccessKey { version, hash: key.hash_for(user), registration: None };
+    let (path, body) = (path::access_key(user, DeviceId(1)), serde_json::to_vec(&put)?);
+    let credentials = Credentials::Signature(owner.export()?.device.signer(now));
+    let call = Call { credentials, ..Call::new(Method::Put, path, body.into(), user) };
+    let leader = cluster.leader_of(user).await?;
+    let other = cluster.nodes().into_iter().find(|node| *node != leader).context("one node")?;
+    nodes(cluster, &[cluster.endpoint(other)], user.as_str())?.call::<()>(&call).await?;
+    Ok(())
+}
+
+/// A fetch with `key`, or by name.
+fn fetch(user: &str, key: Option<AccessKey>, idempotency_key: &str) -> Result<Call> {
+    let call = fetch_call(&UserId::new(user)?, &idempotency_key.parse()?, &Fetch::default())?;
+    Ok(Call { credentials: key.map_or(Credentials::Token, Credentials::AccessKey), ..call })
+}
+
+/// The id of the one-time prekey that `fetch` gets from a quorum.
+async fn prekey(node: &HttpTransport, fetch: &Call) -> Result<Option<u32>> {
+    wait::until(LIMIT, "an answer with a quorum", async || {
+        let Fetched { bundles, as_of, .. } = node.call(fetch).await?.reply;
+        let id = bundles.first().context("no bundle")?.issued(PreKeyKind::X25519).map(|it| it.id.0);
+        Ok(if as_of.is_none() { Seen::Done(id) } else { Seen::NotYet("no quorum".to_owned()) })
+    })
+    .await
+}
+
+/// Returns the text of the refusal.
+async fn expect_invalid(node: &HttpTransport, call: &Call) -> Result<String> {
+    let answer = node.call::<Value>(call).await;
+    let problem = answer.as_ref().err().and_then(CallError::refusal);
+    let problem = problem.filter(|problem| problem.code == Code::AccessKeyInvalid);
+    Ok(format!("{:?}", problem.with_context(|| format!("{} got {answer:?}", call.path))?))
+}
