@@ -1,8 +1,8 @@
-import { fetchMany, fetchOne, readMany, type Fetch, type UserDevices } from './directory.js';
+import { fetchMany, fetchOne, readMany, readOne, userDevices, type Fetch, type UserDevices } from './directory.js';
 import { encode, encodeUser, type Bytes } from './encoding.js';
 import { DeviceGoneError, RefusedError, StateError, UnavailableError, isMismatch } from './errors.js';
 import { eventsOf } from './events.js';
-import { Nodes, backoff, sleep, type TokenSource } from './nodes.js';
+import { Nodes, backoff, sleep, type NamelessFetch, type Request, type TokenSource } from './nodes.js';
 import { Outbox, signerOf, type Home } from './outbox.js';
 import { LIFETIME_S, Publisher, type Plan, type Profile } from './publisher.js';
 import { SIGNED, newState, parseState, type State } from './state.js';
@@ -36,6 +36,11 @@ export type DeviceOptions = {
   deleteAfterMs?: number;
   /** How long one request is repeated before it fails with an {@link UnavailableError}. The default is 30 seconds. */
   timeoutMs?: number;
+  /**
+   * It sends the requests with an access key, which are refused without it. The global `fetch` would send them over
+   * the connections that carry the user's token, and a node could tell whose they are.
+   */
+  namelessFetch?: NamelessFetch;
 } & (
   | {
       /**
@@ -61,6 +66,15 @@ export interface FetchOptions {
   signal?: AbortSignal;
 }
 
+export interface NamelessOptions {
+  /**
+   * The access key of the user whom you ask about. The request then has no token. If the key is wrong or was replaced,
+   * or the user is unknown, it is refused with `access_key_invalid`, and never repeated with the token. To ask by name,
+   * leave the option out: `undefined` is a `TypeError`, so that a missing key does not give your user away.
+   */
+  accessKey?: string;
+}
+
 export interface WatchOptions {
   /** It ends the watch. */
   signal?: AbortSignal;
@@ -79,6 +93,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   readonly #home: Home;
   readonly #profile: Profile;
   readonly #plan: Plan;
+  readonly #namelessFetch?: NamelessFetch;
 
   protected constructor(options: DeviceOptions, profile: Profile) {
     const { user, device, storage, timeoutMs = 30_000 } = options;
@@ -87,6 +102,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     this.#home = { nodes, storage, user, device, name: `oncekey/${encodeUser(user)}/${device}` };
     this.#profile = profile;
     this.#plan = planOf(options);
+    this.#namelessFetch = options.namelessFetch;
   }
 
   /** The kinds of one-time keys that a fetch takes. */
@@ -193,6 +209,19 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     });
   }
 
+  /**
+   * Gives the user a new random access key, and returns it. Store it, and send it to the user's other devices and to the
+   * contacts who may ask without a name. The key before it stops working, also if this fails with an
+   * {@link UnavailableError}; call it again then.
+   */
+  replaceAccessKey(): Promise<string> {
+    return this.#write({}, async (publisher) => {
+      await publisher.resume();
+      if (publisher.state.registration === undefined) throw new StateError('not_registered');
+      return publisher.replaceAccessKey();
+    });
+  }
+
   /** Removes the device and its public keys from the cluster. Afterwards, you can delete its private keys and state. */
   remove(): Promise<void> {
     return this.#write({}, (publisher) => publisher.remove());
@@ -205,9 +234,13 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
    *
    * @throws {@link RefusedError} `unknown_user` if the user has no device.
    */
-  async fetchBundles(user: string, options?: Options & { devices?: readonly number[] }): Promise<Bundle[]> {
+  async fetchBundles(
+    user: string,
+    options?: Options & NamelessOptions & { devices?: readonly number[] },
+  ): Promise<Bundle[]> {
+    const nameless = this.#nameless(options);
     const devices = options?.devices && [...new Set(options.devices)].sort((a, b) => a - b);
-    return this.#usable(await fetchOne(this.#home.nodes, user, { ...this.#fetch(options), devices }));
+    return this.#usable(await fetchOne(this.#home.nodes, user, { ...this.#fetch(options), devices, nameless }));
   }
 
   /** Like {@link fetchBundles}, for any number of users in few requests. Each has bundles or an error of their own. */
@@ -215,13 +248,30 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     users: readonly string[],
     options?: Options,
   ): Promise<Map<string, Bundle[] | RefusedError | UnavailableError>> {
+    refuseAccessKey(options);
     const outcomes = [...(await fetchMany(this.#home.nodes, users, this.#fetch(options)))];
     return new Map(outcomes.map(([user, it]) => [user, it instanceof Error ? it : this.#usable(it)]));
   }
 
   /** Reads the devices of any number of users, and takes no keys. It shows with which devices you lack a session. */
-  readDevices(users: readonly string[], options?: { signal?: AbortSignal }): Promise<Map<string, UserDevices>> {
+  async readDevices(users: readonly string[], options?: { signal?: AbortSignal }): Promise<Map<string, UserDevices>> {
+    refuseAccessKey(options);
     return readMany(this.#home.nodes, users, options?.signal);
+  }
+
+  /** Like {@link readDevices}, for one user, whose access key can stand in for the token. */
+  async readDevicesOf(user: string, options?: NamelessOptions & { signal?: AbortSignal }): Promise<UserDevices> {
+    return userDevices((await readOne(this.#home.nodes, user, options?.signal, this.#nameless(options))).body);
+  }
+
+  #nameless(options: NamelessOptions = {}): Request['nameless'] {
+    if (!('accessKey' in options)) return undefined;
+    const { accessKey } = options;
+    if (typeof accessKey !== 'string' || !/^[\w-]{22}$/.test(accessKey)) {
+      throw new TypeError('`accessKey` must be a text that replaceAccessKey() has returned');
+    }
+    if (!this.#namelessFetch) throw new TypeError('an access key needs the option `namelessFetch`');
+    return { accessKey, fetch: this.#namelessFetch };
   }
 
   #fetch(options?: Options): Fetch {
@@ -261,17 +311,17 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
    * Runs `work` under the lock of the device, with the state as another tab may have left it. If there is no state,
    * a new one starts at `nextIds`; without them, that is an error.
    */
-  #write(
+  #write<T>(
     { nextIds, anyIdentity, signal }: { nextIds?: object; anyIdentity?: boolean; signal?: AbortSignal },
-    work: (publisher: Publisher) => Promise<void>,
-  ): Promise<void> {
+    work: (publisher: Publisher) => Promise<T>,
+  ): Promise<T> {
     const { name, storage } = this.#home;
     const identityKey = this.#profile.identityKey.key;
     const run = async () => {
       const state = (await this.#load()) ?? (nextIds && newState(identityKey, { ...nextIds }));
       if (!state) throw new StateError('not_registered');
       if (state.identityKey !== identityKey && !anyIdentity) throw new StateError('other_identity');
-      await work(new Publisher(new Outbox(this.#home, state, signal), this.#profile, this.#plan));
+      return work(new Publisher(new Outbox(this.#home, state, signal), this.#profile, this.#plan));
     };
     return storage.lock ? storage.lock(name, run) : withLock(name, signal, run);
   }
@@ -280,6 +330,10 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     const text = await this.#home.storage.get(this.#home.name);
     return text == null ? undefined : parseState(text);
   }
+}
+
+function refuseAccessKey(options: object = {}): void {
+  if ('accessKey' in options) throw new TypeError('an access key is for one user; ask for each user alone');
 }
 
 function planOf(options: DeviceOptions): Plan {

@@ -1,4 +1,4 @@
-// Reads about other users. They need only a token, and touch no state.
+// Reads about other users. They need only a token or an access key, and touch no state.
 
 import { decode, encodeUser, type Bytes } from './encoding.js';
 import { RefusedError, UnavailableError, isRefusal } from './errors.js';
@@ -32,15 +32,17 @@ export interface Fetch {
   kinds: string[];
   idempotencyKey: string;
   devices?: number[];
+  nameless?: Request['nameless'];
   signal?: AbortSignal;
 }
 
 const USERS_PER_REQUEST = 64;
 
 export async function fetchOne(nodes: Nodes, user: string, fetch: Fetch): Promise<wire.Fetched> {
-  const { kinds, devices, idempotencyKey, signal } = fetch;
+  const { kinds, devices, idempotencyKey, nameless, signal } = fetch;
   const [path, body] = [`/v1/users/${encodeUser(user)}/bundles`, JSON.stringify({ kinds, devices })];
-  return (await nodes.call<wire.Fetched>({ method: 'POST', path, body, idempotencyKey, signal }, 'bundles')).body;
+  const request: Request = { method: 'POST', path, body, idempotencyKey, nameless, signal };
+  return (await nodes.call<wire.Fetched>(request, 'bundles')).body;
 }
 
 export function fetchMany(nodes: Nodes, users: readonly string[], fetch: Fetch): Promise<Outcomes<wire.Fetched>> {
@@ -53,9 +55,14 @@ export function fetchMany(nodes: Nodes, users: readonly string[], fetch: Fetch):
 }
 
 /** A user whom the cluster does not know has no devices. */
-export async function readOne(nodes: Nodes, user: string, signal?: AbortSignal): Promise<Reply<wire.User>> {
+export async function readOne(
+  nodes: Nodes,
+  user: string,
+  signal?: AbortSignal,
+  nameless?: Request['nameless'],
+): Promise<Reply<wire.User>> {
   try {
-    return await nodes.call({ method: 'GET', path: `/v1/users/${encodeUser(user)}`, signal }, 'devices');
+    return await nodes.call({ method: 'GET', path: `/v1/users/${encodeUser(user)}`, nameless, signal }, 'devices');
   } catch (error) {
     if (isRefusal(error, 'unknown_user')) return { body: { devices: [] }, epoch: error.epoch };
     throw error;
@@ -68,8 +75,7 @@ export async function readMany(nodes: Nodes, users: readonly string[], signal?: 
   const all = new Map<string, UserDevices>();
   for (const [user, outcome] of await askForMany<'found', wire.User>(nodes, users, request, 'found')) {
     if (outcome instanceof Error && !isRefusal(outcome, 'unknown_user')) throw outcome;
-    const { devices, as_of }: wire.User = outcome instanceof Error ? { devices: [] } : outcome;
-    all.set(user, { devices: devices.map(deviceInfo), asOf: as_of == null ? undefined : new Date(as_of) });
+    all.set(user, userDevices(outcome instanceof Error ? { devices: [] } : outcome));
   }
   return all;
 }
@@ -105,6 +111,10 @@ async function askForMany<Field extends 'fetched' | 'found', T extends wire.Resu
 function asOutcome(error: unknown): RefusedError | UnavailableError {
   if (error instanceof RefusedError || error instanceof UnavailableError) return error;
   throw error;
+}
+
+export function userDevices({ devices, as_of }: wire.User): UserDevices {
+  return { devices: devices.map(deviceInfo), asOf: as_of == null ? undefined : new Date(as_of) };
 }
 
 function deviceInfo({ device, identity_key, registration, last_active, expires }: wire.Device): DeviceInfo {

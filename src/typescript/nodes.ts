@@ -11,12 +11,20 @@ import type { MaybeStale, Results } from './wire.js';
  */
 export type TokenSource = (request: { refresh: boolean }) => string | Promise<string>;
 
+/** Sends a request like `fetch`, but over a connection and a TLS session that no other request uses. */
+export type NamelessFetch = (
+  url: URL,
+  request: { method: string; headers: Headers; body?: string; signal: AbortSignal },
+) => Promise<Response>;
+
 export interface Request {
   method: 'GET' | 'PUT' | 'POST' | 'DELETE';
   path: string;
   body?: string;
   idempotencyKey?: string;
   signer?: Signer;
+  /** With it, the request has no token. */
+  nameless?: { accessKey: string; fetch: NamelessFetch };
   signal?: AbortSignal;
 }
 
@@ -54,12 +62,13 @@ export class Nodes {
    * Returns a reply without a quorum only if no node has a better one.
    *
    * @param field It is in every reply of a node. A success without it is from something else, such as a captive portal.
+   * It is undefined if the reply has no body.
    */
-  call<T>(request: Request, field: string): Promise<Reply<T>> {
+  call<T>(request: Request, field: string | undefined): Promise<Reply<T>> {
     return this.#repeat(request, async (response) => {
-      if (request.method === 'DELETE' && response.status === 204) return {};
+      if (field === undefined && response.status === 204) return {};
       const body = await response.json();
-      if (body?.[field] == null) throw new Error('the reply is not that of an Oncekey node');
+      if (field === undefined || body?.[field] == null) throw new Error('the reply is not that of an Oncekey node');
       return body;
     });
   }
@@ -81,14 +90,23 @@ export class Nodes {
     return (await this.#repeat(request, async (response) => response.body!)).body;
   }
 
+  async #bearer(refresh: boolean): Promise<Record<string, string>> {
+    const token = await this.#token({ refresh });
+    // The error of `Headers` would contain the token.
+    if (typeof token !== 'string' || !/^[!-~]+$/.test(token)) throw new TypeError('`token` has not returned a token');
+    return { authorization: `Bearer ${token}` };
+  }
+
   async #repeat<T>(request: Request, read: (response: Response) => Promise<T>): Promise<Reply<T>> {
     const [deadline, count] = [performance.now() + this.#timeoutMs, this.#origins.length];
     let [node, refreshed] = [this.#preferred, false];
     let stale: Reply<T> | undefined;
     for (let failures = 0, refresh = false; ; ) {
-      const token = await this.#token({ refresh });
+      const { nameless } = request;
+      const credentials: Record<string, string> =
+        nameless ? { 'oncekey-access-key': nameless.accessKey } : await this.#bearer(refresh);
       const limitMs = Math.min(ATTEMPT_MS, deadline - performance.now());
-      const outcome = await attempt(this.#origins[node]!, request, token, limitMs, read);
+      const outcome = await attempt(this.#origins[node]!, request, credentials, limitMs, read);
       request.signal?.throwIfAborted();
       refresh = outcome instanceof RefusedError && outcome.code.startsWith('token_') && !refreshed;
       refreshed ||= refresh;
@@ -120,15 +138,13 @@ export function isTemporary({ status }: Problem): boolean {
 
 async function attempt<T>(
   origin: string,
-  { method, path, body, idempotencyKey, signer, signal }: Request,
-  token: string,
+  { method, path, body, idempotencyKey, signer, nameless, signal }: Request,
+  credentials: Record<string, string>,
   limitMs: number,
   read: (response: Response) => Promise<T>,
 ): Promise<Reply<T> | RefusedError | Failure> {
-  // The error of `Headers` would contain the token.
-  if (typeof token !== 'string' || !/^[!-~]+$/.test(token)) throw new TypeError('`token` has not returned a token');
   const url = new URL(origin + path);
-  const headers = new Headers({ authorization: `Bearer ${token}`, ...(await signer?.(method, url, body ?? '')) });
+  const headers = new Headers({ ...credentials, ...(await signer?.(method, url, body ?? '')) });
   if (body !== undefined) headers.set('content-type', 'application/json');
   if (idempotencyKey !== undefined) headers.set('idempotency-key', idempotencyKey);
   const timeout = new AbortController();
@@ -136,7 +152,8 @@ async function attempt<T>(
   let retryAfterMs = 0;
   try {
     const either = signal ? AbortSignal.any([signal, timeout.signal]) : timeout.signal;
-    const response = await fetch(url, { method, headers, body, signal: either, redirect: 'error', cache: 'no-store' });
+    const init = { method, headers, body, signal: either, redirect: 'error', cache: 'no-store' } as const;
+    const response = await (nameless?.fetch ?? fetch)(url, init);
     const epoch = numberIn(response, 'oncekey-epoch');
     if (response.ok) return { body: await read(response), epoch };
     retryAfterMs = Math.min(1000 * (numberIn(response, 'retry-after') ?? 0), RETRY_AFTER_MAX_MS);

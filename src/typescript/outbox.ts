@@ -78,7 +78,9 @@ export class Outbox {
   async call<T>(method: Request['method'], path: string, body?: string): Promise<T> {
     const { nodes, user, device } = this.home;
     const request = { method, path: `/v1/users/${encodeUser(user)}/devices/${device}${path}`, body };
-    const [signer, field] = [signerOf(this.home, this.state), method === 'GET' || path === '' ? 'pool' : 'count'];
+    const signer = signerOf(this.home, this.state);
+    const isEmpty = method === 'DELETE' || path === '/access-key';
+    const field = isEmpty ? undefined : method === 'GET' || path === '' ? 'pool' : 'count';
     try {
       return (await nodes.call<T>({ ...request, signer, signal: this.signal }, field)).body;
     } catch (error) {

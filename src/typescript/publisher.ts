@@ -5,6 +5,7 @@
 // 3. The requests are saved.
 // 4. They are sent until the cluster has answered (outbox.ts).
 
+import { keepAccessKey, replaceAccessKey } from './access.js';
 import { readOne } from './directory.js';
 import { encode, unixSeconds, type Bytes } from './encoding.js';
 import { DeviceGoneError, StateError, UnavailableError, isMismatch, isRefusal } from './errors.js';
@@ -130,9 +131,11 @@ export class Publisher {
   /** Replaces the keys that are due, refills the pools that are low, and deletes old private keys. */
   async maintain(): Promise<void> {
     await repeat(async () => {
-      const pools = await this.#readPools();
+      const statuses = await this.#readPools();
+      // It comes first, or whoever was shut out could take the new prekeys.
+      await keepAccessKey(this.outbox, [...statuses.values()].at(-1)?.access_key);
       if (this.profile.hasSignedPreKey && this.#isDue(SIGNED)) await this.#rotateSignedPreKey();
-      for (const [kind, { count, low_watermark }] of pools) {
+      for (const [kind, { pool: { count, low_watermark } }] of statuses) {
         const { poolSize } = this.plan;
         if (this.#isDue(kind)) await this.#upload(kind, poolSize, true);
         // A pool that was imported may be low although it is larger than planned. Only an upload lifts its limit.
@@ -148,6 +151,11 @@ export class Publisher {
   async expire(): Promise<void> {
     for (const kind of this.#rotatingKinds()) delete this.state.renewed[kind];
     await this.outbox.save();
+  }
+
+  async replaceAccessKey(): Promise<string> {
+    const replace = async () => replaceAccessKey(this.outbox, (await this.#status(this.profile.kinds[0]!)).access_key);
+    return repeat(replace, (error) => isRefusal(error, 'stale_access_key'));
   }
 
   async remove(): Promise<void> {
@@ -179,7 +187,7 @@ export class Publisher {
     return status;
   }
 
-  async #readPools(): Promise<Map<string, wire.Status['pool']>> {
+  async #readPools(): Promise<Map<string, wire.Status>> {
     const { state } = this;
     const statuses = new Map<string, wire.Status>();
     for (const kind of this.profile.kinds) statuses.set(kind, await this.#status(kind));
@@ -191,7 +199,7 @@ export class Publisher {
       Object.assign(state, { epoch: status.epoch, seq: Math.max(state.seq, status.seq) });
       if (!isBehind) keepNewest(state, kind, false, status.pool.count);
     }
-    return new Map([...statuses].map(([kind, { pool }]) => [kind, pool]));
+    return statuses;
   }
 
   #catchUp(kind: string, { pool }: wire.Status): void {
@@ -276,7 +284,7 @@ function isOutOfDate(error: unknown): boolean {
   return isRefusal(error, 'stale_seq', 'prekey_id_used', 'epoch_changed');
 }
 
-async function repeat(work: () => Promise<void>, isWorthRepeating: (error: unknown) => boolean): Promise<void> {
+async function repeat<T>(work: () => Promise<T>, isWorthRepeating: (error: unknown) => boolean): Promise<T> {
   for (let round = 1; ; round++) {
     try {
       return await work();

@@ -45,6 +45,8 @@ export interface State {
   /** When the keys of each kind were last replaced, in Unix milliseconds. A kind that is missing is due. */
   renewed: Record<string, number>;
   writes: Write[];
+  /** The newest access key that the device has seen, and the hashes of those before it. */
+  accessKey?: { version: number; hash: string; replaced: string[] };
   reserved: Keys[];
   published: Keys[];
   /** `at` is a time of {@link tick}. */

@@ -53,7 +53,13 @@ export interface Results {
   results: { user: string; fetched?: Fetched; found?: User; problem?: Problem }[];
 }
 
+export interface AccessKey {
+  version: number;
+  hash: string;
+}
+
 export interface Status {
+  access_key?: AccessKey;
   epoch: number;
   registration: number;
   seq: number;

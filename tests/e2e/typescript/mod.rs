@@ -71,6 +71,15 @@ async fn a_device_follows_events_and_gets_past_limits_and_failing_nodes() -> Res
     .await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Node.js and libsignal"]
+async fn contacts_use_access_keys_and_never_their_tokens_instead() -> Result<()> {
+    play("access_keys.mjs", "libsignal", || {
+        oncekey_harness::builder().nodes(1).set("policy.low_watermark", 1)
+    })
+    .await
+}
+
 /// A token of `user` that is enough for the `device`.
 fn token(cluster: &Cluster, user: &str, device: u32) -> Result<String> {
     let claims = Claims { device: Some(DeviceId(device)), ..Claims::new(user) };
