@@ -6,7 +6,12 @@ use clap::{Parser, Subcommand, ValueHint};
 use oncekey_admin::issuer::{AUDIENCE, ISSUER};
 use oncekey_local::Engine;
 
-use crate::{designs, population::POOL_KEYS, rival::Rival, server};
+use crate::{
+    designs,
+    population::{POOL_KEYS, Population},
+    rival::Rival,
+    server,
+};
 
 /// Measure the throughput and latency of fetches.
 ///
@@ -33,6 +38,7 @@ use crate::{designs, population::POOL_KEYS, rival::Rival, server};
     after_help = "\
 Examples:
   oncekey-bench --local --noop --json bench.json
+  oncekey-bench --local --tokens --nameless --clients 64
   oncekey-bench --local --kill-leader 10 --clients 64
   oncekey-bench --local --stored 100000,10000000 --clients 64
   oncekey-bench --local --stored 8000000 --pool 8 --clients 16
@@ -66,6 +72,10 @@ pub(crate) struct Arguments {
     /// Require tokens and device signatures at the local nodes.
     #[arg(long, conflicts_with = "endpoints")]
     pub(crate) tokens: bool,
+    /// Fetch with the access key of each user, in place of a token. Nameless callers get half of each pool, so a run needs
+    /// more users. Unlike real clients, these send all keys over one connection, so this measures the nodes only.
+    #[arg(long)]
+    pub(crate) nameless: bool,
     /// Private key that signs tokens for the nodes, as created by `oncekey token key`. The callers
     /// are 200 users whose names begin with bench-.
     #[arg(long, value_name = "FILE", conflicts_with = "local", value_hint = ValueHint::FilePath)]
@@ -144,6 +154,11 @@ pub(crate) enum Command {
 }
 
 impl Arguments {
+    /// The users to fetch, before any is published.
+    pub(crate) fn population(&self) -> Population {
+        if self.nameless { Population::nameless(self.pool) } else { Population::new(0, self.pool) }
+    }
+
     /// What to compare the nodes with.
     pub(crate) fn rivals(&self) -> Vec<Rival> {
         #[cfg_attr(not(feature = "rivals"), expect(unused_mut, reason = "only the no-op server"))]

@@ -72,10 +72,17 @@ impl Client {
     /// Fetches a key and records the result in the population's audit.
     pub(crate) async fn fetch(&mut self, claim: Claim) -> Result<Option<OneTimePreKeyId>> {
         let user = self.population.name(claim.user)?;
+        let access_key = self.population.access_key(claim.user);
         let mut endpoint = self.default_endpoint;
         let deadline = Instant::now() + FETCH_TIMEOUT;
         loop {
-            self.target.write_fetch(&mut self.request, endpoint, &user, claim.number)?;
+            self.target.write_fetch(
+                &mut self.request,
+                endpoint,
+                &user,
+                access_key,
+                claim.number,
+            )?;
             let attempt = timeout(ATTEMPT_TIMEOUT, self.attempt(endpoint)).await;
             let reason = match attempt.unwrap_or(Err(AttemptFailure::Timeout)) {
                 Ok(OneTimeResult { prekey: Some(PreKey { id }), .. }) => {

@@ -14,6 +14,7 @@ mod growth;
 mod idle_users;
 mod load;
 mod population;
+mod publish;
 mod report;
 mod rival;
 #[cfg(feature = "rivals")]
@@ -38,7 +39,6 @@ use oncekey_cli::{
     progress::Progress,
     runtime::{self, WORKER_THREADS},
 };
-use oncekey_client::{NewDevice, SqliteKeyStore};
 use oncekey_local::Cluster;
 use oncekey_server::{config::LogFormat, process::cpu_time};
 use oncekey_types::NodeId;
@@ -49,6 +49,7 @@ use self::{
     client::Client,
     load::{Figures, Plan, measure},
     population::{Audit, KEYS_PER_USER, POOL_KEYS, Population},
+    publish::publish,
     report::{Report, Step, Stored},
     rival::Rival,
     server::Server,
@@ -113,7 +114,7 @@ async fn bench(arguments: &Arguments) -> Result<Report> {
     let mut bench = Bench {
         target: Arc::new(Target::for_cluster(arguments, cluster.as_ref())?),
         cluster,
-        population: Arc::new(Population::new(0, arguments.pool)),
+        population: Arc::new(arguments.population()),
         fastest: RATE_ASSUMED / RATE_MARGIN,
     };
     let mut report = Report {
@@ -242,16 +243,10 @@ impl Bench {
         let devices = (first..first + usize::try_from(users)?).map(|number| {
             let name = self.population.name(number)?;
             let config = self.target.config(name.as_str(), number)?;
-            Ok((nodes.with_config(config), NewDevice::new(name, 1)))
+            Ok((nodes.with_config(config), name, self.population.access_key(number)))
         });
-        for_each("publishing users", devices, move |(nodes, device)| async move {
-            let client = oncekey_client::Client::create(SqliteKeyStore::in_memory()?, nodes, device)?;
-            // The load fetches only prekeys for X25519.
-            let config = oncekey_client::Config { one_time_kem_prekeys: 0, ..Default::default() };
-            let published = client.with_config(config).publish(pool).await;
-            published.context("cannot publish. Nodes that require tokens need --token-key; nodes beyond this machine need this \
-                 address in http.exempt_addresses")?;
-            Ok(())
+        for_each("publishing users", devices, move |(nodes, user, access_key)| {
+            publish(nodes, user, pool, access_key)
         })
         .await?;
         let population = Arc::get_mut(&mut self.population);

@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use anyhow::Result;
-use oncekey_types::{OneTimePreKeyId, UserId, limits};
+use oncekey_types::{AccessKey, OneTimePreKeyId, UserId, limits};
 use serde::Serialize;
 
 /// Most one-time prekeys that each user publishes, with the ids from 1.
@@ -26,6 +26,8 @@ pub(crate) struct Population {
     run: u64,
     /// One-time prekeys that each user publishes.
     pub(crate) pool: u32,
+    /// Random; the access keys of the users follow from it. `None` if they are fetched by name.
+    access_secret: Option<u128>,
     users: Vec<User>,
     unclaimed: AtomicU64,
     audit: Mutex<Audit>,
@@ -67,6 +69,7 @@ impl Population {
         let mut population = Self {
             run: rand::random(),
             pool,
+            access_secret: None,
             users: Vec::new(),
             unclaimed: AtomicU64::new(0),
             audit: Mutex::default(),
@@ -75,13 +78,23 @@ impl Population {
         population
     }
 
+    /// A population without users yet, whose keys are fetched with access keys.
+    pub(crate) fn nameless(pool: u32) -> Self {
+        Self { access_secret: Some(rand::random()), ..Self::new(0, pool) }
+    }
+
+    pub(crate) fn access_key(&self, user: usize) -> Option<AccessKey> {
+        self.access_secret
+            .map(|secret| AccessKey::from_bytes((secret ^ user as u128).to_be_bytes()))
+    }
+
     pub(crate) fn grow(&mut self, users: u64) {
         self.users.extend((0..users).map(|_| User::default()));
         *self.unclaimed.get_mut() += users * u64::from(self.keys_per_user());
     }
 
     pub(crate) fn keys_per_user(&self) -> u32 {
-        fetched_of(self.pool)
+        if self.access_secret.is_some() { self.pool / 2 } else { fetched_of(self.pool) }
     }
 
     pub(crate) fn users(&self) -> usize {

@@ -18,7 +18,7 @@ use oncekey_client::{
     http::{Config, Connector, Endpoint, HttpTransport, Tls, Token},
 };
 use oncekey_local::{Certs, Cluster};
-use oncekey_types::UserId;
+use oncekey_types::{AccessKey, UserId};
 
 use crate::{args::Arguments, connection::Connection, population::KEYS_PER_USER};
 
@@ -127,8 +127,10 @@ impl Target {
         request: &mut Vec<u8>,
         endpoint: usize,
         user: &UserId,
+        access_key: Option<AccessKey>,
         number: u32,
     ) -> io::Result<()> {
+        let nameless = access_key.map(|key| format!("{}: {}", header::ACCESS_KEY, key.to_text()));
         request.clear();
         write!(
             request,
@@ -136,7 +138,7 @@ impl Target {
              content-type: application/json\r\ncontent-length: 2\r\n\r\n{{}}",
             path = path::user_bundles(user),
             host = authority(&self.uris[endpoint]),
-            caller = self.caller_headers[number as usize],
+            caller = nameless.as_ref().unwrap_or(&self.caller_headers[number as usize]),
             idempotency_key = header::IDEMPOTENCY_KEY,
         )
     }

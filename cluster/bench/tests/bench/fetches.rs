@@ -103,3 +103,13 @@ fn nodes_that_want_tokens_over_tls_are_measured_with_tokens() {
     let (report, _) = measured(bench, &json);
     assert!(number(&report, "/audit/delivered") > 0.0);
 }
+
+#[test]
+fn nameless_fetches_get_every_key_that_they_claim() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let json = dir.path().join("bench.json");
+    let mut bench = bench(&json);
+    bench.args(["--tokens", "--nameless", "--clients", "8", "--stored", "1000"]);
+    let (report, _) = measured(bench, &json);
+    assert!(number(&report, "/audit/delivered") > 0.0);
+}
