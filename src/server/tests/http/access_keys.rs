@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use oncekey_api::path;
 use oncekey_server::config::UnitRate;
 use oncekey_types::AccessKey;
 use serde_json::json;
@@ -20,8 +19,7 @@ fn key(number: u8) -> AccessKey {
 }
 
 fn put(device: &Device, number: u8, version: u64) -> Request {
-    let body = json!({"version": version, "hash": key(number).hash_for(&device.user)});
-    Request::json("PUT", path::access_key(&device.user, device.device), &body)
+    device.put_access_key(&key(number), version)
 }
 
 fn read(user: &str, number: u8) -> Request {

@@ -6,7 +6,7 @@ use std::time::Instant;
 use futures_util::future::join_all;
 use oncekey_api::path;
 use oncekey_server::{Config, config::UnitRate};
-use oncekey_types::limits;
+use oncekey_types::{AccessKey, limits};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -84,6 +84,7 @@ impl Route {
             "add_one_time_prekeys" => device.add(1),
             "status" => Request::get(device.path("/prekeys")),
             "put_device_list" => device.put_first_device_list(),
+            "put_access_key" => device.put_access_key(&AccessKey::from_bytes([1; 16]), 1),
             "fetch" => Request::fetch(device.bundles_path(), "one", &json!({})),
             "fetch_many" => {
                 Request::fetch(path::BUNDLES, "many", &json!({"users": [{"user": device.user}]}))

@@ -4,8 +4,8 @@ use std::time::SystemTime;
 
 use oncekey_api::path;
 use oncekey_types::{
-    ByteString, DeviceId, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId, UnixSeconds,
-    UserId, key, limits,
+    AccessKey, ByteString, DeviceId, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId,
+    UnixSeconds, UserId, key, limits,
 };
 use oncekey_x3dh::{
     Address, Suite,
@@ -149,6 +149,11 @@ impl Device {
         };
         let bytes = limits::KEY_PACKAGES_PER_FETCH_MAX_BYTES / limits::DEVICES_PER_USER_MAX / 2;
         ByteString(package(100 + bytes - package(100).len()))
+    }
+
+    pub(crate) fn put_access_key(&self, key: &AccessKey, version: u64) -> Request {
+        let body = json!({"version": version, "hash": key.hash_for(&self.user)});
+        Request::json("PUT", self.path("/access-key"), &body)
     }
 
     pub(crate) fn remove(&mut self) -> Request {
