@@ -127,13 +127,13 @@ impl AccessKeys {
 /// Parses the access key of a request. One that also names its sender is refused, or the developer of a client that
 /// gives its user away would never notice.
 fn key_of(head: &Parts) -> Result<AccessKey, Problem> {
-    let malformed =
-        |what: &str| Problem::new(Code::MalformedHeader, format!("{} {what}", header::ACCESS_KEY));
+    let problem = |code, what: &str| Problem::new(code, format!("{} {what}", header::ACCESS_KEY));
     if let Some(name) = NAMING_HEADERS.iter().find(|name| head.headers.contains_key(**name)) {
-        return Err(malformed(&format!(
-            "comes with {name}, which names the sender; send only one"
-        )));
+        let what = format!("comes with {name}, which names the sender; send only one");
+        return Err(problem(Code::MalformedHeader, &what));
     }
     let key = single_header(head, header::ACCESS_KEY)?.and_then(AccessKey::from_text);
-    key.ok_or_else(|| malformed("must be 16 bytes in base64url without padding"))
+    key.ok_or_else(|| {
+        problem(Code::AccessKeyInvalid, "must be 16 bytes in base64url without padding")
+    })
 }

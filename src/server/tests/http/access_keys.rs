@@ -96,10 +96,10 @@ async fn a_key_opens_only_the_read_and_the_fetch_of_its_user_and_never_comes_wit
         fetch("bob", 1, "b").bearer(&token),
         fetch("bob", 1, "b").signed(&world.bob),
         fetch("bob", 1, "b").header("Oncekey-Caller", "alice"),
-        fetch("bob", 1, "b").header(HEADER, &text[..20]),
-        fetch("bob", 1, "b").header(HEADER, ""),
     ];
     world.refuse_all(malformed.map(|it| case("malformed", it, "malformed_header")).into()).await;
+    let cut = [&text[..20], ""].map(|text| fetch("bob", 1, "b").header(HEADER, text));
+    world.refuse_all(cut.map(|it| case("cut off", it, "access_key_invalid")).into()).await;
 }
 
 #[tokio::test]
