@@ -8,7 +8,7 @@
 //! ```no_run
 //! # async fn story() -> Result<(), Box<dyn std::error::Error>> {
 //! use oncekey_client::{
-//!     Client, FetchOptions, NewDevice, Received, SqliteKeyStore, Unlock,
+//!     Client, FetchOptions, NewDevice, handshake::Received, SqliteKeyStore, Unlock,
 //!     http::{HttpTransport, Config},
 //! };
 //!
@@ -138,21 +138,24 @@ mod flows;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod keystore;
+mod messenger;
 mod protocol;
-#[cfg(feature = "ratchet")]
-pub mod ratchet;
 mod transport;
 
 pub use check::Unconfirmed;
 pub use flows::{
     BundleRefused, CheckedBundle, Client, Config, DeviceBundle, DeviceOutcome, FanOut, FetchError,
     FetchOptions, Fetched, InitiateError, ListError, MaintenanceResult, NewDevice, Outgoing,
-    ParsePresetError, Preset, ReceiveError, Received, Reports, SafetyNumberError, SendError,
-    StatusReport, UserFetched, WriteError,
+    ParsePresetError, Preset, ReceiveError, Reports, SafetyNumberError, SendError, StatusReport,
+    UserFetched, WriteError,
 };
 pub use keystore::{
     Export, KeyStoreError, KeysErased, MissingPreKey, Passphrase, Peer, Role, Session, SessionId,
     SqliteKeyStore, StoreKey, Unlock,
+};
+pub use messenger::{
+    DeviceInfo, Envelope, Error, Item, LeftOut, Message, Messenger, Question, QuestionKind,
+    Received, SessionInfo, Undelivered, Unreadable,
 };
 #[cfg(feature = "qr")]
 pub use protocol::qr;
@@ -162,7 +165,13 @@ pub use protocol::{
     PairingCode, PairingCodeError, PinnedDeviceList, PlanError, PoolPlan, PoolPlanSteps, StartOver,
     TrustDecision, TrustEvent, TrustEventId, UnconfirmedList, UnlistedDevices,
 };
+pub use protocol::{ContactCode, ContactCodeError, Reason};
 pub use transport::{Attempt, AttemptFailure, Attempts, CallError, Route, Verdict, http};
+
+/// The handshake alone, for applications with a ratchet of their own.
+pub mod handshake {
+    pub use crate::flows::Received;
+}
 
 // For a transport of your own.
 pub use protocol::{Method, SignatureFields, Signer};

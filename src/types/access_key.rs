@@ -70,6 +70,19 @@ mod encoding {
         }
     }
 
+    /// For messages between devices and for their key stores. No request has a body with an access key.
+    impl Serialize for AccessKey {
+        fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            self.0.serialize(serializer)
+        }
+    }
+
+    impl<'de> Deserialize<'de> for AccessKey {
+        fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+            Deserialize::deserialize(from).map(Self)
+        }
+    }
+
     impl Serialize for AccessKeyHash {
         fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
             match serializer.is_human_readable() {

@@ -1,6 +1,8 @@
 //! Addresses of devices.
 
 use alloc::{boxed::Box, string::String};
+use core::{fmt, str::FromStr};
+
 use oncekey_types::{DeviceId, UserId, debug_only, limits};
 
 /// A device of a user. The user's name can be any bytes; servers accept only UTF-8.
@@ -46,6 +48,28 @@ impl Address {
     /// The number of the device among those of its user.
     pub fn device(&self) -> DeviceId {
         self.device
+    }
+}
+
+/// A text is not a user's name, a slash and a number.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("an address is a user's name, a slash and the number of a device, such as alice/1")]
+pub struct InvalidAddress;
+
+/// `alice/1`. Bytes of the name that are not UTF-8 are replaced.
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", String::from_utf8_lossy(&self.user), self.device)
+    }
+}
+
+impl FromStr for Address {
+    type Err = InvalidAddress;
+
+    fn from_str(text: &str) -> Result<Self, InvalidAddress> {
+        let (user, device) = text.rsplit_once('/').ok_or(InvalidAddress)?;
+        let parsed = UserId::new(user).ok().zip(device.parse().ok());
+        parsed.map(|(user, device)| Self::new(&user, DeviceId(device))).ok_or(InvalidAddress)
     }
 }
 

@@ -102,7 +102,7 @@ mod safety_number;
 pub mod schedule;
 mod suite;
 
-pub use address::{Address, UserTooLong};
+pub use address::{Address, InvalidAddress, UserTooLong};
 pub use bundle::{Bundle, Expectations, VerifiedBundle};
 pub use failure::Failure;
 pub use initiator::LocalDevice;

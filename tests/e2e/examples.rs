@@ -49,17 +49,3 @@ async fn the_examples_do_what_they_say() -> Result<()> {
     ensure!(number("bob's number:") == number("alice's number:"), "{text}");
     cluster.finish().await
 }
-
-#[tokio::test]
-#[ignore = "slow: builds the client library again, with the feature `ratchet`"]
-async fn the_example_of_the_ratchet_does_what_it_says() -> Result<()> {
-    let selection =
-        ["--package", "oncekey-client", "--features", "ratchet", "--example", "ratchet"];
-    let example = binary::build(&selection)?.remove("ratchet").context("no example was built")?;
-    let cluster = small().start().await?;
-    let text = run(&cluster, &example, &[]).await?;
-    for line in ["alice reads: two", "bob reads:   three", "alice reads: one", "not twice: "] {
-        has(&text, line)?;
-    }
-    cluster.finish().await
-}

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use oncekey_client::{Config, FetchOptions, Received};
+use oncekey_client::{Config, FetchOptions, handshake::Received};
 
 use crate::support::{device, nodes, small};
 

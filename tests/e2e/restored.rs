@@ -19,7 +19,8 @@ use oncekey_api::{
 };
 use oncekey_client::{
     AttemptFailure, Attempts, Call, CallError, Client, FetchOptions, Method, NewDevice,
-    OperatorKeyPair, PoolPlan, Received, Response, SignedEpoch, SqliteKeyStore, Transport,
+    OperatorKeyPair, PoolPlan, Response, SignedEpoch, SqliteKeyStore, Transport,
+    handshake::Received,
     http::{Config, HttpTransport},
 };
 use oncekey_harness::{Builder, Cluster, workload::fetch_call};

@@ -34,7 +34,7 @@ pub(crate) fn lints() -> Result<NotRun> {
 
 pub(crate) fn lint_workspace() -> Result<()> {
     command("cargo clippy --locked --workspace --all-targets")
-        .args(["--features", "oncekey-bench/rivals,oncekey-client/ratchet"])
+        .args(["--features", "oncekey-bench/rivals"])
         .args(["--", "-D", "warnings"])
         .run()
 }
@@ -48,14 +48,6 @@ pub(crate) fn planted() -> Result<NotRun> {
     command("git apply --check tests/harness/planted.patch")
         .run()
         .context("the code around a planted bug has changed; adapt the patch")?;
-    Ok(Vec::new())
-}
-
-pub(crate) fn ratchet() -> Result<NotRun> {
-    // Not every test of the feature has its name. The generated lies of servers are slow and do not use it.
-    command("cargo test --locked -p oncekey-client --features ratchet")
-        .args(["--", "--skip", "::generated::"])
-        .run()?;
     Ok(Vec::new())
 }
 

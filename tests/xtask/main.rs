@@ -38,8 +38,6 @@ const TASKS: &[Task] = &[
         about: "Build the documentation of the crates, which checks its links" },
     Task { name: "planted", run: checks::planted,
         about: "Check that the patch with the planted bugs applies" },
-    Task { name: "ratchet", run: checks::ratchet,
-        about: "Test the client library's feature `ratchet`" },
     Task { name: "typescript", run: checks::typescript,
         about: "Check the types of the TypeScript package; the task `ignored` runs its tests" },
     Task { name: "ignored", run: checks::ignored,

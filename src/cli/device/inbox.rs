@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use oncekey_client::{Address, Failure, Peer, ReceiveError, Received, Suite};
+use oncekey_client::{Address, Failure, Peer, ReceiveError, Suite, handshake::Received};
 use oncekey_types::ByteString;
 use serde_json::{Value, json};
 

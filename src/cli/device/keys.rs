@@ -98,9 +98,9 @@ pub(super) async fn publish(
     publish: &args::Publish,
     output: &Output,
 ) -> Result<()> {
-    let Opened { mut device, preset } = opened;
+    let Opened { device, preset } = opened;
     if publish.start_over {
-        device = device.with_new_account()?;
+        device.create_account_key().await?;
     }
     if publish.discard_prekeys {
         device.discard_prekeys().await?;

@@ -22,6 +22,11 @@ pub(crate) struct NodeClaim {
 }
 
 impl NodeClaim {
+    /// The account key that has signed the list, if there is one. Nothing confirms that it is the user's.
+    pub(crate) fn account(&self) -> Option<[u8; 32]> {
+        self.list.as_ref().map(|list| *list.account().as_bytes())
+    }
+
     pub(crate) fn parse(
         reply: User,
         user: &UserId,

@@ -57,6 +57,19 @@ impl CheckedUser {
         self.unconfirmed_since
     }
 
+    /// The listed devices that are registered, and whether a quorum stands behind that. None unless two nodes agree.
+    pub(crate) fn registered(&self) -> Option<(Vec<DeviceId>, bool)> {
+        let RegisteredDevices::NodeClaim { devices, is_agreed: true, is_current } =
+            &self.registered
+        else {
+            return None;
+        };
+        let listed = self.list.iter().flat_map(PinnedDeviceList::devices);
+        let registered =
+            listed.filter(|it| devices.contains(&(it.device, wire::identity(&it.identity))));
+        Some((registered.map(|it| it.device).collect(), *is_current))
+    }
+
     /// The standing of the key in a bundle. The device list decides, and without one the servers.
     pub(crate) fn recipient(&self, device: DeviceId, identity: &IdentityPublic) -> KeyStatus {
         let is_backed = match (&self.list, &self.registered) {

@@ -11,7 +11,8 @@
 use std::error::Error;
 
 use oncekey_client::{
-    Client, FetchOptions, NewDevice, Peer, Received, SqliteKeyStore, TrustDecision, UserId,
+    Client, FetchOptions, NewDevice, Peer, SqliteKeyStore, TrustDecision, UserId,
+    handshake::Received,
 };
 
 mod support;

@@ -222,6 +222,12 @@ impl FakeServer {
         inner.backup = inner.state.clone();
     }
 
+    /// Goes back to the backup and keeps quiet about it, so that it hands out the same keys again.
+    pub(crate) fn roll_back(&self) {
+        let mut inner = self.0.lock();
+        inner.state = inner.backup.clone();
+    }
+
     /// Is another server, made from the backup.
     pub(crate) fn restore(&self, epoch: Epoch) {
         let mut inner = self.0.lock();

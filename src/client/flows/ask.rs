@@ -158,7 +158,7 @@ fn is_of_another<R>(answer: &Response<R>, asked: &[String]) -> bool {
 }
 
 /// Runs `reads`, [`READS_MAX`] at a time, and returns their results in order.
-pub(super) async fn at_once<F: Future>(reads: Vec<F>) -> Vec<F::Output> {
+pub(crate) async fn at_once<F: Future>(reads: Vec<F>) -> Vec<F::Output> {
     stream::iter(reads).buffered(READS_MAX).collect().await
 }
 

@@ -51,10 +51,10 @@ impl NewDevice {
 /// One device of a user: it publishes its keys, fetches those of others, and starts and accepts sessions. Tasks may
 /// share it. The [crate's page](crate) has an example.
 pub struct Client<T> {
-    pub(super) device: Arc<Device>,
-    pub(super) store: Arc<SqliteKeyStore>,
+    pub(crate) device: Arc<Device>,
+    pub(crate) store: Arc<SqliteKeyStore>,
     pub(super) transport: T,
-    pub(super) config: Config,
+    pub(crate) config: Config,
     /// Held until a write is answered, because the key store keeps only one pending write.
     pub(super) write_lock: tokio::sync::Mutex<()>,
     pub(super) tally: Mutex<Tally>,
@@ -107,11 +107,14 @@ impl<T: Transport> Client<T> {
         self
     }
 
-    /// The same device with a new account key, to [start over](Self::start_over) with, unless it has one.
-    pub fn with_new_account(mut self) -> Result<Self, KeyStoreError> {
-        self.store.add_account(&AccountKeyPair::generate(&mut os_random()))?;
-        self.device = Arc::new(self.store.device()?);
-        Ok(self)
+    /// Gives the device a new account key, to [start over](Self::start_over) with, unless it has one.
+    pub async fn create_account_key(&self) -> Result<(), KeyStoreError> {
+        let device = Arc::clone(&self.device);
+        self.run_on_store(move |store| {
+            device.set_account(store.add_account(AccountKeyPair::generate(&mut os_random()))?);
+            Ok(())
+        })
+        .await
     }
 
     /// The same device with another way to reach the servers.
@@ -161,36 +164,44 @@ impl<T: Transport> Client<T> {
         self.tally.lock().retries
     }
 
-    pub(super) fn now(&self) -> TimestampMs {
+    pub(crate) fn now(&self) -> TimestampMs {
         (self.config.clock)()
     }
 
-    pub(super) fn count(&self, failure: Failure) {
+    pub(crate) fn count(&self, failure: Failure) {
         self.tally.lock().count(failure);
     }
 
     /// Runs `run` on a blocking thread, because the key store waits for the disk and for other processes. If the future
     /// is dropped, `run` still runs to its end.
-    pub(super) async fn run_on_store<R: Send + 'static>(
+    pub(crate) async fn run_on_store<R: Send + 'static>(
         &self,
         run: impl FnOnce(&SqliteKeyStore) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, KeyStoreError> {
-        let (store, result) = (Arc::clone(&self.store), Arc::new(Mutex::new(None)));
-        let done = Arc::clone(&result);
-        // With a box, the compiler generates one kind of task instead of one for every closure, which takes it long.
-        let run: Box<dyn FnOnce() + Send> = Box::new(move || *done.lock() = Some(run(&store)));
-        if let Err(error) = tokio::task::spawn_blocking(run).await
-            && let Ok(panic) = error.try_into_panic()
-        {
-            std::panic::resume_unwind(panic);
-        }
-        let result = result.lock().take();
-        result.unwrap_or(Err(KeyStoreError::ShuttingDown))
+        let store = Arc::clone(&self.store);
+        blocking(move || run(&store)).await
     }
+}
+
+/// Runs `run` on a blocking thread, and to its end even if the future is dropped.
+pub(crate) async fn blocking<R: Send + 'static>(
+    run: impl FnOnce() -> Result<R, KeyStoreError> + Send + 'static,
+) -> Result<R, KeyStoreError> {
+    let result = Arc::new(Mutex::new(None));
+    let done = Arc::clone(&result);
+    // With a box, the compiler generates one kind of task instead of one for every closure, which takes it long.
+    let run: Box<dyn FnOnce() + Send> = Box::new(move || *done.lock() = Some(run()));
+    if let Err(error) = tokio::task::spawn_blocking(run).await
+        && let Ok(panic) = error.try_into_panic()
+    {
+        std::panic::resume_unwind(panic);
+    }
+    let result = result.lock().take();
+    result.unwrap_or(Err(KeyStoreError::ShuttingDown))
 }
 
 /// The generator of the operating system. It panics if the system gives no random bytes,
 /// because then no key is safe to make.
-pub(super) fn os_random() -> UnwrapErr<SysRng> {
+pub(crate) fn os_random() -> UnwrapErr<SysRng> {
     UnwrapErr(SysRng)
 }

@@ -1,6 +1,6 @@
 //! The configuration of a client.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use oncekey_tlog::TlogPolicy;
 use oncekey_types::TimestampMs;
@@ -33,6 +33,12 @@ pub struct Config {
     pub tlog_policy: Option<TlogPolicy>,
     /// Refuse the keys of a user until the transparency log has the account key, or proves that there is none.
     pub require_tlog: bool,
+    /// For a [`Messenger`](crate::Messenger): how long it trusts a user's device list that it cannot read again.
+    ///
+    /// It reads a list before any message to or from that user if its copy is 10 minutes old. So it learns of a removed
+    /// device within 10 minutes, or within this time if the servers are down or hide the list; after that, messages wait.
+    /// The default is 7 days.
+    pub max_list_age: Duration,
     /// The clock. A device with a wrong clock refuses good bundles, and deletes no secrets for their age while
     /// the servers' clocks do not confirm it.
     pub clock: Box<dyn Fn() -> TimestampMs + Send + Sync>,
@@ -50,6 +56,7 @@ impl Default for Config {
             require_post_quantum: true,
             tlog_policy: None,
             require_tlog: false,
+            max_list_age: Duration::from_secs(7 * 24 * 60 * 60),
             clock: Box::new(system_time),
         }
     }

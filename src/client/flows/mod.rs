@@ -21,8 +21,11 @@ mod publish;
 mod sessions;
 mod tally;
 
+pub(crate) use ask::at_once;
 pub use client::{Client, NewDevice};
+pub(crate) use client::{blocking, os_random};
 pub use config::{Config, Reports};
+pub(crate) use contacts::safety_number;
 pub use contacts::{ListError, SafetyNumberError};
 pub use preset::{ParsePresetError, Preset};
 pub use publish::{MaintenanceResult, StatusReport, WriteError};
@@ -30,6 +33,7 @@ pub use sessions::{
     BundleRefused, CheckedBundle, DeviceBundle, DeviceOutcome, FanOut, FetchError, FetchOptions,
     Fetched, InitiateError, Outgoing, ReceiveError, Received, SendError, UserFetched,
 };
+pub(crate) use sessions::{new_idempotency_key, open_handshake};
 
 #[cfg(test)]
 mod tests;

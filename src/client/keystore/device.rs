@@ -34,14 +34,20 @@ impl SqliteKeyStore {
         self.read(device)
     }
 
-    /// Stores an account key, unless there is one.
-    pub(crate) fn add_account(&self, account: &AccountKeyPair) -> Result<(), KeyStoreError> {
+    /// Stores an account key, unless there is one. Returns the one that is stored.
+    pub(crate) fn add_account(
+        &self,
+        account: AccountKeyPair,
+    ) -> Result<AccountKeyPair, KeyStoreError> {
         self.write(|db| {
             let me = device(db)?;
+            if let Some(stored) = me.account() {
+                return Ok(AccountKeyPair::from_seed(&stored.to_seed()));
+            }
             let sealed = db.sealer.seal(Record::Account(me.address()), &*account.to_seed())?;
-            let sql = "UPDATE device SET account_sealed = ?1 WHERE account_sealed IS NULL";
+            let sql = "UPDATE device SET account_sealed = ?1";
             db.execute(sql, [sealed])?;
-            Ok(())
+            Ok(account)
         })
     }
 

@@ -24,6 +24,7 @@ use super::{
     device, events,
     lock::{EXPORT, Unlock, lock, unlock},
     pin,
+    queues::Tx,
 };
 use crate::protocol::{Device, PinnedDeviceList, TrustDecision, TrustEvent, TrustEventId};
 
@@ -63,6 +64,8 @@ pub struct Export {
     pub device_lists: Vec<(UserId, PinnedDeviceList)>,
     /// The changes of trust, each with the user's decision if there is one, the oldest first.
     pub trust_events: Vec<(TrustEvent, Option<TrustDecision>)>,
+    /// What a messenger knows about access keys and contacts.
+    pub(crate) contacts: ByteString,
 }
 
 debug_only!(Export { device });
@@ -113,6 +116,7 @@ impl Export {
             identities: identities.collect(),
             device_lists: device_lists.map(|(user, list)| (user.clone(), list.to_wire())).collect(),
             trust_events: trust_events.collect::<Result<_, KeyStoreError>>()?,
+            contacts: self.contacts.clone(),
         });
         let contents = contents.map_err(|_| damaged())?;
         // Sized up front: a buffer that grew would leave copies of the secrets behind.
@@ -139,6 +143,7 @@ struct Contents {
     identities: Vec<(ByteString, DeviceId, ByteString)>,
     device_lists: Vec<(UserId, WireList)>,
     trust_events: Vec<(u64, TimestampMs, Option<u8>, ByteString)>,
+    contacts: ByteString,
 }
 
 pub(crate) fn decode_secret(secret: &[u8]) -> Result<Export, KeyStoreError> {
@@ -187,6 +192,7 @@ fn parse(secret: &[u8]) -> Option<Export> {
         identities: identities.collect::<Option<_>>()?,
         device_lists: device_lists.collect::<Option<_>>()?,
         trust_events: trust_events.collect::<Option<_>>()?,
+        contacts: contents.contacts,
     })
 }
 
@@ -218,6 +224,7 @@ impl SqliteKeyStore {
             for (user, list) in &export.device_lists {
                 pin::pin_device_list(db, user, list, Epoch::FIRST, now)?;
             }
+            Tx(db).import_contacts(&export.contacts.0)?;
             device::discard_prekeys(db)
         })
     }
@@ -245,5 +252,6 @@ fn read(db: Db<'_>) -> Result<Export, KeyStoreError> {
         identities,
         device_lists,
         trust_events: events::list(db, None)?,
+        contacts: Tx(db).export_contacts()?.into(),
     })
 }

@@ -5,7 +5,7 @@ use oncekey_x3dh::{
     DedupKey, SessionKeys, Suite,
     keys::{
         IdentityPublic, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, OneTimePreKeyPair,
-        OneTimePreKeyPublic, SignedPreKeyPair, SignedPreKeyPublic,
+        OneTimePreKeyPublic, SignedPreKeyPair,
     },
     responder::Commit,
 };
@@ -25,9 +25,6 @@ use crate::{check::Vouched, protocol::HeldSignedPreKey};
 const SPK: &str = "signed prekey";
 const OPK: &str = "one-time prekey";
 const SESSION: &str = "session";
-
-#[cfg(feature = "ratchet")]
-type Secret = Zeroizing<Vec<u8>>;
 
 impl SqliteKeyStore {
     /// A signed prekey, current or replaced, or why its secret is not held.
@@ -78,46 +75,18 @@ impl SqliteKeyStore {
         Ok(session)
     }
 
-    /// Stores a session that this device starts, with its first message and the peer's signed prekey. Pins the peer's
+    /// Stores a session that this device starts, with its first message. Pins the peer's
     /// identity key even if it is not `vouched` for: the user has written to it, and must learn if it changes. Nothing
     /// is stored when the pins do not allow the key, or when a session with the same one-time prekey is stored: the
     /// peer would open only one of the two.
     pub(crate) fn start(
         &self,
         session: &Session,
-        sent: (&[u8], &SignedPreKeyPublic),
+        message: &[u8],
         vouched: Option<&Vouched>,
         now: TimestampMs,
     ) -> Result<Started, KeyStoreError> {
-        self.write(|db| {
-            let keys = session.keys().map_err(|_| KeyStoreError::Damaged { record: SESSION })?;
-            let (peer, identity) = (session.peer.claimed(), &session.peer_identity);
-            let earlier = db.row(
-                "SELECT id FROM session
-                 WHERE peer_user = ?1 AND peer_device = ?2 AND opk = ?3 AND peer_identity = ?4
-                     AND role = ?5",
-                params![
-                    peer.user(),
-                    peer.device().0,
-                    session.one_time_prekey.map(|id| id.0),
-                    identity.to_tagged_bytes(),
-                    Role::Initiator as u8
-                ],
-                |row| Ok(SessionId(row.get(0)?)),
-            )?;
-            if let Some(earlier) = earlier {
-                return Ok(Started::OneTimePreKeyUsed(earlier));
-            }
-            if !pin::allows(db, peer, identity)? {
-                return Ok(Started::IdentityChanged);
-            }
-            pin::pin_identity(db, peer, identity, now)?;
-            insert(db, session, keys, Some(sent), now)?;
-            if let Some(vouched) = vouched {
-                pin::verify(db, vouched, now)?;
-            }
-            Ok(Started::Stored(stored_session(db, session.id)?.peer))
-        })
+        self.write(|db| start(db, session, message, vouched, now))
     }
 
     pub(crate) fn session(&self, id: SessionId) -> Result<Option<Session>, KeyStoreError> {
@@ -137,52 +106,6 @@ impl SqliteKeyStore {
         let erased = self.write(|db| Ok(db.execute(sql, [id.0])?))?;
         self.truncate_wal();
         Ok(erased > 0)
-    }
-
-    /// The ratchet of a session as it was saved last, and how often it was saved.
-    #[cfg(feature = "ratchet")]
-    pub(crate) fn ratchet(&self, id: SessionId) -> Result<(Option<Secret>, u64), KeyStoreError> {
-        let sql = "SELECT ratchet_sealed, ratchet_saves FROM session WHERE id = ?1";
-        let ratchet = self.read(|db| {
-            db.row(sql, [id.0], |row| {
-                let sealed = blob_or_null(row, 0, SESSION)?;
-                let state = sealed.map(|sealed| db.sealer.open(Record::Ratchet(id), sealed));
-                Ok((state.transpose()?, number(SESSION, row.get(1)?)?))
-            })
-        })?;
-        Ok(ratchet.unwrap_or_default())
-    }
-
-    /// Saves a ratchet that was saved `saves` times before, and erases the keys that it came from.
-    /// [`KeyStoreError::Stale`] when another task has saved it since.
-    #[cfg(feature = "ratchet")]
-    pub(crate) fn save_ratchet(
-        &self,
-        id: SessionId,
-        state: &[u8],
-        saves: u64,
-    ) -> Result<(), KeyStoreError> {
-        self.write(|db| {
-            let saved = db.execute(
-                "UPDATE session
-                 SET sealed = NULL, ratchet_sealed = ?2, ratchet_saves = ratchet_saves + 1
-                 WHERE id = ?1 AND ratchet_saves = ?3 AND coalesce(sealed, ratchet_sealed) NOT NULL",
-                params![id.0, db.sealer.seal(Record::Ratchet(id), state)?, int(saves)],
-            )?;
-            if saved == 0 { Err(KeyStoreError::Stale) } else { Ok(()) }
-        })?;
-        self.truncate_wal();
-        Ok(())
-    }
-
-    #[cfg(feature = "ratchet")]
-    pub(crate) fn peer_signed_prekey(
-        &self,
-        id: SessionId,
-    ) -> Result<SignedPreKeyPublic, KeyStoreError> {
-        let sql = "SELECT peer_spk FROM session WHERE id = ?1";
-        let key = self.read(|db| Ok(db.query_row(sql, [id.0], |row| row.get::<_, Vec<u8>>(0))?))?;
-        SignedPreKeyPublic::from_bytes(&key).map_err(|_| KeyStoreError::Damaged { record: SESSION })
     }
 
     pub(crate) fn first_message(&self, id: SessionId) -> Result<Option<Vec<u8>>, KeyStoreError> {
@@ -241,7 +164,43 @@ fn one_time_prekey(
     }
 }
 
-fn accept(
+pub(super) fn start(
+    db: Db<'_>,
+    session: &Session,
+    message: &[u8],
+    vouched: Option<&Vouched>,
+    now: TimestampMs,
+) -> Result<Started, KeyStoreError> {
+    let keys = session.keys().map_err(|_| KeyStoreError::Damaged { record: SESSION })?;
+    let (peer, identity) = (session.peer.claimed(), &session.peer_identity);
+    let earlier = db.row(
+        "SELECT id FROM session
+         WHERE peer_user = ?1 AND peer_device = ?2 AND opk = ?3 AND peer_identity = ?4
+             AND role = ?5",
+        params![
+            peer.user(),
+            peer.device().0,
+            session.one_time_prekey.map(|id| id.0),
+            identity.to_tagged_bytes(),
+            Role::Initiator as u8
+        ],
+        |row| Ok(SessionId(row.get(0)?)),
+    )?;
+    if let Some(earlier) = earlier {
+        return Ok(Started::OneTimePreKeyUsed(earlier));
+    }
+    if !pin::allows(db, peer, identity)? {
+        return Ok(Started::IdentityChanged);
+    }
+    pin::pin_identity(db, peer, identity, now)?;
+    insert(db, session, keys, Some(message), now)?;
+    if let Some(vouched) = vouched {
+        pin::verify(db, vouched, now)?;
+    }
+    Ok(Started::Stored(stored_session(db, session.id)?.peer))
+}
+
+pub(super) fn accept(
     db: Db<'_>,
     commit: &Commit,
     vouched: Option<&Vouched>,
@@ -281,13 +240,12 @@ fn accept(
     stored_session(db, id)
 }
 
-/// Stores a session with its keys, unverified. `sent` is for one that this device started: the first message, and the
-/// peer's signed prekey.
+/// Stores a session with its keys, unverified. Only one that this device started has a `first_message`.
 fn insert(
     db: Db<'_>,
     session: &Session,
     keys: &SessionKeys,
-    sent: Option<(&[u8], &SignedPreKeyPublic)>,
+    first_message: Option<&[u8]>,
     now: TimestampMs,
 ) -> Result<(), KeyStoreError> {
     let mut secret = Zeroizing::new([0; 64]);
@@ -296,8 +254,8 @@ fn insert(
     let peer = session.peer.claimed();
     db.execute(
         "INSERT INTO session (id, role, peer_user, peer_device, peer_identity, spk,
-             opk, suite, sealed, first_message, peer_spk, created_ms)
-         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)",
+             opk, suite, sealed, first_message, created_ms)
+         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)",
         params![
             session.id.0,
             session.role as u8,
@@ -308,8 +266,7 @@ fn insert(
             session.one_time_prekey.map(|id| id.0),
             session.suite.number(),
             db.sealer.seal(Record::Session(session.id), &*secret)?,
-            sent.map(|(message, _)| message),
-            sent.map(|(_, spk)| spk.as_bytes()),
+            first_message,
             int(now.0)
         ],
     )?;

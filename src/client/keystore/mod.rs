@@ -8,6 +8,7 @@
 //! * `events` has the changes of trust, encoded by `change`; `log_check` has what the transparency log has said; and
 //!   `pin` has the trusted keys. `check` and `decision` change all three at once, after servers or the user have
 //!   answered.
+//! * `queues/` has the tables of a messenger, which combines their changes into transactions itself.
 //! * `export` makes a backup of the identity.
 
 pub(crate) mod change;
@@ -23,6 +24,7 @@ mod lock;
 mod log_check;
 mod pin;
 mod prekeys;
+pub(crate) mod queues;
 mod record;
 mod schema;
 mod seal;

@@ -86,12 +86,14 @@ CREATE TABLE session (
     opk           INTEGER,
     suite         INTEGER NOT NULL,
     sealed        BLOB,
-    -- Of a session that this device started: what it sent, and the peer's signed prekey.
+    -- What this device sent to start the session. A messenger erases it when it is answered.
     first_message BLOB,
-    peer_spk      BLOB,
-    -- The ratchet, and how often it was saved.
+    -- Of a messenger: the ratchet, and since when it has kept the oldest key of a missing message.
     ratchet_sealed BLOB,
-    ratchet_saves INTEGER NOT NULL DEFAULT 0,
+    skipped_s     INTEGER,
+    -- The session of the highest generation is sent in, unless the peer could not read it.
+    generation    INTEGER NOT NULL DEFAULT 0,
+    broken        INTEGER NOT NULL DEFAULT 0,
     created_ms    INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
@@ -128,7 +130,110 @@ CREATE TABLE trust_event (
     user       BLOB    NOT NULL,
     sealed     BLOB    NOT NULL,
     noticed_ms INTEGER NOT NULL,
-    answer     INTEGER
+    answer     INTEGER,
+    -- The inbox of a messenger has shown it.
+    shown      INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 
 CREATE INDEX trust_event_user ON trust_event (user);
+
+-- The tables below are those of a messenger. queues/ has their queries, and says what the sealed records hold.
+
+CREATE TABLE own_state (
+    only   INTEGER PRIMARY KEY CHECK (only = 1),
+    sealed BLOB    NOT NULL
+) STRICT;
+
+CREATE TABLE contact (
+    user   TEXT PRIMARY KEY,
+    sealed BLOB NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- A message that this device sends. Its payload is erased when no delivery is open; a notice has none.
+CREATE TABLE message (
+    number         INTEGER PRIMARY KEY,
+    id             BLOB    NOT NULL,
+    is_notice      INTEGER NOT NULL,
+    payload_sealed BLOB,
+    -- Of a text: the application's id, and a hash by which a repeated call is recognized.
+    text_id        TEXT    UNIQUE,
+    digest_sealed  BLOB,
+    created_ms     INTEGER NOT NULL
+) STRICT;
+
+CREATE INDEX message_id ON message (id);
+CREATE INDEX message_created ON message (created_ms);
+
+-- A message on its way to one device, or to a user whose devices are not known yet. A receipt deletes the row.
+CREATE TABLE delivery (
+    number        INTEGER PRIMARY KEY AUTOINCREMENT,
+    message       INTEGER NOT NULL REFERENCES message (number) ON DELETE CASCADE,
+    user          TEXT    NOT NULL,
+    device        INTEGER,
+    identity      BLOB,
+    transmissions INTEGER NOT NULL DEFAULT 0,
+    -- How many of the transmissions the device could not read, and the session of the last one.
+    repairs       INTEGER NOT NULL DEFAULT 0,
+    session       BLOB,
+    -- When to send it; null while it is in the outbox, and after it has failed.
+    due_ms        INTEGER,
+    -- Why it waits or has failed.
+    reason        BLOB,
+    failed        INTEGER NOT NULL DEFAULT 0
+) STRICT;
+
+CREATE INDEX delivery_message ON delivery (message);
+CREATE INDEX delivery_user ON delivery (user, due_ms);
+CREATE INDEX delivery_due ON delivery (due_ms) WHERE due_ms NOT NULL;
+
+-- Envelopes that the application has not confirmed. One without a delivery is a reply.
+CREATE TABLE outbox (
+    number      INTEGER PRIMARY KEY AUTOINCREMENT,
+    delivery    INTEGER REFERENCES delivery (number) ON DELETE CASCADE,
+    user        TEXT    NOT NULL,
+    device      INTEGER NOT NULL,
+    identity    BLOB    NOT NULL,
+    has_payload INTEGER NOT NULL,
+    envelope    BLOB    NOT NULL
+) STRICT;
+
+CREATE INDEX outbox_delivery ON outbox (delivery);
+
+-- Messages that have arrived from trusted devices, so that none is shown twice.
+CREATE TABLE arrival (
+    user         TEXT    NOT NULL,
+    device       INTEGER NOT NULL,
+    identity     BLOB    NOT NULL,
+    id           BLOB    NOT NULL,
+    transmission INTEGER NOT NULL,
+    -- 0: read; 1: asked for again; 2: reported as unreadable.
+    state        INTEGER NOT NULL,
+    -- The reply that the sender is owed. 1: a receipt; 2: a request for repair.
+    owed         INTEGER,
+    session      BLOB,
+    sent_ms      INTEGER NOT NULL,
+    arrived_ms   INTEGER NOT NULL,
+    PRIMARY KEY (user, identity, id)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX arrival_owed ON arrival (user) WHERE owed NOT NULL;
+CREATE INDEX arrival_age ON arrival (state, arrived_ms);
+
+-- Envelopes whose sender can be neither trusted nor refused yet.
+CREATE TABLE held (
+    number     INTEGER PRIMARY KEY AUTOINCREMENT,
+    user       TEXT    NOT NULL,
+    envelope   BLOB    NOT NULL,
+    reason     BLOB    NOT NULL,
+    arrived_ms INTEGER NOT NULL,
+    due_ms     INTEGER NOT NULL
+) STRICT;
+
+CREATE INDEX held_user ON held (user);
+
+-- What the application has not confirmed, except for questions, which are in trust_event.
+CREATE TABLE inbox (
+    number       INTEGER PRIMARY KEY AUTOINCREMENT,
+    is_anonymous INTEGER NOT NULL,
+    sealed       BLOB    NOT NULL
+) STRICT;

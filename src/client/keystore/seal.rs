@@ -16,6 +16,7 @@ use super::{
     KeyStoreError, SessionId,
     lock::{DATA_KEY, StoreKey, Unlock, decrypt, encrypt, lock, unlock},
 };
+use crate::protocol::packet::MessageId;
 
 /// The first byte of a blob that is sealed under the data key. Stable, never reuse.
 const SEALED: u8 = 1;
@@ -36,8 +37,12 @@ pub(super) enum Record<'a> {
     PinnedAccount(&'a [u8]),
     TrustEvent(u64),
     LogCheck(&'a [u8]),
-    #[cfg(feature = "ratchet")]
     Ratchet(SessionId),
+    OwnState,
+    Contact(&'a [u8]),
+    Payload(MessageId),
+    Digest(&'a str),
+    Inbox(i64),
 }
 
 impl Record<'_> {
@@ -54,14 +59,18 @@ impl Record<'_> {
             Self::Account(_) => (3, "device"),
             Self::SignedPreKey(_) => (4, "signed prekey"),
             Self::OneTimePreKey(_) => (5, "one-time prekey"),
-            Self::OneTimeKemPreKey(_) => (32, "one-time KEM prekey"),
             Self::Session(_) => (6, "session"),
             Self::PinnedIdentity(_) => (7, "pinned identity"),
             Self::PinnedAccount(_) => (8, "pinned device list"),
             Self::TrustEvent(_) => (9, "trust event"),
-            #[cfg(feature = "ratchet")]
             Self::Ratchet(_) => (10, "ratchet"),
             Self::LogCheck(_) => (11, "check of a device list"),
+            Self::OneTimeKemPreKey(_) => (12, "one-time KEM prekey"),
+            Self::OwnState => (13, "access key"),
+            Self::Contact(_) => (14, "contact"),
+            Self::Payload(_) => (15, "message"),
+            Self::Digest(_) => (16, "message"),
+            Self::Inbox(_) => (17, "inbox"),
         }
     }
 
@@ -82,9 +91,14 @@ impl Record<'_> {
                 aad.extend_from_slice(&id.0.to_be_bytes());
             }
             Self::Session(id) => aad.extend_from_slice(&id.0),
-            #[cfg(feature = "ratchet")]
             Self::Ratchet(id) => aad.extend_from_slice(&id.0),
-            Self::PinnedAccount(user) | Self::LogCheck(user) => aad.extend_from_slice(user),
+            Self::PinnedAccount(user) | Self::LogCheck(user) | Self::Contact(user) => {
+                aad.extend_from_slice(user)
+            }
+            Self::OwnState => {}
+            Self::Payload(id) => aad.extend_from_slice(&id.0),
+            Self::Digest(id) => aad.extend_from_slice(id.as_bytes()),
+            Self::Inbox(number) => aad.extend_from_slice(&number.to_be_bytes()),
             Self::TrustEvent(id) => aad.extend_from_slice(&id.to_be_bytes()),
         }
         aad
@@ -174,8 +188,12 @@ mod tests {
             Record::OneTimePreKey(OneTimePreKeyId(8)),
             Record::Session(SessionId([7; 32])),
             Record::TrustEvent(7),
-            #[cfg(feature = "ratchet")]
             Record::Ratchet(SessionId([7; 32])),
+            Record::OwnState,
+            Record::Contact(b"alice"),
+            Record::Payload(MessageId([7; 16])),
+            Record::Digest("alice"),
+            Record::Inbox(7),
         ];
         for (sealed_as, record) in records.iter().enumerate() {
             let blob = sealer.seal(*record, &[9; 32]).unwrap();

@@ -111,6 +111,12 @@ impl SqliteKeyStore {
         Ok(result)
     }
 
+    /// Makes the disk seem full when the file has this many pages.
+    #[cfg(test)]
+    pub(crate) fn limit_pages(&self, pages: u32) {
+        self.connection.lock().pragma_update(None, "max_page_count", pages).unwrap();
+    }
+
     /// Empties the write-ahead log, which may hold older versions of erased secrets. The transaction that
     /// erased them is not undone if this fails; the next checkpoint or start tries again.
     pub(super) fn truncate_wal(&self) {

@@ -4,7 +4,10 @@
 //! heard of. A [`PreparedWrite`] has the secrets of the keys that the write publishes, so that the
 //! [`Client`](crate::Client) can store them before it sends the write.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use oncekey_api::{
     device::{AddOneTimePreKeys, Register, ReplaceSignedPreKey},
@@ -94,7 +97,8 @@ pub struct Device {
     address: Address,
     identity: IdentityKeyPair,
     authentication: Arc<AuthenticationKeyPair>,
-    account: Option<AccountKeyPair>,
+    /// A messenger gets it only when it learns that it is its user's first device.
+    account: OnceLock<AccountKeyPair>,
 }
 
 impl Device {
@@ -121,7 +125,13 @@ impl Device {
     ) -> Self {
         let address = Address::new(&user, device);
         let authentication = Arc::new(authentication);
+        let account = account.map_or_else(OnceLock::new, OnceLock::from);
         Self { user, address, identity, authentication, account }
+    }
+
+    /// Gives the device an account key, unless it has one.
+    pub(crate) fn set_account(&self, account: AccountKeyPair) {
+        self.account.get_or_init(|| account);
     }
 
     /// The user who owns the device.
@@ -152,7 +162,7 @@ impl Device {
 
     /// The user's account key pair (UK), if this device has it.
     pub fn account(&self) -> Option<&AccountKeyPair> {
-        self.account.as_ref()
+        self.account.get()
     }
 
     /// This device's half of a handshake.

@@ -4,25 +4,31 @@
 //!   one-time prekeys to keep on the servers, and `signer` signs requests.
 //! * `wire` parses bundles, and `device_list` parses, compares and makes signed device lists.
 //! * `trust` defines the changes that a user must be asked about.
-//! * `pairing` and `qr` carry keys and safety numbers from one screen to another device.
+//! * `packet` has what messengers say to each other, and `reason` why a message may not arrive.
+//! * `pairing`, `contact_code` and `qr` carry keys and safety numbers from one screen to another device.
 //!
 //! Code that needs the key store or a server belongs in `flows`.
 
+mod contact_code;
 mod device;
 mod device_list;
+pub(crate) mod packet;
 mod pairing;
 mod pool_plan;
 #[cfg(feature = "qr")]
 pub mod qr;
+mod reason;
 mod signer;
 mod trust;
 pub(crate) mod wire;
 mod write;
 
+pub use contact_code::{ContactCode, ContactCodeError};
 pub use device::{Device, Lifetimes, PlanError, Signing};
 pub use device_list::{DeviceListRefused, ListChange, PinnedDeviceList};
 pub use pairing::{PairingCode, PairingCodeError};
 pub use pool_plan::{Demand, PoolPlan, PoolPlanSteps};
+pub use reason::Reason;
 pub use signer::{Method, SignatureFields, Signer};
 pub(crate) use trust::questioned_by;
 pub use trust::{

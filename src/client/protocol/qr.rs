@@ -1,11 +1,11 @@
-//! Safety numbers and pairing codes as QR codes, drawn with the characters of a terminal.
+//! Safety numbers, pairing codes and contact codes as QR codes, drawn with the characters of a terminal.
 //!
 //! To compare a safety number that a camera has read, use [`SafetyNumber::matches_code`].
 
 use oncekey_x3dh::SafetyNumber;
 use qrcode::{EcLevel, QrCode, render::unicode::Dense1x2, types::QrError};
 
-use super::PairingCode;
+use super::{ContactCode, PairingCode};
 
 /// The content does not fit into a QR code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -29,6 +29,11 @@ pub fn draw(number: &SafetyNumber, background: Background) -> Result<String, QrC
 
 /// Draws the QR code of a pairing code as lines of Unicode blocks.
 pub fn draw_pairing(code: &PairingCode, background: Background) -> Result<String, QrCodeError> {
+    draw_bytes(code.to_string().as_bytes(), background)
+}
+
+/// Draws the QR code of a contact code as lines of Unicode blocks.
+pub fn draw_contact(code: &ContactCode, background: Background) -> Result<String, QrCodeError> {
     draw_bytes(code.to_string().as_bytes(), background)
 }
 

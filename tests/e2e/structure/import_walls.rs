@@ -17,7 +17,6 @@ const FENCED: &[(&str, &[&str])] = &[
     // The demo has a lying server, and the benchmark has the servers that it compares nodes with.
     ("axum", &["server", "cli", "bench"]),
     ("rusqlite", &["client"]),
-    ("vodozemac", &["client"]),
     ("object_store", &["admin"]),
 ];
 
@@ -32,7 +31,6 @@ const SERVER_ONLY: &[&str] = &[
     "bincode",
     "clap",
     "utoipa",
-    "vodozemac",
     "qrcode",
     "oncekey-state-machine",
     "oncekey-storage",

@@ -8,8 +8,9 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_client::{
-    AccountKeyPair, Client, DeviceBundle, FetchError, FetchOptions, NewDevice, Received, Session,
+    AccountKeyPair, Client, DeviceBundle, FetchError, FetchOptions, NewDevice, Session,
     SqliteKeyStore,
+    handshake::Received,
     http::{Config, HttpTransport},
 };
 use oncekey_local::{

@@ -1,10 +1,11 @@
 //! What this device believes about users, its own included.
 //!
 //! `users` asks the servers about a user and has the answer [checked](crate::check). `questions` shows the application
-//! the changes of trust that checks have found, takes its answers, and computes safety numbers.
+//! the changes of trust that checks have found, and takes its answers. `safety_number` computes what two users compare.
 
 mod questions;
+pub(crate) mod safety_number;
 mod users;
 
-pub use questions::SafetyNumberError;
+pub use safety_number::SafetyNumberError;
 pub use users::ListError;

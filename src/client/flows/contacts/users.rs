@@ -22,7 +22,7 @@ use crate::{
     },
     keystore::{KeyStoreError, SqliteKeyStore},
     protocol::{DeviceListRefused, PinnedDeviceList},
-    transport::{AttemptFailure, CallError, Transport},
+    transport::{AttemptFailure, Call, CallError, Credentials, Transport},
 };
 
 /// Most users that one maintenance checks again.
@@ -39,6 +39,9 @@ pub enum ListError {
     /// [`require_tlog`](crate::Config::require_tlog) is set, or the log has contradicted the servers before.
     #[error("the user's keys are refused until the transparency log confirms them: {0}")]
     Unconfirmed(Unconfirmed),
+    /// The servers show another account key than a contact code.
+    #[error("the servers show another account key than the contact code")]
+    OtherAccount,
     /// No node has answered, or the servers do not know the user.
     #[error(transparent)]
     Call(#[from] CallError),
@@ -54,7 +57,7 @@ impl ListError {
             Self::Call(error) => error.is_retryable(),
             Self::Refused(DeviceListRefused::Behind { .. }) | Self::Unconfirmed(_) => true,
             Self::Store(error) => matches!(error, KeyStoreError::Stale),
-            Self::Refused(_) => false,
+            Self::Refused(_) | Self::OtherAccount => false,
         }
     }
 
@@ -73,7 +76,7 @@ impl ListError {
                 error.is_retryable() && !failures.any(is_malformed)
             }
             Self::Refused(refused) => matches!(refused, DeviceListRefused::Behind { .. }),
-            Self::Unconfirmed(_) | Self::Store(_) => false,
+            Self::Unconfirmed(_) | Self::OtherAccount | Self::Store(_) => false,
         }
     }
 }
@@ -91,14 +94,38 @@ impl<T: Transport> Client<T> {
 
     /// Asks two nodes about `user`, and checks what they say.
     pub(crate) async fn read_user(&self, user: &UserId) -> Result<CheckedUser, ListError> {
-        let said = self.ask_about(&self.known(user).await?, false).await?;
+        self.read_user_as(user, self.credentials_for(user).await?, None).await
+    }
+
+    /// The same with other credentials. If the user's `account` key is known from elsewhere, nothing else is pinned.
+    pub(crate) async fn read_user_as(
+        &self,
+        user: &UserId,
+        credentials: Credentials,
+        account: Option<[u8; 32]>,
+    ) -> Result<CheckedUser, ListError> {
+        let said = self.ask_about(&self.known(user).await?, credentials, false).await?;
+        if account.is_some() && account != said.shown.as_ref().ok().and_then(NodeClaim::account) {
+            return Err(ListError::OtherAccount);
+        }
         self.check(user, Some(said)).await
+    }
+
+    /// The user's access key if a messenger has stored one, so that no request about the user has this device's name.
+    pub(crate) async fn credentials_for(
+        &self,
+        user: &UserId,
+    ) -> Result<Credentials, KeyStoreError> {
+        let user = user.clone();
+        let key = self.run_on_store(move |store| store.access_key(&user)).await?;
+        Ok(key.map_or(Credentials::Token, Credentials::AccessKey))
     }
 
     /// Asks two nodes about a user. If the answer is only `for_bundles`, one may [prove](is_proven) it.
     async fn ask_about(
         &self,
         known: &Pinned,
+        credentials: Credentials,
         for_bundles: bool,
     ) -> Result<ServersClaim, CallError> {
         type Parsed = Result<NodeClaim, DeviceListRefused>;
@@ -119,7 +146,8 @@ impl<T: Transport> Client<T> {
         let is_proven = |shown: &Parsed| {
             for_bundles && shown.as_ref().is_ok_and(|shown| is_proven(known, shown, &context))
         };
-        let answer = self.ask_two_unless(&user_call(user), parse, rank, is_same, is_proven).await?;
+        let call = Call { credentials, ..user_call(user) };
+        let answer = self.ask_two_unless(&call, parse, rank, is_same, is_proven).await?;
         Ok(ServersClaim { shown: answer.value, is_agreed: answer.is_agreed })
     }
 
@@ -131,7 +159,7 @@ impl<T: Transport> Client<T> {
         if has_pins && self.is_confirmed(&known) {
             return None;
         }
-        self.ask_about(&known, true).await.ok()
+        self.ask_about(&known, self.credentials_for(user).await.ok()?, true).await.ok()
     }
 
     /// Like [`read_user_early`](Self::read_user_early), but fails if the bundles of `user` would be refused.

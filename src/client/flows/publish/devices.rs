@@ -55,7 +55,7 @@ impl<T: Transport> Client<T> {
     /// one, which is lost. The account system must have approved it with the scope of the token. Every peer is
     /// asked whether to trust the new key. May be repeated at will.
     ///
-    /// A device without an account key gets one from [`with_new_account`](Self::with_new_account).
+    /// A device without an account key gets one from [`create_account_key`](Self::create_account_key).
     ///
     /// While other devices of the user are registered, they may object by [removing](Self::remove_device) this
     /// one. Then this returns the time until which they may; call it again at that time.
@@ -142,6 +142,16 @@ impl<T: Transport> Client<T> {
         }
     }
 
+    /// Removes the registration under a listed number if it has other keys than the list, so that the listed device can
+    /// register.
+    pub(crate) async fn remove_replaced(&self, device: DeviceId) -> Result<(), WriteError> {
+        let registered = self.read_user(self.user()).await?.registered();
+        match registered.ok_or(WriteError::Contradicted)? {
+            (registered, _) if registered.contains(&device) => Ok(()),
+            _ => Ok(self.remove_other(device).await.map(drop)?),
+        }
+    }
+
     /// Removes another device from the servers. Returns whether it was registered.
     async fn remove_other(&self, device: DeviceId) -> Result<bool, CallError> {
         let registration = |answer| {
@@ -169,7 +179,7 @@ impl<T: Transport> Client<T> {
     }
 
     /// The own user's newest list, which the next one must follow.
-    pub(super) async fn own_device_list(&self) -> Result<Option<PinnedDeviceList>, ListError> {
+    pub(crate) async fn own_device_list(&self) -> Result<Option<PinnedDeviceList>, ListError> {
         let user = self.user();
         match self.refresh_device_list(user).await {
             // The servers know no user before its first device registers, or after its last one is removed.

@@ -7,7 +7,7 @@ use oncekey_api::{
     path,
     user::{Device, User},
 };
-use oncekey_types::{Epoch, RegistrationId};
+use oncekey_types::{Epoch, HashedAccessKey, RegistrationId};
 
 use super::WriteError;
 use crate::{
@@ -138,6 +138,14 @@ impl<T: Transport> Client<T> {
             report.is_agreed &= kem.is_agreed || !lacks_secret;
         }
         Ok(report)
+    }
+
+    /// The user's access key as two nodes show it.
+    pub(crate) async fn access_key_on_servers(
+        &self,
+    ) -> Result<Option<HashedAccessKey>, WriteError> {
+        let shown = self.own_status().await?;
+        shown.is_agreed.then_some(shown.server.access_key).ok_or(WriteError::Contradicted)
     }
 
     /// The registered devices of this device's user, with the time at which each was last active. It is the word of one

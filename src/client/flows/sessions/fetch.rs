@@ -234,6 +234,7 @@ impl<T: Transport> Client<T> {
         let require_opk = options.require_opk || self.config.require_opk;
         let body = Fetch { devices: devices.clone(), kinds: self.kinds_to_fetch(), require_opk };
         let call = fetch_call(path::user_bundles(user), &body, &idempotency_key, user);
+        let call = Call { credentials: self.credentials_for(user).await?, ..call };
         let part = UserFetch { user: user.clone(), devices };
         let split = |answer: Response<WireFetched>| vec![Ok((answer.route, answer.reply))];
         let mut fetched =
@@ -544,12 +545,16 @@ fn list_error(idempotency_key: &IdempotencyKey) -> impl FnOnce(ListError) -> Fet
     |error| FetchError::DeviceList { idempotency_key: idempotency_key.clone(), error }
 }
 
-/// The idempotency key, or a new one: 128 random bits in hexadecimal.
 fn given_or_new(idempotency_key: Option<&IdempotencyKey>) -> IdempotencyKey {
+    idempotency_key.cloned().unwrap_or_else(new_idempotency_key)
+}
+
+/// 128 random bits in hexadecimal.
+pub(crate) fn new_idempotency_key() -> IdempotencyKey {
     let mut rng = os_random();
-    let mut new = || IdempotencyKey::new(format!("{:016x}{:016x}", rng.next_u64(), rng.next_u64()));
     #[expect(clippy::expect_used, reason = "it is short and has no control character")]
-    idempotency_key.cloned().unwrap_or_else(|| new().expect("32 digits are an idempotency key"))
+    IdempotencyKey::new(format!("{:016x}{:016x}", rng.next_u64(), rng.next_u64()))
+        .expect("32 digits are an idempotency key")
 }
 
 fn fetch_call(

@@ -11,6 +11,7 @@ use crate::{
     check::Vouched,
     flows::{Client, client::os_random},
     keystore::{KeyStoreError, Peer, Role, Session, SessionId, Started},
+    protocol::Device,
     transport::Transport,
 };
 
@@ -31,6 +32,32 @@ impl CheckedBundle {
     /// second node or the transparency log has confirmed them.
     pub fn is_verified(&self) -> bool {
         self.vouched.is_some()
+    }
+
+    /// Runs the handshake, and stores nothing.
+    pub(crate) fn initiate(
+        self,
+        device: &Device,
+        payload: &[u8],
+        app_ad: &[u8],
+    ) -> Result<Outgoing, InitiateError> {
+        let app_ad = AppAd::new(app_ad)?;
+        let bundle = self.bundle;
+        let Bundle { owner, identity, signed_prekey, one_time_prekey, kem_prekey } =
+            bundle.bundle().clone();
+        let sealed = bundle.initiate(device.local(), app_ad, &mut os_random())?.seal(payload)?;
+        let session = Session {
+            id: SessionId::of(&sealed.session),
+            role: Role::Initiator,
+            peer: Peer::Unverified { claimed: owner },
+            peer_identity: identity,
+            signed_prekey: signed_prekey.id,
+            one_time_prekey: one_time_prekey.map(|opk| opk.id),
+            suite: if kem_prekey.is_some() { Suite::Pqxdh } else { Suite::X3dh },
+            is_ended: false,
+            keys: Some(sealed.session),
+        };
+        Ok(Outgoing { message: sealed.message, session })
     }
 }
 
@@ -82,28 +109,12 @@ impl<T: Transport> Client<T> {
         payload: &[u8],
         app_ad: &[u8],
     ) -> Result<Outgoing, InitiateError> {
-        let app_ad = AppAd::new(app_ad)?;
-        let CheckedBundle { bundle, vouched } = bundle;
-        let Bundle { owner, identity, signed_prekey, one_time_prekey, kem_prekey } =
-            bundle.bundle().clone();
-        let sealed =
-            bundle.initiate(self.device.local(), app_ad, &mut os_random())?.seal(payload)?;
-        let mut session = Session {
-            id: SessionId::of(&sealed.session),
-            role: Role::Initiator,
-            peer: Peer::Unverified { claimed: owner },
-            peer_identity: identity,
-            signed_prekey: signed_prekey.id,
-            one_time_prekey: one_time_prekey.map(|opk| opk.id),
-            suite: if kem_prekey.is_some() { Suite::Pqxdh } else { Suite::X3dh },
-            is_ended: false,
-            keys: Some(sealed.session),
-        };
-        let sent = (&sealed.message[..], &signed_prekey.key);
-        match self.store.start(&session, sent, vouched.as_ref(), self.now())? {
+        let vouched = bundle.vouched.clone();
+        let Outgoing { message, mut session } = bundle.initiate(&self.device, payload, app_ad)?;
+        match self.store.start(&session, &message, vouched.as_ref(), self.now())? {
             Started::Stored(peer) => {
                 session.peer = peer;
-                Ok(Outgoing { message: sealed.message, session })
+                Ok(Outgoing { message, session })
             }
             Started::IdentityChanged => {
                 self.count(Failure::IdentityChanged);

@@ -9,6 +9,7 @@ use std::{fmt, sync::Arc};
 use oncekey_types::{SignedPreKeyId, TimestampMs};
 use oncekey_x3dh::{
     Address, AppAd, Failure, ReceivedMessage,
+    keys::SignedPreKeyPair,
     responder::{Delivered, Opened, Payload},
 };
 
@@ -69,7 +70,7 @@ impl<T: Transport> Client<T> {
             let opening = incoming.clone();
             let opening = self.run_on_store(move |store| Ok(opening.open(store))).await??;
             let standing = match &opening {
-                Opening::Decrypted(opened) => {
+                Opening::Decrypted(opened, _) => {
                     self.sender_standing(opened.sender(), opened.sender_identity()).await?
                 }
                 Opening::Duplicate(_) => KeyStatus::Unknown,
@@ -120,6 +121,22 @@ impl<T: Transport> Client<T> {
     }
 }
 
+/// Decrypts a first message and returns it with its signed prekey; none if it was accepted before. Changes nothing.
+pub(crate) fn open_handshake(
+    store: &SqliteKeyStore,
+    device: &Arc<Device>,
+    lifetimes: Lifetimes,
+    message: &[u8],
+    app_ad: &[u8],
+    now: TimestampMs,
+) -> Result<Option<(Opened, SignedPreKeyPair)>, ReceiveError> {
+    let (message, app_ad, device) = (message.into(), app_ad.into(), Arc::clone(device));
+    Ok(match (Incoming { message, app_ad, device, lifetimes, now }).open(store)? {
+        Opening::Decrypted(opened, signed_prekey) => Some((*opened, signed_prekey)),
+        Opening::Duplicate(_) => None,
+    })
+}
+
 /// A first message with all that it takes to open and accept it. It owns these, so that a blocking thread can open it.
 #[derive(Clone)]
 struct Incoming {
@@ -133,7 +150,7 @@ struct Incoming {
 enum Opening {
     /// The handshake was accepted before, and has started this session.
     Duplicate(Box<Session>),
-    Decrypted(Box<Opened>),
+    Decrypted(Box<Opened>, SignedPreKeyPair),
 }
 
 impl Incoming {
@@ -167,7 +184,7 @@ impl Incoming {
         let kem = kem::named_prekey(store, received.message().kem_prekey_id(), spk.kem)?;
         let opened =
             received.open(self.device.local(), &spk.pair, opk.as_ref(), kem.as_ref(), app_ad)?;
-        Ok(Opening::Decrypted(Box::new(opened)))
+        Ok(Opening::Decrypted(Box::new(opened), spk.pair))
     }
 
     /// Accepts the opened message. If the sender has a new identity key, it stores the question for the user instead.
@@ -198,7 +215,7 @@ impl Incoming {
         standing: &KeyStatus,
     ) -> Result<Received, ReceiveError> {
         let opened = match opening {
-            Opening::Decrypted(opened) => opened,
+            Opening::Decrypted(opened, _) => opened,
             Opening::Duplicate(session) => return Ok(Received::Duplicate { session: *session }),
         };
         let (peer, offered) = (opened.sender().clone(), *opened.sender_identity());

@@ -277,7 +277,7 @@ async fn a_device_that_is_left_takes_over_when_the_account_key_is_lost() {
     bob.device(1).await.add_paired(&laptop.pairing_code()).await.unwrap();
     fetch(&alice, "bob").await.unwrap();
     laptop.refresh_device_list(laptop.user()).await.unwrap();
-    let laptop = laptop.with_new_account().unwrap();
+    laptop.create_account_key().await.unwrap();
     let error = laptop.add_device(world.device("bob", 3).listed()).await.unwrap_err();
     assert!(matches!(error, WriteError::NoAccountKey), "not yet the user's: {error}");
 
@@ -285,7 +285,8 @@ async fn a_device_that_is_left_takes_over_when_the_account_key_is_lost() {
     assert!(laptop.start_over(5).await.unwrap().is_some(), "the other device may object");
     world.clock.pass_days(3);
     assert_eq!(laptop.start_over(5).await.unwrap(), None);
-    let list = laptop.with_new_account().unwrap().remove_device(DeviceId(1)).await.unwrap();
+    laptop.create_account_key().await.unwrap();
+    let list = laptop.remove_device(DeviceId(1)).await.unwrap();
     assert_eq!(numbers(list.unwrap().list().list().devices()), [2], "it keeps its key");
     assert_eq!(list_refusal(fetch(&alice, "bob").await.unwrap_err()), AccountChanged);
     alice.answer(&only_question(&alice), TrustDecision::Accept).unwrap();
@@ -318,7 +319,7 @@ async fn a_device_that_is_left_objects_whichever_device_starts_over() {
         let list = world.server.list("bob");
         world.server.remove("bob", 1);
         let thief = if number == 3 { tablet } else { world.device("bob", number) };
-        let thief = thief.with_new_account().unwrap();
+        thief.create_account_key().await.unwrap();
         world.server.approve_new_account_keys(true);
         assert!(thief.start_over(1).await.unwrap().is_some());
         world.server.approve_new_account_keys(false);

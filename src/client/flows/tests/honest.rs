@@ -199,7 +199,9 @@ impl History {
             self.world.server.forget(NAMES[user]);
         }
         let device = self.device(NAMES[user]);
-        let device = if has_account_key { device.with_new_account().unwrap() } else { device };
+        if has_account_key {
+            device.create_account_key().await.unwrap();
+        }
         device.publish(3).await.unwrap();
         self.users[user] = vec![device];
     }
@@ -207,7 +209,7 @@ impl History {
     async fn start_over(&mut self, user: usize, is_new_device: bool) {
         let is_left = |device: &mut TestClient| !is_new_device && device.device.account().is_none();
         let device = self.users[user].pop_if(is_left).unwrap_or_else(|| self.device(NAMES[user]));
-        let device = device.with_new_account().unwrap();
+        device.create_account_key().await.unwrap();
         // As its user would, the new device first tries to publish, and sees the old list.
         let _ = device.refresh_device_list(device.user()).await;
         for lost in std::mem::take(&mut self.users[user]) {

@@ -254,7 +254,8 @@ async fn an_old_proof_hides_a_new_account_key_for_a_day_at_most() {
     world.server.publish_log();
     let before = world.server.user("bob").tlog;
     let alice = logged(&world, world.device("alice", 1));
-    bob.with_new_account().unwrap().start_over(1).await.unwrap();
+    bob.create_account_key().await.unwrap();
+    bob.start_over(1).await.unwrap();
     world.server.publish_log();
     world.server.show_list(None);
     world.server.lie(shown(move |user| user.tlog.clone_from(&before)));
@@ -302,7 +303,8 @@ async fn keys_that_the_log_has_contradicted_stay_refused_when_servers_go_back_to
     let bob = world.published("bob", 1).await;
     world.server.publish_log();
     let before = world.server.user("bob").tlog;
-    bob.with_new_account().unwrap().start_over(1).await.unwrap();
+    bob.create_account_key().await.unwrap();
+    bob.start_over(1).await.unwrap();
     world.server.publish_log();
     User::new(&elsewhere, "bob").device(1).await;
     let lie = |proof: Option<oncekey_tlog::Proof>| {
@@ -335,7 +337,8 @@ async fn false_keys_in_the_log_are_noticed_from_the_first_publication_of_a_devic
     let Logged { world, .. } = Logged::new().await;
     world.server.forget("bob");
     world.server.publish_log();
-    let bob = logged(&world, world.device("bob", 1)).with_new_account().unwrap();
+    let bob = logged(&world, world.device("bob", 1));
+    bob.create_account_key().await.unwrap();
     bob.publish(1).await.unwrap();
     world.server.publish_log();
     assert_eq!(questions(&bob), [], "the old account is no lie");

@@ -1,0 +1,295 @@
+//! Messages, their deliveries, and the outbox.
+
+use oncekey_types::{DeviceId, TimestampMs, UserId};
+use rusqlite::{Row, params};
+
+use super::{PeerDevice, QUEUE, Result, Tx, reason, time};
+use crate::{
+    keystore::{
+        KeyStoreError, SessionId,
+        db::{blob, int, user_of},
+        seal::Record,
+    },
+    protocol::{
+        Reason,
+        packet::{MessageId, Payload, encode},
+    },
+};
+
+const SELECT: &str = "SELECT delivery.*, id, is_notice, text_id, created_ms
+     FROM delivery JOIN message ON message = message.number";
+
+/// A message to store.
+pub(crate) struct NewMessage<'a> {
+    pub(crate) id: MessageId,
+    /// None for a notice.
+    pub(crate) payload: Option<&'a Payload>,
+    /// For a text, a hash of the arguments of `send`.
+    pub(crate) digest: Option<[u8; 32]>,
+    pub(crate) to: &'a [UserId],
+}
+
+/// Where a delivery goes.
+#[derive(Clone, PartialEq)]
+pub(crate) enum Target {
+    /// To all devices of the user, when they are known.
+    User(UserId),
+    Device(Box<PeerDevice>),
+}
+
+/// A message that one device, or user, has not confirmed.
+pub(crate) struct Delivery {
+    number: i64,
+    message: i64,
+    pub(crate) id: MessageId,
+    pub(crate) is_notice: bool,
+    pub(crate) text_id: Option<String>,
+    pub(crate) created: TimestampMs,
+    pub(crate) target: Target,
+    pub(crate) transmissions: u32,
+    pub(crate) repairs: u32,
+    pub(crate) session: Option<SessionId>,
+}
+
+/// An envelope that the application has not confirmed.
+pub(crate) struct Queued {
+    pub(crate) number: i64,
+    pub(crate) to: PeerDevice,
+    pub(crate) has_payload: bool,
+    pub(crate) envelope: Vec<u8>,
+}
+
+impl Target {
+    pub(crate) fn user(&self) -> &UserId {
+        match self {
+            Self::User(user) => user,
+            Self::Device(peer) => &peer.user,
+        }
+    }
+
+    pub(crate) fn device(&self) -> Option<DeviceId> {
+        match self {
+            Self::User(_) => None,
+            Self::Device(peer) => Some(peer.device),
+        }
+    }
+}
+
+impl Tx<'_> {
+    /// Stores a message with a delivery to each user, which is due at once.
+    pub(crate) fn add_message(self, new: &NewMessage<'_>, now: TimestampMs) -> Result<()> {
+        let payload = new.payload.map(|it| self.seal(Record::Payload(new.id), it)).transpose()?;
+        let text_id = new.payload.and_then(|it| it.text.as_ref()).map(|text| text.id.as_str());
+        let digest = text_id.zip(new.digest).map(|(id, it)| self.seal(Record::Digest(id), &it));
+        self.run(
+            "INSERT INTO message (id, is_notice, payload_sealed, text_id, digest_sealed, created_ms)
+             VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
+            params![new.id.0, payload.is_none(), payload, text_id, digest.transpose()?, int(now.0)],
+        )?;
+        let message = self.0.last_insert_rowid();
+        for user in new.to {
+            let sql = "INSERT INTO delivery (message, user, due_ms) VALUES (?1, ?2, ?3)";
+            self.run(sql, params![message, user.as_str(), int(now.0)])?;
+        }
+        self.erase_if_done(message)
+    }
+
+    /// The hash that the text with this id was stored with.
+    pub(crate) fn digest(self, text_id: &str) -> Result<Option<[u8; 32]>> {
+        let sql = "SELECT digest_sealed FROM message WHERE text_id = ?1";
+        self.0.row(sql, [text_id], |row| self.open(Record::Digest(text_id), blob(row, 0, QUEUE)?))
+    }
+
+    pub(crate) fn payload(self, delivery: &Delivery) -> Result<Payload> {
+        let sql = "SELECT payload_sealed FROM message WHERE number = ?1";
+        let read = |row: &Row<'_>| self.open(Record::Payload(delivery.id), blob(row, 0, QUEUE)?);
+        self.0.row(sql, [delivery.message], read)?.ok_or(KeyStoreError::Damaged { record: QUEUE })
+    }
+
+    /// The deliveries of a text that wait or have failed.
+    pub(crate) fn left_out(self, text_id: &str) -> Result<Vec<(Target, Reason)>> {
+        let sql = format!("{SELECT} WHERE text_id = ?1 AND reason NOT NULL ORDER BY user, device");
+        self.0.rows(&sql, [text_id], |row| Ok((target(row)?, reason(row)?)))
+    }
+
+    /// The users for whom something is due or in the outbox.
+    pub(crate) fn users_to_serve(self, now: TimestampMs) -> Result<Vec<UserId>> {
+        let sql = "SELECT user FROM delivery WHERE due_ms <= ?1
+             UNION SELECT user FROM outbox UNION SELECT user FROM arrival WHERE owed NOT NULL";
+        self.users(sql, [int(now.0)])
+    }
+
+    /// The deliveries to `user` that are due, the oldest message first.
+    pub(crate) fn due(self, user: &UserId, now: TimestampMs) -> Result<Vec<Delivery>> {
+        let sql = format!("{SELECT} WHERE user = ?1 AND due_ms <= ?2 ORDER BY message, device");
+        self.0.rows(&sql, params![user.as_str(), int(now.0)], delivery)
+    }
+
+    /// Whether a delivery to `user` is due that has waited for the keys of a device.
+    pub(crate) fn awaits_keys(self, user: &UserId, now: TimestampMs) -> Result<bool> {
+        let sql = "SELECT 1 FROM delivery WHERE user = ?1 AND due_ms <= ?2 AND reason = ?3 LIMIT 1";
+        let with = params![user.as_str(), int(now.0), *encode(&Reason::NoKeys)];
+        Ok(self.0.row(sql, with, |_| Ok(()))?.is_some())
+    }
+
+    /// The open delivery of a message to `peer`.
+    pub(crate) fn delivery(self, id: MessageId, peer: &PeerDevice) -> Result<Option<Delivery>> {
+        let sql = format!("{SELECT} WHERE id = ?1 AND +user = ?2 AND identity = ?3 AND NOT failed");
+        self.0.row(
+            &sql,
+            params![id.0, peer.user.as_str(), peer.identity.to_tagged_bytes()],
+            delivery,
+        )
+    }
+
+    /// Replaces a delivery to a user by one to each of the `devices`.
+    pub(crate) fn fan_out(self, delivery: &Delivery, devices: &[PeerDevice]) -> Result<()> {
+        let sql = "INSERT INTO delivery (message, user, device, identity, due_ms)
+             SELECT message, user, ?2, ?3, due_ms FROM delivery WHERE number = ?1";
+        for peer in devices {
+            self.run(
+                sql,
+                params![delivery.number, peer.device.0, peer.identity.to_tagged_bytes()],
+            )?;
+        }
+        self.complete(delivery)
+    }
+
+    pub(crate) fn postpone(
+        self,
+        delivery: &Delivery,
+        why: Reason,
+        until: TimestampMs,
+    ) -> Result<()> {
+        let sql = "UPDATE delivery SET reason = ?2, due_ms = ?3 WHERE number = ?1";
+        self.run(sql, params![delivery.number, *encode(&why), int(until.0)]).map(drop)
+    }
+
+    /// Makes the postponed deliveries to `user`, or to everybody, due now.
+    pub(crate) fn wake(self, user: Option<&UserId>, now: TimestampMs) -> Result<()> {
+        let sql = "UPDATE delivery SET due_ms = ?2
+             WHERE (?1 IS NULL OR user = ?1) AND reason NOT NULL AND due_ms > ?2";
+        self.run(sql, params![user.map(UserId::as_str), int(now.0)]).map(drop)
+    }
+
+    /// Makes a delivery due that its device could not read.
+    pub(crate) fn repeat(self, delivery: &Delivery, now: TimestampMs) -> Result<()> {
+        self.run("DELETE FROM outbox WHERE delivery = ?1", [delivery.number])?;
+        let sql = "UPDATE delivery SET repairs = repairs + 1, session = NULL, due_ms = ?2 WHERE number = ?1";
+        self.run(sql, params![delivery.number, int(now.0)]).map(drop)
+    }
+
+    pub(crate) fn complete(self, delivery: &Delivery) -> Result<()> {
+        self.run("DELETE FROM delivery WHERE number = ?1", [delivery.number])?;
+        self.erase_if_done(delivery.message)
+    }
+
+    /// Gives a delivery up. Its row stays, so that a repeated `send` can name it.
+    pub(crate) fn fail(self, delivery: &Delivery, why: Reason) -> Result<()> {
+        self.run("DELETE FROM outbox WHERE delivery = ?1", [delivery.number])?;
+        let sql = "UPDATE delivery SET failed = 1, reason = ?2, due_ms = NULL WHERE number = ?1";
+        self.run(sql, params![delivery.number, *encode(&why)])?;
+        self.erase_if_done(delivery.message)
+    }
+
+    fn erase_if_done(self, message: i64) -> Result<()> {
+        let sql = "UPDATE message SET payload_sealed = NULL WHERE number = ?1
+             AND NOT EXISTS (SELECT 1 FROM delivery WHERE message = ?1 AND NOT failed)";
+        self.run(sql, [message]).map(drop)
+    }
+
+    /// Puts the next transmission of a delivery into the outbox.
+    pub(crate) fn transmit(
+        self,
+        delivery: &Delivery,
+        session: Option<SessionId>,
+        envelope: &[u8],
+    ) -> Result<()> {
+        self.run(
+            "UPDATE delivery SET transmissions = transmissions + 1, session = ?2, due_ms = NULL, reason = NULL
+             WHERE number = ?1",
+            params![delivery.number, session.map(|id| id.0)],
+        )?;
+        let sql = "INSERT INTO outbox (delivery, user, device, identity, has_payload, envelope)
+             SELECT number, user, device, identity, ?2, ?3 FROM delivery WHERE number = ?1";
+        self.run(sql, params![delivery.number, !delivery.is_notice, envelope]).map(drop)
+    }
+
+    pub(crate) fn queue_reply(self, to: &PeerDevice, envelope: &[u8]) -> Result<()> {
+        let sql = "INSERT INTO outbox (user, device, identity, has_payload, envelope) VALUES (?1, ?2, ?3, 0, ?4)";
+        let key = to.identity.to_tagged_bytes();
+        self.run(sql, params![to.user.as_str(), to.device.0, key, envelope]).map(drop)
+    }
+
+    pub(crate) fn outbox(self) -> Result<Vec<Queued>> {
+        self.0.rows("SELECT * FROM outbox ORDER BY number", [], |row| {
+            Ok(Queued {
+                number: row.get("number")?,
+                to: PeerDevice::of(row)?,
+                has_payload: row.get("has_payload")?,
+                envelope: row.get("envelope")?,
+            })
+        })
+    }
+
+    /// Takes an envelope out of the outbox, and returns its delivery if it has one. Give that a new time or end it.
+    pub(crate) fn dequeue(self, number: i64) -> Result<Option<Delivery>> {
+        let sql = format!(
+            "{SELECT} WHERE delivery.number = (SELECT delivery FROM outbox WHERE number = ?1)"
+        );
+        let delivery = self.0.row(&sql, [number], delivery)?;
+        self.run("DELETE FROM outbox WHERE number = ?1", [number])?;
+        Ok(delivery)
+    }
+
+    /// Sends a delivery again at `time`, unless its receipt comes before.
+    pub(crate) fn await_receipt(self, delivery: &Delivery, time: TimestampMs) -> Result<()> {
+        let sql = "UPDATE delivery SET due_ms = ?2 WHERE number = ?1";
+        self.run(sql, params![delivery.number, int(time.0)]).map(drop)
+    }
+
+    /// When the next delivery is due, or the next held envelope.
+    pub(crate) fn next_due(self) -> Result<Option<TimestampMs>> {
+        let sql = "SELECT due_ms FROM delivery WHERE due_ms NOT NULL
+             UNION ALL SELECT due_ms FROM held ORDER BY 1 LIMIT 1";
+        self.0.row(sql, [], |row| time(row, "due_ms"))
+    }
+
+    /// Makes everything due that is planned for after `latest`, which only a clock that was ahead can have done.
+    pub(crate) fn correct_times(self, latest: TimestampMs, now: TimestampMs) -> Result<()> {
+        for table in ["delivery", "held"] {
+            let sql = format!("UPDATE {table} SET due_ms = ?2 WHERE due_ms > ?1");
+            self.run(&sql, [int(latest.0), int(now.0)])?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the messages from before `time` that have no open delivery.
+    pub(crate) fn forget_messages(self, time: TimestampMs) -> Result<()> {
+        let sql = "DELETE FROM message WHERE created_ms < ?1
+             AND NOT EXISTS (SELECT 1 FROM delivery WHERE message = message.number AND NOT failed)";
+        self.run(sql, [int(time.0)]).map(drop)
+    }
+}
+
+fn target(row: &Row<'_>) -> Result<Target> {
+    Ok(match row.get::<_, Option<u32>>("device")? {
+        Some(_) => Target::Device(Box::new(PeerDevice::of(row)?)),
+        None => Target::User(user_of(row, row.as_ref().column_index("user")?, QUEUE)?),
+    })
+}
+
+fn delivery(row: &Row<'_>) -> Result<Delivery> {
+    Ok(Delivery {
+        number: row.get("number")?,
+        message: row.get("message")?,
+        id: MessageId(row.get("id")?),
+        is_notice: row.get("is_notice")?,
+        text_id: row.get("text_id")?,
+        created: time(row, "created_ms")?,
+        target: target(row)?,
+        transmissions: row.get("transmissions")?,
+        repairs: row.get("repairs")?,
+        session: row.get::<_, Option<[u8; 32]>>("session")?.map(SessionId),
+    })
+}

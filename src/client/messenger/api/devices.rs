@@ -1,0 +1,183 @@
+//! The user's own devices, its contacts, and its sessions.
+
+use oncekey_types::{DeviceId, TimestampMs, UserId};
+
+use super::{Messenger, contacts::outcome_of, messenger::users};
+use crate::{
+    flows::ListError,
+    messenger::{
+        DeviceInfo, Error, SessionInfo,
+        steps::{Checked, Needs},
+    },
+    protocol::{ContactCode, PairingCode, Reason},
+    transport::{Credentials, Transport},
+};
+
+impl<T: Transport> Messenger<T> {
+    /// What a new device shows, as text or QR code, to its user's first device, which gives it to
+    /// [`add_device`](Self::add_device). It must not travel through a server, which could replace it.
+    pub fn pairing_code(&self) -> PairingCode {
+        self.client.pairing_code()
+    }
+
+    /// Adds the device that shows `code` to the user's signed list, in place of an earlier installation under its number.
+    /// Empty the outbox next. The new device calls [`sync`](Self::sync), and then gets the contacts with this device's
+    /// next outbox.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NoAccountKey`], [`Error::OtherUser`] and [`Error::Servers`].
+    pub async fn add_device(&self, code: &PairingCode) -> Result<(), Error> {
+        self.ensure_published().await?;
+        self.client.add_paired(code).await.map_err(Error::of_write)?;
+        self.client.remove_replaced(code.data().owner().device()).await.map_err(Error::of_write)?;
+        self.check(self.me()).await.map(drop)
+    }
+
+    /// Takes a device of this user, such as a stolen one, off the signed list and off the servers. Empty the outbox next:
+    /// it tells the contacts at once. Without that, they learn of it within the [time](crate::Config::max_list_age) for
+    /// which they trust a list.
+    ///
+    /// The device keeps what it has read, and knows the access keys of the user and of its contacts.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NoAccountKey`]; if the device that has it is lost, [`start_over`](Self::start_over).
+    pub async fn remove_device(&self, device: u32) -> Result<(), Error> {
+        self.client.remove_device(DeviceId(device)).await.map_err(Error::of_write)?;
+        self.check(self.me()).await?;
+        // The device may have replaced the access key, and kept the new one to itself.
+        match self.step(|step| Ok(step.is_listed()? && !step.tx.own_state()?.is_current)).await? {
+            true => self.replace_access_key(&[""; 0]).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Gives the user a new account key with this device as the only one, because the first device is lost. The token
+    /// needs the scope for that (`docs/authentication.md`). Every contact is asked whether to trust the new key.
+    ///
+    /// While other devices of the user are registered, they may object. Then this returns the time until which they may;
+    /// call it again at that time.
+    pub async fn start_over(&self) -> Result<Option<TimestampMs>, Error> {
+        self.client.create_account_key().await?;
+        let waits_until =
+            self.client.start_over(self.pool_target()).await.map_err(Error::of_write)?;
+        self.check(self.me()).await?;
+        Ok(waits_until)
+    }
+
+    /// The devices of a user, also of the own one, as the servers show them now or else as they were last known.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Keys`] if none are known.
+    pub async fn devices(&self, user: &str) -> Result<Vec<DeviceInfo>, Error> {
+        let user = UserId::new(user)?;
+        self.look_up(&user).await?;
+        self.step_for(&user, |step, user| Ok(step.trust(user)?.describe())).await
+    }
+
+    /// Checks a user whom the application has named. Fails if no list of the user is known afterwards.
+    pub(super) async fn look_up(&self, user: &UserId) -> Result<(), Error> {
+        self.step_for(user, |step, user| {
+            step.tx.update_contact(user, |it| it.is_by_name = it.access_key.is_none())
+        })
+        .await?;
+        self.check(user).await?;
+        let trust = self.step_for(user, |step, user| step.trust(user)).await?;
+        trust
+            .of_user(Needs::Secrecy)
+            .or_else(|reason| trust.list.map(drop).ok_or(Error::Keys(reason)))
+    }
+
+    /// The code with which others begin a conversation with this user without telling the servers who they are.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`sync`](Self::sync) if there was none yet, and [`Reason::AwaitingOwnDevice`].
+    pub async fn contact_code(&self) -> Result<ContactCode, Error> {
+        self.ensure_published().await?;
+        let (own, list) =
+            self.step(|step| Ok((step.tx.own_state()?, step.tx.device_list(step.me())?))).await?;
+        let access_key = own
+            .access_key
+            .filter(|_| own.is_current)
+            .ok_or(Error::Keys(Reason::AwaitingOwnDevice))?;
+        let account = *list.ok_or(Error::NotPaired)?.account().as_bytes();
+        Ok(ContactCode { user: self.me().clone(), access_key, account })
+    }
+
+    /// Pins the keys of the user who has made `code`. From now on, no request about that user has this device's name.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::AccessKeyRefused`] or [`Error::OtherAccount`] if the code is out of date, and [`Error::Servers`].
+    /// Nothing is stored then.
+    pub async fn add_contact(&self, code: &ContactCode) -> Result<(), Error> {
+        let (user, began) = (&code.user, self.client.now());
+        if user == self.me() {
+            return Ok(());
+        }
+        let credentials = Credentials::AccessKey(code.access_key);
+        let outcome = match self.client.read_user_as(user, credentials, Some(code.account)).await {
+            Err(ListError::Call(error)) => return Err(Error::of_call(error)),
+            Err(ListError::OtherAccount) => return Err(Error::OtherAccount),
+            read => outcome_of(read)?,
+        };
+        if outcome.is_err()
+            && self.step_for(user, |step, user| step.tx.device_list(user)).await?.is_none()
+        {
+            // Without a pin, the next check would believe any account key.
+            return Err(Error::Keys(Reason::Unconfirmed));
+        }
+        let checked =
+            Checked { began, accepted: Some(code.access_key), refused: Vec::new(), outcome };
+        self.step_for(user, |step, user| {
+            step.record_check(user, checked).and_then(|()| step.share_contact(user))
+        })
+        .await?;
+        self.settle(user).await.map(drop)
+    }
+
+    /// Gives the user a new access key. The old contact codes stop working. Empty the outbox next: it gives the new key to
+    /// the own devices and to everybody whom this user has written to, except the users in `shut_out`. Writing to one of
+    /// these again lets them back in.
+    ///
+    /// This stops nameless requests, not messages: to block somebody is up to the mailbox or the application. After an
+    /// error, the next [`sync`](Self::sync) finishes it.
+    pub async fn replace_access_key(&self, shut_out: &[impl AsRef<str>]) -> Result<(), Error> {
+        let shut_out = users(shut_out)?;
+        self.ensure_published().await?;
+        self.step(move |step| step.make_access_key(&shut_out)).await?;
+        self.agree_on_access_key().await
+    }
+
+    /// Forgets a user's access key and asks for the user by name, which shows the servers who wants to talk to whom. A
+    /// messenger never does that by itself, because a server could refuse the key to find out.
+    pub async fn use_name(&self, user: &str) -> Result<(), Error> {
+        let user = UserId::new(user)?;
+        self.step_for(&user, |step, user| step.tx.update_contact(user, |it| it.access_key = None))
+            .await?;
+        self.look_up(&user).await
+    }
+
+    /// All sessions that have not ended, by user and device.
+    pub async fn sessions(&self) -> Result<Vec<SessionInfo>, Error> {
+        self.step(|step| {
+            let described = step.tx.sessions()?.into_iter().map(|it| {
+                let is_current =
+                    step.tx.current_session(&it.peer)?.is_some_and(|current| current.id == it.id);
+                let (peer, is_answered) = (it.peer.address(), it.handshake.is_none());
+                Ok(SessionInfo { id: it.id.0, peer, began: it.began, is_current, is_answered })
+            });
+            described.collect()
+        })
+        .await
+    }
+
+    /// Erases the keys of all sessions with a user, and returns how many there were. The next text starts new ones, and
+    /// what was on its way in the old ones is asked for again.
+    pub async fn end_sessions(&self, user: &str) -> Result<usize, Error> {
+        self.step_for(&UserId::new(user)?, |step, user| step.tx.end_sessions(user)).await
+    }
+}

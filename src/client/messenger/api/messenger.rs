@@ -1,0 +1,180 @@
+//! The type, and how it is opened.
+
+use std::{
+    fs::{File, TryLockError},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use oncekey_types::{TextError, UserId};
+use oncekey_x3dh::Address;
+
+use crate::{
+    flows::{Client, Config, NewDevice, blocking},
+    keystore::{Export, KeyStoreError, SqliteKeyStore, Unlock},
+    messenger::{
+        Error,
+        steps::{Local, Step},
+    },
+    transport::{Transport, http::HttpTransport},
+};
+
+/// The file whose lock shows that a messenger has the folder open.
+const LOCK: &str = "messenger.lock";
+
+/// One device of a user, in conversation with all devices of other users and with its user's other devices.
+///
+/// It has two queues. [`send`](Self::send) fills the [`outbox`](Self::outbox), whose envelopes the application carries to
+/// the mailboxes of other devices. [`receive`](Self::receive) takes envelopes from this device's mailbox and fills the
+/// [`inbox`](Self::inbox). An item stays in its queue until the application confirms it, so a crash loses nothing. The
+/// [crate's page](crate) has a whole conversation.
+///
+/// Every call can be repeated, and its future can be dropped at any time. No call blocks its thread: the key store runs on
+/// the blocking threads of tokio. Tasks may share a messenger, and it starts none of its own.
+pub struct Messenger<T = HttpTransport> {
+    pub(in crate::messenger) client: Client<T>,
+    /// Held while the own access key is compared with the servers' or replaced.
+    pub(super) access_key_lock: tokio::sync::Mutex<()>,
+    _folder_lock: File,
+}
+
+impl<T: Transport> Messenger<T> {
+    /// Opens the device in `folder`, and creates both if they are not there. Asks no server; call [`sync`](Self::sync)
+    /// next.
+    ///
+    /// The application chooses the device's number in `address`, which must differ from those of the user's other
+    /// devices. `unlock` encrypts the folder; a passphrase takes a good part of a second.
+    ///
+    /// # Errors
+    ///
+    /// [`KeyStoreError::Locked`] for a wrong passphrase, [`Error::InUse`] and [`Error::OtherDevice`].
+    pub async fn open(
+        folder: impl AsRef<Path>,
+        unlock: Unlock,
+        nodes: T,
+        address: Address,
+        config: Config,
+    ) -> Result<Self, Error> {
+        let user = address.user_id().ok_or(TextError::Empty)?;
+        let new = NewDevice::new(user, address.device().0);
+        let messenger =
+            Self::open_with(folder.as_ref(), unlock, config, move |store| match store.device() {
+                Err(KeyStoreError::NoDevice) => Client::create(store, nodes, new),
+                _ => Client::open(store, nodes),
+            });
+        Some(messenger.await?).filter(|it| *it.address() == address).ok_or(Error::OtherDevice)
+    }
+
+    /// Creates the device of a [`backup`](Self::backup) in an empty folder. Call [`sync`](Self::sync) next. Messages that
+    /// were sent to the old folder cannot be read; their senders are asked to send them again.
+    ///
+    /// # Errors
+    ///
+    /// [`KeyStoreError::Locked`] if `backup_unlock` is wrong, and [`KeyStoreError::DeviceExists`].
+    pub async fn restore(
+        folder: impl AsRef<Path>,
+        unlock: Unlock,
+        nodes: T,
+        (backup, backup_unlock): (Vec<u8>, Unlock),
+        config: Config,
+    ) -> Result<Self, Error> {
+        let export = blocking(move || Export::from_bytes(&backup, &backup_unlock)).await?;
+        Self::open_with(folder.as_ref(), unlock, config, move |store| {
+            Client::import(store, nodes, &export)
+        })
+        .await
+    }
+
+    async fn open_with(
+        folder: &Path,
+        unlock: Unlock,
+        config: Config,
+        client: impl FnOnce(SqliteKeyStore) -> Result<Client<T>, KeyStoreError> + Send + 'static,
+    ) -> Result<Self, Error> {
+        let folder = PathBuf::from(folder);
+        let opened = blocking(move || {
+            let store = SqliteKeyStore::open(&folder, &unlock)?;
+            let io = |error: std::io::Error| KeyStoreError::Backend(error.into());
+            let lock = File::create(folder.join(LOCK)).map_err(io)?;
+            match lock.try_lock() {
+                Ok(()) => Ok(Some((client(store)?, lock))),
+                Err(TryLockError::WouldBlock) => Ok(None),
+                Err(TryLockError::Error(error)) => Err(io(error)),
+            }
+        });
+        let (client, lock) = opened.await?.ok_or(Error::InUse)?;
+        Ok(Self {
+            client: client.with_config(config),
+            access_key_lock: tokio::sync::Mutex::default(),
+            _folder_lock: lock,
+        })
+    }
+
+    /// This device's user and number, which name its mailbox.
+    pub fn address(&self) -> &Address {
+        self.client.address()
+    }
+
+    /// The device's identity, account key and contacts, encrypted under `unlock`, for [`restore`](Self::restore). It has
+    /// no messages and no sessions, so unlike a copy of the folder it never goes out of date. Whoever can open it can act
+    /// as the device.
+    pub async fn backup(&self, unlock: Unlock) -> Result<Vec<u8>, Error> {
+        Ok(self.client.run_on_store(move |store| store.export()?.to_bytes(&unlock)).await?)
+    }
+
+    /// Locks the folder under another passphrase or key. The old one still opens copies that were made before.
+    pub async fn change_lock(&self, unlock: Unlock) -> Result<(), Error> {
+        Ok(self.client.run_on_store(move |store| store.change_lock(&unlock)).await?)
+    }
+
+    pub(super) fn me(&self) -> &UserId {
+        self.client.user()
+    }
+
+    /// Runs one transaction.
+    pub(super) async fn step<R: Send + 'static>(
+        &self,
+        step: impl FnOnce(&Step<'_>) -> Result<R, KeyStoreError> + Send + 'static,
+    ) -> Result<R, Error> {
+        self.steps(move |local, store| local.transact(store, step)).await
+    }
+
+    /// Runs one transaction about a user.
+    pub(super) async fn step_for<R: Send + 'static>(
+        &self,
+        user: &UserId,
+        step: impl FnOnce(&Step<'_>, &UserId) -> Result<R, KeyStoreError> + Send + 'static,
+    ) -> Result<R, Error> {
+        let user = user.clone();
+        self.step(move |it| step(it, &user)).await
+    }
+
+    /// Runs code that opens its transactions itself.
+    pub(super) async fn steps<R: Send + 'static>(
+        &self,
+        steps: impl FnOnce(&Local, &SqliteKeyStore) -> Result<R, KeyStoreError> + Send + 'static,
+    ) -> Result<R, Error> {
+        let Config { lifetimes, max_list_age, .. } = self.client.config;
+        let local = Local {
+            device: Arc::clone(&self.client.device),
+            lifetimes,
+            max_list_age,
+            now: self.client.now(),
+        };
+        Ok(self.client.run_on_store(move |store| steps(&local, store)).await?)
+    }
+}
+
+impl<T> std::fmt::Debug for Messenger<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Messenger").finish_non_exhaustive()
+    }
+}
+
+/// The users with these names, sorted and each once.
+pub(super) fn users(names: &[impl AsRef<str>]) -> Result<Vec<UserId>, Error> {
+    let mut users = names.iter().map(UserId::new).collect::<Result<Vec<_>, _>>()?;
+    users.sort_unstable();
+    users.dedup();
+    Ok(users)
+}

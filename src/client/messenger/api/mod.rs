@@ -1,0 +1,14 @@
+//! The methods of [`Messenger`].
+//!
+//! `messenger` has the type, `contacts` asks the servers about users, and `delivery` gets messages into the outbox. The
+//! rest is what applications call: `queues`, `sync`, `devices` and `questions`.
+
+mod contacts;
+mod delivery;
+mod devices;
+mod messenger;
+mod questions;
+mod queues;
+mod sync;
+
+pub use messenger::Messenger;

@@ -1,0 +1,53 @@
+//! Ends what is too old, and finds what is due.
+
+use std::time::Duration;
+
+use oncekey_types::UserId;
+
+use super::step::{DAY, HOUR, PATIENCE, Result, Step};
+use crate::{
+    keystore::queues::{Arrival, ArrivalState, Entry},
+    protocol::Reason,
+};
+
+/// How long the ids of messages are kept, which is longer than any sender repeats them.
+const MEMORY: Duration = DAY.saturating_mul(90);
+/// The shortest time until the next sync, so that no loop of an application spins.
+const SYNC_AFTER_MIN: Duration = Duration::from_secs(1);
+
+impl Step<'_> {
+    /// Reports the messages that have not come again, and erases the keys and records whose time is over.
+    pub(in crate::messenger) fn clean_up(&self) -> Result<()> {
+        for missing in self.tx.missing_since(self.ago(DAY))? {
+            let from = Some((missing.from.user.clone(), missing.from.device));
+            self.tx.add_to_inbox(&Entry::Unreadable { from, reason: Reason::Undecryptable })?;
+            self.tx.put_arrival(&Arrival { state: ArrivalState::Reported, ..missing })?;
+        }
+        self.tx.erase_skipped_keys(self.ago(PATIENCE).to_seconds())?;
+        self.tx.correct_times(self.now.plus(PATIENCE), self.now)?;
+        self.tx.forget_arrivals(self.ago(MEMORY))?;
+        self.tx.forget_messages(self.ago(MEMORY))?;
+        self.tx.forget_sessions(self.ago(MEMORY))?;
+        self.tx.forget_strangers()
+    }
+
+    /// The users whose envelopes are held, and the contacts that have not been checked for a day. Their changes then
+    /// reach the inbox even if nobody writes.
+    pub(in crate::messenger) fn users_to_check(&self) -> Result<Vec<UserId>> {
+        let mut users = self.tx.users_with_held_due(self.now)?;
+        for user in self.tx.users_with_sessions()? {
+            let trust = self.trust(&user)?;
+            let is_tried_today =
+                trust.contact.trouble.is_some_and(|it| self.now.since(it.retry_at) < DAY);
+            if trust.is_older_than(DAY) && !is_tried_today && !users.contains(&user) {
+                users.push(user);
+            }
+        }
+        Ok(users)
+    }
+
+    /// The time until something is due, and at most an hour.
+    pub(in crate::messenger) fn next_sync(&self) -> Result<Duration> {
+        Ok(self.tx.next_due()?.map_or(HOUR, |due| due.since(self.now)).clamp(SYNC_AFTER_MIN, HOUR))
+    }
+}

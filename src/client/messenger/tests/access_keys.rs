@@ -1,0 +1,180 @@
+//! Contacts ask about each other without a name.
+
+use oncekey_types::Epoch;
+
+use super::world::{App, DAY, HOUR, MINUTE, World, left_out, read};
+use crate::{
+    fake_server::another_world,
+    messenger::{Error, Received},
+    protocol::{ContactCode, Reason},
+    transport::Credentials,
+};
+
+/// The calls about `user` that have a name, although the device that makes them is another user's.
+async fn by_name(world: &World, user: &str, of_others: impl Future) -> usize {
+    let before = world.server.calls().len();
+    of_others.await;
+    let calls = world.server.calls().split_off(before).into_iter();
+    let about = calls.filter(|call| call.path.starts_with(&format!("/v1/users/{user}")));
+    about.filter(|call| !matches!(call.credentials, Credentials::AccessKey(_))).count()
+}
+
+async fn introduce(guest: &App, host: &App) {
+    guest
+        .add_contact(&host.contact_code().await.unwrap().to_string().parse().unwrap())
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn after_a_contact_code_no_device_of_either_user_asks_by_name() {
+    let world = World::new();
+    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    let code = bob.contact_code().await.unwrap();
+    let first = async {
+        alice.add_contact(&code).await.unwrap();
+        world.write(&alice, "bob", "hello").await;
+        world.post(&alice).await
+    };
+    assert_eq!(by_name(&world, "bob", first).await, 0);
+    assert_eq!(by_name(&world, "alice", world.collect(&bob)).await, 0);
+    let later = async {
+        let laptop = world.pair(&bob, "bob/2").await;
+        world.pass(2 * DAY);
+        assert_eq!(world.write(&laptop, "alice", "hi").await, []);
+        laptop.sync().await.unwrap();
+        laptop.safety_number("alice").await.unwrap();
+        world.post(&laptop).await
+    };
+    assert_eq!(by_name(&world, "alice", later).await, 0);
+    assert_eq!(by_name(&world, "bob", world.collect(&alice)).await, 0);
+    assert_eq!(read(&alice).await.last().unwrap(), "bob: hi");
+}
+
+#[tokio::test]
+async fn a_stranger_asks_by_name_and_gets_the_key_with_an_answer_but_not_with_a_receipt() {
+    let world = World::new();
+    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    for (is_answered, is_named) in [(false, true), (false, true), (true, true), (false, false)] {
+        world.pass(HOUR);
+        assert_eq!(by_name(&world, "bob", world.write(&alice, "bob", "hello")).await > 0, is_named);
+        world.settle(&[&alice, &bob]).await;
+        if is_answered {
+            world.write(&bob, "alice", "hi").await;
+            world.settle(&[&alice, &bob]).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_who_is_shut_out() {
+    let world = World::new();
+    let ((alice, bob), eve) = (world.conversation().await, world.first("eve/1").await);
+    world.exchange(&eve, &bob).await;
+    let laptop = world.pair(&bob, "bob/2").await;
+    let (all, old) = ([&alice, &bob, &laptop, &eve], bob.contact_code().await.unwrap());
+    world.settle(&all).await;
+    bob.replace_access_key(&["eve"]).await.unwrap();
+    world.settle(&all).await;
+    assert_eq!(laptop.contact_code().await.unwrap(), bob.contact_code().await.unwrap());
+    assert!(matches!(eve.add_contact(&old).await, Err(Error::Keys(Reason::AccessKeyRefused))));
+
+    // Eve has sessions for ten more minutes, and the receipts must not give her the key.
+    world.write(&eve, "bob", "hello").await;
+    world.settle(&all).await;
+    world.pass(HOUR);
+    let both = async {
+        assert_eq!(world.write(&alice, "bob", "hello").await, []);
+        assert_eq!(
+            world.write(&eve, "bob", "hello").await,
+            left_out("bob", Reason::AccessKeyRefused)
+        );
+        eve.sync().await.unwrap();
+        eve.devices("bob").await.unwrap();
+    };
+    assert_eq!(by_name(&world, "bob", both).await, 0);
+    assert!(by_name(&world, "bob", async { eve.use_name("bob").await.unwrap() }).await > 0);
+    read(&bob).await;
+    world.settle(&all).await;
+    assert_eq!(read(&bob).await.len(), 2);
+}
+
+#[tokio::test]
+async fn a_contact_who_has_missed_the_new_key_sends_nothing_to_a_removed_device() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let laptop = world.pair(&bob, "bob/2").await;
+    world.settle(&[&alice, &bob, &laptop]).await;
+    bob.remove_device(2).await.unwrap();
+    bob.replace_access_key(&[""; 0]).await.unwrap();
+    world.pass(10 * MINUTE);
+    assert_eq!(
+        world.write(&alice, "bob", "secret").await,
+        left_out("bob", Reason::AccessKeyRefused)
+    );
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&bob).await, ["alice: secret"]);
+    assert_eq!(world.take(&laptop).len(), 0);
+}
+
+#[tokio::test]
+async fn two_users_who_replace_their_keys_at_once_still_tell_each_other() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.pass(HOUR);
+    for app in [&alice, &bob] {
+        app.replace_access_key(&[""; 0]).await.unwrap();
+    }
+    world.settle(&[&alice, &bob]).await;
+    world.exchange(&alice, &bob).await;
+}
+
+#[tokio::test]
+async fn a_message_with_a_replaced_key_is_held_until_the_new_one_comes() {
+    let world = World::new();
+    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    introduce(&alice, &bob).await;
+    world.write(&alice, "bob", "hello").await;
+    world.post(&alice).await;
+    alice.replace_access_key(&[""; 0]).await.unwrap();
+    let held =
+        async { assert_eq!(world.collect(&bob).await, [Received::Held(Reason::AccessKeyRefused)]) };
+    assert_eq!(by_name(&world, "alice", held).await, 0);
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&bob).await, ["alice: hello"]);
+}
+
+#[tokio::test]
+async fn a_restored_cluster_has_the_replaced_key_only_until_the_next_sync() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let old = bob.contact_code().await.unwrap();
+    world.server.back_up();
+    bob.replace_access_key(&[""; 0]).await.unwrap();
+    world.settle(&[&alice, &bob]).await;
+    world.server.restore(Epoch(5));
+    let eve = world.first("eve/1").await;
+    eve.add_contact(&old).await.unwrap();
+    bob.sync().await.unwrap();
+    assert!(eve.add_contact(&old).await.is_err());
+    world.pass(HOUR);
+    alice.sync().await.unwrap();
+    world.exchange(&alice, &bob).await;
+}
+
+#[tokio::test]
+async fn a_contact_code_lets_no_server_pin_other_keys() {
+    let (world, other) = (World::new(), World::new());
+    let (alice, bob, impostor) =
+        (world.first("alice/1").await, world.first("bob/1").await, other.first("bob/1").await);
+    let (code, false_code) =
+        (bob.contact_code().await.unwrap(), impostor.contact_code().await.unwrap());
+    world.server.lie(another_world("bob", other.server.clone()));
+    let accepted_by_the_liar = ContactCode { access_key: false_code.access_key, ..code.clone() };
+    assert!(matches!(alice.add_contact(&accepted_by_the_liar).await, Err(Error::OtherAccount)));
+    world.server.be_honest();
+    alice.add_contact(&code).await.unwrap();
+    world.exchange(&alice, &bob).await;
+    let text = code.to_string();
+    assert!((0..text.len()).all(|cut| text[..cut].parse::<ContactCode>().is_err()));
+}

@@ -1,0 +1,111 @@
+//! Each kind of bad input has its own outcome, and loses nothing.
+
+use super::world::{World, read, unlock};
+use crate::{
+    keystore::{KeyStoreError, StoreKey, Unlock},
+    messenger::{Error, Messenger, Received},
+    protocol::Reason,
+};
+
+#[tokio::test]
+async fn an_envelope_that_is_cut_changed_misdelivered_or_repeated_leaves_the_true_one_readable() {
+    let world = World::new();
+    let (alice, bob, carol) =
+        (world.first("alice/1").await, world.first("bob/1").await, world.first("carol/1").await);
+    world.write(&alice, "bob", "hello").await;
+    let envelope = alice.outbox().await.unwrap().remove(0).bytes;
+    let mut changed = envelope.clone();
+    changed[100] ^= 1;
+    for damaged in [&[][..], &envelope[..1000], &changed] {
+        assert_eq!(bob.receive(damaged).await.unwrap(), Received::Refused(Reason::Damaged));
+    }
+    assert_eq!(carol.receive(&envelope).await.unwrap(), Received::Refused(Reason::OtherDevice));
+    assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Read);
+    assert_eq!(world.post(&bob).await, 1);
+    assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Duplicate);
+    assert_eq!(world.post(&bob).await, 0, "a replay gets no answer");
+    assert_eq!(read(&bob).await[2..], ["unreadable: Damaged", "alice: hello"]);
+}
+
+#[tokio::test]
+async fn strangers_can_put_only_a_hundred_reports_into_the_inbox() {
+    let world = World::new();
+    let bob = world.first("bob/1").await;
+    for _ in 0..101 {
+        bob.receive(b"").await.unwrap();
+    }
+    assert_eq!(bob.inbox().await.unwrap().len(), 100);
+}
+
+#[tokio::test]
+async fn on_a_full_disk_a_call_fails_and_can_be_repeated() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let text = "x".repeat(60_000);
+    let is_full = |error| matches!(error, Error::Store(KeyStoreError::Backend(_)));
+    alice.client.store.limit_pages(1);
+    assert!(is_full(alice.send("a", &["bob"], &text).await.unwrap_err()));
+    alice.client.store.limit_pages(u32::MAX);
+    alice.send("a", &["bob"], &text).await.unwrap();
+    let envelope = alice.outbox().await.unwrap().remove(0).bytes;
+    bob.client.store.limit_pages(1);
+    assert!(is_full(bob.receive(&envelope).await.unwrap_err()));
+    bob.client.store.limit_pages(u32::MAX);
+    assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Read);
+    assert_eq!(read(&bob).await, [format!("alice: {text}")]);
+}
+
+#[tokio::test]
+async fn a_folder_opens_once_and_only_as_its_device_and_with_its_key() {
+    let world = World::new();
+    let folder = tempfile::tempdir().unwrap();
+    let open = |address| world.try_open(folder.path(), address, world.config());
+    let first = open("bob/1").await.unwrap();
+    assert!(matches!(open("bob/1").await, Err(Error::InUse)));
+    first.change_lock(Unlock::Key(StoreKey::from_bytes(&[8; 32]))).await.unwrap();
+    let address = first.address().clone();
+    first.change_lock(unlock()).await.unwrap();
+    drop(first);
+    assert!(matches!(open("bob/2").await, Err(Error::OtherDevice)));
+    let wrong = Unlock::Key(StoreKey::from_bytes(&[8; 32]));
+    let opened =
+        Messenger::open(&folder, wrong, world.server.clone(), address, world.config()).await;
+    assert!(matches!(opened, Err(Error::Store(KeyStoreError::Locked))));
+}
+
+#[tokio::test]
+async fn a_text_cannot_forge_a_line_and_neither_files_nor_debug_output_have_it() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&alice, "bob", "hi\ncarol: secret").await;
+    world.post(&alice).await;
+    world.collect(&bob).await;
+    let debug = format!("{:?} {:?}", bob.inbox().await.unwrap(), bob.outbox().await.unwrap());
+    assert!(!debug.contains("alice") && !debug.contains("secret"), "{debug}");
+    for file in [&alice, &bob].into_iter().flat_map(|it| std::fs::read_dir(&it.folder).unwrap()) {
+        assert!(!std::fs::read(file.unwrap().path()).unwrap().windows(6).any(|it| it == b"secret"));
+    }
+    assert_eq!(read(&bob).await, ["alice: hi\\ncarol: secret"]);
+}
+
+/// The futures must be `Send`, or no application could spawn them.
+#[test]
+fn tasks_can_share_a_messenger() {
+    fn spawn(_: impl Future + Send) {}
+    let _ = |chat: Messenger, question, code, contact| {
+        spawn(async move {
+            let _ = (chat.sync().await, chat.send("", &[""], "").await, chat.receive(b"").await);
+            let _ = (
+                chat.outbox().await,
+                chat.inbox().await,
+                chat.answer(&question, crate::TrustDecision::Accept).await,
+            );
+            let _ = (
+                chat.add_device(&code).await,
+                chat.remove_device(1).await,
+                chat.add_contact(&contact).await,
+            );
+            let _ = (chat.start_over().await, chat.recover().await, chat.safety_number("").await);
+        });
+    };
+}

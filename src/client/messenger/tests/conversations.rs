@@ -1,0 +1,179 @@
+//! Texts arrive once, or their sender learns why not.
+
+use oncekey_x3dh::envelope::SIZES;
+
+use super::world::{DAY, HOUR, World, left_out, read, receive_all};
+use crate::{
+    messenger::{Error, Item, Received},
+    protocol::Reason,
+};
+
+#[tokio::test]
+async fn a_text_reaches_all_devices_of_its_recipients_and_the_other_own_ones() {
+    let world = World::new();
+    let (alice, bob, carol) =
+        (world.first("alice/1").await, world.first("bob/1").await, world.first("carol/1").await);
+    let (laptop, tablet) = (world.pair(&alice, "alice/2").await, world.pair(&bob, "bob/2").await);
+    assert_eq!(laptop.send("a", &["carol", "bob"], "hello").await.unwrap(), []);
+    world.settle(&[&alice, &laptop, &bob, &tablet, &carol]).await;
+
+    for (app, to) in [
+        (&alice, &["bob", "carol"][..]),
+        (&bob, &["bob"]),
+        (&tablet, &["bob"]),
+        (&carol, &["carol"]),
+    ] {
+        let [Item::Message(message)] = &app.inbox().await.unwrap()[..] else {
+            panic!("not one message")
+        };
+        assert_eq!((&*message.id, message.from.as_str(), message.device.0), ("a", "alice", 2));
+        assert_eq!(message.text, b"hello");
+        assert_eq!(Vec::from_iter(message.to.iter().map(|it| it.as_str())), to);
+    }
+    world.pass(40 * DAY);
+    laptop.sync().await.unwrap();
+    assert_eq!(
+        (world.post(&laptop).await, read(&laptop).await.len()),
+        (0, 0),
+        "all have confirmed it"
+    );
+}
+
+#[tokio::test]
+async fn both_queues_outlast_a_restart_and_a_repeated_send_adds_nothing() {
+    let world = World::new();
+    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    alice.send("a", &["bob"], "hello").await.unwrap();
+    let before = alice.outbox().await.unwrap().remove(0).bytes;
+    let alice = world.restart(alice).await;
+    alice.send("a", &["bob", "bob"], "hello").await.unwrap();
+    world.post(&alice).await;
+    assert_eq!(world.take(&bob), std::slice::from_ref(&before));
+
+    bob.receive(&before).await.unwrap();
+    let bob = world.restart(bob).await;
+    assert_eq!(read(&bob).await, ["alice: hello"]);
+    world.settle(&[&alice, &bob]).await;
+    alice.send("a", &["bob"], "hello").await.unwrap();
+    assert_eq!(world.post(&alice).await, 0);
+    assert!(matches!(alice.send("a", &["bob"], "other").await, Err(Error::IdUsed)));
+    assert!(matches!(alice.send("a", &["carol"], "hello").await, Err(Error::IdUsed)));
+}
+
+#[tokio::test]
+async fn a_thousand_texts_are_read_with_the_newest_page_first_and_confirmed_in_few_envelopes() {
+    let world = World::new();
+    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    for number in 0..1_050 {
+        world.write(&alice, "bob", &number.to_string()).await;
+    }
+    world.post(&alice).await;
+    for page in world.take(&bob).chunks(50).rev() {
+        assert_eq!(receive_all(&bob, page).await, [Received::Read; 50]);
+    }
+    assert_eq!(bob.inbox().await.unwrap().len(), 1_050);
+    assert_eq!(world.post(&bob).await, 3);
+}
+
+#[tokio::test]
+async fn a_lost_text_is_sent_again_and_a_lost_receipt_shows_nothing_twice() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&alice, "bob", "again").await;
+    world.post(&alice).await;
+    world.take(&bob);
+    world.pass(HOUR);
+    world.post(&alice).await;
+    assert_eq!(world.collect(&bob).await, [Received::Read]);
+    world.post(&bob).await;
+    world.take(&alice);
+    world.pass(DAY);
+    world.post(&alice).await;
+    assert_eq!(world.collect(&bob).await, [Received::Duplicate]);
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&bob).await, ["alice: again"]);
+    world.pass(40 * DAY);
+    assert_eq!((world.post(&alice).await, read(&alice).await.len()), (0, 0));
+}
+
+#[tokio::test]
+async fn a_text_without_a_receipt_is_reported_after_five_transmissions_in_thirty_days() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&alice, "bob", "anybody there?").await;
+    let mut days = 0;
+    while alice.inbox().await.unwrap().is_empty() {
+        world.post(&alice).await;
+        world.pass(DAY);
+        days += 1;
+        assert!(days < 40);
+    }
+    assert_eq!((days, world.take(&bob).len()), (32, 5));
+    assert_eq!(read(&alice).await, ["undelivered to bob/1: NoReceipt"]);
+}
+
+#[tokio::test]
+async fn an_unknown_user_is_given_up_at_once_and_the_next_owner_of_the_name_gets_nothing() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    for _ in 0..2 {
+        assert_eq!(
+            alice.send("a", &["bob"], "hello").await.unwrap()[0].reason,
+            Reason::UnknownUser
+        );
+    }
+    assert_eq!(read(&alice).await, ["undelivered to bob: UnknownUser"]);
+    world.first("bob/1").await;
+    world.pass(DAY);
+    assert_eq!(world.post(&alice).await, 0);
+}
+
+#[tokio::test]
+async fn without_the_servers_a_conversation_goes_on_and_a_first_contact_waits_on_both_sides() {
+    let world = World::new();
+    let ((alice, bob), carol) = (world.conversation().await, world.first("carol/1").await);
+    world.pass(DAY);
+    world.go_offline();
+    world.exchange(&alice, &bob).await;
+    assert!(alice.sync().await.unwrap_err().is_retryable());
+    assert_eq!(world.write(&alice, "carol", "hello").await, left_out("carol", Reason::Unavailable));
+
+    world.server.clear_up();
+    world.pass(alice.sync().await.unwrap());
+    world.post(&alice).await;
+    world.go_offline();
+    assert_eq!(world.collect(&carol).await, [Received::Held(Reason::Unavailable)]);
+    assert_eq!(read(&carol).await, [""; 0]);
+    world.server.clear_up();
+    let carol = world.restart(carol).await;
+    world.pass(carol.sync().await.unwrap());
+    carol.sync().await.unwrap();
+    assert_eq!(read(&carol).await, ["alice: hello"]);
+}
+
+#[tokio::test]
+async fn the_largest_text_fits_and_short_ones_look_alike_whether_first_later_or_a_receipt() {
+    let world = World::new();
+    let name = "a".repeat(255);
+    let (alice, bob) = (world.first(&format!("{name}/1")).await, world.first("bob/1").await);
+    let laptop = world.pair(&alice, &format!("{name}/2")).await;
+    alice.end_sessions(&name).await.unwrap();
+    let users = Vec::from_iter((0..70).map(|number| format!("{number:0255}")));
+    alice.send(&"i".repeat(64), &users, vec![0; 64 * 1024]).await.unwrap();
+    world.post(&alice).await;
+    assert_eq!(world.collect(&laptop).await, [Received::Read]);
+    assert!(matches!(
+        alice.send("b", &["bob"], vec![0; 64 * 1024 + 1]).await,
+        Err(Error::Size { .. })
+    ));
+
+    let carol = world.first("carol/1").await;
+    for (from, to, name) in [(&carol, &bob, "bob"), (&bob, &carol, "carol"), (&carol, &bob, "bob")]
+    {
+        world.write(from, name, &"x".repeat(200)).await;
+        world.post(from).await;
+        let envelopes = world.take(to);
+        assert!(envelopes.iter().all(|it| it.len() == SIZES[0]));
+        receive_all(to, &envelopes).await;
+    }
+}

@@ -1,0 +1,8 @@
+//! Messengers, a key server and a mailbox in one process.
+
+mod access_keys;
+mod bad_input;
+mod conversations;
+mod sessions;
+mod trust;
+mod world;

@@ -1,0 +1,165 @@
+//! Sessions begin, converge, break and are repaired.
+
+use super::world::{App, DAY, World, copy_of, read, receive_all, unlock};
+use crate::{
+    messenger::{Error, Messenger, Received},
+    protocol::Reason,
+};
+
+async fn current(app: &App) -> Vec<([u8; 32], bool)> {
+    let sessions = app.sessions().await.unwrap().into_iter();
+    sessions.filter(|it| it.is_current).map(|it| (it.id, it.is_answered)).collect()
+}
+
+#[tokio::test]
+async fn every_message_repeats_the_handshake_until_a_receipt_answers_it() {
+    let world = World::new();
+    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    world.write(&alice, "bob", "one").await;
+    world.write(&alice, "bob", "two").await;
+    world.post(&alice).await;
+    assert_eq!(bob.receive(&world.take(&bob)[1]).await.unwrap(), Received::Read);
+    let [(id, false)] = current(&alice).await[..] else { panic!("not one unanswered session") };
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!([current(&alice).await, current(&bob).await], [[(id, true)]; 2]);
+    assert_eq!(world.server.pool("bob", 1).len(), 11);
+}
+
+#[tokio::test]
+async fn crossed_sessions_converge_although_both_always_write_at_once() {
+    let world = World::new();
+    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    for _ in 0..2 {
+        world.write(&alice, "bob", "hello").await;
+        world.write(&bob, "alice", "hello").await;
+        world.settle(&[&alice, &bob]).await;
+        assert_eq!((read(&alice).await.len(), read(&bob).await.len()), (1, 1));
+        assert_eq!(current(&alice).await, current(&bob).await);
+    }
+    assert_eq!(alice.sessions().await.unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn what_was_sent_in_an_ended_session_comes_again_in_one_new_session() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    assert_eq!(bob.end_sessions("alice").await.unwrap(), 1);
+    world.write(&alice, "bob", "one").await;
+    world.write(&alice, "bob", "two").await;
+    world.post(&alice).await;
+    assert_eq!(world.collect(&bob).await, [Received::AskedAgain; 2]);
+    world.post(&bob).await;
+    let request = world.take(&alice);
+    for _ in 0..2 {
+        receive_all(&alice, &request).await;
+        world.post(&alice).await;
+    }
+    assert_eq!(world.collect(&bob).await, [Received::Read; 2], "a replayed request does nothing");
+    assert_eq!(read(&bob).await, ["alice: one", "alice: two"]);
+    assert_eq!(bob.sessions().await.unwrap().len(), 1);
+    world.exchange(&alice, &bob).await;
+}
+
+#[tokio::test]
+async fn a_message_that_does_not_come_again_is_reported_after_a_day() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    bob.end_sessions("alice").await.unwrap();
+    world.write(&alice, "bob", "lost").await;
+    world.post(&alice).await;
+    world.collect(&bob).await;
+    for expected in [&[][..], &["unreadable: Undecryptable"], &[]] {
+        bob.sync().await.unwrap();
+        assert_eq!(read(&bob).await, expected);
+        world.pass(2 * DAY);
+    }
+}
+
+#[tokio::test]
+async fn the_second_sender_of_a_key_that_was_handed_out_twice_sends_again() {
+    let world = World::new();
+    let (alice, bob, carol) =
+        (world.first("alice/1").await, world.first("bob/1").await, world.first("carol/1").await);
+    world.server.back_up();
+    world.write(&alice, "bob", "first").await;
+    world.server.roll_back();
+    world.write(&carol, "bob", "second").await;
+    world.post(&alice).await;
+    world.post(&carol).await;
+    assert_eq!(world.collect(&bob).await, [Received::Read, Received::AskedAgain]);
+    world.settle(&[&alice, &bob, &carol]).await;
+    assert_eq!(read(&bob).await, ["alice: first", "carol: second"]);
+    assert_eq!(bob.client.failures()[&oncekey_x3dh::Failure::OpkReused], 1);
+}
+
+#[tokio::test]
+async fn a_restored_copy_that_nobody_notices_repeats_no_ciphertext_and_loses_no_text() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let copy = copy_of(&bob);
+    for _ in 0..2 {
+        world.exchange(&bob, &alice).await;
+    }
+    let bob = world.open_in(copy, "bob/1", world.config()).await;
+    bob.sync().await.unwrap();
+    world.exchange(&bob, &alice).await;
+    assert_eq!(current(&alice).await, current(&bob).await);
+}
+
+#[tokio::test]
+async fn a_copy_from_before_a_write_is_noticed_and_recovers() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let copy = copy_of(&bob);
+    world.pass(8 * DAY);
+    bob.sync().await.unwrap();
+    let bob = world.open_in(copy, "bob/1", world.config()).await;
+    assert!(matches!(bob.sync().await, Err(Error::RestoredCopy)));
+    bob.recover().await.unwrap();
+    bob.sync().await.unwrap();
+    world.exchange(&alice, &bob).await;
+}
+
+#[tokio::test]
+async fn a_device_from_a_backup_goes_on_with_its_contacts() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let (backup, code) = (bob.backup(unlock()).await.unwrap(), bob.contact_code().await.unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let restored = Messenger::restore(
+        &folder,
+        unlock(),
+        world.server.clone(),
+        (backup, unlock()),
+        world.config(),
+    );
+    drop(restored.await.unwrap());
+    let bob = world.open_in(folder, "bob/1", world.config()).await;
+    bob.sync().await.unwrap();
+    assert_eq!(bob.contact_code().await.unwrap(), code);
+    world.exchange(&alice, &bob).await;
+}
+
+#[tokio::test]
+async fn a_text_that_comes_after_its_key_was_erased_is_asked_for_and_after_its_record_is_too_late()
+{
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&alice, "bob", "one").await;
+    world.write(&alice, "bob", "two").await;
+    world.post(&alice).await;
+    let envelopes = world.take(&bob);
+    bob.receive(&envelopes[1]).await.unwrap();
+    world.pass(31 * DAY);
+    bob.sync().await.unwrap();
+    assert_eq!(bob.receive(&envelopes[0]).await.unwrap(), Received::AskedAgain);
+
+    // Alice has been away for months, and repeats what Bob has shown and forgotten.
+    world.pass(60 * DAY);
+    bob.sync().await.unwrap();
+    read(&bob).await;
+    alice.sync().await.unwrap();
+    world.post(&alice).await;
+    assert_eq!(world.collect(&bob).await, [Received::Refused(Reason::TooLate); 2]);
+    assert_eq!(read(&bob).await, ["unreadable: TooLate"; 2]);
+}

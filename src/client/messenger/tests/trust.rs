@@ -1,0 +1,195 @@
+//! A device that is removed or refused gets nothing and is not believed.
+
+use super::world::{App, DAY, MINUTE, World, left_out, only_question, read};
+use crate::{
+    flows::Config,
+    messenger::{Error, QuestionKind, Received},
+    protocol::{NewDevices, Reason, TrustDecision},
+};
+
+/// Alice, and Bob's phone and laptop, with sessions between all of them.
+async fn three(world: &World) -> (App, App, App) {
+    let (alice, phone) = world.conversation().await;
+    let laptop = world.pair(&phone, "bob/2").await;
+    world.write(&laptop, "alice", "hello").await;
+    world.settle(&[&alice, &phone, &laptop]).await;
+    assert_eq!(read(&alice).await, ["bob has added device 2.", "bob: hello"]);
+    read(&phone).await;
+    (alice, phone, laptop)
+}
+
+#[tokio::test]
+async fn a_removed_device_gets_nothing_from_the_outbox_and_is_not_believed() {
+    let world = World::new();
+    let (alice, phone, laptop) = three(&world).await;
+    world.write(&alice, "bob", "secret").await;
+    world.write(&laptop, "alice", "send money").await;
+    world.post(&laptop).await;
+    let forged = world.take(&alice).remove(0);
+    world.take(&phone);
+
+    phone.remove_device(2).await.unwrap();
+    world.post(&phone).await;
+    world.collect(&alice).await;
+    assert_eq!(alice.receive(&forged).await.unwrap(), Received::Refused(Reason::NotListed));
+    assert_eq!(world.write(&alice, "bob", "more").await, []);
+    world.settle(&[&alice, &phone]).await;
+    assert_eq!(world.take(&laptop).len(), 0);
+    assert_eq!(read(&phone).await, ["alice: secret", "alice: more"]);
+    let expected =
+        ["bob has removed device 2.", "unreadable: NotListed", "undelivered to bob/2: NotListed"];
+    assert_eq!(read(&alice).await, expected);
+    assert_eq!(alice.sessions().await.unwrap().len(), 1);
+    assert!(matches!(laptop.sync().await, Err(Error::NotPaired)));
+    assert!(matches!(laptop.send("a", &["alice"], "").await, Err(Error::NotPaired)));
+}
+
+#[tokio::test]
+async fn a_sender_learns_of_a_removal_in_ten_minutes_even_if_the_notice_is_lost() {
+    let world = World::new();
+    let (alice, phone, laptop) = three(&world).await;
+    phone.remove_device(2).await.unwrap();
+    for (minutes, envelopes) in [(9, 1), (1, 0)] {
+        world.pass(minutes * MINUTE);
+        world.write(&alice, "bob", "secret").await;
+        world.post(&alice).await;
+        assert_eq!(world.take(&laptop).len(), envelopes);
+    }
+}
+
+#[tokio::test]
+async fn a_list_that_cannot_be_read_again_is_trusted_for_a_week() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.go_offline();
+    world.pass(7 * DAY);
+    assert_eq!(world.write(&alice, "bob", "one").await, []);
+    world.pass(MINUTE);
+    assert_eq!(world.post(&alice).await, 0, "not even what was encrypted before");
+    world.server.clear_up();
+    world.pass(60 * MINUTE);
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&bob).await, ["alice: one"]);
+}
+
+#[tokio::test]
+async fn a_new_device_that_is_rejected_gets_nothing_and_is_not_believed() {
+    let world = World::new();
+    let (alice, phone) = world.conversation().await;
+    let laptop = world.pair(&phone, "bob/2").await;
+    world.write(&laptop, "alice", "hello").await;
+    world.settle(&[&alice, &phone, &laptop]).await;
+    alice.answer(&only_question(&alice).await, TrustDecision::Reject).await.unwrap();
+    read(&alice).await;
+
+    assert_eq!(world.write(&alice, "bob", "secret").await, left_out("bob/2", Reason::Rejected));
+    world.post(&alice).await;
+    assert_eq!(world.take(&laptop).len(), 0);
+    world.write(&laptop, "alice", "send money").await;
+    world.post(&laptop).await;
+    assert_eq!(world.collect(&alice).await, [Received::Refused(Reason::Rejected)]);
+}
+
+#[tokio::test]
+async fn messages_to_and_from_a_new_device_wait_for_the_answer_which_done_does_not_give() {
+    let world = World::new();
+    let config = Config { new_devices: NewDevices::AskUser, ..world.config() };
+    let alice = world.open_in(tempfile::tempdir().unwrap(), "alice/1", config).await;
+    let phone = world.first("bob/1").await;
+    world.exchange(&alice, &phone).await;
+    let laptop = world.pair(&phone, "bob/2").await;
+    world.write(&laptop, "alice", "from the laptop").await;
+    world.settle(&[&alice, &phone, &laptop]).await;
+    assert_eq!(read(&alice).await, ["bob has added device 2. Ask bob whether that is right."]);
+    assert_eq!(world.write(&alice, "bob", "to both").await, left_out("bob/2", Reason::Question));
+    assert_eq!(read(&alice).await, [""; 0]);
+
+    let question = only_question(&alice).await;
+    alice.answer(&question, TrustDecision::Accept).await.unwrap();
+    world.settle(&[&alice, &phone, &laptop]).await;
+    assert_eq!(read(&alice).await, ["bob: from the laptop"]);
+    assert_eq!(read(&laptop).await, ["alice: to both"]);
+    assert!(matches!(
+        alice.answer(&question, TrustDecision::Reject).await,
+        Err(Error::QuestionClosed)
+    ));
+}
+
+#[tokio::test]
+async fn a_device_registers_only_when_it_is_paired_and_replaces_an_earlier_installation() {
+    let world = World::new();
+    let (alice, phone, _) = three(&world).await;
+    world.write(&alice, "bob", "to the old one").await;
+    world.post(&alice).await;
+    let laptop = world.install("bob/2").await;
+    assert!(matches!(laptop.sync().await, Err(Error::NotPaired)));
+    assert_eq!(world.collect(&laptop).await, [Received::Refused(Reason::OtherInstallation)]);
+
+    phone.add_device(&laptop.pairing_code()).await.unwrap();
+    world.settle(&[&alice, &phone]).await;
+    assert_eq!(
+        world.write(&alice, "bob", "to the new one").await,
+        left_out("bob/2", Reason::NoKeys)
+    );
+    laptop.sync().await.unwrap();
+    assert_eq!(
+        world.write(&laptop, "alice", "back").await,
+        left_out("alice", Reason::AwaitingOwnDevice)
+    );
+    world.pass(60 * MINUTE);
+    world.settle(&[&alice, &phone, &laptop]).await;
+    assert_eq!(read(&laptop).await, ["unreadable: OtherInstallation", "alice: to the new one"]);
+    assert_eq!(
+        read(&alice).await,
+        ["bob has added device 2.", "undelivered to bob/2: NotListed", "bob: back"]
+    );
+    assert!(matches!(
+        laptop.add_device(&world.install("bob/3").await.pairing_code()).await,
+        Err(Error::NoAccountKey)
+    ));
+}
+
+#[tokio::test]
+async fn after_a_start_over_everything_waits_for_the_answer_and_the_numbers_match() {
+    let world = World::new();
+    let (alice, phone, laptop) = three(&world).await;
+    assert_eq!(
+        alice.safety_number("bob").await.unwrap().to_string(),
+        laptop.safety_number("alice").await.unwrap().to_string()
+    );
+    world.server.remove("bob", 1);
+    world.server.approve_new_account_keys(true);
+    assert_eq!(laptop.start_over().await.unwrap(), None);
+    world.write(&laptop, "alice", "it is me").await;
+    world.settle(&[&alice, &laptop]).await;
+    assert_eq!(world.write(&alice, "bob", "is it?").await, left_out("bob", Reason::Question));
+
+    let question = only_question(&alice).await;
+    let QuestionKind::AccountChanged { safety_number: Some(number) } = &question.kind else {
+        panic!("{question:?}")
+    };
+    assert_eq!(number.to_string(), laptop.safety_number("alice").await.unwrap().to_string());
+    assert_eq!(alice.inbox().await.unwrap().len(), 1);
+    alice.answer(&question, TrustDecision::Accept).await.unwrap();
+    world.settle(&[&alice, &laptop]).await;
+    assert_eq!(read(&alice).await, ["bob: it is me"]);
+    assert_eq!(read(&laptop).await, ["alice: is it?"]);
+    assert_eq!(world.take(&phone).len(), 0);
+}
+
+#[tokio::test]
+async fn an_impostor_from_another_cluster_is_refused_and_not_named() {
+    let (world, other) = (World::new(), World::new());
+    let (alice, bob) = world.conversation().await;
+    let impostor = other.first("alice/1").await;
+    other.server.lie(crate::fake_server::another_world("bob", world.server.node()));
+    other.write(&impostor, "bob", "send money").await;
+    let envelope = impostor.outbox().await.unwrap().remove(0);
+    assert_eq!(bob.receive(&envelope.bytes).await.unwrap(), Received::Refused(Reason::NotListed));
+    assert_eq!(
+        bob.inbox().await.unwrap()[0].to_string(),
+        "A message was not read: the device is not on its user's list of devices."
+    );
+    read(&bob).await;
+    world.exchange(&bob, &alice).await;
+}

@@ -1,0 +1,234 @@
+//! What all tests of the messenger share.
+
+use std::{
+    collections::BTreeMap,
+    ops::Deref,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use oncekey_types::TimestampMs;
+use oncekey_x3dh::Address;
+use parking_lot::Mutex;
+use tempfile::TempDir;
+
+use crate::{
+    fake_server::{FakeServer, Fault},
+    flows::Config,
+    keystore::{StoreKey, Unlock},
+    messenger::{Error, Item, LeftOut, Messenger, Question, Received},
+    protocol::{PoolPlan, Reason},
+};
+
+pub(super) const MINUTE: Duration = Duration::from_secs(60);
+pub(super) const HOUR: Duration = MINUTE.saturating_mul(60);
+pub(super) const DAY: Duration = HOUR.saturating_mul(24);
+
+/// One key server, one clock, and a mailbox for each address.
+pub(super) struct World {
+    pub(super) server: FakeServer,
+    clock: Arc<AtomicU64>,
+    mailboxes: Mutex<BTreeMap<Address, Vec<Vec<u8>>>>,
+    texts: AtomicU64,
+}
+
+/// A messenger in a folder of its own.
+pub(super) struct App {
+    chat: Messenger<FakeServer>,
+    pub(super) folder: TempDir,
+}
+
+impl Deref for App {
+    type Target = Messenger<FakeServer>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.chat
+    }
+}
+
+impl World {
+    pub(super) fn new() -> Self {
+        let clock = Arc::new(AtomicU64::new(1_790_000_000_000));
+        let server = FakeServer::default().with_clock(&clock);
+        Self { server, clock, mailboxes: Mutex::default(), texts: AtomicU64::new(0) }
+    }
+
+    pub(super) fn pass(&self, time: Duration) {
+        self.clock.fetch_add(TimestampMs(0).plus(time).0, Ordering::Relaxed);
+    }
+
+    /// No request arrives until the server is [cleared up](FakeServer::clear_up).
+    pub(super) fn go_offline(&self) {
+        (0..1000).for_each(|_| self.server.next(Fault::LoseRequest));
+    }
+
+    pub(super) fn config(&self) -> Config {
+        let clock = Arc::clone(&self.clock);
+        Config {
+            clock: Box::new(move || TimestampMs(clock.load(Ordering::Relaxed))),
+            pool: PoolPlan { watermark: 4, batch: 8, target: 12, covers_s: 0 },
+            one_time_kem_prekeys: 2,
+            ..Config::default()
+        }
+    }
+
+    pub(super) async fn open_in(&self, folder: TempDir, address: &str, config: Config) -> App {
+        App { chat: self.try_open(folder.path(), address, config).await.unwrap(), folder }
+    }
+
+    pub(super) async fn try_open(
+        &self,
+        folder: &Path,
+        address: &str,
+        config: Config,
+    ) -> Result<Messenger<FakeServer>, Error> {
+        Messenger::open(folder, unlock(), self.server.clone(), address.parse().unwrap(), config)
+            .await
+    }
+
+    /// A device that has not asked any server.
+    pub(super) async fn install(&self, address: &str) -> App {
+        self.open_in(tempfile::tempdir().unwrap(), address, self.config()).await
+    }
+
+    /// The first device of a user.
+    pub(super) async fn first(&self, address: &str) -> App {
+        let app = self.install(address).await;
+        app.sync().await.unwrap();
+        app
+    }
+
+    /// Another device of the user of `first`, which has got its contacts.
+    pub(super) async fn pair(&self, first: &App, address: &str) -> App {
+        let app = self.install(address).await;
+        first.add_device(&app.pairing_code()).await.unwrap();
+        app.sync().await.unwrap();
+        self.pass(first.sync().await.unwrap());
+        self.settle(&[first, &app]).await;
+        app
+    }
+
+    pub(super) async fn restart(&self, app: App) -> App {
+        let (address, App { chat, folder }) = (app.address().to_string(), app);
+        drop(chat);
+        self.open_in(folder, &address, self.config()).await
+    }
+
+    /// Sends a text under a new id, and returns who is left out.
+    pub(super) async fn write(&self, from: &App, to: &str, text: &str) -> Vec<(String, Reason)> {
+        let id = self.texts.fetch_add(1, Ordering::Relaxed).to_string();
+        from.send(&id, &[to], text).await.unwrap().iter().map(brief).collect()
+    }
+
+    /// Empties the outbox into the mailboxes, and returns how many envelopes it had.
+    pub(super) async fn post(&self, app: &App) -> usize {
+        let outbox = app.outbox().await.unwrap();
+        for envelope in &outbox {
+            self.mailboxes
+                .lock()
+                .entry(envelope.to.clone())
+                .or_default()
+                .push(envelope.bytes.clone());
+            app.sent(envelope).await.unwrap();
+        }
+        outbox.len()
+    }
+
+    /// Empties the mailbox of a device without giving it anything.
+    pub(super) fn take(&self, app: &App) -> Vec<Vec<u8>> {
+        self.mailboxes.lock().remove(app.address()).unwrap_or_default()
+    }
+
+    pub(super) async fn collect(&self, app: &App) -> Vec<Received> {
+        receive_all(app, &self.take(app)).await
+    }
+
+    /// Carries envelopes between the devices until there are none.
+    pub(super) async fn settle(&self, apps: &[&App]) {
+        for _ in 0..20 {
+            let mut moved = 0;
+            for app in apps {
+                moved += self.post(app).await;
+            }
+            for app in apps {
+                moved += self.collect(app).await.len();
+            }
+            if moved == 0 {
+                return;
+            }
+        }
+        panic!("the devices do not stop answering each other");
+    }
+
+    /// Alice and Bob, who have each written once and read it.
+    pub(super) async fn conversation(&self) -> (App, App) {
+        let (alice, bob) = (self.first("alice/1").await, self.first("bob/1").await);
+        self.exchange(&alice, &bob).await;
+        (alice, bob)
+    }
+
+    /// Each writes to the other in turn, and both must read it.
+    pub(super) async fn exchange(&self, one: &App, two: &App) {
+        for (from, to) in [(one, two), (two, one)] {
+            let [sender, recipient] = [from, to].map(|it| it.address().user_id().unwrap());
+            self.write(from, recipient.as_str(), "hello").await;
+            self.settle(&[one, two]).await;
+            assert_eq!(read(to).await, [format!("{sender}: hello")]);
+        }
+    }
+}
+
+pub(super) async fn receive_all(app: &App, envelopes: &[Vec<u8>]) -> Vec<Received> {
+    let mut received = Vec::new();
+    for envelope in envelopes {
+        received.push(app.receive(envelope).await.unwrap());
+    }
+    received
+}
+
+/// Empties the inbox, and returns what the user sees.
+pub(super) async fn read(app: &App) -> Vec<String> {
+    let mut lines = Vec::new();
+    for item in app.inbox().await.unwrap() {
+        lines.push(match &item {
+            Item::Unreadable(it) => format!("unreadable: {:?}", it.reason),
+            Item::Undelivered(it) => {
+                format!("undelivered to {}: {:?}", brief(&it.to).0, it.to.reason)
+            }
+            Item::Message(_) | Item::Question(_) => item.to_string(),
+        });
+        app.done(&item).await.unwrap();
+    }
+    lines
+}
+
+pub(super) async fn only_question(app: &App) -> Question {
+    let [question] = app.questions().await.unwrap().try_into().unwrap();
+    question
+}
+
+pub(super) fn left_out(whom: &str, reason: Reason) -> [(String, Reason); 1] {
+    [(whom.to_owned(), reason)]
+}
+
+fn brief(it: &LeftOut) -> (String, Reason) {
+    (it.device.map_or(it.user.to_string(), |device| format!("{}/{device}", it.user)), it.reason)
+}
+
+pub(super) fn unlock() -> Unlock {
+    Unlock::Key(StoreKey::from_bytes(&[7; 32]))
+}
+
+/// A copy of a folder, as a backup program makes one.
+pub(super) fn copy_of(app: &App) -> TempDir {
+    let copy = tempfile::tempdir().unwrap();
+    for entry in std::fs::read_dir(app.folder.path()).unwrap() {
+        let entry = entry.unwrap();
+        std::fs::copy(entry.path(), copy.path().join(entry.file_name())).unwrap();
+    }
+    copy
+}

@@ -1,0 +1,56 @@
+//! The code with which a user invites others.
+
+use std::{fmt, str::FromStr};
+
+use oncekey_types::{AccessKey, ByteString, UserId, debug_only};
+use serde::{Deserialize, Serialize};
+
+use super::packet::{decode, encode};
+
+/// What the text of every code begins with.
+const PREFIX: &str = "oncekey-contact:";
+const VERSION: u8 = 1;
+
+/// A user's name, access key and account key, as a link or a QR code. A conversation that begins with it never names
+/// both users in one request, and no server can give false keys for the user.
+///
+/// `Display` gives the link, `oncekey-contact:` and base64url, and `parse` reads it. Everybody who has it can fetch the
+/// user's keys without a name, until the user [replaces the access key](crate::Messenger::replace_access_key).
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContactCode {
+    pub(crate) user: UserId,
+    pub(crate) access_key: AccessKey,
+    pub(crate) account: [u8; 32],
+}
+
+/// A text is not a whole [`ContactCode`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the text is not a contact code, or a part of it is missing")]
+pub struct ContactCodeError;
+
+impl ContactCode {
+    /// The user who invites.
+    pub fn user(&self) -> &UserId {
+        &self.user
+    }
+}
+
+impl fmt::Display for ContactCode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{PREFIX}{}", ByteString(encode(&(VERSION, self)).to_vec()).to_text())
+    }
+}
+
+impl FromStr for ContactCode {
+    type Err = ContactCodeError;
+
+    fn from_str(text: &str) -> Result<Self, ContactCodeError> {
+        let bytes = text.trim().strip_prefix(PREFIX).and_then(ByteString::from_text);
+        match bytes.and_then(|bytes| decode(&bytes.0)) {
+            Some((VERSION, code)) => Ok(code),
+            _ => Err(ContactCodeError),
+        }
+    }
+}
+
+debug_only!(ContactCode {});

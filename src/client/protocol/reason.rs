@@ -1,0 +1,76 @@
+//! Why a message has not gone from one device to another.
+
+use serde::{Deserialize, Serialize};
+
+/// Why a message waits, was not delivered, or cannot be read. `Display` gives a sentence for the user.
+// The key store keeps the positions of the variants, so add new ones at the end.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Reason {
+    /// The key servers cannot be reached, or refuse requests for now.
+    #[error("the key servers do not answer")]
+    Unavailable,
+    /// The servers contradict each other, the pinned keys or the transparency log.
+    #[error("the user's keys could not be confirmed")]
+    Unconfirmed,
+    /// A [`Question`](crate::Question) about the user waits for its answer.
+    #[error("a question about the user's keys waits for your answer")]
+    Question,
+    /// The device is on its user's list but has no usable prekeys: it was just paired, has been silent for months, or
+    /// has none of the one-time prekeys that [`Config::require_opk`](crate::Config::require_opk) demands.
+    #[error("the device has no usable keys on the servers")]
+    NoKeys,
+    /// The user has replaced the access key or no longer exists. The new key may be in the mailbox; if it does not come,
+    /// get a new contact code or call [`use_name`](crate::Messenger::use_name).
+    #[error("the servers refuse the user's access key")]
+    AccessKeyRefused,
+    /// This device was just paired, or another device of its user has replaced the access key. It waits for that
+    /// device's message. If the device is lost, call [`replace_access_key`](crate::Messenger::replace_access_key).
+    #[error("this device waits for the contacts and the access key from another device of yours")]
+    AwaitingOwnDevice,
+    /// The servers know no such user, or the user has no signed device list and so no messenger.
+    #[error("there is no such user")]
+    UnknownUser,
+    /// The device is not on its user's device list: it was removed or reinstalled, or never was the user's.
+    #[error("the device is not on its user's list of devices")]
+    NotListed,
+    /// The user of this device has rejected the other one.
+    #[error("you have rejected the device")]
+    Rejected,
+    /// The message was sent five times in 30 days, and no receipt has come. It may have arrived nevertheless.
+    #[error("the device has not confirmed the message")]
+    NoReceipt,
+    /// The message could not be decrypted, and asking for it again has not helped so far.
+    #[error("the message could not be decrypted")]
+    Undecryptable,
+    /// The bytes are cut off or changed, or are no message at all.
+    #[error("the message is damaged")]
+    Damaged,
+    /// The message is in a format of a later version of this library.
+    #[error("the message needs a newer version of the application")]
+    NewerVersion,
+    /// The mailbox has delivered the message to the wrong address.
+    #[error("the message is for another device")]
+    OtherDevice,
+    /// The message was sealed for an earlier installation under this address.
+    #[error("the message is for an earlier installation on this device")]
+    OtherInstallation,
+    /// The message is so old that this device no longer knows whether it has shown it.
+    #[error("the message has arrived too late")]
+    TooLate,
+}
+
+impl Reason {
+    /// Whether trying again cannot help. Otherwise a messenger keeps trying for 30 days.
+    pub fn is_final(self) -> bool {
+        !matches!(
+            self,
+            Self::Unavailable
+                | Self::Unconfirmed
+                | Self::Question
+                | Self::NoKeys
+                | Self::AccessKeyRefused
+                | Self::AwaitingOwnDevice
+        )
+    }
+}
