@@ -30,23 +30,26 @@ impl<T: Transport> Messenger<T> {
     /// Reads a user's devices, and then the envelopes that are held for the user. Returns what has become of these. It
     /// fails only if the key store does: what is wrong with the servers is stored, and is the reason that messages wait.
     pub(super) async fn check(&self, user: &UserId) -> Result<Vec<(i64, Received)>, Error> {
-        let trust = self.step_for(user, |step, user| step.trust(user)).await?;
+        let (trust, awaits_contacts) = self
+            .step_for(user, |step, user| Ok((step.trust(user)?, step.awaits_contacts()?)))
+            .await?;
         let contact = &trust.contact;
         let mut credentials =
             Vec::from_iter(contact.offered.into_iter().chain(contact.access_key).map(Some));
         if user == self.me() {
             credentials = vec![None];
-        } else if contact.access_key.is_none() && contact.is_by_name {
+        } else if contact.access_key.is_none() && contact.is_by_name && !awaits_contacts {
             credentials.push(None);
         }
         let (began, outcome) = (self.client.now(), Err(Reason::Unavailable));
         let mut checked = Checked { began, accepted: None, refused: Vec::new(), outcome };
-        let asking = self.ask(user, credentials, &mut checked);
-        match trust.of_user(Needs::Secrecy) {
-            Ok(()) => {
-                tokio::time::timeout(ROUTINE_CHECK_TIMEOUT, asking).await.unwrap_or(Ok(()))?
-            }
-            Err(_) => asking.await?,
+        if awaits_contacts && credentials.is_empty() {
+            checked.outcome = Err(Reason::AwaitingOwnDevice);
+        } else if trust.of_user(Needs::Secrecy).is_ok() {
+            let asking = self.ask(user, credentials, &mut checked);
+            tokio::time::timeout(ROUTINE_CHECK_TIMEOUT, asking).await.unwrap_or(Ok(()))?;
+        } else {
+            self.ask(user, credentials, &mut checked).await?;
         }
         let is_answered = checked.outcome.is_ok();
         self.step_for(user, |step, user| step.record_check(user, checked)).await?;

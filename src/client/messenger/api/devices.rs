@@ -70,7 +70,7 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// [`Error::Keys`] if none are known.
+    /// [`Error::Keys`] if none are known, and those of [`sync`](Self::sync) if there was none yet.
     pub async fn devices(&self, user: &str) -> Result<Vec<DeviceInfo>, Error> {
         let user = UserId::new(user)?;
         self.look_up(&user).await?;
@@ -79,6 +79,10 @@ impl<T: Transport> Messenger<T> {
 
     /// Checks a user whom the application has named. Fails if no list of the user is known afterwards.
     pub(super) async fn look_up(&self, user: &UserId) -> Result<(), Error> {
+        if user != self.me() && self.step(|step| step.tx.own_state()).await?.access_key.is_none() {
+            // Only its own list tells a new device whether it has to wait for contacts or may ask by name.
+            self.ensure_published().await?;
+        }
         self.step_for(user, |step, user| {
             step.tx.update_contact(user, |it| it.is_by_name = it.access_key.is_none())
         })

@@ -35,7 +35,8 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// [`Error::Keys`] if the user's keys are not known and cannot be read.
+    /// [`Error::Keys`] if the user's keys are not known and cannot be read, and those of [`sync`](Self::sync) if there
+    /// was none yet.
     pub async fn safety_number(&self, user: &str) -> Result<SafetyNumber, Error> {
         let user = UserId::new(user)?;
         self.look_up(&user).await?;

@@ -21,7 +21,12 @@ impl Step<'_> {
     pub(in crate::messenger) fn make_access_key(&self, shut_out: &[UserId]) -> Result<()> {
         let mut key = [0; 16];
         os_random().fill_bytes(&mut key);
-        self.shut_out(shut_out, self.tx.own_state()?.version + 1)?;
+        let version = self.tx.own_state()?.version + 1;
+        for user in shut_out {
+            self.tx.update_contact(user, |it| {
+                (it.is_shared, it.shut_out) = (false, version.max(it.shut_out))
+            })?;
+        }
         let next = NextAccessKey { key: AccessKey::from_bytes(key), is_made_here: true };
         self.tx.update_own_state(|own| own.next = Some(next))
     }
@@ -51,6 +56,10 @@ impl Step<'_> {
             self.tx.wake(None, self.now)?;
         }
         if before.next.is_some_and(|next| next.key == key && next.is_made_here) {
+            // If this device has missed a key, the version is higher than it thought when it shut these users out.
+            let contacts = self.tx.contacts()?.into_iter();
+            let shut_out = contacts.filter(|(_, it)| !it.is_shared && it.shut_out > before.version);
+            self.shut_out(&Vec::from_iter(shut_out.map(|(user, _)| user)), version)?;
             self.brief_own_devices()?;
             self.notify_contacts()?;
         }
@@ -147,6 +156,12 @@ impl Step<'_> {
                 own.next = Some(NextAccessKey { key, is_made_here: false });
             }
         })
+    }
+
+    /// Whether this device is new, and has yet to get the contacts. Until then it asks about nobody by name, because
+    /// its user may have that user's access key.
+    pub(in crate::messenger) fn awaits_contacts(&self) -> Result<bool> {
+        Ok(self.tx.own_state()?.access_key.is_none() && !self.is_only_device()?)
     }
 
     /// Whether no other device could give this one the user's access key.

@@ -18,7 +18,9 @@ use crate::{
     flows::{CheckedBundle, new_idempotency_key, os_random},
     keystore::{
         KeyStoreError, SessionId,
-        queues::{Arrival, Delivery, Entry, NewMessage, Owed, PeerDevice, RatchetSession, Target},
+        queues::{
+            Arrival, Contact, Delivery, Entry, NewMessage, Owed, PeerDevice, RatchetSession, Target,
+        },
     },
     messenger::items::{Envelope, LeftOut},
     protocol::{
@@ -50,7 +52,11 @@ impl Step<'_> {
         }
         let mut contacts = Vec::new();
         for user in to {
-            let access_key = self.tx.contact(user)?.access_key;
+            let Contact { access_key, is_shared, shut_out, .. } = self.tx.contact(user)?;
+            if !is_shared && shut_out > 0 {
+                // The text would bring the access key, but cannot go if that user has shut this one out, too.
+                self.notify(std::slice::from_ref(user))?;
+            }
             contacts.push(KnownUser { user: user.clone(), access_key, is_shared: true });
             self.tx.update_contact(user, |it| {
                 (it.is_shared, it.is_by_name) = (true, access_key.is_none())

@@ -128,9 +128,9 @@ impl Trust {
     /// Whether the last check has failed so recently that another would only make the caller wait.
     pub(in crate::messenger) fn is_paused(&self) -> bool {
         let pause = self.now..=self.now.plus(RETRY_MAX);
-        self.contact
-            .trouble
-            .is_some_and(|it| it.retry_at != self.now && pause.contains(&it.retry_at))
+        // A device that has waited for its contacts has not asked the servers at all.
+        let failure = self.contact.trouble.filter(|it| it.reason != Reason::AwaitingOwnDevice);
+        failure.is_some_and(|it| it.retry_at != self.now && pause.contains(&it.retry_at))
     }
 
     pub(super) fn devices(&self) -> Vec<PeerDevice> {

@@ -74,6 +74,8 @@ async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_who_is_shut_out()
     let laptop = world.pair(&bob, "bob/2").await;
     let (all, old) = ([&alice, &bob, &laptop, &eve], bob.contact_code().await.unwrap());
     world.settle(&all).await;
+    world.write(&eve, "bob", "to both devices").await;
+    world.settle(&all).await;
     bob.replace_access_key(&["eve"]).await.unwrap();
     world.settle(&all).await;
     assert_eq!(laptop.contact_code().await.unwrap(), bob.contact_code().await.unwrap());
@@ -177,4 +179,67 @@ async fn a_contact_code_lets_no_server_pin_other_keys() {
     world.exchange(&alice, &bob).await;
     let text = code.to_string();
     assert!((0..text.len()).all(|cut| text[..cut].parse::<ContactCode>().is_err()));
+}
+
+#[tokio::test]
+async fn a_new_device_asks_about_nobody_by_name_before_it_has_the_contacts() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let laptop = world.install("bob/2").await;
+    bob.add_device(&laptop.pairing_code()).await.unwrap();
+    let early = async {
+        let devices = laptop.devices("alice").await;
+        assert!(matches!(devices, Err(Error::Keys(Reason::AwaitingOwnDevice))));
+        world.write(&laptop, "alice", "hello").await;
+        world.pass(bob.sync().await.unwrap());
+        world.settle(&[&bob, &laptop]).await;
+    };
+    assert_eq!(by_name(&world, "alice", early).await, 0);
+    world.collect(&alice).await;
+    assert_eq!(read(&alice).await.last().unwrap(), "bob: hello");
+}
+
+#[tokio::test]
+async fn two_users_who_have_shut_each_other_out_let_each_other_in_by_writing() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    alice.replace_access_key(&["bob"]).await.unwrap();
+    bob.replace_access_key(&["alice"]).await.unwrap();
+    world.pass(HOUR);
+    world.write(&alice, "bob", "sorry").await;
+    world.write(&bob, "alice", "me too").await;
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!([read(&alice).await, read(&bob).await], [["bob: me too"], ["alice: sorry"]]);
+}
+
+/// Whether Alice can ask about Bob after she has got all that his devices send.
+async fn has_key_of_bob(world: &World, alice: &App, all: &[&App]) -> bool {
+    world.settle(all).await;
+    world.pass(HOUR);
+    world.write(alice, "bob", "hello").await.is_empty()
+}
+
+#[tokio::test]
+async fn a_user_is_shut_out_by_the_second_try_although_a_text_was_written_after_the_first() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.go_offline();
+    bob.replace_access_key(&["alice"]).await.unwrap_err();
+    world.write(&bob, "alice", "go away").await;
+    world.server.clear_up();
+    bob.replace_access_key(&["alice"]).await.unwrap();
+    assert!(!has_key_of_bob(&world, &alice, &[&alice, &bob]).await);
+}
+
+#[tokio::test]
+async fn a_device_that_has_missed_a_key_does_not_let_a_user_back_in_for_older_news() {
+    let world = World::new();
+    let (alice, phone) = world.conversation().await;
+    let laptop = world.pair(&phone, "bob/2").await;
+    world.write(&alice, "bob", "to be confirmed").await;
+    laptop.replace_access_key(&[""; 0]).await.unwrap();
+    world.write(&laptop, "alice", "older").await;
+    world.post(&laptop).await;
+    phone.replace_access_key(&["alice"]).await.unwrap();
+    assert!(!has_key_of_bob(&world, &alice, &[&alice, &phone, &laptop]).await);
 }
