@@ -8,6 +8,18 @@ use crate::transport::{
     AttemptFailure, Attempts, Call, CallError, Response, Route, Transport, Verdict, decode_reply,
 };
 
+impl FakeServer {
+    /// The calls since this was last called.
+    pub(crate) fn take_calls(&self) -> Vec<Call> {
+        std::mem::take(&mut self.0.lock().calls)
+    }
+
+    /// Hands the same key out again and again, or no longer.
+    pub(crate) fn set_reissuing(&self, is_reissuing: bool) {
+        self.0.lock().reissue = is_reissuing;
+    }
+}
+
 impl Transport for FakeServer {
     fn server_time(&self) -> Option<TimestampMs> {
         Some(self.0.lock().now())

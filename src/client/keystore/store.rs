@@ -19,6 +19,8 @@ pub(super) const FILE_NAME: &str = "keystore.sqlite3";
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between attempts where SQLite does not wait by itself.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
+/// More than the key store has. With the default of 16, one `send` would evict every statement before its next use.
+const CACHED_STATEMENTS: usize = 256;
 
 /// The key store: all keys, sessions and trust decisions of a device, in one SQLite file.
 ///
@@ -37,6 +39,9 @@ pub struct SqliteKeyStore {
     pub(super) sealer: Sealer,
     #[cfg(test)]
     pub(crate) crash_at: Mutex<Option<CrashPoint>>,
+    /// How many transactions pass that point before one fails.
+    #[cfg(test)]
+    pub(super) spared: Mutex<usize>,
 }
 
 impl SqliteKeyStore {
@@ -65,6 +70,7 @@ impl SqliteKeyStore {
 
     fn with(mut connection: Connection, unlock: Option<&Unlock>) -> Result<Self, KeyStoreError> {
         connection.busy_timeout(BUSY_TIMEOUT)?;
+        connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
         use_write_ahead_log(&connection)?;
         connection.execute_batch(
             "PRAGMA synchronous = FULL;
@@ -79,6 +85,8 @@ impl SqliteKeyStore {
             sealer,
             #[cfg(test)]
             crash_at: Mutex::new(None),
+            #[cfg(test)]
+            spared: Mutex::new(0),
         };
         // After a crash, the write-ahead log may still hold erased secrets.
         store.truncate_wal();

@@ -38,12 +38,40 @@ impl SqliteKeyStore {
 
     /// Fails if a test wants it to here.
     pub(super) fn crash(&self, point: CrashPoint) -> Result<(), KeyStoreError> {
+        let mut spared = self.spared.lock();
         match *self.crash_at.lock() {
+            Some(at) if at == point && *spared > 0 => {
+                *spared -= 1;
+                Ok(())
+            }
             Some(at) if at == point => {
                 Err(KeyStoreError::Backend(format!("injected at {at:?}").into()))
             }
             _ => Ok(()),
         }
+    }
+
+    /// Makes all transactions fail at `point` but for the next `spared` ones, or none.
+    pub(crate) fn crash_after(&self, spared: usize, point: Option<CrashPoint>) {
+        *self.spared.lock() = spared;
+        *self.crash_at.lock() = point;
+    }
+
+    /// The queues of a messenger that are not empty, and the texts if any is not erased.
+    pub(crate) fn unfinished(&self) -> Vec<&'static str> {
+        let mut unfinished = vec![
+            "outbox",
+            "inbox",
+            "held",
+            "delivery WHERE NOT failed",
+            "arrival WHERE owed NOT NULL",
+            "message WHERE payload_sealed NOT NULL",
+        ];
+        let connection = self.connection.lock();
+        unfinished.retain(|rows| {
+            connection.prepare_cached(&format!("SELECT 1 FROM {rows}")).unwrap().exists([]).unwrap()
+        });
+        unfinished
     }
 
     /// Makes SQLite stop after `places` more places, or never.

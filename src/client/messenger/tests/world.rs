@@ -57,6 +57,10 @@ impl World {
         Self { server, clock, mailboxes: Mutex::default(), texts: AtomicU64::new(0) }
     }
 
+    pub(super) fn now(&self) -> TimestampMs {
+        TimestampMs(self.clock.load(Ordering::Relaxed))
+    }
+
     pub(super) fn pass(&self, time: Duration) {
         self.clock.fetch_add(TimestampMs(0).plus(time).0, Ordering::Relaxed);
     }
@@ -225,8 +229,11 @@ pub(super) fn unlock() -> Unlock {
 
 /// A copy of a folder, as a backup program makes one.
 pub(super) fn copy_of(app: &App) -> TempDir {
-    let copy = tempfile::tempdir().unwrap();
-    for entry in std::fs::read_dir(app.folder.path()).unwrap() {
+    copy_into(tempfile::tempdir().unwrap(), app.folder.path())
+}
+
+pub(super) fn copy_into(copy: TempDir, folder: &Path) -> TempDir {
+    for entry in std::fs::read_dir(folder).unwrap() {
         let entry = entry.unwrap();
         std::fs::copy(entry.path(), copy.path().join(entry.file_name())).unwrap();
     }
