@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::Result;
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_cli::output;
-use oncekey_client::{AttemptFailure, Verdict, decode_reply};
+use oncekey_client::internal::{AttemptFailure, Verdict, decode_reply};
 use oncekey_types::OneTimePreKeyId;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};

@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use hyper::{Uri, header::CONTENT_LENGTH};
 use oncekey_client::{
-    AttemptFailure,
-    http::{Connector, NodeConnection},
+    http::NodeConnection,
+    internal::{AttemptFailure, Connector},
 };
 use oncekey_types::limits::REPLY_MAX_BYTES;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -5,8 +5,10 @@ use std::time::SystemTime;
 use anyhow::{Context as _, Result};
 use oncekey_api::{device::PutAccessKey, path};
 use oncekey_client::{
-    Call, Client, Config, Credentials, Method, NewDevice, SqliteKeyStore, Transport as _,
+    Config,
+    handshake::{Client, NewDevice, SqliteKeyStore},
     http::HttpTransport,
+    internal::{Call, Credentials, Method, Transport as _},
 };
 use oncekey_types::{AccessKey, DeviceId, TimestampMs, UserId};
 

@@ -14,8 +14,8 @@ use oncekey_admin::issuer::{Claims, Issuer, KEY_FILE};
 use oncekey_api::{header, path};
 use oncekey_cli::{input::tls, output};
 use oncekey_client::{
-    AttemptFailure,
-    http::{Config, Connector, Endpoint, HttpTransport, Tls, Token},
+    http::{Config, Endpoint, HttpTransport, Tls, Token},
+    internal::{AttemptFailure, Connector},
 };
 use oncekey_local::{Certs, Cluster};
 use oncekey_types::{AccessKey, UserId};

@@ -14,7 +14,10 @@ use oncekey_admin::{
     http::Http,
     issuer::{self, Claims, Issuer},
 };
-use oncekey_client::http::{Connector, Tls, Token};
+use oncekey_client::{
+    http::{Tls, Token},
+    internal::Connector,
+};
 use oncekey_types::{NodeId, limits};
 use tempfile::TempDir;
 use toml::Value;

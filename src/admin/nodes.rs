@@ -23,7 +23,7 @@ use oncekey_api::{
     backup::{Completed, Plan},
     header as names, path,
 };
-use oncekey_client::http::Connector;
+use oncekey_client::internal::Connector;
 use oncekey_types::{BackupId, HashRange};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};

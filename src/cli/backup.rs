@@ -13,9 +13,9 @@ use oncekey_admin::{
     key_file,
 };
 use oncekey_cli::{logging, output};
-use oncekey_client::OperatorKeyPair;
 use oncekey_server::config::LogFormat;
 use oncekey_types::{ByteString, HashRange, TimestampMs};
+use oncekey_x3dh::keys::OperatorKeyPair;
 use time::OffsetDateTime;
 
 use crate::credentials::{Nodes, OperatorKey};

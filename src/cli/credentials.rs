@@ -7,11 +7,9 @@ use clap::{Args, ValueHint};
 use hyper::header::HeaderValue;
 use oncekey_admin::nodes::Admin;
 use oncekey_cli::input::{read, tls};
-use oncekey_client::{
-    OperatorPublic,
-    http::{Connector, Token},
-};
+use oncekey_client::{http::Token, internal::Connector};
 use oncekey_types::{ByteString, debug_only};
+use oncekey_x3dh::keys::OperatorPublic;
 
 /// A token that says who the caller is.
 #[derive(Debug, Args)]

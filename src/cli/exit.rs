@@ -14,6 +14,11 @@ pub(crate) struct Usage(pub(crate) String);
 #[error("{0} waits for your answer: see `oncekey device trust`")]
 pub(crate) struct Questioned(pub(crate) &'static str);
 
+/// A message is stored, and a later command sends it to the devices that it has not reached.
+#[derive(Debug, thiserror::Error)]
+#[error("the message is stored, and waits for some devices; `oncekey device sync` tries again")]
+pub(crate) struct TextWaits;
+
 /// An import has read its whole file, and has not imported every line.
 #[derive(Debug, thiserror::Error)]
 #[error("some lines were refused; they are listed on standard output")]
@@ -36,6 +41,8 @@ pub(crate) fn code(error: &anyhow::Error) -> ExitCode {
         4
     } else if error.is::<LinesRefused>() {
         5
+    } else if error.is::<TextWaits>() {
+        6
     } else {
         1
     })

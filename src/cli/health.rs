@@ -8,7 +8,7 @@ use axum::http::Method;
 use clap::{Args, ValueHint};
 use oncekey_admin::http::Http;
 use oncekey_api::path;
-use oncekey_client::http::{Connector, Tls};
+use oncekey_client::{http::Tls, internal::Connector};
 use oncekey_server::{Config, Overrides, tls::CertificateFiles};
 
 /// Shorter than the timeout of usual health checks.

@@ -132,7 +132,6 @@ mod tests {
         for command in [
             ["backup", "verify", "/backups", "--operator-key", key],
             ["device", "new", "--user=alice", "--operator-key", key],
-            ["device", "send", "bob", "--request", key],
         ] {
             let arguments = ["oncekey"].into_iter().chain(command);
             Arguments::try_parse_from(arguments).unwrap();

@@ -1,17 +1,31 @@
 //! What this crate decodes and keeps to itself, opened to the fuzz targets.
 
 use oncekey_api::bundle::Bundle as WireBundle;
-use oncekey_types::UserId;
+use oncekey_types::{OneTimePreKeyId, Seq, SignedPreKeyId, UserId};
 use oncekey_x3dh::Bundle;
 
 use crate::{
     keystore::{Export, change, export},
-    protocol::{BundleMalformed, wire},
+    protocol::{BundleMalformed, Device, PinnedDeviceList, wire},
 };
 
 /// Parses the bundle of a device of `user`, as a reply brings it.
 pub fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleMalformed> {
     wire::bundle(user, wire)
+}
+
+/// An export of `device`, which has pinned its own identity key and `list`.
+pub fn export_of(device: Device, list: PinnedDeviceList) -> Export {
+    Export {
+        seq: Seq(7),
+        highest_signed_prekey: SignedPreKeyId(12),
+        highest_one_time_prekey: OneTimePreKeyId(341),
+        identities: vec![(device.address().clone(), *device.identity().public())],
+        device_lists: vec![(device.user().clone(), list)],
+        trust_events: Vec::new(),
+        contacts: Vec::new().into(),
+        device,
+    }
 }
 
 /// The content of an export, as it is locked.

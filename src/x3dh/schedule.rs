@@ -314,8 +314,8 @@ impl InitialKey {
 /// The keys of a session, from which a ratchet starts.
 ///
 /// The initiator starts a Double Ratchet with `(RK1, CKs) = HKDF(salt = RK, DH(T_A, SPK_B), info,
-/// 64)`; CK0 is the responder's chain under SPK_B. Our [`ratchet`](crate::ratchet) does not use CK0,
-/// because its responder sends only after it has read a message.
+/// 64)`. Our [`ratchet`](crate::ratchet) does not use CK0. A ratchet that cannot have the secret of
+/// SPK_B takes CK0 as the secret of the responder's first ratchet key instead.
 pub struct SessionKeys {
     root: RootKey,
     chain: ChainKey,
@@ -328,7 +328,7 @@ impl SessionKeys {
         &self.root
     }
 
-    /// CK0, the responder's first sending chain.
+    /// CK0, a second secret that is independent of RK.
     pub fn chain(&self) -> &ChainKey {
         &self.chain
     }

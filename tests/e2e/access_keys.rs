@@ -11,7 +11,9 @@ use oncekey_api::{
     path,
 };
 use oncekey_client::{
-    Call, CallError, Client, Credentials, Method, Transport as _, http::HttpTransport,
+    handshake::{Client, error::CallError},
+    http::HttpTransport,
+    internal::{Call, Credentials, Method, Transport as _},
 };
 use oncekey_harness::{Cluster, workload::fetch_call};
 use oncekey_local::wait::{self, Seen};

@@ -11,7 +11,7 @@ use oncekey_admin::{
     nodes::Admin,
 };
 use oncekey_api::{backup::Restore, header, path};
-use oncekey_client::http::Connector;
+use oncekey_client::internal::Connector;
 use oncekey_harness::Cluster;
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{Epoch, NodeId, ShardId, ShardMap, TimestampMs};

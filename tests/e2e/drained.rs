@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
-use oncekey_client::PoolPlan;
+use oncekey_client::config::PoolPlan;
 use oncekey_harness::workload::{FetchOutcome, Fetcher};
 use oncekey_types::{CallerId, IdempotencyKey};
 use tokio::task::JoinSet;

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use hyper::{Method, StatusCode};
 use oncekey_admin::http::Http;
 use oncekey_api::path;
-use oncekey_client::{Change, Config, TrustDecision};
+use oncekey_client::{Config, TrustDecision, handshake::trust::Change};
 use oncekey_harness::Cluster;
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{ShardId, ShardMap, UserId};

@@ -3,7 +3,12 @@
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use oncekey_client::{Client, Config, FetchOptions, PoolPlan, http::HttpTransport};
+use oncekey_client::{
+    Config,
+    config::PoolPlan,
+    handshake::{Client, FetchOptions},
+    http::HttpTransport,
+};
 use oncekey_harness::Cluster;
 use tokio::{sync::mpsc::unbounded_channel, time::timeout};
 

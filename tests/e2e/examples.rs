@@ -1,4 +1,4 @@
-//! The examples of the client library, run as their headers say.
+//! The example of the handshake alone, run as its header says.
 
 use std::{path::Path, process::Stdio};
 
@@ -10,9 +10,9 @@ use tokio::{process::Command, time::timeout};
 use crate::support::{LIMIT, small};
 
 /// Runs an example, which must succeed, and returns what it printed.
-async fn run(cluster: &Cluster, example: &Path, arguments: &[&str]) -> Result<String> {
+async fn run(cluster: &Cluster, example: &Path) -> Result<String> {
     let mut command = Command::new(example);
-    command.args(arguments).args(cluster.endpoints()).env("ONCEKEY_PASSPHRASE", "correct horse");
+    command.args(cluster.endpoints());
     let child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -26,26 +26,15 @@ async fn run(cluster: &Cluster, example: &Path, arguments: &[&str]) -> Result<St
     Ok(text)
 }
 
-fn has(text: &str, wanted: &str) -> Result<()> {
-    ensure!(text.contains(wanted), "no {wanted:?} in\n{text}");
-    Ok(())
-}
-
 #[tokio::test]
-async fn the_examples_do_what_they_say() -> Result<()> {
-    let (publish, two_devices) = (binary::built("publish")?, binary::built("two_devices")?);
+async fn the_handshake_alone_gives_both_sides_the_same_start_for_a_ratchet() -> Result<()> {
     let cluster = small().start().await?;
-    let folder = tempfile::tempdir()?;
-    let folder = folder.path().join("carol").display().to_string();
-    has(&run(&cluster, &publish, &[&folder, "carol"]).await?, "registered, number 1")?;
-    has(&run(&cluster, &publish, &[&folder, "carol"]).await?, "0 one-time prekeys were added")?;
-
-    let text = run(&cluster, &two_devices, &[]).await?;
-    has(&text, "nothing for device 2: ")?;
-    has(&text, "device 2 reads: hello, bob")?;
-    let number =
-        |whose: &str| text.lines().find_map(|line| line.strip_prefix(whose)).map(str::trim);
-    ensure!(number("bob's number:").is_some(), "{text}");
-    ensure!(number("bob's number:") == number("alice's number:"), "{text}");
+    let text = run(&cluster, &binary::built("handshake")?).await?;
+    ensure!(text.contains("/1 writes: hello, bob"), "{text}");
+    let start = |whose: &str| text.lines().find_map(|line| line.strip_prefix(whose));
+    ensure!(
+        start("bob starts").is_some() && start("bob starts") == start("alice starts"),
+        "{text}"
+    );
     cluster.finish().await
 }

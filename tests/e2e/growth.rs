@@ -6,11 +6,14 @@ use std::{collections::BTreeSet, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use hyper::Method;
 use oncekey_admin::http::Http;
+use oncekey_api::event::Event;
 use oncekey_api::{cluster::RunningSplit, path, user::User};
 use oncekey_client::{
-    Call, Client, Config, Event, EventSource as _, FetchOptions, NewDevice, SqliteKeyStore,
-    Subscribe as _, TlogPolicy,
-    http::{EventStream, HttpTransport},
+    Config,
+    config::TlogPolicy,
+    handshake::{Client, FetchOptions, NewDevice, SqliteKeyStore},
+    http::HttpTransport,
+    internal::{Call, EventSource as _, EventStream, Subscribe as _},
 };
 use oncekey_harness::{
     Cluster,
@@ -137,7 +140,7 @@ async fn is_proven(cluster: &Cluster, policy: &TlogPolicy, user: &UserId, seq: S
 /// A stream of the user's first device at `node`. Unlike those of the library, it is not opened again when it ends.
 async fn open_stream(cluster: &Cluster, node: NodeId, user: &UserId) -> Result<EventStream> {
     let path = path::events(user, DeviceId(1));
-    let call = Call::new(oncekey_client::Method::Get, path, Vec::new().into(), user);
+    let call = Call::new(oncekey_client::internal::Method::Get, path, Vec::new().into(), user);
     let mut stream =
         nodes(cluster, &[cluster.endpoint(node)], user.as_str())?.subscribe(&call).await?;
     expect_list(&mut stream, Seq(1)).await?;

@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use oncekey_client::{Config, FetchOptions, handshake::Received};
+use oncekey_client::{
+    Config,
+    handshake::{FetchOptions, Received},
+};
 
 use crate::support::{device, nodes, small};
 

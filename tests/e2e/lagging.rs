@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use oncekey_client::{
-    Client, SqliteKeyStore,
+    handshake::{Client, SqliteKeyStore},
     http::{Config, HttpTransport},
 };
 use oncekey_local::Regions;

@@ -12,7 +12,10 @@ use anyhow::{Context, Result, ensure};
 use hyper::{Method, StatusCode};
 use oncekey_admin::{http::Http, issuer::Claims};
 use oncekey_api::path;
-use oncekey_client::http::{Connector, Tls, Token};
+use oncekey_client::{
+    http::{Tls, Token},
+    internal::Connector,
+};
 use oncekey_harness::Cluster;
 use oncekey_local::{
     Process,

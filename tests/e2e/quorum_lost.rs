@@ -6,7 +6,7 @@ use std::fs;
 
 use anyhow::{Context, Result, bail, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
-use oncekey_client::FetchOptions;
+use oncekey_client::handshake::FetchOptions;
 use oncekey_harness::workload::{FetchOutcome, Load, Workload};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::PreKeyKind;

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use oncekey_client::{
-    Client, NewDevice, SqliteKeyStore,
+    handshake::{Client, NewDevice, SqliteKeyStore},
     http::{Config, HttpTransport, Tls},
 };
 use oncekey_harness::{

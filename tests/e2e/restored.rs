@@ -18,16 +18,17 @@ use oncekey_api::{
     path,
 };
 use oncekey_client::{
-    AttemptFailure, Attempts, Call, CallError, Client, FetchOptions, Method, NewDevice,
-    OperatorKeyPair, PoolPlan, Response, SignedEpoch, SqliteKeyStore, Transport,
-    handshake::Received,
+    config::PoolPlan,
+    handshake::{Client, FetchOptions, NewDevice, Received, SqliteKeyStore, error::CallError},
     http::{Config, HttpTransport},
+    internal::{AttemptFailure, Attempts, Call, Method, Response, SignedEpoch, Transport},
 };
 use oncekey_harness::{Builder, Cluster, workload::fetch_call};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{
     ByteString, CallerId, DeviceId, Epoch, NodeId, OneTimePreKeyId, PreKeyKind, UserId,
 };
+use oncekey_x3dh::keys::OperatorKeyPair;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

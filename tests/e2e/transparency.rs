@@ -4,7 +4,10 @@
 use anyhow::{Context as _, Result, ensure};
 use oncekey_admin::http::Http;
 use oncekey_api::{path, user::User};
-use oncekey_client::{Client, Config, NewDevice, SqliteKeyStore};
+use oncekey_client::{
+    Config,
+    handshake::{Client, NewDevice, SqliteKeyStore},
+};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{NodeId, ShardId, ShardMap, UserId};
 

@@ -38,7 +38,7 @@ ONCEKEY_TOKEN=$("$program" token mint --key "$folder/issuer/issuer.jwk" --user b
 export ONCEKEY_TOKEN ONCEKEY_PASSPHRASE='for a trial only'
 device() { "$program" device --home "$folder/bob" "$@" > "$folder/printed"; }
 device new --user bob --endpoints "http://127.0.0.1:$public"
-device publish
+device sync
 # The transparency log is public.
 try stranger "$public" --include-tag clients --exclude-operation-id events --exclude-path-regex 'tlog|healthz'
 try bob "$public" --include-tag clients --exclude-operation-id events \

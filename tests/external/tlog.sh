@@ -73,7 +73,7 @@ print(urllib.request.urlopen(sys.argv[1]).read().decode().splitlines()[1])' "$ur
 join() {
   for user in "$@"; do
     "$program" device --home "$user" new --user "$user" --endpoints "http://127.0.0.1:$public" > printed
-    "$program" device --home "$user" publish > printed
+    "$program" device --home "$user" sync > printed
   done
 }
 verify() {

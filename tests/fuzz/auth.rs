@@ -6,7 +6,7 @@ use oncekey_api::{
     header, path,
     signature::{ACCEPT, LIFETIME_MAX_S, content_digest},
 };
-use oncekey_client::Method;
+use oncekey_client::internal::Method;
 use oncekey_server::{
     Config, Overrides,
     config::{

@@ -2,7 +2,11 @@
 
 use std::sync::LazyLock;
 
-use oncekey_client::{Device, DeviceState, Lifetimes, ListChange, PinnedDeviceList, Signing};
+use oncekey_client::{
+    config::Lifetimes,
+    handshake::trust::PinnedDeviceList,
+    internal::{Device, DeviceState, ListChange, Signing},
+};
 use oncekey_types::{DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId};
 use oncekey_x3dh::keys::AccountKeyPair;
 use rand::{SeedableRng as _, rngs::StdRng};

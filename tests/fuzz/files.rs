@@ -4,12 +4,13 @@ use std::path::Path;
 
 use oncekey_admin::backup::fuzzing::{file_again, manifest_again, sealed};
 use oncekey_client::{
-    Export, StoreKey, Unlock,
-    fuzzing::{export_secret, export_secret_again},
+    StoreKey, Unlock,
+    fuzzing::{export_of, export_secret, export_secret_again},
+    handshake::Export,
 };
 use oncekey_harness::{check, history::History};
 use oncekey_server::{Config, Overrides};
-use oncekey_types::{DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId};
+use oncekey_types::DeviceId;
 use oncekey_x3dh::keys::{AccountKeyPair, AuthenticationKeyPair, IdentityKeyPair};
 
 use crate::{
@@ -94,21 +95,14 @@ pub(crate) fn exports() -> Vec<Vec<u8>> {
     let list = device_list();
     let account = DEVICE.account().map(|account| AccountKeyPair::from_seed(&account.to_seed()));
     let identity = DEVICE.identity().to_seed().expect("it was made from one");
-    let export = Export {
-        device: oncekey_client::Device::from_keys(
-            bob(),
-            DeviceId(1),
-            IdentityKeyPair::from_seed(&identity),
-            AuthenticationKeyPair::from_seed(&DEVICE.authentication().to_seed()),
-            account,
-        ),
-        seq: Seq(7),
-        highest_signed_prekey: SignedPreKeyId(12),
-        highest_one_time_prekey: OneTimePreKeyId(341),
-        identities: vec![(DEVICE.address().clone(), *DEVICE.identity().public())],
-        device_lists: vec![(bob(), list)],
-        trust_events: Vec::new(),
-    };
+    let device = oncekey_client::internal::Device::from_keys(
+        bob(),
+        DeviceId(1),
+        IdentityKeyPair::from_seed(&identity),
+        AuthenticationKeyPair::from_seed(&DEVICE.authentication().to_seed()),
+        account,
+    );
+    let export = export_of(device, list);
     let secret = export_secret(&export).expect("the device has its seed");
     vec![secret, export.to_bytes(&key()).expect("the device has its seed")]
 }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use oncekey_admin::issuer::Issuer;
 use oncekey_client::{
-    Client, NewDevice, SqliteKeyStore, WriteError,
+    handshake::{Client, NewDevice, SqliteKeyStore, error::WriteError},
     http::{Config, HttpTransport},
 };
 use oncekey_types::UserId;

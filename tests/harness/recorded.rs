@@ -9,8 +9,11 @@ use oncekey_api::{
     },
 };
 use oncekey_client::{
-    Attempt, AttemptFailure, Call as WireCall, CallError, Method, Response, SignedEpoch, Transport,
-    Verdict,
+    handshake::error::CallError,
+    internal::{
+        Attempt, AttemptFailure, Call as WireCall, Method, Response, SignedEpoch, Transport,
+        Verdict,
+    },
 };
 use oncekey_types::{CallerId, Epoch, PreKeyKind, UserId};
 use percent_encoding::percent_decode_str;

@@ -19,8 +19,8 @@ use oncekey_api::{
     path,
 };
 use oncekey_client::{
-    Call, Credentials, Method, Transport as _,
     http::{Config, HttpTransport},
+    internal::{Call, Credentials, Method, Transport as _},
 };
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{CallerId, IdempotencyKey, Slot, UserId};

@@ -3,12 +3,14 @@
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use oncekey_client::{
-    AccountKeyPair, Device, DeviceState, Lifetimes, ListChange, PinnedDeviceList, PreparedWrite,
-    Signing,
+    config::Lifetimes,
+    handshake::trust::PinnedDeviceList,
+    internal::{Device, DeviceState, ListChange, PreparedWrite, Signing},
 };
 use oncekey_types::{
     DeviceId, Epoch, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId, TimestampMs, UserId,
 };
+use oncekey_x3dh::keys::AccountKeyPair;
 use rand::rngs::StdRng;
 
 use crate::clock::EPOCH_MS;

@@ -11,8 +11,11 @@ use std::{
 use anyhow::{Context as _, Result};
 use futures_util::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use oncekey_client::{
-    Client, DeviceBundle, FetchOptions, NewDevice, ReceiveError, SqliteKeyStore,
-    handshake::Received, http::HttpTransport,
+    handshake::{
+        Client, DeviceBundle, FetchOptions, NewDevice, Received, SqliteKeyStore,
+        error::ReceiveError,
+    },
+    http::HttpTransport,
 };
 use oncekey_local::{
     continents::LEADING,

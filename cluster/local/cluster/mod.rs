@@ -19,7 +19,7 @@ use anyhow::{Context, Result, ensure};
 use hyper::Method;
 use oncekey_admin::{http::Http, issuer::Issuer};
 use oncekey_api::{cluster as api, path};
-use oncekey_client::{TlogPolicy, http::Config};
+use oncekey_client::{config::TlogPolicy, http::Config};
 use oncekey_types::{NodeId, ShardId, ShardMap, UserId};
 
 use crate::{

@@ -1,7 +1,7 @@
 //! Access to the decoders for fuzz targets.
 
-use oncekey_client::OperatorKeyPair;
 use oncekey_types::HashRange;
+use oncekey_x3dh::keys::OperatorKeyPair;
 
 use crate::backup::{frames::Frames, manifest::Manifest};
 

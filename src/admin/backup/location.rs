@@ -9,7 +9,7 @@ use object_store::{
     ObjectStore, ObjectStoreExt as _, PutPayload, buffered::BufWriter, local::LocalFileSystem,
     path::Path,
 };
-use oncekey_client::OperatorPublic;
+use oncekey_x3dh::keys::OperatorPublic;
 
 use crate::backup::manifest::{Manifest, ManifestError};
 

@@ -3,9 +3,9 @@
 //! A valid signature does not show that there is no newer backup.
 
 use oncekey_api::{cluster::Member, operator::backup_statement};
-use oncekey_client::{OperatorKeyPair, OperatorPublic, Signature};
 use oncekey_state_machine::BackupTotals;
 use oncekey_types::{BackupId, ByteString, Epoch, HashRange, TimestampMs};
+use oncekey_x3dh::keys::{OperatorKeyPair, OperatorPublic, Signature};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 

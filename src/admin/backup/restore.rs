@@ -8,8 +8,8 @@ use oncekey_api::{
     operator::epoch_statement,
     path,
 };
-use oncekey_client::OperatorKeyPair;
 use oncekey_types::{Epoch, TimestampMs};
+use oncekey_x3dh::keys::OperatorKeyPair;
 
 use crate::{
     backup::{

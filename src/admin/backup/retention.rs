@@ -1,6 +1,6 @@
 //! Removes old backups.
 
-use oncekey_client::OperatorPublic;
+use oncekey_x3dh::keys::OperatorPublic;
 
 use crate::backup::{location::Location, manifest::Manifest};
 
@@ -30,8 +30,8 @@ pub async fn prune(
 mod tests {
     use std::fs;
 
-    use oncekey_client::OperatorKeyPair;
     use oncekey_types::{BackupId, TimestampMs};
+    use oncekey_x3dh::keys::OperatorKeyPair;
 
     use super::*;
     use crate::backup::manifest::tests::{manifest, operator};

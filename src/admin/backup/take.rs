@@ -1,9 +1,9 @@
 //! Taking a backup: one file after the other, each with the users below those of the last one.
 
 use oncekey_api::path;
-use oncekey_client::OperatorKeyPair;
 use oncekey_state_machine::BackupTotals;
 use oncekey_types::{BackupId, ByteString, HashRange, TimestampMs};
+use oncekey_x3dh::keys::OperatorKeyPair;
 use tokio::io::AsyncWriteExt as _;
 
 use crate::{

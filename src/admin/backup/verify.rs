@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use oncekey_client::OperatorPublic;
+use oncekey_x3dh::keys::OperatorPublic;
 
 use crate::backup::{
     frames::{Frames, LENGTH_BYTES, StreamError, Summary},

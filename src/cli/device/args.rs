@@ -4,44 +4,49 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueHint};
 use oncekey_client::Preset;
-use oncekey_types::{IdempotencyKey, UserId, limits};
+use oncekey_types::UserId;
 
 use crate::credentials::{OperatorKey, TokenArguments};
 
 const ENDPOINTS: &str = "http://127.0.0.1:8701,http://127.0.0.1:8702,http://127.0.0.1:8703";
 
-/// Act as a device: create and publish keys, send and receive first messages.
+/// Act as a device: publish keys, and exchange encrypted messages with other devices.
 ///
 /// The home directory contains the device's key store, encrypted with a passphrase, and the
-/// addresses of the servers. The servers do not deliver messages: `send` prints a message as text,
-/// and you pass it to the other device by mail, chat or a pipe. Every message starts a new session;
-/// a real application continues it with a ratchet.
+/// addresses of the servers. The servers do not deliver messages. Devices share a mailbox folder
+/// instead, which any program may copy between machines. All commands but new, restore, status and
+/// plan first take what waits there for this device, and at last put its messages and receipts there.
 ///
 /// The passphrase is read from ONCEKEY_PASSPHRASE or from --passphrase-file, else it is asked for
 /// on the terminal. It is never an argument, which other users of the machine could read.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Two terminals, with `oncekey dev` running in a third:
+Two terminals, in one folder, with `oncekey dev` running in a third:
 
   export ONCEKEY_HOME=./alice                 export ONCEKEY_HOME=./carol
   key=./oncekey-data/issuer.jwk               key=./oncekey-data/issuer.jwk
   export ONCEKEY_TOKEN=$(oncekey token mint --key $key --user alice)
                                               export ONCEKEY_TOKEN=$(oncekey token mint --key $key --user carol)
   oncekey device new --user alice             oncekey device new --user carol
-  oncekey device publish                      oncekey device publish
-  oncekey device send carol 'hello' > letter
-                                              oncekey device inbox letter
-                                              oncekey device send alice 'hi' > reply
-  oncekey device inbox reply
+  oncekey device sync                         oncekey device sync
+  oncekey device send carol 'hello'
+                                              oncekey device inbox
+                                              oncekey device send alice 'hi'
+  oncekey device inbox
   oncekey device safety-number carol          oncekey device safety-number alice
 
 Exit codes, besides those of `oncekey --help`:
-  4  someone's keys have changed: accept or reject them with `oncekey device trust`")]
+  4  someone's keys have changed: accept or reject them with `oncekey device trust`
+  6  the message is stored, but waits for some devices; do not send it again")]
 pub(crate) struct Arguments {
     /// Home directory of the device.
     #[arg(long, value_name = "DIR", env = "ONCEKEY_HOME", global = true,
           default_value = "./oncekey-device", value_hint = ValueHint::DirPath)]
     pub(super) home: PathBuf,
+    /// Folder through which devices exchange messages; it has a folder for each, such as carol/1.
+    #[arg(long, value_name = "DIR", env = "ONCEKEY_MAILBOX", global = true,
+          default_value = "./oncekey-mailbox", value_hint = ValueHint::DirPath)]
+    pub(super) mailbox: PathBuf,
     /// File whose first line is the passphrase of the key store.
     #[arg(long, value_name = "FILE", env = "ONCEKEY_PASSPHRASE_FILE", global = true,
           value_hint = ValueHint::FilePath)]
@@ -58,45 +63,88 @@ pub(crate) struct Arguments {
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     New(New),
-    Publish(Publish),
-    /// Show the device's keys on the servers, and what needs to be done.
+    #[command(flatten)]
+    Act(Action),
+    Restore(Restore),
+    /// Show the device's keys on the servers.
     Status,
-    /// Rotate the signed prekey. The old one still decrypts late messages for a while.
-    Rotate {
-        /// Only if it is as old as the preset says.
-        #[arg(long)]
-        if_due: bool,
-    },
-    Send(Send),
-    /// Open the first messages in files, or on standard input.
+    Plan(Plan),
+}
+
+/// The commands that need an open messenger.
+#[derive(Debug, Subcommand)]
+pub(super) enum Action {
+    /// Register the device, keep its keys fresh, and send again what has no receipt.
     ///
-    /// Skips messages for other devices, and marks those that were opened before.
-    /// Exits with 0 only if nothing was refused.
-    Inbox {
-        /// Files with blocks as `oncekey device send` prints them; standard input when absent.
-        #[arg(value_hint = ValueHint::FilePath)]
-        files: Vec<PathBuf>,
-        /// Do not ask the servers. Unknown senders are then shown as unverified.
-        #[arg(long)]
-        offline: bool,
-    },
-    /// List changed keys of other users, and accept or reject them.
+    /// Run it regularly; it says when. The user's first device creates the account key, which signs
+    /// the user's list of devices. Any other must be paired first.
+    Sync,
+    Send(Send),
+    /// Show the messages that have arrived, and erase them from the device.
+    ///
+    /// They are erased only when standard output has taken them. Exits with 1 if it also reports a
+    /// message that was not read or not delivered.
+    Inbox,
+    /// List the questions about changed keys, or answer one.
     ///
     /// Keys change when a user reinstalls, or adds or loses a device, but also when someone is
     /// intercepting. Compare safety numbers over another channel before you accept.
     Trust {
         #[command(subcommand)]
-        answer: Option<TrustCommand>,
+        answer: Option<Answer>,
     },
-    /// Show the code by which a device with the account key adds this one.
+    /// Show the safety number. If the other user sees the same one, nobody is intercepting.
+    SafetyNumber {
+        /// The other user.
+        user: String,
+        /// Draw it as a QR code too.
+        #[arg(long)]
+        qr: bool,
+    },
+    /// Show the link with which others write to you without telling the servers who they are.
+    ContactCode {
+        /// Draw it as a QR code too.
+        #[arg(long)]
+        qr: bool,
+    },
+    /// Add a user by a contact code. No server can then give you false keys for that user.
+    AddContact {
+        /// What `oncekey device contact-code` shows to the other user.
+        code: String,
+    },
+    /// Make your contact codes invalid. The users that you have written to get the new access key.
+    ReplaceAccessKey {
+        /// A user who does not get it; may be repeated.
+        #[arg(long, value_name = "USER")]
+        shut_out: Vec<String>,
+    },
+    /// Ask for a user whose access key is refused. The servers learn that you write to this user.
+    UseName {
+        /// The other user.
+        user: String,
+    },
+    /// List the sessions with other devices.
+    Sessions,
+    /// Erase the keys of all sessions with a user. The next message starts new ones.
+    EndSessions {
+        /// The other user.
+        user: String,
+    },
+    /// List the devices of a user.
+    Devices {
+        /// Default: your own.
+        user: Option<String>,
+    },
+    /// Show the code by which your first device adds this one. Do not send it through a server.
     #[command(after_help = "\
 A second device of Carol's, at a third terminal:
 
-  export ONCEKEY_HOME=./carols-laptop
-  oncekey device new --user carol --device 2 --without-account-key
-  oncekey device publish
+  export ONCEKEY_HOME=./carols-laptop         (in ./carol)
+  oncekey device new --user carol --device 2
   oncekey device pair
-                                              oncekey device add CODE       (in ./carol)")]
+                                              oncekey device add CODE
+  oncekey device sync
+                                              oncekey device sync")]
     Pair {
         /// Draw it as a QR code too.
         #[arg(long)]
@@ -107,41 +155,32 @@ A second device of Carol's, at a third terminal:
         /// The code that `oncekey device pair` shows on the other.
         code: String,
     },
-    /// Remove a device and its public keys from the servers and from the signed device list. Its home
-    /// is kept. This is also how to object to a device that starts over.
-    Remove {
-        /// Number of the device, such as a lost one. Default: this device.
-        device: Option<u32>,
-    },
-    /// Show the safety number. If the other user sees the same one, nobody is intercepting.
-    SafetyNumber {
-        /// The other user.
-        user: UserId,
-        /// Draw it as a QR code too.
-        #[arg(long)]
-        qr: bool,
-        /// Use what is known here, without asking a server.
-        #[arg(long)]
-        offline: bool,
-    },
-    /// Write a backup of the device's identity, encrypted with its own passphrase.
+    /// Remove a device of yours from the servers and from your list, and tell your contacts.
     ///
-    /// Anyone who can decrypt it can impersonate this device: choose a long passphrase. It contains the
-    /// keys that the device trusts, but no prekeys and no messages. The passphrase is read from
-    /// ONCEKEY_EXPORT_PASSPHRASE, or else from the terminal.
-    Export {
-        /// The file to write, which must not be there yet.
-        #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
-        out: PathBuf,
+    /// Needs the account key, except to object to a device that starts over.
+    Remove {
+        /// Number of the device, such as a lost one.
+        device: u32,
     },
-    Import(Import),
-    Plan(Plan),
+    /// Replace your account key, because the device that has it is lost.
+    ///
+    /// The token must have the scope oncekey:start-over. Your other devices may object for some days;
+    /// then repeat the command. Every contact is asked whether to trust the new key.
+    StartOver,
+    /// Make a home usable again that is an old copy: discard its prekeys and sessions.
+    Recover,
+    /// Write a backup of the device's identity and contacts, encrypted with its own passphrase.
+    ///
+    /// Anyone who can decrypt it can impersonate this device: choose a long passphrase. It has no
+    /// messages. The passphrase is read from ONCEKEY_BACKUP_PASSPHRASE, or else from the terminal.
+    Backup {
+        /// The file to write, which must not be there yet.
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: PathBuf,
+    },
 }
 
 /// Create a device with new keys, without contacting the servers.
-///
-/// The user's first device creates the account key, which signs the user's device list. Peers
-/// accept only devices on this list. Create the others with --without-account-key.
 #[derive(Debug, Args)]
 pub(super) struct New {
     /// Name of the user, 1 to 255 bytes.
@@ -150,10 +189,6 @@ pub(super) struct New {
     /// Number of the device among the user's.
     #[arg(long, value_name = "N", default_value = "1")]
     pub(super) device: u32,
-    /// Create the device without an account key. A device that has the key must then add it, see
-    /// `oncekey device add`.
-    #[arg(long)]
-    pub(super) without_account_key: bool,
     #[command(flatten)]
     pub(super) settings: NewSettings,
 }
@@ -183,70 +218,40 @@ pub(super) struct NewSettings {
     pub(super) tlog_policy: Option<PathBuf>,
 }
 
-/// Register the device, or maintain its keys.
+/// Send a message to all devices of a user, and to your other devices.
 ///
-/// Rotates the signed prekey, refills the pool of one-time prekeys and deletes expired secrets, if
-/// due. Safe to repeat. Open waiting messages first: they may need these secrets.
+/// If it cannot go to a device now, later commands send it, for 30 days.
 #[derive(Debug, Args)]
-pub(super) struct Publish {
-    /// Register with this many one-time prekeys, or fill the pool up to them, instead of what the
-    /// preset plans.
-    #[arg(long, value_name = "N", value_parser = count)]
-    pub(super) keys: Option<usize>,
-    /// Discard all prekeys first, after the home was restored from an old copy. Messages to the old
-    /// prekeys can no longer be decrypted.
-    #[arg(long)]
-    pub(super) discard_prekeys: bool,
-    /// Replace the user's account key, which no device has any more, by the one of this device. The token
-    /// must have the scope oncekey:start-over. Other devices of the user may object for some days; then
-    /// repeat the command.
-    #[arg(long)]
-    pub(super) start_over: bool,
-}
-
-/// Write a first message to every device of a user.
-///
-/// Fetches a bundle of each device, which uses up one of its one-time prekeys, and prints a block
-/// of text for each. Exits with 0 only if there is a block for every device.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  oncekey device send carol 'see you at eight' > letter
-  oncekey device send carol < draft.txt | ssh carols-machine oncekey device inbox")]
 pub(super) struct Send {
     /// The recipient.
-    pub(super) user: UserId,
+    pub(super) user: String,
     /// What to say; standard input when absent. Other users of this machine may see it here.
     pub(super) text: Option<String>,
-    /// Write the blocks to this file instead of standard output.
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
-    pub(super) out: Option<PathBuf>,
-    /// Retry a `send` that got no response, under the key that it printed. It gets the same
-    /// one-time prekeys.
-    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
-    pub(super) request: Option<IdempotencyKey>,
+    /// Name of the message, so that repeating the command sends nothing twice. Default: a random one.
+    #[arg(long)]
+    pub(super) id: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, Subcommand)]
-pub(super) enum TrustCommand {
-    /// Trust the new keys.
+#[derive(Debug, Subcommand)]
+pub(super) enum Answer {
+    /// Trust the new keys, or close a notice.
     Accept {
-        /// Number of the question.
-        question: u64,
+        /// Name of the question.
+        question: String,
     },
     /// Trust only the old keys.
     Reject {
-        /// Number of the question.
-        question: u64,
+        /// Name of the question.
+        question: String,
     },
 }
 
-/// Restore a device from a backup, into an empty home. Publish next.
+/// Restore a device from a backup, into an empty home. Sync next.
 ///
-/// Messages to its old prekeys can no longer be decrypted. Do not use the original device any
-/// more.
+/// Senders are asked again for the messages that it can no longer decrypt. Do not use the original
+/// device any more.
 #[derive(Debug, Args)]
-pub(super) struct Import {
+pub(super) struct Restore {
     /// The backup.
     #[arg(value_hint = ValueHint::FilePath)]
     pub(super) file: PathBuf,
@@ -279,11 +284,4 @@ pub(super) struct Plan {
     /// How often the device may upload while it is online.
     #[arg(long, value_name = "H", default_value = "24")]
     pub(super) upload_every_hours: u32,
-}
-
-fn count(text: &str) -> Result<usize, String> {
-    match text.parse() {
-        Ok(count @ 1..=limits::POOL_MAX) => Ok(count),
-        _ => Err(format!("a pool holds 1 to {} one-time prekeys", limits::POOL_MAX)),
-    }
 }

@@ -1,73 +1,80 @@
-//! The devices of a user: one shows its pairing code, another adds or removes it.
+//! This device and the others of its user: creates, publishes, pairs and backs them up.
 
-use anyhow::{Context, Result, anyhow};
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result};
 use oncekey_cli::progress::busy;
-use oncekey_client::{PairingCode, PinnedDeviceList, WriteError, qr};
-use oncekey_types::DeviceId;
-use serde_json::{Value, json};
+use oncekey_client::{
+    Messenger,
+    qr::{self, Background},
+};
+use serde_json::json;
 
 use super::{
-    home::{Device, advise},
-    text::Output,
+    args::{New, Restore},
+    home::Home,
+    passphrase::Source,
+    text::{Output, age},
 };
+use crate::backup::now;
 
-pub(super) fn pair(device: &Device, qr: bool, output: &Output) -> Result<()> {
-    let code = device.pairing_code();
-    let mut text = String::new();
-    if qr {
-        text = qr::draw_pairing(&code, qr::Background::default())? + "\n";
-    }
-    text += &format!(
-        "{code}\n\nEnter this code on a device that has the account key. Do not send it through the \
-         servers:\n  oncekey device add CODE"
-    );
-    output.show(text, &json!({ "code": code.to_string() }));
-    Ok(())
+pub(super) async fn new(home: &Home<'_>, new: &New, output: Output) -> Result<()> {
+    created(&home.create(new).await?, output)
 }
 
-pub(super) async fn add(device: &Device, code: &str, output: &Output) -> Result<()> {
-    let code: PairingCode = code.parse().context("the code")?;
-    let list =
-        busy("signing the device list", device.add_paired(&code)).await.map_err(explained)?;
-    let (text, json) = describe(&list);
-    output.show(text, &json);
-    Ok(())
+pub(super) async fn restore(home: &Home<'_>, restore: &Restore, output: Output) -> Result<()> {
+    let backup = fs::read(&restore.file).with_context(|| restore.file.display().to_string())?;
+    created(&home.restore(backup, &restore.settings).await?, output)
 }
 
-pub(super) async fn remove(device: &Device, number: Option<u32>, output: &Output) -> Result<()> {
-    let own = device.address().device();
-    let number = number.map_or(own, DeviceId);
-    let mut text = format!("device {number} is removed from the servers");
-    let mut json = json!({ "device": number, "list": null });
-    match busy("removing the device", device.remove_device(number)).await {
-        Ok(None) => {}
-        Ok(Some(list)) => {
-            let (list, list_json) = describe(&list);
-            text += &format!("; {list}");
-            json["list"] = list_json;
-        }
-        // Only another device can change the list.
-        Err(WriteError::NoAccountKey) if number == own => {
-            device.remove().await.map_err(advise)?;
-        }
-        Err(error) => return Err(explained(error)),
-    }
-    output.show(text, &json);
-    Ok(())
+fn created(chat: &Messenger, output: Output) -> Result<()> {
+    let address = chat.address();
+    let json = json!({ "user": address.user_id(), "device": address.device() });
+    output.show(format_args!("created {address}; next: `oncekey device sync`"), &json)
 }
 
-fn explained(error: WriteError) -> anyhow::Error {
-    match error {
-        WriteError::NoAccountKey => anyhow!("{error}; do this on one that has it"),
-        error => error.into(),
-    }
+pub(super) async fn backup(chat: &Messenger, file: &Path, output: Output) -> Result<()> {
+    oncekey_cli::output::file(file, 0o600, &chat.backup(Source::backup().to_lock()?).await?)?;
+    output.done(format_args!(
+        "the backup is in {}; anyone who opens it can act as the device",
+        file.display()
+    ))
 }
 
-/// A device list as text and JSON.
-pub(super) fn describe(list: &PinnedDeviceList) -> (String, Value) {
-    let position = list.seq().0;
-    let devices: Vec<_> = list.list().list().devices().iter().map(|listed| listed.device).collect();
-    let numbers: Vec<_> = devices.iter().map(DeviceId::to_string).collect();
-    let text = format!("device list at position {position}: {}", numbers.join(", "));
-    (text, json!({ "position": position, "devices": devices }))
+pub(super) async fn sync(chat: &Messenger, output: Output) -> Result<()> {
+    let next_s = busy("publishing keys", chat.sync()).await?.as_secs();
+    let text = format!("the keys are published; sync again in {}", age(next_s));
+    output.show(text, &json!({ "next_in_s": next_s }))
+}
+
+pub(super) async fn list(chat: &Messenger, user: Option<&str>, output: Output) -> Result<()> {
+    let own = String::from_utf8_lossy(chat.address().user());
+    let devices = busy("asking a node", chat.devices(user.unwrap_or(&own))).await?;
+    let rows = devices.into_iter().map(|it| {
+        let why = it.left_out.map(|reason| reason.to_string());
+        let note = why.as_ref().map(|why| format!("; it gets nothing: {why}")).unwrap_or_default();
+        let age = age(now().since(it.added_at).as_secs());
+        let json = json!({ "device": it.device, "added_ms": it.added_at, "left_out": why });
+        (format!("device {}, added {age} ago{note}", it.device), json)
+    });
+    output.list("devices", rows)
+}
+
+pub(super) fn pair(chat: &Messenger, qr: bool, output: Output) -> Result<()> {
+    let code = chat.pairing_code();
+    let drawn = if qr { qr::draw_pairing(&code, Background::default())? } else { String::new() };
+    output.show(format_args!("{drawn}{code}"), &json!({ "code": code.to_string() }))
+}
+
+pub(super) async fn start_over(chat: &Messenger, output: Output) -> Result<()> {
+    let waits_until = busy("replacing the account key", chat.start_over()).await?;
+    let text = match waits_until {
+        // It is rounded up to a minute.
+        Some(time) => format!(
+            "your other devices can object for {}; then repeat this command",
+            age(time.since(now()).as_secs() + 60)
+        ),
+        None => "the new account key is valid; add or remove each of your old devices".to_owned(),
+    };
+    output.show(text, &json!({ "waits_until_ms": waits_until }))
 }

@@ -12,79 +12,116 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use oncekey_cli::{input, output};
 use oncekey_client::{
-    Client, DeviceListRefused, Export, KeyStoreError, ListError, NewDevice, OperatorPublic, Preset,
-    SqliteKeyStore, TlogPolicy, Unlock, WriteError,
-    http::{Config, HttpTransport, Measurements, Tls, Token, TokenFile},
+    Address, Config, DeviceId, Messenger, Preset, UserId,
+    config::TlogPolicy,
+    handshake::{Client, SqliteKeyStore},
+    http::{self, HttpTransport, Measurements, OperatorPublic, Tls, Token, TokenFile},
 };
-use oncekey_types::{ByteString, CallerId, UserId};
+use oncekey_types::ByteString;
 use serde::{Deserialize, Serialize};
 
-use super::args::NewSettings;
-use crate::credentials::TokenArguments;
+use super::{
+    args::{Arguments, New, NewSettings},
+    passphrase::Source,
+};
 
-const SETTINGS: &str = "device.json";
+const DEVICE: &str = "device.json";
 const MEASUREMENTS: &str = "nodes.json";
 
-pub(super) type Device = Client<HttpTransport>;
-
 /// What was said when the device was created.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Device {
+    user: UserId,
+    device: DeviceId,
+    settings: Settings,
+}
+
+#[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Settings {
-    user: UserId,
-    device: u32,
     endpoints: Vec<String>,
     /// CA certificates for https, in PEM.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     ca: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     operator_key: Option<ByteString>,
     /// File with the transparency log and its witnesses.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     tlog_policy: Option<PathBuf>,
     preset: String,
 }
 
-/// The home directory, and the token of the user, which is never stored there.
-pub(super) struct Home {
-    folder: PathBuf,
+/// The home directory, and the token and the passphrase, which are never stored there.
+pub(super) struct Home<'a> {
+    folder: &'a Path,
+    passphrase: Source<'a>,
     token: Option<Arc<Token>>,
-    token_file: Option<PathBuf>,
+    token_file: Option<&'a Path>,
     /// That of the device that was opened.
     transport: OnceLock<HttpTransport>,
 }
 
-/// An open device and its preset.
-pub(super) struct Opened {
-    pub(super) device: Device,
-    pub(super) preset: Preset,
-}
-
-impl Home {
-    pub(super) fn new(folder: &Path, token: &TokenArguments) -> Result<Self> {
-        let token_file = token.token_file.clone();
-        let token = if token_file.is_some() { None } else { token.token()?.map(Arc::new) };
-        Ok(Self { folder: folder.to_owned(), token, token_file, transport: OnceLock::new() })
+impl<'a> Home<'a> {
+    pub(super) fn new(arguments: &'a Arguments) -> Result<Self> {
+        let token_file = arguments.token.token_file.as_deref();
+        let token =
+            if token_file.is_some() { None } else { arguments.token.token()?.map(Arc::new) };
+        let passphrase = Source::key_store(arguments.passphrase_file.as_deref());
+        Ok(Self {
+            folder: &arguments.home,
+            passphrase,
+            token,
+            token_file,
+            transport: OnceLock::new(),
+        })
     }
 
-    pub(super) fn path(&self) -> &Path {
-        &self.folder
+    pub(super) async fn create(&self, new: &New) -> Result<Messenger> {
+        self.check_empty()?;
+        let settings = Settings::new(&new.settings)?;
+        let address = Address::new(&new.user, DeviceId(new.device));
+        let (nodes, config) = (self.nodes(&settings, &address.to_string())?, settings.config()?);
+        let opened =
+            Messenger::open(self.folder, self.passphrase.to_lock()?, nodes, address, config);
+        self.finish(opened.await.with_context(|| self.name())?, settings)
     }
 
-    pub(super) fn open(&self, unlock: &Unlock) -> Result<Opened> {
-        let settings = self.settings()?;
-        let store = self.store(unlock)?;
-        let nodes = self.nodes(&settings)?.with_measurements(&self.measurements());
-        settings.opened(Client::open(store, self.transport.get_or_init(|| nodes).clone())?)
+    pub(super) async fn restore(
+        &self,
+        backup: Vec<u8>,
+        settings: &NewSettings,
+    ) -> Result<Messenger> {
+        self.check_empty()?;
+        let settings = Settings::new(settings)?;
+        // The address is in the backup. Restoring asks no server, so any caller will do.
+        let (nodes, config) = (self.nodes(&settings, "restore")?, settings.config()?);
+        let (backup, unlock) = ((backup, Source::backup().to_open()?), self.passphrase.to_lock()?);
+        let restored = Messenger::restore(self.folder, unlock, nodes, backup, config).await;
+        self.finish(restored.context("the backup cannot be restored")?, settings)
     }
 
-    /// What earlier commands have measured. If the file is missing or damaged, the command is only slower.
-    fn measurements(&self) -> Measurements {
-        let text = fs::read(self.folder.join(MEASUREMENTS)).unwrap_or_default();
-        serde_json::from_slice(&text).unwrap_or_default()
+    /// The last step of creating a device: a home without this file is empty.
+    fn finish(&self, chat: Messenger, settings: Settings) -> Result<Messenger> {
+        let user = chat.address().user_id().context("the name of the user is invalid")?;
+        let device = Device { user, device: chat.address().device(), settings };
+        output::file(&self.folder.join(DEVICE), 0o644, &serde_json::to_vec_pretty(&device)?)?;
+        Ok(chat)
+    }
+
+    pub(super) async fn open(&self) -> Result<Messenger> {
+        let (address, nodes, config) = self.read()?;
+        let opened =
+            Messenger::open(self.folder, self.passphrase.to_open()?, nodes, address, config);
+        opened.await.with_context(|| self.name())
+    }
+
+    /// The device below its messenger, for reading.
+    pub(super) fn client(&self) -> Result<Client<HttpTransport>> {
+        let (_, nodes, config) = self.read()?;
+        let store = SqliteKeyStore::open(self.folder, &self.passphrase.to_open()?);
+        let client = store.and_then(|store| Client::open(store, nodes));
+        Ok(client.with_context(|| self.name())?.with_config(config))
     }
 
     /// Keeps what this command has measured for the next one, which is a new process.
@@ -100,61 +137,45 @@ impl Home {
         }
     }
 
-    /// Fails unless there is a device. Call it before you ask for a passphrase.
-    pub(super) fn check_exists(&self) -> Result<()> {
-        self.settings().map(drop)
+    fn name(&self) -> String {
+        format!("the device in {}", self.folder.display())
     }
 
-    /// Fails if there is a device.
-    pub(super) fn check_empty(&self) -> Result<()> {
-        let settings = self.folder.join(SETTINGS);
-        let taken = settings.try_exists().with_context(|| settings.display().to_string())?;
+    fn check_empty(&self) -> Result<()> {
+        let taken = self.folder.join(DEVICE).try_exists().with_context(|| self.name())?;
         ensure!(!taken, "{} already contains a device", self.folder.display());
         Ok(())
     }
 
-    pub(super) fn create(
-        &self,
-        user: &UserId,
-        device: u32,
-        with_account_key: bool,
-        settings: &NewSettings,
-        unlock: &Unlock,
-    ) -> Result<Opened> {
-        let settings = Settings::new(user, device, settings)?;
-        let nodes = self.nodes(&settings)?;
-        let new = NewDevice::new(user.clone(), device);
-        let new = if with_account_key { new.with_new_account() } else { new };
-        let device = Client::create(self.store(unlock)?, nodes, new)?;
-        self.write_settings(&settings)?;
-        settings.opened(device)
+    fn read(&self) -> Result<(Address, HttpTransport, Config)> {
+        let file = self.folder.join(DEVICE);
+        let text = match fs::read(&file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => bail!(
+                "there is no device in {}; create one with `oncekey device new`, or name another \
+                 folder with --home or ONCEKEY_HOME",
+                self.folder.display()
+            ),
+            text => text.with_context(|| file.display().to_string())?,
+        };
+        let Device { user, device, settings } =
+            serde_json::from_slice(&text).with_context(|| file.display().to_string())?;
+        let address = Address::new(&user, device);
+        // If this file is missing or damaged, the command is only slower.
+        let measured = fs::read(self.folder.join(MEASUREMENTS)).unwrap_or_default();
+        let measured = serde_json::from_slice(&measured).unwrap_or_default();
+        let nodes = self.nodes(&settings, &address.to_string())?.with_measurements(&measured);
+        Ok((address, self.transport.get_or_init(|| nodes).clone(), settings.config()?))
     }
 
-    pub(super) fn import(
-        &self,
-        export: &Export,
-        settings: &NewSettings,
-        unlock: &Unlock,
-    ) -> Result<Opened> {
-        let device = export.device.address().device().0;
-        let settings = Settings::new(export.device.user(), device, settings)?;
-        let nodes = self.nodes(&settings)?;
-        let device = Client::import(self.store(unlock)?, nodes, export)?;
-        self.write_settings(&settings)?;
-        settings.opened(device)
-    }
-
-    fn nodes(&self, settings: &Settings) -> Result<HttpTransport> {
+    fn nodes(&self, settings: &Settings, caller: &str) -> Result<HttpTransport> {
         let endpoints = settings
             .endpoints
             .iter()
             .map(|endpoint| endpoint.parse().with_context(|| format!("the endpoint {endpoint:?}")));
-        let caller: CallerId = format!("{}/{}", settings.user, settings.device)
-            .parse()
-            .context("the name of the user is too long to be a caller")?;
-        let mut config = Config::new(endpoints.collect::<Result<_>>()?, caller)?;
-        if let Some(file) = &self.token_file {
-            config = config.with_tokens(TokenFile(file.clone()));
+        let caller = caller.parse().context("the name of the user is too long to be a caller")?;
+        let mut config = http::Config::new(endpoints.collect::<Result<_>>()?, caller)?;
+        if let Some(file) = self.token_file {
+            config = config.with_tokens(TokenFile(file.to_owned()));
         } else if let Some(token) = &self.token {
             config = config.with_tokens(Arc::clone(token));
         }
@@ -168,87 +189,27 @@ impl Home {
         };
         Ok(HttpTransport::with_tls(config, tls))
     }
-
-    fn store(&self, unlock: &Unlock) -> Result<SqliteKeyStore> {
-        SqliteKeyStore::open(&self.folder, unlock).map_err(|error| match error {
-            KeyStoreError::Locked => {
-                anyhow!("the passphrase does not open the key store in {}", self.folder.display())
-            }
-            error => anyhow::Error::new(error)
-                .context(format!("the key store in {}", self.folder.display())),
-        })
-    }
-
-    fn settings(&self) -> Result<Settings> {
-        let file = self.folder.join(SETTINGS);
-        let text = match fs::read_to_string(&file) {
-            Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => bail!(
-                "there is no device in {}; create one with `oncekey device new`, or name another \
-                 folder with --home or ONCEKEY_HOME",
-                self.folder.display()
-            ),
-            Err(error) => {
-                return Err(error).with_context(|| file.display().to_string());
-            }
-        };
-        serde_json::from_str(&text).with_context(|| file.display().to_string())
-    }
-
-    /// The last step of creating a device: a home without settings is empty.
-    fn write_settings(&self, settings: &Settings) -> Result<()> {
-        output::file(&self.folder.join(SETTINGS), 0o644, &serde_json::to_vec_pretty(settings)?)
-    }
 }
 
 impl Settings {
-    fn new(user: &UserId, device: u32, settings: &NewSettings) -> Result<Self> {
-        let tlog_policy = settings.tlog_policy.as_deref();
-        tlog_policy.map(read_policy).transpose()?;
-        let tlog_policy = tlog_policy.map(fs::canonicalize).transpose()?;
+    fn new(settings: &NewSettings) -> Result<Self> {
         Ok(Self {
-            user: user.clone(),
-            device,
             endpoints: settings.endpoints.clone(),
             ca: settings.ca.as_deref().map(input::read).transpose()?,
             operator_key: settings.operator_key.as_ref().map(|key| (*key.0.as_bytes()).into()),
-            tlog_policy,
+            tlog_policy: settings.tlog_policy.as_deref().map(std::path::absolute).transpose()?,
             preset: settings.preset.to_string(),
         })
     }
 
-    fn opened(&self, device: Device) -> Result<Opened> {
-        let preset: Preset = self.preset.parse().context(SETTINGS)?;
+    fn config(&self) -> Result<Config> {
+        let preset: Preset = self.preset.parse().context(DEVICE)?;
         let tlog_policy = self.tlog_policy.as_deref().map(read_policy).transpose()?;
-        let config = oncekey_client::Config { tlog_policy, ..preset.config() };
-        Ok(Opened { device: device.with_config(config), preset })
+        Ok(Config { tlog_policy, ..preset.config() })
     }
 }
 
 fn read_policy(file: &Path) -> Result<TlogPolicy> {
     let policy = input::read(file)?.parse();
     policy.with_context(|| format!("the transparency log in {}", file.display()))
-}
-
-/// Adds to `error` what the user can do about it.
-pub(super) fn advise(error: WriteError) -> anyhow::Error {
-    let advice = match &error {
-        WriteError::KeyStoreRolledBack => {
-            "if no other copy of it is in use, `oncekey device publish --discard-prekeys` starts \
-             over with new prekeys"
-        }
-        WriteError::Replaced => {
-            "create this device again under another --device number, or remove the other one"
-        }
-        WriteError::DeviceList(ListError::Refused(DeviceListRefused::AccountChanged)) => {
-            "the user has another account key. Create this device with --without-account-key and add it \
-             from one that has the key; if none is left, ask the operator to let you start over, then \
-             `oncekey device publish --start-over`"
-        }
-        WriteError::Call(call) if call.is_retryable() => {
-            "check that the nodes are running, then repeat the command"
-        }
-        _ => return error.into(),
-    };
-    anyhow!("{error}; {advice}")
 }

@@ -1,36 +1,36 @@
-//! `oncekey device`: what an application does with the client library, by hand.
+//! `oncekey device`: what an application does with a [`Messenger`], by hand.
 //!
 //! Standard output has the result and nothing else; warnings and progress go to standard error.
 
 mod args;
-mod armour;
+mod contacts;
 mod devices;
 mod home;
-mod inbox;
-mod keys;
+mod mailbox;
+mod messages;
 mod passphrase;
 mod plan;
-mod send;
+mod status;
 mod text;
-mod trust;
 
 use anyhow::{Result, anyhow};
+use oncekey_cli::{logging, progress::busy};
+use oncekey_client::{Error, Messenger};
 use oncekey_server::config::LogFormat;
 
 pub(crate) use self::args::Arguments;
 use self::{
-    args::Command,
-    home::{Home, Opened},
-    passphrase::Source,
+    args::{Action, Command},
+    home::Home,
+    mailbox::Mailbox,
     text::Output,
 };
-use oncekey_cli::logging;
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     logging::start("error", LogFormat::Text)?;
-    let home = Home::new(&arguments.home, &arguments.token)?;
+    let home = Home::new(arguments)?;
     let done = tokio::select! {
-        done = perform(&home, arguments) => done,
+        done = perform(&home, arguments) => done.map_err(advise),
         _ = tokio::signal::ctrl_c() => {
             Err(anyhow!("interrupted; the next command completes what was in progress"))
         }
@@ -39,34 +39,77 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     done
 }
 
-async fn perform(home: &Home, arguments: &Arguments) -> Result<()> {
+async fn perform(home: &Home<'_>, arguments: &Arguments) -> Result<()> {
     let output = Output { json: arguments.json };
-    let passphrase = Source::key_store(arguments.passphrase_file.as_deref());
-    let open = || -> Result<Opened> {
-        home.check_exists()?;
-        home.open(&passphrase.to_open()?)
+    let action = match &arguments.command {
+        Command::New(new) => return devices::new(home, new, output).await,
+        Command::Restore(restore) => return devices::restore(home, restore, output).await,
+        Command::Status => return status::run(home, output).await,
+        Command::Plan(plan) => return plan::run(plan, output),
+        Command::Act(action) => action,
     };
-    match &arguments.command {
-        Command::New(new) => keys::new(home, new, passphrase, &output),
-        Command::Import(import) => keys::import(home, import, passphrase, &output),
-        Command::Publish(publish) => keys::publish(open()?, publish, &output).await,
-        Command::Status => keys::status(&open()?, &output).await,
-        Command::Rotate { if_due } => keys::rotate(&open()?, *if_due, &output).await,
-        Command::Export { out } => keys::export(&open()?.device, out, &output),
-        Command::Send(send) => send::run(&open()?.device, send, &output).await,
-        Command::Inbox { files, offline } => {
-            inbox::run(&open()?.device, files, *offline, &output).await
-        }
-        Command::Trust { answer } => trust::answer(&open()?.device, *answer, &output),
-        Command::Pair { qr } => devices::pair(&open()?.device, *qr, &output),
-        Command::Add { code } => devices::add(&open()?.device, code, &output).await,
-        Command::Remove { device } => devices::remove(&open()?.device, *device, &output).await,
-        Command::SafetyNumber { user, qr, offline } => {
-            trust::number(&open()?.device, user, *qr, *offline, &output).await
-        }
-        Command::Plan(plan) => {
-            plan::run(plan, &output);
-            Ok(())
-        }
+    let (chat, mailbox) = (home.open().await?, Mailbox(&arguments.mailbox));
+    // What has arrived comes first: it may need old prekeys, or say that a device is removed.
+    busy("reading the mailbox", mailbox.collect(&chat)).await?;
+    let done = act(&chat, action, output).await;
+    // A command that has failed may have left receipts, or a text for some of its recipients.
+    busy("emptying the outbox", mailbox.post(&chat)).await?;
+    if !matches!(action, Action::Trust { .. }) {
+        contacts::warn_of_questions(&chat).await?;
     }
+    done
+}
+
+async fn act(chat: &Messenger, action: &Action, output: Output) -> Result<()> {
+    match action {
+        Action::Sync => devices::sync(chat, output).await,
+        Action::Send(send) => messages::send(chat, send, output).await,
+        Action::Inbox => messages::inbox(chat, output).await,
+        Action::Trust { answer: None } => contacts::questions(chat, output).await,
+        Action::Trust { answer: Some(answer) } => contacts::answer(chat, answer, output).await,
+        Action::SafetyNumber { user, qr } => contacts::safety_number(chat, user, *qr, output).await,
+        Action::ContactCode { qr } => contacts::code(chat, *qr, output).await,
+        Action::AddContact { code } => contacts::add(chat, code, output).await,
+        Action::ReplaceAccessKey { shut_out } => {
+            busy("replacing the access key", chat.replace_access_key(shut_out)).await?;
+            output.done("the access key is replaced, and the old contact codes no longer work")
+        }
+        Action::UseName { user } => {
+            busy("asking a node", chat.use_name(user)).await?;
+            output.done("the servers are now asked about this user under your name")
+        }
+        Action::Sessions => messages::sessions(chat, output).await,
+        Action::EndSessions { user } => messages::end_sessions(chat, user, output).await,
+        Action::Devices { user } => devices::list(chat, user.as_deref(), output).await,
+        Action::Pair { qr } => devices::pair(chat, *qr, output),
+        Action::Add { code } => {
+            busy("signing the device list", chat.add_device(&code.parse()?)).await?;
+            output.done("the device is added; run `oncekey device sync` there, and then here")
+        }
+        Action::Remove { device } => {
+            busy("removing the device", chat.remove_device(*device)).await?;
+            output.done(format_args!("device {device} is removed"))
+        }
+        Action::StartOver => devices::start_over(chat, output).await,
+        Action::Recover => {
+            busy("publishing new keys", chat.recover()).await?;
+            output.done("the device has new prekeys")
+        }
+        Action::Backup { file } => devices::backup(chat, file, output).await,
+    }
+}
+
+/// Adds to an error of the library the command that helps.
+fn advise(error: anyhow::Error) -> anyhow::Error {
+    let advice = match error.downcast_ref() {
+        Some(Error::NotPaired) => {
+            "`oncekey device pair` shows it; if the first device is lost, see `oncekey device start-over`"
+        }
+        Some(Error::RestoredCopy) => "if no other copy is in use, run `oncekey device recover`",
+        Some(Error::Servers { is_retryable: true, .. }) => {
+            "check that the nodes are running, then repeat the command"
+        }
+        _ => return error,
+    };
+    anyhow!("{error}; {advice}")
 }

@@ -27,7 +27,7 @@ impl<'a> Source<'a> {
     }
 
     pub(super) fn backup() -> Self {
-        Self { what: "the backup", variable: "ONCEKEY_EXPORT_PASSPHRASE", file: None }
+        Self { what: "the backup", variable: "ONCEKEY_BACKUP_PASSPHRASE", file: None }
     }
 
     /// Reads the passphrase of something that exists.

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use oncekey_client::{Demand, PoolPlan};
+use anyhow::Result;
+use oncekey_client::config::{Demand, PoolPlan};
 use serde_json::json;
 
 use super::{args::Plan, text::Output};
@@ -10,7 +11,7 @@ use super::{args::Plan, text::Output};
 const HOUR_S: u64 = 60 * 60;
 const DAY_S: u64 = 24 * HOUR_S;
 
-pub(super) fn run(arguments: &Plan, output: &Output) {
+pub(super) fn run(arguments: &Plan, output: Output) -> Result<()> {
     let mut demand = Demand {
         arrivals_per_day: arguments.arrivals_per_day,
         offline: Duration::from_secs(u64::from(arguments.offline_days) * DAY_S),
@@ -30,5 +31,5 @@ pub(super) fn run(arguments: &Plan, output: &Output) {
         "target": steps.plan.target,
         "covers_s": steps.plan.covers_s,
     });
-    output.show(steps, &json);
+    output.show(steps, &json)
 }

@@ -1,41 +1,41 @@
 //! How `oncekey device` prints.
 
-use std::fmt::{self, Display, Write as _};
+use std::{
+    fmt::Display,
+    io::{self, Write as _},
+};
 
-use oncekey_cli::output;
-use serde_json::Value;
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
 
 /// Prints the result of a command, as text or JSON.
+#[derive(Clone, Copy)]
 pub(super) struct Output {
     pub(super) json: bool,
 }
 
 impl Output {
-    pub(super) fn show(&self, text: impl Display, json: &Value) {
-        match self.json {
-            true => output::line(json),
-            false => output::line(text),
-        }
+    /// Fails if the result was not written, also to a closed pipe, so that nobody takes a text for shown.
+    pub(super) fn show(self, text: impl Display, json: &Value) -> Result<()> {
+        let text: &dyn Display = if self.json { json } else { &text };
+        let mut out = io::stdout().lock();
+        writeln!(out, "{text}").and_then(|()| out.flush()).context("standard output")
     }
-}
 
-/// Text of a peer. Control characters are escaped, so that it cannot move the cursor of the terminal.
-pub(super) struct Escaped<'a>(pub(super) &'a [u8]);
+    /// For a command that has no result but its success.
+    pub(super) fn done(self, text: impl Display) -> Result<()> {
+        self.show(text, &json!({}))
+    }
 
-impl Display for Escaped<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for character in String::from_utf8_lossy(self.0).chars() {
-            match character {
-                '\n' | '\t' => f.write_char(character)?,
-                // These change the direction of text.
-                '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
-                    write!(f, "{}", character.escape_default())?;
-                }
-                control if control.is_control() => write!(f, "{}", control.escape_default())?,
-                other => f.write_char(other)?,
-            }
-        }
-        Ok(())
+    /// Shows a line for each row, or `{name: [row…]}`.
+    pub(super) fn list(
+        self,
+        name: &str,
+        rows: impl Iterator<Item = (String, Value)>,
+    ) -> Result<()> {
+        let (lines, rows): (Vec<_>, Vec<_>) = rows.unzip();
+        let text = if lines.is_empty() { format!("no {name}") } else { lines.join("\n") };
+        self.show(text, &json!({ name: rows }))
     }
 }
 
@@ -49,15 +49,6 @@ pub(super) fn age(seconds: u64) -> String {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_peer_cannot_move_the_cursor() {
-        let evil = "a\u{1b}[2Jb\rc\u{202e}d\te\nf\u{9b}g";
-        let escaped = Escaped(evil.as_bytes()).to_string();
-        assert_eq!(escaped, "a\\u{1b}[2Jb\\rc\\u{202e}d\te\nf\\u{9b}g");
-        assert_eq!(Escaped(&[b'a', 0xff]).to_string(), "a\u{fffd}");
-    }
+pub(super) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

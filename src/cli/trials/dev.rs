@@ -11,7 +11,8 @@ use oncekey_admin::issuer::KEY_FILE;
 use oncekey_api::{header, path};
 use oncekey_cli::{logging, output};
 use oncekey_client::{
-    Client, KeyStoreError, NewDevice, SqliteKeyStore, StoreKey,
+    KeyStoreError, StoreKey,
+    handshake::{Client, NewDevice, SqliteKeyStore},
     http::{Config, HttpTransport},
 };
 use oncekey_local::{Cluster, Engine, Network, continents};
@@ -130,7 +131,7 @@ async fn publish(cluster: &Cluster) -> Result<UserId> {
     let nodes = HttpTransport::new(cluster.as_user(config, bob.as_str()));
     let device = open_or_create(&cluster.dir().join("bob"), &nodes, &bob)?;
     device.publish(POOL).await.context("the device of bob cannot be published")?;
-    device.rotate_if_due().await.context("the signed prekey of bob cannot be rotated")?;
+    device.maintain().await.context("the keys of bob cannot be maintained")?;
     Ok(bob)
 }
 

@@ -93,7 +93,6 @@ impl<T: Transport> Client<T> {
         let mut values: Vec<V> = Vec::new();
         let is_only_node = loop {
             asked.extend(answer.attempts.answered().map(str::to_owned));
-            self.tally.lock().retries += answer.attempts.retries();
             let value = view(Ok(answer.reply))?;
             if values.iter().any(|other| is_same(other, &value)) {
                 return Ok(BestAnswer { value, is_agreed: true });

@@ -1,6 +1,6 @@
 //! The client of one device, and how it is created and opened.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use getrandom::SysRng;
 use oncekey_types::{DeviceId, TimestampMs, UserId};
@@ -42,6 +42,7 @@ impl NewDevice {
     /// Gives the device the user's account key, with which it adds itself to the user's signed
     /// device list when it registers.
     #[must_use]
+    #[doc(hidden)]
     pub fn with_account(mut self, account: AccountKeyPair) -> Self {
         self.account = Some(account);
         self
@@ -49,7 +50,7 @@ impl NewDevice {
 }
 
 /// One device of a user: it publishes its keys, fetches those of others, and starts and accepts sessions. Tasks may
-/// share it. The [crate's page](crate) has an example.
+/// share it. The [module's page](crate::handshake) has an example.
 pub struct Client<T> {
     pub(crate) device: Arc<Device>,
     pub(crate) store: Arc<SqliteKeyStore>,
@@ -119,6 +120,7 @@ impl<T: Transport> Client<T> {
 
     /// The same device with another way to reach the servers.
     #[must_use]
+    #[doc(hidden)]
     pub fn with_transport<U: Transport>(self, transport: U) -> Client<U> {
         if let Some(signed) = self.transport.signed_epoch() {
             transport.expect_epoch(&signed);
@@ -138,11 +140,13 @@ impl<T: Transport> Client<T> {
     }
 
     /// The public identity key (IK), which peers pin. It never changes.
+    #[doc(hidden)]
     pub fn identity(&self) -> &IdentityPublic {
         self.device.identity().public()
     }
 
     /// This device as a list names it, for [`add_device`](Self::add_device) on another device of the user.
+    #[doc(hidden)]
     pub fn listed(&self) -> ListedDevice {
         self.device.listed(self.now())
     }
@@ -152,16 +156,10 @@ impl<T: Transport> Client<T> {
         self.store.export()
     }
 
-    /// How many handshakes failed since the client was opened, by reason. [`Reports`](crate::Reports) says what the
-    /// servers learn of it.
-    pub fn failures(&self) -> BTreeMap<Failure, u64> {
+    /// How many handshakes failed since the client was opened, by reason.
+    #[cfg(test)]
+    pub(crate) fn failures(&self) -> std::collections::BTreeMap<Failure, u64> {
         self.tally.lock().failures.clone()
-    }
-
-    /// How many attempts of reads and writes of this device failed and were repeated since the client was
-    /// opened. [`Fetched::attempts`](crate::Fetched::attempts) has those of a fetch.
-    pub fn retries(&self) -> usize {
-        self.tally.lock().retries
     }
 
     pub(crate) fn now(&self) -> TimestampMs {

@@ -12,10 +12,10 @@ use crate::protocol::{Lifetimes, NewDevices, PoolPlan};
 pub struct Config {
     /// When the signed prekey is replaced, and how long its secret is kept after that.
     pub lifetimes: Lifetimes,
-    /// When [`maintain`](crate::Client::maintain) uploads one-time prekeys, and how many.
+    /// When [`maintain`](crate::handshake::Client::maintain) uploads one-time prekeys, and how many.
     pub pool: PoolPlan,
     /// How many one-time KEM prekeys the device keeps on the servers, where each takes 1.7 kB. The default is 40.
-    /// [`maintain`](crate::Client::maintain) uploads more when half of them are gone. When all are gone, senders use the
+    /// [`maintain`](crate::handshake::Client::maintain) uploads more when half of them are gone. When all are gone, senders use the
     /// last-resort KEM prekey. With 0, the device neither publishes one-time KEM prekeys nor fetches those of others.
     pub one_time_kem_prekeys: u32,
     /// What to do with devices that a pinned account key adds.
@@ -69,7 +69,7 @@ pub enum Reports {
     /// learns that keys get lost, or that a node hands one out twice.
     #[default]
     Enabled,
-    /// They get nothing. [`Client::failures`](crate::Client::failures) still has the counts.
+    /// They get nothing.
     Disabled,
 }
 

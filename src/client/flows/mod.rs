@@ -27,11 +27,11 @@ pub(crate) use client::{blocking, os_random};
 pub use config::{Config, Reports};
 pub(crate) use contacts::safety_number;
 pub use contacts::{ListError, SafetyNumberError};
-pub use preset::{ParsePresetError, Preset};
-pub use publish::{MaintenanceResult, StatusReport, WriteError};
+pub use preset::Preset;
+pub use publish::{MaintenanceResult, WriteError};
 pub use sessions::{
-    BundleRefused, CheckedBundle, DeviceBundle, DeviceOutcome, FanOut, FetchError, FetchOptions,
-    Fetched, InitiateError, Outgoing, ReceiveError, Received, SendError, UserFetched,
+    BundleRefused, CheckedBundle, DeviceBundle, FetchError, FetchOptions, Fetched, InitiateError,
+    Outgoing, ReceiveError, Received, UserFetched,
 };
 pub(crate) use sessions::{new_idempotency_key, open_handshake};
 

@@ -49,7 +49,7 @@ impl Preset {
     pub const ALL: [Self; 2] = [Self::AvailabilityFirst, Self::SecurityFirst];
 
     /// The demand for which this preset sizes a device's pool.
-    pub fn demand(self) -> Demand {
+    fn demand(self) -> Demand {
         match self {
             Self::AvailabilityFirst => Demand::default(),
             // The pool lasts as long as the signed prekey is valid.

@@ -1,4 +1,4 @@
-//! Counts failed handshakes and retries, and remembers which of them it has reported to the servers.
+//! Counts failed handshakes, and remembers which of them it has reported to the servers.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,14 +6,12 @@ use oncekey_api::report::{Reason, Report};
 use oncekey_types::{TimestampMs, limits};
 use oncekey_x3dh::Failure;
 
-/// Shortest time between two reports that [`maintain`](crate::Client::maintain) sends.
+/// Shortest time between two reports that [`maintain`](crate::handshake::Client::maintain) sends.
 const REPORT_EVERY: Duration = Duration::from_secs(60 * 60);
 
 /// The counts of one client since it was opened.
 #[derive(Default)]
 pub(super) struct Tally {
-    /// Attempts of calls that failed and were followed by another.
-    pub(super) retries: usize,
     pub(super) failures: BTreeMap<Failure, u64>,
     reported: BTreeMap<Reason, u64>,
     /// Time of the last report, sent or not.

@@ -4,10 +4,10 @@
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyStoreError {
-    /// The store is new. [Create](crate::Client::create) or [import](crate::Client::import) a device.
+    /// The store is new. [Create](crate::handshake::Client::create) or [import](crate::handshake::Client::import) a device.
     #[error("the key store holds no device")]
     NoDevice,
-    /// A store holds one device. [Open](crate::Client::open) it, or use another folder.
+    /// A store holds one device. [Open](crate::handshake::Client::open) it, or use another folder.
     #[error("the key store already holds a device")]
     DeviceExists,
     /// Another task or process has changed the device's state in between. Load it again.

@@ -43,7 +43,7 @@ const RECORD: &str = "export";
 /// * Anyone who opens it can act as the device from then on: publish prekeys under its identity, read
 ///   and send as it, and sign device lists if it had the account key. Peers notice nothing.
 ///   The owner's device notices writes on the server that are not its own
-///   ([`WriteError::KeyStoreRolledBack`](crate::WriteError::KeyStoreRolledBack)), unless the server lies.
+///   ([`WriteError::KeyStoreRolledBack`](crate::handshake::error::WriteError::KeyStoreRolledBack)), unless the server lies.
 /// * Its passphrase can be guessed without any limit on attempts.
 /// * It cannot be revoked. Changing the passphrase does not change copies that exist; after a theft, create a
 ///   new identity, and a device list without the old one.
@@ -51,19 +51,20 @@ const RECORD: &str = "export";
 /// * Its length shows about how many peers there are.
 pub struct Export {
     /// The device with its long-term secret keys.
+    #[doc(hidden)]
     pub device: Device,
     /// Number of the last write.
-    pub seq: Seq,
+    pub(crate) seq: Seq,
     /// Highest signed prekey id ever made or heard of.
-    pub highest_signed_prekey: SignedPreKeyId,
+    pub(crate) highest_signed_prekey: SignedPreKeyId,
     /// Highest one-time prekey id ever made or heard of.
-    pub highest_one_time_prekey: OneTimePreKeyId,
+    pub(crate) highest_one_time_prekey: OneTimePreKeyId,
     /// The identity key that is pinned for each device of a peer.
-    pub identities: Vec<(Address, IdentityPublic)>,
+    pub(crate) identities: Vec<(Address, IdentityPublic)>,
     /// The device list that is pinned for each user.
-    pub device_lists: Vec<(UserId, PinnedDeviceList)>,
+    pub(crate) device_lists: Vec<(UserId, PinnedDeviceList)>,
     /// The changes of trust, each with the user's decision if there is one, the oldest first.
-    pub trust_events: Vec<(TrustEvent, Option<TrustDecision>)>,
+    pub(crate) trust_events: Vec<(TrustEvent, Option<TrustDecision>)>,
     /// What a messenger knows about access keys and contacts.
     pub(crate) contacts: ByteString,
 }

@@ -171,7 +171,7 @@ pub(super) fn start(
     vouched: Option<&Vouched>,
     now: TimestampMs,
 ) -> Result<Started, KeyStoreError> {
-    let keys = session.keys().map_err(|_| KeyStoreError::Damaged { record: SESSION })?;
+    let keys = session.keys.as_ref().ok_or(KeyStoreError::Damaged { record: SESSION })?;
     let (peer, identity) = (session.peer.claimed(), &session.peer_identity);
     let earlier = db.row(
         "SELECT id FROM session

@@ -34,7 +34,7 @@ pub use error::KeyStoreError;
 pub use export::Export;
 pub use lock::{Passphrase, StoreKey, Unlock};
 pub(crate) use prekeys::KemPreKeyRecord;
-pub use record::{KeysErased, MissingPreKey, Peer, Role, Session, SessionId};
+pub use record::{MissingPreKey, Peer, Role, Session, SessionId};
 pub(crate) use record::{OneTimePreKeyRecord, Started};
 #[cfg(test)]
 pub(crate) use store::CrashPoint;

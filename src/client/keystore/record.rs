@@ -9,7 +9,7 @@ use oncekey_x3dh::{
 /// Why a device does not hold the secret of one of its prekeys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MissingPreKey {
-    /// The signed prekey was replaced longer ago than [`retain_for_s`](crate::Lifetimes::retain_for_s).
+    /// The signed prekey was replaced longer ago than [`retain_for_s`](crate::config::Lifetimes::retain_for_s).
     #[error("was deleted after it was replaced at {replaced}")]
     Expired {
         /// When a server accepted the successor of the signed prekey.
@@ -59,17 +59,10 @@ pub struct SessionId(pub [u8; 32]);
 
 impl SessionId {
     /// The session of these keys.
-    pub fn of(keys: &SessionKeys) -> Self {
+    pub(crate) fn of(keys: &SessionKeys) -> Self {
         Self(*keys.transcript().as_bytes())
     }
 }
-
-/// The keys of the session are erased: a ratchet has continued from them, or the session has ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error(
-    "the session keys were erased, because a ratchet was created from them or the session has ended"
-)]
-pub struct KeysErased;
 
 /// The other device of a session.
 ///
@@ -81,7 +74,7 @@ pub enum Peer {
     /// being verified when this device learns otherwise, so read it again before you show a name.
     Verified(Address),
     /// The device claims this address; nobody has confirmed it, or something contradicts it. See
-    /// [`verify_peer`](crate::Client::verify_peer).
+    /// [`verify_peer`](crate::handshake::Client::verify_peer).
     Unverified {
         /// The user and the device that the peer says it is. Do not show it as a fact.
         claimed: Address,
@@ -121,18 +114,11 @@ pub struct Session {
     pub one_time_prekey: Option<OneTimePreKeyId>,
     /// Whether the handshake was post-quantum.
     pub suite: Suite,
-    /// The peer was removed or its key is no longer trusted, or this device has discarded its prekeys. The keys and the
-    /// ratchet in the key store are erased; delete a ratchet that you keep elsewhere.
+    /// The peer was removed or its key is no longer trusted, or this device has discarded its prekeys. The keys in
+    /// the key store are erased; delete your ratchet.
     pub is_ended: bool,
     /// The root key and the first chain key, until they are erased.
     pub keys: Option<SessionKeys>,
-}
-
-impl Session {
-    /// The root key and the first chain key, unless they are erased.
-    pub fn keys(&self) -> Result<&SessionKeys, KeysErased> {
-        self.keys.as_ref().ok_or(KeysErased)
-    }
 }
 
 debug_only!(Session { id, role });

@@ -33,7 +33,7 @@ const CACHED_STATEMENTS: usize = 256;
 /// Anyone who reads the file learns who the peers are, and how many handshakes there were and when. A file
 /// system or a flash translation layer may keep copies of blocks that were overwritten; they hold sealed
 /// secrets. A file that is replaced by an older copy of itself opens; see
-/// [`Client::discard_prekeys`](crate::Client::discard_prekeys).
+/// [`Client::discard_prekeys`](crate::handshake::Client::discard_prekeys).
 pub struct SqliteKeyStore {
     pub(super) connection: Mutex<Connection>,
     pub(super) sealer: Sealer,

@@ -261,12 +261,14 @@ impl fmt::Display for Question {
     }
 }
 
-/// Shows what another user has chosen without its control characters, with which it could forge a line on a terminal.
+/// Shows what another user has chosen without the characters that control a terminal or change the direction of text,
+/// with which it could forge a line.
 struct Escaped<'a>(&'a str);
 
 impl fmt::Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.chars().try_for_each(|it| match it.is_control() {
+        let is_direction = |it| matches!(it, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        self.0.chars().try_for_each(|it| match it.is_control() || is_direction(it) {
             true => it.escape_default().fmt(f),
             false => it.fmt(f),
         })

@@ -2,7 +2,7 @@
 //!
 //! A write gets the next sequence number, and its keys get ids above every id that this device ever made or
 //! heard of. A [`PreparedWrite`] has the secrets of the keys that the write publishes, so that the
-//! [`Client`](crate::Client) can store them before it sends the write.
+//! [`Client`](crate::handshake::Client) can store them before it sends the write.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -54,17 +54,17 @@ impl Default for Lifetimes {
 
 impl Lifetimes {
     /// Signed prekeys that were replaced at or before this time are no longer accepted at `now`.
-    pub fn replaced_until(&self, now: TimestampMs) -> TimestampMs {
+    pub(crate) fn replaced_until(&self, now: TimestampMs) -> TimestampMs {
         TimestampMs(now.0.saturating_sub(self.retain_for_s.saturating_mul(1000)))
     }
 
     /// Whether the secret of `spk` may still be used at `now`.
-    pub fn is_retained(&self, spk: &HeldSignedPreKey, now: TimestampMs) -> bool {
+    pub(crate) fn is_retained(&self, spk: &HeldSignedPreKey, now: TimestampMs) -> bool {
         spk.replaced.is_none_or(|replaced| replaced > self.replaced_until(now))
     }
 
     /// Time until a device that is online should replace `spk`.
-    pub fn due_in(&self, spk: &HeldSignedPreKey, now: TimestampMs) -> Duration {
+    pub(crate) fn due_in(&self, spk: &HeldSignedPreKey, now: TimestampMs) -> Duration {
         let due = spk.created.0.saturating_add(self.rotate_after_s);
         Duration::from_secs(due.saturating_sub(now.to_seconds().0))
     }
@@ -91,7 +91,7 @@ pub enum PlanError {
 }
 
 /// A device with its long-term secrets. It makes writes, but neither stores nor sends them; applications use a
-/// [`Client`](crate::Client), which does.
+/// [`Client`](crate::handshake::Client), which does.
 pub struct Device {
     user: UserId,
     address: Address,

@@ -32,7 +32,7 @@ pub enum DeviceListRefused {
     /// The signed bytes name another user than the one that was asked about.
     #[error("the device list is of another user")]
     OtherUser,
-    /// Another account key has signed the list. The user decides; see [`Change::Account`](crate::Change::Account).
+    /// Another account key has signed the list. The user decides; see [`Change::Account`](crate::handshake::trust::Change::Account).
     #[error("the account key is not the pinned one")]
     AccountChanged,
     /// The list is older than the pinned one, or does not continue it.
@@ -50,7 +50,7 @@ pub enum DeviceListRefused {
         bundles: Seq,
     },
     /// The proof that came with the list is about another list; see
-    /// [`Change::LogContradiction`](crate::Change::LogContradiction).
+    /// [`Change::LogContradiction`](crate::handshake::trust::Change::LogContradiction).
     #[error("the transparency log has another device list of the user than the servers show")]
     ContradictsLog,
     /// The proof is wrong in a way that no outage explains.
@@ -73,6 +73,7 @@ pub struct PinnedDeviceList {
 
 impl PinnedDeviceList {
     /// Checks a list as a server shows it.
+    #[doc(hidden)]
     pub fn from_wire(wire: &WireList, user: &UserId) -> Result<Self, DeviceListRefused> {
         let account = AccountPublic::from_bytes(&wire.account_key.0)
             .map_err(DeviceListRefused::AccountKey)?;
@@ -88,6 +89,7 @@ impl PinnedDeviceList {
     }
 
     /// The list as it is sent.
+    #[doc(hidden)]
     pub fn to_wire(&self) -> WireList {
         WireList {
             account_key: (*self.account.as_bytes()).into(),
@@ -125,7 +127,7 @@ impl PinnedDeviceList {
     }
 
     /// Checks that this list may take the place of `pinned`.
-    pub fn check_follows(&self, pinned: &Self) -> Result<(), DeviceListRefused> {
+    pub(crate) fn check_follows(&self, pinned: &Self) -> Result<(), DeviceListRefused> {
         if self.account != pinned.account {
             return Err(DeviceListRefused::AccountChanged);
         }

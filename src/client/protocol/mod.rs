@@ -24,10 +24,11 @@ pub(crate) mod wire;
 mod write;
 
 pub use contact_code::{ContactCode, ContactCodeError};
-pub use device::{Device, Lifetimes, PlanError, Signing};
+pub(crate) use device::PlanError;
+pub use device::{Device, Lifetimes, Signing};
 pub use device_list::{DeviceListRefused, ListChange, PinnedDeviceList};
 pub use pairing::{PairingCode, PairingCodeError};
-pub use pool_plan::{Demand, PoolPlan, PoolPlanSteps};
+pub use pool_plan::{Demand, PoolPlan};
 pub use reason::Reason;
 pub use signer::{Method, SignatureFields, Signer};
 pub(crate) use trust::questioned_by;
@@ -36,6 +37,6 @@ pub use trust::{
     LogContradiction, NewDevices, StartOver, TrustDecision, TrustEvent, TrustEventId,
     UnconfirmedList, UnlistedDevices,
 };
-pub use wire::BundleMalformed;
-pub use write::{DeviceState, HeldSignedPreKey, PendingWrite, PreparedWrite, WriteKind};
-pub(crate) use write::{Resync, WriteOutcome, refused};
+pub(crate) use wire::BundleMalformed;
+pub use write::{DeviceState, PreparedWrite};
+pub(crate) use write::{HeldSignedPreKey, PendingWrite, Resync, WriteKind, WriteOutcome, refused};

@@ -41,13 +41,14 @@ pub enum PairingCodeError {
 }
 
 impl PairingCode {
-    /// Wraps the signed keys of a device. Applications call [`Client::pairing_code`](crate::Client::pairing_code).
+    /// Wraps the signed keys of a device. Applications call [`Client::pairing_code`](crate::handshake::Client::pairing_code).
+    #[doc(hidden)]
     pub fn new(data: PairingData) -> Self {
         Self(data)
     }
 
     /// The name and the public keys of the new device, whose signature is verified.
-    pub fn data(&self) -> &PairingData {
+    pub(crate) fn data(&self) -> &PairingData {
         &self.0
     }
 }

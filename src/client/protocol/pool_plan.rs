@@ -106,6 +106,7 @@ impl PoolPlan {
     }
 
     /// The plan for `demand`, with the steps that lead to it.
+    #[doc(hidden)]
     pub fn steps(demand: &Demand) -> PoolPlanSteps {
         let most = u64::try_from(limits::POOL_MAX).unwrap_or(u64::MAX);
         let upload = u64::try_from(limits::UPLOAD_MAX).unwrap_or(u64::MAX);
@@ -128,7 +129,7 @@ impl PoolPlan {
     }
 
     /// How many keys to add to a pool of `count`: none above the watermark.
-    pub fn missing(&self, count: u32) -> u32 {
+    pub(crate) fn missing(&self, count: u32) -> u32 {
         if count > self.watermark { 0 } else { self.target - count }
     }
 }

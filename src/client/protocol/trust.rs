@@ -17,8 +17,8 @@ pub struct TrustEventId(pub u64);
 
 /// Something that the application must ask its user about, or at least show.
 ///
-/// A change is stored when it is noticed, and stays [pending](crate::Client::pending_trust_changes) until it
-/// is [answered](crate::Client::answer). What contradicts a pin takes no effect before the answer; see
+/// A change is stored when it is noticed, and stays [pending](crate::handshake::Client::pending_trust_changes) until it
+/// is [answered](crate::handshake::Client::answer). What contradicts a pin takes no effect before the answer; see
 /// [`Change`]. The same change is one event, however often it is noticed, and a rejected one is not asked
 /// about again.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,7 +45,7 @@ pub enum Change {
     Devices(DevicesChanged),
     /// This device has trusted keys under the user's name, or has sessions with them, that are not on the user's device
     /// list. The sessions are unverified, and the safety number matches nobody's. Accepting and rejecting both
-    /// [end](crate::Session::is_ended) them. The event is deleted if the user adds the devices to the list before.
+    /// [end](crate::handshake::Session::is_ended) them. The event is deleted if the user adds the devices to the list before.
     Unlisted(UnlistedDevices),
     /// The user has another account key, or none any more. Until that is accepted, the pinned list stays and no
     /// bundle of the user is used. Accepting ends the sessions with all devices that are not on the new list.
@@ -53,7 +53,7 @@ pub enum Change {
     /// A device of this user is about to replace the account key. To object, [remove] it before; accepting
     /// and rejecting both mean that the user has seen it.
     ///
-    /// [remove]: crate::Client::remove_device
+    /// [remove]: crate::handshake::Client::remove_device
     StartOver(StartOver),
     /// A server shows a list that contradicts the pinned one. No answer makes it true: accepting
     /// and rejecting both mean that the user has seen it.
@@ -127,7 +127,7 @@ pub struct AccountChanged {
 pub struct StartOver {
     /// This device's own user.
     pub user: UserId,
-    /// The device to [remove](crate::Client::remove_device) in order to object.
+    /// The device to [remove](crate::handshake::Client::remove_device) in order to object.
     pub device: DeviceId,
     /// The time from which it may do so.
     pub at: TimestampMs,

@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use attacker::{Command, Compromised, Lie, Reaction, Request};
-use oncekey_client::{Client, FetchOptions, http::HttpTransport};
+use oncekey_client::{
+    handshake::{Client, FetchOptions},
+    http::HttpTransport,
+};
 use oncekey_harness::Cluster;
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;

@@ -22,7 +22,7 @@ use oncekey_admin::{
     http::Http,
     issuer::{Claims, ISSUER, Issuer, KEY_SET_FILE},
 };
-use oncekey_client::http::{Connector, Tls};
+use oncekey_client::{http::Tls, internal::Connector};
 use oncekey_local::{
     Certs, Process, binary,
     wait::{self, Seen},

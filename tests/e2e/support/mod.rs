@@ -15,7 +15,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use oncekey_client::{Client, NewDevice, SqliteKeyStore, Transport};
+use oncekey_client::{
+    handshake::{Client, NewDevice, SqliteKeyStore},
+    internal::Transport,
+};
 pub(crate) use oncekey_harness::bob::{Bob, any_node};
 use oncekey_harness::{
     Builder, Cluster,

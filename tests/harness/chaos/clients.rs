@@ -9,7 +9,12 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use oncekey_client::{Client, Config, Device, NewDevice, SqliteKeyStore, http::HttpTransport};
+use oncekey_client::{
+    Config,
+    handshake::{Client, NewDevice, SqliteKeyStore},
+    http::HttpTransport,
+    internal::Device,
+};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{CallerId, DeviceId, TimestampMs, UserId, limits};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};

@@ -9,7 +9,10 @@ use oncekey_api::{
     device::{AddOneTimePreKeys, PutAccessKey},
     path,
 };
-use oncekey_client::{Call, Credentials, Device, DeviceState, Lifetimes, Method, Signing};
+use oncekey_client::{
+    config::Lifetimes,
+    internal::{Call, Credentials, Device, DeviceState, Method, Signing},
+};
 use oncekey_types::{
     AccessKey, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignedPreKeyId,
     TimestampMs, UserId,

@@ -13,7 +13,11 @@ use oncekey_api::{
     bundle::{Fetch, Fetched},
     device::{Pool, Registered, Status},
 };
-use oncekey_client::{Call, CallError, Transport as _, http::HttpTransport};
+use oncekey_client::{
+    handshake::error::CallError,
+    http::HttpTransport,
+    internal::{Call, Transport as _},
+};
 use oncekey_types::{CallerId, DeviceId, PreKeyKind, UserId, limits};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::de::DeserializeOwned;

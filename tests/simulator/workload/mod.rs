@@ -26,8 +26,10 @@ use oncekey_api::{
     user::{DeviceListPut, User},
 };
 use oncekey_client::{
-    Call, CallError, Credentials, Method, TlogPolicy, Transport as _,
+    config::TlogPolicy,
+    handshake::error::CallError,
     http::{Config, HttpTransport},
+    internal::{Call, Credentials, Method, Transport as _},
 };
 use oncekey_harness::{
     Recorded,

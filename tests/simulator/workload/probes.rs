@@ -9,8 +9,8 @@ use anyhow::Result;
 use bytes::Bytes;
 use oncekey_api::{bundle::Fetched, cluster::Health, device::Pool, path};
 use oncekey_client::{
-    AttemptFailure, Call, Method, Transport as _,
     http::{Backoff, HttpTransport},
+    internal::{AttemptFailure, Call, Method, Transport as _},
 };
 use oncekey_harness::Recorded;
 use oncekey_types::{CallerId, NodeId, UserHash, UserId};

@@ -8,8 +8,10 @@ use std::sync::{
 use anyhow::Result;
 use oncekey_api::path;
 use oncekey_client::{
-    Call, CallError, Change, Client, Config, FetchOptions, Method, NewDevice, Response,
-    SqliteKeyStore, Transport, decode_reply, http::HttpTransport,
+    Config,
+    handshake::{Client, FetchOptions, NewDevice, SqliteKeyStore, error::CallError, trust::Change},
+    http::HttpTransport,
+    internal::{Call, Method, Response, Transport, decode_reply},
 };
 use oncekey_local::{
     Cluster,

@@ -8,9 +8,10 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_client::{
-    AccountKeyPair, Client, DeviceBundle, FetchError, FetchOptions, NewDevice, Session,
-    SqliteKeyStore,
-    handshake::Received,
+    handshake::{
+        Client, DeviceBundle, FetchOptions, NewDevice, Received, Session, SqliteKeyStore,
+        error::FetchError,
+    },
     http::{Config, HttpTransport},
 };
 use oncekey_local::{
@@ -19,6 +20,7 @@ use oncekey_local::{
     wait::{self, Seen},
 };
 use oncekey_types::{DeviceId, IdempotencyKey, OneTimePreKeyId, UserId};
+use oncekey_x3dh::keys::AccountKeyPair;
 
 /// Devices of each Bob.
 pub(super) const DEVICES: u32 = 2;
@@ -168,7 +170,7 @@ impl Alice {
 
 /// Whether both sides hold the same root key, chain key and transcript.
 fn agree(alice: &Session, bob: &Session) -> bool {
-    let (Ok(alice), Ok(bob)) = (alice.keys(), bob.keys()) else { return false };
+    let (Some(alice), Some(bob)) = (alice.keys.as_ref(), bob.keys.as_ref()) else { return false };
     alice.root().as_bytes() == bob.root().as_bytes()
         && alice.chain().as_bytes() == bob.chain().as_bytes()
         && alice.transcript() == bob.transcript()

@@ -1,4 +1,4 @@
-//! The number that two users compare. [`Client::safety_number`](crate::Client::safety_number) says what it covers.
+//! The number that two users compare. [`Client::safety_number`](crate::handshake::Client::safety_number) says what it covers.
 
 use oncekey_types::{DeviceId, UserId};
 use oncekey_x3dh::{
@@ -16,7 +16,7 @@ use crate::{
 #[non_exhaustive]
 pub enum SafetyNumberError {
     /// This user has no account key, or its list was never read here:
-    /// [refresh](Client::refresh_device_list) it.
+    /// [refresh](crate::handshake::Client::refresh_device_list) it.
     #[error("this user's account key is not known")]
     OwnAccount,
     /// The other user has no account key, or its list was never read here.

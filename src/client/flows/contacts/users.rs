@@ -282,15 +282,6 @@ impl<T: Transport> Client<T> {
         }
     }
 
-    /// The device list of `user` that this device has accepted last; none if it has accepted none. It asks no server;
-    /// [`refresh_device_list`](Self::refresh_device_list) does.
-    pub fn pinned_device_list(
-        &self,
-        user: &UserId,
-    ) -> Result<Option<PinnedDeviceList>, KeyStoreError> {
-        self.store.pinned_device_list(user)
-    }
-
     pub(crate) async fn pinned_list(
         &self,
         user: &UserId,

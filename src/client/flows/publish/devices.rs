@@ -47,6 +47,7 @@ impl<T: Transport> Client<T> {
 
     /// Adds a device to the user's signed list, in place of another under its number. Needs the
     /// account key. May be repeated at will.
+    #[doc(hidden)]
     pub async fn add_device(&self, device: ListedDevice) -> Result<PinnedDeviceList, WriteError> {
         self.change_devices(&ListChange::Add(Box::new(device))).await
     }

@@ -26,17 +26,17 @@ pub enum WriteError {
     #[error(transparent)]
     Store(#[from] KeyStoreError),
     /// Another installation, with another identity key, has registered under this device's
-    /// number. Publishing over it would lock the other out; [remove](crate::Client::remove_device) it first
+    /// number. Publishing over it would lock the other out; [remove](crate::handshake::Client::remove_device) it first
     /// if that is what the user wants, or register under another number.
     #[error("another installation has registered under this device's number")]
     Replaced,
     /// The server has accepted writes that the key store does not know, or hands out one-time
     /// prekeys whose secrets are not here: the store is an old copy, or another copy of it is in use.
-    /// [Discard](crate::Client::discard_prekeys) its prekeys, then publish.
+    /// [Discard](crate::handshake::Client::discard_prekeys) its prekeys, then publish.
     #[error("the key store is older than what the server has")]
     KeyStoreRolledBack,
     /// The servers were restored from a backup that is older than this device's registration.
-    /// [Publish](crate::Client::publish) again, as [`maintain`](crate::Client::maintain) does by itself.
+    /// [Publish](crate::handshake::Client::publish) again, as [`maintain`](crate::handshake::Client::maintain) does by itself.
     #[error("the servers were restored from a backup that does not have this device")]
     Forgotten,
     /// One node reports something that would make the device give up its keys, and no second node confirms it.

@@ -37,7 +37,7 @@ impl<T: Transport> Client<T> {
     /// unanswered, replaces the signed prekey when it is old, adds one-time prekeys when the pool
     /// is at the watermark of the [`PoolPlan`] or of the server, does the same for
     /// [one-time KEM prekeys](crate::Config::one_time_kem_prekeys), checks device lists against the
-    /// [transparency log](crate::Config::tlog_policy), and [reports](Self::report) why
+    /// [transparency log](crate::Config::tlog_policy), and [reports](crate::config::Reports) why
     /// handshakes failed. None when the device is not registered.
     ///
     /// Call it at any time and as often as you like: when the device comes online and has received the

@@ -16,4 +16,4 @@ mod write;
 
 pub use error::WriteError;
 pub use maintain::MaintenanceResult;
-pub use status::StatusReport;
+use status::StatusReport;

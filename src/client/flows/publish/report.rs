@@ -13,7 +13,7 @@ impl<T: Transport> Client<T> {
     /// Reports to a server how many handshakes have failed since the last report, by reason. None when
     /// there is nothing to report, or when reports are [withheld](Reports::Disabled). After an error, the
     /// counts are reported next time, unless a server may have received them.
-    pub async fn report(&self) -> Result<Option<Report>, CallError> {
+    pub(crate) async fn report(&self) -> Result<Option<Report>, CallError> {
         if self.config.reports == Reports::Disabled {
             return Ok(None);
         }

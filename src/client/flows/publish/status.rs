@@ -5,7 +5,7 @@ use futures_util::future::join;
 use oncekey_api::{
     device::{Pool, Status},
     path,
-    user::{Device, User},
+    user::User,
 };
 use oncekey_types::{Epoch, HashedAccessKey, RegistrationId};
 
@@ -102,6 +102,7 @@ impl<T: Transport> Client<T> {
     }
 
     /// Asks two nodes what they hold under this device's number, and compares it with the key store. Changes nothing.
+    #[doc(hidden)]
     pub async fn status(&self) -> Result<StatusReport, WriteError> {
         let state = self.state().await?;
         let path = path::prekeys(self.user(), self.address().device());
@@ -146,13 +147,6 @@ impl<T: Transport> Client<T> {
     ) -> Result<Option<HashedAccessKey>, WriteError> {
         let shown = self.own_status().await?;
         shown.is_agreed.then_some(shown.server.access_key).ok_or(WriteError::Contradicted)
-    }
-
-    /// The registered devices of this device's user, with the time at which each was last active. It is the word of one
-    /// node: show it to the user, but trust no key because of it.
-    pub async fn registered_devices(&self) -> Result<Vec<Device>, CallError> {
-        let answer = self.transport.call::<User>(&user_call(self.user())).await;
-        Ok(registered_user(answer.map(|it| it.reply))?.map(|user| user.devices).unwrap_or_default())
     }
 
     /// The registration under this device's number, if any. Fails with

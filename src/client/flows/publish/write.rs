@@ -107,6 +107,7 @@ impl<T: Transport> Client<T> {
 
     /// Replaces the signed prekey. The secret of the old one is kept for a while, for messages
     /// that are on their way.
+    #[doc(hidden)]
     pub async fn rotate(&self) -> Result<Pool, WriteError> {
         let _writing = self.write_lock.lock().await;
         self.resend_pending().await?;
@@ -115,16 +116,8 @@ impl<T: Transport> Client<T> {
         Ok(pool)
     }
 
-    /// Replaces the signed prekey when it is older than [`rotate_after_s`](crate::Lifetimes::rotate_after_s).
-    pub async fn rotate_if_due(&self) -> Result<Option<Pool>, WriteError> {
-        self.drop_expired_secrets().await?;
-        match self.state().await?.current {
-            Some(id) if self.due_in(Some(id)).await?.is_zero() => self.rotate().await.map(Some),
-            Some(_) | None => Ok(None),
-        }
-    }
-
     /// Fills the pools up to `target` one-time prekeys, within the same limits as [`publish`](Self::publish).
+    #[doc(hidden)]
     pub async fn replenish(&self, target: usize) -> Result<Pool, WriteError> {
         let _writing = self.write_lock.lock().await;
         self.resend_pending().await?;
@@ -137,6 +130,7 @@ impl<T: Transport> Client<T> {
 
     /// Removes the device and its public keys from the servers. Its secrets stay in the key store. Succeeds also if the
     /// device was not registered.
+    #[doc(hidden)]
     pub async fn remove(&self) -> Result<(), WriteError> {
         let _writing = self.write_lock.lock().await;
         self.resend_pending().await?;

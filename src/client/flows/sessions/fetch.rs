@@ -133,7 +133,7 @@ pub enum BundleRefused {
 
 impl BundleRefused {
     /// The reason, for telemetry.
-    pub fn failure(&self) -> Failure {
+    pub(crate) fn failure(&self) -> Failure {
         match self {
             Self::Malformed(_) => Failure::Malformed,
             Self::IdentityChanged(_) | Self::Questioned { .. } | Self::NotRegistered => {

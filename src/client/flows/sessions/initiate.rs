@@ -24,6 +24,7 @@ pub struct CheckedBundle {
 
 impl CheckedBundle {
     /// The public keys of the device, with their signatures.
+    #[doc(hidden)]
     pub fn bundle(&self) -> &Bundle {
         self.bundle.bundle()
     }

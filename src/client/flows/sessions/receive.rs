@@ -8,7 +8,7 @@ use std::{fmt, sync::Arc};
 
 use oncekey_types::{SignedPreKeyId, TimestampMs};
 use oncekey_x3dh::{
-    Address, AppAd, Failure, ReceivedMessage,
+    AppAd, Failure, ReceivedMessage,
     keys::SignedPreKeyPair,
     responder::{Delivered, Opened, Payload},
 };
@@ -84,17 +84,12 @@ impl<T: Transport> Client<T> {
     /// Opens a first message without asking any server, and blocks until the session is on disk. [`Session::peer`] is
     /// unverified, because the device may have been removed since it last wrote. After an error, the message may be
     /// received again.
+    #[doc(hidden)]
     pub fn receive_offline(&self, message: &[u8], app_ad: &[u8]) -> Result<Received, ReceiveError> {
         let incoming = self.incoming(message, app_ad);
         let opening = incoming.open(&self.store);
         let accepted = opening.and_then(|it| incoming.accept(&self.store, it, &KeyStatus::Unknown));
         self.counted(accepted)
-    }
-
-    /// The address that the sender of a first message claims; not verified.
-    pub fn claimed_sender(&self, message: &[u8]) -> Result<Address, ReceiveError> {
-        let received = ReceivedMessage::parse(message, self.address())?;
-        Ok(received.message().sender().clone())
     }
 
     fn incoming(&self, message: &[u8], app_ad: &[u8]) -> Incoming {

@@ -62,7 +62,7 @@ pub enum ReceiveError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The sender's identity key differs from the pinned one, and the servers confirm the new one.
-    /// [Answer](crate::Client::answer) the event and try again.
+    /// [Answer](crate::handshake::Client::answer) the event and try again.
     #[error(transparent)]
     IdentityChanged(Box<IdentityChanged>),
     /// The servers have no such device, or another identity key for it: somebody else sent the message,
@@ -70,16 +70,16 @@ pub enum ReceiveError {
     #[error("the sender's identity key is not registered for the name that it claims")]
     SenderNotRegistered,
     /// The sender's identity key differs from the pinned one, and no server has confirmed the change.
-    /// [Receive](crate::Client::receive) the message again when the servers can be reached.
+    /// [Receive](crate::handshake::Client::receive) the message again when the servers can be reached.
     #[error(
         "the sender's identity key differs from the pinned one, and no server confirmed the change"
     )]
     SenderNotConfirmed,
     /// The sender's device is new in its user's list, and the user of this one has not said yes.
-    /// [Answer](crate::Client::answer) the event and try again.
+    /// [Answer](crate::handshake::Client::answer) the event and try again.
     #[error("the sender's device is new, and the user has not accepted it yet")]
     Questioned {
-        /// The [pending change](crate::Client::pending_trust_changes) that names the device.
+        /// The [pending change](crate::handshake::Client::pending_trust_changes) that names the device.
         event: TrustEventId,
     },
     /// The pinned device list of the sender's user does not have the device with this identity key.
@@ -95,7 +95,7 @@ pub enum ReceiveError {
 
 impl ReceiveError {
     /// The reason, for telemetry; none when it says nothing about the handshake.
-    pub fn failure(&self) -> Option<Failure> {
+    pub(crate) fn failure(&self) -> Option<Failure> {
         Some(match self {
             Self::Message(error) => (*error).into(),
             Self::UnknownSignedPreKey { .. } => Failure::SpkUnknown,

@@ -43,8 +43,8 @@ async fn an_export_has_the_identity_and_the_pins_but_no_prekeys_and_sessions() {
     let account = restored.device.account().map(AccountKeyPair::public);
     assert_eq!(account, Some(user.account().public()));
     assert_eq!(restored.store.pinned_identity(bob.address()).unwrap(), Some(*bob.identity()));
-    let list = restored.pinned_device_list(alice.user()).unwrap();
-    assert!(list.is_some() && list == alice.pinned_device_list(alice.user()).unwrap());
+    let list = restored.store.pinned_device_list(alice.user()).unwrap();
+    assert!(list.is_some() && list == alice.store.pinned_device_list(alice.user()).unwrap());
     let events = restored.store.trust_events(None).unwrap();
     assert_eq!(events.len(), 2);
     assert_eq!(events, alice.store.trust_events(None).unwrap());

@@ -133,7 +133,7 @@ async fn an_erased_secret_is_in_no_file_not_even_sealed() {
     bob.rotate().await.unwrap();
     world.clock.pass_days(30);
     assert!(is_held(&signed_prekey));
-    bob.rotate_if_due().await.unwrap();
+    bob.maintain().await.unwrap();
     assert!(!is_held(&signed_prekey));
 }
 
@@ -165,7 +165,7 @@ async fn no_secret_is_in_the_clear_in_any_file() {
     let spk = alice.store.signed_prekey(SignedPreKeyId(1)).unwrap().unwrap();
     let record = alice.store.one_time_prekey(OneTimePreKeyId(2)).unwrap();
     let OneTimePreKeyRecord::Held(opk) = record else { panic!("not held") };
-    let keys = outgoing.session.keys().unwrap();
+    let keys = outgoing.session.keys.as_ref().unwrap();
     for (name, secret) in [
         ("identity", alice.device.identity().to_seed().unwrap()),
         ("authentication", alice.device.authentication().to_seed()),

@@ -62,7 +62,7 @@ async fn a_device_continues_from_the_pinned_list_not_from_an_older_one() {
     world.server.show_list(shown);
     let error = one.add_device(world.device("bob", 3).listed()).await.unwrap_err();
     assert!(!error.is_retryable(), "{error}");
-    assert_eq!(one.pinned_device_list(one.user()).unwrap(), Some(removed));
+    assert_eq!(one.store.pinned_device_list(one.user()).unwrap(), Some(removed));
     assert!(matches!(contradiction(&one), Contradiction::RolledBack { .. }));
 }
 
@@ -76,7 +76,7 @@ async fn a_device_with_the_account_key_refuses_a_list_of_another_key_for_its_use
     // It has never seen a list: there is no pin to contradict.
     let error = two.publish(1).await.unwrap_err();
     assert!(!error.is_retryable(), "{error}");
-    assert!(two.pinned_device_list(two.user()).unwrap().is_none());
+    assert!(two.store.pinned_device_list(two.user()).unwrap().is_none());
     let event = only_question(&two);
     let Change::Account(changed) = &event.change else { panic!("{event:?}") };
     assert_eq!(changed.pinned, *bob.account().public());
@@ -128,14 +128,13 @@ async fn reinstalled(
 
 #[tokio::test]
 async fn a_device_that_comes_back_under_its_old_number_is_trusted_as_the_list_says() {
-    let all = FetchOptions::default();
     for has_seen_the_removal in [false, true] {
         let world = World::new();
         let (alice, bob) = (world.published("alice", 1).await, User::new(&world, "bob"));
         let (phone, laptop) = (bob.device(1).await, bob.device(2).await);
         for device in [&alice, &phone] {
-            let sent = device.send_to_all(phone.user(), b"hello", b"ad", &all).await.unwrap();
-            assert!(sent.devices.iter().all(|device| device.outcome.is_ok()));
+            let sent = first_messages(device, "bob").await.unwrap();
+            assert!(sent.iter().all(|(_, outgoing)| outgoing.is_ok()));
         }
         open(&alice, &first_message(&laptop, "alice").await);
         let laptop = reinstalled(&world, &phone, async || {
@@ -150,34 +149,14 @@ async fn a_device_that_comes_back_under_its_old_number_is_trusted_as_the_list_sa
         let session = new_session(alice.receive(&message, b"ad").await.unwrap());
         assert!(session.peer.verified().is_some());
         for device in [&alice, &phone] {
-            let sent = device.send_to_all(phone.user(), b"hello", b"ad", &all).await.unwrap();
-            for sent in sent.devices {
-                open(
-                    if sent.device == DeviceId(2) { &laptop } else { &phone },
-                    &sent.outcome.unwrap(),
-                );
+            let sent = first_messages(device, "bob").await.unwrap();
+            for (to, outgoing) in sent {
+                open(if to == DeviceId(2) { &laptop } else { &phone }, &outgoing.unwrap());
             }
         }
         let is_news = |event: &TrustEvent| matches!(event.change, Change::Devices(_));
         assert!(questions(&alice).iter().all(is_news), "{:?}", questions(&alice));
         assert_eq!(questions(&phone), []);
-    }
-}
-
-#[tokio::test]
-async fn a_listed_device_that_is_not_registered_keeps_nothing_from_the_others() {
-    let world = World::new();
-    let phone = User::new(&world, "bob").device(1).await;
-    let (laptop, tablet) = (world.device("bob", 2), world.device("bob", 3));
-    for device in [&laptop, &tablet] {
-        phone.add_paired(&device.pairing_code()).await.unwrap();
-    }
-    for expected in [[false, false], [false, true]] {
-        let all = FetchOptions::default();
-        let sent = phone.send_to_all(phone.user(), b"hello", b"ad", &all).await.unwrap();
-        let sent: Vec<_> = sent.devices.iter().map(|to| to.outcome.is_ok()).collect();
-        assert_eq!(sent, expected);
-        tablet.publish(5).await.unwrap();
     }
 }
 
@@ -262,11 +241,10 @@ async fn a_user_who_lost_the_account_key_starts_over_and_everybody_is_asked() {
         device.answer(&only_question(device), TrustDecision::Accept).unwrap();
     }
     phone.add_paired(&laptop.pairing_code()).await.unwrap();
-    let sent = alice.send_to_all(phone.user(), b"hello", b"ad", &FetchOptions::default()).await;
-    let sent: Vec<_> =
-        sent.unwrap().devices.iter().map(|to| (to.device.0, to.outcome.is_ok())).collect();
-    assert_eq!(sent, [(1, false), (2, true), (3, false), (4, true)]);
-    assert_eq!(phone.pinned_device_list(phone.user()).unwrap().unwrap().seq(), Seq(5));
+    let fetched = fetch(&alice, "bob").await.unwrap();
+    let usable = fetched.bundles.iter().filter(|it| it.bundle.is_ok()).map(|it| it.device.0);
+    assert_eq!(Vec::from_iter(usable), [2, 4]);
+    assert_eq!(phone.store.pinned_device_list(phone.user()).unwrap().unwrap().seq(), Seq(5));
 }
 
 #[tokio::test]

@@ -1,19 +1,11 @@
-//! Fetches for all devices of one user and for many users, and messages to all devices.
+//! Fetches for all devices of one user and for many users.
 
 use oncekey_api::bundle::{Fetched, OneTimePreKeyStatus};
 use oncekey_types::{ByteString, DeviceId, IdempotencyKey};
 use oncekey_x3dh::Failure;
 
 use super::*;
-use crate::{
-    fake_server::fetched,
-    flows::{FanOut, SendError},
-};
-
-async fn send(client: &TestClient, user: &str) -> FanOut {
-    let options = FetchOptions::default();
-    client.send_to_all(&user_id(user), b"hello", b"ad", &options).await.unwrap()
-}
+use crate::fake_server::fetched;
 
 fn fetches(world: &World) -> usize {
     world.server.calls().iter().filter(|call| call.idempotency_key.is_some()).count()
@@ -24,12 +16,11 @@ async fn one_fetch_serves_all_devices_with_a_message_for_each() {
     let world = World::new();
     let (alice, user) = (world.device("alice", 1), User::new(&world, "bob"));
     let bobs = [user.device(1).await, user.device(2).await, user.device(3).await];
-    let fan_out = send(&alice, "bob").await;
-    assert_eq!(fetches(&world), 1);
-    assert_eq!(fan_out.devices.len(), 3);
-    for (bob, sent) in bobs.iter().zip(fan_out.devices) {
-        assert_eq!(sent.one_time_prekey_status, Some(OneTimePreKeyStatus::Issued));
-        let outgoing = sent.outcome.unwrap();
+    let sent = first_messages(&alice, "bob").await.unwrap();
+    assert_eq!((fetches(&world), sent.len()), (1, 3));
+    for (bob, (_, outgoing)) in bobs.iter().zip(sent) {
+        let outgoing = outgoing.unwrap();
+        assert!(outgoing.session.one_time_prekey.is_some());
         assert_eq!(open(bob, &outgoing).id, outgoing.session.id);
         for other in bobs.iter().filter(|other| other.address() != bob.address()) {
             let failure = receive_error(other, &outgoing.message).failure();
@@ -55,38 +46,15 @@ async fn every_device_has_its_own_outcome() {
         reply.bundles[2].signed_prekey.as_mut().unwrap().signature = ByteString(vec![0; 64]);
         reply.bundles.remove(3);
     }));
-    let fan_out = send(&alice, "bob").await;
-    let outcomes = fan_out.devices.iter().map(|sent| match &sent.outcome {
-        Ok(outgoing) if outgoing.session.one_time_prekey.is_some() => "sent",
-        Ok(_) => "sent without a one-time prekey",
-        Err(SendError::NoBundle) => "hidden",
-        Err(SendError::Bundle(BundleRefused::Invalid(_))) => "refused",
-        Err(error) => panic!("{error}"),
+    let fetched = fetch(&alice, "bob").await.unwrap();
+    let outcomes = fetched.bundles.iter().map(|it| match (&it.bundle, it.one_time_prekey_status) {
+        (Ok(_), OneTimePreKeyStatus::Issued) => "whole",
+        (Ok(_), OneTimePreKeyStatus::Exhausted) => "exhausted",
+        (Err(BundleRefused::Invalid(_)), _) => "refused",
+        other => panic!("{other:?}"),
     });
-    let expected =
-        ["sent", "sent without a one-time prekey", "refused", "hidden", "sent", "refused"];
-    assert_eq!(outcomes.collect::<Vec<_>>(), expected);
-    let exhausted = fan_out.devices[1].one_time_prekey_status;
-    assert_eq!(exhausted, Some(OneTimePreKeyStatus::Exhausted));
-}
-
-#[tokio::test]
-async fn a_message_to_the_own_user_goes_to_the_other_devices_and_uses_no_own_key() {
-    let world = World::new();
-    let user = User::new(&world, "bob");
-    let one = user.device(1).await;
-    one.refresh_device_list(one.user()).await.unwrap();
-    let fan_out = send(&one, "bob").await;
-    assert!(fan_out.devices.is_empty() && fan_out.idempotency_key.is_none());
-    assert_eq!(fetches(&world), 0, "there is no other device");
-
-    let two = user.device(2).await;
-    one.refresh_device_list(one.user()).await.unwrap();
-    let own = world.server.pool("bob", 1);
-    let mut fan_out = send(&one, "bob").await;
-    assert_eq!(fan_out.devices.len(), 1);
-    open(&two, &fan_out.devices.remove(0).outcome.unwrap());
-    assert_eq!(world.server.pool("bob", 1), own);
+    assert_eq!(Vec::from_iter(outcomes), ["whole", "exhausted", "refused", "whole", "refused"]);
+    assert_eq!(fetched.hidden, [DeviceId(4)]);
 }
 
 #[tokio::test]
@@ -149,7 +117,7 @@ async fn a_retry_keeps_the_keys_of_devices_that_are_left_and_reports_the_others(
     world.server.remove("bob", 1);
     world.server.remove("bob", 3);
     world.published("bob", 4).await;
-    let error = alice.send_to_all(&bob, b"hello", b"", &all).await.unwrap_err();
+    let error = alice.fetch(&bob, &all).await.unwrap_err();
     assert!(matches!(error, FetchError::DevicesRemoved) && !error.is_retryable(), "{error}");
 }
 

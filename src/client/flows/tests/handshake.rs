@@ -4,13 +4,13 @@ use std::sync::mpsc;
 
 use futures_util::FutureExt as _;
 use oncekey_types::SignedPreKeyId;
-use oncekey_x3dh::Failure;
+use oncekey_x3dh::{Failure, Suite, keys::SignedPreKeyPair, ratchet::Ratchet};
 use tokio::{runtime, task::spawn_blocking};
 
 use super::*;
 use crate::{
     flows::InitiateError,
-    keystore::{KeysErased, Peer, SessionId},
+    keystore::{Peer, SessionId},
 };
 
 #[tokio::test]
@@ -18,7 +18,7 @@ async fn two_devices_agree_on_a_session_and_the_payload_arrives_once() {
     let (_, alice, bob) = alice_and_bob().await;
     let outgoing = first_message(&alice, "bob").await;
     let session = open(&bob, &outgoing);
-    let (ours, theirs) = (session.keys().unwrap(), outgoing.session.keys().unwrap());
+    let (ours, theirs) = (session.keys.as_ref().unwrap(), outgoing.session.keys.as_ref().unwrap());
     assert_eq!(ours.root().as_bytes(), theirs.root().as_bytes());
     assert_eq!(ours.chain().as_bytes(), theirs.chain().as_bytes());
     assert_eq!(session.id, outgoing.session.id);
@@ -27,6 +27,24 @@ async fn two_devices_agree_on_a_session_and_the_payload_arrives_once() {
     assert_eq!(session.one_time_prekey, outgoing.session.one_time_prekey);
     assert_eq!(open_again(&bob, &outgoing).id, session.id);
     assert_eq!(bob.failures()[&Failure::Replay], 1);
+}
+
+#[tokio::test]
+async fn a_double_ratchet_starts_from_the_stored_keys_as_the_documentation_says() {
+    let (world, alice, bob) = alice_and_bob().await;
+    open(&bob, &first_message(&alice, "bob").await);
+    let [(ours, our_pair), (theirs, their_pair)] = [&alice, &bob].map(|device| {
+        let keys = device.sessions_to_continue().unwrap().remove(0).keys.unwrap();
+        let secret = keys.chain().as_bytes();
+        let pair = SignedPreKeyPair::from_secret(SignedPreKeyId(1), Suite::Pqxdh, secret);
+        (keys, pair)
+    });
+    let (now, rng) = (world.clock.now().to_seconds(), &mut os_random());
+    let mut alice = Ratchet::initiator(&ours, our_pair.public(), rng).unwrap();
+    let message = alice.encrypt(b"one", rng);
+    let (mut bob, text) = Ratchet::responder(&theirs, &their_pair, &message, now, rng).unwrap();
+    assert_eq!(*text, b"one");
+    assert_eq!(*alice.decrypt(&bob.encrypt(b"two", rng), now, rng).unwrap(), b"two");
 }
 
 #[test]
@@ -158,12 +176,12 @@ async fn keys_are_erased_once_and_the_session_stays() {
     }
     assert!(!alice.erase_keys(SessionId([1; 32])).unwrap());
     // A replay is still recognized, and the message can be sent again.
-    assert_eq!(open_again(&bob, &outgoing).keys().err(), Some(KeysErased));
+    assert!(open_again(&bob, &outgoing).keys.is_none());
     drop(alice);
     let alice = world.reopen(folder.path());
     assert_eq!(alice.first_message(id).unwrap(), Some(outgoing.message));
     let session = alice.session(id).unwrap().unwrap();
-    assert_eq!(session.keys().err(), Some(KeysErased), "after a restart");
+    assert!(session.keys.is_none(), "after a restart");
     assert_eq!(session.peer, outgoing.session.peer);
     assert_eq!(alice.sessions_to_continue().unwrap().len(), 0);
 }

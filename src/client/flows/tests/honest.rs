@@ -222,13 +222,12 @@ impl History {
 
     /// Returns the number of sessions that the sender has verified. Open questions and presets may refuse any.
     async fn write(&self, sender: &TestClient, to: usize) -> usize {
-        let (user, all) = (user_id(NAMES[to]), FetchOptions::default());
-        let sent = sender.send_to_all(&user, b"hello", b"ad", &all).await;
+        let sent = first_messages(sender, NAMES[to]).await;
         let mut verified = 0;
-        for sent in sent.into_iter().flat_map(|sent| sent.devices) {
-            let Ok(outgoing) = sent.outcome else { continue };
+        for (device, outgoing) in sent.into_iter().flatten() {
+            let Ok(outgoing) = outgoing else { continue };
             verified += usize::from(outgoing.session.peer.verified().is_some());
-            let receiver = self.users[to].iter().find(|it| it.address().device() == sent.device);
+            let receiver = self.users[to].iter().find(|it| it.address().device() == device);
             let _ = receiver.unwrap().receive(&outgoing.message, b"ad").await;
         }
         verified

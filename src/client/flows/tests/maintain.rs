@@ -47,17 +47,16 @@ async fn a_server_that_wants_more_keys_gets_them_and_no_more_than_a_pool() {
 async fn the_signed_prekey_is_replaced_on_the_seventh_day() {
     let world = World::new();
     let bob = device(&world);
-    assert!(bob.rotate_if_due().await.unwrap().is_none(), "not registered");
+    assert!(bob.maintain().await.unwrap().is_none(), "not registered");
     bob.publish(15).await.unwrap();
     world.clock.pass_hours(7 * 24 - 1);
-    assert!(bob.rotate_if_due().await.unwrap().is_none());
     let done = bob.maintain().await.unwrap().unwrap();
     assert_eq!((done.rotated, done.next_run_after.as_secs()), (None, 3600));
     world.clock.pass_hours(1);
     assert_eq!(bob.maintain().await.unwrap().unwrap().rotated.unwrap().0, 2);
     assert!(bob.maintain().await.unwrap().unwrap().rotated.is_none());
     world.clock.pass_days(7);
-    assert_eq!(bob.rotate_if_due().await.unwrap().unwrap().signed_prekey, Some(SignedPreKeyId(3)));
+    assert_eq!(bob.maintain().await.unwrap().unwrap().rotated, Some(SignedPreKeyId(3)));
 }
 
 #[tokio::test]

@@ -27,8 +27,8 @@ use std::{
     },
 };
 
-use oncekey_types::{TimestampMs, UserId};
-use oncekey_x3dh::{device_list::ListedDevice, keys::AccountKeyPair};
+use oncekey_types::{DeviceId, TimestampMs, UserId};
+use oncekey_x3dh::{Address, device_list::ListedDevice, keys::AccountKeyPair};
 use tempfile::TempDir;
 
 use super::{
@@ -180,6 +180,17 @@ async fn refusal<T: Transport>(client: &Client<T>, user: &str) -> BundleRefused 
 async fn first_message<T: Transport>(alice: &Client<T>, user: &str) -> Outgoing {
     let bundle = fetch(alice, user).await.unwrap().bundles.remove(0).bundle.unwrap();
     alice.initiate(bundle, b"hello", b"ad").unwrap()
+}
+
+/// A first message for each other device of `user`, or why its bundle is refused.
+async fn first_messages(
+    alice: &TestClient,
+    user: &str,
+) -> Result<Vec<(DeviceId, Result<Outgoing, BundleRefused>)>, FetchError> {
+    let bundles = fetch(alice, user).await?.bundles.into_iter();
+    let others = bundles.filter(|it| Address::new(&user_id(user), it.device) != *alice.address());
+    let initiate = |bundle| alice.initiate(bundle, b"hello", b"ad").unwrap();
+    Ok(others.map(|it| (it.device, it.bundle.map(initiate))).collect())
 }
 
 /// Opens a message for the first time.

@@ -6,11 +6,12 @@ use tokio::time::{Instant, sleep};
 
 use super::*;
 use crate::{
-    Preset, UserFetched,
+    Preset,
     fake_server::{
         Region::{self, Asia, Eu, Us},
         Regions, shown,
     },
+    flows::UserFetched,
     transport::http::HttpTransport,
 };
 

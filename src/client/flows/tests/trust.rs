@@ -142,7 +142,7 @@ async fn a_list_that_contradicts_the_pinned_one_is_refused_and_reported() {
     let first = world.server.list("bob");
     bob.device(2).await;
     fetch(&alice, "bob").await.unwrap();
-    let pinned = alice.pinned_device_list(&user_id("bob")).unwrap().unwrap();
+    let pinned = alice.store.pinned_device_list(&user_id("bob")).unwrap().unwrap();
 
     world.server.show_list(first.clone());
     assert!(fetch(&alice, "bob").await.is_err());
@@ -160,7 +160,7 @@ async fn a_list_that_contradicts_the_pinned_one_is_refused_and_reported() {
     world.server.show_list(Some(third.unwrap().unwrap().to_wire()));
     assert!(fetch(&alice, "bob").await.is_err());
     assert_eq!(contradiction(&alice), Contradiction::Forked { offered: Seq(3) });
-    assert_eq!(alice.pinned_device_list(&user_id("bob")).unwrap(), Some(pinned));
+    assert_eq!(alice.store.pinned_device_list(&user_id("bob")).unwrap(), Some(pinned));
 }
 
 #[tokio::test]
@@ -300,9 +300,8 @@ async fn sessions_with_a_device_end_when_it_is_removed_or_rejected() {
     let (phone, _laptop) = (bob.device(1).await, bob.device(2).await);
     fetch(&alice, "bob").await.unwrap();
     bob.device(3).await;
-    let sent = alice.send_to_all(phone.user(), b"hello", b"ad", &FetchOptions::default()).await;
-    let sent = sent.unwrap().devices.into_iter();
-    let ids: Vec<_> = sent.map(|to| to.outcome.unwrap().session.id).collect();
+    let sent = first_messages(&alice, "bob").await.unwrap().into_iter();
+    let ids: Vec<_> = sent.map(|(_, outgoing)| outgoing.unwrap().session.id).collect();
     let late = fetch(&alice, "bob").await.unwrap().bundles.split_off(1);
     alice.answer(&only_question(&alice), TrustDecision::Reject).unwrap();
     phone.remove_device(DeviceId(2)).await.unwrap();
@@ -317,7 +316,7 @@ async fn sessions_with_a_device_end_when_it_is_removed_or_rejected() {
     assert_eq!(ids.iter().map(state).collect::<Vec<_>>(), [live, ended, ended]);
     for device in late {
         let error = alice.initiate(device.bundle.unwrap(), b"hello", b"ad").unwrap_err();
-        assert!(matches!(error, crate::InitiateError::IdentityChanged), "{error}");
+        assert!(matches!(error, crate::flows::InitiateError::IdentityChanged), "{error}");
     }
 }
 

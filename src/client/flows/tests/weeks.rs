@@ -148,10 +148,9 @@ impl Weeks {
         let payload = format!("from {sender}");
         let (bob, options) = (user_id("bob"), FetchOptions::default());
         let alice = &self.senders[sender];
-        let fan_out = alice.send_to_all(&bob, payload.as_bytes(), b"ad", &options).await.unwrap();
-        for outcome in fan_out.devices {
-            let to = outcome.device.0 as usize - 1;
-            match outcome.outcome {
+        for fetched in alice.fetch(&bob, &options).await.unwrap().bundles {
+            let to = fetched.device.0 as usize - 1;
+            match fetched.bundle.map(|it| alice.initiate(it, payload.as_bytes(), b"ad").unwrap()) {
                 Ok(outgoing) => self.sent.push(Sent { to, outgoing, opened: false }),
                 // Away for longer than its signed prekey is valid.
                 Err(refused) => prop_assert!(refused.to_string().contains("expired"), "{refused}"),
@@ -216,7 +215,7 @@ impl Weeks {
                 prop_assert!(!sent.opened, "opened twice");
                 prop_assert!(payload.as_bytes().starts_with(b"from "));
                 prop_assert_eq!(session.id, ours.id);
-                let (keys, ours) = (session.keys().unwrap(), ours.keys().unwrap());
+                let (keys, ours) = (session.keys.as_ref().unwrap(), ours.keys.as_ref().unwrap());
                 prop_assert_eq!(keys.root().as_bytes(), ours.root().as_bytes());
                 prop_assert_eq!(keys.chain().as_bytes(), ours.chain().as_bytes());
                 sent.opened = true;

@@ -18,7 +18,8 @@ use tokio::time::{Instant, timeout_at};
 #[cfg(feature = "tls")]
 use super::Tls;
 use super::{
-    Config, Connector, Dial, Endpoint, Measurements,
+    Config, Dial, Endpoint, Measurements,
+    connect::Connector,
     epochs::Epochs,
     nameless::NamelessPools,
     nodes::Nodes,

@@ -16,10 +16,10 @@
 
 mod client;
 mod config;
-mod connect;
+pub(crate) mod connect;
 mod endpoint;
 mod epochs;
-mod events;
+pub(crate) mod events;
 mod nameless;
 mod nodes;
 mod pool;
@@ -29,10 +29,11 @@ mod tls;
 
 pub use client::HttpTransport;
 pub use config::{Config, ConfigError};
-pub use connect::{Connector, Dial, Dialing, NodeConnection};
+pub use connect::{Dial, Dialing, NodeConnection};
 pub use endpoint::{Endpoint, EndpointError};
-pub use events::EventStream;
 pub use nodes::Measurements;
+pub use oncekey_types::CallerId;
+pub use oncekey_x3dh::keys::OperatorPublic;
 pub use retry::Backoff;
 #[cfg(feature = "tls")]
 pub use tls::{Tls, TlsError};

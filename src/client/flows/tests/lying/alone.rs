@@ -233,7 +233,7 @@ async fn false_keys_from_the_only_node_that_answers_are_unverified_and_asked_abo
     three.nodes[1..].iter().for_each(|node| node.server.lie(refuses(Code::Overloaded)));
     let session = first_message(&alice, "bob").await.session;
     assert_eq!(session.peer.verified(), None);
-    assert_eq!(alice.pinned_device_list(&user_id("bob")).unwrap(), None);
+    assert_eq!(alice.store.pinned_device_list(&user_id("bob")).unwrap(), None);
 
     three.nodes[1..].iter().for_each(|node| node.server.be_honest());
     assert!(first_message(&alice, "bob").await.session.peer.verified().is_some());
@@ -283,7 +283,7 @@ async fn a_node_that_answers_twice_is_not_two_nodes() {
     three.nodes[1].server.lie(refuses(Code::Overloaded));
     let alice = three.device("alice");
     alice.refresh_device_list(bob.user()).await.unwrap();
-    assert_eq!(alice.pinned_device_list(bob.user()).unwrap(), None);
+    assert_eq!(alice.store.pinned_device_list(bob.user()).unwrap(), None);
 }
 
 /// The node answers as it did before Bob removed his laptop.

@@ -8,7 +8,7 @@ use oncekey_x3dh::{
 };
 
 use super::*;
-use crate::flows::{InitiateError, SendError, WriteError};
+use crate::flows::{InitiateError, WriteError};
 
 #[tokio::test]
 async fn a_truncated_reply_is_no_reply_and_a_retry_gets_the_same_keys() {
@@ -48,12 +48,6 @@ async fn a_bundle_left_out_is_told_when_the_list_is_signed_and_not_noticed_when_
         // Without a list nothing says that there is a second device.
         let expected = if signed { vec![DeviceId(2)] } else { Vec::new() };
         assert_eq!(fetched.hidden, expected);
-        let options = FetchOptions::default();
-        let sent = alice.send_to_all(&user_id("bob"), b"hello", b"", &options).await.unwrap();
-        let left_out = sent.devices.iter().filter(|device| {
-            matches!((device.device, &device.outcome), (DeviceId(2), Err(SendError::NoBundle)))
-        });
-        assert_eq!(left_out.count(), usize::from(signed));
     }
 }
 

@@ -5,7 +5,7 @@ use oncekey_types::Seq;
 
 use super::*;
 use crate::{
-    Unconfirmed,
+    check::Unconfirmed,
     protocol::{DeviceListRefused::AccountChanged, LogContradiction},
 };
 

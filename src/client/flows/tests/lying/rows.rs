@@ -26,7 +26,7 @@ async fn a_passive_eavesdropper_sees_no_secret_go_by() {
     let (alice, bob) = (world.device("alice", 1), world.published("bob", 1).await);
     let outgoing = first_message(&alice, "bob").await;
     seen.lock().push(outgoing.message.clone());
-    let keys = outgoing.session.keys().unwrap();
+    let keys = outgoing.session.keys.as_ref().unwrap();
     let holds = |needle: &[u8]| {
         let text = serde_json::to_string(&ByteString(needle.to_vec())).unwrap();
         let text = text.trim_matches('"').as_bytes();
@@ -140,7 +140,7 @@ async fn the_same_opk_to_two_alices_gives_two_sks_and_bob_accepts_the_first_and_
     let second = first_message(&carol, "bob").await;
     // Neither Alice nor Carol can know: each sees a key that Bob has signed.
     assert_eq!(first.session.one_time_prekey, second.session.one_time_prekey);
-    let root = |session: &Session| *session.keys().unwrap().root().as_bytes();
+    let root = |session: &Session| *session.keys.as_ref().unwrap().root().as_bytes();
     assert_ne!(root(&first.session), root(&second.session));
 
     open(&bob, &first);

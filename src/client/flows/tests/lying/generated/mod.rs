@@ -256,7 +256,7 @@ impl Run<'_> {
 
     /// What holds at all times.
     async fn check_key_store(&mut self) {
-        let Some(list) = self.alice.pinned_device_list(self.scene.bob.user()).unwrap() else {
+        let Some(list) = self.alice.store.pinned_device_list(self.scene.bob.user()).unwrap() else {
             return;
         };
         let pins = self.alice.export().unwrap().identities;
@@ -288,7 +288,7 @@ impl Run<'_> {
             .any(|(peer, key)| peer == self.scene.bob.address() && self.is_false(key));
         // Bob's own list, or one that the servers have made up for him.
         let has_list = self.case.has_account_key
-            || self.alice.pinned_device_list(self.scene.bob.user()).unwrap().is_some();
+            || self.alice.store.pinned_device_list(self.scene.bob.user()).unwrap().is_some();
         if is_pinned || (has_list && self.has_false_session()) {
             self.require("the truth raises a question", !questions(&self.alice).is_empty());
         }

@@ -1,0 +1,106 @@
+//! A folder that devices share in place of a mailbox server. It has a file for each envelope, such as `bob/2/NAME`.
+//!
+//! An envelope leaves the outbox only when its file is on disk, and the file is deleted only when the recipient's key
+//! store has it. So a crash can repeat an envelope, which does no harm, but cannot lose it.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read as _},
+    path::{Path, PathBuf},
+    time::UNIX_EPOCH,
+};
+
+use anyhow::{Context, Result};
+use oncekey_cli::output::{self, warn};
+use oncekey_client::{Address, Envelope, Messenger, Received};
+use sha2::{Digest as _, Sha256};
+
+use super::text::hex;
+
+/// More than any envelope has. A longer file is cut off, and so refused as damaged.
+const FILE_MAX_BYTES: u64 = 1024 * 1024;
+
+pub(super) struct Mailbox<'a>(pub(super) &'a Path);
+
+impl Mailbox<'_> {
+    /// Gives the messenger every envelope that waits for it, the oldest first.
+    pub(super) async fn collect(&self, chat: &Messenger) -> Result<()> {
+        let folder = self.folder(chat.address());
+        for file in waiting(&folder).with_context(|| format!("cannot list {}", folder.display()))? {
+            let mut envelope = Vec::new();
+            File::open(&file)
+                .and_then(|opened| opened.take(FILE_MAX_BYTES).read_to_end(&mut envelope))
+                .with_context(|| format!("cannot read {}", file.display()))?;
+            match chat.receive(&envelope).await? {
+                Received::Held(reason) => warn(format_args!("a message is held back: {reason}")),
+                Received::AskedAgain => warn("a message cannot be read; its sender is asked again"),
+                // The inbox reports what is refused.
+                Received::Read | Received::Duplicate | Received::Refused(_) => {}
+            }
+            fs::remove_file(&file).with_context(|| format!("cannot delete {}", file.display()))?;
+        }
+        Ok(())
+    }
+
+    /// Empties the messenger's outbox.
+    pub(super) async fn post(&self, chat: &Messenger) -> Result<()> {
+        for envelope in chat.outbox().await? {
+            self.put(&envelope).with_context(|| {
+                format!("messages wait for the next command to put them into {}", self.0.display())
+            })?;
+            chat.sent(&envelope).await?;
+        }
+        Ok(())
+    }
+
+    fn put(&self, envelope: &Envelope) -> Result<()> {
+        let folder = self.folder(&envelope.to);
+        fs::create_dir_all(&folder)?;
+        let name = format!("{}-{:08x}", UNIX_EPOCH.elapsed()?.as_nanos(), rand::random::<u32>());
+        // The recipient skips hidden files, and so never reads half an envelope.
+        let hidden = folder.join(format!(".{name}"));
+        output::file(&hidden, 0o644, &envelope.bytes)?;
+        fs::rename(hidden, folder.join(name))?;
+        // The folders of the user and the device may be new, too.
+        Ok(folder.ancestors().take(3).try_for_each(|it| File::open(it)?.sync_all())?)
+    }
+
+    /// Other people choose the names, so one that a file system could misread is replaced by its hash.
+    fn folder(&self, address: &Address) -> PathBuf {
+        let is_plain = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+        let user = match address.user() {
+            name if name.iter().all(is_plain) => String::from_utf8_lossy(name).into_owned(),
+            name => format!("={}", hex(&Sha256::digest(name))),
+        };
+        self.0.join(user).join(address.device().to_string())
+    }
+}
+
+fn waiting(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    if folder.try_exists()? {
+        for entry in fs::read_dir(folder)? {
+            let entry = entry?;
+            let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+            files.extend((entry.file_type()?.is_file() && !is_hidden).then(|| entry.path()));
+        }
+    }
+    files.sort_unstable();
+    Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_name_leads_out_of_the_mailbox_or_into_the_folder_of_another() {
+        let folder = |address: &str| Mailbox(Path::new("mail")).folder(&address.parse().unwrap());
+        assert_eq!(folder("bob/2"), Path::new("mail/bob/2"));
+        for address in ["../bob/2", "/etc/2", "Bob/2", "bob/2/2"] {
+            let folder = folder(address);
+            assert!(folder.to_string_lossy().starts_with("mail/="), "{folder:?}");
+            assert_eq!(folder.components().count(), 3);
+        }
+    }
+}

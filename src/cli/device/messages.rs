@@ -1,0 +1,106 @@
+//! Sends and shows texts, and lists the sessions in which they travel.
+
+use std::io::{self, Read as _};
+
+use anyhow::{Context, Result, ensure};
+use oncekey_cli::{output::warn, progress::busy};
+use oncekey_client::{Item, LeftOut, Messenger, Question, Reason};
+use oncekey_types::ByteString;
+use serde_json::{Value, json};
+
+use super::{
+    args::Send,
+    text::{Output, age, hex},
+};
+use crate::{
+    backup,
+    exit::{Questioned, TextWaits},
+};
+
+/// More than a text may have, so that the library refuses a longer one and names the limit.
+const INPUT_MAX_BYTES: u64 = 1024 * 1024;
+
+pub(super) async fn send(chat: &Messenger, send: &Send, output: Output) -> Result<()> {
+    let mut text = send.text.clone().unwrap_or_default().into_bytes();
+    if send.text.is_none() {
+        io::stdin().take(INPUT_MAX_BYTES).read_to_end(&mut text).context("standard input")?;
+    }
+    let id = send.id.clone().unwrap_or_else(|| hex(&rand::random::<[u8; 8]>()));
+    let left_out = busy("sending", chat.send(&id, &[&send.user], text)).await?;
+    left_out.iter().for_each(|it| warn(format_args!("not sent to {it}")));
+    let json = json!({ "id": id, "left_out": Value::from_iter(left_out.iter().map(describe)) });
+    output.show(format_args!("message {id}"), &json)?;
+    ensure!(left_out.iter().all(|it| it.reason != Reason::Question), Questioned("the message"));
+    ensure!(!left_out.iter().any(|it| it.reason.is_final()), "some will never get the message");
+    ensure!(left_out.is_empty(), TextWaits);
+    Ok(())
+}
+
+pub(super) async fn inbox(chat: &Messenger, output: Output) -> Result<()> {
+    let items = chat.inbox().await?;
+    let (items, rows): (Vec<_>, Vec<_>) =
+        items.iter().filter_map(|item| Some((item, row(item)?))).unzip();
+    output.list("messages", rows.into_iter())?;
+    for item in &items {
+        chat.done(item).await?;
+    }
+    ensure!(!chat.questions().await?.iter().any(Question::needs_answer), Questioned("a contact"));
+    let is_lost = items.iter().any(|item| !matches!(item, Item::Message(_)));
+    ensure!(!is_lost, "some messages were not read or not delivered");
+    Ok(())
+}
+
+/// None for a question. It stays open for `oncekey device trust`, where a new device can still be rejected.
+fn row(item: &Item) -> Option<(String, Value)> {
+    let json = match item {
+        Item::Message(it) => json!({
+            "kind": "message",
+            "id": it.id,
+            "from": it.from,
+            "device": it.device,
+            "to": it.to,
+            "sent_ms": it.sent_at,
+            "text": ByteString::from(it.text.clone()),
+        }),
+        Item::Unreadable(it) => json!({
+            "kind": "unreadable",
+            "from": it.from.as_ref().map(ToString::to_string),
+            "why": it.reason.to_string(),
+        }),
+        Item::Undelivered(it) => {
+            json!({ "kind": "undelivered", "id": it.id, "to": describe(&it.to) })
+        }
+        Item::Question(_) => return None,
+    };
+    Some((item.to_string(), json))
+}
+
+fn describe(LeftOut { user, device, reason }: &LeftOut) -> Value {
+    json!({ "user": user, "device": device, "why": reason.to_string(), "final": reason.is_final() })
+}
+
+pub(super) async fn sessions(chat: &Messenger, output: Output) -> Result<()> {
+    let rows = chat.sessions().await?.into_iter().map(|it| {
+        let (id, peer) = (hex(&it.id[..8]), it.peer.to_string());
+        let state = match (it.is_current, it.is_answered) {
+            (true, true) => "in use",
+            (true, false) => "not answered yet",
+            (false, _) => "only for late messages",
+        };
+        let age = age(backup::now().since(it.began).as_secs());
+        let json = json!({
+            "id": id,
+            "peer": peer,
+            "began_ms": it.began,
+            "current": it.is_current,
+            "answered": it.is_answered,
+        });
+        (format!("{id} with {}, {age} old, {state}", peer.escape_debug()), json)
+    });
+    output.list("sessions", rows)
+}
+
+pub(super) async fn end_sessions(chat: &Messenger, user: &str, output: Output) -> Result<()> {
+    let ended = chat.end_sessions(user).await?;
+    output.show(format_args!("sessions ended: {ended}"), &json!({ "ended": ended }))
+}

@@ -1,0 +1,55 @@
+//! `oncekey device status`: what the servers have of this device. It changes nothing.
+
+use anyhow::Result;
+use oncekey_api::Code;
+use oncekey_cli::progress::busy;
+use oncekey_client::handshake::error::WriteError;
+use serde_json::json;
+
+use super::{
+    home::Home,
+    text::{Output, age},
+};
+use crate::backup::now;
+
+pub(super) async fn run(home: &Home<'_>, output: Output) -> Result<()> {
+    let client = home.client()?;
+    let address = client.address();
+    let mut json = json!({ "user": client.user(), "device": address.device(), "registered": null });
+    let report = match busy("asking a node", client.status()).await {
+        Err(WriteError::Call(error))
+            if error
+                .refusal()
+                .is_some_and(|it| matches!(it.code, Code::UnknownUser | Code::UnknownDevice)) =>
+        {
+            return output
+                .show(format!("{address} is not registered: `oncekey device sync`"), &json);
+        }
+        report => report?,
+    };
+    let (server, kem) = (&report.server, report.kem_pool.map_or(0, |pool| pool.count));
+    let age_s = server.signed_prekey_age_ms / 1000;
+    let mut lines = vec![
+        format!(
+            "{address} has {} one-time prekeys and {kem} one-time KEM prekeys",
+            server.pool.count
+        ),
+        format!("its signed prekey is {} old", age(age_s)),
+    ];
+    if report.missing_secrets > 0 {
+        lines
+            .push("some have no secret here: this home is an old copy, or not the only one".into());
+    }
+    if let Some(start_over) = server.start_over {
+        let wait = age(start_over.at.since(now()).as_secs());
+        lines.push(format!("device {} can replace the account key in {wait}", start_over.device));
+    }
+    json["registered"] = json!({
+        "one_time_prekeys": server.pool.count,
+        "one_time_kem_prekeys": kem,
+        "signed_prekey_age_s": age_s,
+        "missing_secrets": report.missing_secrets,
+        "start_over": server.start_over,
+    });
+    output.show(lines.join("\n"), &json)
+}

@@ -1,0 +1,52 @@
+//! The handshake alone: Alice and Bob agree on the keys from which a Double Ratchet of their own starts.
+//!
+//! With `oncekey dev --open` in another terminal:
+//!
+//! ```text
+//! cargo run -p oncekey-client --example handshake -- 127.0.0.1:8701 127.0.0.1:8702 127.0.0.1:8703
+//! ```
+#![expect(clippy::print_stdout, reason = "an example talks to its reader")]
+
+use std::{env, error::Error, time::UNIX_EPOCH};
+
+use oncekey_client::{
+    handshake::{Client, FetchOptions, NewDevice, Received, SqliteKeyStore},
+    http::{Config, HttpTransport},
+};
+use x25519_dalek::{PublicKey, StaticSecret};
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let (alice, bob) = (published("alice").await?, published("bob").await?);
+
+    for device in alice.fetch(bob.user(), &FetchOptions::default()).await?.bundles {
+        let outgoing = alice.initiate(device.bundle?, b"hello, bob", b"")?;
+        let Received::New { payload, session } = bob.receive(&outgoing.message, b"").await? else {
+            return Err("the message was delivered before".into());
+        };
+        // Anybody can claim a name.
+        let sender = session.peer.verified().ok_or("the sender is unverified")?;
+        println!("{sender} writes: {}", String::from_utf8_lossy(payload.as_bytes()));
+
+        for (name, client, session) in [("alice", &alice, outgoing.session), ("bob", &bob, session)]
+        {
+            let keys = session.keys.ok_or("the keys are erased")?;
+            let first_ratchet_key = PublicKey::from(&StaticSecret::from(*keys.chain().as_bytes()));
+            // Here an application starts its ratchet from that pair and `keys.root()`, and stores it.
+            client.erase_keys(session.id)?;
+            println!("{name} starts from {:02x?}", first_ratchet_key.as_bytes());
+        }
+    }
+    Ok(())
+}
+
+/// The first device of a new user. Its keys are only in memory, so each run needs new names.
+async fn published(name: &str) -> Result<Client<HttpTransport>, Box<dyn Error>> {
+    let user = format!("{name}-{}", UNIX_EPOCH.elapsed()?.as_millis());
+    let endpoints = env::args().skip(1).map(|node| node.parse()).collect::<Result<_, _>>()?;
+    let nodes = HttpTransport::new(Config::new(endpoints, user.parse()?)?);
+    let new = NewDevice::new(user.parse()?, 1).with_new_account();
+    let client = Client::create(SqliteKeyStore::in_memory()?, nodes, new)?;
+    client.publish(20).await?;
+    Ok(client)
+}

@@ -1,0 +1,121 @@
+//! The handshake alone, for applications with a ratchet of their own. All others use [`Messenger`](crate::Messenger).
+//!
+//! A device has a [`Client`]. Bob publishes; Alice fetches, gets one bundle for each of Bob's devices, and sends a first
+//! message to each. Then both sides have a [`Session`] with the same keys. `examples/handshake.rs` runs this.
+//!
+//! ```no_run
+//! # use oncekey_client::{Unlock, http::HttpTransport};
+//! # async fn story(nodes: HttpTransport, unlock: Unlock) -> Result<(), Box<dyn std::error::Error>> {
+//! use oncekey_client::handshake::{Client, FetchOptions, NewDevice, Received, SqliteKeyStore};
+//!
+//! // Once for each device. Later: `Client::open`.
+//! let new = NewDevice::new("alice".parse()?, 1).with_new_account();
+//! let alice = Client::create(SqliteKeyStore::open("alice", &unlock)?, nodes.clone(), new)?;
+//! let new = NewDevice::new("bob".parse()?, 1).with_new_account();
+//! let bob = Client::create(SqliteKeyStore::open("bob", &unlock)?, nodes, new)?;
+//! alice.publish(100).await?;
+//! bob.publish(100).await?;
+//!
+//! for device in alice.fetch(bob.user(), &FetchOptions::default()).await?.bundles {
+//!     let outgoing = alice.initiate(device.bundle?, b"hello", b"")?;
+//!     if let Received::New { payload, session } = bob.receive(&outgoing.message, b"").await? {
+//!         // Anybody can claim to be alice: show a name only when it is verified.
+//!         assert_eq!(session.peer.verified(), Some(alice.address()));
+//!         assert_eq!((payload.as_bytes(), session.id), (&b"hello"[..], outgoing.session.id));
+//!     }
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Starting your Double Ratchet
+//!
+//! In the terms of Signal's specification, both sides take from [`Session::keys`]:
+//!
+//! * [`root`](SessionKeys::root) as `SK`, and the bytes of [`Session::id`] as `AD`, which cover both identities;
+//! * [`chain`](SessionKeys::chain) as the X25519 secret of Bob's first ratchet key pair, and for nothing else.
+//!
+//! The [initiator](Role) calls `RatchetInitAlice` with the public half of that pair, and the responder calls
+//! `RatchetInitBob` with the pair. Signal uses the signed prekey there, but its secret serves all sessions and never
+//! leaves the key store. The difference is that whoever steals these keys can also read Alice's first chain; from Bob's
+//! first reply on there is none.
+//!
+//! Store the ratchet, then [erase the keys](Client::erase_keys), and only then encrypt. After a start,
+//! [`sessions_to_continue`](Client::sessions_to_continue) has those that a crash has interrupted.
+//!
+//! # What is left to you
+//!
+//! * Send the [first message](Client::first_message) again until the peer answers. It is delivered at most once, and its
+//!   payload is not stored: a crash right after [`receive`](Client::receive) loses it.
+//! * Call [`maintain`](Client::maintain) regularly, or [run](Client::run_maintenance) it in a task.
+//! * Show the [pending changes of trust](Client::pending_trust_changes). Whatever contradicts a key that the key store
+//!   has pinned takes no effect before the [answer](Client::answer).
+//! * [Refresh](Client::refresh_device_list) the device lists of your peers, and [read a session](Client::session) before
+//!   you use its ratchet. If it [has ended](Session::is_ended), its device was removed: delete the ratchet.
+//!
+//! Methods that are not `async` block until their transaction is on disk.
+//!
+//! # How a publish works
+//!
+//! 1. `flows/publish/write.rs` first sends again the write that an earlier call has left without an answer, if any.
+//! 2. `protocol/device.rs` generates and signs the missing keys. The write gets the device's next sequence number, by
+//!    which the servers recognize it if it arrives twice.
+//! 3. `keystore/device.rs` stores the write with the new secrets, so the servers never have a key whose secret is lost.
+//! 4. `flows/ask.rs` sends it until two nodes acknowledge it, because one could acknowledge it and drop it. If the
+//!    outcome is unknown, the write stays stored for step 1.
+//!
+//! # How a fetch works
+//!
+//! 1. `flows/sessions/fetch.rs` chooses an idempotency key, and `transport/http/client.rs` sends the same bytes to one
+//!    node after the other until one answers. The key makes them all hand out the same one-time prekeys.
+//! 2. Meanwhile `flows/contacts/users.rs` asks two nodes for the user's devices and signed device list, unless the pins
+//!    may be enough. So a first contact takes one round trip to the leader.
+//! 3. `keystore/check.rs` runs `check/`, which compares what the nodes have said with the pins and the transparency log.
+//!    It stores the new list, or a question for the user, in the same transaction.
+//! 4. `fetch.rs` verifies the signatures of each bundle, and that its identity key is one of that user's. If a bundle
+//!    is refused, it asks other nodes, under the same idempotency key.
+//!
+//! # How a receive works
+//!
+//! 1. `flows/sessions/receive.rs` loads the prekeys that the message names, looks whether it is a replay, and decrypts
+//!    it. Nothing has changed so far.
+//! 2. `flows/sessions/sender.rs` asks two nodes whether the sender's identity key is registered for the name that it
+//!    claims, with the same check as for a fetch. If no server answers, the session will be [unverified](Peer::Unverified).
+//! 3. `keystore/handshake.rs` remembers the handshake, erases the one-time prekey's secret and stores the session, in
+//!    one transaction. Only then does the application get the plaintext.
+
+pub use oncekey_types::IdempotencyKey;
+pub use oncekey_x3dh::SessionKeys;
+
+pub use crate::{
+    flows::{
+        CheckedBundle, Client, DeviceBundle, FetchOptions, Fetched, MaintenanceResult, NewDevice,
+        Outgoing, Received, UserFetched,
+    },
+    keystore::{Export, Peer, Role, Session, SessionId, SqliteKeyStore},
+};
+
+/// Why the methods of a [`Client`] fail.
+pub mod error {
+    pub use oncekey_api::Code;
+
+    pub use crate::{
+        check::Unconfirmed,
+        flows::{
+            BundleRefused, FetchError, InitiateError, ListError, ReceiveError, SafetyNumberError,
+            WriteError,
+        },
+        keystore::MissingPreKey,
+        protocol::DeviceListRefused,
+        transport::CallError,
+    };
+}
+
+/// The changes of keys that a [`Client`] asks its user about.
+pub mod trust {
+    pub use crate::protocol::{
+        AccountChanged, Change, Contradiction, DevicesChanged, IdentityChanged, ListContradiction,
+        LogContradiction, PinnedDeviceList, StartOver, TrustEvent, TrustEventId, UnconfirmedList,
+        UnlistedDevices,
+    };
+}
