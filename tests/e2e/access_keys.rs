@@ -9,6 +9,7 @@ use oncekey_api::{
     bundle::{Fetch, Fetched},
     device::PutAccessKey,
     path,
+    user::User,
 };
 use oncekey_client::{
     handshake::{Client, error::CallError},
@@ -49,7 +50,7 @@ async fn holders_get_half_of_a_pool_and_a_replaced_key_gets_nothing() -> Result<
     ensure!(distinct.len() == POOL / 2 && flood.len() + 1 == POOL / 2, "they got {flood:?}");
     ensure!(prekey(&each[1], &fetch(BOB, None, "named")?).await?.is_some(), "Alice is starved");
 
-    put(&cluster, &bob, &NEW, 2).await?;
+    put(&forwarding(&cluster, &bob).await?, &bob, &NEW, 2).await?;
     for node in &each {
         expect_invalid(node, &fetch(BOB, Some(OLD), "first")?).await?;
         let retried = prekey(node, &fetch(BOB, Some(NEW), "first")?).await?;
@@ -72,6 +73,40 @@ async fn holders_get_half_of_a_pool_and_a_replaced_key_gets_nothing() -> Result<
     cluster.finish().await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_has_missed_a_replacement_does_not_serve_the_old_key() -> Result<()> {
+    let mut cluster = oncekey_harness::builder().authenticated().start().await?;
+    let key = |version: u8| AccessKey::from_bytes([version; 16]);
+    let bob = publish(&cluster, BOB, &key(1)).await?;
+    let late = follower(&cluster, &bob).await?;
+    let others = cluster.nodes().into_iter().filter(|node| *node != late);
+    let others = nodes(&cluster, &Vec::from_iter(others.map(|it| cluster.endpoint(it))), BOB)?;
+    let at_late = nodes(&cluster, &[cluster.endpoint(late)], "alice")?;
+    // The read races with the replica, which catches up when it resumes. So there are several rounds.
+    for version in 2..7 {
+        let old = read(BOB, key(version - 1))?;
+        wait::until(LIMIT, "the replica to serve the key", async || {
+            let user = at_late.call::<User>(&old).await?.reply;
+            Ok(Seen::when(user.as_of.is_none(), || "no quorum".to_owned()))
+        })
+        .await?;
+        cluster.pause(late)?;
+        put(&others, &bob, &key(version), version.into()).await?;
+        let resume = async {
+            // Meanwhile the other read arrives at the paused node.
+            others.call::<User>(&read(BOB, key(version))?).await?;
+            cluster.resume(late)
+        };
+        let (answer, resumed) = tokio::join!(at_late.call::<User>(&old), resume);
+        resumed?;
+        match answer {
+            Ok(user) => ensure!(user.reply.as_of.is_some(), "a quorum has served a replaced key"),
+            Err(error) => ensure!(is_invalid(&error), "{error}"),
+        }
+    }
+    cluster.finish().await
+}
+
 async fn invalid_keys_get_one_answer_and_write_nothing(
     cluster: &Cluster,
     each: &[HttpTransport],
@@ -89,10 +124,7 @@ async fn invalid_keys_get_one_answer_and_write_nothing(
     let (guess, mut answers) = (AccessKey::from_bytes([0; 16]), BTreeSet::new());
     for node in each {
         for (user, key) in [(BOB, guess), (BOB, OLD), (BOB, CAROLS), ("nobody", NEW)] {
-            let fetch = fetch(user, Some(key), "invalid")?;
-            let read =
-                Call { method: Method::Get, path: path::user(&user.parse()?), ..fetch.clone() };
-            for call in [fetch, Call { body: Vec::new().into(), ..read }] {
+            for call in [fetch(user, Some(key), "invalid")?, read(user, key)?] {
                 answers.insert(expect_invalid(node, &call).await?);
             }
         }
@@ -112,13 +144,23 @@ async fn applied(cluster: &Cluster) -> Result<BTreeSet<u64>> {
 async fn publish(cluster: &Cluster, user: &str, key: &AccessKey) -> Result<Client<HttpTransport>> {
     let client = device(user, nodes(cluster, &cluster.endpoints(), user)?)?;
     client.publish(POOL).await?;
-    put(cluster, &client, key, 1).await?;
+    put(&forwarding(cluster, &client).await?, &client, key, 1).await?;
     Ok(client)
 }
 
-/// Sets the access key through a node that has to forward the write.
+/// A node that does not lead the shard of `owner`.
+async fn follower(cluster: &Cluster, owner: &Client<HttpTransport>) -> Result<NodeId> {
+    let leader = cluster.leader_of(owner.user()).await?;
+    cluster.nodes().into_iter().find(|node| *node != leader).context("one node")
+}
+
+/// A node that has to forward the writes of `owner`.
+async fn forwarding(cluster: &Cluster, owner: &Client<HttpTransport>) -> Result<HttpTransport> {
+    nodes(cluster, &[cluster.endpoint(follower(cluster, owner).await?)], owner.user().as_str())
+}
+
 async fn put(
-    cluster: &Cluster,
+    through: &HttpTransport,
     owner: &Client<HttpTransport>,
     key: &AccessKey,
     version: u64,
@@ -128,10 +170,14 @@ async fn put(
     let (path, body) = (path::access_key(user, DeviceId(1)), serde_json::to_vec(&put)?);
     let credentials = Credentials::Signature(owner.export()?.device.signer(now));
     let call = Call { credentials, ..Call::new(Method::Put, path, body.into(), user) };
-    let leader = cluster.leader_of(user).await?;
-    let other = cluster.nodes().into_iter().find(|node| *node != leader).context("one node")?;
-    nodes(cluster, &[cluster.endpoint(other)], user.as_str())?.call::<()>(&call).await?;
+    through.call::<()>(&call).await?;
     Ok(())
+}
+
+fn read(user: &str, key: AccessKey) -> Result<Call> {
+    let user = UserId::new(user)?;
+    let call = Call::new(Method::Get, path::user(&user), Vec::new().into(), &user);
+    Ok(Call { credentials: Credentials::AccessKey(key), ..call })
 }
 
 /// A fetch with `key`, or by name.
@@ -153,7 +199,10 @@ async fn prekey(node: &HttpTransport, fetch: &Call) -> Result<Option<u32>> {
 /// Returns the text of the refusal.
 async fn expect_invalid(node: &HttpTransport, call: &Call) -> Result<String> {
     let answer = node.call::<Value>(call).await;
-    let problem = answer.as_ref().err().and_then(CallError::refusal);
-    let problem = problem.filter(|problem| problem.code == Code::AccessKeyInvalid);
+    let problem = answer.as_ref().err().filter(|it| is_invalid(it)).and_then(CallError::refusal);
     Ok(format!("{:?}", problem.with_context(|| format!("{} got {answer:?}", call.path))?))
+}
+
+fn is_invalid(error: &CallError) -> bool {
+    error.refusal().is_some_and(|problem| problem.code == Code::AccessKeyInvalid)
 }
