@@ -287,6 +287,25 @@ async fn a_bad_fetch_pops_nothing() {
 }
 
 #[tokio::test]
+async fn a_bad_one_time_kem_prekey_is_refused() {
+    let (node, mut bob) = node_with_bob().await;
+    let [good, ..] = bob.add_largest();
+    let with = |field: &str, value: Value| {
+        good.clone().edit(|body| body["one_time_prekeys"][0][field] = value.clone())
+    };
+    let marked = json!(limits::PREKEY_ID_MAX + 1 + 4);
+    let cases = vec![
+        case("a short key", with("key", base64(&[0; 1567])), "invalid_key"),
+        case("a key that is not canonical", with("key", base64(&[0xff; 1568])), "invalid_key"),
+        case("another key", with("key", base64(&[0; 1568])), "invalid_signature"),
+        case("another id", with("id", json!(5)), "invalid_signature"),
+        case("the id as it is signed", with("id", marked), "limit_exceeded"),
+    ];
+    refuse_all(&node, &bob, cases).await;
+    node.ok(good).await;
+}
+
+#[tokio::test]
 async fn a_bad_multi_user_fetch_pops_nothing() {
     let (node, bob) = node_with_bob().await;
     let fetch = |users: Value| Request::fetch(path::BUNDLES, "key", &json!({"users": users}));
