@@ -35,7 +35,18 @@ pub struct Messenger<T = HttpTransport> {
     pub(in crate::messenger) client: Client<T>,
     /// Held while the own access key is compared with the servers' or replaced.
     pub(super) access_key_lock: tokio::sync::Mutex<()>,
-    _folder_lock: File,
+    _folder_lock: FolderLock,
+}
+
+/// Unlocks the file when it is dropped. Closing it is not enough: a child process that another thread is starting has
+/// the file open for a moment, and the folder would seem in use.
+struct FolderLock(File);
+
+impl Drop for FolderLock {
+    fn drop(&mut self) {
+        // If this fails, closing the file unlocks it.
+        self.0.unlock().ok();
+    }
 }
 
 impl<T: Transport> Messenger<T> {
@@ -97,12 +108,12 @@ impl<T: Transport> Messenger<T> {
             let io = |error: std::io::Error| KeyStoreError::Backend(error.into());
             let lock = File::create(folder.join(LOCK)).map_err(io)?;
             match lock.try_lock() {
-                Ok(()) => Ok(Some((client(store)?, lock))),
+                Ok(()) => Ok(Some((FolderLock(lock), client(store)?))),
                 Err(TryLockError::WouldBlock) => Ok(None),
                 Err(TryLockError::Error(error)) => Err(io(error)),
             }
         });
-        let (client, lock) = opened.await?.ok_or(Error::InUse)?;
+        let (lock, client) = opened.await?.ok_or(Error::InUse)?;
         Ok(Self {
             client: client.with_config(config),
             access_key_lock: tokio::sync::Mutex::default(),
@@ -177,4 +188,19 @@ pub(super) fn users(names: &[impl AsRef<str>]) -> Result<Vec<UserId>, Error> {
     users.sort_unstable();
     users.dedup();
     Ok(users)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_is_free_again_although_a_child_process_has_inherited_its_lock() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let lock = FolderLock(file.reopen().unwrap());
+        lock.0.try_lock().unwrap();
+        let _inherited = lock.0.try_clone().unwrap();
+        drop(lock);
+        file.as_file().try_lock().unwrap();
+    }
 }
