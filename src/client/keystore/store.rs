@@ -19,8 +19,6 @@ pub(super) const FILE_NAME: &str = "keystore.sqlite3";
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between attempts where SQLite does not wait by itself.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
-/// More than the key store has. With the default of 16, one `send` would evict every statement before its next use.
-const CACHED_STATEMENTS: usize = 256;
 
 /// The key store: all keys, sessions and trust decisions of a device, in one SQLite file.
 ///
@@ -70,7 +68,6 @@ impl SqliteKeyStore {
 
     fn with(mut connection: Connection, unlock: Option<&Unlock>) -> Result<Self, KeyStoreError> {
         connection.busy_timeout(BUSY_TIMEOUT)?;
-        connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
         use_write_ahead_log(&connection)?;
         connection.execute_batch(
             "PRAGMA synchronous = FULL;

@@ -57,7 +57,14 @@ impl SqliteKeyStore {
         *self.crash_at.lock() = point;
     }
 
-    /// The queues of a messenger that are not empty, and the texts if any is not erased.
+    /// Whether a text is kept that no device waits for.
+    pub(crate) fn keeps_a_finished_text(&self) -> bool {
+        let sql = "SELECT 1 FROM message WHERE payload_sealed NOT NULL
+             AND number NOT IN (SELECT message FROM delivery WHERE NOT failed)";
+        self.connection.lock().prepare_cached(sql).unwrap().exists([]).unwrap()
+    }
+
+    /// The queues of a messenger that are not empty.
     pub(crate) fn unfinished(&self) -> Vec<&'static str> {
         let mut unfinished = vec![
             "outbox",
@@ -65,7 +72,6 @@ impl SqliteKeyStore {
             "held",
             "delivery WHERE NOT failed",
             "arrival WHERE owed NOT NULL",
-            "message WHERE payload_sealed NOT NULL",
         ];
         let connection = self.connection.lock();
         unfinished.retain(|rows| {

@@ -78,7 +78,7 @@ impl Scene {
         self.settle().await
     }
 
-    /// Lets time pass until the queues are empty and the texts erased. A text may wait 30 days for keys, and then 30
+    /// Lets time pass until the queues are empty. A text may wait 30 days for keys, and then 30
     /// days for its receipt.
     async fn drain(&mut self) {
         let mut pauses = [HOUR, DAY, 3 * DAY, 8 * DAY].into_iter().chain([18 * DAY; 6]);

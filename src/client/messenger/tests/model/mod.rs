@@ -16,7 +16,7 @@ mod steps;
 
 use scene::Scene;
 
-const STEPS: usize = 100;
+const STEPS: usize = 80;
 
 fn run(seed: u64) {
     // The paused clock stands still while the key store works, so a slow machine causes no timeout.

@@ -210,6 +210,7 @@ impl Scene {
 
     /// Checks what a call has asked the servers and has put into the inbox, and notes what the device has learned.
     pub(super) fn observe(&mut self, id: Id) {
+        assert!(!self.chat(id).client.store.keeps_a_finished_text(), "a text is not erased");
         let install = &self.installs[id];
         for call in self.world.server.take_calls() {
             let mut others = install.memory.nameless.iter().filter(|user| **user != install.user);

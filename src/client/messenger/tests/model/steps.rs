@@ -39,17 +39,17 @@ const ALWAYS: [(Kind, u32); 6] = [
     (Kind::Sync, 8),
     (Kind::Wait, 10),
     (Kind::Accept, 4),
-    (Kind::Pair, 4),
+    (Kind::Pair, 3),
 ];
 /// Each run has about half of these, and some of them often. Some excuse a lost text, and would hide a bug if they were in every run.
 const SOMETIMES: [(Kind, u32); 11] = [
     (Kind::LookUp, 3),
-    (Kind::Remove, 4),
-    (Kind::Reject, 4),
+    (Kind::Remove, 3),
+    (Kind::Reject, 3),
     (Kind::EndSessions, 4),
     (Kind::CopyOrRestore, 8),
     (Kind::ReplaceKey, 3),
-    (Kind::ShutOut, 3),
+    (Kind::ShutOut, 2),
     (Kind::AddContact, 3),
     (Kind::ChangeServers, 6),
     (Kind::Replay, 4),
@@ -104,28 +104,24 @@ impl Scene {
                 self.pass(time);
             }
             Kind::Weeks => self.go_away(id),
-            Kind::ChangeServers => self.change_servers(),
+            Kind::ChangeServers => self.change_servers(user).await,
             Kind::Replay => self.replay(),
             Kind::Pair => self.pair(user).await,
             Kind::Remove => self.remove().await,
             _ if is_thief => _ = self.turn(id).await,
             Kind::Sync => self.sync(id).await,
             Kind::Accept => self.answer(id, TrustDecision::Accept).await,
-            Kind::Reject => self.answer(id, TrustDecision::Reject).await,
-            Kind::EndSessions => {
-                let what = format!("ends the sessions with {user}");
-                self.call(id, &what, async |chat| chat.end_sessions(user).await).await;
-            }
-            Kind::LookUp => {
-                let what = format!("looks at the devices of {user}");
-                self.call(id, &what, async |chat| match chat.devices(user).await {
-                    Ok(_) | Err(Error::Keys(_)) => Ok(()),
-                    Err(error) => Err(error),
-                })
-                .await;
-            }
+            Kind::Reject => self.reject(id, user).await,
+            Kind::EndSessions => self.end_sessions(id, user).await,
+            Kind::LookUp => self.look_up(id, user).await,
             Kind::CopyOrRestore => self.copy_or_restore(id).await,
-            Kind::ShutOut if !is_own => self.replace_key(id, &[user]).await,
+            Kind::ShutOut if !is_own => {
+                // The receipt for this text must not bring the new key.
+                self.write(first_device(user), &[self.installs[id].user]).await;
+                self.post(first_device(user)).await;
+                self.replace_key(id, &[user]).await;
+                self.turn(id).await;
+            }
             Kind::ShutOut | Kind::ReplaceKey => self.replace_key(id, &[]).await,
             Kind::AddContact => {
                 let host = *self.listed().choose(&mut self.rng).unwrap();
@@ -142,13 +138,27 @@ impl Scene {
         self.pass(asleep * DAY);
     }
 
-    fn change_servers(&mut self) {
+    async fn change_servers(&mut self, user: &'static str) {
         let troubles = [Servers::Down, Servers::WithoutQuorum, Servers::HandingOutKeysTwice];
         self.weather.servers = match self.weather.servers {
             Servers::Well => *troubles.choose(&mut self.rng).unwrap(),
             _ => Servers::Well,
         };
         self.note(format!("  the servers are {:?}", self.weather.servers));
+        if self.weather.servers == Servers::HandingOutKeysTwice {
+            // The other users begin sessions with the same one-time prekeys.
+            for id in (0..USERS.len()).filter(|id| USERS[*id] != user) {
+                self.end_sessions(id, user).await;
+                self.write(id, &[user]).await;
+                self.post(id).await;
+            }
+            self.turn(first_device(user)).await;
+        }
+    }
+
+    async fn end_sessions(&mut self, id: Id, user: &str) {
+        let what = format!("ends the sessions with {user}");
+        self.call(id, &what, async |chat| chat.end_sessions(user).await).await;
     }
 
     /// The mailbox delivers some envelopes of the past once more.
@@ -175,7 +185,9 @@ impl Scene {
         }
         if self.rng.random_bool(0.7) {
             self.sync(new).await;
+            self.pass(MINUTE);
             self.post(first).await;
+            self.turn(new).await;
         }
     }
 
@@ -183,8 +195,43 @@ impl Scene {
         let Some(&id) = self.listed()[USERS.len()..].choose(&mut self.rng) else { return };
         let (install, what) = (&self.installs[id], format!("removes {}", self.name(id)));
         let (first, device) = (first_device(install.user), install.address.device().0);
+        let other = self.rng.random_range(0..USERS.len());
+        self.talk(id, other).await;
         self.insist(first, &what, async |chat| chat.remove_device(device).await).await;
         self.note_removal(id);
+        if self.rng.random_bool(0.7) {
+            self.pass(10 * MINUTE);
+        }
+        self.talk(id, other).await;
+    }
+
+    /// Two devices write to each other's users, in either order. A change of trust between them needs that soon, before
+    /// something else has made up for a mistake.
+    async fn talk(&mut self, one: Id, two: Id) {
+        let (one, two) = if self.rng.random() { (one, two) } else { (two, one) };
+        for (from, to) in [(one, two), (two, one)] {
+            self.write(from, &[self.installs[to].user]).await;
+            self.post(from).await;
+            self.turn(to).await;
+        }
+    }
+
+    /// Lets `user` pair a device, which `id` notices and rejects.
+    async fn reject(&mut self, id: Id, user: &'static str) {
+        self.look_up(id, user).await;
+        self.pair(user).await;
+        self.look_up(id, user).await;
+        self.answer(id, TrustDecision::Reject).await;
+        self.talk(id, self.installs.len() - 1).await;
+    }
+
+    async fn look_up(&mut self, id: Id, user: &str) {
+        let what = format!("looks at the devices of {user}");
+        self.call(id, &what, async |chat| match chat.devices(user).await {
+            Ok(_) | Err(Error::Keys(_)) => Ok(()),
+            Err(error) => Err(error),
+        })
+        .await;
     }
 
     /// Answers the open questions. A user accepts the own devices.
