@@ -8,6 +8,7 @@ use super::{
     KeyStoreError, SqliteKeyStore,
     db::{Db, int},
     device, events, log_check, pin,
+    queues::Tx,
 };
 use crate::protocol::{AccountChanged, Change, TrustDecision, TrustEvent};
 
@@ -77,6 +78,8 @@ fn accept_account(
     if device::device(db)?.user() == user {
         log_check::restart_count(db, user)?;
     }
+    // A messenger's older word about the account key is overruled.
+    Tx(db).update_contact(user, |contact| contact.account = None)?;
     // The user's other questions are about the old account key. Only a new list can leave sessions to ask about.
     events::close(db, user, |change| offered.is_none() || !matches!(change, Change::Unlisted(_)))?;
     match offered {

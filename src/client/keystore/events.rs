@@ -57,9 +57,11 @@ pub(super) fn list(
     db: Db<'_>,
     user: Option<&[u8]>,
 ) -> Result<Vec<(TrustEvent, Option<TrustDecision>)>, KeyStoreError> {
-    let sql = "SELECT id, sealed, noticed_ms, answer FROM trust_event
-         WHERE ?1 IS NULL OR user = ?1 ORDER BY id";
-    db.rows(sql, [user], |row| {
+    // One condition for both cases could not use the index.
+    let whose = if user.is_some() { "user = ?1" } else { "?1 IS NULL" };
+    let sql =
+        format!("SELECT id, sealed, noticed_ms, answer FROM trust_event WHERE {whose} ORDER BY id");
+    db.rows(&sql, [user], |row| {
         let id = number(EVENT, row.get(0)?)?;
         let change = db.sealer.open(Record::TrustEvent(id), blob(row, 1, EVENT)?)?;
         let answer = row.get::<_, Option<u8>>(3)?.map(|answer| {

@@ -223,17 +223,18 @@ CREATE INDEX arrival_age ON arrival (state, arrived_ms);
 CREATE TABLE held (
     number     INTEGER PRIMARY KEY AUTOINCREMENT,
     user       TEXT    NOT NULL,
-    envelope   BLOB    NOT NULL,
     reason     BLOB    NOT NULL,
     arrived_ms INTEGER NOT NULL,
-    due_ms     INTEGER NOT NULL
+    due_ms     INTEGER NOT NULL,
+    envelope   BLOB    NOT NULL
 ) STRICT;
 
-CREATE INDEX held_user ON held (user);
+CREATE INDEX held_user ON held (user, due_ms);
 
 -- What the application has not confirmed, except for questions, which are in trust_event.
 CREATE TABLE inbox (
     number       INTEGER PRIMARY KEY AUTOINCREMENT,
-    is_anonymous INTEGER NOT NULL,
+    -- It is a report that anybody can cause, so only a limited number of these is kept.
+    is_capped    INTEGER NOT NULL,
     sealed       BLOB    NOT NULL
 ) STRICT;

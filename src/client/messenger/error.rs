@@ -40,6 +40,12 @@ pub enum Error {
         /// The largest size that is allowed.
         most: usize,
     },
+    /// Too many users are to be shut out at once. Nothing was changed.
+    #[error("at most {most} users can be shut out at once; replace the access key several times")]
+    TooManyUsers {
+        /// How many are allowed.
+        most: usize,
+    },
     /// [`send`](crate::Messenger::send) was called with this id before, for another text or other users.
     #[error("the id belongs to another message; give each message an id of its own")]
     IdUsed,

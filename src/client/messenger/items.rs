@@ -26,7 +26,7 @@ debug_only!(Envelope { number });
 pub enum Received {
     /// It was read. If it had a text, that is in the inbox.
     Read,
-    /// It has arrived before.
+    /// It has arrived before, or another task has just dealt with it.
     Duplicate,
     /// It is stored, and is read when its sender can be trusted. After 30 days it is reported as [`Unreadable`].
     Held(Reason),
@@ -53,9 +53,11 @@ pub enum Item {
 /// A text. Its sender is on the signed device list of `from`, and no question about it is open.
 #[derive(Clone)]
 pub struct Message {
-    /// The id that the sender has given to [`send`](crate::Messenger::send). Together with `from` and `device`, it
-    /// lets the application recognize a message that it had stored when it crashed before `done`.
+    /// The id that the sender has given to [`send`](crate::Messenger::send), by which later texts can refer to this one.
     pub id: String,
+    /// Random bytes that all copies of the message have. Together with `from`, they let the application recognize a
+    /// message that it had stored when it crashed before `done`.
+    pub unique_id: [u8; 16],
     /// The user who wrote it. That is this device's own user if it is the copy of what another own device has sent.
     pub from: UserId,
     /// The device that has sent it.
@@ -155,8 +157,13 @@ pub enum QuestionKind {
 }
 
 impl Question {
-    /// Whether messages wait for the [answer](crate::Messenger::answer). Otherwise it is only news for the user, and
-    /// [`done`](crate::Messenger::done) closes it.
+    /// Whether rejecting has an effect. Otherwise it is only news, and [`done`](crate::Messenger::done) closes it.
+    pub(super) fn can_be_rejected(&self) -> bool {
+        matches!(&self.kind, QuestionKind::DevicesChanged { added, .. } if !added.is_empty())
+            || self.needs_answer()
+    }
+
+    /// Whether messages wait for the [answer](crate::Messenger::answer).
     pub fn needs_answer(&self) -> bool {
         match &self.kind {
             QuestionKind::DevicesChanged { added, are_waiting, .. } => {

@@ -4,8 +4,8 @@
 //! [`Packet`], which a device can read even if it has lost its sessions. So receipts and requests for repair need no
 //! session, and cannot break with one. Only the innermost layer, a [`Payload`], is protected by the Double Ratchet.
 //!
-//! The order of fields and variants is the format. Bytes after the last field are ignored, so that later versions can
-//! add fields.
+//! The order of fields and variants is the format. A reader ignores bytes after the last field; any other change needs
+//! another [`VERSION`].
 
 use oncekey_types::{AccessKey, Seq, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
@@ -13,6 +13,9 @@ use zeroize::Zeroizing;
 
 /// The associated data of a messenger's handshakes, which keeps them apart from those of other applications.
 pub(crate) const HANDSHAKE_AD: &[u8] = b"Oncekey v1 messenger";
+
+/// The first byte of a [`Packet`].
+pub(crate) const VERSION: u8 = 1;
 
 /// Names a message on all devices that get it. It is random.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -24,15 +27,20 @@ pub(crate) struct Transmission {
     pub(crate) id: MessageId,
     /// Counts from 1. It tells a sender who is still waiting from a mailbox that has delivered the same bytes twice.
     pub(crate) number: u32,
+    /// When the message was written.
+    pub(crate) sent_at: TimestampMs,
 }
 
 /// The body of an envelope.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Packet {
-    /// The position of the device list of the sender's user. A recipient that has an older one reads it again.
+    pub(crate) version: u8,
+    /// The position of the device list of the sender's user. A recipient stops trusting an older one.
     pub(crate) list: Seq,
     /// The access key of the sender's user, if the recipient may have it.
     pub(crate) access_key: Option<AccessKey>,
+    /// For a device that the sender has paired, the [proof](super::PairingCode) of the account key.
+    pub(crate) pairing_proof: Option<[u8; 32]>,
     pub(crate) body: Body,
 }
 
@@ -45,8 +53,8 @@ pub(crate) enum Body {
     /// The answer to messages and notices. It gets no answer itself: if it is lost, they are sent again.
     Reply {
         receipts: Vec<MessageId>,
-        /// These could not be decrypted, and are wanted again in a new session.
-        unreadable: Vec<Transmission>,
+        /// These transmissions could not be decrypted, and are wanted again in a new session.
+        unreadable: Vec<(MessageId, u32)>,
         /// An empty message for each session of the receipts. It answers the handshake, and turns the ratchet even if
         /// only one side writes.
         answers: Vec<Ciphertext>,
@@ -67,7 +75,6 @@ pub(crate) struct Ciphertext {
 pub(crate) struct Payload {
     /// The same as in the packet, where the thief of an identity key could change it.
     pub(crate) id: MessageId,
-    pub(crate) sent_at: TimestampMs,
     pub(crate) text: Option<Text>,
     /// Only for the other devices of the sender's user.
     pub(crate) own: Option<OwnNews>,
@@ -87,6 +94,8 @@ pub(crate) struct OwnNews {
     pub(crate) version: u64,
     /// That key, and the users who must not get it.
     pub(crate) access_key: Option<(AccessKey, Vec<UserId>)>,
+    /// The messages with the other contacts, if there are too many for one.
+    pub(crate) other_parts: Vec<MessageId>,
     /// With a text, these are its recipients.
     pub(crate) contacts: Vec<KnownUser>,
 }
@@ -96,6 +105,8 @@ pub(crate) struct KnownUser {
     pub(crate) user: UserId,
     /// None if the user was written to by name.
     pub(crate) access_key: Option<AccessKey>,
+    /// The account key that the sender has pinned, so that no server can show another to the sender's other devices.
+    pub(crate) account: Option<[u8; 32]>,
     /// Whether the user gets the access key of the sender's user.
     pub(crate) is_shared: bool,
 }

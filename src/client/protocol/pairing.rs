@@ -2,8 +2,15 @@
 
 use std::{fmt, str::FromStr};
 
-use oncekey_types::ByteString;
-use oncekey_x3dh::pairing::{PairingData, PairingDataError};
+use oncekey_types::{ByteString, debug_only};
+use oncekey_x3dh::{
+    keys::AccountPublic,
+    pairing::{PairingData, PairingDataError},
+};
+use rand_core::CryptoRng;
+use sha2::{Digest as _, Sha256};
+
+use super::Device;
 
 /// What the text of every code begins with.
 const PREFIX: &str = "oncekey-device:";
@@ -22,8 +29,16 @@ const PREFIX: &str = "oncekey-device:";
 ///
 /// A code that parses was made by the device that it names, for this user; see [`PairingData`]. Do not send it
 /// through the server, which could replace it to add a device of its own.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PairingCode(PairingData);
+///
+/// The last 16 bytes are a secret. With it, the device that scans the code proves the account key to the new messenger,
+/// to which the servers could otherwise show a list of their own.
+#[derive(Clone, PartialEq, Eq)]
+pub struct PairingCode {
+    data: PairingData,
+    secret: [u8; 16],
+}
+
+debug_only!(PairingCode { data });
 
 /// Why a text cannot be used as a [`PairingCode`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -41,21 +56,35 @@ pub enum PairingCodeError {
 }
 
 impl PairingCode {
-    /// Wraps the signed keys of a device. Applications call [`Client::pairing_code`](crate::handshake::Client::pairing_code).
-    #[doc(hidden)]
-    pub fn new(data: PairingData) -> Self {
-        Self(data)
+    /// The code of `device`. Its secret is the same every time, so that the device need not remember it.
+    pub(crate) fn of(device: &Device, rng: &mut dyn CryptoRng) -> Self {
+        let (address, key) = (device.address().clone(), device.authentication());
+        let hash = Sha256::new_with_prefix("Oncekey v1 pairing secret")
+            .chain_update(*key.to_seed())
+            .finalize();
+        let data = PairingData::new(address, device.identity(), *key.public(), rng);
+        Self { data, secret: std::array::from_fn(|at| hash[at]) }
+    }
+
+    /// What only the new device and whoever has seen its screen can compute for an account key.
+    pub(crate) fn proof(&self, account: &AccountPublic) -> [u8; 32] {
+        let hash = Sha256::new_with_prefix("Oncekey v1 pairing proof").chain_update(self.secret);
+        hash.chain_update(account.as_bytes()).finalize().into()
     }
 
     /// The name and the public keys of the new device, whose signature is verified.
     pub(crate) fn data(&self) -> &PairingData {
-        &self.0
+        &self.data
     }
 }
 
 impl fmt::Display for PairingCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{}", ByteString(self.0.to_bytes()).to_text())
+        write!(
+            f,
+            "{PREFIX}{}",
+            ByteString([&self.data.to_bytes()[..], &self.secret].concat()).to_text()
+        )
     }
 }
 
@@ -65,26 +94,20 @@ impl FromStr for PairingCode {
     fn from_str(text: &str) -> Result<Self, PairingCodeError> {
         let text = text.trim().strip_prefix(PREFIX).ok_or(PairingCodeError::Prefix)?;
         let bytes = ByteString::from_text(text).ok_or(PairingCodeError::Base64)?;
-        Ok(Self(PairingData::from_bytes(&bytes.0)?))
+        let (data, secret) = bytes.0.split_last_chunk().ok_or(PairingDataError::Truncated)?;
+        Ok(Self { data: PairingData::from_bytes(data)?, secret: *secret })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use oncekey_types::{DeviceId, UserId};
-    use oncekey_x3dh::{
-        Address,
-        keys::{AuthenticationKeyPair, IdentityKeyPair},
-    };
 
     use super::*;
 
     fn code() -> PairingCode {
         let rng = &mut rand_core::UnwrapErr(getrandom::SysRng);
-        let identity = IdentityKeyPair::generate(rng);
-        let authentication = AuthenticationKeyPair::generate(rng);
-        let owner = Address::new(&UserId::new("bob").unwrap(), DeviceId(2));
-        PairingCode(PairingData::new(owner, &identity, *authentication.public(), rng))
+        PairingCode::of(&Device::generate(UserId::new("bob").unwrap(), DeviceId(2), None, rng), rng)
     }
 
     #[test]

@@ -10,7 +10,7 @@ use oncekey_api::{
     user::{DeviceListPut, User},
 };
 use oncekey_types::{DeviceId, Epoch, RegistrationId, TimestampMs, limits};
-use oncekey_x3dh::{device_list::ListedDevice, pairing::PairingData};
+use oncekey_x3dh::device_list::ListedDevice;
 
 use super::WriteError;
 use crate::{
@@ -27,13 +27,7 @@ impl<T: Transport> Client<T> {
     /// What this device shows to one of the user's that has the account key; see
     /// [`PairingCode`].
     pub fn pairing_code(&self) -> PairingCode {
-        let device = &self.device;
-        PairingCode::new(PairingData::new(
-            device.address().clone(),
-            device.identity(),
-            *device.authentication().public(),
-            &mut os_random(),
-        ))
+        PairingCode::of(&self.device, &mut os_random())
     }
 
     /// Adds the device that showed `code` to the user's signed list, in place of another under its

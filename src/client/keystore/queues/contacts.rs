@@ -1,5 +1,7 @@
 //! What a messenger knows about users besides their pinned keys.
 
+use std::collections::BTreeMap;
+
 use oncekey_types::{AccessKey, DeviceId, IdempotencyKey, Seq, TimestampMs, UserId};
 use rusqlite::params;
 use serde::{Deserialize, Serialize};
@@ -14,19 +16,25 @@ use crate::{
     },
     protocol::{
         PinnedDeviceList, Reason, TrustDecision, TrustEvent,
-        packet::{decode, encode},
+        packet::{MessageId, decode, encode},
     },
 };
+
+/// Each costs a request while the servers refuse the user's keys.
+const OTHER_KEYS_MAX: usize = 3;
 
 /// A user whom this device has written to or heard from. Its own user is one, too.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Contact {
     /// The user's access key. While there is one, no request about the user has this device's name.
     pub(crate) access_key: Option<AccessKey>,
-    /// Another key that was said to be the user's. It replaces the first when the servers accept it.
-    pub(crate) offered: Option<AccessKey>,
-    /// The last key that was found to be no longer the user's. Late messages still offer it.
-    pub(crate) former: Option<AccessKey>,
+    /// The last few other keys that trusted devices have given for the user, the newest first. They are tried when the
+    /// servers refuse the first. Messages can overtake each other, so the newest need not be the right one.
+    pub(crate) other_keys: Vec<AccessKey>,
+    /// The account key that a contact code, an answer or an own device has given. No other one is trusted.
+    pub(crate) account: Option<[u8; 32]>,
+    /// The newest device list that a device of the user has said it has, and that device's identity key.
+    pub(crate) announced: Option<(Seq, [u8; 32])>,
     /// The application has written to the user without having an access key.
     pub(crate) is_by_name: bool,
     /// The user gets the own access key.
@@ -43,6 +51,18 @@ pub(crate) struct Contact {
     pub(crate) fetch: Option<(IdempotencyKey, Vec<DeviceId>)>,
     /// This device no longer remembers which of the messages that the user sent until then it has shown.
     pub(crate) forgotten_until: Option<TimestampMs>,
+}
+
+impl Contact {
+    /// Remembers a key that may be the user's. False if it is known.
+    pub(crate) fn offer(&mut self, key: AccessKey) -> bool {
+        let is_new = self.access_key != Some(key) && !self.other_keys.contains(&key);
+        if is_new {
+            self.other_keys.insert(0, key);
+            self.other_keys.truncate(OTHER_KEYS_MAX);
+        }
+        is_new
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -62,6 +82,12 @@ pub(crate) struct OwnState {
     pub(crate) next: Option<NextAccessKey>,
     /// The position of the newest device list that was announced.
     pub(crate) announced: Option<Seq>,
+    /// The device that has paired this one has proved the account key.
+    pub(crate) is_paired: bool,
+    /// Those proofs for the devices that this one has paired.
+    pub(crate) pairing_proofs: BTreeMap<DeviceId, [u8; 32]>,
+    /// The messages with contacts that a new device has yet to get.
+    pub(crate) missing_parts: Vec<MessageId>,
 }
 
 /// A key that becomes the user's when the servers show its hash.
@@ -70,6 +96,8 @@ pub(crate) struct NextAccessKey {
     pub(crate) key: AccessKey,
     /// This device has made it, and so has to put it on the servers and to announce it.
     pub(crate) is_made_here: bool,
+    /// The version that another device has given for it.
+    pub(crate) version: u64,
 }
 
 impl SqliteKeyStore {

@@ -17,8 +17,8 @@ use crate::{
     },
 };
 
-/// Most reports in the inbox of envelopes from no trusted device. Anybody can cause them, and more would say no more.
-const ANONYMOUS_MAX: u32 = 100;
+/// Most reports in the inbox that anybody can cause, by forging an envelope or replaying an old one.
+const CAPPED_REPORTS_MAX: u32 = 100;
 
 /// A message from a trusted device.
 pub(crate) struct Arrival {
@@ -29,7 +29,6 @@ pub(crate) struct Arrival {
     pub(crate) owed: Option<Owed>,
     /// The session in which it was read.
     pub(crate) session: Option<SessionId>,
-    pub(crate) sent_at: TimestampMs,
     pub(crate) arrived: TimestampMs,
 }
 
@@ -59,9 +58,24 @@ pub(crate) struct Held {
 /// An item of the inbox as it is stored. Add new variants at the end.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Entry {
-    Message { from: UserId, device: DeviceId, to: Vec<UserId>, sent_at: TimestampMs, text: Text },
-    Unreadable { from: Option<(UserId, DeviceId)>, reason: Reason },
-    Undelivered { id: String, user: UserId, device: Option<DeviceId>, reason: Reason },
+    Message {
+        from: UserId,
+        device: DeviceId,
+        identity: [u8; 32],
+        to: Vec<UserId>,
+        transmission: Transmission,
+        text: Text,
+    },
+    Unreadable {
+        from: Option<(UserId, DeviceId)>,
+        reason: Reason,
+    },
+    Undelivered {
+        id: String,
+        user: UserId,
+        device: Option<DeviceId>,
+        reason: Reason,
+    },
 }
 
 impl Tx<'_> {
@@ -83,7 +97,8 @@ impl Tx<'_> {
             it.state as u8,
             it.owed.map(|owed| owed as u8),
             it.session.map(|id| id.0),
-            int(it.sent_at.0),
+            // A sender must not be able to keep its records here for ever.
+            int(it.transmission.sent_at.min(it.arrived).0),
             int(it.arrived.0)
         ];
         self.run(sql, values).map(drop)
@@ -105,7 +120,7 @@ impl Tx<'_> {
     /// Deletes the records of messages from before `time`. Each contact remembers up to when they were sent, so that
     /// a late copy is refused instead of shown again.
     pub(crate) fn forget_arrivals(self, time: TimestampMs) -> Result<()> {
-        let old = "FROM arrival WHERE state IN (0, 2) AND arrived_ms < ?1 AND sent_ms < ?1";
+        let old = "FROM arrival WHERE state IN (0, 2) AND arrived_ms < ?1";
         let sql = format!("SELECT user, max(sent_ms) AS sent_ms {old} GROUP BY user");
         let read = |row: &Row<'_>| Ok((user_of(row, 0, QUEUE)?, super::time(row, "sent_ms")?));
         for (user, sent) in self.0.rows(&sql, [int(time.0)], read)? {
@@ -122,6 +137,7 @@ impl Tx<'_> {
         if let Some(number) =
             self.0.row(sql, params![user.as_str(), envelope], |row| Ok(row.get(0)?))?
         {
+            self.run("UPDATE held SET due_ms = ?2 WHERE number = ?1", params![number, int(now.0)])?;
             return Ok(number);
         }
         let sql = "INSERT INTO held (user, envelope, reason, arrived_ms, due_ms) VALUES (?1, ?2, ?3, ?4, ?4)";
@@ -134,20 +150,34 @@ impl Tx<'_> {
         self.run(sql, params![number, *encode(&why), int(time.0)]).map(drop)
     }
 
-    pub(crate) fn release(self, number: i64) -> Result<()> {
-        self.run("DELETE FROM held WHERE number = ?1", [number]).map(drop)
+    /// False if another task has released the envelope already.
+    pub(crate) fn release(self, number: i64) -> Result<bool> {
+        Ok(self.run("DELETE FROM held WHERE number = ?1", [number])? > 0)
     }
 
-    /// The held envelopes that claim to be from `user`, the oldest first.
-    pub(crate) fn held(self, user: &UserId) -> Result<Vec<Held>> {
-        self.0.rows("SELECT * FROM held WHERE user = ?1 ORDER BY number", [user.as_str()], held)
+    /// Makes the held envelopes of `user` due now.
+    pub(crate) fn wake_held(self, user: &UserId, now: TimestampMs) -> Result<()> {
+        let sql = "UPDATE held SET due_ms = ?2 WHERE user = ?1 AND due_ms > ?2";
+        self.run(sql, params![user.as_str(), int(now.0)]).map(drop)
     }
 
-    /// The held envelopes but for the newest `kept` ones.
-    pub(crate) fn held_beyond(self, kept: u32) -> Result<Vec<Held>> {
-        let sql = "SELECT * FROM held WHERE number <= (
-             SELECT number FROM held ORDER BY number DESC LIMIT 1 OFFSET ?1)";
-        self.0.rows(sql, [kept], held)
+    /// The held envelopes that claim to be from `user` and are due, the oldest first.
+    pub(crate) fn held_due(self, user: &UserId, now: TimestampMs) -> Result<Vec<Held>> {
+        let sql = "SELECT * FROM held WHERE user = ?1 AND due_ms <= ?2 ORDER BY number";
+        self.0.rows(sql, params![user.as_str(), int(now.0)], held)
+    }
+
+    pub(crate) fn newest_held(self, user: &UserId) -> Result<Option<Held>> {
+        let sql = "SELECT * FROM held WHERE user = ?1 ORDER BY number DESC LIMIT 1";
+        self.0.row(sql, [user.as_str()], held)
+    }
+
+    /// The envelope that has to make room if `most` are held: the oldest, and one of an unknown user before any other.
+    pub(crate) fn held_in_excess(self, most: u32) -> Result<Option<Held>> {
+        let sql = "SELECT * FROM held WHERE number = (
+             SELECT number FROM held WHERE (SELECT count(*) FROM held) >= ?1
+             ORDER BY user IN (SELECT user FROM device_list_pin), number LIMIT 1)";
+        self.0.row(sql, [most], held)
     }
 
     pub(crate) fn users_with_held_due(self, now: TimestampMs) -> Result<Vec<UserId>> {
@@ -155,10 +185,14 @@ impl Tx<'_> {
     }
 
     pub(crate) fn add_to_inbox(self, entry: &Entry) -> Result<()> {
-        let is_anonymous = matches!(entry, Entry::Unreadable { from: None, .. });
-        let sql = "INSERT INTO inbox (is_anonymous, sealed) SELECT ?1, x''
-             WHERE NOT ?1 OR (SELECT count(*) FROM inbox WHERE is_anonymous) < ?2";
-        if self.run(sql, params![is_anonymous, ANONYMOUS_MAX])? > 0 {
+        let is_capped = matches!(
+            entry,
+            Entry::Unreadable { from: None, .. }
+                | Entry::Unreadable { reason: Reason::TooLate, .. }
+        );
+        let sql = "INSERT INTO inbox (is_capped, sealed) SELECT ?1, x''
+             WHERE NOT ?1 OR (SELECT count(*) FROM inbox WHERE is_capped) < ?2";
+        if self.run(sql, params![is_capped, CAPPED_REPORTS_MAX])? > 0 {
             let number = self.0.last_insert_rowid();
             let sealed = self.seal(Record::Inbox(number), entry)?;
             self.run("UPDATE inbox SET sealed = ?2 WHERE number = ?1", params![number, sealed])?;
@@ -184,6 +218,7 @@ fn arrival(row: &Row<'_>) -> Result<Arrival> {
         transmission: Transmission {
             id: MessageId(row.get("id")?),
             number: row.get("transmission")?,
+            sent_at: time(row, "sent_ms")?,
         },
         state: match row.get::<_, u8>("state")? {
             0 => ArrivalState::Read,
@@ -194,7 +229,6 @@ fn arrival(row: &Row<'_>) -> Result<Arrival> {
             .get::<_, Option<u8>>("owed")?
             .map(|it| if it == 1 { Owed::Receipt } else { Owed::Repair }),
         session: row.get::<_, Option<[u8; 32]>>("session")?.map(SessionId),
-        sent_at: time(row, "sent_ms")?,
         arrived: time(row, "arrived_ms")?,
     })
 }

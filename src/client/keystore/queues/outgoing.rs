@@ -167,9 +167,11 @@ impl Tx<'_> {
 
     /// Makes the postponed deliveries to `user`, or to everybody, due now.
     pub(crate) fn wake(self, user: Option<&UserId>, now: TimestampMs) -> Result<()> {
-        let sql = "UPDATE delivery SET due_ms = ?2
-             WHERE (?1 IS NULL OR user = ?1) AND reason NOT NULL AND due_ms > ?2";
-        self.run(sql, params![user.map(UserId::as_str), int(now.0)]).map(drop)
+        let whose = if user.is_some() { "user = ?1" } else { "?1 IS NULL" };
+        let sql = format!(
+            "UPDATE delivery SET due_ms = ?2 WHERE {whose} AND reason NOT NULL AND due_ms > ?2"
+        );
+        self.run(&sql, params![user.map(UserId::as_str), int(now.0)]).map(drop)
     }
 
     /// Makes a delivery due that its device could not read.

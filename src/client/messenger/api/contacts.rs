@@ -9,7 +9,7 @@ use super::Messenger;
 use crate::{
     check::CheckedUser,
     flows::{ListError, at_once},
-    keystore::queues::NextAccessKey,
+    keystore::queues::{Contact, NextAccessKey, PeerDevice},
     messenger::{
         Error, Received,
         steps::{Checked, Needs, Verdict},
@@ -18,41 +18,75 @@ use crate::{
     transport::{Credentials, Transport},
 };
 
-/// How long a message waits for a check if it can go without. The key servers must not hold up a running conversation.
-const ROUTINE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a message waits for a check if it can go without, so that the key servers cannot hold up a running
+/// conversation. It is longer than one attempt of the transport, which thus learns to avoid a node that hangs.
+const MESSAGE_WAIT_MAX: Duration = Duration::from_secs(6);
+
+/// A way to ask about a user.
+enum Attempt {
+    Key(AccessKey),
+    /// With the key in a held envelope, whose sender is not known to be the user's.
+    Offered(AccessKey, Box<PeerDevice>),
+    Name,
+}
 
 impl<T: Transport> Messenger<T> {
-    pub(super) async fn check_all(&self, users: &[UserId]) -> Result<(), Error> {
-        let checks = at_once(users.iter().map(|user| self.check(user)).collect()).await;
+    /// Checks users. With `is_hurried`, a message is waiting.
+    pub(super) async fn check_all(&self, users: &[UserId], is_hurried: bool) -> Result<(), Error> {
+        let checks =
+            at_once(users.iter().map(|user| self.check_with(user, is_hurried)).collect()).await;
         checks.into_iter().try_for_each(|checked| checked.map(drop))
+    }
+
+    pub(super) async fn check(&self, user: &UserId) -> Result<(), Error> {
+        self.check_with(user, false).await.map(drop)
     }
 
     /// Reads a user's devices, and then the envelopes that are held for the user. Returns what has become of these. It
     /// fails only if the key store does: what is wrong with the servers is stored, and is the reason that messages wait.
-    pub(super) async fn check(&self, user: &UserId) -> Result<Vec<(i64, Received)>, Error> {
-        let (trust, awaits_contacts) = self
-            .step_for(user, |step, user| Ok((step.trust(user)?, step.awaits_contacts()?)))
-            .await?;
-        let contact = &trust.contact;
-        let mut credentials =
-            Vec::from_iter(contact.offered.into_iter().chain(contact.access_key).map(Some));
+    pub(super) async fn check_with(
+        &self,
+        user: &UserId,
+        is_hurried: bool,
+    ) -> Result<Vec<(i64, Received)>, Error> {
+        let asked = user.clone();
+        let known = self.steps(move |local, store| {
+            local.transact(store, |step| {
+                Ok((
+                    step.trust(&asked)?,
+                    local.held_access_key(step, &asked)?,
+                    step.awaits_contacts()?,
+                ))
+            })
+        });
+        let (trust, held, awaits_contacts) = known.await?;
+        let mut attempts = attempts(&trust.contact, held);
         if user == self.me() {
-            credentials = vec![None];
-        } else if contact.access_key.is_none() && contact.is_by_name && !awaits_contacts {
-            credentials.push(None);
+            attempts = vec![Attempt::Name];
+        } else if awaits_contacts {
+            attempts.retain(|attempt| !matches!(attempt, Attempt::Name));
         }
         let (began, outcome) = (self.client.now(), Err(Reason::Unavailable));
-        let mut checked = Checked { began, accepted: None, refused: Vec::new(), outcome };
-        if awaits_contacts && credentials.is_empty() {
+        let mut checked = Checked { began, accepted: None, offered_by: None, outcome };
+        // Once a list is pinned, another account key is a question for the user.
+        let account = trust.contact.account.filter(|_| trust.list.is_none());
+        if awaits_contacts && attempts.is_empty() {
             checked.outcome = Err(Reason::AwaitingOwnDevice);
-        } else if trust.of_user(Needs::Secrecy).is_ok() {
-            let asking = self.ask(user, credentials, &mut checked);
-            tokio::time::timeout(ROUTINE_CHECK_TIMEOUT, asking).await.unwrap_or(Ok(()))?;
+        } else if is_hurried && trust.of_user(Needs::Secrecy).is_ok() {
+            let asking = self.ask(user, account, attempts, &mut checked);
+            tokio::time::timeout(MESSAGE_WAIT_MAX, asking).await.unwrap_or(Ok(()))?;
         } else {
-            self.ask(user, credentials, &mut checked).await?;
+            self.ask(user, account, attempts, &mut checked).await?;
         }
         let is_answered = checked.outcome.is_ok();
-        self.step_for(user, |step, user| step.record_check(user, checked)).await?;
+        self.step_for(user, move |step, user| {
+            step.record_check(user, checked)?;
+            if step.trust(user)?.summary() != trust.summary() {
+                step.tx.wake_held(user, step.now)?;
+            }
+            Ok(())
+        })
+        .await?;
         let settled = self.settle(user).await?;
         if user == self.me() && is_answered {
             self.follow_own_user().await?;
@@ -60,23 +94,27 @@ impl<T: Transport> Messenger<T> {
         Ok(settled)
     }
 
-    /// Tries each access key until the servers accept one. None stands for this device's name.
+    /// Makes the `attempts` in turn, until the servers do not refuse the access key.
     async fn ask(
         &self,
         user: &UserId,
-        keys: Vec<Option<AccessKey>>,
+        account: Option<[u8; 32]>,
+        attempts: Vec<Attempt>,
         checked: &mut Checked,
     ) -> Result<(), Error> {
-        for key in keys {
+        for attempt in attempts {
+            let (key, offered_by) = match attempt {
+                Attempt::Key(key) => (Some(key), None),
+                Attempt::Offered(key, by) => (Some(key), Some(*by)),
+                Attempt::Name => (None, None),
+            };
             let credentials = key.map_or(Credentials::Token, Credentials::AccessKey);
-            let read = self.client.read_user_as(user, credentials, None).await;
-            checked.accepted = key.filter(|_| !matches!(read, Err(ListError::Call(_))));
-            match outcome_of(read)? {
-                Err(Reason::AccessKeyRefused) => checked.refused.extend(key),
-                outcome => {
-                    checked.outcome = outcome;
-                    return Ok(());
-                }
+            let read = self.client.read_user_as(user, credentials, account).await;
+            let accepted = key.filter(|_| !matches!(read, Err(ListError::Call(_))));
+            *checked =
+                Checked { accepted, offered_by, outcome: outcome_of(read)?, began: checked.began };
+            if checked.outcome != Err(Reason::AccessKeyRefused) {
+                return Ok(());
             }
         }
         checked.outcome = Err(Reason::AccessKeyRefused);
@@ -101,7 +139,7 @@ impl<T: Transport> Messenger<T> {
 
     /// Does what a change of the own user's access key or device list demands. An outage only postpones that.
     pub(super) async fn follow_own_user(&self) -> Result<(), Error> {
-        match tokio::time::timeout(ROUTINE_CHECK_TIMEOUT, self.agree_on_access_key()).await {
+        match tokio::time::timeout(MESSAGE_WAIT_MAX, self.agree_on_access_key()).await {
             Ok(Err(Error::Store(error))) => return Err(error.into()),
             Ok(Err(error)) => {
                 tracing::debug!(%error, "the own access key was not compared with the servers'")
@@ -132,11 +170,13 @@ impl<T: Transport> Messenger<T> {
         }
         let made = own.next.filter(|next| next.is_made_here && known != Some(next.key));
         let (key, version) = match (made, known, lost) {
-            (Some(next), ..) => self.put_access_key(next.key, version.max(own.version) + 1).await?,
+            (Some(next), ..) => {
+                self.put_access_key(next.key, version.max(own.version).saturating_add(1)).await?
+            }
             (None, Some(key), _) => (key, version),
             (None, None, Some(key)) => {
                 // It is announced like a new key, because a device that has missed it would wait for ever.
-                let next = NextAccessKey { key, is_made_here: true };
+                let next = NextAccessKey { key, is_made_here: true, version: own.version };
                 self.step(|step| step.tx.update_own_state(|own| own.next = Some(next))).await?;
                 self.put_access_key(key, own.version).await?
             }
@@ -157,6 +197,17 @@ impl<T: Transport> Messenger<T> {
         self.client.put_access_key(&key, version).await.map_err(Error::of_call)?;
         Ok((key, version))
     }
+}
+
+/// The ways to ask about a contact, the best first. The name is among them only if the application has chosen it.
+fn attempts(contact: &Contact, held: Option<(AccessKey, PeerDevice)>) -> Vec<Attempt> {
+    let keys =
+        Vec::from_iter(contact.access_key.into_iter().chain(contact.other_keys.iter().copied()));
+    let held = held
+        .filter(|(key, _)| !keys.contains(key))
+        .map(|(key, by)| Attempt::Offered(key, Box::new(by)));
+    let name = (contact.access_key.is_none() && contact.is_by_name).then_some(Attempt::Name);
+    keys.into_iter().map(Attempt::Key).chain(held).chain(name).collect()
 }
 
 /// The listed devices that are registered and whether a quorum says so, or why the answer is of no use.

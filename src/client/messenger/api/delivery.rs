@@ -23,8 +23,10 @@ pub(super) enum Urgency {
 }
 
 impl<T: Transport> Messenger<T> {
-    /// Puts into the outbox what is due for everybody, and the replies that are owed.
+    /// Looks at the held envelopes that are due, and puts into the outbox what is due and the replies that are owed.
     pub(super) async fn deliver_due(&self) -> Result<(), Error> {
+        let held = self.step(|step| step.tx.users_with_held_due(step.now)).await?;
+        self.check_all(&held, true).await?;
         let users = self.step(|step| step.tx.users_to_serve(step.now)).await?;
         if users.is_empty() {
             return Ok(());
@@ -45,7 +47,7 @@ impl<T: Transport> Messenger<T> {
             }
             Ok(stale)
         });
-        self.check_all(&stale.await?).await?;
+        self.check_all(&stale.await?, true).await?;
 
         let wanted = self.step(move |step| {
             let wanted =

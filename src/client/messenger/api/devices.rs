@@ -7,7 +7,7 @@ use crate::{
     flows::ListError,
     messenger::{
         DeviceInfo, Error, SessionInfo,
-        steps::{Checked, Needs},
+        steps::{Checked, Needs, USERS_MAX},
     },
     protocol::{ContactCode, PairingCode, Reason},
     transport::{Credentials, Transport},
@@ -29,14 +29,19 @@ impl<T: Transport> Messenger<T> {
     /// [`Error::NoAccountKey`], [`Error::OtherUser`] and [`Error::Servers`].
     pub async fn add_device(&self, code: &PairingCode) -> Result<(), Error> {
         self.ensure_published().await?;
+        if code.data().owner().user() != self.me().as_bytes() {
+            return Err(Error::OtherUser);
+        }
+        let pairing = code.clone();
+        self.step(move |step| step.prepare_pairing(&pairing)).await?;
         self.client.add_paired(code).await.map_err(Error::of_write)?;
         self.client.remove_replaced(code.data().owner().device()).await.map_err(Error::of_write)?;
-        self.check(self.me()).await.map(drop)
+        self.check(self.me()).await
     }
 
     /// Takes a device of this user, such as a stolen one, off the signed list and off the servers. Empty the outbox next:
-    /// it tells the contacts at once. Without that, they learn of it within the [time](crate::Config::max_list_age) for
-    /// which they trust a list.
+    /// it tells the contacts at once. Without that, they learn of it within 10 minutes if the servers answer them; see
+    /// [`Config::max_list_age`](crate::Config::max_list_age).
     ///
     /// The device keeps what it has read, and knows the access keys of the user and of its contacts.
     ///
@@ -134,23 +139,28 @@ impl<T: Transport> Messenger<T> {
             // Without a pin, the next check would believe any account key.
             return Err(Error::Keys(Reason::Unconfirmed));
         }
-        let checked =
-            Checked { began, accepted: Some(code.access_key), refused: Vec::new(), outcome };
-        self.step_for(user, |step, user| {
-            step.record_check(user, checked).and_then(|()| step.share_contact(user))
+        let account = Some(code.account);
+        let checked = Checked { began, accepted: Some(code.access_key), offered_by: None, outcome };
+        self.step_for(user, move |step, user| {
+            step.record_check(user, checked)?;
+            step.share_contact(user, account)?;
+            step.tx.wake_held(user, step.now)
         })
         .await?;
         self.settle(user).await.map(drop)
     }
 
     /// Gives the user a new access key. The old contact codes stop working. Empty the outbox next: it gives the new key to
-    /// the own devices and to everybody whom this user has written to, except the users in `shut_out`. Writing to one of
+    /// the own devices and to everybody whom this user has written to, except up to 120 users in `shut_out`. Writing to one of
     /// these again lets them back in.
     ///
     /// This stops nameless requests, not messages: to block somebody is up to the mailbox or the application. After an
     /// error, the next [`sync`](Self::sync) finishes it.
     pub async fn replace_access_key(&self, shut_out: &[impl AsRef<str>]) -> Result<(), Error> {
         let shut_out = users(shut_out)?;
+        if shut_out.len() > USERS_MAX {
+            return Err(Error::TooManyUsers { most: USERS_MAX });
+        }
         self.ensure_published().await?;
         self.step(move |step| step.make_access_key(&shut_out)).await?;
         self.agree_on_access_key().await
@@ -160,8 +170,10 @@ impl<T: Transport> Messenger<T> {
     /// messenger never does that by itself, because a server could refuse the key to find out.
     pub async fn use_name(&self, user: &str) -> Result<(), Error> {
         let user = UserId::new(user)?;
-        self.step_for(&user, |step, user| step.tx.update_contact(user, |it| it.access_key = None))
-            .await?;
+        self.step_for(&user, |step, user| {
+            step.tx.update_contact(user, |it| (it.access_key, it.other_keys) = (None, Vec::new()))
+        })
+        .await?;
         self.look_up(&user).await
     }
 

@@ -26,8 +26,17 @@ impl<T: Transport> Messenger<T> {
     /// [`Error::QuestionClosed`] if the keys have changed again since the question was shown.
     pub async fn answer(&self, question: &Question, answer: TrustDecision) -> Result<(), Error> {
         self.store_answer(question, answer).await?;
-        self.step_for(&question.user, |step, user| step.tx.wake(Some(user), step.now)).await?;
-        self.check(&question.user).await.map(drop)
+        let is_new_account = answer == TrustDecision::Accept
+            && matches!(question.kind, QuestionKind::AccountChanged { .. });
+        self.step_for(&question.user, move |step, user| {
+            if is_new_account && user != step.me() {
+                step.share_contact(user, step.trust(user)?.account())?;
+            }
+            step.tx.wake_held(user, step.now)?;
+            step.tx.wake(Some(user), step.now)
+        })
+        .await?;
+        self.check(&question.user).await
     }
 
     /// The number that this user and another compare in person or on the phone: 60 digits, or a QR code. If both see the

@@ -17,9 +17,9 @@ use crate::{
 const ID_BYTES: RangeInclusive<usize> = 1..=64;
 const TEXT_BYTES: RangeInclusive<usize> = 0..=64 * 1024;
 /// The copy for the own devices names all recipients, and must fit an envelope beside the longest text.
-const RECIPIENTS_BYTES: RangeInclusive<usize> = 1..=19 * 1024;
+const RECIPIENTS_BYTES: RangeInclusive<usize> = 1..=28 * 1024;
 /// What a recipient takes in that copy besides its name.
-const BYTES_PER_RECIPIENT: usize = 20;
+const BYTES_PER_RECIPIENT: usize = 53;
 
 impl<T: Transport> Messenger<T> {
     /// Sends `text` to all devices of the users `to`, and to this user's other devices. Empty the
@@ -27,7 +27,7 @@ impl<T: Transport> Messenger<T> {
     ///
     /// `id` names the message, with up to 64 bytes, and travels with it. Take the key under which the application has
     /// stored the message: a call with the same id sends nothing twice, for 90 days. `text` has up to 64 KiB. The names in
-    /// `to`, with 20 bytes more for each, have up to 19 KiB; that is some hundred users.
+    /// `to`, with 53 bytes more for each, have up to 28 KiB; that is about 400 users.
     ///
     /// Returns who is left out so far, and why; usually nobody. From here on the messenger is responsible: it sends the
     /// text when it can, and again until each device has confirmed it. Whomever it gives up on, it reports as
@@ -87,23 +87,28 @@ impl<T: Transport> Messenger<T> {
     /// as on a full disk; receive the envelope again then.
     pub async fn receive(&self, envelope: &[u8]) -> Result<Received, Error> {
         let envelope = envelope.to_vec();
+        let next_key = async || self.step(|step| Ok(step.tx.own_state()?.next)).await;
+        let next_before = next_key().await?;
         let verdict = self.steps(move |local, store| local.receive(store, &envelope)).await?;
         let received = match verdict {
             Verdict::Check(user, number) => {
                 let trust = self.step_for(&user, |step, user| step.trust(user)).await?;
                 let is_down = trust.is_paused()
                     && trust.contact.trouble.is_some_and(|it| it.reason == Reason::Unavailable);
-                let settled =
-                    if is_down { self.settle(&user).await? } else { self.check(&user).await? };
+                let settled = if is_down {
+                    self.settle(&user).await?
+                } else {
+                    self.check_with(&user, true).await?
+                };
                 // If it is not there, another task has settled it meanwhile.
                 settled
                     .into_iter()
                     .find(|(held, _)| *held == number)
-                    .map_or(Received::Read, |(_, it)| it)
+                    .map_or(Received::Duplicate, |(_, it)| it)
             }
             Verdict::Done(..) => self.counted(&verdict),
         };
-        if self.step(|step| Ok(step.tx.own_state()?.next.is_some())).await? {
+        if next_key().await?.is_some_and(|next| Some(next) != next_before) {
             self.follow_own_user().await?;
         }
         Ok(received)
@@ -114,17 +119,16 @@ impl<T: Transport> Messenger<T> {
     pub async fn inbox(&self) -> Result<Vec<Item>, Error> {
         let mut items =
             Vec::from_iter(self.open_questions(false).await?.into_iter().map(Item::Question));
-        items.extend(self.step(|step| step.tx.inbox()).await?.into_iter().map(item));
+        items.extend(self.step(|step| step.inbox()).await?.into_iter().map(item));
         Ok(items)
     }
 
     /// Takes an item out of the inbox, and erases its text from the key store.
     ///
-    /// This never accepts a change that [needs an answer](crate::Question::needs_answer): such a question stays among
-    /// the [`questions`](Self::questions).
+    /// This accepts no new key or device: such a question stays among the [`questions`](Self::questions).
     pub async fn done(&self, item: &Item) -> Result<(), Error> {
         match item {
-            Item::Question(question) if question.needs_answer() => {
+            Item::Question(question) if question.can_be_rejected() => {
                 let event = question.event.clone();
                 self.step(move |step| step.tx.mark_shown(&event)).await
             }
@@ -153,8 +157,9 @@ fn measure(what: &'static str, bytes: usize, allowed: &RangeInclusive<usize>) ->
 
 fn item((number, entry): (i64, Entry)) -> Item {
     match entry {
-        Entry::Message { from, device, to, sent_at, text: Text { id, bytes } } => {
-            Item::Message(Message { id, from, device, to, sent_at, text: bytes, number })
+        Entry::Message { from, device, to, transmission, text: Text { id, bytes }, .. } => {
+            let (unique_id, sent_at) = (transmission.id.0, transmission.sent_at);
+            Item::Message(Message { id, unique_id, from, device, to, sent_at, text: bytes, number })
         }
         Entry::Unreadable { from, reason } => {
             let from = from.map(|(user, device)| Address::new(&user, device));

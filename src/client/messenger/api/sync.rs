@@ -29,7 +29,7 @@ impl<T: Transport> Messenger<T> {
         let published = self.publish().await;
         let users = self.step(|step| step.clean_up().and_then(|()| step.users_to_check())).await?;
         let rotate_after = published?;
-        self.check_all(&users).await?;
+        self.check_all(&users, false).await?;
         self.deliver_due().await?;
         Ok(self.step(|step| step.next_sync()).await?.min(rotate_after.max(Duration::from_secs(1))))
     }

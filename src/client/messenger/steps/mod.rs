@@ -10,6 +10,7 @@ mod step;
 mod trust;
 mod upkeep;
 
+pub(super) use own::USERS_MAX;
 pub(super) use receiving::Verdict;
 pub(super) use sending::Wanted;
 pub(super) use step::{Local, Step};

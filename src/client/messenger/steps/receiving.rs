@@ -3,7 +3,9 @@
 //! One transaction erases the one-time prekeys, saves the ratchet, remembers the message, notes the receipt that is owed
 //! and fills the inbox. So a text is either in the inbox, or its envelope can still be read.
 
-use oncekey_types::{TimestampMs, UserId};
+use std::collections::BTreeMap;
+
+use oncekey_types::{AccessKey, TimestampMs, UserId};
 use oncekey_x3dh::{
     Expectations, Failure,
     envelope::{self, EnvelopeError},
@@ -26,7 +28,7 @@ use crate::{
     messenger::items::Received,
     protocol::{
         PinnedDeviceList, Reason,
-        packet::{Body, Ciphertext, HANDSHAKE_AD, Packet, Payload, Transmission, decode},
+        packet::{Body, Ciphertext, HANDSHAKE_AD, Packet, Payload, Transmission, VERSION, decode},
     },
 };
 
@@ -65,14 +67,14 @@ impl Local {
         })
     }
 
-    /// Reads, refuses or keeps each envelope that is held for `user`, and returns what has become of them.
+    /// Reads, refuses or keeps each envelope that is held for `user` and is due, and returns what has become of them.
     pub(in crate::messenger) fn settle(
         &self,
         store: &SqliteKeyStore,
         user: &UserId,
     ) -> Result<Vec<(i64, Verdict)>> {
         let mut verdicts = Vec::new();
-        for held in self.transact(store, |step| step.tx.held(user))? {
+        for held in self.transact(store, |step| step.tx.held_due(user, step.now))? {
             let arriving = self.open(store, &held.envelope)?;
             let arriving =
                 arriving.map_err(|_| KeyStoreError::Damaged { record: "held envelope" })?;
@@ -80,6 +82,16 @@ impl Local {
                 .push((held.number, self.transact(store, |step| step.settle(arriving, &held))?));
         }
         Ok(verdicts)
+    }
+
+    /// The access key in the newest envelope that is held for `user`, and who has sent it.
+    pub(in crate::messenger) fn held_access_key(
+        &self,
+        step: &Step<'_>,
+        user: &UserId,
+    ) -> Result<Option<(AccessKey, PeerDevice)>> {
+        let unsealed = step.tx.newest_held(user)?.and_then(|held| self.unseal(&held.envelope).ok());
+        Ok(unsealed.and_then(|(from, packet)| Some((packet.access_key?, from))))
     }
 
     /// Opens an envelope, and its handshake if that is new. Changes nothing.
@@ -116,6 +128,9 @@ impl Local {
         let user = unsealed.sender.user_id().ok_or(Reason::Damaged)?;
         let from =
             PeerDevice { user, device: unsealed.sender.device(), identity: unsealed.identity };
+        if unsealed.body.first() > Some(&VERSION) {
+            return Err(Reason::NewerVersion);
+        }
         Ok((from, decode(&unsealed.body).ok_or(Reason::Damaged)?))
     }
 }
@@ -132,59 +147,71 @@ impl Arriving {
 impl Step<'_> {
     fn arrive(&self, arriving: Arriving, bytes: &[u8]) -> Result<Verdict> {
         let user = arriving.from.user.clone();
-        let is_new_key = self.take_offer(&arriving)?;
+        let has_news = self.take_header(&arriving)?;
         let trust = self.trust(&user)?;
         let is_trusted = trust.of(&arriving.from, arriving.needs()).is_ok();
-        let has_newer_list =
-            Some(arriving.packet.list) > trust.list.as_ref().map(PinnedDeviceList::seq);
-        let is_current = !(trust.is_stale() || has_newer_list);
-        if is_trusted && (is_current || trust.is_paused() && !is_new_key) {
+        if is_trusted && !has_news && (!trust.is_stale() || trust.is_paused()) {
             return self.read(arriving);
         }
-        let number = self.tx.hold(&user, bytes, self.now)?;
-        for held in self.tx.held_beyond(HELD_MAX)? {
-            self.tx.release(held.number)?;
-            self.refuse(held.reason)?;
+        if let Some(oldest) = self.tx.held_in_excess(HELD_MAX)? {
+            self.tx.release(oldest.number)?;
+            self.refuse(oldest.reason)?;
         }
+        let number = self.tx.hold(&user, bytes, self.now)?;
         Ok(Verdict::Check(user, number))
     }
 
-    /// Notes an access key that the next check has to try. It costs nothing to believe: the servers decide.
-    fn take_offer(&self, Arriving { from, packet, .. }: &Arriving) -> Result<bool> {
-        let Some(key) = packet.access_key.filter(|_| from.user != *self.me()) else {
-            return Ok(false);
-        };
-        let contact = self.tx.contact(&from.user)?;
-        let has_good_key = contact.access_key.is_some() && contact.trouble.is_none();
-        let is_known =
-            [contact.access_key, contact.offered, contact.former.filter(|_| has_good_key)];
-        if is_known.contains(&Some(key)) {
+    /// Notes what a listed device says about its user's keys. Returns whether any of it is new.
+    fn take_header(&self, Arriving { from, packet, .. }: &Arriving) -> Result<bool> {
+        let (trust, identity) = (self.trust(&from.user)?, *from.identity.as_bytes());
+        if trust.lists(from.device, &identity).is_err() {
             return Ok(false);
         }
-        self.tx.update_contact(&from.user, |it| it.offered = Some(key))?;
-        Ok(true)
+        let is_own = from.user == *self.me();
+        let mut has_news = is_own && self.take_pairing_proof(packet.pairing_proof)?;
+        let announced = trust.contact.announced.filter(|_| trust.is_behind()).map(|(seq, _)| seq);
+        self.tx.update_contact(&from.user, |contact| {
+            if Some(packet.list) > announced.max(trust.list.as_ref().map(PinnedDeviceList::seq)) {
+                (contact.announced, has_news) = (Some((packet.list, identity)), true);
+            }
+            has_news |= packet.access_key.is_some_and(|key| !is_own && contact.offer(key));
+        })?;
+        Ok(has_news)
     }
 
     fn settle(&self, arriving: Arriving, held: &Held) -> Result<Verdict> {
-        let trust = self.trust(&arriving.from.user)?;
-        match standing(&trust, &arriving, held.arrived) {
-            Ok(()) => {
-                self.tx.release(held.number)?;
-                self.read(arriving)
+        // The sender may be on the list only since the envelope has arrived.
+        self.take_header(&arriving)?;
+        let standing = standing(&self.trust(&arriving.from.user)?, &arriving, held.arrived);
+        let is_over = self.now.since(held.arrived) >= PATIENCE;
+        match standing {
+            Err(reason) if !reason.is_final() && !is_over => {
+                self.tx.hold_until(held.number, reason, self.retry_at(held.arrived, DAY))?;
+                Ok(Verdict::Done(Received::Held(reason), None))
             }
-            Err(reason) if reason.is_final() || self.now.since(held.arrived) >= PATIENCE => {
-                self.tx.release(held.number)?;
+            _ if !self.tx.release(held.number)? => Ok(Verdict::Done(Received::Duplicate, None)),
+            Ok(()) => self.read(arriving),
+            Err(reason) => {
                 // Without a payload, nothing is lost that a user would miss.
                 if arriving.needs() == Needs::Secrecy {
                     self.refuse(reason)?;
                 }
                 Ok(Verdict::Done(Received::Refused(reason), None))
             }
-            Err(reason) => {
-                self.tx.hold_until(held.number, reason, self.retry_at(held.arrived, DAY))?;
-                Ok(Verdict::Done(Received::Held(reason), None))
+        }
+    }
+
+    /// The inbox. A text whose sender has been removed or rejected since it was read is replaced by a report.
+    pub(in crate::messenger) fn inbox(&self) -> Result<Vec<(i64, Entry)>> {
+        let (mut entries, mut trusts) = (self.tx.inbox()?, BTreeMap::new());
+        for (_, entry) in &mut entries {
+            if let Entry::Message { from, device, identity, .. } = entry
+                && let Err(reason) = self.cached_trust(&mut trusts, from)?.lists(*device, identity)
+            {
+                *entry = Entry::Unreadable { from: None, reason };
             }
         }
+        Ok(entries)
     }
 
     fn refuse(&self, reason: Reason) -> Result<Received> {
@@ -195,6 +222,11 @@ impl Step<'_> {
     /// Reads an envelope from a trusted device.
     fn read(&self, Arriving { from, packet, handshake, failure }: Arriving) -> Result<Verdict> {
         let received = match packet.body {
+            Body::Message { transmission, .. } if self.is_too_late(&from, transmission)? => {
+                let (from, reason) = (Some((from.user, from.device)), Reason::TooLate);
+                self.tx.add_to_inbox(&Entry::Unreadable { from, reason })?;
+                Received::Refused(reason)
+            }
             Body::Message { transmission, ciphertext } => {
                 let plaintext = self.decrypt(&from, &ciphertext, handshake)?;
                 let payload = plaintext.and_then(|it| decode::<Payload>(&it));
@@ -217,6 +249,12 @@ impl Step<'_> {
             }
         };
         Ok(Verdict::Done(received, failure.filter(|_| received == Received::AskedAgain)))
+    }
+
+    /// Whether this device may have shown the message, and has forgotten that.
+    fn is_too_late(&self, from: &PeerDevice, transmission: Transmission) -> Result<bool> {
+        Ok(Some(transmission.sent_at) <= self.tx.contact(&from.user)?.forgotten_until
+            && self.tx.arrival(from, transmission.id)?.is_none())
     }
 
     /// Decrypts and saves the ratchet. Changes nothing if the ciphertext cannot be read.
@@ -283,12 +321,6 @@ impl Step<'_> {
         if let Some(earlier) = earlier.filter(|it| it.state == ArrivalState::Read) {
             return self.confirm_again(Arrival { session, ..earlier }, transmission);
         }
-        let sent_at = payload.as_ref().map_or(TimestampMs(0), |it| it.sent_at);
-        if payload.is_some() && Some(sent_at) <= self.tx.contact(&from.user)?.forgotten_until {
-            let (from, reason) = (Some((from.user, from.device)), Reason::TooLate);
-            self.tx.add_to_inbox(&Entry::Unreadable { from, reason })?;
-            return Ok(Received::Refused(reason));
-        }
         if let Some(Payload { text, own, .. }) = payload {
             let own = own.filter(|_| from.user == *self.me());
             if let Some(text) = text {
@@ -298,12 +330,13 @@ impl Step<'_> {
                 self.tx.add_to_inbox(&Entry::Message {
                     from: from.user.clone(),
                     device: from.device,
+                    identity: *from.identity.as_bytes(),
                     to,
-                    sent_at,
+                    transmission,
                     text,
                 })?;
             }
-            own.map(|own| self.take_own_news(own)).transpose()?;
+            own.map(|own| self.take_own_news(&from, transmission.id, own)).transpose()?;
         }
         let (state, owed) = (ArrivalState::Read, Some(Owed::Receipt));
         self.tx.put_arrival(&Arrival {
@@ -312,7 +345,6 @@ impl Step<'_> {
             state,
             owed,
             session,
-            sent_at,
             arrived: self.now,
         })?;
         Ok(Received::Read)
@@ -336,15 +368,7 @@ impl Step<'_> {
                 return Ok(Received::Duplicate);
             }
             Some(earlier) => Arrival { transmission, owed, ..earlier },
-            None => Arrival {
-                from,
-                transmission,
-                state,
-                owed,
-                session: None,
-                sent_at: TimestampMs(0),
-                arrived: self.now,
-            },
+            None => Arrival { from, transmission, state, owed, session: None, arrived: self.now },
         };
         self.tx.put_arrival(&arrival)?;
         Ok(Received::AskedAgain)

@@ -3,7 +3,7 @@
 //! A text is stored with one delivery for each user, which becomes one for each device when the user's list is fresh. A
 //! delivery is encrypted when it is due, and is due again some time after it was sent, until its receipt comes.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use oncekey_types::{DeviceId, IdempotencyKey, Seq, UserId};
 use oncekey_x3dh::{envelope, ratchet::Ratchet};
@@ -27,7 +27,7 @@ use crate::{
         PinnedDeviceList, Reason,
         packet::{
             Body, Ciphertext, HANDSHAKE_AD, KnownUser, MessageId, OwnNews, Packet, Payload, Text,
-            Transmission, encode,
+            Transmission, VERSION, encode,
         },
     },
 };
@@ -35,6 +35,9 @@ use crate::{
 /// How long a receipt may take after each transmission; 30 days in all. A device that is offline finds that many copies.
 const RECEIPT_WAITS: [Duration; 5] =
     [HOUR, DAY, DAY.saturating_mul(3), DAY.saturating_mul(8), DAY.saturating_mul(18)];
+/// A sender that comes back after this long sends a message no more, because its recipients will soon have forgotten
+/// whether they have shown it.
+const AGE_MAX: Duration = DAY.saturating_mul(60);
 /// How often a message is sent again because it could not be read. Each time may take a one-time prekey.
 const REPAIRS_MAX: u32 = 8;
 /// Most messages that one reply answers, so that it fits an envelope even if each has a session of its own.
@@ -57,15 +60,15 @@ impl Step<'_> {
                 // The text would bring the access key, but cannot go if that user has shut this one out, too.
                 self.notify(std::slice::from_ref(user))?;
             }
-            contacts.push(KnownUser { user: user.clone(), access_key, is_shared: true });
+            contacts.push(KnownUser { is_shared: true, ..self.known_user(user)? });
             self.tx.update_contact(user, |it| {
                 (it.is_shared, it.is_by_name) = (true, access_key.is_none())
             })?;
         }
-        let own = OwnNews { version: self.tx.own_state()?.version, access_key: None, contacts };
+        let own = OwnNews { version: self.tx.own_state()?.version, contacts, ..OwnNews::default() };
         let mut users = to.to_vec();
         users.extend((!to.contains(self.me())).then(|| self.me().clone()));
-        let payload = Payload { id: new_id(), sent_at: self.now, text: Some(text), own: Some(own) };
+        let payload = Payload { id: new_id(), text: Some(text), own: Some(own) };
         let new = NewMessage {
             id: payload.id,
             payload: Some(&payload),
@@ -77,13 +80,14 @@ impl Step<'_> {
     }
 
     /// Stores a message for the own devices.
-    pub(super) fn tell_own_devices(&self, own: OwnNews) -> Result<()> {
-        let payload = Payload { id: new_id(), sent_at: self.now, text: None, own: Some(own) };
+    pub(super) fn tell_own_devices(&self, own: OwnNews) -> Result<MessageId> {
+        let payload = Payload { id: new_id(), text: None, own: Some(own) };
         let to = std::slice::from_ref(self.me());
         self.tx.add_message(
             &NewMessage { id: payload.id, payload: Some(&payload), digest: None, to },
             self.now,
-        )
+        )?;
+        Ok(payload.id)
     }
 
     /// Stores a notice that the device list or the access key is new.
@@ -108,7 +112,8 @@ impl Step<'_> {
         no_session: Option<Reason>,
     ) -> Result<Option<Wanted>> {
         let trust = self.trust(user)?;
-        let is_ready = user == self.me() || self.tx.own_state()?.is_current;
+        let is_ready =
+            user == self.me() || self.tx.own_state()?.is_current && !self.awaits_contacts()?;
         for delivery in self.tx.due(user, self.now)? {
             if let Target::User(_) = delivery.target {
                 match trust.of_user(needs(&delivery)) {
@@ -125,7 +130,9 @@ impl Step<'_> {
                 _ if delivery.repairs > REPAIRS_MAX => {
                     self.defer(&delivery, Reason::Undecryptable)?
                 }
-                _ if unanswered(&delivery) >= RECEIPT_WAITS.len() => {
+                _ if unanswered(&delivery) >= RECEIPT_WAITS.len()
+                    || self.now.since(delivery.created) > AGE_MAX =>
+                {
                     self.defer(&delivery, Reason::NoReceipt)?
                 }
                 Err(reason) => self.defer(&delivery, reason)?,
@@ -207,7 +214,11 @@ impl Step<'_> {
 
     /// Puts the next transmission into the outbox. False if it needs a session and there is none.
     fn transmit(&self, delivery: &Delivery, peer: &PeerDevice) -> Result<bool> {
-        let transmission = Transmission { id: delivery.id, number: delivery.transmissions + 1 };
+        let transmission = Transmission {
+            id: delivery.id,
+            number: delivery.transmissions + 1,
+            sent_at: delivery.created,
+        };
         if delivery.is_notice {
             self.tx.transmit(delivery, None, &self.seal(peer, Body::Notice { transmission })?)?;
             return Ok(true);
@@ -237,8 +248,10 @@ impl Step<'_> {
         let is_shared =
             own.is_current && to.user != *self.me() && self.tx.contact(&to.user)?.is_shared;
         let list = self.tx.device_list(self.me())?.as_ref().map_or(Seq(0), PinnedDeviceList::seq);
-        let packet =
-            encode(&Packet { list, access_key: own.access_key.filter(|_| is_shared), body });
+        let access_key = own.access_key.filter(|_| is_shared);
+        let pairing_proof =
+            own.pairing_proofs.get(&to.device).copied().filter(|_| to.user == *self.me());
+        let packet = encode(&Packet { version: VERSION, list, access_key, pairing_proof, body });
         // The key has passed the check of a device list, and all that is stored has been measured.
         envelope::seal(self.device.local(), &to.address(), &to.identity, &packet, &mut os_random())
             .map_err(|_| KeyStoreError::Damaged { record: "message" })
@@ -277,7 +290,11 @@ impl Step<'_> {
                 );
             }
             let receipts = owed(Owed::Receipt).map(|it| it.id).collect();
-            let reply = Body::Reply { receipts, unreadable: owed(Owed::Repair).collect(), answers };
+            let reply = Body::Reply {
+                receipts,
+                unreadable: owed(Owed::Repair).map(|it| (it.id, it.number)).collect(),
+                answers,
+            };
             self.tx.queue_reply(peer, &self.seal(peer, reply)?)?;
         }
         unanswered.into_iter().try_for_each(|it| self.tx.put_arrival(&Arrival { owed: None, ..it }))
@@ -285,14 +302,10 @@ impl Step<'_> {
 
     /// The envelopes whose recipients are trusted now. The others are deleted; their deliveries wait or are given up.
     pub(in crate::messenger) fn outbox(&self) -> Result<Vec<Envelope>> {
-        let (mut envelopes, mut trusts) = (Vec::new(), std::collections::BTreeMap::new());
+        let (mut envelopes, mut trusts) = (Vec::new(), BTreeMap::new());
         for queued in self.tx.outbox()? {
-            let user = &queued.to.user;
-            if !trusts.contains_key(user) {
-                trusts.insert(user.clone(), self.trust(user)?);
-            }
             let needs = if queued.has_payload { Needs::Secrecy } else { Needs::Pins };
-            match trusts[user].of(&queued.to, needs) {
+            match self.cached_trust(&mut trusts, &queued.to.user)?.of(&queued.to, needs) {
                 Ok(()) => {
                     envelopes.push(Envelope {
                         to: queued.to.address(),
@@ -322,16 +335,16 @@ impl Step<'_> {
         &self,
         peer: &PeerDevice,
         receipts: &[MessageId],
-        unreadable: &[Transmission],
+        unreadable: &[(MessageId, u32)],
     ) -> Result<()> {
         for id in receipts {
             self.tx.delivery(*id, peer)?.map(|it| self.tx.complete(&it)).transpose()?;
         }
-        for transmission in unreadable {
+        for (id, number) in unreadable {
             // Only the latest transmission counts, and only once, so a replayed request does nothing.
-            if let Some(delivery) = self.tx.delivery(transmission.id, peer)?
+            if let Some(delivery) = self.tx.delivery(*id, peer)?
                 && let Some(session) =
-                    delivery.session.filter(|_| delivery.transmissions == transmission.number)
+                    delivery.session.filter(|_| delivery.transmissions == *number)
             {
                 self.tx.mark_broken(session)?;
                 self.tx.repeat(&delivery, self.now)?;

@@ -3,7 +3,7 @@
 //! One function decides, [`Trust::of`], and it is asked for every envelope: before it is made, each time that the outbox
 //! shows it, and before it is read. Sessions have no trust of their own that could outlive a change of the pins.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use oncekey_types::{AccessKey, DeviceId, TimestampMs, UserId};
 
@@ -11,7 +11,9 @@ use super::step::{Result, Step};
 use crate::{
     keystore::queues::{Contact, PeerDevice, Trouble},
     messenger::items::DeviceInfo,
-    protocol::{Change, PinnedDeviceList, Reason, TrustDecision, TrustEvent, questioned_by},
+    protocol::{
+        Change, PinnedDeviceList, Reason, TrustDecision, TrustEvent, TrustEventId, questioned_by,
+    },
 };
 
 /// A user's devices are read again before a message to or from them if they were read longer ago than this.
@@ -33,9 +35,10 @@ pub(in crate::messenger) enum Needs {
 pub(in crate::messenger) struct Checked {
     /// When they were asked.
     pub(in crate::messenger) began: TimestampMs,
-    /// The access key that they have accepted, and those that they have refused before it.
+    /// The access key that they have accepted.
     pub(in crate::messenger) accepted: Option<AccessKey>,
-    pub(in crate::messenger) refused: Vec<AccessKey>,
+    /// The sender of the held envelope that has brought that key, if no trusted device has given it.
+    pub(in crate::messenger) offered_by: Option<PeerDevice>,
     /// The listed devices that are registered, and whether a quorum stands behind that.
     pub(in crate::messenger) outcome: std::result::Result<(Vec<DeviceId>, bool), Reason>,
 }
@@ -47,6 +50,8 @@ pub(in crate::messenger) struct Trust {
     pub(in crate::messenger) list: Option<PinnedDeviceList>,
     events: Vec<(TrustEvent, Option<TrustDecision>)>,
     is_disputed: bool,
+    /// This is the own user, and the device that has paired this one has not proved the account key yet.
+    is_unproved: bool,
     /// The time since the last check; none if there was none, or the clock has gone back since.
     age: Option<Duration>,
     max_list_age: Duration,
@@ -54,18 +59,29 @@ pub(in crate::messenger) struct Trust {
 }
 
 impl Trust {
+    /// Whether a device is on the pinned list, and has not been rejected. Returns the open question about it, if any.
+    pub(in crate::messenger) fn lists(
+        &self,
+        device: DeviceId,
+        identity: &[u8; 32],
+    ) -> std::result::Result<Option<TrustEventId>, Reason> {
+        let mut listed = self.list.iter().flat_map(PinnedDeviceList::devices);
+        let listed = listed.find(|it| it.device == device && it.identity.as_bytes() == identity);
+        let question =
+            questioned_by(&self.events, device, &listed.ok_or(Reason::NotListed)?.identity);
+        match self
+            .events
+            .iter()
+            .any(|(event, answer)| Some(event.id) == question && answer.is_some())
+        {
+            true => Err(Reason::Rejected),
+            false => Ok(question),
+        }
+    }
+
     /// Whether `peer` may get an envelope and is believed.
     pub(super) fn of(&self, peer: &PeerDevice, needs: Needs) -> std::result::Result<(), Reason> {
-        let is_listed =
-            self.list.as_ref().is_some_and(|it| it.list().lists(&peer.address(), &peer.identity));
-        if !is_listed {
-            return Err(Reason::NotListed);
-        }
-        let question = questioned_by(&self.events, peer.device, &peer.identity);
-        if self.events.iter().any(|(event, answer)| Some(event.id) == question && answer.is_some())
-        {
-            return Err(Reason::Rejected);
-        }
+        let question = self.lists(peer.device, peer.identity.as_bytes())?;
         self.of_user(needs)?;
         match question {
             Some(_) => Err(Reason::Question),
@@ -79,7 +95,9 @@ impl Trust {
         let trouble = self.contact.trouble.map(|it| it.reason);
         if self.has_account_question() {
             Err(Reason::Question)
-        } else if self.is_disputed {
+        } else if self.is_unproved {
+            Err(Reason::AwaitingOwnDevice)
+        } else if self.is_disputed || self.has_other_account() {
             Err(Reason::Unconfirmed)
         } else if trouble == Some(Reason::AccessKeyRefused) {
             // The key may have been replaced because a device was stolen, and the new list cannot be read.
@@ -90,11 +108,37 @@ impl Trust {
             }
         } else if self.age.is_none_or(|age| age > self.max_list_age) {
             Err(trouble.unwrap_or(Reason::Unavailable))
+        } else if needs == Needs::Secrecy && self.is_behind() {
+            Err(trouble.unwrap_or(Reason::Unconfirmed))
         } else if self.list.is_none() {
             Err(trouble.unwrap_or(Reason::UnknownUser))
         } else {
             Ok(())
         }
+    }
+
+    /// Whether a device that is still trusted has a newer list than the pinned one. That list may lack a stolen device,
+    /// and the servers may be hiding it.
+    pub(super) fn is_behind(&self) -> bool {
+        let Some((list, (seq, announcer))) = self.list.as_ref().zip(self.contact.announced) else {
+            return false;
+        };
+        list.seq() < seq
+            && list.devices().iter().any(|it| self.lists(it.device, &announcer).is_ok())
+    }
+
+    pub(in crate::messenger) fn account(&self) -> Option<[u8; 32]> {
+        self.list.as_ref().map(|list| *list.account().as_bytes())
+    }
+
+    fn has_other_account(&self) -> bool {
+        self.account().zip(self.contact.account).is_some_and(|(pinned, given)| pinned != given)
+    }
+
+    /// The standing of each listed device. While it stays the same, held envelopes need no new look.
+    pub(in crate::messenger) fn summary(&self) -> Vec<(PeerDevice, Option<Reason>)> {
+        let standing = |peer: PeerDevice| (peer.clone(), self.of(&peer, Needs::Secrecy).err());
+        self.devices().into_iter().map(standing).collect()
     }
 
     fn has_account_question(&self) -> bool {
@@ -117,12 +161,9 @@ impl Trust {
         }
     }
 
-    pub(in crate::messenger) fn is_older_than(&self, most: Duration) -> bool {
-        self.contact.trouble.is_some() || self.age.is_none_or(|age| age >= most)
-    }
-
     pub(in crate::messenger) fn is_stale(&self) -> bool {
-        self.is_older_than(CHECK_AFTER.min(self.max_list_age)) || self.contact.offered.is_some()
+        let is_old = self.age.is_none_or(|age| age >= CHECK_AFTER.min(self.max_list_age));
+        is_old || self.contact.trouble.is_some() || self.is_behind()
     }
 
     /// Whether the last check has failed so recently that another would only make the caller wait.
@@ -169,9 +210,21 @@ impl Step<'_> {
             events: self.tx.trust_events(user)?,
             // A user's devices must be able to repair their own list whatever the log says.
             is_disputed: user != self.me() && self.tx.is_disputed(user)?,
+            is_unproved: user == self.me() && !self.is_paired()?,
             max_list_age: self.max_list_age,
             now: self.now,
         })
+    }
+
+    pub(super) fn cached_trust<'a>(
+        &self,
+        cache: &'a mut BTreeMap<UserId, Trust>,
+        user: &UserId,
+    ) -> Result<&'a Trust> {
+        if !cache.contains_key(user) {
+            cache.insert(user.clone(), self.trust(user)?);
+        }
+        Ok(&cache[user])
     }
 
     /// Whether this device is on its user's pinned list.
@@ -182,18 +235,31 @@ impl Step<'_> {
 
     /// Stores the outcome of a check. The device list itself was pinned by [`check`](crate::check).
     pub(in crate::messenger) fn record_check(&self, user: &UserId, checked: Checked) -> Result<()> {
-        let Checked { began, accepted, refused, outcome } = checked;
+        let Checked { began, mut accepted, offered_by, mut outcome } = checked;
+        let trust = self.trust(user)?;
+        if trust.age.is_some() && trust.contact.checked > Some(began) {
+            // A later check has overtaken this one.
+            return Ok(());
+        }
+        // Servers could forge an envelope with a key that they give to nobody else, and recognize this device by it.
+        let is_genuine = |peer: &PeerDevice| {
+            trust.has_account_question()
+                || trust.lists(peer.device, peer.identity.as_bytes()).is_ok()
+        };
+        if offered_by.is_some_and(|peer| !is_genuine(&peer))
+            && accepted.take().is_some()
+            && trust.contact.access_key.is_some()
+        {
+            outcome = Err(Reason::AccessKeyRefused);
+        }
         if outcome.is_ok() {
             self.tx.wake(Some(user), self.now)?;
         }
         self.tx.update_contact(user, |contact| {
-            if let Some(offered) = contact.offered.take_if(|it| refused.contains(it)) {
-                contact.former = Some(offered);
-            }
             if let Some(key) = accepted {
-                contact.offered.take_if(|offered| *offered == key);
-                contact.former =
-                    contact.access_key.replace(key).filter(|old| *old != key).or(contact.former);
+                contact.other_keys.retain(|other| *other != key);
+                // The former key is kept, because a restore of the servers may bring it back.
+                contact.access_key.replace(key).map(|former| contact.offer(former));
             }
             match outcome {
                 Ok((registered, true)) => {

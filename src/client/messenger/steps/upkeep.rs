@@ -6,7 +6,7 @@ use oncekey_types::UserId;
 
 use super::step::{DAY, HOUR, PATIENCE, Result, Step};
 use crate::{
-    keystore::queues::{Arrival, ArrivalState, Entry},
+    keystore::queues::{Arrival, ArrivalState, Contact, Entry},
     protocol::Reason,
 };
 
@@ -31,17 +31,18 @@ impl Step<'_> {
         self.tx.forget_strangers()
     }
 
-    /// The users whose envelopes are held, and the contacts that have not been checked for a day. Their changes then
-    /// reach the inbox even if nobody writes.
+    /// The users that were written to, and have not been checked for a day or whose last check has had no answer. Their
+    /// changes then reach the inbox even if nobody writes.
     pub(in crate::messenger) fn users_to_check(&self) -> Result<Vec<UserId>> {
-        let mut users = self.tx.users_with_held_due(self.now)?;
+        let mut users = Vec::new();
         for user in self.tx.users_with_sessions()? {
-            let trust = self.trust(&user)?;
-            let is_tried_today =
-                trust.contact.trouble.is_some_and(|it| self.now.since(it.retry_at) < DAY);
-            if trust.is_older_than(DAY) && !is_tried_today && !users.contains(&user) {
-                users.push(user);
-            }
+            let Contact { is_shared, checked, trouble, .. } = self.tx.contact(&user)?;
+            let is_due = match trouble {
+                Some(trouble) if trouble.reason == Reason::Unavailable => true,
+                Some(trouble) => is_shared && self.now.since(trouble.retry_at) >= DAY,
+                None => is_shared && checked.is_none_or(|time| self.now.since(time) >= DAY),
+            };
+            users.extend(is_due.then_some(user));
         }
         Ok(users)
     }

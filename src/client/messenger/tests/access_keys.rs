@@ -7,7 +7,7 @@ use crate::{
     fake_server::another_world,
     messenger::{Error, Received},
     protocol::{ContactCode, Reason},
-    transport::Credentials,
+    transport::{Call, Credentials},
 };
 
 /// The calls about `user` that have a name, although the device that makes them is another user's.
@@ -242,4 +242,44 @@ async fn a_device_that_has_missed_a_key_does_not_let_a_user_back_in_for_older_ne
     world.post(&laptop).await;
     phone.replace_access_key(&["alice"]).await.unwrap();
     assert!(!has_key_of_bob(&world, &alice, &[&alice, &phone, &laptop]).await);
+}
+
+#[tokio::test]
+async fn a_contact_code_protects_the_other_devices_of_whoever_has_scanned_it() {
+    let (world, other) = (World::new(), World::new());
+    let (alice, bob, impostor) =
+        (world.first("alice/1").await, world.first("bob/1").await, other.first("bob/1").await);
+    let laptop = world.pair(&alice, "alice/2").await;
+    introduce(&alice, &bob).await;
+    world.settle(&[&alice, &laptop]).await;
+    let liar = other.server.clone();
+    world.server.lie(Box::new(move |call, reply| {
+        if call.path.starts_with("/v1/users/bob") {
+            *reply = liar.answer(&Call { credentials: Credentials::Token, ..call.clone() });
+        }
+    }));
+    assert_eq!(world.write(&laptop, "bob", "secret").await, left_out("bob", Reason::Unconfirmed));
+    world.server.be_honest();
+    world.pass(HOUR);
+    world.settle(&[&alice, &laptop, &bob]).await;
+    assert_eq!((read(&bob).await.len(), world.take(&impostor).len()), (1, 0));
+}
+
+#[tokio::test]
+async fn a_forged_envelope_cannot_give_a_device_an_access_key_that_identifies_it() {
+    let (world, other) = (World::new(), World::new());
+    let ((alice, bob), impostor) = (world.conversation().await, other.first("bob/1").await);
+    other.server.lie(another_world("alice", world.server.node()));
+    other.write(&impostor, "alice", "hello").await;
+    let (marked, honest) = (impostor.contact_code().await.unwrap().access_key, world.server.node());
+    world.server.lie(Box::new(move |call, reply| {
+        if let Credentials::AccessKey(key) = call.credentials {
+            let credentials =
+                if key == marked { Credentials::Token } else { Credentials::AccessKey(marked) };
+            *reply = honest.answer(&Call { credentials, ..call.clone() });
+        }
+    }));
+    alice.receive(&impostor.outbox().await.unwrap()[0].bytes).await.unwrap();
+    let stored = alice.client.store.access_key(&"bob".parse().unwrap()).unwrap();
+    assert_eq!(stored, Some(bob.contact_code().await.unwrap().access_key));
 }

@@ -158,7 +158,7 @@ async fn the_largest_text_fits_and_short_ones_look_alike_whether_first_later_or_
     let (alice, bob) = (world.first(&format!("{name}/1")).await, world.first("bob/1").await);
     let laptop = world.pair(&alice, &format!("{name}/2")).await;
     alice.end_sessions(&name).await.unwrap();
-    let users = Vec::from_iter((0..70).map(|number| format!("{number:0255}")));
+    let users = Vec::from_iter((0..93).map(|number| format!("{number:0255}")));
     alice.send(&"i".repeat(64), &users, vec![0; 64 * 1024]).await.unwrap();
     world.post(&alice).await;
     assert_eq!(world.collect(&laptop).await, [Received::Read]);

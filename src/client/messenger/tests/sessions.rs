@@ -154,12 +154,12 @@ async fn a_text_that_comes_after_its_key_was_erased_is_asked_for_and_after_its_r
     bob.sync().await.unwrap();
     assert_eq!(bob.receive(&envelopes[0]).await.unwrap(), Received::AskedAgain);
 
-    // Alice has been away for months, and repeats what Bob has shown and forgotten.
+    // The mailbox replays what Bob has shown and forgotten, and Alice has been away for too long to repeat anything.
     world.pass(60 * DAY);
     bob.sync().await.unwrap();
     read(&bob).await;
-    alice.sync().await.unwrap();
-    world.post(&alice).await;
-    assert_eq!(world.collect(&bob).await, [Received::Refused(Reason::TooLate); 2]);
-    assert_eq!(read(&bob).await, ["unreadable: TooLate"; 2]);
+    assert_eq!(bob.receive(&envelopes[1]).await.unwrap(), Received::Refused(Reason::TooLate));
+    assert_eq!(read(&bob).await, ["unreadable: TooLate"]);
+    assert_eq!(world.post(&alice).await, 0);
+    assert_eq!(read(&alice).await, ["undelivered to bob/1: NoReceipt"; 2]);
 }

@@ -1,7 +1,8 @@
 //! A device that is removed or refused gets nothing and is not believed.
 
-use super::world::{App, DAY, MINUTE, World, left_out, only_question, read};
+use super::world::{App, DAY, MINUTE, World, last_question, left_out, read};
 use crate::{
+    fake_server::shown,
     flows::Config,
     messenger::{Error, QuestionKind, Received},
     protocol::{NewDevices, Reason, TrustDecision},
@@ -79,7 +80,7 @@ async fn a_new_device_that_is_rejected_gets_nothing_and_is_not_believed() {
     let laptop = world.pair(&phone, "bob/2").await;
     world.write(&laptop, "alice", "hello").await;
     world.settle(&[&alice, &phone, &laptop]).await;
-    alice.answer(&only_question(&alice).await, TrustDecision::Reject).await.unwrap();
+    alice.answer(&last_question(&alice).await, TrustDecision::Reject).await.unwrap();
     read(&alice).await;
 
     assert_eq!(world.write(&alice, "bob", "secret").await, left_out("bob/2", Reason::Rejected));
@@ -104,7 +105,7 @@ async fn messages_to_and_from_a_new_device_wait_for_the_answer_which_done_does_n
     assert_eq!(world.write(&alice, "bob", "to both").await, left_out("bob/2", Reason::Question));
     assert_eq!(read(&alice).await, [""; 0]);
 
-    let question = only_question(&alice).await;
+    let question = last_question(&alice).await;
     alice.answer(&question, TrustDecision::Accept).await.unwrap();
     world.settle(&[&alice, &phone, &laptop]).await;
     assert_eq!(read(&alice).await, ["bob: from the laptop"]);
@@ -164,7 +165,7 @@ async fn after_a_start_over_everything_waits_for_the_answer_and_the_numbers_matc
     world.settle(&[&alice, &laptop]).await;
     assert_eq!(world.write(&alice, "bob", "is it?").await, left_out("bob", Reason::Question));
 
-    let question = only_question(&alice).await;
+    let question = last_question(&alice).await;
     let QuestionKind::AccountChanged { safety_number: Some(number) } = &question.kind else {
         panic!("{question:?}")
     };
@@ -192,4 +193,54 @@ async fn an_impostor_from_another_cluster_is_refused_and_not_named() {
     );
     read(&bob).await;
     world.exchange(&bob, &alice).await;
+}
+
+#[tokio::test]
+async fn servers_cannot_hide_a_removal_whose_notice_has_arrived() {
+    let world = World::new();
+    let (alice, phone, laptop) = three(&world).await;
+    let before = world.server.user("bob");
+    phone.remove_device(2).await.unwrap();
+    world.post(&phone).await;
+    world.server.lie(shown(move |user| {
+        if user.user == before.user {
+            *user = before.clone();
+        }
+    }));
+    world.collect(&alice).await;
+    assert_eq!(world.write(&alice, "bob", "secret").await, left_out("bob", Reason::Unconfirmed));
+    world.server.be_honest();
+    world.pass(MINUTE);
+    world.settle(&[&alice, &phone]).await;
+    assert_eq!((read(&phone).await.len(), world.take(&laptop).len()), (1, 0));
+}
+
+#[tokio::test]
+async fn a_text_in_the_inbox_is_not_shown_once_its_sender_is_known_to_be_removed() {
+    let world = World::new();
+    let (alice, phone, laptop) = three(&world).await;
+    world.write(&laptop, "alice", "send money").await;
+    world.post(&laptop).await;
+    phone.remove_device(2).await.unwrap();
+    world.post(&phone).await;
+    assert_eq!(world.collect(&alice).await, [Received::Read; 2]);
+    assert_eq!(read(&alice).await, ["bob has removed device 2.", "unreadable: NotListed"]);
+}
+
+#[tokio::test]
+async fn a_new_device_believes_no_list_of_somebody_who_has_not_seen_its_code() {
+    let world = World::new();
+    let (impostor, laptop) = (world.first("bob/1").await, world.install("bob/2").await);
+    // The servers learn the device's public keys, but not the secret at the end of its code.
+    let mut code = laptop.pairing_code().to_string();
+    code.replace_range(code.len() - 12..code.len() - 4, "AAAAAAAA");
+    impostor.add_device(&code.parse().unwrap()).await.unwrap();
+    laptop.sync().await.unwrap();
+    world.pass(MINUTE);
+    world.settle(&[&impostor, &laptop]).await;
+    assert_eq!(
+        world.write(&laptop, "bob", "secret").await,
+        left_out("bob", Reason::AwaitingOwnDevice)
+    );
+    assert_eq!(world.post(&laptop).await, 0);
 }

@@ -210,9 +210,8 @@ pub(super) async fn read(app: &App) -> Vec<String> {
     lines
 }
 
-pub(super) async fn only_question(app: &App) -> Question {
-    let [question] = app.questions().await.unwrap().try_into().unwrap();
-    question
+pub(super) async fn last_question(app: &App) -> Question {
+    app.questions().await.unwrap().pop().unwrap()
 }
 
 pub(super) fn left_out(whom: &str, reason: Reason) -> [(String, Reason); 1] {
