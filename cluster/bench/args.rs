@@ -7,7 +7,7 @@ use oncekey_admin::issuer::{AUDIENCE, ISSUER};
 use oncekey_local::Engine;
 
 use crate::{
-    designs,
+    designs, messages,
     population::{POOL_KEYS, Population},
     rival::Rival,
     server,
@@ -149,6 +149,7 @@ pub(crate) struct Arguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Designs(designs::Arguments),
+    Messages(messages::Arguments),
     #[command(hide = true)]
     Server(server::Arguments),
 }

@@ -13,6 +13,7 @@ mod failover;
 mod growth;
 mod idle_users;
 mod load;
+mod messages;
 mod population;
 mod publish;
 mod report;
@@ -84,6 +85,9 @@ fn main() -> ExitCode {
     let result = logging::start("error", LogFormat::Text).and_then(|()| match &arguments.command {
         None => run(&arguments),
         Some(Command::Server(arguments)) => server::run(arguments),
+        Some(Command::Messages(arguments)) => {
+            runtime::new()?.block_on(runtime::interruptible(messages::run(arguments)))
+        }
         Some(Command::Designs(arguments)) => {
             runtime::new()?.block_on(runtime::interruptible(designs::run(arguments)))
         }

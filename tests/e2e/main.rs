@@ -4,6 +4,7 @@ mod access_keys;
 mod all_killed;
 mod backups_and_splits;
 mod chaos;
+mod chat;
 mod commands;
 mod compose;
 mod compromised_node;
@@ -30,6 +31,8 @@ mod moving_in;
 mod openmls;
 mod operator;
 mod other_keys;
+#[cfg(target_os = "linux")]
+mod privacy;
 mod proxies;
 mod quorum_lost;
 #[cfg(target_os = "linux")]

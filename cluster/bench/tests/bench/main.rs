@@ -2,6 +2,7 @@
 
 mod designs;
 mod fetches;
+mod messages;
 
 use std::process::Command;
 

@@ -1,0 +1,305 @@
+//! Records every byte between messengers and a cluster, and the cluster's disks, during a week of conversations.
+//!
+//! Four users meet by contact code. A fifth writes as a stranger, by name: every search must find that pair, which
+//! proves that it can find one, and no other.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    fs,
+    path::Path,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use oncekey_admin::issuer::Claims;
+use oncekey_client::{
+    Address, Config, Item, Messenger, StoreKey, Unlock,
+    http::{self, Dial, Dialing, HttpTransport, NodeConnection, Token},
+};
+use oncekey_harness::Cluster;
+use oncekey_local::wait::{self, Seen};
+use oncekey_types::{NodeId, TimestampMs};
+use sha2::{Digest as _, Sha256};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::TcpStream,
+};
+
+use crate::support::{LIMIT, shim};
+
+const USERS: [&str; 5] = ["alice-adams", "bob-brown", "carol-clark", "dave-davis", "sam-stranger"];
+const ALICE: usize = 0;
+const BOB: usize = 1;
+const CAROL: usize = 2;
+const DAVE: usize = 3;
+const STRANGER: usize = 4;
+/// In a Raft entry, the user and the caller of a fetch are within this many bytes.
+const CALLER_WITHIN: usize = 48;
+
+type Pairs = BTreeSet<[&'static str; 2]>;
+
+/// Connects to nodes, and keeps the bytes of each connection.
+#[derive(Default)]
+struct Wiretap(Mutex<Vec<Arc<Mutex<Vec<u8>>>>>);
+
+impl Dial for Wiretap {
+    fn dial(&self, address: &str) -> Dialing {
+        let (tape, address) = (Arc::<Mutex<Vec<u8>>>::default(), address.to_owned());
+        self.0.lock().unwrap().push(Arc::clone(&tape));
+        Box::pin(async move {
+            let (from_node, to_node) = TcpStream::connect(address).await?.into_split();
+            let (connection, tapped) = tokio::io::duplex(1 << 16);
+            let (from_client, to_client) = tokio::io::split(tapped);
+            tokio::spawn(copy(from_client, to_node, Arc::clone(&tape)));
+            tokio::spawn(copy(from_node, to_client, tape));
+            Ok(Box::new(connection) as Box<dyn NodeConnection>)
+        })
+    }
+}
+
+async fn copy(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    tape: Arc<Mutex<Vec<u8>>>,
+) -> std::io::Result<()> {
+    let mut bytes = Vec::with_capacity(1 << 16);
+    while from.read_buf(&mut bytes).await? > 0 {
+        to.write_all(&bytes).await?;
+        tape.lock().unwrap().append(&mut bytes);
+    }
+    to.shutdown().await
+}
+
+struct Week {
+    cluster: Cluster,
+    dir: tempfile::TempDir,
+    hours: Arc<AtomicU64>,
+    wiretap: Arc<Wiretap>,
+    tokens: Vec<String>,
+    devices: Vec<Messenger>,
+    envelopes: Vec<Vec<u8>>,
+    texts_read: usize,
+}
+
+impl Week {
+    async fn begin() -> Result<Self> {
+        let dir = tempfile::tempdir()?;
+        let (shim, ahead) = (shim::compile("ahead", dir.path())?, dir.path().join("ahead"));
+        let mut builder = oncekey_harness::builder().authenticated();
+        for node in [1, 2, 3].map(NodeId) {
+            builder = builder.variable(node, "LD_PRELOAD", shim.to_string_lossy());
+            builder = builder.variable(node, "ONCEKEY_TEST_AHEAD", ahead.to_string_lossy());
+        }
+        // The test lives through a week in seconds, and the rate limits follow the monotonic clock.
+        let cluster = builder
+            .set("http.address_units_per_s", 0)
+            .set("http.caller_units_per_s", 0)
+            .start()
+            .await?;
+        let issuer = cluster.issuer().context("no issuer")?;
+        let lifetime = Duration::from_secs(10 * 24 * 3600);
+        let tokens =
+            USERS.map(|user| issuer.token(&Claims { lifetime, ..Claims::new(user) })).into();
+        let (hours, wiretap) = (Arc::default(), Arc::default());
+        Ok(Self {
+            cluster,
+            dir,
+            hours,
+            wiretap,
+            tokens,
+            devices: Vec::new(),
+            envelopes: Vec::new(),
+            texts_read: 0,
+        })
+    }
+
+    async fn install(&mut self, user: usize, device: u32) -> Result<()> {
+        let endpoints =
+            self.cluster.endpoints().iter().map(|it| it.parse()).collect::<Result<_, _>>()?;
+        let token = Arc::new(self.tokens[user].parse::<Token>()?);
+        let http = http::Config::new(endpoints, USERS[user].parse()?)?.with_tokens(token);
+        let nodes = HttpTransport::with_dial(http, self.wiretap.clone());
+        let hours = Arc::clone(&self.hours);
+        let clock = Box::new(move || {
+            let ahead = Duration::from_secs(hours.load(Ordering::Relaxed) * 3600);
+            TimestampMs(0)
+                .plus(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + ahead)
+        });
+        let address: Address = format!("{}/{device}", USERS[user]).parse()?;
+        let (folder, unlock) =
+            (self.dir.path().join(address.to_string()), Unlock::Key(StoreKey::generate()));
+        let config = Config { clock, one_time_kem_prekeys: 4, ..Config::default() };
+        self.devices.push(Messenger::open(folder, unlock, nodes, address, config).await?);
+        Ok(())
+    }
+
+    /// Moves all clocks, and lets every device sync and carry its envelopes until nothing is left to do.
+    async fn pass(&mut self, hours: u64) -> Result<()> {
+        let hours = self.hours.fetch_add(hours, Ordering::Relaxed) + hours;
+        fs::File::create(self.dir.path().join("next"))?.set_len(hours)?;
+        fs::rename(self.dir.path().join("next"), self.dir.path().join("ahead"))?;
+        for device in &self.devices {
+            // The nodes take a moment to agree on the new time.
+            let synced = async || Ok(Seen::from(device.sync().await.context("it fails")));
+            wait::until(LIMIT, "a sync", synced).await?;
+        }
+        let mut carried = usize::MAX;
+        while carried != self.envelopes.len() {
+            carried = self.envelopes.len();
+            for from in &self.devices {
+                for envelope in from.outbox().await? {
+                    if let Some(to) = self.devices.iter().find(|it| *it.address() == envelope.to) {
+                        to.receive(&envelope.bytes).await?;
+                    }
+                    from.sent(&envelope).await?;
+                    self.envelopes.push(envelope.bytes);
+                }
+                for item in from.inbox().await? {
+                    ensure!(!matches!(item, Item::Unreadable(_) | Item::Undelivered(_)), "{item}");
+                    self.texts_read += usize::from(matches!(item, Item::Message(_)));
+                    from.done(&item).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The users whose names or tokens are on one connection.
+    fn pairs_on_the_wire(&self) -> Pairs {
+        let mut pairs = Pairs::new();
+        for tape in self.wiretap.0.lock().unwrap().iter() {
+            let tape = tape.lock().unwrap();
+            let tape = String::from_utf8_lossy(&tape);
+            let named = USERS
+                .iter()
+                .zip(&self.tokens)
+                .filter(|(user, token)| tape.contains(*user) || tape.contains(*token));
+            let named = Vec::from_iter(named.map(|(user, _)| *user));
+            pairs.extend(all_pairs().filter(|pair| pair.iter().all(|user| named.contains(user))));
+        }
+        pairs
+    }
+
+    /// The users who stand side by side in a file of a node, and those of whom one has a rate limit for the other.
+    fn pairs_on_the_disks(&self) -> Result<[Pairs; 2]> {
+        let mut tags = HashMap::new();
+        for pair @ [one, two] in all_pairs() {
+            for tag in [caller_tag(one, two), caller_tag(two, one)] {
+                tags.extend([(tag.to_be_bytes(), pair), (tag.to_le_bytes(), pair)]);
+            }
+        }
+        // Most bytes begin neither a name nor a tag, and a debug build must pass them quickly.
+        let mut is_start = vec![false; 1 << 16];
+        let start = |bytes: &[u8]| usize::from(bytes[0]) << 8 | usize::from(bytes[1]);
+        tags.keys()
+            .map(|tag| &tag[..])
+            .chain(USERS.map(str::as_bytes))
+            .for_each(|it| is_start[start(it)] = true);
+
+        let mut found = [Pairs::new(), Pairs::new()];
+        for node in self.cluster.nodes() {
+            let bytes = contents(&self.cluster.node_dir(node))?;
+            for window in bytes.windows(CALLER_WITHIN).filter(|window| is_start[start(window)]) {
+                found[0]
+                    .extend(all_pairs().filter(|pair| pair.iter().all(|user| has(window, user))));
+                found[1].extend(tags.get(&window[..8]));
+            }
+        }
+        Ok(found)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by_code() -> Result<()>
+{
+    let mut week = Week::begin().await?;
+    for user in [ALICE, BOB, CAROL, DAVE, STRANGER] {
+        week.install(user, 1).await?;
+    }
+    week.pass(0).await?;
+    let mut talks = vec![(ALICE, BOB), (CAROL, BOB), (DAVE, ALICE), (CAROL, DAVE)];
+    for (guest, host) in talks.iter().copied() {
+        week.devices[guest].add_contact(&week.devices[host].contact_code().await?).await?;
+    }
+    talks.push((STRANGER, BOB));
+    let (mut beside, mut limited, mut written) = (Pairs::new(), Pairs::new(), 0);
+    for day in 0..8 {
+        match day {
+            2 => {
+                week.install(BOB, 2).await?;
+                week.devices[BOB].add_device(&week.devices[5].pairing_code()).await?;
+            }
+            3 => week.devices[ALICE].replace_access_key(&[""; 0]).await?,
+            4 => drop(week.devices[DAVE].end_sessions(USERS[CAROL]).await?),
+            6 => {
+                week.devices.pop();
+                week.devices[BOB].remove_device(2).await?;
+            }
+            _ => {}
+        }
+        week.pass(12).await?;
+        for (guest, host) in talks.iter().copied() {
+            let (from, to) = if day % 2 == 0 { (guest, host) } else { (host, guest) };
+            let device = week.devices.get(5).filter(|_| from == BOB).unwrap_or(&week.devices[from]);
+            let left_out = device.send(&format!("{day}-{to}"), &[USERS[to]], "hello").await?;
+            ensure!(left_out.is_empty(), "day {day}: {left_out:?}");
+            written += 1 + usize::from(host == BOB && week.devices.len() == 6);
+        }
+        week.pass(12).await?;
+        let [one, two] = week.pairs_on_the_disks()?;
+        beside.extend(one);
+        limited.extend(two);
+    }
+    ensure!(week.texts_read == written, "{} of {written} texts were read", week.texts_read);
+
+    let by_name = Pairs::from([[USERS[BOB], USERS[STRANGER]]]);
+    let found =
+        BTreeMap::from([("wire", week.pairs_on_the_wire()), ("log", beside), ("limits", limited)]);
+    ensure!(found.values().all(|pairs| *pairs == by_name), "{found:#?}");
+    for envelope in &week.envelopes {
+        ensure!(envelope.len() == week.envelopes[0].len(), "envelopes differ in size");
+        ensure!(!USERS.iter().any(|user| has(envelope, user)), "an envelope has a name");
+    }
+    week.cluster.finish().await
+}
+
+fn all_pairs() -> impl Iterator<Item = [&'static str; 2]> {
+    USERS
+        .into_iter()
+        .enumerate()
+        .flat_map(|(at, one)| USERS[at + 1..].iter().map(move |two| [one, *two]))
+}
+
+fn has(bytes: &[u8], user: &str) -> bool {
+    bytes.windows(user.len()).any(|window| window == user.as_bytes())
+}
+
+/// The hash under which the state machine keeps the rate limit of `caller` for fetches of `user`.
+fn caller_tag(user: &str, caller: &str) -> u64 {
+    let mut hash = Sha256::new();
+    for part in ["Oncekey v1 caller", user, caller] {
+        hash.update(u16::try_from(part.len()).unwrap().to_be_bytes());
+        hash.update(part);
+    }
+    u64::from_be_bytes(*hash.finalize().first_chunk().unwrap())
+}
+
+/// All files in a folder and below, with long runs of zeros left out.
+fn contents(folder: &Path) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        // The engine may have deleted a file meanwhile.
+        let file =
+            if path.is_dir() { contents(&path)? } else { fs::read(path).unwrap_or_default() };
+        file.chunks(4096)
+            .filter(|block| **block != [0; 4096])
+            .for_each(|block| bytes.extend_from_slice(block));
+        bytes.extend([0; CALLER_WITHIN]);
+    }
+    Ok(bytes)
+}
