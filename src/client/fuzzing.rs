@@ -6,7 +6,7 @@ use oncekey_x3dh::Bundle;
 
 use crate::{
     keystore::{Export, change, export},
-    protocol::{BundleMalformed, Device, PinnedDeviceList, wire},
+    protocol::{BundleMalformed, Device, PinnedDeviceList, packet, wire},
 };
 
 /// Parses the bundle of a device of `user`, as a reply brings it.
@@ -41,4 +41,10 @@ pub fn export_secret_again(secret: &[u8]) -> Option<Vec<u8>> {
 /// A stored change of trust, decoded and encoded again; none when it is refused.
 pub fn change_again(bytes: &[u8]) -> Option<Vec<u8>> {
     change::encode(&change::decode(bytes).ok()?).ok()
+}
+
+/// What messengers say to each other, decoded and encoded again; none when it is refused as a packet and as a payload.
+pub fn packet_again(bytes: &[u8]) -> Option<Vec<u8>> {
+    let payload = packet::decode::<packet::Payload>(bytes).map(|it| packet::encode(&it).to_vec());
+    packet::decode::<packet::Packet>(bytes).map(|it| packet::encode(&it).to_vec()).or(payload)
 }

@@ -1,4 +1,73 @@
-//! The client library of Oncekey: start with [`Messenger`].
+//! The client library of Oncekey: end-to-end encrypted conversations between all devices of users. It treats every
+//! server as one that may crash, be cut off or lie.
+//!
+//! Each device has a [`Messenger`]. It keeps keys, sessions and trust in a folder, and gives the application two queues:
+//!
+//! ```no_run
+//! # use oncekey_client::{Address, Config, Messenger, Unlock, http::HttpTransport};
+//! # mod mailbox {
+//! #     pub fn put(_: &oncekey_client::Address, _: &[u8]) {}
+//! #     pub fn list() -> Vec<Vec<u8>> { Vec::new() }
+//! #     pub fn delete(_: &[u8]) {}
+//! # }
+//! # async fn run(unlock: Unlock, nodes: HttpTransport) -> Result<(), Box<dyn std::error::Error>> {
+//! let chat = Messenger::open("keys", unlock, nodes, "alice/1".parse()?, Config::default()).await?;
+//! let sync_again_after = chat.sync().await?;
+//! chat.send("message 1", &["bob"], "hello").await?;
+//!
+//! for envelope in mailbox::list() {
+//!     chat.receive(&envelope).await?;
+//!     mailbox::delete(&envelope);
+//! }
+//! for envelope in chat.outbox().await? {
+//!     mailbox::put(&envelope.to, &envelope.bytes);
+//!     chat.sent(&envelope).await?;
+//! }
+//! for item in chat.inbox().await? {
+//!     println!("{item}");
+//!     chat.done(&item).await?;
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The mailbox is the application's, and so are the logins. `docs/client-guide.md` has a whole program, and says how to
+//! pair devices and what to ask users. With a ratchet of your own, use [`handshake`].
+//!
+//! # What you can rely on
+//!
+//! * A text reaches each trusted device of its recipients exactly once, or its sender is told. The mailbox may delay,
+//!   reorder, repeat and lose envelopes, and the process may end at any moment.
+//! * Only devices on their user's signed list get texts and are believed. A device that is known to be removed gets
+//!   nothing more, and a sender learns of that within a [stated time](Config::max_list_age).
+//! * Sessions begin with PQXDH and go on with the Double Ratchet. A broken one is repaired, and what could not be read is
+//!   sent again.
+//! * An [`Envelope`] hides its sender. After a [`ContactCode`], no request to the servers names both users.
+//! * Secrets and texts are encrypted on disk, and erased when they are no longer needed.
+//!
+//! # The folders
+//!
+//! Each folder imports only from those listed before it.
+//!
+//! | folder | what it does |
+//! |---|---|
+//! | `protocol/` | makes writes; parses bundles, device lists, packets and codes; no I/O |
+//! | `check/` | decides whether to believe what servers say about a user; no I/O |
+//! | `transport/` | carries a call to some node, and tries others if that fails |
+//! | `keystore/` | keeps keys, sessions, pins and queues in SQLite |
+//! | `flows/` | publishes, fetches and runs handshakes, in an order that survives a crash |
+//! | `messenger/` | moves texts between the queues and the ratchets |
+//!
+//! # How a text travels
+//!
+//! 1. `send` stores it, with a *delivery* to each recipient and to the own user (`messenger/steps/sending.rs`).
+//! 2. `messenger/api/contacts.rs` asks two nodes for each user whose device list is older than ten minutes. The delivery to
+//!    a user then becomes one to each device that `messenger/steps/trust.rs` allows.
+//! 3. `messenger/api/delivery.rs` fetches bundles for the devices without a session. One transaction starts the sessions,
+//!    saves their ratchets and fills the outbox.
+//! 4. The recipient opens the envelope, and holds it until it has checked the sender's user in the same way. One
+//!    transaction erases the one-time prekeys, saves the ratchet and fills the inbox (`messenger/steps/receiving.rs`).
+//! 5. The recipient's next outbox has a receipt, which ends the delivery. Without one, the delivery is due again.
 
 #![deny(missing_docs)]
 
@@ -55,3 +124,8 @@ pub mod internal {
         },
     };
 }
+
+/// Compiles the program in the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/client-guide.md")]
+struct Guide;

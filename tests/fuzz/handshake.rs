@@ -105,8 +105,25 @@ pub(crate) fn pairing_code(data: &[u8]) {
 pub(crate) fn pairing_codes() -> Vec<Vec<u8>> {
     let (address, authentication) = (DEVICE.address().clone(), *DEVICE.authentication().public());
     let data = PairingData::new(address, DEVICE.identity(), authentication, &mut rng(5));
-    let text = PairingCode::new(data.clone()).to_string();
-    vec![data.to_bytes(), text.into_bytes()]
+    let code = oncekey_types::ByteString([data.to_bytes(), vec![7; 16]].concat());
+    vec![data.to_bytes(), format!("oncekey-device:{}", code.to_text()).into_bytes()]
+}
+
+pub(crate) fn packet(data: &[u8]) {
+    if let Some(again) = oncekey_client::fuzzing::packet_again(data) {
+        take();
+        assert!(again.len() <= data.len(), "a packet has grown");
+    }
+}
+
+/// A message with a handshake, a reply with one of everything, and the payload of a text with its recipient.
+pub(crate) fn packets() -> Vec<Vec<u8>> {
+    let (id, session) = (&[7; 16][..], &[8; 32][..]);
+    vec![
+        [&[1, 5, 1], id, &[0, 0], id, &[1, 9], session, &[1, 2, 7, 7, 1, 7]].concat(),
+        [&[1, 5, 0, 1], session, &[2, 1], id, &[1], id, &[3, 1], session, &[0, 1, 7]].concat(),
+        [id, b"\x01\x01a\x02hi\x01\x04\x00\x00\x01\x03bob\x01", id, &[0, 1]].concat(),
+    ]
 }
 
 /// Parses a key of one kind and gives its bytes.

@@ -87,6 +87,7 @@ pub const TARGETS: &[Target] = &[
     target("ratchet_state", session::ratchet_state, session::ratchet_states),
     target("envelope", session::envelope, session::envelopes),
     target("device_list", handshake::device_list, handshake::device_lists),
+    target("packet", handshake::packet, handshake::packets),
     target("pairing_code", handshake::pairing_code, handshake::pairing_codes),
     target("public_key", handshake::public_key, handshake::public_keys),
     // Between clients and nodes.

@@ -14,9 +14,9 @@ mod terminal;
 
 use std::time::{Duration, Instant};
 
-use oncekey_client::{Config, Error, Messenger, TrustDecision, Unlock, http};
+use oncekey_client::{Config, Error, Item, Messenger, Question, TrustDecision, Unlock, http};
 
-use self::terminal::{Arguments, Result, say};
+use self::terminal::{Arguments, Result, new_id, say, say_left_out};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result {
@@ -26,50 +26,45 @@ async fn main() -> Result {
         Messenger::open(folder, Unlock::passphrase(passphrase)?, nodes, me, Config::default())
             .await?;
     let (mut typed, mut sync_at) = (terminal::lines(), Instant::now());
+    // An answer is to the question that the user has seen last, even if the keys have changed again since.
+    let mut asked = chat.questions().await?.pop().inspect(|question| say(question));
     while let Some(line) = typed.poll().await {
         for (file, bytes) in mailbox::list(chat.address())? {
             chat.receive(&bytes).await?;
             mailbox::delete(&file)?;
         }
         if Instant::now() >= sync_at {
-            let next = chat.sync().await.inspect_err(|error| match error {
-                Error::NotPaired => {
-                    say(format!("Type at your first device: /add {}", chat.pairing_code()))
-                }
-                error => say(error),
-            });
+            let next = chat.sync().await.inspect_err(|error| say(error));
+            if let Err(Error::NotPaired) = next {
+                say(format!("Type at your first device: /add {}", chat.pairing_code()));
+            }
             sync_at = Instant::now() + next.unwrap_or(Duration::from_secs(5));
         }
-        obey(&chat, &peer, &line).await.unwrap_or_else(say);
-        for item in chat.inbox().await? {
-            say(&item);
-            chat.done(&item).await?;
-        }
+        obey(&chat, &peer, &line, asked.as_ref()).await.unwrap_or_else(say);
         for envelope in chat.outbox().await? {
             mailbox::put(&envelope.to, &envelope.bytes)?;
             chat.sent(&envelope).await?;
+        }
+        for item in chat.inbox().await? {
+            say(&item);
+            chat.done(&item).await?;
+            if let Item::Question(question) = item {
+                asked = Some(question);
+            }
         }
     }
     Ok(())
 }
 
-async fn obey(chat: &Messenger, peer: &str, line: &str) -> Result {
-    match line.split_once(' ').unwrap_or((line, "")) {
-        ("", "") => {}
-        ("/add", code) => chat.add_device(&code.parse()?).await?,
-        ("/remove", device) => chat.remove_device(device.parse()?).await?,
-        ("/number", _) => say(chat.safety_number(peer).await?),
-        (word @ ("/accept" | "/reject"), _) => {
-            let answer =
-                if word == "/accept" { TrustDecision::Accept } else { TrustDecision::Reject };
-            chat.answer(chat.questions().await?.first().ok_or("There is no question.")?, answer)
-                .await?;
-        }
-        _ => chat
-            .send(&terminal::new_id(), &[peer], line)
-            .await?
-            .iter()
-            .for_each(|it| say(format!("Not yet to {it}."))),
+async fn obey(chat: &Messenger, peer: &str, line: &str, asked: Option<&Question>) -> Result {
+    match (line.split_once(' ').unwrap_or((line, "")), asked) {
+        (("", ""), _) => {}
+        (("/add", code), _) => chat.add_device(&code.parse()?).await?,
+        (("/remove", device), _) => chat.remove_device(device.parse()?).await?,
+        (("/number", _), _) => say(chat.safety_number(peer).await?),
+        (("/accept", _), Some(asked)) => chat.answer(asked, TrustDecision::Accept).await?,
+        (("/reject", _), Some(asked)) => chat.answer(asked, TrustDecision::Reject).await?,
+        _ => chat.send(&new_id(), &[peer], line).await?.iter().for_each(say_left_out),
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use oncekey_client::{Address, http::Endpoint};
+use oncekey_client::{Address, LeftOut, http::Endpoint};
 use tokio::{sync::mpsc, time::timeout};
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -80,6 +80,10 @@ impl Lines {
 #[expect(clippy::print_stdout, reason = "this is the user interface")]
 pub(crate) fn say(line: impl Display) {
     println!("{line}");
+}
+
+pub(crate) fn say_left_out(left_out: &LeftOut) {
+    say(format!("Not sent to {left_out}."));
 }
 
 /// An application with a database takes the key of the message's row.

@@ -154,7 +154,7 @@ impl<T: Transport> Messenger<T> {
     /// the own devices and to everybody whom this user has written to, except up to 120 users in `shut_out`. Writing to one of
     /// these again lets them back in.
     ///
-    /// This stops nameless requests, not messages: to block somebody is up to the mailbox or the application. After an
+    /// This stops nameless requests, not messages: to drop those is up to the application. After an
     /// error, the next [`sync`](Self::sync) finishes it.
     pub async fn replace_access_key(&self, shut_out: &[impl AsRef<str>]) -> Result<(), Error> {
         let shut_out = users(shut_out)?;

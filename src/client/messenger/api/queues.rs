@@ -80,8 +80,8 @@ impl<T: Transport> Messenger<T> {
         self.step(move |step| step.sent(number)).await
     }
 
-    /// Takes an envelope from this device's mailbox. Envelopes may come late, twice and in any order. Read the
-    /// [`inbox`](Self::inbox) and empty the [`outbox`](Self::outbox) after the last one.
+    /// Takes an envelope from this device's mailbox. Envelopes may come late, twice and in any order. Empty the
+    /// [`outbox`](Self::outbox) and read the [`inbox`](Self::inbox) after the last one.
     ///
     /// If this returns `Ok`, whatever it says, the mailbox may forget the envelope. It fails only if the key store does,
     /// as on a full disk; receive the envelope again then.

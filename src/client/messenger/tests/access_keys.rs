@@ -70,8 +70,8 @@ async fn a_stranger_asks_by_name_and_gets_the_key_with_an_answer_but_not_with_a_
 async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_who_is_shut_out() {
     let world = World::new();
     let ((alice, bob), eve) = (world.conversation().await, world.first("eve/1").await);
-    world.exchange(&eve, &bob).await;
     let laptop = world.pair(&bob, "bob/2").await;
+    world.exchange(&eve, &bob).await;
     let (all, old) = ([&alice, &bob, &laptop, &eve], bob.contact_code().await.unwrap());
     world.settle(&all).await;
     world.write(&eve, "bob", "to both devices").await;

@@ -134,7 +134,7 @@ async fn a_device_registers_only_when_it_is_paired_and_replaces_an_earlier_insta
     );
     laptop.sync().await.unwrap();
     assert_eq!(
-        world.write(&laptop, "alice", "back").await,
+        world.write(&laptop, "alice", "back").await[..1],
         left_out("alice", Reason::AwaitingOwnDevice)
     );
     world.pass(60 * MINUTE);
