@@ -250,7 +250,15 @@ async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by
             written += 1 + usize::from(host == BOB && week.devices.len() == 6);
         }
         week.pass(12).await?;
+        // A node that stops writes its memtables to the disk.
+        let is_stopped = day == 0 || day == 7;
+        if is_stopped {
+            week.cluster.stop_all().await?;
+        }
         let [one, two] = week.pairs_on_the_disks()?;
+        if is_stopped {
+            week.cluster.start_all().await?;
+        }
         beside.extend(one);
         limited.extend(two);
     }

@@ -13,7 +13,7 @@ use oncekey_x3dh::{
     ratchet::Ratchet,
 };
 
-use super::{Round, TEXT, ms_since};
+use super::round::{Round, TEXT, ms_since};
 
 const NOW: UnixSeconds = UnixSeconds(1);
 
@@ -73,13 +73,4 @@ pub(super) fn rounds(devices: usize, is_sealed: bool) -> Result<[Round; 2]> {
         later.receive_ms.push(ms_since(start));
     }
     Ok([first, later])
-}
-
-impl Round {
-    /// Notes a message that was begun at `start`, and returns the time at which its recipient begins.
-    fn sent(&mut self, start: Instant, bytes: &[u8]) -> Instant {
-        self.send_ms.push(ms_since(start));
-        self.bytes = bytes.len();
-        Instant::now()
-    }
 }

@@ -1,6 +1,7 @@
 //! `oncekey-bench messages`: what a message costs a device, beside libsignal.
 
 mod in_memory;
+mod round;
 
 use std::{
     path::{Path, PathBuf},
@@ -13,9 +14,8 @@ use clap::{Args, ValueHint};
 use oncekey_cli::{output, progress::Progress};
 use oncekey_client::{Config, Messenger, Received, StoreKey, Unlock, http};
 use oncekey_local::Cluster;
-use serde::Deserialize;
 
-const TEXT: [u8; 100] = [b'x'; 100];
+use self::round::{Round, TEXT, ms_since};
 
 /// Measure the bytes and the time of a first message, a later one, and a send to many devices.
 ///
@@ -29,14 +29,6 @@ pub(crate) struct Arguments {
     /// Also measure libsignal with Node.js, in a directory where `npm install @signalapp/libsignal-client` was run.
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     libsignal: Option<PathBuf>,
-}
-
-/// One message to each device, in turn.
-#[derive(Default, Deserialize)]
-struct Round {
-    bytes: usize,
-    send_ms: Vec<f64>,
-    receive_ms: Vec<f64>,
 }
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
@@ -74,10 +66,6 @@ fn print(name: &str, Round { bytes, send_ms, receive_ms }: Round, to_all_ms: Opt
         times[times.len() / 2]
     });
     output::line(format_args!("{name:<34}{bytes:>7}{send:>10.2}{receive:>12.2}{to_all:>18.0}"));
-}
-
-fn ms_since(start: Instant) -> f64 {
-    start.elapsed().as_secs_f64() * 1e3
 }
 
 /// The first and the later messages of one sender, and the times in which another writes to all at once.

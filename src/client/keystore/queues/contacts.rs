@@ -46,7 +46,7 @@ pub(crate) struct Contact {
     /// The listed devices that were registered then.
     pub(crate) registered: Vec<DeviceId>,
     /// Why the checks since then have failed.
-    pub(crate) trouble: Option<Trouble>,
+    pub(crate) failure: Option<CheckFailure>,
     /// The idempotency key and the devices of a fetch whose outcome is unknown.
     pub(crate) fetch: Option<(IdempotencyKey, Vec<DeviceId>)>,
     /// This device no longer remembers which of the messages that the user sent until then it has shown.
@@ -66,7 +66,7 @@ impl Contact {
 }
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Trouble {
+pub(crate) struct CheckFailure {
     pub(crate) reason: Reason,
     pub(crate) since: TimestampMs,
     pub(crate) retry_at: TimestampMs,
@@ -180,7 +180,7 @@ impl Tx<'_> {
         self.update_own_state(|it| *it = OwnState { is_current: false, next: None, ..own })?;
         contacts.into_iter().try_for_each(|(user, contact)| {
             self.update_contact(&user, |it| {
-                *it = Contact { checked: None, trouble: None, fetch: None, ..contact }
+                *it = Contact { checked: None, failure: None, fetch: None, ..contact }
             })
         })
     }

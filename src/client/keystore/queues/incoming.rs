@@ -105,7 +105,7 @@ impl Tx<'_> {
     }
 
     /// The messages of `user` that are owed a reply, by device.
-    pub(crate) fn unanswered(self, user: &UserId) -> Result<Vec<Arrival>> {
+    pub(crate) fn owed_replies(self, user: &UserId) -> Result<Vec<Arrival>> {
         let sql = "SELECT * FROM arrival INDEXED BY arrival_owed WHERE user = ?1 AND owed NOT NULL
              ORDER BY identity";
         self.0.rows(sql, [user.as_str()], arrival)

@@ -14,7 +14,7 @@ use oncekey_x3dh::{Address, keys::IdentityPublic};
 use rusqlite::Row;
 use serde::{Serialize, de::DeserializeOwned};
 
-pub(crate) use contacts::{Contact, NextAccessKey, Trouble};
+pub(crate) use contacts::{CheckFailure, Contact, NextAccessKey};
 pub(crate) use incoming::{Arrival, ArrivalState, Entry, Held, Owed};
 pub(crate) use outgoing::{Delivery, NewMessage, Target};
 pub(crate) use sessions::RatchetSession;

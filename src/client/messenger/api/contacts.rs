@@ -12,7 +12,7 @@ use crate::{
     keystore::queues::{Contact, NextAccessKey, PeerDevice},
     messenger::{
         Error, Received,
-        steps::{Checked, Needs, Verdict},
+        steps::{Checked, Kind, Verdict},
     },
     protocol::Reason,
     transport::{Credentials, Transport},
@@ -72,7 +72,7 @@ impl<T: Transport> Messenger<T> {
         let account = trust.contact.account.filter(|_| trust.list.is_none());
         if awaits_contacts && attempts.is_empty() {
             checked.outcome = Err(Reason::AwaitingOwnDevice);
-        } else if is_hurried && trust.of_user(Needs::Secrecy).is_ok() {
+        } else if is_hurried && trust.of_user(Kind::Payload).is_ok() {
             let asking = self.ask(user, account, attempts, &mut checked);
             tokio::time::timeout(MESSAGE_WAIT_MAX, asking).await.unwrap_or(Ok(()))?;
         } else {
@@ -87,11 +87,11 @@ impl<T: Transport> Messenger<T> {
             Ok(())
         })
         .await?;
-        let settled = self.settle(user).await?;
+        let outcomes = self.process_held(user).await?;
         if user == self.me() && is_answered {
-            self.follow_own_user().await?;
+            self.update_own_keys().await?;
         }
-        Ok(settled)
+        Ok(outcomes)
     }
 
     /// Makes the `attempts` in turn, until the servers do not refuse the access key.
@@ -122,14 +122,17 @@ impl<T: Transport> Messenger<T> {
     }
 
     /// Reads, refuses or keeps the envelopes that are held for `user`.
-    pub(super) async fn settle(&self, user: &UserId) -> Result<Vec<(i64, Received)>, Error> {
+    pub(super) async fn process_held(&self, user: &UserId) -> Result<Vec<(i64, Received)>, Error> {
         let user = user.clone();
-        let verdicts = self.steps(move |local, store| local.settle(store, &user)).await?;
-        Ok(verdicts.into_iter().map(|(number, verdict)| (number, self.counted(&verdict))).collect())
+        let verdicts = self.steps(move |local, store| local.process_held(store, &user)).await?;
+        Ok(verdicts
+            .into_iter()
+            .map(|(number, verdict)| (number, self.count_failure(&verdict)))
+            .collect())
     }
 
     /// What to tell the application. A failed handshake is counted for the device's report.
-    pub(super) fn counted(&self, verdict: &Verdict) -> Received {
+    pub(super) fn count_failure(&self, verdict: &Verdict) -> Received {
         let Verdict::Done(received, failure) = verdict else {
             return Received::Held(Reason::Unavailable);
         };
@@ -138,7 +141,7 @@ impl<T: Transport> Messenger<T> {
     }
 
     /// Does what a change of the own user's access key or device list demands. An outage only postpones that.
-    pub(super) async fn follow_own_user(&self) -> Result<(), Error> {
+    pub(super) async fn update_own_keys(&self) -> Result<(), Error> {
         match tokio::time::timeout(MESSAGE_WAIT_MAX, self.agree_on_access_key()).await {
             Ok(Err(Error::Store(error))) => return Err(error.into()),
             Ok(Err(error)) => {

@@ -8,7 +8,7 @@ use crate::{
     flows::{CheckedBundle, FetchError, FetchOptions, ListError, at_once},
     messenger::{
         Error,
-        steps::{Needs, Wanted},
+        steps::{Kind, Wanted},
     },
     protocol::Reason,
     transport::{CallError, Transport},
@@ -41,7 +41,7 @@ impl<T: Transport> Messenger<T> {
             let mut stale = Vec::new();
             for user in asked {
                 let trust = step.trust(&user)?;
-                let is_stuck = urgency == Urgency::Now && trust.of_user(Needs::Secrecy).is_err();
+                let is_stuck = urgency == Urgency::Now && trust.of_user(Kind::Payload).is_err();
                 let is_due = trust.is_stale() || step.tx.awaits_keys(&user, step.now)?;
                 stale.extend((is_stuck || is_due && !trust.is_paused()).then_some(user));
             }

@@ -7,7 +7,7 @@ use crate::{
     flows::ListError,
     messenger::{
         DeviceInfo, Error, SessionInfo,
-        steps::{Checked, Needs, USERS_MAX},
+        steps::{Checked, Kind, USERS_MAX},
     },
     protocol::{ContactCode, PairingCode, Reason},
     transport::{Credentials, Transport},
@@ -95,7 +95,7 @@ impl<T: Transport> Messenger<T> {
         self.check(user).await?;
         let trust = self.step_for(user, |step, user| step.trust(user)).await?;
         trust
-            .of_user(Needs::Secrecy)
+            .of_user(Kind::Payload)
             .or_else(|reason| trust.list.map(drop).ok_or(Error::Keys(reason)))
     }
 
@@ -147,7 +147,7 @@ impl<T: Transport> Messenger<T> {
             step.tx.wake_held(user, step.now)
         })
         .await?;
-        self.settle(user).await.map(drop)
+        self.process_held(user).await.map(drop)
     }
 
     /// Gives the user a new access key. The old contact codes stop working. Empty the outbox next: it gives the new key to

@@ -94,22 +94,22 @@ impl<T: Transport> Messenger<T> {
             Verdict::Check(user, number) => {
                 let trust = self.step_for(&user, |step, user| step.trust(user)).await?;
                 let is_down = trust.is_paused()
-                    && trust.contact.trouble.is_some_and(|it| it.reason == Reason::Unavailable);
-                let settled = if is_down {
-                    self.settle(&user).await?
+                    && trust.contact.failure.is_some_and(|it| it.reason == Reason::Unavailable);
+                let outcomes = if is_down {
+                    self.process_held(&user).await?
                 } else {
                     self.check_with(&user, true).await?
                 };
-                // If it is not there, another task has settled it meanwhile.
-                settled
+                // If it is not there, another task has dealt with it meanwhile.
+                outcomes
                     .into_iter()
                     .find(|(held, _)| *held == number)
                     .map_or(Received::Duplicate, |(_, it)| it)
             }
-            Verdict::Done(..) => self.counted(&verdict),
+            Verdict::Done(..) => self.count_failure(&verdict),
         };
         if next_key().await?.is_some_and(|next| Some(next) != next_before) {
-            self.follow_own_user().await?;
+            self.update_own_keys().await?;
         }
         Ok(received)
     }

@@ -14,4 +14,4 @@ pub(super) use own::USERS_MAX;
 pub(super) use receiving::Verdict;
 pub(super) use sending::Wanted;
 pub(super) use step::{Local, Step};
-pub(super) use trust::{Checked, Needs};
+pub(super) use trust::{Checked, Kind};

@@ -3,6 +3,8 @@
 //! A contact is asked about without a name only if every device has its access key, and is shut out only if no device
 //! gives it the new one. So the devices send each other both, as messages that are repeated like texts.
 
+use std::collections::BTreeSet;
+
 use oncekey_types::{AccessKey, Seq, UserId};
 use rand_core::Rng as _;
 
@@ -67,7 +69,7 @@ impl Step<'_> {
             self.brief_own_devices()?;
             // Otherwise servers could make this device write to all its contacts, by pretending to have lost the key.
             if before.access_key != Some(key) {
-                self.notify_contacts()?;
+                self.notify_contacts(Vec::new())?;
             }
         }
         Ok(())
@@ -86,7 +88,7 @@ impl Step<'_> {
             }
             self.brief_own_devices()?;
             if self.device.account().is_some() {
-                self.notify_contacts()?;
+                self.notify_contacts(self.tx.users_with_sessions()?)?;
             }
         }
         self.tx.update_own_state(|own| own.announced = Some(list.seq()))
@@ -145,10 +147,12 @@ impl Step<'_> {
         })
     }
 
-    fn notify_contacts(&self) -> Result<()> {
-        let contacts =
-            self.tx.contacts()?.into_iter().filter(|(user, it)| it.is_shared && user != self.me());
-        self.notify(&Vec::from_iter(contacts.map(|(user, _)| user)))
+    /// Sends a notice to the users that have the access key, and to `others`.
+    fn notify_contacts(&self, others: Vec<UserId>) -> Result<()> {
+        let shared = self.tx.contacts()?.into_iter().filter(|(_, it)| it.is_shared);
+        let mut users = BTreeSet::from_iter(shared.map(|(user, _)| user).chain(others));
+        users.remove(self.me());
+        self.notify(&Vec::from_iter(users))
     }
 
     /// Sends all contacts to the own devices, and with the last of them the own access key.
@@ -220,7 +224,10 @@ impl Step<'_> {
             it.is_shared |= known.is_shared && version >= it.shut_out;
             match (it.access_key, known.access_key) {
                 (None, key) => (it.access_key, it.is_by_name) = (key, key.is_none()),
-                (Some(_), key) => drop(key.map(|key| it.offer(key))),
+                (Some(_), Some(key)) => {
+                    it.offer(key);
+                }
+                (Some(_), None) => {}
             }
             // Late news does not replace an account key that this device has both been given and pinned.
             if known.account.is_some() && (it.account.is_none() || it.account != pinned) {

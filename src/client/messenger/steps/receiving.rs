@@ -16,8 +16,8 @@ use oncekey_x3dh::{
 use zeroize::Zeroizing;
 
 use super::{
-    step::{DAY, Local, PATIENCE, Result, Step},
-    trust::{Needs, Trust},
+    step::{DAY, Local, Result, Step, WAIT_MAX},
+    trust::{Kind, Trust},
 };
 use crate::{
     flows::{ReceiveError, open_handshake, os_random},
@@ -68,7 +68,7 @@ impl Local {
     }
 
     /// Reads, refuses or keeps each envelope that is held for `user` and is due, and returns what has become of them.
-    pub(in crate::messenger) fn settle(
+    pub(in crate::messenger) fn process_held(
         &self,
         store: &SqliteKeyStore,
         user: &UserId,
@@ -78,8 +78,10 @@ impl Local {
             let arriving = self.open(store, &held.envelope)?;
             let arriving =
                 arriving.map_err(|_| KeyStoreError::Damaged { record: "held envelope" })?;
-            verdicts
-                .push((held.number, self.transact(store, |step| step.settle(arriving, &held))?));
+            verdicts.push((
+                held.number,
+                self.transact(store, |step| step.process_held(arriving, &held))?,
+            ));
         }
         Ok(verdicts)
     }
@@ -136,10 +138,10 @@ impl Local {
 }
 
 impl Arriving {
-    fn needs(&self) -> Needs {
+    fn kind(&self) -> Kind {
         match self.packet.body {
-            Body::Message { .. } => Needs::Secrecy,
-            Body::Notice { .. } | Body::Reply { .. } => Needs::Pins,
+            Body::Message { .. } => Kind::Payload,
+            Body::Notice { .. } | Body::Reply { .. } => Kind::Control,
         }
     }
 }
@@ -149,7 +151,7 @@ impl Step<'_> {
         let user = arriving.from.user.clone();
         let has_news = self.take_header(&arriving)?;
         let trust = self.trust(&user)?;
-        let is_trusted = trust.of(&arriving.from, arriving.needs()).is_ok();
+        let is_trusted = trust.of(&arriving.from, arriving.kind()).is_ok();
         if is_trusted && !has_news && (!trust.is_stale() || trust.is_paused()) {
             return self.read(arriving);
         }
@@ -179,11 +181,11 @@ impl Step<'_> {
         Ok(has_news)
     }
 
-    fn settle(&self, arriving: Arriving, held: &Held) -> Result<Verdict> {
+    fn process_held(&self, arriving: Arriving, held: &Held) -> Result<Verdict> {
         // The sender may be on the list only since the envelope has arrived.
         self.take_header(&arriving)?;
         let standing = standing(&self.trust(&arriving.from.user)?, &arriving, held.arrived);
-        let is_over = self.now.since(held.arrived) >= PATIENCE;
+        let is_over = self.now.since(held.arrived) >= WAIT_MAX;
         match standing {
             Err(reason) if !reason.is_final() && !is_over => {
                 self.tx.hold_until(held.number, reason, self.retry_at(held.arrived, DAY))?;
@@ -193,7 +195,7 @@ impl Step<'_> {
             Ok(()) => self.read(arriving),
             Err(reason) => {
                 // Without a payload, nothing is lost that a user would miss.
-                if arriving.needs() == Needs::Secrecy {
+                if arriving.kind() == Kind::Payload {
                     self.refuse(reason)?;
                 }
                 Ok(Verdict::Done(Received::Refused(reason), None))
@@ -382,8 +384,8 @@ fn standing(
     arriving: &Arriving,
     arrived: TimestampMs,
 ) -> std::result::Result<(), Reason> {
-    match trust.of(&arriving.from, arriving.needs()) {
-        Err(Reason::NotListed) if !trust.is_checked_since(arrived) => Err(trust.doubt()),
+    match trust.of(&arriving.from, arriving.kind()) {
+        Err(Reason::NotListed) if !trust.is_checked_since(arrived) => Err(trust.why_unchecked()),
         standing => standing,
     }
 }

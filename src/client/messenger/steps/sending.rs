@@ -11,8 +11,8 @@ use rand_core::Rng as _;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    step::{DAY, HOUR, PATIENCE, Result, Step},
-    trust::{Needs, Trust},
+    step::{DAY, HOUR, Result, Step, WAIT_MAX},
+    trust::{Kind, Trust},
 };
 use crate::{
     flows::{CheckedBundle, new_idempotency_key, os_random},
@@ -116,7 +116,7 @@ impl Step<'_> {
             user == self.me() || self.tx.own_state()?.is_current && !self.awaits_contacts()?;
         for delivery in self.tx.due(user, self.now)? {
             if let Target::User(_) = delivery.target {
-                match trust.of_user(needs(&delivery)) {
+                match trust.of_user(kind(&delivery)) {
                     _ if !is_ready => self.defer(&delivery, Reason::AwaitingOwnDevice)?,
                     Ok(()) => self.tx.fan_out(&delivery, &self.others(&trust))?,
                     Err(reason) => self.defer(&delivery, reason)?,
@@ -126,11 +126,11 @@ impl Step<'_> {
         let mut wanted = Vec::new();
         for delivery in self.tx.due(user, self.now)? {
             let Target::Device(peer) = &delivery.target else { continue };
-            match trust.of(peer, needs(&delivery)) {
+            match trust.of(peer, kind(&delivery)) {
                 _ if delivery.repairs > REPAIRS_MAX => {
                     self.defer(&delivery, Reason::Undecryptable)?
                 }
-                _ if unanswered(&delivery) >= RECEIPT_WAITS.len()
+                _ if without_receipt(&delivery) >= RECEIPT_WAITS.len()
                     || self.now.since(delivery.created) > AGE_MAX =>
                 {
                     self.defer(&delivery, Reason::NoReceipt)?
@@ -176,7 +176,7 @@ impl Step<'_> {
         let reason = fetched.as_ref().err().copied().unwrap_or(Reason::NoKeys);
         self.tx.update_contact(user, |contact| {
             if reason == Reason::AccessKeyRefused {
-                self.note_trouble(contact, reason);
+                self.note_failure(contact, reason);
             }
             if matches!(reason, Reason::NoKeys) {
                 contact.fetch = None;
@@ -186,8 +186,7 @@ impl Step<'_> {
         for bundle in fetched.unwrap_or_default() {
             let (device, identity) = (bundle.bundle().owner.device(), bundle.bundle().identity);
             let peer = PeerDevice { user: user.clone(), device, identity };
-            if trust.of(&peer, Needs::Secrecy).is_ok() && self.tx.current_session(&peer)?.is_none()
-            {
+            if trust.of(&peer, Kind::Payload).is_ok() && self.tx.current_session(&peer)?.is_none() {
                 self.start_session(&peer, bundle)?;
             }
         }
@@ -259,7 +258,7 @@ impl Step<'_> {
 
     /// Postpones a delivery, or gives it up and reports that.
     fn defer(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
-        if !reason.is_final() && self.now.since(delivery.created) < PATIENCE {
+        if !reason.is_final() && self.now.since(delivery.created) < WAIT_MAX {
             return self.tx.postpone(delivery, reason, self.retry_at(delivery.created, HOUR));
         }
         if let Some(id) = delivery.text_id.clone() {
@@ -272,8 +271,8 @@ impl Step<'_> {
     /// Puts into the outbox the replies that the devices of `user` are owed. They are made as late as this, so that one
     /// envelope answers all that a device has sent.
     pub(in crate::messenger) fn reply(&self, user: &UserId) -> Result<()> {
-        let unanswered = self.tx.unanswered(user)?;
-        let of_devices = unanswered.chunk_by(|one, two| one.from == two.from);
+        let arrived = self.tx.owed_replies(user)?;
+        let of_devices = arrived.chunk_by(|one, two| one.from == two.from);
         for arrivals in of_devices.flat_map(|arrivals| arrivals.chunks(ANSWERED_MAX)) {
             let owed = |kind| {
                 arrivals.iter().filter(move |it| it.owed == Some(kind)).map(|it| it.transmission)
@@ -297,15 +296,15 @@ impl Step<'_> {
             };
             self.tx.queue_reply(peer, &self.seal(peer, reply)?)?;
         }
-        unanswered.into_iter().try_for_each(|it| self.tx.put_arrival(&Arrival { owed: None, ..it }))
+        arrived.into_iter().try_for_each(|it| self.tx.put_arrival(&Arrival { owed: None, ..it }))
     }
 
     /// The envelopes whose recipients are trusted now. The others are deleted; their deliveries wait or are given up.
     pub(in crate::messenger) fn outbox(&self) -> Result<Vec<Envelope>> {
         let (mut envelopes, mut trusts) = (Vec::new(), BTreeMap::new());
         for queued in self.tx.outbox()? {
-            let needs = if queued.has_payload { Needs::Secrecy } else { Needs::Pins };
-            match self.cached_trust(&mut trusts, &queued.to.user)?.of(&queued.to, needs) {
+            let kind = if queued.has_payload { Kind::Payload } else { Kind::Control };
+            match self.cached_trust(&mut trusts, &queued.to.user)?.of(&queued.to, kind) {
                 Ok(()) => {
                     envelopes.push(Envelope {
                         to: queued.to.address(),
@@ -326,7 +325,7 @@ impl Step<'_> {
     /// Takes an envelope out of the outbox, and begins to wait for its receipt.
     pub(in crate::messenger) fn sent(&self, number: i64) -> Result<()> {
         let Some(delivery) = self.tx.dequeue(number)? else { return Ok(()) };
-        let wait = RECEIPT_WAITS.get(unanswered(&delivery).saturating_sub(1)).unwrap_or(&HOUR);
+        let wait = RECEIPT_WAITS.get(without_receipt(&delivery).saturating_sub(1)).unwrap_or(&HOUR);
         self.tx.await_receipt(&delivery, self.now.plus(*wait))
     }
 
@@ -354,12 +353,12 @@ impl Step<'_> {
     }
 }
 
-fn needs(delivery: &Delivery) -> Needs {
-    if delivery.is_notice { Needs::Pins } else { Needs::Secrecy }
+fn kind(delivery: &Delivery) -> Kind {
+    if delivery.is_notice { Kind::Control } else { Kind::Payload }
 }
 
 /// The transmissions of which nothing was heard.
-fn unanswered(delivery: &Delivery) -> usize {
+fn without_receipt(delivery: &Delivery) -> usize {
     delivery.transmissions.saturating_sub(delivery.repairs) as usize
 }
 

@@ -14,7 +14,7 @@ pub(super) type Result<T> = std::result::Result<T, KeyStoreError>;
 pub(super) const HOUR: Duration = Duration::from_secs(60 * 60);
 pub(super) const DAY: Duration = HOUR.saturating_mul(24);
 /// How long a message waits until it can be sent or read, and how long the key of a missing one is kept.
-pub(super) const PATIENCE: Duration = DAY.saturating_mul(30);
+pub(super) const WAIT_MAX: Duration = DAY.saturating_mul(30);
 /// The shortest pause before something that has failed is tried again.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 

@@ -9,7 +9,7 @@ use oncekey_types::{AccessKey, DeviceId, TimestampMs, UserId};
 
 use super::step::{Result, Step};
 use crate::{
-    keystore::queues::{Contact, PeerDevice, Trouble},
+    keystore::queues::{CheckFailure, Contact, PeerDevice},
     messenger::items::DeviceInfo,
     protocol::{
         Change, PinnedDeviceList, Reason, TrustDecision, TrustEvent, TrustEventId, questioned_by,
@@ -21,14 +21,14 @@ const CHECK_AFTER: Duration = Duration::from_secs(10 * 60);
 /// The longest pause after a check that has failed.
 const RETRY_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// How much trust an envelope needs.
+/// What an envelope holds, which decides how much trust it needs.
 #[derive(Clone, Copy, PartialEq)]
-pub(in crate::messenger) enum Needs {
+pub(in crate::messenger) enum Kind {
     /// It has a payload.
-    Secrecy,
+    Payload,
     /// It is a reply or a notice. These pass even while the servers refuse the peer's access key. Otherwise two users
     /// who replace their keys at the same time could never tell each other.
-    Pins,
+    Control,
 }
 
 /// What the servers have said about a user.
@@ -80,9 +80,9 @@ impl Trust {
     }
 
     /// Whether `peer` may get an envelope and is believed.
-    pub(super) fn of(&self, peer: &PeerDevice, needs: Needs) -> std::result::Result<(), Reason> {
+    pub(super) fn of(&self, peer: &PeerDevice, kind: Kind) -> std::result::Result<(), Reason> {
         let question = self.lists(peer.device, peer.identity.as_bytes())?;
-        self.of_user(needs)?;
+        self.of_user(kind)?;
         match question {
             Some(_) => Err(Reason::Question),
             None if !self.contact.registered.contains(&peer.device) => Err(Reason::NoKeys),
@@ -91,27 +91,27 @@ impl Trust {
     }
 
     /// Whether the pinned list may be taken for the user's devices.
-    pub(in crate::messenger) fn of_user(&self, needs: Needs) -> std::result::Result<(), Reason> {
-        let trouble = self.contact.trouble.map(|it| it.reason);
+    pub(in crate::messenger) fn of_user(&self, kind: Kind) -> std::result::Result<(), Reason> {
+        let failure = self.contact.failure.map(|it| it.reason);
         if self.has_account_question() {
             Err(Reason::Question)
         } else if self.is_unproved {
             Err(Reason::AwaitingOwnDevice)
         } else if self.is_disputed || self.has_other_account() {
             Err(Reason::Unconfirmed)
-        } else if trouble == Some(Reason::AccessKeyRefused) {
+        } else if failure == Some(Reason::AccessKeyRefused) {
             // The key may have been replaced because a device was stolen, and the new list cannot be read.
-            if needs == Needs::Pins && self.list.is_some() {
+            if kind == Kind::Control && self.list.is_some() {
                 Ok(())
             } else {
                 Err(Reason::AccessKeyRefused)
             }
         } else if self.age.is_none_or(|age| age > self.max_list_age) {
-            Err(trouble.unwrap_or(Reason::Unavailable))
-        } else if needs == Needs::Secrecy && self.is_behind() {
-            Err(trouble.unwrap_or(Reason::Unconfirmed))
+            Err(failure.unwrap_or(Reason::Unavailable))
+        } else if kind == Kind::Payload && self.is_behind() {
+            Err(failure.unwrap_or(Reason::Unconfirmed))
         } else if self.list.is_none() {
-            Err(trouble.unwrap_or(Reason::UnknownUser))
+            Err(failure.unwrap_or(Reason::UnknownUser))
         } else {
             Ok(())
         }
@@ -137,7 +137,7 @@ impl Trust {
 
     /// The standing of each listed device. While it stays the same, held envelopes need no new look.
     pub(in crate::messenger) fn summary(&self) -> Vec<(PeerDevice, Option<Reason>)> {
-        let standing = |peer: PeerDevice| (peer.clone(), self.of(&peer, Needs::Secrecy).err());
+        let standing = |peer: PeerDevice| (peer.clone(), self.of(&peer, Kind::Payload).err());
         self.devices().into_iter().map(standing).collect()
     }
 
@@ -146,31 +146,31 @@ impl Trust {
         open.any(|(event, _)| matches!(event.change, Change::Account(_)))
     }
 
-    /// Whether a check has succeeded that began at `time` or later, and is the last word.
+    /// Whether the last check has succeeded, and began at `time` or later.
     pub(super) fn is_checked_since(&self, time: TimestampMs) -> bool {
-        self.contact.trouble.is_none()
+        self.contact.failure.is_none()
             && self.contact.checked.is_some_and(|checked| checked >= time)
     }
 
     /// Why a sender that is not on the pinned list cannot be refused yet.
-    pub(super) fn doubt(&self) -> Reason {
-        match self.contact.trouble {
+    pub(super) fn why_unchecked(&self) -> Reason {
+        match self.contact.failure {
             _ if self.has_account_question() => Reason::Question,
-            Some(trouble) => trouble.reason,
+            Some(failure) => failure.reason,
             None => Reason::Unavailable,
         }
     }
 
     pub(in crate::messenger) fn is_stale(&self) -> bool {
         let is_old = self.age.is_none_or(|age| age >= CHECK_AFTER.min(self.max_list_age));
-        is_old || self.contact.trouble.is_some() || self.is_behind()
+        is_old || self.contact.failure.is_some() || self.is_behind()
     }
 
     /// Whether the last check has failed so recently that another would only make the caller wait.
     pub(in crate::messenger) fn is_paused(&self) -> bool {
         let pause = self.now..=self.now.plus(RETRY_MAX);
         // A device that has waited for its contacts has not asked the servers at all.
-        let failure = self.contact.trouble.filter(|it| it.reason != Reason::AwaitingOwnDevice);
+        let failure = self.contact.failure.filter(|it| it.reason != Reason::AwaitingOwnDevice);
         failure.is_some_and(|it| it.retry_at != self.now && pause.contains(&it.retry_at))
     }
 
@@ -190,7 +190,7 @@ impl Trust {
         let described = listed.map(|(listed, peer)| DeviceInfo {
             device: listed.device,
             added_at: TimestampMs(listed.added_at.0.saturating_mul(1000)),
-            left_out: self.of(&peer, Needs::Secrecy).err(),
+            left_out: self.of(&peer, Kind::Payload).err(),
         });
         described.collect()
     }
@@ -259,11 +259,13 @@ impl Step<'_> {
             if let Some(key) = accepted {
                 contact.other_keys.retain(|other| *other != key);
                 // The former key is kept, because a restore of the servers may bring it back.
-                contact.access_key.replace(key).map(|former| contact.offer(former));
+                if let Some(former) = contact.access_key.replace(key) {
+                    contact.offer(former);
+                }
             }
             match outcome {
                 Ok((registered, true)) => {
-                    (contact.checked, contact.registered, contact.trouble) =
+                    (contact.checked, contact.registered, contact.failure) =
                         (Some(began), registered, None);
                 }
                 // Replicas without a quorum may not know of a removal. They are good enough to begin a conversation,
@@ -272,24 +274,24 @@ impl Step<'_> {
                     if contact.checked.is_none() {
                         (contact.checked, contact.registered) = (Some(began), registered);
                     }
-                    self.note_trouble(contact, Reason::Unavailable);
+                    self.note_failure(contact, Reason::Unavailable);
                 }
                 // An outage does not take back that the access key was refused.
                 Err(Reason::Unavailable) if accepted.is_none() => {
                     let refusal = contact
-                        .trouble
+                        .failure
                         .map(|it| it.reason)
                         .filter(|it| *it == Reason::AccessKeyRefused);
-                    self.note_trouble(contact, refusal.unwrap_or(Reason::Unavailable));
+                    self.note_failure(contact, refusal.unwrap_or(Reason::Unavailable));
                 }
-                Err(reason) => self.note_trouble(contact, reason),
+                Err(reason) => self.note_failure(contact, reason),
             }
         })
     }
 
-    pub(super) fn note_trouble(&self, contact: &mut Contact, reason: Reason) {
-        let since = contact.trouble.map_or(self.now, |it| it.since);
-        contact.trouble =
-            Some(Trouble { reason, since, retry_at: self.retry_at(since, RETRY_MAX) });
+    pub(super) fn note_failure(&self, contact: &mut Contact, reason: Reason) {
+        let since = contact.failure.map_or(self.now, |it| it.since);
+        contact.failure =
+            Some(CheckFailure { reason, since, retry_at: self.retry_at(since, RETRY_MAX) });
     }
 }

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use oncekey_types::UserId;
 
-use super::step::{DAY, HOUR, PATIENCE, Result, Step};
+use super::step::{DAY, HOUR, Result, Step, WAIT_MAX};
 use crate::{
     keystore::queues::{Arrival, ArrivalState, Contact, Entry},
     protocol::Reason,
 };
 
 /// How long the ids of messages are kept, which is longer than any sender repeats them.
-const MEMORY: Duration = DAY.saturating_mul(90);
+const IDS_KEPT: Duration = DAY.saturating_mul(90);
 /// The shortest time until the next sync, so that no loop of an application spins.
 const SYNC_AFTER_MIN: Duration = Duration::from_secs(1);
 
@@ -23,11 +23,11 @@ impl Step<'_> {
             self.tx.add_to_inbox(&Entry::Unreadable { from, reason: Reason::Undecryptable })?;
             self.tx.put_arrival(&Arrival { state: ArrivalState::Reported, ..missing })?;
         }
-        self.tx.erase_skipped_keys(self.ago(PATIENCE).to_seconds())?;
-        self.tx.correct_times(self.now.plus(PATIENCE), self.now)?;
-        self.tx.forget_arrivals(self.ago(MEMORY))?;
-        self.tx.forget_messages(self.ago(MEMORY))?;
-        self.tx.forget_sessions(self.ago(MEMORY))?;
+        self.tx.erase_skipped_keys(self.ago(WAIT_MAX).to_seconds())?;
+        self.tx.correct_times(self.now.plus(WAIT_MAX), self.now)?;
+        self.tx.forget_arrivals(self.ago(IDS_KEPT))?;
+        self.tx.forget_messages(self.ago(IDS_KEPT))?;
+        self.tx.forget_sessions(self.ago(IDS_KEPT))?;
         self.tx.forget_strangers()
     }
 
@@ -36,10 +36,10 @@ impl Step<'_> {
     pub(in crate::messenger) fn users_to_check(&self) -> Result<Vec<UserId>> {
         let mut users = Vec::new();
         for user in self.tx.users_with_sessions()? {
-            let Contact { is_shared, checked, trouble, .. } = self.tx.contact(&user)?;
-            let is_due = match trouble {
-                Some(trouble) if trouble.reason == Reason::Unavailable => true,
-                Some(trouble) => is_shared && self.now.since(trouble.retry_at) >= DAY,
+            let Contact { is_shared, checked, failure, .. } = self.tx.contact(&user)?;
+            let is_due = match failure {
+                Some(failure) if failure.reason == Reason::Unavailable => true,
+                Some(failure) => is_shared && self.now.since(failure.retry_at) >= DAY,
                 None => is_shared && checked.is_none_or(|time| self.now.since(time) >= DAY),
             };
             users.extend(is_due.then_some(user));
