@@ -8,7 +8,7 @@ use std::{
     fs,
     path::Path,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -23,6 +23,7 @@ use oncekey_client::{
 use oncekey_harness::Cluster;
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::{NodeId, TimestampMs};
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -49,7 +50,7 @@ struct Wiretap(Mutex<Vec<Arc<Mutex<Vec<u8>>>>>);
 impl Dial for Wiretap {
     fn dial(&self, address: &str) -> Dialing {
         let (tape, address) = (Arc::<Mutex<Vec<u8>>>::default(), address.to_owned());
-        self.0.lock().unwrap().push(Arc::clone(&tape));
+        self.0.lock().push(Arc::clone(&tape));
         Box::pin(async move {
             let (from_node, to_node) = TcpStream::connect(address).await?.into_split();
             let (connection, tapped) = tokio::io::duplex(1 << 16);
@@ -69,7 +70,7 @@ async fn copy(
     let mut bytes = Vec::with_capacity(1 << 16);
     while from.read_buf(&mut bytes).await? > 0 {
         to.write_all(&bytes).await?;
-        tape.lock().unwrap().append(&mut bytes);
+        tape.lock().append(&mut bytes);
     }
     to.shutdown().await
 }
@@ -171,8 +172,8 @@ impl Week {
     /// The users whose names or tokens are on one connection.
     fn pairs_on_the_wire(&self) -> Pairs {
         let mut pairs = Pairs::new();
-        for tape in self.wiretap.0.lock().unwrap().iter() {
-            let tape = tape.lock().unwrap();
+        for tape in self.wiretap.0.lock().iter() {
+            let tape = tape.lock();
             let tape = String::from_utf8_lossy(&tape);
             let named = USERS
                 .iter()
@@ -290,10 +291,11 @@ fn has(bytes: &[u8], user: &str) -> bool {
 fn caller_tag(user: &str, caller: &str) -> u64 {
     let mut hash = Sha256::new();
     for part in ["Oncekey v1 caller", user, caller] {
-        hash.update(u16::try_from(part.len()).unwrap().to_be_bytes());
+        hash.update(u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes());
         hash.update(part);
     }
-    u64::from_be_bytes(*hash.finalize().first_chunk().unwrap())
+    let hash = hash.finalize();
+    u64::from_be_bytes(std::array::from_fn(|at| hash[at]))
 }
 
 /// All files in a folder and below, with long runs of zeros left out.

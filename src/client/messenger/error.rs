@@ -54,8 +54,8 @@ pub enum Error {
         "this device is not on its user's list; show its pairing code to the user's first device"
     )]
     NotPaired,
-    /// The servers know writes or prekeys that the folder does not. Make sure that no other copy is in use, and call
-    /// [`recover`](crate::Messenger::recover).
+    /// The servers know writes or prekeys that the folder does not. Servers that offer a used prekey again look the same.
+    /// Make sure that no other copy is in use, and call [`recover`](crate::Messenger::recover).
     #[error("the folder is an old copy, or another copy of it is in use; recover it")]
     RestoredCopy,
     /// Another installation has registered under this device's number.

@@ -156,6 +156,8 @@ impl<T: Transport> Messenger<T> {
     ///
     /// This stops nameless requests, not messages: to drop those is up to the application. After an
     /// error, the next [`sync`](Self::sync) finishes it.
+    ///
+    /// On a new device, this also ends the wait for the contacts. It then asks by name for those that it lacks.
     pub async fn replace_access_key(&self, shut_out: &[impl AsRef<str>]) -> Result<(), Error> {
         let shut_out = users(shut_out)?;
         if shut_out.len() > USERS_MAX {

@@ -37,13 +37,10 @@ fn setting(name: &str) -> Option<u64> {
 }
 
 #[test]
-fn the_promises_hold_for_fixed_seeds() {
-    [1, 2, 3].into_iter().for_each(run);
-}
-
-#[test]
-fn the_promises_hold_for_random_seeds() {
-    for _ in 0..setting("MODEL_ROUNDS").unwrap_or(1) {
-        run(setting("MODEL_SEED").unwrap_or_else(rand::random));
+fn the_promises_hold_through_random_steps_and_faults() {
+    match (setting("MODEL_SEED"), setting("MODEL_ROUNDS")) {
+        (Some(seed), _) => run(seed),
+        (None, Some(rounds)) => (0..rounds).for_each(|_| run(rand::random())),
+        (None, None) => [1, 2, 3].into_iter().for_each(run),
     }
 }
