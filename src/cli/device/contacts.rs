@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use oncekey_cli::{output::warn, progress::busy};
 use oncekey_client::{
-    ContactCode, Messenger, Question, QuestionKind, TrustDecision,
+    ContactCode, Item, Messenger, Question, QuestionKind, TrustDecision,
     qr::{self, Background},
 };
 use oncekey_types::ByteString;
@@ -60,8 +60,21 @@ pub(super) async fn questions(chat: &Messenger, output: Output) -> Result<()> {
     output.list("questions", rows)
 }
 
+/// Tells once of devices that are trusted already or removed, and of everything else until it is answered.
 pub(super) async fn warn_of_questions(chat: &Messenger) -> Result<()> {
-    let questions = chat.questions().await?;
+    let is_news = |it: &Question| {
+        matches!(it.kind, QuestionKind::DevicesChanged { .. }) && !it.needs_answer()
+    };
+    for item in chat.inbox().await? {
+        if let Item::Question(question) = &item
+            && is_news(question)
+        {
+            warn(question.to_string());
+            chat.done(&item).await?;
+        }
+    }
+    let mut questions = chat.questions().await?;
+    questions.retain(|it| !is_news(it));
     questions.iter().map(line).for_each(warn);
     if !questions.is_empty() {
         warn("answer with `oncekey device trust accept QUESTION` or `reject QUESTION`");

@@ -102,9 +102,7 @@ async fn act(chat: &Messenger, action: &Action, output: Output) -> Result<()> {
 /// Adds to an error of the library the command that helps.
 fn advise(error: anyhow::Error) -> anyhow::Error {
     let advice = match error.downcast_ref() {
-        Some(Error::NotPaired) => {
-            "`oncekey device pair` shows it; if the first device is lost, see `oncekey device start-over`"
-        }
+        Some(Error::NotPaired) => "see `oncekey device pair` and `oncekey device start-over`",
         Some(Error::RestoredCopy) => "if no other copy is in use, run `oncekey device recover`",
         Some(Error::Servers { is_retryable: true, .. }) => {
             "check that the nodes are running, then repeat the command"

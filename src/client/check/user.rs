@@ -57,6 +57,16 @@ impl CheckedUser {
         self.unconfirmed_since
     }
 
+    /// Whether a device with this number is listed or registered.
+    pub(crate) fn has(&self, device: DeviceId) -> bool {
+        let is_registered = match &self.registered {
+            RegisteredDevices::Earlier(devices) => devices.iter().any(|it| it.0 == device),
+            RegisteredDevices::NodeClaim { devices, .. } => devices.iter().any(|it| it.0 == device),
+        };
+        is_registered
+            || self.list.iter().flat_map(PinnedDeviceList::devices).any(|it| it.device == device)
+    }
+
     /// The listed devices that are registered, and whether a quorum stands behind that. None unless two nodes agree.
     pub(crate) fn registered(&self) -> Option<(Vec<DeviceId>, bool)> {
         let RegisteredDevices::NodeClaim { devices, is_agreed: true, is_current } =

@@ -7,7 +7,7 @@ use crate::{
     flows::{ListError, SafetyNumberError, WriteError},
     keystore::KeyStoreError,
     protocol::{ContactCodeError, PairingCodeError, Reason},
-    transport::CallError,
+    transport::{AttemptFailure, CallError},
 };
 
 /// Why a call of a [`Messenger`](crate::Messenger) has failed. Nothing is lost, and every call can be repeated.
@@ -51,7 +51,7 @@ pub enum Error {
     IdUsed,
     /// The user has other devices, and this one is not on their list: it is new, or was removed.
     #[error(
-        "this device is not on its user's list; show its pairing code to the user's first device"
+        "this device is not on its user's list; pair it with the first device or, if that is lost, start over with a new number"
     )]
     NotPaired,
     /// The servers know writes or prekeys that the folder does not. Servers that offer a used prekey again look the same.
@@ -73,6 +73,15 @@ pub enum Error {
     /// The pairing code is that of another user's device.
     #[error("the pairing code is of another user's device")]
     OtherUser,
+    /// A device can neither remove nor replace itself, because its user would lose the account key.
+    #[error("that is the number of this device; give each device a number of its own")]
+    OwnNumber,
+    /// The device is neither listed nor registered: its number is wrong, or it was removed before.
+    #[error("the user has no device with that number")]
+    NoSuchDevice,
+    /// The application's source gives no token, or the servers refuse it. Log the user in again.
+    #[error("{0}")]
+    Token(Box<dyn std::error::Error + Send + Sync>),
     /// The user has started over since the code was made, or the servers lie.
     #[error("the servers show another account key than the contact code; ask for a new code")]
     OtherAccount,
@@ -107,6 +116,7 @@ impl Error {
         match error {
             WriteError::Store(error) => Self::Store(error),
             WriteError::DeviceList(error) => Self::of_list(error),
+            WriteError::Call(error) => Self::of_call(error),
             WriteError::NoAccountKey => Self::NoAccountKey,
             WriteError::OtherUser => Self::OtherUser,
             WriteError::Replaced => Self::NumberTaken,
@@ -124,7 +134,12 @@ impl Error {
     }
 
     pub(super) fn of_call(error: CallError) -> Self {
+        let last = error.attempts().last().and_then(|attempt| attempt.failure.as_ref());
         match error.refusal().map(|problem| problem.code) {
+            Some(Code::TokenMissing | Code::TokenInvalid | Code::TokenExpired) => {
+                Self::Token(error.into())
+            }
+            None if matches!(last, Some(AttemptFailure::NoToken(_))) => Self::Token(error.into()),
             Some(Code::AccessKeyInvalid) => Self::Keys(Reason::AccessKeyRefused),
             _ => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },
         }

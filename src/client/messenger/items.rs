@@ -207,7 +207,9 @@ impl fmt::Display for Item {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Message(it) => {
-                write!(f, "{}: ", Escaped(it.from.as_str()))?;
+                // A stranger named `bob: hi` must not look like Bob.
+                let quote = if it.from.as_str().contains(':') { "\"" } else { "" };
+                write!(f, "{quote}{}{quote}: ", Escaped(it.from.as_str()))?;
                 Escaped(&String::from_utf8_lossy(&it.text)).fmt(f)
             }
             Self::Question(question) => question.fmt(f),

@@ -46,8 +46,8 @@ pub enum Reason {
     /// The bytes are cut off or changed, or are no message at all.
     #[error("the message is damaged")]
     Damaged,
-    /// The message is in a format of a later version of this library.
-    #[error("the message needs a newer version of the application")]
+    /// The message claims a format of a later version of this library. Anybody can make that claim.
+    #[error("the message is damaged, or needs a newer version of the application")]
     NewerVersion,
     /// The mailbox has delivered the message to the wrong address.
     #[error("the message is for another device")]

@@ -1,9 +1,9 @@
 //! A chat between terminals, with several devices for each user. Start `oncekey dev --open`, and then:
 //!
 //! ```sh
-//! cargo run -p oncekey-client --example chat -- alice/1 bob    # in one terminal
-//! cargo run -p oncekey-client --example chat -- bob/1 alice    # in another
-//! cargo run -p oncekey-client --example chat -- bob/2 alice    # shows a code to type in at bob/1
+//! cargo run -p oncekey-client --example chat -- carl/1 dora    # in one terminal
+//! cargo run -p oncekey-client --example chat -- dora/1 carl    # in another
+//! cargo run -p oncekey-client --example chat -- dora/2 carl    # shows a code to type in at dora/1
 //! ```
 //!
 //! Type a text, or `/add CODE`, `/remove DEVICE`, `/number`, `/accept` or `/reject`. Stop a terminal at any time, and start

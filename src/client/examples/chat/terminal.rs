@@ -26,7 +26,7 @@ pub(crate) struct Arguments {
 impl Arguments {
     pub(crate) fn parse() -> Result<Self> {
         let arguments = Vec::from_iter(env::args().skip(1));
-        let [me, peer] = &arguments[..] else { return Err("usage: chat alice/1 bob".into()) };
+        let [me, peer] = &arguments[..] else { return Err("usage: chat carl/1 dora".into()) };
         let endpoints = env::var("ONCEKEY_ENDPOINTS").unwrap_or_else(|_| ENDPOINTS.to_owned());
         let me = me.parse()?;
         Ok(Self {

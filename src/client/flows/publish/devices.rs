@@ -137,6 +137,11 @@ impl<T: Transport> Client<T> {
         }
     }
 
+    /// Whether the own user has a device with this number, on its list or on the servers.
+    pub(crate) async fn has_device(&self, device: DeviceId) -> Result<bool, ListError> {
+        Ok(self.read_user(self.user()).await?.has(device))
+    }
+
     /// Removes the registration under a listed number if it has other keys than the list, so that the listed device can
     /// register.
     pub(crate) async fn remove_replaced(&self, device: DeviceId) -> Result<(), WriteError> {

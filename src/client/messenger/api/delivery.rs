@@ -25,7 +25,12 @@ pub(super) enum Urgency {
 impl<T: Transport> Messenger<T> {
     /// Looks at the held envelopes that are due, and puts into the outbox what is due and the replies that are owed.
     pub(super) async fn deliver_due(&self) -> Result<(), Error> {
-        let held = self.step(|step| step.tx.users_with_held_due(step.now)).await?;
+        // The call that has changed the device list may have failed before it could tell the contacts.
+        let held = self
+            .step(|step| {
+                step.announce_devices().and_then(|()| step.tx.users_with_held_due(step.now))
+            })
+            .await?;
         self.check_all(&held, true).await?;
         let users = self.step(|step| step.tx.users_to_serve(step.now)).await?;
         if users.is_empty() {

@@ -26,11 +26,14 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// [`Error::NoAccountKey`], [`Error::OtherUser`] and [`Error::Servers`].
+    /// [`Error::NoAccountKey`], [`Error::OtherUser`], [`Error::OwnNumber`] and [`Error::Servers`].
     pub async fn add_device(&self, code: &PairingCode) -> Result<(), Error> {
         self.ensure_published().await?;
         if code.data().owner().user() != self.me().as_bytes() {
             return Err(Error::OtherUser);
+        }
+        if code.data().owner() == self.address() {
+            return Err(Error::OwnNumber);
         }
         let pairing = code.clone();
         self.step(move |step| step.prepare_pairing(&pairing)).await?;
@@ -43,13 +46,24 @@ impl<T: Transport> Messenger<T> {
     /// it tells the contacts at once. Without that, they learn of it within 10 minutes if the servers answer them; see
     /// [`Config::max_list_age`](crate::Config::max_list_age).
     ///
-    /// The device keeps what it has read, and knows the access keys of the user and of its contacts.
+    /// The device keeps what it has read, and knows the access keys of the user and of its contacts. After a theft,
+    /// [replace the access key](Self::replace_access_key), too.
     ///
     /// # Errors
     ///
     /// [`Error::NoAccountKey`]; if the device that has it is lost, [`start_over`](Self::start_over).
+    /// [`Error::OwnNumber`] and [`Error::NoSuchDevice`]. After [`Error::Servers`], the device may be off the list but still
+    /// registered; repeat the call.
     pub async fn remove_device(&self, device: u32) -> Result<(), Error> {
-        self.client.remove_device(DeviceId(device)).await.map_err(Error::of_write)?;
+        let device = DeviceId(device);
+        if device == self.address().device() {
+            return Err(Error::OwnNumber);
+        }
+        // An objection to a start-over must go on even if this cannot be read.
+        if self.client.has_device(device).await.is_ok_and(|has| !has) {
+            return Err(Error::NoSuchDevice);
+        }
+        self.client.remove_device(device).await.map_err(Error::of_write)?;
         self.check(self.me()).await?;
         // The device may have replaced the access key, and kept the new one to itself.
         match self.step(|step| Ok(step.is_listed()? && !step.tx.own_state()?.is_current)).await? {

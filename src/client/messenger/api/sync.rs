@@ -24,6 +24,7 @@ impl<T: Transport> Messenger<T> {
     ///
     /// * [`Error::NotPaired`] if the user has other devices: show the [`pairing_code`](Self::pairing_code).
     /// * [`Error::RestoredCopy`]: call [`recover`](Self::recover).
+    /// * [`Error::Token`]: log the user in again.
     /// * [`Error::Servers`]: call it again in a minute. Conversations go on meanwhile.
     pub async fn sync(&self) -> Result<Duration, Error> {
         let published = self.publish().await;
@@ -64,6 +65,12 @@ impl<T: Transport> Messenger<T> {
             }
         };
         self.check(self.me()).await?;
+        if self.step(|step| step.tx.contact(step.me())).await?.failure.is_some()
+            && let Err(ListError::Call(error)) = self.client.read_user(self.me()).await
+        {
+            // The device's own requests are signed, so this is the first that needs a token.
+            return Err(Error::of_call(error));
+        }
         if !self.step(|step| step.is_listed()).await? {
             return Err(Error::NotPaired);
         }

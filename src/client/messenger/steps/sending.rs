@@ -112,12 +112,15 @@ impl Step<'_> {
         no_session: Option<Reason>,
     ) -> Result<Option<Wanted>> {
         let trust = self.trust(user)?;
-        let is_ready =
-            user == self.me() || self.tx.own_state()?.is_current && !self.awaits_contacts()?;
+        let (is_new, has_key) = (self.awaits_contacts()?, self.tx.own_state()?.is_current);
+        // The notice of a removal must not wait for an access key that the removed device has replaced.
+        let is_ready = |it: &Delivery| user == self.me() || !is_new && (has_key || it.is_notice);
         for delivery in self.tx.due(user, self.now)? {
             if let Target::User(_) = delivery.target {
                 match trust.of_user(kind(&delivery)) {
-                    _ if !is_ready => self.defer(&delivery, Reason::AwaitingOwnDevice)?,
+                    _ if !is_ready(&delivery) => {
+                        self.defer(&delivery, Reason::AwaitingOwnDevice)?
+                    }
                     Ok(()) => self.tx.fan_out(&delivery, &self.others(&trust))?,
                     Err(reason) => self.defer(&delivery, reason)?,
                 }
@@ -136,7 +139,9 @@ impl Step<'_> {
                     self.defer(&delivery, Reason::NoReceipt)?
                 }
                 Err(reason) => self.defer(&delivery, reason)?,
-                Ok(()) if !is_ready => self.defer(&delivery, Reason::AwaitingOwnDevice)?,
+                Ok(()) if !is_ready(&delivery) => {
+                    self.defer(&delivery, Reason::AwaitingOwnDevice)?
+                }
                 Ok(()) if self.transmit(&delivery, peer)? => {}
                 Ok(()) => match no_session {
                     Some(reason) => self.defer(&delivery, reason)?,

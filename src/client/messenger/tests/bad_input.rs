@@ -1,10 +1,13 @@
 //! Each kind of bad input has its own outcome, and loses nothing.
 
+use oncekey_api::{Code, Problem};
+
 use super::world::{World, read, unlock};
 use crate::{
     keystore::{KeyStoreError, StoreKey, Unlock},
     messenger::{Error, Messenger, Received},
     protocol::Reason,
+    transport::Credentials,
 };
 
 #[tokio::test]
@@ -108,4 +111,16 @@ fn tasks_can_share_a_messenger() {
             let _ = (chat.start_over().await, chat.recover().await, chat.safety_number("").await);
         });
     };
+}
+
+#[tokio::test]
+async fn a_token_that_the_servers_refuse_has_an_error_of_its_own() {
+    let world = World::new();
+    let bob = world.first("bob/1").await;
+    world.server.lie(Box::new(|call, reply| {
+        if matches!(call.credentials, Credentials::Token) {
+            reply.body = Err(Problem::new(Code::TokenInvalid, ""));
+        }
+    }));
+    assert!(matches!(bob.sync().await, Err(Error::Token(_))));
 }

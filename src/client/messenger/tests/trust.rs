@@ -2,7 +2,7 @@
 
 use super::world::{App, DAY, MINUTE, World, last_question, left_out, read};
 use crate::{
-    fake_server::shown,
+    fake_server::{Fault, shown},
     flows::Config,
     messenger::{Error, QuestionKind, Received},
     protocol::{NewDevices, Reason, TrustDecision},
@@ -243,4 +243,30 @@ async fn a_new_device_believes_no_list_of_somebody_who_has_not_seen_its_code() {
         left_out("bob", Reason::AwaitingOwnDevice)
     );
     assert_eq!(world.post(&laptop).await, 0);
+}
+
+#[tokio::test]
+async fn a_device_cannot_lock_its_user_out_and_a_wrong_number_is_no_success() {
+    let world = World::new();
+    let (phone, twin) = (world.first("bob/1").await, world.install("bob/1").await);
+    assert!(matches!(phone.add_device(&twin.pairing_code()).await, Err(Error::OwnNumber)));
+    assert!(matches!(phone.remove_device(1).await, Err(Error::OwnNumber)));
+    assert!(matches!(phone.remove_device(9).await, Err(Error::NoSuchDevice)));
+    phone.sync().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_removal_is_announced_even_if_the_servers_fail_right_after_it() {
+    for calls in 3..10 {
+        let world = World::new();
+        let (alice, phone, _) = three(&world).await;
+        world.server.after(calls, Fault::LoseRequest);
+        world.go_offline();
+        let is_removed = phone.remove_device(2).await.is_ok();
+        world.post(&phone).await;
+        if is_removed {
+            return assert_eq!(world.take(&alice).len(), 1);
+        }
+    }
+    panic!("the removal never succeeds");
 }
