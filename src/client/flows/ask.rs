@@ -6,7 +6,10 @@
 //! Two nodes that lie together are believed, and so is the only node that a device can reach. But a write
 //! that only one of several nodes acknowledges counts as unknown, so it is sent again later.
 
-use std::pin::{Pin, pin};
+use std::{
+    future::ready,
+    pin::{Pin, pin},
+};
 
 use bytes::Bytes;
 use futures_util::{
@@ -54,15 +57,15 @@ impl<T: Transport> Client<T> {
         R: DeserializeOwned + Send,
         V: Send,
     {
-        self.ask_two_unless(call, view, rank, is_same, |_| false).await
+        self.ask_two_unless(call, move |answer| ready(view(answer)), rank, is_same, |_| false).await
     }
 
     /// Like [`ask_two`](Self::ask_two), but does not wait for a second node if the first answer `is_proven`. A second
-    /// node that has answered already still counts.
-    pub(super) async fn ask_two_unless<R, V, K: Ord>(
+    /// node that has answered already still counts. Here `view` may wait, as for the key store.
+    pub(super) async fn ask_two_unless<R, V, K: Ord, F>(
         &self,
         call: &Call,
-        view: impl Fn(Result<R, CallError>) -> Result<V, CallError> + Send,
+        view: impl Fn(Result<R, CallError>) -> F + Send,
         rank: impl Fn(&V) -> K + Send,
         is_same: impl Fn(&V, &V) -> bool + Send,
         is_proven: impl Fn(&V) -> bool + Send,
@@ -70,9 +73,10 @@ impl<T: Transport> Client<T> {
     where
         R: DeserializeOwned + Send,
         V: Send,
+        F: Future<Output = Result<V, CallError>> + Send,
     {
         // The transport has asked a second node about a refusal.
-        let confirmed = |error| view(Err(error)).map(|value| BestAnswer { value, is_agreed: true });
+        let confirmed = |value| BestAnswer { value, is_agreed: true };
         // To save a round trip, the second request starts at once, to any node but the one that gets the first.
         let expected = Vec::from_iter(self.transport.first_node(call));
         let mut beside = pin!(maybe_done(async {
@@ -87,13 +91,13 @@ impl<T: Transport> Client<T> {
         };
         let mut answer = match first {
             Ok(answer) => answer,
-            Err(error) => return confirmed(error),
+            Err(error) => return view(Err(error)).await.map(confirmed),
         };
         let mut asked = Vec::new();
         let mut values: Vec<V> = Vec::new();
         let is_only_node = loop {
             asked.extend(answer.attempts.answered().map(str::to_owned));
-            let value = view(Ok(answer.reply))?;
+            let value = view(Ok(answer.reply)).await?;
             if values.iter().any(|other| is_same(other, &value)) {
                 return Ok(BestAnswer { value, is_agreed: true });
             }
@@ -109,7 +113,7 @@ impl<T: Transport> Client<T> {
                 Ok(Some(next)) => next,
                 // Nodes that answered without a quorum count, too: they did not agree.
                 Ok(None) => break asked.len() == 1,
-                Err(error) if error.is_by_two() => return confirmed(error),
+                Err(error) if error.is_by_two() => return view(Err(error)).await.map(confirmed),
                 // The node may have kept the write to itself. Of two nodes, one may be down for long.
                 Err(
                     CallError::Unavailable { failure, attempts }

@@ -116,6 +116,16 @@ impl SqliteKeyStore {
         Ok(result)
     }
 
+    /// Calls `seen` on the thread of each statement.
+    #[cfg(test)]
+    pub(crate) fn watch(&self, mut seen: impl FnMut() + Send + 'static) {
+        let handler = move || {
+            seen();
+            false
+        };
+        self.connection.lock().progress_handler(1, Some(handler)).unwrap();
+    }
+
     /// Makes the disk seem full when the file has this many pages.
     #[cfg(test)]
     pub(crate) fn limit_pages(&self, pages: u32) {

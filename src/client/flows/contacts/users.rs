@@ -130,7 +130,9 @@ impl<T: Transport> Client<T> {
     ) -> Result<ServersClaim, CallError> {
         type Parsed = Result<NodeClaim, DeviceListRefused>;
         let (user, policy) = (&known.user, self.config.tlog_policy.as_ref());
-        let parse = |reply: Result<User, _>| Ok(NodeClaim::parse(reply?, user, policy, self.now()));
+        let parse = |reply: Result<User, _>| {
+            std::future::ready(reply.map(|reply| NodeClaim::parse(reply, user, policy, self.now())))
+        };
         let is_same = |one: &Parsed, two: &Parsed| match (one, two) {
             (Ok(one), Ok(two)) => one.is_same(two),
             (one, two) => one.is_err() && two.is_err(),

@@ -33,8 +33,9 @@ impl<T: Transport> Client<T> {
         let path = path::prekeys(self.user(), self.address().device());
         let path = format!("{path}?kind={}", PreKeyKind::MlKem1024);
         let call = self.signed_call(Method::Get, path, Bytes::new());
-        let view = |answer: Result<Status, CallError>| {
-            answer.map(|Status { pool, .. }| (pool, self.lacks_kem_secret(&pool)))
+        let view = |answer: Result<Status, CallError>| async move {
+            let pool = answer?.pool;
+            Ok((pool, self.lacks_kem_secret(&pool).await))
         };
         // Fetches may shrink the pool between two answers, so the nodes need only agree on whether it is low.
         let facts = |(pool, lacks): &(Pool, Result<bool, _>)| {
@@ -43,17 +44,18 @@ impl<T: Transport> Client<T> {
         let is_expected = |(_, lacks): &_| matches!(lacks, Ok(false));
         let is_same = |one: &_, two: &_| facts(one) == facts(two);
         let BestAnswer { value: (pool, lacks), is_agreed } =
-            self.ask_two(&call, view, is_expected, is_same).await?;
+            self.ask_two_unless(&call, view, is_expected, is_same, |_| false).await?;
         Ok(Some(BestAnswer { value: (pool, lacks?), is_agreed }))
     }
 
     /// Whether the newest key of the pool has no secret here. The servers do not list the ids in this pool. But they hand
     /// out the newest key last, and it is the first that an old copy of the key store lacks.
-    fn lacks_kem_secret(&self, pool: &Pool) -> Result<bool, KeyStoreError> {
+    async fn lacks_kem_secret(&self, pool: &Pool) -> Result<bool, KeyStoreError> {
         let Some(newest) = pool.highest_accepted.filter(|_| pool.count > 0) else {
             return Ok(false);
         };
-        Ok(!matches!(self.store.one_time_kem_prekey(newest)?, KemPreKeyRecord::Held(_)))
+        let record = self.run_on_store(move |store| store.one_time_kem_prekey(newest)).await?;
+        Ok(!matches!(record, KemPreKeyRecord::Held(_)))
     }
 
     /// Whether half of the keys are gone, or the pool is at the servers' watermark.

@@ -107,12 +107,11 @@ impl<T: Transport> Client<T> {
         let state = self.state().await?;
         let path = path::prekeys(self.user(), self.address().device());
         let call = self.signed_call(Method::Get, path, Bytes::new());
-        let view = |answer: Result<Status, CallError>| {
-            answer.map(|status| {
-                let epoch = self.transport.epoch().unwrap_or(status.epoch);
-                let missing = self.store.missing_secrets(&status.ids);
-                (Status { epoch, ..status }, missing)
-            })
+        let view = |answer: Result<Status, CallError>| async move {
+            let status = answer?;
+            let (epoch, ids) = (self.transport.epoch().unwrap_or(status.epoch), status.ids.clone());
+            let missing = self.run_on_store(move |store| store.missing_secrets(&ids)).await;
+            Ok((Status { epoch, ..status }, missing))
         };
         // Fetches may shrink the pool between two answers, so the nodes need only agree on whether it is low.
         let facts = |(status, missing): &(Status, Result<u64, _>)| {
@@ -125,7 +124,7 @@ impl<T: Transport> Client<T> {
         };
         let is_expected = |(status, missing): &_| fits(&state, status) && matches!(missing, Ok(0));
         let is_same = |one: &_, two: &_| facts(one) == facts(two);
-        let asked = self.ask_two(&call, view, is_expected, is_same);
+        let asked = self.ask_two_unless(&call, view, is_expected, is_same, |_| false);
         let (answer, kem) = join(asked, self.kem_status()).await;
         let answer = answer?;
         let (server, missing) = answer.value;

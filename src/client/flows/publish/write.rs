@@ -5,7 +5,7 @@
 //! ids higher than the server's. Its secrets are kept, because an earlier attempt may yet be accepted, or was accepted
 //! by a cluster that was restored since.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use oncekey_api::{
     Code,
@@ -19,7 +19,7 @@ use crate::{
     flows::{
         Client, ListError,
         ask::{is_of_another_key, is_refused_with, is_unregistered},
-        client::os_random,
+        client::{blocking, os_random},
     },
     keystore::KeyStoreError,
     protocol::{
@@ -240,18 +240,22 @@ impl<T: Transport> Client<T> {
             Intent::Register(register) if register.is_listed => self.next_device_list().await?,
             _ => None,
         };
-        let (lifetimes, mut rng) = (&self.config.lifetimes, os_random());
-        let at = Signing { now: self.now(), lifetimes, rng: &mut rng };
-        Ok(match intent {
-            Intent::Register(register) => {
-                let one_time_prekeys = register.one_time_prekeys;
-                self.device.register(state, follows, one_time_prekeys, device_list, at)?
-            }
-            Intent::Rotate => self.device.rotate(state, at)?,
-            Intent::Replenish(count) => self.device.replenish(state, count, at.rng)?,
-            Intent::ReplenishKem(count) => self.device.replenish_kem(state, count, at.rng)?,
-            Intent::Remove => self.device.remove(state)?,
-        })
+        let (device, state) = (Arc::clone(&self.device), state.clone());
+        let (lifetimes, now) = (self.config.lifetimes, self.now());
+        // Making and signing hundreds of keys would hold up the caller's thread.
+        let prepared = blocking(move || {
+            let at = Signing { now, lifetimes: &lifetimes, rng: &mut os_random() };
+            Ok(match intent {
+                Intent::Register(register) => {
+                    device.register(&state, follows, register.one_time_prekeys, device_list, at)
+                }
+                Intent::Rotate => device.rotate(&state, at),
+                Intent::Replenish(count) => device.replenish(&state, count, at.rng),
+                Intent::ReplenishKem(count) => device.replenish_kem(&state, count, at.rng),
+                Intent::Remove => device.remove(&state),
+            })
+        });
+        Ok(prepared.await??)
     }
 
     /// The user's next device list, when this device has the account key and is not in it.

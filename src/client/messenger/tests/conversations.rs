@@ -177,3 +177,17 @@ async fn the_largest_text_fits_and_short_ones_look_alike_whether_first_later_or_
         receive_all(to, &envelopes).await;
     }
 }
+
+#[tokio::test]
+async fn no_call_uses_the_key_store_on_the_thread_of_its_caller() {
+    let world = World::new();
+    let (alice, bob) = (world.install("alice/1").await, world.first("bob/1").await);
+    let (caller, (threads, seen)) = (std::thread::current().id(), std::sync::mpsc::channel());
+    alice.client.store.watch(move || threads.send(std::thread::current().id()).unwrap_or(()));
+    world.exchange(&alice, &bob).await;
+    world.pair(&alice, "alice/2").await;
+    alice.remove_device(2).await.unwrap();
+    alice.safety_number("bob").await.unwrap();
+    let threads = Vec::from_iter(seen.try_iter());
+    assert!(!threads.is_empty() && !threads.contains(&caller));
+}
