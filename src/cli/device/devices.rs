@@ -53,9 +53,17 @@ pub(super) async fn list(chat: &Messenger, user: Option<&str>, output: Output) -
     let rows = devices.into_iter().map(|it| {
         let why = it.left_out.map(|reason| reason.to_string());
         let note = why.as_ref().map(|why| format!("; it gets nothing: {why}")).unwrap_or_default();
+        let silent = it.last_active.map(|time| age(now().since(time).as_secs()));
+        let silent =
+            silent.map(|age| format!(", has uploaded nothing for {age}")).unwrap_or_default();
         let age = age(now().since(it.added_at).as_secs());
-        let json = json!({ "device": it.device, "added_ms": it.added_at, "left_out": why });
-        (format!("device {}, added {age} ago{note}", it.device), json)
+        let json = json!({
+            "device": it.device,
+            "added_ms": it.added_at,
+            "last_active_ms": it.last_active,
+            "left_out": why,
+        });
+        (format!("device {}, added {age} ago{silent}{note}", it.device), json)
     });
     output.list("devices", rows)
 }

@@ -184,6 +184,9 @@ pub struct DeviceInfo {
     pub device: DeviceId,
     /// When it was added, by the clock of the device that added it.
     pub added_at: TimestampMs,
+    /// For a device of the own user: when it has last uploaded keys, which it does every week while it is in use. It is
+    /// the word of one node, and none if no node answers.
+    pub last_active: Option<TimestampMs>,
     /// Why it gets no texts now, if so.
     pub left_out: Option<Reason>,
 }

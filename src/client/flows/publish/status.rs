@@ -1,5 +1,7 @@
 //! What the servers hold of this device.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use futures_util::future::join;
 use oncekey_api::{
@@ -7,7 +9,7 @@ use oncekey_api::{
     path,
     user::User,
 };
-use oncekey_types::{Epoch, HashedAccessKey, RegistrationId};
+use oncekey_types::{DeviceId, Epoch, HashedAccessKey, RegistrationId, TimestampMs};
 
 use super::WriteError;
 use crate::{
@@ -138,6 +140,15 @@ impl<T: Transport> Client<T> {
             report.is_agreed &= kem.is_agreed || !lacks_secret;
         }
         Ok(report)
+    }
+
+    /// When each device of the own user has last uploaded keys, as one node says.
+    pub(crate) async fn last_active(&self) -> Result<BTreeMap<DeviceId, TimestampMs>, CallError> {
+        let devices = self.transport.call::<User>(&user_call(self.user())).await?.reply.devices;
+        Ok(devices
+            .iter()
+            .map(|it| (it.device, TimestampMs(it.last_active.0.saturating_mul(1000))))
+            .collect())
     }
 
     /// The user's access key as two nodes show it.

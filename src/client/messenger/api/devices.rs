@@ -93,7 +93,15 @@ impl<T: Transport> Messenger<T> {
     pub async fn devices(&self, user: &str) -> Result<Vec<DeviceInfo>, Error> {
         let user = UserId::new(user)?;
         self.look_up(&user).await?;
-        self.step_for(&user, |step, user| Ok(step.trust(user)?.describe())).await
+        let mut devices =
+            self.step_for(&user, |step, user| Ok(step.trust(user)?.describe())).await?;
+        if user == *self.me() {
+            let shown = self.client.last_active().await.unwrap_or_default();
+            for device in &mut devices {
+                device.last_active = shown.get(&device.device).copied();
+            }
+        }
+        Ok(devices)
     }
 
     /// Checks a user whom the application has named. Fails if no list of the user is known afterwards.

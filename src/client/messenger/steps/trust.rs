@@ -190,6 +190,7 @@ impl Trust {
         let described = listed.map(|(listed, peer)| DeviceInfo {
             device: listed.device,
             added_at: TimestampMs(listed.added_at.0.saturating_mul(1000)),
+            last_active: None,
             left_out: self.of(&peer, Kind::Payload).err(),
         });
         described.collect()

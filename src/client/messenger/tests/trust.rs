@@ -270,3 +270,14 @@ async fn a_removal_is_announced_even_if_the_servers_fail_right_after_it() {
     }
     panic!("the removal never succeeds");
 }
+
+#[tokio::test]
+async fn a_user_sees_since_when_a_device_is_silent() {
+    let world = World::new();
+    let (_, phone, _) = three(&world).await;
+    world.pass(20 * DAY);
+    phone.sync().await.unwrap();
+    let devices = phone.devices("bob").await.unwrap();
+    let silent = devices.iter().map(|it| phone.client.now().since(it.last_active.unwrap()));
+    assert_eq!(Vec::from_iter(silent.map(|time| time.as_secs() / DAY.as_secs())), [0, 20]);
+}
