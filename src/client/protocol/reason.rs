@@ -25,7 +25,7 @@ pub enum Reason {
     #[error("the servers refuse the user's access key")]
     AccessKeyRefused,
     /// This device was just paired, or another device of its user has replaced the access key. It waits for that
-    /// device's message. If the device is lost, call [`replace_access_key`](crate::Messenger::replace_access_key).
+    /// device's message. If none comes, pair this device again; if the other one is lost, call [`replace_access_key`](crate::Messenger::replace_access_key).
     #[error("this device waits for the contacts and the access key from another device of yours")]
     AwaitingOwnDevice,
     /// The servers know no such user, or the user has no signed device list and so no messenger.

@@ -179,13 +179,18 @@ impl<T: Transport> Messenger<T> {
     /// This stops nameless requests, not messages: to drop those is up to the application. After an
     /// error, the next [`sync`](Self::sync) finishes it.
     ///
-    /// On a new device, this also ends the wait for the contacts. It then asks by name for those that it lacks.
+    /// On a new device, this also ends the wait for the contacts. It then asks by name for those that it lacks. It fails
+    /// with [`Reason::AwaitingOwnDevice`] if nothing at all has come from the first device; pair it again then.
     pub async fn replace_access_key(&self, shut_out: &[impl AsRef<str>]) -> Result<(), Error> {
         let shut_out = users(shut_out)?;
         if shut_out.len() > USERS_MAX {
             return Err(Error::TooManyUsers { most: USERS_MAX });
         }
         self.ensure_published().await?;
+        if !self.step(|step| step.is_paired()).await? {
+            // This device could give the key to no other own device, and they would all wait for it.
+            return Err(Error::Keys(Reason::AwaitingOwnDevice));
+        }
         self.step(move |step| step.make_access_key(&shut_out)).await?;
         self.agree_on_access_key().await
     }

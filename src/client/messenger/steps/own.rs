@@ -119,7 +119,7 @@ impl Step<'_> {
     }
 
     /// Whether this device knows its user's account key from more than the servers' word.
-    pub(super) fn is_paired(&self) -> Result<bool> {
+    pub(in crate::messenger) fn is_paired(&self) -> Result<bool> {
         let held = self.device.account().map(|account| *account.public());
         Ok(self.tx.own_state()?.is_paired
             || held.is_some() && held == self.tx.device_list(self.me())?.map(|it| *it.account()))

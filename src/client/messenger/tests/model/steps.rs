@@ -273,6 +273,22 @@ impl Scene {
     }
 
     pub(super) async fn replace_key(&mut self, id: Id, shut_out: &[&'static str]) {
+        let first = first_device(self.installs[id].user);
+        if id != first
+            && !self.chat(id).client.store.transact(|tx| tx.own_state()).unwrap().is_paired
+        {
+            let (refused, code) =
+                (self.chat(id).replace_access_key(shut_out).await, self.chat(id).pairing_code());
+            assert!(
+                refused.is_err(),
+                "a device without the proof of its pairing has replaced the key"
+            );
+            if self.installs[id].removed.is_none() {
+                self.insist(first, "adds it again", async |chat| chat.add_device(&code).await)
+                    .await;
+            }
+            return;
+        }
         if self.chat(id).client.store.transact(|tx| tx.own_state()).unwrap().access_key.is_none() {
             // The user gives up waiting for the contacts, and this device may pass its ignorance on to new ones.
             let user = self.installs[id].user;
