@@ -197,7 +197,12 @@ impl Scene {
         let (first, device) = (first_device(install.user), install.address.device().0);
         let other = self.rng.random_range(0..USERS.len());
         self.talk(id, other).await;
-        self.insist(first, &what, async |chat| chat.remove_device(device).await).await;
+        self.insist(first, &what, async |chat| match chat.remove_device(device).await {
+            // The call is repeated after a crash, and had done its work.
+            Err(Error::NoSuchDevice) => Ok(()),
+            removed => removed,
+        })
+        .await;
         self.note_removal(id);
         if self.rng.random_bool(0.7) {
             self.pass(10 * MINUTE);
