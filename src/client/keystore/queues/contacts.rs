@@ -23,7 +23,7 @@ use crate::{
 /// Each costs a request while the servers refuse the user's keys.
 const OTHER_KEYS_MAX: usize = 3;
 
-/// A user whom this device has written to or heard from. Its own user is one, too.
+/// A user whom this device has written to or heard from. The device's own user has a record, too.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Contact {
     /// The user's access key. While there is one, no request about the user has this device's name.

@@ -40,7 +40,7 @@ pub(crate) enum ArrivalState {
     Reported = 2,
 }
 
-/// What the sender of a message has yet to be told. The numbers are stable, never reuse.
+/// The reply that this device owes the sender of a message. The numbers are stable, never reuse.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Owed {
     Receipt = 1,

@@ -112,7 +112,7 @@ impl Tx<'_> {
         self.0.rows(&sql, [text_id], |row| Ok((target(row)?, reason(row)?)))
     }
 
-    /// The users for whom something is due or in the outbox.
+    /// The users who have a due delivery, an envelope in the outbox, or a message without a reply.
     pub(crate) fn users_to_serve(self, now: TimestampMs) -> Result<Vec<UserId>> {
         let sql = "SELECT user FROM delivery WHERE due_ms <= ?1
              UNION SELECT user FROM outbox UNION SELECT user FROM arrival WHERE owed NOT NULL";

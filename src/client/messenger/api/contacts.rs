@@ -131,7 +131,7 @@ impl<T: Transport> Messenger<T> {
             .collect())
     }
 
-    /// What to tell the application. A failed handshake is counted for the device's report.
+    /// Counts a failed handshake for the device's report, and returns the outcome for the application.
     pub(super) fn count_failure(&self, verdict: &Verdict) -> Received {
         let Verdict::Done(received, failure) = verdict else {
             return Received::Held(Reason::Unavailable);
