@@ -65,8 +65,12 @@ impl<T: Transport> Messenger<T> {
         }
         self.client.remove_device(device).await.map_err(Error::of_write)?;
         self.check(self.me()).await?;
-        // The device may have replaced the access key, and kept the new one to itself.
-        match self.step(|step| Ok(step.is_listed()? && !step.tx.own_state()?.is_current)).await? {
+        // The device may have replaced the access key, and kept the new one to itself. A device that still waits for the
+        // proof of its pairing can object to a start-over, but cannot replace the key.
+        let lacks_key = self.step(|step| {
+            Ok(step.is_listed()? && step.is_paired()? && !step.tx.own_state()?.is_current)
+        });
+        match lacks_key.await? {
             true => self.replace_access_key(&[""; 0]).await,
             false => Ok(()),
         }
