@@ -15,7 +15,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of fetches at {{ $labels.instance }} get no one-time prekey for lack of a quorum"
           description: "Sessions start with less forward secrecy. The log of this node says why."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#bundles-without-quorum
+          runbook: docs/runbook.md#bundles-without-quorum
       - alert: OncekeyRequestsFail
         expr: >-
           sum by (job, instance) (rate(oncekey_client_failures_total{code!="keys_unavailable"}[2m]))
@@ -26,7 +26,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $value | humanize }} requests per second fail at {{ $labels.instance }}"
           description: "Clients get errors or wait in vain. The log of this node says why."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#requests-fail
+          runbook: docs/runbook.md#requests-fail
       # A load balancer sends no tokens to a node without keys, so its counter may stand still.
       - alert: OncekeyTokenKeysUnavailable
         expr: >-
@@ -37,7 +37,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} refuses tokens for lack of keys"
           description: "The node cannot load the keys of the issuer. Do not restart other nodes: they would lose theirs."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#token-keys-unavailable
+          runbook: docs/runbook.md#token-keys-unavailable
 
   - name: oncekey-availability
     rules:
@@ -48,7 +48,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: no shard has a leader with a quorum"
           description: "Clients get bundles without one-time prekeys, and uploads fail."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#quorum-lost
+          runbook: docs/runbook.md#quorum-lost
       - alert: OncekeyShardWithoutLeader
         expr: >-
           sum by (job, shard) (oncekey_shard_leader * oncekey_shard_in_contact) == 0
@@ -58,7 +58,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: shard {{ $labels.shard }} has no leader with a quorum"
           description: "Users of this shard get bundles without one-time prekeys."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#shard-without-leader
+          runbook: docs/runbook.md#shard-without-leader
       - alert: OncekeyNodeDown
         expr: up{job=~"oncekey.*"} == 0
         for: 1m
@@ -66,7 +66,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} does not answer"
           description: "The others serve clients as long as they have a quorum. The next loss may end that."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#node-down
+          runbook: docs/runbook.md#node-down
       - alert: OncekeyNodeInTrouble
         expr: oncekey_trouble > 0
         for: 1m
@@ -74,7 +74,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} is in trouble: {{ $labels.kind }}"
           description: "The node runs but cannot do its work. Its log says why."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#node-in-trouble
+          runbook: docs/runbook.md#node-in-trouble
       - alert: OncekeyLinkCut
         expr: oncekey_peer_relays > 0
         for: 5m
@@ -82,7 +82,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} reaches node {{ $labels.peer }} only through others"
           description: "Clients are served, but more slowly."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#link-cut
+          runbook: docs/runbook.md#link-cut
       - alert: OncekeyReplicaBehind
         expr: max by (job, replica) (oncekey_shard_replica_lag_entries) > 10000
         for: 10m
@@ -90,7 +90,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: node {{ $labels.replica }} is {{ $value }} entries behind"
           description: "If another node fails, this one cannot take over."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#replica-behind
+          runbook: docs/runbook.md#replica-behind
       - alert: OncekeyLeadersChange
         # For each shard, on average. A quorum that comes back, or a new node, changes each leader once or twice.
         expr: >-
@@ -101,7 +101,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: each shard changed its leader {{ $value | humanize }} times in 15 minutes"
           description: "Nodes repeatedly lose contact. Each time, requests wait for a new leader."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#leaders-change
+          runbook: docs/runbook.md#leaders-change
       # Progress counts whole percents, so even the split of a very large shard changes it within minutes.
       - alert: OncekeySplitStuck
         expr: >-
@@ -112,7 +112,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: splitting makes no progress; shards left to create: {{ $value }}"
           description: "Added nodes do not get their share of the users. `oncekey cluster status` says what the split waits for."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#split-stuck
+          runbook: docs/runbook.md#split-stuck
       - alert: OncekeyOverloaded
         expr: sum by (job) (rate(oncekey_http_requests_total{code="overloaded"}[5m])) > 1
         for: 5m
@@ -120,7 +120,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $value | humanize }} requests per second are refused"
           description: "Nodes have too many concurrent requests. Clients retry later."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#overloaded
+          runbook: docs/runbook.md#overloaded
 
       # Three times the interval of deploy/systemd/oncekey-backup.timer; change both together.
       - alert: OncekeyBackupOverdue
@@ -130,7 +130,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ if gt $value 1e9 }}there is no backup{{ else }}the last backup is {{ $value | humanizeDuration }} old{{ end }}"
           description: "If all nodes are lost, all changes since the last backup are lost."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#backup-overdue
+          runbook: docs/runbook.md#backup-overdue
 
       # Clients ask their users after a day.
       - alert: OncekeyTransparencyLogBehind
@@ -140,7 +140,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the transparency log lacks new device lists"
           description: "After a day, clients ask their users about new contacts."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#transparency-log-behind
+          runbook: docs/runbook.md#transparency-log-behind
 
   - name: oncekey-prekeys
     rules:
@@ -154,7 +154,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of bundles find an empty pool"
           description: "Devices do not upload as fast as others fetch."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#pools-exhausted
+          runbook: docs/runbook.md#pools-exhausted
       - alert: OncekeyDrainAttack
         expr: >-
           sum by (job) (rate(oncekey_one_time_prekeys_total{status="withheld"}[5m]))
@@ -165,14 +165,14 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of bundles are withheld"
           description: "Callers keep fetching over their limits. Somebody tries to empty pools, or a client fetches in a loop."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#drain-attack
+          runbook: docs/runbook.md#drain-attack
       - alert: OncekeyDoubleReports
         expr: sum by (job) (increase(oncekey_handshake_failures_total{reason="opk_reused"}[1h])) > 0
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.job }}: devices report one-time prekeys that were used twice"
           description: "If the reports are true, a server handed out a key twice, which must never happen."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#double-reports
+          runbook: docs/runbook.md#double-reports
       - alert: OncekeySignedPrekeysOverdue
         expr: >-
           1 - sum by (job) (rate(oncekey_signed_prekey_age_seconds_bucket{le="1209600.0"}[1h]))
@@ -182,7 +182,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of signed prekeys are older than two weeks"
           description: "Devices do not replace them. Clients refuse a bundle when its signed prekey has expired."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#signed-prekeys-overdue
+          runbook: docs/runbook.md#signed-prekeys-overdue
 
   - name: oncekey-machines
     rules:
@@ -195,7 +195,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: a disk sync takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
           description: "Every commit waits for a sync on a quorum."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#disk-slow
+          runbook: docs/runbook.md#disk-slow
       - alert: OncekeyDiskNearlyFull
         expr: oncekey_disk_free_bytes / oncekey_disk_size_bytes < 0.1
         for: 5m
@@ -203,7 +203,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left"
           description: "A node stops when its disk is full."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#disk-nearly-full
+          runbook: docs/runbook.md#disk-nearly-full
       - alert: OncekeyCertificateExpires
         expr: oncekey_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 1h
@@ -211,7 +211,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Then clients or other nodes refuse to connect."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#certificates-due
+          runbook: docs/runbook.md#certificates-due
       - alert: OncekeyClockOff
         expr: abs(oncekey_wall_clock_seconds - timestamp(oncekey_wall_clock_seconds)) > 2
         for: 2m
@@ -219,4 +219,4 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off"
           description: "Certificates may seem expired to this node."
-          runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#clock-off
+          runbook: docs/runbook.md#clock-off

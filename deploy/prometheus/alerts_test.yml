@@ -19,7 +19,7 @@ tests:
             exp_annotations:
               summary: "oncekey: n1 is in trouble: log_stalled"
               description: "The node runs but cannot do its work. Its log says why."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#node-in-trouble
+              runbook: docs/runbook.md#node-in-trouble
       - eval_time: 10m
         alertname: OncekeyLinkCut
         exp_alerts:
@@ -27,7 +27,7 @@ tests:
             exp_annotations:
               summary: "oncekey: n1 reaches node 3 only through others"
               description: "Clients are served, but more slowly."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#link-cut
+              runbook: docs/runbook.md#link-cut
 
   - name: a healthy cluster raises nothing
     interval: 15s
@@ -89,7 +89,7 @@ tests:
             exp_annotations:
               summary: "oncekey: the last backup is 5h 0m 0s old"
               description: "If all nodes are lost, all changes since the last backup are lost."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#backup-overdue
+              runbook: docs/runbook.md#backup-overdue
 
   - name: the second leader of shard 0 cannot publish the transparency log
     interval: 1m
@@ -105,7 +105,7 @@ tests:
             exp_annotations:
               summary: "oncekey: the transparency log lacks new device lists"
               description: "After a day, clients ask their users about new contacts."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#transparency-log-behind
+              runbook: docs/runbook.md#transparency-log-behind
 
   - name: a slow split raises nothing until it stops, and neither do many quick ones; one that never begins does
     interval: 1m
@@ -128,12 +128,12 @@ tests:
             exp_annotations:
               summary: "slow: splitting makes no progress; shards left to create: 1"
               description: "Added nodes do not get their share of the users. `oncekey cluster status` says what the split waits for."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#split-stuck
+              runbook: docs/runbook.md#split-stuck
           - exp_labels: { severity: ticket, job: postponed }
             exp_annotations:
               summary: "postponed: splitting makes no progress; shards left to create: 7"
               description: "Added nodes do not get their share of the users. `oncekey cluster status` says what the split waits for."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#split-stuck
+              runbook: docs/runbook.md#split-stuck
 
   - name: a new shard that has no leader for one scrape wakes nobody
     interval: 15s
@@ -175,7 +175,7 @@ tests:
             exp_annotations:
               summary: "oncekey: no shard has a leader with a quorum"
               description: "Clients get bundles without one-time prekeys, and uploads fail."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#quorum-lost
+              runbook: docs/runbook.md#quorum-lost
       # One alert for one trouble.
       - { eval_time: 3m, alertname: OncekeyShardWithoutLeader }
       - eval_time: 3m
@@ -185,7 +185,7 @@ tests:
             exp_annotations:
               summary: "oncekey: n2 does not answer"
               description: "The others serve clients as long as they have a quorum. The next loss may end that."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#node-down
+              runbook: docs/runbook.md#node-down
 
   - name: an election is no alert, a shard that stays without a leader is
     interval: 15s
@@ -204,7 +204,7 @@ tests:
             exp_annotations:
               summary: "oncekey: shard 1 has no leader with a quorum"
               description: "Users of this shard get bundles without one-time prekeys."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#shard-without-leader
+              runbook: docs/runbook.md#shard-without-leader
 
   - name: a replica that does not catch up, restless leaders and overload
     interval: 15s
@@ -225,7 +225,7 @@ tests:
             exp_annotations:
               summary: "oncekey: node 3 is 20000 entries behind"
               description: "If another node fails, this one cannot take over."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#replica-behind
+              runbook: docs/runbook.md#replica-behind
       - eval_time: 25m
         alertname: OncekeyLeadersChange
         exp_alerts:
@@ -233,7 +233,7 @@ tests:
             exp_annotations:
               summary: "oncekey: each shard changed its leader 30 times in 15 minutes"
               description: "Nodes repeatedly lose contact. Each time, requests wait for a new leader."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#leaders-change
+              runbook: docs/runbook.md#leaders-change
       - eval_time: 15m
         alertname: OncekeyOverloaded
         exp_alerts:
@@ -241,7 +241,7 @@ tests:
             exp_annotations:
               summary: "oncekey: 10 requests per second are refused"
               description: "Nodes have too many concurrent requests. Clients retry later."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#overloaded
+              runbook: docs/runbook.md#overloaded
 
   - name: a quorum that comes back, and leaders that are balanced afterwards
     interval: 15s
@@ -269,7 +269,7 @@ tests:
             exp_annotations:
               summary: "oncekey: 25% of bundles find an empty pool"
               description: "Devices do not upload as fast as others fetch."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#pools-exhausted
+              runbook: docs/runbook.md#pools-exhausted
       - eval_time: 15m
         alertname: OncekeyDrainAttack
         exp_alerts:
@@ -277,7 +277,7 @@ tests:
             exp_annotations:
               summary: "oncekey: 25% of bundles are withheld"
               description: "Callers keep fetching over their limits. Somebody tries to empty pools, or a client fetches in a loop."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#drain-attack
+              runbook: docs/runbook.md#drain-attack
 
   - name: one report of a prekey that was used twice is enough, for an hour
     interval: 15s
@@ -293,7 +293,7 @@ tests:
             exp_annotations:
               summary: "oncekey: devices report one-time prekeys that were used twice"
               description: "If the reports are true, a server handed out a key twice, which must never happen."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#double-reports
+              runbook: docs/runbook.md#double-reports
       - { eval_time: 80m, alertname: OncekeyDoubleReports }
 
   - name: devices that do not rotate
@@ -310,7 +310,7 @@ tests:
             exp_annotations:
               summary: "oncekey: 20% of signed prekeys are older than two weeks"
               description: "Devices do not replace them. Clients refuse a bundle when its signed prekey has expired."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#signed-prekeys-overdue
+              runbook: docs/runbook.md#signed-prekeys-overdue
 
   - name: a certificate that ends in ten days
     interval: 15s
@@ -326,7 +326,7 @@ tests:
             exp_annotations:
               summary: "oncekey: the peer certificate of n1 expires in 9d 22h 30m 0s"
               description: "Then clients or other nodes refuse to connect."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#certificates-due
+              runbook: docs/runbook.md#certificates-due
 
   - name: a slow disk, a full one, and a clock that is wrong
     interval: 15s
@@ -346,7 +346,7 @@ tests:
             exp_annotations:
               summary: "oncekey: a disk sync takes 130.4ms on n1"
               description: "Every commit waits for a sync on a quorum."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#disk-slow
+              runbook: docs/runbook.md#disk-slow
       - { eval_time: 4m, alertname: OncekeyDiskNearlyFull }
       - eval_time: 6m
         alertname: OncekeyDiskNearlyFull
@@ -355,7 +355,7 @@ tests:
             exp_annotations:
               summary: "oncekey: n1 has 8% of its disk left"
               description: "A node stops when its disk is full."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#disk-nearly-full
+              runbook: docs/runbook.md#disk-nearly-full
       - eval_time: 5m
         alertname: OncekeyClockOff
         exp_alerts:
@@ -363,7 +363,7 @@ tests:
             exp_annotations:
               summary: "oncekey: the clock of n1 is 30s off"
               description: "Certificates may seem expired to this node."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#clock-off
+              runbook: docs/runbook.md#clock-off
 
   - name: one node gets no quorum for one of many shards
     interval: 15s
@@ -381,7 +381,7 @@ tests:
             exp_annotations:
               summary: "oncekey: 0.5% of fetches at n1 get no one-time prekey for lack of a quorum"
               description: "Sessions start with less forward secrecy. The log of this node says why."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#bundles-without-quorum
+              runbook: docs/runbook.md#bundles-without-quorum
 
   - name: requests time out at a node that gets more probes than requests; few fail at another
     interval: 15s
@@ -400,7 +400,7 @@ tests:
             exp_annotations:
               summary: "oncekey: 2 requests per second fail at n1"
               description: "Clients get errors or wait in vain. The log of this node says why."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#requests-fail
+              runbook: docs/runbook.md#requests-fail
 
   - name: one node has no token keys and gets no requests; another lacks a new key
     interval: 15s
@@ -421,12 +421,12 @@ tests:
             exp_annotations:
               summary: "oncekey: n1 refuses tokens for lack of keys"
               description: "The node cannot load the keys of the issuer. Do not restart other nodes: they would lose theirs."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#token-keys-unavailable
+              runbook: docs/runbook.md#token-keys-unavailable
           - exp_labels: { severity: page, job: oncekey, instance: n2 }
             exp_annotations:
               summary: "oncekey: n2 refuses tokens for lack of keys"
               description: "The node cannot load the keys of the issuer. Do not restart other nodes: they would lose theirs."
-              runbook_url: https://github.com/oncekey/oncekey/blob/main/docs/runbook.md#token-keys-unavailable
+              runbook: docs/runbook.md#token-keys-unavailable
 
   - name: one failover wakes nobody
     interval: 15s

@@ -61,7 +61,7 @@ fn every_alert_has_a_section_in_the_runbook_and_a_test() {
         let lines = alerts.lines().filter_map(|line| line.trim().strip_prefix(key));
         lines.map(|value| value.trim().to_owned()).collect()
     };
-    let (names, urls) = (values("- alert:"), values("runbook_url:"));
+    let (names, urls) = (values("- alert:"), values("runbook:"));
     assert!(names.len() > 10 && names.len() == urls.len(), "{names:?} {urls:?}");
     for (name, url) in names.iter().zip(&urls) {
         let (page, anchor) = url.rsplit_once('#').unwrap();
