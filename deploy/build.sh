@@ -1,38 +1,36 @@
 #!/usr/bin/env bash
-# Builds `oncekey` for production into FILE: deploy/build.sh FILE
+# Builds the release's program `oncekey` into FILE: deploy/build.sh FILE
 #
-# Uses link-time and profile-guided optimisation: builds the program twice, with a short benchmark in between.
-# It hands out about 1.3 times as many keys per second as with `cargo build --release`. Needs llvm-profdata:
-# `rustup component add llvm-tools`.
+# Uses profile-guided optimisation: builds the program twice, with a short benchmark in between. docs/performance.md says
+# what that brings. Needs the llvm-profdata of the compiler's LLVM: `rustup component add llvm-tools`.
 set -euo pipefail
-file=$(realpath "$1")
+file=$(realpath "${1:?name the file to build}")
 cd "$(dirname "$0")/.."
 
-host=$(rustc -vV | sed -n 's/^host: //p')
-profdata=$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata
-if [ ! -x "$profdata" ]; then
-  echo 'llvm-profdata is missing: run `rustup component add llvm-tools`' >&2
+host=$(rustc --print host-tuple)
+PATH=$(rustc --print sysroot)/lib/rustlib/$host/bin:$PATH
+llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+if [[ $(llvm-profdata merge --version 2>&1) != *"version $llvm."* ]]; then
+  echo "llvm-profdata of LLVM $llvm is missing: run \`rustup component add llvm-tools\`" >&2
   exit 1
 fi
+
+cargo build --release --locked -p oncekey-bench
+bench=${CARGO_TARGET_DIR:-target}/release/oncekey-bench
+
 profile=$(mktemp -d)
 trap 'rm -rf "$profile"' EXIT
-# Builds with other flags would only fill the usual folder.
-export CARGO_TARGET_DIR=$profile/target
-cargo build --release --locked -p oncekey-bench
-bench=$CARGO_TARGET_DIR/release/oncekey-bench
-export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
-
-# With --target, the flags do not apply to build scripts.
+# With --target, the flags do not apply to build scripts. Builds with other flags would only fill the usual folder.
 build() {
-  RUSTFLAGS=$1 cargo build --release --locked --target "$host" -p oncekey-cli --features otlp,sled
+  RUSTFLAGS=$1 cargo build --release --locked --target "$host" --target-dir "$profile/target" --features otlp,s3,sled
 }
-program=$CARGO_TARGET_DIR/$host/release/oncekey
+program=$profile/target/$host/release/oncekey
 
 build "-Cprofile-generate=$profile"
 export ONCEKEY_BIN=$program LLVM_PROFILE_FILE=$profile/%p.profraw
-"$bench" --local --runs 1 --stored 20000 --clients 1,64,256
+"$bench" --local --runs 1 --stored 20000 --duration-ms 2000 --warm-up-ms 0 --clients 1,64,256
 # Profile TLS and tokens too: code that is missing from the profile is optimised for size.
-"$bench" --local --runs 1 --stored 20000 --clients 64 --tls --tokens
-"$profdata" merge --output "$profile/merged" "$profile"/*.profraw
+"$bench" --local --runs 1 --stored 20000 --duration-ms 4000 --warm-up-ms 0 --clients 64 --tls --tokens
+llvm-profdata merge --output "$profile/merged" "$profile"/*.profraw
 build "-Cprofile-use=$profile/merged"
 cp "$program" "$file"
