@@ -51,6 +51,7 @@
 //!
 //! | folder | what it does |
 //! |---|---|
+//! | `platform/` | has the clocks, tasks and files of an operating system, or of WebAssembly |
 //! | `protocol/` | makes writes; parses bundles, device lists, packets and codes; no I/O |
 //! | `check/` | decides whether to believe what servers say about a user; no I/O |
 //! | `transport/` | carries a call to some node, and tries others if that fails |
@@ -80,6 +81,7 @@ pub mod fuzzing;
 pub mod handshake;
 mod keystore;
 mod messenger;
+mod platform;
 mod protocol;
 mod transport;
 
@@ -112,6 +114,8 @@ pub mod config {
 /// change in any version, as may the methods that are hidden from the documentation.
 #[doc(hidden)]
 pub mod internal {
+    #[cfg(not(target_family = "wasm"))]
+    pub use crate::transport::http::connect::Connector;
     pub use crate::{
         protocol::{
             Device, DeviceState, ListChange, Method, PreparedWrite, SignatureFields, Signer,
@@ -119,8 +123,7 @@ pub mod internal {
         },
         transport::{
             Attempt, AttemptFailure, Attempts, Call, Credentials, EventSource, Response, Route,
-            SignedEpoch, Subscribe, Transport, Verdict, decode_reply,
-            http::{connect::Connector, events::EventStream},
+            SignedEpoch, Subscribe, Transport, Verdict, decode_reply, http::events::EventStream,
         },
     };
 }

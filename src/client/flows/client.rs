@@ -15,6 +15,7 @@ use rand_core::UnwrapErr;
 use super::{Config, config::system_time, tally::Tally};
 use crate::{
     keystore::{Export, KeyStoreError, SqliteKeyStore},
+    platform::run_blocking,
     protocol::Device,
     transport::Transport,
 };
@@ -185,17 +186,7 @@ impl<T: Transport> Client<T> {
 pub(crate) async fn blocking<R: Send + 'static>(
     run: impl FnOnce() -> Result<R, KeyStoreError> + Send + 'static,
 ) -> Result<R, KeyStoreError> {
-    let result = Arc::new(Mutex::new(None));
-    let done = Arc::clone(&result);
-    // With a box, the compiler generates one kind of task instead of one for every closure, which takes it long.
-    let run: Box<dyn FnOnce() + Send> = Box::new(move || *done.lock() = Some(run()));
-    if let Err(error) = tokio::task::spawn_blocking(run).await
-        && let Ok(panic) = error.try_into_panic()
-    {
-        std::panic::resume_unwind(panic);
-    }
-    let result = result.lock().take();
-    result.unwrap_or(Err(KeyStoreError::ShuttingDown))
+    run_blocking(run).await.unwrap_or(Err(KeyStoreError::ShuttingDown))
 }
 
 /// The generator of the operating system. It panics if the system gives no random bytes,

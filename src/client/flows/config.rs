@@ -1,11 +1,14 @@
 //! The configuration of a client.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use oncekey_tlog::TlogPolicy;
 use oncekey_types::TimestampMs;
 
-use crate::protocol::{Lifetimes, NewDevices, PoolPlan};
+use crate::{
+    platform::SystemTime,
+    protocol::{Lifetimes, NewDevices, PoolPlan},
+};
 
 /// How a client behaves; start from a [`Preset`](crate::Preset). The nodes and timeouts are in
 /// [`http::Config`](crate::http::Config).
@@ -74,6 +77,6 @@ pub enum Reports {
 }
 
 pub(super) fn system_time() -> TimestampMs {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     TimestampMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

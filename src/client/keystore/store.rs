@@ -1,10 +1,6 @@
 //! Opens the file, and runs transactions on it.
 
-use std::{
-    io,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{path::Path, time::Duration};
 
 use oncekey_types::debug_only;
 use parking_lot::Mutex;
@@ -13,6 +9,7 @@ use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 use super::{KeyStoreError, Unlock, db::Db, schema};
 
 use super::seal::Sealer;
+use crate::platform::create_private;
 
 pub(super) const FILE_NAME: &str = "keystore.sqlite3";
 /// How long to wait for another process that holds the file.
@@ -150,51 +147,23 @@ debug_only!(SqliteKeyStore {});
 ///
 /// The switch reads the file and then writes it. If two connections have read it, each would wait for the other's
 /// read lock, so SQLite fails one of them at once, whatever its busy timeout. That one must start again.
+///
+/// In WebAssembly, SQLite has no shared memory for this log and keeps its rollback journal, which each commit deletes.
 fn use_write_ahead_log(connection: &Connection) -> rusqlite::Result<()> {
-    let deadline = Instant::now() + BUSY_TIMEOUT;
+    let mut waited = Duration::ZERO;
     loop {
         // Answers with a row ("wal" or, in memory, "memory"), unlike the other settings.
         match connection.query_row("PRAGMA journal_mode = WAL", [], |_| Ok(())) {
             Err(error)
                 if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy)
-                    && Instant::now() < deadline =>
+                    && waited < BUSY_TIMEOUT =>
             {
                 std::thread::sleep(BUSY_PAUSE);
+                waited += BUSY_PAUSE;
             }
             result => return result,
         }
     }
-}
-
-/// Creates folder and file for their owner only. SQLite gives its other files the file's mode.
-///
-/// A process that closes any descriptor of a file loses all its POSIX locks on that file, also those of SQLite,
-/// which keep other processes from changing it at the same time (sqlite.org/howtocorrupt.html, section 2.2). So
-/// this opens only a file that it creates, and closes it before another thread can give it to SQLite.
-fn create_private(folder: &Path, file: &Path) -> io::Result<()> {
-    static CREATING: Mutex<()> = Mutex::new(());
-    let mut options = std::fs::OpenOptions::new();
-    options.write(true).create_new(true);
-    let mut builder = std::fs::DirBuilder::new();
-    builder.recursive(true);
-    #[cfg(unix)]
-    {
-        use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
-        options.mode(0o600);
-        builder.mode(0o700);
-    }
-    builder.create(folder)?;
-    let creating = CREATING.lock();
-    match options.open(file) {
-        Ok(created) => drop(created),
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        Err(error) => return Err(error),
-    }
-    drop(creating);
-    // Without a sync of the folder, a loss of power could lose the file's name, and with it every key.
-    #[cfg(unix)]
-    std::fs::File::open(folder)?.sync_all()?;
-    Ok(())
 }
 
 /// The points at which tests make a write fail.

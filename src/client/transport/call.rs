@@ -234,6 +234,11 @@ pub enum AttemptFailure {
     /// The connection broke before the whole reply had arrived.
     #[error("the connection to the node was lost")]
     Lost,
+    /// The `fetch` of JavaScript has failed. It says neither why, nor whether the request was sent.
+    #[error(
+        "the node cannot be reached, or its http.allowed_origins lacks the origin of this page"
+    )]
+    Unreachable,
     /// The time for the attempt, or for the whole call, has run out.
     #[error("the node did not answer in time")]
     Timeout,
@@ -284,6 +289,7 @@ impl AttemptFailure {
             Self::Lost | Self::Timeout | Self::ReplyTooLarge | Self::ReplyMalformed => {
                 Verdict::Unknown
             }
+            Self::Unreachable => Verdict::Unknown,
             // The node may have lied about its epoch and passed the request on.
             Self::OlderEpoch { .. } | Self::UnsignedEpoch { .. } => Verdict::Unknown,
             Self::Problem(problem) if problem.code.is_outcome_unknown() => Verdict::Unknown,
@@ -301,6 +307,7 @@ impl AttemptFailure {
             Self::Connect => "connect",
             Self::NoToken(_) => "no_token",
             Self::Lost => "lost",
+            Self::Unreachable => "unreachable",
             Self::Timeout => "timeout",
             Self::ReplyTooLarge => "reply_too_large",
             Self::ReplyMalformed => "reply_malformed",
@@ -403,7 +410,7 @@ pub fn decode_reply<R: DeserializeOwned>(status: u16, body: &[u8]) -> Result<R, 
     }
     match serde_json::from_slice::<Problem>(body) {
         // A code of a later version is judged by the status.
-        Ok(Problem { code: Code::Other, .. }) | Err(_) => Err(AttemptFailure::Status(status)),
+        Ok(Problem { code: Code::Other(_), .. }) | Err(_) => Err(AttemptFailure::Status(status)),
         Ok(problem) => Err(AttemptFailure::Problem(problem)),
     }
 }

@@ -8,6 +8,8 @@ use hyper::header::{HeaderValue, InvalidHeaderValue};
 use oncekey_types::{debug_only, limits};
 use zeroize::Zeroizing;
 
+use crate::platform::run_blocking;
+
 /// A bearer token of the operator's account system (`docs/authentication.md`). Parse it from 1 to 28,672 visible ASCII
 /// characters. It is erased when dropped, and `Debug` does not show it.
 pub struct Token(Zeroizing<String>);
@@ -84,8 +86,8 @@ impl TokenSource for TokenFile {
         Box::pin(async move {
             let failed = |reason| TokenError::File { path: path.clone(), reason };
             let from = path.clone();
-            let read = tokio::task::spawn_blocking(move || fs::read_to_string(from)).await;
-            let text = read.map_err(|error| failed(error.to_string()))?;
+            let read = run_blocking(move || fs::read_to_string(from)).await;
+            let text = read.ok_or_else(|| failed("the runtime is shutting down".to_owned()))?;
             let text = Zeroizing::new(text.map_err(|error| failed(error.to_string()))?);
             Ok(Arc::new(text.parse()?))
         })

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use oncekey_api::{event::Event, path};
 use oncekey_types::Seq;
-use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{MaintenanceResult, WriteError};
 use crate::{
     flows::{Client, ListError},
+    platform::{Instant, sleep_until, timeout_at},
     protocol::{Method, PinnedDeviceList},
     transport::{EventSource, Subscribe, http::Backoff},
 };

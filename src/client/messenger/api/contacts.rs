@@ -14,6 +14,7 @@ use crate::{
         Error, Received,
         steps::{Checked, Kind, Verdict},
     },
+    platform::timeout,
     protocol::Reason,
     transport::{Credentials, Transport},
 };
@@ -74,7 +75,7 @@ impl<T: Transport> Messenger<T> {
             checked.outcome = Err(Reason::AwaitingOwnDevice);
         } else if is_hurried && trust.of_user(Kind::Payload).is_ok() {
             let asking = self.ask(user, account, attempts, &mut checked);
-            tokio::time::timeout(MESSAGE_WAIT_MAX, asking).await.unwrap_or(Ok(()))?;
+            timeout(MESSAGE_WAIT_MAX, asking).await.unwrap_or(Ok(()))?;
         } else {
             self.ask(user, account, attempts, &mut checked).await?;
         }
@@ -142,7 +143,7 @@ impl<T: Transport> Messenger<T> {
 
     /// Does what a change of the own user's access key or device list demands. An outage only postpones that.
     pub(super) async fn update_own_keys(&self) -> Result<(), Error> {
-        match tokio::time::timeout(MESSAGE_WAIT_MAX, self.agree_on_access_key()).await {
+        match timeout(MESSAGE_WAIT_MAX, self.agree_on_access_key()).await {
             Ok(Err(Error::Store(error))) => return Err(error.into()),
             Ok(Err(error)) => {
                 tracing::debug!(%error, "the own access key was not compared with the servers'")

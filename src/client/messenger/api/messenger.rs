@@ -1,7 +1,6 @@
 //! The type, and how it is opened.
 
 use std::{
-    fs::{File, TryLockError},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -16,6 +15,7 @@ use crate::{
         Error,
         steps::{Local, Step},
     },
+    platform::FolderLock,
     transport::{Transport, http::HttpTransport},
 };
 
@@ -36,17 +36,6 @@ pub struct Messenger<T = HttpTransport> {
     /// Held while the own access key is compared with the servers' or replaced.
     pub(super) access_key_lock: tokio::sync::Mutex<()>,
     _folder_lock: FolderLock,
-}
-
-/// Unlocks the file when it is dropped. Closing it is not enough: a child process that another thread is starting has
-/// the file open for a moment, and the folder would seem in use.
-struct FolderLock(File);
-
-impl Drop for FolderLock {
-    fn drop(&mut self) {
-        // If this fails, closing the file unlocks it.
-        self.0.unlock().ok();
-    }
 }
 
 impl<T: Transport> Messenger<T> {
@@ -105,12 +94,10 @@ impl<T: Transport> Messenger<T> {
         let folder = PathBuf::from(folder);
         let opened = blocking(move || {
             let store = SqliteKeyStore::open(&folder, &unlock)?;
-            let io = |error: std::io::Error| KeyStoreError::Backend(error.into());
-            let lock = File::create(folder.join(LOCK)).map_err(io)?;
-            match lock.try_lock() {
-                Ok(()) => Ok(Some((FolderLock(lock), client(store)?))),
-                Err(TryLockError::WouldBlock) => Ok(None),
-                Err(TryLockError::Error(error)) => Err(io(error)),
+            match FolderLock::take(&folder.join(LOCK)) {
+                Ok(Some(lock)) => Ok(Some((lock, client(store)?))),
+                Ok(None) => Ok(None),
+                Err(error) => Err(KeyStoreError::Backend(error.into())),
             }
         });
         let (lock, client) = opened.await?.ok_or(Error::InUse)?;
@@ -190,19 +177,4 @@ pub(super) fn users(names: &[impl AsRef<str>]) -> Result<Vec<UserId>, Error> {
     users.sort_unstable();
     users.dedup();
     Ok(users)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_folder_is_free_again_although_a_child_process_has_inherited_its_lock() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let lock = FolderLock(file.reopen().unwrap());
-        lock.0.try_lock().unwrap();
-        let _inherited = lock.0.try_clone().unwrap();
-        drop(lock);
-        file.as_file().try_lock().unwrap();
-    }
 }

@@ -13,21 +13,24 @@ use oncekey_api::header;
 use oncekey_types::{Epoch, TimestampMs, limits};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, timeout_at};
 
+#[cfg(not(target_family = "wasm"))]
+use super::Dial;
 #[cfg(feature = "tls")]
 use super::Tls;
 use super::{
-    Config, Dial, Endpoint, Measurements,
-    connect::Connector,
+    Config, Connector, Endpoint, Measurements,
     epochs::Epochs,
     nameless::NamelessPools,
     nodes::Nodes,
     pool::{self, ConnectionPool},
 };
-use crate::transport::{
-    AttemptFailure, Attempts, Call, CallError, Credentials, Response, SignedEpoch, Transport,
-    Verdict, decode_reply,
+use crate::{
+    platform::{Instant, sleep, spawn, timeout_at},
+    transport::{
+        AttemptFailure, Attempts, Call, CallError, Credentials, Response, SignedEpoch, Transport,
+        Verdict, decode_reply,
+    },
 };
 
 /// Time for all other endpoints together once one has answered without a quorum: enough for an election
@@ -69,6 +72,7 @@ impl HttpTransport {
     }
 
     /// A client whose connections `dial` makes.
+    #[cfg(not(target_family = "wasm"))]
     pub fn with_dial(config: Config, dial: Arc<dyn Dial>) -> Self {
         Self::over(config, Connector::with_dial(dial))
     }
@@ -160,7 +164,9 @@ impl HttpTransport {
             let reply = reply.unwrap_or(Err(AttemptFailure::Timeout));
             match reply {
                 Ok(_) => shared.nodes.note_reply(&node),
-                Err(AttemptFailure::Connect | AttemptFailure::Timeout) => {
+                Err(
+                    AttemptFailure::Connect | AttemptFailure::Unreachable | AttemptFailure::Timeout,
+                ) => {
                     shared.nodes.note_silence(&node);
                 }
                 Err(_) => {}
@@ -169,9 +175,7 @@ impl HttpTransport {
         };
         let (route, status, body) = match purpose {
             // The caller may find that it needs none, and dropping the request would close its connection.
-            Purpose::SecondOpinion => {
-                tokio::spawn(sent).await.map_err(|_| AttemptFailure::Lost)??
-            }
+            Purpose::SecondOpinion => spawn(sent).await.map_err(|_| AttemptFailure::Lost)??,
             Purpose::FirstAnswer | Purpose::BetterAnswer => sent.await?,
         };
         if let Some(date) = route.date {
@@ -335,7 +339,7 @@ impl HttpTransport {
                 break;
             }
             if !purpose.is_optional(call) {
-                tokio::time::sleep(pause).await;
+                sleep(pause).await;
             }
         }
         conclude(alone, &refusals, may_be_done, last, attempts)

@@ -9,20 +9,27 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
-use hyper::Uri;
+use bytes::Bytes;
+use http_body_util::Full;
 #[cfg(feature = "tls")]
 use hyper::http::uri::Scheme;
+use hyper::{Request, Response, Uri};
 use hyper_util::{
-    client::legacy::connect::{Connected, Connection, HttpConnector},
-    rt::TokioIo,
+    client::legacy::{
+        Client,
+        connect::{Connected, Connection, HttpConnector},
+    },
+    rt::{TokioExecutor, TokioIo, TokioTimer},
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tower_service::Service;
 
 #[cfg(feature = "tls")]
 use super::Tls;
+use crate::transport::AttemptFailure;
 
 /// A stream of bytes to a node, over which the transport speaks HTTP/1.1. Every stream of tokio is one.
 pub trait NodeConnection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -165,5 +172,33 @@ impl Service<Uri> for Connector {
                 Box::pin(async move { Ok(TokioIo::new(dialing.await?)) })
             }
         }
+    }
+}
+
+pub(super) type ReplyBody = hyper::body::Incoming;
+
+/// Sends requests over connections that carry nothing else.
+#[derive(Clone, Debug)]
+pub(super) struct Connections(Client<Connector, Full<Bytes>>);
+
+impl Connections {
+    pub(super) fn new(connector: Connector, idle: usize, timeout: Duration) -> Self {
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(timeout)
+            .pool_max_idle_per_host(idle)
+            // The transport must see every attempt, to know whether a request may have been carried out.
+            .retry_canceled_requests(false)
+            .build(connector);
+        Self(client)
+    }
+
+    pub(super) async fn response(
+        &self,
+        request: Request<Full<Bytes>>,
+    ) -> Result<Response<ReplyBody>, AttemptFailure> {
+        self.0.request(request).await.map_err(|error| {
+            if error.is_connect() { AttemptFailure::Connect } else { AttemptFailure::Lost }
+        })
     }
 }

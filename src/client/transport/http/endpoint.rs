@@ -61,7 +61,7 @@ impl FromStr for Endpoint {
             Some(scheme) if scheme == Scheme::HTTPS => true,
             Some(_) => return Err(EndpointError::Scheme),
         };
-        if is_https && cfg!(not(feature = "tls")) {
+        if is_https && cfg!(not(any(feature = "tls", target_family = "wasm"))) {
             return Err(EndpointError::WithoutTls);
         }
         if parts.path_and_query.is_some_and(|path| path != "/") {

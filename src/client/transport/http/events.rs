@@ -3,13 +3,12 @@
 use std::{collections::VecDeque, time::Duration};
 
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 use oncekey_api::event::{Event, EventReader, RawEvent};
-use tokio::time::{Instant, timeout};
 
-use super::{Endpoint, HttpTransport, pool};
-use crate::transport::{
-    AttemptFailure, Attempts, Call, CallError, EventSource, Subscribe, Verdict,
+use super::{Endpoint, HttpTransport, ReplyBody, pool};
+use crate::{
+    platform::{Instant, timeout},
+    transport::{AttemptFailure, Attempts, Call, CallError, EventSource, Subscribe, Verdict},
 };
 
 /// Silence after which a stream is given up: three signs of life were missed.
@@ -18,7 +17,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Server-sent events from one node. The stream ends when the node has been silent for a minute.
 #[derive(Debug)]
 pub struct EventStream {
-    body: Incoming,
+    body: ReplyBody,
     reader: EventReader,
     ready: VecDeque<Event>,
 }

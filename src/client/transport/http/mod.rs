@@ -9,17 +9,21 @@
 //! The nearest node is asked first, and nodes that have just failed last. A read or a fetch that has an answer does not
 //! wait for those again. The users are spread over nodes that are equally near.
 //!
-//! A call with an access key has no name, and goes over connections that carry only that key.
+//! A call with an access key has no name, and goes over connections that carry only that key. A browser chooses
+//! its connections itself, so this does not hold there.
 //!
 //! Endpoints with `https` need the cargo feature `tls`, which is on by default. For client certificates, use a
 //! [`Dial`] of your own.
 
 mod client;
 mod config;
+#[cfg(not(target_family = "wasm"))]
 pub(crate) mod connect;
 mod endpoint;
 mod epochs;
 pub(crate) mod events;
+#[cfg(target_family = "wasm")]
+mod fetch;
 mod nameless;
 mod nodes;
 mod pool;
@@ -29,8 +33,13 @@ mod tls;
 
 pub use client::HttpTransport;
 pub use config::{Config, ConfigError};
+#[cfg(not(target_family = "wasm"))]
+use connect::{Connections, Connector, ReplyBody};
+#[cfg(not(target_family = "wasm"))]
 pub use connect::{Dial, Dialing, NodeConnection};
 pub use endpoint::{Endpoint, EndpointError};
+#[cfg(target_family = "wasm")]
+use fetch::{Connections, Connector, ReplyBody};
 pub use nodes::Measurements;
 pub use oncekey_types::CallerId;
 pub use oncekey_x3dh::keys::OperatorPublic;

@@ -9,7 +9,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use oncekey_types::{AccessKey, limits::IDLE_ACCESS_KEYS_MAX};
 use parking_lot::Mutex;
 
-use super::{connect::Connector, pool::ConnectionPool};
+use super::{Connector, pool::ConnectionPool};
 
 /// Long enough for the calls of one first message. A connection that stayed open would link later ones to them.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

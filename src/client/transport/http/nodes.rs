@@ -12,18 +12,16 @@ use std::{
     collections::BTreeMap,
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use oncekey_types::Slot;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout, timeout_at},
-};
+use tokio::sync::watch;
 
 use super::{Endpoint, pool::ConnectionPool};
+use crate::platform::{Instant, SystemTime, spawn, timeout, timeout_at};
 
 /// Time for a silent node to reply to its probe, counted from the start of the probe. It is enough for a new TLS
 /// connection to another continent.
@@ -137,7 +135,7 @@ impl Nodes {
         });
         let Some(replied) = replied else { return };
         let (nodes, pool, endpoint) = (Arc::clone(self), pool.clone(), endpoint.clone());
-        tokio::spawn(async move {
+        spawn(async move {
             let mut fastest = Duration::MAX;
             for _ in 0..SAMPLES {
                 let sent = Instant::now();

@@ -5,20 +5,15 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::{
-    HeaderMap, Request, Response,
-    body::Incoming,
+    HeaderMap, Request,
     header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue},
-};
-use hyper_util::{
-    client::legacy::Client,
-    rt::{TokioExecutor, TokioTimer},
 };
 use oncekey_api::{event::EVENT_STREAM, header, path};
 use oncekey_types::{ByteString, LogIndex, ShardId, TimestampMs, limits};
 use oncekey_x3dh::keys::Signature;
 use serde::de::IgnoredAny;
 
-use super::{Endpoint, connect::Connector};
+use super::{Connections, Connector, Endpoint, ReplyBody};
 use crate::{
     protocol::Method,
     transport::{AttemptFailure, Call, Credentials, Route, decode_reply},
@@ -27,7 +22,7 @@ use crate::{
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
-pub(super) struct ConnectionPool(Client<Connector, Full<Bytes>>);
+pub(super) struct ConnectionPool(Connections);
 
 impl ConnectionPool {
     pub(super) fn new(connector: Connector) -> Self {
@@ -36,14 +31,7 @@ impl ConnectionPool {
 
     /// A pool that keeps so many `idle` connections to each node, for the time `timeout`.
     pub(super) fn keeping(connector: Connector, idle: usize, timeout: Duration) -> Self {
-        let client = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(timeout)
-            .pool_max_idle_per_host(idle)
-            // The transport must see every attempt, to know whether a request may have been carried out.
-            .retry_canceled_requests(false)
-            .build(connector);
-        Self(client)
+        Self(Connections::new(connector, idle, timeout))
     }
 
     /// Where the reply came from, its status and its body.
@@ -51,7 +39,7 @@ impl ConnectionPool {
         &self,
         request: Request<Full<Bytes>>,
     ) -> Result<(Route, u16, Bytes), AttemptFailure> {
-        let (head, body) = self.response(request).await?.into_parts();
+        let (head, body) = self.0.response(request).await?.into_parts();
         Ok((route(&head.headers), head.status.as_u16(), read(body).await?))
     }
 
@@ -67,8 +55,8 @@ impl ConnectionPool {
     pub(super) async fn open_events(
         &self,
         request: Request<Full<Bytes>>,
-    ) -> Result<Incoming, AttemptFailure> {
-        let (head, body) = self.response(request).await?.into_parts();
+    ) -> Result<ReplyBody, AttemptFailure> {
+        let (head, body) = self.0.response(request).await?.into_parts();
         let kind = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
         if head.status.is_success() && kind.is_some_and(|k| k.starts_with(EVENT_STREAM.as_bytes()))
         {
@@ -76,15 +64,6 @@ impl ConnectionPool {
         }
         let reply = decode_reply::<IgnoredAny>(head.status.as_u16(), &read(body).await?);
         reply.and(Err(AttemptFailure::ReplyMalformed))
-    }
-
-    async fn response(
-        &self,
-        request: Request<Full<Bytes>>,
-    ) -> Result<Response<Incoming>, AttemptFailure> {
-        self.0.request(request).await.map_err(|error| {
-            if error.is_connect() { AttemptFailure::Connect } else { AttemptFailure::Lost }
-        })
     }
 }
 
@@ -132,7 +111,7 @@ pub(super) fn request(
     Ok(request)
 }
 
-async fn read(body: Incoming) -> Result<Bytes, AttemptFailure> {
+async fn read(body: ReplyBody) -> Result<Bytes, AttemptFailure> {
     match Limited::new(body, limits::REPLY_MAX_BYTES).collect().await {
         Ok(body) => Ok(body.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => Err(AttemptFailure::ReplyTooLarge),

@@ -1,0 +1,13 @@
+//! Clocks, tasks and the folder: what an operating system gives, and what JavaScript gives to WebAssembly instead.
+//!
+//! The only other difference between the two is how one request is sent (`transport/http/connect.rs` and `fetch.rs`).
+
+#[cfg(not(target_family = "wasm"))]
+mod native;
+#[cfg(target_family = "wasm")]
+mod web;
+
+#[cfg(not(target_family = "wasm"))]
+pub(crate) use native::*;
+#[cfg(target_family = "wasm")]
+pub(crate) use web::*;

@@ -1,0 +1,151 @@
+//! Sends one request with the `fetch` of JavaScript. In WebAssembly, this takes the place of `connect.rs`.
+
+use std::{
+    io,
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::{
+    Request, Response,
+    body::{Body, Frame},
+    header::HOST,
+};
+use js_sys::{Array, Object, Promise, Reflect, Uint8Array, futures::JsFuture};
+use send_wrapper::SendWrapper;
+use wasm_bindgen::prelude::*;
+use web_sys::{AbortController, Headers, ReadableStreamDefaultReader};
+
+use crate::transport::AttemptFailure;
+
+#[wasm_bindgen]
+extern "C" {
+    #[wasm_bindgen(catch)]
+    fn fetch(url: &str, options: &JsValue) -> Result<Promise, JsValue>;
+}
+
+/// `fetch` makes the connections, and decides which authorities it trusts.
+#[derive(Clone, Debug)]
+pub(super) struct Connector;
+
+impl Connector {
+    pub(super) fn new() -> Self {
+        Self
+    }
+
+    pub(super) fn nameless(&self) -> Self {
+        Self
+    }
+}
+
+/// Requests that may share connections with each other, but should not with others.
+///
+/// They give `fetch` the same object as the option `connections`. The `fetch` of our package for Node.js keeps a pool for
+/// each such object. Browsers ignore the option.
+#[derive(Clone, Debug)]
+pub(super) struct Connections(SendWrapper<JsValue>);
+
+impl Connections {
+    pub(super) fn new(_: Connector, idle: usize, timeout: Duration) -> Self {
+        let timeout_ms = timeout.as_secs_f64() * 1000.0;
+        Self(SendWrapper::new(object([("idle", idle.into()), ("timeoutMs", timeout_ms.into())])))
+    }
+
+    /// Dropping the future or the body of the reply aborts the request.
+    pub(super) async fn response(
+        &self,
+        request: Request<Full<Bytes>>,
+    ) -> Result<Response<ReplyBody>, AttemptFailure> {
+        SendWrapper::new(self.fetch(request)).await.map_err(|_| AttemptFailure::Unreachable)
+    }
+
+    async fn fetch(&self, request: Request<Full<Bytes>>) -> Result<Response<ReplyBody>, JsValue> {
+        let (head, body) = request.into_parts();
+        let Ok(body) = body.collect().await.map(|body| body.to_bytes());
+        let headers = Headers::new()?;
+        for (name, value) in head.headers.iter().filter(|(name, _)| **name != HOST) {
+            // `fetch` sends each character as one byte, and a caller's name is UTF-8.
+            let value: String = value.as_bytes().iter().copied().map(char::from).collect();
+            headers.set(name.as_str(), &value)?;
+        }
+        let abort = AbortOnDrop(AbortController::new()?);
+        let options = object([
+            ("method", head.method.as_str().into()),
+            ("headers", headers.into()),
+            ("body", (!body.is_empty()).then(|| Uint8Array::from(&*body)).into()),
+            ("signal", abort.0.signal().into()),
+            ("connections", JsValue::clone(&self.0)),
+            // A cookie or the address of the page could name the user, and a redirect would take credentials elsewhere.
+            ("credentials", "omit".into()),
+            ("referrerPolicy", "no-referrer".into()),
+            ("redirect", "error".into()),
+            // A cache would show old device lists, and keep the names of contacts.
+            ("cache", "no-store".into()),
+        ]);
+        let reply: web_sys::Response =
+            fetch(&head.uri.to_string(), &options)?.await?.unchecked_into();
+        let mut response = Response::builder().status(reply.status());
+        for header in reply.headers().entries() {
+            let header: Array = header?.unchecked_into();
+            let [name, value] = [0, 1].map(|at| header.get(at).as_string().unwrap_or_default());
+            response = response.header(name, value);
+        }
+        let reader = reply.body().map(|body| body.get_reader().unchecked_into());
+        let body = ReplyBody(SendWrapper::new(Reading { reader, chunk: None, _abort: abort }));
+        Ok(response.body(body).map_err(JsError::from)?)
+    }
+}
+
+/// The body of a reply. It is read chunk by chunk, so that its reader can stop at a limit.
+#[derive(Debug)]
+pub(super) struct ReplyBody(SendWrapper<Reading>);
+
+#[derive(Debug)]
+struct Reading {
+    /// A reply without content has none.
+    reader: Option<ReadableStreamDefaultReader>,
+    chunk: Option<JsFuture>,
+    _abort: AbortOnDrop,
+}
+
+impl Body for ReplyBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let Reading { reader: Some(reader), chunk, .. } = &mut *self.0 else {
+            return Poll::Ready(None);
+        };
+        let read = ready!(Pin::new(chunk.get_or_insert_with(|| reader.read().into())).poll(cx));
+        *chunk = None;
+        Poll::Ready(match read.and_then(|read| Reflect::get(&read, &"value".into())) {
+            Ok(end) if end.is_undefined() => None,
+            Ok(bytes) => Some(Ok(Frame::data(Uint8Array::from(bytes).to_vec().into()))),
+            Err(_) => Some(Err(io::ErrorKind::ConnectionAborted.into())),
+        })
+    }
+}
+
+#[derive(Debug)]
+struct AbortOnDrop(AbortController);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+fn object<const N: usize>(fields: [(&str, JsValue); N]) -> JsValue {
+    let object = Object::new();
+    for (name, value) in fields {
+        // A new object takes every property.
+        Reflect::set(&object, &name.into(), &value).ok();
+    }
+    object.into()
+}
