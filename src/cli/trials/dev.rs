@@ -62,6 +62,9 @@ pub(crate) struct Arguments {
     /// other nodes. Default in a new directory: 8700.
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
+    /// Origin of the web pages that may call the nodes. The default is that of Vite and of the example chat.
+    #[arg(long, value_name = "URL", default_value = "http://localhost:5173")]
+    origin: String,
 }
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
@@ -106,6 +109,7 @@ fn prepare(arguments: &Arguments) -> Result<Cluster> {
     let mut builder = builder.program(std::env::current_exe()?).dir(&arguments.dir);
     // New users are in the transparency log before somebody tries to write to them.
     builder = builder.witnessed(None).set("tlog.publish_every_ms", 1_000);
+    builder = builder.set("http.allowed_origins", vec![arguments.origin.as_str()]);
     if let Some(nodes) = arguments.nodes {
         builder = builder.nodes(nodes);
     }
@@ -155,9 +159,10 @@ fn print_usage(cluster: &Cluster, user: &UserId) {
     let regions = cluster.network().ok().map(Network::regions);
     for node in cluster.nodes() {
         output::line(format_args!(
-            "  node {node}   clients {}   operators {}{}",
+            "  node {node}   clients {}   operators {}   process {}{}",
             cluster.endpoint(node),
             cluster.admin(node),
+            cluster.process_id(node).unwrap_or_default(),
             regions.map(|regions| format!("   region {}", regions.of(node))).unwrap_or_default()
         ));
     }
