@@ -1,0 +1,36 @@
+// The worker in a browser.
+
+import { Files } from "../generated/oncekey.js";
+import { serve } from "../serve.js";
+
+/** After a reload, the old page's worker holds the folder for a moment. Chromium gives a busy one two seconds to end. */
+const HANDOVER_MS = 3000;
+const PAUSE_MS = 50;
+
+function lock(folder: string): Promise<(() => void) | undefined> {
+  return new Promise((resolve, reject) => {
+    if (!isSecureContext) throw new Error("only pages from https or localhost can store keys");
+    const name = `oncekey:${folder.split("/").filter(Boolean).join("/")}`;
+    const signal = AbortSignal.timeout(HANDOVER_MS);
+    const held = navigator.locks.request(name, { signal }, () => new Promise<void>((unlock) => resolve(unlock)));
+    held.catch((error) => (signal.aborted ? resolve(undefined) : reject(error)));
+  });
+}
+
+/** A browser may release the lock of a worker that has ended before it closes its files. */
+async function openFiles(folder: string): Promise<Files> {
+  for (let waited = 0; ; waited += PAUSE_MS) {
+    try {
+      return await Files.open(folder);
+    } catch (error) {
+      if (waited >= HANDOVER_MS) throw error;
+      await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
+    }
+  }
+}
+
+const wasm = new URL("../generated/oncekey_bg.wasm", import.meta.url);
+const channel = serve({ post: (packet) => postMessage(packet), wasm, lock, openFiles });
+onmessage = (event) => channel.receive(event.data);
+// Otherwise the page would not learn of a panic, and its calls would wait for ever.
+onunhandledrejection = (event) => reportError(event.reason);

@@ -1,0 +1,3 @@
+export { type ErrorType, OncekeyError } from "./error.js";
+export { Messenger } from "./messenger.js";
+export type * from "./types.js";

@@ -1,0 +1,252 @@
+import { Remote } from "./remote.js";
+import type {
+  Decision, DeviceInfo, Envelope, Item, LeftOut, Options, Question, Received, SafetyNumber, SessionInfo, Unlock,
+} from "./types.js";
+
+/**
+ * One device of a user, in conversation with all devices of other users and with its user's other devices.
+ *
+ * `send` fills the `outbox`, whose envelopes the application carries to the mailboxes of other devices. `receive` takes
+ * envelopes from this device's mailbox and fills the `inbox`. Everything stays in its queue until the application confirms
+ * it, so a crash loses nothing.
+ *
+ * Each messenger runs in a worker of its own, so no call blocks its caller. Calls may overlap, fail with an `OncekeyError`,
+ * and can be repeated.
+ */
+export class Messenger {
+  readonly #worker: Remote;
+  readonly #address: string;
+  readonly #pairingCode: string;
+
+  private constructor(worker: Remote, [address, pairingCode]: [string, string]) {
+    this.#worker = worker;
+    this.#address = address;
+    this.#pairingCode = pairingCode;
+  }
+
+  /**
+   * Opens the device in `folder`, and creates both if they are not there. It asks no server; call `sync` next. It fails
+   * with `Locked`, `InUse` or `OtherDevice`.
+   *
+   * @param folder A path on disk in Node.js, and in the origin private file system in a browser.
+   * @param address The user's name and a number that none of its other devices has, such as `ann/1`.
+   */
+  static open(folder: string, address: string, unlock: Unlock, options: Options): Promise<Messenger> {
+    return Messenger.#start("open", folder, options, [address, unlock]);
+  }
+
+  /**
+   * Creates the device of a `backup` in an empty folder. Call `sync` next. Messages that were sent to the old folder are
+   * asked for again. It fails with `Locked` if `backupUnlock` is wrong.
+   */
+  static restore(folder: string, backup: Uint8Array, backupUnlock: Unlock, unlock: Unlock, options: Options): Promise<Messenger> {
+    return Messenger.#start("restore", folder, options, [backup, backupUnlock, unlock]);
+  }
+
+  static async #start(method: string, folder: string, { tokens, ...options }: Options, values: unknown[]) {
+    const worker = new Remote(tokens);
+    try {
+      return new Messenger(worker, await worker.call(method, { folder, options, hasTokens: !!tokens, values }));
+    } catch (error) {
+      await worker.close();
+      throw error;
+    }
+  }
+
+  /** Returns when the folder is free for another messenger. Running and later calls fail with `Closed`. It never fails. */
+  close(): Promise<void> {
+    return this.#worker.close();
+  }
+
+  /** This device's user and number, such as `ann/1`, which name its mailbox. */
+  get address(): string {
+    return this.#address;
+  }
+
+  /**
+   * What a new device shows, as text or QR code, to its user's first device, which gives it to `addDevice`. It must not
+   * travel through a server, which could replace it.
+   */
+  get pairingCode(): string {
+    return this.#pairingCode;
+  }
+
+  /**
+   * Publishes keys and does all else that is due. Call it at every start, and again after the milliseconds that it returns,
+   * which are at most an hour. Then empty the outbox and the inbox.
+   *
+   * It fails with `NotPaired`, `RestoredCopy` or `Token`. After `Unavailable`, call it again in a minute; conversations go
+   * on meanwhile.
+   */
+  sync(): Promise<number> {
+    return this.#worker.call("sync");
+  }
+
+  /**
+   * Sends `text`, of up to 64 KiB, to all devices of about 400 users at most, and to the own other devices. A string is sent
+   * as UTF-8. Empty the outbox next.
+   *
+   * `id` names the message, with up to 64 bytes. A call with the same id sends nothing twice, for 90 days; with another text
+   * it fails with `IdUsed`.
+   *
+   * Returns who is left out so far; usually nobody. The messenger sends the text when it can, and reports in the inbox
+   * whomever it gives up on.
+   */
+  send(id: string, to: readonly string[], text: string | Uint8Array): Promise<LeftOut[]> {
+    return this.#worker.call("send", id, to, typeof text === "string" ? new TextEncoder().encode(text) : text);
+  }
+
+  /**
+   * The envelopes to carry, the oldest first. Put each into the mailbox that it names, then call `sent`.
+   *
+   * Call it after every other call, since receipts travel in envelopes, too. Do not keep the result for later: each call
+   * leaves out the devices that are no longer trusted.
+   */
+  outbox(): Promise<Envelope[]> {
+    return this.#worker.call("outbox");
+  }
+
+  /** Takes an envelope out of this messenger's outbox, because the mailbox has stored it. */
+  sent(envelope: Envelope): Promise<void> {
+    return this.#worker.call("sent", envelope);
+  }
+
+  /**
+   * Takes the bytes of an envelope from this device's mailbox. They may come late, twice and in any order. Unless this
+   * fails, the mailbox may forget them. Empty the outbox and the inbox after the last one.
+   */
+  receive(envelope: Uint8Array): Promise<Received> {
+    return this.#worker.call("receive", envelope);
+  }
+
+  /**
+   * What there is to show: first the questions, then the rest as it has arrived. Store or show each item, then call `done`.
+   * It asks no server.
+   */
+  inbox(): Promise<Item[]> {
+    return this.#worker.call("inbox");
+  }
+
+  /**
+   * Takes an item out of this messenger's inbox, and erases its text. This accepts no new key or device: such a question
+   * stays among the `questions`.
+   */
+  done(item: Item): Promise<void> {
+    return this.#worker.call("done", item);
+  }
+
+  /** All questions without an answer, also those that the inbox has shown already. */
+  questions(): Promise<Question[]> {
+    return this.#worker.call("questions");
+  }
+
+  /**
+   * Stores the user's answer, and lets the messages go on that have waited for it. It fails with `QuestionClosed` if the
+   * keys have changed again since the question was shown.
+   */
+  answer(question: Question, decision: Decision): Promise<void> {
+    return this.#worker.call("answer", question, decision);
+  }
+
+  /**
+   * The number that the own user and another compare in person. It covers all their devices, and changes only when one of
+   * them starts over. It fails with `Keys` if the user's keys cannot be had.
+   */
+  safetyNumber(user: string): Promise<SafetyNumber> {
+    return this.#worker.call("safetyNumber", user);
+  }
+
+  /**
+   * Whether the other user's QR code matches `number`. It fails with `InvalidArgument` if the code is no safety number,
+   * which does not mean that the keys differ.
+   */
+  matchesCode(number: SafetyNumber, scanned: Uint8Array): Promise<boolean> {
+    return this.#worker.call("matchesCode", number, scanned);
+  }
+
+  /**
+   * Adds the device that shows this pairing code to the user's signed list. The new device calls `sync`, and gets the
+   * contacts after this device's next `sync`. It fails with `NoAccountKey` except on the first device.
+   */
+  addDevice(code: string): Promise<void> {
+    return this.#worker.call("addDevice", code);
+  }
+
+  /**
+   * Takes an own device off the signed list and off the servers. Empty the outbox next: it tells the contacts. After a
+   * theft, call `replaceAccessKey`, too. It fails with `NoAccountKey` or `NoSuchDevice`.
+   */
+  removeDevice(device: number): Promise<void> {
+    return this.#worker.call("removeDevice", device);
+  }
+
+  /**
+   * Gives the user a new account key with this device as the only one, because the first device is lost. The token needs the
+   * scope for that. While other devices may object, this returns a time; call it again then.
+   */
+  startOver(): Promise<Date | undefined> {
+    return this.#worker.call("startOver");
+  }
+
+  /**
+   * The devices of a user, as the servers show them now or else as they were last known. It fails with `Keys` if none are
+   * known.
+   */
+  devices(user: string): Promise<DeviceInfo[]> {
+    return this.#worker.call("devices", user);
+  }
+
+  /** The link with which others begin a conversation with this user without telling the servers who they are. */
+  contactCode(): Promise<string> {
+    return this.#worker.call("contactCode");
+  }
+
+  /**
+   * Pins the keys of the user who has made this contact code, and returns the user's name. From now on, no request about
+   * that user has this device's name. It fails with `Keys` or `OtherAccount` if the code is out of date.
+   */
+  addContact(code: string): Promise<string> {
+    return this.#worker.call("addContact", code);
+  }
+
+  /**
+   * Ends the old contact codes. Empty the outbox next: it gives the new access key to everybody whom this user has written
+   * to, except up to 120 users in `shutOut`. This stops their nameless requests, not their messages.
+   */
+  replaceAccessKey(shutOut: readonly string[] = []): Promise<void> {
+    return this.#worker.call("replaceAccessKey", shutOut);
+  }
+
+  /** Forgets a user's access key and asks for the user by name, which shows the servers who wants to talk to whom. */
+  useName(user: string): Promise<void> {
+    return this.#worker.call("useName", user);
+  }
+
+  /** All sessions that have not ended, by user and device. */
+  sessions(): Promise<SessionInfo[]> {
+    return this.#worker.call("sessions");
+  }
+
+  /** Erases the keys of all sessions with a user, and returns how many there were. The next text starts new ones. */
+  endSessions(user: string): Promise<number> {
+    return this.#worker.call("endSessions", user);
+  }
+
+  /**
+   * The device's identity and contacts, without messages, encrypted for `restore`. Whoever can open it can act as the
+   * device. Make a new one after `replaceAccessKey`.
+   */
+  backup(unlock: Unlock): Promise<Uint8Array<ArrayBuffer>> {
+    return this.#worker.call("backup", unlock);
+  }
+
+  /** Locks the folder under another passphrase or key. The old one still opens copies that were made before. */
+  changeLock(unlock: Unlock): Promise<void> {
+    return this.#worker.call("changeLock", unlock);
+  }
+
+  /** Makes a folder usable again after `RestoredCopy`: discards its prekeys and sessions, and publishes new keys. */
+  recover(): Promise<void> {
+    return this.#worker.call("recover");
+  }
+}

@@ -1,0 +1,27 @@
+// The worker in Node.js. It has a global object of its own, so the application does not see what it puts there.
+
+import { existsSync, readFileSync } from "node:fs";
+import { resolve } from "node:path";
+import { parentPort } from "node:worker_threads";
+
+import { Files } from "../generated/oncekey.js";
+import { serve } from "../serve.js";
+import { fetch } from "./fetch.js";
+import { provideFiles } from "./files.js";
+import { lock } from "./lock.js";
+
+Object.defineProperty(globalThis, "fetch", { value: fetch });
+
+const channel = serve({
+  post: (packet) => parentPort?.postMessage(packet),
+  wasm: readFileSync(new URL("../generated/oncekey_bg.wasm", import.meta.url)),
+  async lock(folder) {
+    if (existsSync(resolve(folder, "keystore.sqlite3"))) {
+      throw new Error("the library for another language has made it; move the device with `backup` and `restore`");
+    }
+    provideFiles(resolve(folder));
+    return lock(resolve(folder));
+  },
+  openFiles: () => Files.open("keystore"),
+});
+parentPort?.on("message", (packet) => channel.receive(packet));

@@ -1,0 +1,89 @@
+// The application's end of a worker.
+
+import { Channel, type Packet } from "./channel.js";
+import { type Failure, OncekeyError } from "./error.js";
+import type { Options } from "./types.js";
+
+const CLOSED: Failure = { type: "Closed", detail: "the messenger is closed; open it again" };
+const NOT_PLAIN: Failure = { type: "InvalidArgument", detail: "an argument is a proxy or has a function; pass plain data" };
+
+export class Remote {
+  readonly #thread: Thread;
+  readonly #channel: Channel;
+  #ended?: Failure;
+  #closed?: Promise<void>;
+
+  constructor(tokens: Options["tokens"]) {
+    this.#channel = new Channel((packet) => this.#thread.postMessage(packet), () => token(tokens));
+    this.#thread = start(
+      (packet) => this.#channel.receive(packet),
+      (why) => void this.#end({ type: "Closed", detail: `the messenger's worker has failed: ${why}` }),
+    );
+  }
+
+  async call<T>(method: string, ...values: unknown[]): Promise<T> {
+    if (this.#ended) throw new OncekeyError(this.#ended);
+    // Only a running call keeps Node.js from exiting.
+    this.#thread.ref?.();
+    try {
+      return redact(await this.#channel.call(method, values)) as T;
+    } catch (failure) {
+      throw new OncekeyError(failure instanceof DOMException ? NOT_PLAIN : (failure as Failure));
+    } finally {
+      if (!this.#channel.isWaiting && !this.#ended) this.#thread.unref?.();
+    }
+  }
+
+  close(): Promise<void> {
+    // Everything is on disk already, and the end of the worker frees the folder even if the call fails.
+    const end = () => this.#end(CLOSED);
+    this.#closed ??= this.call("close").then(end, end);
+    this.#ended ??= CLOSED;
+    return this.#closed;
+  }
+
+  async #end(failure: Failure): Promise<void> {
+    this.#channel.abandon((this.#ended ??= failure));
+    await this.#thread.terminate();
+  }
+}
+
+/** A worker of Node.js or of a browser. */
+interface Thread {
+  postMessage(packet: Packet): void;
+  terminate(): unknown;
+  ref?(): void;
+  unref?(): void;
+}
+
+function start(receive: (packet: Packet) => void, fail: (why: string) => void): Thread {
+  // Bundlers follow neither `getBuiltinModule` nor `resolve`, but they recognize exactly the second form of `new Worker`.
+  const threads = globalThis.process?.getBuiltinModule?.("node:worker_threads");
+  if (threads) {
+    const worker = new threads.Worker(new URL(import.meta.resolve("./node/worker.js")), { execArgv: [] });
+    return worker.on("message", receive).on("error", (error) => fail(error.message));
+  }
+  const worker = new Worker(new URL("./browser/worker.js", import.meta.url), { type: "module" });
+  worker.onmessage = (event) => receive(event.data);
+  worker.onerror = (event) => fail(event.message ?? "its script cannot be loaded; serve it from the origin of the page");
+  return worker;
+}
+
+/** Returns or throws a text, because not every value can be sent to the worker. */
+async function token(tokens: Options["tokens"]): Promise<string> {
+  try {
+    const token = await tokens?.();
+    return typeof token === "string" ? token : "";
+  } catch (error) {
+    throw error instanceof Error ? error.message : "the function `tokens` has failed";
+  }
+}
+
+/** Keeps texts and names in `value` out of what `console.log` prints in Node.js. */
+function redact(value: unknown): unknown {
+  if (typeof value !== "object" || !value || ArrayBuffer.isView(value)) return value;
+  Object.values(value).forEach(redact);
+  if (!["ticket", "sender", "user", "peer"].some((field) => field in value)) return value;
+  const inspect = () => `{ ${Object.keys(value).join(", ")} }`;
+  return Object.defineProperty(value, Symbol.for("nodejs.util.inspect.custom"), { value: inspect });
+}

@@ -1,0 +1,56 @@
+// The worker's end: it holds one folder and one messenger.
+
+import { Channel, type Packet } from "./channel.js";
+import type { Failure } from "./error.js";
+import load, { type Files, Messenger } from "./generated/oncekey.js";
+
+/** What a browser and Node.js do differently. */
+export interface Platform {
+  post(packet: Packet): void;
+  /** The WebAssembly, or its address. */
+  wasm: URL | BufferSource;
+  /** Returns the function that unlocks `folder`, or nothing if it is in use. The lock must end with the worker. */
+  lock(folder: string): Promise<(() => void) | undefined>;
+  openFiles(folder: string): Promise<Files>;
+}
+
+interface Start {
+  folder: string;
+  options: object;
+  hasTokens: boolean;
+  values: unknown[];
+}
+
+const IN_USE: Failure = { type: "InUse", detail: "another messenger has the folder open; close it first" };
+
+export function serve(platform: Platform): Channel {
+  let unlock: (() => void) | undefined, files: Files | undefined, messenger: Messenger | undefined;
+
+  async function start(method: "open" | "restore", { folder, options, hasTokens, values }: Start) {
+    await load({ module_or_path: platform.wasm }).catch((error) => {
+      throw { type: "Closed", detail: `the messenger's WebAssembly cannot be loaded: ${error}` } satisfies Failure;
+    });
+    unlock = await platform.lock(folder).catch(cannotOpen);
+    if (!unlock) throw IN_USE;
+    files = await platform.openFiles(folder).catch(cannotOpen);
+    const tokens = hasTokens ? () => channel.call("token", []) : undefined;
+    messenger = await Messenger[method]({ ...options, tokens }, values);
+    return [messenger.address(), messenger.pairingCode()];
+  }
+
+  async function close() {
+    await messenger?.close();
+    files?.close();
+    unlock?.();
+  }
+
+  const channel: Channel = new Channel(platform.post, async (method, values) => {
+    if (method === "open" || method === "restore") return start(method, values[0] as Start);
+    return method === "close" ? close() : messenger?.call(method, values);
+  });
+  return channel;
+}
+
+function cannotOpen(error: Error): never {
+  throw { type: "Store", detail: `the folder cannot be opened: ${error.message}`, isRetryable: true } satisfies Failure;
+}

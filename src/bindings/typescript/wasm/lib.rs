@@ -1,0 +1,114 @@
+//! Gives the facade to the worker of the npm package (`../serve.ts`).
+//!
+//! Calls reach the worker as messages, so they come here as a name and a list of arguments. Applications see the typed
+//! methods of `../messenger.ts`.
+
+#![cfg(target_family = "wasm")]
+
+mod convert;
+mod records;
+
+use js_sys::Array;
+use oncekey_facade::{self as facade, OncekeyError, SafetyNumber};
+use sqlite_wasm_rs::WasmOsCallback;
+use sqlite_wasm_vfs::sahpool::{self, OpfsSAHPoolCfgBuilder, OpfsSAHPoolUtil};
+use wasm_bindgen::prelude::*;
+
+use crate::convert::{FromJs, ToJs as _, camel_case, named};
+
+/// The key store and its journal.
+const FILES: usize = 2;
+/// The folder within SQLite's file system, which each messenger has for itself.
+const ROOT: String = String::new();
+
+/// SQLite's file system.
+#[wasm_bindgen]
+pub struct Files(OpfsSAHPoolUtil);
+
+#[wasm_bindgen]
+impl Files {
+    /// Makes SQLite keep its files in this `directory` of the origin private file system.
+    pub async fn open(directory: &str) -> Result<Self, JsError> {
+        let config = OpfsSAHPoolCfgBuilder::new().directory(directory).initial_capacity(FILES);
+        Ok(Self(sahpool::install::<WasmOsCallback>(&config.build(), true).await?))
+    }
+
+    /// Closes the files. The messenger must be closed.
+    pub fn close(&self) -> Result<(), JsError> {
+        Ok(self.0.pause()?)
+    }
+}
+
+/// What JavaScript catches.
+pub struct Thrown(OncekeyError);
+
+impl From<OncekeyError> for Thrown {
+    fn from(error: OncekeyError) -> Self {
+        Self(error)
+    }
+}
+
+impl From<Thrown> for JsValue {
+    fn from(thrown: Thrown) -> Self {
+        thrown.0.to_js()
+    }
+}
+
+/// A messenger on the open [`Files`].
+#[wasm_bindgen]
+pub struct Messenger(facade::Messenger);
+
+#[wasm_bindgen]
+impl Messenger {
+    pub async fn open(options: JsValue, values: Array) -> Result<Self, Thrown> {
+        let (address, unlock) = (next(&values, "address")?, next(&values, "unlock")?);
+        Ok(Self(facade::Messenger::open(ROOT, address, unlock, named("options", options)?).await?))
+    }
+
+    pub async fn restore(options: JsValue, values: Array) -> Result<Self, Thrown> {
+        let (backup, backup_unlock) = (next(&values, "backup")?, next(&values, "backupUnlock")?);
+        let (unlock, options) = (next(&values, "unlock")?, named("options", options)?);
+        Ok(Self(facade::Messenger::restore(ROOT, backup, backup_unlock, unlock, options).await?))
+    }
+
+    pub fn address(&self) -> String {
+        self.0.address()
+    }
+
+    #[wasm_bindgen(js_name = pairingCode)]
+    pub fn pairing_code(&self) -> String {
+        self.0.pairing_code()
+    }
+
+    pub async fn close(&self) {
+        self.0.close().await;
+    }
+
+    pub async fn call(&self, method: &str, values: Array) -> Result<JsValue, Thrown> {
+        macro_rules! methods {
+            ($($name:ident($($argument:ident),*);)*) => {$(
+                if method == camel_case(stringify!($name)) {
+                    let result = self.0.$name($(next(&values, stringify!($argument))?),*).await?;
+                    return Ok(result.to_js());
+                }
+            )*};
+        }
+        methods! {
+            sync(); send(id, to, text); outbox(); sent(envelope); receive(envelope); inbox(); done(item);
+            questions(); answer(question, decision); safety_number(user);
+            add_device(code); remove_device(device); start_over(); devices(user);
+            contact_code(); add_contact(code); replace_access_key(shut_out); use_name(user);
+            sessions(); end_sessions(user); backup(unlock); change_lock(unlock); recover();
+        }
+        if method == "matchesCode" {
+            let number: SafetyNumber = next(&values, "number")?;
+            return Ok(number.matches_code(next(&values, "scanned")?)?.to_js());
+        }
+        Err(OncekeyError::InvalidArgument { detail: format!("there is no method {method}") }.into())
+    }
+}
+
+/// Takes the next argument from `values`.
+fn next<T: FromJs>(values: &Array, name: &str) -> Result<T, OncekeyError> {
+    named(name, values.shift())
+}

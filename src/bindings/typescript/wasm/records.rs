@@ -1,0 +1,145 @@
+//! The types of the facade in the form that `../types.ts` and `../error.ts` declare. A new field or variant does not
+//! compile until it is listed here; declare it there, too.
+
+use std::sync::Arc;
+
+use js_sys::{Function, Promise};
+use oncekey_facade::{
+    Content, Decision, DeviceInfo, Envelope, Item, LeftOut, Message, OncekeyError, Options, Preset,
+    Question, QuestionKind, Reason, Received, SafetyNumber, SessionInfo, TokenSource, Tokens,
+    Unlock,
+};
+use send_wrapper::SendWrapper;
+use wasm_bindgen::prelude::*;
+
+use crate::convert::{FromJs, ToJs, convert, field, object};
+
+/// A record is an object.
+macro_rules! records {
+    ($($type:ident { $($field:ident),* })*) => {$(
+        convert!(
+            $type,
+            |it| object(&[$((stringify!($field), it.$field.to_js())),*]),
+            |value| Some(Self { $($field: field(&value, stringify!($field))?),* })
+        );
+    )*};
+}
+
+/// A variant is an object with its name as `type`. Methods cannot leave the worker, so their results become fields.
+macro_rules! unions {
+    ($($type:ident [$($name:ident: $method:ident()),*] {
+        $($variant:ident $({ $($field:ident),* })?),*
+    })*) => {$(
+        convert!(
+            $type,
+            |it| {
+                let own = match it {$(
+                    Self::$variant $({ $($field),* })? => vec![
+                        ("type", JsValue::from(stringify!($variant))),
+                        $($((stringify!($field), $field.to_js())),*)?
+                    ],
+                )*};
+                object(&[own, vec![$((stringify!($name), it.$method().to_js())),*]].concat())
+            },
+            |value| match field::<String>(&value, "type")?.as_str() {
+                $(stringify!($variant) => {
+                    Some(Self::$variant $({ $($field: field(&value, stringify!($field))?),* })?)
+                })*
+                _ => None,
+            }
+        );
+    )*};
+}
+
+/// A choice of the application is a string.
+macro_rules! choices {
+    ($($type:ident { $($variant:ident),* })*) => {$(
+        convert!(
+            $type,
+            |it| match it { $(Self::$variant => stringify!($variant)),* },
+            |value| [$(Self::$variant),*].into_iter().find(|it| it.to_js() == value)
+        );
+    )*};
+}
+
+records! {
+    Envelope { to, bytes, ticket }
+    Item { content, line, ticket }
+    Message { id, unique_id, sender, device, to, sent_at, text }
+    LeftOut { user, device, reason }
+    Question { user, kind, needs_answer, line, ticket }
+    SafetyNumber { digits, code }
+    DeviceInfo { device, added_at, last_active, left_out }
+    SessionInfo { id, peer, began, is_current, is_answered }
+}
+
+unions! {
+    Received [] { Read, Duplicate, Held { reason }, AskedAgain, Refused { reason } }
+    Content [] {
+        Message { message }, Question { question }, Unreadable { sender, reason }, Undelivered { id, to }
+    }
+    QuestionKind [] {
+        DevicesChanged { added, removed }, AccountChanged { safety_number }, StartOver { device, at },
+        Contradiction, Unconfirmed
+    }
+    Reason [is_final: is_final(), description: describe()] {
+        Unavailable, Unconfirmed, Question, NoKeys, AccessKeyRefused, AwaitingOwnDevice, UnknownUser, NotListed,
+        Rejected, NoReceipt, Undecryptable, Damaged, NewerVersion, OtherDevice, OtherInstallation, TooLate
+    }
+    OncekeyError [is_retryable: is_retryable()] {
+        InvalidArgument { detail }, Closed { detail }, Locked { detail }, InUse { detail }, OtherDevice { detail },
+        Store { detail }, Damaged { detail }, IdUsed { detail }, NotPaired { detail }, RestoredCopy { detail },
+        NumberTaken { detail }, NoAccountKey { detail }, NoSuchDevice { detail }, Token { detail },
+        OtherAccount { detail }, QuestionClosed { detail }, Keys { detail, reason }, Unavailable { detail },
+        Refused { detail }
+    }
+}
+
+choices! {
+    Decision { Accept, Reject }
+    Preset { AvailabilityFirst, SecurityFirst }
+}
+
+impl FromJs for Unlock {
+    fn from_js(value: JsValue) -> Option<Self> {
+        match (field(&value, "passphrase")?, field(&value, "key")?) {
+            (Some(passphrase), None) => Some(Self::Passphrase(passphrase)),
+            (None, Some(key)) => Some(Self::Key(key)),
+            _ => None,
+        }
+    }
+}
+
+impl FromJs for Options {
+    fn from_js(value: JsValue) -> Option<Self> {
+        Some(Self {
+            nodes: field(&value, "nodes")?,
+            tokens: field(&value, "tokens")?,
+            // The facade refuses it, which is safer than to ignore it.
+            ca_certificate: field(&value, "ca_certificate")?,
+            preset: field(&value, "preset")?,
+            tlog_policy: field(&value, "tlog_policy")?,
+            operator_key: field(&value, "operator_key")?,
+            reports: field::<Option<_>>(&value, "reports")?.unwrap_or(true),
+        })
+    }
+}
+
+impl FromJs for Tokens {
+    fn from_js(value: JsValue) -> Option<Self> {
+        Some(Self(Arc::new(TokenFunction(SendWrapper::new(value.dyn_into().ok()?)))))
+    }
+}
+
+/// An async function that returns a token, or throws a text that says why it has none.
+struct TokenFunction(SendWrapper<Function>);
+
+#[async_trait::async_trait]
+impl TokenSource for TokenFunction {
+    async fn token(&self) -> Result<String, OncekeyError> {
+        let call = async { self.0.call0(&JsValue::UNDEFINED)?.unchecked_into::<Promise>().await };
+        let text = |value: JsValue| value.as_string().unwrap_or_default();
+        let token = SendWrapper::new(call).await;
+        token.map(text).map_err(|why| OncekeyError::Token { detail: text(why) })
+    }
+}

@@ -1,0 +1,36 @@
+// The commands in ../participant.rs, for Node.js and for a page.
+
+import { Messenger, OncekeyError } from "@oncekey/messenger";
+
+let chat;
+
+export async function obey([folder, address, token, ...nodes], line) {
+  const commands = {
+    async open(passphrase) {
+      chat = await Messenger.open(folder, address, { passphrase }, { nodes, tokens: async () => token });
+    },
+    sync: async () => void (await chat.sync()),
+    receive: async (hex) => void (await chat.receive(Uint8Array.from(hex.match(/../g), (it) => parseInt(it, 16)))),
+    add_device: (code) => chat.addDevice(code),
+    send: async (id, text, ...to) => (await chat.send(id, to, text)).map((it) => it.user),
+    async outbox() {
+      const envelopes = await chat.outbox();
+      await Promise.all(envelopes.map((it) => chat.sent(it)));
+      return envelopes.flatMap(({ to, bytes }) => [to, Array.from(bytes, (it) => it.toString(16).padStart(2, 0)).join("")]);
+    },
+    async inbox() {
+      const items = await chat.inbox();
+      await Promise.all(items.map((it) => chat.done(it)));
+      return items.map((it) => it.line);
+    },
+    pairing_code: () => [chat.pairingCode],
+    safety_number: async (user) => [(await chat.safetyNumber(user)).digits],
+  };
+  const [command, ...words] = line.split("\t");
+  try {
+    return ["ok", ...((await commands[command](...words)) ?? [])].join("\t");
+  } catch (error) {
+    if (!(error instanceof OncekeyError)) throw error;
+    return ["error", error.type, error.isRetryable].join("\t");
+  }
+}

@@ -1,0 +1,103 @@
+// What the README of the package promises beyond a conversation: `node promises.mjs FOLDER NODE...`.
+
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { on, once } from "node:events";
+import { readFileSync, readdirSync, statSync } from "node:fs";
+import { createServer, request as forward } from "node:http";
+import { join } from "node:path";
+import { text } from "node:stream/consumers";
+import { pipeline } from "node:stream/promises";
+import { after, test } from "node:test";
+import { inspect } from "node:util";
+
+import { openPage } from "./page.mjs";
+import * as scenes from "./scenes.mjs";
+
+const [folder, ...nodes] = process.argv.slice(2);
+let places = 0;
+const place = (changes) => ({ folder, nodes, prefix: `user${++places}-`, ...changes });
+
+const page = await openPage(join(folder, "profile"), "scenes.mjs");
+after(page.close);
+
+function readFiles(path) {
+  const files = readdirSync(path, { recursive: true }).map((it) => join(path, it)).filter((it) => statSync(it).isFile());
+  for (const it of [path, ...files]) assert.equal(statSync(it).mode & 0o077, 0, "only the owner has access");
+  return files.map((it) => readFileSync(it));
+}
+
+async function listen(t, server) {
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+  return [`127.0.0.1:${server.address().port}`];
+}
+
+for (const [platform, run] of [["Node.js", (name, place) => scenes[name](place, readFiles)], ["Chromium", page.call]]) {
+  test(`every method takes and gives its types in ${platform}`, () => run("everyMethod", place()));
+
+  test(`an erased text is gone from the files in ${platform}`, async () => {
+    const { stored, left } = await run("erasure", place());
+    assert(stored > 55_000 && left < 4000, `${stored} bytes were stored, and ${left} are left`);
+  });
+
+  test(`a node can neither redirect, flood nor hold a request in ${platform}`, async (t) => {
+    const node = createServer((request, response) => {
+      response.setHeader("access-control-allow-origin", "*").setHeader("access-control-allow-headers", "*");
+      request.method === "OPTIONS" ? response.end() : node.emit("call", request, response, once(response, "close"));
+    });
+    const calls = on(node, "call");
+    await run("startSync", place({ nodes: await listen(t, node) }));
+    t.after(() => run("stopSync"));
+    const [first, redirected] = (await calls.next()).value;
+    redirected.writeHead(307, { location: "/elsewhere" }).end();
+    const [second, flooded] = (await calls.next()).value;
+    assert.deepEqual([second.url, second.headers.referer], [first.url, undefined]);
+    await assert.rejects(pipeline(Array(128).fill(Buffer.alloc(1 << 20)), flooded));
+    const [, , aborted] = (await calls.next()).value;
+    await aborted;
+  });
+}
+
+test("an access key has connections of its own in Node.js", async (t) => {
+  const senders = new Map();
+  const proxy = createServer((request, response) => {
+    const { socket, method, headers, url } = request;
+    senders.set(socket, [...(senders.get(socket) ?? []), headers["oncekey-access-key"] ?? "name"]);
+    const reply = (it) => it.pipe(response.writeHead(it.statusCode, it.headers));
+    request.pipe(forward(nodes[0] + url, { method, headers }, reply));
+  });
+  const [ann, ben, name] = await scenes.pair(place({ nodes: await listen(t, proxy) }));
+  await ann.send("1", [name], "hello");
+  await Promise.all([ann.close(), ben.close()]);
+  const connections = [...senders.values()];
+  assert(connections.every((it) => new Set(it).size === 1));
+  assert(connections.some((it) => it[0] !== "name") && connections.some((it) => it.length > 1));
+});
+
+test("a folder has one process at a time, and survives a kill between its writes in Node.js", async () => {
+  // The path is longer than that of a socket may be.
+  const here = place({ folder: join(folder, "x".repeat(120)) });
+  const [ann, ben, name] = await scenes.pair(here);
+  await ann.send("1", [name], "hello");
+  const [{ bytes }] = await ann.outbox();
+  const receive = async (CRASH_AT) => {
+    const script = `import("./scenes.mjs").then((it) => it.open(${JSON.stringify(here)}, "ben/1"))
+      .then((ben) => ben.receive(Uint8Array.of(${bytes}))).catch((it) => it).then((it) => console.log(it.type))`;
+    const env = { NODE_OPTIONS: "--require ./crash.cjs", CRASH_AT };
+    const child = spawn(process.execPath, ["--eval", script], { cwd: import.meta.dirname, env });
+    const [said, [, signal]] = await Promise.all([text(child.stdout), once(child, "exit")]);
+    return signal ?? said.trim();
+  };
+  assert.equal(await receive(Infinity), "InUse");
+  await ben.close();
+  let [crashes, outcome] = [0];
+  while ((outcome = await receive(5 + 7 * crashes)) === "SIGKILL") crashes++;
+  assert(crashes > 3 && ["Read", "Duplicate"].includes(outcome), `${outcome} after ${crashes} crashes`);
+  const again = await scenes.open(here, "ben/1");
+  await again.sync();
+  const inbox = await again.inbox();
+  assert.deepEqual(inbox.map((it) => it.line), [`${here.prefix}ann: hello`]);
+  assert.doesNotMatch(inspect([inbox, inbox[0].content], { depth: null }), /hello|ann/);
+  await Promise.all([ann.close(), again.close()]);
+});

@@ -1,0 +1,108 @@
+// What promises.mjs runs both in Node.js and in a page. `place` has a folder, the nodes, and a prefix for users.
+
+import { Messenger, OncekeyError } from "@oncekey/messenger";
+
+const UNLOCK = { key: new Uint8Array(32).fill(7) };
+
+export function open({ folder, prefix, nodes }, address, options = {}, unlock = UNLOCK) {
+  return Messenger.open(`${folder}/${prefix}${address}`, prefix + address, unlock, { nodes, ...options });
+}
+
+/** Ann, who has Ben's contact code; Ben; and his name. */
+export async function pair(place) {
+  const [ann, ben] = await Promise.all([open(place, "ann/1"), open(place, "ben/1")]);
+  await Promise.all([ann.sync(), ben.sync()]);
+  return [ann, ben, await ann.addContact(await ben.contactCode())];
+}
+
+export async function carry(from, to) {
+  for (const envelope of await from.outbox()) {
+    if (envelope.to === to.address) await to.receive(envelope.bytes);
+    await from.sent(envelope);
+  }
+}
+
+function same(found, expected) {
+  if (JSON.stringify(found) !== JSON.stringify(expected)) throw new Error(`found ${JSON.stringify(found)}`);
+}
+
+async function fails(call, type) {
+  const error = await call.then(() => "no error", (error) => error);
+  same(error instanceof OncekeyError ? error.type : `${error}`, type);
+  return error;
+}
+
+export async function everyMethod(place) {
+  const [ann, ben, name] = await pair(place);
+  same(await ann.send("1", [name], Uint8Array.of(0, 255)), []);
+  await carry(ann, ben);
+  const [{ content: { message } }] = await ben.inbox();
+  same([message.id, message.device, [...message.text], Math.abs(Date.now() - message.sentAt) < 600_000], ["1", 1, [0, 255], true]);
+  const { type, reason } = await ben.receive(new Uint8Array());
+  same([type, reason.type, reason.isFinal], ["Refused", "Damaged", true]);
+  for (const item of await ben.inbox()) await ben.done(item);
+  same(await ann.matchesCode(await ann.safetyNumber(name), (await ben.safetyNumber(message.sender)).code), true);
+  same((await fails(ann.devices("nobody"), "Keys")).reason.type, "UnknownUser");
+
+  const second = await open(place, "ben/2");
+  await ben.addDevice(second.pairingCode);
+  same((await ann.devices(name)).map((it) => it.device), [1, 2]);
+  const [question] = await ann.questions();
+  same(question.kind, { type: "DevicesChanged", added: [2], removed: [] });
+  await ann.answer(question, "Accept");
+  await fails(ben.removeDevice(2.5), "InvalidArgument");
+  await fails(ben.removeDevice(() => 2), "InvalidArgument");
+  await ben.removeDevice(2);
+  await ben.replaceAccessKey();
+  await ann.useName(name);
+  same([(await ann.sessions())[0].peer, await ann.endSessions(name)], [ben.address, 1]);
+  await ann.recover();
+
+  const [other, backup] = [{ key: new Uint8Array(32) }, await ann.backup(UNLOCK)];
+  await ann.changeLock(other);
+  await fails(open(place, "ann/1", {}, other), "InUse");
+  await Promise.all([ann.close(), ann.close(), fails(ann.inbox(), "Closed")]);
+  await fails(open(place, "ann/1"), "Locked");
+  const options = { nodes: place.nodes, tokens: () => Promise.reject(new Error("logged out")) };
+  const restored = await Messenger.restore(`${place.folder}/restored`, backup, UNLOCK, other, options);
+  same(restored.address, ann.address);
+  same((await fails(restored.startOver(), "Token")).message.includes("logged out"), true);
+  await Promise.all([ben, second, restored].map((it) => it.close()));
+}
+
+/** Secrets are sealed, so they cannot be searched for. But a long text shows in how many bytes are not zero. */
+export async function erasure(place, read = readPrivateFiles) {
+  const [ann, ben, name] = await pair(place);
+  const files = () => read(`${place.folder}/${ben.address}`);
+  const used = async () => (await files()).reduce((sum, bytes) => sum + bytes.filter(Boolean).length, 0);
+  const before = await used();
+  await ann.send("1", [name], new Uint8Array(60_000));
+  await carry(ann, ben);
+  const stored = (await used()) - before;
+  await ben.done((await ben.inbox())[0]);
+  const left = (await used()) - before;
+  await Promise.all([ann.close(), ben.close()]);
+  return { stored, left };
+}
+
+async function readPrivateFiles(path) {
+  let folder = await navigator.storage.getDirectory();
+  for (const name of path.split("/").filter(Boolean)) folder = await folder.getDirectoryHandle(name);
+  const files = [];
+  for await (const [name, entry] of folder) {
+    files.push(...(entry.kind === "file" ? [await (await entry.getFile()).bytes()] : await readPrivateFiles(`${path}/${name}`)));
+  }
+  return files;
+}
+
+let syncing;
+
+export async function startSync(place) {
+  const chat = await open(place, "ann/1");
+  syncing = { chat, ended: (async () => { while ((await chat.sync().catch((it) => it)).type !== "Closed"); })() };
+}
+
+export async function stopSync() {
+  await syncing.chat.close();
+  await syncing.ended;
+}

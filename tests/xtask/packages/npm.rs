@@ -1,0 +1,77 @@
+//! The package for Node.js and browsers, and the example chat that uses it.
+
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use anyhow::{Context, Result, ensure};
+
+use super::{Profile, VERSION, copy_folder, copy_licenses, empty_folder};
+use crate::{
+    no_std::{WASM, compiler_for_wasm, libraries_of},
+    not_run::NotRun,
+    shell::{Run as _, command, is_installed, root, target_dir},
+};
+
+const SOURCES: &str = "src/bindings/typescript";
+/// Leaves out the largest parts of SQLite that the key store does not use.
+const SQLITE_FLAGS: &str =
+    "-USQLITE_ENABLE_FTS5 -USQLITE_ENABLE_RTREE -USQLITE_ENABLE_SESSION -DSQLITE_OMIT_JSON";
+
+pub(crate) fn build(profile: Profile, into: &Path) -> Result<PathBuf> {
+    let (sources, built) = (root().join(SOURCES), target_dir().join("wasm"));
+    cargo("build -p oncekey-wasm")?.args(["--target", WASM, "--profile", profile.name()]).run()?;
+    let generated = empty_folder(sources.join("generated"))?;
+    let wasm = built.join(WASM).join(profile.folder()).join("oncekey_wasm.wasm");
+    cargo("run -p oncekey-wasm-bindgen")?.args([&wasm, &generated]).run()?;
+
+    if !sources.join("node_modules").exists() {
+        command("npm ci --no-fund --no-audit").current_dir(&sources).run()?;
+    }
+    let draft = empty_folder(built.join("package"))?;
+    command("npx --no -- tsc --outDir").arg(draft.join("dist")).current_dir(&sources).run()?;
+    copy_folder(generated, &draft.join("dist/generated"))?;
+    copy_licenses(&draft)?;
+    command("cp package.json README.md").arg(&draft).current_dir(&sources).run()?;
+    command(&format!("npm pkg set version={VERSION}")).current_dir(&draft).run()?;
+    let name = command("npm pack --silent").arg(draft).current_dir(into).read()?;
+    Ok(into.join(name))
+}
+
+/// Installs the unoptimised package into `project`, with the example chat in the folder `example`.
+pub(crate) fn install(project: &Path) -> Result<()> {
+    copy_folder(Path::new(SOURCES).join("example"), &project.join("example"))?;
+    command("npm install --offline --no-audit --no-fund --prefix .")
+        .arg(build(Profile::Dev, project)?)
+        .current_dir(project)
+        .run()
+}
+
+/// The task `chat`.
+pub(crate) fn serve_example() -> Result<NotRun> {
+    let project = empty_folder("target/chat")?;
+    install(&project)?;
+    command("node example/server.mjs").current_dir(project).run()?;
+    Ok(Vec::new())
+}
+
+pub(crate) fn lint() -> Result<NotRun> {
+    // Clippy cannot use the libraries of a second compiler.
+    if libraries_of(Path::new("rustc"), WASM).is_none() {
+        return Ok(vec![format!("clippy for {WASM}, which rustup has not added")]);
+    }
+    cargo("clippy -p oncekey-wasm")?.args(["--target", WASM, "--", "-D", "warnings"]).run()?;
+    Ok(Vec::new())
+}
+
+fn cargo(arguments: &str) -> Result<Command> {
+    ensure!(is_installed("clang"), "install clang and llvm, which build SQLite for WebAssembly");
+    let (rustc, _) = compiler_for_wasm().with_context(|| {
+        format!("Rust's libraries for WebAssembly are missing; run `rustup target add {WASM}`")
+    })?;
+    let mut cargo = super::cargo(arguments);
+    cargo.arg("--locked").env("CARGO_TARGET_DIR", target_dir().join("wasm"));
+    cargo.env("RUSTC", rustc).env("SQLITE_WASM_RS_FLAGS", SQLITE_FLAGS);
+    Ok(cargo)
+}
