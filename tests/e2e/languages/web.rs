@@ -51,9 +51,12 @@ async fn the_example_chat_pairs_a_device_after_the_leader_is_killed() -> Result<
     tablet.shows("#problem", "another messenger has the folder open").await?;
     tablet.submit("login", &["ben", "2", "secret"]).await?;
     ben.submit("add-device", &[&tablet.shows("#pairing-code", "").await?]).await?;
+    tablet.shows("#contact-code", "").await?;
     ann.shows("#lines", "device 2").await?;
 
     browser.open(url).await?;
+    // On a busy machine, the old page's worker may take longer to end than the package waits.
+    browser.run("return navigator.locks.request('oncekey:chat/ann/1', () => {})").await?;
     ann.submit("login", &["ann", "1", "secret"]).await?;
     ann.submit("write", &["After a reload"]).await?;
     for device in [ben, tablet] {

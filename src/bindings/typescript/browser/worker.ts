@@ -11,9 +11,12 @@ function lock(folder: string): Promise<(() => void) | undefined> {
   return new Promise((resolve, reject) => {
     if (!isSecureContext) throw new Error("only pages from https or localhost can store keys");
     const name = `oncekey:${folder.split("/").filter(Boolean).join("/")}`;
-    const signal = AbortSignal.timeout(HANDOVER_MS);
-    const held = navigator.locks.request(name, { signal }, () => new Promise<void>((unlock) => resolve(unlock)));
-    held.catch((error) => (signal.aborted ? resolve(undefined) : reject(error)));
+    const hold = (lock: Lock | null) => (lock ? new Promise<void>((unlock) => resolve(unlock)) : resolve(undefined));
+    navigator.locks
+      .request(name, { signal: AbortSignal.timeout(HANDOVER_MS) }, hold)
+      // On a busy machine, the time can run out although the lock is free.
+      .catch(() => navigator.locks.request(name, { ifAvailable: true }, hold))
+      .catch(reject);
   });
 }
 

@@ -108,6 +108,6 @@ function store({ id = crypto.randomUUID(), kind = "notice", at = Date.now(), ...
 async function draw() {
   showLines(Object.values(lines));
   const peer = $("peer").value;
-  const digits = peer && (await chat.safetyNumber(peer).then((it) => it.digits, (error) => error.message));
+  const digits = peer && (await chat.safetyNumber(peer).then((it) => it.digits.match(/.{5}/g).join(" "), (error) => error.message));
   if (peer === $("peer").value) $("safety-number").textContent = digits;
 }

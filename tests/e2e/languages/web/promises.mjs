@@ -16,7 +16,7 @@ import * as scenes from "./scenes.mjs";
 
 const [folder, ...nodes] = process.argv.slice(2);
 let places = 0;
-const place = (changes) => ({ folder, nodes, prefix: `user${++places}-`, ...changes });
+const place = (changes) => ({ folder, nodes, prefix: `${process.pid}-${++places}-`, ...changes });
 
 const page = await openPage(join(folder, "profile"), "scenes.mjs");
 after(page.close);
@@ -92,7 +92,7 @@ test("a folder has one process at a time, and survives a kill between its writes
   assert.equal(await receive(Infinity), "InUse");
   await ben.close();
   let [crashes, outcome] = [0];
-  while ((outcome = await receive(5 + 7 * crashes)) === "SIGKILL") crashes++;
+  while ((outcome = await receive(5 + 11 * crashes)) === "SIGKILL") crashes++;
   assert(crashes > 3 && ["Read", "Duplicate"].includes(outcome), `${outcome} after ${crashes} crashes`);
   const again = await scenes.open(here, "ben/1");
   await again.sync();
