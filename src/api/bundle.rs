@@ -11,10 +11,10 @@ use oncekey_types::{
     TimestampMs, UserId,
     key::{IdentityKey, OneTimePreKey, SignedPreKey},
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::Problem;
 pub use crate::prekey_status::OneTimePreKeyStatus;
+use crate::{Problem, later};
 
 /// `POST` [`USER_BUNDLES`](crate::path::USER_BUNDLES).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -73,6 +73,7 @@ pub struct Bundle {
     pub registration: RegistrationId,
     /// The registration id for libsignal. Every device of libsignal has one.
     pub registration_id: Option<SignalRegistrationId>,
+    #[serde(deserialize_with = "later::identity_key")]
     pub identity_key: IdentityKey,
     /// Its current signed prekey; none if the device only has KeyPackages.
     pub signed_prekey: Option<SignedPreKey>,
@@ -85,10 +86,16 @@ pub struct Bundle {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BundledPreKey {
     pub kind: PreKeyKind,
+    #[serde(deserialize_with = "status")]
     pub status: OneTimePreKeyStatus,
     /// If the status is [`Issued`](OneTimePreKeyStatus::Issued), a prekey that nobody else gets. Otherwise the
     /// device's last-resort prekey of this kind, if it has one. For `ml-kem-1024`, that is in the signed prekey.
     pub prekey: Option<OneTimePreKey>,
+}
+
+/// A later version can only add reasons for handing out no one-time prekey.
+fn status<'de, D: Deserializer<'de>>(from: D) -> Result<OneTimePreKeyStatus, D::Error> {
+    Ok(later::if_known(from)?.unwrap_or(OneTimePreKeyStatus::Withheld))
 }
 
 impl Bundle {

@@ -1,7 +1,9 @@
 //! The cluster API on the admin listener.
 
 use oncekey_types::{NodeId, ShardId};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::later;
 
 /// Query that adds a [`StateDigest`] of each shard. Expensive: for diagnosis only.
 pub const WITH_STATE: &str = "state=digest";
@@ -88,6 +90,7 @@ pub struct MemberStatus {
     pub peer: String,
     /// Address for clients.
     pub public: String,
+    #[serde(deserialize_with = "member_state")]
     pub state: MemberState,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub region: String,
@@ -111,6 +114,13 @@ pub enum MemberState {
     Active,
     /// Its replicas are moved away; then it is removed.
     Draining,
+    /// A state of a later version.
+    #[serde(skip_deserializing)]
+    Other,
+}
+
+fn member_state<'de, D: Deserializer<'de>>(from: D) -> Result<MemberState, D::Error> {
+    Ok(later::if_known(from)?.unwrap_or(MemberState::Other))
 }
 
 /// Where one shard is.
@@ -239,7 +249,6 @@ pub struct Lag {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
 pub struct Member {
     pub id: NodeId,
     pub peer: String,

@@ -2,8 +2,8 @@
 //!
 //! Server and client use the same paths, headers, bodies and error codes. Bytes are base64url without
 //! padding, ids are numbers, times are Unix milliseconds unless a type says seconds, and a user is
-//! percent-encoded in paths. A request with an unknown field is refused. A reply may gain fields within
-//! version 1, so a reader ignores those it does not know.
+//! percent-encoded in paths. A request with an unknown field is refused. A reply may gain fields and names
+//! within version 1, and these types read it nevertheless; see "Later versions" in `docs/protocol.md`.
 //!
 //! A [`ByteString`](oncekey_types::ByteString) of the wrong length is well-formed here; parsing the key
 //! refuses it.
@@ -17,6 +17,7 @@ pub mod device;
 pub mod event;
 pub mod header;
 pub mod import;
+mod later;
 pub mod operator;
 pub mod path;
 mod prekey_status;

@@ -12,7 +12,7 @@ use oncekey_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::prekey_status::OneTimePreKeyStatus;
+use crate::{later, prekey_status::OneTimePreKeyStatus};
 
 /// What may help after a problem.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,13 +29,12 @@ enum Retry {
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal, $status:literal, $title:literal, $retry:ident;)*) => {
         /// What went wrong. Stable, never reuse.
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[non_exhaustive]
         pub enum Code {
-            $($(#[$doc])* #[serde(rename = $text)] $name,)*
-            /// A code that this version does not know; judge by the status of the reply.
-            #[serde(rename = "other", other)]
-            Other,
+            $($(#[$doc])* $name,)*
+            /// A code that this version does not know. Its HTTP status decides whether a retry can help.
+            Other(u16),
         }
 
         impl Code {
@@ -45,14 +44,14 @@ macro_rules! codes {
             pub const fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$name => $text,)*
-                    Self::Other => "other",
+                    Self::Other(_) => "other",
                 }
             }
 
             pub const fn status(self) -> u16 {
                 match self {
                     $(Self::$name => $status,)*
-                    Self::Other => 500,
+                    Self::Other(status) => status,
                 }
             }
 
@@ -60,14 +59,16 @@ macro_rules! codes {
             pub const fn title(self) -> &'static str {
                 match self {
                     $(Self::$name => $title,)*
-                    Self::Other => "Unknown error",
+                    Self::Other(_) => "Unknown error",
                 }
             }
 
             const fn retry(self) -> Retry {
                 match self {
                     $(Self::$name => Retry::$retry,)*
-                    Self::Other => Retry::No,
+                    Self::Other(408 | 425 | 429) => Retry::Yes,
+                    Self::Other(500..) => Retry::Unknown,
+                    Self::Other(_) => Retry::No,
                 }
             }
         }
@@ -231,6 +232,7 @@ pub struct Extensions {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pointer: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "later::if_known")]
     pub kind: Option<PreKeyKind>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device: Option<DeviceId>,
@@ -261,6 +263,7 @@ pub struct Extensions {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "later::if_known")]
     pub one_time_prekey_status: Option<OneTimePreKeyStatus>,
     /// Seconds after which the client can retry, as in `Retry-After`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -298,7 +301,8 @@ pub(crate) struct Document {
     title: String,
     #[serde(default)]
     status: u16,
-    code: Code,
+    #[cfg_attr(feature = "openapi", schema(value_type = Code))]
+    code: String,
     #[serde(default)]
     detail: String,
     #[serde(flatten)]
@@ -311,7 +315,7 @@ impl From<Problem> for Document {
             kind: format!("urn:oncekey:problem:{}", problem.code),
             title: problem.code.title().to_owned(),
             status: problem.code.status(),
-            code: problem.code,
+            code: problem.code.as_str().to_owned(),
             detail: problem.detail,
             extensions: problem.extensions,
         }
@@ -320,7 +324,9 @@ impl From<Problem> for Document {
 
 impl From<Document> for Problem {
     fn from(document: Document) -> Self {
-        Self { code: document.code, detail: document.detail, extensions: document.extensions }
+        let known = Code::ALL.iter().copied().find(|code| code.as_str() == document.code);
+        let code = known.unwrap_or(Code::Other(document.status));
+        Self { code, detail: document.detail, extensions: document.extensions }
     }
 }
 
@@ -371,16 +377,21 @@ mod tests {
         let texts: BTreeSet<_> = Code::ALL.iter().map(|code| code.as_str()).collect();
         assert_eq!(texts.len(), Code::ALL.len());
         for code in Code::ALL {
-            assert_eq!(serde_json::from_value::<Code>(code.as_str().into()).unwrap(), *code);
+            let problem = Problem::new(*code, "");
+            assert_eq!(serde_json::from_value::<Problem>(json!(problem)).unwrap(), problem);
             assert!((400..600).contains(&code.status()), "{code}");
         }
     }
 
     #[test]
-    fn a_code_of_a_later_version_is_read_as_another_problem() {
-        let problem: Problem =
-            serde_json::from_value(json!({"code": "moon_phase", "phase": 3})).unwrap();
-        assert_eq!(problem.code, Code::Other);
-        assert!(!problem.code.is_retryable());
+    fn a_problem_of_a_later_version_is_judged_by_its_status() {
+        let judged = [409, 429, 503].map(|status| {
+            let later = json!({
+                "code": "later", "status": status, "kind": "later", "one_time_prekey_status": "later", "later": 3,
+            });
+            let Problem { code, .. } = serde_json::from_value(later).unwrap();
+            (code.status(), code.is_retryable(), code.is_outcome_unknown())
+        });
+        assert_eq!(judged, [(409, false, false), (429, true, false), (503, true, true)]);
     }
 }

@@ -8,7 +8,7 @@ use oncekey_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::Problem;
+use crate::{Problem, later};
 
 /// Reply to `GET` [`USER`](crate::path::USER).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -40,6 +40,7 @@ pub struct Device {
     pub last_active: UnixSeconds,
     /// From when on fetches leave it out, unless it uploads a prekey. None if the operator lets no device expire.
     pub expires: Option<UnixSeconds>,
+    #[serde(deserialize_with = "later::identity_key")]
     pub identity_key: IdentityKey,
     /// The key that signs its requests.
     #[cfg_attr(feature = "openapi", schema(value_type = oncekey_types::openapi::PublicKey))]

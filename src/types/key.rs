@@ -40,15 +40,14 @@ pub enum IdentityKind {
     #[cfg_attr(feature = "serde", serde(rename = "ml-dsa-87"))]
     #[cfg_attr(feature = "openapi", schema(rename = "ml-dsa-87"))]
     MlDsa87,
+    /// A kind of a later version, which a client has found in a reply. No node accepts or stores it, so it stays last.
+    #[cfg_attr(feature = "serde", serde(skip_deserializing))]
+    Other,
 }
 
 /// An identity key (IK).
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(
-    feature = "serde",
-    derive(serde::Serialize, serde::Deserialize),
-    serde(deny_unknown_fields)
-)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct IdentityKey {
     /// Its form.
@@ -59,11 +58,7 @@ pub struct IdentityKey {
 
 /// A signed prekey (SPK).
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(
-    feature = "serde",
-    derive(serde::Serialize, serde::Deserialize),
-    serde(deny_unknown_fields)
-)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SignedPreKey {
     /// Its id, which differs from that of the signed prekey before it.
@@ -96,11 +91,7 @@ impl SignedPreKey {
 
 /// The last-resort KEM prekey (PQSPK), an ML-KEM-1024 key. It has the lifetime of its signed prekey.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(
-    feature = "serde",
-    derive(serde::Serialize, serde::Deserialize),
-    serde(deny_unknown_fields)
-)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KemPreKey {
     /// Its id; that of the signed prekey if an upload names none. Bundles always have it. With libsignal, it is one
@@ -116,11 +107,7 @@ pub struct KemPreKey {
 
 /// A one-time prekey (OPK), or a last-resort prekey.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(
-    feature = "serde",
-    derive(serde::Serialize, serde::Deserialize),
-    serde(deny_unknown_fields)
-)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OneTimePreKey {
     /// Its id, which no other prekey of this kind and device has.
@@ -134,11 +121,7 @@ pub struct OneTimePreKey {
 
 /// A device list, signed by the account key (UK).
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(
-    feature = "serde",
-    derive(serde::Serialize, serde::Deserialize),
-    serde(deny_unknown_fields)
-)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DeviceList {
     /// The account key.

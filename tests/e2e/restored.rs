@@ -172,11 +172,11 @@ pub(crate) fn admins(cluster: &Cluster) -> String {
     urls.join(",")
 }
 
-fn backup<'a>(place: &'a str, admin: &'a str) -> [&'a str; 7] {
+pub(crate) fn backup<'a>(place: &'a str, admin: &'a str) -> [&'a str; 7] {
     ["backup", "--admin", admin, "--to", place, "--key", &OPERATOR.0]
 }
 
-fn verify(place: &str) -> Vec<String> {
+pub(crate) fn verify(place: &str) -> Vec<String> {
     let key = ByteString(OPERATOR.1.public().as_bytes().to_vec()).to_text();
     ["backup", "verify", place, "--operator-key", &key].map(str::to_owned).to_vec()
 }

@@ -262,6 +262,7 @@ fn state(member: &MemberStatus) -> &'static str {
         MemberState::Active if member.paused => "paused",
         MemberState::Active => "active",
         MemberState::Draining => "draining",
+        MemberState::Other => "unknown",
     }
 }
 

@@ -25,7 +25,7 @@ pub struct ContactCode {
 
 /// A text is not a whole [`ContactCode`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the text is not a contact code, or a part of it is missing")]
+#[error("the text is not a whole contact code, or it needs a newer version of the application")]
 pub struct ContactCodeError;
 
 impl ContactCode {

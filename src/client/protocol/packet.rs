@@ -4,8 +4,9 @@
 //! [`Packet`], which a device can read even if it has lost its sessions. So receipts and requests for repair need no
 //! session, and cannot break with one. Only the innermost layer, a [`Payload`], is protected by the Double Ratchet.
 //!
-//! The order of fields and variants is the format. A reader ignores bytes after the last field; any other change needs
-//! another [`VERSION`].
+//! The order of fields and variants is the format. A reader ignores bytes after the last field of a [`Packet`] and of a
+//! [`Payload`], and confirms the message. So a later version may add there what an earlier one can do without. Any other
+//! change needs another [`VERSION`]. An earlier reader reports such a packet to its user and does not confirm it.
 
 use oncekey_types::{AccessKey, Seq, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};

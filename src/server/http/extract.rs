@@ -243,8 +243,41 @@ pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem
     if bytes.trim_ascii_start().first() == Some(&b'[') {
         return Err(Problem::new(Code::InvalidBody, "the body must be an object"));
     }
-    serde_json::from_slice(bytes).map_err(|error| {
+    // The types of keys take unknown fields, because clients read them in the replies of later versions. In a request,
+    // such a field may be a misspelled `kem`, which must not go unnoticed.
+    let (mut json, mut unknown) = (serde_json::Deserializer::from_slice(bytes), None);
+    let parsed = serde_ignored::deserialize(&mut json, |field| {
+        // A question mark in the path stands for an `Option`.
+        unknown.get_or_insert_with(|| field.to_string().replace(".?", ""));
+    });
+    let value = parsed.and_then(|value| json.end().map(|()| value)).map_err(|error| {
         let code = if error.is_data() { Code::InvalidBody } else { Code::MalformedJson };
         Problem::new(code, error.to_string())
-    })
+    })?;
+    match unknown {
+        Some(field) => Err(Problem::new(Code::InvalidBody, format!("unknown field `{field}`"))),
+        None => Ok(value),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncekey_api::device::Register;
+    use oncekey_types::key::SignedPreKey;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn what_a_client_ignores_in_a_key_is_refused_in_a_request() {
+        let parse = |body: &Value| parse_json::<Register>(body.to_string().as_bytes());
+        let identity = json!({ "kind": "ed25519", "key": "" });
+        let mut body =
+            json!({ "seq": 1, "identity_key": identity, "signed_prekey": SignedPreKey::sample(1) });
+        parse(&body).unwrap();
+        body["signed_prekey"]["kem"]["later"] = 1.into();
+        assert_eq!(parse(&body).unwrap_err().detail, "unknown field `signed_prekey.kem.later`");
+        body["identity_key"]["kind"] = "other".into();
+        assert!(parse(&body).unwrap_err().detail.starts_with("unknown variant `other`"));
+    }
 }

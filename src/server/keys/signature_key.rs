@@ -50,7 +50,9 @@ impl SignatureKey {
             IdentityKind::MlDsa65 => Self::MlDsa65(ml_dsa_key(key).ok_or(length)?),
             IdentityKind::MlDsa87 => Self::MlDsa87(ml_dsa_key(key).ok_or(length)?),
             // No cipher suite of MLS signs with XEdDSA.
-            IdentityKind::Curve25519 => return Err(KeyError::Kind { kind: kind as u8 }),
+            IdentityKind::Curve25519 | IdentityKind::Other => {
+                return Err(KeyError::Kind { kind: kind as u8 });
+            }
         })
     }
 
@@ -89,6 +91,7 @@ pub(super) fn lengths(kind: IdentityKind) -> &'static [usize] {
         IdentityKind::MlDsa44 => &[1312],
         IdentityKind::MlDsa65 => &[1952],
         IdentityKind::MlDsa87 => &[2592],
+        IdentityKind::Other => &[0],
     }
 }
 

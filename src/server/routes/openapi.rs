@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn every_referenced_schema_exists_and_requests_allow_no_other_fields() {
+    fn every_referenced_schema_exists_and_only_replies_allow_other_fields() {
         let described = described();
         let text = described.to_string();
         let references: BTreeSet<_> = text
@@ -441,12 +441,16 @@ mod tests {
         for reference in references {
             assert!(described.pointer(reference).is_some(), "{reference}");
         }
-        for request in OPERATIONS.iter().filter_map(|operation| operation.request) {
-            for (name, _) in request() {
-                let schema = &described["components"]["schemas"][&name];
-                let is_object = schema["type"] == "object";
-                assert!(!is_object || schema["additionalProperties"] == false, "{name}: {schema}");
-            }
+        let replies = OPERATIONS.iter().filter_map(|operation| match operation.reply {
+            Reply::Json(schemas) | Reply::Routed(schemas) => Some(schemas()),
+            _ => None,
+        });
+        let in_replies: BTreeSet<_> = replies.flatten().map(|(name, _)| name).collect();
+        let requests = OPERATIONS.iter().filter_map(|operation| Some(operation.request?()));
+        for name in requests.flatten().map(|(name, _)| name).chain(in_replies.clone()) {
+            let schema = &described["components"]["schemas"][&name];
+            let is_closed = schema["type"] == "object" && !in_replies.contains(&name);
+            assert_eq!(schema["additionalProperties"] == false, is_closed, "{name}: {schema}");
         }
     }
 

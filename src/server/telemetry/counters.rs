@@ -106,7 +106,7 @@ impl Metrics {
     pub(crate) fn replied(&self, operation: Option<usize>, code: Option<Code>, took: Duration) {
         let operation = operation.and_then(|position| self.operations.get(position));
         let Some(operation) = operation.or(self.operations.last()) else { return };
-        let problem = code.and_then(|code| operation.problems.get(code as usize));
+        let problem = code.and_then(|code| operation.problems.get(position(code)?));
         problem.unwrap_or(&operation.ok).increment();
         operation.duration.record_duration(took);
     }
@@ -148,7 +148,8 @@ impl Default for ClientFailures {
 impl ClientFailures {
     /// Counts a problem, unless the client has caused it.
     pub(crate) fn count(&self, code: Code) {
-        if let Some(counter) = self.0.get(code as usize).filter(|_| is_failure(code)) {
+        let counter = position(code).and_then(|position| self.0.get(position));
+        if let Some(counter) = counter.filter(|_| is_failure(code)) {
             counter.increment();
         }
     }
@@ -162,4 +163,8 @@ impl ClientFailures {
 
 fn is_failure(code: Code) -> bool {
     code.status() >= 500
+}
+
+fn position(code: Code) -> Option<usize> {
+    Code::ALL.iter().position(|known| *known == code)
 }

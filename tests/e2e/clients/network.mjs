@@ -11,6 +11,15 @@ async function open(user, options) {
   return Object.assign(stores, { token, device, hand: byHand(token, user) });
 }
 
+async function withEventsOfALaterVersion({ url }, send) {
+  const response = await send();
+  if (url.pathname !== '/v1/events' || !response.ok) return response;
+  return new Response(response.body.pipeThrough(new TransformStream({
+    start: (events) => events.enqueue(Buffer.from('event: later\ndata: {"later":1}\n\n')),
+    transform: (bytes, events) => events.enqueue(Buffer.from(`${Buffer.from(bytes)}`.replaceAll('{', '{"later":[],'))),
+  })), response);
+}
+
 const alice = await open('alice');
 
 await step('a watch refills the pools before senders get no one-time prekey', async () => {
@@ -31,8 +40,11 @@ await step('a watch refills the pools before senders get no one-time prekey', as
 await step('a watch that signs rotates when it is asked to, and ends when its device is removed', async () => {
   const carol = await open('carol', { authentication: 'signature', poolSize: 30 });
   await carol.device.register();
-  const ended = assert.rejects(carol.device.watch({ onError() {} }), { name: 'DeviceGoneError', reason: 'removed' });
-  await until('a rotation', () => carol.signedPreKeys.size > 1);
+  let ended;
+  await intercepting(withEventsOfALaterVersion, () => {
+    ended = assert.rejects(carol.device.watch({ onError() {} }), { name: 'DeviceGoneError', reason: 'removed' });
+    return until('a rotation', () => carol.signedPreKeys.size > 1);
+  });
   await call(await ask("operator's token"), 'DELETE', carol.hand.path);
   await ended;
 });

@@ -3,6 +3,7 @@
 //! The tests run real `oncekey` processes, and [`oncekey_local::binary`] builds the program first. A test that fails
 //! leaves configurations, logs and data of its nodes and prints where.
 
+pub(crate) mod chat;
 pub(crate) mod node;
 pub(crate) mod postgres;
 pub(crate) mod provider;
@@ -11,6 +12,7 @@ pub(crate) mod shim;
 use std::{
     env, fs,
     path::{Path, PathBuf},
+    process::Command,
     time::Duration,
 };
 
@@ -48,6 +50,15 @@ pub(crate) fn installed(program: &str) -> Result<PathBuf> {
     let folders = env::split_paths(&path).chain(["/usr/sbin".into()]);
     let found = folders.map(|dir| dir.join(program)).find(|file| file.is_file());
     found.with_context(|| format!("{program} is not installed; run `cargo xtask setup`"))
+}
+
+/// A command for a `program` of Kubernetes or SeaweedFS, whose working folder and home is `dir`.
+pub(crate) fn server(program: &str, dir: &Path) -> Result<Command> {
+    let path = file("target/servers/bin").join(program);
+    ensure!(path.is_file(), "{program} is not installed; run `cargo xtask setup`");
+    let mut command = Command::new(path);
+    command.current_dir(dir).env_clear().env("HOME", dir);
+    Ok(command)
 }
 
 /// A file of the repository.

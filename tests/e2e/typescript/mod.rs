@@ -13,6 +13,7 @@ use oncekey_types::DeviceId;
 use tokio::time::timeout;
 
 use crate::{
+    later_version,
     restored::{OPERATOR, admins, awaiting_restore, restore},
     support::{
         LIMIT,
@@ -24,12 +25,14 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Node.js, libsignal and ts-mls"]
-async fn the_programs_of_the_guides_print_what_the_guides_say() -> Result<()> {
+async fn the_programs_of_the_guides_print_what_the_guides_say_also_with_a_later_version()
+-> Result<()> {
     let cluster = oncekey_harness::builder().nodes(1).start().await?;
+    let later = [later_version::proxy(cluster.endpoints().remove(0)).await?];
     for guide in ["libsignal", "mls"] {
         let project = Project::new(guide).await?;
         fs::rename(project.path().join("guide.mjs"), project.path().join("oncekey.mjs"))?;
-        let run = project.node("oncekey.mjs", &cluster.endpoints())?.output();
+        let run = project.node("oncekey.mjs", &later)?.output();
         let output = timeout(LIMIT, run).await.context("the program does not end")??;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let printed = format!("```text\n{}```", String::from_utf8(output.stdout)?);

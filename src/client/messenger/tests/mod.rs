@@ -3,6 +3,7 @@
 mod access_keys;
 mod bad_input;
 mod conversations;
+mod later_version;
 mod model;
 mod sessions;
 mod trust;

@@ -125,7 +125,7 @@ impl Fixture {
         for Case { name, request, code } in cases {
             let before = look().await;
             let reply = self.send(request.clone()).await;
-            let status = serde_json::from_value::<Code>(code.into()).unwrap().status();
+            let status = Code::ALL.iter().find(|it| it.as_str() == code).unwrap().status();
             let got = (reply.status, reply.problem_code());
             assert_eq!(got, (status, code.to_owned()), "{name}: {request:?} got {reply:?}");
             assert_eq!(reply.header("cache-control"), Some("no-store"), "{name}");

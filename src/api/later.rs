@@ -1,0 +1,32 @@
+//! Reads the names in a reply to which a later version may add, so that one new name does not spoil the whole reply.
+//!
+//! The enums themselves stay strict, because a node must refuse such a name in a request and on its disk.
+
+use oncekey_types::{
+    ByteString,
+    key::{IdentityKey, IdentityKind},
+};
+use serde::{
+    Deserialize, Deserializer,
+    de::{DeserializeOwned, value::StrDeserializer},
+};
+
+/// The value of a name, or none if this version does not know it.
+pub(crate) fn if_known<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    let name = Option::<String>::deserialize(from)?;
+    Ok(name.and_then(|name| T::deserialize(StrDeserializer::<D::Error>::new(&name)).ok()))
+}
+
+/// An identity key of any kind. A device with a new kind must not hide the other devices of its user.
+pub(crate) fn identity_key<'de, D: Deserializer<'de>>(from: D) -> Result<IdentityKey, D::Error> {
+    #[derive(Deserialize)]
+    struct AnyKey {
+        #[serde(deserialize_with = "if_known")]
+        kind: Option<IdentityKind>,
+        key: ByteString,
+    }
+    let AnyKey { kind, key } = AnyKey::deserialize(from)?;
+    Ok(IdentityKey { kind: kind.unwrap_or(IdentityKind::Other), key })
+}

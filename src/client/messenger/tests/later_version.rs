@@ -1,0 +1,62 @@
+//! A later version can add fields to a packet. A packet that this version cannot read is reported to both users.
+
+use oncekey_x3dh::envelope;
+
+use super::world::{App, DAY, World, read};
+use crate::{
+    flows::os_random,
+    keystore::queues::PeerDevice,
+    messenger::Received,
+    protocol::{
+        Reason,
+        packet::{Body, Packet, Payload, Text, VERSION, decode, encode},
+    },
+};
+
+/// The packet that `from` has in its outbox.
+async fn packet(world: &World, from: &App, to: &App) -> Vec<u8> {
+    world.post(from).await;
+    envelope::open(to.client.device.local(), &world.take(to)[0]).unwrap().body.to_vec()
+}
+
+async fn deliver(from: &App, to: &App, packet: &[u8]) -> Received {
+    let (local, identity) = (from.client.device.local(), to.client.identity());
+    let sealed = envelope::seal(local, to.address(), identity, packet, &mut os_random());
+    to.receive(&sealed.unwrap()).await.unwrap()
+}
+
+#[tokio::test]
+async fn fields_at_the_end_of_a_packet_and_of_its_payload_are_ignored() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&alice, "bob", "to be replaced").await;
+    let mut packet: Packet = decode(&packet(&world, &alice, &bob).await).unwrap();
+    let Body::Message { transmission, ciphertext } = &mut packet.body else { panic!() };
+
+    let (user, identity) = (bob.client.user().clone(), *bob.client.identity());
+    let peer = PeerDevice { user, device: bob.address().device(), identity };
+    let session = alice.client.store.transact(|tx| tx.current_session(&peer));
+    let text = Some(Text { id: "1".into(), bytes: "hello".into() });
+    let payload = encode(&(Payload { id: transmission.id, text, own: None }, "a later field"));
+    ciphertext.bytes = session.unwrap().unwrap().ratchet.encrypt(&payload, &mut os_random());
+
+    assert_eq!(deliver(&alice, &bob, &encode(&(packet, "a later field"))).await, Received::Read);
+    assert_eq!(read(&bob).await, ["alice: hello"]);
+}
+
+#[tokio::test]
+async fn both_users_learn_of_a_packet_of_another_version() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&alice, "bob", "hello").await;
+    let mut packet = packet(&world, &alice, &bob).await;
+    packet[0] = VERSION + 1;
+    assert_eq!(deliver(&alice, &bob, &packet).await, Received::Refused(Reason::NewerVersion));
+    assert_eq!(read(&bob).await, ["unreadable: NewerVersion"]);
+    assert_eq!(world.post(&bob).await, 0, "there is no receipt");
+    for _ in 0..32 {
+        world.pass(DAY);
+        world.post(&alice).await;
+    }
+    assert_eq!(read(&alice).await, ["undelivered to bob/1: NoReceipt"]);
+}

@@ -1,0 +1,58 @@
+//! What an application does with its [`Messenger`].
+//!
+//! The large futures are boxed, because without optimization their copies would nearly fill the stack of a test.
+
+use anyhow::{Context, Result, ensure};
+use oncekey_client::Messenger;
+
+/// Empties the outbox of `from`, and returns the envelopes for `to`.
+pub(crate) async fn post(from: &Messenger, to: &Messenger) -> Result<Vec<Vec<u8>>> {
+    let mut envelopes = Vec::new();
+    for envelope in from.outbox().await? {
+        from.sent(&envelope).await?;
+        envelopes.extend((envelope.to == *to.address()).then_some(envelope.bytes));
+    }
+    Ok(envelopes)
+}
+
+/// Sends `text`, which is also its id. Its envelope stays in the outbox.
+pub(crate) async fn send(from: &Messenger, to: &Messenger, text: &str) -> Result<()> {
+    let user = to.address().user_id().context("the address has no user")?;
+    let left_out = Box::pin(from.send(text, &[user.as_str()], text)).await?;
+    ensure!(left_out.is_empty(), "{text:?} leaves out {left_out:?}");
+    Ok(())
+}
+
+/// Carries envelopes between two devices until there are none.
+pub(crate) async fn settle(one: &Messenger, two: &Messenger) -> Result<()> {
+    while !(one.outbox().await?.is_empty() && two.outbox().await?.is_empty()) {
+        for (from, to) in [(one, two), (two, one)] {
+            for envelope in post(from, to).await? {
+                Box::pin(to.receive(&envelope)).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Empties the inbox, which must show exactly these `lines`.
+pub(crate) async fn expect_inbox(chat: &Messenger, lines: &[&str]) -> Result<()> {
+    let mut shown = Vec::new();
+    for item in chat.inbox().await? {
+        shown.push(item.to_string());
+        chat.done(&item).await?;
+    }
+    ensure!(shown == lines, "the inbox shows {shown:?} instead of {lines:?}");
+    Ok(())
+}
+
+/// Each writes `text` to the other in turn, and both must read it.
+pub(crate) async fn exchange(one: &Messenger, two: &Messenger, text: &str) -> Result<()> {
+    for (from, to) in [(one, two), (two, one)] {
+        send(from, to, text).await?;
+        settle(from, to).await?;
+        let sender = from.address().user_id().context("the address has no user")?;
+        expect_inbox(to, &[&format!("{sender}: {text}")]).await?;
+    }
+    Ok(())
+}
