@@ -9,7 +9,7 @@ use oncekey_local::binary;
 use crate::{rolling::roll, support::small};
 
 /// The nodes start with the program that `ONCEKEY_EARLIER` names, which must have a version of the peer protocol
-/// in common with this one. Until there is a release, `cargo xtask ignored` names a build with other features.
+/// in common with this one. `cargo xtask ignored` names a build of this version with other features.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an earlier program in ONCEKEY_EARLIER"]
 async fn every_node_can_be_upgraded_under_load() -> Result<()> {
