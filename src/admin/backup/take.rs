@@ -1,5 +1,7 @@
 //! Taking a backup: one file after the other, each with the users below those of the last one.
 
+use std::io;
+
 use oncekey_api::path;
 use oncekey_state_machine::BackupTotals;
 use oncekey_types::{BackupId, ByteString, HashRange, TimestampMs};
@@ -8,7 +10,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::{
     backup::{
-        frames::{Frames, Summary},
+        frames::{Frames, StreamError, Summary},
         location::Location,
         manifest::{BackupFile, FORMAT, Manifest, ManifestError},
         replicas::Replicas,
@@ -37,7 +39,7 @@ pub enum TakeError {
     )]
     File(String, String),
     #[error("the backup cannot be written")]
-    Store(#[from] object_store::Error),
+    Store(#[source] io::Error),
     #[error("the manifest cannot be encoded")]
     Manifest(#[from] serde_json::Error),
     #[error("the backup cannot be read back")]
@@ -111,7 +113,7 @@ async fn write(
         signature: ByteString::default(),
     };
     let (manifest, bytes) = manifest.encode(operator)?;
-    location.write_manifest(bytes).await?;
+    location.write_manifest(bytes).await.map_err(|error| TakeError::Store(error.into()))?;
     // Older backups may be removed on the strength of this one.
     location.read_manifest(operator.public()).await.map_err(TakeError::Unreadable)?;
     Ok(manifest)
@@ -138,7 +140,8 @@ async fn take_file(
             Ok(Summary { sha256, bytes, totals }) => {
                 return Ok(BackupFile { name, hashes, bytes, sha256, totals });
             }
-            Err(error) => {
+            Err(CopyError::Store(error)) => return Err(TakeError::Store(error)),
+            Err(CopyError::Stream(error)) => {
                 tracing::debug!(name, error, "a file of the backup was interrupted");
                 reason = error;
             }
@@ -147,22 +150,39 @@ async fn take_file(
     Err(TakeError::File(name, reason))
 }
 
+enum CopyError {
+    /// The node's stream broke off or was damaged, and another one may be whole.
+    Stream(String),
+    /// The client of the store has already retried what can be retried.
+    Store(io::Error),
+}
+
+impl From<StreamError> for CopyError {
+    fn from(error: StreamError) -> Self {
+        Self::Stream(error.to_string())
+    }
+}
+
 /// Copies a stream to a file and checks it.
-async fn copy(mut stream: UserStream, location: &Location, file: &str) -> Result<Summary, String> {
+async fn copy(
+    mut stream: UserStream,
+    location: &Location,
+    file: &str,
+) -> Result<Summary, CopyError> {
     let mut writer = location.writer(file);
     let mut frames = Frames::new(stream.hashes);
     let copied = async {
-        while let Some(bytes) = stream.next().await? {
+        while let Some(bytes) = stream.next().await.map_err(CopyError::Stream)? {
             frames.push(&bytes);
-            while let Some(frame) = frames.next().map_err(|error| error.to_string())? {
-                writer.put(frame).await.map_err(|error| error.to_string())?;
+            while let Some(frame) = frames.next()? {
+                writer.put(frame).await.map_err(|error| CopyError::Store(error.into()))?;
             }
         }
-        frames.finish().map_err(|error| error.to_string())
+        frames.finish().map_err(CopyError::from)
     }
     .await;
     match copied {
-        Ok(summary) => writer.shutdown().await.map(|()| summary).map_err(|error| error.to_string()),
+        Ok(summary) => writer.shutdown().await.map(|()| summary).map_err(CopyError::Store),
         Err(error) => {
             if let Err(error) = writer.abort().await {
                 tracing::warn!(%error, "cannot remove an aborted upload");
