@@ -16,7 +16,8 @@ spec:
   commonName: oncekey peers
   secretName: oncekey-peer-ca
   duration: 87600h
-  privateKey: { algorithm: ECDSA, size: 256 }
+  # By default a renewal makes a new key, and pods with certificates of the two keys would refuse each other.
+  privateKey: { algorithm: ECDSA, size: 256, rotationPolicy: Never }
   issuerRef: { name: oncekey-self-signed }
 ---
 apiVersion: cert-manager.io/v1

@@ -1,4 +1,5 @@
-//! The commands in `deploy/compose/compose.yaml` exist. `deploy/test.sh` runs them, but that needs Docker.
+//! The commands in `deploy/compose/compose.yaml` exist, and run without privileges. `deploy/test.sh` runs them, but that
+//! needs Docker.
 
 use std::fs;
 
@@ -8,10 +9,18 @@ use serde_json::Value;
 use crate::support::{file, program};
 
 #[tokio::test]
-async fn the_program_knows_every_command_that_a_service_gives_it() -> Result<()> {
-    let compose: Value =
+async fn every_service_lacks_privileges_and_has_a_command_that_the_program_knows() -> Result<()> {
+    let mut compose: serde_norway::Value =
         serde_norway::from_str(&fs::read_to_string(file("deploy/compose/compose.yaml"))?)?;
+    // Each call resolves one level of `<<`, and the nodes have two.
+    compose.apply_merge()?;
+    compose.apply_merge()?;
+    let compose = serde_json::to_value(compose)?;
     let services = compose["services"].as_object().context("there are no services")?;
+    for (name, service) in services {
+        ensure!(service["read_only"] == true && service["cap_drop"][0] == "ALL", "{name}");
+        ensure!(service["security_opt"][0] == "no-new-privileges:true", "{name}");
+    }
     let services = services.values().filter(|service| service["entrypoint"].is_null());
     let commands: Vec<_> = services.filter_map(|service| service["command"].as_array()).collect();
     ensure!(!commands.is_empty(), "no service has a command");

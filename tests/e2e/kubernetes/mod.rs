@@ -1,6 +1,8 @@
 //! The manifests in `deploy/kubernetes` run a cluster that can be operated, while clients fetch all
 //! the time.
 
+mod applied;
+mod control_plane;
 mod network;
 mod pods;
 
