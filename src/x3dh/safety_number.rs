@@ -74,17 +74,18 @@ impl SafetyNumber {
         code
     }
 
+    /// Reverses [`to_code`](Self::to_code).
+    pub fn from_code(code: &[u8]) -> Result<Self, InvalidSafetyCode> {
+        let half = |start: usize| code.get(start..start + HASH_BYTES)?.try_into().ok();
+        let (own, other) = half(6).zip(half(10 + HASH_BYTES)).ok_or(InvalidSafetyCode)?;
+        Some(Self { own, other }).filter(|it| it.to_code() == *code).ok_or(InvalidSafetyCode)
+    }
+
     /// Whether the QR code of the other user matches this number.
     ///
     /// Fails with [`InvalidSafetyCode`]. It does not mean that the keys differ.
     pub fn matches_code(&self, scanned: &[u8]) -> Result<bool, InvalidSafetyCode> {
-        let half = |start: usize| scanned.get(start..start + HASH_BYTES)?.try_into().ok();
-        let (own, other) = half(6).zip(half(10 + HASH_BYTES)).ok_or(InvalidSafetyCode)?;
-        let theirs = Self { own, other };
-        if theirs.to_code() != *scanned {
-            return Err(InvalidSafetyCode);
-        }
-        Ok(theirs == Self { own: self.other, other: self.own })
+        Ok(Self::from_code(scanned)? == Self { own: self.other, other: self.own })
     }
 }
 

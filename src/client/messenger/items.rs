@@ -206,6 +206,27 @@ pub struct SessionInfo {
     pub is_answered: bool,
 }
 
+/// Lets the bindings read the number under which something is in its queue. No number is used twice.
+macro_rules! numbered {
+    ($($name:ident),*) => {$(
+        impl $name {
+            #[doc(hidden)]
+            pub fn number(&self) -> i64 {
+                self.number
+            }
+        }
+    )*};
+}
+
+numbered!(Envelope, Message, Unreadable, Undelivered);
+
+/// Two questions are the same if they are about the same change to the same keys.
+impl PartialEq for Question {
+    fn eq(&self, other: &Self) -> bool {
+        self.event == other.event
+    }
+}
+
 impl fmt::Display for Item {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

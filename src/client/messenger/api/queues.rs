@@ -76,8 +76,7 @@ impl<T: Transport> Messenger<T> {
 
     /// Takes an envelope out of the outbox, because the mailbox has stored it.
     pub async fn sent(&self, envelope: &Envelope) -> Result<(), Error> {
-        let number = envelope.number;
-        self.step(move |step| step.sent(number)).await
+        self.sent_by_number(envelope.number).await
     }
 
     /// Takes an envelope from this device's mailbox. Envelopes may come late, twice and in any order. Empty the
@@ -140,11 +139,20 @@ impl<T: Transport> Messenger<T> {
             }
             Item::Message(Message { number, .. })
             | Item::Unreadable(Unreadable { number, .. })
-            | Item::Undelivered(Undelivered { number, .. }) => {
-                let number = *number;
-                self.step(move |step| step.tx.remove_from_inbox(number)).await
-            }
+            | Item::Undelivered(Undelivered { number, .. }) => self.done_by_number(*number).await,
         }
+    }
+
+    /// [`sent`](Self::sent) for the bindings, whose applications cannot hold a value of Rust.
+    #[doc(hidden)]
+    pub async fn sent_by_number(&self, number: i64) -> Result<(), Error> {
+        self.step(move |step| step.sent(number)).await
+    }
+
+    /// The same for [`done`](Self::done).
+    #[doc(hidden)]
+    pub async fn done_by_number(&self, number: i64) -> Result<(), Error> {
+        self.step(move |step| step.tx.remove_from_inbox(number)).await
     }
 }
 

@@ -1,0 +1,124 @@
+//! The one error of all calls.
+
+use std::{error::Error as _, fmt::Display};
+
+use oncekey_client::{Error, KeyStoreError};
+
+use crate::Reason;
+
+/// Why a call has failed. Nothing is lost, and every call can be repeated. `detail` says in English what is wrong.
+///
+/// What goes wrong with one message or one device is no error, but a `Reason` in a result or in the inbox.
+#[derive(Debug, thiserror::Error)]
+#[cfg_attr(feature = "uniffi", derive(uniffi::Error), uniffi::export(Display))]
+#[error("{detail}")]
+#[expect(missing_docs, reason = "the comments of the type and its variants explain the fields")]
+pub enum OncekeyError {
+    /// An argument is malformed or over its limit, or comes from another messenger. Nothing was changed.
+    InvalidArgument { detail: String },
+    /// The messenger is closed. A call that was running may or may not have taken effect.
+    Closed { detail: String },
+    /// The passphrase or key is not the one that the folder or the backup was locked with.
+    Locked { detail: String },
+    /// Another messenger has the folder open.
+    InUse { detail: String },
+    /// The folder belongs to another device, or is not empty for a restore.
+    OtherDevice { detail: String },
+    /// The folder cannot be read or written now, as on a full disk. Repeat the call.
+    Store { detail: String },
+    /// The folder or the backup is damaged, or a later version of this library has written it.
+    Damaged { detail: String },
+    /// `send` was called with this id before, for another text or other users.
+    IdUsed { detail: String },
+    /// The user has other devices, and this one is not on their list. Show its `pairing_code`.
+    NotPaired { detail: String },
+    /// The folder is an old copy. Make sure that no other copy is in use, and call `recover`.
+    RestoredCopy { detail: String },
+    /// Another installation has registered under this device's number.
+    NumberTaken { detail: String },
+    /// Only the user's first device, or the one that has started over, can add and remove devices.
+    NoAccountKey { detail: String },
+    /// The user has no device with that number.
+    NoSuchDevice { detail: String },
+    /// The application gives no token, or the servers refuse it. Log the user in again.
+    Token { detail: String },
+    /// The user has started over since the contact code was made, or the servers lie.
+    OtherAccount { detail: String },
+    /// The question was answered already, or is another one by now.
+    QuestionClosed { detail: String },
+    /// The call needs a user's keys, and cannot have them for this `reason`.
+    Keys { detail: String, reason: Reason },
+    /// The servers have not answered, so the call may or may not have taken effect. Repeat it later.
+    Unavailable { detail: String },
+    /// The servers have refused the request, or contradict each other.
+    Refused { detail: String },
+}
+
+#[cfg_attr(feature = "uniffi", uniffi::export)]
+impl OncekeyError {
+    /// Whether the same call may succeed later, without a change by the application or its user.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Store { .. } | Self::Unavailable { .. } => true,
+            Self::Keys { reason, .. } => !reason.is_final(),
+            _ => false,
+        }
+    }
+}
+
+impl OncekeyError {
+    pub(crate) fn invalid(argument: &str, why: impl Display) -> Self {
+        Self::InvalidArgument { detail: format!("{argument} is invalid: {why}") }
+    }
+
+    pub(crate) fn closed() -> Self {
+        Self::Closed { detail: "the messenger is closed; open it again".to_owned() }
+    }
+}
+
+impl From<Error> for OncekeyError {
+    fn from(error: Error) -> Self {
+        let detail = error.to_string();
+        match error {
+            Error::Store(error) => error.into(),
+            Error::Name(_)
+            | Error::Size { .. }
+            | Error::TooManyUsers { .. }
+            | Error::PairingCode(_)
+            | Error::ContactCode(_)
+            | Error::OtherUser
+            | Error::OwnNumber => Self::InvalidArgument { detail },
+            Error::InUse => Self::InUse { detail },
+            Error::OtherDevice => Self::OtherDevice { detail },
+            Error::IdUsed => Self::IdUsed { detail },
+            Error::NotPaired => Self::NotPaired { detail },
+            Error::RestoredCopy => Self::RestoredCopy { detail },
+            Error::NumberTaken => Self::NumberTaken { detail },
+            Error::NoAccountKey => Self::NoAccountKey { detail },
+            Error::NoSuchDevice => Self::NoSuchDevice { detail },
+            Error::OtherAccount => Self::OtherAccount { detail },
+            Error::QuestionClosed => Self::QuestionClosed { detail },
+            Error::Token(_) => Self::Token { detail },
+            Error::Keys(reason) => Self::Keys { detail, reason: reason.into() },
+            error if error.is_retryable() => Self::Unavailable { detail },
+            _ => Self::Refused { detail },
+        }
+    }
+}
+
+impl From<KeyStoreError> for OncekeyError {
+    fn from(error: KeyStoreError) -> Self {
+        let detail = match error.source() {
+            Some(source) => format!("{error}: {source}"),
+            None => error.to_string(),
+        };
+        match error {
+            KeyStoreError::Locked => Self::Locked { detail },
+            KeyStoreError::Passphrase { .. } => Self::InvalidArgument { detail },
+            KeyStoreError::DeviceExists => Self::OtherDevice { detail },
+            KeyStoreError::Stale | KeyStoreError::Backend(_) => Self::Store { detail },
+            KeyStoreError::ShuttingDown => Self::closed(),
+            _ => Self::Damaged { detail },
+        }
+    }
+}

@@ -1,0 +1,20 @@
+//! Keeps texts, names and secrets out of the logs of applications.
+
+/// Makes a type print only its name. Python, Kotlin and Swift print all fields of a type unless it exports both traits.
+macro_rules! redacted {
+    ($($name:ident),*) => {$(
+        impl std::fmt::Debug for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(concat!(stringify!($name), "(...)"))
+            }
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                std::fmt::Debug::fmt(self, f)
+            }
+        }
+    )*};
+}
+
+pub(crate) use redacted;

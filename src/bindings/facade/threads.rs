@@ -1,0 +1,58 @@
+//! The threads of the workers.
+
+use std::{
+    io, process,
+    thread::{self, JoinHandle},
+};
+
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
+
+/// Without optimisation, the futures of the client take much stack. What is not used costs no memory.
+const STACK_BYTES: usize = 8 * 1024 * 1024;
+
+static THREADS: Mutex<Vec<Thread>> = Mutex::new(Vec::new());
+
+struct Thread {
+    /// The child of a `fork` inherits the list, but not the threads.
+    process: u32,
+    stop: oneshot::Sender<()>,
+    handle: JoinHandle<()>,
+}
+
+/// Starts `work`, and drops `alive` when nothing of it is left.
+pub(crate) fn spawn<D>(
+    alive: watch::Receiver<()>,
+    work: impl AsyncFnOnce() -> Option<D> + Send + 'static,
+) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (stop, stopped) = oneshot::channel();
+    let builder = thread::Builder::new().name("oncekey".to_owned()).stack_size(STACK_BYTES);
+    let handle = builder.spawn(move || {
+        let device = runtime.block_on(async {
+            tokio::select! {
+                device = work() => device,
+                _ = stopped => None,
+            }
+        });
+        // The device holds the folder's lock, so it must outlive the transactions.
+        drop(runtime);
+        drop(device);
+        drop(alive);
+    })?;
+    let mut threads = THREADS.lock();
+    threads.retain(|it| it.process != process::id() || !it.handle.is_finished());
+    threads.push(Thread { process: process::id(), stop, handle });
+    Ok(())
+}
+
+/// Closes all messengers, and blocks until their threads have ended. The package for Python calls it at exit, because
+/// the process would abort if one of them called into an interpreter that is shutting down.
+#[cfg_attr(feature = "uniffi", uniffi::export)]
+pub fn close_all() {
+    let own = Vec::from_iter(THREADS.lock().extract_if(.., |it| it.process == process::id()));
+    for Thread { stop, handle, .. } in own {
+        drop(stop);
+        handle.join().ok();
+    }
+}

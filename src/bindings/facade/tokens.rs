@@ -1,0 +1,68 @@
+//! Gets tokens from the application.
+//!
+//! The worker does not call the application itself. It asks the call for which it needs the token, whose future the
+//! application polls. So Python runs the callback on the caller's event loop, and the callback is cancelled with the call.
+
+use std::{convert::Infallible, future, sync::Arc};
+
+use oncekey_client::http::{Token, TokenError};
+use tokio::sync::{mpsc, oneshot};
+use zeroize::Zeroizing;
+
+use crate::OncekeyError;
+
+/// The interface behind `Tokens`, which each package implements for the functions of its language.
+#[cfg_attr(feature = "uniffi", uniffi::export(with_foreign))]
+#[async_trait::async_trait]
+pub trait TokenSource: Send + Sync {
+    /// The token for the next request.
+    async fn token(&self) -> Result<String, OncekeyError>;
+}
+
+/// An async function that returns the user's token.
+#[derive(Clone)]
+pub struct Tokens(pub Arc<dyn TokenSource>);
+
+#[cfg(feature = "uniffi")]
+uniffi::custom_newtype!(Tokens, Arc<dyn TokenSource>);
+
+/// Without this, UniFFI panics when the application's function throws.
+#[cfg(feature = "uniffi")]
+impl From<uniffi::UnexpectedUniFFICallbackError> for OncekeyError {
+    fn from(error: uniffi::UnexpectedUniFFICallbackError) -> Self {
+        Self::Token { detail: error.reason }
+    }
+}
+
+type Request = oneshot::Sender<Result<String, OncekeyError>>;
+
+tokio::task_local! {
+    /// Reaches the caller of the job that the worker is polling.
+    pub(crate) static CALLER: mpsc::Sender<Request>;
+}
+
+/// The worker's source of tokens.
+pub(crate) async fn ask_caller() -> Result<Arc<Token>, TokenError> {
+    let ended = || TokenError::Source("the call has ended".to_owned());
+    let (request, reply) = oneshot::channel();
+    let caller = CALLER.try_with(Clone::clone).map_err(|_| ended())?;
+    caller.send(request).await.map_err(|_| ended())?;
+    match reply.await.map_err(|_| ended())? {
+        Ok(text) => Zeroizing::new(text).parse().map(Arc::new),
+        Err(error) => Err(TokenError::Source(error.to_string())),
+    }
+}
+
+/// Answers the requests of one job, until it is dropped.
+pub(crate) async fn answer(
+    tokens: Option<&Tokens>,
+    mut requests: mpsc::Receiver<Request>,
+) -> Infallible {
+    while let Some((Tokens(source), mut request)) = tokens.zip(requests.recv().await) {
+        tokio::select! {
+            token = source.token() => drop(request.send(token)),
+            () = request.closed() => {}
+        }
+    }
+    future::pending().await
+}

@@ -1,0 +1,113 @@
+//! Runs the calls of one messenger, away from the application's event loop.
+//!
+//! Each messenger has a thread with a runtime of its own. A transaction goes on when its call is cancelled, and ending
+//! the runtime waits for it, so nothing writes to the folder after `close`. WebAssembly has no threads; there the worker
+//! is a task.
+
+use futures_util::{StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
+use oncekey_client as client;
+use tokio::sync::{mpsc, oneshot, watch};
+
+#[cfg(not(target_family = "wasm"))]
+use crate::threads::spawn;
+use crate::{OncekeyError, Tokens, tickets::Tickets, tokens};
+
+/// What the jobs of a worker share.
+pub(crate) struct Device {
+    pub(crate) chat: client::Messenger,
+    pub(crate) tickets: Tickets,
+}
+
+type Job = Box<dyn FnOnce(&Device) -> LocalBoxFuture<'_, ()> + Send>;
+
+/// The application's end of a worker. Dropping it stops the worker, too, but does not wait for that.
+pub(crate) struct Worker {
+    jobs: mpsc::Sender<Job>,
+    /// A change stops the worker, which drops its last receiver when the folder is free.
+    stop: watch::Sender<()>,
+    tokens: Option<Tokens>,
+}
+
+impl Worker {
+    pub(crate) async fn start(
+        tokens: Option<Tokens>,
+        open: impl AsyncFnOnce() -> Result<client::Messenger, OncekeyError> + Send + 'static,
+    ) -> Result<Self, OncekeyError> {
+        let (jobs, queue) = mpsc::channel(1);
+        let (stop, stopped) = watch::channel(());
+        let (reply, opened) = oneshot::channel();
+        let tickets = Tickets::new()?;
+        spawn(stopped.clone(), async move || match open().await {
+            Ok(chat) => {
+                let device = Device { chat, tickets };
+                reply.send(Ok(())).ok();
+                serve(&device, queue, stopped).await;
+                Some(device)
+            }
+            Err(error) => {
+                reply.send(Err(error)).ok();
+                None
+            }
+        })
+        .map_err(|error| OncekeyError::Store {
+            detail: format!("the messenger's thread cannot start: {error}"),
+        })?;
+        opened.await.map_err(|_| OncekeyError::closed())??;
+        Ok(Self { jobs, stop, tokens })
+    }
+
+    /// Runs `call` beside the other calls. Dropping the future cancels it.
+    pub(crate) async fn run<R: Send + 'static>(
+        &self,
+        call: impl AsyncFnOnce(&Device) -> Result<R, OncekeyError> + Send + 'static,
+    ) -> Result<R, OncekeyError> {
+        let (mut reply, result) = oneshot::channel();
+        let (caller, requests) = mpsc::channel(1);
+        let job: Job = Box::new(move |device| {
+            Box::pin(tokens::CALLER.scope(caller, async move {
+                tokio::select! {
+                    result = Box::pin(call(device)) => drop(reply.send(result)),
+                    () = reply.closed() => {}
+                }
+            }))
+        });
+        self.jobs.send(job).await.map_err(|_| OncekeyError::closed())?;
+        tokio::select! {
+            biased;
+            result = result => result.map_err(|_| OncekeyError::closed())?,
+            // A job that is sent while the worker stops may stay in the queue for ever.
+            () = self.jobs.closed() => Err(OncekeyError::closed()),
+            never = tokens::answer(self.tokens.as_ref(), requests) => match never {},
+        }
+    }
+
+    /// Cancels the running calls, and waits until the folder is free.
+    pub(crate) async fn stop(&self) {
+        self.stop.send_replace(());
+        self.stop.closed().await;
+    }
+}
+
+async fn serve(device: &Device, mut queue: mpsc::Receiver<Job>, mut stopped: watch::Receiver<()>) {
+    let mut running = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            Some(job) = queue.recv() => running.push(job(device)),
+            Some(()) = running.next() => {}
+            _ = stopped.changed() => return,
+        }
+    }
+}
+
+/// Starts `work`, and drops `alive` when nothing of it is left.
+#[cfg(target_family = "wasm")]
+fn spawn(
+    alive: watch::Receiver<()>,
+    work: impl AsyncFnOnce() -> Option<Device> + 'static,
+) -> std::io::Result<()> {
+    wasm_bindgen_futures::spawn_local(async move {
+        drop(work().await);
+        drop(alive);
+    });
+    Ok(())
+}
