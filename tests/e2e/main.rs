@@ -17,11 +17,15 @@ mod events;
 mod examples;
 mod formation;
 #[cfg(target_os = "linux")]
+mod formats;
+#[cfg(target_os = "linux")]
 mod growth;
 mod kem_prekeys;
 #[cfg(target_os = "linux")]
 mod kubernetes;
 mod lagging;
+mod languages;
+mod later_version;
 mod leader_killed;
 mod load_balancer;
 mod logins;
@@ -40,6 +44,7 @@ mod regions;
 mod removed;
 mod restored;
 mod rolling;
+mod s3;
 mod seeing;
 mod strangers;
 mod structure;

@@ -21,6 +21,7 @@ const MOUNTING_TESTS: [(&str, &str); 2] = [
 
 pub(crate) fn format() -> Result<NotRun> {
     command("cargo fmt --all --check").run()?;
+    command("cargo fmt --all --check --manifest-path src/bindings/Cargo.toml").run()?;
     command("cargo fmt --check --manifest-path tests/openmls/Cargo.toml").run()?;
     Ok(Vec::new())
 }
@@ -60,7 +61,7 @@ pub(crate) fn typescript() -> Result<NotRun> {
 }
 
 pub(crate) fn ignored() -> Result<NotRun> {
-    // Until there is a release, the upgrade starts from the program of the demo, which has other features than the
+    // No earlier program is at hand, so the upgrade starts from that of the demo, which has other features than the
     // one that tests run. It is copied, because cargo puts both at the same path.
     let earlier = target_dir().join("debug/oncekey-earlier");
     command("cargo build --locked").run()?;
@@ -69,6 +70,8 @@ pub(crate) fn ignored() -> Result<NotRun> {
     let mut tests = command("cargo test --locked --workspace --tests --no-fail-fast -- --ignored");
     // It is no test: it writes a backup for cluster/sizing.sh.
     tests.args(["--skip", "many_users"]).env("ONCEKEY_EARLIER", earlier);
+    // They have tasks of their own, which build the packages first.
+    tests.args(["--skip", "languages::"]);
     let mut not_run = Vec::new();
     for (test, file) in MOUNTING_TESTS {
         if !is_root()? || !Path::new(file).exists() {
@@ -103,18 +106,17 @@ pub(crate) fn tlog() -> Result<NotRun> {
     Ok(Vec::new())
 }
 
-pub(crate) fn deploy() -> Result<NotRun> {
-    require(&["kubernetes-validate"])?;
-    command("python3 deploy/check.py").run()?;
-    Ok(Vec::new())
-}
-
 pub(crate) fn dependencies() -> Result<NotRun> {
     require(&["cargo-deny"])?;
-    command("cargo deny --locked check bans licenses sources").run()?;
+    let deny = |arguments: &str| {
+        ["Cargo.toml", "src/bindings/Cargo.toml"].iter().try_for_each(|manifest| {
+            command(&format!("cargo deny --locked --manifest-path {manifest} {arguments}")).run()
+        })
+    };
+    deny("check bans licenses sources")?;
     if !root().join(ADVISORIES_FETCHED).exists() {
         return Ok(vec!["the advisories, whose database `setup` could not download".to_owned()]);
     }
-    command("cargo deny --locked --offline check advisories").run()?;
+    deny("--offline check advisories")?;
     Ok(Vec::new())
 }

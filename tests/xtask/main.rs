@@ -6,9 +6,12 @@
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the program reports to a terminal")]
 
 mod checks;
+mod languages;
 mod no_std;
 mod not_run;
+mod packages;
 mod quick;
+mod release;
 mod setup;
 mod shell;
 
@@ -42,6 +45,10 @@ const TASKS: &[Task] = &[
         about: "Check the types of the TypeScript package; the task `ignored` runs its tests" },
     Task { name: "ignored", run: checks::ignored,
         about: "Run the tests that `cargo test` ignores: they need other programs, root or time" },
+    Task { name: "languages", run: languages::run,
+        about: "Test the packages for Python, Kotlin, Node.js and browsers, in one conversation" },
+    Task { name: "swift", run: languages::run_with_swift,
+        about: "Test the Swift package in that conversation; install Swift 6 yourself" },
     Task { name: "no-std", run: no_std::run,
         about: "Build the handshake without std, for WebAssembly and for a microcontroller" },
     Task { name: "fuzz", run: checks::fuzz,
@@ -50,10 +57,20 @@ const TASKS: &[Task] = &[
         about: "Try a node with a client and with requests that are generated from its OpenAPI description" },
     Task { name: "tlog", run: checks::tlog,
         about: "Check the transparency log with a witness and readers that others wrote" },
-    Task { name: "deploy", run: checks::deploy,
-        about: "Check the deployment files against the schemas of Kubernetes and each other" },
     Task { name: "dependencies", run: checks::dependencies,
         about: "Check the licenses, sources and security advisories of the dependencies" },
+    Task { name: "wheel", run: || packages::task(packages::python::build),
+        about: "Build the package for Python into target/packages" },
+    Task { name: "jar", run: || packages::task(packages::kotlin::build),
+        about: "Build the package for Kotlin into target/packages" },
+    Task { name: "swift-package", run: || packages::task(packages::swift::build),
+        about: "Build the package for Swift into target/packages" },
+    Task { name: "npm", run: || packages::task(packages::npm::build),
+        about: "Build the package for Node.js and browsers into target/packages" },
+    Task { name: "chat", run: packages::npm::serve_example,
+        about: "Serve the example chat for browsers, beside `oncekey dev --open`" },
+    Task { name: "release", run: release::run,
+        about: "Build the program, the image and all packages into target/dist; see RELEASING.md" },
 ];
 
 fn main() -> ExitCode {
@@ -88,7 +105,7 @@ fn run(tasks: &[&Task]) -> ExitCode {
                 format!("FAILED: {error:#}")
             }
         };
-        summary.push(format!("{name:<12} {:>4} s  {verdict}", began.elapsed().as_secs()));
+        summary.push(format!("{name:<13} {:>4} s  {verdict}", began.elapsed().as_secs()));
     }
     println!("\n{}", summary.join("\n"));
     code
@@ -97,7 +114,7 @@ fn run(tasks: &[&Task]) -> ExitCode {
 fn print_help() {
     println!("Usage: cargo xtask TASK...\n\nTasks:");
     for Task { name, about, .. } in TASKS {
-        println!("  {name:<12}  {about}");
+        println!("  {name:<13}  {about}");
     }
     println!(
         "
@@ -116,11 +133,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ci_runs_every_task_but_quick() {
+    fn ci_runs_every_task_that_checks_something_but_quick_and_swift() {
         let script = std::fs::read_to_string(shell::root().join(".ci/run")).unwrap();
         let calls = script.lines().filter_map(|line| line.strip_prefix("cargo xtask "));
         let called: Vec<_> = calls.flat_map(str::split_whitespace).collect();
         let tasks = TASKS.iter().map(|task| task.name);
-        assert_eq!(tasks.filter(|name| !called.contains(name)).collect::<Vec<_>>(), ["quick"]);
+        assert_eq!(
+            tasks.filter(|name| !called.contains(name)).collect::<Vec<_>>(),
+            ["quick", "swift", "wheel", "jar", "swift-package", "npm", "chat", "release"]
+        );
     }
 }

@@ -10,7 +10,8 @@ use anyhow::{Context, Result, ensure};
 use crate::{
     no_std::{self, CONDA_RUST, MICROCONTROLLER, WASM},
     not_run::NotRun,
-    shell::{Run as _, VENV, command, is_installed, is_root, root},
+    packages::kotlin,
+    shell::{KOTLIN, Run as _, VENV, command, is_installed, is_root, root},
 };
 
 /// This file exists if the last `setup` has downloaded the advisory database.
@@ -37,6 +38,10 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("psql", "postgresql"),
     ("node", "nodejs"),
     ("npm", "npm"),
+    // These two build SQLite for WebAssembly.
+    ("clang", "clang"),
+    ("llvm-ar", "llvm"),
+    ("jar", "default-jdk-headless"),
     ("python3", "python3-venv"),
 ];
 
@@ -48,6 +53,8 @@ pub(crate) fn run() -> Result<NotRun> {
     npm_packages()?;
     python_packages()?;
     webassembly()?;
+    kotlin_compiler()?;
+    servers()?;
     // Each of these two has only one source, which a machine behind a package mirror does not reach.
     let mut not_run = Vec::new();
     if no_std::libraries_of(Path::new("rustc"), MICROCONTROLLER).is_none()
@@ -71,6 +78,7 @@ pub(crate) fn run() -> Result<NotRun> {
 fn debian_packages() -> Result<()> {
     let missing = PROGRAMS.iter().filter(|(program, _)| !is_installed(program));
     let mut packages: Vec<_> = missing.map(|(_, package)| *package).collect();
+    packages.extend((!kotlin::jna().exists()).then_some("libjna-java"));
     packages.dedup();
     if packages.is_empty() {
         return Ok(());
@@ -98,7 +106,17 @@ fn npm_packages() -> Result<()> {
         fs::copy(from.join(file), to.join(file)).with_context(|| format!("cannot copy {file}"))?;
     }
     command("npm ci --no-fund --no-audit --prefix target/clients").run()?;
+    command("npm ci --no-fund --no-audit --prefix src/bindings/typescript").run()?;
     command("npm ci --no-fund --no-audit --prefix src/typescript").run()
+}
+
+/// Debian's is too old. The jar's POM names the same version.
+fn kotlin_compiler() -> Result<()> {
+    ensure!(is_installed("micromamba"), "install micromamba, which gets Kotlin from conda-forge");
+    command("micromamba create --yes --quiet --channel conda-forge --no-deps --prefix")
+        .arg(root().join(KOTLIN))
+        .arg("kotlin=2.3.20")
+        .run()
 }
 
 fn python_packages() -> Result<()> {
@@ -107,6 +125,20 @@ fn python_packages() -> Result<()> {
     }
     command("pip install --quiet --disable-pip-version-check --ignore-requires-python")
         .args(["--requirement", "tests/external/requirements.txt"])
+        .run()
+}
+
+/// Installs Kubernetes and a server of S3, against which `tests/e2e` tries the deployment files and backups.
+fn servers() -> Result<()> {
+    ensure!(
+        is_installed("micromamba"),
+        "install micromamba, which gets Kubernetes from conda-forge"
+    );
+    // They are written in Go, and need no other package.
+    command("micromamba create --yes --quiet --channel conda-forge --no-deps --prefix")
+        .arg(root().join("target/servers"))
+        .args(["kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "etcd=3.4.16"])
+        .arg("seaweedfs=4.18")
         .run()
 }
 

@@ -12,6 +12,9 @@ use anyhow::{Context, Result, ensure};
 /// The Python environment that `setup` creates.
 pub(crate) const VENV: &str = "target/venv";
 
+/// The folder into which `setup` installs the compiler of Kotlin.
+pub(crate) const KOTLIN: &str = "target/kotlin";
+
 /// How the variables begin in which `cargo run` describes this crate. The build script of ring watches some of them,
 /// so a cargo that inherited them would build ring again, and everything that depends on it.
 const CRATE_VARIABLES: [&str; 2] = ["CARGO_PKG_", "CARGO_MANIFEST_"];
@@ -43,7 +46,11 @@ pub(crate) fn command(line: &str) -> Command {
 }
 
 pub(crate) fn is_installed(program: &str) -> bool {
-    search_path().iter().any(|folder| folder.join(program).is_file())
+    find(program).is_some()
+}
+
+pub(crate) fn find(program: &str) -> Option<PathBuf> {
+    search_path().iter().map(|folder| folder.join(program)).find(|file| file.is_file())
 }
 
 /// Fails unless all `programs` are installed.
@@ -55,7 +62,8 @@ pub(crate) fn require(programs: &[&str]) -> Result<()> {
 }
 
 fn search_path() -> Vec<PathBuf> {
-    let mut folders = vec![root().join(VENV).join("bin")];
+    let mut folders =
+        vec![root().join(VENV).join("bin"), root().join(KOTLIN).join("libexec/kotlin/bin")];
     folders.extend(env::split_paths(&env::var_os("PATH").unwrap_or_default()));
     // Debian puts nginx and the tools for file systems there, and leaves it out of the path of users.
     folders.push("/usr/sbin".into());

@@ -1,0 +1,160 @@
+//! One conversation, in which each user's device is written in another language.
+
+use std::{collections::BTreeMap, time::Instant};
+
+use anyhow::{Result, ensure};
+use futures_util::future::try_join_all;
+use oncekey_harness::Cluster;
+
+use super::{
+    participant::Participant,
+    projects::{Language, PROGRAM_LIMIT},
+};
+use crate::support::small;
+
+const OPEN: &[&str] = &["open", "sécret"];
+
+struct Conversation {
+    users: Vec<&'static str>,
+    devices: Vec<Participant>,
+    /// The lines that the inbox of each address has yet to show. It must show each once, and no other.
+    expected: Vec<(String, String)>,
+}
+
+pub(super) async fn run(languages: &[Language]) -> Result<()> {
+    let nodes = small().shards(1).authenticated().set("http.allowed_origins", vec!["*"]);
+    let mut cluster = nodes.set("http.address_units_per_s", 0).start().await?;
+    let mut chat = Conversation::start(&cluster, languages).await?;
+
+    // The first texts need one-time prekeys, which only a new leader can hand out.
+    let leader = cluster.leader_of(&"rust".parse()?).await?;
+    cluster.kill(leader)?;
+    chat.everybody_writes("first").await?;
+    chat.deliver().await?;
+    cluster.restart(leader).await?;
+
+    // The clients are killed with one text in their inboxes, and another in their outboxes.
+    chat.everybody_writes("unread").await?;
+    chat.carry().await?;
+    chat.everybody_writes("unsent").await?;
+    try_join_all(chat.devices.iter_mut().map(async |device| {
+        device.restart(&cluster).await?;
+        device.fails(&["open", "wrong"], "Locked").await?;
+        device.call(OPEN).await?;
+        device.fails(&["send", "first", "another text", "rust"], "IdUsed").await
+    }))
+    .await?;
+    chat.deliver().await?;
+
+    chat.pair(&cluster, languages[languages.len() - 1]).await?;
+    chat.everybody_writes("last").await?;
+    chat.deliver().await?;
+    chat.compare_safety_numbers().await?;
+    drop(chat);
+    cluster.finish().await
+}
+
+impl Conversation {
+    async fn start(cluster: &Cluster, languages: &[Language]) -> Result<Self> {
+        let others = languages.iter().map(|it| Participant::new(it.user(), 1, Some(*it)));
+        let mut devices =
+            others.chain([Participant::new("rust", 1, None)]).collect::<Result<Vec<_>>>()?;
+        try_join_all(devices.iter_mut().map(async |device| {
+            device.restart(cluster).await?;
+            device.call(OPEN).await?;
+            device.call(&["sync"]).await
+        }))
+        .await?;
+        let users = devices.iter().map(|device| device.user).collect();
+        Ok(Self { users, devices, expected: Vec::new() })
+    }
+
+    async fn everybody_writes(&mut self, id: &str) -> Result<()> {
+        let text = |from: &Participant| format!("{id} of {} ✓🔑", from.address);
+        for from in &self.devices {
+            let others = self.devices.iter().filter(|to| to.address != from.address);
+            let line = format!("{}: {}", from.user, text(from));
+            self.expected.extend(others.map(|to| (to.address.clone(), line.clone())));
+        }
+        try_join_all(self.devices.iter_mut().map(async |from| {
+            let text = text(from);
+            let to = self.users.iter().copied().filter(|user| *user != from.user);
+            let command = Vec::from_iter(["send", id, &text].into_iter().chain(to));
+            from.call(&command).await
+        }))
+        .await?;
+        Ok(())
+    }
+
+    /// Empties all outboxes, and delivers each envelope twice. Returns whether there was one.
+    async fn carry(&mut self) -> Result<bool> {
+        let mut mailboxes = BTreeMap::<_, Vec<_>>::new();
+        for device in &mut self.devices {
+            for [to, bytes] in device.call(&["outbox"]).await?.as_chunks().0 {
+                mailboxes.entry(to.clone()).or_default().push(bytes.clone());
+            }
+        }
+        let has_carried = !mailboxes.is_empty();
+        for device in &mut self.devices {
+            for bytes in mailboxes.remove(&device.address).unwrap_or_default() {
+                device.call(&["receive", &bytes]).await?;
+                device.call(&["receive", &bytes]).await?;
+            }
+        }
+        Ok(has_carried)
+    }
+
+    /// Does what an application does, until every expected line was shown and all outboxes are empty.
+    async fn deliver(&mut self) -> Result<()> {
+        let began = Instant::now();
+        loop {
+            let has_carried = self.carry().await?;
+            for device in &mut self.devices {
+                for line in device.call(&["inbox"]).await? {
+                    let shown = (device.address.clone(), line);
+                    ensure!(self.expected.contains(&shown), "{shown:?} is wrong, or came twice");
+                    self.expected.retain(|it| *it != shown);
+                }
+            }
+            if !has_carried {
+                if self.expected.is_empty() {
+                    return Ok(());
+                }
+                try_join_all(self.devices.iter_mut().map(|it| it.call(&["sync"]))).await?;
+            }
+            ensure!(began.elapsed() < PROGRAM_LIMIT, "these have not come: {:?}", self.expected);
+        }
+    }
+
+    /// Gives the first user a second device.
+    async fn pair(&mut self, cluster: &Cluster, language: Language) -> Result<()> {
+        let first = &mut self.devices[0];
+        let mut second = Participant::new(first.user, 2, Some(language))?;
+        second.restart(cluster).await?;
+        second.call(OPEN).await?;
+        second.fails(&["sync"], "NotPaired").await?;
+        first.call(&["add_device", &second.call(&["pairing_code"]).await?[0]]).await?;
+        second.call(&["sync"]).await?;
+        first.call(&["sync"]).await?;
+        let news = format!("{} has added device 2.", first.user);
+        self.expected.extend(self.devices[1..].iter().map(|to| (to.address.clone(), news.clone())));
+        self.devices.push(second);
+        self.deliver().await
+    }
+
+    async fn compare_safety_numbers(&mut self) -> Result<()> {
+        let mut numbers = BTreeMap::new();
+        for device in &mut self.devices {
+            let me = device.user;
+            for user in self.users.iter().copied().filter(|user| *user != me) {
+                let digits = device.call(&["safety_number", user]).await?.concat();
+                let first = numbers.entry((me.min(user), me.max(user))).or_insert(digits.clone());
+                ensure!(
+                    digits.len() == 60 && digits == *first,
+                    "{me} and {user} see {digits} and {first}"
+                );
+            }
+        }
+        Ok(())
+    }
+}

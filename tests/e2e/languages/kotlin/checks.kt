@@ -1,0 +1,46 @@
+// What is particular to Kotlin.
+@file:JvmName("checks")
+
+import java.time.Duration
+import java.time.Instant
+import kotlinx.coroutines.*
+import oncekey.*
+
+private suspend fun device(user: String, tokens: Tokens = { System.getenv("TOKEN_$user") }): Messenger {
+    val options = Options(listOf(System.getenv("NODE")), tokens, caCertificate = System.getenv("CA"))
+    return Messenger.open(user, "$user/1", Unlock.Key(ByteArray(32)), options)
+}
+
+private inline fun <reified E> fails(call: () -> Unit) = runCatching(call).exceptionOrNull() as E
+
+fun main() = runBlocking {
+    val closed = device("ann") { TODO("logged out") }.use { ann ->
+        check("logged out" in fails<OncekeyException.Token> { ann.sync() }.message)
+        fails<OncekeyException.InUse> { device("ann") }
+        ann
+    }
+    check(fails<OncekeyException.Closed> { closed.inbox() }.message == "the messenger is closed; open it again")
+
+    // Cancelling a call cancels the function that it waits for.
+    val callback = CompletableDeferred<Job>()
+    val waiting = device("ann") {
+        callback.complete(currentCoroutineContext().job)
+        awaitCancellation()
+    }
+    val call = launch { waiting.sync() }
+    callback.await()
+    call.cancelAndJoin()
+    callback.await().join()
+    waiting.closeAndJoin()
+
+    val (ann, ben) = listOf(device("ann"), device("ben"))
+    check(ben.sync() <= Duration.ofHours(1))
+    ann.send("private", listOf("ben"), "private".toByteArray())
+    ann.outbox().forEach { check(ben.receive(it.bytes) == Received.Read) }
+    val item = ben.inbox().single()
+    val message = (item.content as Content.Message).message
+    check(message.text.decodeToString() == "private")
+    check(Duration.between(message.sentAt, Instant.now()).abs() < Duration.ofMinutes(5))
+    check("private" !in "$item ${item.content} $message ${Unlock.Passphrase("private")}")
+    println("checked")
+}

@@ -1,0 +1,8 @@
+// swift-tools-version:6.0
+import PackageDescription
+
+let package = Package(
+    name: "programs",
+    dependencies: [.package(path: "Oncekey")],
+    targets: ["checks", "participant", "readme"].map { .executableTarget(name: $0, dependencies: ["Oncekey"], path: $0) }
+)

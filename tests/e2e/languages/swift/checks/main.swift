@@ -1,0 +1,56 @@
+// What is particular to Swift.
+
+import Foundation
+import Oncekey
+
+struct LoggedOut: Error {}
+
+func device(_ user: String, tokens: Tokens? = nil) async throws -> Messenger {
+    let environment = ProcessInfo.processInfo.environment
+    let valid: Tokens = { environment["TOKEN_\(user)"]! }
+    let options = Options(nodes: [environment["NODE"]!], tokens: tokens ?? valid, caCertificate: environment["CA"])
+    return try await Messenger.open(folder: user, address: "\(user)/1", unlock: .key(Data(count: 32)), options: options)
+}
+
+let loggedOut = try await device("ann") { throw LoggedOut() }
+do {
+    _ = try await loggedOut.sync()
+    fatalError("it has synced without a token")
+} catch OncekeyError.Token(let detail) {
+    precondition(detail.contains("LoggedOut"))
+}
+await loggedOut.close()
+do {
+    _ = try await loggedOut.inbox()
+    fatalError("it is still open")
+} catch {
+    precondition(error.localizedDescription == "the messenger is closed; open it again")
+}
+
+// Cancelling a call cancels the function that it waits for, and the cancelled task can still close the messenger.
+let (events, report) = AsyncStream<Void>.makeStream()
+let waiting = try await device("ann") { [report] in
+    defer { report.finish() }
+    report.yield()
+    while true { try await Task.sleep(for: .seconds(3600)) }
+}
+let call = Task {
+    do {
+        _ = try await waiting.sync()
+        fatalError("it was not cancelled")
+    } catch is CancellationError {
+        await waiting.close()
+    }
+}
+for await _ in events { call.cancel() }
+try await call.value
+
+let (ann, ben) = try await (device("ann"), device("ben"))
+_ = try await ben.sync()
+_ = try await ann.send(id: "private", to: ["ben"], text: Data("private".utf8))
+for envelope in try await ann.outbox() { _ = try await ben.receive(envelope: envelope.bytes) }
+let item = try await ben.inbox()[0]
+guard case .message(let message) = item.content else { fatalError(item.line) }
+precondition(message.text == Data("private".utf8) && abs(message.sentAt.timeIntervalSinceNow) < 300)
+precondition(!"\(item) \([item.content]) \(message) \(Unlock.passphrase("private"))".contains("private"))
+print("checked")

@@ -1,0 +1,107 @@
+//! The tasks `languages` and `swift`. They install each package into an empty project in `target/languages`, with the
+//! programs of `tests/e2e/languages` and of the package's README, and run the tests that use these projects.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{
+    not_run::NotRun,
+    packages::{Profile, cargo, copy_folder, empty_folder, kotlin, npm, python, swift},
+    shell::{Run as _, command, is_installed, require, root},
+};
+
+const TESTS: &str = "cargo test --locked --workspace --test e2e -- --ignored";
+
+/// The nodes of `oncekey dev`, as the READMEs list them.
+const DEV_NODES: &str = r#""127.0.0.1:8701", "127.0.0.1:8702", "127.0.0.1:8703""#;
+
+pub(crate) fn run() -> Result<NotRun> {
+    lint()?;
+    install_all_but_swift()?;
+    command(TESTS).args(["languages::", "--skip", "languages::swift::"]).run()?;
+    npm::lint()
+}
+
+pub(crate) fn run_with_swift() -> Result<NotRun> {
+    ensure!(
+        is_installed("swift"),
+        "swift is not installed; install Swift 6, such as Debian 13's swiftlang"
+    );
+    install_swift()?;
+    install_all_but_swift()?;
+    command(TESTS).arg("languages::swift::").run()?;
+    Ok(Vec::new())
+}
+
+fn lint() -> Result<()> {
+    cargo("clippy --locked -p oncekey-facade --features uniffi -- -D warnings").run()?;
+    cargo("clippy --locked -p oncekey-generator -- -D warnings").run()
+}
+
+fn install_all_but_swift() -> Result<()> {
+    install_python()?;
+    install_kotlin()?;
+    install_web()
+}
+
+fn install_python() -> Result<()> {
+    require(&["mypy"])?;
+    let project = project("python")?;
+    let wheel = python::build(Profile::Dev, &project)?;
+    let readme = readme("python", r#"os.environ["NODE"]"#)?;
+    fs::write(project.join("readme.py"), format!("import os\n{readme}"))?;
+    command("python3 -m venv --without-pip venv").current_dir(&project).run()?;
+    command("pip --python venv install --quiet --no-index")
+        .arg(wheel)
+        .current_dir(&project)
+        .run()?;
+    // The wheel promises types, so programs that use it must pass a type checker.
+    command("mypy --python-executable venv/bin/python readme.py participant.py checks.py")
+        .current_dir(&project)
+        .run()
+}
+
+fn install_kotlin() -> Result<()> {
+    let project = project("kotlin")?;
+    let mut jars = kotlin::dependencies()?;
+    command("cp").args(&jars).arg(&project).run()?;
+    jars.push(kotlin::build(Profile::Dev, &project)?);
+    let readme = readme("kotlin", r#"System.getenv("NODE")"#)?;
+    fs::write(project.join("readme.kt"), format!("@file:JvmName(\"readme\")\n{readme}"))?;
+    kotlin::compiler(&jars)?.arg(&project).args(["-d", "programs.jar"]).current_dir(&project).run()
+}
+
+fn install_swift() -> Result<()> {
+    let project = project("swift")?;
+    let archive = swift::build(Profile::Dev, &project)?;
+    let readme = readme("swift", r#"ProcessInfo.processInfo.environment["NODE"]!"#)?;
+    fs::write(empty_folder(project.join("readme"))?.join("main.swift"), readme)?;
+    command("tar -xf").arg(archive).current_dir(&project).run()?;
+    command("swift build").current_dir(&project).run()
+}
+
+fn install_web() -> Result<()> {
+    let project = project("web")?;
+    fs::write(project.join("readme.mjs"), readme("typescript", "process.env.NODE")?)?;
+    npm::install(&project)
+}
+
+/// A new folder with only the programs of the tests.
+fn project(language: &str) -> Result<PathBuf> {
+    let project = empty_folder(Path::new("target/languages").join(language))?;
+    copy_folder(Path::new("tests/e2e/languages").join(language), &project)?;
+    Ok(project)
+}
+
+/// The program in a README, with the expression `node` in place of the nodes of `oncekey dev`.
+fn readme(language: &str, node: &str) -> Result<String> {
+    let text = fs::read_to_string(root().join("src/bindings").join(language).join("README.md"))?;
+    let block = text.split("```").find(|block| block.contains(DEV_NODES));
+    let program = block.and_then(|block| block.strip_prefix(language));
+    let program = program.with_context(|| format!("the README for {language} has no program"))?;
+    Ok(program.replace(DEV_NODES, node))
+}

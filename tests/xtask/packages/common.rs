@@ -1,0 +1,68 @@
+//! What all packages share.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result};
+
+use crate::{
+    not_run::NotRun,
+    shell::{Run as _, command, root},
+};
+
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Tests take packages that build fast, and users optimised ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Profile {
+    Dev,
+    Release,
+}
+
+impl Profile {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Dev => "dev",
+            Self::Release => "release",
+        }
+    }
+
+    /// The folder into which cargo builds with it.
+    pub(crate) fn folder(self) -> &'static str {
+        match self {
+            Self::Dev => "debug",
+            Self::Release => "release",
+        }
+    }
+}
+
+/// Builds one package for users.
+pub(crate) fn task(build: fn(Profile, &Path) -> Result<PathBuf>) -> Result<NotRun> {
+    let into = root().join("target/packages");
+    fs::create_dir_all(&into)?;
+    let package = build(Profile::Release, &into)?;
+    println!("{} has {} kB", package.display(), package.metadata()?.len() / 1000);
+    Ok(Vec::new())
+}
+
+/// Creates `folder`, or deletes what is in it. A relative path starts at the root of the repository.
+pub(crate) fn empty_folder(folder: impl AsRef<Path>) -> Result<PathBuf> {
+    let folder = root().join(folder);
+    if folder.exists() {
+        fs::remove_dir_all(&folder)?;
+    }
+    fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    Ok(folder)
+}
+
+/// Copies what is in `from` into `to`.
+pub(crate) fn copy_folder(from: impl AsRef<Path>, to: &Path) -> Result<()> {
+    command("cp -R").arg(from.as_ref().join(".")).arg(to).run()
+}
+
+pub(crate) fn copy_licenses(into: &Path) -> Result<()> {
+    fs::create_dir_all(into)?;
+    command("cp LICENSE-APACHE LICENSE-MIT").arg(into).run()
+}
