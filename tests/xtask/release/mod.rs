@@ -100,7 +100,7 @@ fn program(dist: &Path, dependencies: &Path) -> Result<PathBuf> {
 fn image(dist: &Path, program: &Path) -> Result<()> {
     let (tag, file) = (format!("oncekey:{VERSION}"), format!("oncekey-{VERSION}-image.tar"));
     command("bash deploy/image.sh").arg(&tag).env("ONCEKEY", program).run()?;
-    command(&format!("docker run --rm --network none {tag} --version")).run().context(
+    command(&format!("docker run --rm --network none --no-healthcheck {tag} --version")).run().context(
         "the program does not run in the image; BASE needs a C library as new as this machine's",
     )?;
     command(&format!("docker save --output {file} {tag}")).current_dir(dist).run()?;
