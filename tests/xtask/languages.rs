@@ -37,9 +37,13 @@ pub(crate) fn run_with_swift() -> Result<NotRun> {
     Ok(Vec::new())
 }
 
+/// `cargo clippy` would check all dependencies again. As the compiler of a build, clippy shares them with the packages.
 fn lint() -> Result<()> {
-    cargo("clippy --locked -p oncekey-facade --features uniffi -- -D warnings").run()?;
-    cargo("clippy --locked -p oncekey-generator -- -D warnings").run()
+    ["oncekey-facade --features uniffi", "oncekey-generator"].iter().try_for_each(|package| {
+        cargo(&format!("rustc --locked -p {package} -- -D warnings"))
+            .env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver")
+            .run()
+    })
 }
 
 fn install_all_but_swift() -> Result<()> {

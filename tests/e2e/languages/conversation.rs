@@ -86,7 +86,7 @@ impl Conversation {
         Ok(())
     }
 
-    /// Empties all outboxes, and delivers each envelope twice. Returns whether there was one.
+    /// Empties all outboxes, and delivers each envelope. Returns whether there was one.
     async fn carry(&mut self) -> Result<bool> {
         let mut mailboxes = BTreeMap::<_, Vec<_>>::new();
         for device in &mut self.devices {
@@ -97,7 +97,6 @@ impl Conversation {
         let has_carried = !mailboxes.is_empty();
         for device in &mut self.devices {
             for bytes in mailboxes.remove(&device.address).unwrap_or_default() {
-                device.call(&["receive", &bytes]).await?;
                 device.call(&["receive", &bytes]).await?;
             }
         }
