@@ -338,6 +338,7 @@ impl From<&IdentityKey> for Digest {
             IdentityKind::MlDsa44 => b"ml-dsa-44",
             IdentityKind::MlDsa65 => b"ml-dsa-65",
             IdentityKind::MlDsa87 => b"ml-dsa-87",
+            IdentityKind::Other => b"other",
         };
         Self::of(&[kind, &key.key.0])
     }
