@@ -101,3 +101,12 @@ test("a folder has one process at a time, and survives a kill between its writes
   assert.doesNotMatch(inspect([inbox, inbox[0].content], { depth: null }), /hello|ann/);
   await Promise.all([ann.close(), again.close()]);
 });
+
+// The call is tried again until its deadline, so it runs beside the tests above.
+const tokens = () => Promise.reject(new Error("logged out"));
+const withoutToken = scenes.open(place(), "ann/1", { tokens }).then((it) => it.startOver()).catch((it) => it);
+
+test("the error of the function for tokens reaches the caller", async () => {
+  const { type, message } = await withoutToken;
+  assert.match(`${type}: ${message}`, /^Token: .*logged out/);
+});

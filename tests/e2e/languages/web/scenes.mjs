@@ -63,10 +63,8 @@ export async function everyMethod(place) {
   await fails(open(place, "ann/1", {}, other), "InUse");
   await Promise.all([ann.close(), ann.close(), fails(ann.inbox(), "Closed")]);
   await fails(open(place, "ann/1"), "Locked");
-  const options = { nodes: place.nodes, tokens: () => Promise.reject(new Error("logged out")) };
-  const restored = await Messenger.restore(`${place.folder}/restored`, backup, UNLOCK, other, options);
+  const restored = await Messenger.restore(`${place.folder}/restored`, backup, UNLOCK, other, { nodes: place.nodes });
   same(restored.address, ann.address);
-  same((await fails(restored.startOver(), "Token")).message.includes("logged out"), true);
   await Promise.all([ben, second, restored].map((it) => it.close()));
 }
 
