@@ -234,11 +234,13 @@ pub enum AttemptFailure {
     /// The connection broke before the whole reply had arrived.
     #[error("the connection to the node was lost")]
     Lost,
-    /// The `fetch` of JavaScript has failed. It says neither why, nor whether the request was sent.
+    /// The `fetch` of JavaScript has failed, perhaps after the request was sent. Node.js gives the code of the error, and a
+    /// browser none.
     #[error(
-        "the node cannot be reached, or its http.allowed_origins lacks the origin of this page"
+        "the node cannot be reached ({})",
+        .0.as_deref().unwrap_or("or its http.allowed_origins lacks the origin of this page")
     )]
-    Unreachable,
+    Unreachable(Option<String>),
     /// The time for the attempt, or for the whole call, has run out.
     #[error("the node did not answer in time")]
     Timeout,
@@ -289,7 +291,7 @@ impl AttemptFailure {
             Self::Lost | Self::Timeout | Self::ReplyTooLarge | Self::ReplyMalformed => {
                 Verdict::Unknown
             }
-            Self::Unreachable => Verdict::Unknown,
+            Self::Unreachable(_) => Verdict::Unknown,
             // The node may have lied about its epoch and passed the request on.
             Self::OlderEpoch { .. } | Self::UnsignedEpoch { .. } => Verdict::Unknown,
             Self::Problem(problem) if problem.code.is_outcome_unknown() => Verdict::Unknown,
@@ -307,7 +309,7 @@ impl AttemptFailure {
             Self::Connect => "connect",
             Self::NoToken(_) => "no_token",
             Self::Lost => "lost",
-            Self::Unreachable => "unreachable",
+            Self::Unreachable(_) => "unreachable",
             Self::Timeout => "timeout",
             Self::ReplyTooLarge => "reply_too_large",
             Self::ReplyMalformed => "reply_malformed",

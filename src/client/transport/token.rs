@@ -32,6 +32,9 @@ pub enum TokenError {
     /// The application's own source has failed, for this reason.
     #[error("{0}")]
     Source(String),
+    /// The application's own source has taken more than half of a call's deadline.
+    #[error("the source of tokens has not answered in time")]
+    Timeout,
 }
 
 /// A token that [`TokenSource::token`] is getting.

@@ -29,7 +29,7 @@ use crate::{
     platform::{Instant, sleep, spawn, timeout_at},
     transport::{
         AttemptFailure, Attempts, Call, CallError, Credentials, Response, SignedEpoch, Transport,
-        Verdict, decode_reply,
+        Verdict, decode_reply, token::TokenError,
     },
 };
 
@@ -150,13 +150,15 @@ impl HttpTransport {
         endpoint: &Endpoint,
         call: &Call,
         later: Duration,
-        until: Instant,
+        deadline: Instant,
         purpose: Purpose,
     ) -> Result<Response<R>, AttemptFailure> {
         if purpose.is_optional(call) && self.shared.nodes.stays_silent(endpoint).await {
             return Err(AttemptFailure::Connect);
         }
-        let request = pool::request(endpoint, call, self.sender(call).await?, later)?;
+        let request = pool::request(endpoint, call, self.sender(call, deadline).await?, later)?;
+        // The time that the token has taken is not the node's.
+        let until = deadline.min(Instant::now() + self.config.attempt_timeout);
         let (shared, node) = (Arc::clone(&self.shared), endpoint.clone());
         let pool = self.pool(call);
         let sent = async move {
@@ -165,7 +167,9 @@ impl HttpTransport {
             match reply {
                 Ok(_) => shared.nodes.note_reply(&node),
                 Err(
-                    AttemptFailure::Connect | AttemptFailure::Unreachable | AttemptFailure::Timeout,
+                    AttemptFailure::Connect
+                    | AttemptFailure::Unreachable(_)
+                    | AttemptFailure::Timeout,
                 ) => {
                     shared.nodes.note_silence(&node);
                 }
@@ -190,6 +194,7 @@ impl HttpTransport {
     pub(super) async fn sender(
         &self,
         call: &Call,
+        deadline: Instant,
     ) -> Result<Option<(HeaderName, HeaderValue)>, AttemptFailure> {
         if let Credentials::AccessKey(key) = &call.credentials {
             let mut value =
@@ -201,7 +206,10 @@ impl HttpTransport {
             let name = HeaderName::from_static(header::CALLER);
             return Ok(Some((name, self.config.caller.clone())));
         };
-        match (tokens.token().await, &call.credentials) {
+        // Half of the time is left for a signed request, which may succeed without a token.
+        let until = deadline.min(Instant::now() + self.config.deadline / 2);
+        let token = timeout_at(until, tokens.token()).await.unwrap_or(Err(TokenError::Timeout));
+        match (token, &call.credentials) {
             (Ok(token), _) => {
                 let bearer = token.bearer().map_err(|_| AttemptFailure::Connect)?;
                 Ok(Some((AUTHORIZATION, bearer)))
@@ -298,8 +306,7 @@ impl HttpTransport {
                 continue;
             }
             let started = Instant::now();
-            let until = deadline.min(started + self.config.attempt_timeout);
-            let result = self.attempt(endpoint, call, started - called, until, purpose).await;
+            let result = self.attempt(endpoint, call, started - called, deadline, purpose).await;
             attempts.record(endpoint.to_string(), &result, started.elapsed());
             let number = attempts.len();
             let has_others = number < endpoints;

@@ -69,7 +69,8 @@ impl HttpTransport {
         call: &Call,
         later: Duration,
     ) -> Result<EventStream, AttemptFailure> {
-        let request = pool::request(endpoint, call, self.sender(call).await?, later)?;
+        let sender = self.sender(call, Instant::now() + self.config.deadline).await?;
+        let request = pool::request(endpoint, call, sender, later)?;
         let pool = self.pool(call);
         let opened = pool.open_events(request);
         let body = timeout(self.config.attempt_timeout, opened);

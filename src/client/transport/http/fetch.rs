@@ -59,7 +59,10 @@ impl Connections {
         &self,
         request: Request<Full<Bytes>>,
     ) -> Result<Response<ReplyBody>, AttemptFailure> {
-        SendWrapper::new(self.fetch(request)).await.map_err(|_| AttemptFailure::Unreachable)
+        SendWrapper::new(self.fetch(request)).await.map_err(|error| {
+            let code = Reflect::get(&error, &"code".into()).ok();
+            AttemptFailure::Unreachable(code.and_then(|code| code.as_string()))
+        })
     }
 
     async fn fetch(&self, request: Request<Full<Bytes>>) -> Result<Response<ReplyBody>, JsValue> {

@@ -414,3 +414,12 @@ async fn an_event_stream_ends_after_a_minute_of_silence() {
     assert_eq!(events.next().await, None);
     assert!(asked.elapsed() >= Duration::from_secs(60), "{:?}", asked.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_source_of_tokens_that_hangs_fails_the_call_at_its_deadline() {
+    let config = Nodes::start(&[&[]]).await.config();
+    let deadline = config.deadline;
+    let client = HttpTransport::new(config.with_tokens(std::future::pending));
+    let error = tokio::time::timeout(2 * deadline, call(&client)).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains(&TokenError::Timeout.to_string()), "{error}");
+}
