@@ -46,7 +46,8 @@ impl Messenger {
     }
 
     /// Creates the device of a `backup` in an empty folder. Call `sync` next. Messages that were sent to the old folder
-    /// are asked for again. It fails with `Locked` if `backup_unlock` is wrong.
+    /// are asked for again. It fails with `Locked` if `backup_unlock` is wrong. A restore that is cancelled goes on; if its
+    /// repetition fails with `OtherDevice`, `open` the folder.
     #[cfg_attr(feature = "uniffi", uniffi::constructor)]
     pub async fn restore(
         folder: String,

@@ -238,3 +238,8 @@ CREATE TABLE inbox (
     is_capped    INTEGER NOT NULL,
     sealed       BLOB    NOT NULL
 ) STRICT;
+
+-- Each store numbers its queues from another start. So an application that confirms an item to the wrong messenger erases
+-- nothing there.
+INSERT INTO sqlite_sequence (name, seq)
+VALUES ('outbox', abs(random() >> 2)), ('inbox', abs(random() >> 2));

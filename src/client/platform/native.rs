@@ -14,6 +14,9 @@ pub(crate) use tokio::{
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
+/// The package for Node.js keeps its keys in this subfolder. A store beside it would give the device a second identity.
+const STORE_OF_NODE_JS: &str = "keystore";
+
 /// Runs `run` on a blocking thread, and to its end even if the future is dropped. Returns `None` if the runtime is
 /// shutting down.
 pub(crate) async fn run_blocking<R: Send + 'static>(
@@ -48,7 +51,14 @@ pub(crate) fn create_private(folder: &Path, file: &Path) -> io::Result<()> {
         options.mode(0o600);
         builder.mode(0o700);
     }
-    builder.create(folder)?;
+    if folder.join(STORE_OF_NODE_JS).is_dir() {
+        return Err(io::Error::other(
+            "the package for Node.js has made the folder; move the device with `backup` and `restore`",
+        ));
+    }
+    let folder = std::path::absolute(folder)?;
+    let new_folders = folder.ancestors().take_while(|it| !it.exists()).count();
+    builder.create(&folder)?;
     let creating = CREATING.lock();
     match options.open(file) {
         Ok(created) => drop(created),
@@ -56,9 +66,10 @@ pub(crate) fn create_private(folder: &Path, file: &Path) -> io::Result<()> {
         Err(error) => return Err(error),
     }
     drop(creating);
-    // Without a sync of the folder, a loss of power could lose the file's name, and with it every key.
-    #[cfg(unix)]
-    std::fs::File::open(folder)?.sync_all()?;
+    // Without a sync of its folder, a loss of power could lose a new name, and with it every key.
+    if cfg!(unix) {
+        folder.ancestors().take(new_folders + 1).try_for_each(|it| File::open(it)?.sync_all())?;
+    }
     Ok(())
 }
 

@@ -172,12 +172,13 @@ impl Tx<'_> {
         self.0.row(sql, [user.as_str()], held)
     }
 
-    /// The envelope that has to make room if `most` are held: the oldest, and one of an unknown user before any other.
-    pub(crate) fn held_in_excess(self, most: u32) -> Result<Option<Held>> {
+    /// The envelope that has to make room for number `new` if more than `most` are held: the oldest, and one of an unknown
+    /// user before any other.
+    pub(crate) fn held_in_excess(self, most: u32, new: i64) -> Result<Option<Held>> {
         let sql = "SELECT * FROM held WHERE number = (
-             SELECT number FROM held WHERE (SELECT count(*) FROM held) >= ?1
+             SELECT number FROM held WHERE (SELECT count(*) FROM held) > ?1 AND number != ?2
              ORDER BY user IN (SELECT user FROM device_list_pin), number LIMIT 1)";
-        self.0.row(sql, [most], held)
+        self.0.row(sql, params![most, new], held)
     }
 
     pub(crate) fn users_with_held_due(self, now: TimestampMs) -> Result<Vec<UserId>> {

@@ -110,7 +110,7 @@ impl<T: Transport> Messenger<T> {
                 Attempt::Name => (None, None),
             };
             let credentials = key.map_or(Credentials::Token, Credentials::AccessKey);
-            let read = self.client.read_user_as(user, credentials, account).await;
+            let read = Box::pin(self.client.read_user_as(user, credentials, account)).await;
             let accepted = key.filter(|_| !matches!(read, Err(ListError::Call(_))));
             *checked =
                 Checked { accepted, offered_by, outcome: outcome_of(read)?, began: checked.began };
@@ -143,7 +143,7 @@ impl<T: Transport> Messenger<T> {
 
     /// Does what a change of the own user's access key or device list demands. An outage only postpones that.
     pub(super) async fn update_own_keys(&self) -> Result<(), Error> {
-        match timeout(MESSAGE_WAIT_MAX, self.agree_on_access_key()).await {
+        match timeout(MESSAGE_WAIT_MAX, Box::pin(self.agree_on_access_key())).await {
             Ok(Err(Error::Store(error))) => return Err(error.into()),
             Ok(Err(error)) => {
                 tracing::debug!(%error, "the own access key was not compared with the servers'")

@@ -30,7 +30,7 @@ const LOCK: &str = "messenger.lock";
 /// [crate's page](crate) has a whole conversation.
 ///
 /// Every call can be repeated, and its future can be dropped at any time. No call blocks its thread: the key store runs on
-/// the blocking threads of tokio. Tasks may share a messenger, and it starts none of its own.
+/// the blocking threads of tokio. Tasks may share a messenger, and it needs no background task.
 pub struct Messenger<T = HttpTransport> {
     pub(in crate::messenger) client: Client<T>,
     /// Held while the own access key is compared with the servers' or replaced.
@@ -70,7 +70,8 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// [`KeyStoreError::Locked`] if `backup_unlock` is wrong, and [`KeyStoreError::DeviceExists`].
+    /// [`KeyStoreError::Locked`] if `backup_unlock` is wrong. [`KeyStoreError::DeviceExists`] also follows a restore whose
+    /// future was dropped; [`open`](Self::open) the folder then.
     pub async fn restore(
         folder: impl AsRef<Path>,
         unlock: Unlock,

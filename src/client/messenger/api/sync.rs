@@ -27,7 +27,7 @@ impl<T: Transport> Messenger<T> {
     /// * [`Error::Token`]: log the user in again.
     /// * [`Error::Servers`]: call it again in a minute. Conversations go on meanwhile.
     pub async fn sync(&self) -> Result<Duration, Error> {
-        let published = self.publish().await;
+        let published = Box::pin(self.publish()).await;
         let users = self.step(|step| step.clean_up().and_then(|()| step.users_to_check())).await?;
         let rotate_after = published?;
         self.check_all(&users, false).await?;
@@ -46,16 +46,16 @@ impl<T: Transport> Messenger<T> {
     pub(super) async fn ensure_published(&self) -> Result<(), Error> {
         let is_listed = self.step(|step| step.is_listed()).await?;
         if !is_listed || self.client.state().await?.registration.is_none() {
-            self.publish().await?;
+            Box::pin(self.publish()).await?;
         }
         Ok(())
     }
 
     /// Registers or maintains the device, and returns the time until that is due again.
     async fn publish(&self) -> Result<Duration, Error> {
-        let next_run_after = match self.client.maintain().await {
+        let next_run_after = match Box::pin(self.client.maintain()).await {
             Ok(Some(maintained)) => maintained.next_run_after,
-            Ok(None) => self.register().await?,
+            Ok(None) => Box::pin(self.register()).await?,
             Err(error) if error.is_retryable() => return Err(Error::of_write(error)),
             // The servers refuse a device that was removed in several ways. Its list says what has happened.
             Err(error) => {
@@ -93,8 +93,9 @@ impl<T: Transport> Messenger<T> {
             Err(error) => return Err(Error::of_list(error)),
         }
         self.client.publish(self.pool_target()).await.map_err(Error::of_write)?;
-        let maintained =
-            self.client.maintain().await.and_then(|it| it.ok_or(WriteError::Contradicted));
+        let maintained = Box::pin(self.client.maintain())
+            .await
+            .and_then(|it| it.ok_or(WriteError::Contradicted));
         Ok(maintained.map_err(Error::of_write)?.next_run_after)
     }
 

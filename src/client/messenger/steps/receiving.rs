@@ -155,11 +155,11 @@ impl Step<'_> {
         if is_trusted && !has_news && (!trust.is_stale() || trust.is_paused()) {
             return self.read(arriving);
         }
-        if let Some(oldest) = self.tx.held_in_excess(HELD_MAX)? {
+        let number = self.tx.hold(&user, bytes, self.now)?;
+        if let Some(oldest) = self.tx.held_in_excess(HELD_MAX, number)? {
             self.tx.release(oldest.number)?;
             self.refuse(oldest.reason)?;
         }
-        let number = self.tx.hold(&user, bytes, self.now)?;
         Ok(Verdict::Check(user, number))
     }
 

@@ -124,3 +124,17 @@ async fn a_token_that_the_servers_refuse_has_an_error_of_its_own() {
     }));
     assert!(matches!(bob.sync().await, Err(Error::Token(_))));
 }
+
+#[tokio::test]
+async fn what_is_confirmed_to_the_wrong_messenger_erases_nothing_there() {
+    let world = World::new();
+    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    world.write(&alice, "bob", "hello").await;
+    world.write(&bob, "alice", "hi").await;
+    let to_bob = alice.outbox().await.unwrap().remove(0);
+    bob.sent(&to_bob).await.unwrap();
+    alice.receive(&bob.outbox().await.unwrap()[0].bytes).await.unwrap();
+    bob.receive(&to_bob.bytes).await.unwrap();
+    alice.done(&bob.inbox().await.unwrap()[0]).await.unwrap();
+    assert_eq!(read(&alice).await, ["bob: hi"]);
+}

@@ -191,3 +191,16 @@ async fn no_call_uses_the_key_store_on_the_thread_of_its_caller() {
     let threads = Vec::from_iter(seen.try_iter());
     assert!(!threads.is_empty() && !threads.contains(&caller));
 }
+
+/// A debug build of an application keeps several copies of each future on the stack of its thread.
+#[tokio::test]
+async fn the_futures_of_a_conversation_are_small() {
+    let alice = World::new().first("alice/1").await;
+    let sizes = [
+        size_of_val(&alice.sync()),
+        size_of_val(&alice.send("1", &["bob"], "hello")),
+        size_of_val(&alice.outbox()),
+        size_of_val(&alice.receive(b"")),
+    ];
+    assert!(sizes.iter().all(|bytes| *bytes < 16 * 1024), "{sizes:?}");
+}
