@@ -44,7 +44,7 @@ pub enum OncekeyError {
     Token { detail: String },
     /// The user has started over since the contact code was made, or the servers lie.
     OtherAccount { detail: String },
-    /// The question was answered already, or is another one by now.
+    /// The question was answered already, or the keys have changed again.
     QuestionClosed { detail: String },
     /// The call needs a user's keys, and cannot have them for this `reason`.
     Keys { detail: String, reason: Reason },

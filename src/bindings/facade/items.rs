@@ -20,7 +20,7 @@ pub struct Envelope {
     pub to: String,
     /// What that device gives to `receive`.
     pub bytes: Vec<u8>,
-    /// By this the messenger recognizes the envelope, until it is closed.
+    /// An opaque handle, valid until the messenger is closed.
     pub ticket: String,
 }
 
@@ -52,7 +52,7 @@ pub struct Item {
     pub content: Content,
     /// The content as one English line for the user, such as `ann: hello`. Control characters are escaped.
     pub line: String,
-    /// By this the messenger recognizes the item, until it is closed.
+    /// An opaque handle, valid until the messenger is closed.
     pub ticket: String,
 }
 
@@ -126,7 +126,7 @@ pub struct Question {
     pub needs_answer: bool,
     /// The question in English, for the user.
     pub line: String,
-    /// By this the messenger recognizes the question, until it is closed.
+    /// An opaque handle, valid until the messenger is closed.
     pub ticket: String,
 }
 
@@ -184,7 +184,7 @@ pub struct DeviceInfo {
     pub device: u32,
     /// When it was added, by the clock of the device that added it.
     pub added_at: SystemTime,
-    /// For an own device: when it has last uploaded keys, which it does every week. It is the word of one node.
+    /// For an own device: when it has last uploaded keys, which it does every week. One node reports it, unverified.
     pub last_active: Option<SystemTime>,
     /// Why it gets no texts now, if so.
     pub left_out: Option<Reason>,

@@ -1,4 +1,4 @@
-//! The calls.
+//! The methods that every language gets. Each converts its arguments, and runs on the worker.
 
 use std::time::{Duration, SystemTime};
 

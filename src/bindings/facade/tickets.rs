@@ -1,8 +1,8 @@
 //! Recognizes the envelopes, items and questions that an application gives back.
 //!
-//! They are plain data, so that no language has to free them. Every messenger numbers its queues from 1, so with a
-//! number alone, an item that is given to the wrong messenger would erase an unread text there. A *ticket* therefore also
-//! has a random prefix of the messenger that made it. This guards against mistakes, not against the application.
+//! They are plain data, so that no language has to free them. Each has a *ticket*: its number in its queue, after a random
+//! prefix of the messenger that made it. So a question that is given to the wrong messenger is refused, and answers no other
+//! one there. This guards against mistakes, not against the application.
 
 use std::cell::RefCell;
 

@@ -32,7 +32,7 @@ export type ErrorType =
   | "Token"
   /** The user has started over since the contact code was made, or the servers lie. */
   | "OtherAccount"
-  /** The question was answered already, or is another one by now. */
+  /** The question was answered already, or the keys have changed again. */
   | "QuestionClosed"
   /** The call needs a user's keys, and cannot have them for this `reason`. */
   | "Keys"

@@ -203,7 +203,8 @@ export class Messenger {
 
   /**
    * Pins the keys of the user who has made this contact code, and returns the user's name. From now on, no request about
-   * that user has this device's name. It fails with `Keys` or `OtherAccount` if the code is out of date.
+   * that user has this device's name, but a browser sends it over a connection with requests that have.
+   * It fails with `Keys` or `OtherAccount` if the code is out of date.
    */
   addContact(code: string): Promise<string> {
     return this.#worker.call("addContact", code);

@@ -3,6 +3,7 @@
 import { Channel, type Packet } from "./channel.js";
 import type { Failure } from "./error.js";
 import load, { type Files, Messenger } from "./generated/oncekey.js";
+import type { Options } from "./types.js";
 
 /** What a browser and Node.js do differently. */
 export interface Platform {
@@ -21,12 +22,16 @@ interface Start {
   values: unknown[];
 }
 
+const OPTIONS: string[] = ["nodes", "tokens", "preset", "tlogPolicy", "operatorKey", "reports"] satisfies (keyof Options)[];
 const IN_USE: Failure = { type: "InUse", detail: "another messenger has the folder open; close it first" };
 
 export function serve(platform: Platform): Channel {
   let unlock: (() => void) | undefined, files: Files | undefined, messenger: Messenger | undefined;
 
   async function start(method: "open" | "restore", { folder, options, hasTokens, values }: Start) {
+    // A misspelled option would leave a check off.
+    const unknown = Object.keys(options).find((name) => !OPTIONS.includes(name));
+    if (unknown) throw { type: "InvalidArgument", detail: `${unknown} is no option; use ${OPTIONS.join(", ")}` } satisfies Failure;
     await load({ module_or_path: platform.wasm }).catch((error) => {
       throw { type: "Closed", detail: `the messenger's WebAssembly cannot be loaded: ${error}` } satisfies Failure;
     });
@@ -51,6 +56,8 @@ export function serve(platform: Platform): Channel {
   return channel;
 }
 
+/** A platform throws a `TypeError` for a folder that it will never open. */
 function cannotOpen(error: Error): never {
-  throw { type: "Store", detail: `the folder cannot be opened: ${error.message}`, isRetryable: true } satisfies Failure;
+  const [detail, isRetryable] = [`the folder cannot be opened: ${error.message}`, !(error instanceof TypeError)];
+  throw { type: isRetryable ? "Store" : "InvalidArgument", detail, isRetryable } satisfies Failure;
 }

@@ -32,7 +32,7 @@ export interface Envelope {
   to: string;
   /** What that device gives to `receive`. */
   bytes: Uint8Array<ArrayBuffer>;
-  /** By this the messenger recognizes the envelope, until it is closed. */
+  /** An opaque handle, valid until the messenger is closed. */
   ticket: string;
 }
 
@@ -63,7 +63,7 @@ export interface Item {
   content: Content;
   /** The content as one English line for the user, such as `ann: hello`. Control characters are escaped. */
   line: string;
-  /** By this the messenger recognizes the item, until it is closed. */
+  /** An opaque handle, valid until the messenger is closed. */
   ticket: string;
 }
 
@@ -136,7 +136,7 @@ export interface Question {
   needsAnswer: boolean;
   /** The question in English, for the user. */
   line: string;
-  /** By this the messenger recognizes the question, until it is closed. */
+  /** An opaque handle, valid until the messenger is closed. */
   ticket: string;
 }
 
@@ -190,7 +190,7 @@ export interface DeviceInfo {
   device: number;
   /** When it was added, by the clock of the device that added it. */
   addedAt: Date;
-  /** For an own device: when it has last uploaded keys, which it does every week. It is the word of one node. */
+  /** For an own device: when it has last uploaded keys, which it does every week. One node reports it, unverified. */
   lastActive?: Date;
   /** Why it gets no texts now, if so. */
   leftOut?: Reason;

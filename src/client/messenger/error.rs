@@ -85,7 +85,7 @@ pub enum Error {
     /// The user has started over since the code was made, or the servers lie.
     #[error("the servers show another account key than the contact code; ask for a new code")]
     OtherAccount,
-    /// The question was answered already, or is another one by now.
+    /// The question was answered already, or the keys have changed again.
     #[error("the question is no longer open; read the inbox again")]
     QuestionClosed,
     /// The call needs a user's keys, and cannot have them.

@@ -26,7 +26,7 @@ pub(super) async fn run(languages: &[Language]) -> Result<()> {
     let mut cluster = nodes.set("http.address_units_per_s", 0).start().await?;
     let mut chat = Conversation::start(&cluster, languages).await?;
 
-    // The first texts need one-time prekeys, which only a new leader can hand out.
+    // The clients fetch the bundles for their first texts while the other nodes elect a leader.
     let leader = cluster.leader_of(&"rust".parse()?).await?;
     cluster.kill(leader)?;
     chat.everybody_writes("first").await?;

@@ -62,7 +62,9 @@ pub(super) fn token(cluster: &Cluster, user: &str) -> Result<String> {
 pub(super) async fn run_readme(language: Language) -> Result<()> {
     let cluster = oncekey_harness::builder().nodes(1).start().await?;
     let printed = output(language.command("readme")?.env("NODE", &cluster.endpoints()[0])).await?;
-    ensure!(printed == "ann: hello\n", "the README's program in {language:?} prints {printed:?}");
+    // Each README has users of its own, so that a reader can try them all at one cluster.
+    let text = printed.split_once(": ").map(|(_, text)| text);
+    ensure!(text == Some("hello\n"), "the README's program in {language:?} prints {printed:?}");
     cluster.finish().await
 }
 

@@ -11,17 +11,21 @@ use tokio::{
 };
 
 use super::projects::{Language::Node, PROGRAM_LIMIT, run_readme};
-use crate::{seeing::browser::Browser, support::small};
+use crate::{
+    seeing::browser::Browser,
+    support::{file, small},
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the projects of `cargo xtask languages`"]
 async fn the_npm_package_does_what_its_readme_says() -> Result<()> {
     run_readme(Node).await?;
     let cluster = small().nodes(1).shards(1).set("http.allowed_origins", vec!["*"]).start().await?;
-    let (folder, mut promises) = (tempfile::tempdir()?, Node.command("promises")?);
-    promises.arg(folder.path()).args(cluster.endpoints());
-    let status = timeout(3 * PROGRAM_LIMIT, promises.status()).await??;
-    ensure!(status.success(), "a test in promises.mjs has failed");
+    let (folder, mut checks) = (tempfile::tempdir()?, Node.command("checks")?);
+    checks.arg(folder.path()).args(cluster.endpoints());
+    checks.env("FIXTURES", file("tests/e2e/fixtures")).env("VERSION", env!("CARGO_PKG_VERSION"));
+    let status = timeout(3 * PROGRAM_LIMIT, checks.status()).await??;
+    ensure!(status.success(), "a test in checks.mjs has failed");
     cluster.finish().await
 }
 

@@ -9,7 +9,7 @@ const PAUSE_MS = 50;
 
 function lock(folder: string): Promise<(() => void) | undefined> {
   return new Promise((resolve, reject) => {
-    if (!isSecureContext) throw new Error("only pages from https or localhost can store keys");
+    if (!isSecureContext) throw new TypeError("only pages from https or localhost can store keys");
     const name = `oncekey:${folder.split("/").filter(Boolean).join("/")}`;
     const hold = (lock: Lock | null) => (lock ? new Promise<void>((unlock) => resolve(unlock)) : resolve(undefined));
     navigator.locks

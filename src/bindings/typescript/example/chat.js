@@ -9,7 +9,7 @@ const RETRY_MS = 2000;
 const nodes = await (await fetch("/nodes")).json();
 /** The history is the application's. This one is not encrypted. */
 let lines;
-let chat, me, syncAt = 0;
+let chat, me, asked, syncAt = 0;
 
 onSubmit("login", async ({ user, device, passphrase }) => {
   me = user.normalize();
@@ -41,6 +41,8 @@ onSubmit("add-device", async ({ code }) => {
   syncSoon();
 });
 
+$("accept").onclick = () => chat.answer(asked, "Accept").catch(showProblem);
+$("reject").onclick = () => chat.answer(asked, "Reject").catch(showProblem);
 $("peer").onchange = draw;
 watchNodes(nodes);
 showScreen("login");
@@ -79,11 +81,13 @@ async function exchange() {
     await chat.sent(envelope);
   }
   for (const item of await chat.inbox()) {
-    const { message, question } = item.content;
-    if (question?.needsAnswer) await chat.answer(question, confirm(item.line) ? "Accept" : "Reject");
+    const { message } = item.content;
     store(message ? lineOf(message) : { text: item.line });
     await chat.done(item);
   }
+  asked = (await chat.questions()).find((it) => it.needsAnswer);
+  $("question").hidden = !asked;
+  $("question-text").textContent = asked?.line;
 }
 
 async function mailbox(method, path, body) {

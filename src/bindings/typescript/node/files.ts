@@ -19,8 +19,8 @@ export function provideFiles(folder: string): void {
 
 class Directory {
   constructor(private readonly path: string) {
-    fs.mkdirSync(path, { recursive: true, mode: 0o700 });
-    syncName(path);
+    const firstNew = fs.mkdirSync(path, { recursive: true, mode: 0o700 }) ?? path;
+    for (let folder = path; folder !== dirname(firstNew); folder = dirname(folder)) syncName(folder);
   }
 
   async getDirectoryHandle(name: string) {

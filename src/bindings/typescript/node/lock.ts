@@ -21,7 +21,7 @@ export async function lock(folder: string): Promise<(() => void) | undefined> {
   const base = process.platform === "linux" ? `/proc/self/fd/${openSync(folder, "r")}` : folder;
   const name = PREFIX + randomBytes(8).toString("hex");
   const [hidden, own] = [join(base, `.${name}`), join(base, name)];
-  if (Buffer.byteLength(hidden) > PATH_MAX_BYTES) throw new Error("its path is too long for a socket; use a shorter one");
+  if (Buffer.byteLength(hidden) > PATH_MAX_BYTES) throw new TypeError("its path is too long for a socket; use a shorter one");
   // Until a socket listens, others would take it for that of a dead process.
   await once(createServer((socket) => socket.destroy()).listen(hidden), "listening");
   renameSync(hidden, own);

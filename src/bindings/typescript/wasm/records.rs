@@ -115,8 +115,7 @@ impl FromJs for Options {
         Some(Self {
             nodes: field(&value, "nodes")?,
             tokens: field(&value, "tokens")?,
-            // The facade refuses it, which is safer than to ignore it.
-            ca_certificate: field(&value, "ca_certificate")?,
+            ca_certificate: None,
             preset: field(&value, "preset")?,
             tlog_policy: field(&value, "tlog_policy")?,
             operator_key: field(&value, "operator_key")?,

@@ -1,4 +1,4 @@
-// What promises.mjs runs both in Node.js and in a page. `place` has a folder, the nodes, and a prefix for users.
+// What checks.mjs runs both in Node.js and in a page. `place` has a folder, the nodes, and a prefix for users.
 
 import { Messenger, OncekeyError } from "@oncekey/messenger";
 

@@ -1,9 +1,9 @@
-// What the README of the package promises beyond a conversation: `node promises.mjs FOLDER NODE...`.
+// What the README of the package promises beyond a conversation: `node checks.mjs FOLDER NODE...`.
 
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
+import { execFileSync, spawn } from "node:child_process";
 import { on, once } from "node:events";
-import { readFileSync, readdirSync, statSync } from "node:fs";
+import { existsSync, readFileSync, readdirSync, statSync } from "node:fs";
 import { createServer, request as forward } from "node:http";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
@@ -100,6 +100,29 @@ test("a folder has one process at a time, and survives a kill between its writes
   assert.deepEqual(inbox.map((it) => it.line), [`${here.prefix}ann: hello`]);
   assert.doesNotMatch(inspect([inbox, inbox[0].content], { depth: null }), /hello|ann/);
   await Promise.all([ann.close(), again.close()]);
+});
+
+// Browsers and Node.js wrap the key store in the format of SQLite's file system, which an update of that crate could change.
+test("the folder of every version opens", async () => {
+  const { FIXTURES, VERSION, KEEP_FIXTURES } = process.env;
+  const archive = (version) => join(FIXTURES, version, "typescript.tar.gz");
+  if (KEEP_FIXTURES && !existsSync(archive(VERSION))) {
+    const [ann, ben, name] = await scenes.pair(place({ prefix: `${VERSION}-` }));
+    await ann.send("1", [name], "hello");
+    await scenes.carry(ann, ben);
+    await Promise.all([ann.close(), ben.close()]);
+    execFileSync("tar", ["-czf", archive(VERSION), "-C", folder, name]);
+  }
+  for (const version of readdirSync(FIXTURES).filter((it) => /^\d/.test(it))) {
+    execFileSync("tar", ["-xzf", archive(version), "-C", folder]);
+    const ben = await scenes.open(place({ prefix: `${version}-` }), "ben/1");
+    assert.deepEqual((await ben.inbox()).map((it) => it.line), [`${version}-ann: hello`]);
+    await ben.close();
+  }
+});
+
+test("a misspelled option is refused", async () => {
+  await assert.rejects(scenes.open(place(), "ann/1", { tlog_policy: "" }), { type: "InvalidArgument" });
 });
 
 // The call is tried again until its deadline, so it runs beside the tests above.
