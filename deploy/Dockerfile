@@ -6,6 +6,7 @@ ARG BASE=gcr.io/distroless/cc-debian12
 FROM ${BASE}
 
 COPY oncekey /usr/bin/oncekey
+COPY licenses /usr/share/doc/oncekey
 # A new volume gets the owner of this folder.
 COPY --chown=10001:10001 data /var/lib/oncekey
 

@@ -10,7 +10,7 @@ ldd "$program" | grep -o '/[^ ]*' | while read -r library; do
   install -D -m 0755 "$(readlink -f "$library")" "$root$library"
 done
 install -d -m 1777 "$root/tmp"
-install -d "$root/etc"
+install -D -m 0644 -t "$root/etc/ssl/certs" /etc/ssl/certs/ca-certificates.crt
 echo 'oncekey:x:10001:10001::/var/lib/oncekey:/sbin/nologin' > "$root/etc/passwd"
 echo 'hosts: files dns' > "$root/etc/nsswitch.conf"
 tar --create --owner 0 --group 0 --directory "$root" . | docker import - "$tag"

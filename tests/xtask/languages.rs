@@ -21,9 +21,13 @@ const DEV_NODES: &str = r#""127.0.0.1:8701", "127.0.0.1:8702", "127.0.0.1:8703""
 
 pub(crate) fn run() -> Result<NotRun> {
     lint()?;
-    install_all_but_swift()?;
-    command(TESTS).args(["languages::", "--skip", "languages::swift::"]).run()?;
+    test(Profile::Dev)?;
     npm::lint()
+}
+
+pub(crate) fn test(profile: Profile) -> Result<()> {
+    install_all_but_swift(profile)?;
+    command(TESTS).args(["languages::", "--skip", "languages::swift::"]).run()
 }
 
 pub(crate) fn run_with_swift() -> Result<NotRun> {
@@ -32,7 +36,7 @@ pub(crate) fn run_with_swift() -> Result<NotRun> {
         "swift is not installed; install Swift 6, such as Debian 13's swiftlang"
     );
     install_swift()?;
-    install_all_but_swift()?;
+    install_all_but_swift(Profile::Dev)?;
     command(TESTS).arg("languages::swift::").run()?;
     Ok(Vec::new())
 }
@@ -46,16 +50,16 @@ fn lint() -> Result<()> {
     })
 }
 
-fn install_all_but_swift() -> Result<()> {
-    install_python()?;
-    install_kotlin()?;
-    install_web()
+fn install_all_but_swift(profile: Profile) -> Result<()> {
+    install_python(profile)?;
+    install_kotlin(profile)?;
+    install_web(profile)
 }
 
-fn install_python() -> Result<()> {
+fn install_python(profile: Profile) -> Result<()> {
     require(&["mypy"])?;
     let project = project("python")?;
-    let wheel = python::build(Profile::Dev, &project)?;
+    let wheel = python::build(profile, &project)?;
     let readme = readme("python", r#"os.environ["NODE"]"#)?;
     fs::write(project.join("readme.py"), format!("import os\n{readme}"))?;
     command("python3 -m venv --without-pip venv").current_dir(&project).run()?;
@@ -69,11 +73,11 @@ fn install_python() -> Result<()> {
         .run()
 }
 
-fn install_kotlin() -> Result<()> {
+fn install_kotlin(profile: Profile) -> Result<()> {
     let project = project("kotlin")?;
     let mut jars = kotlin::dependencies()?;
     command("cp").args(&jars).arg(&project).run()?;
-    jars.push(kotlin::build(Profile::Dev, &project)?);
+    jars.push(kotlin::build(profile, &project)?);
     let readme = readme("kotlin", r#"System.getenv("NODE")"#)?;
     fs::write(project.join("readme.kt"), format!("@file:JvmName(\"readme\")\n{readme}"))?;
     kotlin::compiler(&jars)?.arg(&project).args(["-d", "programs.jar"]).current_dir(&project).run()
@@ -88,10 +92,10 @@ fn install_swift() -> Result<()> {
     command("swift build").current_dir(&project).run()
 }
 
-fn install_web() -> Result<()> {
+fn install_web(profile: Profile) -> Result<()> {
     let project = project("web")?;
     fs::write(project.join("readme.mjs"), readme("typescript", "process.env.NODE")?)?;
-    npm::install(&project)
+    npm::install(profile, &project)
 }
 
 /// A new folder with only the programs of the tests.

@@ -100,7 +100,7 @@ fn git(folder: &Path, arguments: &[&str]) -> Result<String> {
 
 /// The program of `package`, as it is shipped but for the bugs and `features`.
 fn program(workspace: &Path, package: &str, features: &[&str]) -> Result<PathBuf> {
-    let arguments = [&["build", "--release", "-p", package], features].concat();
+    let arguments = [&["build", "--profile", "chaos", "-p", package], features].concat();
     let built = cargo(workspace, &arguments)?;
     let program = built.into_iter().find_map(|artifact| artifact.executable);
     program.with_context(|| format!("cargo has built no program of {package}"))

@@ -13,6 +13,7 @@ use crate::{
 };
 
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub(crate) const DEPENDENCIES: &str = "DEPENDENCIES.txt";
 
 /// Tests take packages that build fast, and users optimised ones.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,7 +63,10 @@ pub(crate) fn copy_folder(from: impl AsRef<Path>, to: &Path) -> Result<()> {
     command("cp -R").arg(from.as_ref().join(".")).arg(to).run()
 }
 
-pub(crate) fn copy_licenses(into: &Path) -> Result<()> {
-    fs::create_dir_all(into)?;
-    command("cp LICENSE-APACHE LICENSE-MIT").arg(into).run()
+/// Copies our licenses to the `draft` of a package. One that goes `into` a release also gets the notices of others, which
+/// are there.
+pub(crate) fn copy_licenses(draft: &Path, into: &Path) -> Result<()> {
+    fs::create_dir_all(draft)?;
+    let notices = Some(into.join(DEPENDENCIES)).filter(|file| file.exists());
+    command("cp LICENSE-APACHE LICENSE-MIT").args(notices).arg(draft).run()
 }

@@ -23,7 +23,7 @@ pub(crate) fn build(profile: Profile, into: &Path) -> Result<PathBuf> {
     compiler.arg(draft.generated.join("oncekey")).run()?;
     // JNA looks for the library in this folder of the class path.
     draft.add_library(&format!("linux-{}", ARCH.replace('_', "-")))?;
-    draft.add_licenses("META-INF")?;
+    draft.add_licenses("META-INF", into)?;
 
     let file = |ending| into.join(format!("oncekey-{VERSION}{ending}"));
     fs::write(file(".pom"), source("kotlin/pom.xml")?)?;

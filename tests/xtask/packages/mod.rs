@@ -7,5 +7,7 @@ pub(crate) mod npm;
 pub(crate) mod python;
 pub(crate) mod swift;
 
-pub(crate) use common::{Profile, VERSION, copy_folder, copy_licenses, empty_folder, task};
+pub(crate) use common::{
+    DEPENDENCIES, Profile, VERSION, copy_folder, copy_licenses, empty_folder, task,
+};
 pub(crate) use native::cargo;

@@ -47,8 +47,8 @@ impl Draft {
         command("strip -o").arg(file).arg(&self.library).run()
     }
 
-    pub(super) fn add_licenses(&self, folder: &str) -> Result<()> {
-        copy_licenses(&self.folder.join(folder))?;
+    pub(super) fn add_licenses(&self, folder: &str, into: &Path) -> Result<()> {
+        copy_licenses(&self.folder.join(folder), into)?;
         self.add(&format!("{folder}/NOTICE"), &source("NOTICE")?)
     }
 

@@ -32,18 +32,18 @@ pub(crate) fn build(profile: Profile, into: &Path) -> Result<PathBuf> {
     let draft = empty_folder(built.join("package"))?;
     command("npx --no -- tsc --outDir").arg(draft.join("dist")).current_dir(&sources).run()?;
     copy_folder(generated, &draft.join("dist/generated"))?;
-    copy_licenses(&draft)?;
+    copy_licenses(&draft, into)?;
     command("cp package.json README.md").arg(&draft).current_dir(&sources).run()?;
     command(&format!("npm pkg set version={VERSION}")).current_dir(&draft).run()?;
     let name = command("npm pack --silent").arg(draft).current_dir(into).read()?;
     Ok(into.join(name))
 }
 
-/// Installs the unoptimised package into `project`, with the example chat in the folder `example`.
-pub(crate) fn install(project: &Path) -> Result<()> {
+/// Installs the package into `project`, with the example chat in the folder `example`.
+pub(crate) fn install(profile: Profile, project: &Path) -> Result<()> {
     copy_folder(Path::new(SOURCES).join("example"), &project.join("example"))?;
     command("npm install --offline --no-audit --no-fund --prefix .")
-        .arg(build(Profile::Dev, project)?)
+        .arg(build(profile, project)?)
         .current_dir(project)
         .run()
 }
@@ -51,7 +51,7 @@ pub(crate) fn install(project: &Path) -> Result<()> {
 /// The task `chat`.
 pub(crate) fn serve_example() -> Result<NotRun> {
     let project = empty_folder("target/chat")?;
-    install(&project)?;
+    install(Profile::Dev, &project)?;
     command("node example/server.mjs").current_dir(project).run()?;
     Ok(Vec::new())
 }

@@ -20,13 +20,16 @@ pub(crate) fn build(profile: Profile, into: &Path) -> Result<PathBuf> {
     draft.add_generated("oncekey/__init__.py", "oncekey.py")?;
     draft.add("oncekey/py.typed", "")?;
 
-    let (info, tag) = (format!("oncekey-{VERSION}.dist-info"), format!("py3-none-linux_{ARCH}"));
+    // With this tag, pip refuses the wheel where the C library is older than here (PEP 600).
+    let glibc = command("getconf GNU_LIBC_VERSION").read()?.replace("glibc ", "").replace('.', "_");
+    let tag = format!("py3-none-manylinux_{glibc}_{ARCH}");
+    let info = format!("oncekey-{VERSION}.dist-info");
     let metadata = [source("python/METADATA")?, source("python/README.md")?].join("\n");
     let wheel =
         format!("Wheel-Version: 1.0\nGenerator: xtask\nRoot-Is-Purelib: false\nTag: {tag}\n");
     draft.add(&format!("{info}/METADATA"), &metadata)?;
     draft.add(&format!("{info}/WHEEL"), &wheel)?;
-    draft.add_licenses(&format!("{info}/licenses"))?;
+    draft.add_licenses(&format!("{info}/licenses"), into)?;
     command("wheel pack --dest-dir").arg(into).arg(&draft.folder).run()?;
     Ok(into.join(format!("oncekey-{VERSION}-{tag}.whl")))
 }

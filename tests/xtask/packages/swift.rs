@@ -16,7 +16,7 @@ use crate::shell::{Run as _, command};
 pub(crate) fn build(profile: Profile, into: &Path) -> Result<PathBuf> {
     let draft = Draft::new(profile)?;
     draft.add_library("Oncekey/lib")?;
-    draft.add_licenses("Oncekey")?;
+    draft.add_licenses("Oncekey", into)?;
     draft.add("Oncekey/Package.swift", &source("swift/Package.swift")?)?;
     draft.add("Oncekey/README.md", &source("swift/README.md")?)?;
     draft.add("Oncekey/Sources/OncekeyFFI/module.modulemap", &source("swift/module.modulemap")?)?;

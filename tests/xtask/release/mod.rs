@@ -10,15 +10,18 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use crate::{
+    languages,
     not_run::NotRun,
-    packages::{Profile, VERSION, copy_licenses, empty_folder, kotlin, npm, python, swift},
+    packages::{
+        DEPENDENCIES, Profile, VERSION, copy_licenses, empty_folder, kotlin, npm, python, swift,
+    },
     shell::{Run as _, command, root, target_dir},
 };
 
 /// The client library, and the crates that it may need.
 const CRATES: [&str; 6] = ["types", "x3dh", "tlog", "state-machine", "api", "client"];
 /// What the program's archive takes from the repository.
-const BESIDE_THE_PROGRAM: &str = "README.md CHANGELOG.md SECURITY.md LICENSE-* docs deploy";
+const BESIDE_THE_PROGRAM: &str = "*.md docs deploy";
 
 pub(crate) fn run() -> Result<NotRun> {
     let commit = clean_commit()?;
@@ -26,14 +29,14 @@ pub(crate) fn run() -> Result<NotRun> {
     command("docker info").read().context("the image needs Docker; install and start it")?;
 
     let dist = empty_folder("target/dist")?;
-    let dependencies = dist.join("DEPENDENCIES.txt");
-    fs::write(&dependencies, dependencies::describe(&commit)?)?;
+    fs::write(dist.join(DEPENDENCIES), dependencies::describe(&commit)?)?;
     crates(&dist)?;
     package_for_libsignal(&dist)?;
     for build in [python::build, kotlin::build, swift::build, npm::build] {
         build(Profile::Release, &dist)?;
     }
-    let program = program(&dist, &dependencies)?;
+    languages::test(Profile::Release)?;
+    let program = program(&dist)?;
     image(&dist, &program)?;
 
     ensure!(clean_commit()? == commit, "the commit has changed meanwhile; run the task again");
@@ -76,15 +79,15 @@ fn crates(dist: &Path) -> Result<()> {
 
 fn package_for_libsignal(dist: &Path) -> Result<()> {
     let draft = export("HEAD:src/typescript", "oncekey-client")?;
-    copy_licenses(&draft)?;
+    command("cp LICENSE-APACHE LICENSE-MIT").arg(&draft).run()?;
     command("npm pack --silent --pack-destination").arg(dist).current_dir(draft).run()
 }
 
 /// Builds the program, runs its demo, and puts it into an archive. Returns its path outside the archive.
-fn program(dist: &Path, dependencies: &Path) -> Result<PathBuf> {
+fn program(dist: &Path) -> Result<PathBuf> {
     let name = format!("oncekey-{VERSION}");
     let draft = export(&format!("HEAD {BESIDE_THE_PROGRAM}"), &name)?;
-    command("cp").args([dependencies, &draft]).run()?;
+    copy_licenses(&draft, dist)?;
     let program = draft.join("oncekey");
     command("bash deploy/build.sh").arg(&program).run()?;
     std::process::Command::new(&program).arg("demo").run()?;
@@ -99,7 +102,11 @@ fn program(dist: &Path, dependencies: &Path) -> Result<PathBuf> {
 
 fn image(dist: &Path, program: &Path) -> Result<()> {
     let (tag, file) = (format!("oncekey:{VERSION}"), format!("oncekey-{VERSION}-image.tar"));
-    command("bash deploy/image.sh").arg(&tag).env("ONCEKEY", program).run()?;
+    command("bash deploy/image.sh")
+        .arg(&tag)
+        .env("ONCEKEY", program)
+        .env("NOTICES", dist.join(DEPENDENCIES))
+        .run()?;
     command(&format!("docker run --rm --network none --no-healthcheck {tag} --version")).run().context(
         "the program does not run in the image; BASE needs a C library as new as this machine's",
     )?;
