@@ -60,6 +60,7 @@ impl OncekeyError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Store { .. } | Self::Unavailable { .. } => true,
+            Self::Keys { reason: Reason::AccessKeyRefused, .. } => false,
             Self::Keys { reason, .. } => !reason.is_final(),
             _ => false,
         }

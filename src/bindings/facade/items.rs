@@ -205,7 +205,7 @@ pub struct SessionInfo {
     pub is_answered: bool,
 }
 
-redacted!(Envelope, Item, Content, Message, LeftOut, Question, SessionInfo);
+redacted!(Envelope, Item, Content, Message, LeftOut { reason }, Question, SessionInfo);
 
 #[cfg_attr(feature = "uniffi", uniffi::export)]
 impl SafetyNumber {

@@ -234,7 +234,8 @@ impl Messenger {
     }
 
     /// Ends the old contact codes. Empty the outbox next: it gives the new access key to everybody whom this user has
-    /// written to, except up to 120 users in `shut_out`. This stops their nameless requests, not their messages.
+    /// written to, except up to 120 users in `shut_out`. This stops their nameless requests, not their messages. A later
+    /// `send` to one of them lets that user back in.
     pub async fn replace_access_key(&self, shut_out: Vec<String>) -> Result<(), OncekeyError> {
         self.worker.run(async move |it| Ok(it.chat.replace_access_key(&shut_out).await?)).await
     }

@@ -1,11 +1,13 @@
 //! Keeps texts, names and secrets out of the logs of applications.
 
-/// Makes a type print only its name. Python, Kotlin and Swift print all fields of a type unless it exports both traits.
+/// Makes a type print only its name, and the field in braces. Python, Kotlin and Swift print all fields of a type unless it exports both traits.
 macro_rules! redacted {
-    ($($name:ident),*) => {$(
+    ($($name:ident $({ $shown:ident })?),*) => {$(
         impl std::fmt::Debug for $name {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str(concat!(stringify!($name), "(...)"))
+                f.write_str(concat!(stringify!($name), "("))?;
+                $(write!(f, "{:?}, ", self.$shown)?;)?
+                f.write_str("...)")
             }
         }
 

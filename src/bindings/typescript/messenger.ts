@@ -213,6 +213,7 @@ export class Messenger {
   /**
    * Ends the old contact codes. Empty the outbox next: it gives the new access key to everybody whom this user has written
    * to, except up to 120 users in `shutOut`. This stops their nameless requests, not their messages.
+   * A later `send` to one of them lets that user back in.
    */
   replaceAccessKey(shutOut: readonly string[] = []): Promise<void> {
     return this.#worker.call("replaceAccessKey", shutOut);

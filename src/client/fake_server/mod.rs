@@ -67,6 +67,8 @@ use crate::{
 pub(crate) enum Fault {
     /// It does not arrive.
     LoseRequest,
+    /// It does not arrive, and its caller waits so long for a reply.
+    Hang(std::time::Duration),
     /// It is carried out and the reply is lost.
     LoseReply,
     /// It is refused.

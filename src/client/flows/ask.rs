@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Most users that are read at the same time. By default, a node serves one caller twice as many requests at once.
-pub(super) const READS_MAX: usize = 32;
+pub(crate) const READS_MAX: usize = 32;
 
 /// What counts after several nodes were asked.
 pub(super) struct BestAnswer<V> {

@@ -21,7 +21,7 @@ mod publish;
 mod sessions;
 mod tally;
 
-pub(crate) use ask::at_once;
+pub(crate) use ask::{READS_MAX, at_once};
 pub use client::{Client, NewDevice};
 pub(crate) use client::{blocking, os_random};
 pub use config::{Config, Reports};

@@ -1,5 +1,7 @@
 //! The errors of the key store.
 
+use rusqlite::ErrorCode::{DatabaseCorrupt, NotADatabase};
+
 /// Why a key store or an export could not be opened, read or changed. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -47,6 +49,9 @@ pub enum KeyStoreError {
 
 impl From<rusqlite::Error> for KeyStoreError {
     fn from(error: rusqlite::Error) -> Self {
-        Self::Backend(error.into())
+        match error.sqlite_error_code() {
+            Some(DatabaseCorrupt | NotADatabase) => Self::Damaged { record: "page of SQLite" },
+            _ => Self::Backend(error.into()),
+        }
     }
 }

@@ -56,7 +56,9 @@ pub enum Error {
     NotPaired,
     /// The servers know writes or prekeys that the folder does not. Servers that offer a used prekey again look the same.
     /// Make sure that no other copy is in use, and call [`recover`](crate::Messenger::recover).
-    #[error("the folder is an old copy, or another copy of it is in use; recover it")]
+    #[error(
+        "the folder is an old copy, or another copy of it is in use; recover it if no other is"
+    )]
     RestoredCopy,
     /// Another installation has registered under this device's number.
     #[error("another installation has this device's number; pair this one, or use another number")]
@@ -74,7 +76,7 @@ pub enum Error {
     #[error("the pairing code is of another user's device")]
     OtherUser,
     /// A device can neither remove nor replace itself, because its user would lose the account key.
-    #[error("that is the number of this device; give each device a number of its own")]
+    #[error("that is the number of this device, which can neither remove nor replace itself")]
     OwnNumber,
     /// The device is neither listed nor registered: its number is wrong, or it was removed before.
     #[error("the user has no device with that number")]
@@ -106,6 +108,8 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Servers { is_retryable, .. } => *is_retryable,
+            // A text can wait for the next access key, but an old contact code never works again.
+            Self::Keys(Reason::AccessKeyRefused) => false,
             Self::Keys(reason) => !reason.is_final(),
             Self::Store(error) => matches!(error, KeyStoreError::Stale | KeyStoreError::Backend(_)),
             _ => false,
@@ -136,9 +140,9 @@ impl Error {
     pub(super) fn of_call(error: CallError) -> Self {
         let last = error.attempts().last().and_then(|attempt| attempt.failure.as_ref());
         match error.refusal().map(|problem| problem.code) {
-            Some(Code::TokenMissing | Code::TokenInvalid | Code::TokenExpired) => {
-                Self::Token(error.into())
-            }
+            Some(
+                Code::TokenMissing | Code::TokenInvalid | Code::TokenExpired | Code::OtherUser,
+            ) => Self::Token(error.into()),
             None if matches!(last, Some(AttemptFailure::NoToken(_))) => Self::Token(error.into()),
             Some(Code::AccessKeyInvalid) => Self::Keys(Reason::AccessKeyRefused),
             _ => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },

@@ -29,7 +29,7 @@ pub enum Reason {
     #[error("this device waits for the contacts and the access key from another device of yours")]
     AwaitingOwnDevice,
     /// The servers know no such user, or the user has no signed device list and so no messenger.
-    #[error("there is no such user")]
+    #[error("there is no such user, or the user has no keys yet")]
     UnknownUser,
     /// The device is not on its user's device list: it was removed or reinstalled, or never was the user's.
     #[error("the device is not on its user's list of devices")]

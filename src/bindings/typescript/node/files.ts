@@ -36,7 +36,9 @@ class Directory {
   }
 
   async *entries() {
-    for (const name of fs.readdirSync(this.path)) yield [name, await this.getFileHandle(name)];
+    // SQLite would take a stray file, such as `.DS_Store`, for a damaged one of its own.
+    const names = fs.readdirSync(this.path).filter((it) => !it.includes("."));
+    for (const name of names) yield [name, await this.getFileHandle(name)];
   }
 }
 

@@ -204,7 +204,9 @@ impl Tx<'_> {
     pub(crate) fn inbox(self) -> Result<Vec<(i64, Entry)>> {
         self.0.rows("SELECT number, sealed FROM inbox ORDER BY number", [], |row| {
             let number = row.get(0)?;
-            Ok((number, self.open(Record::Inbox(number), blob(row, 1, QUEUE)?)?))
+            // An error would hide all other items, and the application could never confirm this one.
+            let entry = blob(row, 1, QUEUE).and_then(|it| self.open(Record::Inbox(number), it));
+            Ok((number, entry.unwrap_or(Entry::Unreadable { from: None, reason: Reason::Damaged })))
         })
     }
 

@@ -8,13 +8,13 @@ use oncekey_types::{AccessKey, DeviceId, UserId};
 use super::Messenger;
 use crate::{
     check::CheckedUser,
-    flows::{ListError, at_once},
+    flows::{ListError, READS_MAX, at_once},
     keystore::queues::{Contact, NextAccessKey, PeerDevice},
     messenger::{
         Error, Received,
         steps::{Checked, Kind, Verdict},
     },
-    platform::timeout,
+    platform::{Instant, timeout},
     protocol::Reason,
     transport::{Credentials, Transport},
 };
@@ -32,11 +32,39 @@ enum Attempt {
 }
 
 impl<T: Transport> Messenger<T> {
-    /// Checks users. With `is_hurried`, a message is waiting.
+    /// Checks users. With `is_hurried`, a message is waiting. If the servers then hang for a whole batch, they are not asked
+    /// about the other users, because each batch would wait as long.
     pub(super) async fn check_all(&self, users: &[UserId], is_hurried: bool) -> Result<(), Error> {
+        let (first, others) = users.split_at(users.len().min(READS_MAX));
+        let started = Instant::now();
+        self.check_each(first, is_hurried).await?;
+        let is_slow = is_hurried && !others.is_empty() && started.elapsed() >= MESSAGE_WAIT_MAX;
+        if !is_slow || !self.are_unavailable(first.to_vec()).await? {
+            return self.check_each(others, is_hurried).await;
+        }
+        for user in others {
+            let (began, outcome) = (self.client.now(), Err(Reason::Unavailable));
+            let checked = Checked { began, accepted: None, offered_by: None, outcome };
+            self.step_for(user, |step, user| step.record_check(user, checked)).await?;
+            self.process_held(user).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_each(&self, users: &[UserId], is_hurried: bool) -> Result<(), Error> {
         let checks =
             at_once(users.iter().map(|user| self.check_with(user, is_hurried)).collect()).await;
         checks.into_iter().try_for_each(|checked| checked.map(drop))
+    }
+
+    async fn are_unavailable(&self, users: Vec<UserId>) -> Result<bool, Error> {
+        self.step(move |step| {
+            users.iter().try_fold(true, |all, user| {
+                let failure = step.tx.contact(user)?.failure;
+                Ok(all && failure.is_some_and(|it| it.reason == Reason::Unavailable))
+            })
+        })
+        .await
     }
 
     pub(super) async fn check(&self, user: &UserId) -> Result<(), Error> {

@@ -76,12 +76,15 @@ impl Local {
         let mut verdicts = Vec::new();
         for held in self.transact(store, |step| step.tx.held_due(user, step.now))? {
             let arriving = self.open(store, &held.envelope)?;
-            let arriving =
-                arriving.map_err(|_| KeyStoreError::Damaged { record: "held envelope" })?;
-            verdicts.push((
-                held.number,
-                self.transact(store, |step| step.process_held(arriving, &held))?,
-            ));
+            let verdict = self.transact(store, |step| match arriving {
+                Ok(arriving) => step.process_held(arriving, &held),
+                // It was damaged on disk. Its sender has no receipt, and sends it again.
+                Err(_) => {
+                    step.tx.release(held.number)?;
+                    Ok(Verdict::Done(step.refuse(Reason::Damaged)?, None))
+                }
+            });
+            verdicts.push((held.number, verdict?));
         }
         Ok(verdicts)
     }

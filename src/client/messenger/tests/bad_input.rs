@@ -138,3 +138,16 @@ async fn what_is_confirmed_to_the_wrong_messenger_erases_nothing_there() {
     alice.done(&bob.inbox().await.unwrap()[0]).await.unwrap();
     assert_eq!(read(&alice).await, ["bob: hi"]);
 }
+
+#[tokio::test]
+async fn a_text_that_is_damaged_on_disk_is_reported_and_hides_no_other() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&alice, "bob", "first").await;
+    world.settle(&[&alice, &bob]).await;
+    let file = rusqlite::Connection::open(bob.folder.path().join("keystore.sqlite3")).unwrap();
+    file.execute("UPDATE inbox SET sealed = zeroblob(length(sealed))", []).unwrap();
+    world.write(&alice, "bob", "second").await;
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&bob).await, ["unreadable: Damaged", "alice: second"]);
+}
