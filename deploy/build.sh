@@ -3,6 +3,8 @@
 #
 # Uses profile-guided optimisation: builds the program twice, with a short benchmark in between. docs/performance.md says
 # what that brings. Needs the llvm-profdata of the compiler's LLVM: `rustup component add llvm-tools`.
+#
+#   BENCH=…   an existing release build of `oncekey-bench`
 set -euo pipefail
 file=$(realpath "${1:?name the file to build}")
 cd "$(dirname "$0")/.."
@@ -15,8 +17,8 @@ if [[ $(llvm-profdata merge --version 2>&1) != *"version $llvm."* ]]; then
   exit 1
 fi
 
-cargo build --release --locked -p oncekey-bench
-bench=${CARGO_TARGET_DIR:-target}/release/oncekey-bench
+[ -n "${BENCH:-}" ] || cargo build --release --locked -p oncekey-bench
+bench=${BENCH:-${CARGO_TARGET_DIR:-target}/release/oncekey-bench}
 
 profile=$(mktemp -d)
 trap 'rm -rf "$profile"' EXIT
