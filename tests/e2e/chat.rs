@@ -70,7 +70,7 @@ async fn three_terminals_chat_through_a_pairing_a_crash_a_failover_and_a_removal
     let (mut cluster, dir) = (small().shards(1).start().await?, tempfile::tempdir()?);
     let mut phone = Terminal::start(&cluster, dir.path(), "bob/1", "alice")?;
     phone.types("/number").await?;
-    phone.shows("there is no such user").await?;
+    phone.shows("there is no such user, or the user has no keys yet").await?;
     let mut alice = Terminal::start(&cluster, dir.path(), "alice/1", "bob")?;
     alice.types("hello").await?;
     phone.shows("alice: hello").await?;
