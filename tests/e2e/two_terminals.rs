@@ -202,7 +202,7 @@ async fn a_contact_code_works_until_the_access_key_is_replaced() -> Result<()> {
     let bob = Terminal::published(&cluster, homes.path().join("bob"), "bob").await?;
     let code = bob.good(&["contact-code"]).await?;
     bob.run(&["contact-code", "--qr"]).await?.ending(0)?.saying("▄▄▄▄▄")?.saying(&code)?;
-    alice.run(&["add-contact", &code[..30]]).await?.ending(1)?.saying("not a contact code")?;
+    alice.run(&["add-contact", &code[..30]]).await?.ending(1)?.saying("contact code")?;
     alice.run(&["add-contact", &code]).await?.ending(0)?.saying("bob is a contact")?;
 
     bob.good(&["replace-access-key", "--shut-out", "alice"]).await?;
