@@ -19,9 +19,8 @@ use oncekey_types::{ByteString, DeviceId, UserId, limits};
 use serde_json::{Value, json};
 
 use crate::{
-    choose, chosen,
     examples::{DEVICE, NOW, bob},
-    take,
+    target::{choose, chosen, take},
 };
 
 const ALGORITHMS: &[Option<Algorithm>] = &[None, Some(Algorithm::Es256)];

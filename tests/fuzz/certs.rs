@@ -13,7 +13,7 @@ use rcgen::{
     IsCa, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber, date_time_ymd,
 };
 
-use crate::{choose, chosen, take};
+use crate::target::{choose, chosen, take};
 
 const CLUSTER: &str = "fuzz";
 

@@ -11,9 +11,8 @@ use oncekey_types::{ByteString, DeviceId, key};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{
-    choose, chosen,
     examples::{self, DEVICE, NOW, bob},
-    take,
+    target::{choose, chosen, take},
 };
 
 // Time passes only while nothing else happens: a wait for bytes ends at once.

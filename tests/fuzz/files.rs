@@ -14,10 +14,9 @@ use oncekey_types::DeviceId;
 use oncekey_x3dh::keys::{AccountKeyPair, AuthenticationKeyPair, IdentityKeyPair};
 
 use crate::{
-    choose, chosen, comes_back,
     examples::{DEVICE, NOW, bob, device_list},
     state::backup_chunks,
-    take,
+    target::{choose, chosen, comes_back, take},
 };
 
 /// Reads a part of a backup.

@@ -17,9 +17,8 @@ use oncekey_x3dh::{
 };
 
 use crate::{
-    choose, chosen,
     examples::{DEVICE, NOW, rng},
-    one_encoding, take,
+    target::{choose, chosen, one_encoding, take},
 };
 
 /// Prekeys of Bob's device, and what another device wrote to it.

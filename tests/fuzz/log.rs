@@ -18,7 +18,7 @@ use oncekey_storage::{
 };
 use oncekey_types::ShardId;
 
-use crate::take;
+use crate::target::take;
 
 const FIRST_SEGMENT: &str = "0000000000000001.log";
 const GROUPS: u8 = 3;

@@ -2,7 +2,7 @@
 
 use oncekey_raft::fuzzing::Format;
 
-use crate::{choose, chosen, comes_back};
+use crate::target::{choose, chosen, comes_back};
 
 pub(crate) fn run(formats: &[Format], data: &[u8]) {
     if let Some((format, bytes)) = choose(formats, data) {

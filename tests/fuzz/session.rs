@@ -9,7 +9,10 @@ use oncekey_x3dh::{
     ratchet::Ratchet,
 };
 
-use crate::{examples::rng, one_encoding, take};
+use crate::{
+    examples::rng,
+    target::{one_encoding, take},
+};
 
 const NOW: UnixSeconds = UnixSeconds(1_790_000_000);
 

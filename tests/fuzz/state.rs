@@ -22,9 +22,8 @@ use oncekey_types::{
 };
 
 use crate::{
-    choose, chosen, comes_back,
     examples::{self, NOW, bob},
-    take,
+    target::{choose, chosen, comes_back, take},
 };
 
 const POLICY: Policy = Policy {

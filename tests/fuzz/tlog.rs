@@ -5,9 +5,9 @@ use std::str::{FromStr, from_utf8};
 use oncekey_tlog::{Cosigner, LogSigner, Note, Policy, witness::AddCheckpoint};
 use oncekey_types::UnixSeconds;
 
-use crate::{one_encoding, take};
+use crate::target::{one_encoding, take};
 
-pub fn checkpoint(data: &[u8]) {
+pub(crate) fn checkpoint(data: &[u8]) {
     let Ok(text) = from_utf8(data) else { return };
     one_encoding(data, |_| Some(Note::from_str(text).ok()?.to_string().into_bytes()));
     if AddCheckpoint::from_str(text).is_ok() || Policy::from_str(text).is_ok() {
@@ -15,7 +15,7 @@ pub fn checkpoint(data: &[u8]) {
     }
 }
 
-pub fn checkpoints() -> Vec<Vec<u8>> {
+pub(crate) fn checkpoints() -> Vec<Vec<u8>> {
     let log = LogSigner::new("log.example/1", &[1; 32]).expect("a name");
     let witness = Cosigner::new("witness.example", &[2; 32]).expect("a name");
     let mut note = log.sign(7, [9; 32]);

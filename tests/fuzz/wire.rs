@@ -6,7 +6,7 @@ use oncekey_types::{PreKeyKind, key};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use crate::{choose, chosen, comes_back, take};
+use crate::target::{choose, chosen, comes_back, take};
 
 /// Parses a body and writes it again.
 type Again = fn(&[u8]) -> Option<Vec<u8>>;

@@ -8,6 +8,7 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result, ensure};
 
 use crate::{
+    languages,
     not_run::NotRun,
     setup::ADVISORIES_FETCHED,
     shell::{Run as _, command, is_root, require, root, target_dir},
@@ -52,6 +53,15 @@ pub(crate) fn planted() -> Result<NotRun> {
     Ok(Vec::new())
 }
 
+/// Builds what has a target folder of its own, so it can run beside the tasks that build the main workspace.
+pub(crate) fn prebuild() -> Result<NotRun> {
+    command("cargo build --locked --manifest-path tests/openmls/Cargo.toml")
+        .args(["--target-dir", "target/openmls"])
+        .run()?;
+    languages::lint()?;
+    Ok(Vec::new())
+}
+
 pub(crate) fn typescript() -> Result<NotRun> {
     let compiler = root().join("src/typescript/node_modules/.bin/tsc");
     ensure!(compiler.exists(), "TypeScript is not installed; run `cargo xtask setup`");
@@ -81,14 +91,6 @@ pub(crate) fn ignored() -> Result<NotRun> {
     }
     tests.run()?;
     Ok(not_run)
-}
-
-pub(crate) fn fuzz() -> Result<NotRun> {
-    // It is not `--locked`, because its lock file follows the crates of the main workspace.
-    command("cargo test --manifest-path tests/fuzz/Cargo.toml")
-        .env("CARGO_TARGET_DIR", target_dir())
-        .run()?;
-    Ok(Vec::new())
 }
 
 pub(crate) fn openapi() -> Result<NotRun> {

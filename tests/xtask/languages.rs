@@ -22,7 +22,7 @@ const DEV_NODES: &str = r#""127.0.0.1:8701", "127.0.0.1:8702", "127.0.0.1:8703""
 pub(crate) fn run() -> Result<NotRun> {
     lint()?;
     test(Profile::Dev)?;
-    npm::lint()
+    Ok(Vec::new())
 }
 
 pub(crate) fn test(profile: Profile) -> Result<()> {
@@ -42,12 +42,14 @@ pub(crate) fn run_with_swift() -> Result<NotRun> {
 }
 
 /// `cargo clippy` would check all dependencies again. As the compiler of a build, clippy shares them with the packages.
-fn lint() -> Result<()> {
-    ["oncekey-facade --features uniffi", "oncekey-generator"].iter().try_for_each(|package| {
-        cargo(&format!("rustc --locked -p {package} -- -D warnings"))
-            .env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver")
-            .run()
-    })
+pub(crate) fn lint() -> Result<()> {
+    ["oncekey-facade --features uniffi", "oncekey-generator", "oncekey-wasm-bindgen"]
+        .iter()
+        .try_for_each(|package| {
+            cargo(&format!("rustc --locked -p {package} -- -D warnings"))
+                .env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver")
+                .run()
+        })
 }
 
 fn install_all_but_swift(profile: Profile) -> Result<()> {

@@ -1,7 +1,7 @@
 //! `cargo xtask`: the checks that a change must pass, as tasks that a developer can run alone.
 //!
-//! Only the task `setup` installs anything. Another task that lacks a program fails and points to `setup`. What a
-//! machine cannot have at all is listed as not run at the end, so that nobody takes it for a check that passed.
+//! Only the task `setup` installs anything outside the checkout. Another task that lacks a program fails and points to
+//! `setup`. What a machine cannot have at all is listed as not run, so that nobody takes it for a check that passed.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the program reports to a terminal")]
 
@@ -31,6 +31,8 @@ struct Task {
 const TASKS: &[Task] = &[
     Task { name: "quick", run: quick::run,
         about: "Check a change in two minutes: format, lints, and unit tests of the changed crates" },
+    Task { name: "prebuild", run: checks::prebuild,
+        about: "Compile OpenMLS and the bindings ahead of the tasks `ignored` and `languages`" },
     Task { name: "setup", run: setup::run,
         about: "Install the programs and libraries that the tasks below need" },
     Task { name: "format", run: checks::format,
@@ -51,8 +53,8 @@ const TASKS: &[Task] = &[
         about: "Test the Swift package in that conversation; install Swift 6 yourself" },
     Task { name: "no-std", run: no_std::run,
         about: "Build the handshake without std, for WebAssembly and for a microcontroller" },
-    Task { name: "fuzz", run: checks::fuzz,
-        about: "Build the fuzz targets, and replay their known inputs" },
+    Task { name: "wasm", run: packages::npm::compile_and_lint,
+        about: "Compile the client library for WebAssembly, and run clippy on it" },
     Task { name: "openapi", run: checks::openapi,
         about: "Try a node with a client and with requests that are generated from its OpenAPI description" },
     Task { name: "tlog", run: checks::tlog,
@@ -135,7 +137,8 @@ mod tests {
     #[test]
     fn ci_runs_every_task_that_checks_something_but_quick_and_swift() {
         let script = std::fs::read_to_string(shell::root().join(".ci/run")).unwrap();
-        let calls = script.lines().filter_map(|line| line.strip_prefix("cargo xtask "));
+        let lines = script.lines().map(|line| line.trim_start_matches("start "));
+        let calls = lines.filter_map(|line| line.strip_prefix("cargo xtask "));
         let called: Vec<_> = calls.flat_map(str::split_whitespace).collect();
         let tasks = TASKS.iter().map(|task| task.name);
         assert_eq!(

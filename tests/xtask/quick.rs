@@ -73,7 +73,7 @@ fn crate_of(file: &str) -> Option<Crate> {
     let manifest = |folder: &Path| fs::read_to_string(root().join(folder).join("Cargo.toml")).ok();
     let manifest = Path::new(file).ancestors().find_map(manifest)?;
     let has = |table| manifest.lines().any(|line| line == table);
-    // Neither the root nor tests/fuzz is a member.
+    // Neither the root nor tests/openmls is a member.
     if has("[workspace]") {
         return None;
     }
@@ -100,7 +100,7 @@ mod tests {
             ("src/cli/Cargo.toml", member("oncekey-cli", Some("--lib --bins"))),
             ("src/x3dh/lib.rs", member("oncekey-x3dh", Some("--tests"))),
             ("tests/e2e/main.rs", member("oncekey-e2e", None)),
-            ("tests/fuzz/lib.rs", None),
+            ("tests/openmls/lib.rs", None),
             ("docs/protocol.md", None),
         ] {
             assert_eq!(crate_of(file), wanted, "{file}");

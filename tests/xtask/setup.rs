@@ -1,4 +1,4 @@
-//! The task `setup`, the only one that installs anything.
+//! The task `setup`, which installs what the other tasks need.
 //!
 //! Debian's packages go into the system, rustup's targets into the toolchain, and the advisory database into cargo's
 //! home. The compiler of TypeScript goes into `src/typescript/node_modules`, and everything else into `target`.

@@ -15,16 +15,16 @@ use crate::{
 };
 
 const SOURCES: &str = "src/bindings/typescript";
-/// Leaves out the largest parts of SQLite that the key store does not use.
+/// These flags disable the largest parts of SQLite that the key store does not use.
 const SQLITE_FLAGS: &str =
     "-USQLITE_ENABLE_FTS5 -USQLITE_ENABLE_RTREE -USQLITE_ENABLE_SESSION -DSQLITE_OMIT_JSON";
 
 pub(crate) fn build(profile: Profile, into: &Path) -> Result<PathBuf> {
     let (sources, built) = (root().join(SOURCES), target_dir().join("wasm"));
-    cargo("build -p oncekey-wasm")?.args(["--target", WASM, "--profile", profile.name()]).run()?;
+    cargo("build")?.args(["--profile", profile.name()]).run()?;
     let generated = empty_folder(sources.join("generated"))?;
     let wasm = built.join(WASM).join(profile.folder()).join("oncekey_wasm.wasm");
-    cargo("run -p oncekey-wasm-bindgen")?.args([&wasm, &generated]).run()?;
+    super::cargo("run --locked -p oncekey-wasm-bindgen").args([&wasm, &generated]).run()?;
 
     if !sources.join("node_modules").exists() {
         command("npm ci --no-fund --no-audit").current_dir(&sources).run()?;
@@ -56,22 +56,26 @@ pub(crate) fn serve_example() -> Result<NotRun> {
     Ok(Vec::new())
 }
 
-pub(crate) fn lint() -> Result<NotRun> {
+/// The task `wasm`.
+pub(crate) fn compile_and_lint() -> Result<NotRun> {
+    cargo("build")?.run()?;
     // Clippy cannot use the libraries of a second compiler.
     if libraries_of(Path::new("rustc"), WASM).is_none() {
         return Ok(vec![format!("clippy for {WASM}, which rustup has not added")]);
     }
-    cargo("clippy -p oncekey-wasm")?.args(["--target", WASM, "--", "-D", "warnings"]).run()?;
+    cargo("clippy")?.args(["--", "-D", "warnings"]).run()?;
     Ok(Vec::new())
 }
 
+/// A command of cargo for the library, as WebAssembly.
 fn cargo(arguments: &str) -> Result<Command> {
     ensure!(is_installed("clang"), "install clang and llvm, which build SQLite for WebAssembly");
     let (rustc, _) = compiler_for_wasm().with_context(|| {
         format!("Rust's libraries for WebAssembly are missing; run `rustup target add {WASM}`")
     })?;
     let mut cargo = super::cargo(arguments);
-    cargo.arg("--locked").env("CARGO_TARGET_DIR", target_dir().join("wasm"));
+    cargo.args(["--locked", "-p", "oncekey-wasm", "--target", WASM]);
+    cargo.env("CARGO_TARGET_DIR", target_dir().join("wasm"));
     cargo.env("RUSTC", rustc).env("SQLITE_WASM_RS_FLAGS", SQLITE_FLAGS);
     Ok(cargo)
 }
