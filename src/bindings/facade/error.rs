@@ -115,7 +115,9 @@ impl From<KeyStoreError> for OncekeyError {
         };
         match error {
             KeyStoreError::Locked => Self::Locked { detail },
-            KeyStoreError::Passphrase { .. } => Self::InvalidArgument { detail },
+            KeyStoreError::Passphrase { .. } | KeyStoreError::OtherPlatform => {
+                Self::InvalidArgument { detail }
+            }
             KeyStoreError::DeviceExists => Self::OtherDevice { detail },
             KeyStoreError::Stale | KeyStoreError::Backend(_) => Self::Store { detail },
             KeyStoreError::ShuttingDown => Self::closed(),

@@ -104,7 +104,7 @@ pub struct Message {
     pub text: Vec<u8>,
 }
 
-/// A user, or one of its devices, for whom a text is not in the outbox.
+/// A user, or one of its devices, that has no envelope of a text in the outbox.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
 pub struct LeftOut {
     /// A recipient, or the own user.

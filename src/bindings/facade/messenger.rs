@@ -99,7 +99,7 @@ impl Messenger {
     /// text it fails with `IdUsed`.
     ///
     /// Returns who is left out so far; usually nobody. The messenger sends the text when it can, and reports in the inbox
-    /// whomever it gives up on.
+    /// if it gives up.
     pub async fn send(
         &self,
         id: String,
@@ -201,7 +201,7 @@ impl Messenger {
         self.worker.run(async move |it| Ok(it.chat.add_device(&code).await?)).await
     }
 
-    /// Takes an own device off the signed list and off the servers. Empty the outbox next: it tells the contacts. After
+    /// Takes an own device off the signed list and off the servers. Empty the outbox next: it notifies the contacts. After
     /// a theft, call `replace_access_key`, too. It fails with `NoAccountKey` or `NoSuchDevice`.
     pub async fn remove_device(&self, device: u32) -> Result<(), OncekeyError> {
         self.worker.run(async move |it| Ok(it.chat.remove_device(device).await?)).await
@@ -233,14 +233,14 @@ impl Messenger {
         Ok(user)
     }
 
-    /// Ends the old contact codes. Empty the outbox next: it gives the new access key to everybody whom this user has
+    /// Ends the old contact codes. Empty the outbox next: it gives the new access key to everybody that this user has
     /// written to, except up to 120 users in `shut_out`. This stops their nameless requests, not their messages. A later
     /// `send` to one of them lets that user back in.
     pub async fn replace_access_key(&self, shut_out: Vec<String>) -> Result<(), OncekeyError> {
         self.worker.run(async move |it| Ok(it.chat.replace_access_key(&shut_out).await?)).await
     }
 
-    /// Forgets a user's access key and asks for the user by name, which shows the servers who wants to talk to whom.
+    /// Forgets a user's access key and asks for the user by name, which shows the servers that the two are in contact.
     pub async fn use_name(&self, user: String) -> Result<(), OncekeyError> {
         self.worker.run(async move |it| Ok(it.chat.use_name(&user).await?)).await
     }
@@ -262,7 +262,8 @@ impl Messenger {
         self.worker.run(async |it| Ok(it.chat.backup(unlock.parse()?).await?)).await
     }
 
-    /// Locks the folder under another passphrase or key. The old one still opens copies that were made before.
+    /// Locks the folder under another passphrase or key. Whoever has opened an earlier copy can also read later ones,
+    /// so remove a device whose folder was stolen.
     pub async fn change_lock(&self, unlock: Unlock) -> Result<(), OncekeyError> {
         self.worker.run(async |it| Ok(it.chat.change_lock(unlock.parse()?).await?)).await
     }

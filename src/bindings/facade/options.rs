@@ -105,7 +105,7 @@ impl Options {
             #[cfg(target_family = "wasm")]
             Some(_) => Err(OncekeyError::invalid(
                 "the CA certificate",
-                "here the platform decides whom to trust",
+                "here the platform chooses the certificate authorities",
             )),
         }
     }

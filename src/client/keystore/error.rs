@@ -23,6 +23,11 @@ pub enum KeyStoreError {
         /// The only version that this library reads.
         supported: i64,
     },
+    /// The package for Node.js wraps its key store in a format of its own.
+    #[error(
+        "the package for Node.js has made the folder; move the device with `backup` and `restore`"
+    )]
+    OtherPlatform,
     /// A record cannot be decrypted or parsed.
     #[error("a record of the key store is damaged: {record}")]
     Damaged {

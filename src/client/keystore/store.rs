@@ -6,12 +6,12 @@ use oncekey_types::debug_only;
 use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
-use super::{KeyStoreError, Unlock, db::Db, schema};
-
-use super::seal::Sealer;
+use super::{KeyStoreError, Unlock, db::Db, schema, seal::Sealer};
 use crate::platform::create_private;
 
 pub(super) const FILE_NAME: &str = "keystore.sqlite3";
+/// The package for Node.js keeps its keys in this subfolder. A store beside it would give the device a second identity.
+const STORE_OF_NODE_JS: &str = "keystore";
 /// How long to wait for another process that holds the file.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between attempts where SQLite does not wait by itself.
@@ -44,6 +44,9 @@ impl SqliteKeyStore {
     /// there. A passphrase takes a good part of a second.
     pub fn open(folder: impl AsRef<Path>, unlock: &Unlock) -> Result<Self, KeyStoreError> {
         let folder = folder.as_ref();
+        if folder.join(STORE_OF_NODE_JS).is_dir() {
+            return Err(KeyStoreError::OtherPlatform);
+        }
         let file = folder.join(FILE_NAME);
         create_private(folder, &file).map_err(|error| KeyStoreError::Backend(error.into()))?;
         Self::with(Connection::open(file)?, Some(unlock))
@@ -54,8 +57,8 @@ impl SqliteKeyStore {
         Self::with(Connection::open_in_memory()?, None)
     }
 
-    /// Locks the store under another passphrase or key. The old one still opens copies of the
-    /// file that were made before, and they hold the same identity.
+    /// Locks the store under another passphrase or key. The data key stays, so whoever has opened an earlier copy of the
+    /// file can also read later ones.
     pub fn change_lock(&self, unlock: &Unlock) -> Result<(), KeyStoreError> {
         let locked = self.sealer.lock(unlock)?;
         self.write(|db| Ok(db.execute("UPDATE lock SET locked = ?1", [locked])?))?;

@@ -14,9 +14,6 @@ pub(crate) use tokio::{
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
-/// The package for Node.js keeps its keys in this subfolder. A store beside it would give the device a second identity.
-const STORE_OF_NODE_JS: &str = "keystore";
-
 /// Runs `run` on a blocking thread, and to its end even if the future is dropped. Returns `None` if the runtime is
 /// shutting down.
 pub(crate) async fn run_blocking<R: Send + 'static>(
@@ -50,11 +47,6 @@ pub(crate) fn create_private(folder: &Path, file: &Path) -> io::Result<()> {
         use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
         options.mode(0o600);
         builder.mode(0o700);
-    }
-    if folder.join(STORE_OF_NODE_JS).is_dir() {
-        return Err(io::Error::other(
-            "the package for Node.js has made the folder; move the device with `backup` and `restore`",
-        ));
     }
     let folder = std::path::absolute(folder)?;
     let new_folders = folder.ancestors().take_while(|it| !it.exists()).count();

@@ -117,13 +117,13 @@ impl<T: Transport> Messenger<T> {
     /// The device's identity, account key and contacts, encrypted under `unlock`, for [`restore`](Self::restore). It has
     /// no messages and no sessions, so unlike a copy of the folder it repeats no key. Make a new one after
     /// [`replace_access_key`](Self::replace_access_key), or a restored device lets those back in who were shut out.
-    /// Whoever can open it can act
-    /// as the device.
+    /// Whoever can open it can act as the device.
     pub async fn backup(&self, unlock: Unlock) -> Result<Vec<u8>, Error> {
         Ok(self.client.run_on_store(move |store| store.export()?.to_bytes(&unlock)).await?)
     }
 
-    /// Locks the folder under another passphrase or key. The old one still opens copies that were made before.
+    /// Locks the folder under another passphrase or key. Whoever has opened an earlier copy can also read later ones,
+    /// so remove a device whose folder was stolen.
     pub async fn change_lock(&self, unlock: Unlock) -> Result<(), Error> {
         Ok(self.client.run_on_store(move |store| store.change_lock(&unlock)).await?)
     }

@@ -216,7 +216,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Puts the next transmission into the outbox. False if it needs a session and there is none.
+    /// Puts the next transmission into the outbox, or gives up a damaged message. False if it needs a session and there is none.
     fn transmit(&self, delivery: &Delivery, peer: &PeerDevice) -> Result<bool> {
         let transmission = Transmission {
             id: delivery.id,
@@ -228,8 +228,10 @@ impl Step<'_> {
             return Ok(true);
         }
         let Some(session) = self.tx.current_session(peer)? else { return Ok(false) };
-        let mut payload = self.tx.payload(delivery)?;
-        payload.own.take_if(|_| peer.user != *self.me());
+        let Some(payload) = self.payload_for(delivery, &peer.user)? else {
+            self.defer(delivery, Reason::Damaged)?;
+            return Ok(true);
+        };
         let (id, ciphertext) = (session.id, self.encrypt(session, &encode(&payload))?);
         self.tx.transmit(
             delivery,
@@ -237,6 +239,23 @@ impl Step<'_> {
             &self.seal(peer, Body::Message { transmission, ciphertext })?,
         )?;
         Ok(true)
+    }
+
+    /// What `user` gets, or none if the stored message is damaged.
+    ///
+    /// A delivery is not sealed, so whoever can write to the file can change its user. The sealed payload has the true recipients.
+    fn payload_for(&self, delivery: &Delivery, user: &UserId) -> Result<Option<Payload>> {
+        let mut payload = match self.tx.payload(delivery) {
+            // An error would stop all other messages, too.
+            Err(KeyStoreError::Damaged { .. }) => return Ok(None),
+            payload => payload?,
+        };
+        if user == self.me() {
+            return Ok(Some(payload));
+        }
+        let contacts = payload.own.take().unwrap_or_default().contacts;
+        let is_recipient = payload.text.is_some() && contacts.iter().any(|it| it.user == *user);
+        Ok(is_recipient.then_some(payload))
     }
 
     /// Encrypts and saves the ratchet. The result leaves the transaction only if that is on disk.

@@ -243,11 +243,9 @@ impl Step<'_> {
             return Ok(());
         }
         // Servers could forge an envelope with a key that they give to nobody else, and recognize this device by it.
-        let is_genuine = |peer: &PeerDevice| {
-            trust.has_account_question()
-                || trust.lists(peer.device, peer.identity.as_bytes()).is_ok()
-        };
-        if offered_by.is_some_and(|peer| !is_genuine(&peer))
+        // After a true start-over, the held envelope offers its key again when the user has accepted the new account key.
+        if offered_by
+            .is_some_and(|peer| trust.lists(peer.device, peer.identity.as_bytes()).is_err())
             && accepted.take().is_some()
             && trust.contact.access_key.is_some()
         {

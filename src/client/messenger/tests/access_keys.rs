@@ -2,11 +2,11 @@
 
 use oncekey_types::Epoch;
 
-use super::world::{App, DAY, HOUR, MINUTE, World, left_out, read};
+use super::world::{App, DAY, HOUR, MINUTE, World, last_question, left_out, read};
 use crate::{
     fake_server::another_world,
     messenger::{Error, Received},
-    protocol::{ContactCode, Reason},
+    protocol::{ContactCode, Reason, TrustDecision},
     transport::{Call, Credentials},
 };
 
@@ -282,4 +282,24 @@ async fn a_forged_envelope_cannot_give_a_device_an_access_key_that_identifies_it
     alice.receive(&impostor.outbox().await.unwrap()[0].bytes).await.unwrap();
     let stored = alice.client.store.access_key(&"bob".parse().unwrap()).unwrap();
     assert_eq!(stored, Some(bob.contact_code().await.unwrap().access_key));
+}
+
+#[tokio::test]
+async fn the_access_key_of_a_new_account_is_kept_only_if_the_user_accepts_the_account() {
+    for decision in [TrustDecision::Accept, TrustDecision::Reject] {
+        let (world, other) = (World::new(), World::new());
+        let ((alice, old), new) = (world.conversation().await, other.first("bob/1").await);
+        let is_accepted = decision == TrustDecision::Accept;
+        let code = if is_accepted { &new } else { &old }.contact_code().await.unwrap();
+        other.server.lie(another_world("alice", world.server.node()));
+        other.write(&new, "alice", "it is me").await;
+        world.server.lie(another_world("bob", other.server.node()));
+        let received = alice.receive(&new.outbox().await.unwrap()[0].bytes).await.unwrap();
+        assert_eq!(received, Received::Held(Reason::Question));
+        world.pass(DAY);
+        alice.sync().await.unwrap();
+        alice.answer(&last_question(&alice).await, decision).await.unwrap();
+        assert_eq!(alice.client.store.access_key(code.user()).unwrap(), Some(code.access_key));
+        assert_eq!(read(&alice).await.contains(&"bob: it is me".to_owned()), is_accepted);
+    }
 }

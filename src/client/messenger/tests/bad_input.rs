@@ -2,7 +2,7 @@
 
 use oncekey_api::{Code, Problem};
 
-use super::world::{World, read, unlock};
+use super::world::{App, HOUR, World, read, unlock};
 use crate::{
     keystore::{KeyStoreError, StoreKey, Unlock},
     messenger::{Error, Messenger, Received},
@@ -145,9 +145,57 @@ async fn a_text_that_is_damaged_on_disk_is_reported_and_hides_no_other() {
     let (alice, bob) = world.conversation().await;
     world.write(&alice, "bob", "first").await;
     world.settle(&[&alice, &bob]).await;
-    let file = rusqlite::Connection::open(bob.folder.path().join("keystore.sqlite3")).unwrap();
-    file.execute("UPDATE inbox SET sealed = zeroblob(length(sealed))", []).unwrap();
+    tamper(&bob, "UPDATE inbox SET sealed = zeroblob(length(sealed))");
     world.write(&alice, "bob", "second").await;
     world.settle(&[&alice, &bob]).await;
     assert_eq!(read(&bob).await, ["unreadable: Damaged", "alice: second"]);
+}
+
+#[tokio::test]
+async fn a_waiting_text_that_is_damaged_or_readdressed_on_disk_goes_nowhere_and_stops_no_other() {
+    for (sql, user) in [
+        ("UPDATE message SET payload_sealed = zeroblob(99) WHERE payload_sealed NOT NULL", "bob"),
+        ("UPDATE delivery SET user = 'eve' WHERE user = 'bob'", "eve"),
+    ] {
+        let world = World::new();
+        let (alice, bob, eve) =
+            (world.first("alice/1").await, world.first("bob/1").await, world.first("eve/1").await);
+        world.exchange(&alice, &eve).await;
+        world.go_offline();
+        world.write(&alice, "bob", "secret").await;
+        tamper(&alice, sql);
+        world.server.clear_up();
+        world.pass(HOUR);
+        world.write(&alice, "eve", "hello").await;
+        world.settle(&[&alice, &bob, &eve]).await;
+        assert_eq!(read(&eve).await, ["alice: hello"]);
+        assert_eq!(read(&alice).await, [format!("undelivered to {user}/1: Damaged")]);
+    }
+}
+
+#[tokio::test]
+async fn a_held_envelope_that_is_damaged_on_disk_comes_again() {
+    let world = World::new();
+    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    world.write(&alice, "bob", "hello").await;
+    world.go_offline();
+    world.settle(&[&alice, &bob]).await;
+    tamper(&bob, "UPDATE held SET envelope = x''");
+    world.server.clear_up();
+    world.pass(HOUR);
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&bob).await, ["unreadable: Damaged", "alice: hello"]);
+}
+
+#[tokio::test]
+async fn a_folder_of_node_js_gets_no_second_identity() {
+    let (world, folder) = (World::new(), tempfile::tempdir().unwrap());
+    std::fs::create_dir(folder.path().join("keystore")).unwrap();
+    let opened = world.try_open(folder.path(), "bob/1", world.config()).await;
+    assert!(matches!(opened, Err(Error::Store(KeyStoreError::OtherPlatform))));
+}
+
+fn tamper(app: &App, sql: &str) {
+    let file = rusqlite::Connection::open(app.folder.path().join("keystore.sqlite3")).unwrap();
+    assert_eq!(file.execute(sql, []).unwrap(), 1);
 }
