@@ -90,7 +90,7 @@ export class Messenger {
    * it fails with `IdUsed`.
    *
    * Returns who is left out so far; usually nobody. The messenger sends the text when it can, and reports in the inbox
-   * whomever it gives up on.
+   * if it gives up.
    */
   send(id: string, to: readonly string[], text: string | Uint8Array): Promise<LeftOut[]> {
     return this.#worker.call("send", id, to, typeof text === "string" ? new TextEncoder().encode(text) : text);
@@ -173,7 +173,7 @@ export class Messenger {
   }
 
   /**
-   * Takes an own device off the signed list and off the servers. Empty the outbox next: it tells the contacts. After a
+   * Takes an own device off the signed list and off the servers. Empty the outbox next: it notifies the contacts. After a
    * theft, call `replaceAccessKey`, too. It fails with `NoAccountKey` or `NoSuchDevice`.
    */
   removeDevice(device: number): Promise<void> {
@@ -211,7 +211,7 @@ export class Messenger {
   }
 
   /**
-   * Ends the old contact codes. Empty the outbox next: it gives the new access key to everybody whom this user has written
+   * Ends the old contact codes. Empty the outbox next: it gives the new access key to everybody that this user has written
    * to, except up to 120 users in `shutOut`. This stops their nameless requests, not their messages.
    * A later `send` to one of them lets that user back in.
    */
@@ -219,7 +219,7 @@ export class Messenger {
     return this.#worker.call("replaceAccessKey", shutOut);
   }
 
-  /** Forgets a user's access key and asks for the user by name, which shows the servers who wants to talk to whom. */
+  /** Forgets a user's access key and asks for the user by name, which shows the servers that the two are in contact. */
   useName(user: string): Promise<void> {
     return this.#worker.call("useName", user);
   }
@@ -242,7 +242,10 @@ export class Messenger {
     return this.#worker.call("backup", unlock);
   }
 
-  /** Locks the folder under another passphrase or key. The old one still opens copies that were made before. */
+  /**
+   * Locks the folder under another passphrase or key. Whoever has opened an earlier copy can also read later ones,
+   * so remove a device whose folder was stolen.
+   */
   changeLock(unlock: Unlock): Promise<void> {
     return this.#worker.call("changeLock", unlock);
   }

@@ -37,7 +37,7 @@ export function serve(platform: Platform): Channel {
     });
     unlock = await platform.lock(folder).catch(cannotOpen);
     if (!unlock) throw IN_USE;
-    files = await platform.openFiles(folder).catch(cannotOpen);
+    files = await platform.openFiles(folder);
     const tokens = hasTokens ? () => channel.call("token", []) : undefined;
     messenger = await Messenger[method]({ ...options, tokens }, values);
     return [messenger.address(), messenger.pairingCode()];

@@ -1,10 +1,11 @@
-//! One conversation, in which each user's device is written in another language.
+//! One conversation, in which each user's device is written in another language. The nodes are on three continents.
 
 use std::{collections::BTreeMap, time::Instant};
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 use oncekey_harness::Cluster;
+use oncekey_local::Regions;
 
 use super::{
     participant::Participant,
@@ -23,6 +24,7 @@ struct Conversation {
 
 pub(super) async fn run(languages: &[Language]) -> Result<()> {
     let nodes = small().shards(1).authenticated().set("http.allowed_origins", vec!["*"]);
+    let nodes = nodes.regions(Regions::continents()?);
     let mut cluster = nodes.set("http.address_units_per_s", 0).start().await?;
     let mut chat = Conversation::start(&cluster, languages).await?;
 

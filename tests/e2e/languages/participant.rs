@@ -78,12 +78,13 @@ impl Participant {
             program.process.wait().await?;
         }
         let Some(language) = self.language else {
-            self.device = Device::Rust(nodes(cluster, &cluster.endpoints(), self.user)?, None);
+            self.device =
+                Device::Rust(nodes(cluster, &cluster.endpoints_from("eu")?, self.user)?, None);
             return Ok(());
         };
         let mut command = language.command("participant")?;
         command.arg(self.folder.path()).arg(&self.address).arg(token(cluster, self.user)?);
-        command.args(cluster.endpoints()).process_group(0);
+        command.args(cluster.endpoints_from("eu")?).process_group(0);
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let input = process.stdin.take().context("a pipe")?;
         let output = BufReader::new(process.stdout.take().context("a pipe")?).lines();

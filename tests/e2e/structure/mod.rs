@@ -1,5 +1,6 @@
 //! The structure that ARCHITECTURE.md describes holds. These tests read the source and start no node.
 
+mod bindings;
 mod circles;
 mod import_walls;
 mod source;

@@ -11,7 +11,7 @@ mod records;
 use js_sys::Array;
 use oncekey_facade::{self as facade, OncekeyError, SafetyNumber};
 use sqlite_wasm_rs::WasmOsCallback;
-use sqlite_wasm_vfs::sahpool::{self, OpfsSAHPoolCfgBuilder, OpfsSAHPoolUtil};
+use sqlite_wasm_vfs::sahpool::{self, OpfsSAHError, OpfsSAHPoolCfgBuilder, OpfsSAHPoolUtil};
 use wasm_bindgen::prelude::*;
 
 use crate::convert::{FromJs, ToJs as _, camel_case, named};
@@ -28,7 +28,7 @@ pub struct Files(OpfsSAHPoolUtil);
 #[wasm_bindgen]
 impl Files {
     /// Makes SQLite keep its files in this `directory` of the origin private file system.
-    pub async fn open(directory: &str) -> Result<Self, JsError> {
+    pub async fn open(directory: &str) -> Result<Self, Thrown> {
         let config = OpfsSAHPoolCfgBuilder::new().directory(directory).initial_capacity(FILES);
         Ok(Self(sahpool::install::<WasmOsCallback>(&config.build(), true).await?))
     }
@@ -45,6 +45,21 @@ pub struct Thrown(OncekeyError);
 impl From<OncekeyError> for Thrown {
     fn from(error: OncekeyError) -> Self {
         Self(error)
+    }
+}
+
+impl From<OpfsSAHError> for Thrown {
+    fn from(error: OpfsSAHError) -> Self {
+        let detail = format!("the folder cannot be opened: {error}");
+        Self(match error {
+            OpfsSAHError::InvalidHeader { .. } | OpfsSAHError::DuplicateFilename(_) => {
+                OncekeyError::Damaged { detail }
+            }
+            OpfsSAHError::InvalidDirectory | OpfsSAHError::NotSupported => {
+                OncekeyError::InvalidArgument { detail }
+            }
+            _ => OncekeyError::Store { detail },
+        })
     }
 }
 

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { on, once } from "node:events";
-import { existsSync, readFileSync, readdirSync, statSync } from "node:fs";
+import { existsSync, readFileSync, readdirSync, statSync, writeFileSync } from "node:fs";
 import { createServer, request as forward } from "node:http";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
@@ -119,6 +119,18 @@ test("the folder of every version opens", async () => {
     assert.deepEqual((await ben.inbox()).map((it) => it.line), [`${version}-ann: hello`]);
     await ben.close();
   }
+});
+
+test("a stray file does no harm, and a damaged one is not worth a retry in Node.js", async () => {
+  const here = place();
+  const reopen = async () => (await scenes.open(here, "ann/1")).close();
+  await reopen();
+  const entries = readdirSync(join(folder, `${here.prefix}ann`), { recursive: true, withFileTypes: true });
+  const files = entries.filter((it) => it.isFile());
+  writeFileSync(join(files[0].parentPath, ".DS_Store"), "stray");
+  await reopen();
+  for (const it of files) writeFileSync(join(it.parentPath, it.name), Buffer.alloc(600, 255), { flag: "r+" });
+  await assert.rejects(reopen(), { type: "Damaged", isRetryable: false });
 });
 
 test("a misspelled option is refused", async () => {
