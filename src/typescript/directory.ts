@@ -80,10 +80,7 @@ export async function readMany(nodes: Nodes, users: readonly string[], signal?: 
   return all;
 }
 
-/**
- * Asks for the users in groups, and again alone for each user who may get a better answer that way. That is the same
- * kind of request, because the cluster would not take a request at the path of one user for a retry.
- */
+/** Asks for the users in groups, and again alone for each user who may get a better answer that way. */
 async function askForMany<Field extends 'fetched' | 'found', T extends wire.Results['results'][0][Field] & {}>(
   nodes: Nodes,
   users: readonly string[],

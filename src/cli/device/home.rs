@@ -213,3 +213,16 @@ fn read_policy(file: &Path) -> Result<TlogPolicy> {
     let policy = input::read(file)?.parse();
     policy.with_context(|| format!("the transparency log in {}", file.display()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_settings_that_version_0_1_has_written_are_read() {
+        let file = r#"{"user": "ann", "device": 2, "settings": {"endpoints": ["127.0.0.1:8701"], "ca": "PEM",
+            "operator_key": "AAAA", "tlog_policy": "/policy", "preset": "security-first"}}"#;
+        let device: Device = serde_json::from_str(file).unwrap();
+        assert_eq!(device.settings.preset.parse::<Preset>().unwrap(), Preset::SecurityFirst);
+    }
+}

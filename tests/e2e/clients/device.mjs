@@ -1,6 +1,7 @@
 // The life of a device that uses the package: crashes, counters, rotation, reinstalls, removals and a restore.
 
 import assert from 'node:assert/strict';
+import { existsSync, readFileSync, readdirSync, writeFileSync } from 'node:fs';
 import * as signal from '@signalapp/libsignal-client';
 import { Stores, connect, decrypt, encrypt, makeKey, toPreKeyBundle } from './guide.mjs';
 import { ask, byHand, call, encode, intercepting, step, tokenOf } from './support.mjs';
@@ -83,6 +84,27 @@ await step('a crash at any point loses nothing, and a write is repeated unchange
     await crashes(bob, Infinity, seen);
     assert.deepEqual([...seen.writes].map((body) => JSON.parse(body).seq), [1, 2, 3]);
     await assertFull(bob);
+  }
+});
+
+await step('a registration that any version has saved is finished by this one', async () => {
+  const { FIXTURES, VERSION, KEEP_FIXTURES } = process.env;
+  const file = (version) => `${FIXTURES}/${version}/libsignal.json`;
+  const identity = signal.PrivateKey.deserialize(new Uint8Array(32).fill(64));
+  const device = (version) =>
+    install(`saved-${version}`, { identity: new signal.IdentityKeyPair(identity.getPublicKey(), identity), signs: true });
+  if (KEEP_FIXTURES && !existsSync(file(VERSION))) {
+    const bob = await device(VERSION);
+    const loseWrites = ({ method }, send) => method === 'GET' ? send() : Promise.reject(new TypeError('lost'));
+    await assert.rejects(intercepting(loseWrites, () => bob.open().register({ signed: 7 })));
+    writeFileSync(file(VERSION), JSON.stringify([...bob.storage]));
+  }
+  for (const version of readdirSync(FIXTURES).filter((it) => /^\d/.test(it))) {
+    const bob = Object.assign(await device(version), { storage: new Map(JSON.parse(readFileSync(file(version)))) });
+    await bob.open().register();
+    await bob.open().rotate();
+    const [{ signedPreKey }] = await bob.open().fetchBundles(bob.address.name());
+    assert.deepEqual([signedPreKey.id, ...bob.signedPreKeys.keys()], [8, 8]);
   }
 });
 

@@ -130,7 +130,7 @@ async fn write(dir: &Path, engine: Engine, archive: &Path) -> Result<()> {
     cluster.kill(NodeId(1))?;
     drop(cluster);
 
-    // What is excluded has paths of this machine, and a reader makes it anew.
+    // What is excluded has paths of this machine, and a reader creates it again.
     let excluded = ["--exclude=node.toml", "--exclude=node.log", "--exclude=witness.log"];
     tar(
         dir,

@@ -45,6 +45,7 @@ impl Project {
     pub(crate) fn node(&self, name: &str, endpoints: &[String]) -> Result<Command> {
         let mut node = Command::new(installed("node")?);
         node.arg(name).current_dir(self.path()).env("ONCEKEY_ENDPOINTS", endpoints.join(","));
+        node.env("FIXTURES", file("tests/e2e/fixtures")).env("VERSION", env!("CARGO_PKG_VERSION"));
         node.kill_on_drop(true);
         Ok(node)
     }
