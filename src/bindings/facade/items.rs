@@ -31,7 +31,7 @@ pub enum Received {
     Read,
     /// It has arrived before.
     Duplicate,
-    /// It is stored, and is read when its sender can be trusted. After 30 days it is reported as unreadable.
+    /// It is stored, and is read when its sender can be trusted. After 30 days it may be reported as unreadable.
     Held {
         /// What it waits for.
         reason: Reason,

@@ -42,7 +42,7 @@ export type Received =
   | { type: "Read" }
   /** It has arrived before. */
   | { type: "Duplicate" }
-  /** It is stored, and is read when its sender can be trusted. After 30 days it is reported as unreadable. */
+  /** It is stored, and is read when its sender can be trusted. After 30 days it may be reported as unreadable. */
   | {
       type: "Held";
       /** What it waits for. */

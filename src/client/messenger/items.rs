@@ -28,7 +28,7 @@ pub enum Received {
     Read,
     /// It has arrived before, or another task has just dealt with it.
     Duplicate,
-    /// It is stored, and is read when its sender can be trusted. After 30 days it is reported as [`Unreadable`].
+    /// It is stored, and is read when its sender can be trusted. After 30 days it may be reported as [`Unreadable`].
     Held(Reason),
     /// It could not be decrypted, and the outbox asks its sender to send it again in a new session. If that has not
     /// happened after a day, it is reported as [`Unreadable`].

@@ -54,6 +54,14 @@ pub(crate) struct Contact {
 }
 
 impl Contact {
+    /// Makes `key` the one that requests carry. The former key is kept, because a restore of the servers may bring it back.
+    pub(crate) fn adopt(&mut self, key: AccessKey) {
+        self.other_keys.retain(|other| *other != key);
+        if let Some(former) = self.access_key.replace(key) {
+            self.offer(former);
+        }
+    }
+
     /// Remembers a key that may be the user's. False if it is known.
     pub(crate) fn offer(&mut self, key: AccessKey) -> bool {
         let is_new = self.access_key != Some(key) && !self.other_keys.contains(&key);

@@ -28,12 +28,16 @@ impl<T: Transport> Messenger<T> {
         self.store_answer(question, answer).await?;
         let is_new_account = answer == TrustDecision::Accept
             && matches!(question.kind, QuestionKind::AccountChanged { .. });
-        self.step_for(&question.user, move |step, user| {
-            if is_new_account && user != step.me() {
-                step.share_contact(user, step.trust(user)?.account())?;
-            }
-            step.tx.wake_held(user, step.now)?;
-            step.tx.wake(Some(user), step.now)
+        let user = question.user.clone();
+        self.steps(move |local, store| {
+            local.transact(store, |step| {
+                if is_new_account && user != *step.me() {
+                    local.adopt_held_access_key(step, &user)?;
+                    step.share_contact(&user, step.trust(&user)?.account())?;
+                }
+                step.tx.wake_held(&user, step.now)?;
+                step.tx.wake(Some(&user), step.now)
+            })
         })
         .await?;
         self.check(&question.user).await

@@ -99,6 +99,20 @@ impl Local {
         Ok(unsealed.and_then(|(from, packet)| Some((packet.access_key?, from))))
     }
 
+    /// Adopts that access key if its sender is listed by now.
+    pub(in crate::messenger) fn adopt_held_access_key(
+        &self,
+        step: &Step<'_>,
+        user: &UserId,
+    ) -> Result<()> {
+        if let Some((key, from)) = self.held_access_key(step, user)?
+            && step.trust(user)?.lists(from.device, from.identity.as_bytes()).is_ok()
+        {
+            step.tx.update_contact(user, |it| it.adopt(key))?;
+        }
+        Ok(())
+    }
+
     /// Opens an envelope, and its handshake if that is new. Changes nothing.
     fn open(
         &self,
@@ -187,8 +201,10 @@ impl Step<'_> {
     fn process_held(&self, arriving: Arriving, held: &Held) -> Result<Verdict> {
         // The sender may be on the list only since the envelope has arrived.
         self.take_header(&arriving)?;
-        let standing = standing(&self.trust(&arriving.from.user)?, &arriving, held.arrived);
-        let is_over = self.now.since(held.arrived) >= WAIT_MAX;
+        let trust = self.trust(&arriving.from.user)?;
+        let standing = standing(&trust, &arriving, held.arrived);
+        // After a start-over, the envelope has the only copy of the new access key.
+        let is_over = self.now.since(held.arrived) >= WAIT_MAX && !trust.has_account_question();
         match standing {
             Err(reason) if !reason.is_final() && !is_over => {
                 self.tx.hold_until(held.number, reason, self.retry_at(held.arrived, DAY))?;

@@ -141,7 +141,7 @@ impl Trust {
         self.devices().into_iter().map(standing).collect()
     }
 
-    fn has_account_question(&self) -> bool {
+    pub(super) fn has_account_question(&self) -> bool {
         let mut open = self.events.iter().filter(|(_, answer)| answer.is_none());
         open.any(|(event, _)| matches!(event.change, Change::Account(_)))
     }
@@ -243,7 +243,7 @@ impl Step<'_> {
             return Ok(());
         }
         // Servers could forge an envelope with a key that they give to nobody else, and recognize this device by it.
-        // After a true start-over, the held envelope offers its key again when the user has accepted the new account key.
+        // After a true start-over, the key waits in its held envelope until the user accepts the new account key.
         if offered_by
             .is_some_and(|peer| trust.lists(peer.device, peer.identity.as_bytes()).is_err())
             && accepted.take().is_some()
@@ -256,11 +256,7 @@ impl Step<'_> {
         }
         self.tx.update_contact(user, |contact| {
             if let Some(key) = accepted {
-                contact.other_keys.retain(|other| *other != key);
-                // The former key is kept, because a restore of the servers may bring it back.
-                if let Some(former) = contact.access_key.replace(key) {
-                    contact.offer(former);
-                }
+                contact.adopt(key);
             }
             match outcome {
                 Ok((registered, true)) => {

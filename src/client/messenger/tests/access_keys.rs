@@ -289,6 +289,7 @@ async fn the_access_key_of_a_new_account_is_kept_only_if_the_user_accepts_the_ac
     for decision in [TrustDecision::Accept, TrustDecision::Reject] {
         let (world, other) = (World::new(), World::new());
         let ((alice, old), new) = (world.conversation().await, other.first("bob/1").await);
+        let laptop = world.pair(&alice, "alice/2").await;
         let is_accepted = decision == TrustDecision::Accept;
         let code = if is_accepted { &new } else { &old }.contact_code().await.unwrap();
         other.server.lie(another_world("alice", world.server.node()));
@@ -296,10 +297,15 @@ async fn the_access_key_of_a_new_account_is_kept_only_if_the_user_accepts_the_ac
         world.server.lie(another_world("bob", other.server.node()));
         let received = alice.receive(&new.outbox().await.unwrap()[0].bytes).await.unwrap();
         assert_eq!(received, Received::Held(Reason::Question));
-        world.pass(DAY);
+        // Other held envelopes would be gone by now.
+        world.pass(31 * DAY);
         alice.sync().await.unwrap();
         alice.answer(&last_question(&alice).await, decision).await.unwrap();
-        assert_eq!(alice.client.store.access_key(code.user()).unwrap(), Some(code.access_key));
         assert_eq!(read(&alice).await.contains(&"bob: it is me".to_owned()), is_accepted);
+        world.settle(&[&alice, &laptop]).await;
+        world.write(&laptop, "bob", "hello").await;
+        for device in [&alice, &laptop] {
+            assert_eq!(device.client.store.access_key(code.user()).unwrap(), Some(code.access_key));
+        }
     }
 }
