@@ -22,7 +22,7 @@ bench=${BENCH:-${CARGO_TARGET_DIR:-target}/release/oncekey-bench}
 
 profile=$(mktemp -d)
 trap 'rm -rf "$profile"' EXIT
-# These two make a build much slower, so other release builds go without them.
+# These two slow down every rebuild and bring little, so other release builds go without them.
 export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 # With --target, the flags do not apply to build scripts. Builds with other flags would only fill the usual folder.
 build() {
