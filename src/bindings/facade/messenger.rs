@@ -262,7 +262,7 @@ impl Messenger {
         self.worker.run(async |it| Ok(it.chat.backup(unlock.parse()?).await?)).await
     }
 
-    /// Locks the folder under another passphrase or key. Whoever has opened an earlier copy can also read later ones,
+    /// Locks the folder under another passphrase or key. An attacker who opens an earlier copy can also read later ones,
     /// so remove a device whose folder was stolen.
     pub async fn change_lock(&self, unlock: Unlock) -> Result<(), OncekeyError> {
         self.worker.run(async |it| Ok(it.chat.change_lock(unlock.parse()?).await?)).await

@@ -243,7 +243,7 @@ export class Messenger {
   }
 
   /**
-   * Locks the folder under another passphrase or key. Whoever has opened an earlier copy can also read later ones,
+   * Locks the folder under another passphrase or key. An attacker who opens an earlier copy can also read later ones,
    * so remove a device whose folder was stolen.
    */
   changeLock(unlock: Unlock): Promise<void> {

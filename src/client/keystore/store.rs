@@ -57,7 +57,7 @@ impl SqliteKeyStore {
         Self::with(Connection::open_in_memory()?, None)
     }
 
-    /// Locks the store under another passphrase or key. The data key stays, so whoever has opened an earlier copy of the
+    /// Locks the store under another passphrase or key. The data key stays, so an attacker who opens an earlier copy of the
     /// file can also read later ones.
     pub fn change_lock(&self, unlock: &Unlock) -> Result<(), KeyStoreError> {
         let locked = self.sealer.lock(unlock)?;

@@ -122,7 +122,7 @@ impl<T: Transport> Messenger<T> {
         Ok(self.client.run_on_store(move |store| store.export()?.to_bytes(&unlock)).await?)
     }
 
-    /// Locks the folder under another passphrase or key. Whoever has opened an earlier copy can also read later ones,
+    /// Locks the folder under another passphrase or key. An attacker who opens an earlier copy can also read later ones,
     /// so remove a device whose folder was stolen.
     pub async fn change_lock(&self, unlock: Unlock) -> Result<(), Error> {
         Ok(self.client.run_on_store(move |store| store.change_lock(&unlock)).await?)

@@ -243,7 +243,8 @@ impl Step<'_> {
 
     /// What `user` gets, or none if the stored message is damaged.
     ///
-    /// A delivery is not sealed, so whoever can write to the file can change its user. The sealed payload has the true recipients.
+    /// An attacker with write access to the file can change the user of a delivery, because that row is not authenticated.
+    /// So this checks the user against the recipients in the sealed payload.
     fn payload_for(&self, delivery: &Delivery, user: &UserId) -> Result<Option<Payload>> {
         let mut payload = match self.tx.payload(delivery) {
             // An error would stop all other messages, too.
