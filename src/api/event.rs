@@ -154,7 +154,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn events_come_back_as_they_went_however_the_stream_is_cut(
+        fn prop_events_come_back_as_they_went_however_the_stream_is_cut(
             events in prop::collection::vec(event(), 0..6),
             cuts in prop::collection::vec(1usize..40, 1..20),
         ) {

@@ -195,7 +195,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_user_is_one_segment_and_comes_back(name in "\\PC{1,60}") {
+        fn prop_a_user_is_one_segment_and_comes_back(name in "\\PC{1,60}") {
             prop_assume!(![".", ".."].contains(&name.as_str()));
             let id = UserId::new(name.clone()).unwrap();
             let path = user(&id);

@@ -479,7 +479,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_flipped_bit_is_detected(chunk: Index, byte: Index, bit in 0..8) {
+        fn prop_every_flipped_bit_is_detected(chunk: Index, byte: Index, bit in 0..8) {
             let mut chunks = chunks(&state_with(3));
             let chunk = chunk.get_mut(&mut chunks);
             *byte.get_mut(chunk) ^= 1u8 << bit;

@@ -202,7 +202,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_label_has_one_leaf_or_none(
+        fn prop_each_label_has_one_leaf_or_none(
             puts in vec((label(), any::<[u8; 32]>()), 1..30),
             asked in label(),
             place in any::<prop::sample::Index>(),

@@ -89,7 +89,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bytes_come_back_as_they_went(bytes: Vec<u8>) {
+        fn prop_bytes_come_back_as_they_went(bytes: Vec<u8>) {
             let json = serde_json::to_string(&ByteString(bytes.clone())).unwrap();
             prop_assert_eq!(serde_json::from_str::<ByteString>(&json).unwrap().0, bytes);
         }

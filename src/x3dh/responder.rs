@@ -393,7 +393,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(8))]
 
         #[test]
-        fn a_message_opens_only_if_every_field_of_ctx_is_the_same(value in 1..=u32::MAX) {
+        fn prop_a_message_opens_only_if_every_field_of_ctx_is_the_same(value in 1..=u32::MAX) {
             prop_assert!(HANDSHAKE.open().is_ok());
             for (field, change) in CHANGES {
                 let mut handshake = HANDSHAKE.clone();

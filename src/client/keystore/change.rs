@@ -188,7 +188,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_change_comes_back_as_it_went(
+        fn prop_a_change_comes_back_as_it_went(
             seed: u64, number: u32, seq: u64, user in prop::collection::vec(any::<u8>(), 0..255),
             trusted: bool, at in 0u64..1 << 50,
         ) {

@@ -282,7 +282,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_plan_keeps_the_limits_and_grows_with_the_demand(
+        fn prop_a_plan_keeps_the_limits_and_grows_with_the_demand(
             rate: u32, more: u32, days in 0u64..10_000, upload_s: u32,
         ) {
             let upload_every = Duration::from_secs(upload_s.into());

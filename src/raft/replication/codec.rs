@@ -248,21 +248,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_entry_comes_back_as_it_was(entry in entry()) {
+        fn prop_an_entry_comes_back_as_it_was(entry in entry()) {
             let decoded = decode_entry(&encode_entry(&entry).unwrap()).unwrap();
             prop_assert_eq!(decoded.log_id, entry.log_id);
             prop_assert_eq!(decoded.payload, entry.payload);
         }
 
         #[test]
-        fn a_vote_comes_back_as_it_was(term: u64, node: u64, committed: bool) {
+        fn prop_a_vote_comes_back_as_it_was(term: u64, node: u64, committed: bool) {
             let mut vote = Vote::new(term, NodeId(node));
             vote.committed = committed;
             prop_assert_eq!(decode_vote(&encode_vote(&vote).unwrap()).unwrap(), vote);
         }
 
         #[test]
-        fn a_header_comes_back_as_it_was(
+        fn prop_a_header_comes_back_as_it_was(
             applied in prop::option::of(log_id()),
             at in prop::option::of(log_id()),
             membership in membership(),
@@ -274,7 +274,7 @@ mod tests {
         }
 
         #[test]
-        fn bytes_from_anywhere_are_refused_or_read_but_never_panic(
+        fn prop_bytes_from_anywhere_are_refused_or_read_but_never_panic(
             bytes in prop::collection::vec(any::<u8>(), 0..200),
         ) {
             let bytes = Bytes::from(bytes);

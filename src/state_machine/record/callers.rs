@@ -123,7 +123,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn full_buckets_are_dropped(
+        fn prop_full_buckets_are_dropped(
             puts in vec((0u64..6, 0u64..40, 0u64..20), 1..40),
         ) {
             let (mut buckets, mut map) = (CallerBuckets::default(), BTreeMap::new());

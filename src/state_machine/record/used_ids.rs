@@ -81,7 +81,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_id_is_lost_and_none_is_added_while_the_ranges_suffice(
+        fn prop_no_id_is_lost_and_none_is_added_while_the_ranges_suffice(
             uploads in vec(vec(prop_oneof![0..300u32, any::<u32>(), u32::MAX - 3..], 0..40), 0..6),
         ) {
             let (mut used, mut all) = (UsedIds::new(PreKeyKind::X25519, 0), BTreeSet::new());

@@ -194,7 +194,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn values_grow_and_shrink_without_changing_others(
+        fn prop_values_grow_and_shrink_without_changing_others(
             changes in vec((vec(0u8..3, 0..3), option::of(vec(any::<u8>(), 0..20))), 1..100),
         ) {
             let (mut memtable, mut map) = (Memtable::default(), BTreeMap::new());

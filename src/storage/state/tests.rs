@@ -187,7 +187,7 @@ fn the_state_of_another_version_is_refused(kind: EngineKind) {
     assert!(matches!(refused, EngineError::Format(99)), "{refused}");
 }
 
-fn every_history_equals_that_of_a_map(kind: EngineKind) {
+fn prop_every_history_equals_that_of_a_map(kind: EngineKind) {
     let config = ProptestConfig { cases: 24, ..ProptestConfig::default() };
     proptest!(config, |(steps in prop::collection::vec(step(), 1..60))| {
         let mut test = TestState::new(kind);
@@ -440,7 +440,7 @@ for_every_engine! {
     an_unfinished_snapshot_leaves_nothing_behind,
     a_checkpoint_is_in_a_copy_of_the_files,
     the_state_of_another_version_is_refused,
-    every_history_equals_that_of_a_map,
+    prop_every_history_equals_that_of_a_map,
     a_writer_waits_for_a_flush_when_the_memtable_is_full,
 }
 

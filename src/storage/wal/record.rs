@@ -210,7 +210,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_record_round_trips(record in record(), group: u16, segment: u64, base in 0u64..1 << 40) {
+        fn prop_a_record_round_trips(record in record(), group: u16, segment: u64, base in 0u64..1 << 40) {
             let mut bytes = vec![0xaa; 3];
             record.encode(ShardId(group), segment, base, &mut bytes);
             prop_assert_eq!(bytes.len(), 3 + record.encoded_bytes());
@@ -219,7 +219,7 @@ mod tests {
         }
 
         #[test]
-        fn a_record_from_another_segment_or_offset_is_refused(record in record()) {
+        fn prop_a_record_from_another_segment_or_offset_is_refused(record in record()) {
             let mut bytes = Vec::new();
             record.encode(ShardId(7), 1, 64, &mut bytes);
             prop_assert_eq!(Record::decode(&bytes, 2, 64), None);

@@ -218,7 +218,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_segment_header_round_trips(
+        fn prop_a_segment_header_round_trips(
             groups in prop::collection::btree_map(any::<u16>().prop_map(ShardId), group_state(), 0..5),
             first_sequence: u64,
             capacity: u64,

@@ -210,7 +210,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn libcrux_derives_the_same_keys_and_secrets(seed: [u8; 64], random: [u8; 32], other: [u8; 32]) {
+        fn prop_libcrux_derives_the_same_keys_and_secrets(seed: [u8; 64], random: [u8; 32], other: [u8; 32]) {
             let (ours, theirs) = pairs(seed);
             prop_assert_eq!(&ours.public().to_bytes(), theirs.pk());
 
@@ -228,7 +228,7 @@ mod tests {
 
         /// FIPS 203 calls this implicit rejection.
         #[test]
-        fn libcrux_derives_the_same_other_secret_from_an_invalid_ciphertext(
+        fn prop_libcrux_derives_the_same_other_secret_from_an_invalid_ciphertext(
             seed: [u8; 64],
             random: [u8; 32],
             bit in 0..8 * KEY_BYTES,
@@ -246,7 +246,7 @@ mod tests {
         }
 
         #[test]
-        fn libcrux_refuses_the_same_public_keys(
+        fn prop_libcrux_refuses_the_same_public_keys(
             coefficient in 0..1024usize,
             valid in 0..MODULUS,
             invalid in MODULUS..1 << 12,

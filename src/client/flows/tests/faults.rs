@@ -64,7 +64,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn after_any_faults_the_device_publishes_keys_whose_secrets_it_holds(
+    fn prop_after_any_faults_the_device_publishes_keys_whose_secrets_it_holds(
         steps in prop::collection::vec(step(), 1..14)
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

@@ -70,7 +70,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 32, max_shrink_iters: 200, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_log_never_accuses_honest_servers(
+    fn prop_the_log_never_accuses_honest_servers(
         preset in prop::sample::select(&Preset::ALL[..]),
         steps in prop::collection::vec(step(), 10..30),
     ) {

@@ -271,7 +271,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_message_opens_once_and_for_as_long_as_its_keys_should_exist(
+    fn prop_a_message_opens_once_and_for_as_long_as_its_keys_should_exist(
         steps in prop::collection::vec(step(), 1..60)
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

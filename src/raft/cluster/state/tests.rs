@@ -276,7 +276,7 @@ fn command() -> impl Strategy<Value = ClusterCommand> {
 
 proptest! {
     #[test]
-    fn a_refused_command_changes_nothing_and_removed_nodes_stay_removed(
+    fn prop_a_refused_command_changes_nothing_and_removed_nodes_stay_removed(
         commands in prop::collection::vec(command(), 0..60),
     ) {
         let mut state = formed();

@@ -281,7 +281,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn shards_split_when_a_node_has_no_replica_and_leave_nothing_to_repair_about_regions(
+    fn prop_shards_split_when_a_node_has_no_replica_and_leave_nothing_to_repair_about_regions(
         locations in prop::collection::vec(("[a-d]?", "[xy]?"), 3..9),
         voting in prop::sample::subsequence(vec!["a", "b", "c", "d"], 0..=4).prop_shuffle(),
         replicas in prop::sample::select(vec![1, 3, 3, 5]),
@@ -315,7 +315,7 @@ proptest! {
 
 proptest! {
     #[test]
-    fn whatever_the_regions_each_has_a_replica_and_the_voting_ones_have_the_voters(
+    fn prop_whatever_the_regions_each_has_a_replica_and_the_voting_ones_have_the_voters(
         regions in prop::collection::vec("[a-d]?", 3..9),
         voting in prop::sample::subsequence(vec!["a", "b", "c", "d"], 1..4).prop_shuffle(),
         shards in 1..6usize,
@@ -346,7 +346,7 @@ proptest! {
     }
 
     #[test]
-    fn planning_ends_with_every_shard_whole_and_every_node_with_its_share(
+    fn prop_planning_ends_with_every_shard_whole_and_every_node_with_its_share(
         standings in prop::collection::vec(0..4u8, 1..8),
         zones in prop::collection::vec(0..4usize, 8),
         shards in prop::collection::vec(prop::collection::btree_set(1..8u64, 1..4), 1..12),

@@ -178,7 +178,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn no_repeated_upload_brings_a_key_back(
+    fn prop_no_repeated_upload_brings_a_key_back(
         start in prop_oneof![0..WRAP, WRAP - 3..WRAP],
         history in prop::collection::vec(prop::sample::select(vec![
             Meanwhile::Upload, Meanwhile::ReplacePool, Meanwhile::Wrap, Meanwhile::OutlastHashes, Meanwhile::Reinstall,

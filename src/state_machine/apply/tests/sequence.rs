@@ -554,11 +554,11 @@ fn check_histories(cases: u32, may_split: bool, expected: &'static str) {
 }
 
 #[test]
-fn every_outcome_is_the_models_and_every_invariant_holds() {
+fn prop_every_outcome_is_the_models_and_every_invariant_holds() {
     check_histories(300, false, EXPECTED_OUTCOMES);
 }
 
 #[test]
-fn every_outcome_is_the_models_while_shards_split() {
+fn prop_every_outcome_is_the_models_while_shards_split() {
     check_histories(100, true, EXPECTED_WITH_SPLITS);
 }

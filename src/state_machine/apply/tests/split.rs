@@ -199,7 +199,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn no_imports_cause_a_fault_or_leave_a_record_that_cannot_be_decoded(
+    fn prop_no_imports_cause_a_fault_or_leave_a_record_that_cannot_be_decoded(
         imports in prop::collection::vec(
             (0..3u64, prop_oneof![4 => 0..3u64, 1 => Just(u64::MAX)], any::<(bool, Option<(Index, Index, u8)>)>()),
             1..8,

@@ -331,7 +331,7 @@ fn removal(device: u32, registration: RegistrationId, by: Credentials) -> Comman
 proptest! {
     /// The device that is left looks at its status just often enough: once within the time for objections.
     #[test]
-    fn a_device_that_is_left_can_always_object(moves in moves(), has_a_device: bool) {
+    fn prop_a_device_that_is_left_can_always_object(moves in moves(), has_a_device: bool) {
         let mut theft = Theft::new(Token::StartOver);
         for device in [LOST, LEFT, STOLEN] {
             theft.shard.register(device, 1, &[]);
@@ -359,7 +359,7 @@ proptest! {
     }
 
     #[test]
-    fn a_stolen_token_leaves_nothing_that_a_device_that_signs_cannot_remove(
+    fn prop_a_stolen_token_leaves_nothing_that_a_device_that_signs_cannot_remove(
         with_token in moves(),
         afterwards in moves(),
         has_list: bool,
@@ -394,7 +394,7 @@ proptest! {
 
     /// The thief has tokens for every device number.
     #[test]
-    fn a_device_that_uses_tokens_undoes_a_theft_with_a_fresh_one(moves in moves()) {
+    fn prop_a_device_that_uses_tokens_undoes_a_theft_with_a_fresh_one(moves in moves()) {
         let mut theft = Theft::new(Token::User);
         let by = Credentials { signer: None, token: Token::User };
         let register = |theft: &mut Theft, seq, id| {

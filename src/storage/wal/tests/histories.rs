@@ -34,7 +34,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 192, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_history_equals_that_of_the_model(events in prop::collection::vec(event(), 1..80), cache_bytes in 0usize..3000) {
+    fn prop_every_history_equals_that_of_the_model(events in prop::collection::vec(event(), 1..80), cache_bytes in 0usize..3000) {
         let disk = SimDisk::new();
         let options = WalOptions { cache_bytes, ..options() };
         let (mut test, _) = TestLog::open_with(&disk, options.clone()).unwrap();

@@ -214,7 +214,7 @@ proptest! {
 
     /// In each step, one side may restart, and then sends a message or gets any that was ever sent to it.
     #[test]
-    fn every_message_is_read_exactly_once_in_any_order(
+    fn prop_every_message_is_read_exactly_once_in_any_order(
         seed: u64,
         steps in prop::collection::vec((0..2_usize, any::<bool>(), any::<Option<Index>>()), 0..150),
     ) {

@@ -37,7 +37,7 @@ fn setting(name: &str) -> Option<u64> {
 }
 
 #[test]
-fn the_promises_hold_through_random_steps_and_faults() {
+fn prop_the_promises_hold_through_random_steps_and_faults() {
     match (setting("MODEL_SEED"), setting("MODEL_ROUNDS")) {
         (Some(seed), _) => run(seed),
         (None, Some(rounds)) => (0..rounds).for_each(|_| run(rand::random())),

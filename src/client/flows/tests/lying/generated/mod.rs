@@ -112,7 +112,7 @@ impl Case {
 }
 
 #[test]
-fn no_generated_lie_passes_as_verified() {
+fn prop_no_generated_lie_passes_as_verified() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let seed = number("LIES_SEED").unwrap_or_else(rand::random);
     println!("LIES_SEED={seed}");
