@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::Router;
+use futures_util::future::BoxFuture;
 use oncekey_raft::{
     Fault, Node,
     environment::{Network, throttle::Throttle},
@@ -98,7 +99,12 @@ struct Running {
 
 impl Server {
     /// Starts a node and its listeners.
-    pub async fn start(mut config: Config) -> Result<Self, StartError> {
+    pub fn start(config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
+        // The box keeps the node's tasks from being compiled again in each crate that starts a server.
+        Box::pin(Self::start_unboxed(config))
+    }
+
+    async fn start_unboxed(mut config: Config) -> Result<Self, StartError> {
         let tracing = tracing(&mut config)?;
         let certificates = Certificates::load(&config.tls, config.node.node, &config.node.cluster)?;
         if let Some(peer_security) = certificates.peer_security() {

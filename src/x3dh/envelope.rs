@@ -126,6 +126,17 @@ pub fn seal<R: CryptoRng + ?Sized>(
     body: &[u8],
     mut rng: &mut R,
 ) -> Result<Vec<u8>, SealError> {
+    seal_dyn(from, to, to_identity, body, &mut rng)
+}
+
+/// It is not generic, so that HPKE is compiled once in this crate and not in each caller.
+fn seal_dyn(
+    from: LocalDevice<'_>,
+    to: &Address,
+    to_identity: &IdentityPublic,
+    body: &[u8],
+    mut rng: &mut dyn CryptoRng,
+) -> Result<Vec<u8>, SealError> {
     let too_long = SealError::TooLong { bytes: body.len() };
     let needed = OVERHEAD_BYTES + from.address.user().len() + body.len();
     let size = SIZES.into_iter().find(|size| needed <= *size && body.len() <= BODY_MAX_BYTES);

@@ -59,7 +59,7 @@ impl VerifiedBundle {
         self,
         local: LocalDevice<'_>,
         app_ad: AppAd<'_>,
-        rng: &mut R,
+        mut rng: &mut R,
     ) -> Result<Initiated, KeyAgreementError> {
         match local.identity.public().kind() {
             IdentityKind::Ed25519 => {}
@@ -69,7 +69,7 @@ impl VerifiedBundle {
         }
         let bundle = self.0;
         let ephemeral = EphemeralKey::generate(rng);
-        let kem = bundle.kem_prekey.as_ref().map(|kem| kem.key.encapsulate(rng));
+        let kem = bundle.kem_prekey.as_ref().map(|kem| kem.key.encapsulate(&mut rng));
         let (kem_ct, kem_secret) = kem.unzip();
         let th = context(&local, &bundle, ephemeral.public(), kem_ct.as_ref(), app_ad).transcript();
         let ikm = agree(&local, &ephemeral, &bundle, kem_secret.as_ref())?;

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, task::JoinSet};
 
@@ -46,7 +47,13 @@ impl Node {
     /// # Errors
     ///
     /// A [`StartError`] that says what to do about it.
-    pub async fn start(mut config: NodeConfig) -> Result<Self, StartError> {
+    pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, StartError>> {
+        // An `async fn` is compiled in each crate that awaits it, and this one instantiates the core of openraft.
+        // Behind a box, it is compiled once, with the optimisation level of this crate.
+        Box::pin(Self::start_unboxed(config))
+    }
+
+    async fn start_unboxed(mut config: NodeConfig) -> Result<Self, StartError> {
         let faults = FaultSink::default();
         let mut disk = OpenedDisk::open(&config, &faults).await?;
         let joining = choose_id(&config, &mut disk, &faults).await?;

@@ -62,10 +62,9 @@ impl KemPreKeyPublic {
     }
 
     /// Makes a secret that only the owner of the key can decapsulate.
-    pub(crate) fn encapsulate<R: CryptoRng + ?Sized>(
-        &self,
-        rng: &mut R,
-    ) -> (KemCiphertext, KemSecret) {
+    ///
+    /// It is not generic, so that ML-KEM is compiled once in this crate and not in each crate that starts a session.
+    pub(crate) fn encapsulate(&self, rng: &mut dyn CryptoRng) -> (KemCiphertext, KemSecret) {
         let (ciphertext, secret) = self.0.encapsulate_with_rng(rng);
         (KemCiphertext(Box::new(ciphertext)), KemSecret::new(secret))
     }
