@@ -20,8 +20,7 @@ use serde::Deserialize;
 pub const VARIABLE: &str = "ONCEKEY_BIN";
 
 /// What tests run. With `--examples`, cargo also enables the features of dev-dependencies, as it does for tests.
-const FOR_TESTS: [&str; 6] =
-    ["--workspace", "--bin", "oncekey", "--bin", "oncekey-harness", "--examples"];
+const FOR_TESTS: [&str; 4] = ["--workspace", "--bin", "oncekey", "--examples"];
 
 /// How the variables begin in which cargo describes a crate to its test. The build script of ring watches some of
 /// them, so a cargo that inherited them would build ring again, and everything that depends on it.
@@ -47,7 +46,7 @@ pub fn find() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// A current build of `oncekey`, `oncekey-harness` or an example, for the running test.
+/// A current build of `oncekey` or an example, for the running test.
 pub fn built(name: &str) -> Result<PathBuf> {
     static PROGRAMS: LazyLock<Result<Programs>> = LazyLock::new(|| build(&FOR_TESTS));
     let programs = PROGRAMS.as_ref().map_err(|error| anyhow!("{error:#}"))?;

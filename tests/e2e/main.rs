@@ -3,7 +3,6 @@
 mod access_keys;
 mod all_killed;
 mod backups_and_splits;
-mod chaos;
 mod chat;
 mod commands;
 mod compose;

@@ -1,10 +1,12 @@
 //! The program `oncekey-harness`: tests clusters, and checks recorded histories.
 
 use std::{
+    env,
     io::{self, Write as _},
     process::ExitCode,
 };
 
+use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 #[cfg(target_os = "linux")]
 use oncekey_harness::chaos;
@@ -13,7 +15,7 @@ use oncekey_harness::{bugs, check, simulate};
 const HELP: &str = "\
 Examples:
   oncekey-harness simulate --minutes 10
-  oncekey-harness chaos --minutes 10 --install
+  oncekey-harness chaos --minutes 10
   oncekey-harness chaos --power-cuts 1000
   oncekey-harness check history.jsonl
   oncekey-harness bugs
@@ -49,9 +51,9 @@ enum Command {
 fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         #[cfg(target_os = "linux")]
-        Command::Chaos(options) => chaos::run(options),
+        Command::Chaos(options) => refuse_cargo_run().and_then(|()| chaos::run(&options)),
         Command::Check(options) => check::run(&options),
-        Command::Simulate(options) => simulate::run(&options),
+        Command::Simulate(options) => refuse_cargo_run().and_then(|()| simulate::run(&options)),
         Command::Bugs(options) => bugs::run(options),
     };
     result.unwrap_or_else(|error| {
@@ -59,6 +61,15 @@ fn main() -> ExitCode {
         let _ = writeln!(io::stderr(), "oncekey-harness: {error:#}");
         2.into()
     })
+}
+
+/// Chaos and the simulation run the programs beside this one, and would pass on old builds of them.
+fn refuse_cargo_run() -> Result<()> {
+    ensure!(
+        env::var_os("CARGO_PKG_NAME").is_none(),
+        "`cargo run` builds neither the nodes nor the simulator; use `cargo xtask soak`"
+    );
+    Ok(())
 }
 
 #[test]

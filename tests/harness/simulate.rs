@@ -2,29 +2,34 @@
 
 use std::{
     collections::BTreeMap,
-    env, fmt,
+    env, fmt, fs,
     num::NonZeroUsize,
     path::{Path, PathBuf},
-    process::{Command, ExitCode, Output, Stdio},
+    process::{Command, ExitCode, Stdio},
     sync::atomic::{AtomicU64, Ordering},
     thread,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
+use wait_timeout::ChildExt as _;
 
 use crate::{
-    WORKSPACE,
     history::Summary,
-    report::{Verdict, print, table},
+    report::{Conclusion, Verdict, print, shell_word, table},
 };
 
 /// One in so many seeds is run twice, and must leave the same trace.
 const REPEAT_EVERY: u64 = 20;
+/// After so many failed runs, further ones would mostly show the same bug.
+const FAILURES_MAX: usize = 10;
 /// Least time between two lines of progress.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
+/// A run that takes this long hangs. Its own deadlines do not help, because simulated time stands still in an endless loop.
+const RUN_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// Fetches that a run must have answered for each second of faults, on average.
 const ANSWERED_PER_S_MIN: u64 = 5;
 
@@ -86,9 +91,9 @@ pub struct Run {
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// How long to start runs.
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    minutes: u64,
+    /// How long to start runs. The result is inconclusive unless every kind of fault has occurred by then.
+    #[arg(long, value_name = "N", default_value_t = 1.0)]
+    minutes: f64,
 
     /// The number of runs, instead of a time.
     #[arg(long, value_name = "N", conflicts_with = "minutes")]
@@ -105,10 +110,17 @@ pub struct Options {
     /// Simulated seconds in which faults come and go, in each run. Lasting faults follow.
     #[arg(long, value_name = "N", default_value_t = 120)]
     seconds: u64,
+
+    /// Also write the result to this file, as JSON.
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
 }
 
 #[derive(Debug, Default)]
 struct Report {
+    simulator: PathBuf,
+    /// Whether every kind of event must occur. A few chosen seeds cannot have them all.
+    needs_all_events: bool,
     /// Simulated seconds with faults in each run.
     seconds: u64,
     runs: u64,
@@ -119,7 +131,7 @@ struct Report {
     summary: Summary,
     /// What nodes logged, how often.
     logged: BTreeMap<String, u64>,
-    failures: u64,
+    failed_seeds: Vec<u64>,
     last_progress: Option<Instant>,
 }
 
@@ -127,23 +139,31 @@ struct Report {
 pub fn run(options: &Options) -> Result<ExitCode> {
     let program = simulator()?;
     let jobs = options.jobs.map_or_else(thread::available_parallelism, Ok)?.get();
-    let (began, duration) = (Instant::now(), Duration::from_secs(60 * options.minutes));
+    let duration = Duration::try_from_secs_f64(60.0 * options.minutes).context("bad --minutes")?;
+    let began = Instant::now();
     let next = AtomicU64::new(0);
-    let report = Mutex::new(Report { seconds: options.seconds, ..Report::default() });
+    let report = Mutex::new(Report {
+        simulator: program.clone(),
+        needs_all_events: options.seeds.is_none(),
+        seconds: options.seconds,
+        ..Report::default()
+    });
     let work = || {
         loop {
             let number = next.fetch_add(1, Ordering::Relaxed);
             let is_over = match options.seeds {
                 Some(seeds) => number >= seeds,
-                None => began.elapsed() >= duration,
+                None => number > 0 && began.elapsed() >= duration,
             };
-            if is_over {
+            if is_over || report.lock().failed_seeds.len() >= FAILURES_MAX {
                 return;
             }
             let seed = options.seed.wrapping_add(number);
             let simulate = || simulate(&program, seed, options.seconds);
             let run = simulate();
-            let repetition = number.is_multiple_of(REPEAT_EVERY).then(simulate);
+            let has_passed = run.as_ref().is_ok_and(|run| run.violations.is_empty());
+            let is_repeated = has_passed && number.is_multiple_of(REPEAT_EVERY);
+            let repetition = is_repeated.then(simulate);
             report.lock().add(seed, run, repetition);
         }
     };
@@ -154,38 +174,42 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     });
     let report = Report { elapsed_s: began.elapsed().as_secs(), ..report.into_inner() };
     print(&format!("\n{report}"));
-    Ok(report.verdict().0.into())
+    let conclusion = report.conclusion();
+    conclusion.save(options.json.as_deref())?;
+    Ok(conclusion.verdict.into())
 }
 
-/// The program `oncekey-simulator`. Under cargo it is built first.
+/// The program `oncekey-simulator` beside this one.
 fn simulator() -> Result<PathBuf> {
-    const PACKAGE: &str = "oncekey-simulator";
-    if let Some(cargo) = env::var_os("CARGO") {
-        let mut build = Command::new(cargo);
-        build.args(["build", "--quiet", "--package", PACKAGE]).current_dir(WORKSPACE);
-        if !cfg!(debug_assertions) {
-            build.arg("--release");
-        }
-        let status = build.status().context("cannot run cargo")?;
-        ensure!(status.success(), "{PACKAGE} does not build");
-    }
-    let path = env::current_exe()?.with_file_name(PACKAGE);
-    let advice = format!("build it with `cargo build -p {PACKAGE}`");
-    ensure!(path.is_file(), "there is no program at {}; {advice}", path.display());
+    let path = env::current_exe()?.with_file_name("oncekey-simulator");
+    ensure!(path.is_file(), "there is no program at {}; use `cargo xtask soak`", path.display());
     Ok(path)
 }
 
 fn simulate(program: &Path, seed: u64, seconds: u64) -> Result<Run> {
-    let Output { status, stdout, stderr } = Command::new(program)
+    // Pipes that nobody reads would block a run that prints a lot.
+    let stdout = NamedTempFile::new()?;
+    let stderr = NamedTempFile::new()?;
+    let mut child = Command::new(program)
         .args(["--seed", &seed.to_string(), "--seconds", &seconds.to_string()])
         .stdin(Stdio::null())
-        .output()
+        .stdout(stdout.reopen()?)
+        .stderr(stderr.reopen()?)
+        .spawn()
         .with_context(|| format!("cannot run {}", program.display()))?;
+    let Some(status) = child.wait_timeout(RUN_TIMEOUT)? else {
+        child.kill()?;
+        child.wait()?;
+        bail!("the run did not end within {RUN_TIMEOUT:?}");
+    };
+    let stdout = fs::read(stdout)?;
+    let stderr = fs::read(stderr)?;
     let line = stdout.split(|byte| *byte == b'\n').rfind(|line| !line.is_empty());
-    line.and_then(|line| serde_json::from_slice(line).ok()).with_context(|| {
-        let errors = String::from_utf8_lossy(&stderr);
-        let errors: Vec<_> = errors.lines().rev().take(5).collect();
-        format!("the run ended with {status}: {}", errors.join(" / "))
+    let run = line.and_then(|line| serde_json::from_slice::<Run>(line).ok());
+    // A run may also crash after it has printed a clean result.
+    let run = run.filter(|run| status.success() || !run.violations.is_empty());
+    run.with_context(|| {
+        format!("the run ended with {status}\n{}", String::from_utf8_lossy(&stderr))
     })
 }
 
@@ -197,74 +221,95 @@ impl Report {
             run.as_ref().map(|run| format!("\nits world: {}", run.world)).unwrap_or_default();
         let violations = self.sum_up(run, repetition);
         let violations = violations.unwrap_or_else(|error| vec![format!("{error:#}")]);
-        self.failures += u64::from(!violations.is_empty());
-        let (seconds, runs, failures) = (self.seconds, self.runs, self.failures);
         if !violations.is_empty() {
+            self.failed_seeds.push(seed);
             let violations = violations.join("\n- ");
-            print(&format!(
-                "\nseed {seed}:\n- {violations}{world}\nrepeat it: cargo run --release -p oncekey-simulator -- \
-                 --seed {seed} --seconds {seconds}"
-            ));
+            let repeat = self.repeat_command(seed);
+            print(&format!("\nseed {seed}:\n- {violations}{world}\nrepeat it: {repeat}"));
         }
         if self.last_progress.is_none_or(|at| at.elapsed() >= PROGRESS_EVERY) {
             self.last_progress = Some(Instant::now());
-            let minutes = self.simulated_ms / 60_000;
-            print(&format!("{runs} runs, {minutes} simulated minutes, {failures} failed"));
+            print(&format!("{}; {} runs failed", self.work(), self.failed_seeds.len()));
         }
+    }
+
+    /// It names the program and not cargo, because a seed repeats a run only with the same build.
+    fn repeat_command(&self, seed: u64) -> String {
+        format!("{} --seed {seed} --seconds {}", shell_word(&self.simulator), self.seconds)
+    }
+
+    fn work(&self) -> String {
+        let minutes = self.simulated_ms / 60_000;
+        format!("{} runs, {minutes} simulated minutes, {}", self.runs, self.summary.in_brief())
     }
 
     /// Adds the figures of a run. Returns what went wrong in it.
     fn sum_up(&mut self, run: Result<Run>, repetition: Option<Result<Run>>) -> Result<Vec<String>> {
-        let Run { trace, simulated_ms, summary, logged, mut violations, .. } = run?;
-        self.simulated_ms += simulated_ms;
-        self.summary.add(&summary);
-        for (message, times) in logged {
-            *self.logged.entry(message).or_default() += times;
+        let mut run = run?;
+        self.simulated_ms += run.simulated_ms;
+        self.summary.add(&run.summary);
+        for (message, times) in &run.logged {
+            *self.logged.entry(message.clone()).or_default() += times;
         }
-        if let Some(repetition) = repetition {
-            if repetition?.trace == trace {
+        if let Some(repetition) = repetition.transpose()? {
+            if repetition == run {
                 self.repeated += 1;
             } else {
-                violations.push("a repetition left another trace".to_owned());
+                run.violations.push("two runs of this seed print different results".to_owned());
+                run.violations.extend(repetition.violations);
             }
         }
-        Ok(violations)
+        Ok(run.violations)
     }
 
-    /// The verdict, and what is missing if the runs are inconclusive.
-    fn verdict(&self) -> (Verdict, Vec<String>) {
-        if self.failures > 0 {
-            return (Verdict::Bad, Vec::new());
-        }
-        let events = EVENTS.iter().filter(|kind| !self.summary.events.contains_key(**kind));
-        let logged = LOGGED.iter().filter(|message| !self.logged.contains_key(**message));
-        let mut missing: Vec<_> = events.chain(logged).map(|what| format!("no {what:?}")).collect();
-        let least = self.runs * self.seconds * ANSWERED_PER_S_MIN;
-        for (is_missing, what) in [
-            (self.summary.leaders_killed_in_flight == 0, "no leader killed with fetches in flight"),
-            (self.summary.answers_without_quorum == 0, "no answer without a quorum"),
-            (self.summary.fetches_answered < least, "too few fetches answered"),
-            (self.repeated == 0, "no run repeated"),
-        ] {
-            if is_missing {
-                missing.push(what.to_owned());
+    fn conclusion(&self) -> Conclusion {
+        let failed_seeds = self.failed_seeds.iter();
+        let gaps = self.gaps();
+        let (verdict, remarks) = if !self.failed_seeds.is_empty() {
+            (Verdict::Failed, failed_seeds.clone().map(|seed| format!("seed {seed}")).collect())
+        } else if self.summary.fetches_answered < self.runs * self.seconds * ANSWERED_PER_S_MIN {
+            // Unlike a gap, this is not cured by more time.
+            (Verdict::Failed, vec!["too few fetches were answered".to_owned()])
+        } else if gaps.is_empty() {
+            (Verdict::Passed, gaps)
+        } else {
+            (Verdict::Inconclusive, gaps)
+        };
+        let repeat_commands = failed_seeds.map(|seed| self.repeat_command(*seed)).collect();
+        Conclusion { verdict, work: self.work(), remarks, repeat_commands }
+    }
+
+    /// What should have happened in some run, but has not.
+    fn gaps(&self) -> Vec<String> {
+        let mut gaps = Vec::new();
+        if self.needs_all_events {
+            let events = EVENTS.iter().filter(|kind| !self.summary.events.contains_key(**kind));
+            let logged = LOGGED.iter().filter(|message| !self.logged.contains_key(**message));
+            gaps.extend(events.chain(logged).map(|what| format!("no {what:?}")));
+            if self.summary.leaders_killed_in_flight == 0 {
+                gaps.push("no leader killed with fetches in flight".to_owned());
+            }
+            if self.summary.answers_without_quorum == 0 {
+                gaps.push("no answer without a quorum".to_owned());
             }
         }
-        let is_good = missing.is_empty();
-        (if is_good { Verdict::Good } else { Verdict::Inconclusive }, missing)
+        if self.repeated == 0 {
+            gaps.push("no run repeated".to_owned());
+        }
+        gaps
     }
 }
 
 /// As Markdown.
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (verdict, missing) = self.verdict();
+        let Conclusion { verdict, remarks, .. } = self.conclusion();
         writeln!(f, "# Simulation: {verdict:?}\n")?;
-        missing.iter().try_for_each(|what| writeln!(f, "- {what}"))?;
+        remarks.iter().try_for_each(|remark| writeln!(f, "- {remark}"))?;
         let rows = [
             ("runs", self.runs),
             ("repeated with the same trace", self.repeated),
-            ("failed", self.failures),
+            ("failed", self.failed_seeds.len() as u64),
             ("seconds", self.elapsed_s),
             ("simulated seconds", self.simulated_ms / 1000),
         ];

@@ -3,7 +3,7 @@
 //! Cargo builds the dependencies again for every selection of crates and features, which takes minutes. So the tasks
 //! use the selections of the README's two commands wherever they can.
 
-use std::{fs, path::Path};
+use std::fs;
 
 use anyhow::{Context, Result, ensure};
 
@@ -12,13 +12,11 @@ use crate::{
     not_run::NotRun,
     setup::ADVISORIES_FETCHED,
     shell::{Run as _, command, is_root, require, root, target_dir},
+    soak::PROPERTY_PREFIX,
 };
 
-/// The tests that mount a file system, and what they need for it besides root.
-const MOUNTING_TESTS: [(&str, &str); 2] = [
-    ("a_full_disk_stops_the_node_and_not_the_cluster", "/proc/mounts"),
-    ("nothing_is_lost_or_doubled_in_a_slice_of_chaos", "/dev/loop-control"),
-];
+/// This test mounts a file system.
+const MOUNTING_TEST: &str = "a_full_disk_stops_the_node_and_not_the_cluster";
 
 pub(crate) fn format() -> Result<NotRun> {
     command("cargo fmt --all --check").run()?;
@@ -36,7 +34,7 @@ pub(crate) fn lints() -> Result<NotRun> {
 
 pub(crate) fn lint_workspace() -> Result<()> {
     command("cargo clippy --locked --workspace --all-targets")
-        .args(["--features", "oncekey-bench/rivals"])
+        .args(["--features", "oncekey-bench/criterion,oncekey-bench/rivals"])
         .args(["--", "-D", "warnings"])
         .run()
 }
@@ -78,16 +76,18 @@ pub(crate) fn ignored() -> Result<NotRun> {
     fs::copy(target_dir().join("debug/oncekey"), &earlier).context("cannot copy the program")?;
 
     let mut tests = command("cargo test --locked --workspace --tests --no-fail-fast -- --ignored");
+    // Browsers, Kubernetes and simulations need more of the machine than other tests.
+    tests.arg("--test-threads=4");
     // It is no test: it writes a backup for cluster/sizing.sh.
     tests.args(["--skip", "many_users"]).env("ONCEKEY_EARLIER", earlier);
     // They have tasks of their own, which build the packages first.
     tests.args(["--skip", "languages::"]);
+    // The task `soak-slice` runs the property tests.
+    tests.args(["--skip", PROPERTY_PREFIX]);
     let mut not_run = Vec::new();
-    for (test, file) in MOUNTING_TESTS {
-        if !is_root()? || !Path::new(file).exists() {
-            tests.args(["--skip", test]);
-            not_run.push(format!("{test}, which needs root and {file}"));
-        }
+    if !is_root()? || !cfg!(target_os = "linux") {
+        tests.args(["--skip", MOUNTING_TEST]);
+        not_run.push(format!("{MOUNTING_TEST}, which needs root on Linux"));
     }
     tests.run()?;
     Ok(not_run)

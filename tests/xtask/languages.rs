@@ -14,7 +14,7 @@ use crate::{
     shell::{Run as _, command, is_installed, require, root},
 };
 
-const TESTS: &str = "cargo test --locked --workspace --test e2e -- --ignored";
+const TESTS: &str = "cargo test --locked --workspace --test e2e -- --ignored --test-threads=4";
 
 /// The nodes of `oncekey dev`, as the READMEs list them.
 const DEV_NODES: &str = r#""127.0.0.1:8701", "127.0.0.1:8702", "127.0.0.1:8703""#;

@@ -7,6 +7,7 @@
 
 mod checks;
 mod languages;
+mod member;
 mod no_std;
 mod not_run;
 mod packages;
@@ -14,6 +15,7 @@ mod quick;
 mod release;
 mod setup;
 mod shell;
+mod soak;
 
 use std::{env, process::ExitCode, time::Instant};
 
@@ -47,6 +49,8 @@ const TASKS: &[Task] = &[
         about: "Check the types of the TypeScript package; the task `ignored` runs its tests" },
     Task { name: "ignored", run: checks::ignored,
         about: "Run the tests that `cargo test` ignores: they need other programs, root or time" },
+    Task { name: "soak-slice", run: soak::run_slice,
+        about: "Run a short soak with fixed seeds, on the build of `cargo test --workspace`" },
     Task { name: "languages", run: languages::run,
         about: "Test the packages for Python, Kotlin, Node.js and browsers, in one conversation" },
     Task { name: "swift", run: languages::run_with_swift,
@@ -77,25 +81,51 @@ const TASKS: &[Task] = &[
 
 fn main() -> ExitCode {
     let names: Vec<_> = env::args().skip(1).collect();
-    if names.is_empty() || names.iter().any(|name| name == "--help" || name == "-h") {
+    if names.first().is_some_and(|name| name == "soak") {
+        return run_soak(&names[1..]);
+    }
+    if names.is_empty() || asks_for_help(&names) {
         print_help();
         return ExitCode::SUCCESS;
     }
     let mut tasks = Vec::new();
     for name in &names {
+        if name == "soak" {
+            eprintln!("error: the soak cannot follow other tasks; run `cargo xtask soak` alone");
+            return 2.into();
+        }
         let Some(task) = TASKS.iter().find(|task| task.name == name) else {
             eprintln!("error: there is no task {name}; `cargo xtask --help` lists the tasks");
             return 2.into();
         };
-        tasks.push(task);
+        tasks.push((task.name, task.run));
     }
     run(&tasks)
 }
 
+fn asks_for_help(arguments: &[String]) -> bool {
+    arguments.iter().any(|argument| argument == "--help" || argument == "-h")
+}
+
+/// The soak is the only task that has options.
+fn run_soak(arguments: &[String]) -> ExitCode {
+    if asks_for_help(arguments) {
+        println!("{}", soak::HELP);
+        return ExitCode::SUCCESS;
+    }
+    match soak::Options::parse(arguments) {
+        Ok(options) => run(&[("soak", || soak::run(&options))]),
+        Err(error) => {
+            eprintln!("error: {error}; see `cargo xtask soak --help`");
+            2.into()
+        }
+    }
+}
+
 /// Runs all `tasks`, also after one has failed, and ends with one line for each.
-fn run(tasks: &[&Task]) -> ExitCode {
+fn run(tasks: &[(&str, impl Fn() -> Result<NotRun>)]) -> ExitCode {
     let (mut summary, mut code) = (Vec::new(), ExitCode::SUCCESS);
-    for Task { name, run, .. } in tasks {
+    for (name, run) in tasks {
         println!("\n== {name}");
         let began = Instant::now();
         let verdict = match run() {
@@ -114,7 +144,7 @@ fn run(tasks: &[&Task]) -> ExitCode {
 }
 
 fn print_help() {
-    println!("Usage: cargo xtask TASK...\n\nTasks:");
+    println!("Usage: cargo xtask TASK...\n       cargo xtask soak [OPTIONS]\n\nTasks:");
     for Task { name, about, .. } in TASKS {
         println!("  {name:<13}  {about}");
     }
@@ -123,6 +153,7 @@ fn print_help() {
 Examples:
   cargo xtask quick            after an edit
   cargo xtask setup ignored    the tests with Chromium, nginx, libsignal and others
+  cargo xtask soak             search for bugs with new seeds; it has a --help of its own
   .ci/run                      everything that must pass, with `cargo test --workspace` and the demo
 
 The last lines say how each task ended: ok, FAILED, or NOT RUN with the part that was left out.

@@ -5,8 +5,6 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
-    path::Path,
     time::{Duration, Instant},
 };
 
@@ -14,8 +12,9 @@ use anyhow::Result;
 
 use crate::{
     checks,
+    member::Member,
     not_run::NotRun,
-    shell::{Run as _, command, root},
+    shell::{Run as _, command},
 };
 
 /// After this time, the tests of no further crate begin.
@@ -25,8 +24,6 @@ const WITH_NODES: [&str; 4] =
     ["oncekey-raft", "oncekey-server", "oncekey-bench", "oncekey-simulator"];
 /// The crates whose integration tests are fast, too.
 const WITHOUT_NODES: [&str; 2] = ["oncekey-x3dh", "oncekey-conformance"];
-/// The modules of unit tests that generate cases for many seconds.
-const SLOW: [&str; 2] = ["::generated::", "::sequence::"];
 
 /// A member of the workspace.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -48,9 +45,7 @@ pub(crate) fn run() -> Result<NotRun> {
     for (number, Crate { name, targets }) in crates.into_iter().enumerate() {
         match targets {
             Some(targets) if number == 0 || began.elapsed() < BEGIN_WITHIN => {
-                command(&format!("cargo test --quiet -p {name} {targets} --"))
-                    .args(SLOW.iter().flat_map(|module| ["--skip", module]))
-                    .run()?;
+                command(&format!("cargo test --quiet -p {name} {targets}")).run()?;
                 if WITH_NODES.contains(&name.as_str()) {
                     not_run.push(format!("`cargo test -p {name} --test '*'`, which start nodes"));
                 }
@@ -70,22 +65,15 @@ fn changed_files() -> Result<String> {
 }
 
 fn crate_of(file: &str) -> Option<Crate> {
-    let manifest = |folder: &Path| fs::read_to_string(root().join(folder).join("Cargo.toml")).ok();
-    let manifest = Path::new(file).ancestors().find_map(manifest)?;
-    let has = |table| manifest.lines().any(|line| line == table);
-    // Neither the root nor tests/openmls is a member.
-    if has("[workspace]") {
-        return None;
-    }
-    let name = manifest.lines().find_map(|line| line.strip_prefix("name = "))?.trim_matches('"');
-    let targets = match (has("[lib]"), has("[[bin]]")) {
-        _ if WITHOUT_NODES.contains(&name) => Some("--tests"),
+    let member = Member::containing(file)?;
+    let targets = match (member.has_table("[lib]"), member.has_table("[[bin]]")) {
+        _ if WITHOUT_NODES.contains(&member.name.as_str()) => Some("--tests"),
         (true, true) => Some("--lib --bins"),
         (true, false) => Some("--lib"),
         (false, true) => Some("--bins"),
         (false, false) => None,
     };
-    Some(Crate { name: name.to_owned(), targets })
+    Some(Crate { name: member.name, targets })
 }
 
 #[cfg(test)]

@@ -30,6 +30,8 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("mkfs.ext4", "e2fsprogs"),
     ("xfs_io", "xfsprogs"),
     ("mount", "mount"),
+    // Chaos moves clocks with its library.
+    ("faketime", "faketime"),
     ("setsid", "util-linux"),
     ("setpriv", "util-linux"),
     ("lsof", "lsof"),

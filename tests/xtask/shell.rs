@@ -32,8 +32,15 @@ pub(crate) fn target_dir() -> PathBuf {
 /// The command `line`, whose words are separated by spaces. It finds the programs that `setup` has installed.
 pub(crate) fn command(line: &str) -> Command {
     let mut words = line.split_whitespace();
-    let mut command = Command::new(words.next().unwrap_or_default());
-    command.args(words).current_dir(root());
+    let mut command = program(words.next().unwrap_or_default());
+    command.args(words);
+    command
+}
+
+/// Like [`command`], for a program whose path may contain spaces.
+pub(crate) fn program(path: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(path);
+    command.current_dir(root());
     if let Ok(path) = env::join_paths(search_path()) {
         command.env("PATH", path);
     }
@@ -101,7 +108,7 @@ impl Run for Command {
     }
 }
 
-fn line_of(command: &Command) -> String {
+pub(crate) fn line_of(command: &Command) -> String {
     let words = [command.get_program()].into_iter().chain(command.get_args());
     words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
 }

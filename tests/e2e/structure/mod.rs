@@ -3,5 +3,6 @@
 mod bindings;
 mod circles;
 mod import_walls;
+mod property_tests;
 mod source;
 mod trials;

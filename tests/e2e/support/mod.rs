@@ -66,6 +66,23 @@ pub(crate) fn file(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
 
+/// All Rust files of the repository.
+pub(crate) fn rust_files() -> Result<Vec<PathBuf>> {
+    let mut folders = vec![file("src"), file("cluster"), file("tests")];
+    let mut files = Vec::new();
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(&folder)? {
+            let path = entry?.path();
+            if path.is_dir() && !path.ends_with("target") {
+                folders.push(path);
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                files.push(path);
+            }
+        }
+    }
+    Ok(files)
+}
+
 pub(crate) async fn for_every_engine(
     mut test: impl AsyncFnMut(Engine) -> Result<()>,
 ) -> Result<()> {

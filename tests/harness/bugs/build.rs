@@ -9,16 +9,18 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
-use super::layer::Layer;
-
 /// Its head lists the bugs, one to a line: `- name: what it does`.
 const PATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/planted.patch");
 
+/// The crates whose tests or programs the layers run.
+const CRATES: [&str; 8] =
+    ["state-machine", "storage", "raft", "server", "client", "cli", "harness", "simulator"];
+
 pub(super) struct Programs {
     pub(super) tests: Vec<TestProgram>,
-    pub(super) simulator: Option<PathBuf>,
-    /// With failpoints.
-    pub(super) server: Option<PathBuf>,
+    pub(super) simulator: PathBuf,
+    /// Its chaos runs the `oncekey` beside it.
+    pub(super) harness: PathBuf,
 }
 
 /// The tests of one crate, or some of them.
@@ -42,31 +44,26 @@ struct Profile {
 }
 
 impl Programs {
-    pub(super) fn build(workspace: &Path, layers: &[Layer]) -> Result<Self> {
-        let copy = workspace.join("target").join("planted").join("source");
+    /// The build is optimised, because the tests run once for each bug.
+    pub(super) fn build(workspace: &Path) -> Result<Self> {
+        let planted = workspace.join("target/planted");
+        let copy = planted.join("source");
         plant(workspace, &copy)?;
-        let workspace = &copy;
-        let mut programs = Self { tests: Vec::new(), simulator: None, server: None };
-        if layers.iter().any(|layer| layer.folder().is_some()) {
-            let crates = ["state-machine", "storage", "raft", "server", "client"];
-            let crates = crates.map(|name| format!("--package=oncekey-{name}"));
-            let crates = crates.each_ref().map(String::as_str);
-            let built = cargo(workspace, &[&["test", "--no-run"], &crates[..]].concat())?;
-            let tests = built.into_iter().filter(|artifact| artifact.profile.test);
-            let tests = tests.filter_map(|artifact| {
-                let folder = artifact.manifest_path.parent()?.to_owned();
-                Some(TestProgram { folder, program: artifact.executable? })
-            });
-            programs.tests.extend(tests);
-        }
-        if layers.contains(&Layer::Simulation) {
-            programs.simulator = Some(program(workspace, "oncekey-simulator", &[])?);
-        }
-        if layers.contains(&Layer::Processes) {
-            let failpoints = ["--features", "failpoints"];
-            programs.server = Some(program(workspace, "oncekey-cli", &failpoints)?);
-        }
-        Ok(programs)
+        let packages = CRATES.map(|name| format!("--package=oncekey-{name}"));
+        let mut arguments = vec!["build", "--profile", "soak", "--bins", "--tests"];
+        arguments.extend(["--features", "oncekey-cli/failpoints,oncekey-cli/sled"]);
+        arguments.extend(packages.iter().map(String::as_str));
+        let built = cargo(&copy, &arguments)?;
+        let tests = built.into_iter().filter(|artifact| artifact.profile.test);
+        let tests = tests.filter_map(|artifact| {
+            let folder = artifact.manifest_path.parent()?.to_owned();
+            Some(TestProgram { folder, program: artifact.executable? })
+        });
+        Ok(Self {
+            tests: tests.collect(),
+            simulator: planted.join("target/soak/oncekey-simulator"),
+            harness: planted.join("target/soak/oncekey-harness"),
+        })
     }
 }
 
@@ -98,18 +95,10 @@ fn git(folder: &Path, arguments: &[&str]) -> Result<String> {
     String::from_utf8(output.stdout).context("a file name is not UTF-8")
 }
 
-/// The program of `package`, as it is shipped but for the bugs and `features`.
-fn program(workspace: &Path, package: &str, features: &[&str]) -> Result<PathBuf> {
-    let arguments = [&["build", "--profile", "chaos", "-p", package], features].concat();
-    let built = cargo(workspace, &arguments)?;
-    let program = built.into_iter().find_map(|artifact| artifact.executable);
-    program.with_context(|| format!("cargo has built no program of {package}"))
-}
-
 fn cargo(workspace: &Path, arguments: &[&str]) -> Result<Vec<Artifact>> {
     let output = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args(arguments)
-        .args(["--quiet", "--message-format", "json", "--target-dir", "../target"])
+        .args(["--message-format", "json-render-diagnostics", "--target-dir", "../target"])
         .current_dir(workspace)
         .stderr(Stdio::inherit())
         .output()

@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeSet,
-    env,
     io::{BufRead as _, BufReader},
     path::Path,
     process::{Command, Stdio},
@@ -15,6 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use oncekey_local::binary;
 
 use super::{
     Bug,
@@ -25,6 +25,8 @@ use crate::simulate::Run;
 
 /// Names the bug of a process.
 pub(super) const VARIABLE: &str = "ONCEKEY_PLANTED";
+/// The number of tests that a test program runs at once.
+const TEST_THREADS: usize = 4;
 /// How often a test that has failed is run alone, with the bug and without.
 const CONTROLS: usize = 3;
 /// Time for a test that is run alone.
@@ -73,13 +75,12 @@ fn run_tests(test: &TestProgram, bug: Option<Bug>, deadline: Instant) -> Result<
             passed.insert(name.to_owned());
             (result == "FAILED").then(|| name.to_owned())
         })?;
-        // Tests start in the order of their names, as many at once as there are cores.
-        let at_once = thread::available_parallelism().map_or(1, usize::from);
+        // Tests start in the order of their names, so the first ones without a result are those that hang.
         let suspects = match ended {
             Ended::Found(name) => vec![name],
             Ended::Late => {
                 let names = test.names()?.into_iter();
-                names.filter(|name| !passed.contains(name)).take(at_once).collect()
+                names.filter(|name| !passed.contains(name)).take(TEST_THREADS).collect()
             }
             Ended::Status(Some(0)) => return Ok(None),
             Ended::Status(status) => return Ok(Some(format!("the tests end with {status:?}"))),
@@ -116,7 +117,10 @@ fn fails_because_of(bug: Option<Bug>, test: &TestProgram, name: &str) -> Result<
 impl TestProgram {
     fn command(&self, bug: Option<Bug>) -> Command {
         let mut command = with_bug(&self.program, bug);
-        command.current_dir(&self.folder).env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1");
+        command.current_dir(&self.folder).arg("--include-ignored");
+        command.env("RUST_TEST_THREADS", TEST_THREADS.to_string());
+        // Only the failure counts here, not its smallest case.
+        command.env("PROPTEST_MAX_SHRINK_ITERS", "0");
         command
     }
 
@@ -134,8 +138,7 @@ fn simulate(
     seed: u64,
     deadline: Instant,
 ) -> Result<Option<String>> {
-    let simulator = programs.simulator.as_ref().context("there is no simulator")?;
-    let mut command = with_bug(simulator, bug);
+    let mut command = with_bug(&programs.simulator, bug);
     command.args(["--seed", &seed.to_string(), "--seconds", "60"]);
     let ended = watch(command, deadline, |line| {
         serde_json::from_str::<Run>(line).ok()?.violations.into_iter().next()
@@ -149,11 +152,11 @@ fn simulate(
 
 /// A minute of faults in real clusters.
 fn chaos(programs: &Programs, bug: Option<Bug>, seed: u64) -> Result<Option<String>> {
-    let server = programs.server.as_ref().context("there is no server")?;
     let out = tempfile::tempdir()?;
-    let mut command = with_bug(&env::current_exe()?, bug);
-    command.args(["chaos", "--minutes", "1", "--seed", &seed.to_string(), "--server"]);
-    command.arg(server).arg("--out").arg(out.path());
+    let mut command = with_bug(&programs.harness, bug);
+    command.args(["chaos", "--minutes", "1", "--seed", &seed.to_string()]);
+    command.arg("--out").arg(out.path());
+    command.env_remove(binary::VARIABLE).env_remove("CARGO_PKG_NAME");
     let mut reason = None;
     let ended = watch(command, Instant::now() + CHAOS_LIMIT, |line| {
         reason = reason.take().or_else(|| line.strip_prefix("- ").map(str::to_owned));
@@ -162,7 +165,8 @@ fn chaos(programs: &Programs, bug: Option<Bug>, seed: u64) -> Result<Option<Stri
     match ended {
         Ended::Status(Some(1)) => Ok(Some(reason.unwrap_or_else(|| "something is wrong".into()))),
         Ended::Status(Some(_)) | Ended::Found(_) => {
-            let has_run = out.path().join("report.md").is_file();
+            let mut runs = out.path().read_dir()?.flatten();
+            let has_run = runs.any(|run| run.path().join("report.md").is_file());
             ensure!(has_run, "`oncekey-harness chaos` cannot be run here; try it to see why");
             // So short a run is often inconclusive.
             Ok(None)

@@ -7,15 +7,16 @@ mod layer;
 mod look;
 
 use std::{
-    collections::BTreeMap,
     path::Path,
     process::ExitCode,
     sync::LazyLock,
+    thread,
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use clap::ValueEnum as _;
+use parking_lot::Mutex;
 
 use crate::{WORKSPACE, report::print};
 use build::Programs;
@@ -67,43 +68,59 @@ fn bug(text: &str) -> Result<Bug, String> {
     })
 }
 
-/// The command `bugs`: looks for every bug with one layer after the other, until one finds it.
-/// Tests have at least twice the time that they take without a bug.
+/// The command `bugs`: each layer looks for the bugs that the layers before it have missed.
 pub fn run(options: Options) -> Result<ExitCode> {
-    let Options { mut bugs, layers, limit_s } = options;
-    if bugs.is_empty() {
-        bugs.clone_from(&ALL);
-    }
-    let limit = Duration::from_secs(limit_s);
+    let Options { bugs, layers, limit_s } = options;
+    let mut missed = if bugs.is_empty() { ALL.clone() } else { bugs };
+    let total = missed.len();
     print("building a copy of the source with the bugs planted");
-    let programs = Programs::build(Path::new(WORKSPACE), &layers)?;
-    let mut limits = BTreeMap::new();
-    for layer in layers {
-        let began = Instant::now();
-        if let Some(what) = layer.look(&programs, None, limit)? {
-            bail!("{layer} finds something although no bug is planted: {what}");
-        }
-        let twice = if layer.folder().is_some() { 2 * began.elapsed() } else { Duration::ZERO };
-        limits.insert(layer, limit.max(twice));
-        print(&format!("{layer}: nothing found without a bug, {} s", began.elapsed().as_secs()));
-    }
+    let programs = Programs::build(Path::new(WORKSPACE))?;
     print("\n| bug | what it does | found by | what was found |\n|---|---|---|---|");
-    let mut found = 0;
-    for bug in &bugs {
-        let mut result = "**not found** | |".to_owned();
-        for (layer, limit) in limits.iter().filter(|(layer, _)| layer.runs(bug.folder)) {
-            let began = Instant::now();
-            if let Some(what) = layer.look(&programs, Some(*bug), *limit)? {
-                let (after_s, what) = (began.elapsed().as_secs(), what.replace('|', "\\|"));
-                result = format!("{layer}, after {after_s} s | {what} |");
-                found += 1;
-                break;
-            }
+    for layer in layers {
+        let bugs: Vec<_> = missed.iter().copied().filter(|bug| layer.runs(bug.folder)).collect();
+        if !bugs.is_empty() {
+            let found = search(layer, &programs, bugs, Duration::from_secs(limit_s))?;
+            missed.retain(|bug| !found.contains(bug));
         }
-        print(&format!("| `{}` | {} | {result}", bug.name, bug.about));
     }
-    print(&format!("\n{found} of {} planted bugs found", bugs.len()));
-    Ok(if found == bugs.len() { ExitCode::SUCCESS } else { 1.into() })
+    for Bug { name, about, .. } in &missed {
+        print(&format!("| `{name}` | {about} | **not found** | |"));
+    }
+    print(&format!("\n{} of {total} planted bugs found", total - missed.len()));
+    Ok(if missed.is_empty() { ExitCode::SUCCESS } else { 1.into() })
+}
+
+/// Looks for one of `bugs` on each core. Prints and returns those that `layer` finds.
+fn search(layer: Layer, programs: &Programs, bugs: Vec<Bug>, limit: Duration) -> Result<Vec<Bug>> {
+    let began = Instant::now();
+    if let Some(what) = layer.look(programs, None, limit)? {
+        bail!("{layer} finds something although no bug is planted: {what}");
+    }
+    // Tests get a multiple of the time that they take without a bug, because they now share the machine.
+    let limit = if layer.folder().is_some() { limit.max(4 * began.elapsed()) } else { limit };
+    let waiting = Mutex::new(bugs.into_iter());
+    let next_bug = || waiting.lock().next();
+    let work = || {
+        let mut found = Vec::new();
+        while let Some(bug) = next_bug() {
+            let began = Instant::now();
+            let Some(what) = layer.look(programs, Some(bug), limit)? else { continue };
+            let found_by = format!("{layer}, after {} s", began.elapsed().as_secs());
+            let what = what.replace('|', "\\|");
+            print(&format!("| `{}` | {} | {found_by} | {what} |", bug.name, bug.about));
+            found.push(bug);
+        }
+        anyhow::Ok(found)
+    };
+    let cores = thread::available_parallelism()?.get();
+    thread::scope(|scope| {
+        let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
+        let mut found = Vec::new();
+        for worker in workers {
+            found.extend(worker.join().map_err(|_| anyhow!("a thread has panicked"))??);
+        }
+        Ok(found)
+    })
 }
 
 #[cfg(test)]

@@ -22,63 +22,52 @@ pub mod sandbox;
 mod stall;
 mod tools;
 
-use std::{
-    env, fs,
-    path::{Path, PathBuf},
-    process::{Command, ExitCode},
-    time::Duration,
-};
+use std::{fs, path::Path, process::ExitCode, time::Duration};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
+use oncekey_local::binary;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use tempfile::TempDir;
 
-use crate::{HISTORY, WORKSPACE, check, history::History, report::print};
+use crate::{
+    HISTORY, check,
+    history::History,
+    report::{Conclusion, Verdict, print},
+};
 pub use options::Options;
 use report::Report;
 
 /// The command `chaos`: prepares everything, then runs itself again in a [`sandbox`].
-pub fn run(mut options: Options) -> Result<ExitCode> {
+pub fn run(options: &Options) -> Result<ExitCode> {
     if sandbox::is_inside() {
         sandbox::prepare()?;
-        options.server = Some(options.server.take().map_or_else(built, Ok)?);
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        return runtime.block_on(run_rounds(&options));
-    }
-    if options.install {
-        sandbox::install()?;
+        return runtime.block_on(run_rounds(options));
     }
     if let Some(obstacle) = sandbox::obstacle() {
-        bail!("{obstacle} (--install installs missing packages)");
+        let conclusion = Conclusion {
+            verdict: Verdict::NotRun,
+            work: "–".to_owned(),
+            remarks: vec![obstacle.clone()],
+            repeat_commands: Vec::new(),
+        };
+        conclusion.save(options.json.as_deref())?;
+        bail!("{obstacle}");
     }
-    if options.server.is_none() {
-        let status = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
-            .args(["build", "--quiet", "--profile", "chaos", "--package", "oncekey-cli"])
-            .args(["--features", "failpoints,sled"])
-            .current_dir(WORKSPACE)
-            .status()
-            .context("cannot run cargo; name a program with --server")?;
-        ensure!(status.success(), "the nodes do not build; name a program with --server");
-    }
+    // A missing program must not look like a cluster that fails to start.
+    binary::find()?;
     // On this very thread: the kernel ends the sandbox with it.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(sandbox::run_inside(&options.out))?.into())
-}
-
-/// Where cargo puts the program of the profile `chaos`: beside the folder of this one.
-fn built() -> Result<PathBuf> {
-    let own = env::current_exe()?;
-    let target =
-        own.parent().and_then(Path::parent).context("this program has no target folder")?;
-    let program = target.join("chaos").join("oncekey");
-    ensure!(program.is_file(), "there is no program at {}", program.display());
-    Ok(program)
 }
 
 /// Fails only when the machine lacks something; what the nodes do wrong is in the report.
 async fn run_rounds(options: &Options) -> Result<ExitCode> {
     print(&format!("seed {}", options.seed));
     let mut hosts = hosts::Hosts::new(&options.out.join("disks"), options.nodes)?;
-    let mut report = Report::new(options, hosts.clocks.is_some());
+    // Each run has a new folder, because a failure may not come again and its logs are then the only evidence.
+    let folder = TempDir::with_prefix_in(format!("seed-{}-", options.seed), &options.out)?.keep();
+    let mut report = Report::new(options, folder, hosts.clocks.is_some());
     let mut rng = StdRng::seed_from_u64(options.seed);
     let mut faults = fault::Queue::new(report.faults.clone());
     let stalls = stall::Watch::start();
@@ -86,9 +75,8 @@ async fn run_rounds(options: &Options) -> Result<ExitCode> {
         if report.is_over() {
             break;
         }
-        let dir = options.out.join(format!("round-{number:03}"));
-        let _ = fs::remove_dir_all(&dir);
-        let left = options.duration().saturating_sub(report.chaos);
+        let dir = report.folder.join(format!("round-{number:03}"));
+        let left = report.time_left();
         let round = left.min(Duration::from_secs(options.round_seconds));
         let result = match round::Round::start(options, &mut hosts, &dir, rng.random()).await {
             Ok(cluster) if left.is_zero() => cluster.power_cuts(report.power_cuts_left()).await,
@@ -99,11 +87,13 @@ async fn run_rounds(options: &Options) -> Result<ExitCode> {
             fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
         }
         report.add(number, result.map_err(|error| with_violations(&dir, error)), stalls.longest());
-        print(&report.progress());
-        fs::write(options.out.join("report.md"), report.to_string())?;
+        print(&format!("{} s: {}", report.began.elapsed().as_secs(), report.progress()));
+        fs::write(report.folder.join("report.md"), report.to_string())?;
     }
     print(&format!("\n{report}"));
-    Ok(report.verdict().0.into())
+    let conclusion = report.conclusion();
+    conclusion.save(options.json.as_deref())?;
+    Ok(conclusion.verdict.into())
 }
 
 /// Checks the history of a round that failed early: a broken invariant says more than `error`.

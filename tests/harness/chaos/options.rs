@@ -1,23 +1,26 @@
 //! The arguments of the command `chaos`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{env, path::PathBuf, time::Duration};
 
 use clap::ValueEnum as _;
 use oncekey_local::Engine;
 
 use super::fault::Fault;
+use crate::report::shell_word;
 
 const HELP: &str = "\
 Every node is a process with a network namespace, an address and an ext4 file system of its own, which end with
 the command. Needs root, iproute2, iptables, e2fsprogs and xfsprogs; clocks are moved if libfaketime is installed.
+The nodes run the program that ONCEKEY_BIN names, or else the `oncekey` beside this one. Some faults need its feature
+`failpoints`, which the build of `cargo xtask soak` has.
 
 Each round starts a new cluster, injects faults under load, heals the cluster, drains the pools and checks the
-history. The report is in DIR/report.md; histories and logs of failed rounds stay in DIR.";
+history. Each run has a folder in DIR, with its report and the history and logs of a failed round.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = HELP)]
 pub struct Options {
-    /// How long to inject faults, in minutes.
+    /// How long to run, in minutes. The last round is finished.
     #[arg(long, value_name = "N", default_value_t = 0.0)]
     pub(super) minutes: f64,
 
@@ -46,11 +49,7 @@ pub struct Options {
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     pub(super) round_seconds: u64,
 
-    /// The program of the nodes; built with failpoints when absent.
-    #[arg(long, value_name = "PATH")]
-    pub(super) server: Option<PathBuf>,
-
-    /// A folder for the report.
+    /// A folder for the reports.
     #[arg(long, value_name = "DIR", default_value = "target/chaos-report")]
     pub(super) out: PathBuf,
 
@@ -58,13 +57,28 @@ pub struct Options {
     #[arg(long)]
     pub(super) keep: bool,
 
-    /// Install missing packages with apt-get.
-    #[arg(long)]
-    pub(super) install: bool,
+    /// Also write the result to this file, as JSON.
+    #[arg(long, value_name = "FILE")]
+    pub(super) json: Option<PathBuf>,
 }
 
 impl Options {
     pub(super) fn duration(&self) -> Duration {
         Duration::from_secs_f64(self.minutes * 60.0)
+    }
+
+    /// The command that makes the same choices again.
+    pub(super) fn repeat_command(&self) -> String {
+        let Self { seed, minutes, power_cuts, nodes, engine, round_seconds, .. } = self;
+        let harness = shell_word(&env::current_exe().unwrap_or_default());
+        let mut command = format!(
+            "{harness} chaos --seed {seed} --minutes {minutes} --power-cuts {power_cuts} \
+             --nodes {nodes} --engine {engine} --round-seconds {round_seconds}"
+        );
+        if self.faults != Fault::value_variants() {
+            let faults: Vec<_> = self.faults.iter().map(Fault::to_string).collect();
+            command += &format!(" --faults {}", faults.join(","));
+        }
+        command
     }
 }

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -13,7 +14,7 @@ use super::{Options, fault::Fault};
 use crate::{
     check,
     history::Summary,
-    report::{Verdict, table},
+    report::{Conclusion, Verdict, table},
 };
 
 /// A run with fewer answered fetches for each second of faults is inconclusive.
@@ -37,12 +38,14 @@ pub(super) struct Round {
 #[derive(Debug)]
 pub(super) struct Report<'a> {
     options: &'a Options,
+    /// It has the report, and the history and logs of a failed round.
+    pub(super) folder: PathBuf,
     /// The faults that can be injected on this machine.
     pub(super) faults: Vec<Fault>,
-    began: Instant,
+    pub(super) began: Instant,
     rounds: usize,
     /// How long faults were injected.
-    pub(super) chaos: Duration,
+    chaos: Duration,
     /// In rounds that have nothing else.
     power_cuts: usize,
     /// How often each fault was injected.
@@ -55,11 +58,12 @@ pub(super) struct Report<'a> {
 }
 
 impl<'a> Report<'a> {
-    pub(super) fn new(options: &'a Options, has_clocks: bool) -> Self {
+    pub(super) fn new(options: &'a Options, folder: PathBuf, has_clocks: bool) -> Self {
         let mut faults = options.faults.clone();
         faults.retain(|fault| has_clocks || *fault != Fault::Clock);
         Self {
             options,
+            folder,
             faults,
             began: Instant::now(),
             rounds: 0,
@@ -72,12 +76,16 @@ impl<'a> Report<'a> {
         }
     }
 
+    pub(super) fn time_left(&self) -> Duration {
+        self.options.duration().saturating_sub(self.began.elapsed())
+    }
+
     pub(super) fn power_cuts_left(&self) -> usize {
         self.options.power_cuts.saturating_sub(self.power_cuts)
     }
 
     pub(super) fn is_over(&self) -> bool {
-        let is_done = self.chaos >= self.options.duration() && self.power_cuts_left() == 0;
+        let is_done = self.time_left().is_zero() && self.power_cuts_left() == 0;
         is_done || self.failure.is_some()
     }
 
@@ -106,16 +114,37 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// The verdict, and why it is not good.
-    pub(super) fn verdict(&self) -> (Verdict, Vec<String>) {
+    pub(super) fn conclusion(&self) -> Conclusion {
+        let work = self.progress();
         if let Some(failure) = &self.failure {
-            return (Verdict::Bad, vec![failure.clone()]);
+            let headline = failure.lines().next().unwrap_or_default().to_owned();
+            let logs = format!("the logs are in {}", self.folder.display());
+            let remarks = vec![headline, logs];
+            let repeat_commands = vec![self.options.repeat_command()];
+            return Conclusion { verdict: Verdict::Failed, work, remarks, repeat_commands };
         }
+        let mut remarks = self.gaps();
+        let verdict = if remarks.is_empty() { Verdict::Passed } else { Verdict::Inconclusive };
+        if !self.void.is_empty() {
+            let void = self.void.len();
+            remarks.push(format!("{void} rounds timed out while the machine stood still"));
+        }
+        if self.faults.len() < self.options.faults.len() {
+            remarks.push("no clock was moved, because libfaketime is not installed".to_owned());
+        }
+        Conclusion { verdict, work, remarks, repeat_commands: Vec::new() }
+    }
+
+    /// What should have happened, but has not.
+    fn gaps(&self) -> Vec<String> {
         let mut reasons = Vec::new();
         if !self.options.duration().is_zero() {
             let is_missing = |fault: &&Fault| !self.injected.contains_key(&fault.to_string());
             let missing = self.faults.iter().filter(is_missing);
-            reasons.extend(missing.map(|fault| format!("{fault} was never injected")));
+            let missing: Vec<_> = missing.map(Fault::to_string).collect();
+            if !missing.is_empty() {
+                reasons.push(format!("never injected {}", missing.join(", ")));
+            }
         }
         let least = ANSWERED_PER_S_MIN * self.chaos.as_secs().max(1);
         let Summary { fetches_answered, leaders_killed_in_flight, .. } = self.summary;
@@ -126,38 +155,32 @@ impl<'a> Report<'a> {
             reasons.push("no leader was killed with fetches in flight".to_owned());
         }
         if self.void.len() * VOID_PART > self.rounds {
-            reasons.push(format!("{} rounds are void", self.void.len()));
+            reasons.push("too many rounds timed out".to_owned());
         }
         if self.power_cuts_left() > 0 {
             reasons.push(format!("{} power cuts are missing", self.power_cuts_left()));
         }
-        let is_good = reasons.is_empty();
-        (if is_good { Verdict::Good } else { Verdict::Inconclusive }, reasons)
+        reasons
     }
 
     pub(super) fn progress(&self) -> String {
-        let Self { rounds, chaos, summary, .. } = self;
         let faults: u64 = self.injected.values().sum();
-        let Summary { fetches_answered, leaders_killed_in_flight, .. } = summary;
-        format!(
-            "{rounds} rounds in {} s ({} s with faults): {fetches_answered} fetches answered, \
-             {faults} faults, {leaders_killed_in_flight} leaders killed with fetches in flight",
-            self.began.elapsed().as_secs(),
-            chaos.as_secs()
-        )
+        format!("{} rounds, {faults} faults, {}", self.rounds, self.summary.in_brief())
     }
 }
 
 /// As Markdown.
 impl fmt::Display for Report<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (verdict, reasons) = self.verdict();
+        let Conclusion { verdict, remarks, .. } = self.conclusion();
         writeln!(f, "# Chaos: {verdict:?}\n")?;
-        reasons.iter().try_for_each(|reason| writeln!(f, "- {reason}"))?;
-        self.void.iter().try_for_each(|void| writeln!(f, "- void: {void}"))?;
-        if self.faults.len() < self.options.faults.len() {
-            writeln!(f, "- left out: clock, because libfaketime is not installed")?;
+        match &self.failure {
+            Some(failure) => {
+                writeln!(f, "- {failure}\n- repeat it: {}", self.options.repeat_command())?;
+            }
+            None => remarks.iter().try_for_each(|remark| writeln!(f, "- {remark}"))?,
         }
+        self.void.iter().try_for_each(|void| writeln!(f, "- void: {void}"))?;
         let Options { nodes, engine, seed, .. } = self.options;
         writeln!(f, "\n{nodes} nodes with {engine}, seed {seed}, {}", self.progress())?;
         table(f, "figure", self.summary.rows())?;

@@ -73,9 +73,6 @@ impl<'a> Round<'a> {
             .set("storage.wal_segment_bytes", 8 * 1024 * 1024)
             .set("storage.cache_bytes", 8 * 1024 * 1024)
             .set("raft.log_entries_max", LOG_ENTRIES_MAX);
-        if let Some(server) = &options.server {
-            builder = builder.program(server);
-        }
         for (node, host) in hosts.nodes()? {
             builder = builder.host(node, host);
         }

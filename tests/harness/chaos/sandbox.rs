@@ -47,7 +47,7 @@ pub fn obstacle() -> Option<String> {
     if !geteuid().is_root() {
         return Some("namespaces and mounts need root".to_owned());
     }
-    let (needed, _) = tools::missing();
+    let needed = tools::missing();
     if !needed.is_empty() {
         return Some(format!("missing: apt-get install {}", needed.join(" ")));
     }
@@ -55,17 +55,6 @@ pub fn obstacle() -> Option<String> {
         return Some("there are no loop devices".to_owned());
     }
     refused()
-}
-
-/// Installs what is missing, with apt-get.
-pub fn install() -> Result<()> {
-    let (mut packages, wanted) = tools::missing();
-    packages.extend(wanted);
-    if packages.is_empty() {
-        return Ok(());
-    }
-    let arguments = ["apt-get", "install", "-y", "--no-install-recommends"];
-    tools::run(&arguments.into_iter().chain(packages).collect::<Vec<_>>())
 }
 
 pub fn is_inside() -> bool {

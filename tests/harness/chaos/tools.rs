@@ -21,8 +21,8 @@ const NEEDED: [(&str, &str); 9] = [
     ("xfs_io", "xfsprogs"),
 ];
 
-/// The library that moves a clock, and the package that has it.
-const FAKETIME: (&str, &str) = ("faketime/libfaketimeMT.so.1", "libfaketime");
+/// The library that moves a clock.
+const FAKETIME: &str = "faketime/libfaketimeMT.so.1";
 
 /// Runs a program; its output is for the error only.
 pub(super) fn run(arguments: &[&str]) -> Result<()> {
@@ -47,9 +47,8 @@ pub(super) fn text(path: &Path) -> Result<&str> {
     path.to_str().with_context(|| format!("{} is not UTF-8", path.display()))
 }
 
-/// The packages whose programs are missing; the second list is of those that only a kind of fault
-/// needs.
-pub(super) fn missing() -> (Vec<&'static str>, Vec<&'static str>) {
+/// The packages whose programs are missing.
+pub(super) fn missing() -> Vec<&'static str> {
     let missing = |(program, package): (&str, &'static str)| {
         let folders = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"].map(PathBuf::from);
         let path = env::var_os("PATH").unwrap_or_default();
@@ -59,13 +58,12 @@ pub(super) fn missing() -> (Vec<&'static str>, Vec<&'static str>) {
     };
     let mut needed: Vec<_> = NEEDED.into_iter().filter_map(missing).collect();
     needed.dedup();
-    let wanted = if faketime().is_none() { vec![FAKETIME.1] } else { Vec::new() };
-    (needed, wanted)
+    needed
 }
 
 /// The library that moves a clock, where Debian puts it.
 pub(super) fn faketime() -> Option<PathBuf> {
     let folders = fs::read_dir("/usr/lib").ok()?;
-    let mut libraries = folders.flatten().map(|folder| folder.path().join(FAKETIME.0));
+    let mut libraries = folders.flatten().map(|folder| folder.path().join(FAKETIME));
     libraries.find(|library| library.is_file())
 }

@@ -36,6 +36,14 @@ impl Summary {
         }
     }
 
+    /// The two figures that a line of progress has room for.
+    pub fn in_brief(&self) -> String {
+        let Self { fetches_answered, leaders_killed_in_flight, .. } = self;
+        format!(
+            "{fetches_answered} fetches, {leaders_killed_in_flight} leaders killed during fetches"
+        )
+    }
+
     /// The figures with their names, apart from the events.
     pub fn rows(&self) -> [(&'static str, u64); 5] {
         [

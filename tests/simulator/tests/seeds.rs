@@ -1,4 +1,4 @@
-//! A few short runs. `oncekey-harness simulate` runs hundreds of seeds, for longer each.
+//! A few short runs. `cargo xtask soak` runs new seeds, for longer each.
 
 use std::{
     process::Command,
@@ -23,6 +23,7 @@ fn run(seed: u64, seconds: u64) -> Result<Run> {
 const SEEDS: [u64; 3] = [51, 15, 19];
 
 #[test]
+#[ignore = "slow: simulates four clusters"]
 fn short_runs_break_no_invariant_keep_the_promise_and_can_be_repeated() -> Result<()> {
     let start = |seed| thread::spawn(move || run(seed, 6));
     let finish = |thread: JoinHandle<Result<Run>>| {

@@ -83,6 +83,7 @@ fn a_local_cluster_is_measured_loses_its_leader_and_issues_no_key_twice() {
 }
 
 #[test]
+#[ignore = "slow: waits for three splits and for the disks to settle"]
 fn a_cluster_with_idle_users_grows_under_load() {
     let dir = tempfile::tempdir().expect("a folder");
     let json = dir.path().join("bench.json");

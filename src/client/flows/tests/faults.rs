@@ -61,7 +61,7 @@ pub(super) fn assert_nothing_is_used_twice(world: &World) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
     fn prop_after_any_faults_the_device_publishes_keys_whose_secrets_it_holds(

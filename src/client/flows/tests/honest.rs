@@ -67,7 +67,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, max_shrink_iters: 200, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(11))]
 
     #[test]
     fn prop_the_log_never_accuses_honest_servers(

@@ -268,7 +268,7 @@ fn reopen(world: &World, folder: &TempDir) -> TestClient {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(11))]
 
     #[test]
     fn prop_a_message_opens_once_and_for_as_long_as_its_keys_should_exist(

@@ -62,6 +62,7 @@ async fn both_queues_outlast_a_restart_and_a_repeated_send_adds_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow: sends more than a thousand messages"]
 async fn a_thousand_texts_are_read_with_the_newest_page_first_and_confirmed_in_few_envelopes() {
     let world = World::new();
     let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);

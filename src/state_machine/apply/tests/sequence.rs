@@ -520,18 +520,16 @@ const EXPECTED_WITH_SPLITS: &str = "\
     KeyOfErasedUser, AccessKeyPut, WrongAccessKey";
 
 fn check_histories(cases: u32, may_split: bool, expected: &'static str) {
-    let config = ProptestConfig {
-        cases,
-        source_file: Some(file!()),
-        test_name: Some(concat!(module_path!(), "::every_outcome")),
-        ..ProptestConfig::default()
-    };
+    let config = ProptestConfig::with_cases(cases);
+    // Each round takes its generator from this runner. Runners that start from the same seed would draw the same cases.
+    let mut seeded = TestRunner::new(config.clone());
     let step = if may_split { step_with_splits().boxed() } else { step().boxed() };
     let seen = RefCell::new(BTreeMap::<&str, u32>::new());
     let histories = (start(), vec(step, 1..60));
     // Some outcomes are rare enough to be missing from one round by chance.
-    for _ in 0..8 {
-        let result = TestRunner::new(config.clone()).run(&histories, |(start, steps)| {
+    for _ in 0..24 {
+        let mut runner = TestRunner::new_with_rng(config.clone(), seeded.new_rng());
+        let result = runner.run(&histories, |(start, steps)| {
             let mut run = Run::new(may_split);
             for step in start.iter().chain(&steps) {
                 run.step(step);
@@ -555,10 +553,10 @@ fn check_histories(cases: u32, may_split: bool, expected: &'static str) {
 
 #[test]
 fn prop_every_outcome_is_the_models_and_every_invariant_holds() {
-    check_histories(300, false, EXPECTED_OUTCOMES);
+    check_histories(100, false, EXPECTED_OUTCOMES);
 }
 
 #[test]
 fn prop_every_outcome_is_the_models_while_shards_split() {
-    check_histories(100, true, EXPECTED_WITH_SPLITS);
+    check_histories(34, true, EXPECTED_WITH_SPLITS);
 }

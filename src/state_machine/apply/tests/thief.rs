@@ -329,6 +329,8 @@ fn removal(device: u32, registration: RegistrationId, by: Credentials) -> Comman
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(86))]
+
     /// The device that is left looks at its status just often enough: once within the time for objections.
     #[test]
     fn prop_a_device_that_is_left_can_always_object(moves in moves(), has_a_device: bool) {

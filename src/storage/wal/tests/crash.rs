@@ -1,5 +1,7 @@
 //! A power cut at every operation of the disk.
 
+use proptest::prelude::*;
+
 use super::*;
 
 /// Number of torn prefixes to try per crash.
@@ -8,7 +10,7 @@ const PREFIXES: usize = 12;
 const SEEDS: u64 = 6;
 
 /// The tears to try for `unsynced` bytes.
-fn tears(unsynced: usize) -> impl Iterator<Item = Tear> {
+fn tears(unsynced: usize, first_seed: u64) -> impl Iterator<Item = Tear> {
     let step = (unsynced / PREFIXES).max(1);
     let ends = [1, 7, 39, 40, 41, unsynced.saturating_sub(1)];
     let prefixes =
@@ -16,7 +18,7 @@ fn tears(unsynced: usize) -> impl Iterator<Item = Tear> {
     [Tear::Nothing, Tear::Everything]
         .into_iter()
         .chain(prefixes.map(Tear::Prefix))
-        .chain((0..SEEDS).map(Tear::Sectors))
+        .chain((first_seed..first_seed + SEEDS).map(Tear::Sectors))
 }
 
 /// Runs the script with a crash at this operation; `None` if the script has fewer operations.
@@ -35,13 +37,21 @@ fn run_until(operation: u64, script: &[Step]) -> Option<TestLog> {
     (crashed || disk.operations() > operation).then_some(test)
 }
 
-#[test]
-fn acknowledged_data_survives_any_power_cut() {
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1))]
+
+    #[test]
+    fn prop_acknowledged_data_survives_any_power_cut(seed in any::<u32>().no_shrink()) {
+        cut_power_at_every_operation(seed.into());
+    }
+}
+
+fn cut_power_at_every_operation(seed: u64) {
     let script = script();
     let mut cuts = 0;
     for operation in 0.. {
         let Some(test) = run_until(operation, &script) else { break };
-        for tear in tears(test.disk.unsynced_bytes()) {
+        for tear in tears(test.disk.unsynced_bytes(), seed) {
             let disk = test.disk.fork();
             disk.power_cut(tear);
             let context = format!("stopped at operation {operation}, kept {tear:?}");
@@ -95,7 +105,7 @@ fn a_power_cut_while_opening_loses_nothing() {
             if TestLog::open(&disk).is_ok() {
                 break;
             }
-            for tear in tears(disk.unsynced_bytes()) {
+            for tear in tears(disk.unsynced_bytes(), 0) {
                 let disk = disk.fork();
                 disk.power_cut(tear);
                 let context = format!(

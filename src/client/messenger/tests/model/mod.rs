@@ -5,8 +5,8 @@
 //! * `steps` has what users and thieves do, and `ending` what happens after the faults have stopped.
 //! * `promises` has the checks. They use only what the model has done and seen, and the pinned device lists.
 //!
-//! `MODEL_ROUNDS=100` runs so many random seeds, and `MODEL_SEED=7` repeats one. A seed chooses the steps and faults but
-//! not the keys, so a failure that depends on the order of two session ids may take a few tries.
+//! A seed chooses the steps and faults but not the keys, so a failure that depends on the order of two session ids may
+//! take a few tries to repeat.
 
 mod app;
 mod ending;
@@ -14,6 +14,7 @@ mod promises;
 mod scene;
 mod steps;
 
+use proptest::prelude::*;
 use scene::Scene;
 
 const STEPS: usize = 80;
@@ -32,15 +33,11 @@ fn run(seed: u64) {
     });
 }
 
-fn setting(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|value| value.parse().expect("the variable is a number"))
-}
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1))]
 
-#[test]
-fn prop_the_promises_hold_through_random_steps_and_faults() {
-    match (setting("MODEL_SEED"), setting("MODEL_ROUNDS")) {
-        (Some(seed), _) => run(seed),
-        (None, Some(rounds)) => (0..rounds).for_each(|_| run(rand::random())),
-        (None, None) => [1, 2, 3].into_iter().for_each(run),
+    #[test]
+    fn prop_the_promises_hold_through_random_steps_and_faults(seed in any::<u64>().no_shrink()) {
+        run(seed);
     }
 }

@@ -80,7 +80,6 @@ enum Mishap {
 }
 
 pub(super) struct Scene {
-    seed: u64,
     pub(super) rng: StdRng,
     pub(super) world: World,
     pub(super) weather: Weather,
@@ -94,7 +93,6 @@ pub(super) struct Scene {
 impl Scene {
     pub(super) fn new(seed: u64) -> Self {
         Self {
-            seed,
             rng: StdRng::seed_from_u64(seed),
             world: World::new(),
             weather: Weather::default(),
@@ -272,7 +270,7 @@ impl Scene {
 impl Drop for Scene {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}\nRepeat this run with MODEL_SEED={}.", self.log.join("\n"), self.seed);
+            eprintln!("{}", self.log.join("\n"));
         }
     }
 }

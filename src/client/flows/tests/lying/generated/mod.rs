@@ -1,8 +1,7 @@
 //! Generated lies about Bob, judged by invariants.
 //!
 //! A lie starts from the truth or from the keys of somebody who poses as Bob, and then one field of one answer gets
-//! a flaw. Each run gives every field every flaw, and draws the other circumstances at random. `LIES_SEED` repeats a
-//! run, and `LIES_ROUNDS` makes it longer.
+//! a flaw. Each run gives every field every flaw, and draws the other circumstances at random.
 
 mod answers;
 mod scene;
@@ -10,6 +9,7 @@ mod scene;
 use std::collections::BTreeMap;
 
 use oncekey_x3dh::keys::IdentityPublic;
+use proptest::prelude::{ProptestConfig, Strategy as _, any, proptest};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use self::{
@@ -18,9 +18,6 @@ use self::{
 };
 use super::*;
 use crate::{Preset, keystore::SessionId, protocol::TrustDecision, transport::http::HttpTransport};
-
-/// The cases are spread over threads, because one thread would take longer than all other tests of the crate.
-const THREADS: usize = 3;
 
 type Alice = Client<HttpTransport>;
 
@@ -111,42 +108,31 @@ impl Case {
     }
 }
 
-#[test]
-fn prop_no_generated_lie_passes_as_verified() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let seed = number("LIES_SEED").unwrap_or_else(rand::random);
-    println!("LIES_SEED={seed}");
-    let rounds = number("LIES_ROUNDS").unwrap_or(1);
-    let threads: [_; THREADS] =
-        std::array::from_fn(|part| std::thread::spawn(move || play_part(seed, rounds, part)));
-    let mut violations: BTreeMap<&str, Vec<Case>> = BTreeMap::new();
-    let mut cases = 0;
-    for (case, broken) in threads.into_iter().flat_map(|thread| thread.join().unwrap()) {
-        for invariant in broken {
-            violations.entry(invariant).or_default().push(case.clone());
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1))]
+
+    #[test]
+    #[ignore = "slow: tries every flaw in every field"]
+    fn prop_no_generated_lie_passes_as_verified(seed in any::<u64>().no_shrink()) {
+        let violations = play_all(seed);
+        for (invariant, cases) in &violations {
+            println!("{} cases break \"{invariant}\", first {:?}", cases.len(), cases[0]);
         }
-        cases += 1;
+        assert!(violations.is_empty(), "{:#?}", violations.keys());
     }
-    for (invariant, broken) in &violations {
-        println!("{} of {cases} cases break \"{invariant}\", first {:?}", broken.len(), broken[0]);
-    }
-    assert!(violations.is_empty(), "{:#?}", violations.keys());
 }
 
-/// Plays one thread's part of the cases of `seed`. Returns each with the invariants that it breaks.
+/// Plays the cases of `seed`. Returns each broken invariant with the cases that break it.
 #[tokio::main(flavor = "current_thread")]
-async fn play_part(seed: u64, rounds: u64, part: usize) -> Vec<(Case, Vec<&'static str>)> {
-    let mut rng = StdRng::seed_from_u64(seed);
-    let mut played = Vec::new();
-    for _ in 0..rounds {
-        let scenes = [Scene::new(false).await, Scene::new(true).await];
-        let cases = Case::draw_all(&scenes[1].carol.fields(), &mut rng);
-        for case in cases.into_iter().skip(part).step_by(THREADS) {
-            let broken = play(&scenes[usize::from(case.has_account_key)], &case).await;
-            played.push((case, broken));
+async fn play_all(seed: u64) -> BTreeMap<&'static str, Vec<Case>> {
+    let scenes = [Scene::new(false).await, Scene::new(true).await];
+    let mut violations = BTreeMap::<_, Vec<_>>::new();
+    for case in Case::draw_all(&scenes[1].carol.fields(), &mut StdRng::seed_from_u64(seed)) {
+        for invariant in play(&scenes[usize::from(case.has_account_key)], &case).await {
+            violations.entry(invariant).or_default().push(case.clone());
         }
     }
-    played
+    violations
 }
 
 /// Plays one case, and returns the invariants that it breaks.

@@ -2,6 +2,8 @@
 //!
 //! As in the long run, a fetch is forgotten for each new one. Flushes to the state engine
 //! are included, its own threads are not.
+//!
+//! Run it with `cargo bench -p oncekey-bench --features criterion --bench apply`.
 #![expect(clippy::unwrap_used, reason = "a benchmark may panic")]
 
 use std::time::Duration;

@@ -1,0 +1,130 @@
+//! The command line of the soak.
+
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::build::{PROPERTY_PREFIX, crates_with_test};
+
+pub(crate) const HELP: &str = "\
+Usage: cargo xtask soak [--minutes N] [--only SEARCH] [--seed N]
+
+Builds once with optimisation, then shares the time equally among chaos, the simulation and the property tests.
+Chaos needs Linux, root and some packages. If it cannot run, the report says why, and the others get its time.
+
+Options:
+  --minutes N    How long to search, after the build; a run that has begun is finished [default: 20]
+  --only SEARCH  chaos, simulation, properties, or the beginning of the name of a property test; can be repeated
+  --seed N       The first seed [default: random]
+
+Examples:
+  cargo xtask soak --minutes 60
+  cargo xtask soak --minutes 5 --only prop_the_promises_hold
+
+The output ends with the table for docs/reliability.md, and with a command that repeats each failure.
+The exit code is 1 if a search has failed. What was left out, also for lack of time, is listed as NOT RUN.";
+
+const DEFAULT_MINUTES: u32 = 20;
+
+#[derive(Debug)]
+pub(crate) struct Options {
+    pub(super) duration: Duration,
+    pub(super) searches: Vec<Search>,
+    pub(super) seed: u64,
+}
+
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum Search {
+    Chaos,
+    Simulation,
+    /// The property tests whose names contain `filter`.
+    Properties {
+        filter: String,
+    },
+}
+
+impl Options {
+    pub(crate) fn parse(arguments: &[String]) -> Result<Self> {
+        let mut minutes = DEFAULT_MINUTES;
+        let mut searches = Vec::new();
+        let mut seed = random_seed();
+        let mut words = arguments.iter().flat_map(|argument| argument.splitn(2, '='));
+        while let Some(option) = words.next() {
+            let value = words.next().unwrap_or_default();
+            let not_a_number = || format!("{option} needs a whole number, not {value:?}");
+            match option {
+                "--minutes" => minutes = value.parse().with_context(not_a_number)?,
+                "--seed" => seed = value.parse().with_context(not_a_number)?,
+                "--only" => searches.push(Search::parse(value)?),
+                _ => bail!("the soak has no option {option}"),
+            }
+        }
+        if searches.is_empty() {
+            searches = Search::all();
+        }
+        ensure!(minutes > 0, "--minutes must be at least 1");
+        Ok(Self { duration: Duration::from_secs(60) * minutes, searches, seed })
+    }
+}
+
+/// The standard library keys its hash tables at random. Nine digits are enough, and easy to copy.
+fn random_seed() -> u64 {
+    RandomState::new().hash_one(()) % 1_000_000_000
+}
+
+impl Search {
+    /// Chaos comes first, so that the others can have its time. The property tests come last, because their runs are
+    /// the shortest and so end closest to the deadline.
+    pub(super) fn all() -> Vec<Self> {
+        vec![Self::Chaos, Self::Simulation, Self::Properties { filter: PROPERTY_PREFIX.to_owned() }]
+    }
+
+    fn parse(name: &str) -> Result<Self> {
+        let function = name.rsplit("::").next().unwrap_or(name);
+        if function.starts_with(PROPERTY_PREFIX) {
+            // A misspelled name should be refused before the build, which takes minutes.
+            let crates = crates_with_test(function)?;
+            ensure!(!crates.is_empty(), "no property test has a name that begins with {name}");
+            return Ok(Self::Properties { filter: name.to_owned() });
+        }
+        let search = Self::all().into_iter().find(|search| search.name() == name);
+        search.with_context(|| format!("there is no search {name:?}"))
+    }
+
+    pub(super) fn name(&self) -> &str {
+        match self {
+            Self::Chaos => "chaos",
+            Self::Simulation => "simulation",
+            Self::Properties { filter } if filter == PROPERTY_PREFIX => "properties",
+            Self::Properties { filter } => filter,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Result<Options> {
+        Options::parse(&Vec::from_iter(line.split_whitespace().map(str::to_owned)))
+    }
+
+    #[test]
+    fn every_soak_has_a_new_seed_unless_one_is_given() {
+        assert_ne!(parse("").unwrap().seed, parse("").unwrap().seed);
+        let options = parse("--seed 7 --minutes=3 --only chaos").unwrap();
+        assert_eq!(options.seed, 7);
+        assert_eq!(options.duration, Duration::from_secs(180));
+        assert_eq!(options.searches, [Search::Chaos]);
+    }
+
+    #[test]
+    fn a_mistake_is_refused_before_the_build() {
+        for line in ["--minutes", "--minutes 0", "--hours 1", "--only chao", "--only prop_zzz"] {
+            assert!(parse(line).is_err(), "{line}");
+        }
+    }
+}
