@@ -62,6 +62,48 @@ fn the_libraries_stay_light() -> Result<()> {
     Ok(())
 }
 
+/// Crates that the demo may build, the build scripts' included.
+const PROGRAM_CRATES_MAX: usize = 340;
+
+/// Many crates depend on these. If the tests enable another feature of one, they compile all of those again.
+const WIDELY_USED: [&str; 9] = [
+    "crossbeam-epoch",
+    "libc",
+    "num-traits",
+    "ring",
+    "rustix",
+    "serde",
+    "serde_json",
+    "syn",
+    "zerocopy",
+];
+
+#[test]
+fn the_demo_stays_light_and_the_tests_reuse_its_dependencies() -> Result<()> {
+    let demo = crates_with_features(&["-p", "oncekey-cli", "-e", "normal,build"])?;
+    let tests = crates_with_features(&["--workspace"])?;
+    ensure!(demo.len() <= PROGRAM_CRATES_MAX, "the demo builds {} crates", demo.len());
+    for rebuilt in demo.difference(&tests) {
+        let name = rebuilt.split(' ').next().unwrap_or_default();
+        ensure!(
+            !WIDELY_USED.contains(&name),
+            "the tests need more features than `{rebuilt}`; enable them in src/cli/Cargo.toml"
+        );
+    }
+    Ok(())
+}
+
+/// The name, version and features of each crate that cargo builds for `selection`.
+fn crates_with_features(selection: &[&str]) -> Result<BTreeSet<String>> {
+    let tree = Command::new(env!("CARGO"))
+        .args(["tree", "--locked", "--quiet", "--prefix", "none", "--format", "{p} {f}"])
+        .args(selection)
+        .output()?;
+    ensure!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
+    let text = String::from_utf8(tree.stdout)?;
+    Ok(text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect())
+}
+
 /// Each crate, and what it may import of ours: the rows `folder | crate | what it is | may import`.
 fn allowed(text: &str) -> BTreeMap<&str, BTreeSet<&str>> {
     text.lines()

@@ -20,11 +20,11 @@ history. Each run has a folder in DIR, with its report and the history and logs 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = HELP)]
 pub struct Options {
-    /// How long to run, in minutes. The last round is finished.
+    /// How long to run rounds with mixed faults, in minutes. The last round is finished.
     #[arg(long, value_name = "N", default_value_t = 0.0)]
     pub(super) minutes: f64,
 
-    /// Power cuts in rounds that have nothing else.
+    /// After those minutes, cut the power so many times, in rounds without other faults.
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(super) power_cuts: usize,
 

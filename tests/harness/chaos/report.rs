@@ -164,7 +164,9 @@ impl<'a> Report<'a> {
     }
 
     pub(super) fn progress(&self) -> String {
-        let faults: u64 = self.injected.values().sum();
+        // The table also counts missed faults and the failpoints at which nodes died.
+        let counts = self.faults.iter().filter_map(|fault| self.injected.get(&fault.to_string()));
+        let faults: u64 = counts.sum();
         format!("{} rounds, {faults} faults, {}", self.rounds, self.summary.in_brief())
     }
 }

@@ -122,10 +122,9 @@ fn list<'a>(build: &'a Build, filter: &str) -> Result<Vec<Test<'a>>> {
 }
 
 fn progress(tests: &[Test<'_>]) -> String {
-    let passing: Vec<_> = tests.iter().filter(|test| !test.has_failed()).collect();
-    let seeds = passing.iter().map(|test| test.seeds_passed.load(Ordering::Relaxed));
-    let seeds = seeds.min().unwrap_or_default();
-    format!("{} of {} tests passed, seeds for each: {seeds}", passing.len(), tests.len())
+    let passed: u64 = tests.iter().map(|test| test.seeds_passed.load(Ordering::Relaxed)).sum();
+    let failed = tests.iter().filter(|test| test.has_failed()).count();
+    format!("{} tests, {passed} runs passed, {failed} failed", tests.len())
 }
 
 impl Test<'_> {
@@ -211,11 +210,8 @@ mod tests {
 
         let short = search(Budget::Seeds(2));
         assert_eq!(short.verdict, Verdict::Passed);
-        assert_eq!(short.work, "1 of 1 tests passed, seeds for each: 2");
-        assert_eq!(
-            search(Budget::Time(Duration::ZERO)).work,
-            "1 of 1 tests passed, seeds for each: 1"
-        );
+        assert_eq!(short.work, "1 tests, 2 runs passed, 0 failed");
+        assert_eq!(search(Budget::Time(Duration::ZERO)).work, "1 tests, 1 runs passed, 0 failed");
 
         let long = search(Budget::Time(Duration::from_secs(60)));
         assert_eq!(long.verdict, Verdict::Failed);
