@@ -17,7 +17,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    cluster::{placement::Replicas, state::ClusterRefusal},
+    cluster::{
+        placement::Replicas,
+        state::{ClusterRefusal, ClusterState},
+    },
     environment::{RequestRefusal, fault::chain},
     group::{leadership::LAG_MAX, raft_group::Group},
     replication::types::LogId,
@@ -199,8 +202,28 @@ impl Group {
             return Err(ChangeFailure::NotLeader { leader: None });
         }
         match change {
-            Change::SetMembers { to, awaited } => self.set_members(to, awaited).await,
+            Change::SetMembers { to, awaited } => self.set_members_while_planned(to, awaited).await,
             Change::TransferLeadership { to } => self.transfer_when_ready(*to).await,
+        }
+    }
+
+    /// Takes no further step once this node knows of another placement of the shard. The node that has asked for the
+    /// change cannot cancel it, and it could undo the next one.
+    async fn set_members_while_planned(
+        &self,
+        to: &Replicas,
+        awaited: &BTreeSet<NodeId>,
+    ) -> Result<(), ChangeFailure> {
+        let mut states = self.cluster.clone();
+        let is_outdated = |state: &ClusterState| {
+            state.shards.get(&self.id.0).is_some_and(|placement| placement.wanted() != to)
+        };
+        tokio::select! {
+            biased;
+            _ = states.wait_for(|state| is_outdated(state)) => {
+                Err(other(ClusterRefusal::PlacementConflict(self.id)))
+            }
+            result = self.set_members(to, awaited) => result,
         }
     }
 

@@ -9,3 +9,5 @@ pub(crate) mod moved;
 pub(crate) mod plan;
 pub(crate) mod rebalancer;
 pub(crate) mod standby;
+#[cfg(test)]
+mod tests;

@@ -2,8 +2,8 @@
 //!
 //! The voters of at most [`plan::MOVES_MAX`] shards change at a time, one voter each. Leadership
 //! moves one shard at a time, and never to a node that has just started. Two rebalancers may run
-//! for a moment, after a change of leader. This is harmless, because both only ask for what was
-//! decided.
+//! for a moment, after a change of leader. A shard's leader follows only the placement that its own node knows, but
+//! that may be stale, too. So shards that are not moving are reconciled with their placement every few seconds.
 //!
 //! A change that fails is retried until an operator decides otherwise.
 
@@ -40,6 +40,7 @@ use crate::{
 };
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
+const RECONCILE_EVERY: Duration = Duration::from_secs(5);
 /// Time without progress after which a change of voters is reported as failed. Then it is retried.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,6 +62,7 @@ pub(crate) struct Rebalancer {
     /// When leadership may move again.
     next_transfer: Instant,
     backoff: Backoff,
+    next_reconciliation: Instant,
 }
 
 /// Keeps leadership from going to the same node again and again.
@@ -104,7 +106,17 @@ impl Rebalancer {
     pub(crate) fn new(groups: Arc<Groups>, identity: Arc<Identity>) -> Self {
         let (changes, busy, transfer, backoff) = Default::default();
         let next_transfer = Instant::now() + TRANSFER_EVERY;
-        Self { groups, identity, changes, busy, transfer, next_transfer, backoff }
+        let next_reconciliation = Instant::now() + RECONCILE_EVERY;
+        Self {
+            groups,
+            identity,
+            changes,
+            busy,
+            transfer,
+            next_transfer,
+            backoff,
+            next_reconciliation,
+        }
     }
 
     pub(crate) async fn run(mut self) {
@@ -156,6 +168,27 @@ impl Rebalancer {
         }
         self.move_leaders(&state);
         self.finish_drains(membership, &state).await;
+        self.reconcile(membership).await;
+    }
+
+    /// Asks the shards that are not moving for the members that they should have. Usually that changes nothing.
+    async fn reconcile(&mut self, membership: &MembershipGroup) {
+        if Instant::now() < self.next_reconciliation {
+            return;
+        }
+        self.next_reconciliation = Instant::now() + RECONCILE_EVERY;
+        // A deposed leader would ask for stale placements.
+        if membership.group.confirm_leadership().await.is_err() {
+            return;
+        }
+        for (shard, placement) in &membership.state().shards {
+            let shard = ShardId(*shard);
+            let has_leader =
+                self.groups.get(shard).is_some_and(|group| group.destination().is_some());
+            if has_leader && placement.target.is_none() {
+                self.start(shard, placement.current.clone(), BTreeSet::new());
+            }
+        }
     }
 
     /// Records how the cluster was formed.
@@ -214,8 +247,11 @@ impl Rebalancer {
         Changed { group, to, result }: Changed,
     ) {
         self.busy.remove(&group);
+        let state = membership.state();
+        let target = state.shards.get(&group.0).and_then(|placement| placement.target.as_ref());
         match result {
-            Ok(()) if group == MEMBERSHIP_GROUP => {}
+            // Only the end of a move is recorded.
+            Ok(()) if target != Some(&to) => {}
             Ok(()) => {
                 let Replicas { voters, learners } = &to;
                 tracing::info!(shard = %group, ?voters, ?learners, "the replicas of a shard have changed");
