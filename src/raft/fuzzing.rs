@@ -255,7 +255,7 @@ fn import() -> Command {
     Command::Import(Box::new(Import {
         range: HashRange { start: 0, end: 1 << 20 },
         index: LogIndex(77),
-        part: 1,
+        offset: 1,
         records: vec![RawRecord { key: vec![2; 9], value: vec![7; 40] }],
         retries: Vec::new(),
         queued_for_tlog: UserId::new("bob").into_iter().collect(),

@@ -444,8 +444,9 @@ pub struct Import {
     pub range: HashRange,
     /// The index of the source's state that all parts are from.
     pub index: LogIndex,
-    /// The number of this part, from 0.
-    pub part: u64,
+    /// The number of records and retries before this part. Two leaders may cut the same state into parts of different
+    /// sizes, so the number of a part would not say what it contains.
+    pub offset: u64,
     pub records: Vec<RawRecord>,
     /// Fetches that took keys and can still be retried, oldest first.
     pub retries: Vec<Retry>,
@@ -453,6 +454,13 @@ pub struct Import {
     pub queued_for_tlog: Vec<UserId>,
     /// Set in the last part, with which the target adopts the users.
     pub adopt: Option<Inherited>,
+}
+
+impl Import {
+    /// The offset of the next part.
+    pub(crate) fn end_offset(&self) -> u64 {
+        self.offset.saturating_add((self.records.len() + self.retries.len()) as u64)
+    }
 }
 
 /// What the target of a split takes from the source, besides the users.

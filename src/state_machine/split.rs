@@ -11,9 +11,9 @@
 //! 4. The next `Release` tells the source that they are adopted, and it forgets them.
 //!
 //! The source releases more users only when the target has adopted all earlier ones, and the target adopts only users
-//! that begin where its range ends. Neither range ever moves back. So a user has at most one owner, and the source
-//! keeps a user until the target owns it. Each step may be repeated at any later time, and two leaders may take steps
-//! at once. After a crash, the two ranges say what comes next.
+//! of its own split that begin where its range ends. Neither range ever moves back. So a user has at most one owner,
+//! and the source keeps a user until the target owns it. Each step may be repeated at any later time, and two leaders
+//! may take steps at once. After a crash, the two ranges say what comes next.
 //!
 //! A fetch that got no key is not moved, because nothing links to it. Its retry counts as a new fetch. The same
 //! holds for a fetch of a user who was erased since.
@@ -47,10 +47,10 @@ pub const PART_BYTES: usize = 768 * 1024;
 /// Reading this many bytes of idempotency records takes about as long as moving one byte.
 const READ_BYTES_PER_MOVED: usize = 4;
 
-/// The first records of a target. Without them, a shard owns everybody.
-pub fn new_target() -> Changes {
+/// The first records of a target that is to adopt the users in `range`. Without them, a shard owns everybody.
+pub fn new_target(range: HashRange) -> Changes {
     let mut value = Vec::new();
-    Meta { ownership: Ownership::NOBODY, ..Meta::default() }.append_to(&mut value);
+    Meta { ownership: Ownership::NOBODY, to_adopt: range, ..Meta::default() }.append_to(&mut value);
     Changes(vec![(MetaKey.to_bytes(), Some(value))])
 }
 
@@ -103,8 +103,8 @@ pub struct Export {
     index: LogIndex,
     /// A part ends when it has so many bytes. It may change between parts, and must be at most [`PART_BYTES`].
     pub part_bytes: usize,
-    /// None after the last part.
-    next_part: Option<u64>,
+    /// The offset of the next part; none after the last.
+    offset: Option<u64>,
     records: Scan,
     /// The users who have retries.
     fetched: HashMap<UserTag, UserId>,
@@ -128,9 +128,10 @@ impl Export {
         let meta = read(state, &MetaKey)?.unwrap_or_default();
         let range = meta.ownership.released();
         let (fetched, linked, retries) = Default::default();
-        let (records, next_part) = (Scan::of(scan::keys_of_users(range)), Some(0));
+        let records = Scan::of(scan::keys_of_users(range));
+        let offset = Some(0);
         let export =
-            Self { meta, index, part_bytes, next_part, records, fetched, linked, retries, cost: 0 };
+            Self { meta, index, part_bytes, offset, records, fetched, linked, retries, cost: 0 };
         Ok((!range.is_empty()).then_some(export))
     }
 
@@ -143,12 +144,12 @@ impl Export {
     ///
     /// Fails with [`ApplyFault`] when the state cannot be read.
     pub fn next_part(&mut self, state: &impl StateScan) -> Result<Option<Import>, ApplyFault> {
-        let Some(number) = self.next_part else { return Ok(None) };
+        let Some(offset) = self.offset else { return Ok(None) };
         let Meta { time, origin, is_used, ownership, .. } = self.meta;
         let mut part = Import {
             range: ownership.released(),
             index: self.index,
-            part: number,
+            offset,
             records: Vec::new(),
             retries: Vec::new(),
             queued_for_tlog: Vec::new(),
@@ -168,7 +169,7 @@ impl Export {
             }
         }
         self.cost += bytes;
-        self.next_part = part.adopt.is_none().then_some(number + 1);
+        self.offset = part.adopt.is_none().then_some(part.end_offset());
         Ok(Some(part))
     }
 

@@ -36,8 +36,9 @@ impl Slot {
     }
 }
 
-/// The hashes from `start` to before `end`. The bounds are wider than a hash, because `end` can be 2^32.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The hashes from `start` to before `end`. The bounds are wider than a hash, because `end` can be 2^32. The default
+/// is empty.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HashRange {
     pub start: u64,

@@ -17,8 +17,8 @@ use oncekey_state_machine::{
     state::MemoryState,
 };
 use oncekey_types::{
-    AccessKey, CallerId, DeviceId, HashedAccessKey, IdempotencyKey, LogIndex, PreKeyKind,
-    RegistrationId, UserHash, UserId, limits,
+    AccessKey, CallerId, DeviceId, HashRange, HashedAccessKey, IdempotencyKey, LogIndex,
+    PreKeyKind, RegistrationId, UserHash, UserId, limits,
 };
 
 use crate::{
@@ -48,7 +48,7 @@ fn after(mut state: MemoryState, batches: &[Batch]) -> MemoryState {
 
 fn new_target() -> MemoryState {
     let mut state = MemoryState::default();
-    state.commit(split::new_target());
+    state.commit(split::new_target(HashRange::ALL));
     state
 }
 

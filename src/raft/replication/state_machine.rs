@@ -18,7 +18,7 @@ use std::{
 use futures_util::{Stream, TryStreamExt};
 use oncekey_state_machine::{IdempotencyIndex, codec::entry, command::Command, query, split};
 use oncekey_storage::{failpoint, state::ShardStore};
-use oncekey_types::{HashRange, LogIndex, ShardId};
+use oncekey_types::{HashRange, LogIndex, Split};
 use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder,
     storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot},
@@ -180,8 +180,11 @@ impl Applier {
                     StoredMembership::new(Some(entry.log_id), membership.clone());
                 // Every log begins with its members. From this entry on, the target of a split knows that it is one.
                 let is_shard = matches!(self.kind, GroupKind::Shard(..));
-                if is_shard && self.header.applied.is_none() && self.store.id() != ShardId::FIRST {
-                    changes = split::new_target().0;
+                if is_shard
+                    && self.header.applied.is_none()
+                    && let Some(split) = Split::creating(self.store.id())
+                {
+                    changes = split::new_target(split.range).0;
                 }
             }
         }

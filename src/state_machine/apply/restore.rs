@@ -3,7 +3,8 @@
 //! After the backup the old cluster may have handed out any key that was in a pool then or was
 //! uploaded since. The new cluster must never hand out any of them:
 //!
-//! - pools start empty, and the used ids are restored. The hashes of their keys are not, so these ids stay refused;
+//! - pools start empty, and the used ids and the hashes of used keys are restored. These ids stay refused for good,
+//!   because the old cluster may have accepted them again, for keys whose hashes are not in the backup;
 //! - a write with keys names the epoch that they were made for and is refused in any other, so a
 //!   late retry of a write to the old cluster brings no keys;
 //! - registration ids continue from the restore's time in seconds and far above those of the
@@ -33,6 +34,7 @@ use crate::{
         former::FormerDevicesKey,
         pool::Cursor,
         scan::hash_in,
+        used_keys::UsedKeysKey,
     },
     state::StateRead,
 };
@@ -135,6 +137,9 @@ impl<S: StateRead> Machine<'_, S> {
                     record.histories.iter_mut().for_each(|history| history.ids.first_key = None);
                     self.records.write(&DeviceKey(&user, device), &record);
                 }
+                BackupRecord::UsedKeys(user, number, hashes) => {
+                    self.records.write(&UsedKeysKey(&user, number), &hashes);
+                }
                 BackupRecord::FormerDevices(user, mut former) => {
                     former.forget_keys();
                     self.records.write(&FormerDevicesKey(&user), &former);
@@ -156,8 +161,6 @@ fn restored_account(mut account: Account, epoch: Epoch) -> Account {
     for entry in &mut account.devices {
         entry.pools.iter_mut().for_each(|pool| *pool = Cursor::empty(pool.kind));
     }
-    // The hashes of used keys are not in a backup.
-    account.keys_uploaded = 0;
     // A backup has no buckets of callers, so all start with full ones.
     account.overflow_full_at = None;
     account.last_fetch = None;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oncekey_types::{HashRange, UserHash, UserId};
+use oncekey_types::{HashRange, LogIndex, UserHash, UserId};
 
 use super::{CommandError, Machine};
 use crate::{
@@ -42,21 +42,13 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     pub(super) fn import(&mut self, command: &Import) -> Result<Outcome, CommandError> {
-        let owned = self.meta.ownership.owned;
-        // Without this check, a late duplicate would move the cursors of pools back.
-        if !owned.is_empty() && command.range.start != owned.end {
-            return Err(Refusal::SplitMoved.into());
+        self.check_next_range(command.range)?;
+        let arrived = self.progress_of(command.index)?;
+        if command.adopt.is_none() && command.end_offset() <= arrived.offset {
+            // The part is a duplicate.
+            return Ok(Outcome::SplitAdvanced(self.meta.ownership));
         }
-        // Parts of different exports must not mix: each has its own list of retries, because these expire.
-        let running = self.meta.import;
-        let arrived = match running {
-            Some(running) if running.index > command.index => {
-                return Err(Refusal::SplitMoved.into());
-            }
-            Some(running) if running.index == command.index => running.parts,
-            Some(_) | None => 0,
-        };
-        if command.part > arrived {
+        if command.offset != arrived.offset {
             return Err(Refusal::SplitMoved.into());
         }
         if !is_well_formed(command) {
@@ -64,7 +56,7 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         // From here on the command is accepted.
-        for part in arrived..running.map_or(0, |abandoned| abandoned.parts) {
+        for part in arrived.parts..self.meta.import.map_or(0, |abandoned| abandoned.parts) {
             for key in self.take_pending(part)?.chunks {
                 self.records.delete_raw(key.0);
             }
@@ -72,20 +64,44 @@ impl<S: StateRead> Machine<'_, S> {
         for RawRecord { key, value } in &command.records {
             self.records.write_raw(key, value);
         }
-        let Import { index, part, records, retries, queued_for_tlog, .. } = command;
-        let chunks = records.iter().filter(|it| Kind::of(&it.key) == Some(Kind::PreKeyChunk));
+        let Import { records, retries, queued_for_tlog, .. } = command;
+        let chunks =
+            records.iter().filter(|record| Kind::of(&record.key) == Some(Kind::PreKeyChunk));
         let pending = PendingImport {
             retries: retries.clone(),
             queued_for_tlog: queued_for_tlog.clone(),
             chunks: chunks.map(|chunk| chunk.key.clone().into()).collect(),
         };
-        self.records.write(&PendingImportKey(*part), &pending);
-        let parts = arrived.max(part + 1);
-        self.meta.import = Some(ImportProgress { index: *index, parts });
+        self.records.write(&PendingImportKey(arrived.parts), &pending);
+        let parts = arrived.parts + 1;
+        self.meta.import = Some(ImportProgress { parts, offset: command.end_offset(), ..arrived });
         if let Some(inherited) = command.adopt {
             self.adopt(command.range, parts, inherited)?;
         }
         Ok(Outcome::SplitAdvanced(self.meta.ownership))
+    }
+
+    /// Refuses all but the next users of the split that has created this shard.
+    fn check_next_range(&self, range: HashRange) -> Result<(), Refusal> {
+        // A late duplicate would move the cursors of pools back.
+        if range.start != self.meta.to_adopt.start {
+            return Err(Refusal::SplitMoved);
+        }
+        // The source's next split begins where this one ends, and its users would get two owners.
+        if range.end > self.meta.to_adopt.end {
+            return Err(Refusal::SplitMoved);
+        }
+        Ok(())
+    }
+
+    /// How much has arrived of the source's state at `index`. Parts of different states must not mix, because retries
+    /// expire between them. So a newer state starts again, and an older one is refused.
+    fn progress_of(&self, index: LogIndex) -> Result<ImportProgress, Refusal> {
+        match self.meta.import {
+            Some(running) if running.index > index => Err(Refusal::SplitMoved),
+            Some(running) if running.index == index => Ok(running),
+            Some(_) | None => Ok(ImportProgress { index, parts: 0, offset: 0 }),
+        }
     }
 
     /// Makes this shard the owner of the users in `range`, who came in so many `parts`.
@@ -96,6 +112,7 @@ impl<S: StateRead> Machine<'_, S> {
             meta.origin = source.origin;
         }
         meta.ownership.owned.end = range.end;
+        meta.to_adopt.start = range.end;
         meta.import = None;
         meta.is_used |= source.is_used;
         meta.time = meta.time.max(source.time);
@@ -130,7 +147,6 @@ fn is_well_formed(Import { range, records, retries, queued_for_tlog, .. }: &Impo
     };
     let mut users = retries.iter().map(|retry| &retry.user).chain(queued_for_tlog);
     !range.is_empty()
-        && HashRange::ALL.covers(*range)
         && records.iter().all(is_record)
         && retries.iter().all(super::check::is_within_limits)
         && retries.iter().all(|retry| retry.params.user == digest::user(&retry.user))

@@ -1,4 +1,4 @@
-//! The records in a backup: meta, accounts, device lists, devices, former devices and erased users.
+//! The records in a backup: meta, accounts, device lists, devices, hashes of used keys, former devices and erased users.
 //!
 //! A restored cluster must not use one-time prekeys or idempotency records of the old one.
 
@@ -7,13 +7,20 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     CorruptRecord, KeyReader, Kind, Value, account::Account, callers::CallerBuckets,
-    device::Device, erased::Erased, former::FormerDevices, meta::Meta,
+    device::Device, erased::Erased, former::FormerDevices, meta::Meta, used_keys::UsedKeys,
 };
 use crate::command::DeviceList;
 
 /// The kinds of records in a backup, in the order of their keys.
-pub(crate) const BACKUP_KINDS: [Kind; 6] =
-    [Kind::Meta, Kind::Account, Kind::DeviceList, Kind::Device, Kind::FormerDevices, Kind::Erased];
+pub(crate) const BACKUP_KINDS: [Kind; 7] = [
+    Kind::Meta,
+    Kind::Account,
+    Kind::DeviceList,
+    Kind::Device,
+    Kind::UsedKeys,
+    Kind::FormerDevices,
+    Kind::Erased,
+];
 
 #[expect(clippy::large_enum_variant, reason = "short-lived, one at a time")]
 pub(crate) enum BackupRecord {
@@ -21,6 +28,7 @@ pub(crate) enum BackupRecord {
     Account(UserId, Account),
     DeviceList(UserId, DeviceList),
     Device(UserId, DeviceId, Device),
+    UsedKeys(UserId, u64, UsedKeys),
     FormerDevices(UserId, FormerDevices),
     Erased(UserHash, Erased),
 }
@@ -43,6 +51,11 @@ pub(crate) fn parse(key: &[u8], value: &[u8]) -> Option<BackupRecord> {
             parts.device()?,
             Device::from_bytes(value).ok()?,
         )),
+        Kind::UsedKeys => Some(BackupRecord::UsedKeys(
+            parts.user()?,
+            parts.number()?,
+            UsedKeys::from_bytes(value).ok()?,
+        )),
         Kind::FormerDevices => {
             Some(BackupRecord::FormerDevices(parts.user()?, FormerDevices::from_bytes(value).ok()?))
         }
@@ -54,15 +67,12 @@ pub(crate) fn parse(key: &[u8], value: &[u8]) -> Option<BackupRecord> {
 /// The value of a record as a backup has it: without what a restore does not use. So a backup does not show who has
 /// fetched whose keys, and has no trace of an erased caller.
 pub(crate) fn reduced(key: &[u8], value: Vec<u8>) -> Result<Vec<u8>, CorruptRecord> {
-    let mut reduced = Vec::new();
-    match Kind::of(key) {
-        Some(Kind::Account) => {
-            let callers = CallerBuckets::default();
-            Account { callers, ..Account::from_bytes(&value)? }.append_to(&mut reduced);
-        }
-        Some(Kind::Erased) => Erased::from_bytes(&value)?.without_prekeys().append_to(&mut reduced),
-        _ => return Ok(value),
+    if Kind::of(key) != Some(Kind::Account) {
+        return Ok(value);
     }
+    let account = Account { callers: CallerBuckets::default(), ..Account::from_bytes(&value)? };
+    let mut reduced = Vec::new();
+    account.append_to(&mut reduced);
     Ok(reduced)
 }
 
@@ -104,6 +114,7 @@ impl BackupTotals {
             Some(
                 BackupRecord::Meta(_)
                 | BackupRecord::DeviceList(..)
+                | BackupRecord::UsedKeys(..)
                 | BackupRecord::FormerDevices(..)
                 | BackupRecord::Erased(..),
             )

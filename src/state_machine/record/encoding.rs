@@ -115,8 +115,10 @@ impl<'a> KeyReader<'a> {
         PreKeyKind::from_number(u32::from_be_bytes(*number))
     }
 
-    pub(super) fn number(&mut self) -> Option<()> {
-        self.take(size_of::<u64>()).map(drop)
+    pub(super) fn number(&mut self) -> Option<u64> {
+        let (number, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(u64::from_be_bytes(*number))
     }
 
     fn name(&mut self) -> Option<&'a str> {

@@ -23,7 +23,7 @@ pub(crate) struct Erased {
     pub(crate) erasures: Newest<ErasedTag, ERASURES_REMEMBERED_MAX>,
     /// Identity keys and account keys.
     pub(crate) identities: Newest<ErasedTag, ERASED_KEYS_MAX>,
-    /// The last prekeys. Backups leave them out, as they do for other users.
+    /// The last prekeys.
     pub(crate) prekeys: Newest<ErasedTag, ERASED_KEYS_MAX>,
     /// The first registration id of the name's next owner. Writes name their registration, so none of the erased user
     /// fits a device of the next owner. `None` when all ids are used up.
@@ -52,10 +52,6 @@ impl Erased {
             self.names.extend([(erasure, digest::erased_name(erasure, user))]);
         }
         self.erasures.extend([erasure]);
-    }
-
-    pub(crate) fn without_prekeys(self) -> Self {
-        Self { prekeys: Newest::default(), ..self }
     }
 }
 

@@ -75,7 +75,7 @@ impl FormerDevices {
         self.ids.drain(..self.ids.len().saturating_sub(2 * REMOVED_DEVICES_MAX));
     }
 
-    /// Notes that the hashes of their keys are gone, as after a restore.
+    /// Notes that the hashes of some keys with their ids may be missing, as after a restore.
     pub(crate) fn forget_keys(&mut self) {
         self.ids.iter_mut().for_each(|(_, ids)| ids.first_key = None);
     }

@@ -13,6 +13,8 @@ pub(crate) struct ImportProgress {
     pub(crate) index: LogIndex,
     /// The number of parts that have arrived. Each has a [`PendingImport`].
     pub(crate) parts: u64,
+    /// The [offset](crate::command::Import::offset) of the next part.
+    pub(crate) offset: u64,
 }
 
 /// The number of a part.

@@ -1,6 +1,6 @@
 //! Data about the whole shard. The record exists once a batch was applied.
 
-use oncekey_types::TimestampMs;
+use oncekey_types::{HashRange, TimestampMs};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -19,6 +19,8 @@ pub(crate) struct Meta {
     pub(crate) origin: ShardOrigin,
     pub(crate) tlog_queue: TlogQueue,
     pub(crate) ownership: Ownership,
+    /// The users that this shard has yet to adopt in the split that has created it. It never adopts any others.
+    pub(crate) to_adopt: HashRange,
     pub(crate) import: Option<ImportProgress>,
     /// Whether this shard, or one that it was split from, has ever had a registration, an erasure or an entry for the
     /// transparency log. Then no restore can begin in it.

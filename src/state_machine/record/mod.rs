@@ -62,23 +62,27 @@ impl Kind {
             Self::Device => check::<device::Device>(key, value, device::read_key),
             Self::PreKeyChunk => check::<pool::PreKeyChunk>(key, value, pool::read_chunk_key),
             Self::Idempotency => {
-                check::<idempotency::IdempotencyRecord>(key, value, |key| key.number())
+                check::<idempotency::IdempotencyRecord>(key, value, |key| key.number().map(drop))
             }
             Self::UsedKeys => check::<used_keys::UsedKeys>(key, value, used_keys::read_key),
-            Self::TlogQueue => check::<tlog::QueuedHash>(key, value, |key| key.number()),
+            Self::TlogQueue => check::<tlog::QueuedHash>(key, value, |key| key.number().map(drop)),
             Self::Tlog => check::<tlog::Tlog>(key, value, |_| Some(())),
-            Self::TlogEntry => check::<Entry>(key, value, |key| key.number()),
+            Self::TlogEntry => check::<Entry>(key, value, |key| key.number().map(drop)),
             Self::TlogTree => check::<Hash>(key, value, tlog::read_subtree),
             Self::TlogMap => check::<Branch>(key, value, tlog::read_place),
             Self::TlogListed => check::<ListVersion>(key, value, tlog::read_label),
             Self::CallerOverflow => {
                 check::<callers::CallerOverflow>(key, value, |key| key.user().map(drop))
             }
-            Self::PendingImport => check::<import::PendingImport>(key, value, |key| key.number()),
+            Self::PendingImport => {
+                check::<import::PendingImport>(key, value, |key| key.number().map(drop))
+            }
             Self::FormerDevices => {
                 check::<former::FormerDevices>(key, value, |key| key.user().map(drop))
             }
-            Self::QueuedName => check::<UserId>(key, value, |key| key.hash().and(key.number())),
+            Self::QueuedName => {
+                check::<UserId>(key, value, |key| key.hash().and(key.number().map(drop)))
+            }
             Self::Erased => check::<erased::Erased>(key, value, |key| key.hash().map(drop)),
         }
     }

@@ -141,7 +141,7 @@ pub(super) fn read_chunk_key(key: &mut KeyReader<'_>) -> Option<()> {
     key.take(size_of::<UserTag>())?;
     key.take(4)?;
     key.kind()?;
-    key.number()
+    key.number().map(drop)
 }
 
 #[cfg(test)]

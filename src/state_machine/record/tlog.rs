@@ -145,7 +145,7 @@ impl Key for TlogListedKey {
 
 pub(super) fn read_subtree(key: &mut KeyReader<'_>) -> Option<()> {
     key.take(1)?;
-    key.number()
+    key.number().map(drop)
 }
 
 pub(super) fn read_place(key: &mut KeyReader<'_>) -> Option<()> {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct UsedIds {
     pub(crate) kind: PreKeyKind,
     /// How many keys the user had uploaded before the first of these. It tells whether the hashes of all their keys
-    /// are still stored. `None` after a restore, which brings no hashes.
+    /// are still stored. `None` after a restore, which lacks the hashes of keys that are newer than the backup.
     pub(crate) first_key: Option<u64>,
     /// Inclusive, in ascending order, and with gaps between them.
     ranges: Vec<(u32, u32)>,

@@ -1,5 +1,5 @@
 //! The last prekeys that the devices of a user have uploaded, so that a public key is not
-//! accepted again, under whatever id. Not in backups, as they are many.
+//! accepted again, under whatever id.
 
 use oncekey_types::UserId;
 use serde::{Deserialize, Serialize};
@@ -33,5 +33,5 @@ impl Key for UsedKeysKey<'_> {
 
 pub(super) fn read_key(key: &mut KeyReader<'_>) -> Option<()> {
     key.user()?;
-    key.number()
+    key.number().map(drop)
 }

@@ -214,7 +214,7 @@ impl Largest {
     fn hand_over(&mut self) -> BTreeSet<Kind> {
         self.apply_one(Command::Release(Release { adopted: 0, to: HashRange::ALL.end - 1 }));
         let mut target = Self { shard: Shard::new(), counter: 1 };
-        target.shard.state.commit(split::new_target());
+        target.shard.state.commit(split::new_target(HashRange::ALL));
         let (source, mut kinds) = (&self.shard.state, BTreeSet::new());
         let mut export = Export::of(source, LogIndex(1), PART_BYTES).unwrap().unwrap();
         while let Some(part) = export.next_part(source).unwrap() {

@@ -240,11 +240,8 @@ impl Model {
             |last: u32| (last + RESTORE_REGISTRATIONS_SKIPPED).max((epoch.0 / 1000) as u32 - 1);
         for erased in new.erased.values_mut() {
             (erased.registrations, erased.resets) = (skip(erased.registrations), 0);
-            erased.prekeys.clear();
         }
         for user in new.users.values_mut() {
-            user.uploaded.clear();
-            user.erased_prekeys.clear();
             user.former_ids.values_mut().for_each(|uploads| uploads.since = None);
             (user.start_over, user.resets) = (None, 0);
             user.registrations = skip(user.registrations);

@@ -26,9 +26,9 @@ impl Replicas {
         Self { leader: state.clone(), follower: state }
     }
 
-    pub(super) fn of_new_target() -> Self {
+    pub(super) fn of_new_target(range: HashRange) -> Self {
         let mut state = MemoryState::default();
-        state.commit(split::new_target());
+        state.commit(split::new_target(range));
         Self::of(state)
     }
 

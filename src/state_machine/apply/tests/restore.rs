@@ -1,13 +1,17 @@
 //! The steps of a restore. `sequence` has restores in random histories.
 
 use oncekey_types::{
-    BackupId, Epoch, LogIndex, RegistrationId, UserHash,
+    BackupId, DeviceId, Epoch, HashRange, LogIndex, RegistrationId, UserHash,
+    key::{OneTimePreKey, SignedPreKey},
     limits::{EPOCH_MAX, RESTORE_PUT_MAX_BYTES},
 };
 
 use super::shard::{Shard, fetch, register, user};
 use crate::{
-    command::{Command, ListVersion, RawRecord, Release, Restore, RestoreStep, TlogList, TlogStep},
+    command::{
+        Command, Erase, ListVersion, RawRecord, Register, Release, Restore, RestoreStep, TlogList,
+        TlogStep,
+    },
     origin::EpochSignature,
     outcome::{Malformed, Outcome, Refusal, Restored},
     snapshot::{Content, Reader, Writer},
@@ -72,6 +76,27 @@ fn a_restored_shard_has_the_devices_and_none_of_their_one_time_prekeys() {
     };
     assert_eq!(registered.registration, RegistrationId(1_790_000_000));
     assert_eq!(new.fetch("alice", "b"), [6]);
+}
+
+#[test]
+fn a_key_from_before_the_backup_is_refused_under_a_new_id_also_after_an_erasure() {
+    let mut old = Shard::new();
+    old.apply(register(1, 1, &[1]));
+    let before_erasure = backup(&old);
+    old.apply(Command::Erase(Erase { user: user(), idempotency_key: "a".parse().unwrap() }));
+    let mut reuse = Register { epoch: EPOCH, ..Register::sample(user(), DeviceId(2), [7]) };
+    reuse.one_time_prekeys[0].key = OneTimePreKey::samples(1, [1]).remove(0).key;
+    reuse.info.signed_prekey = Some(SignedPreKey::sample(2));
+    for records in [before_erasure, backup(&old)] {
+        let mut new = Shard::new();
+        new.batch(
+            [RestoreStep::Begin(None), RestoreStep::Put(records), RestoreStep::End]
+                .map(step)
+                .into(),
+        );
+        let outcome = new.apply(Command::Register(reuse.clone().into()));
+        assert!(matches!(outcome, Outcome::Refused(Refusal::KeysReused { .. })), "{outcome:?}");
+    }
 }
 
 #[test]
@@ -187,7 +212,7 @@ fn a_split_goes_on_during_a_restore_and_moves_what_is_restored() {
     let mut old = Shard::new();
     old.apply(register(1, 1, &[1]));
     let (mut source, mut target) = (Shard::new(), Shard::new());
-    target.state.commit(split::new_target());
+    target.state.commit(split::new_target(HashRange::ALL));
     source.apply(step(RestoreStep::Begin(signature())));
     for _ in 0..2 {
         source.apply(step(RestoreStep::Put(backup(&old))));

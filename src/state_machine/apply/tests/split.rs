@@ -27,15 +27,19 @@ fn hash(user: &UserId) -> u64 {
 
 fn new_target() -> Shard {
     let mut target = Shard::new();
-    target.state.commit(split::new_target());
+    target.state.commit(split::new_target(HashRange::ALL));
     target
 }
 
 /// Releases the hashes below `to`, and exports them.
 fn export(source: &mut Shard, to: u64) -> Vec<Import> {
     source.apply(Command::Release(Release { adopted: 0, to }));
+    parts_of(source, PART_BYTES)
+}
+
+fn parts_of(source: &Shard, part_bytes: usize) -> Vec<Import> {
     let mut export =
-        Export::of(&source.state, LogIndex(source.index), PART_BYTES).unwrap().unwrap();
+        Export::of(&source.state, LogIndex(source.index), part_bytes).unwrap().unwrap();
     std::iter::from_fn(|| export.next_part(&source.state).unwrap()).collect()
 }
 
@@ -71,6 +75,49 @@ fn more_retries_than_fit_in_a_record_move_twice() {
     let mut target = moved(moved(source, hash(&user()) + 2), hash(&user()) + 1);
     let retried = fetches.chunks(BATCH_COMMANDS_MAX).flat_map(|batch| target.batch(batch.into()));
     assert_eq!(Vec::from_iter(retried.flat_map(|outcome| issued(&outcome))), ids);
+}
+
+/// A former leader of the source may read its view so late that the view shows the next split.
+#[test]
+fn a_target_refuses_the_users_of_another_split() {
+    let border = hash(&user());
+    let mut source = Shard::new();
+    source.register(1, 1, &[1]);
+    let own = export(&mut source, border).remove(0);
+    source.apply(Command::Release(Release { adopted: border, to: border + 1 }));
+    let of_next_split = Command::Import(parts_of(&source, PART_BYTES).remove(0).into());
+
+    let mut target = Shard::new();
+    target.state.commit(split::new_target(own.range));
+    assert_eq!(target.apply(of_next_split.clone()), Outcome::Refused(Refusal::SplitMoved));
+    assert!(matches!(target.apply(Command::Import(own.into())), Outcome::SplitAdvanced(_)));
+    assert_eq!(target.apply(of_next_split), Outcome::Refused(Refusal::SplitMoved));
+}
+
+#[test]
+fn two_exports_of_one_state_lose_nothing_although_their_parts_differ_in_size() {
+    let mut source = Shard::new();
+    source.register(1, 1, &[1, 2, 3, 4]);
+    let fetch_all = |shard: &mut Shard| ["a", "b", "c"].map(|key| shard.fetch("alice", key));
+    let fetched = fetch_all(&mut source);
+    export(&mut source, hash(&user()) + 1);
+    let exports = [1, 100, 500, PART_BYTES].map(|part_bytes| parts_of(&source, part_bytes));
+    for first in &exports {
+        for second in &exports {
+            for interrupted_at in 0..first.len() {
+                let mut target = new_target();
+                let unfinished = &second[..second.len() - 1];
+                let parts =
+                    [&first[..interrupted_at], unfinished, &first[interrupted_at..], second];
+                for part in parts.concat() {
+                    target.apply(Command::Import(part.into()));
+                }
+                invariants::check_records(&target.state, &Bounds::STANDARD);
+                assert_eq!(target.fetch("alice", "new"), [4]);
+                assert_eq!(fetch_all(&mut target), fetched);
+            }
+        }
+    }
 }
 
 #[test]
@@ -154,9 +201,8 @@ fn an_import_with_anything_but_well_formed_records_of_its_own_users_is_refused()
     fn account(key: Vec<u8>) -> RawRecord {
         RawRecord { key, value: to_bytes(&Account::default()) }
     }
-    let damages: [fn(&mut Import); 14] = [
+    let damages: [fn(&mut Import); 13] = [
         |it| it.range.end -= 1,
-        |it| it.range.end = HashRange::ALL.end + 1,
         |it| *it = Import { range: HashRange::EMPTY, ..export(&mut Shard::new(), 1).remove(0) },
         |it| it.records.push(account(AccountKey(&stranger()).to_bytes())),
         |it| {
@@ -208,7 +254,8 @@ proptest! {
         let (mut target, sample) = (new_target(), import_of_bob());
         for (index, part, (is_last, damage)) in imports {
             let adopt = sample.adopt.filter(|_| is_last);
-            let mut import = Import { index: LogIndex(index), part, adopt, ..sample.clone() };
+            let offset = part.saturating_mul(sample.end_offset());
+            let mut import = Import { index: LogIndex(index), offset, adopt, ..sample.clone() };
             if let Some((record, byte, bits)) = damage {
                 *byte.get_mut(&mut record.get_mut(&mut import.records).value) ^= bits;
             }

@@ -264,7 +264,7 @@ impl Model<'_> {
 fn check(setup: &Setup) -> Option<usize> {
     let inspect = |replicas: &Replicas| setup.inspect(replicas);
     let mut states = States::new(&inspect);
-    let shards = [setup.source(), Replicas::of_new_target()].map(|it| states.add(it));
+    let shards = [setup.source(), Replicas::of_new_target(HashRange::ALL)].map(|it| states.add(it));
     let mut model = Model { setup, bounds: setup.bounds(), states };
     let first = World { shards, views: Vec::new(), answered: Vec::new() };
     let worlds = explore(first, |world| model.next(world));

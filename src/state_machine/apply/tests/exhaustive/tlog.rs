@@ -254,7 +254,8 @@ fn the_log_gets_the_last_list_of_a_moving_user_and_never_goes_back() {
     let inspect_log = |replicas: &Replicas| lists.inspect_log(replicas);
     let (mut shards, mut logs) = (States::new(&inspect_shard), States::new(&inspect_log));
     let empty = World {
-        shards: [Replicas::default(), Replicas::of_new_target()].map(|it| shards.add(it)),
+        shards: [Replicas::default(), Replicas::of_new_target(HashRange::ALL)]
+            .map(|it| shards.add(it)),
         log: logs.add(Replicas::default()),
         version: 0,
         slow: Round::default(),

@@ -124,7 +124,7 @@ impl Cluster {
         // Each target gets fewer hashes above the user than the last one, so that it can be split again.
         let end = u64::from(UserHash::of(user).0) + (SHARDS_MAX - self.len()) as u64;
         let range = HashRange { end, ..self.shards[source].owned() };
-        self.shards.push(Shard { replicas: Replicas::of_new_target(), ..Shard::default() });
+        self.shards.push(Shard { replicas: Replicas::of_new_target(range), ..Shard::default() });
         self.split = Some(Split { source, range, export: Default::default() });
     }
 
