@@ -134,7 +134,7 @@ impl Target {
         request.clear();
         write!(
             request,
-            "POST {path} HTTP/1.1\r\nhost: {host}\r\n{caller}\r\n{idempotency_key}: {user}-{number}\r\n\
+            "POST {path} HTTP/1.1\r\nhost: {host}\r\n{caller}\r\n{idempotency_key}: {user}-{number:020}\r\n\
              content-type: application/json\r\ncontent-length: 2\r\n\r\n{{}}",
             path = path::user_bundles(user),
             host = authority(&self.uris[endpoint]),

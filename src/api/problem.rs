@@ -84,6 +84,8 @@ codes! {
     /// A header has a value outside its limits.
     MalformedHeader = "malformed_header", 400, "A header is malformed", No;
     IdempotencyKeyMissing = "idempotency_key_missing", 400, "The idempotency key is missing", No;
+    /// A fetch with an access key has an idempotency key that is too short to be random.
+    IdempotencyKeyTooShort = "idempotency_key_too_short", 400, "The idempotency key is too short", No;
     /// A removal that the device itself asks for, without `seq`.
     SeqMissing = "seq_missing", 400, "The query parameter seq is missing", No;
 

@@ -27,6 +27,8 @@ pub const CALLER_ID_MAX_BYTES: usize = 255;
 pub const CLUSTER_NAME_MAX_BYTES: usize = 64;
 /// Length of an idempotency key in bytes.
 pub const IDEMPOTENCY_KEY_MAX_BYTES: usize = 64;
+/// Minimum length of the idempotency key of a fetch with an access key: that of 16 random bytes in base64url.
+pub const ANONYMOUS_IDEMPOTENCY_KEY_MIN_BYTES: usize = 22;
 
 /// Devices of one user.
 pub const DEVICES_PER_USER_MAX: usize = 32;

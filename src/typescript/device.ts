@@ -1,12 +1,13 @@
 import { fetchMany, fetchOne, readMany, readOne, userDevices, type Fetch, type UserDevices } from './directory.js';
-import { encode, encodeUser, type Bytes } from './encoding.js';
+import { encodeUser, type Bytes } from './encoding.js';
 import { DeviceGoneError, RefusedError, StateError, UnavailableError, isMismatch } from './errors.js';
 import { eventsOf } from './events.js';
+import { deriveKey, randomKey } from './idempotency.js';
 import { Nodes, backoff, sleep, type NamelessFetch, type Request, type TokenSource } from './nodes.js';
 import { Outbox, signerOf, type Home } from './outbox.js';
 import { LIFETIME_S, Publisher, type Plan, type Profile } from './publisher.js';
 import { SIGNED, newState, parseState, type State } from './state.js';
-import { withLock, type Storage } from './storage.js';
+import { withLock, withStorageLock, type Storage } from './storage.js';
 import type * as wire from './wire.js';
 
 const DAY_MS = 86_400_000;
@@ -59,8 +60,8 @@ export type DeviceOptions = {
 
 export interface FetchOptions {
   /**
-   * Fetches with the same key get the same one-time keys for ten minutes. Pass one, of at most 64 visible ASCII
-   * characters, if you repeat a fetch after an error or a crash. The default is a random one.
+   * Fetches of this device with the same key get the same one-time keys for ten minutes. Pass one if you repeat a fetch
+   * after an error or a crash. It need only be unique on this device, and is never sent. The default is a random one.
    */
   idempotencyKey?: string;
   signal?: AbortSignal;
@@ -240,7 +241,8 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
   ): Promise<Bundle[]> {
     const nameless = this.#nameless(options);
     const devices = options?.devices && [...new Set(options.devices)].sort((a, b) => a - b);
-    return this.#usable(await fetchOne(this.#home.nodes, user, { ...this.#fetch(options), devices, nameless }));
+    const fetch = await this.#fetch(options, nameless && user);
+    return this.#usable(await fetchOne(this.#home.nodes, user, { ...fetch, devices, nameless }));
   }
 
   /** Like {@link fetchBundles}, for any number of users in few requests. Each has bundles or an error of their own. */
@@ -249,7 +251,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     options?: Options,
   ): Promise<Map<string, Bundle[] | RefusedError | UnavailableError>> {
     refuseAccessKey(options);
-    const outcomes = [...(await fetchMany(this.#home.nodes, users, this.#fetch(options)))];
+    const outcomes = [...(await fetchMany(this.#home.nodes, users, await this.#fetch(options)))];
     return new Map(outcomes.map(([user, it]) => [user, it instanceof Error ? it : this.#usable(it)]));
   }
 
@@ -274,9 +276,11 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
     return { accessKey, fetch: this.#namelessFetch };
   }
 
-  #fetch(options?: Options): Fetch {
-    const idempotencyKey = options?.idempotencyKey ?? encode(crypto.getRandomValues(new Uint8Array(16)));
-    return { kinds: this.kindsToFetch(options), idempotencyKey, signal: options?.signal };
+  async #fetch(options?: Options, accessKeyOwner?: string): Promise<Fetch> {
+    const given = options?.idempotencyKey;
+    const signal = options?.signal;
+    const idempotencyKey = given == null ? randomKey() : await deriveKey(this.#home, given, accessKeyOwner, signal);
+    return { kinds: this.kindsToFetch(options), idempotencyKey, signal };
   }
 
   #usable({ bundles }: wire.Fetched): Bundle[] {
@@ -323,7 +327,7 @@ export abstract class Device<Bundle, Ids extends Record<string, number>, Options
       if (state.identityKey !== identityKey && !anyIdentity) throw new StateError('other_identity');
       return work(new Publisher(new Outbox(this.#home, state, signal), this.#profile, this.#plan));
     };
-    return storage.lock ? storage.lock(name, run) : withLock(name, signal, run);
+    return withStorageLock(storage, name, signal, run);
   }
 
   async #load(): Promise<State | undefined> {

@@ -1,6 +1,7 @@
 /**
- * Where the package keeps its state: one text for each device, with counters and the writes that wait to be sent.
- * With `authentication: 'signature'`, the text also contains the secret authentication key.
+ * Where the package keeps its state: a text for each device, with counters and the writes that wait to be sent.
+ * With `authentication: 'signature'`, the text also contains the secret authentication key. A second text has the secret
+ * from which idempotency keys are derived.
  *
  * Keep it in the database that has the private keys, so that both are lost or restored together. In a browser use
  * IndexedDB, because a tab can read an old value from `localStorage`. For trials, a `Map` is enough.
@@ -15,6 +16,16 @@ export interface Storage {
    * transaction on another connection.
    */
   lock?<T>(name: string, work: () => Promise<T>): Promise<T>;
+}
+
+/** Runs `work` under the lock of the storage if that has one, and otherwise like {@link withLock}. */
+export function withStorageLock<T>(
+  storage: Storage,
+  name: string,
+  signal: AbortSignal | undefined,
+  work: () => Promise<T>,
+): Promise<T> {
+  return storage.lock ? storage.lock(name, work) : withLock(name, signal, work);
 }
 
 /** The end of the last work that has asked for each lock in this process. */

@@ -181,7 +181,8 @@ fn read(user: &str, key: AccessKey) -> Result<Call> {
 }
 
 /// A fetch with `key`, or by name.
-fn fetch(user: &str, key: Option<AccessKey>, idempotency_key: &str) -> Result<Call> {
+fn fetch(user: &str, key: Option<AccessKey>, name: &str) -> Result<Call> {
+    let idempotency_key = format!("{name:-<22}");
     let call = fetch_call(&UserId::new(user)?, &idempotency_key.parse()?, &Fetch::default())?;
     Ok(Call { credentials: key.map_or(Credentials::Token, Credentials::AccessKey), ..call })
 }

@@ -4,12 +4,11 @@
 
 use std::fs;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_client::handshake::FetchOptions;
-use oncekey_harness::workload::{FetchOutcome, Load, Workload};
+use oncekey_harness::workload::{Load, Workload};
 use oncekey_local::wait::{self, Seen};
-use oncekey_types::PreKeyKind;
 
 use crate::support::{Bob, LIMIT, any_node, check_history, device, small};
 
@@ -29,9 +28,6 @@ async fn without_a_quorum_bundles_have_no_one_time_prekey_and_say_so() -> Result
     }
     let recorder = cluster.recorder().clone();
     let alice = device("alice", any_node(&[cluster.endpoint(*survivor)], "alice", &recorder)?)?;
-    // The fetcher repeats her request at the end, so both must ask for the same kinds of prekeys.
-    let config = oncekey_client::Config { one_time_kem_prekeys: 0, ..Default::default() };
-    let alice = alice.with_config(config);
     let request =
         FetchOptions { idempotency_key: Some("request".parse()?), ..FetchOptions::default() };
     let fetched = alice.fetch(&bob.user, &request).await?;
@@ -65,10 +61,8 @@ async fn without_a_quorum_bundles_have_no_one_time_prekey_and_say_so() -> Result
     let fetched = alice.fetch(&bob.user, &request).await?;
     ensure!(fetched.as_of.is_none(), "{fetched:?}");
     let id = fetched.bundles[0].one_time_prekey.context("a key after the outage")?;
-    let again = fetcher.fetch(&"alice".parse()?, &"request".parse()?, 1).await?;
-    let FetchOutcome::Committed(again) = again else { bail!("{again:?}") };
-    let key = again.bundles.first().and_then(|bundle| bundle.issued(PreKeyKind::X25519));
-    ensure!(key.is_some_and(|key| key.id == id), "{again:?}");
+    let again = alice.fetch(&bob.user, &request).await?;
+    ensure!(again.repeated && again.bundles[0].one_time_prekey == Some(id), "{again:?}");
 
     bob.settle(&fetcher).await?;
     check_history(cluster.recorder())?;

@@ -76,7 +76,7 @@ impl Name<'_> {
             self.refused(&old_register, Code::UserErased).await?;
             self.shut_out(&nameless(&self.call(Method::Get), old_key)).await?;
         }
-        let request = format!("{}-{owner}", self.user).parse()?;
+        let request = format!("{}-{owner:022}", self.user).parse()?;
         let fetch = fetch_call(&self.user, &request, &Fetch::default())?;
         let fetched = self.accepted(&fetch, |it: &Fetched| it.as_of.is_none()).await?;
         let [bundle] = &fetched.bundles[..] else { bail!("not one bundle: {fetched:?}") };
@@ -113,7 +113,7 @@ impl Name<'_> {
         self.shut_out(&nameless(&self.call(Method::Get), old)).await?;
         self.refused(&put_old, Code::StaleAccessKey).await?;
         self.expect_prekey(&nameless(fetch, new), 2).await?;
-        let next = Some(format!("{registration}-next").parse()?);
+        let next = Some(format!("next-{:022}", registration.0).parse()?);
         self.expect_prekey(&Call { idempotency_key: next, ..nameless(fetch, new) }, 3).await?;
         Ok(new)
     }

@@ -24,7 +24,7 @@ use oncekey_state_machine::{
     outcome::Outcome,
     query::{Query, QueryResult},
 };
-use oncekey_types::{DeviceId, PreKeyKind, UserId, limits};
+use oncekey_types::{DeviceId, IdempotencyKey, PreKeyKind, UserId, limits};
 
 use super::many;
 use crate::{
@@ -46,6 +46,7 @@ pub(crate) async fn fetch(
     JsonBody(body): JsonBody<Fetch>,
 ) -> Result<Response, Rejection> {
     let user = params.get("user")?;
+    check_idempotency_key(&caller, &idempotency_key)?;
     check_devices(body.devices.as_deref(), "/devices")?;
     let fetch = command::Fetch {
         user,
@@ -188,6 +189,20 @@ async fn from_replica(
         peeked.filter(|peeked| !peeked.devices.is_empty()).ok_or_else(|| unanswered(error));
     let fetched = peeked.map(|peeked| convert::peeked(user, &kinds, peeked, as_of, now));
     (app.route(read.shard, read.leader, None), fetched)
+}
+
+/// The holders of an access key cannot be told apart. If two of them chose the same idempotency key, the second would
+/// count as a retry and get the one-time prekeys of the first.
+fn check_idempotency_key(caller: &Caller, key: &IdempotencyKey) -> Result<(), Problem> {
+    const MIN: usize = limits::ANONYMOUS_IDEMPOTENCY_KEY_MIN_BYTES;
+    if matches!(caller, Caller::Nameless(_)) && key.as_str().len() < MIN {
+        let detail = format!(
+            "with an access key, the Idempotency-Key must be random and have at least {MIN} characters, or two \
+             senders could get the same prekey; use 16 random bytes in base64url, or a random UUID"
+        );
+        return Err(Problem::new(Code::IdempotencyKeyTooShort, detail));
+    }
+    Ok(())
 }
 
 fn check_users(body: &FetchMany) -> Result<(), Problem> {

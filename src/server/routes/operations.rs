@@ -316,6 +316,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
             OneTimePreKeyRequired,
             LimitExceeded,
             IdempotencyKeyReused,
+            IdempotencyKeyTooShort,
         ]]),
     operation(Post, path::BUNDLES, "fetch_many", handler!(bundles::fetch_many))
         .does("Bundles of several users, each a fetch of its own.")

@@ -48,6 +48,19 @@ await step('a replaced key is refused, and its retry gets the same prekey with t
   assert.deepEqual(await fetches(current), first);
 });
 
+await step('two senders whose apps choose the same idempotency key get different prekeys', async () => {
+  const bob = await install('popular');
+  const options = { accessKey: await bob.open().replaceAccessKey(), idempotencyKey: '1' };
+  const prekeyFor = async (stores) => {
+    const [bundle] = await connect(stores, assert.fail, { namelessFetch }).fetchBundles('popular', options);
+    return bundle.preKey.id;
+  };
+  const carol = new Stores('carol');
+  const [first, inAnotherTab] = await Promise.all([prekeyFor(carol), prekeyFor(carol)]);
+  assert.equal(inAnotherTab, first);
+  assert.notEqual(await prekeyFor(alice), first);
+});
+
 await step('no mistake in the options leads to a request with the token', async () => {
   const accessKey = 'A'.repeat(22);
   for (const asks of [

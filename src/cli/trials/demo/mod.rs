@@ -274,7 +274,7 @@ impl People {
     async fn repeat(&self, cluster: &Cluster, fetches: &[Fetch]) -> Result<usize> {
         let next = self.alices.iter().cycle().skip(1);
         let same = self.alices.iter().zip(next).map(async |(alice, next)| {
-            let moved = Arc::new(Alice::new(cluster, alice.number, &next.region)?);
+            let moved = Arc::new(alice.moved_to(cluster, &next.region)?);
             let own = fetches.iter().filter(|it| it.alice.number == alice.number);
             let same = own.filter(|first| !first.keys.is_empty()).map(async |first| {
                 let again = first.repeat(&moved).await?;

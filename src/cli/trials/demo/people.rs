@@ -115,6 +115,13 @@ impl Alice {
         Ok(Self { number, region: region.to_owned(), client })
     }
 
+    /// The same device in another `region`. Only the device that has made a fetch can repeat it.
+    pub(super) fn moved_to(&self, cluster: &Cluster, region: &str) -> Result<Self> {
+        let nodes = nodes(cluster, cluster.endpoints_from(region)?, self.client.user().as_str())?;
+        let client = Client::import(SqliteKeyStore::in_memory()?, nodes, &self.client.export()?)?;
+        Ok(Self { number: self.number, region: region.to_owned(), client })
+    }
+
     /// Fetches the bundles of `bob`, again and again under one idempotency key until it can `accept` the answer.
     pub(super) async fn fetch(
         self: &Arc<Self>,

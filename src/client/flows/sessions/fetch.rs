@@ -21,22 +21,23 @@ use oncekey_x3dh::{
     bundle::{BundleError, IdentityError},
     device_list::VerifiedDeviceList,
 };
-use rand_core::Rng as _;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::CheckedBundle;
+use super::{
+    CheckedBundle,
+    idempotency::{self, new_idempotency_key},
+};
 use crate::{
     check::{CheckedUser, KeyStatus, ServersClaim},
     flows::{
         Client, ListError,
         ask::{READS_MAX, at_once, json},
-        client::os_random,
     },
     keystore::{KeyStoreError, SqliteKeyStore},
     protocol::{
         BundleMalformed, Change, IdentityChanged, Method, PinnedDeviceList, TrustEventId, wire,
     },
-    transport::{Attempts, Call, CallError, Response, Route, Transport},
+    transport::{Attempts, Call, CallError, Credentials, Response, Route, Transport},
 };
 
 /// Narrows or repeats a [fetch](Client::fetch). The default is a new fetch for all devices of the user.
@@ -48,14 +49,15 @@ pub struct FetchOptions {
     /// the whole fetch.
     pub require_opk: bool,
     /// The idempotency key of an earlier fetch of the same user whose outcome is unknown, to be
-    /// given its keys; a new one when absent.
+    /// given its keys; a new one when absent. It need only be unique on this device, because the servers get a key that
+    /// is derived from it with a secret of the device.
     pub idempotency_key: Option<IdempotencyKey>,
 }
 
 /// The bundles of one user's devices, each accepted or refused.
 #[derive(Debug)]
 pub struct Fetched {
-    /// A fetch with this key gets the same one-time prekeys again, for ten minutes.
+    /// A fetch of this device with this key gets the same one-time prekeys again, for ten minutes.
     pub idempotency_key: IdempotencyKey,
     /// One verdict for each device, in the order of their ids.
     pub bundles: Vec<DeviceBundle>,
@@ -233,8 +235,9 @@ impl<T: Transport> Client<T> {
         });
         let require_opk = options.require_opk || self.config.require_opk;
         let body = Fetch { devices: devices.clone(), kinds: self.kinds_to_fetch(), require_opk };
-        let call = fetch_call(path::user_bundles(user), &body, &idempotency_key, user);
-        let call = Call { credentials: self.credentials_for(user).await?, ..call };
+        let credentials = self.credentials_for(user).await?;
+        let call =
+            self.fetch_call(path::user_bundles(user), &body, &idempotency_key, credentials, user);
         let part = UserFetch { user: user.clone(), devices };
         let split = |answer: Response<WireFetched>| vec![Ok((answer.route, answer.reply))];
         let mut fetched =
@@ -279,7 +282,13 @@ impl<T: Transport> Client<T> {
         let require_opk = require_opk || self.config.require_opk;
         let parts = users.iter().map(|user| UserFetch { user: user.clone(), devices: None });
         let body = FetchMany { users: parts.collect(), kinds: self.kinds_to_fetch(), require_opk };
-        let call = fetch_call(path::BUNDLES.to_owned(), &body, &idempotency_key, first);
+        let call = self.fetch_call(
+            path::BUNDLES.to_owned(),
+            &body,
+            &idempotency_key,
+            Credentials::Token,
+            first,
+        );
         let split = |answer: Response<FetchedMany>| {
             let node = answer.route;
             let results = answer.reply.results.into_iter();
@@ -301,6 +310,18 @@ impl<T: Transport> Client<T> {
         fetched.append(&mut refused);
         fetched.sort_by(|one, two| one.user.cmp(&two.user));
         Ok(fetched)
+    }
+
+    fn fetch_call(
+        &self,
+        path: String,
+        body: &impl Serialize,
+        key: &IdempotencyKey,
+        credentials: Credentials,
+        user: &UserId,
+    ) -> Call {
+        let idempotency_key = Some(idempotency::derive(&self.device, key, &credentials, user));
+        Call { idempotency_key, credentials, ..Call::new(Method::Post, path, json(body), user) }
     }
 
     /// Sends a fetch, and beside it asks about the users of `parts`, unless that was done `early`.
@@ -547,24 +568,6 @@ fn list_error(idempotency_key: &IdempotencyKey) -> impl FnOnce(ListError) -> Fet
 
 fn given_or_new(idempotency_key: Option<&IdempotencyKey>) -> IdempotencyKey {
     idempotency_key.cloned().unwrap_or_else(new_idempotency_key)
-}
-
-/// 128 random bits in hexadecimal.
-pub(crate) fn new_idempotency_key() -> IdempotencyKey {
-    let mut rng = os_random();
-    #[expect(clippy::expect_used, reason = "it is short and has no control character")]
-    IdempotencyKey::new(format!("{:016x}{:016x}", rng.next_u64(), rng.next_u64()))
-        .expect("32 digits are an idempotency key")
-}
-
-fn fetch_call(
-    path: String,
-    body: &impl Serialize,
-    idempotency_key: &IdempotencyKey,
-    user: &UserId,
-) -> Call {
-    let idempotency_key = Some(idempotency_key.clone());
-    Call { idempotency_key, ..Call::new(Method::Post, path, json(body), user) }
 }
 
 /// The devices without a bundle among those that were named, or else among those of the signed list.

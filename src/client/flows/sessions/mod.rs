@@ -4,14 +4,15 @@
 //! has `sender` check who wrote.
 
 mod fetch;
+mod idempotency;
 mod initiate;
 mod kem;
 mod receive;
 mod receive_error;
 mod sender;
 
-pub(crate) use fetch::new_idempotency_key;
 pub use fetch::{BundleRefused, DeviceBundle, FetchError, FetchOptions, Fetched, UserFetched};
+pub(crate) use idempotency::new_idempotency_key;
 pub use initiate::{CheckedBundle, InitiateError, Outgoing};
 pub use receive::Received;
 pub(crate) use receive::open_handshake;

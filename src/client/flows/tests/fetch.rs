@@ -149,6 +149,21 @@ async fn every_fetch_has_an_idempotency_key_of_its_own() {
 }
 
 #[tokio::test]
+async fn two_devices_whose_applications_choose_the_same_idempotency_key_get_different_prekeys() {
+    let world = World::new();
+    let alice = world.published("alice", 1).await;
+    let carol = world.published("carol", 1).await;
+    let bob = world.published("bob", 5).await;
+    let options = FetchOptions { idempotency_key: "1".parse().ok(), ..FetchOptions::default() };
+    let prekey = async |sender: &TestClient| {
+        sender.fetch(bob.user(), &options).await.unwrap().bundles[0].one_time_prekey.unwrap()
+    };
+    let first = prekey(&alice).await;
+    assert_ne!(prekey(&carol).await, first);
+    assert_eq!(prekey(&alice).await, first);
+}
+
+#[tokio::test]
 async fn a_malformed_bundle_is_refused_and_counted() {
     let world = World::new();
     let alice = world.device("alice", 1);

@@ -26,8 +26,9 @@ fn read(user: &str, number: u8) -> Request {
     Request::get(format!("/v1/users/{user}")).header(HEADER, &key(number).to_text())
 }
 
-fn fetch(user: &str, number: u8, idempotency_key: &str) -> Request {
-    Request::fetch(format!("/v1/users/{user}/bundles"), idempotency_key, &json!({}))
+fn fetch(user: &str, number: u8, name: &str) -> Request {
+    let idempotency_key = format!("{name:-<22}");
+    Request::fetch(format!("/v1/users/{user}/bundles"), &idempotency_key, &json!({}))
         .header(HEADER, &key(number).to_text())
 }
 
@@ -58,6 +59,17 @@ async fn only_a_listed_device_sets_the_key_and_only_with_a_higher_version() {
     ];
     world.refuse_all(cases).await;
     assert_eq!(world.node.send(put(bob, 2, 1).signed(bob)).await.json()["access_key_version"], 7);
+}
+
+#[tokio::test]
+async fn an_anonymous_fetch_with_a_short_idempotency_key_is_refused() {
+    let world = World::with(9, |_| {}).await;
+    world.node.ok(put(&world.bob, 1, 1).signed(&world.bob)).await;
+    let with_length = |length| fetch("bob", 1, "").header("Idempotency-Key", &"1".repeat(length));
+    let cases =
+        [1, 21].map(|length| case("a short key", with_length(length), "idempotency_key_too_short"));
+    world.refuse_all(cases.into()).await;
+    world.node.ok(with_length(22)).await;
 }
 
 #[tokio::test]
