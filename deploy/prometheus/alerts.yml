@@ -173,6 +173,16 @@ groups:
           summary: "{{ $labels.job }}: devices report one-time prekeys that were used twice"
           description: "If the reports are true, a server handed out a key twice, which must never happen."
           runbook: docs/runbook.md#double-reports
+      - alert: OncekeyClusterRolledBack
+        # Devices may report before the first scrape of a node that was down for long, which `increase` would miss.
+        expr: >-
+          sum by (job) (increase(oncekey_rollback_reports_total[1h])) > 0
+          or sum by (job) (oncekey_rollback_reports_total unless last_over_time(oncekey_rollback_reports_total[10m] offset 50m)) > 0
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.job }}: devices report that the cluster was rolled back"
+          description: "If the nodes run on old copies of their disks, they hand out used one-time prekeys. Take a backup now and restore it into a new cluster."
+          runbook: docs/runbook.md#cluster-rolled-back
       - alert: OncekeySignedPrekeysOverdue
         expr: >-
           1 - sum by (job) (rate(oncekey_signed_prekey_age_seconds_bucket{le="1209600.0"}[1h]))

@@ -279,6 +279,23 @@ tests:
               description: "Callers keep fetching over their limits. Somebody tries to empty pools, or a client fetches in a loop."
               runbook: docs/runbook.md#drain-attack
 
+  - name: a report of a rollback pages for an hour, also if it comes before the first scrape
+    interval: 15s
+    input_series:
+      - { series: 'oncekey_rollback_reports_total{job="oncekey",instance="n1"}', values: '_x20 1x400 2x40' }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: OncekeyClusterRolledBack }
+      - eval_time: 6m
+        alertname: OncekeyClusterRolledBack
+        exp_alerts: &rolled_back
+          - exp_labels: { severity: page, job: oncekey }
+            exp_annotations:
+              summary: "oncekey: devices report that the cluster was rolled back"
+              description: "If the nodes run on old copies of their disks, they hand out used one-time prekeys. Take a backup now and restore it into a new cluster."
+              runbook: docs/runbook.md#cluster-rolled-back
+      - { eval_time: 80m, alertname: OncekeyClusterRolledBack }
+      - { eval_time: 110m, alertname: OncekeyClusterRolledBack, exp_alerts: *rolled_back }
+
   - name: one report of a prekey that was used twice is enough, for an hour
     interval: 15s
     input_series:

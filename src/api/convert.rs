@@ -129,6 +129,7 @@ pub fn status(
             at: start.date,
         }),
         access_key: status.access_key,
+        device_list_seq: status.device_list_seq,
     }
 }
 

@@ -154,6 +154,10 @@ pub struct Status {
     /// The user's access key, if one is set. After a restore it may be an older one; put the current key again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_key: Option<HashedAccessKey>,
+    /// The sequence number of the user's device list, or 0 before the first. It is absent if a reset of the account has
+    /// deleted the list, so that no device takes that for a loss and puts the list back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_list_seq: Option<Seq>,
 }
 
 /// A device is about to replace the account key of its user. Another device on the device list can remove it

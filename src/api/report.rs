@@ -1,4 +1,4 @@
-//! Why handshakes fail, as devices count it.
+//! Why handshakes fail, as devices count it, and whether they have found the cluster rolled back.
 //!
 //! A report has no user, device, key, prekey id, message or time, so that nothing in it leads to a contact.
 //! The counts are not exact: a report whose reply was lost may be counted twice, and what a device
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $text:literal;)*) => {
-        /// Why a handshake failed. Stable, never reuse.
+        /// What a device reports. Stable, never reuse.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
         pub enum Reason {
             $($(#[$doc])* #[serde(rename = $text)] $name,)*
@@ -46,6 +46,8 @@ reasons! {
     Replay = "replay";
     /// A message does not authenticate.
     AeadFailed = "aead_failed";
+    /// The cluster has lost what it had acknowledged to the device, or offers a one-time prekey that it has handed out.
+    ClusterRollback = "cluster_rollback";
 }
 
 /// `POST` [`REPORTS`](crate::path::REPORTS): how often handshakes failed since the last report, at
@@ -79,7 +81,7 @@ mod schema {
                     report.property(reason.as_str(), count())
                 })
                 .additional_properties(Some(AdditionalProperties::FreeForm(false)))
-                .description(Some("How often handshakes failed since the last report, by reason."))
+                .description(Some("Failed handshakes and rollbacks since the last report."))
                 .into()
         }
     }

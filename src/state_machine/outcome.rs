@@ -358,6 +358,8 @@ pub struct DeviceStatus {
     pub start_over: Option<StartOver>,
     /// The user's access key, if one is set.
     pub access_key: Option<HashedAccessKey>,
+    /// The sequence number of the user's device list: 0 before the first, and none if a reset has deleted the list.
+    pub device_list_seq: Option<Seq>,
 }
 
 /// The state of a device that is pushed to it when it changes.

@@ -4,8 +4,8 @@
 
 use oncekey_tlog::Hash;
 use oncekey_types::{
-    AccessKeyHash, ByteString, DeviceId, Epoch, HashRange, OneTimePreKeyId, PreKeyKind, ShardId,
-    TimestampMs, UnixSeconds, UserHash, UserId,
+    AccessKeyHash, ByteString, DeviceId, Epoch, HashRange, OneTimePreKeyId, PreKeyKind, Seq,
+    ShardId, TimestampMs, UnixSeconds, UserHash, UserId,
     key::{OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
@@ -243,6 +243,7 @@ fn status(
         digest: pool_digest(record.info.signed_prekey.as_ref(), &pool),
         start_over: account.start_over,
         access_key: account.access_key,
+        device_list_seq: account.list.or((account.resets == 0).then_some(Seq(0))),
     }))
 }
 

@@ -42,7 +42,7 @@ pub const ERASED_KEYS_MAX: usize = 4096;
 pub const ERASURES_REMEMBERED_MAX: usize = 64;
 /// Ranges in which the used ids of one kind of a device are stored; beyond, the two closest are joined.
 pub const ID_RANGES_MAX: usize = 64;
-/// How many positions a device list may skip after a restore, so that no write uses them up.
+/// How many positions a device list may skip, so that no write uses them up.
 pub const LIST_JUMP_MAX: u64 = 1 << 28;
 /// The same for the sequence numbers of writes, which clients may take from a clock.
 pub const SEQ_JUMP_MAX: u64 = 1 << 62;

@@ -323,8 +323,14 @@ impl Verifier {
         Ok(Authenticated { budget: Some(bearer.budget), ..Authenticated::default() })
     }
 
-    /// Authenticates a report, which any registered device may sign.
+    /// Authenticates a report, which any registered device may sign. Where devices use tokens, a user's token is enough.
     async fn reporter(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
+        if self.relies_on_token(head) {
+            let Bearer { identity, budget } = self.bearer(head).await?;
+            let user = identity.user.as_ref().ok_or_else(|| no_user(&self.settings))?;
+            head.extensions.insert(ReportPermission(path::user(user)));
+            return Ok(Authenticated { budget: Some(budget), ..Authenticated::default() });
+        }
         let signed = self.signed(head)?;
         let (user, device) = path::device_of_key_id(&signed.key_id).ok_or_else(wrong_key)?;
         self.signer(head, &signed, &user, device).await?;
@@ -413,12 +419,7 @@ impl Verifier {
         user: &UserId,
         device: DeviceId,
     ) -> Result<Option<(Authenticated, Arc<Identity>)>, Problem> {
-        let headers = &head.headers;
-        let has_token = headers.contains_key(AUTHORIZATION);
-        if self.settings.devices == DeviceAuth::Signature
-            || !has_token
-            || headers.contains_key(header::SIGNATURE_INPUT)
-        {
+        if !self.relies_on_token(head) {
             return Ok(None);
         }
         let Bearer { identity, budget } = self.bearer(head).await?;
@@ -458,6 +459,13 @@ impl Verifier {
             }
             DeviceAuth::UserToken => Some(of_user),
         }
+    }
+
+    /// Whether a request has a token in place of a signature, and this cluster allows that for devices.
+    fn relies_on_token(&self, head: &Parts) -> bool {
+        self.settings.devices != DeviceAuth::Signature
+            && head.headers.contains_key(AUTHORIZATION)
+            && !head.headers.contains_key(header::SIGNATURE_INPUT)
     }
 
     /// Verifies the token in the header `Authorization`.

@@ -1,7 +1,7 @@
-//! Why handshakes fail, as devices report it. A report ends in counters and nowhere else. A device may report
-//! what it likes, within limits: read the graph, not the number.
+//! Counts the failed handshakes and the rollbacks that devices report, and keeps nothing about the reporter. A device may
+//! report what it likes, within limits: read the graph, not the number.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use axum::{Extension, extract::State, http::StatusCode};
 use oncekey_api::{
@@ -10,12 +10,16 @@ use oncekey_api::{
     report::{Reason, Report},
 };
 use oncekey_types::limits;
+use tokio::time::Instant;
 
 use crate::{
     app::{App, json_body::JsonBody},
     auth::{ReportPermission, Screened},
     http::reply::{Rejection, at},
 };
+
+/// After a rollback, most devices report it. One line in this time is enough.
+const LOG_EVERY: Duration = Duration::from_secs(10 * 60);
 
 pub(crate) async fn report(
     State(app): State<Arc<App>>,
@@ -36,8 +40,23 @@ pub(crate) async fn report(
         let detail = "at most one report per minute";
         return Err(Problem::new(Code::TooManyReports, detail).into());
     }
-    for (reason, failures) in Reason::ALL.iter().zip(&app.metrics.handshake_failures) {
-        failures.add(counts.get(reason).copied().unwrap_or(0).into());
+    for (reason, count) in counts {
+        app.metrics.reported(reason).add(count.into());
+        if reason == Reason::ClusterRollback && count > 0 {
+            log_rollback(&app);
+        }
     }
     Ok(StatusCode::NO_CONTENT)
+}
+
+fn log_rollback(app: &App) {
+    let mut logged = app.metrics.rollback_logged.lock();
+    if logged.is_some_and(|at| at.elapsed() < LOG_EVERY) {
+        return;
+    }
+    *logged = Some(Instant::now());
+    tracing::error!(
+        "a device reports that the cluster was rolled back. If the nodes run on old copies of their disks, they hand out \
+         used one-time prekeys: take a backup now and restore it into a new cluster (docs/runbook.md#cluster-rolled-back)"
+    );
 }

@@ -15,6 +15,7 @@ use oncekey_api::{Code, event::Event, report::Reason};
 use oncekey_raft::metrics::{Counter, Histogram};
 use oncekey_types::UnixSeconds;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::limits::rate_limit::RateLimit;
 
@@ -31,8 +32,10 @@ pub(crate) struct Metrics {
     pub(crate) bundles_unavailable: Counter,
     /// Signatures of uploads that were checked.
     pub(crate) signatures: Counter,
-    /// Failed handshakes that devices report, in the order of [`Reason::ALL`].
-    pub(crate) handshake_failures: [Counter; Reason::ALL.len()],
+    /// What devices report, in the order of [`Reason::ALL`].
+    reported: [Counter; Reason::ALL.len()],
+    /// When this node last logged that a device reports a rollback.
+    pub(crate) rollback_logged: Mutex<Option<Instant>>,
     /// Events sent to devices, in the order of [`Event::NAMES`].
     pub(crate) events: [Counter; Event::NAMES.len()],
     /// When this node last had the transparency log complete; 0 if it never had, and none if it never tried.
@@ -70,6 +73,11 @@ pub(crate) struct Fetches {
 }
 
 impl Metrics {
+    /// The counter of what devices report with this `reason`.
+    pub(crate) fn reported(&self, reason: Reason) -> &Counter {
+        &self.reported[reason as usize]
+    }
+
     pub(crate) fn new(
         operations: impl Iterator<Item = &'static str>,
         limits: Vec<Arc<RateLimit>>,
@@ -89,7 +97,8 @@ impl Metrics {
             fetches: Fetches::default(),
             bundles_unavailable: Counter::default(),
             signatures: Counter::default(),
-            handshake_failures: Default::default(),
+            reported: Default::default(),
+            rollback_logged: Mutex::default(),
             events: Default::default(),
             tlog_complete: Mutex::default(),
         }

@@ -5,8 +5,8 @@
 //! chain with another one. If other devices on the old list are registered, they have some time to remove that
 //! device. The approval belongs to one registration, so registering again does not escape the objection.
 //!
-//! In a restored cluster a list may skip positions, because the lists between were
-//! stored after the backup and are lost.
+//! A list may skip positions, because the lists between are lost after a restore from a backup or a rollback of all
+//! disks. A cluster cannot know that it was rolled back, so it always allows that.
 
 use oncekey_types::{Seq, TimestampMs, UserId, limits::LIST_JUMP_MAX};
 
@@ -155,7 +155,7 @@ impl<S: StateRead> Machine<'_, S> {
         if self.lists_full_at(account).is_none() {
             return Err(Refusal::TooManyDeviceLists.into());
         }
-        if list.seq > expected && !self.meta.origin.epoch().is_first() {
+        if list.seq > expected {
             return Ok(check::jump(list.seq.0, expected.0, LIST_JUMP_MAX)?);
         }
         if list.seq != expected {

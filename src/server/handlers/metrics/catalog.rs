@@ -91,11 +91,18 @@ const BUNDLES_AND_DEVICES: &[Metric] = &[
         &["reason"],
         "Failed handshakes that devices report.",
         |now, out| {
-            let reasons = Reason::ALL.iter().map(|reason| reason.as_str());
-            out.counters(reasons.zip(&now.app.metrics.handshake_failures));
+            let reasons = Reason::ALL.iter().filter(|reason| **reason != Reason::ClusterRollback);
+            out.counters(reasons.map(|reason| (reason.as_str(), now.app.metrics.reported(*reason))));
         },
     )
     .advice("See the [runbook](runbook.md#first-messages-cannot-be-decrypted)."),
+    counter(
+        "oncekey_rollback_reports_total",
+        &[],
+        "Reports of devices that the cluster has lost acknowledged writes, or offers used one-time prekeys.",
+        |now, out| out.value(now.app.metrics.reported(Reason::ClusterRollback).total()),
+    )
+    .advice("See the [runbook](runbook.md#cluster-rolled-back)."),
     counter(
         "oncekey_signatures_checked_total",
         &[],

@@ -223,7 +223,7 @@ async fn a_bad_device_list_changes_nothing() {
     cases.extend([
         case("garbage", with(&good, "/list", json!("AAAA")), "invalid_device_list"),
         case("of another user", of_carol, "invalid_device_list"),
-        case("not the next", put(bob.device_list(Seq(3), hash)), "device_list_out_of_order"),
+        case("far ahead", put(bob.device_list(Seq(1 << 62), hash)), "limit_exceeded"),
         case("signed by another", by_other, "invalid_signature"),
     ]);
     refuse_all(&node, &bob, cases).await;

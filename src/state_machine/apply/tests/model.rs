@@ -330,13 +330,14 @@ impl Model {
     }
 
     fn put_list(&mut self, policy: &Policy, command: &PutDeviceList) -> Result<Outcome, Refusal> {
-        let (epoch, now, wall) = (self.epoch, TimestampMs(self.time), self.wall);
+        let now = TimestampMs(self.time);
+        let wall = self.wall;
         let is_new_key = self.check_not_erased(&command.user, &command.list.signed.account_key);
         let user = self.user(&command.user)?;
         user.may_put_list(&command.by)?;
         let start_over = user.start_over_by(command, now, wall, policy)?;
         is_new_key?;
-        chained(epoch, &user.lists, &command.list, start_over.is_some())?;
+        chained(&user.lists, &command.list, start_over.is_some())?;
         let waits = start_over.filter(|it| now < it.at && user.can_object_to(it.device));
         match waits {
             Some(_) => user.start_over = waits,
@@ -368,6 +369,10 @@ impl Model {
                 };
                 QueryResult::Status(device.map(|device| DeviceStatus {
                     start_over: self.users[user].start_over,
+                    device_list_seq: match self.users[user].lists.last() {
+                        Some(list) => Some(list.seq),
+                        None => (self.users[user].resets == 0).then_some(Seq(0)),
+                    },
                     access_key: self.access_key(user),
                     registration: device.registered.registration,
                     seq: Seq(device.seq()),
@@ -434,12 +439,7 @@ fn is_on(list: &DeviceList, register: &Register) -> bool {
     list.devices.contains(&as_listed(register))
 }
 
-fn chained(
-    epoch: Epoch,
-    lists: &[DeviceList],
-    list: &DeviceList,
-    starts_over: bool,
-) -> Result<(), Refusal> {
+fn chained(lists: &[DeviceList], list: &DeviceList, starts_over: bool) -> Result<(), Refusal> {
     if !starts_over
         && lists.last().is_some_and(|it| it.signed.account_key != list.signed.account_key)
     {
@@ -450,7 +450,7 @@ fn chained(
         return Ok(());
     }
     let expected = Seq(lists.last().map_or(0, |last| last.seq.0) + 1);
-    if epoch > Epoch::FIRST && list.seq > expected {
+    if list.seq > expected {
         return Ok(());
     }
     if list.seq != expected {

@@ -77,7 +77,7 @@ impl Model {
         user.check_unused(None, &all, &self.bounds)?;
         if let Some(list) = &command.device_list {
             self.check_not_erased(&command.user, &list.signed.account_key)?;
-            chained(self.epoch, &user.lists, list, false)?;
+            chained(&user.lists, list, false)?;
         }
 
         let old = old.cloned();
