@@ -69,7 +69,7 @@ impl Default for Config {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Reports {
     /// They get the number of failures by reason, and nothing else. It is how an operator
-    /// learns that keys get lost, or that a node hands one out twice.
+    /// learns that keys get lost, that a node hands one out twice, or that the cluster was rolled back.
     #[default]
     Enabled,
     /// They get nothing.

@@ -1,4 +1,4 @@
-//! Counts failed handshakes, and remembers which of them it has reported to the servers.
+//! Counts failed handshakes and rollbacks of the servers, and remembers which of them it has reported to the servers.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,6 +13,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(60 * 60);
 #[derive(Default)]
 pub(super) struct Tally {
     pub(super) failures: BTreeMap<Failure, u64>,
+    rollbacks: u64,
     reported: BTreeMap<Reason, u64>,
     /// Time of the last report, sent or not.
     at: Option<TimestampMs>,
@@ -24,6 +25,12 @@ impl Tally {
         *count = count.saturating_add(1);
     }
 
+    /// Makes a report due, because the servers hand out used keys until their operator acts.
+    pub(super) fn count_rollback(&mut self) {
+        self.rollbacks = self.rollbacks.saturating_add(1);
+        self.at = None;
+    }
+
     pub(super) fn is_due(&self, now: TimestampMs) -> bool {
         self.at.is_none_or(|at| now.since(at) >= REPORT_EVERY)
     }
@@ -31,8 +38,9 @@ impl Tally {
     /// The failures that were not reported yet; they count as reported from now on.
     pub(super) fn take(&mut self, now: TimestampMs) -> Report {
         let mut report = Report::default();
-        for (failure, counted) in &self.failures {
-            let Some(reason) = reason(*failure) else { continue };
+        let failures =
+            self.failures.iter().filter_map(|(failure, count)| Some((reason(*failure)?, *count)));
+        for (reason, counted) in failures.chain([(Reason::ClusterRollback, self.rollbacks)]) {
             let reported = self.reported.entry(reason).or_default();
             let new = u32::try_from(counted.saturating_sub(*reported)).unwrap_or(u32::MAX);
             let new = new.min(limits::REPORT_COUNT_MAX);
@@ -83,6 +91,7 @@ mod tests {
             Failure::AeadFailed,
         ];
         let mut reasons: Vec<_> = failures.into_iter().filter_map(reason).collect();
+        reasons.push(Reason::ClusterRollback);
         reasons.sort_unstable();
         assert_eq!(reasons, Reason::ALL);
     }

@@ -17,7 +17,9 @@ use super::{
     seal::Record,
 };
 use crate::{
-    protocol::{Device, DeviceState, PendingWrite, PreparedWrite, Resync, WriteKind, WriteOutcome},
+    protocol::{
+        Device, DeviceState, PendingWrite, PreparedWrite, Progress, Resync, WriteKind, WriteOutcome,
+    },
     transport::SignedEpoch,
 };
 
@@ -62,6 +64,38 @@ impl SqliteKeyStore {
         self.read(|db| number(DEVICE, db.query_row(sql, [], |row| row.get(0))?).map(Seq))
     }
 
+    /// How far the servers have come, as far as this store knows. A prekey that has served a handshake was issued.
+    pub(crate) fn progress(&self) -> Result<Progress, KeyStoreError> {
+        let sql = "SELECT epoch, acknowledged_seq,
+                 max(issued_opk, (SELECT coalesce(max(id), 0) FROM one_time_prekey WHERE sealed IS NULL)),
+                 (SELECT coalesce(max(id), 0) FROM one_time_kem_prekey WHERE sealed IS NULL)
+             FROM device";
+        let progress = self.read(|db| {
+            db.row(sql, [], |row| {
+                Ok(Progress {
+                    epoch: Epoch(number(DEVICE, row.get(0)?)?),
+                    acknowledged: Seq(number(DEVICE, row.get(1)?)?),
+                    issued: OneTimePreKeyId(row.get(2)?),
+                    issued_kem: OneTimePreKeyId(row.get(3)?),
+                })
+            })
+        })?;
+        progress.ok_or(KeyStoreError::NoDevice)
+    }
+
+    /// Stores that the one-time prekeys up to `id` have left the pool. It ignores an id that this device has not reached,
+    /// because that lie would make all its later keys look issued.
+    pub(crate) fn note_issued(&self, id: OneTimePreKeyId) -> Result<(), KeyStoreError> {
+        let sql = "UPDATE device SET issued_opk = ?1 WHERE issued_opk < ?1 AND ?1 <= highest_opk";
+        self.write(|db| Ok(db.execute(sql, [id.0])?)).map(drop)
+    }
+
+    /// Stores that the servers have removed this `registration`, unless the device has another one by now.
+    pub(crate) fn note_removed(&self, registration: RegistrationId) -> Result<(), KeyStoreError> {
+        let sql = "UPDATE device SET registration = NULL WHERE registration = ?1";
+        self.write(|db| Ok(db.execute(sql, [registration.0])?)).map(drop)
+    }
+
     /// Stores a write and its new secrets before the write is sent. [`KeyStoreError::Stale`] when the state is no
     /// longer the one that it was made from.
     pub(crate) fn stage(&self, staged: &PreparedWrite) -> Result<(), KeyStoreError> {
@@ -71,8 +105,8 @@ impl SqliteKeyStore {
         self.write(|db| {
             let updated = db.execute(
                 "UPDATE device
-                 SET seq = ?2, written_seq = ?2, highest_spk = max(highest_spk, ?3),
-                     highest_opk = max(highest_opk, ?4)
+                 SET seq = max(seq, ?2), written_seq = max(written_seq, ?2),
+                     highest_spk = max(highest_spk, ?3), highest_opk = max(highest_opk, ?4)
                  WHERE seq = ?1 AND NOT EXISTS (SELECT 1 FROM pending_write)",
                 params![
                     int(staged.after.0),
@@ -127,9 +161,9 @@ impl SqliteKeyStore {
             match outcome {
                 WriteOutcome::Registered(registration) => {
                     db.execute("UPDATE device SET registration = ?1", [registration.0])?;
-                    publish_signed_prekey(db, write, now)
+                    acknowledge(db, write, now)
                 }
-                WriteOutcome::Accepted => publish_signed_prekey(db, write, now),
+                WriteOutcome::Accepted => acknowledge(db, write, now),
                 WriteOutcome::Unregistered => {
                     db.execute("UPDATE device SET registration = NULL", [])?;
                     Ok(())
@@ -152,7 +186,7 @@ impl SqliteKeyStore {
         signature: Option<&Signature>,
     ) -> Result<(), KeyStoreError> {
         let signature = signature.map(Signature::as_bytes);
-        let sql = "UPDATE device SET epoch = ?1, epoch_signature = ?2";
+        let sql = "UPDATE device SET epoch = ?1, epoch_signature = ?2, acknowledged_seq = 0";
         self.write(|db| Ok(db.execute(sql, params![int(epoch.0), signature])?)).map(drop)
     }
 
@@ -283,12 +317,9 @@ pub(super) fn state(db: Db<'_>) -> Result<DeviceState, KeyStoreError> {
     Ok(DeviceState { pending, ..state.ok_or(KeyStoreError::NoDevice)? })
 }
 
-/// The write's signed prekey is current now, those before it are replaced.
-fn publish_signed_prekey(
-    db: Db<'_>,
-    write: &PendingWrite,
-    now: TimestampMs,
-) -> Result<(), KeyStoreError> {
+/// Stores that the servers have accepted `write`. Its signed prekey is current now, and those before it are replaced.
+fn acknowledge(db: Db<'_>, write: &PendingWrite, now: TimestampMs) -> Result<(), KeyStoreError> {
+    db.execute("UPDATE device SET acknowledged_seq = ?1", [int(write.seq.0)])?;
     if let Some(id) = write.signed_prekey {
         db.execute("UPDATE device SET current_spk = ?1", [id.0])?;
         db.execute(

@@ -5,7 +5,7 @@ use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 use super::{KeyStoreError, lock::Unlock, seal::Sealer};
 
 /// Version of the schema and of what it holds. Any change of them needs another.
-pub(super) const VERSION: i64 = 3;
+pub(super) const VERSION: i64 = 4;
 /// "OncK", which no other program's databases have. Stable, never reuse.
 const APPLICATION_ID: i64 = 0x4f6e_634b;
 

@@ -18,6 +18,10 @@ CREATE TABLE device (
     seq             INTEGER NOT NULL DEFAULT 0,
     -- The last write that was made here; a server may have raised seq above it.
     written_seq     INTEGER NOT NULL DEFAULT 0,
+    -- The last write that the servers have acknowledged in this epoch.
+    acknowledged_seq INTEGER NOT NULL DEFAULT 0,
+    -- The servers have shown that the one-time prekeys up to this id have left the pool.
+    issued_opk      INTEGER NOT NULL DEFAULT 0,
     current_spk     INTEGER,
     highest_spk     INTEGER NOT NULL DEFAULT 0,
     highest_opk     INTEGER NOT NULL DEFAULT 0,

@@ -1,7 +1,7 @@
 //! The rules that a device follows, without I/O: time and random numbers are arguments.
 //!
 //! * `device` makes the writes of a device, and `write` says what their refusals mean. `pool_plan` says how many
-//!   one-time prekeys to keep on the servers, and `signer` signs requests.
+//!   one-time prekeys to keep on the servers, and `signer` signs requests. `progress` detects a rollback of the servers.
 //! * `wire` parses bundles, and `device_list` parses, compares and makes signed device lists.
 //! * `trust` defines the changes that a user must be asked about.
 //! * `packet` has what messengers say to each other, and `reason` why a message may not arrive.
@@ -15,6 +15,7 @@ mod device_list;
 pub(crate) mod packet;
 mod pairing;
 mod pool_plan;
+mod progress;
 #[cfg(feature = "qr")]
 pub mod qr;
 mod reason;
@@ -29,6 +30,7 @@ pub use device::{Device, Lifetimes, Signing};
 pub use device_list::{DeviceListRefused, ListChange, PinnedDeviceList};
 pub use pairing::{PairingCode, PairingCodeError};
 pub use pool_plan::{Demand, PoolPlan};
+pub(crate) use progress::{Progress, issued_up_to};
 pub use reason::Reason;
 pub use signer::{Method, SignatureFields, Signer};
 pub(crate) use trust::questioned_by;

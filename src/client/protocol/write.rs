@@ -137,7 +137,6 @@ pub(crate) fn refused(state: &DeviceState, problem: &Problem) -> (WriteOutcome, 
         | Code::DeviceListOutOfOrder => (refused, true),
         // The numbers of another epoch say nothing about this one.
         Code::EpochChanged => (WriteOutcome::Refused(Resync::default()), true),
-        Code::UnknownDevice | Code::UnknownUser => (WriteOutcome::Unregistered, false),
         _ => (refused, false),
     }
 }

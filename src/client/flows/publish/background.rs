@@ -69,6 +69,10 @@ impl<T: Subscribe> Client<T> {
             let Ok(event) = timeout_at(due, events.next(self)).await else { return Ok(()) };
             match event {
                 Event::PoolLow { .. } | Event::SignedPreKeyDue { .. } => return Ok(()),
+                // The servers have lost a list, which maintenance puts back.
+                Event::DeviceListChanged { seq } if Some(seq) < self.own_list_seq().await? => {
+                    return Ok(());
+                }
                 Event::DeviceListChanged { seq } => match self.follow_own_list(seq).await {
                     // A refused list is a pending trust change by now.
                     Ok(()) | Err(ListError::Refused(_)) => {}
@@ -80,9 +84,12 @@ impl<T: Subscribe> Client<T> {
         }
     }
 
+    async fn own_list_seq(&self) -> Result<Option<Seq>, ListError> {
+        Ok(self.pinned_list(self.user()).await?.as_ref().map(PinnedDeviceList::seq))
+    }
+
     async fn follow_own_list(&self, seq: Seq) -> Result<(), ListError> {
-        let pinned = self.pinned_list(self.user()).await?;
-        if pinned.as_ref().map(PinnedDeviceList::seq) != Some(seq) {
+        if self.own_list_seq().await? != Some(seq) {
             self.refresh_device_list(self.user()).await?;
         }
         Ok(())

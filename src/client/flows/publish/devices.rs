@@ -165,7 +165,7 @@ impl<T: Transport> Client<T> {
         Ok(true)
     }
 
-    async fn remove_registration(
+    pub(super) async fn remove_registration(
         &self,
         device: DeviceId,
         registration: RegistrationId,
@@ -207,15 +207,24 @@ impl<T: Transport> Client<T> {
             Err(ListError::Refused(DeviceListRefused::Behind { .. })) => {}
             result => return result.map(drop),
         }
-        match self.put_device_list(&pinned, epoch).await.map(drop) {
+        self.put_back_device_list(&pinned, epoch).await.map(drop)
+    }
+
+    /// Gives the servers a list that they have lost, and returns whether they have taken it.
+    pub(super) async fn put_back_device_list(
+        &self,
+        list: &PinnedDeviceList,
+        epoch: Epoch,
+    ) -> Result<bool, ListError> {
+        match self.put_device_list(list, epoch).await {
             // Another device has put the list already, or must do so: if the cluster has no list of the user, it takes
             // one only from the device that registered first.
             Err(ListError::Call(error))
                 if is_out_of_date(&error) || is_refused_with(&error, &[Code::SignatureMissing]) =>
             {
-                Ok(())
+                Ok(false)
             }
-            result => result,
+            result => result.map(|_| true),
         }
     }
 

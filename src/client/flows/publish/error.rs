@@ -39,7 +39,8 @@ pub enum WriteError {
     /// [Publish](crate::handshake::Client::publish) again, as [`maintain`](crate::handshake::Client::maintain) does by itself.
     #[error("the servers were restored from a backup that does not have this device")]
     Forgotten,
-    /// One node reports something that would make the device give up its keys, and no second node confirms it.
+    /// One node reports something that would make the device give up its keys, and no second node confirms it. Or
+    /// the servers still seem rolled back after the device has repaired that.
     #[error("the nodes disagree about the state of this device; try again later")]
     Contradicted,
     /// Another process or device was faster, each time that the write was made again.

@@ -16,7 +16,7 @@ use crate::{
         ask::{BestAnswer, is_refused_with},
     },
     keystore::{KemPreKeyRecord, KeyStoreError},
-    protocol::Method,
+    protocol::{Method, Progress},
     transport::{CallError, Transport},
 };
 
@@ -26,7 +26,10 @@ const KEM_UPLOAD_MAX: usize = 20;
 impl<T: Transport> Client<T> {
     /// Asks two nodes about the pool, and returns it with whether a secret of it is missing here. None if the device
     /// keeps no such pool.
-    pub(super) async fn kem_status(&self) -> Result<Option<BestAnswer<(Pool, bool)>>, WriteError> {
+    pub(super) async fn kem_status(
+        &self,
+        progress: &Progress,
+    ) -> Result<Option<BestAnswer<(Pool, bool)>>, WriteError> {
         if self.config.one_time_kem_prekeys == 0 {
             return Ok(None);
         }
@@ -39,9 +42,16 @@ impl<T: Transport> Client<T> {
         };
         // Fetches may shrink the pool between two answers, so the nodes need only agree on whether it is low.
         let facts = |(pool, lacks): &(Pool, Result<bool, _>)| {
-            (pool.highest_accepted, self.is_kem_pool_low(pool), lacks.as_ref().ok().copied())
+            let lacks = lacks.as_ref().ok().copied();
+            (
+                pool.highest_accepted,
+                self.is_kem_pool_low(pool),
+                progress.is_ahead_of_kem(pool),
+                lacks,
+            )
         };
-        let is_expected = |(_, lacks): &_| matches!(lacks, Ok(false));
+        let is_expected =
+            |(pool, lacks): &_| matches!(lacks, Ok(false)) && !progress.is_ahead_of_kem(pool);
         let is_same = |one: &_, two: &_| facts(one) == facts(two);
         let BestAnswer { value: (pool, lacks), is_agreed } =
             self.ask_two_unless(&call, view, is_expected, is_same, |_| false).await?;

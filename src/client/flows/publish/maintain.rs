@@ -5,7 +5,7 @@ use std::time::Duration;
 use oncekey_api::device::{Pool, Status};
 use oncekey_types::{Epoch, SignedPreKeyId, limits};
 
-use super::{StatusReport, WriteError, write::Intent};
+use super::{WriteError, write::Intent};
 use crate::{
     flows::{Client, ListError},
     keystore::KeyStoreError,
@@ -45,7 +45,8 @@ impl<T: Transport> Client<T> {
     /// use [`run_maintenance`](Self::run_maintenance).
     ///
     /// When the servers were restored from a backup, everything that they lost is due: new one-time
-    /// prekeys, the signed prekey, the user's device list, the registration itself. When the key store is an
+    /// prekeys, the signed prekey, the user's device list, the registration itself. The same holds when
+    /// all of them were rolled back to old disks, which it also reports. When the key store is an
     /// old copy, it fails with [`KeyStoreRolledBack`](WriteError::KeyStoreRolledBack) before it uploads
     /// anything.
     pub async fn maintain(&self) -> Result<Option<MaintenanceResult>, WriteError> {
@@ -105,7 +106,10 @@ impl<T: Transport> Client<T> {
         &self,
         before: &DeviceState,
     ) -> Result<Option<(Status, Option<Pool>)>, WriteError> {
-        let mut shown = match self.registered(before.epoch).await {
+        let mut shown = match self.repaired_status(before.epoch).await {
+            Ok(None) if Box::pin(self.repair_registration()).await? => {
+                self.repaired_status(before.epoch).await?
+            }
             Err(WriteError::Forgotten) => {
                 let target = usize::try_from(self.config.pool.target).unwrap_or(limits::POOL_MAX);
                 self.publish_as(target, true).await?;
@@ -117,20 +121,23 @@ impl<T: Transport> Client<T> {
         if shown.as_ref().is_some_and(|shown| shown.missing_secrets > 0) {
             shown = self.registered(before.epoch).await?;
         }
-        let Some(StatusReport { server, kem_pool, missing_secrets, is_agreed }) = shown else {
-            return Ok(None);
-        };
+        let Some(shown) = shown else { return Ok(None) };
         // Every write, also of another process, was stored here before it was sent.
         let written = self.run_on_store(|store| store.written()).await?;
-        match server.seq > written || missing_secrets > 0 {
-            true if is_agreed => Err(WriteError::KeyStoreRolledBack),
-            true => Err(WriteError::Contradicted),
-            false => {
-                // One node alone must not make the user remove a device.
-                let start_over = server.start_over.filter(|_| is_agreed);
-                Ok(Some((Status { start_over, ..server }, kem_pool)))
-            }
+        let lacks_secrets = shown.missing_secrets > 0 && !shown.is_behind;
+        let is_old_copy = shown.server.seq > written || lacks_secrets;
+        if is_old_copy && shown.is_agreed {
+            return Err(WriteError::KeyStoreRolledBack);
         }
+        if is_old_copy || shown.is_behind {
+            return Err(WriteError::Contradicted);
+        }
+        if shown.is_agreed {
+            self.run_on_store(move |store| store.note_issued(shown.issued)).await?;
+        }
+        // One node alone must not make the user remove a device.
+        let start_over = shown.server.start_over.filter(|_| shown.is_agreed);
+        Ok(Some((Status { start_over, ..shown.server }, shown.kem_pool)))
     }
 
     /// Time until the signed prekey is due; zero if there is none.

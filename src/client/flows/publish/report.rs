@@ -1,5 +1,5 @@
-//! Reports to the servers why handshakes fail: counts by reason, and nothing else. Counts that were not
-//! reported are lost when the client is dropped.
+//! Reports to the servers why handshakes fail, and that they were rolled back: counts by reason, and nothing else.
+//! Counts that were not reported are lost when the client is dropped.
 
 use oncekey_api::{path, report::Report};
 
@@ -29,6 +29,13 @@ impl<T: Transport> Client<T> {
             return Err(error);
         }
         Ok(Some(report))
+    }
+
+    /// Reports at once that the servers were rolled back.
+    pub(super) async fn report_rollback(&self) {
+        tracing::warn!("the servers were rolled back; this device publishes its keys again");
+        self.tally.lock().count_rollback();
+        self.report_if_due().await;
     }
 
     /// Reports at most once an hour. A failed report fails nothing else.

@@ -9,7 +9,10 @@ use oncekey_api::{
     path,
     user::User,
 };
-use oncekey_types::{DeviceId, Epoch, HashedAccessKey, RegistrationId, TimestampMs};
+use oncekey_types::{
+    DeviceId, Epoch, HashedAccessKey, OneTimePreKeyId, RegistrationId, TimestampMs,
+};
+use parking_lot::Mutex;
 
 use super::WriteError;
 use crate::{
@@ -18,7 +21,7 @@ use crate::{
         ask::{is_of_another_key, is_unregistered, registered_user, user_call},
     },
     keystore::KeyStoreError,
-    protocol::{DeviceState, Method, wire},
+    protocol::{DeviceState, Method, PinnedDeviceList, issued_up_to, wire},
     transport::{CallError, Transport},
 };
 
@@ -32,6 +35,13 @@ pub struct StatusReport {
     /// One-time prekeys that the server may still hand out and whose secrets are not here, as
     /// after restoring an old copy of the store. Of the KEM prekeys, only the newest is checked.
     pub missing_secrets: u64,
+    /// The servers have lost an acknowledged write, or offer a one-time prekey that they have handed out. Then missing
+    /// secrets say nothing about the key store.
+    pub is_behind: bool,
+    /// The user's device list has a lower sequence number than the pinned one, and no restore explains that.
+    pub(super) has_older_list: bool,
+    /// Every node that has answered says that the one-time prekeys up to this id have left the pool.
+    pub(super) issued: OneTimePreKeyId,
     /// Two nodes agree on it, or there is only one. Only then may the device act on a status that contradicts what it
     /// knows.
     pub(super) is_agreed: bool,
@@ -107,10 +117,19 @@ impl<T: Transport> Client<T> {
     #[doc(hidden)]
     pub async fn status(&self) -> Result<StatusReport, WriteError> {
         let state = self.state().await?;
+        let progress = self.run_on_store(|store| store.progress()).await?;
+        let known = self.known(self.user()).await?;
+        let has_older_list = |status: &Status| {
+            let pinned = known.list.as_ref().map(PinnedDeviceList::seq);
+            let is_older = status.device_list_seq.is_some_and(|shown| Some(shown) < pinned);
+            is_older && !known.is_from_before(Some(status.epoch))
+        };
+        let issued_by_node = &Mutex::new(Vec::new());
         let path = path::prekeys(self.user(), self.address().device());
         let call = self.signed_call(Method::Get, path, Bytes::new());
         let view = |answer: Result<Status, CallError>| async move {
             let status = answer?;
+            issued_by_node.lock().push(issued_up_to(&status));
             let (epoch, ids) = (self.transport.epoch().unwrap_or(status.epoch), status.ids.clone());
             let missing = self.run_on_store(move |store| store.missing_secrets(&ids)).await;
             Ok((Status { epoch, ..status }, missing))
@@ -120,24 +139,38 @@ impl<T: Transport> Client<T> {
             let Pool { count, signed_prekey, highest_accepted, .. } = status.pool;
             let is_low = self.effective_plan(&status.pool).missing(count) > 0;
             let Status { epoch, seq, registration, start_over, access_key, .. } = *status;
-            let of_user = (start_over, access_key);
+            let of_user = (start_over, access_key, has_older_list(status));
             let missing = missing.as_ref().ok().copied();
-            (epoch, seq, registration, of_user, signed_prekey, highest_accepted, is_low, missing)
+            let of_pool = (signed_prekey, highest_accepted, is_low, missing);
+            (epoch, seq, registration, of_user, of_pool, progress.is_ahead_of(status))
         };
-        let is_expected = |(status, missing): &_| fits(&state, status) && matches!(missing, Ok(0));
+        let is_expected = |(status, missing): &_| {
+            let is_behind = progress.is_ahead_of(status) || has_older_list(status);
+            fits(&state, status) && !is_behind && matches!(missing, Ok(0))
+        };
         let is_same = |one: &_, two: &_| facts(one) == facts(two);
         let asked = self.ask_two_unless(&call, view, is_expected, is_same, |_| false);
-        let (answer, kem) = join(asked, self.kem_status()).await;
+        let (answer, kem) = join(asked, self.kem_status(&progress)).await;
         let answer = answer?;
         let (server, missing) = answer.value;
-        let (missing_secrets, is_agreed) = (missing?, answer.is_agreed);
-        let mut report = StatusReport { server, kem_pool: None, missing_secrets, is_agreed };
+        let missing_secrets = missing?;
+        let mut report = StatusReport {
+            kem_pool: None,
+            missing_secrets,
+            is_behind: progress.is_ahead_of(&server),
+            has_older_list: has_older_list(&server),
+            issued: issued_by_node.lock().iter().copied().min().unwrap_or(progress.issued),
+            is_agreed: answer.is_agreed,
+            server,
+        };
         if let Some(kem) = kem? {
             let (pool, lacks_secret) = kem.value;
+            let is_behind = progress.is_ahead_of_kem(&pool);
             report.kem_pool = Some(pool);
+            report.is_behind |= is_behind;
             report.missing_secrets = missing_secrets.saturating_add(lacks_secret.into());
             // A node that differs only about this pool must not hide what two nodes say about the rest.
-            report.is_agreed &= kem.is_agreed || !lacks_secret;
+            report.is_agreed &= kem.is_agreed || !(lacks_secret || is_behind);
         }
         Ok(report)
     }

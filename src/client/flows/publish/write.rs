@@ -9,10 +9,10 @@ use std::{sync::Arc, time::Duration};
 
 use oncekey_api::{
     Code,
-    device::{Pool, Registered},
+    device::{Pool, Register, Registered},
     path,
 };
-use oncekey_types::{RegistrationId, TimestampMs, key::DeviceList, limits};
+use oncekey_types::{RegistrationId, Seq, TimestampMs, key::DeviceList, limits};
 
 use super::WriteError;
 use crate::{
@@ -47,6 +47,8 @@ pub(super) struct Registration {
     one_time_prekeys: usize,
     /// The registration that was known when this was decided.
     known: Option<RegistrationId>,
+    /// The registration that the servers are expected to have under this number.
+    follows: Option<RegistrationId>,
     /// Whether a device with the account key adds itself to the device list.
     is_listed: bool,
 }
@@ -81,7 +83,7 @@ impl<T: Transport> Client<T> {
         self.resend_pending().await?;
         let target = one_time_prekeys.min(limits::POOL_MAX);
         let known = self.state().await?.registration;
-        let (mut pool, kem_count, existing) = match self.registered(before.epoch).await {
+        let (mut pool, kem_count, existing) = match self.repaired_status(before.epoch).await {
             Ok(Some(shown)) => {
                 (shown.server.pool, shown.kem_count(), Some(shown.server.registration))
             }
@@ -91,7 +93,7 @@ impl<T: Transport> Client<T> {
                     self.enter_epoch(epoch).await?;
                 }
                 let one_time_prekeys = target.min(limits::UPLOAD_MAX);
-                let register = Registration { one_time_prekeys, known, is_listed };
+                let register = Registration { one_time_prekeys, known, follows: None, is_listed };
                 (self.write_pool(Intent::Register(register)).await?, 0, None)
             }
             Err(error) => return Err(error),
@@ -103,6 +105,51 @@ impl<T: Transport> Client<T> {
             Some(registration) => Ok(Registered { registration, pool }),
             None => Err(KeyStoreError::Stale.into()),
         }
+    }
+
+    /// Registers in place of the device's `current` registration, which replaces its signed prekey and empties its pools.
+    pub(super) async fn replace_registration(
+        &self,
+        current: RegistrationId,
+    ) -> Result<(), WriteError> {
+        let known = self.state().await?.registration;
+        let register =
+            Registration { one_time_prekeys: 0, known, follows: Some(current), is_listed: false };
+        self.write(Intent::Register(register)).await.map(drop)
+    }
+
+    /// Registers a device that the servers do not know, with empty pools, and returns whether they have accepted it.
+    ///
+    /// Servers remember the last sequence number of a device that they have removed. This write has the lowest one, so
+    /// they accept it only if they have no record of the device at all.
+    pub(super) async fn register_unless_removed(
+        &self,
+        list: Option<&PinnedDeviceList>,
+    ) -> Result<bool, WriteError> {
+        let state = self.state().await?;
+        let Some(registration) = state.registration else { return Ok(false) };
+        let as_new = DeviceState { seq: Seq(0), ..state.clone() };
+        let list = list.map(PinnedDeviceList::to_wire);
+        let mut prepared = {
+            let at = Signing {
+                now: self.now(),
+                lifetimes: &self.config.lifetimes,
+                rng: &mut os_random(),
+            };
+            self.device.register(&as_new, None, 0, list, at)?
+        };
+        prepared.after = state.seq;
+        let write = prepared.write.clone();
+        self.run_on_store(move |store| store.stage(&prepared)).await?;
+        match self.deliver(&state, &write).await {
+            // In the second case, another process has registered the device.
+            Ok(Delivery::Done(_) | Delivery::OutOfDate(Some(_))) => return Ok(true),
+            Ok(Delivery::OutOfDate(None)) => {}
+            Err(WriteError::Call(error)) if is_refused_with(&error, &[Code::UserErased]) => {}
+            Err(error) => return Err(error),
+        }
+        self.run_on_store(move |store| store.note_removed(registration)).await?;
+        Ok(false)
     }
 
     /// Replaces the signed prekey. The secret of the old one is kept for a while, for messages
@@ -187,9 +234,10 @@ impl<T: Transport> Client<T> {
     /// Makes a write, stores it, sends it and settles it; again when it was out of date, or when another
     /// process was faster.
     async fn write(&self, intent: Intent) -> Result<Option<Pool>, WriteError> {
-        // The first attempt to register expects no registration under this number. A later one names the
-        // registration that it replaces.
-        let mut follows = None;
+        let mut follows = match intent {
+            Intent::Register(register) => register.follows,
+            _ => None,
+        };
         let mut attempts = 0;
         while attempts < limits::RESYNCS_MAX {
             let state = self.state().await?;
@@ -295,10 +343,32 @@ impl<T: Transport> Client<T> {
         };
         match reply {
             Ok((outcome, pool)) => {
+                if write.kind == WriteKind::Register {
+                    self.pin_registered_list(write).await?;
+                }
                 self.settle(write, outcome).await?;
                 Ok(Delivery::Done(pool))
             }
             Err(error) => self.settle_refusal(state, write, error).await,
+        }
+    }
+
+    /// Pins the device list of an accepted registration, so that the device can put back the very list that peers know.
+    async fn pin_registered_list(&self, write: &PendingWrite) -> Result<(), KeyStoreError> {
+        let damaged = || KeyStoreError::Damaged { record: "pending write" };
+        let Register { device_list, epoch, .. } =
+            serde_json::from_slice(&write.body).map_err(|_| damaged())?;
+        let Some(list) = device_list else { return Ok(()) };
+        let list = PinnedDeviceList::from_wire(&list, self.user()).map_err(|_| damaged())?;
+        let user = self.user().clone();
+        let now = self.now();
+        match self
+            .run_on_store(move |store| store.pin_own_device_list(&user, &list, epoch, now))
+            .await
+        {
+            // A newer list was pinned while the write waited for its answer.
+            Err(KeyStoreError::Stale) => Ok(()),
+            pinned => pinned,
         }
     }
 
@@ -313,14 +383,9 @@ impl<T: Transport> Client<T> {
             return Err(error.into());
         };
         let unnamed = WriteOutcome::Refused(Resync::default());
-        let (mut outcome, mut is_out_of_date) =
+        let (outcome, mut is_out_of_date) =
             error.refusal().map_or((unnamed, false), |problem| refused(state, problem));
         let epoch = self.transport.epoch();
-        if outcome == WriteOutcome::Unregistered && epoch.is_some_and(|epoch| epoch != state.epoch)
-        {
-            // Perhaps the servers have forgotten the device; `registered` finds out.
-            outcome = unnamed;
-        }
         self.settle(write, outcome).await?;
         if let Some(problem) = error.refusal()
             && problem.code == Code::EpochChanged

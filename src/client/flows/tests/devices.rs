@@ -58,6 +58,7 @@ async fn a_device_continues_from_the_pinned_list_not_from_an_older_one() {
     let (one, _two) = (bob.device(1).await, bob.device(2).await);
     let shown = world.server.list("bob");
     let removed = one.remove_device(DeviceId(2)).await.unwrap().unwrap();
+    one.answer(&only_question(&one), TrustDecision::Accept).unwrap();
     // The server wants device 2 back: it shows the list that had it.
     world.server.show_list(shown);
     let error = one.add_device(world.device("bob", 3).listed()).await.unwrap_err();
@@ -136,6 +137,7 @@ async fn a_device_that_comes_back_under_its_old_number_is_trusted_as_the_list_sa
             let sent = first_messages(device, "bob").await.unwrap();
             assert!(sent.iter().all(|(_, outgoing)| outgoing.is_ok()));
         }
+        phone.answer(&only_question(&phone), TrustDecision::Accept).unwrap();
         open(&alice, &first_message(&laptop, "alice").await);
         let laptop = reinstalled(&world, &phone, async || {
             if has_seen_the_removal {

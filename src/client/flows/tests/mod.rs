@@ -14,6 +14,7 @@ mod maintain;
 mod publish;
 mod report;
 mod restored;
+mod rolled_back;
 mod rounds;
 mod sender;
 mod trust;

@@ -47,8 +47,8 @@ fn each_refusal_has_its_consequence() {
         (Code::RegistrationChanged, used, true),
         (Code::PreKeyIdUsed, used, true),
         (Code::DeviceListOutOfOrder, used, true),
-        (Code::UnknownDevice, WriteOutcome::Unregistered, false),
-        (Code::UnknownUser, WriteOutcome::Unregistered, false),
+        (Code::UnknownDevice, used, false),
+        (Code::UnknownUser, used, false),
         (Code::PoolFull, used, false),
         (Code::InvalidSignature, used, false),
     ] {

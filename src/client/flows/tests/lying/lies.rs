@@ -8,7 +8,7 @@ use oncekey_x3dh::{
 };
 
 use super::*;
-use crate::flows::{InitiateError, WriteError};
+use crate::flows::InitiateError;
 
 #[tokio::test]
 async fn a_truncated_reply_is_no_reply_and_a_retry_gets_the_same_keys() {
@@ -210,9 +210,10 @@ async fn a_server_that_keeps_a_used_key_in_its_pool_is_found_out_before_the_next
     let (world, alice, bob) = alice_and_bob().await;
     world.server.reissue();
     open(&bob, &first_message(&alice, "bob").await);
-    // An old copy of the key store would look the same to Bob.
-    let error = bob.maintain().await.unwrap_err();
-    assert!(matches!(error, WriteError::KeyStoreRolledBack), "{error}");
+    let used = world.server.pool("bob", 1)[0];
+    bob.maintain().await.unwrap();
+    assert!(!world.server.pool("bob", 1).contains(&used));
+    assert_eq!(world.server.reports().len(), 1);
 }
 
 #[tokio::test]
@@ -278,7 +279,9 @@ async fn safety_numbers_differ_if_both_sides_have_a_session_with_the_same_false_
 #[tokio::test]
 async fn a_device_with_the_account_key_writes_to_no_own_device_without_a_list() {
     let (world, elsewhere) = (World::new(), World::new());
-    let bob = User::new(&world, "bob").device(1).await;
+    // It has not published yet, so it has pinned no list.
+    let new = NewDevice::new(user_id("bob"), 1).with_new_account();
+    let bob = world.create(SqliteKeyStore::in_memory().unwrap(), new);
     elsewhere.published("bob", 2).await;
     world.server.lie(another_world("bob", elsewhere.server.clone()));
     assert_eq!(refusal(&bob, "bob").await, BundleRefused::NotRegistered);

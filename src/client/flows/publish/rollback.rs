@@ -1,0 +1,123 @@
+//! Repairs what the servers have lost in a rollback, in which all nodes were started on old copies of their disks.
+//!
+//! Unlike a restore from a backup, a rollback keeps the epoch and brings back one-time prekeys that were handed out.
+//! No node can notice it, so devices do. They put back their user's device list, register again, which replaces all their
+//! prekeys in one write, and report it.
+//!
+//! Servers that only pretend to be behind get new public keys and a list that they have had before. The device unpins
+//! nothing, keeps its secrets and sessions, and adds nobody to a list that it knows.
+
+use oncekey_api::{Code, user::User};
+use oncekey_types::{DeviceId, Epoch, key::IdentityKey};
+
+use super::{StatusReport, WriteError};
+use crate::{
+    flows::{
+        Client, ListError,
+        ask::{is_refused_with, registered_user, user_call},
+    },
+    protocol::{PinnedDeviceList, wire},
+    transport::Transport,
+};
+
+impl<T: Transport> Client<T> {
+    /// Like [`registered`](Self::registered), but first repairs a rollback if the status shows one.
+    pub(super) async fn repaired_status(
+        &self,
+        known: Epoch,
+    ) -> Result<Option<StatusReport>, WriteError> {
+        let Some(shown) = self.registered(known).await? else { return Ok(None) };
+        if shown.server.seq > self.run_on_store(|store| store.written()).await? {
+            // A new registration would hide that this key store is an old copy.
+            return Ok(Some(shown));
+        }
+        if shown.is_behind && !shown.is_agreed {
+            return Err(WriteError::Contradicted);
+        }
+        // The list comes first, because senders write to removed devices until it is back.
+        let was_list_lost = shown.has_older_list && Box::pin(self.repair_device_list()).await?;
+        if !shown.is_behind && !was_list_lost {
+            return Ok(Some(shown));
+        }
+        self.report_rollback().await;
+        Box::pin(self.replace_registration(shown.server.registration)).await?;
+        self.registered(known).await
+    }
+
+    /// Registers this device again if the servers have lost it, and returns whether it has. A removed device stays out.
+    pub(super) async fn repair_registration(&self) -> Result<bool, WriteError> {
+        if self.state().await?.registration.is_none() {
+            return Ok(false);
+        }
+        let pinned = self.pinned_list(self.user()).await?;
+        let user = self.unchecked_own_user().await?;
+        let shown = user.as_ref().map(|user| self.list_of(user)).transpose()?.flatten();
+        let newest = match (&shown, &pinned) {
+            (Some(shown), Some(pinned)) if is_older(shown, pinned) => Some(pinned),
+            _ => shown.as_ref().or(pinned.as_ref()),
+        };
+        if newest.is_some_and(|list| !list.list().lists(self.address(), self.identity())) {
+            return Ok(false);
+        }
+        // A user who came back without a list would seem to contacts to have lost the account key.
+        let list = pinned.filter(|_| user.is_none());
+        let is_back = self.register_unless_removed(list.as_ref()).await?;
+        if is_back {
+            self.report_rollback().await;
+        }
+        Ok(is_back)
+    }
+
+    /// Puts back the pinned list if the servers have an older one, and removes the devices again that it has dropped.
+    /// Returns whether the servers have taken the list.
+    async fn repair_device_list(&self) -> Result<bool, WriteError> {
+        let Some(pinned) = self.pinned_list(self.user()).await? else { return Ok(false) };
+        let Some(user) = self.unchecked_own_user().await? else { return Ok(false) };
+        let shown = self.list_of(&user)?;
+        if shown.as_ref().is_some_and(|shown| !is_older(shown, &pinned)) {
+            return Ok(false);
+        }
+        if !self.put_back_device_list(&pinned, self.state().await?.epoch).await? {
+            return Ok(false);
+        }
+        for device in &user.devices {
+            let is_on = |list: &PinnedDeviceList| {
+                identity_on(list, device.device).as_ref() == Some(&device.identity_key)
+            };
+            let was_removed = shown.as_ref().is_some_and(is_on) && !is_on(&pinned);
+            if !was_removed || device.device == self.address().device() {
+                continue;
+            }
+            match self.remove_registration(device.device, device.registration).await {
+                // A newer list has that device again, or lacks this one.
+                Err(error) if is_refused_with(&error, &[Code::RemovalNotAllowed]) => {}
+                removed => removed?,
+            }
+        }
+        Ok(true)
+    }
+
+    /// The own user as two nodes show it. Nothing of it is pinned, and it raises no alarm.
+    async fn unchecked_own_user(&self) -> Result<Option<User>, WriteError> {
+        let list = |user: &Option<User>| user.as_ref().map(|user| user.device_list.clone());
+        let is_same = |one: &_, two: &_| list(one) == list(two);
+        let call = user_call(self.user());
+        let answer = self.ask_two(&call, registered_user, |_| false, is_same).await?;
+        answer.is_agreed.then_some(answer.value).ok_or(WriteError::Contradicted)
+    }
+
+    fn list_of(&self, user: &User) -> Result<Option<PinnedDeviceList>, ListError> {
+        let Some(list) = &user.device_list else { return Ok(None) };
+        Ok(Some(PinnedDeviceList::from_wire(list, self.user())?))
+    }
+}
+
+/// Lists of different account keys have no order: only the user can say which key is right.
+fn is_older(shown: &PinnedDeviceList, pinned: &PinnedDeviceList) -> bool {
+    shown.account() == pinned.account() && shown.seq() < pinned.seq()
+}
+
+fn identity_on(list: &PinnedDeviceList, device: DeviceId) -> Option<IdentityKey> {
+    let listed = list.devices().iter().find(|listed| listed.device == device)?;
+    Some(wire::identity(&listed.identity))
+}

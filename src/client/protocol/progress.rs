@@ -1,0 +1,43 @@
+//! Tells servers that were rolled back from a key store that was.
+//!
+//! A status is linearizable, so it reflects all that the device knew before it asked. An old copy of a key store knows
+//! less than the servers, never more, and so it does not take honest servers for being behind.
+
+use oncekey_api::device::{Pool, Status};
+use oncekey_types::{Epoch, OneTimePreKeyId, Seq};
+
+/// How far a device knows that the servers have come. Read it before asking for the status that it is compared with.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Progress {
+    pub(crate) epoch: Epoch,
+    /// The last write that the servers have acknowledged in this epoch.
+    pub(crate) acknowledged: Seq,
+    /// The newest one-time prekey that has left the pool. All older ones have left it before.
+    pub(crate) issued: OneTimePreKeyId,
+    /// The same for the pool of KEM prekeys.
+    pub(crate) issued_kem: OneTimePreKeyId,
+}
+
+impl Progress {
+    /// Whether the servers have lost an acknowledged write, or offer a one-time prekey that they have handed out.
+    pub(crate) fn is_ahead_of(&self, status: &Status) -> bool {
+        // A restore from a backup loses writes, too, but announces that with a new epoch.
+        let has_lost_write = status.epoch == self.epoch && status.seq < self.acknowledged;
+        let offers_issued_key = status.ids.iter().any(|(first, _)| *first <= self.issued);
+        has_lost_write || offers_issued_key
+    }
+
+    /// Whether the pool has more KEM prekeys than it can have left. The servers do not list the ids in this pool.
+    pub(crate) fn is_ahead_of_kem(&self, pool: &Pool) -> bool {
+        let newest = pool.highest_accepted.map_or(0, |id| id.0);
+        pool.count > newest.saturating_sub(self.issued_kem.0)
+    }
+}
+
+/// The id up to which all one-time prekeys have left the pool, according to `status`.
+pub(crate) fn issued_up_to(status: &Status) -> OneTimePreKeyId {
+    match status.ids.first() {
+        Some((oldest, _)) => OneTimePreKeyId(oldest.0.saturating_sub(1)),
+        None => status.pool.highest_accepted.unwrap_or(OneTimePreKeyId(0)),
+    }
+}
