@@ -94,6 +94,14 @@ export class Outbox {
     }
   }
 
+  /** Tells the operator that the cluster was rolled back. A failure must not stop the repair, and others report, too. */
+  async reportRollback(): Promise<void> {
+    const body = JSON.stringify({ cluster_rollback: 1 });
+    const signer = signerOf(this.home, this.state);
+    const request: Request = { method: 'POST', path: '/v1/reports', body, signer, signal: this.signal };
+    await this.home.nodes.call(request, undefined).catch(() => {});
+  }
+
   gone(reason: 'removed' | 'replaced', epoch = this.state.epoch): DeviceGoneError {
     return new DeviceGoneError(epoch === this.state.epoch ? reason : 'restored');
   }

@@ -11,7 +11,7 @@ import { encode, unixSeconds, type Bytes } from './encoding.js';
 import { DeviceGoneError, StateError, UnavailableError, isMismatch, isRefusal } from './errors.js';
 import type { Outbox } from './outbox.js';
 import { endorsement, newAuthenticationKey } from './signing.js';
-import { SIGNED, abandonWrites, catchUp, keepNewest, reserve, tick } from './state.js';
+import { SIGNED, abandonWrites, catchUp, confirm, isRolledBack, keepNewest, reserve, tick } from './state.js';
 import type { Keys, State, Write } from './state.js';
 import type * as wire from './wire.js';
 
@@ -193,11 +193,14 @@ export class Publisher {
     for (const kind of this.profile.kinds) statuses.set(kind, await this.#status(kind));
     // Somebody else has written with the device's token, or the storage was put back to an older state.
     const isBehind = [...statuses.values()].some(({ seq }) => seq > state.seq);
+    const wasRolledBack = [...statuses].some(([kind, status]) => isRolledBack(state, kind, status));
+    if (wasRolledBack) await this.outbox.reportRollback();
     for (const [kind, status] of statuses) {
       if (isBehind) this.#catchUp(kind, status);
-      if (isBehind || status.epoch !== state.epoch) state.renewed = {};
+      if (isBehind || wasRolledBack || status.epoch !== state.epoch) state.renewed = {};
       Object.assign(state, { epoch: status.epoch, seq: Math.max(state.seq, status.seq) });
       if (!isBehind) keepNewest(state, kind, false, status.pool.count);
+      confirm(state, kind, status);
     }
     return statuses;
   }

@@ -5,6 +5,7 @@
 
 import { StateError } from './errors.js';
 import type { AuthenticationKey } from './signing.js';
+import type * as wire from './wire.js';
 
 /** The kind of signed prekeys, which have a counter like the kinds of one-time prekeys. */
 export const SIGNED = 'signed';
@@ -41,6 +42,8 @@ export interface State {
   epoch: number;
   /** The number of the last write that was saved. */
   seq: number;
+  /** The last write that the cluster has confirmed, and the size of each pool that it has shown since. */
+  confirmed?: { seq: number; counts: Record<string, number> };
   nextIds: Record<string, number>;
   /** When the keys of each kind were last replaced, in Unix milliseconds. A kind that is missing is due. */
   renewed: Record<string, number>;
@@ -115,6 +118,7 @@ export function catchUp(state: State, kind: string, used: number | null | undefi
 /** Notes that the cluster has accepted the first of the saved writes. */
 export function acknowledge(state: State, write: Write): void {
   state.writes.shift();
+  if (write.body) state.confirmed = { seq: JSON.parse(write.body).seq, counts: {} };
   if (write.renews !== undefined) state.renewed[write.renews] = Date.now();
   for (const { kind, lastResort, ids } of write.keys) {
     const isSame = (keys: Keys) => keys.kind === kind && keys.lastResort === lastResort;
@@ -124,6 +128,18 @@ export function acknowledge(state: State, write: Write): void {
     if (published) published.ids.push(...ids);
     else state.published.push({ kind, lastResort, ids: [...ids] });
   }
+}
+
+/** Whether the cluster has lost a write, or a pool has grown without one, although no new epoch announces a restore. */
+export function isRolledBack({ confirmed, epoch }: State, kind: string, status: wire.Status): boolean {
+  if (!confirmed || status.epoch !== epoch || status.seq > confirmed.seq) return false;
+  return status.seq < confirmed.seq || status.pool.count > (confirmed.counts[kind] ?? Infinity);
+}
+
+/** Remembers a status, with which {@link isRolledBack} compares the next one. */
+export function confirm(state: State, kind: string, { seq, pool }: wire.Status): void {
+  if (state.confirmed?.seq !== seq) state.confirmed = { seq, counts: {} };
+  state.confirmed.counts[kind] = pool.count;
 }
 
 /** Retires all published keys of a kind but the newest `count`, because the cluster hands out the oldest first. */

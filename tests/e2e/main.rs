@@ -42,6 +42,7 @@ mod quorum_lost;
 mod regions;
 mod removed;
 mod restored;
+mod rolled_back;
 mod rolling;
 mod s3;
 mod seeing;

@@ -264,6 +264,26 @@ await step('an erased user stays away, also when the name has a new owner', asyn
   await assertFull(owner);
 });
 
+await step('after a rollback of all disks, devices replace their keys and report it', async () => {
+  const writer = await registered('writer', { signs: true });
+  const reader = await registered('reader');
+  await ask('snapshot volumes');
+  await drain(writer);
+  await reader.open().fetchBundles('reader');
+  for (const bob of [writer, reader]) await bob.open().maintain();
+  assert.equal(await ask('rollback reports'), '0');
+
+  await ask('roll back volumes');
+  for (const bob of [writer, reader]) {
+    const old = new Set(bob.preKeys.keys());
+    await bob.open().maintain();
+    const bundles = await drain(bob);
+    assert.equal(bundles.length, POOL + 1);
+    assert(!bundles.some(({ preKey }) => old.has(preKey?.id)));
+  }
+  assert.equal(await ask('rollback reports'), '2');
+});
+
 await step('after a restore, devices publish new keys, and no old one comes back', async () => {
   const [quiet, busy] = [await registered('quiet'), await registered('busy')];
   const unused = await install('same-ids');

@@ -8,6 +8,7 @@ pub(crate) mod node;
 pub(crate) mod postgres;
 pub(crate) mod provider;
 pub(crate) mod shim;
+pub(crate) mod volumes;
 
 use std::{
     env, fs,

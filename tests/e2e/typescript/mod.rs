@@ -19,7 +19,7 @@ use crate::{
         LIMIT,
         node::{Project, Script},
         program::succeeds,
-        small,
+        small, volumes,
     },
 };
 
@@ -120,6 +120,15 @@ async fn play(script: &str, guide: &str, nodes: fn() -> Builder) -> Result<()> {
                     .await?;
                 String::new()
             }
+            ["snapshot volumes"] => {
+                volumes::snapshot(&mut cluster).await?;
+                String::new()
+            }
+            ["roll back volumes"] => {
+                volumes::roll_back(&mut cluster).await?;
+                String::new()
+            }
+            ["rollback reports"] => volumes::rollback_reports(&cluster).await?.to_string(),
             ["restore"] => {
                 cluster.finish().await?;
                 cluster = awaiting_restore(nodes()).await?;
