@@ -37,7 +37,9 @@ pub(crate) async fn restore(cluster: &Cluster, users: u32) -> Result<()> {
     names.sort_by_cached_key(UserHash::of);
     let progress = Progress::new("restoring idle users", names.len());
     for names in names.chunks(BATCH_USERS) {
-        let (state, mut writer) = (registered(names)?, Writer::backup(HashRange::ALL));
+        let state = registered(names)?;
+        let mut writer =
+            Writer::backup(HashRange::ALL, oncekey_state_machine::Checksum::of(&state)?);
         while let Some(chunk) = writer.next_chunk(&state)? {
             let request = Request::post(format!("{admin}{}", path::restore_records(backup, epoch)));
             let request = request.header("content-type", "application/octet-stream");

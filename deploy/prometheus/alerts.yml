@@ -75,6 +75,20 @@ groups:
           summary: "{{ $labels.job }}: {{ $labels.instance }} is in trouble: {{ $labels.kind }}"
           description: "The node runs but cannot do its work. Its log says why."
           runbook: docs/runbook.md#node-in-trouble
+      - alert: OncekeyReplicaDamaged
+        expr: oncekey_replicas_repaired + ignoring (kind) oncekey_trouble{kind="replica_damaged"} > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} has found a damaged replica"
+          description: "The node repairs it by itself. Its disk or memory may be failing."
+          runbook: docs/runbook.md#replica-damaged
+      - alert: OncekeyScrubOverdue
+        expr: oncekey_scrub_age_seconds > 24 * 3600
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} has not scrubbed its replicas for a day"
+          description: "Damage to records that nobody fetches may go unnoticed."
+          runbook: docs/runbook.md#scrub-overdue
       - alert: OncekeyLinkCut
         expr: oncekey_peer_relays > 0
         for: 5m

@@ -4,6 +4,32 @@ rule_files:
 evaluation_interval: 15s
 
 tests:
+  - name: a repair between two scrapes is reported, and so is a scrub that does not end
+    interval: 1m
+    input_series:
+      - { series: 'oncekey_trouble{job="oncekey",instance="n1",kind="replica_damaged"}', values: '0x10' }
+      - { series: 'oncekey_replicas_repaired{job="oncekey",instance="n1"}', values: '0x4 1x5' }
+      - { series: 'oncekey_scrub_age_seconds{job="oncekey",instance="n1"}', values: '86100+60x10' }
+    alert_rule_test:
+      - { eval_time: 3m, alertname: OncekeyReplicaDamaged }
+      - { eval_time: 3m, alertname: OncekeyScrubOverdue }
+      - eval_time: 8m
+        alertname: OncekeyReplicaDamaged
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: oncekey, instance: n1 }
+            exp_annotations:
+              summary: "oncekey: n1 has found a damaged replica"
+              description: "The node repairs it by itself. Its disk or memory may be failing."
+              runbook: docs/runbook.md#replica-damaged
+      - eval_time: 8m
+        alertname: OncekeyScrubOverdue
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: oncekey, instance: n1 }
+            exp_annotations:
+              summary: "oncekey: n1 has not scrubbed its replicas for a day"
+              description: "Damage to records that nobody fetches may go unnoticed."
+              runbook: docs/runbook.md#scrub-overdue
+
   - name: trouble and a cut link are reported when they last
     interval: 15s
     input_series:

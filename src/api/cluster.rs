@@ -168,6 +168,20 @@ pub struct NodeReport {
     pub paths: Vec<Path>,
     /// What keeps it from serving; empty if all is well.
     pub troubles: Vec<Trouble>,
+    /// Its replicas that were repaired in the last day, since it started.
+    #[serde(default)]
+    pub repairs: Vec<Repair>,
+}
+
+/// A node has replaced the damaged state of a replica by an intact one.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Repair {
+    /// None for the replica of the membership.
+    pub shard: Option<ShardId>,
+    pub age_s: u64,
+    /// What was wrong, for people.
+    pub reason: String,
 }
 
 /// How one node reaches another.
@@ -186,7 +200,7 @@ pub struct Path {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Trouble {
     /// `log_stalled`, `state_stalled`, `unreachable`, `entries_refused`, `no_quorum`, `no_leader`,
-    /// `behind`, `token_keys` or `requests_fail`.
+    /// `behind`, `replica_damaged`, `replicas_disagree`, `token_keys` or `requests_fail`.
     pub kind: String,
     /// What is wrong and what to do, for people.
     pub detail: String,

@@ -10,6 +10,7 @@
 
 pub mod backup;
 pub mod bundle;
+pub mod check;
 pub mod cluster;
 #[cfg(feature = "state-machine")]
 pub mod convert;

@@ -44,6 +44,7 @@ pub const CLUSTER_DRAIN: &str = "/v1/cluster/drain";
 pub const CLUSTER_PAUSE: &str = "/v1/cluster/pause";
 pub const CLUSTER_REGIONS: &str = "/v1/cluster/regions";
 pub const CLUSTER_SPLIT: &str = "/v1/cluster/split";
+pub const CLUSTER_CHECK: &str = "/v1/cluster/check";
 
 pub const BACKUP: &str = "/v1/cluster/backup";
 pub const BACKUP_USERS: &str = "/v1/cluster/backup/users/{to}";
@@ -61,6 +62,8 @@ pub const FAILPOINTS: &str = "/failpoints";
 /// `PUT`, admin, in a build with failpoints only: crash the given time that this point is reached.
 /// `DELETE`: do not.
 pub const FAILPOINT: &str = "/failpoints/{name}";
+/// `POST`, admin, in a build with failpoints only: make the replicas of this node differ from all others.
+pub const DIVERGE: &str = "/diverge";
 
 /// All but the unreserved characters of RFC 3986.
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');

@@ -103,7 +103,7 @@ impl Format {
             Self::Header => {
                 let membership = StoredMembership::new(Some(log_id()), group_members());
                 let header =
-                    StateHeader { applied: Some(log_id()), membership, is_discarded: false };
+                    StateHeader { applied: Some(log_id()), membership, ..Default::default() };
                 codec::encode_header(&header).ok().map(Into::into).into_iter().collect()
             }
             Self::Identity => vec![IDENTITY.to_vec()],

@@ -27,7 +27,7 @@
 //! 4. openraft appends the entry to the write-ahead log through `replication/log_store.rs`, and sends it to the
 //!    followers through `replication/network.rs`. A follower checks it in `group/rpc.rs`, and replies when it is on
 //!    disk.
-//! 5. When a quorum has the entry, `replication/state_machine.rs` applies it on the group's own thread. Only now is a
+//! 5. When a quorum has the entry, `replication/applier.rs` applies it on the group's own thread. Only now is a
 //!    key taken from its pool. Each caller gets its outcome back along the same way.
 //!
 //! An upload ([`Node::write`]) does not pass `group/forwarder.rs`. `node/requests.rs` sends the client's own HTTP
@@ -62,6 +62,14 @@
 //! The state on disk is its own snapshot, so building one only makes a checkpoint. After that, `node/purge.rs` purges
 //! the log, except for what a follower that is catching up still needs. A follower that needs purged entries pulls the
 //! leader's state in pieces, and replaces its own in one step (`replication/transfer.rs`).
+//!
+//! # Damage
+//!
+//! Raft only makes the logs equal. So each replica keeps a checksum of its records, and compares it with those of the
+//! voters twice a second (`replication/comparison.rs`). Twice a day it verifies that its records still add up to that
+//! checksum (`group/scrub.rs`). A replica that is outvoted or cannot read its records stops serving
+//! (`replication/integrity.rs`), and replaces its state by a snapshot while it goes on voting and appending
+//! (`group/repair.rs`, ADR 24).
 //!
 //! # Members
 //!
@@ -127,6 +135,7 @@ pub use cluster::{
 pub use environment::{Environment, fault::Fault, trace};
 pub use group::{
     liveness::{Path, Timing},
+    scrub::ScrubResult,
     trouble::Trouble,
     voters::ChangeError,
 };
@@ -136,9 +145,12 @@ pub use node::{
     error::{BackupError, StartError, SubmitError},
     growth::{RunningSplit, SplitStatus},
     local_read::LocalRead,
-    reports::{NodeHealth, NodeReport, ServerTroubles, ShardReport, Totals, TroubleReport},
+    reports::{
+        NodeHealth, NodeReport, RepairReport, ServerTroubles, ShardReport, Totals, TroubleReport,
+    },
     requests::{Committed, Read},
     running::Node,
+    scrubber::CheckProgress,
     status::{MemberStatus, NodeStatus, PlacementStatus, ShardStatus},
 };
 #[cfg(feature = "failpoints")]
@@ -149,6 +161,8 @@ pub use oncekey_storage::{
     state::{EngineKind, StateTimes},
     wal::{WalStats, WalTimes},
 };
+#[cfg(feature = "test-util")]
+pub use replication::applier::Corruption;
 pub use replication::{
     metas::EpochStatus,
     metrics::{KINDS, NodeMetrics, POOL_SIZES, ShardMetrics},

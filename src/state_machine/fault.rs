@@ -2,7 +2,7 @@
 
 use crate::{record::CorruptRecord, state::ReadFault};
 
-/// Why this node cannot apply a batch or answer a query. The node must stop.
+/// Why this node cannot apply a batch or answer a query. Its replica must not be used any more.
 ///
 /// A fault never becomes an [`Outcome`](crate::outcome::Outcome), because other replicas may not
 /// have it. Nor does a command cause one: each variant is about this node's own disk or memory, and all that
@@ -14,8 +14,8 @@ pub enum ApplyFault {
     Read(#[from] ReadFault),
     #[error(transparent)]
     Corrupt(#[from] CorruptRecord),
-    #[error(
-        "the in-memory index of idempotency records does not match the state; a restart rebuilds it"
-    )]
+    #[error("the records do not match their checksum")]
+    ChecksumMismatch,
+    #[error("the in-memory index of idempotency records does not match the state")]
     StaleIdempotencyIndex,
 }

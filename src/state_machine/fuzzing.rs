@@ -52,3 +52,14 @@ fn again<V: Value>(value: &[u8]) -> Option<Vec<u8>> {
     V::from_bytes(value).ok()?.append_to(&mut bytes);
     Some(bytes)
 }
+
+/// Adds a well-formed record under the user `hash` that changes no outcome, so that a test can make a replica differ.
+pub fn stray_record(hash: u32) -> crate::state::Changes {
+    use crate::record::{
+        Key as _,
+        erased::{Erased, ErasedKey},
+    };
+    let mut value = Vec::new();
+    Erased::default().append_to(&mut value);
+    crate::state::Changes(vec![(ErasedKey(oncekey_types::UserHash(hash)).to_bytes(), Some(value))])
+}

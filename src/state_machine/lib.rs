@@ -11,7 +11,7 @@
 //! one [`Outcome`](outcome::Outcome) for each command, and the [`Changes`](state::Changes) that the caller must commit
 //! atomically. A node calls [`apply_next`], which does the same faster. [`query::answer`] reads. [`snapshot`] encodes a
 //! whole state, or the part of it that belongs in a backup, and [`codec`] encodes entries. [`split`] explains how
-//! users move to another shard.
+//! users move to another shard, and a [`Checksum`] shows whether replicas are intact and equal.
 //!
 //! The state is a map from bytes to bytes, behind [`StateRead`](state::StateRead). `record/mod.rs` lists its records,
 //! and `apply/mod.rs` lists the rules that commands follow.
@@ -44,7 +44,7 @@
 //! **A refusal is an outcome, and a fault is not.** Whatever is wrong with a command is a
 //! [`Refusal`](outcome::Refusal), the same on every replica. A refused command changes nothing, except that a fetch
 //! deletes the expired keys that it has met. An [`ApplyFault`] is about this node's own disk or memory, and stops only
-//! this node. No command can cause one, because it would stop every replica at the same entry, again after each
+//! this replica. No command can cause one, because it would stop every replica at the same entry, again after each
 //! restart.
 //!
 //! **Every command may arrive twice,** because nodes and clients repeat whatever has no outcome yet. So each command
@@ -64,6 +64,7 @@
 //! - Idempotency records expire. A fetch that is repeated later counts as a new one, and takes another key.
 
 mod apply;
+mod checksum;
 pub mod codec;
 pub mod command;
 mod digest;
@@ -82,6 +83,7 @@ pub mod split;
 pub mod state;
 
 pub use apply::{Applied, IdempotencyIndex, Observation, apply, apply_next};
+pub use checksum::{Checksum, VerifiedScan};
 pub use fault::ApplyFault;
 pub use origin::{EpochSignature, ShardOrigin};
 pub use ownership::Ownership;

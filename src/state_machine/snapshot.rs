@@ -21,7 +21,7 @@ use oncekey_types::{
 use sha2::{Digest, Sha256};
 
 use crate::{
-    ApplyFault, query,
+    ApplyFault, Checksum, VerifiedScan, query,
     record::{
         CorruptRecord, Kind,
         backup::{self, BACKUP_KINDS},
@@ -71,12 +71,15 @@ const HEADER: u8 = 0x01;
 const RECORDS: u8 = 0x02;
 const TRAILER: u8 = 0x03;
 
-/// Encodes a snapshot or a backup, chunk by chunk.
+/// Encodes a snapshot or a backup, chunk by chunk. It writes the trailer only if the records match the state's
+/// [`Checksum`], so nobody can use the copy of a damaged state.
 #[derive(Debug)]
 pub struct Writer {
     content: Content,
     step: WriterStep,
-    scan: Scan,
+    scan: VerifiedScan,
+    /// The users to write. The scan also reads the others that the checksum covers.
+    users: HashRange,
     records: u64,
     chunks: Sha256,
 }
@@ -92,25 +95,25 @@ impl Writer {
     /// A writer of all records of `state`.
     ///
     /// Fails with [`ApplyFault`] when the state cannot be read.
-    pub fn snapshot(state: &impl StateScan) -> Result<Self, ApplyFault> {
-        Ok(Self::new(Content::Snapshot, kept(state)?))
+    pub fn snapshot(state: &impl StateScan, checksum: Checksum) -> Result<Self, ApplyFault> {
+        let users = kept(state)?;
+        Ok(Self::new(Content::Snapshot, users, VerifiedScan::of_snapshot(checksum, users.start)))
     }
 
     /// A writer of the backup of the users in `hashes`. The state must own them or have released them.
-    pub fn backup(hashes: HashRange) -> Self {
-        Self::new(Content::Backup, hashes)
+    pub fn backup(hashes: HashRange, checksum: Checksum) -> Self {
+        Self::new(Content::Backup, hashes, VerifiedScan::of_backup(checksum, hashes.start))
     }
 
-    fn new(content: Content, hashes: HashRange) -> Self {
-        let scan = content.scan(hashes);
-        Self { content, step: WriterStep::Header, scan, records: 0, chunks: Sha256::new() }
+    fn new(content: Content, users: HashRange, scan: VerifiedScan) -> Self {
+        Self { content, step: WriterStep::Header, scan, users, records: 0, chunks: Sha256::new() }
     }
 
     /// The next chunk; `None` after the last one.
     ///
     /// Every call must pass the same, unchanged `state`.
     ///
-    /// Fails with [`ApplyFault`] when the state cannot be read.
+    /// Fails with [`ApplyFault`] when the state cannot be read, or does not match its checksum.
     pub fn next_chunk(&mut self, state: &impl StateScan) -> Result<Option<Vec<u8>>, ApplyFault> {
         let chunk = match self.step {
             WriterStep::Header => {
@@ -136,6 +139,9 @@ impl Writer {
         while chunk.len() < SNAPSHOT_CHUNK_BYTES
             && let Some((key, value)) = self.scan.next(state)?
         {
+            if scan::hash_in(&key).is_some_and(|user| !self.users.contains(user)) {
+                continue;
+            }
             let value = match self.content {
                 Content::Snapshot => value,
                 Content::Backup => backup::reduced(&key, value)?,
@@ -365,7 +371,7 @@ mod tests {
     }
 
     fn chunks(state: &MemoryState) -> Vec<Vec<u8>> {
-        let mut writer = Writer::snapshot(state).unwrap();
+        let mut writer = Writer::snapshot(state, Checksum::of(state).unwrap()).unwrap();
         let mut chunks = Vec::new();
         while let Some(chunk) = writer.next_chunk(state).unwrap() {
             assert!(chunk.len() <= CHUNK_MAX_BYTES);
@@ -460,7 +466,7 @@ mod tests {
         let pool = state_with(3);
         let all = pool.records().map(|(key, value)| (key.to_vec(), value.to_vec()));
         let state: MemoryState = all.chain([account.clone()]).collect();
-        let mut writer = Writer::backup(HashRange::ALL);
+        let mut writer = Writer::backup(HashRange::ALL, Checksum::of(&state).unwrap());
         let mut backup = Vec::new();
         while let Some(chunk) = writer.next_chunk(&state).unwrap() {
             backup.push(chunk);

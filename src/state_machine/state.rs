@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, ops::Bound};
 pub trait StateRead {
     /// The value of `key`.
     ///
-    /// Fails with [`ReadFault`] when the engine fails; the node must stop.
+    /// Fails with [`ReadFault`] when the engine fails.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ReadFault>;
 
     /// Calls `read` with the value of `key`, if there is one. An engine can implement this without copying the
@@ -28,7 +28,7 @@ pub trait StateRead {
 pub trait StateScan: StateRead {
     /// The first `limit` records with `from <= key < to`, ordered by key.
     ///
-    /// Fails with [`ReadFault`] when the engine fails; the node must stop.
+    /// Fails with [`ReadFault`] when the engine fails.
     fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Record>, ReadFault>;
 }
 

@@ -42,7 +42,8 @@
 //! records (ADR 9).
 //!
 //! **The engine can be exchanged.** It only needs ordered keys and atomic batches (`state/engine.rs`). fjall is the
-//! default, and sled is the alternative (ADR 3).
+//! default, and sled is the alternative (ADR 3). fjall runs without its journal, so that all it has on disk can be
+//! verified (ADR 24).
 //!
 //! **Tests can cut the power.** The log reaches its files only through [`disk::Disk`], so the same code runs on a
 //! simulated disk that loses unsynced writes. [`SimDisks`] adds a simulated engine, for the simulator.
@@ -52,7 +53,8 @@
 //!
 //! # What is left out
 //!
-//! - Nothing is repaired. A node with a damaged log needs an empty disk and a new id.
+//! - Damage is only reported. `oncekey-raft` replaces a damaged state by a snapshot, and a node with a damaged log needs
+//!   an empty disk and a new id.
 //! - Nothing is encrypted; that is left to the file system.
 //! - There are no transactions. A shard has one writer, and no commit spans shards.
 //! - Nothing is async. Callers keep what blocks away from the threads of their runtime.

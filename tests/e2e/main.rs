@@ -7,6 +7,7 @@ mod chat;
 mod commands;
 mod compose;
 mod compromised_node;
+mod damaged;
 mod disk_lost;
 #[cfg(target_os = "linux")]
 mod disk_trouble;

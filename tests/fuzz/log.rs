@@ -25,6 +25,7 @@ const GROUPS: u8 = 3;
 
 fn options() -> WalOptions {
     WalOptions {
+        known_progress: 0,
         segment_bytes: 1024,
         preallocate_bytes: 128,
         spare_segments: 1,

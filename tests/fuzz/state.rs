@@ -213,9 +213,10 @@ pub(crate) fn run_snapshot(data: &[u8]) {
 }
 
 fn chunks(content: Content, state: &MemoryState) -> Vec<Vec<u8>> {
+    let checksum = oncekey_state_machine::Checksum::of(state).expect("no faults");
     let mut writer = match content {
-        Content::Snapshot => snapshot::Writer::snapshot(state).expect("no faults"),
-        Content::Backup => snapshot::Writer::backup(oncekey_types::HashRange::ALL),
+        Content::Snapshot => snapshot::Writer::snapshot(state, checksum).expect("no faults"),
+        Content::Backup => snapshot::Writer::backup(oncekey_types::HashRange::ALL, checksum),
     };
     std::iter::from_fn(|| writer.next_chunk(state).expect("no faults")).collect()
 }

@@ -45,7 +45,7 @@ pub const NODE_ADDED: &str = "node_added";
 pub const DIED_IN_TRANSIT: &str = "died_with_users_in_transit";
 
 /// Events of a history that must have happened in some run.
-const EVENTS: [&str; 24] = [
+const EVENTS: [&str; 27] = [
     SPLIT,
     NODE_ADDED,
     DIED_IN_TRANSIT,
@@ -67,12 +67,20 @@ const EVENTS: [&str; 24] = [
     "power_cut",
     "power_cut_all",
     "slow_disk",
+    "state_corrupt",
+    "state_diverged",
     "state_hangs",
     "state_lost",
+    "state_unreadable",
     "undiallable",
 ];
 /// What some node must have logged.
-const LOGGED: [&str; 3] = ["starting an election", "the voters have changed", "snapshot fetched"];
+const LOGGED: [&str; 4] = [
+    "starting an election",
+    "the voters have changed",
+    "snapshot fetched",
+    "a damaged replica is repaired",
+];
 
 /// The result of one run. `oncekey-simulator` prints it as its last line.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

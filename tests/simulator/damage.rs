@@ -56,6 +56,7 @@ impl Damage {
             | Kind::PowerCut
             | Kind::DiskStops
             | Kind::StateLost
+            | Kind::StateFault
             | Kind::Replacement
             | Kind::ConnectionsHang => return None,
         })

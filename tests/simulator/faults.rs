@@ -12,6 +12,7 @@ use oncekey_types::NodeId;
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use crate::{
+    corruption::StateFault,
     damage::Damage,
     network::{Host, LinkFault},
     plan::{self, Kind, Plan},
@@ -35,6 +36,8 @@ const LOSS_EVERY_MS: RangeInclusive<u64> = 8_000..=14_000;
 const LOSS_AFTER_MS: RangeInclusive<u64> = 20..=200;
 /// How long it is down then: shortly, so that the others are not far ahead of its log.
 const LOSS_DOWN_MS: RangeInclusive<u64> = 20..=150;
+/// Time until the state of a node becomes wrong, and until that of one does again.
+const STATE_FAULT_EVERY_MS: RangeInclusive<u64> = 1_000..=14_000;
 /// Changing operations of a disk within which it is made to stop.
 const OPERATIONS_MAX: u64 = 12;
 
@@ -70,6 +73,7 @@ pub(crate) struct Faults {
     next_outage: Duration,
     /// Which node was last kept from the others, and until when.
     outage: Option<(NodeId, Duration)>,
+    next_state_fault: Duration,
     next_loss: Duration,
     /// Who is about to lose its state, and when.
     losing: Option<(NodeId, Duration)>,
@@ -94,6 +98,7 @@ impl Faults {
             outage: None,
             next_loss: within(LOSS_EVERY_MS),
             losing: None,
+            next_state_fault: within(STATE_FAULT_EVERY_MS),
             next_kill: within(0..=plan.kill_every_max_ms),
             next_fault: within(0..=plan.fault_every_max_ms),
             next_replacement: now + plan.safety.mul_f64(rng.random_range(0.1..0.9)),
@@ -131,6 +136,15 @@ impl Faults {
         }
         if self.plan.has(Kind::StateLost) {
             self.lose_states(world, now);
+        }
+        if self.plan.has(Kind::StateFault)
+            && now >= self.next_state_fault
+            && world.is_whole()
+            && let Some(id) = world.living().choose(&mut self.rng).copied()
+            && let Some(fault) = StateFault::ALL.choose(&mut self.rng)
+        {
+            world.inject_state_fault(id, *fault);
+            self.next_state_fault = now + self.draw_ms(STATE_FAULT_EVERY_MS);
         }
         if self.plan.has(Kind::Replacement)
             && now >= self.next_replacement

@@ -5,6 +5,7 @@
 //! `oncekey-harness simulate` runs many seeds.
 
 mod clock;
+mod corruption;
 mod damage;
 mod faults;
 mod keys;

@@ -27,6 +27,7 @@ use tokio::{
 
 use crate::{
     clock::{EPOCH_MS, now},
+    corruption::{self, Phase},
     network::{Host, SimNetwork},
     plan::{self, Plan},
     witness::Witness,
@@ -45,6 +46,7 @@ pub(crate) struct Machine {
     network: SimNetwork,
     witness: Arc<Witness>,
     pub(crate) disks: SimDisks,
+    pub(crate) state_fault: Mutex<Phase>,
     /// How far the wall clock is from the time of the simulation, in milliseconds.
     pub(crate) clock_offset_ms: AtomicI64,
     /// Longest time that the disk takes now, in milliseconds.
@@ -80,6 +82,7 @@ impl Machine {
             plan,
             network,
             witness,
+            state_fault: Mutex::default(),
             disks: SimDisks::new(),
             clock_offset_ms: AtomicI64::new(0),
             disk_max_ms: AtomicU64::new(plan.disk_max_ms),
@@ -161,7 +164,9 @@ impl Machine {
             Err(error) => return error.to_string(),
         };
         self.process.lock().node = Some(server.node().clone());
-        match server.run_until(std::future::pending()).await {
+        let node = server.node().clone();
+        let never = async { corruption::run(&node, &self.disks.state, &self.state_fault).await };
+        match server.run_until(never).await {
             Ok(()) => "it was asked to end".to_owned(),
             Err(error) => error.to_string(),
         }

@@ -83,10 +83,11 @@ pub(crate) enum Kind {
     LogHangs,
     StateHangs,
     WrongClock,
+    StateFault,
 }
 
 impl Kind {
-    const ALL: [Self; 18] = [
+    const ALL: [Self; 19] = [
         Self::Kill,
         Self::PowerCut,
         Self::DiskStops,
@@ -105,6 +106,7 @@ impl Kind {
         Self::LogHangs,
         Self::StateHangs,
         Self::WrongClock,
+        Self::StateFault,
     ];
 
     fn bit(self) -> u32 {

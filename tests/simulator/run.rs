@@ -13,7 +13,7 @@ use crate::{
     faults::Faults,
     lasting::Lasting,
     log::Messages,
-    plan::Plan,
+    plan::{Kind, Plan},
     promise::{Limit, Replicas, Watch},
     workload::Stage,
     world::World,
@@ -57,6 +57,10 @@ pub(crate) fn run(
     trace.add(simulated, 0, &history);
     let mut violations = run.violations;
     violations.extend(panics.lock().iter().cloned());
+    let may_lose_state = [Kind::StateFault, Kind::StateLost].iter().any(|kind| plan.has(*kind));
+    if !may_lose_state && messages.counts().keys().any(|message| message.contains("is damaged")) {
+        violations.push("a node has taken an intact replica for a damaged one".to_owned());
+    }
     let report = check::check(&History::read(&*history)?);
     // A run that a violation has ended early leaves some invariants unchecked, which is no further violation.
     let is_complete = violations.is_empty();
@@ -103,8 +107,9 @@ impl Run {
         }
 
         self.faults.end(world);
-        // Of three voters, one that is gone and one with a lasting fault would leave no majority.
-        let needs_recovery = world.plan.nodes == 3 && world.is_replacing();
+        // Of three voters, one that is gone or damaged and one with a lasting fault would leave no majority.
+        let needs_recovery =
+            world.plan.nodes == 3 && world.is_replacing() || world.has_state_fault();
         if (world.plan.recovers_first || needs_recovery)
             && !self.recover(world, "the passing faults")?
         {

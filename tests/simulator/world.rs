@@ -26,6 +26,7 @@ use turmoil::Sim;
 
 use crate::{
     clock::{EPOCH_MS, TICK},
+    corruption::{Phase, StateFault},
     log::Messages,
     network::{Host, SimNetwork},
     node::Machine,
@@ -192,7 +193,21 @@ impl World {
                 status.members.keys().eq(&members) && voters.all(|voter| members.contains(voter))
             })
         };
-        members.iter().all(is_settled) && self.shared.newcomer.lock().is_none()
+        members.iter().all(is_settled)
+            && self.shared.newcomer.lock().is_none()
+            && !self.has_state_fault()
+    }
+
+    /// Whether the state of some machine may be wrong.
+    pub(crate) fn has_state_fault(&self) -> bool {
+        self.machines.values().any(|machine| *machine.state_fault.lock() != Phase::Intact)
+    }
+
+    pub(crate) fn inject_state_fault(&mut self, id: NodeId, fault: StateFault) {
+        self.event(fault.event(), Some(id), "");
+        if let Some(machine) = self.machine(id) {
+            *machine.state_fault.lock() = Phase::Due(fault);
+        }
     }
 
     /// Whether a machine that is gone may still be a voter.
@@ -210,7 +225,10 @@ impl World {
     }
 
     pub(crate) fn has_working_disks(&self, id: NodeId) -> bool {
-        self.machine(id).is_some_and(|it| *it.log_hangs.borrow() + *it.state_hangs.borrow() == 0)
+        self.machine(id).is_some_and(|machine| {
+            *machine.log_hangs.borrow() + *machine.state_hangs.borrow() == 0
+                && *machine.state_fault.lock() == Phase::Intact
+        })
     }
 
     /// When the running process of a node has last logged a warning or an error.
@@ -253,6 +271,12 @@ impl World {
         for id in due {
             self.restart(id);
         }
+        for id in self.living() {
+            if self.machine(id).is_some_and(|machine| *machine.state_fault.lock() == Phase::GivenUp)
+            {
+                self.lose_state(id, Duration::from_millis(100));
+            }
+        }
         let machines = &self.machines;
         self.stateless
             .retain(|id| machines.get(id).is_some_and(|machine| machine.node().is_none()));
@@ -277,6 +301,7 @@ impl World {
         self.kill(id, back_after, "its state is lost");
         if let Some(machine) = self.machine(id) {
             machine.disks.state.delete();
+            *machine.state_fault.lock() = Phase::Injected(StateFault::Unreadable);
             self.stateless.insert(id);
         }
     }
@@ -322,9 +347,9 @@ impl World {
     }
 
     /// Puts a new machine in the place of `old`, whose disk is lost, as soon as the operator gets it done. `false` while
-    /// another one is on its way.
+    /// another one is on its way, or `old` may have the last intact copy of a state.
     pub(crate) fn replace(&mut self, old: NodeId) -> bool {
-        if self.shared.newcomer.lock().is_some() {
+        if self.shared.newcomer.lock().is_some() || self.has_state_fault() {
             return false;
         }
         self.power_cut(old, Duration::ZERO, 0, "for good");

@@ -4,7 +4,10 @@ use std::{fs, os::unix::process::ExitStatusExt as _, process::ExitStatus, time::
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use hyper::Method;
-use oncekey_api::{cluster as api, path};
+use oncekey_api::{
+    check::{Check, CheckStatus},
+    cluster as api, path,
+};
 use oncekey_types::NodeId;
 use rustix::process::Signal;
 use serde::Serialize;
@@ -300,6 +303,22 @@ impl<R: NodeRecorder> Cluster<R> {
             waited.with_context(|| self.with_log(*node, "is not ready"))?;
         }
         Ok(())
+    }
+
+    /// Checks the cluster again and again, as `oncekey cluster check` does, until all replicas are intact.
+    pub async fn wait_intact(&self) -> Result<()> {
+        let node = *self.running().first().context("no node runs")?;
+        let url = format!("{}{}", self.admin(node), path::CLUSTER_CHECK);
+        let mut check = Check { id: rand::random() };
+        wait::until(self.ready_limit, "all replicas to be intact", async || {
+            let status: CheckStatus =
+                self.http.json(Method::POST, &url, &[], &check).await?.parse()?;
+            if !status.is_running() {
+                check.id = rand::random();
+            }
+            Ok(Seen::when(status.has_passed(), || format!("{status:?}")))
+        })
+        .await
     }
 
     /// Waits until `node` ends by itself.

@@ -131,7 +131,9 @@ mod tests {
         manifest.totals = BackupTotals::default();
         for &hashes in ranges {
             let name = format!("users-{:08x}.backup", hashes.start);
-            let (mut writer, mut frames) = (Writer::backup(hashes), Frames::new(hashes));
+            let mut writer =
+                Writer::backup(hashes, oncekey_state_machine::Checksum::of(state).unwrap());
+            let mut frames = Frames::new(hashes);
             let mut to = location.writer(&name);
             while let Some(chunk) = writer.next_chunk(state).unwrap() {
                 frames.push(&u32::try_from(chunk.len()).unwrap().to_be_bytes());

@@ -1,5 +1,6 @@
 //! `oncekey cluster`: shows and changes a cluster through the admin listener of any node.
 
+mod check;
 mod effect;
 mod view;
 
@@ -41,6 +42,7 @@ const REASONS_MAX: usize = 5;
 #[command(after_help = "\
 Examples:
   oncekey cluster status
+  oncekey cluster check
   oncekey cluster init
   oncekey cluster join 4
   oncekey cluster split
@@ -65,7 +67,7 @@ pub(crate) struct Arguments {
     /// Print what the node answers, as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// How many seconds to wait for a change. Default: 60, and 3600 for join, split, drain, replace and regions.
+    /// How many seconds to wait for a change. Default: 60, and 3600 for check, join, split, drain, replace and regions.
     #[arg(long, global = true, value_name = "S",
           value_parser = clap::value_parser!(u64).range(1..=7 * 24 * 3600))]
     timeout_s: Option<u64>,
@@ -80,6 +82,12 @@ pub(crate) struct Arguments {
 enum Command {
     /// Show nodes, shards, leaders, moving replicas and splits.
     Status,
+    /// Scrub all replicas now: read their files and records, and compare them with each other.
+    ///
+    /// Every node does this by itself twice a day. Clients are served meanwhile, and each node spends
+    /// at most half of one core's time on it. A node that finds damage repairs its replica from the
+    /// others. The exit code is 0 only if every replica on every node was intact.
+    Check,
     #[command(flatten)]
     Change(Change),
 }
@@ -164,23 +172,25 @@ enum Change {
 
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let Arguments { admin, access, json, timeout_s, watch, command } = arguments;
-    let moves_data = matches!(
+    let takes_long = matches!(
         command,
-        Command::Change(
-            Change::Join { .. }
-                | Change::Split { .. }
-                | Change::Drain { .. }
-                | Change::Replace { .. }
-                | Change::Regions { .. }
-        )
+        Command::Check
+            | Command::Change(
+                Change::Join { .. }
+                    | Change::Split { .. }
+                    | Change::Drain { .. }
+                    | Change::Replace { .. }
+                    | Change::Regions { .. }
+            )
     );
-    let default = if moves_data { MOVE_TIMEOUT } else { TIMEOUT };
+    let default = if takes_long { MOVE_TIMEOUT } else { TIMEOUT };
     let timeout = timeout_s.map_or(default, Duration::from_secs);
     let http = Http::default().through(access.connector()?).authorized(access.authorization()?);
     let operator = Operator { http, admin, json, timeout };
     let before = operator.cluster().await?;
     match command {
         Command::Status => operator.status(before, watch).await,
+        Command::Check => operator.check().await,
         Command::Change(change) => {
             let (done, after) = carry_out(&operator, change, &before).await?;
             if !json {
@@ -317,6 +327,17 @@ impl Operator {
             sleep(POLL_INTERVAL).await;
             cluster = self.cluster().await?;
         }
+    }
+
+    async fn check(&self) -> Result<()> {
+        let http = self.http.clone().within(REQUEST_TIMEOUT);
+        let status = check::run(&http, &self.url(path::CLUSTER_CHECK), self.timeout).await?;
+        output::line(if self.json {
+            serde_json::to_string(&status)?
+        } else {
+            check::findings(&status)
+        });
+        check::conclude(&status)
     }
 
     /// Asks for a change, and returns the cluster once it shows the `effect`.

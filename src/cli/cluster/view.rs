@@ -7,7 +7,7 @@ use oncekey_api::cluster::{
     Splitting,
 };
 use oncekey_cli::table::Table;
-use oncekey_types::NodeId;
+use oncekey_types::{NodeId, ShardId};
 
 /// Members, shards and round trips, each a table, and the splits and problems.
 pub(super) fn table(cluster: &Cluster) -> String {
@@ -52,7 +52,27 @@ pub(super) fn table(cluster: &Cluster) -> String {
         let values = values.collect::<Vec<_>>().join(", ");
         text += &format!("\n\nproblem: {setting} must be the same on all nodes, but is {values}");
     }
+    for repair in repairs(cluster) {
+        text += &format!("\n\nnote: {repair}");
+    }
     text
+}
+
+fn repairs(cluster: &Cluster) -> impl Iterator<Item = String> {
+    reports(cluster).flat_map(|(node, report)| {
+        report.repairs.iter().map(move |repair| {
+            format!(
+                "node {node} has repaired its replica of {} ({} min ago: {}); see docs/runbook.md#replica-damaged",
+                group(repair.shard),
+                repair.age_s / 60,
+                repair.reason
+            )
+        })
+    })
+}
+
+pub(super) fn group(shard: Option<ShardId>) -> String {
+    shard.map_or_else(|| "the membership".to_owned(), |shard| format!("shard {shard}"))
 }
 
 fn members(cluster: &Cluster) -> Table {

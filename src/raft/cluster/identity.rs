@@ -32,7 +32,10 @@ const FILE: &str = "identity.json";
 
 /// Version of the file and of the whole data folder. A program that finds another version does not
 /// start. Stable, never reuse.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
+
+const REPLACE_ADVICE: &str =
+    "this node must not vote: wipe its data directory and let it join again under a new node id";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -46,13 +49,22 @@ struct IdentityFile {
     peers: BTreeMap<NodeId, Incarnation>,
     /// The log progress that they reported, as of the last save.
     progress: BTreeMap<NodeId, LogProgress>,
+    /// The progress of this node's own log, as of the last save.
+    own_progress: u64,
     /// Set when it is proved that the node may not take part with this disk any more.
     excluded: Option<Exclusion>,
     /// Set when an operator formed the cluster.
     initial_members: Option<InitialMembers>,
+    /// Covers all other fields. A flipped bit often turns one digit into another.
+    checksum: u32,
 }
 
 impl IdentityFile {
+    /// The CRC-32 of the compact JSON in which `checksum` is zero.
+    fn compute_checksum(&self) -> serde_json::Result<u32> {
+        Ok(crc32fast::hash(&serde_json::to_vec(&Self { checksum: 0, ..self.clone() })?))
+    }
+
     fn is_new(&self) -> bool {
         self.initial_members.is_none() && self.peers.is_empty()
     }
@@ -175,8 +187,10 @@ impl Identity {
                     secret: Secret(rand::random()),
                     peers: BTreeMap::new(),
                     progress: BTreeMap::new(),
+                    own_progress: 0,
                     excluded: None,
                     initial_members: None,
+                    checksum: 0,
                 };
                 write(&*disk, &record)
                     .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
@@ -304,14 +318,24 @@ impl Identity {
         }
     }
 
-    /// Writes what the others reported since the last call. Blocks for a sync if there is anything.
+    /// The progress that this node's log had at the last save.
+    pub(crate) fn saved_progress(&self) -> u64 {
+        self.record.read().own_progress
+    }
+
+    /// Writes the progress of this node's log, and what the others have reported. Blocks for a sync if anything is new.
     pub(crate) fn save_progress(&self) -> io::Result<()> {
-        let reported = self.peer_progress.lock().clone();
+        // The lock comes first, so that a save that has waited for it does not write older positions.
         let mut record = self.record.upgradable_read();
-        if record.progress == reported {
+        let reported = self.peer_progress.lock().clone();
+        let own = self.progress().written;
+        if record.progress == reported && record.own_progress == own {
             return Ok(());
         }
-        self.update(&mut record, |record| record.progress = reported)
+        self.update(&mut record, |record| {
+            record.progress = reported;
+            record.own_progress = own;
+        })
     }
 
     /// Whether this disk has never been part of a cluster.
@@ -348,6 +372,16 @@ impl Identity {
     }
 }
 
+/// Fails if the data folder `dir`, which is `disk`, has a `log` but no identity. A new identity would take over the
+/// votes and entries of the old one.
+pub(crate) fn check_not_missing(dir: &Path, disk: &dyn Disk, log: &dyn Disk) -> Result<(), String> {
+    let is_missing = disk.open(FILE).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+    if is_missing && log.list().is_ok_and(|segments| !segments.is_empty()) {
+        return Err(format!("{} is missing; {REPLACE_ADVICE}", dir.join(FILE).display()));
+    }
+    Ok(())
+}
+
 /// Whether the data folder `dir` has been part of a cluster. Changes nothing; the node may run meanwhile.
 pub(crate) fn has_data(dir: &Path, cluster: &str, node: NodeId) -> Result<bool, String> {
     let path = dir.join(FILE);
@@ -363,7 +397,7 @@ pub(crate) fn has_data(dir: &Path, cluster: &str, node: NodeId) -> Result<bool, 
 
 fn parse(path: &Path, bytes: &[u8], cluster: &str, place: NodeId) -> Result<IdentityFile, String> {
     let refuse = |why: String| format!("{}: {why}", path.display());
-    let damaged = |error| refuse(format!("is damaged: {error}"));
+    let damaged = |error| refuse(format!("is damaged: {error}; {REPLACE_ADVICE}"));
     // The version comes first, because another one may have other fields.
     let AnyVersion { version } = serde_json::from_slice(bytes).map_err(damaged)?;
     if version != VERSION {
@@ -373,6 +407,9 @@ fn parse(path: &Path, bytes: &[u8], cluster: &str, place: NodeId) -> Result<Iden
         )));
     }
     let record: IdentityFile = serde_json::from_slice(bytes).map_err(damaged)?;
+    if record.checksum != record.compute_checksum().map_err(damaged)? {
+        return Err(refuse(format!("does not match its checksum; {REPLACE_ADVICE}")));
+    }
     if record.cluster != cluster {
         return Err(refuse(format!(
             "the folder belongs to cluster {:?}, the configuration says {cluster:?}",
@@ -419,156 +456,12 @@ fn write(disk: &dyn Disk, record: &IdentityFile) -> io::Result<()> {
         Ok(()) | Err(_) => {}
     }
     let file = disk.create(&draft)?;
-    file.write_all_at(&serde_json::to_vec_pretty(record)?, 0)?;
+    let record = IdentityFile { checksum: record.compute_checksum()?, ..record.clone() };
+    file.write_all_at(&serde_json::to_vec_pretty(&record)?, 0)?;
     file.sync_data()?;
     disk.rename(&draft, FILE)?;
     disk.sync_dir()
 }
 
 #[cfg(test)]
-mod tests {
-    use oncekey_storage::disk::{SimDisk, Tear};
-
-    use super::*;
-
-    fn try_open(disk: &SimDisk, cluster: &str, node: u64) -> Option<Identity> {
-        let mount = Arc::new(disk.mount());
-        Identity::open(Path::new("data"), mount, cluster, NodeId(node)).ok()
-    }
-
-    fn open(disk: &SimDisk) -> Identity {
-        try_open(disk, "test", 1).unwrap()
-    }
-
-    #[test]
-    fn a_node_with_another_disk_is_refused_even_after_a_restart() {
-        let disk = SimDisk::new();
-        open(&disk).check_peer(NodeId(2), Incarnation(7), first_run(9)).unwrap();
-        let identity = open(&disk);
-        assert!(identity.check_peer(NodeId(2), Incarnation(7), first_run(9)).is_ok());
-        assert!(matches!(
-            identity.check_peer(NodeId(2), Incarnation(8), first_run(9)),
-            Err(PeerError::OtherIncarnation(_))
-        ));
-    }
-
-    #[test]
-    fn a_folder_serves_one_node_of_one_cluster() {
-        let disk = SimDisk::new();
-        open(&disk);
-        assert!(try_open(&disk, "other", 1).is_none());
-        assert!(try_open(&disk, "test", 2).is_none());
-    }
-
-    #[test]
-    fn a_new_disk_keeps_the_next_id_of_its_place() {
-        let disk = SimDisk::new();
-        let first = open(&disk);
-        let next = first.with_next_id().unwrap();
-        assert_eq!((next.node, next.incarnation), (NodeId(1001), first.incarnation));
-        assert_eq!(open(&disk).node, NodeId(1001));
-        assert!(try_open(&disk, "test", 2).is_none());
-    }
-
-    #[test]
-    fn a_folder_of_another_format_is_refused_in_a_line() {
-        let disk = SimDisk::new();
-        let first = open(&disk);
-        for version in [VERSION - 1, VERSION + 1] {
-            let other = IdentityFile { version, ..first.record.read().clone() };
-            write(&disk.mount(), &other).unwrap();
-            let mount = Arc::new(disk.mount());
-            let opened = Identity::open(Path::new("/data"), mount, "test", NodeId(1));
-            let line = opened.err().unwrap();
-            assert!(line.contains("the data folder has format") && !line.contains('\n'), "{line}");
-        }
-    }
-
-    #[test]
-    fn a_peer_is_known_after_a_power_cut_at_any_moment() {
-        for operation in 0.. {
-            let disk = SimDisk::new();
-            let identity = open(&disk);
-            let incarnation = identity.incarnation;
-            disk.crash_at(disk.operations() + operation);
-            let stored = identity.check_peer(NodeId(2), Incarnation(7), first_run(9)).is_ok();
-            disk.power_cut(Tear::Nothing);
-            let again = open(&disk);
-            assert_eq!(again.incarnation, incarnation, "cut at operation {operation}");
-            if stored {
-                assert_eq!(again.known_peers(), [NodeId(2)], "cut at operation {operation}");
-                return;
-            }
-            again.check_peer(NodeId(2), Incarnation(7), first_run(9)).unwrap();
-        }
-    }
-
-    fn first_run(written: u64) -> LogProgress {
-        LogProgress { run: 1, at_start: 3, written, proof: written }
-    }
-
-    #[test]
-    fn a_node_whose_disk_was_rolled_back_is_refused() {
-        let disk = SimDisk::new();
-        let identity = open(&disk);
-        identity.check_peer(NodeId(2), Incarnation(7), first_run(3)).unwrap();
-        identity.note_progress(NodeId(2), first_run(12));
-        let check = |identity: &Identity, at_start| {
-            let progress = LogProgress { run: 2, at_start, written: 20, proof: 20 };
-            identity.check_peer(NodeId(2), Incarnation(7), progress)
-        };
-        assert!(matches!(check(&identity, 11), Err(PeerError::DiskRolledBack { .. })));
-
-        identity.save_progress().unwrap();
-        let again = open(&disk);
-        assert!(
-            matches!(check(&again, 11), Err(PeerError::DiskRolledBack { .. })),
-            "after a restart"
-        );
-        assert!(check(&again, 12).is_ok());
-    }
-
-    #[test]
-    fn a_report_that_arrives_late_is_no_old_disk() {
-        let disk = SimDisk::new();
-        let identity = open(&disk);
-        identity.check_peer(NodeId(2), Incarnation(7), first_run(3)).unwrap();
-        identity.note_progress(NodeId(2), first_run(12));
-        identity.check_peer(NodeId(2), Incarnation(7), first_run(5)).unwrap();
-
-        // The other node restarts in the meantime and remembers the reports.
-        identity.save_progress().unwrap();
-        open(&disk).check_peer(NodeId(2), Incarnation(7), first_run(5)).unwrap();
-    }
-
-    #[test]
-    fn only_a_report_of_an_earlier_run_on_this_disk_proves_that_it_is_an_old_copy() {
-        let disk = SimDisk::new();
-        let earlier = open(&disk);
-        let reported = |written| {
-            let proof = earlier.secret.prove(earlier.run, written);
-            LogProgress { written, proof, ..earlier.progress() }
-        };
-        let node = open(&disk);
-        assert!(node.is_old_copy(reported(7)));
-        assert!(!node.is_old_copy(reported(0)), "this disk has that much");
-        for forged in [
-            LogProgress { proof: reported(7).proof ^ 1, ..reported(7) },
-            LogProgress { written: 8, ..reported(7) },
-            LogProgress { run: 9, ..reported(7) },
-            LogProgress { run: open(&SimDisk::new()).run, ..reported(7) },
-        ] {
-            assert!(!node.is_old_copy(forged), "{forged:?}");
-        }
-        assert!(!earlier.is_old_copy(reported(7)), "a report may arrive late");
-    }
-
-    #[test]
-    fn a_disk_stays_excluded() {
-        let disk = SimDisk::new();
-        let identity = open(&disk);
-        assert_eq!(identity.excluded(), None);
-        identity.exclude(Exclusion::DiskRolledBack).unwrap();
-        assert_eq!(open(&disk).excluded(), Some(Exclusion::DiskRolledBack));
-    }
-}
+mod tests;

@@ -21,6 +21,16 @@ use crate::{
 /// The id of the membership group among those of the shards. Stable.
 pub(crate) const MEMBERSHIP_GROUP: ShardId = ShardId(u16::MAX - 1);
 
+/// None for the membership group.
+pub(crate) fn shard_of_group(group: ShardId) -> Option<ShardId> {
+    (group != MEMBERSHIP_GROUP).then_some(group)
+}
+
+/// The name of a group in logs.
+pub(crate) fn group_name(group: ShardId) -> String {
+    shard_of_group(group).map_or_else(|| "membership".to_owned(), |shard| shard.to_string())
+}
+
 const _: () = assert!(limits::SHARDS_MAX < MEMBERSHIP_GROUP.0, "a shard could have this id");
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

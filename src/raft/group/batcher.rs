@@ -46,6 +46,7 @@ use crate::{
         read_ahead::ReadAhead,
     },
     replication::{
+        integrity::Integrity,
         log_clock::LogClock,
         metrics::ShardMetrics,
         state_machine::Raft,
@@ -203,6 +204,7 @@ impl InFlight {
 pub(crate) struct Proposer {
     pub(crate) shard: ShardId,
     pub(crate) raft: Raft,
+    pub(crate) integrity: Arc<Integrity>,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) read_ahead: Arc<ReadAhead>,
     pub(crate) policy: Policy,
@@ -268,7 +270,11 @@ impl Proposer {
         failpoint::BEFORE_PROPOSE.reach();
         self.read_ahead.start_if_slow(&batch);
         let proposed = Instant::now();
-        let result = self.write(bytes).await;
+        let mut result = self.write(bytes).await;
+        // A comparison may have failed while the entry was in flight.
+        if result.is_ok() && !self.integrity.may_serve().await {
+            result = Err(LeaderError::Unknown);
+        }
         // Callers may have stopped waiting.
         match result {
             Ok(Written { outcomes, index, committed, applied }) => {
@@ -335,6 +341,10 @@ impl Proposer {
     }
 
     async fn write(&self, batch: Vec<u8>) -> Result<Written, LeaderError> {
+        // On a follower, openraft refuses the write at once and names the leader.
+        if self.raft.is_leader() && !self.integrity.may_serve().await {
+            return Err(LeaderError::NotLeader { leader: None });
+        }
         let proposal = Proposal(batch.into());
         match self.raft.client_write(proposal.clone()).await {
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))
@@ -369,7 +379,9 @@ fn written(result: WriteResult) -> Result<Written, LeaderError> {
             EntryResult::Outcomes(outcomes, Some((committed, applied))) => {
                 Ok(Written { outcomes, index: LogIndex(log_id.index), committed, applied })
             }
-            EntryResult::Outcomes(_, None) | EntryResult::Decided(_) => Err(LeaderError::Unknown),
+            EntryResult::Outcomes(_, None) | EntryResult::Decided(_) | EntryResult::Nothing => {
+                Err(LeaderError::Unknown)
+            }
         },
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
             Err(LeaderError::NotLeader { leader: forward.leader_id })

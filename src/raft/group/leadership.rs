@@ -19,13 +19,10 @@ use openraft::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    group::{
-        batcher::LeaderError,
-        raft_group::{Group, is_quorum},
-    },
+    group::{batcher::LeaderError, raft_group::Group},
     replication::{
         network::{Append, Heartbeat},
-        types::Vote,
+        types::{Vote, is_quorum},
     },
 };
 
@@ -58,7 +55,12 @@ impl Group {
         let confirmed = self.is_followed_by_quorum();
         let confirmed =
             confirmed.map(|is| is.then_some(()).ok_or(LeaderError::NotLeader { leader: None }));
-        try_join(applied, confirmed).await.map(drop)
+        try_join(applied, confirmed).await?;
+        // This comes last, because Raft counts the entries that a damaged replica skips as applied.
+        if !self.integrity.may_serve().await {
+            return Err(LeaderError::NotLeader { leader: None });
+        }
+        Ok(())
     }
 
     /// Whether `node` could lead in place of this node: it follows, and has applied nearly the whole log. A new

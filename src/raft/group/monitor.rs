@@ -14,16 +14,20 @@ use std::{
 
 use futures_util::FutureExt as _;
 use openraft::{async_runtime::Instant as _, metrics::RaftMetrics};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, MissedTickBehavior, interval},
+};
 
 use crate::{
     group::{
         elections::ElectionTimer,
         liveness::Liveness,
         raft_group::{Destination, Group},
+        repair,
         trouble::{Stall, Trouble},
     },
-    replication::types::TypeConfig,
+    replication::{integrity::Condition, types::TypeConfig},
 };
 
 const CHECK_EVERY: Duration = Duration::from_millis(25);
@@ -46,6 +50,7 @@ pub(crate) async fn run(
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut logged = Vec::new();
+    let mut repairs = JoinSet::new();
     loop {
         let liveness_changed = tokio::select! {
             _ = ticks.tick() => false,
@@ -53,6 +58,7 @@ pub(crate) async fn run(
         };
         for group in groups_after(groups.len()) {
             monitors.push(Monitor::new(Arc::clone(&group)));
+            repairs.spawn(repair::run(Arc::clone(&group)));
             groups.push(group);
         }
         // All groups share one log, so the idle ones need not wait for a write of their own to get stuck.
@@ -153,8 +159,10 @@ impl Monitor {
             self.lead(metrics.current_term, liveness_changed);
         }
         let own = if is_log_stalled { Some(Trouble::LogStalled) } else { self.own_trouble() };
+        let dispute = self.is_disputed().then_some(Trouble::ReplicasDisagree);
         let trouble = own.or_else(|| match is_elected {
-            true => self.leader_trouble(&metrics),
+            true => self.leader_trouble(&metrics).or(dispute),
+            false if dispute.is_some() => dispute,
             false if self.is_without_leader() => Some(Trouble::NoLeader),
             false => self.is_behind().then_some(Trouble::Behind),
         });
@@ -185,6 +193,9 @@ impl Monitor {
 
     /// The trouble that a follower can have as well.
     fn own_trouble(&mut self) -> Option<Trouble> {
+        if let Condition::Damaged(reason) = self.group.integrity.condition() {
+            return Some(Trouble::ReplicaDamaged(reason));
+        }
         if self.applies.check_backlog(&self.group.metrics.applying) > self.stall_max() {
             return Some(Trouble::StateStalled);
         }
@@ -224,6 +235,10 @@ impl Monitor {
         }
     }
 
+    fn is_disputed(&self) -> bool {
+        self.group.integrity.condition() == Condition::Disputed
+    }
+
     fn is_without_leader(&mut self) -> bool {
         let group = &self.group;
         // A node that waits for its cluster has no leader either, and says why.
@@ -259,6 +274,8 @@ impl Monitor {
     fn update_destination(&mut self) {
         let group = &self.group;
         let destination = match group.live_leader() {
+            // The leader would refuse requests until their deadlines.
+            Some(_) if self.is_disputed() && group.has_voter(group.me) => Destination::Outage,
             Some(leader) => {
                 self.leader_seen = Instant::now();
                 Destination::Leader(leader)

@@ -24,21 +24,24 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    cluster::state::{ClusterState, MEMBERSHIP_GROUP},
-    environment::fault::chain,
+    cluster::state::{ClusterState, group_name},
+    environment::{Blocking, fault::chain},
     group::{
         liveness::{Liveness, ReadPoint},
         replica::Replica,
         trouble::Trouble,
     },
     replication::{
+        applier::ApplyThread,
         catch_up::CatchUp,
+        comparison::{ChecksumAt, Comparison},
         followers::Followers,
+        integrity::Integrity,
         log_clock::LogClock,
         log_store::LogStore,
         metrics::ShardMetrics,
         state_machine::Raft,
-        types::{LogId, TypeConfig, Vote},
+        types::{LogId, TypeConfig, Vote, is_quorum},
     },
     transport::pool::PeerPool,
 };
@@ -46,6 +49,8 @@ use crate::{
 /// Time without a live leader after which the requests of a group fail at once, besides some round trips. Longer than
 /// an election, and than the interval between the heartbeats of an idle leader.
 const OUTAGE_AFTER: Duration = Duration::from_secs(3);
+/// How long a comparison waits for voters that are behind.
+const COMPARISON_MAX: Duration = Duration::from_secs(20);
 
 pub(crate) struct Group {
     /// The shard, or the membership group.
@@ -56,6 +61,9 @@ pub(crate) struct Group {
     /// The membership group does not use this clock, because its entries have no time.
     pub(crate) log_clock: Arc<LogClock>,
     pub(crate) store: ShardStore,
+    pub(crate) applier: Arc<ApplyThread>,
+    pub(crate) integrity: Arc<Integrity>,
+    pub(crate) blocking: Blocking,
     pub(crate) replica: Replica,
     pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) metrics: Arc<ShardMetrics>,
@@ -88,7 +96,7 @@ pub(crate) enum Destination {
     Unknown,
     /// The last live leader. It may have been lost a moment ago.
     Leader(NodeId),
-    /// There has been no live leader for longer than an election takes.
+    /// There has been no live leader for longer than an election takes, or the replicas disagree.
     Outage,
 }
 
@@ -143,10 +151,7 @@ pub(crate) struct GroupMembers {
 impl Group {
     /// Its name in logs.
     pub(crate) fn name(&self) -> String {
-        match self.id {
-            MEMBERSHIP_GROUP => "membership".to_owned(),
-            shard => shard.to_string(),
-        }
+        group_name(self.id)
     }
 
     /// The leader as this replica knows it. It may be lost.
@@ -158,7 +163,7 @@ impl Group {
     pub(crate) fn leads(&self) -> bool {
         self.leader() == Some(self.me)
             && !self.has_transferred_leadership()
-            && self.trouble.lock().is_none()
+            && !self.trouble.lock().as_ref().is_some_and(Trouble::deposes)
     }
 
     /// The node that leads and can serve, as far as this one knows now. The claim of another node counts only if
@@ -222,6 +227,21 @@ impl Group {
     pub(super) fn has_quorum(&self, test: impl Fn(NodeId) -> bool) -> bool {
         let known = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
         is_quorum(|voter| voter == self.me || test(voter), known.membership().get_joint_config())
+    }
+
+    /// Compares a recent checksum of this replica with those of the voters, and updates its [`Integrity`].
+    pub(crate) async fn compare(&self, own: ChecksumAt) -> Comparison {
+        let began = Instant::now();
+        loop {
+            let members = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
+            let is_alive = |voter| self.liveness.is_alive(voter);
+            let comparison = Comparison::new(self.me, own, &members);
+            let comparison = comparison.ask(&self.pool, self.id, is_alive).await;
+            self.integrity.conclude(own, &comparison);
+            if !comparison.is_worth_repeating() || began.elapsed() > COMPARISON_MAX {
+                return comparison;
+            }
+        }
     }
 
     pub(crate) fn raft_metrics(&self) -> RaftMetrics<TypeConfig> {
@@ -407,13 +427,6 @@ impl Group {
         contact.is_some_and(|(last, at)| last == leader && is_recent(at))
             && self.liveness.is_alive(leader)
     }
-}
-
-/// Whether the voters that pass `test` are a majority in each set of `quorums`.
-pub(super) fn is_quorum(test: impl Fn(NodeId) -> bool, quorums: &[BTreeSet<NodeId>]) -> bool {
-    quorums
-        .iter()
-        .all(|voters| 2 * voters.iter().filter(|voter| test(**voter)).count() > voters.len())
 }
 
 #[cfg(test)]

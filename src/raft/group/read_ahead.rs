@@ -131,7 +131,7 @@ mod tests {
 
     #[tokio::test]
     async fn after_a_slow_entry_the_next_one_finds_its_records_in_memory() {
-        let engine = StateEngine::in_memory(&MemoryState::new(), 1 << 20).unwrap();
+        let engine = StateEngine::in_memory(&MemoryState::new(), 1 << 20);
         let store = engine.shard(ShardId(0)).unwrap();
         let registers =
             batch(|user| Command::Register(Register::sample(user, DeviceId(1), 1..3).into()));

@@ -36,7 +36,7 @@ use crate::{
         snapshot::{SnapshotOf, StagedSnapshot},
         state_machine::Raft,
         transfer,
-        types::{LogId, SnapshotMeta, Vote},
+        types::{LogId, Vote},
     },
     transport::pool::PeerPool,
 };
@@ -195,11 +195,9 @@ impl SnapshotFetch {
 impl Installer {
     async fn fetch(&self, leader: Vote, needed: Option<LogId>) -> Result<Vote, String> {
         let Self { pool, blocking, store, .. } = self;
-        let fetched = transfer::fetch(pool, blocking, leader.leader_id.node_id, store).await;
+        let fetched =
+            transfer::fetch(pool, blocking, leader.leader_id.node_id, store, needed).await;
         let fetched = fetched.map_err(|error| chain(&*error))?;
-        if fetched.header.applied < needed {
-            return Err("the snapshot is older than the leader has said".to_owned());
-        }
         let vote = self.install(leader, fetched).await?;
         if vote == leader && self.is_discarded.load(Ordering::Acquire) {
             return Err("the snapshot is from before the replica was discarded".to_owned());
@@ -211,10 +209,7 @@ impl Installer {
     async fn install(&self, leader: Vote, fetched: StagedSnapshot) -> Result<Vote, String> {
         let applied = self.raft.metrics().borrow_watched().last_applied;
         plausible::check_log_id(fetched.header.applied, &leader, applied)?;
-        let meta = SnapshotMeta {
-            last_log_id: fetched.header.applied,
-            last_membership: fetched.header.membership.clone(),
-        };
+        let meta = fetched.header.snapshot_meta();
         let snapshot = SnapshotOf { meta, snapshot: Some(fetched) };
         let response = self.raft.install_full_snapshot(leader, snapshot).await;
         Ok(response.map_err(|error| chain(&error))?.vote)
@@ -237,7 +232,7 @@ mod tests {
         let nodes = BTreeMap::from([voter, learner].map(|node| (node, Member::default())));
         let members = Membership::new(vec![[voter].into()], nodes).unwrap();
         let membership = StoredMembership::new(entry(5), members);
-        let header = StateHeader { applied: entry(9), membership, is_discarded: false };
+        let header = StateHeader { applied: entry(9), membership, ..StateHeader::default() };
         let may_go = |(node, last)| check_may_discard(node, entry(last), &header).is_ok();
         let replicas = [(removed, 8), (removed, 9), (voter, 8), (learner, 8)];
         assert_eq!(replicas.map(may_go), [true, false, false, false]);

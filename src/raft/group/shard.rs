@@ -12,8 +12,8 @@ use tokio::sync::Semaphore;
 
 use crate::{
     environment::{
-        Blocking, Clock,
-        fault::{BoxError, Fault, FaultSink, chain},
+        Clock,
+        fault::{BoxError, Fault, FaultSink},
     },
     group::{
         batcher::{Batcher, LeaderError},
@@ -22,7 +22,7 @@ use crate::{
     },
     replication::{
         codec::decode_header,
-        records::{Records, read_header},
+        records::{Records, read_header, view_header},
     },
 };
 
@@ -39,7 +39,6 @@ pub(crate) struct Shard {
     /// It is only a hint for `node::routing`.
     pub(crate) adopted: AtomicU64,
     pub(crate) faults: FaultSink,
-    pub(crate) blocking: Blocking,
     /// Has [`DISK_READS_MAX`] permits.
     pub(crate) disk_reads: Arc<Semaphore>,
 }
@@ -70,17 +69,12 @@ impl Shard {
     pub(crate) async fn read_index(&self) -> Result<LogIndex, LeaderError> {
         self.group.confirm_leadership().await?;
         // Raft's metrics may be behind the state.
-        match read_header(&self.group.store) {
-            Ok(header) => Ok(LogIndex(header.applied_index())),
-            Err(error) => {
-                self.fault(&*error);
-                Err(LeaderError::Unknown)
-            }
-        }
+        let header = self.group.integrity.observe(read_header(&self.group.store));
+        Ok(LogIndex(header.map_err(|_| LeaderError::Unknown)?.applied_index()))
     }
 
     /// Reads from this replica, and returns the index of the last entry in the same state. None if the replica
-    /// is discarded or has applied nothing yet.
+    /// is damaged, is discarded or has applied nothing yet.
     pub(crate) async fn query_replica(
         &self,
         query: &Query,
@@ -94,49 +88,50 @@ impl Shard {
             Ok(Some((query::answer(&Records(reader), &query)?, LogIndex(header.applied_index()))))
         })
         .await
+        .map(Option::flatten)
     }
 
     /// Whether there are idempotency records whose time is over.
     pub(crate) async fn has_expired(&self) -> bool {
         let due = self.read(|reader| Ok(query::log_time(&Records(reader))?.1)).await;
-        matches!(due, Ok(Some(due)) if due <= self.group.log_clock.now())
+        matches!(due, Ok(Some(Some(due))) if due <= self.group.log_clock.now())
     }
 
-    /// Tries `read` in memory first. If that fails, or a writer has the lock, runs it on a blocking thread.
+    /// Tries `read` in memory first. If that fails, or a writer has the lock, runs it on a blocking thread. Returns
+    /// none if the replica is damaged.
     async fn read<T: Send + 'static>(
         &self,
         read: impl Fn(&ShardReader<'_>) -> Result<T, BoxError> + Send + 'static,
-    ) -> Result<T, Fault> {
-        if let Some(Ok(value)) = self.group.store.read_cached().map(|reader| read(&reader)) {
+    ) -> Result<Option<T>, Fault> {
+        // It checks while it holds the reader, because a repair may install an older state at any other time.
+        let read = move |group: &Group, reader: &ShardReader<'_>| {
+            if group.integrity.is_damaged() {
+                return Ok(None);
+            }
+            read(reader).map(Some)
+        };
+        let cached = self.group.store.read_cached().map(|reader| read(&self.group, &reader));
+        if let Some(Ok(value)) = cached {
             return Ok(value);
         }
         let permit = Arc::clone(&self.disk_reads).acquire_owned().await;
-        let (store, faults) = (self.group.store.clone(), self.faults.clone());
-        let result = self.blocking.run(move || {
+        let group = Arc::clone(&self.group);
+        let result = self.group.blocking.run(move || {
             let _permit = permit;
-            // Raised here, because the caller may have stopped waiting.
-            read(&store.read()).map_err(|error| raise(&faults, store.id(), &*error))
+            let result = read(&group, &group.store.read());
+            // Reported here, because the caller may have stopped waiting.
+            result.or_else(|error| group.integrity.report(&*error).map(|()| None))
         });
-        result.await.map_err(|error| self.fault(&error))?
+        result.await.unwrap_or_else(|panic| self.group.integrity.report(&panic).map(|()| None))
     }
 
-    /// The hash of this replica's state, and the index of the last entry in it.
-    pub(crate) fn digest(&self) -> Result<(ShardId, LogIndex, [u8; 32]), Fault> {
-        let view = self.group.store.view().map_err(|error| self.fault(&error))?;
-        let header = view.header().map_err(|error| self.fault(&error))?;
-        let header = header.map(|bytes| decode_header(&bytes)).transpose();
-        let header = header.map_err(|error| self.fault(&error))?.unwrap_or_default();
-        let digest = state_digest(&Records(&view)).map_err(|error| self.fault(&error))?;
-        Ok((self.id(), LogIndex(header.applied_index()), digest))
+    /// The hash of this replica's state, and the index of the last entry in it. None if it cannot be read.
+    pub(crate) fn digest(&self) -> Result<Option<(ShardId, LogIndex, [u8; 32])>, Fault> {
+        let digest = || -> Result<_, BoxError> {
+            let view = self.group.store.view()?;
+            let applied = LogIndex(view_header(&view)?.applied_index());
+            Ok(Some((self.id(), applied, state_digest(&Records(&view))?)))
+        };
+        digest().or_else(|error| self.group.integrity.report(&*error).map(|()| None))
     }
-
-    pub(crate) fn fault(&self, error: &dyn std::error::Error) -> Fault {
-        raise(&self.faults, self.id(), error)
-    }
-}
-
-fn raise(faults: &FaultSink, shard: ShardId, error: &dyn std::error::Error) -> Fault {
-    let fault = Fault::new(format!("shard {shard}: {}", chain(error)));
-    faults.raise(&fault);
-    fault
 }

@@ -34,11 +34,20 @@ pub enum Trouble {
         "its replica is seconds behind the leader; unless it has just come back, check its disk and the bandwidth to the leader"
     )]
     Behind,
+    /// Has the reason.
+    #[error(
+        "its replica is damaged ({0}), and it is fetching an intact copy; see docs/runbook.md#replica-damaged"
+    )]
+    ReplicaDamaged(String),
+    #[error(
+        "no majority of the replicas agrees with its own, so it hands out no one-time prekeys; start the voters that are down, and see docs/runbook.md#replicas-disagree"
+    )]
+    ReplicasDisagree,
 }
 
 impl Trouble {
     /// The values of [`Self::name`].
-    pub const NAMES: [&str; 7] = [
+    pub const NAMES: [&str; 9] = [
         "log_stalled",
         "state_stalled",
         "unreachable",
@@ -46,6 +55,8 @@ impl Trouble {
         "no_quorum",
         "no_leader",
         "behind",
+        "replica_damaged",
+        "replicas_disagree",
     ];
 
     /// Its name in metrics and in the API.
@@ -58,12 +69,20 @@ impl Trouble {
             Self::NoQuorum => 4,
             Self::NoLeader => 5,
             Self::Behind => 6,
+            Self::ReplicaDamaged(_) => 7,
+            Self::ReplicasDisagree => 8,
         }]
     }
 
     /// Whether the cause is probably on this node, so that it should neither lead nor get clients.
     pub fn is_own(&self) -> bool {
-        !matches!(self, Self::NoQuorum | Self::NoLeader | Self::Behind)
+        !matches!(self, Self::NoQuorum | Self::NoLeader | Self::Behind | Self::ReplicasDisagree)
+    }
+
+    /// Whether a leader with this trouble makes way for another. When replicas disagree, no other would do better, and
+    /// the voter that can break the tie needs a leader to catch up with.
+    pub(crate) fn deposes(&self) -> bool {
+        *self != Self::ReplicasDisagree
     }
 }
 

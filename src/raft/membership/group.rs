@@ -183,7 +183,7 @@ impl MembershipGroup {
         self.group.confirm_leadership().await.ok()?;
         match self.group.raft.client_write(proposal).await.ok()?.data {
             EntryResult::Decided(verdict) => Some(verdict),
-            EntryResult::Outcomes(..) => None,
+            EntryResult::Outcomes(..) | EntryResult::Nothing => None,
         }
     }
 

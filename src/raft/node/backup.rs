@@ -92,7 +92,12 @@ impl Node {
         let request = OpenBackup { shard, index, wanted };
         let mut failure = match ReplicaBackup::catch_up_and_open(groups, blocking, request).await {
             Ok(replica) => return Ok(self.backup_of(replica)),
-            Err(error @ (BackupError::NoReplica | BackupError::Behind)) => error,
+            Err(
+                error @ (BackupError::NoReplica
+                | BackupError::Behind
+                | BackupError::Unreadable(_)
+                | BackupError::Unconfirmed(_)),
+            ) => error,
             Err(error) => return Err(error),
         };
         for peer in groups.nearest_replicas(shard) {
@@ -112,7 +117,9 @@ impl Node {
         let groups = &self.inner.groups;
         groups.shards.iter().filter_map(|shard| {
             let hashes = groups.metas.ownership(shard.id())?.kept();
-            let applied = LogIndex(shard.group.applied()?.index);
+            // A damaged replica is the last resort. Its backup succeeds if the damage is in other records.
+            let is_damaged = shard.group.integrity.is_damaged();
+            let applied = LogIndex(if is_damaged { 0 } else { shard.group.applied()?.index });
             Some(LocalReplica { shard: shard.id(), applied, hashes })
         })
     }

@@ -10,12 +10,13 @@ use oncekey_storage::{
 use tokio::{sync::Notify, time::timeout};
 
 use crate::{
-    cluster::identity::Identity,
+    cluster::identity::{self, Identity},
     environment::{
         Blocking, Disks, Pause, Resource,
         fault::{Fault, FaultSink, chain},
     },
     node::{config::NodeConfig, error::StartError},
+    replication::integrity::IntegrityRegistry,
 };
 
 /// Time after which a log without its own thread may write that it is idle.
@@ -26,6 +27,7 @@ pub(crate) struct OpenedDisk {
     pub(crate) wal: Wal,
     pub(crate) recovery: Recovery,
     pub(crate) engine: StateEngine,
+    pub(crate) integrity: Arc<IntegrityRegistry>,
 }
 
 impl OpenedDisk {
@@ -55,12 +57,17 @@ fn open(
     let dir = &config.data_dir;
     let Folders { own, log } = Folders::open(dir, &config.environment.disks)
         .map_err(|error| StartError::Identity(chain(&error)))?;
+    identity::check_not_missing(dir, &*own, &*log).map_err(StartError::Identity)?;
     let identity =
         Identity::open(dir, own, &config.cluster, config.node).map_err(StartError::Identity)?;
     if let Some(why) = identity.excluded() {
         return Err(StartError::Excluded(why.advice(config.node)));
     }
-    let options = WalOptions { segment_bytes: config.wal_segment_bytes, ..WalOptions::default() };
+    let options = WalOptions {
+        segment_bytes: config.wal_segment_bytes,
+        known_progress: identity.saved_progress(),
+        ..WalOptions::default()
+    };
     let sink = faults.clone();
     let on_fault = move |fault: &WalFault| sink.raise(&Fault::new(chain(fault)));
     let (wal, recovery) = match wake {
@@ -72,10 +79,11 @@ fn open(
     let cache_bytes = config.state_cache_bytes;
     let engine = match &config.environment.disks {
         Disks::Folder => StateEngine::open(&dir.join("state"), config.engine, cache_bytes),
-        Disks::Simulated(disks) => StateEngine::in_memory(&disks.state, cache_bytes),
+        Disks::Simulated(disks) => Ok(StateEngine::in_memory(&disks.state, cache_bytes)),
     }
     .map_err(|error| StartError::State(chain(&error)))?;
-    Ok(OpenedDisk { identity: Arc::new(identity), wal, recovery, engine })
+    let integrity = Arc::new(IntegrityRegistry::new(faults.clone()));
+    Ok(OpenedDisk { identity: Arc::new(identity), wal, recovery, engine, integrity })
 }
 
 struct Folders {

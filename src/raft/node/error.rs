@@ -13,16 +13,16 @@ pub enum StartError {
     /// The node may not take part with this disk any more.
     #[error("{0}")]
     Excluded(String),
-    #[error("cannot open the write-ahead log: {0}")]
+    #[error("cannot open the write-ahead log: {0}; see docs/runbook.md#node-does-not-start")]
     Log(String),
-    #[error("cannot open the state: {0}")]
+    #[error("cannot open the state: {0}; see docs/runbook.md#node-does-not-start")]
     State(String),
     /// The listener for other nodes.
     #[error("cannot listen for peers on {address}: {source}")]
     Listen { address: std::net::SocketAddr, source: std::io::Error },
     #[error("{0}")]
     Config(String),
-    #[error("cannot start shard {shard}: {reason}")]
+    #[error("cannot start shard {shard}: {reason}; see docs/runbook.md#node-does-not-start")]
     Shard { shard: ShardId, reason: String },
 }
 
@@ -82,9 +82,10 @@ pub enum BackupError {
     Moved,
     #[error("the cluster is being restored")]
     BeingRestored,
-    /// The engine could not keep the old state during so many writes.
-    #[error("the replica changed too much during the backup")]
-    TooManyChanges,
+    #[error("the node's replica of these users cannot be read: {0}")]
+    Unreadable(String),
+    #[error("no majority confirms the node's replica of these users: {0}")]
+    Unconfirmed(String),
     #[error("the users cannot be read from node {0}: {1}")]
     Peer(NodeId, String),
     /// The shard's leader did not respond.

@@ -1,12 +1,10 @@
 //! Starts the Raft groups of a node: those that it knows when it starts, and later the target of each split.
-//!
-//! If a group's state on disk was lost, it is fetched from another node first.
 
 use std::sync::{Arc, atomic::AtomicU64};
 
 use oncekey_storage::{failpoint, state::ShardStore};
 use oncekey_types::ShardId;
-use openraft::SnapshotPolicy;
+use openraft::{SnapshotPolicy, errors::Fatal};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
@@ -34,16 +32,17 @@ use crate::{
         groups::{Groups, Shards},
         join::JOIN_PAUSE,
     },
-    node::{config::NodeConfig, disk::OpenedDisk, error::StartError},
+    node::{config::NodeConfig, disk::OpenedDisk, error::StartError, recovery},
     replication::{
+        applier::GroupKind,
+        codec::StateHeader,
         log_clock::LogClock,
         log_store::LogStore,
         metas::ShardMetas,
         metrics::{NodeMetrics, ShardMetrics},
         network::NetworkFactory,
-        records::read_header,
-        state_machine::{GroupKind, Raft, StateMachine},
-        transfer,
+        state_machine::{Raft, StateMachine},
+        types::TypeConfig,
         watchers::Watchers,
     },
     transport::pool::PeerPool,
@@ -128,7 +127,9 @@ impl GroupBuilder {
         let store = groups.membership.group.store.clone();
         let synced = self.config.environment.blocking.run(move || store.checkpoint()).await;
         let failed = |error: &dyn std::error::Error| StartError::State(chain(error));
-        synced.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+        if let Err(error) = synced.map_err(|error| failed(&error))? {
+            groups.membership.group.integrity.report(&error).map_err(|fault| failed(&fault))?;
+        }
         for id in groups.shards.count()..count {
             groups.shards.push(self.shard(ShardId(id)).await?);
         }
@@ -153,6 +154,7 @@ impl GroupBuilder {
         let batcher = Batcher::start(Proposer {
             shard: id,
             raft: group.raft.clone(),
+            integrity: Arc::clone(&group.integrity),
             liveness: Arc::clone(&self.liveness),
             read_ahead: Arc::new(read_ahead),
             policy: self.config.policy,
@@ -161,29 +163,24 @@ impl GroupBuilder {
             metrics: Arc::clone(&group.metrics),
             spans: environment.spans.clone(),
         });
-        let forwarder = Forwarder::start(id, Arc::clone(&self.pool), blocking.clone());
+        let forwarder = Forwarder::start(id, Arc::clone(&self.pool), blocking);
         let (clock, faults) = (environment.clock.clone(), self.faults.clone());
-        Ok(Shard { group, batcher, forwarder, clock, adopted, faults, blocking, disk_reads })
+        Ok(Shard { group, batcher, forwarder, clock, adopted, faults, disk_reads })
     }
 
     /// Opens the state and the log of a group, and makes them fit each other.
-    async fn open_storage(&self, id: ShardId) -> Result<(ShardStore, LogStore), StartError> {
+    async fn open_storage(
+        &self,
+        id: ShardId,
+    ) -> Result<(ShardStore, StateHeader, LogStore), StartError> {
         let Self { config, disk, pool, faults, .. } = self;
         let failed =
             |error: &dyn std::error::Error| StartError::Shard { shard: id, reason: chain(error) };
-        let store = disk.engine.shard(id).map_err(|error| failed(&error))?;
         let recovered = disk.recovery.groups.get(&id);
         let mut log = LogStore::new(id, disk.wal.clone(), recovered, faults.clone())
             .map_err(|error| failed(&error))?;
-        let header = read_header(&store).map_err(|error| failed(&*error))?;
-        pool.known_members.add_from_raft(header.membership.nodes());
-        let blocking = &config.environment.blocking;
-        if log.purged().is_some_and(|purged| header.applied < Some(purged)) {
-            transfer::replace_lost_state(pool, blocking, faults, id, &store, log.purged())
-                .await
-                .map_err(|fault| failed(&fault))?;
-        }
-        let header = read_header(&store).map_err(|error| failed(&*error))?;
+        let opened = recovery::open_state(config, disk, pool, faults, id, log.purged()).await;
+        let (store, header) = opened.map_err(|error| failed(&*error))?;
         if let Some(applied) = header.applied {
             log.truncate_conflicting(applied).await.map_err(|error| failed(&error))?;
         }
@@ -196,7 +193,23 @@ impl GroupBuilder {
             log.initialize(voters.clone()).await.map_err(|error| failed(&error))?;
             failpoint::BEFORE_TARGET_START.reach();
         }
-        Ok((store, log))
+        Ok((store, header, log))
+    }
+
+    async fn raft(
+        &self,
+        network: NetworkFactory,
+        log: LogStore,
+        machine: StateMachine,
+    ) -> Result<Raft, Fatal<TypeConfig>> {
+        let config = Arc::clone(&self.raft_config);
+        let raft = Raft::new(self.config.node, config, network, log, machine).await?;
+        // The log may have members that the state does not have yet.
+        let known = raft
+            .with_raft_state(|state| state.membership_state.effective().membership().clone())
+            .await?;
+        self.pool.known_members.add_from_raft(known.nodes());
+        Ok(raft)
     }
 
     async fn group(
@@ -205,16 +218,24 @@ impl GroupBuilder {
         kind: GroupKind,
         log_clock: Arc<LogClock>,
     ) -> Result<Arc<Group>, StartError> {
-        let Self { config, pool, faults, .. } = self;
+        let Self { config, pool, disk, .. } = self;
         let failed =
             |error: &dyn std::error::Error| StartError::Shard { shard: id, reason: chain(error) };
-        let (store, log) = self.open_storage(id).await?;
+        let (store, header, log) = self.open_storage(id).await?;
         let blocking = config.environment.blocking.clone();
+        let integrity = disk.integrity.of(id);
         let metrics = Arc::new(ShardMetrics::new(Arc::clone(&self.metrics)));
         let counted = Arc::clone(&metrics);
-        let machine = StateMachine::open(store.clone(), blocking, faults.clone(), counted, kind)
-            .await
-            .map_err(|error| failed(&error))?;
+        let machine = StateMachine::open(
+            store.clone(),
+            header,
+            blocking.clone(),
+            integrity.clone(),
+            counted,
+            kind,
+        )
+        .await
+        .map_err(|error| failed(&error))?;
         let (followers, catch_up) = (Arc::default(), Arc::default());
         let network = NetworkFactory {
             group: id,
@@ -222,28 +243,15 @@ impl GroupBuilder {
             followers: Arc::clone(&followers),
             catch_up: Arc::clone(&catch_up),
         };
-        let is_discarded = machine.discarded_flag();
-        let raft: Raft = openraft::Raft::new(
-            config.node,
-            Arc::clone(&self.raft_config),
-            network,
-            log.clone(),
-            machine,
-        )
-        .await
-        .map_err(|error| failed(&error))?;
-        // The log may have members that the state does not have yet.
-        let known = raft
-            .with_raft_state(|state| state.membership_state.effective().membership().clone())
-            .await
-            .map_err(|error| failed(&error))?;
-        pool.known_members.add_from_raft(known.nodes());
+        let applier = Arc::clone(&machine.applier);
+        let raft =
+            self.raft(network, log.clone(), machine).await.map_err(|error| failed(&error))?;
         let replica = Replica::new(Installer {
             raft: raft.clone(),
             store: store.clone(),
             pool: Arc::clone(pool),
-            blocking: config.environment.blocking.clone(),
-            is_discarded,
+            blocking: blocking.clone(),
+            is_discarded: Arc::clone(&applier.is_discarded),
             warnings: Throttle::default(),
         });
         Ok(Arc::new(Group {
@@ -253,6 +261,9 @@ impl GroupBuilder {
             log,
             log_clock,
             store,
+            applier,
+            integrity,
+            blocking,
             replica,
             catch_up,
             metrics,

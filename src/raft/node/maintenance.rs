@@ -5,19 +5,18 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use oncekey_state_machine::split;
-use oncekey_storage::state::EngineError;
 use oncekey_types::{ShardId, Split};
 use parking_lot::Mutex;
 use tokio::{
     task::JoinHandle,
-    time::{MissedTickBehavior, interval, timeout},
+    time::{MissedTickBehavior, interval, sleep, timeout},
 };
 
 use crate::{
     cluster::identity::Identity,
     environment::{
         Blocking,
-        fault::{Fault, FaultSink, chain},
+        fault::{Fault, FaultSink},
     },
     membership::groups::Groups,
     node::purge::Purger,
@@ -25,21 +24,20 @@ use crate::{
 };
 
 const EVERY: Duration = Duration::from_millis(500);
-/// Rounds between two writes of the other nodes' log progress.
-const PROGRESS_EVERY: u64 = 20;
+/// Pause between two writes of the log progress of all nodes. A crash loses what was heard since the last one.
+const SAVE_PROGRESS_EVERY: Duration = Duration::from_millis(500);
 
 /// Rounds between two checks of all connections, because certificates expire and are revoked.
 const RECHECK_EVERY: u64 = 10;
 
 pub(crate) async fn run(
-    identity: Arc<Identity>,
     mut purger: Purger,
     groups: Arc<Groups>,
     transfers: SnapshotTransfers,
     faults: FaultSink,
     blocking: Blocking,
 ) {
-    let (mut saving, mut deleting) = (None, None);
+    let mut deleting = None;
     let deleted_below = Arc::default();
     let mut ticks = interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -50,16 +48,11 @@ pub(crate) async fn run(
             groups.pool.known_members.recheck_connections();
             groups.pool.close_invalid();
         }
-        if round % PROGRESS_EVERY == 0 && saving.as_ref().is_none_or(JoinHandle::is_finished) {
-            // In the background: on a busy disk, the sync takes longer than the heartbeat timeout.
-            let (identity, faults) = (Arc::clone(&identity), faults.clone());
-            saving = Some(blocking.spawn(move || {
-                if let Err(error) = identity.save_progress() {
-                    faults.raise(&Fault::new(format!("cannot write identity.json: {error}")));
-                }
-            }));
-        }
         for group in groups.all() {
+            if let Some(error) = group.store.background_error() {
+                // A fault stops the node by itself.
+                let _ = group.integrity.report(&error);
+            }
             if let Some(why) = group.stopped() {
                 faults.raise(&Fault::new(format!("Raft group {} has stopped: {why}", group.id)));
             }
@@ -67,7 +60,19 @@ pub(crate) async fn run(
         purger.step(&transfers).await;
         delete_expired(&groups).await;
         if deleting.as_ref().is_none_or(JoinHandle::is_finished) {
-            deleting = delete_outdated(&groups, &deleted_below, &blocking, &faults);
+            deleting = delete_outdated(&groups, &deleted_below, &blocking);
+        }
+    }
+}
+
+/// Writes down how far the logs of this node and the others have come, so that an old copy of one is noticed. It is a
+/// task of its own, so that no other work can delay it.
+pub(crate) async fn save_progress(identity: Arc<Identity>, faults: FaultSink, blocking: Blocking) {
+    loop {
+        sleep(SAVE_PROGRESS_EVERY).await;
+        let identity = Arc::clone(&identity);
+        if let Ok(Err(error)) = blocking.run(move || identity.save_progress()).await {
+            faults.raise(&Fault::new(format!("cannot write identity.json: {error}")));
         }
     }
 }
@@ -81,34 +86,31 @@ fn delete_outdated(
     groups: &Groups,
     deleted_below: &Arc<Mutex<BTreeMap<ShardId, u64>>>,
     blocking: &Blocking,
-    faults: &FaultSink,
 ) -> Option<JoinHandle<()>> {
-    let stores = groups.all().map(|group| &group.store).filter(|store| store.has_outdated());
-    let replaced: Vec<_> = stores.cloned().collect();
+    let replaced: Vec<_> =
+        groups.all().filter(|group| group.store.has_outdated()).cloned().collect();
     let map = groups.membership.state().finished_map();
     let split = map.shards().filter_map(|id| {
         let below = groups.metas.ownership(id)?.kept_from.min(map.range(id).start);
         let first = Split::creating(id).map_or(0, |split| split.range.start);
         let is_due = below > deleted_below.lock().get(&id).copied().unwrap_or(first);
-        Some((groups.shards.get(id).filter(|_| is_due)?.group.store.clone(), below))
+        let group = groups.get(id).filter(|group| is_due && !group.integrity.forbids_deleting())?;
+        Some((Arc::clone(group), below))
     });
     let split: Vec<_> = split.collect();
     if replaced.is_empty() && split.is_empty() {
         return None;
     }
-    let (deleted_below, faults) = (Arc::clone(deleted_below), faults.clone());
-    let delete = move || -> Result<(), EngineError> {
-        replaced.iter().try_for_each(|store| store.delete_outdated())?;
-        for (store, below) in split {
-            if store.delete_unused(&split::adopted_keys(below))? {
-                deleted_below.lock().insert(store.id(), below);
-            }
-        }
-        Ok(())
-    };
+    let deleted_below = Arc::clone(deleted_below);
     Some(blocking.spawn(move || {
-        if let Err(error) = delete() {
-            faults.raise(&Fault::new(format!("cannot delete old records: {}", chain(&error))));
+        for group in replaced {
+            let _ = group.integrity.observe(group.store.delete_outdated());
+        }
+        for (group, below) in split {
+            let deleted = group.store.delete_unused(&split::adopted_keys(below));
+            if let Ok(true) = group.integrity.observe(deleted) {
+                deleted_below.lock().insert(group.id, below);
+            }
         }
     }))
 }

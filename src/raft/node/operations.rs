@@ -1,6 +1,9 @@
 //! Operations: forming a cluster, changing its members, and moving leadership.
 
+use std::{collections::BTreeMap, time::Duration};
+
 use bytes::Bytes;
+use futures_util::future::join_all;
 use oncekey_types::{NodeId, ShardId};
 use tokio::time::{Instant, timeout_at};
 
@@ -9,8 +12,16 @@ use crate::{
     environment::MembershipChange,
     group::voters::{Change, ChangeError},
     membership::{group::Propose, plan},
-    node::{growth::SplitStatus, reports::ServerTroubles, running::Node},
+    node::{
+        growth::SplitStatus,
+        reports::ServerTroubles,
+        running::Node,
+        scrubber::{Check, CheckProgress},
+    },
 };
+
+/// Time for a node to say how far its check is.
+const CHECK_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Node {
     /// Forms a new cluster of this node and those at the peer addresses `peers`, by default
@@ -70,6 +81,30 @@ impl Node {
         let state = membership.state();
         let held = state.shards.values().filter(|placement| placement.includes(old)).count();
         Err(ChangeError::Unfinished(format!("node {old} still holds {held} shards")))
+    }
+
+    /// Has every member scrub its replicas now, and returns how far each is, or why it does not say. Call it again with
+    /// the same random `id` until none is running.
+    pub async fn check(&self, id: u64) -> BTreeMap<NodeId, Result<CheckProgress, String>> {
+        let groups = &self.inner.groups;
+        let ask = |node| async move {
+            let reply = groups.pool.call(node, Check { id }, CHECK_REPLY_TIMEOUT).await;
+            (node, reply.map_err(|error| error.to_string()))
+        };
+        let others = join_all(groups.pool.others().into_keys().map(ask)).await;
+        others.into_iter().chain([(groups.me, Ok(self.inner.scrubber.check(id)))]).collect()
+    }
+
+    /// Makes this node's replica of `shard` wrong, if it has one.
+    #[cfg(feature = "test-util")]
+    pub async fn corrupt(
+        &self,
+        shard: ShardId,
+        corruption: crate::replication::applier::Corruption,
+    ) {
+        if let Some(shard) = self.inner.groups.shards.get(shard) {
+            let _ = shard.group.applier.run(move |applier| applier.corrupt(corruption)).await;
+        }
     }
 
     /// Whether replicas are moving, or the rebalancer has more to move.

@@ -27,8 +27,10 @@ use crate::{
         reports::{GetReport, NodeReport},
         requests::ForwardRequest,
         routing::ReadLeader,
+        scrubber::{Check, CheckProgress},
     },
     replication::{
+        comparison::{ChecksumReply, GetChecksum},
         network::{Append, Heartbeat, InstallSnapshot, RequestVote, TransferLeader},
         outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot},
         types::{TypeConfig, Vote},
@@ -89,4 +91,6 @@ requests! {
     23: Control, GetApplied => Option<u64>,
     24: Data, PullBackup => Option<Bytes>,
     25: Data, OpenBackup => OpenedBackup,
+    26: Data, GetChecksum => ChecksumReply,
+    27: Data, Check => CheckProgress,
 }

@@ -9,6 +9,8 @@
 //!
 //! None of them takes entries from a [follower that catches up](crate::replication::catch_up), until the log
 //! reaches its limit. The limit is on the whole write-ahead log, because one old entry keeps all later segments.
+//!
+//! The log of a damaged or disputed replica is kept up to the same limit, because its repair replays it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -97,7 +99,7 @@ impl Purger {
     }
 
     async fn purge_checkpointed(&self) {
-        for group in self.groups.all() {
+        for group in self.groups.all().filter(|group| !group.integrity.forbids_deleting()) {
             let last = durable(group).and_then(|durable| durable.checked_sub(self.entries_kept));
             let Some(last) = last else { continue };
             let Some((node, has)) = waiting_for(group, last) else {
@@ -122,7 +124,10 @@ impl Purger {
                 self.marks.entry(group.id).or_insert_with(|| (applied, Instant::now()));
             let age = since.elapsed();
             let is_needed = !all_follow(&self.groups, group) || waiting_for(group, last).is_some();
-            if age < self.age_max || age < KEPT_FOR_VOTERS && is_needed {
+            if group.integrity.forbids_deleting()
+                || age < self.age_max
+                || age < KEPT_FOR_VOTERS && is_needed
+            {
                 continue;
             }
             if self.wal.entries(group.id).is_some_and(|(first, _)| first <= last) {
@@ -149,6 +154,9 @@ impl Purger {
             || self.reporter.disk_space().is_some_and(|space| log.bytes > space.free);
         for (id, last) in self.wal.groups_pinning_oldest_segment() {
             let Some(group) = self.groups.get(id) else { continue };
+            if group.integrity.forbids_deleting() && !is_full {
+                continue;
+            }
             let Some((node, _)) = waiting_for(group, last) else {
                 purge(group, last).await;
                 continue;

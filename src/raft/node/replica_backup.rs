@@ -1,21 +1,27 @@
 //! Reads a backup from a replica of this node, for the node itself or for another one that has no such replica.
 
-use std::{collections::BTreeMap, error::Error, iter, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use oncekey_state_machine::{query, snapshot::Writer};
-use oncekey_storage::state::{EngineError, ShardView};
+use oncekey_storage::state::ShardView;
 use oncekey_types::{HashRange, LogIndex, NodeId, ShardId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, interval, timeout};
 
 use crate::{
-    environment::{Blocking, fault::BoxError},
+    environment::{
+        Blocking,
+        fault::{BoxError, chain},
+    },
     group::shard::Shard,
     membership::groups::Groups,
     node::error::{BackupError, SubmitError},
-    replication::{codec::decode_header, records::Records},
+    replication::{
+        comparison::{ChecksumAt, Verdict},
+        records::{Records, view_header},
+    },
 };
 
 /// A replica that needs longer to catch up leaves the backup to another one.
@@ -52,11 +58,13 @@ pub(crate) struct ReplicaBackup {
     pub(crate) start: u64,
     shard: Arc<Shard>,
     view: ShardView,
+    checksum: ChecksumAt,
     writer: Writer,
 }
 
 impl ReplicaBackup {
-    /// Like [`open`](Self::open), once this node's replica has applied the entry that the request names.
+    /// Like [`open`](Self::open), once this node's replica has applied the entry that the request names. Fails
+    /// unless a majority of the voters confirms the state.
     pub(crate) async fn catch_up_and_open(
         groups: &Groups,
         blocking: &Blocking,
@@ -66,7 +74,16 @@ impl ReplicaBackup {
         let hosted = hosted.ok_or(BackupError::NoReplica)?;
         let caught_up = timeout(CATCH_UP_TIMEOUT, hosted.group.applied_up_to(index)).await;
         caught_up.map_err(|_| BackupError::Behind)?;
-        Self::open(Arc::clone(hosted), blocking, wanted).await
+        let backup = Self::open(Arc::clone(hosted), blocking, wanted).await?;
+        // Raft counts the entries that a damaged replica skips as applied.
+        if hosted.group.integrity.is_damaged() || backup.checksum.index < index.0 {
+            return Err(BackupError::Unreadable("it is damaged".to_owned()));
+        }
+        let comparison = hosted.group.compare(backup.checksum).await;
+        if comparison.verdict() != Verdict::Confirmed {
+            return Err(BackupError::Unconfirmed(comparison.to_string()));
+        }
+        Ok(backup)
     }
 
     /// Fails unless the view has the users at the end of `wanted`. The range is read from that same view, because a
@@ -77,14 +94,10 @@ impl ReplicaBackup {
         wanted: HashRange,
     ) -> Result<Self, BackupError> {
         let open = move || {
-            let fault = |error: &dyn Error| SubmitError::Fault(shard.fault(error));
-            let view = shard.group.store.view().map_err(|error| fault(&error))?;
-            let header = view.header().map_err(|error| fault(&error))?;
-            let header = header.ok_or(BackupError::NoReplica)?;
-            if decode_header(&header).map_err(|error| fault(&error))?.is_discarded {
-                return Err(BackupError::NoReplica);
-            }
-            let meta = query::meta(&Records(&view)).map_err(|error| fault(&error))?;
+            let view = observe(&shard, shard.group.store.view())?;
+            let header = observe(&shard, view_header(&view))?;
+            let checksum = header.checksum_at().ok_or(BackupError::NoReplica)?;
+            let meta = observe(&shard, query::meta(&Records(&view)))?;
             let kept = meta.ownership.kept();
             if meta.origin.is_being_restored() {
                 return Err(BackupError::BeingRestored);
@@ -93,7 +106,8 @@ impl ReplicaBackup {
                 return Err(BackupError::Moved);
             }
             let start = wanted.start.clamp(kept.start, wanted.end);
-            Ok(Self { start, shard, view, writer: Writer::backup(HashRange { start, ..wanted }) })
+            let writer = Writer::backup(HashRange { start, ..wanted }, checksum.checksum);
+            Ok(Self { start, shard, view, checksum, writer })
         };
         // Fails only when the runtime shuts down.
         blocking.run(open).await.map_err(|_| SubmitError::ShuttingDown)?
@@ -104,18 +118,16 @@ impl ReplicaBackup {
         mut self: Box<Self>,
         blocking: &Blocking,
     ) -> Result<Option<(Bytes, Box<Self>)>, BackupError> {
-        let read = move || match self.writer.next_chunk(&Records(&self.view)) {
-            Ok(chunk) => Ok(chunk.map(|chunk| (chunk.into(), self))),
-            Err(error) if is_view_lost(&error) => Err(BackupError::TooManyChanges),
-            Err(error) => Err(SubmitError::Fault(self.shard.fault(&error)).into()),
+        let read = move || {
+            let chunk = observe(&self.shard, self.writer.next_chunk(&Records(&self.view)))?;
+            Ok(chunk.map(|chunk| (chunk.into(), self)))
         };
         blocking.run(read).await.map_err(|_| SubmitError::ShuttingDown)?
     }
 }
 
-fn is_view_lost(error: &(dyn Error + 'static)) -> bool {
-    let mut causes = iter::successors(Some(error), |error| (**error).source());
-    causes.any(|cause| matches!(cause.downcast_ref(), Some(EngineError::ViewExpired)))
+fn observe<T>(shard: &Shard, result: Result<T, impl Into<BoxError>>) -> Result<T, BackupError> {
+    shard.group.integrity.observe(result).map_err(|error| BackupError::Unreadable(chain(&*error)))
 }
 
 /// The backups that other nodes pull from this one. Clones share them.

@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use crate::{
-    cluster::state::MEMBERSHIP_GROUP,
+    cluster::state::{MEMBERSHIP_GROUP, shard_of_group},
     environment::{Clock, Disks, cluster_clock::ClusterClock},
     group::{
         liveness::{Liveness, Path},
@@ -37,6 +37,8 @@ use crate::{
 
 const EVERY: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a repair is reported. It takes seconds, and the operator must still learn of it.
+const REPAIR_REPORTED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct GetReport;
@@ -66,6 +68,25 @@ pub struct NodeReport {
     pub paths: BTreeMap<NodeId, Path>,
     pub troubles: Vec<TroubleReport>,
     pub server_troubles: ServerTroubles,
+    /// Its replicas that were repaired in the last day, since it started.
+    pub repairs: Vec<RepairReport>,
+}
+
+/// The last repair of a replica.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RepairReport {
+    /// None for the replica of the membership.
+    pub shard: Option<ShardId>,
+    pub age: Duration,
+    /// What was wrong.
+    pub reason: String,
+}
+
+fn recent_repair(group: &Arc<Group>) -> Option<RepairReport> {
+    let (repaired, reason) = group.integrity.last_repair()?;
+    let age = repaired.elapsed();
+    let shard = shard_of_group(group.id);
+    (age < REPAIR_REPORTED_FOR).then_some(RepairReport { shard, age, reason })
 }
 
 /// What the server above a node has noticed.
@@ -206,6 +227,7 @@ impl Reporter {
             paths: self.groups.liveness.paths(),
             troubles: troubles(&self.groups),
             server_troubles: self.server_troubles.lock().clone(),
+            repairs: self.groups.all().filter_map(recent_repair).collect(),
         }
     }
 

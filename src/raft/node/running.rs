@@ -22,6 +22,7 @@ use crate::{
         growth::Growth,
         reports::{NodeHealth, NodeReport, Reporter, Reports},
         routing,
+        scrubber::Scrubber,
         status::{self, NodeStatus},
     },
     replication::{
@@ -46,6 +47,7 @@ pub(crate) struct Inner {
     pub(crate) environment: Environment,
     pub(crate) faults: FaultSink,
     pub(crate) reporter: Arc<Reporter>,
+    pub(crate) scrubber: Arc<Scrubber>,
     pub(crate) reports: Arc<Reports>,
     pub(crate) peer_address: SocketAddr,
     /// Serves connections from other nodes.
@@ -154,6 +156,11 @@ impl Node {
         self.inner.reporter.report()
     }
 
+    /// The time since the last conclusive scrub of this node's replicas began, or else since the node started.
+    pub fn scrub_age(&self) -> Duration {
+        self.inner.scrubber.age()
+    }
+
     /// The other nodes as this one sees them.
     pub fn others(&self) -> BTreeMap<NodeId, NodeHealth> {
         let groups = &self.inner.groups;
@@ -169,7 +176,7 @@ impl Node {
     pub fn digests(&self) -> Result<Vec<(ShardId, LogIndex, [u8; 32])>, Fault> {
         let groups = &self.inner.groups;
         let hosted = groups.shards.iter().filter(|shard| groups.hosts(&shard.group));
-        hosted.map(|shard| shard.digest()).collect()
+        hosted.filter_map(|shard| shard.digest().transpose()).collect()
     }
 
     /// Waits for a local fault of the node. The process must end then.
@@ -190,8 +197,12 @@ impl Node {
         }
         self.inner.inbound.lock().abort_all();
         let (wal, engine) = (self.inner.wal.clone(), self.inner.engine.clone());
+        let identity = Arc::clone(&self.inner.identity);
         let close = move || {
             wal.shutdown();
+            if let Err(error) = identity.save_progress() {
+                tracing::warn!(%error, "cannot write identity.json");
+            }
             engine.checkpoint()
         };
         match self.inner.environment.blocking.run(close).await {

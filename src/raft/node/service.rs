@@ -12,12 +12,12 @@ use oncekey_state_machine::{
     outcome::Outcome,
 };
 use oncekey_storage::state::StateEngine;
-use oncekey_types::{HashRange, LogIndex, NodeId, ShardId};
+use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, limits};
 use openraft::raft::AppendEntriesResponse;
 use tokio::sync::Semaphore;
 
 use crate::{
-    cluster::identity::Identity,
+    cluster::{identity::Identity, state::MEMBERSHIP_GROUP},
     environment::{Blocking, DeriveCommand, fault::chain},
     group::{
         batcher::LeaderError,
@@ -42,8 +42,11 @@ use crate::{
         reports::{GetReport, Reporter},
         requests::ForwardRequest,
         routing::ReadLeader,
+        scrubber::{Check, Scrubber},
     },
     replication::{
+        comparison::GetChecksum,
+        integrity::{Integrity, IntegrityRegistry},
         network::{Append, Heartbeat, InstallSnapshot, RequestVote, TransferLeader, is_plausible},
         outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot, SnapshotTransfers},
         types::{TypeConfig, Vote},
@@ -63,6 +66,7 @@ pub(crate) struct PeerService {
     pub(crate) identity: Arc<Identity>,
     pub(crate) pool: Arc<PeerPool>,
     pub(crate) engine: StateEngine,
+    pub(crate) integrity: Arc<IntegrityRegistry>,
     pub(crate) blocking: Blocking,
     pub(crate) transfers: SnapshotTransfers,
     pub(crate) started: OnceLock<Arc<Started>>,
@@ -73,6 +77,7 @@ pub(crate) struct Started {
     pub(crate) groups: Arc<Groups>,
     pub(crate) bootstrap: Arc<Bootstrap>,
     pub(crate) reporter: Arc<Reporter>,
+    pub(crate) scrubber: Arc<Scrubber>,
     /// Limits the requests that are held open until records change.
     pub(crate) held: Semaphore,
     pub(crate) backups: BackupTransfers,
@@ -102,15 +107,24 @@ impl PeerService {
         Pong { leads, progress, neighbours, can_lead: groups.can_lead() }
     }
 
+    /// Refuses ids that no group can have, because each one that is named takes memory and a directory.
+    fn integrity(&self, group: ShardId) -> Result<Arc<Integrity>, String> {
+        if group != MEMBERSHIP_GROUP && group.0 >= limits::SHARDS_MAX {
+            return Err(unknown_shard(group));
+        }
+        Ok(self.integrity.of(group))
+    }
+
     async fn open_snapshot(
         self: Arc<Self>,
         from: NodeId,
         OpenSnapshot { group }: OpenSnapshot,
     ) -> Result<OpenedSnapshot, String> {
+        let integrity = self.integrity(group)?;
         let blocking = self.blocking.clone();
         let opened = blocking.run(move || {
             let store = self.engine.shard(group).map_err(|error| chain(&error))?;
-            self.transfers.open(from, group, &store).map_err(|error| chain(&*error))
+            self.transfers.open(from, &store, integrity).map_err(|error| chain(&*error))
         });
         opened.await.map_err(|error| error.to_string())?
     }
@@ -123,6 +137,9 @@ impl Service for PeerService {
             KeepAlive::KIND => request.answer(|_: KeepAlive| ready(Ok(()))),
             ListPeers::KIND => request.answer(|_: ListPeers| ready(Ok(self.pool.peers()))),
             OpenSnapshot::KIND => request.answer(|request| self.open_snapshot(from, request)),
+            GetChecksum::KIND => request.answer(|GetChecksum { group, subject }| async move {
+                Ok(self.integrity(group)?.reply(subject).await)
+            }),
             PullSnapshot::KIND => request.answer(|pull| async move {
                 let pulled = self.transfers.pull(from, pull, &self.blocking).await;
                 pulled.map_err(|error| chain(&*error))
@@ -200,6 +217,7 @@ impl Started {
                 self.groups.membership.answer(from, request, &*self.requests).await
             }),
             GetReport::KIND => request.answer(|_: GetReport| ready(Ok(self.reporter.report()))),
+            Check::KIND => request.answer(|Check { id }| ready(Ok(self.scrubber.check(id)))),
             kind => refuse(&format!("unknown kind of request: {kind}")),
         }
     }

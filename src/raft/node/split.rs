@@ -28,7 +28,10 @@ use crate::{
     },
     group::{batcher::LeaderError, shard::Shard},
     node::{growth::Growth, routing},
-    replication::{codec::decode_header, records::Records},
+    replication::{
+        comparison::{ChecksumAt, Verdict},
+        records::{Records, view_header},
+    },
 };
 
 const CHECK_EVERY: Duration = Duration::from_millis(50);
@@ -80,8 +83,8 @@ struct Mover<'a> {
     target: &'a Arc<Shard>,
 }
 
-/// The source's records at one moment, and the index of the last entry in them.
-type View = (Arc<ShardView>, LogIndex);
+/// The source's records at one moment, and their checksum.
+type View = (Arc<ShardView>, ChecksumAt);
 
 impl<'a> Mover<'a> {
     /// None unless this node leads the source of a split that has work to do.
@@ -144,7 +147,12 @@ impl<'a> Mover<'a> {
         view: &View,
         part_bytes: &mut usize,
     ) -> Result<(Ownership, usize), BoxError> {
-        let index = view.1;
+        // Every replica of the target will agree on what it gets, so damage could never be found there.
+        let comparison = self.source.group.compare(view.1).await;
+        if comparison.verdict() != Verdict::Confirmed {
+            return Err(format!("no majority confirms the released users: {comparison}").into());
+        }
+        let index = LogIndex(view.1.index);
         let export = self.read(view, move |view| Export::of(&Records(view), index, PART_BYTES));
         let mut export = export.await?.ok_or("another leader has moved the released users")?;
         loop {
@@ -188,21 +196,22 @@ impl<'a> Mover<'a> {
     async fn view(&self) -> Result<View, BoxError> {
         let source = Arc::clone(self.source);
         let open = move || -> Result<View, BoxError> {
-            let view = source.group.store.view().map_err(|error| source.fault(&error))?;
-            let header = decode_header(&view.header()?.ok_or("the source has no state")?)?;
-            Ok((Arc::new(view), LogIndex(header.applied_index())))
+            let integrity = &source.group.integrity;
+            let view = integrity.observe(source.group.store.view())?;
+            let header = integrity.observe(view_header(&view))?;
+            Ok((Arc::new(view), header.checksum_at().ok_or("the source has no state")?))
         };
         self.blocking.run(open).await?
     }
 
-    /// Runs `read` on a blocking thread. A failure is not a fault of the node, because a view may just have expired.
+    /// Runs `read` on a blocking thread.
     async fn read<T: Send + 'static>(
         &self,
         (view, _): &View,
         read: impl FnOnce(&ShardView) -> Result<T, ApplyFault> + Send + 'static,
     ) -> Result<T, BoxError> {
         let view = Arc::clone(view);
-        Ok(self.blocking.run(move || read(&view)).await??)
+        self.source.group.integrity.observe(self.blocking.run(move || read(&view)).await?)
     }
 }
 

@@ -33,6 +33,7 @@ use crate::{
         replica_backup::BackupTransfers,
         reports::{self, Reporter, Reports},
         running::{Inner, Node},
+        scrubber::Scrubber,
         service::{PeerService, Started},
         split,
     },
@@ -73,6 +74,7 @@ impl Node {
             identity: Arc::clone(&disk.identity),
             pool: Arc::clone(&pool),
             engine: disk.engine.clone(),
+            integrity: Arc::clone(&disk.integrity),
             blocking: config.environment.blocking.clone(),
             transfers: transfers.clone(),
             started: OnceLock::new(),
@@ -95,12 +97,14 @@ impl Node {
             join: config.join.clone(),
         });
         let reporter = Arc::new(Reporter::new(&config, own_clock, &groups, &disk.engine));
+        let scrubber = Arc::new(Scrubber::new(Arc::clone(&groups), disk.engine.clone()));
         let backups = BackupTransfers::default();
         tasks.spawn(backups.clone().drop_idle());
         service.open(Started {
             groups: Arc::clone(&groups),
             bootstrap: Arc::clone(&bootstrap),
             reporter: Arc::clone(&reporter),
+            scrubber: Arc::clone(&scrubber),
             held: Semaphore::new(LONG_POLLS_MAX),
             backups,
             blocking: config.environment.blocking.clone(),
@@ -116,6 +120,7 @@ impl Node {
             environment: config.environment.clone(),
             faults,
             reporter,
+            scrubber,
             reports: Arc::new(Reports::default()),
             peer_address,
             inbound: Mutex::new(inbound),
@@ -225,5 +230,7 @@ fn spawn_tasks(
     let (identity, faults) = (Arc::clone(&node.identity), node.faults.clone());
     let groups = Arc::clone(groups);
     let blocking = config.environment.blocking.clone();
-    tasks.spawn(maintenance::run(identity, purger, groups, transfers, faults, blocking));
+    tasks.spawn(Arc::clone(&node.scrubber).run());
+    tasks.spawn(maintenance::save_progress(identity, faults.clone(), blocking.clone()));
+    tasks.spawn(maintenance::run(purger, groups, transfers, faults, blocking));
 }

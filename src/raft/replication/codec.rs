@@ -8,14 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 use bytes::{BufMut, Bytes, BytesMut};
-use oncekey_state_machine::codec::decode_limit;
+use oncekey_state_machine::{Checksum, codec::decode_limit};
 use oncekey_types::{NodeId, limits::WAL_RECORD_MAX_BYTES};
 use openraft::{EntryPayload, Membership};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     cluster::member::Member,
-    replication::types::{Entry, LogId, Proposal, StoredMembership, Vote},
+    replication::{
+        comparison::ChecksumAt,
+        types::{Entry, LogId, Proposal, SnapshotMeta, StoredMembership, Vote},
+    },
 };
 
 const DECODE_LIMIT: usize = decode_limit(WAL_RECORD_MAX_BYTES);
@@ -65,9 +68,10 @@ enum EntryHead {
     Membership(LogIdRecord, MembershipRecord),
 }
 
-/// A [`StateHeader`]: the applied log id, that of the membership, the membership, and whether the replica
-/// is discarded.
-type HeaderRecord = (Option<LogIdRecord>, Option<LogIdRecord>, MembershipRecord, bool);
+/// A [`StateHeader`]: the applied log id, that of the membership, the membership, whether the replica
+/// is discarded, whether it is suspect, and the checksum.
+type HeaderRecord =
+    (Option<LogIdRecord>, Option<LogIdRecord>, MembershipRecord, bool, bool, Checksum);
 
 /// The last log entry in a group's state, and its members. Written together with the changes of
 /// each entry.
@@ -77,12 +81,30 @@ pub(crate) struct StateHeader {
     pub(crate) membership: StoredMembership,
     /// The replica has moved away, and the state has no records. It must not be read or changed.
     pub(crate) is_discarded: bool,
+    /// The replica was found damaged after its last entry, so its records must be verified before they are used.
+    pub(crate) is_suspect: bool,
+    pub(crate) checksum: Checksum,
 }
 
 impl StateHeader {
     /// Zero when nothing has been applied.
     pub(crate) fn applied_index(&self) -> u64 {
         self.applied.map_or(0, |log_id| log_id.index)
+    }
+
+    /// The index of the first entry that the state lacks.
+    pub(crate) fn next_index(&self) -> u64 {
+        self.applied.map_or(0, |log_id| log_id.index.saturating_add(1))
+    }
+
+    /// None if the replica is discarded or has applied nothing yet.
+    pub(crate) fn checksum_at(&self) -> Option<ChecksumAt> {
+        let applied = self.applied.filter(|_| !self.is_discarded)?;
+        Some(ChecksumAt { index: applied.index, checksum: self.checksum })
+    }
+
+    pub(crate) fn snapshot_meta(&self) -> SnapshotMeta {
+        SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
     }
 }
 
@@ -145,17 +167,30 @@ pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, CodecError> {
 }
 
 pub(crate) fn encode_header(header: &StateHeader) -> Result<Bytes, CodecError> {
-    let StateHeader { applied, membership, is_discarded } = header;
+    let StateHeader { applied, membership, is_discarded, is_suspect, checksum } = header;
     let log_id = membership.log_id().map(Into::into);
-    let record: HeaderRecord =
-        (applied.map(Into::into), log_id, membership.membership().into(), *is_discarded);
+    let record: HeaderRecord = (
+        applied.map(Into::into),
+        log_id,
+        membership.membership().into(),
+        *is_discarded,
+        *is_suspect,
+        *checksum,
+    );
     encode(&record)
 }
 
 pub(crate) fn decode_header(bytes: &[u8]) -> Result<StateHeader, CodecError> {
-    let (applied, log_id, membership, is_discarded): HeaderRecord = decode(bytes)?;
+    let (applied, log_id, membership, is_discarded, is_suspect, checksum): HeaderRecord =
+        decode(bytes)?;
     let membership = StoredMembership::new(log_id.map(Into::into), membership.try_into()?);
-    Ok(StateHeader { applied: applied.map(Into::into), membership, is_discarded })
+    Ok(StateHeader {
+        applied: applied.map(Into::into),
+        membership,
+        is_discarded,
+        is_suspect,
+        checksum,
+    })
 }
 
 pub(crate) fn encode(record: &impl Serialize) -> Result<Bytes, CodecError> {
@@ -269,7 +304,7 @@ mod tests {
             is_discarded: bool,
         ) {
             let membership = StoredMembership::new(at, membership);
-            let header = StateHeader { applied, membership, is_discarded };
+            let header = StateHeader { is_suspect: false, checksum: Checksum::default(), applied, membership, is_discarded };
             prop_assert_eq!(decode_header(&encode_header(&header).unwrap()).unwrap(), header);
         }
 

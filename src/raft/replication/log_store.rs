@@ -39,7 +39,7 @@ use crate::{
 
 /// Maximum payload of one read for replication, unless a single entry is larger. An append must cross a slow link
 /// within its timeout.
-const READ_MAX_BYTES: usize = 256 << 10;
+pub(crate) const READ_MAX_BYTES: usize = 256 << 10;
 
 /// Clones share the log.
 #[derive(Clone)]
@@ -149,7 +149,11 @@ impl LogStore {
         }
     }
 
-    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
+    pub(crate) fn read(
+        &self,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> Result<Vec<Entry>, io::Error> {
         let records = self
             .wal
             .read_up_to(self.group, range, max_bytes)

@@ -1,9 +1,12 @@
 //! What openraft writes, reads and sends: log, state machine, snapshots and network.
 
+pub(crate) mod applier;
 pub(crate) mod backlog;
 pub(crate) mod catch_up;
 pub(crate) mod codec;
+pub(crate) mod comparison;
 pub(crate) mod followers;
+pub(crate) mod integrity;
 pub(crate) mod log_clock;
 pub(crate) mod log_store;
 pub(crate) mod metas;

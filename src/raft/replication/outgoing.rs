@@ -17,7 +17,9 @@ use tokio_util::codec::Encoder as _;
 use crate::{
     environment::{Blocking, fault::BoxError},
     replication::{
-        codec::decode_header,
+        codec::encode_header,
+        integrity::Integrity,
+        records::view_header,
         snapshot::{Encoder, chunk_frames},
         window::{PIECE_MAX_BYTES, WINDOW_MAX_BYTES},
     },
@@ -66,6 +68,7 @@ struct Transfer {
 }
 
 struct SnapshotStream {
+    integrity: Arc<Integrity>,
     view: ShardView,
     encoder: Encoder,
     /// The bytes from `start` on that were read, and may not have arrived.
@@ -74,20 +77,22 @@ struct SnapshotStream {
 }
 
 impl SnapshotTransfers {
-    /// Opens a view of `store`, that of `shard`, for the node `by`. Blocks.
+    /// Opens a view of `store` for the node `by`. Blocks.
     pub(crate) fn open(
         &self,
         by: NodeId,
-        shard: ShardId,
         store: &ShardStore,
+        integrity: Arc<Integrity>,
     ) -> Result<OpenedSnapshot, BoxError> {
-        let view = store.view()?;
-        let header = view.header()?.ok_or("the shard has no state yet")?;
-        if decode_header(&header)?.is_discarded {
-            return Err("the shard has moved to another node".into());
+        integrity.check_may_copy()?;
+        let shard = store.id();
+        let view = integrity.observe(store.view())?;
+        let header = integrity.observe(view_header(&view))?;
+        if header.checksum_at().is_none() {
+            return Err("it has no replica of the shard".into());
         }
-        let encoder = Encoder::of(shard, &view)?;
-        let source = SnapshotStream { view, encoder, buffer: BytesMut::new(), start: 0 };
+        let encoder = integrity.observe(Encoder::of(shard, &view))?;
+        let source = SnapshotStream { integrity, view, encoder, buffer: BytesMut::new(), start: 0 };
         let mut open = self.open.lock();
         open.retain(|_, other| (other.shard, other.by) != (shard, by));
         if open.len() >= OPEN_MAX {
@@ -95,7 +100,7 @@ impl SnapshotTransfers {
         }
         let (number, source) = (rand::random(), Arc::new(source.into()));
         open.insert(number, Transfer { shard, by, used: Instant::now(), has_pulled: true, source });
-        Ok(OpenedSnapshot { transfer: number, header: header.into() })
+        Ok(OpenedSnapshot { transfer: number, header: encode_header(&header)? })
     }
 
     pub(crate) async fn pull(
@@ -137,6 +142,7 @@ impl SnapshotTransfers {
 impl SnapshotStream {
     /// Blocks.
     fn read(&mut self, pull: &PullSnapshot) -> Result<Bytes, BoxError> {
+        self.integrity.check_may_copy()?;
         let arrived = pull.received.saturating_sub(self.start).min(self.buffer.len());
         self.buffer.advance(arrived);
         self.start += arrived;
@@ -147,7 +153,7 @@ impl SnapshotStream {
         }
         let to = from + pull.length;
         while self.buffer.len() < to
-            && let Some(chunk) = self.encoder.next_chunk(&self.view)?
+            && let Some(chunk) = self.integrity.observe(self.encoder.next_chunk(&self.view))?
         {
             chunk_frames().encode(Bytes::from(chunk), &mut self.buffer)?;
         }

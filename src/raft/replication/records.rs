@@ -1,6 +1,9 @@
 //! Adapts the state engine to the state machine of `oncekey-state-machine`.
 
-use oncekey_state_machine::state::{ReadFault, Record, StateRead, StateScan};
+use oncekey_state_machine::{
+    VerifiedScan,
+    state::{ReadFault, Record, StateRead, StateScan},
+};
 use oncekey_storage::state::{EngineError, ShardReader, ShardStore, ShardView};
 
 use crate::{
@@ -43,4 +46,17 @@ fn read_fault(error: EngineError) -> ReadFault {
 /// The header of `store`; the default one if there is no state yet.
 pub(crate) fn read_header(store: &ShardStore) -> Result<StateHeader, BoxError> {
     Ok(store.header().map(|bytes| decode_header(&bytes)).transpose()?.unwrap_or_default())
+}
+
+/// Like [`read_header`], from a `view`. Blocks.
+pub(crate) fn view_header(view: &ShardView) -> Result<StateHeader, BoxError> {
+    Ok(view.header()?.map(|bytes| decode_header(&bytes)).transpose()?.unwrap_or_default())
+}
+
+/// Reads all records of `view`, and fails unless they match the checksum in its header. Blocks.
+pub(crate) fn verify(view: &ShardView) -> Result<(), BoxError> {
+    match view_header(view)?.checksum_at() {
+        Some(expected) => Ok(VerifiedScan::new(expected.checksum).finish(&Records(view))?),
+        None => Ok(()),
+    }
 }

@@ -10,7 +10,7 @@ use crate::{
     environment::fault::BoxError,
     replication::{
         codec::{self, StateHeader, encode_header},
-        records::Records,
+        records::{self, Records, view_header},
         types::TypeConfig,
     },
 };
@@ -51,8 +51,11 @@ pub(crate) enum Encoder {
 impl Encoder {
     pub(crate) fn of(group: ShardId, view: &ShardView) -> Result<Self, BoxError> {
         Ok(match group {
-            MEMBERSHIP_GROUP => Self::Membership { is_done: false },
-            _ => Self::Shard(Writer::snapshot(&Records(view))?),
+            MEMBERSHIP_GROUP => {
+                records::verify(view)?;
+                Self::Membership { is_done: false }
+            }
+            _ => Self::Shard(Writer::snapshot(&Records(view), view_header(view)?.checksum)?),
         })
     }
 

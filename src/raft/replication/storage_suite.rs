@@ -17,9 +17,11 @@ use tempfile::TempDir;
 use crate::{
     environment::{Blocking, fault::FaultSink},
     replication::{
+        applier::GroupKind,
+        integrity::Integrity,
         log_store::LogStore,
         metrics::{NodeMetrics, ShardMetrics},
-        state_machine::{GroupKind, StateMachine},
+        state_machine::StateMachine,
         types::TypeConfig,
         watchers::Watchers,
     },
@@ -42,8 +44,17 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
         let metrics = Arc::new(ShardMetrics::new(Arc::new(NodeMetrics::new())));
         let kind = GroupKind::Shard(Watchers::default(), Arc::default(), Arc::default());
         let store = engine.shard(ShardId(0)).unwrap();
-        let machine =
-            StateMachine::open(store, Blocking::Threads, faults, metrics, kind).await.unwrap();
+        let integrity = Arc::new(Integrity::new(group, faults));
+        let machine = StateMachine::open(
+            store,
+            Default::default(),
+            Blocking::Threads,
+            integrity,
+            metrics,
+            kind,
+        )
+        .await
+        .unwrap();
         Ok((dir, log, machine))
     }
 }

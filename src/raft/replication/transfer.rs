@@ -6,10 +6,10 @@
 //! for [`SILENCE_MAX`]. The state arrives complete and consistent, is staged beside the current one, and replaces it in
 //! one step.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::{StreamExt as _, future::try_join, stream::FuturesOrdered};
+use futures_util::{StreamExt as _, future::try_join3, stream::FuturesOrdered};
 use oncekey_storage::state::{ShardStore, Staging};
 use oncekey_types::{NodeId, ShardId};
 use tokio::{
@@ -21,10 +21,11 @@ use tokio_util::codec::Decoder as _;
 use crate::{
     environment::{
         Blocking,
-        fault::{BoxError, Fault, FaultSink, chain},
+        fault::{BoxError, chain},
     },
     replication::{
-        codec::decode_header,
+        codec::{StateHeader, decode_header},
+        comparison::Comparison,
         outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot},
         snapshot::{Decoder, StagedSnapshot, chunk_frames},
         types::LogId,
@@ -41,32 +42,75 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const WAITING_PIECES_MAX: usize = 32;
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
-/// Fetches the state of a group from `node` into a staging area of `store`. After an error nothing has changed.
+/// Fetches the state of a group from `node` into a staging area of `store`. It must have the entry `needed`. After an
+/// error nothing has changed.
 pub(crate) async fn fetch(
     pool: &PeerPool,
     blocking: &Blocking,
     node: NodeId,
     store: &ShardStore,
+    needed: Option<LogId>,
 ) -> Result<StagedSnapshot, BoxError> {
     // An earlier attempt may have left almost a whole state on the disk.
     let earlier = store.clone();
     blocking.run(move || earlier.delete_outdated()).await??;
     let (shard, began) = (store.id(), Instant::now());
-    let opened = pool.call(node, OpenSnapshot { group: shard }, SILENCE_MAX).await;
-    let OpenedSnapshot { transfer, header } =
-        opened.map_err(|error| format!("node {node}: {error}"))?;
-    let header = decode_header(&header)?;
-    if header.is_discarded {
-        return Err(format!("node {node} has discarded its replica").into());
-    }
+    let (transfer, header) = open(pool, node, shard, needed).await?;
+    let checksum = header.checksum_at().ok_or_else(|| format!("node {node} has no replica"))?;
+    // The sender verifies its records against its checksum, but it may have diverged since its last comparison. A
+    // majority cannot be demanded here, because the sender may have the last intact replica.
+    let uncontradicted = async {
+        let others = pool.others();
+        let comparison = Comparison::new(node, checksum, &header.membership);
+        let comparison = comparison.ask(pool, shard, |voter| others.contains_key(&voter)).await;
+        if comparison.is_contradicted() {
+            return Err(format!("the state of node {node} is disputed: {comparison}").into());
+        }
+        Ok(())
+    };
     let staging = stage(blocking, store).await?;
     let (pieces, arrived) = mpsc::channel(WAITING_PIECES_MAX);
     let download = Download { pool, node, shard, transfer, received: 0, heard: began };
-    let (bytes, staging) =
-        try_join(download.run(pieces), write(blocking, shard, staging, arrived)).await?;
+    let written = write(blocking, shard, staging, arrived);
+    let (bytes, staging, ()) = try_join3(download.run(pieces), written, uncontradicted).await?;
     let (index, seconds) = (header.applied_index(), began.elapsed().as_secs());
     tracing::info!(%shard, from = node.0, index, bytes, seconds, "snapshot fetched");
     Ok(StagedSnapshot { staging, header })
+}
+
+/// Opens a snapshot on `node` that has the entry `needed`. Returns the number of its transfer, and its header.
+pub(crate) async fn open(
+    pool: &PeerPool,
+    node: NodeId,
+    group: ShardId,
+    needed: Option<LogId>,
+) -> Result<(u64, StateHeader), BoxError> {
+    let opened = pool.call(node, OpenSnapshot { group }, SILENCE_MAX).await;
+    let OpenedSnapshot { transfer, header } =
+        opened.map_err(|error| format!("node {node}: {error}"))?;
+    let header = decode_header(&header)?;
+    if header.applied < needed {
+        return Err(format!("the state of node {node} is too old").into());
+    }
+    Ok((transfer, header))
+}
+
+/// Makes an `attempt` with each of `nodes` until one succeeds. The error says why each has failed.
+pub(crate) async fn from_any<T, F: Future<Output = Result<T, BoxError>>>(
+    nodes: Vec<NodeId>,
+    attempt: impl Fn(NodeId) -> F,
+) -> Result<T, BoxError> {
+    if nodes.is_empty() {
+        return Err("no other node answers".into());
+    }
+    let mut failures = Vec::new();
+    for node in nodes {
+        match attempt(node).await {
+            Ok(value) => return Ok(value),
+            Err(error) => failures.push(chain(&*error)),
+        }
+    }
+    Err(failures.join("; ").into())
 }
 
 pub(crate) async fn stage(blocking: &Blocking, store: &ShardStore) -> Result<Staging, BoxError> {
@@ -172,48 +216,4 @@ async fn write(
     }
     decoder.finish()?;
     Ok(staging)
-}
-
-/// Fetches the state of a group, before Raft starts, if the state on disk is older than the purged
-/// log. Log and votes are intact, so the node may take part again as soon as it has the state. Asks
-/// every known node in turn.
-pub(crate) async fn replace_lost_state(
-    pool: &Arc<PeerPool>,
-    blocking: &Blocking,
-    faults: &FaultSink,
-    shard: ShardId,
-    store: &ShardStore,
-    purged: Option<LogId>,
-) -> Result<(), Fault> {
-    let fault = |error: &dyn std::error::Error| {
-        let fault = Fault::new(format!("shard {shard}: {}", chain(error)));
-        faults.raise(&fault);
-        fault
-    };
-    tracing::warn!(
-        %shard,
-        purged = purged.map(|purged| purged.index),
-        "the state on disk is older than the purged log: deleting it and fetching a snapshot from \
-         another node"
-    );
-    store.reset().map_err(|error| fault(&error))?;
-    loop {
-        for node in pool.others().into_keys() {
-            match fetch(pool, blocking, node, store).await {
-                Ok(fetched) if fetched.header.applied >= purged => {
-                    let installed = blocking.run(move || fetched.install()).await;
-                    let installed = installed.map_err(|error| fault(&error))?;
-                    return installed.map_err(|error| fault(&*error));
-                }
-                Ok(_) => tracing::debug!(%shard, node = node.0, "the node's state is too old"),
-                Err(error) => {
-                    tracing::debug!(%shard, node = node.0, %error, "no snapshot from this node")
-                }
-            }
-        }
-        if let Some(fault) = faults.current() {
-            return Err(fault);
-        }
-        sleep(RETRY_PAUSE).await;
-    }
 }

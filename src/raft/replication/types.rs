@@ -1,6 +1,6 @@
 //! Our types for openraft.
 
-use std::fmt;
+use std::{collections::BTreeSet, fmt};
 
 use bytes::Bytes;
 use oncekey_state_machine::outcome::Outcome;
@@ -28,8 +28,11 @@ impl fmt::Debug for Proposal {
 }
 
 /// The result of an entry.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) enum EntryResult {
+    /// The entry has no commands, or this replica has skipped it and does not know their outcomes.
+    #[default]
+    Nothing,
     /// The outcomes of a batch in the order of its commands, and when this node began and finished applying it.
     Outcomes(Vec<Outcome>, #[serde(skip)] Option<(Instant, Instant)>),
     /// Whether the membership group has accepted a command.
@@ -39,6 +42,7 @@ pub(crate) enum EntryResult {
 impl fmt::Display for EntryResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Nothing => f.write_str("nothing"),
             Self::Outcomes(outcomes, _) => write!(f, "{} outcomes", outcomes.len()),
             Self::Decided(Ok(())) => f.write_str("decided"),
             Self::Decided(Err(refusal)) => write!(f, "refused: {refusal}"),
@@ -65,3 +69,10 @@ pub(crate) type LogId = openraft::alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
+
+/// Whether the voters that pass `test` are a majority in each set of `quorums`.
+pub(crate) fn is_quorum(test: impl Fn(NodeId) -> bool, quorums: &[BTreeSet<NodeId>]) -> bool {
+    quorums
+        .iter()
+        .all(|voters| 2 * voters.iter().filter(|voter| test(**voter)).count() > voters.len())
+}

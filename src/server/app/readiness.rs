@@ -1,7 +1,7 @@
 //! Decides whether this node should get clients, and says why not. Probes and the log both show the reasons.
 
 use oncekey_api::{Code, Problem, cluster::Serving};
-use oncekey_raft::{MemberState, MemberStatus, NodeStatus, ShardStatus};
+use oncekey_raft::{MemberState, MemberStatus, NodeStatus, ShardStatus, Trouble};
 use oncekey_types::NodeId;
 
 use super::App;
@@ -59,7 +59,10 @@ fn unready(status: &NodeStatus) -> Vec<String> {
     if let Some(why) = not_a_member(status) {
         return vec![why];
     }
-    let own = status.troubles.iter().filter(|it| it.trouble.is_own());
+    let own = status
+        .troubles
+        .iter()
+        .filter(|report| report.trouble.is_own() || report.trouble == Trouble::ReplicasDisagree);
     let own = own.map(|it| it.trouble.to_string());
     // A new shard is without a leader for a moment, which must not make all nodes unready at once.
     let is_needed = |shard| !status.placement.iter().any(|it| it.shard == shard && !it.has_users());

@@ -16,7 +16,7 @@ use oncekey_api::{
 };
 use oncekey_raft::{
     MemberState, MemberStatus, NodeHealth, NodeReport, POOL_SIZES, Path, PlacementStatus,
-    RunningSplit, ServerTroubles, ShardStatus, SplitStatus, TroubleReport,
+    RepairReport, RunningSplit, ServerTroubles, ShardStatus, SplitStatus, TroubleReport,
     environment::MembershipChange,
 };
 use oncekey_types::{HashRange, LogIndex, NodeId, limits};
@@ -142,7 +142,17 @@ fn node((id, NodeHealth { alive, report }): (NodeId, NodeHealth)) -> api::NodeSt
         let of_server =
             of_server.into_iter().filter_map(|(kind, it)| Some(server_trouble(kind, &it?)));
         let NodeReport {
-            version, started, now, totals, pools, disk, shards, paths, troubles, ..
+            version,
+            started,
+            now,
+            totals,
+            pools,
+            disk,
+            shards,
+            paths,
+            troubles,
+            repairs,
+            ..
         } = report;
         let bounds = POOL_SIZES.iter().copied().map(Some).chain([None]);
         let pools = bounds.zip(pools).map(|(up_to, count)| api::PoolCount { up_to, count });
@@ -170,6 +180,7 @@ fn node((id, NodeHealth { alive, report }): (NodeId, NodeHealth)) -> api::NodeSt
             shards: shards.collect(),
             paths: paths.into_iter().map(path).collect(),
             troubles: troubles.into_iter().map(trouble).chain(of_server).collect(),
+            repairs: repairs.into_iter().map(repair).collect(),
         }
     });
     api::NodeState { id, alive, report }
@@ -181,14 +192,26 @@ fn path((node, path): (NodeId, Path)) -> api::Path {
 }
 
 fn trouble(TroubleReport { trouble, shards, membership }: TroubleReport) -> api::Trouble {
-    // Part of the text comes from another node, and may end up in a terminal.
-    let detail = trouble.to_string().replace(char::is_control, " ");
+    let detail = printable(&trouble.to_string());
     api::Trouble { kind: trouble.name().to_owned(), detail, shards, membership }
 }
 
 fn server_trouble(kind: &str, detail: &str) -> api::Trouble {
-    let (kind, detail) = (kind.to_owned(), detail.replace(char::is_control, " "));
-    api::Trouble { kind, detail, shards: Vec::new(), membership: false }
+    api::Trouble {
+        kind: kind.to_owned(),
+        detail: printable(detail),
+        shards: Vec::new(),
+        membership: false,
+    }
+}
+
+fn repair(RepairReport { shard, age, reason }: RepairReport) -> api::Repair {
+    api::Repair { shard, age_s: age.as_secs(), reason: printable(&reason) }
+}
+
+/// Removes control characters from what another node has said, because it may end up in a terminal.
+pub(super) fn printable(message: &str) -> String {
+    message.replace(char::is_control, " ")
 }
 
 /// Finds those of this node's `settings` whose values differ between the `nodes` that answer.

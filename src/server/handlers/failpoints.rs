@@ -1,10 +1,22 @@
-//! Points at which a test can make the node crash. Not in production builds.
+//! Lets a test make the node crash or diverge. Not in production builds.
 
-use axum::{Json, extract::Path, http::StatusCode};
+use std::sync::Arc;
+
+use axum::{
+    Json,
+    extract::{Path, State},
+    http::StatusCode,
+};
 use oncekey_api::{Code, Problem, cluster::Arm};
-use oncekey_raft::failpoint::{self, Point};
+use oncekey_raft::{
+    Corruption,
+    failpoint::{self, Point},
+};
 
-use crate::{app::json_body::JsonBody, http::reply::Rejection};
+use crate::{
+    app::{App, json_body::JsonBody},
+    http::reply::Rejection,
+};
 
 /// `GET /failpoints`
 pub(crate) async fn list() -> Json<Vec<&'static str>> {
@@ -24,6 +36,14 @@ pub(crate) async fn arm(
 pub(crate) async fn disarm(Path(name): Path<String>) -> Result<StatusCode, Rejection> {
     find(&name)?.disarm();
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// `POST /diverge`
+pub(crate) async fn diverge(State(app): State<Arc<App>>) -> StatusCode {
+    for replica in app.node.status().shards {
+        app.node.corrupt(replica.shard, Corruption::Divergence).await;
+    }
+    StatusCode::NO_CONTENT
 }
 
 fn find(name: &str) -> Result<Point, Problem> {

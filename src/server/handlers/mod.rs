@@ -10,6 +10,7 @@
 pub(crate) mod admin;
 pub(crate) mod backup;
 pub(crate) mod bundles;
+pub(crate) mod check;
 pub(crate) mod cluster;
 pub(crate) mod devices;
 pub(crate) mod events;

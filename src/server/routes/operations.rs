@@ -7,7 +7,8 @@ use axum::{extract::Request, response::Response, routing::MethodFilter};
 use futures_util::future::BoxFuture;
 use oncekey_api::{
     Code::{self, *},
-    Problem, backup as backup_types, bundle, cluster as cluster_types, device,
+    Problem, backup as backup_types, bundle, check as check_types, cluster as cluster_types,
+    device,
     event::EVENT_STREAM,
     import as import_types, path, report, user,
 };
@@ -27,7 +28,7 @@ use crate::{
     auth::Access,
     forward::{UncheckedWrite, WriteRequest},
     handlers::{
-        admin, backup, bundles, cluster, devices, events, import,
+        admin, backup, bundles, check, cluster, devices, events, import,
         metrics::{self, CONTENT_TYPE},
         reports, restore, status_page, tlog, users,
     },
@@ -412,6 +413,11 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .forwarded(Membership(boxed!(cluster::split_change)))
         .takes(json::<cluster_types::Split>)
         .or(&[&[MembershipConflict, NoQuorum]]),
+    operation(Post, path::CLUSTER_CHECK, "check", handler!(check::check))
+        .does("Have every node scrub its replicas, or see how far they are.")
+        .takes(json::<check_types::Check>)
+        .replies(Json(json::<check_types::CheckStatus>))
+        .or(&[&[NotReady]]),
     operation(Get, path::BACKUP, "backup_plan", handler!(backup::plan))
         .does("What there is to back up.")
         .replies(Json(json::<backup_types::Plan>))

@@ -97,12 +97,13 @@ pub(crate) fn admin(app: Arc<App>) -> Router {
     let routes = {
         use oncekey_api::path;
 
-        use crate::handlers::failpoints::{arm, disarm, list};
+        use crate::handlers::failpoints::{arm, disarm, diverge, list};
         let endpoint = |handler| Endpoint { position: None, handler };
         routes.chain([
             (path::FAILPOINTS, MethodFilter::GET, endpoint(handler!(list))),
             (path::FAILPOINT, MethodFilter::PUT, endpoint(handler!(arm))),
             (path::FAILPOINT, MethodFilter::DELETE, endpoint(handler!(disarm))),
+            (path::DIVERGE, MethodFilter::POST, endpoint(handler!(diverge))),
         ])
     };
     let description = Extension(Arc::new(openapi::document(app.required)));

@@ -63,7 +63,7 @@ mod write;
 use std::{collections::HashMap, time::Duration};
 
 use oncekey_types::{
-    DeviceId, LogIndex, PreKeyKind, TimestampMs, UserId,
+    DeviceId, HashRange, LogIndex, PreKeyKind, TimestampMs, UserId,
     limits::{
         DEVICES_PER_USER_MAX, IDEMPOTENT_FETCHES_PER_SHARD_MAX, OVERFLOW_CALLERS_MAX, POOL_MAX,
     },
@@ -99,6 +99,8 @@ pub struct Applied {
     pub observations: Vec<Observation>,
     /// The log time now.
     pub time: TimestampMs,
+    /// The hashes of the users whom the shard owns now.
+    pub owned: HashRange,
 }
 
 /// A fact about the keys of a device at a fetch. Does not identify the device.
@@ -115,8 +117,7 @@ pub enum Observation {
 
 /// Applies the entry at `index` to `state`.
 ///
-/// Fails with [`ApplyFault`] when the state cannot be read or written. The node must stop without
-/// committing anything.
+/// Fails with [`ApplyFault`] when the state cannot be read or written. Nothing may be committed then.
 pub fn apply(
     state: &impl StateScan,
     index: LogIndex,
@@ -217,8 +218,14 @@ fn apply_within(
         machine.records.write(&MetaKey, &machine.meta);
     }
     machine.idempotency_index.end(machine.meta.idempotency_queue);
-    let Machine { records, observations, meta: Meta { time, .. }, .. } = machine;
-    Ok(Applied { outcomes, changes: records.into_changes(), observations, time })
+    let Machine { records, observations, meta: Meta { time, ownership, .. }, .. } = machine;
+    Ok(Applied {
+        outcomes,
+        changes: records.into_changes(),
+        observations,
+        time,
+        owned: ownership.owned,
+    })
 }
 
 /// Applies the commands of one batch. The other files of this folder add the methods for each kind of command.

@@ -5,11 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use oncekey_types::ShardId;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{Equivalent, Weighter};
 
-use super::key::Generation;
+use super::engine::KeyspaceId;
 
 /// Approximate memory of a record besides its key and value.
 const RECORD_OVERHEAD_BYTES: u64 = 96;
@@ -21,29 +20,22 @@ pub(super) struct RecordCache {
     records: Cache<Key, Arc<[u8]>, ByBytes, ahash::RandomState>,
 }
 
-/// A key is unique within a generation of a shard.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Namespace {
-    pub(super) shard: ShardId,
-    pub(super) generation: Generation,
-}
-
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Key {
-    namespace: Namespace,
+    keyspace: KeyspaceId,
     key: Box<[u8]>,
 }
 
 /// Has the hash of the same [`Key`].
 #[derive(Hash)]
 struct KeyRef<'a> {
-    namespace: Namespace,
+    keyspace: KeyspaceId,
     key: &'a [u8],
 }
 
 impl Equivalent<Key> for KeyRef<'_> {
     fn equivalent(&self, key: &Key) -> bool {
-        self.namespace == key.namespace && *self.key == *key.key
+        self.keyspace == key.keyspace && *self.key == *key.key
     }
 }
 
@@ -66,22 +58,22 @@ impl RecordCache {
         Self { records: Cache::with(records, bytes, ByBytes, hasher, DefaultLifecycle::default()) }
     }
 
-    pub(super) fn get(&self, namespace: Namespace, key: &[u8]) -> Option<Arc<[u8]>> {
-        self.records.get(&KeyRef { namespace, key })
+    pub(super) fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Arc<[u8]>> {
+        self.records.get(&KeyRef { keyspace, key })
     }
 
-    pub(super) fn insert(&self, namespace: Namespace, key: &[u8], value: &[u8]) {
-        self.records.insert(Key { namespace, key: key.into() }, value.into());
+    pub(super) fn insert(&self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) {
+        self.records.insert(Key { keyspace, key: key.into() }, value.into());
     }
 
     /// Updates a cached record. Does not insert new ones, because most written records are never
     /// read.
-    pub(super) fn update(&self, namespace: Namespace, key: &[u8], value: Option<&[u8]>) {
-        let cached = KeyRef { namespace, key };
+    pub(super) fn update(&self, keyspace: KeyspaceId, key: &[u8], value: Option<&[u8]>) {
+        let cached = KeyRef { keyspace, key };
         match value {
             Some(value) if self.records.contains_key(&cached) => {
                 // Fails if the record has been evicted meanwhile.
-                let key = Key { namespace, key: key.into() };
+                let key = Key { keyspace, key: key.into() };
                 let _ = self.records.replace(key, value.into(), true);
             }
             Some(_) => {}

@@ -1,6 +1,9 @@
 //! The interface to a key-value engine.
 
-use std::time::Instant;
+use std::fmt;
+use std::sync::Arc;
+
+use oncekey_types::ShardId;
 
 use super::EngineError;
 use crate::metrics::Histogram;
@@ -14,6 +17,13 @@ pub type Record = (Vec<u8>, Vec<u8>);
 /// A change of one key: its new value, or `None` to remove it.
 pub type Change = (Vec<u8>, Option<Vec<u8>>);
 
+/// A [`Change`] that borrows its value.
+pub(super) type ChangeRef<'a> = (Vec<u8>, Option<&'a [u8]>);
+
+/// Reads one file of the engine, compares it with its checksum, and returns its size in bytes. It blocks, and fails
+/// with [`EngineError::Damaged`] if they differ.
+pub type FileCheck = Box<dyn FnOnce() -> Result<u64, EngineError> + Send>;
+
 /// Latencies of the engine in microseconds.
 #[derive(Debug)]
 pub struct StateTimes {
@@ -21,19 +31,51 @@ pub struct StateTimes {
     pub checkpoint: Histogram,
 }
 
-/// Reads a database or a snapshot of it.
-pub(super) trait Reader {
+/// Names a keyspace. Each snapshot that a shard receives gets a new generation.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(super) struct KeyspaceId {
+    pub(super) shard: ShardId,
+    pub(super) generation: u64,
+}
+
+impl KeyspaceId {
+    /// Parses what `Display` writes.
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        let (shard, generation) = name.split_once('-')?;
+        Some(Self { shard: ShardId(shard.parse().ok()?), generation: generation.parse().ok()? })
+    }
+}
+
+impl fmt::Display for KeyspaceId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.shard.0, self.generation)
+    }
+}
+
+/// A database of independent keyspaces.
+pub(super) trait Engine: Send + Sync {
+    fn keyspaces(&self) -> Result<Vec<KeyspaceId>, EngineError>;
+
+    /// Opens a keyspace that is not open, or creates it.
+    fn open(&self, id: KeyspaceId) -> Result<Arc<dyn Keyspace>, EngineError>;
+
+    /// Deletes a keyspace that is not open, even a damaged one.
+    fn delete(&self, id: KeyspaceId) -> Result<(), EngineError>;
+
+    /// About how many bytes the records take on disk.
+    fn disk_bytes(&self) -> u64;
+}
+
+/// Reads a keyspace or a snapshot of it.
+pub(super) trait Reader: Send + Sync {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
 
     /// The first `limit` records with `from <= key < to`.
     fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Record>, EngineError>;
 }
 
-/// A change of one key: its new value, or `None` to remove it.
-pub(super) type ChangeRef<'a> = (Vec<u8>, Option<&'a [u8]>);
-
-/// An ordered database with atomic batches.
-pub(super) trait Engine: Reader + Send + Sync {
+/// An ordered map with atomic batches.
+pub(super) trait Keyspace: Reader {
     /// Applies all changes or none.
     fn apply(&self, changes: &mut dyn Iterator<Item = ChangeRef<'_>>) -> Result<(), EngineError>;
 
@@ -48,39 +90,38 @@ pub(super) trait Engine: Reader + Send + Sync {
         Ok(())
     }
 
-    /// About how many bytes the records take on disk.
-    fn disk_bytes(&self) -> u64;
-
     /// Makes everything durable that was applied before the call.
     fn checkpoint(&self) -> Result<(), EngineError>;
 
-    /// A snapshot of the database; `None` when the engine does not support snapshots.
-    fn snapshot(&self) -> Option<Box<dyn Reader + Send + Sync>>;
+    /// A snapshot of the keyspace; `None` when the engine does not support snapshots.
+    fn snapshot(&self) -> Option<Box<dyn Reader>>;
+
+    /// The error that the engine's background work has met, if any. Never waits for the disk.
+    fn background_error(&self) -> Option<EngineError> {
+        None
+    }
+
+    /// A check for each file that has a checksum.
+    fn file_checks(self: Arc<Self>) -> Vec<FileCheck> {
+        Vec::new()
+    }
 }
 
 /// Deletes the records with `from <= key < to`, a batch at a time.
 pub(super) fn delete_each(
-    engine: &(impl Engine + ?Sized),
+    keyspace: &(impl Keyspace + ?Sized),
     from: &[u8],
     to: &[u8],
 ) -> Result<(), EngineError> {
     let mut from = from.to_vec();
     loop {
-        let records = engine.range(&from, to, DELETE_BATCH)?;
+        let records = keyspace.range(&from, to, DELETE_BATCH)?;
         let Some((last_key, _)) = records.last() else {
             return Ok(());
         };
         // Continues after the deleted records, so that the engine does not have to skip them.
         from.clone_from(last_key);
         from.push(0);
-        engine.apply(&mut records.into_iter().map(|(key, _)| (key, None)))?;
+        keyspace.apply(&mut records.into_iter().map(|(key, _)| (key, None)))?;
     }
-}
-
-/// Makes a checkpoint and records how long it took.
-pub(super) fn checkpoint(engine: &dyn Engine, times: &StateTimes) -> Result<(), EngineError> {
-    let start = Instant::now();
-    engine.checkpoint()?;
-    times.checkpoint.record_since(start);
-    Ok(())
 }

@@ -1,18 +1,17 @@
 //! Why the state cannot be opened, read or written.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use super::key::FORMAT_VERSION;
 use super::kind::EngineKind;
 
-/// An error of the state. Except for [`ViewExpired`](Self::ViewExpired) and
-/// [`NotCached`](Self::NotCached), the node must stop.
-#[derive(Debug, thiserror::Error)]
+/// An error of the state. The node must stop, unless the variant says otherwise.
+#[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EngineError {
-    #[error("cannot access the state in {}: {source}", .path.display())]
-    Io { path: PathBuf, source: io::Error },
+    #[error("cannot access the state in {}: {error}", .path.display())]
+    Io { path: PathBuf, error: Arc<io::Error> },
     #[error("{engine} failed while {action}: {message}")]
     Engine { engine: EngineKind, action: &'static str, message: String },
     #[error(
@@ -21,16 +20,19 @@ pub enum EngineError {
         .dir.display()
     )]
     OtherEngine { dir: PathBuf, found: &'static str, configured: EngineKind },
-    #[error("the state has format {0}, this build supports format {FORMAT_VERSION}")]
-    Format(u32),
-    #[error("an earlier flush of the state failed")]
-    FlushFailed,
     /// The view is too old for an engine without snapshots. The caller can open a new one.
     #[error("the view of the state has expired: too much has changed since it was opened")]
     ViewExpired,
     /// See [`ShardStore::read_cached`](super::ShardStore::read_cached).
     #[error("the record is not in memory")]
     NotCached,
-    #[error("the state is damaged: {0}")]
-    Damaged(&'static str),
+    /// The files of one shard do not have what was written to them. A snapshot can replace its state.
+    #[error("{0}")]
+    Damaged(String),
+}
+
+impl EngineError {
+    pub(super) fn io(path: &Path) -> impl Fn(io::Error) -> Self {
+        move |error| Self::Io { path: path.to_owned(), error: Arc::new(error) }
+    }
 }

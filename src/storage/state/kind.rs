@@ -2,7 +2,7 @@
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum EngineKind {
-    /// fjall 3, the default.
+    /// The LSM-tree of fjall 3, without its journal.
     #[default]
     Fjall,
     /// sled 0.34. It does not sync its files, so a checkpoint does; but it reuses space before
@@ -16,6 +16,11 @@ pub enum EngineKind {
 }
 
 impl EngineKind {
+    /// Whether a read fails if it meets damage. sled may return an older value instead, or none.
+    pub fn detects_damage(self) -> bool {
+        self == Self::Fjall
+    }
+
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Fjall => "fjall",

@@ -1,15 +1,17 @@
-//! A simulated engine in memory that loses unsynced batches at a power cut.
+//! A simulated engine in memory that loses unsynced batches at a power cut, and whose records can be damaged.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Bound;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use super::engine::{ChangeRef, Engine, Reader};
+use super::engine::{ChangeRef, Engine, FileCheck, Keyspace, KeyspaceId, Reader};
 use super::{Change, EngineError, Record};
 
-type Records = BTreeMap<Vec<u8>, Vec<u8>>;
+/// The value is `None` if the record is damaged.
+type Records = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// The interface of a test to a simulated state. Clones share it.
 #[derive(Clone, Default)]
@@ -19,11 +21,16 @@ pub struct MemoryState {
 
 #[derive(Default)]
 struct Device {
+    keyspaces: BTreeMap<KeyspaceId, Content>,
+    boot: u64,
+}
+
+#[derive(Default)]
+struct Content {
     durable: Records,
     /// Batches since the last checkpoint, in order.
     batches: Vec<Vec<Change>>,
     visible: Arc<Records>,
-    boot: u64,
 }
 
 impl MemoryState {
@@ -31,19 +38,22 @@ impl MemoryState {
         Self::default()
     }
 
-    /// Number of batches since the last checkpoint.
+    /// The most batches that a keyspace has had since its last checkpoint.
     pub fn unsynced_batches(&self) -> usize {
-        self.device.lock().batches.len()
+        let device = self.device.lock();
+        device.keyspaces.values().map(|content| content.batches.len()).max().unwrap_or(0)
     }
 
-    /// Cuts the power: invalidates all engines and loses the batches since the last checkpoint,
+    /// Cuts the power: invalidates all engines, and each keyspace loses the batches since its last checkpoint,
     /// except for the first `kept`.
     pub fn power_cut(&self, kept: usize) {
         let mut device = self.device.lock();
         device.boot += 1;
-        device.batches.truncate(kept);
-        device.make_durable();
-        device.visible = Arc::new(device.durable.clone());
+        for content in device.keyspaces.values_mut() {
+            content.batches.truncate(kept);
+            content.make_durable();
+            content.visible = Arc::new(content.durable.clone());
+        }
     }
 
     /// Kills the process: invalidates all engines. Unsynced batches survive.
@@ -57,12 +67,23 @@ impl MemoryState {
         *device = Device { boot: device.boot + 1, ..Device::default() };
     }
 
+    /// Damages the records for which `is_hit` returns true. Reading one fails, as for a block with a wrong checksum.
+    pub fn damage(&self, mut is_hit: impl FnMut() -> bool) {
+        for content in self.device.lock().keyspaces.values_mut() {
+            for (key, value) in Arc::make_mut(&mut content.visible).iter_mut().filter(|_| is_hit())
+            {
+                *value = None;
+                content.durable.entry(key.clone()).and_modify(|value| *value = None);
+            }
+        }
+    }
+
     pub(super) fn mount(&self) -> Memory {
         Memory { state: self.clone(), boot: self.device.lock().boot }
     }
 }
 
-impl Device {
+impl Content {
     fn make_durable(&mut self) {
         for (key, value) in self.batches.drain(..).flatten() {
             put(&mut self.durable, key, value);
@@ -71,6 +92,7 @@ impl Device {
 }
 
 /// The interface of a process to a [`MemoryState`].
+#[derive(Clone)]
 pub(super) struct Memory {
     state: MemoryState,
     boot: u64,
@@ -82,48 +104,86 @@ impl Memory {
         if device.boot == self.boot {
             Ok(device)
         } else {
-            let source = io::Error::other("the process has ended");
-            Err(EngineError::Io { path: "(memory)".into(), source })
+            Err(EngineError::io("(memory)".as_ref())(io::Error::other("the process has ended")))
         }
-    }
-}
-
-impl Reader for Memory {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
-        Ok(self.device()?.visible.get(key).cloned())
-    }
-
-    fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Record>, EngineError> {
-        Ok(range(&self.device()?.visible, from, to, limit))
     }
 }
 
 impl Engine for Memory {
-    fn apply(&self, changes: &mut dyn Iterator<Item = ChangeRef<'_>>) -> Result<(), EngineError> {
-        let mut device = self.device()?;
-        let batch: Vec<Change> =
-            changes.map(|(key, value)| (key, value.map(<[u8]>::to_vec))).collect();
-        // Copies the records if a snapshot uses them.
-        let visible = Arc::make_mut(&mut device.visible);
-        for (key, value) in batch.iter().cloned() {
-            put(visible, key, value);
-        }
-        device.batches.push(batch);
+    fn keyspaces(&self) -> Result<Vec<KeyspaceId>, EngineError> {
+        Ok(self.device()?.keyspaces.keys().copied().collect())
+    }
+
+    fn open(&self, id: KeyspaceId) -> Result<Arc<dyn Keyspace>, EngineError> {
+        Ok(Arc::new(MemoryKeyspace { memory: self.clone(), id }))
+    }
+
+    fn delete(&self, id: KeyspaceId) -> Result<(), EngineError> {
+        self.device()?.keyspaces.remove(&id);
         Ok(())
     }
 
     fn disk_bytes(&self) -> u64 {
         0
     }
+}
 
-    fn checkpoint(&self) -> Result<(), EngineError> {
-        self.device()?.make_durable();
+struct MemoryKeyspace {
+    memory: Memory,
+    id: KeyspaceId,
+}
+
+impl MemoryKeyspace {
+    fn content(&self) -> Result<MappedMutexGuard<'_, Content>, EngineError> {
+        let device = self.memory.device()?;
+        Ok(MutexGuard::map(device, |device| device.keyspaces.entry(self.id).or_default()))
+    }
+
+    fn visible(&self) -> Result<Snapshot, EngineError> {
+        Ok(Snapshot(Arc::clone(&self.content()?.visible)))
+    }
+}
+
+impl Reader for MemoryKeyspace {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+        self.visible()?.get(key)
+    }
+
+    fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Record>, EngineError> {
+        self.visible()?.range(from, to, limit)
+    }
+}
+
+impl Keyspace for MemoryKeyspace {
+    fn apply(&self, changes: &mut dyn Iterator<Item = ChangeRef<'_>>) -> Result<(), EngineError> {
+        let mut content = self.content()?;
+        let batch: Vec<Change> =
+            changes.map(|(key, value)| (key, value.map(<[u8]>::to_vec))).collect();
+        // Copies the records if a snapshot uses them.
+        let visible = Arc::make_mut(&mut content.visible);
+        for (key, value) in batch.iter().cloned() {
+            put(visible, key, value);
+        }
+        content.batches.push(batch);
         Ok(())
     }
 
-    fn snapshot(&self) -> Option<Box<dyn Reader + Send + Sync>> {
-        let records = Arc::clone(&self.device().ok()?.visible);
-        Some(Box::new(Snapshot(records)))
+    fn checkpoint(&self) -> Result<(), EngineError> {
+        self.content()?.make_durable();
+        Ok(())
+    }
+
+    fn snapshot(&self) -> Option<Box<dyn Reader>> {
+        Some(Box::new(self.visible().ok()?))
+    }
+
+    fn file_checks(self: Arc<Self>) -> Vec<FileCheck> {
+        let check = move || {
+            let content = self.content()?;
+            let values = content.durable.values();
+            values.map(|value| Ok(intact(value.as_ref())?.len() as u64)).sum()
+        };
+        vec![Box::new(check)]
     }
 }
 
@@ -131,26 +191,25 @@ struct Snapshot(Arc<Records>);
 
 impl Reader for Snapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
-        Ok(self.0.get(key).cloned())
+        self.0.get(key).map(|value| intact(value.clone())).transpose()
     }
 
     fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Record>, EngineError> {
-        Ok(range(&self.0, from, to, limit))
+        if from >= to {
+            return Ok(Vec::new());
+        }
+        let records = self.0.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)));
+        records.take(limit).map(|(key, value)| Ok((key.clone(), intact(value.clone())?))).collect()
     }
 }
 
-fn range(records: &Records, from: &[u8], to: &[u8], limit: usize) -> Vec<Record> {
-    if from >= to {
-        return Vec::new();
-    }
-    let records =
-        records.range::<[u8], _>((std::ops::Bound::Included(from), std::ops::Bound::Excluded(to)));
-    records.take(limit).map(|(key, value)| (key.clone(), value.clone())).collect()
+fn intact<T>(value: Option<T>) -> Result<T, EngineError> {
+    value.ok_or_else(|| EngineError::Damaged("a simulated record is unreadable".to_owned()))
 }
 
 fn put(records: &mut Records, key: Vec<u8>, value: Option<Vec<u8>>) {
     match value {
-        Some(value) => records.insert(key, value),
+        Some(value) => records.insert(key, Some(value)),
         None => records.remove(&key),
     };
 }
@@ -163,7 +222,7 @@ mod tests {
     use crate::state::{ShardStore, StateEngine};
 
     fn open(state: &MemoryState) -> ShardStore {
-        let engine = StateEngine::in_memory(state, 1 << 20).unwrap();
+        let engine = StateEngine::in_memory(state, 1 << 20);
         engine.shard(ShardId(0)).unwrap()
     }
 

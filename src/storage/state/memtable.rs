@@ -161,15 +161,10 @@ impl Memtables {
         self.active.bytes() * open_shards.min(DIVISOR_MAX) >= WRITE_STALL_BYTES
     }
 
-    /// Whether a flush is in progress or has failed.
-    pub(super) fn is_flushing(&self) -> bool {
-        self.immutable.is_some()
-    }
-
     /// Makes the active memtable immutable and returns what to write; `None` without new commits.
-    /// Must not be called while [`is_flushing`](Self::is_flushing).
+    /// Must not be called before the last flush has ended.
     pub(super) fn begin_flush(&mut self) -> Option<Flush> {
-        debug_assert!(!self.is_flushing(), "two flushes at once");
+        debug_assert!(self.immutable.is_none(), "two flushes at once");
         let header = self.header.clone().filter(|_| self.is_dirty)?;
         let next = Memtable::with_capacity_of(&self.active);
         let changes = Arc::new(std::mem::replace(&mut self.active, next));

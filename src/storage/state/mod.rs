@@ -5,10 +5,9 @@
 //! shows which one; the log restores the rest. (With sled, a power cut may lose more: see
 //! [`EngineKind::Sled`].)
 //!
-//! One database holds all shards. A key is
-//! `shard (2 bytes) ‖ generation (4 bytes) ‖ key of the record`, integers big-endian. Generation 0
-//! of a shard holds the number of its current generation and its header. A snapshot is written as a
-//! new generation, which then becomes current atomically. No generation is used twice.
+//! Each shard has a keyspace of its own, so damage to one leaves the others alone. A snapshot is written to a new
+//! keyspace, the shard's next *generation*, which becomes current when it gets its header. Nothing of the old one is
+//! read for that, so a snapshot can replace a damaged state.
 
 mod cache;
 mod engine;
@@ -18,6 +17,7 @@ mod key;
 mod kind;
 mod memory;
 mod memtable;
+mod recovery;
 mod shard;
 #[cfg(feature = "sled")]
 mod sled;
@@ -34,10 +34,9 @@ use oncekey_types::ShardId;
 use parking_lot::Mutex;
 
 use self::cache::RecordCache;
-pub use self::engine::{Change, Record, StateTimes};
-use self::engine::{Engine, checkpoint};
+use self::engine::Engine;
+pub use self::engine::{Change, FileCheck, Record, StateTimes};
 pub use self::error::EngineError;
-use self::key::FORMAT_VERSION;
 pub use self::kind::EngineKind;
 pub use self::memory::MemoryState;
 use self::shard::Shard;
@@ -60,7 +59,7 @@ pub struct StateEngine {
 }
 
 impl StateEngine {
-    /// Opens the state in `dir`, creates it if necessary, and makes a checkpoint. Of `cache_bytes`,
+    /// Opens the state in `dir`, and creates it if necessary. Of `cache_bytes`,
     /// three quarters are for records and one quarter for blocks of the engine.
     pub fn open(dir: &Path, kind: EngineKind, cache_bytes: u64) -> Result<Self, EngineError> {
         for found in ENGINE_DIRECTORIES.into_iter().filter(|name| *name != kind.name()) {
@@ -70,36 +69,33 @@ impl StateEngine {
             }
         }
         let dir = dir.join(kind.name());
-        std::fs::create_dir_all(&dir)
-            .map_err(|source| EngineError::Io { path: dir.clone(), source })?;
+        std::fs::create_dir_all(&dir).map_err(EngineError::io(&dir))?;
         let engine: Arc<dyn Engine> = match kind {
             EngineKind::Fjall => Arc::new(fjall::Fjall::open(&dir, cache_bytes / 4)?),
             #[cfg(feature = "sled")]
             EngineKind::Sled => Arc::new(sled::Sled::open(&dir, cache_bytes / 4)?),
         };
-        Self::with_engine(engine, cache_bytes - cache_bytes / 4)
+        Ok(Self::with_engine(engine, cache_bytes - cache_bytes / 4))
     }
 
-    pub fn in_memory(state: &MemoryState, cache_bytes: u64) -> Result<Self, EngineError> {
+    pub fn in_memory(state: &MemoryState, cache_bytes: u64) -> Self {
         Self::with_engine(Arc::new(state.mount()), cache_bytes)
     }
 
-    fn with_engine(engine: Arc<dyn Engine>, cache_bytes: u64) -> Result<Self, EngineError> {
-        check_format(&*engine)?;
-        // Unsynced writes of the last process are visible here. They must become durable before the
-        // log is purged up to the header.
-        engine.checkpoint()?;
-        let (flush, checkpoint) = (Histogram::of_durations(), Histogram::of_durations());
-        Ok(Self {
+    fn with_engine(engine: Arc<dyn Engine>, cache_bytes: u64) -> Self {
+        let times =
+            StateTimes { flush: Histogram::of_durations(), checkpoint: Histogram::of_durations() };
+        Self {
             engine,
             cache: Arc::new(RecordCache::new(cache_bytes)),
-            times: Arc::new(StateTimes { flush, checkpoint }),
+            times: Arc::new(times),
             shards: Arc::default(),
             open_shards: Arc::default(),
-        })
+        }
     }
 
-    /// Opens a shard. The first call removes the records of an interrupted snapshot.
+    /// Opens a shard. The first call removes the records of an interrupted snapshot. If the shard's files are too
+    /// damaged to open, its state is empty; see [`ShardStore::unreadable`].
     pub fn shard(&self, id: ShardId) -> Result<ShardStore, EngineError> {
         let mut shards = self.shards.lock();
         if let Some(shard) = shards.get(&id) {
@@ -115,10 +111,7 @@ impl StateEngine {
     /// Makes everything durable that was committed before the call.
     pub fn checkpoint(&self) -> Result<(), EngineError> {
         let shards: Vec<_> = self.shards.lock().values().cloned().collect();
-        for shard in shards {
-            shard.flush()?;
-        }
-        checkpoint(&*self.engine, &self.times)
+        shards.into_iter().try_for_each(|shard| ShardStore::new(shard).checkpoint())
     }
 
     /// About how many bytes the records of all shards take on disk.
@@ -128,22 +121,5 @@ impl StateEngine {
 
     pub fn times(&self) -> &StateTimes {
         &self.times
-    }
-}
-
-/// Checks the format version of a database, or writes it into a new one.
-fn check_format(engine: &dyn Engine) -> Result<(), EngineError> {
-    let key = key::format();
-    match engine.get(&key)? {
-        Some(value) => match value.as_slice().try_into().map(u32::from_be_bytes) {
-            Ok(FORMAT_VERSION) => Ok(()),
-            Ok(found) => Err(EngineError::Format(found)),
-            Err(_) => Err(EngineError::Damaged("its format version is malformed")),
-        },
-        None if engine.range(&[], &key, 1)?.is_empty() => {
-            engine.apply(&mut std::iter::once((key, Some(&FORMAT_VERSION.to_be_bytes()[..]))))?;
-            engine.checkpoint()
-        }
-        None => Err(EngineError::Damaged("its format version is missing")),
     }
 }

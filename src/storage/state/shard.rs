@@ -8,18 +8,18 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use oncekey_types::ShardId;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
-use super::cache::{Namespace, RecordCache};
-use super::engine::{Engine, checkpoint};
-use super::key::{self, Generation};
+use super::cache::RecordCache;
+use super::engine::{Engine, KeyspaceId};
 use super::memtable::Memtables;
-use super::view::{ShardView, Views};
-use super::{Change, EngineError, Record, StateTimes};
+use super::recovery::{Recovered, recover};
+use super::view::{Generation, ShardView};
+use super::{Change, EngineError, Record, StateTimes, key};
 
 /// The state of one shard. Clones share it. Any function can fail with an error of the engine.
 #[derive(Clone)]
@@ -77,7 +77,7 @@ impl ShardStore {
     }
 
     /// Writes all commits to the engine. Blocks, but not other commits. After an error the shard can
-    /// only be read.
+    /// only be read, until a snapshot is installed.
     pub fn flush(&self) -> Result<(), EngineError> {
         self.shard.flush()
     }
@@ -85,51 +85,61 @@ impl ShardStore {
     /// Makes everything durable that was committed before the call.
     pub fn checkpoint(&self) -> Result<(), EngineError> {
         self.shard.flush()?;
-        checkpoint(&*self.shard.engine, &self.shard.times)
+        self.shard.checkpoint(&self.shard.generation())
     }
 
     /// Flushes and opens a consistent view. It does not block commits or flushes.
     pub fn view(&self) -> Result<ShardView, EngineError> {
         let shard = &self.shard;
-        let flushing = shard.flushing.lock();
-        shard.flush_locked(&flushing)?;
-        let generation = shard.current.read().generation;
-        Ok(ShardView::new(&shard.engine, &shard.views, shard.id, generation))
+        let mut flushing = shard.flushing.lock();
+        shard.flush_locked(&mut flushing)?;
+        Ok(ShardView::new(shard.generation()))
     }
 
     /// Starts a new generation for a snapshot. Readers do not see it before it is installed.
     pub fn stage(&self) -> Result<Staging, EngineError> {
-        let shard = &self.shard;
-        // The lock makes sure that the highest number is written last.
-        let _flushing = shard.flushing.lock();
-        let generation = shard.next_generation();
-        let number = generation.0.to_be_bytes();
-        shard.engine.apply(&mut [(key::last_staged(shard.id), Some(&number[..]))].into_iter())?;
-        Ok(Staging { shard: shard.clone(), generation, installed: false })
+        let shard = Arc::clone(&self.shard);
+        let id = KeyspaceId { shard: shard.id, generation: shard.next_number() };
+        let generation = Generation::new(id, shard.engine.open(id)?);
+        Ok(Staging { shard, generation, installed: false })
     }
 
-    /// Deletes all records and the header, durably.
-    pub fn reset(&self) -> Result<(), EngineError> {
-        self.shard.switch(self.shard.next_generation(), None)?;
-        self.delete_outdated()
+    /// Why the state on disk could not be opened, if the shard is empty for that reason. The files are kept until it
+    /// has a state again.
+    pub fn unreadable(&self) -> Option<EngineError> {
+        let error = self.shard.damaged.lock().first().map(|(_, error)| error.clone());
+        error.filter(|_| self.header().is_none())
+    }
+
+    /// The error that a compaction has met, if any. Never waits for the disk.
+    pub fn background_error(&self) -> Option<EngineError> {
+        self.shard.generation().keyspace.background_error()
     }
 
     /// Whether [`delete_outdated`](Self::delete_outdated) has work to do. Never waits for the disk.
     pub fn has_outdated(&self) -> bool {
-        !self.shard.outdated.lock().is_empty()
+        !self.shard.outdated.lock().is_empty() || !self.shard.damaged.lock().is_empty()
     }
 
-    /// Deletes the states that snapshots have replaced, and snapshots that were not installed, unless a view still
+    /// Deletes the states that were replaced, and snapshots that were not installed, unless a view still
     /// needs them. This can take long, but blocks no commit. Opening the shard deletes them, too.
     pub fn delete_outdated(&self) -> Result<(), EngineError> {
         let shard = &self.shard;
-        // Taken first, because a view that opens later cannot read them.
         let outdated = std::mem::take(&mut *shard.outdated.lock());
-        if !shard.views.is_empty() {
-            shard.outdated.lock().extend(outdated);
-            return Ok(());
+        for generation in outdated {
+            match Arc::try_unwrap(generation) {
+                Ok(unused) => {
+                    drop(unused.keyspace);
+                    shard.engine.delete(unused.id)?;
+                }
+                Err(in_use) => shard.outdated.lock().push(in_use),
+            }
         }
-        outdated.into_iter().try_for_each(|generation| shard.delete(generation, generation))
+        if self.header().is_some() {
+            let damaged = std::mem::take(&mut *shard.damaged.lock());
+            damaged.into_iter().try_for_each(|(id, _)| shard.engine.delete(id))?;
+        }
+        Ok(())
     }
 
     /// Deletes the records in `ranges` behind the back of commits, so nobody may ever read them again: a cached record
@@ -137,25 +147,26 @@ impl ShardStore {
     ///
     /// This can take long, but blocks no commit. Returns false if a view still needs the records.
     pub fn delete_unused(&self, ranges: &[Range<Vec<u8>>]) -> Result<bool, EngineError> {
-        let shard = &self.shard;
+        let generation = self.shard.generation();
         // The second check is the one that counts. The first saves a checkpoint at each attempt during a long backup.
-        if !shard.views.is_empty() {
+        if generation.has_live_views() {
             return Ok(false);
         }
         self.checkpoint()?;
-        if !shard.views.is_empty() {
+        if generation.has_live_views() {
             return Ok(false);
         }
-        let generation = shard.current.read().generation;
-        let key = |key| key::record(shard.id, generation, key);
         let mut had_records = false;
         for range in ranges {
-            let (from, to) = (key(&range.start), key(&range.end));
-            had_records |= !shard.engine.range(&from, &to, 1)?.is_empty();
-            shard.engine.delete_range(&from, &to)?;
+            let from = key::record(&range.start);
+            let to = key::record(&range.end);
+            if !generation.keyspace.range(&from, &to, 1)?.is_empty() {
+                generation.keyspace.delete_range(&from, &to)?;
+                had_records = true;
+            }
         }
         if had_records {
-            shard.engine.compact()?;
+            generation.keyspace.compact()?;
         }
         Ok(true)
     }
@@ -187,17 +198,16 @@ impl ShardReader<'_> {
         if let Some(value) = self.current.memtables.get(key) {
             return Ok(value.map(read));
         }
-        let (shard, generation) = (self.shard.id, self.current.generation);
-        let namespace = Namespace { shard, generation };
-        if let Some(value) = self.shard.cache.get(namespace, key) {
+        let generation = &self.current.generation;
+        if let Some(value) = self.shard.cache.get(generation.id, key) {
             return Ok(Some(read(&value)));
         }
         if self.is_memory_only {
             return Err(EngineError::NotCached);
         }
-        let value = self.shard.engine.get(&key::record(shard, generation, key))?;
+        let value = generation.keyspace.get(&key::record(key))?;
         if let Some(value) = &value {
-            self.shard.cache.insert(namespace, key, value);
+            self.shard.cache.insert(generation.id, key, value);
         }
         Ok(value.as_deref().map(read))
     }
@@ -207,33 +217,44 @@ impl ShardReader<'_> {
 /// [`ShardStore::delete_outdated`].
 pub struct Staging {
     shard: Arc<Shard>,
-    generation: Generation,
+    generation: Arc<Generation>,
     installed: bool,
 }
 
 impl Staging {
     /// Writes records as one batch. Call it repeatedly for a large snapshot.
     pub fn put(&mut self, records: impl IntoIterator<Item = Record>) -> Result<(), EngineError> {
-        let (id, generation) = (self.shard.id, self.generation);
         let records: Vec<Record> = records.into_iter().collect();
-        let changes =
-            records.iter().map(|(key, value)| (key::record(id, generation, key), Some(&value[..])));
-        self.shard.engine.apply(&mut changes.into_iter())
+        let mut changes = records.iter().map(|(key, value)| (key::record(key), Some(&value[..])));
+        self.generation.apply(&mut changes)
     }
 
     /// Replaces the state of the shard by these records and this header, atomically and durably.
     /// Leaves the old state to [`ShardStore::delete_outdated`].
     pub fn install(mut self, header: &[u8]) -> Result<(), EngineError> {
         self.installed = true;
-        checkpoint(&*self.shard.engine, &self.shard.times)?;
-        self.shard.switch(self.generation, Some(header))
+        let Self { shard, generation, .. } = &self;
+        // The header must not reach the disk before the records.
+        shard.checkpoint(generation)?;
+        let mut flushing = shard.flushing.lock();
+        let number = shard.next_number().to_be_bytes();
+        let metadata = [(key::INSTALLED, &number[..]), (key::HEADER, header)];
+        generation
+            .apply(&mut metadata.into_iter().map(|(key, value)| (key.to_vec(), Some(value))))?;
+        shard.checkpoint(generation)?;
+        let memtables = Memtables::new(Some(header.to_vec()));
+        let next = Current { generation: Arc::clone(generation), memtables };
+        let old = std::mem::replace(&mut *shard.current.write(), next);
+        *flushing = Ok(());
+        shard.outdated.lock().push(old.generation);
+        Ok(())
     }
 }
 
 impl Drop for Staging {
     fn drop(&mut self) {
         if !self.installed {
-            self.shard.outdated.lock().push(self.generation);
+            self.shard.outdated.lock().push(Arc::clone(&self.generation));
         }
     }
 }
@@ -246,24 +267,24 @@ pub(super) struct Shard {
     /// Number of the engine's open shards.
     open_shards: Arc<AtomicUsize>,
     id: ShardId,
-    next_generation: AtomicU32,
-    /// Held during a flush and while the generation changes. Lock order: `flushing`, `current`,
-    /// `views`.
-    flushing: Mutex<()>,
+    /// Numbers generations and installations.
+    next_number: AtomicU64,
+    /// The result of the last flush. Held during a flush and while the generation changes, and taken before `current`.
+    flushing: Mutex<Result<(), EngineError>>,
     /// Not locked while a flush writes to the engine.
     current: RwLock<Current>,
-    views: Arc<Views>,
     /// Generations that are not deleted yet, and that are not current after a crash either.
-    outdated: Mutex<Vec<Generation>>,
+    outdated: Mutex<Vec<Arc<Generation>>>,
+    /// See [`Recovered::damaged`].
+    damaged: Mutex<Vec<(KeyspaceId, EngineError)>>,
 }
 
 struct Current {
-    generation: Generation,
+    generation: Arc<Generation>,
     memtables: Memtables,
 }
 
 impl Shard {
-    /// Opens a shard and deletes all generations except for the current one.
     pub(super) fn open(
         id: ShardId,
         engine: Arc<dyn Engine>,
@@ -271,26 +292,22 @@ impl Shard {
         times: Arc<StateTimes>,
         open_shards: Arc<AtomicUsize>,
     ) -> Result<Self, EngineError> {
-        let generation = read_generation(&*engine, &key::pointer(id))?;
-        let last_used = generation.max(read_generation(&*engine, &key::last_staged(id))?);
-        let memtables = Memtables::new(engine.get(&key::header(id))?);
-        let shard = Self {
+        let Recovered { current, header, next_number, damaged } = recover(&*engine, id)?;
+        Ok(Self {
             engine,
             cache,
             times,
             open_shards,
             id,
-            next_generation: AtomicU32::new(last_used.0 + 1),
-            flushing: Mutex::default(),
-            current: RwLock::new(Current { generation, memtables }),
-            views: Arc::default(),
+            next_number: AtomicU64::new(next_number),
+            flushing: Mutex::new(Ok(())),
+            current: RwLock::new(Current {
+                generation: current,
+                memtables: Memtables::new(header),
+            }),
             outdated: Mutex::default(),
-        };
-        if generation > Generation::FIRST {
-            shard.delete(Generation::FIRST, Generation(generation.0 - 1))?;
-        }
-        shard.delete(Generation(generation.0 + 1), Generation::LAST)?;
-        Ok(shard)
+            damaged: Mutex::new(damaged),
+        })
     }
 
     /// Takes the read lock ahead of waiting writers, which may be blocked by a disk read. Hold it only briefly.
@@ -302,73 +319,51 @@ impl Shard {
         self.open_shards.load(Ordering::Relaxed)
     }
 
-    fn next_generation(&self) -> Generation {
-        Generation(self.next_generation.fetch_add(1, Ordering::Relaxed))
+    fn generation(&self) -> Arc<Generation> {
+        Arc::clone(&self.read_unfair().generation)
+    }
+
+    fn next_number(&self) -> u64 {
+        self.next_number.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Writes all commits to the engine.
-    pub(super) fn flush(&self) -> Result<(), EngineError> {
-        self.flush_locked(&self.flushing.lock())
+    fn flush(&self) -> Result<(), EngineError> {
+        self.flush_locked(&mut self.flushing.lock())
     }
 
-    fn flush_locked(&self, _flushing: &MutexGuard<'_, ()>) -> Result<(), EngineError> {
-        let (flush, generation) = {
-            let mut current = self.current.write();
-            if current.memtables.is_flushing() {
-                return Err(EngineError::FlushFailed);
-            }
-            let Some(flush) = current.memtables.begin_flush() else { return Ok(()) };
-            (flush, current.generation)
-        };
+    fn flush_locked(
+        &self,
+        flushing: &mut MutexGuard<'_, Result<(), EngineError>>,
+    ) -> Result<(), EngineError> {
+        if flushing.is_ok() {
+            **flushing = self.write_memtable();
+        }
+        flushing.clone()
+    }
+
+    fn write_memtable(&self) -> Result<(), EngineError> {
+        let Some(flush) = self.current.write().memtables.begin_flush() else { return Ok(()) };
+        let generation = self.generation();
         let mut changes: Vec<_> = flush.changes.iter().collect();
         // Sorted writes are faster.
         changes.sort_unstable_by_key(|(key, _)| *key);
-        let changes =
-            changes.into_iter().map(|(key, value)| (key::record(self.id, generation, key), value));
-        let header = (key::header(self.id), Some(&flush.header[..]));
+        let changes = changes.into_iter().map(|(key, value)| (key::record(key), value));
+        let header = (key::HEADER.to_vec(), Some(&flush.header[..]));
         let start = Instant::now();
-        self.views.apply(&*self.engine, &mut changes.chain([header]))?;
+        generation.apply(&mut changes.chain([header]))?;
         self.times.flush.record_since(start);
-        let namespace = Namespace { shard: self.id, generation };
         for (key, value) in flush.changes.iter() {
-            self.cache.update(namespace, key, value);
+            self.cache.update(generation.id, key, value);
         }
         self.current.write().memtables.end_flush();
         Ok(())
     }
 
-    /// Makes `next` the current generation, durably.
-    fn switch(&self, next: Generation, header: Option<&[u8]>) -> Result<(), EngineError> {
-        let old = {
-            let _flushing = self.flushing.lock();
-            let mut current = self.current.write();
-            let pointer = next.0.to_be_bytes();
-            self.views.apply(
-                &*self.engine,
-                &mut [(key::pointer(self.id), Some(&pointer[..])), (key::header(self.id), header)]
-                    .into_iter(),
-            )?;
-            current.memtables = Memtables::new(header.map(<[u8]>::to_vec));
-            std::mem::replace(&mut current.generation, next)
-        };
-        checkpoint(&*self.engine, &self.times)?;
-        self.outdated.lock().push(old);
+    fn checkpoint(&self, generation: &Generation) -> Result<(), EngineError> {
+        let start = Instant::now();
+        generation.keyspace.checkpoint()?;
+        self.times.checkpoint.record_since(start);
         Ok(())
     }
-
-    /// Deletes all records of the generations from `first` to `last`.
-    fn delete(&self, first: Generation, last: Generation) -> Result<(), EngineError> {
-        self.engine.delete_range(&key::record(self.id, first, &[]), &key::end(self.id, last))
-    }
-}
-
-/// The generation that is stored under `key`, or else the first one.
-fn read_generation(engine: &dyn Engine, key: &[u8]) -> Result<Generation, EngineError> {
-    let Some(bytes) = engine.get(key)? else { return Ok(Generation::FIRST) };
-    let number = bytes.as_slice().try_into().map(u32::from_be_bytes);
-    let generation = Generation(number.unwrap_or_default());
-    if generation < Generation::FIRST || generation >= Generation::LAST {
-        return Err(EngineError::Damaged("the generation of a shard"));
-    }
-    Ok(generation)
 }

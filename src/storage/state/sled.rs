@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::engine::{ChangeRef, Engine, Reader};
+use super::engine::{ChangeRef, Engine, Keyspace, KeyspaceId, Reader};
 use super::{EngineError, EngineKind, Record};
 
 /// Timeout for the lock of the database: sled's threads hold it for a moment after the database is
@@ -14,7 +15,7 @@ use super::{EngineError, EngineKind, Record};
 const LOCK_WAIT: Duration = Duration::from_secs(5);
 const LOCK_POLL: Duration = Duration::from_millis(5);
 
-/// A sled database; its default tree holds all shards.
+/// A sled database; each keyspace is one of its trees.
 pub(super) struct Sled {
     dir: PathBuf,
     database: sled::Db,
@@ -43,14 +44,39 @@ impl Sled {
     }
 }
 
-impl Reader for Sled {
+impl Engine for Sled {
+    fn keyspaces(&self) -> Result<Vec<KeyspaceId>, EngineError> {
+        let names = self.database.tree_names();
+        Ok(names.iter().filter_map(|name| KeyspaceId::parse(str::from_utf8(name).ok()?)).collect())
+    }
+
+    fn open(&self, id: KeyspaceId) -> Result<Arc<dyn Keyspace>, EngineError> {
+        let tree = self.database.open_tree(id.to_string()).map_err(fault("opening"))?;
+        Ok(Arc::new(SledTree { dir: self.dir.clone(), tree }))
+    }
+
+    fn delete(&self, id: KeyspaceId) -> Result<(), EngineError> {
+        self.database.drop_tree(id.to_string()).map(drop).map_err(fault("deleting"))
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        self.database.size_on_disk().unwrap_or_default()
+    }
+}
+
+struct SledTree {
+    dir: PathBuf,
+    tree: sled::Tree,
+}
+
+impl Reader for SledTree {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
-        let value = self.database.get(key).map_err(fault("reading"))?;
+        let value = self.tree.get(key).map_err(fault("reading"))?;
         Ok(value.map(|value| value.to_vec()))
     }
 
     fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Record>, EngineError> {
-        self.database
+        self.tree
             .range(from..to)
             .take(limit)
             .map(|record| {
@@ -61,7 +87,7 @@ impl Reader for Sled {
     }
 }
 
-impl Engine for Sled {
+impl Keyspace for SledTree {
     fn apply(&self, changes: &mut dyn Iterator<Item = ChangeRef<'_>>) -> Result<(), EngineError> {
         let mut batch = sled::Batch::default();
         for (key, value) in changes {
@@ -70,19 +96,15 @@ impl Engine for Sled {
                 None => batch.remove(key),
             }
         }
-        self.database.apply_batch(batch).map_err(fault("writing"))
-    }
-
-    fn disk_bytes(&self) -> u64 {
-        self.database.size_on_disk().unwrap_or_default()
+        self.tree.apply_batch(batch).map_err(fault("writing"))
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {
-        self.database.flush().map_err(fault("syncing"))?;
-        sync_files(&self.dir).map_err(|source| EngineError::Io { path: self.dir.clone(), source })
+        self.tree.flush().map_err(fault("syncing"))?;
+        sync_files(&self.dir).map_err(EngineError::io(&self.dir))
     }
 
-    fn snapshot(&self) -> Option<Box<dyn Reader + Send + Sync>> {
+    fn snapshot(&self) -> Option<Box<dyn Reader>> {
         None
     }
 }

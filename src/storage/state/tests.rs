@@ -48,10 +48,8 @@ impl TestState {
         self.engine = Some(open(self.dir.path(), self.kind).unwrap());
     }
 
-    /// Number of keys in the database.
-    fn raw_keys(&self) -> usize {
-        self.engine().checkpoint().unwrap();
-        self.engine().engine.range(&[], &[0xff; 20], usize::MAX).unwrap().len()
+    fn keyspaces(&self) -> usize {
+        self.engine().engine.keyspaces().unwrap().len()
     }
 }
 
@@ -91,7 +89,6 @@ fn a_view_survives_the_installation_of_a_snapshot(kind: EngineKind) {
     let test = TestState::new(kind);
     let store = test.shard(0);
     store.commit(&[put("old", "1")], b"h1").unwrap();
-    let keys = test.raw_keys();
     let view = store.view().unwrap();
     for header in [b"h2", b"h3"] {
         let mut staging = store.stage().unwrap();
@@ -104,8 +101,8 @@ fn a_view_survives_the_installation_of_a_snapshot(kind: EngineKind) {
         assert_eq!(all(&store), [record("new", "2")]);
     }
     drop(view);
-    store.reset().unwrap();
-    assert_eq!(test.raw_keys(), keys, "two numbers of generations for a header and a record");
+    store.delete_outdated().unwrap();
+    assert_eq!(test.keyspaces(), 1);
 }
 
 fn deleting_unused_records_spares_the_others_and_earlier_views(kind: EngineKind) {
@@ -141,20 +138,19 @@ fn an_unfinished_snapshot_leaves_nothing_behind(kind: EngineKind) {
     let store = test.shard(7);
     store.commit(&[put("old", "1")], b"h1").unwrap();
     let mut dropped = store.stage().unwrap();
-    let keys = test.raw_keys();
     dropped.put([record("x", "2")]).unwrap();
     drop(dropped);
     assert!(store.has_outdated());
     store.delete_outdated().unwrap();
-    assert_eq!(test.raw_keys(), keys);
+    assert_eq!(test.keyspaces(), 1);
     let mut interrupted = store.stage().unwrap();
     interrupted.put([record("y", "2")]).unwrap();
     test.engine().checkpoint().unwrap();
     drop((interrupted, store));
     test.reopen();
-    assert_eq!(test.raw_keys(), keys + 1, "still there before the shard is opened");
+    assert_eq!(test.keyspaces(), 2, "still there before the shard is opened");
     let store = test.shard(7);
-    assert_eq!(test.raw_keys(), keys);
+    assert_eq!(test.keyspaces(), 1);
     assert_eq!(all(&store), [record("old", "1")]);
 }
 
@@ -165,10 +161,12 @@ fn a_checkpoint_is_in_a_copy_of_the_files(kind: EngineKind) {
         store.commit(&[put(&n.to_string(), "value")], &n.to_be_bytes()).unwrap();
     }
     test.engine().checkpoint().unwrap();
-    let copy = tempfile::tempdir().unwrap();
-    copy_files(test.dir.path(), copy.path());
     store.commit(&[put("late", "value")], b"late").unwrap();
     drop(store);
+    // sled writes when it is closed. fjall does not, but until then a compaction may replace its files.
+    test.engine.take_if(|_| kind == EngineKind::Fjall);
+    let copy = tempfile::tempdir().unwrap();
+    copy_files(test.dir.path(), copy.path());
     test.engine = None;
     let copied = open(copy.path(), kind).unwrap();
     let store = copied.shard(ShardId(0)).unwrap();
@@ -176,15 +174,35 @@ fn a_checkpoint_is_in_a_copy_of_the_files(kind: EngineKind) {
     assert_eq!(store.header().unwrap(), 49u32.to_be_bytes());
 }
 
-fn the_state_of_another_version_is_refused(kind: EngineKind) {
+fn the_snapshot_that_was_installed_last_is_current_after_a_restart(kind: EngineKind) {
     let mut test = TestState::new(kind);
-    let version = 99u32.to_be_bytes();
-    let mut future = std::iter::once((key::format(), Some(&version[..])));
-    test.engine().engine.apply(&mut future).unwrap();
+    let slow = test.shard(0).stage().unwrap();
+    test.shard(0).stage().unwrap().install(b"fast").unwrap();
+    slow.install(b"slow").unwrap();
+    test.reopen();
+    assert_eq!(test.shard(0).header().unwrap(), b"slow");
+    assert_eq!(test.keyspaces(), 1);
+}
+
+#[test]
+fn an_unreadable_shard_spares_the_others_and_keeps_its_files_until_it_is_replaced() {
+    let mut test = TestState::new(EngineKind::Fjall);
+    for id in [0, 1] {
+        test.shard(id).commit(&[put("a", "1")], b"header").unwrap();
+    }
     test.engine().checkpoint().unwrap();
-    test.engine = None;
-    let refused = open(test.dir.path(), kind).err().unwrap();
-    assert!(matches!(refused, EngineError::Format(99)), "{refused}");
+    test.reopen();
+    let damaged = test.dir.path().join("fjall/keyspaces/0-1");
+    std::fs::remove_file(damaged.join("current")).unwrap();
+    assert_eq!(all(&test.shard(1)), [record("a", "1")]);
+
+    let store = test.shard(0);
+    assert!(matches!(store.unreadable(), Some(EngineError::Damaged(_))));
+    store.delete_outdated().unwrap();
+    assert!(damaged.exists());
+    store.stage().unwrap().install(b"repaired").unwrap();
+    store.delete_outdated().unwrap();
+    assert!(store.unreadable().is_none() && !damaged.exists());
 }
 
 fn prop_every_history_equals_that_of_a_map(kind: EngineKind) {
@@ -192,6 +210,7 @@ fn prop_every_history_equals_that_of_a_map(kind: EngineKind) {
     proptest!(config, |(steps in prop::collection::vec(step(), 1..60))| {
         let mut test = TestState::new(kind);
         let mut model = Model::default();
+        SHARDS.for_each(|shard| model.checkpoint(shard));
         for step in steps {
             apply(&mut test, &mut model, step);
             for id in SHARDS {
@@ -237,9 +256,6 @@ enum Step {
         shard: u16,
         keys: Vec<u8>,
     },
-    Reset {
-        shard: u16,
-    },
     Reopen,
     /// The process is killed and starts again.
     Kill,
@@ -257,7 +273,6 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (SHARDS, keys(), any::<u8>())
             .prop_map(|(shard, keys, header)| Step::Install { shard, keys, header }),
         1 => (SHARDS, keys()).prop_map(|(shard, keys)| Step::Discard { shard, keys }),
-        1 => SHARDS.prop_map(|shard| Step::Reset { shard }),
         1 => Just(Step::Reopen),
         1 => Just(Step::Kill),
     ]
@@ -272,8 +287,8 @@ struct State {
 #[derive(Default)]
 struct Model {
     now: BTreeMap<u16, State>,
-    /// The state in the engine.
-    flushed: BTreeMap<u16, State>,
+    /// The states that a crash may leave: that of the last checkpoint, and those of later flushes.
+    recoverable: BTreeMap<u16, Vec<State>>,
     /// Open views with their expected content.
     views: Vec<(ShardView, State)>,
 }
@@ -281,8 +296,12 @@ struct Model {
 impl Model {
     fn flush(&mut self, shard: u16) {
         if let Some(state) = self.now.get(&shard) {
-            self.flushed.insert(shard, state.clone());
+            self.recoverable.entry(shard).or_default().push(state.clone());
         }
+    }
+
+    fn checkpoint(&mut self, shard: u16) {
+        self.recoverable.insert(shard, vec![self.now.entry(shard).or_default().clone()]);
     }
 }
 
@@ -323,27 +342,27 @@ fn apply(test: &mut TestState, model: &mut Model, step: Step) {
             staging.install(&[header]).unwrap();
             test.shard(shard).delete_outdated().unwrap();
             model.now.insert(shard, State { records, header: Some(vec![header]) });
-            model.flush(shard);
+            model.checkpoint(shard);
         }
         Step::Discard { shard, keys } => {
             let mut staging = test.shard(shard).stage().unwrap();
             staging.put(keys.into_iter().map(|key| (vec![key], vec![key]))).unwrap();
         }
-        Step::Reset { shard } => {
-            test.shard(shard).reset().unwrap();
-            model.now.insert(shard, State::default());
-            model.flush(shard);
-        }
         Step::Reopen => {
             model.views.clear();
             test.engine().checkpoint().unwrap();
             test.reopen();
-            model.flushed.clone_from(&model.now);
+            SHARDS.for_each(|shard| model.checkpoint(shard));
         }
         Step::Kill => {
             model.views.clear();
             test.reopen();
-            model.now.clone_from(&model.flushed);
+            for shard in SHARDS {
+                let recovered = read(&test.shard(shard).view().unwrap());
+                assert!(model.recoverable[&shard].contains(&recovered), "{recovered:?}");
+                model.now.insert(shard, recovered);
+                model.checkpoint(shard);
+            }
         }
     }
 }
@@ -399,7 +418,7 @@ fn a_writer_waits_for_a_flush_when_the_memtable_is_full(kind: EngineKind) {
     }
     assert!(was_due);
     // Without an explicit flush most of it is in the engine.
-    assert!(test.engine().engine.range(&[], &[0xff; 20], usize::MAX).unwrap().len() > 50);
+    assert!(matches!(store.read_cached().unwrap().get(&[50]), Err(EngineError::NotCached)));
     store.flush().unwrap();
     assert!(!store.is_flush_due());
     for n in 0..100u8 {
@@ -439,7 +458,7 @@ for_every_engine! {
     deleting_unused_records_spares_the_others_and_earlier_views,
     an_unfinished_snapshot_leaves_nothing_behind,
     a_checkpoint_is_in_a_copy_of_the_files,
-    the_state_of_another_version_is_refused,
+    the_snapshot_that_was_installed_last_is_current_after_a_restart,
     prop_every_history_equals_that_of_a_map,
     a_writer_waits_for_a_flush_when_the_memtable_is_full,
 }

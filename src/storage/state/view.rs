@@ -7,12 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use oncekey_types::ShardId;
 use parking_lot::RwLock;
 
-use super::engine::{ChangeRef, Engine, Reader};
-use super::key::{self, Generation};
-use super::{EngineError, Record};
+use super::engine::{ChangeRef, FileCheck, Keyspace, KeyspaceId, Reader};
+use super::{EngineError, Record, key};
 
 /// Maximum size of the replaced values of one view.
 const REPLACED_MAX_BYTES: usize = 64 << 20;
@@ -22,28 +20,30 @@ const REPLACED_OVERHEAD_BYTES: usize = 96;
 /// A consistent, read-only view of a shard. Reading can fail with [`EngineError::ViewExpired`], or
 /// any error of the engine.
 pub struct ShardView {
-    id: ShardId,
-    generation: Generation,
-    source: Box<dyn Reader + Send + Sync>,
+    source: Box<dyn Reader>,
+    /// Keeps the keyspace from being deleted when a snapshot replaces it.
+    generation: Arc<Generation>,
 }
 
 impl ShardView {
-    pub(super) fn new(
-        engine: &Arc<dyn Engine>,
-        views: &Arc<Views>,
-        id: ShardId,
-        generation: Generation,
-    ) -> Self {
-        let source = engine.snapshot().unwrap_or_else(|| Box::new(views.open(engine.clone())));
-        Self { id, generation, source }
+    pub(super) fn new(generation: Arc<Generation>) -> Self {
+        let snapshot = generation.keyspace.snapshot();
+        let source = snapshot.unwrap_or_else(|| Box::new(generation.live_view()));
+        Self { source, generation }
     }
 
     pub fn header(&self) -> Result<Option<Vec<u8>>, EngineError> {
-        self.source.get(&key::header(self.id))
+        self.source.get(key::HEADER)
     }
 
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
-        self.source.get(&key::record(self.id, self.generation, key))
+        self.source.get(&key::record(key))
+    }
+
+    /// A check for each file of the shard, which must run before the view is dropped. They also find the damage
+    /// that reading all records would miss: in filters, in replaced values, and in blocks that are cached.
+    pub fn file_checks(&self) -> Vec<FileCheck> {
+        Arc::clone(&self.generation.keyspace).file_checks()
     }
 
     /// The first `limit` records with `from <= key` and, if given, `key < to`.
@@ -53,9 +53,8 @@ impl ShardView {
         to: Option<&[u8]>,
         limit: usize,
     ) -> Result<Vec<Record>, EngineError> {
-        let (id, generation) = (self.id, self.generation);
-        let from = key::record(id, generation, from);
-        let to = to.map_or_else(|| key::end(id, generation), |to| key::record(id, generation, to));
+        let from = key::record(from);
+        let to = to.map_or_else(|| key::END.to_vec(), key::record);
         if from >= to {
             return Ok(Vec::new());
         }
@@ -64,42 +63,47 @@ impl ShardView {
     }
 }
 
-/// The open views of a shard whose engine has no snapshots.
-#[derive(Default)]
-pub(super) struct Views {
-    /// By number. Write-locked while the engine is written, read-locked while a view reads.
-    open: RwLock<BTreeMap<u64, Replaced>>,
+/// An open keyspace of a shard.
+pub(super) struct Generation {
+    pub(super) id: KeyspaceId,
+    pub(super) keyspace: Arc<dyn Keyspace>,
+    /// The open views by number, if the engine has no snapshots. Write-locked while the keyspace is written, and
+    /// read-locked while a view reads.
+    live_views: RwLock<BTreeMap<u64, Replaced>>,
 }
 
-impl Views {
-    pub(super) fn is_empty(&self) -> bool {
-        self.open.read().is_empty()
+impl Generation {
+    pub(super) fn new(id: KeyspaceId, keyspace: Arc<dyn Keyspace>) -> Arc<Self> {
+        Arc::new(Self { id, keyspace, live_views: RwLock::default() })
     }
 
-    /// Applies `changes` to `engine` without changing any view.
+    pub(super) fn has_live_views(&self) -> bool {
+        !self.live_views.read().is_empty()
+    }
+
+    /// Applies `changes` without changing any view.
     pub(super) fn apply(
         &self,
-        engine: &dyn Engine,
         changes: &mut dyn Iterator<Item = ChangeRef<'_>>,
     ) -> Result<(), EngineError> {
-        let mut open = self.open.write();
-        if open.is_empty() {
-            return engine.apply(changes);
+        let mut views = self.live_views.write();
+        if views.is_empty() {
+            return self.keyspace.apply(changes);
         }
         let changes: Vec<_> = changes.collect();
-        for replaced in open.values_mut() {
+        for replaced in views.values_mut() {
             for (key, _) in &changes {
-                replaced.keep(engine, key)?;
+                replaced.keep(&*self.keyspace, key)?;
             }
         }
-        engine.apply(&mut changes.into_iter())
+        self.keyspace.apply(&mut changes.into_iter())
     }
 
-    fn open(self: &Arc<Self>, engine: Arc<dyn Engine>) -> LiveView {
-        let mut open = self.open.write();
-        let number = open.last_key_value().map_or(0, |(last, _)| last + 1);
-        open.insert(number, Replaced::default());
-        LiveView { engine, views: self.clone(), number }
+    fn live_view(self: &Arc<Self>) -> LiveView {
+        let mut views = self.live_views.write();
+        let number = views.last_key_value().map_or(0, |(last, _)| last + 1);
+        views.insert(number, Replaced::default());
+        LiveView { generation: Arc::clone(self), number }
     }
 }
 
@@ -112,11 +116,11 @@ struct Replaced {
 
 impl Replaced {
     /// Stores the value of `key` before it is replaced for the first time.
-    fn keep(&mut self, engine: &dyn Engine, key: &[u8]) -> Result<(), EngineError> {
+    fn keep(&mut self, keyspace: &dyn Keyspace, key: &[u8]) -> Result<(), EngineError> {
         if self.is_expired() || self.values.contains_key(key) {
             return Ok(());
         }
-        let value = engine.get(key)?;
+        let value = keyspace.get(key)?;
         self.bytes += REPLACED_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Vec::len);
         self.values.insert(key.to_vec(), value);
         if self.is_expired() {
@@ -132,8 +136,7 @@ impl Replaced {
 
 /// Reads the engine, but uses the old values of records that were replaced.
 struct LiveView {
-    engine: Arc<dyn Engine>,
-    views: Arc<Views>,
+    generation: Arc<Generation>,
     number: u64,
 }
 
@@ -142,7 +145,7 @@ impl LiveView {
         &self,
         read: impl FnOnce(&Replaced) -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        match self.views.open.read().get(&self.number) {
+        match self.generation.live_views.read().get(&self.number) {
             Some(replaced) if !replaced.is_expired() => read(replaced),
             _ => Err(EngineError::ViewExpired),
         }
@@ -153,7 +156,7 @@ impl Reader for LiveView {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         self.read(|replaced| match replaced.values.get(key) {
             Some(value) => Ok(value.clone()),
-            None => self.engine.get(key),
+            None => self.generation.keyspace.get(key),
         })
     }
 
@@ -161,7 +164,7 @@ impl Reader for LiveView {
         self.read(|replaced| {
             let mut from = from.to_vec();
             loop {
-                let current = self.engine.range(&from, to, limit)?;
+                let current = self.generation.keyspace.range(&from, to, limit)?;
                 // The start of the next read, if the engine has more records.
                 let next = current.last().filter(|_| current.len() == limit);
                 let next = next.map(|(last, _)| [last.as_slice(), &[0]].concat());
@@ -184,34 +187,34 @@ impl Reader for LiveView {
 
 impl Drop for LiveView {
     fn drop(&mut self) {
-        self.views.open.write().remove(&self.number);
+        self.generation.live_views.write().remove(&self.number);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::MemoryState;
+    use super::super::{Engine as _, MemoryState};
     use super::*;
 
     #[test]
     fn a_view_expires_after_too_many_changes_and_frees_its_memory() {
-        let engine: Arc<dyn Engine> = Arc::new(MemoryState::new().mount());
-        let views = Arc::new(Views::default());
+        let id = KeyspaceId { shard: oncekey_types::ShardId(0), generation: 1 };
+        let generation = Generation::new(id, MemoryState::new().mount().open(id).unwrap());
         let value = vec![7; 1 << 20];
         let keys = || (0..64u8).map(|key| vec![key]);
         let write = |value: &[u8]| {
-            views.apply(&*engine, &mut keys().map(|key| (key, Some(value)))).unwrap();
+            generation.apply(&mut keys().map(|key| (key, Some(value)))).unwrap();
         };
         write(&value);
-        let view = views.open(engine.clone());
+        let view = generation.live_view();
         assert_eq!(view.get(&[63]).unwrap().as_ref(), Some(&value));
         write(&[]);
         assert!(matches!(view.get(&[63]), Err(EngineError::ViewExpired)));
         assert!(matches!(view.range(&[], &[64], 1), Err(EngineError::ViewExpired)));
-        assert!(views.open.read().values().all(|replaced| replaced.values.is_empty()));
-        let new = views.open(engine.clone());
+        assert!(generation.live_views.read().values().all(|replaced| replaced.values.is_empty()));
+        let new = generation.live_view();
         assert_eq!(new.range(&[], &[64], 99).unwrap().len(), 64);
         drop((view, new));
-        assert!(views.is_empty());
+        assert!(!generation.has_live_views());
     }
 }

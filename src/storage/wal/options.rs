@@ -16,6 +16,8 @@ pub struct WalOptions {
     /// Idle time after which the log writes a mark: an empty batch that proves that the last batch
     /// was synced. With `None` it does so only when it is opened or shut down.
     pub idle_mark_ms: Option<u64>,
+    /// A [`progress`](super::WalStats::progress) that the log is known to have reached. With less, it refuses to open.
+    pub known_progress: u64,
 }
 
 /// Maximum of [`WalOptions::segment_bytes`].
@@ -30,6 +32,7 @@ impl Default for WalOptions {
             cache_bytes: 32 << 20,
             queue_bytes: 64 << 20,
             idle_mark_ms: Some(50),
+            known_progress: 0,
         }
     }
 }

@@ -16,6 +16,9 @@
 //! also detects missing segments. Damage of the last batch before its mark is written is not
 //! detected.
 //!
+//! A log whose whole end is lost, because the newest segment was cut short or is an older copy, looks intact. So the
+//! node notes the log's progress in another file, and passes it in [`WalOptions::known_progress`].
+//!
 //! The last batch may come from the page cache although its sync had failed. Recovery writes and
 //! syncs it again.
 
@@ -55,9 +58,13 @@ pub(super) fn recover(disk: &Arc<dyn Disk>, options: &WalOptions) -> Result<Reco
         last: None,
     };
     let active = match ids.as_slice() {
+        [] if options.known_progress > 0 => return Err(damaged(1, 0, "all segments are missing")),
         [] => replay.create(options)?,
         ids => replay.run(ids)?,
     };
+    if replay.sequence < options.known_progress {
+        return Err(damaged(active.id, active.position, "it ends earlier than it did before"));
+    }
     replay.rewrite_last()?;
     disk.sync_dir().map_err(|error| WalFault::of("syncing", &"the directory", error))?;
     replay.segments.add(active.id, &active.file);

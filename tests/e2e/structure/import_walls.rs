@@ -12,7 +12,7 @@ use cargo_metadata::{DependencyKind, MetadataCommand};
 /// Libraries that stay behind one crate, so that they can be exchanged.
 const FENCED: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
-    ("fjall", &["storage"]),
+    ("lsm-tree", &["storage"]),
     ("sled", &["storage"]),
     // The demo has a lying server, and the benchmark has the servers that it compares nodes with.
     ("axum", &["server", "cli", "bench"]),
@@ -24,7 +24,7 @@ const FENCED: &[(&str, &[&str])] = &[
 /// uses the handshake alone.
 const SERVER_ONLY: &[&str] = &[
     "openraft",
-    "fjall",
+    "lsm-tree",
     "sled",
     "axum",
     "prometheus-client",

@@ -52,6 +52,10 @@ pub(super) enum Fault {
     Clock,
     /// A node has an old copy of its state, beside its log
     OldState,
+    /// A file of a node's state is damaged, and perhaps the node is killed (only with fjall)
+    DamagedState,
+    /// The replicas of a node diverge from the others, and perhaps the node is killed
+    DivergedState,
     /// A node has an old copy of its whole disk
     OldDisk,
     /// A node loses its disk and is replaced by a new one

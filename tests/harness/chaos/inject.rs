@@ -13,7 +13,10 @@ use anyhow::{Context, Result, ensure};
 use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::{cluster::Arm, path};
-use oncekey_local::wait::{self, Seen};
+use oncekey_local::{
+    Engine,
+    wait::{self, Seen},
+};
 use oncekey_types::{NodeId, ShardId, Split};
 use rand::{RngExt as _, seq::SliceRandom as _};
 
@@ -23,6 +26,7 @@ use super::{
     round::{LOG_ENTRIES_MAX, READY_LIMIT, Round},
     tools,
 };
+use crate::damage::Damage;
 
 /// Time for a node to reach a failpoint.
 const FAILPOINT_LIMIT: Duration = Duration::from_secs(3);
@@ -160,17 +164,14 @@ impl Round<'_> {
             Fault::PowerCutAll => self.cut_power(&self.cluster.running())?,
             Fault::DiskFull => self.fill_disk().await?,
             Fault::Clock => is_injected = self.move_clocks()?,
-            Fault::Regions => {
-                let mut regions: Vec<_> = self.hosts.network.hosts().map(hosts::region).collect();
-                regions.shuffle(&mut self.rng);
-                self.event("regions", None, regions.join(" "));
-                self.cluster.set_regions(&regions).await?;
-            }
+            Fault::Regions => self.reorder_regions().await?,
             Fault::OldState => {
                 let node = self.any_node()?;
                 let state = self.hosts.disk_of(node)?.data_dir().join("state");
                 self.bring_back(node, &state).await?;
             }
+            Fault::DamagedState => is_injected = self.damage_state().await?,
+            Fault::DivergedState => is_injected = self.diverge().await?,
             Fault::OldDisk => {
                 let node = self.any_node()?;
                 let data = self.hosts.disk_of(node)?.data_dir();
@@ -395,6 +396,50 @@ impl Round<'_> {
         }
         self.event("clock", None, notes.join(", "));
         Ok(!notes.is_empty())
+    }
+
+    async fn reorder_regions(&mut self) -> Result<()> {
+        let mut regions: Vec<_> = self.hosts.network.hosts().map(hosts::region).collect();
+        regions.shuffle(&mut self.rng);
+        self.event("regions", None, regions.join(" "));
+        self.cluster.set_regions(&regions).await
+    }
+
+    async fn damage_state(&mut self) -> Result<bool> {
+        // sled has one file for all shards, and the node stops if it cannot read that.
+        if self.cluster.engine() == Engine::Sled {
+            return Ok(false);
+        }
+        let node = self.any_node_or_leader().await?;
+        let state = self.hosts.disk_of(node)?.data_dir().join("state");
+        let damage = Damage::inflict(&state, &state.with_extension("earlier"), &mut self.rng)?;
+        self.event("damage", Some(node), damage.to_string());
+        self.await_repair(node).await?;
+        Ok(true)
+    }
+
+    async fn diverge(&mut self) -> Result<bool> {
+        if !self.has_failpoints {
+            return Ok(false);
+        }
+        // A replica that still needs a snapshot could not break the tie.
+        self.cluster.wait_intact().await?;
+        let node = self.any_node_or_leader().await?;
+        let url = format!("{}{}", self.cluster.admin(node), path::DIVERGE);
+        Http::default().bare(Method::POST, &url).await?.expect_success()?;
+        self.event("divergence", Some(node), "");
+        self.await_repair(node).await?;
+        Ok(true)
+    }
+
+    /// Perhaps kills `node` around its repair, and waits for that, because the next fault may take another copy.
+    async fn await_repair(&mut self, node: NodeId) -> Result<()> {
+        self.pause(0, 800).await;
+        if self.rng.random() {
+            self.cluster.kill(node)?;
+            self.cluster.restart(node).await?;
+        }
+        self.cluster.wait_intact().await
     }
 
     /// Brings `folder` of `node` back to its state of some time ago. The node is down afterwards.

@@ -30,6 +30,7 @@ fn member(member_state: MemberState) -> MemberRecord {
 fn report(node: NodeId) -> NodeReport {
     let others = NODES.into_iter().filter(|other| *other != node);
     NodeReport {
+        repairs: Vec::new(),
         version: String::new(),
         started: TimestampMs(0),
         now: TimestampMs(0),

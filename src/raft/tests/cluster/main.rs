@@ -8,6 +8,7 @@
 
 mod guard;
 mod half_failures;
+mod integrity;
 mod large;
 mod leadership_transfer;
 mod links;

@@ -67,3 +67,39 @@ async fn entries_of_a_leader_count_even_if_no_reply_reported_them() {
     assert!(fault.to_string().contains("was rolled back"), "{fault}");
     old.shutdown().await;
 }
+
+/// Node 2 is the only one left that has heard from the node since the copy was made.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_node_has_heard_survives_its_restart() {
+    let witness = NodeId(2);
+    let mut cluster = Cluster::start(1000).await;
+    let aside = cluster.dir.path().join("aside");
+    cluster.stop(NodeId(1)).await;
+    copy_at_rest(&cluster.nodes[&OLD], &cluster.folder(OLD), &aside).await;
+    submit(&cluster.nodes[&witness], register()).await;
+    submit(&cluster.nodes[&witness], fetch_command(0)).await;
+    cluster.stop(witness).await;
+    cluster.stop(OLD).await;
+
+    fs::remove_dir_all(cluster.folder(OLD)).unwrap();
+    fs::rename(aside, cluster.folder(OLD)).unwrap();
+    cluster.start_node(witness).await;
+    cluster.start_node(OLD).await;
+    let fault = tokio::time::timeout(DEADLINE, cluster.nodes[&OLD].faulted()).await.unwrap();
+    assert!(fault.to_string().contains("was rolled back"), "{fault}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_notices_by_itself_that_its_log_is_older_than_the_rest_of_its_disk() {
+    let alone = NodeId(1);
+    let mut cluster = Cluster::of(1, 1000).await;
+    let log = cluster.folder(alone).join("log");
+    let aside = cluster.dir.path().join("aside");
+    copy_at_rest(&cluster.nodes[&alone], &log, &aside).await;
+    submit(&cluster.nodes[&alone], register()).await;
+    cluster.stop(alone).await;
+
+    copy(&aside, &log).unwrap();
+    let refused = cluster.try_start(cluster.config(alone)).await.err().unwrap();
+    assert!(refused.to_string().contains("it ends earlier than it did before"), "{refused}");
+}

@@ -262,6 +262,18 @@ const SHARDS: &[Metric] = &[
         },
     ),
     gauge(
+        "oncekey_replicas_repaired",
+        &[],
+        "Replicas on this node that were damaged, and repaired in the last day.",
+        |now, out| out.value(now.report.repairs.len()),
+    ),
+    gauge(
+        "oncekey_scrub_age_seconds",
+        &[],
+        "Time since this node began its last complete scrub, or else since it started.",
+        |now, out| out.value(now.app.node.scrub_age().as_secs()),
+    ),
+    gauge(
         "oncekey_peer_round_trip_seconds",
         &["peer"],
         "Mean round trip to each node that answers.",

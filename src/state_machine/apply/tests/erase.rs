@@ -155,7 +155,11 @@ fn a_backup_has_no_hash_of_a_caller() {
     let tag = digest::caller(&user(), &CallerId::new("alice").unwrap()).0.to_be_bytes();
     let has_tag = |value: &[u8]| value.windows(tag.len()).any(|bytes| bytes == tag);
     assert!(shard.state.records().any(|(_, value)| has_tag(value)));
-    let backup = records_in(&shard.state, Writer::backup(HashRange::ALL), Content::Backup);
+    let backup = records_in(
+        &shard.state,
+        Writer::backup(HashRange::ALL, crate::Checksum::of(&shard.state).unwrap()),
+        Content::Backup,
+    );
     assert!(!backup.iter().any(|(_, value)| has_tag(value)));
 }
 

@@ -261,7 +261,13 @@ pub(super) fn read<K: Key>(state: &MemoryState, key: &K) -> Option<K::Value> {
 }
 
 pub(super) fn through_snapshot(state: &MemoryState) -> MemoryState {
-    records_in(state, Writer::snapshot(state).unwrap(), Content::Snapshot).into_iter().collect()
+    records_in(
+        state,
+        Writer::snapshot(state, crate::Checksum::of(state).unwrap()).unwrap(),
+        Content::Snapshot,
+    )
+    .into_iter()
+    .collect()
 }
 
 /// The records that a reader gets from `writer`.

@@ -231,8 +231,10 @@ impl Largest {
     fn check_records(&self) -> BTreeSet<Kind> {
         let state = &self.shard.state;
         assert!(state.records().all(|(_, value)| value.len() <= RECORD_MAX_BYTES));
-        let (mut writer, mut reader) =
-            (Writer::snapshot(state).unwrap(), Reader::of(Content::Snapshot));
+        let (mut writer, mut reader) = (
+            Writer::snapshot(state, crate::Checksum::of(state).unwrap()).unwrap(),
+            Reader::of(Content::Snapshot),
+        );
         let mut copy = Vec::new();
         while let Some(chunk) = writer.next_chunk(state).unwrap() {
             copy.extend(reader.push(&chunk).unwrap());

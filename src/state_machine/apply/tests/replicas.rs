@@ -83,7 +83,13 @@ impl Replicas {
     }
 
     pub(super) fn backup(&self, hashes: HashRange) -> Vec<Record> {
-        self.read(|state| records_in(state, Writer::backup(hashes), Content::Backup))
+        self.read(|state| {
+            records_in(
+                state,
+                Writer::backup(hashes, crate::Checksum::of(state).unwrap()),
+                Content::Backup,
+            )
+        })
     }
 
     pub(super) fn check_snapshot(&self) {

@@ -39,8 +39,10 @@ fn refused(refusal: Refusal) -> Outcome {
 
 /// The records of a backup of `shard`.
 fn backup(shard: &Shard) -> Vec<RawRecord> {
-    let (mut writer, mut reader) =
-        (Writer::backup(oncekey_types::HashRange::ALL), Reader::of(Content::Backup));
+    let (mut writer, mut reader) = (
+        Writer::backup(oncekey_types::HashRange::ALL, crate::Checksum::of(&shard.state).unwrap()),
+        Reader::of(Content::Backup),
+    );
     let mut records = Vec::new();
     while let Some(chunk) = writer.next_chunk(&shard.state).unwrap() {
         let read = reader.push(&chunk).unwrap().into_iter();

@@ -21,6 +21,7 @@ use crate::disk::{SimDisk, Tear};
 /// Small segments, so that a short script fills and reuses many.
 fn options() -> WalOptions {
     WalOptions {
+        known_progress: 0,
         segment_bytes: 1024,
         preallocate_bytes: 128,
         spare_segments: 1,

@@ -1,0 +1,89 @@
+//! Compares a replica with the voters for as long as the node runs, and repairs it when it is damaged (ADR 24).
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{task::JoinSet, time::sleep};
+
+use crate::{
+    environment::{
+        fault::{BoxError, chain},
+        throttle::Throttle,
+    },
+    group::{raft_group::Group, scrub::Pace},
+    replication::{applier::Applier, comparison::Verdict, integrity::Condition, transfer},
+};
+
+/// Pause between the comparisons of a replica that changes.
+const COMPARE_EVERY: Duration = Duration::from_millis(500);
+/// The same while clients wait for a majority to agree.
+const COMPARE_URGENTLY_EVERY: Duration = Duration::from_millis(50);
+/// A replica that is damaged again within this time waits for its end, so that a failing disk or a bug does not keep
+/// the other nodes busy with snapshots.
+const REPAIR_EVERY: Duration = Duration::from_secs(5);
+
+pub(crate) async fn run(group: Arc<Group>) {
+    let warnings = Throttle::default();
+    loop {
+        tokio::select! {
+            biased;
+            _ = group.integrity.damaged() => {}
+            () = keep_comparing(&group) => {}
+        }
+        // If even this write fails, the node has a fault, or the state cannot be opened again.
+        let _ = group.applier.run(Applier::persist_damage).await;
+        if let Some((repaired, _)) = group.integrity.last_repair() {
+            sleep(REPAIR_EVERY.saturating_sub(repaired.elapsed())).await;
+        }
+        if let Err(error) = repair(&group).await {
+            if warnings.is_due() {
+                let error = chain(&*error);
+                tracing::warn!(shard = %group.name(), error, "cannot repair a damaged replica yet");
+            }
+            sleep(transfer::RETRY_PAUSE).await;
+        }
+    }
+}
+
+async fn keep_comparing(group: &Arc<Group>) {
+    let integrity = &group.integrity;
+    let mut confirmed = None;
+    let mut scrub = JoinSet::new();
+    loop {
+        let own = integrity.next_to_compare(confirmed.take()).await;
+        if group.compare(own).await.verdict() == Verdict::Confirmed {
+            confirmed = Some(own);
+            scrub.shutdown().await;
+        } else if integrity.has_dissenters() && scrub.is_empty() {
+            // Two replicas need no third one if one of them finds that its records do not match its checksum.
+            let group = Arc::clone(group);
+            scrub.spawn(async move { group.scrub(Pace::Urgent, |_| {}).await });
+        }
+        let is_urgent = integrity.condition() != Condition::Confirmed && group.has_voter(group.me);
+        sleep(if is_urgent { COMPARE_URGENTLY_EVERY } else { COMPARE_EVERY }).await;
+    }
+}
+
+/// Replaces the state by that of another replica. The vote and the log stay as they are.
+async fn repair(group: &Group) -> Result<(), BoxError> {
+    let members = group.members().all;
+    let mut paths = Vec::from_iter(group.liveness.paths());
+    // The leader comes first, because Raft has to trust it anyway. Nodes that are no members come last, in case the
+    // members have all changed while this node was away.
+    let leader = group.leader();
+    paths.sort_by_key(|(node, path)| {
+        (Some(*node) != leader, !members.contains(node), path.round_trip)
+    });
+    let sources = paths.into_iter().map(|(node, _)| node).collect();
+    let Group { pool, blocking, store, log, applier, .. } = group;
+    let fetch = |node| transfer::fetch(pool, blocking, node, store, log.purged());
+    let snapshot = transfer::from_any(sources, fetch).await?;
+    let is_damaged_too = "the new state is damaged as well; check the disk";
+    applier.run(|applier| applier.install_for_repair(snapshot)).await?.ok_or(is_damaged_too)?;
+    loop {
+        let log = log.clone();
+        let goes_on = applier.run(move |applier| applier.replay(&log)).await?;
+        if !goes_on.ok_or(is_damaged_too)? {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Scrubs one replica: reads all its files and records, including those that no request touches.
+//!
+//! The records are verified against the replica's checksum, and that against the checksums of the voters. So each
+//! replica scrubs at its own time and pace, and yet its records are compared with those of the others.
+
+use std::{sync::Arc, time::Duration};
+
+use oncekey_state_machine::VerifiedScan;
+use oncekey_storage::state::ShardView;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    environment::fault::{BoxError, chain},
+    group::raft_group::Group,
+    replication::{
+        comparison::Verdict,
+        integrity::Condition,
+        records::{Records, view_header},
+    },
+};
+
+/// Bytes of records between two rests.
+const STEP_BYTES: u64 = 4 << 20;
+/// The longest rest. A step that took very long has met a pause of the process or the disk.
+const REST_MAX: Duration = Duration::from_secs(10);
+
+/// How much of one thread's time a scrub takes. A busy disk slows each step, and so lengthens the rest after it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Pace {
+    /// A tenth.
+    Background,
+    /// Half, because somebody waits for the result.
+    Urgent,
+}
+
+/// The result of scrubbing a replica.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ScrubResult {
+    /// Its files and records match their checksums, and a majority of the voters has the same records.
+    Intact,
+    /// It is wrong, for this reason, and its repair has begun.
+    Damaged(String),
+    /// Neither could be established, for this reason.
+    Inconclusive(String),
+}
+
+impl Group {
+    /// Scrubs this replica, and calls `progress` with the bytes that each step has read.
+    pub(crate) async fn scrub(&self, pace: Pace, progress: impl Fn(u64)) -> ScrubResult {
+        let result = tokio::select! {
+            biased;
+            reason = self.integrity.damaged() => return ScrubResult::Damaged(reason),
+            result = self.read_everything(pace, progress) => result,
+        };
+        self.integrity.observe(result).unwrap_or_else(|error| match self.integrity.condition() {
+            Condition::Damaged(reason) => ScrubResult::Damaged(reason),
+            _ => ScrubResult::Inconclusive(chain(&*error)),
+        })
+    }
+
+    async fn read_everything(
+        &self,
+        pace: Pace,
+        progress: impl Fn(u64),
+    ) -> Result<ScrubResult, BoxError> {
+        let store = self.store.clone();
+        let open = move || -> Result<_, BoxError> {
+            let view = store.view()?;
+            Ok((view_header(&view)?, view.file_checks(), Arc::new(view)))
+        };
+        let (header, file_checks, view) = self.blocking.run(open).await??;
+        let Some(own) = header.checksum_at() else {
+            return Ok(ScrubResult::Inconclusive("the replica has no state".to_owned()));
+        };
+        // This comes first, while the voters still remember the entry.
+        let comparison = self.compare(own).await;
+        for check in file_checks {
+            progress(self.paced(pace, check).await??);
+        }
+        let mut remaining = Some(VerifiedScan::new(own.checksum));
+        while let Some(scan) = remaining.take() {
+            let view = Arc::clone(&view);
+            let (bytes, rest) = self.paced(pace, move || read_some(scan, &view)).await??;
+            progress(bytes);
+            remaining = rest;
+        }
+        Ok(match comparison.verdict() {
+            Verdict::Confirmed => ScrubResult::Intact,
+            Verdict::Outvoted | Verdict::Disputed | Verdict::Undecided => {
+                ScrubResult::Inconclusive(format!("no majority confirms it: {comparison}"))
+            }
+        })
+    }
+
+    /// Runs a `step` on a blocking thread, and rests afterwards.
+    async fn paced<T: Send + 'static>(
+        &self,
+        pace: Pace,
+        step: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, BoxError> {
+        let began = Instant::now();
+        let result = self.blocking.run(step).await?;
+        let rest = match pace {
+            Pace::Background => 9 * began.elapsed(),
+            Pace::Urgent => began.elapsed(),
+        };
+        sleep(rest.min(REST_MAX)).await;
+        Ok(result)
+    }
+}
+
+/// Reads about [`STEP_BYTES`]. Returns how many bytes it has read, and the scan unless that has ended.
+fn read_some(
+    mut scan: VerifiedScan,
+    view: &ShardView,
+) -> Result<(u64, Option<VerifiedScan>), BoxError> {
+    let mut bytes = 0;
+    while bytes < STEP_BYTES {
+        let Some((key, value)) = scan.next(&Records(view))? else { return Ok((bytes, None)) };
+        bytes += (key.len() + value.len()) as u64;
+    }
+    Ok((bytes, Some(scan)))
+}

@@ -1,0 +1,100 @@
+//! Gives a group a state that Raft can start with.
+//!
+//! Raft needs the header of a state, and every entry after it in the log. If the state is lost, unreadable or too old for
+//! that, the node borrows the header of another node's. The group then starts as damaged, votes and appends, and gets its
+//! records in the background (`group/repair.rs`). So a long transfer does not keep the node's other groups waiting.
+
+use oncekey_storage::state::ShardStore;
+use oncekey_types::{NodeId, ShardId};
+use tokio::time::sleep;
+
+use crate::{
+    cluster::state::{MEMBERSHIP_GROUP, group_name},
+    environment::{
+        fault::{BoxError, FaultSink, chain},
+        throttle::Throttle,
+    },
+    node::{config::NodeConfig, disk::OpenedDisk},
+    replication::{
+        codec::StateHeader,
+        records::{self, read_header},
+        transfer,
+        types::LogId,
+    },
+    transport::pool::PeerPool,
+};
+
+/// Opens the state of `group`, whose log begins after the entry `purged`. Also returns the header for Raft.
+pub(crate) async fn open_state(
+    config: &NodeConfig,
+    disk: &OpenedDisk,
+    pool: &PeerPool,
+    faults: &FaultSink,
+    group: ShardId,
+    purged: Option<LogId>,
+) -> Result<(ShardStore, StateHeader), BoxError> {
+    let blocking = &config.environment.blocking;
+    let integrity = disk.integrity.of(group);
+    let engine = disk.engine.clone();
+    let store = blocking.run(move || engine.shard(group)).await??;
+    let mut header = read_header(&store)?;
+    pool.known_members.add_from_raft(header.membership.nodes());
+    let unreadable = store.unreadable().map(|error| error.to_string());
+    if header.applied < purged {
+        let reason =
+            unreadable.as_deref().unwrap_or("the state on disk is older than the purged log");
+        integrity.mark_damaged(reason);
+        if disk.identity.known_peers().is_empty() {
+            let advice = "no other node has a copy, so restore a backup (docs/backup.md)";
+            return Err(format!("{reason}; {advice}").into());
+        }
+        if group == MEMBERSHIP_GROUP {
+            // It is one small record, without which the node does not know its shards.
+            let fetch = |node| transfer::fetch(pool, blocking, node, &store, purged);
+            let fetched = ask_until_answered(pool, faults, group, fetch).await?;
+            header = fetched.header.clone();
+            blocking.run(move || fetched.install()).await??;
+            integrity.mark_replaced();
+        } else {
+            let open = |node| transfer::open(pool, node, group, purged);
+            (_, header) = ask_until_answered(pool, faults, group, open).await?;
+        }
+    } else if let Some(reason) = unreadable {
+        // The log is complete, so Raft rebuilds the state from its first entry.
+        integrity.mark_damaged(&reason);
+        integrity.mark_replaced();
+    } else if header.is_suspect || !config.engine.detects_damage() {
+        tracing::info!(shard = %group_name(group), "verifying all records of a replica");
+        let store = store.clone();
+        if let Err(error) = blocking.run(move || records::verify(&store.view()?)).await? {
+            integrity.report(&*error)?;
+        }
+    }
+    Ok((store, header))
+}
+
+/// Makes an `attempt` with every known node in turn, until one succeeds or this node stops.
+async fn ask_until_answered<T, F: Future<Output = Result<T, BoxError>>>(
+    pool: &PeerPool,
+    faults: &FaultSink,
+    group: ShardId,
+    attempt: impl Fn(NodeId) -> F,
+) -> Result<T, BoxError> {
+    let warnings = Throttle::default();
+    loop {
+        let nodes = pool.others().into_keys().collect();
+        match transfer::from_any(nodes, &attempt).await {
+            Ok(answer) => return Ok(answer),
+            Err(error) if warnings.is_due() => tracing::warn!(
+                shard = %group_name(group),
+                error = chain(&*error),
+                "this node starts when another one offers it an intact replica"
+            ),
+            Err(_) => {}
+        }
+        if let Some(fault) = faults.current() {
+            return Err(fault.into());
+        }
+        sleep(transfer::RETRY_PAUSE).await;
+    }
+}

@@ -1,0 +1,142 @@
+//! Scrubs the replicas of a node, one after the other: twice a day, and when an operator checks the cluster.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+
+use oncekey_storage::state::StateEngine;
+use oncekey_types::ShardId;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
+
+use crate::{
+    cluster::state::shard_of_group,
+    group::{
+        raft_group::Group,
+        scrub::{Pace, ScrubResult},
+    },
+    membership::groups::Groups,
+};
+
+/// Time from the start of one scrub to that of the next.
+const SCRUB_EVERY: Duration = Duration::from_secs(12 * 60 * 60);
+/// Seconds until the first scrub, and until another attempt after an inconclusive one. A node that restarts every day is
+/// scrubbed as well, and nodes that start together do not scrub together.
+const FIRST_AFTER_S: Range<u64> = 5 * 60..60 * 60;
+/// The number of checks whose ids are remembered.
+const CHECKS_MAX: usize = 16;
+
+/// Starts a check of the asked node unless it knows this `id`, and asks how far that is.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Check {
+    pub(crate) id: u64,
+}
+
+/// How far a node is with a check.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CheckProgress {
+    pub is_running: bool,
+    pub bytes_read: u64,
+    /// An estimate of `bytes_read` at the end.
+    pub bytes_expected: u64,
+    /// The replicas that are done, by their shard. That of the membership has none.
+    pub replicas: BTreeMap<Option<ShardId>, ScrubResult>,
+}
+
+pub(crate) struct Scrubber {
+    groups: Arc<Groups>,
+    engine: StateEngine,
+    check_ids: Mutex<VecDeque<u64>>,
+    /// The last check that an operator has asked for.
+    check: Mutex<CheckProgress>,
+    check_requested: Notify,
+    /// When the last conclusive scrub of all replicas began, or else when the node started.
+    scrubbed: Mutex<Instant>,
+}
+
+impl Scrubber {
+    pub(crate) fn new(groups: Arc<Groups>, engine: StateEngine) -> Self {
+        Self {
+            groups,
+            engine,
+            check_ids: Mutex::default(),
+            check: Mutex::default(),
+            check_requested: Notify::new(),
+            scrubbed: Mutex::new(Instant::now()),
+        }
+    }
+
+    pub(crate) fn age(&self) -> Duration {
+        self.scrubbed.lock().elapsed()
+    }
+
+    /// Answers [`Check`]. A new one joins the check that is running, if there is one.
+    pub(crate) fn check(&self, id: u64) -> CheckProgress {
+        let mut ids = self.check_ids.lock();
+        let mut check = self.check.lock();
+        if !ids.contains(&id) {
+            ids.push_front(id);
+            ids.truncate(CHECKS_MAX);
+            if !check.is_running {
+                // Everything is read twice: as files, and as records.
+                let bytes_expected = 2 * self.engine.disk_bytes();
+                *check = CheckProgress { is_running: true, bytes_expected, ..Default::default() };
+                self.check_requested.notify_one();
+            }
+        }
+        check.clone()
+    }
+
+    pub(crate) async fn run(self: Arc<Self>) {
+        let soon = || Duration::from_secs(rand::random_range(FIRST_AFTER_S));
+        let mut pause = soon();
+        loop {
+            let in_background = async {
+                sleep(pause).await;
+                self.scrub_all(Pace::Background, &Mutex::default()).await
+            };
+            let is_conclusive = tokio::select! {
+                biased;
+                () = self.check_requested.notified() => self.scrub_all(Pace::Urgent, &self.check).await,
+                is_conclusive = in_background => is_conclusive,
+            };
+            pause = if is_conclusive { SCRUB_EVERY.saturating_sub(self.age()) } else { soon() };
+        }
+    }
+
+    /// Returns whether each replica was found to be either intact or damaged.
+    async fn scrub_all(&self, pace: Pace, progress: &Mutex<CheckProgress>) -> bool {
+        let began = Instant::now();
+        let mut is_conclusive = true;
+        let groups: Vec<Arc<Group>> = self.groups.all().cloned().collect();
+        for group in groups {
+            if !group.is_member() {
+                continue;
+            }
+            let result = group.scrub(pace, |bytes| progress.lock().bytes_read += bytes).await;
+            if let ScrubResult::Inconclusive(reason) = &result {
+                tracing::warn!(shard = %group.name(), reason, "the scrub of a replica was inconclusive");
+                is_conclusive = false;
+            }
+            progress.lock().replicas.insert(shard_of_group(group.id), result);
+        }
+        if is_conclusive {
+            *self.scrubbed.lock() = began;
+        }
+        let mut progress = progress.lock();
+        progress.is_running = false;
+        tracing::info!(
+            bytes = progress.bytes_read,
+            seconds = began.elapsed().as_secs(),
+            "scrub finished"
+        );
+        is_conclusive
+    }
+}

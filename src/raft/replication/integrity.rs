@@ -1,0 +1,301 @@
+//! What a node knows about the integrity of its replicas (ADR 24).
+//!
+//! Every error in reading or writing a replica's state ends up in [`Integrity::report`], which tells damage from a
+//! fault of the node. Everything that answers from the state or copies it checks the [`Condition`] first.
+//!
+//! After a restart a replica is unconfirmed, so a divergence is found again before it can hand out a key. If it was
+//! damaged, its header says so, and all its records are verified before it starts (`node/recovery.rs`).
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    error::Error,
+    iter,
+    sync::Arc,
+    time::Duration,
+};
+
+use oncekey_state_machine::{ApplyFault, Checksum};
+use oncekey_storage::state::EngineError;
+use oncekey_types::{NodeId, ShardId};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, timeout},
+};
+
+use crate::{
+    cluster::state::group_name,
+    environment::fault::{BoxError, Fault, FaultSink, chain},
+    replication::comparison::{APPLY_WAIT, ChecksumAt, ChecksumReply, Comparison, Verdict},
+};
+
+/// The entries whose checksums a replica remembers. One that lags by more is compared when it has caught up.
+const HISTORY_ENTRIES: usize = 16 * 1024;
+/// How long a request waits for the first comparison, before its sender looks for the leader again.
+const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Condition {
+    /// No majority has agreed with the state since it was loaded. It answers only stale reads.
+    Unconfirmed,
+    /// A majority of the voters has had the same checksum, and nothing has spoken against the state since.
+    Confirmed,
+    /// Other voters differ or are damaged, and no checksum has a majority. The state answers only stale reads, and
+    /// nothing of it is deleted.
+    Disputed,
+    /// The state is wrong, for this reason. It is neither read nor changed until a snapshot has replaced it.
+    Damaged(String),
+}
+
+/// The [`Integrity`] of each group. Other nodes ask for it before the groups have started.
+pub(crate) struct IntegrityRegistry {
+    faults: FaultSink,
+    groups: Mutex<BTreeMap<ShardId, Arc<Integrity>>>,
+}
+
+impl IntegrityRegistry {
+    pub(crate) fn new(faults: FaultSink) -> Self {
+        Self { faults, groups: Mutex::default() }
+    }
+
+    pub(crate) fn of(&self, group: ShardId) -> Arc<Integrity> {
+        let new = || Arc::new(Integrity::new(group, self.faults.clone()));
+        Arc::clone(self.groups.lock().entry(group).or_insert_with(new))
+    }
+}
+
+pub(crate) struct Integrity {
+    group: ShardId,
+    faults: FaultSink,
+    condition: watch::Sender<Condition>,
+    /// The checksums after the last entries, oldest first.
+    history: watch::Sender<VecDeque<ChecksumAt>>,
+    /// The voters that had another checksum when they last answered, unless a majority has agreed since.
+    dissenters: Mutex<BTreeSet<NodeId>>,
+    /// Notified when there is a reason to compare the same checksum again.
+    challenged: Notify,
+    last_repair: Mutex<Option<(Instant, String)>>,
+}
+
+impl Integrity {
+    pub(crate) fn new(group: ShardId, faults: FaultSink) -> Self {
+        Self {
+            group,
+            faults,
+            condition: watch::Sender::new(Condition::Unconfirmed),
+            history: watch::Sender::default(),
+            dissenters: Mutex::default(),
+            challenged: Notify::new(),
+            last_repair: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn condition(&self) -> Condition {
+        self.condition.borrow().clone()
+    }
+
+    pub(crate) fn is_damaged(&self) -> bool {
+        matches!(*self.condition.borrow(), Condition::Damaged(_))
+    }
+
+    /// Whether the replica's log and records must be kept, because a repair or the operator may need them.
+    pub(crate) fn forbids_deleting(&self) -> bool {
+        matches!(*self.condition.borrow(), Condition::Damaged(_) | Condition::Disputed)
+    }
+
+    /// Fails unless another node may copy the state.
+    pub(crate) fn check_may_copy(&self) -> Result<(), &'static str> {
+        if self.is_damaged() {
+            return Err("its replica is damaged");
+        }
+        // The copy would count as a second opinion.
+        if self.has_dissenters() {
+            return Err("its replica differs from another one, and no majority decides");
+        }
+        Ok(())
+    }
+
+    pub(crate) fn has_dissenters(&self) -> bool {
+        !self.dissenters.lock().is_empty()
+    }
+
+    /// When the state was last repaired, and what was wrong with it.
+    pub(crate) fn last_repair(&self) -> Option<(Instant, String)> {
+        self.last_repair.lock().clone()
+    }
+
+    /// Whether a leader may answer from this state. Waits a moment for the first comparison.
+    pub(crate) async fn may_serve(&self) -> bool {
+        if *self.condition.borrow() == Condition::Unconfirmed {
+            let mut conditions = self.condition.subscribe();
+            let compared = conditions.wait_for(|condition| *condition != Condition::Unconfirmed);
+            let _ = timeout(CONFIRMATION_WAIT, compared).await;
+        }
+        *self.condition.borrow() == Condition::Confirmed
+    }
+
+    /// Waits until the state is damaged, and returns the reason.
+    pub(crate) async fn damaged(&self) -> String {
+        let mut conditions = self.condition.subscribe();
+        loop {
+            if let Condition::Damaged(reason) = &*conditions.borrow_and_update() {
+                return reason.clone();
+            }
+            // `self` has the sender.
+            let _ = conditions.changed().await;
+        }
+    }
+
+    /// Handles an `error` of the state. Damage marks the replica for repair, and a view that has expired is harmless.
+    ///
+    /// # Errors
+    ///
+    /// Anything else, such as a full disk, is raised as a [`Fault`] and stops the node.
+    pub(crate) fn report(&self, error: &(dyn Error + 'static)) -> Result<(), Fault> {
+        let causes = || iter::successors(Some(error), |error| (**error).source());
+        let of_engine = causes().find_map(|cause| cause.downcast_ref::<EngineError>());
+        match of_engine {
+            Some(EngineError::ViewExpired) => {}
+            Some(EngineError::Damaged(reason)) => self.mark_damaged(reason),
+            // The engine has returned records that the state machine cannot have written.
+            None if causes().any(|cause| cause.is::<ApplyFault>()) => {
+                self.mark_damaged(&chain(error))
+            }
+            Some(_) | None => {
+                let fault =
+                    Fault::new(format!("shard {}: {}", group_name(self.group), chain(error)));
+                self.faults.raise(&fault);
+                return Err(fault);
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes on the `result` of using the state, after it has [reported](Self::report) its error.
+    pub(crate) fn observe<T>(&self, result: Result<T, impl Into<BoxError>>) -> Result<T, BoxError> {
+        // A fault stops the node by itself.
+        result.map_err(Into::into).inspect_err(|error| drop(self.report(&**error)))
+    }
+
+    pub(crate) fn mark_damaged(&self, reason: &str) {
+        if self.change_unless_damaged(Condition::Damaged(reason.to_owned())).is_some() {
+            tracing::error!(
+                shard = %group_name(self.group),
+                reason,
+                "a replica is damaged, and serves nobody until it is repaired; see docs/runbook.md#replica-damaged"
+            );
+        }
+    }
+
+    /// Notes that another state has taken the place of the last one, and has every entry that Raft has applied.
+    pub(crate) fn mark_replaced(&self) {
+        self.dissenters.lock().clear();
+        self.challenged.notify_one();
+        if let Condition::Damaged(reason) = self.condition.send_replace(Condition::Unconfirmed) {
+            tracing::warn!(shard = %group_name(self.group), reason, "a damaged replica is repaired");
+            *self.last_repair.lock() = Some((Instant::now(), reason));
+        }
+    }
+
+    /// Acts on the `comparison` of this replica's checksum `own` with those of the voters.
+    pub(crate) fn conclude(&self, own: ChecksumAt, comparison: &Comparison) {
+        // A snapshot may have replaced the state meanwhile.
+        if self.checksum_at(own.index) != Some(own.checksum) {
+            return;
+        }
+        comparison.update_dissenters(&mut self.dissenters.lock());
+        let shard = group_name(self.group);
+        match comparison.verdict() {
+            Verdict::Confirmed => {
+                if self.change_unless_damaged(Condition::Confirmed) == Some(Condition::Disputed) {
+                    tracing::info!(%shard, "a majority of the replicas agrees again");
+                }
+            }
+            Verdict::Outvoted => self.mark_damaged(&format!(
+                "its checksum after entry {} differs from that of the majority",
+                own.index
+            )),
+            Verdict::Disputed => {
+                if self.change_unless_damaged(Condition::Disputed).is_some() {
+                    // The comparison may be that of a scrub or a backup, which will not be repeated.
+                    self.challenged.notify_one();
+                    tracing::error!(
+                        %shard,
+                        index = own.index,
+                        %comparison,
+                        "no majority of the replicas agrees; see docs/runbook.md#replicas-disagree"
+                    );
+                }
+            }
+            Verdict::Undecided => {}
+        }
+    }
+
+    /// Returns the earlier condition if it has changed.
+    fn change_unless_damaged(&self, next: Condition) -> Option<Condition> {
+        let mut earlier = None;
+        self.condition.send_if_modified(|condition| {
+            if !matches!(condition, Condition::Damaged(_)) && *condition != next {
+                earlier = Some(std::mem::replace(condition, next));
+            }
+            earlier.is_some()
+        });
+        earlier
+    }
+
+    /// Forgets the checksums of an earlier state.
+    pub(crate) fn restart_history(&self, first: Option<ChecksumAt>) {
+        self.history.send_replace(first.into_iter().collect());
+    }
+
+    pub(crate) fn record(&self, applied: ChecksumAt) {
+        self.history.send_modify(|history| {
+            if history.len() == HISTORY_ENTRIES {
+                history.pop_front();
+            }
+            history.push_back(applied);
+        });
+    }
+
+    /// Waits until a comparison is due, and returns the newest checksum. An idle replica is not compared again after
+    /// its checksum was `confirmed`, unless that is challenged.
+    pub(crate) async fn next_to_compare(&self, mut confirmed: Option<ChecksumAt>) -> ChecksumAt {
+        let mut histories = self.history.subscribe();
+        loop {
+            let newest = histories.borrow_and_update().back().copied();
+            if let Some(newest) = newest.filter(|_| newest != confirmed) {
+                return newest;
+            }
+            tokio::select! {
+                biased;
+                _ = histories.changed() => {}
+                () = self.challenged.notified() => confirmed = None,
+            }
+        }
+    }
+
+    fn checksum_at(&self, index: u64) -> Option<Checksum> {
+        let history = self.history.borrow();
+        let position = history.binary_search_by_key(&index, |entry| entry.index).ok()?;
+        Some(history[position].checksum)
+    }
+
+    /// Answers [`GetChecksum`](crate::replication::comparison::GetChecksum).
+    pub(crate) async fn reply(&self, subject: ChecksumAt) -> ChecksumReply {
+        let mut histories = self.history.subscribe();
+        let applied = histories
+            .wait_for(|history| history.back().is_some_and(|last| last.index >= subject.index));
+        tokio::select! {
+            biased;
+            _ = self.damaged() => return ChecksumReply::Damaged,
+            waited = timeout(APPLY_WAIT, applied) => if waited.is_err() {
+                return ChecksumReply::Behind;
+            },
+        }
+        let Some(own) = self.checksum_at(subject.index) else { return ChecksumReply::Forgotten };
+        if own != subject.checksum {
+            self.challenged.notify_one();
+        }
+        ChecksumReply::Checksum(own)
+    }
+}

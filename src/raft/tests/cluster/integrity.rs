@@ -1,0 +1,192 @@
+//! Replicas that are wrong although their engine reports no error.
+
+use oncekey_raft::{BackupError, Corruption, ScrubResult, Trouble};
+use oncekey_types::UserHash;
+
+use super::*;
+
+const WRONG: NodeId = NodeId(1);
+const RIGHT: NodeId = NodeId(2);
+const THIRD: NodeId = NodeId(3);
+
+/// A cluster with one shard, in which all replicas have Bob, and [`WRONG`] leads.
+async fn start(log_entries_max: u64) -> Cluster {
+    let mut cluster = Cluster::planned(3, log_entries_max);
+    for node in [WRONG, RIGHT, THIRD] {
+        cluster.start_node(node).await;
+    }
+    cluster.form(None).await;
+    for node in cluster.nodes.values() {
+        node.formed(Instant::now() + DEADLINE).await.unwrap();
+    }
+    submit(&cluster.nodes[&WRONG], register()).await;
+    led_by(&cluster, WRONG).await;
+    converge(&cluster).await;
+    cluster
+}
+
+async fn corrupt(cluster: &Cluster, corruption: Corruption) {
+    cluster.nodes[&WRONG].corrupt(ShardId::FIRST, corruption).await;
+}
+
+async fn converge(cluster: &Cluster) {
+    let digests = |node: &Node| block_in_place(|| node.digests().unwrap());
+    let is_equal = |node: &Node| digests(node) == digests(&cluster.nodes[&RIGHT]);
+    cluster.wait("all replicas have the same records", is_equal).await;
+    cluster.wait("all serve", |node| node.status().troubles.is_empty()).await;
+}
+
+fn is_repaired(node: &Node) -> bool {
+    !node.report().repairs.is_empty()
+}
+
+/// Waits until [`WRONG`] and no other node has repaired its replica.
+async fn expect_repair(cluster: &Cluster) {
+    let is_as_expected = |node: &Node| is_repaired(node) == (node.status().node == WRONG);
+    cluster.wait("the wrong replica is repaired", is_as_expected).await;
+    converge(cluster).await;
+}
+
+async fn expect_dispute(cluster: &Cluster) {
+    let disagrees = |node: &Node| {
+        node.status().troubles.iter().any(|report| report.trouble == Trouble::ReplicasDisagree)
+    };
+    cluster.wait("both report the dispute", disagrees).await;
+}
+
+/// The number of records in a backup that `node` takes of the shard with the lowest hashes.
+async fn back_up(node: &Node) -> Result<usize, BackupError> {
+    let mut backup = node.backup(UserHash(u32::MAX / 2), Instant::now() + DEADLINE).await?;
+    let mut records = 0;
+    while let Some((chunk, rest)) = backup.next_chunk().await? {
+        records += oncekey_state_machine::snapshot::records_of(&chunk).unwrap().len();
+        backup = rest;
+    }
+    Ok(records)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_diverges_is_outvoted_and_repaired_under_traffic() {
+    let cluster = start(20).await;
+    corrupt(&cluster, Corruption::Divergence).await;
+    // Retries are entries, too, so the traffic lasts for as long as the repair takes.
+    let deadline = Instant::now() + DEADLINE;
+    for request in (0..KEYS).cycle().take_while(|_| !is_repaired(&cluster.nodes[&WRONG])) {
+        assert_eq!(
+            issued(&submit(&cluster.nodes[&RIGHT], fetch_command(request)).await),
+            request + 1
+        );
+        assert!(Instant::now() < deadline, "the replica is not repaired");
+    }
+    expect_repair(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_replicas_that_differ_hand_out_nothing_and_keep_their_states_until_a_third_decides() {
+    let mut cluster = start(1000).await;
+    cluster.stop(THIRD).await;
+    submit(&cluster.nodes[&WRONG], fetch_command(0)).await;
+    corrupt(&cluster, Corruption::Divergence).await;
+    expect_dispute(&cluster).await;
+    // A restart makes a node forget the dispute, but not serve.
+    for node in [WRONG, RIGHT] {
+        cluster.stop(node).await;
+    }
+    for node in [WRONG, RIGHT] {
+        cluster.start_node(node).await;
+    }
+    for node in cluster.nodes.values() {
+        let refused = try_submit(node, fetch_command(1)).await;
+        assert!(matches!(refused, Err(SubmitError::NoQuorum(_))), "{refused:?}");
+    }
+    expect_dispute(&cluster).await;
+    assert!(!cluster.nodes.values().any(is_repaired));
+
+    cluster.start_node(THIRD).await;
+    expect_repair(&cluster).await;
+    assert_eq!(issued(&submit(&cluster.nodes[&WRONG], fetch_command(1)).await), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_ends_a_dispute_by_removing_one_state() {
+    let mut cluster = start(1000).await;
+    cluster.stop(THIRD).await;
+    corrupt(&cluster, Corruption::Divergence).await;
+    expect_dispute(&cluster).await;
+    cluster.stop(WRONG).await;
+    std::fs::remove_dir_all(cluster.folder(WRONG).join("state")).unwrap();
+    cluster.start_node(WRONG).await;
+    converge(&cluster).await;
+    assert_eq!(issued(&submit(&cluster.nodes[&WRONG], fetch_command(0)).await), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scrub_finds_a_record_that_no_request_reads() {
+    let cluster = start(1000).await;
+    corrupt(&cluster, Corruption::Silent).await;
+    let check = || block_in_place(|| Handle::current().block_on(cluster.nodes[&RIGHT].check(1)));
+    cluster
+        .wait("the check ends", |_| check().values().flatten().all(|node| !node.is_running))
+        .await;
+    let result = |node| check()[&node].clone().unwrap().replicas[&Some(ShardId::FIRST)].clone();
+    assert!(matches!(result(WRONG), ScrubResult::Damaged(_)));
+    assert_eq!(result(RIGHT), ScrubResult::Intact);
+    expect_repair(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_record_does_not_travel_in_a_snapshot() {
+    let mut cluster = start(20).await;
+    let seen = shard(&cluster.nodes[&THIRD], ShardId::FIRST).last_log;
+    cluster.stop(THIRD).await;
+    for request in 0..45 {
+        submit(&cluster.nodes[&WRONG], fetch_command(request)).await;
+    }
+    cluster.wait("the log is purged", |node| shard(node, ShardId::FIRST).purged > seen).await;
+    led_by(&cluster, WRONG).await;
+    corrupt(&cluster, Corruption::Silent).await;
+    cluster.start_node(THIRD).await;
+    expect_repair(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_record_does_not_travel_in_a_split() {
+    for corruption in [Corruption::Silent, Corruption::Divergence] {
+        let cluster = start(1000).await;
+        let records = back_up(&cluster.nodes[&RIGHT]).await.unwrap();
+        corrupt(&cluster, corruption).await;
+        cluster.split(2).await;
+        expect_repair(&cluster).await;
+        assert_eq!(back_up(&cluster.nodes[&RIGHT]).await.unwrap(), records);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_does_not_make_a_damaged_replica_serve_again() {
+    let mut cluster = start(1000).await;
+    cluster.stop(RIGHT).await;
+    cluster.stop(THIRD).await;
+    corrupt(&cluster, Corruption::Silent).await;
+    cluster.nodes[&WRONG].check(1).await;
+    let is_damaged = |node: &Node| {
+        node.status().troubles.iter().any(|report| report.trouble.name() == "replica_damaged")
+    };
+    cluster.wait("the scrub finds the damage", is_damaged).await;
+    cluster.stop(WRONG).await;
+    cluster.start_node(WRONG).await;
+    assert_eq!(read_replica(&cluster.nodes[&WRONG], &Query::status(bob(), DeviceId(1))), None);
+    cluster.start_node(RIGHT).await;
+    expect_repair(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_record_does_not_travel_in_a_backup() {
+    for corruption in [Corruption::Silent, Corruption::Divergence] {
+        let cluster = start(1000).await;
+        let records = back_up(&cluster.nodes[&WRONG]).await.unwrap();
+        corrupt(&cluster, corruption).await;
+        // The node may pass on the backup of another one.
+        assert_eq!(back_up(&cluster.nodes[&WRONG]).await.unwrap_or(records), records);
+        expect_repair(&cluster).await;
+    }
+}

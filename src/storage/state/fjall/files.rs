@@ -1,0 +1,67 @@
+//! Verifies the files of an LSM-tree against the checksums that `lsm-tree` writes but never reads.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read as _};
+use std::path::Path;
+
+use rustix::io::Errno;
+use xxhash_rust::xxh3::Xxh3Default;
+
+use crate::state::EngineError;
+
+/// The file that names the manifest: `u64 its number ‖ u128 its XXH3 ‖ 0x00`, little-endian.
+const CURRENT: &str = "current";
+const TABLES: &str = "tables";
+
+/// Whether `dir` has no tree yet. `lsm-tree` would also create one in place of a tree that has lost [`CURRENT`].
+pub(super) fn is_new(dir: &Path) -> bool {
+    let has_tables = fs::read_dir(dir.join(TABLES)).is_ok_and(|mut files| files.next().is_some());
+    !has_tables && !dir.join(CURRENT).exists()
+}
+
+/// Verifies the manifest of the tree in `dir`, and returns its size.
+///
+/// One flipped bit in it can hide a table, or make old values look newer than those that have replaced them.
+pub(super) fn verify_manifest(dir: &Path) -> Result<u64, EngineError> {
+    let path = dir.join(CURRENT);
+    let current = fs::read(&path).map_err(|error| read_error(&path, error))?;
+    let malformed = || damaged(&path, "the file is malformed");
+    let (number, rest) = current.split_first_chunk().ok_or_else(malformed)?;
+    let Some((checksum, [0])) = rest.split_first_chunk() else { return Err(malformed()) };
+    let manifest = dir.join(format!("v{}", u64::from_le_bytes(*number)));
+    verify(&manifest, u128::from_le_bytes(*checksum))
+}
+
+/// Verifies that the file at `path` has this XXH3 `checksum`, and returns its size.
+pub(super) fn verify(path: &Path, checksum: u128) -> Result<u64, EngineError> {
+    let mut file = File::open(path).map_err(|error| read_error(path, error))?;
+    let mut hash = Xxh3Default::new();
+    let mut buffer = vec![0; 256 << 10];
+    let mut size = 0;
+    loop {
+        let length = file.read(&mut buffer).map_err(|error| read_error(path, error))?;
+        if length == 0 {
+            break;
+        }
+        hash.update(&buffer[..length]);
+        size += length as u64;
+    }
+    if hash.digest128() != checksum {
+        return Err(damaged(path, "the file does not match its checksum"));
+    }
+    Ok(size)
+}
+
+/// Tells damage from a lack of memory, descriptors, space or permissions, which a new copy of the state would not mend.
+pub(super) fn read_error(path: &Path, error: io::Error) -> EngineError {
+    let is_damage = match Errno::from_io_error(&error) {
+        // Disks report a bad sector as EIO, and ZFS and Btrfs a wrong checksum. A seek in a truncated file gives EINVAL.
+        Some(errno) => [Errno::NOENT, Errno::IO, Errno::INVAL].contains(&errno),
+        None => error.kind() != ErrorKind::OutOfMemory,
+    };
+    if is_damage { damaged(path, error) } else { EngineError::io(path)(error) }
+}
+
+pub(super) fn damaged(path: &Path, what: impl std::fmt::Display) -> EngineError {
+    EngineError::Damaged(format!("{}: {what}", path.display()))
+}

@@ -1,0 +1,151 @@
+//! Damages a random file in a node's data directory, as disks, file systems and people do.
+//!
+//! It knows nothing of the formats. Every kind of file is hit equally often, so the few small files with metadata are hit
+//! as often as the many large ones with data. Within a file, it prefers both ends and whatever looks like a number.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    fs::{self, OpenOptions},
+    io,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+};
+
+use rand::{
+    Rng, RngExt as _,
+    seq::{IndexedRandom as _, IteratorRandom as _},
+};
+
+const SECTOR_BYTES: usize = 512;
+
+/// What was done to which file.
+#[derive(Debug)]
+pub struct Damage {
+    /// Relative to the damaged directory.
+    file: PathBuf,
+    kind: Kind,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Flipped {
+        offset: usize,
+        bit: u32,
+    },
+    Zeroed {
+        offset: usize,
+        length: usize,
+    },
+    Truncated {
+        length: usize,
+    },
+    Deleted,
+    /// The file has the content that it had in an earlier copy of the directory.
+    Outdated,
+}
+
+impl Damage {
+    /// Changes one file below `dir`, of which `earlier` is an older copy if it exists. The node may be running.
+    pub fn inflict(dir: &Path, earlier: &Path, rng: &mut impl Rng) -> io::Result<Self> {
+        for _ in 0..100 {
+            match Self::try_to_inflict(dir, earlier, rng) {
+                Ok(Some(damage)) => return Ok(damage),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                // The file is gone or has no older copy, or the damage would have changed nothing.
+                Ok(None) | Err(_) => {}
+            }
+        }
+        Err(io::Error::other(format!("{} has nothing to damage", dir.display())))
+    }
+
+    fn try_to_inflict(dir: &Path, earlier: &Path, rng: &mut impl Rng) -> io::Result<Option<Self>> {
+        let mut by_pattern = BTreeMap::<String, Vec<PathBuf>>::new();
+        for file in files(dir, Path::new(""))? {
+            by_pattern.entry(pattern(&file)).or_default().push(file);
+        }
+        let Some(file) = by_pattern.values().choose(rng).and_then(|files| files.choose(rng)) else {
+            return Ok(None);
+        };
+        let path = dir.join(file);
+        let content = fs::read(&path)?;
+        let Some(kind) = Kind::draw(&content, rng) else { return Ok(None) };
+        let writer = OpenOptions::new().write(true).open(&path)?;
+        match kind {
+            Kind::Flipped { offset, bit } => {
+                writer.write_all_at(&[content[offset] ^ 1 << bit], offset as u64)?;
+            }
+            Kind::Zeroed { offset, length } => {
+                writer.write_all_at(&vec![0; length], offset as u64)?
+            }
+            Kind::Truncated { length } => writer.set_len(length as u64)?,
+            Kind::Deleted => fs::remove_file(&path)?,
+            Kind::Outdated => fs::write(&path, fs::read(earlier.join(file))?)?,
+        }
+        let has_changed = fs::read(&path).ok() != Some(content);
+        Ok(has_changed.then(|| Self { file: file.clone(), kind }))
+    }
+}
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {:?}", self.file.display(), self.kind)
+    }
+}
+
+impl Kind {
+    fn draw(content: &[u8], rng: &mut impl Rng) -> Option<Self> {
+        Some(match rng.random_range(0..10) {
+            0 => Self::Deleted,
+            1 => Self::Outdated,
+            2 => Self::Truncated { length: draw_offset(content, rng)? },
+            3 => {
+                let offset = draw_offset(content, rng)? / SECTOR_BYTES * SECTOR_BYTES;
+                let length = SECTOR_BYTES << rng.random_range(0..8);
+                Self::Zeroed { offset, length: length.min(content.len() - offset) }
+            }
+            _ => Self::Flipped { offset: draw_offset(content, rng)?, bit: rng.random_range(0..8) },
+        })
+    }
+}
+
+/// An offset before the zeros with which logs are preallocated; none if there are only zeros.
+fn draw_offset(content: &[u8], rng: &mut impl Rng) -> Option<usize> {
+    let is_used = |sector: &[u8]| *sector != [0; SECTOR_BYTES][..sector.len()];
+    let last_sector = content.chunks(SECTOR_BYTES).rposition(is_used)?;
+    let used = &content[..content.len().min((last_sector + 1) * SECTOR_BYTES)];
+    // Lengths, offsets and sequence numbers are much smaller than their eight bytes allow.
+    let is_number = |offset: &usize| used[*offset] != 0 && used[offset + 1..].starts_with(&[0; 6]);
+    match rng.random_range(0..6) {
+        0 => Some(rng.random_range(0..used.len())),
+        1 => Some(mostly_small(used.len(), rng)),
+        2 => Some(used.len() - 1 - mostly_small(used.len(), rng)),
+        _ => (0..used.len()).rev().filter(is_number).nth(mostly_small(256, rng)),
+    }
+}
+
+/// A number below `limit`. Each order of magnitude is about equally likely.
+fn mostly_small(limit: usize, rng: &mut impl Rng) -> usize {
+    let limit = limit >> rng.random_range(0..=limit.ilog2());
+    rng.random_range(0..limit)
+}
+
+/// The path without its numbers, which is the same for all files of a kind.
+fn pattern(file: &Path) -> String {
+    file.to_string_lossy().replace(|letter: char| letter.is_ascii_hexdigit(), "")
+}
+
+/// The files below the directory `relative` in `root`, sorted.
+fn files(root: &Path, relative: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(root.join(relative))? {
+        let path = relative.join(entry?.file_name());
+        if root.join(&path).is_dir() {
+            found.extend(files(root, &path)?);
+        } else {
+            found.push(path);
+        }
+    }
+    found.sort();
+    Ok(found)
+}
