@@ -63,7 +63,7 @@ pub const FAILPOINTS: &str = "/failpoints";
 /// `DELETE`: do not.
 pub const FAILPOINT: &str = "/failpoints/{name}";
 /// `POST`, admin, in a build with failpoints only: make the replicas of this node differ from all others.
-pub const DIVERGE: &str = "/diverge";
+pub const DIVERGE: &str = "/failpoints/diverge";
 
 /// All but the unreserved characters of RFC 3986.
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');

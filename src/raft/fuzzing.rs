@@ -112,15 +112,17 @@ impl Format {
 }
 
 const IDENTITY: &[u8] = br#"{
-  "version": 2,
+  "version": 3,
   "cluster": "oncekey",
   "node": 1,
   "incarnation": 11400714819323198485,
   "secret": [1, 2, 3, 4],
   "peers": { "2": 7, "3": 9 },
   "progress": { "2": { "run": 5, "at_start": 3, "written": 12, "proof": 77 } },
+  "own_progress": 14,
   "excluded": null,
-  "initial_members": null
+  "initial_members": null,
+  "checksum": 1014806149
 }"#;
 
 fn encoded(message: &impl Serialize) -> Vec<u8> {

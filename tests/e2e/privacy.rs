@@ -205,8 +205,8 @@ impl Week {
         for node in self.cluster.nodes() {
             let bytes = contents(&self.cluster.node_dir(node))?;
             for window in bytes.windows(CALLER_WITHIN).filter(|window| is_start[start(window)]) {
-                found[0]
-                    .extend(all_pairs().filter(|pair| pair.iter().all(|user| has(window, user))));
+                let is_named = |user: &&str| has(window, user) && !has_key_of(window, user);
+                found[0].extend(all_pairs().filter(|pair| pair.iter().all(is_named)));
                 found[1].extend(tags.get(&window[..8]));
             }
         }
@@ -285,6 +285,14 @@ fn all_pairs() -> impl Iterator<Item = [&'static str; 2]> {
 
 fn has(bytes: &[u8], user: &str) -> bool {
     bytes.windows(user.len()).any(|window| window == user.as_bytes())
+}
+
+/// Whether the key of a record of `user` begins in `bytes`. Tables are sorted by the hashes of users, so the name before
+/// such a key has nothing to do with it. A table omits the first bytes if the previous key has them, too.
+fn has_key_of(bytes: &[u8], user: &str) -> bool {
+    let length = u8::try_from(user.len()).unwrap_or(u8::MAX);
+    let key = [&Sha256::digest(user)[2..4], &[length], user.as_bytes()].concat();
+    bytes.windows(key.len()).any(|window| window == key)
 }
 
 /// The hash under which the state machine keeps the rate limit of `caller` for fetches of `user`.

@@ -1,10 +1,11 @@
 //! Damages a random file in a node's data directory, as disks, file systems and people do.
 //!
-//! It knows nothing of the formats. Every kind of file is hit equally often, so the few small files with metadata are hit
-//! as often as the many large ones with data. Within a file, it prefers both ends and whatever looks like a number.
+//! It knows nothing of the formats. It draws the kind of file first, so the few small files with metadata are hit as often
+//! as the many large ones with data. It prefers files that were written lately, and within a file both ends and whatever
+//! looks like a sequence number.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     fs::{self, OpenOptions},
     io,
@@ -61,7 +62,12 @@ impl Damage {
 
     fn try_to_inflict(dir: &Path, earlier: &Path, rng: &mut impl Rng) -> io::Result<Option<Self>> {
         let mut by_pattern = BTreeMap::<String, Vec<PathBuf>>::new();
+        let wants_recent: bool = rng.random();
         for file in files(dir, Path::new(""))? {
+            let modified = |root: &Path| root.join(&file).metadata().ok()?.modified().ok();
+            if wants_recent && modified(dir) == modified(earlier) {
+                continue;
+            }
             by_pattern.entry(pattern(&file)).or_default().push(file);
         }
         let Some(file) = by_pattern.values().choose(rng).and_then(|files| files.choose(rng)) else {
@@ -104,24 +110,40 @@ impl Kind {
                 let length = SECTOR_BYTES << rng.random_range(0..8);
                 Self::Zeroed { offset, length: length.min(content.len() - offset) }
             }
+            4..7 => {
+                // A number that has lost its highest bit is still plausible.
+                let offset = draw_number(content, rng)?;
+                Self::Flipped { offset, bit: content[offset].ilog2() }
+            }
             _ => Self::Flipped { offset: draw_offset(content, rng)?, bit: rng.random_range(0..8) },
         })
     }
 }
 
-/// An offset before the zeros with which logs are preallocated; none if there are only zeros.
-fn draw_offset(content: &[u8], rng: &mut impl Rng) -> Option<usize> {
+/// The `content` without the zeros with which logs are preallocated; none if there are only zeros.
+fn used(content: &[u8]) -> Option<&[u8]> {
     let is_used = |sector: &[u8]| *sector != [0; SECTOR_BYTES][..sector.len()];
     let last_sector = content.chunks(SECTOR_BYTES).rposition(is_used)?;
-    let used = &content[..content.len().min((last_sector + 1) * SECTOR_BYTES)];
-    // Lengths, offsets and sequence numbers are much smaller than their eight bytes allow.
+    Some(&content[..content.len().min((last_sector + 1) * SECTOR_BYTES)])
+}
+
+fn draw_offset(content: &[u8], rng: &mut impl Rng) -> Option<usize> {
+    let length = used(content)?.len();
+    Some(match rng.random_range(0..3) {
+        0 => rng.random_range(0..length),
+        1 => mostly_small(length, rng),
+        _ => length - 1 - mostly_small(length, rng),
+    })
+}
+
+/// The offset of the highest byte of one of the last distinct numbers. Lengths, offsets and sequence numbers are much
+/// smaller than their eight bytes allow.
+fn draw_number(content: &[u8], rng: &mut impl Rng) -> Option<usize> {
+    let used = used(content)?;
     let is_number = |offset: &usize| used[*offset] != 0 && used[offset + 1..].starts_with(&[0; 6]);
-    match rng.random_range(0..6) {
-        0 => Some(rng.random_range(0..used.len())),
-        1 => Some(mostly_small(used.len(), rng)),
-        2 => Some(used.len() - 1 - mostly_small(used.len(), rng)),
-        _ => (0..used.len()).rev().filter(is_number).nth(mostly_small(256, rng)),
-    }
+    let mut seen = BTreeSet::new();
+    let numbers = (0..used.len()).rev().filter(is_number);
+    numbers.filter(|offset| seen.insert(used[*offset])).take(8).choose(rng)
 }
 
 /// A number below `limit`. Each order of magnitude is about equally likely.

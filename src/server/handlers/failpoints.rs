@@ -38,7 +38,7 @@ pub(crate) async fn disarm(Path(name): Path<String>) -> Result<StatusCode, Rejec
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /diverge`
+/// `POST /failpoints/diverge`
 pub(crate) async fn diverge(State(app): State<Arc<App>>) -> StatusCode {
     for replica in app.node.status().shards {
         app.node.corrupt(replica.shard, Corruption::Divergence).await;
