@@ -68,11 +68,25 @@ export class Publisher {
 
   /** Repeats the writes that an earlier call has left. If they are out of date, later steps make new ones. */
   async resume(): Promise<void> {
+    // If the status fails, so will the write, with the error that callers expect.
+    if (this.state.writes.length > 0) await this.#noteRollback().catch(() => {});
     await this.outbox.flush().catch((error) => {
       if (!isOutOfDate(error) && !isRefusal(error, 'invalid_validity')) throw error;
     });
     // A crash may have left ids that were reserved for no write.
     abandonWrites(this.state);
+  }
+
+  /** Makes all keys due if the cluster was rolled back. Once it has accepted another write, nothing shows that. */
+  async #noteRollback(): Promise<void> {
+    const { state } = this;
+    if (state.registration === undefined) return;
+    for (const kind of this.profile.kinds) {
+      if (!isRolledBack(state, kind, await this.#status(kind))) continue;
+      state.renewed = {};
+      await this.outbox.save();
+      return this.outbox.reportRollback();
+    }
   }
 
   /** Registers the device. Only with `again` does it take the place of an earlier registration. */
@@ -192,14 +206,14 @@ export class Publisher {
     const statuses = new Map<string, wire.Status>();
     for (const kind of this.profile.kinds) statuses.set(kind, await this.#status(kind));
     // Somebody else has written with the device's token, or the storage was put back to an older state.
-    const isBehind = [...statuses.values()].some(({ seq }) => seq > state.seq);
+    const isStorageStale = [...statuses.values()].some(({ seq }) => seq > state.seq);
     const wasRolledBack = [...statuses].some(([kind, status]) => isRolledBack(state, kind, status));
     if (wasRolledBack) await this.outbox.reportRollback();
     for (const [kind, status] of statuses) {
-      if (isBehind) this.#catchUp(kind, status);
-      if (isBehind || wasRolledBack || status.epoch !== state.epoch) state.renewed = {};
+      if (isStorageStale) this.#catchUp(kind, status);
+      if (isStorageStale || wasRolledBack || status.epoch !== state.epoch) state.renewed = {};
       Object.assign(state, { epoch: status.epoch, seq: Math.max(state.seq, status.seq) });
-      if (!isBehind) keepNewest(state, kind, false, status.pool.count);
+      if (!isStorageStale) keepNewest(state, kind, false, status.pool.count);
       confirm(state, kind, status);
     }
     return statuses;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
 use oncekey_state_machine::{
-    IdempotencyIndex, apply_next,
+    Checksum, IdempotencyIndex, apply_next,
     command::{Batch, Caller, Command, Fetch, Policy, Register},
     outcome::Outcome,
     state::{ReadFault, StateRead},
@@ -50,6 +50,7 @@ fn main() {
 struct Replica {
     shard: ShardStore,
     idempotency_index: IdempotencyIndex,
+    checksum: Checksum,
     is_leader: bool,
     fetches: u32,
     _dir: TempDir,
@@ -61,7 +62,14 @@ impl Replica {
         let engine = StateEngine::open(dir.path(), EngineKind::Fjall, 64 << 20).unwrap();
         let shard = engine.shard(ShardId(0)).unwrap();
         let idempotency_index = IdempotencyIndex::default();
-        let mut replica = Self { shard, idempotency_index, is_leader, fetches: 0, _dir: dir };
+        let mut replica = Self {
+            shard,
+            idempotency_index,
+            checksum: Checksum::default(),
+            is_leader,
+            fetches: 0,
+            _dir: dir,
+        };
         while replica.fetches < REMEMBERED {
             replica.fetch(size);
         }
@@ -91,6 +99,7 @@ impl Replica {
         let records = Records(self.shard.read());
         let (idempotency_index, is_leader) = (&mut self.idempotency_index, self.is_leader);
         let applied = apply_next(&records, index, &batch, idempotency_index, is_leader).unwrap();
+        self.checksum.update(&records, &applied.changes).unwrap();
         drop(records);
         self.shard.commit(&applied.changes.0, &[]).unwrap();
         if self.shard.is_flush_due() {

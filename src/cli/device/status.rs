@@ -36,8 +36,10 @@ pub(super) async fn run(home: &Home<'_>, output: Output) -> Result<()> {
         ),
         format!("its signed prekey is {} old", age(age_s)),
     ];
-    if report.is_behind {
-        lines.push("the servers were rolled back; run `oncekey device sync` to repair that".into());
+    if report.is_cluster_rolled_back {
+        lines.push(
+            "the servers seem to be rolled back; run `oncekey device sync` to repair that".into(),
+        );
     } else if report.missing_secrets > 0 {
         lines
             .push("some have no secret here: this home is an old copy, or not the only one".into());

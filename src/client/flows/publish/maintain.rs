@@ -53,6 +53,9 @@ impl<T: Transport> Client<T> {
         let _writing = self.write_lock.lock().await;
         self.drop_expired_secrets().await?;
         let before = self.state().await?;
+        if before.pending.is_some() && before.registration.is_some() {
+            Box::pin(self.note_rollback_before_write()).await?;
+        }
         self.resend_pending().await?;
         let Some((status, kem_pool)) = self.checked_status(&before).await? else { return Ok(None) };
         self.notice_start_over(status.start_over).await?;
@@ -106,9 +109,9 @@ impl<T: Transport> Client<T> {
         &self,
         before: &DeviceState,
     ) -> Result<Option<(Status, Option<Pool>)>, WriteError> {
-        let mut shown = match self.repaired_status(before.epoch).await {
+        let mut shown = match self.check_and_repair(before.epoch).await {
             Ok(None) if Box::pin(self.repair_registration()).await? => {
-                self.repaired_status(before.epoch).await?
+                self.check_and_repair(before.epoch).await?
             }
             Err(WriteError::Forgotten) => {
                 let target = usize::try_from(self.config.pool.target).unwrap_or(limits::POOL_MAX);
@@ -124,12 +127,12 @@ impl<T: Transport> Client<T> {
         let Some(shown) = shown else { return Ok(None) };
         // Every write, also of another process, was stored here before it was sent.
         let written = self.run_on_store(|store| store.written()).await?;
-        let lacks_secrets = shown.missing_secrets > 0 && !shown.is_behind;
+        let lacks_secrets = shown.missing_secrets > 0 && !shown.is_cluster_rolled_back;
         let is_old_copy = shown.server.seq > written || lacks_secrets;
         if is_old_copy && shown.is_agreed {
             return Err(WriteError::KeyStoreRolledBack);
         }
-        if is_old_copy || shown.is_behind {
+        if is_old_copy || shown.is_cluster_rolled_back {
             return Err(WriteError::Contradicted);
         }
         if shown.is_agreed {

@@ -22,7 +22,7 @@ use crate::{
 
 impl<T: Transport> Client<T> {
     /// Like [`registered`](Self::registered), but first repairs a rollback if the status shows one.
-    pub(super) async fn repaired_status(
+    pub(super) async fn check_and_repair(
         &self,
         known: Epoch,
     ) -> Result<Option<StatusReport>, WriteError> {
@@ -31,12 +31,13 @@ impl<T: Transport> Client<T> {
             // A new registration would hide that this key store is an old copy.
             return Ok(Some(shown));
         }
-        if shown.is_behind && !shown.is_agreed {
+        if shown.is_cluster_rolled_back && !shown.is_agreed {
             return Err(WriteError::Contradicted);
         }
         // The list comes first, because senders write to removed devices until it is back.
-        let was_list_lost = shown.has_older_list && Box::pin(self.repair_device_list()).await?;
-        if !shown.is_behind && !was_list_lost {
+        let was_list_lost =
+            shown.has_older_list && Box::pin(self.repair_device_list(&shown)).await?;
+        if !shown.is_cluster_rolled_back && !was_list_lost {
             return Ok(Some(shown));
         }
         self.report_rollback().await;
@@ -44,11 +45,28 @@ impl<T: Transport> Client<T> {
         self.registered(known).await
     }
 
-    /// Registers this device again if the servers have lost it, and returns whether it has. A removed device stays out.
-    pub(super) async fn repair_registration(&self) -> Result<bool, WriteError> {
-        if self.state().await?.registration.is_none() {
-            return Ok(false);
+    /// Looks for a rollback before a pending write is sent, whose sequence number would hide that earlier ones are lost.
+    pub(super) async fn note_rollback_before_write(&self) -> Result<(), WriteError> {
+        match self.status().await {
+            Ok(shown) if shown.is_cluster_rolled_back && shown.is_agreed => {
+                self.distrust_pool(&shown).await
+            }
+            // The write will meet the same error.
+            Ok(_) | Err(_) => Ok(()),
         }
+    }
+
+    /// Counts all keys in the pool as handed out. So every later status shows the rollback until they are replaced, also
+    /// if this process ends first.
+    async fn distrust_pool(&self, shown: &StatusReport) -> Result<(), WriteError> {
+        let Some(newest) = shown.server.pool.highest_accepted else { return Ok(()) };
+        Ok(self.run_on_store(move |store| store.note_issued(newest)).await?)
+    }
+
+    /// Registers this device again if the servers have lost it, and returns whether it has. It stays out if it or the
+    /// servers know that it was removed.
+    pub(super) async fn repair_registration(&self) -> Result<bool, WriteError> {
+        let Some(registration) = self.state().await?.registration else { return Ok(false) };
         let pinned = self.pinned_list(self.user()).await?;
         let user = self.unchecked_own_user().await?;
         let shown = user.as_ref().map(|user| self.list_of(user)).transpose()?.flatten();
@@ -56,7 +74,13 @@ impl<T: Transport> Client<T> {
             (Some(shown), Some(pinned)) if is_older(shown, pinned) => Some(pinned),
             _ => shown.as_ref().or(pinned.as_ref()),
         };
-        if newest.is_some_and(|list| !list.list().lists(self.address(), self.identity())) {
+        let is_listed =
+            |list: &PinnedDeviceList| list.list().lists(self.address(), self.identity());
+        if let Some(newest) = newest.filter(|list| !is_listed(list)) {
+            // A later rollback would make the pinned list the newest again.
+            if pinned.as_ref().is_some_and(|pinned| is_listed(pinned) && is_older(pinned, newest)) {
+                self.run_on_store(move |store| store.note_removed(registration)).await?;
+            }
             return Ok(false);
         }
         // A user who came back without a list would seem to contacts to have lost the account key.
@@ -70,7 +94,7 @@ impl<T: Transport> Client<T> {
 
     /// Puts back the pinned list if the servers have an older one, and removes the devices again that it has dropped.
     /// Returns whether the servers have taken the list.
-    async fn repair_device_list(&self) -> Result<bool, WriteError> {
+    async fn repair_device_list(&self, status: &StatusReport) -> Result<bool, WriteError> {
         let Some(pinned) = self.pinned_list(self.user()).await? else { return Ok(false) };
         let Some(user) = self.unchecked_own_user().await? else { return Ok(false) };
         let shown = self.list_of(&user)?;
@@ -80,6 +104,7 @@ impl<T: Transport> Client<T> {
         if !self.put_back_device_list(&pinned, self.state().await?.epoch).await? {
             return Ok(false);
         }
+        self.distrust_pool(status).await?;
         for device in &user.devices {
             let is_on = |list: &PinnedDeviceList| {
                 identity_on(list, device.device).as_ref() == Some(&device.identity_key)
@@ -113,8 +138,8 @@ impl<T: Transport> Client<T> {
 }
 
 /// Lists of different account keys have no order: only the user can say which key is right.
-fn is_older(shown: &PinnedDeviceList, pinned: &PinnedDeviceList) -> bool {
-    shown.account() == pinned.account() && shown.seq() < pinned.seq()
+fn is_older(list: &PinnedDeviceList, than: &PinnedDeviceList) -> bool {
+    list.account() == than.account() && list.seq() < than.seq()
 }
 
 fn identity_on(list: &PinnedDeviceList, device: DeviceId) -> Option<IdentityKey> {

@@ -37,7 +37,7 @@ pub struct StatusReport {
     pub missing_secrets: u64,
     /// The servers have lost an acknowledged write, or offer a one-time prekey that they have handed out. Then missing
     /// secrets say nothing about the key store.
-    pub is_behind: bool,
+    pub is_cluster_rolled_back: bool,
     /// The user's device list has a lower sequence number than the pinned one, and no restore explains that.
     pub(super) has_older_list: bool,
     /// Every node that has answered says that the one-time prekeys up to this id have left the pool.
@@ -145,8 +145,8 @@ impl<T: Transport> Client<T> {
             (epoch, seq, registration, of_user, of_pool, progress.is_ahead_of(status))
         };
         let is_expected = |(status, missing): &_| {
-            let is_behind = progress.is_ahead_of(status) || has_older_list(status);
-            fits(&state, status) && !is_behind && matches!(missing, Ok(0))
+            let is_cluster_rolled_back = progress.is_ahead_of(status) || has_older_list(status);
+            fits(&state, status) && !is_cluster_rolled_back && matches!(missing, Ok(0))
         };
         let is_same = |one: &_, two: &_| facts(one) == facts(two);
         let asked = self.ask_two_unless(&call, view, is_expected, is_same, |_| false);
@@ -157,7 +157,7 @@ impl<T: Transport> Client<T> {
         let mut report = StatusReport {
             kem_pool: None,
             missing_secrets,
-            is_behind: progress.is_ahead_of(&server),
+            is_cluster_rolled_back: progress.is_ahead_of(&server),
             has_older_list: has_older_list(&server),
             issued: issued_by_node.lock().iter().copied().min().unwrap_or(progress.issued),
             is_agreed: answer.is_agreed,
@@ -165,12 +165,12 @@ impl<T: Transport> Client<T> {
         };
         if let Some(kem) = kem? {
             let (pool, lacks_secret) = kem.value;
-            let is_behind = progress.is_ahead_of_kem(&pool);
+            let is_cluster_rolled_back = progress.is_ahead_of_kem(&pool);
             report.kem_pool = Some(pool);
-            report.is_behind |= is_behind;
+            report.is_cluster_rolled_back |= is_cluster_rolled_back;
             report.missing_secrets = missing_secrets.saturating_add(lacks_secret.into());
             // A node that differs only about this pool must not hide what two nodes say about the rest.
-            report.is_agreed &= kem.is_agreed || !(lacks_secret || is_behind);
+            report.is_agreed &= kem.is_agreed || !(lacks_secret || is_cluster_rolled_back);
         }
         Ok(report)
     }

@@ -56,8 +56,11 @@ pub(super) struct Registration {
 /// What became of a write that was delivered.
 enum Delivery {
     Done(Option<Pool>),
-    /// The server has moved on. A registration made again follows this one.
-    OutOfDate(Option<RegistrationId>),
+    /// The server has moved on, as `code` says. A registration made again follows the `current` one.
+    OutOfDate {
+        code: Option<Code>,
+        current: Option<RegistrationId>,
+    },
 }
 
 impl<T: Transport> Client<T> {
@@ -83,7 +86,7 @@ impl<T: Transport> Client<T> {
         self.resend_pending().await?;
         let target = one_time_prekeys.min(limits::POOL_MAX);
         let known = self.state().await?.registration;
-        let (mut pool, kem_count, existing) = match self.repaired_status(before.epoch).await {
+        let (mut pool, kem_count, existing) = match self.check_and_repair(before.epoch).await {
             Ok(Some(shown)) => {
                 (shown.server.pool, shown.kem_count(), Some(shown.server.registration))
             }
@@ -143,8 +146,11 @@ impl<T: Transport> Client<T> {
         self.run_on_store(move |store| store.stage(&prepared)).await?;
         match self.deliver(&state, &write).await {
             // In the second case, another process has registered the device.
-            Ok(Delivery::Done(_) | Delivery::OutOfDate(Some(_))) => return Ok(true),
-            Ok(Delivery::OutOfDate(None)) => {}
+            Ok(Delivery::Done(_) | Delivery::OutOfDate { current: Some(_), .. }) => {
+                return Ok(true);
+            }
+            Ok(Delivery::OutOfDate { code: Some(Code::StaleSeq), .. }) => {}
+            Ok(Delivery::OutOfDate { .. }) => return Err(WriteError::OutOfDate { attempts: 1 }),
             Err(WriteError::Call(error)) if is_refused_with(&error, &[Code::UserErased]) => {}
             Err(error) => return Err(error),
         }
@@ -271,7 +277,7 @@ impl<T: Transport> Client<T> {
             }
             match self.deliver(&state, &write).await? {
                 Delivery::Done(pool) => return Ok(pool),
-                Delivery::OutOfDate(current) => follows = current,
+                Delivery::OutOfDate { current, .. } => follows = current,
             }
             attempts += 1;
         }
@@ -409,7 +415,7 @@ impl<T: Transport> Client<T> {
             let used = Resync::of_status(&shown.server, shown.kem_pool).bounded(state);
             self.run_on_store(move |store| store.resync(&used)).await?;
         }
-        Ok(Delivery::OutOfDate(current))
+        Ok(Delivery::OutOfDate { code: error.refusal().map(|problem| problem.code), current })
     }
 
     async fn settle(

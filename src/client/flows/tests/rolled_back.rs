@@ -46,6 +46,29 @@ async fn a_lost_write_reveals_a_rollback() {
 }
 
 #[tokio::test]
+async fn a_pending_write_does_not_hide_a_lost_one() {
+    let world = World::new();
+    let bob = snapshot_with_bob(&world).await;
+    bob.rotate().await.unwrap();
+    world.server.next(Fault::LoseReply);
+    bob.rotate().await.unwrap_err();
+    assert_repairs(&world, &bob).await;
+}
+
+#[tokio::test]
+async fn a_device_that_has_seen_its_removal_does_not_come_back_with_a_rollback() {
+    let world = World::new();
+    let bob = snapshot_with_bob(&world).await;
+    let removed = world.published("bob", 2).await;
+    bob.add_device(removed.listed()).await.unwrap();
+    removed.own_device_list().await.unwrap();
+    bob.remove_device(DeviceId(2)).await.unwrap();
+    assert!(removed.maintain().await.unwrap().is_none());
+    world.server.roll_back();
+    assert!(removed.maintain().await.unwrap().is_none());
+}
+
+#[tokio::test]
 async fn a_used_prekey_reveals_a_rollback() {
     let world = World::new();
     let bob = snapshot_with_bob(&world).await;
