@@ -58,6 +58,7 @@ proptest! {
     }
 }
 
+#[expect(clippy::print_stdout, reason = "a long run is tallied from its output")]
 async fn damage_repeatedly(seed: u64) -> Result<()> {
     let damages = env::var("DAMAGES").map_or(Ok(10), |count| count.parse())?;
     let engine = env::var("ENGINE").map_or(Ok(Engine::Fjall), |name| name.parse());
@@ -200,7 +201,7 @@ async fn a_check_finds_cold_damage_and_the_last_intact_replica_repairs_it() -> R
     let admin = cluster.admin(NodeId(2));
     let check = ["cluster", "--admin", &admin, "check"];
     let findings = program::succeeds(&check).await?;
-    ensure!(findings.contains("node 3: 2 of 2 replicas are intact"), "{findings}");
+    ensure!(findings.contains("node 3: intact: the membership, shard 0"), "{findings}");
 
     cluster.stop(VICTIM).await?;
     let data = cluster.data_dir(VICTIM).context("the node has a folder")?;

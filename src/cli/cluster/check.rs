@@ -44,7 +44,7 @@ pub(super) async fn run(http: &Http, url: &str, timeout: Duration) -> Result<Che
 
 fn progress(check: &NodeCheck) -> String {
     let read = check.bytes_read >> 20;
-    let expected = read.max(check.bytes_expected >> 20);
+    let expected = check.bytes_expected >> 20;
     format!("node {} has read {read} of about {expected} MiB", check.node)
 }
 
@@ -56,9 +56,11 @@ pub(super) fn findings(status: &CheckStatus) -> String {
             lines.push(format!("node {node}: not checked: {error}"));
             continue;
         }
-        let intact =
-            replicas.iter().filter(|replica| replica.result == CheckResult::Intact).count();
-        lines.push(format!("node {node}: {intact} of {} replicas are intact", replicas.len()));
+        let intact = replicas.iter().filter(|replica| replica.result == CheckResult::Intact);
+        let intact: Vec<_> = intact.map(|replica| view::group(replica.shard)).collect();
+        if !intact.is_empty() {
+            lines.push(format!("node {node}: intact: {}", intact.join(", ")));
+        }
         for replica in replicas {
             let result = match replica.result {
                 CheckResult::Intact => continue,
@@ -66,7 +68,7 @@ pub(super) fn findings(status: &CheckStatus) -> String {
                 CheckResult::Inconclusive => "inconclusive",
             };
             let reason = replica.reason.as_deref().unwrap_or_default();
-            lines.push(format!("  {}: {result}: {reason}", view::group(replica.shard)));
+            lines.push(format!("node {node}: {result}: {}: {reason}", view::group(replica.shard)));
         }
     }
     lines.join("\n")

@@ -67,7 +67,7 @@ pub(crate) struct Arguments {
     /// Print what the node answers, as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// How many seconds to wait for a change. Default: 60, and 3600 for check, join, split, drain, replace and regions.
+    /// How many seconds to wait for a change or a check. Default: 60, and 3600 for check, join, split, drain, replace and regions.
     #[arg(long, global = true, value_name = "S",
           value_parser = clap::value_parser!(u64).range(1..=7 * 24 * 3600))]
     timeout_s: Option<u64>,

@@ -16,7 +16,7 @@
 use std::{
     collections::BTreeMap,
     fmt, fs, io,
-    path::Path,
+    path::{Path, PathBuf},
     sync::{Arc, OnceLock},
 };
 
@@ -34,8 +34,24 @@ const FILE: &str = "identity.json";
 /// start. Stable, never reuse.
 const VERSION: u32 = 3;
 
-const REPLACE_ADVICE: &str =
-    "this node must not vote: wipe its data directory and let it join again under a new node id";
+/// Why a node cannot start with a data folder.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OpenError {
+    /// The folder belongs to another node, cluster or version, or cannot be accessed.
+    #[error("{0}")]
+    Unusable(String),
+    #[error(
+        "{} {what}; this node must not vote under its old id; see docs/runbook.md#node-does-not-start",
+        .path.display()
+    )]
+    Damaged { path: PathBuf, what: String },
+}
+
+impl From<String> for OpenError {
+    fn from(reason: String) -> Self {
+        Self::Unusable(reason)
+    }
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -174,7 +190,7 @@ impl Identity {
         disk: Arc<dyn Disk>,
         cluster: &str,
         place: NodeId,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, OpenError> {
         let path = dir.join(FILE);
         let record = match read(&*disk) {
             Ok(bytes) => parse(&path, &bytes, cluster, place)?,
@@ -196,7 +212,7 @@ impl Identity {
                     .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
                 record
             }
-            Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
+            Err(error) => return Err(format!("cannot read {}: {error}", path.display()).into()),
         };
         Ok(Self::of(disk, record))
     }
@@ -374,10 +390,14 @@ impl Identity {
 
 /// Fails if the data folder `dir`, which is `disk`, has a `log` but no identity. A new identity would take over the
 /// votes and entries of the old one.
-pub(crate) fn check_not_missing(dir: &Path, disk: &dyn Disk, log: &dyn Disk) -> Result<(), String> {
+pub(crate) fn check_not_missing(
+    dir: &Path,
+    disk: &dyn Disk,
+    log: &dyn Disk,
+) -> Result<(), OpenError> {
     let is_missing = disk.open(FILE).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
     if is_missing && log.list().is_ok_and(|segments| !segments.is_empty()) {
-        return Err(format!("{} is missing; {REPLACE_ADVICE}", dir.join(FILE).display()));
+        return Err(OpenError::Damaged { path: dir.join(FILE), what: "is missing".to_owned() });
     }
     Ok(())
 }
@@ -387,7 +407,7 @@ pub(crate) fn has_data(dir: &Path, cluster: &str, node: NodeId) -> Result<bool, 
     let path = dir.join(FILE);
     match fs::read(&path) {
         Ok(bytes) => {
-            let record = parse(&path, &bytes, cluster, node)?;
+            let record = parse(&path, &bytes, cluster, node).map_err(|error| error.to_string())?;
             record.excluded.map_or(Ok(!record.is_new()), |why| Err(why.advice(node)))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -395,20 +415,27 @@ pub(crate) fn has_data(dir: &Path, cluster: &str, node: NodeId) -> Result<bool, 
     }
 }
 
-fn parse(path: &Path, bytes: &[u8], cluster: &str, place: NodeId) -> Result<IdentityFile, String> {
-    let refuse = |why: String| format!("{}: {why}", path.display());
-    let damaged = |error| refuse(format!("is damaged: {error}; {REPLACE_ADVICE}"));
+fn parse(
+    path: &Path,
+    bytes: &[u8],
+    cluster: &str,
+    place: NodeId,
+) -> Result<IdentityFile, OpenError> {
+    let refuse = |why: String| OpenError::Unusable(format!("{}: {why}", path.display()));
+    let damaged =
+        |error| OpenError::Damaged { path: path.to_owned(), what: format!("is damaged ({error})") };
     // The version comes first, because another one may have other fields.
     let AnyVersion { version } = serde_json::from_slice(bytes).map_err(damaged)?;
     if version != VERSION {
         return Err(refuse(format!(
             "the data folder has format {version}, this program reads format {VERSION}: start the \
-             version of the program that wrote it; nothing was changed"
+             version of the program that wrote it; nothing was changed; see docs/runbook.md#node-does-not-start"
         )));
     }
     let record: IdentityFile = serde_json::from_slice(bytes).map_err(damaged)?;
     if record.checksum != record.compute_checksum().map_err(damaged)? {
-        return Err(refuse(format!("does not match its checksum; {REPLACE_ADVICE}")));
+        let what = "does not match its checksum".to_owned();
+        return Err(OpenError::Damaged { path: path.to_owned(), what });
     }
     if record.cluster != cluster {
         return Err(refuse(format!(

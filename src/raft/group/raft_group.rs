@@ -363,8 +363,12 @@ impl Group {
     }
 
     /// The last time at which this node led the group with a quorum, and the entry that its state had
-    /// then. None until a new leader has applied an entry of its term, and with it all earlier ones.
+    /// then. None until a new leader has applied an entry of its term, and with it all earlier ones. Also none
+    /// unless a majority confirms its state, so that no node takes the group for ready while it refuses requests.
     pub(crate) fn read_point(&self) -> Option<ReadPoint> {
+        if !self.integrity.is_confirmed() {
+            return None;
+        }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let applied = metrics.last_applied.filter(|applied| {

@@ -10,7 +10,7 @@ use crate::{
         throttle::Throttle,
     },
     group::{raft_group::Group, scrub::Pace},
-    replication::{applier::Applier, comparison::Verdict, integrity::Condition, transfer},
+    replication::{applier::Applier, comparison::Verdict, transfer},
 };
 
 /// Pause between the comparisons of a replica that changes.
@@ -58,7 +58,7 @@ async fn keep_comparing(group: &Arc<Group>) {
             let group = Arc::clone(group);
             scrub.spawn(async move { group.scrub(Pace::Urgent, |_| {}).await });
         }
-        let is_urgent = integrity.condition() != Condition::Confirmed && group.has_voter(group.me);
+        let is_urgent = !integrity.is_confirmed() && group.has_voter(group.me);
         sleep(if is_urgent { COMPARE_URGENTLY_EVERY } else { COMPARE_EVERY }).await;
     }
 }

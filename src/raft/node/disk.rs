@@ -57,9 +57,8 @@ fn open(
     let dir = &config.data_dir;
     let Folders { own, log } = Folders::open(dir, &config.environment.disks)
         .map_err(|error| StartError::Identity(chain(&error)))?;
-    identity::check_not_missing(dir, &*own, &*log).map_err(StartError::Identity)?;
-    let identity =
-        Identity::open(dir, own, &config.cluster, config.node).map_err(StartError::Identity)?;
+    identity::check_not_missing(dir, &*own, &*log)?;
+    let identity = Identity::open(dir, own, &config.cluster, config.node)?;
     if let Some(why) = identity.excluded() {
         return Err(StartError::Excluded(why.advice(config.node)));
     }

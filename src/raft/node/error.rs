@@ -2,7 +2,10 @@
 
 use oncekey_types::{NodeId, ShardId};
 
-use crate::environment::{RequestRefusal, fault::Fault};
+use crate::{
+    cluster::identity::OpenError,
+    environment::{RequestRefusal, fault::Fault},
+};
 
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -24,6 +27,15 @@ pub enum StartError {
     Config(String),
     #[error("cannot start shard {shard}: {reason}; see docs/runbook.md#node-does-not-start")]
     Shard { shard: ShardId, reason: String },
+}
+
+impl From<OpenError> for StartError {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::Unusable(reason) => Self::Identity(reason),
+            OpenError::Damaged { .. } => Self::Excluded(error.to_string()),
+        }
+    }
 }
 
 impl StartError {

@@ -60,8 +60,8 @@ pub(crate) async fn open_state(
             (_, header) = ask_until_answered(pool, faults, group, open).await?;
         }
     } else if let Some(reason) = unreadable {
-        // The log is complete, so Raft rebuilds the state from its first entry.
         integrity.mark_damaged(&reason);
+        tracing::info!(shard = %group_name(group), "the log is complete, so it rebuilds the replica");
         integrity.mark_replaced();
     } else if header.is_suspect || !config.engine.detects_damage() {
         tracing::info!(shard = %group_name(group), "verifying all records of a replica");

@@ -94,6 +94,10 @@ impl Integrity {
         self.condition.borrow().clone()
     }
 
+    pub(crate) fn is_confirmed(&self) -> bool {
+        *self.condition.borrow() == Condition::Confirmed
+    }
+
     pub(crate) fn is_damaged(&self) -> bool {
         matches!(*self.condition.borrow(), Condition::Damaged(_))
     }
@@ -131,7 +135,7 @@ impl Integrity {
             let compared = conditions.wait_for(|condition| *condition != Condition::Unconfirmed);
             let _ = timeout(CONFIRMATION_WAIT, compared).await;
         }
-        *self.condition.borrow() == Condition::Confirmed
+        self.is_confirmed()
     }
 
     /// Waits until the state is damaged, and returns the reason.

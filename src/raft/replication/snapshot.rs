@@ -44,7 +44,7 @@ pub(crate) fn chunk_frames() -> LengthDelimitedCodec {
 
 /// Encodes a state as chunks. That of the membership group is one record.
 pub(crate) enum Encoder {
-    Shard(Writer),
+    Shard(Box<Writer>),
     Membership { is_done: bool },
 }
 
@@ -55,7 +55,10 @@ impl Encoder {
                 records::verify(view)?;
                 Self::Membership { is_done: false }
             }
-            _ => Self::Shard(Writer::snapshot(&Records(view), view_header(view)?.checksum)?),
+            _ => Self::Shard(Box::new(Writer::snapshot(
+                &Records(view),
+                view_header(view)?.checksum,
+            )?)),
         })
     }
 

@@ -31,6 +31,7 @@ fn node((node, progress): (NodeId, Result<CheckProgress, String>)) -> NodeCheck 
     let error = progress.as_ref().err().map(|error| printable(error));
     let CheckProgress { is_running, bytes_read, bytes_expected, replicas } =
         progress.unwrap_or_default();
+    let bytes_expected = bytes_expected.max(bytes_read);
     let replicas = replicas.into_iter().map(replica).collect();
     NodeCheck { node, error, running: is_running, bytes_read, bytes_expected, replicas }
 }

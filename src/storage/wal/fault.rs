@@ -22,7 +22,7 @@ pub enum WalFault {
     /// vote or an entry that it has confirmed.
     #[error(
         "the log is damaged in segment {segment:016x} at byte {offset}: {what}; this node must not \
-         vote: wipe its data directory and let it join again under a new node id"
+         vote under its old id: replace it"
     )]
     Damaged { segment: u64, offset: u64, what: &'static str },
     #[error(

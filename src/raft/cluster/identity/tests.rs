@@ -50,7 +50,7 @@ fn a_folder_of_another_format_is_refused_in_a_line() {
         write(&disk.mount(), &other).unwrap();
         let mount = Arc::new(disk.mount());
         let opened = Identity::open(Path::new("/data"), mount, "test", NodeId(1));
-        let line = opened.err().unwrap();
+        let line = opened.err().unwrap().to_string();
         assert!(line.contains("the data folder has format") && !line.contains('\n'), "{line}");
     }
 }

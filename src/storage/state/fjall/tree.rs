@@ -300,8 +300,11 @@ fn reading<T>(dir: &Path, work: impl FnOnce() -> lsm_tree::Result<T>) -> Result<
         Ok(Err(lsm_tree::Error::ChecksumMismatch { .. })) => {
             Err(files::damaged(dir, "a table does not match its checksum"))
         }
+        Ok(Err(lsm_tree::Error::Unrecoverable)) => {
+            Err(files::damaged(dir, "a table is missing or malformed"))
+        }
         Ok(Err(error)) => {
-            Err(files::damaged(dir, format_args!("a table is missing or malformed ({error:?})")))
+            Err(files::damaged(dir, format_args!("a table is malformed ({error:?})")))
         }
         Err(_) => Err(files::damaged(dir, "the engine panicked while it read a table")),
     }

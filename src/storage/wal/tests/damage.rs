@@ -144,5 +144,5 @@ fn reading_a_damaged_entry_is_an_error() {
     assert_eq!(test.wal.read(ShardId(1), 0..1).unwrap(), entries[..1]);
     let refused = test.wal.read(ShardId(1), 0..2).unwrap_err();
     assert!(matches!(refused, WalFault::Damaged { segment: 1, .. }), "{refused}");
-    assert!(refused.to_string().contains("must not vote: wipe its data directory"), "{refused}");
+    assert!(refused.to_string().contains("must not vote under its old id"), "{refused}");
 }
