@@ -46,6 +46,8 @@ enum Outcome {
     Harmless,
     Healed,
     Stopped,
+    /// The log has lost a last batch that only another node knew of. The node cannot come back, so the run ends.
+    Refused,
 }
 
 proptest! {
@@ -73,6 +75,9 @@ async fn damage_repeatedly(seed: u64) -> Result<()> {
         let outcome = scenario.observe(repairs).await;
         let outcome = outcome.with_context(|| format!("{moment:?}: {damage}"))?;
         println!("{outcome:?} {moment:?} {damage}");
+        if matches!(outcome, Outcome::Refused) {
+            break;
+        }
     }
     scenario.finish().await
 }
@@ -131,6 +136,9 @@ impl Scenario {
             let log = self.cluster.log_tail(VICTIM, 5)?;
             let has_advice = log.contains("must not vote") || log.contains("docs/runbook.md");
             ensure!(has_advice, "the node has stopped without saying what to do:\n{log}");
+            if log.contains("was rolled back") {
+                return Ok(Outcome::Refused);
+            }
             // It has not taken part with the damaged files, so their copy is still current.
             copy(&self.data.with_extension("intact"), &self.data)?;
             self.cluster.restart(VICTIM).await?;

@@ -126,7 +126,11 @@ impl Plan {
             true => ([16, 16, 16, 100], [4, 4, 20, 100]),
             false => ([16, 40, 100, 400], [4, 20, 100, 1000]),
         };
-        let kinds = Kind::ALL.into_iter().filter(|_| rng.random_ratio(2, 3));
+        let kinds = Kind::ALL.into_iter().filter(|kind| match kind {
+            // It has a generator of its own, so that the seeds that tests have chosen keep their worlds.
+            Kind::StateFault => self::rng(seed, "state faults").random_ratio(2, 3),
+            _ => rng.random_ratio(2, 3),
+        });
         let mut plan = Self {
             kinds: kinds.map(Kind::bit).sum(),
             seed,
