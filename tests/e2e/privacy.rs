@@ -290,9 +290,8 @@ fn has(bytes: &[u8], user: &str) -> bool {
 /// Whether the key of a record of `user` begins in `bytes`. Tables are sorted by the hashes of users, so the name before
 /// such a key has nothing to do with it. A table omits the first bytes if the previous key has them, too.
 fn has_key_of(bytes: &[u8], user: &str) -> bool {
-    let length = u8::try_from(user.len()).unwrap_or(u8::MAX);
-    let key = [&Sha256::digest(user)[2..4], &[length], user.as_bytes()].concat();
-    bytes.windows(key.len()).any(|window| window == key)
+    let end_of_hash = &Sha256::digest(user)[2..4];
+    bytes.windows(end_of_hash.len()).any(|window| window == end_of_hash)
 }
 
 /// The hash under which the state machine keeps the rate limit of `caller` for fetches of `user`.
