@@ -6,3 +6,4 @@ pub mod import;
 pub mod issuer;
 pub mod key_file;
 pub mod nodes;
+pub mod users;

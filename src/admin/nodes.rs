@@ -14,7 +14,7 @@ use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
-    Method, Request, Response, Uri,
+    HeaderMap, Method, Request, Response, Uri,
     body::Incoming,
     header::{self, HeaderValue},
 };
@@ -102,10 +102,7 @@ impl Admin {
     }
 
     pub(crate) async fn plan(&self) -> Result<Plan, AdminError> {
-        self.retry(Method::GET, path::BACKUP, NO_BODY, async |response| {
-            self.http.read(response).await?.parse()
-        })
-        .await
+        self.get(path::BACKUP).await
     }
 
     /// A client for each of the nodes, which sends every request once.
@@ -177,17 +174,38 @@ impl Admin {
         (content_type, body): (&'static str, Bytes),
         read: impl AsyncFn(Response<Incoming>) -> anyhow::Result<T>,
     ) -> Result<T, AdminError> {
+        let content_type = (header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+        self.retry_with(method, path, HeaderMap::from_iter([content_type]), body, read).await
+    }
+
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, AdminError> {
+        self.retry(Method::GET, path, NO_BODY, async |response| {
+            self.http.read(response).await?.parse()
+        })
+        .await
+    }
+
+    /// Like [`retry`](Self::retry), with any `headers`.
+    pub(crate) async fn retry_with<T>(
+        &self,
+        method: Method,
+        path: &str,
+        headers: HeaderMap,
+        body: Bytes,
+        read: impl AsyncFn(Response<Incoming>) -> anyhow::Result<T>,
+    ) -> Result<T, AdminError> {
         let started = Instant::now();
         loop {
             let mut last = (String::new(), String::new());
             let in_turn = self.endpoints.iter().enumerate().cycle();
             let first = self.first.load(Ordering::Relaxed);
             for (position, endpoint) in in_turn.skip(first).take(self.endpoints.len()) {
-                let request = Request::builder()
-                    .method(method.clone())
-                    .uri(format!("{endpoint}{path}"))
-                    .header(header::CONTENT_TYPE, content_type)
-                    .body(Full::new(body.clone()));
+                let request =
+                    Request::builder().method(method.clone()).uri(format!("{endpoint}{path}"));
+                let request = headers
+                    .iter()
+                    .fold(request, |request, (name, value)| request.header(name, value));
+                let request = request.body(Full::new(body.clone()));
                 let result = match self.response(request).await {
                     Ok(response) => read(response).await,
                     Err(AttemptError::Retryable(reason)) => Err(reason),

@@ -25,6 +25,8 @@ pub struct Cluster {
     pub shards: Vec<Shard>,
     /// Where all shards are, in order; none until there is a cluster.
     pub placement: Vec<Placement>,
+    /// None until there is a cluster, and while the node has had no report of some shard.
+    pub count: Option<UserCount>,
     /// See [`Regions`].
     pub voting_regions: Vec<String>,
     /// Whether replicas are moving, or will.
@@ -40,6 +42,15 @@ pub struct Cluster {
     /// others a second ago.
     pub nodes: Vec<NodeState>,
     pub differing: Vec<DifferingSetting>,
+}
+
+/// The users and devices in all shards. A change shows within about a second.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UserCount {
+    /// The users who have a device.
+    pub users: u64,
+    pub devices: u64,
 }
 
 /// The splits that an operator has asked for, or that are due because nodes were added. One runs at a time.

@@ -15,6 +15,7 @@ pub mod cluster;
 #[cfg(feature = "state-machine")]
 pub mod convert;
 pub mod device;
+pub mod diagnosis;
 pub mod event;
 pub mod header;
 pub mod import;

@@ -13,6 +13,8 @@ use percent_encoding::{
 /// `POST`: the devices of many users.
 pub const USERS: &str = "/v1/users";
 pub const USER: &str = "/v1/users/{user}";
+/// `GET`, for support: why senders do or do not reach the user. `?sender=` names one of them.
+pub const DIAGNOSIS: &str = "/v1/users/{user}/diagnosis";
 pub const DEVICE: &str = "/v1/users/{user}/devices/{device}";
 pub const SIGNED_PREKEY: &str = "/v1/users/{user}/devices/{device}/signed-prekey";
 pub const ONE_TIME_PREKEYS: &str = "/v1/users/{user}/devices/{device}/one-time-prekeys";
@@ -79,6 +81,15 @@ pub fn normalized(path: &str) -> String {
 
 pub fn user(user: &UserId) -> String {
     USER.replace("{user}", &segment(user))
+}
+
+/// Path and query of [`DIAGNOSIS`].
+pub fn diagnosis(user: &UserId, sender: Option<&UserId>) -> String {
+    let path = DIAGNOSIS.replace("{user}", &segment(user));
+    match sender {
+        Some(sender) => format!("{path}?sender={}", segment(sender)),
+        None => path,
+    }
 }
 
 pub fn device(user: &UserId, device: DeviceId) -> String {

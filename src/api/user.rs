@@ -10,6 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Problem, later};
 
+/// Query of an erasure that is refused if the name has never had a user, as after a typing error. Without it, such a name
+/// is erased, too, so that no import brings a user under it.
+pub const REFUSE_UNKNOWN: &str = "unknown=refuse";
+
 /// Reply to `GET` [`USER`](crate::path::USER).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -14,6 +14,7 @@ mod import;
 mod serve;
 mod token;
 mod trials;
+mod user;
 mod witness;
 
 use std::{future::Future, io, process::ExitCode};
@@ -57,6 +58,7 @@ enum Command {
     Dev(dev::Arguments),
     Demo(demo::Arguments),
     Cluster(cluster::Arguments),
+    User(user::Arguments),
     Device(device::Arguments),
     Token(token::Arguments),
     Backup(backup::Backup),
@@ -98,6 +100,7 @@ fn run(command: Command) -> Result<()> {
         Command::Dev(arguments) => block_on(dev::run(&arguments)),
         Command::Demo(arguments) => block_on(demo::run(&arguments)),
         Command::Cluster(arguments) => block_on(cluster::run(arguments)),
+        Command::User(arguments) => block_on(user::run(&arguments)),
         Command::Device(arguments) => block_on(device::run(&arguments)),
         Command::Token(arguments) => token::run(&arguments),
         Command::Backup(arguments) => block_on(backup::backup(&arguments)),

@@ -142,6 +142,7 @@ pub use group::{
 pub use node::{
     backup::{Backup, LocalReplica},
     config::NodeConfig,
+    count::UserCount,
     error::{BackupError, StartError, SubmitError},
     growth::{RunningSplit, SplitStatus},
     local_read::LocalRead,

@@ -9,6 +9,7 @@ use crate::{
         Kind, Value,
         account::Account,
         callers::CallerOverflow,
+        count::NetCount,
         device::Device,
         erased::Erased,
         former::FormerDevices,
@@ -44,6 +45,7 @@ pub fn record_again(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         Kind::FormerDevices => again::<FormerDevices>(value),
         Kind::QueuedName => again::<UserId>(value),
         Kind::Erased => again::<Erased>(value),
+        Kind::NetCount => again::<NetCount>(value),
     }
 }
 

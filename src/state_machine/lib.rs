@@ -71,6 +71,7 @@ mod digest;
 mod fault;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
+pub mod inspection;
 mod origin;
 pub mod outcome;
 mod ownership;
@@ -87,4 +88,4 @@ pub use checksum::{Checksum, VerifiedScan};
 pub use fault::ApplyFault;
 pub use origin::{EpochSignature, ShardOrigin};
 pub use ownership::Ownership;
-pub use record::{CorruptRecord, Kind, backup::BackupTotals, scan::hash_in};
+pub use record::{CorruptRecord, Kind, backup::BackupTotals, count::NetCount, scan::hash_in};

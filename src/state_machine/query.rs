@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 pub use crate::apply::trial::{PlannedWrite, Trial};
 use crate::{
     ApplyFault,
-    apply::{pool_state, tlog, trial},
+    apply::{inspect, pool_state, tlog, trial},
     command::Fetch,
     digest,
+    inspection::{Inspect, Inspection},
     outcome::{
         DeviceStatus, DeviceSummary, DeviceView, PeekedBundles, PoolState, PoolSummary, Refusal,
         ShardMeta, TlogHead, TlogProof, TlogQueued, UserView,
@@ -25,6 +26,7 @@ use crate::{
         account::{Account, AccountKey, DeviceEntry, DeviceListKey},
         callers::CallerOverflowKey,
         corrupt,
+        count::{NetCount, NetCountKey},
         device::{Device, DeviceKey},
         meta::{Meta, MetaKey},
         missing,
@@ -56,6 +58,8 @@ pub enum Query {
     Trial(Box<Trial>),
     /// The hash of a user's access key. It reads one record, whether the user exists or not.
     AccessKey { user: UserId },
+    /// All that decides what a fetch of a user would get. It changes nothing.
+    Inspect(Box<Inspect>),
 }
 
 impl Query {
@@ -78,6 +82,7 @@ impl Query {
             | Self::Peek { user, .. }
             | Self::Summary { user, .. } => Some(user),
             Self::Trial(trial) => Some(&trial.user),
+            Self::Inspect(inspect) => Some(&inspect.user),
             Self::Tlog(..) | Self::Meta(_) => None,
         }
     }
@@ -122,6 +127,7 @@ pub enum QueryResult {
     /// The position of the first write that would be refused, and why; `None` if all would be accepted.
     Trial(Option<(usize, Refusal)>),
     AccessKey(Option<AccessKeyHash>),
+    Inspection(Box<Inspection>),
 }
 
 /// Answers `query` from `state`.
@@ -148,6 +154,7 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
             read(state, &AccountKey(user))?.and_then(|it| it.access_key_hash()),
         ),
         Query::Trial(writes) => QueryResult::Trial(trial::first_refusal(state, writes)?),
+        Query::Inspect(asked) => QueryResult::Inspection(inspect::inspect(state, asked)?.into()),
         Query::Tlog(_, query) => match query {
             TlogQuery::Queue { limit } => QueryResult::TlogQueue(tlog::queued(state, *limit)?),
             TlogQuery::Checkpoint => {
@@ -178,6 +185,13 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
 pub fn meta(state: &impl StateRead) -> Result<ShardMeta, ApplyFault> {
     let Meta { ownership, origin, is_used, .. } = read(state, &MetaKey)?.unwrap_or_default();
     Ok(ShardMeta { ownership, origin, is_used })
+}
+
+/// The shard's part of the number of users and devices in the cluster.
+///
+/// Fails with [`ApplyFault`] when the state cannot be read; the node must stop.
+pub fn net_count(state: &impl StateRead) -> Result<NetCount, ApplyFault> {
+    Ok(read(state, &NetCountKey)?.unwrap_or_default())
 }
 
 /// The log time, and when the next idempotency record expires, if there is one.

@@ -7,7 +7,7 @@ use oncekey_types::UnixSeconds;
 use crate::{Checkpoint, Note, Policy, PolicyError, ProofError, VerifierKey, keys::VRF_LINE, vrf};
 
 /// Clients reject older cosignatures.
-const COSIGNATURE_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+pub const COSIGNATURE_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How long after its cosignatures a proof can take the place of a second node's answer.
 pub const FRESH_FOR: Duration = Duration::from_secs(5 * 60);

@@ -24,6 +24,7 @@ use crate::{
         program::{fails, succeeds},
         small,
     },
+    users::counts,
 };
 
 /// Enough for a split to take several rounds.
@@ -184,6 +185,7 @@ async fn a_backup_is_restored_into_more_shards_while_these_are_still_splitting()
     new.wait_split(LIMIT).await?;
     new.wait_ready().await?;
     Taken::through(&new, &new.nodes(), false, 24).await?;
+    counts(&new, 24).await?;
     refuse_all(&Wire::to(&new, "late")?, &wire.writes()).await?;
     expect_restored(devices, &new).await?;
     new.finish().await

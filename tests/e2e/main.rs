@@ -57,4 +57,5 @@ mod two_terminals;
 mod typescript;
 #[cfg(target_os = "linux")]
 mod upgraded;
+mod users;
 mod whole_job;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use oncekey_api::cluster::{
     Cluster, DifferingSetting, MemberState, MemberStatus, NodeReport, Placement, RunningSplit,
-    Splitting,
+    Splitting, UserCount,
 };
 use oncekey_cli::table::Table;
 use oncekey_types::{NodeId, ShardId};
@@ -15,6 +15,10 @@ pub(super) fn table(cluster: &Cluster) -> String {
         return not_a_member.clone();
     }
     let mut text = format!("{}\n\n{}", members(cluster), shards(cluster));
+    text += &match cluster.count {
+        Some(UserCount { users, devices }) => format!("\n\nusers: {users}, devices: {devices}"),
+        None => "\n\nusers and devices: unknown until every shard has reported".to_owned(),
+    };
     if let Some(splitting) = &cluster.splitting {
         text += &format!("\n\n{}", splits(splitting));
     } else if cluster.placement.len() < cluster.shards_that_fit.into() {
@@ -356,6 +360,7 @@ mod tests {
                     target_learners: None,
                 },
             ],
+            count: Some(UserCount { users: 1, devices: 2 }),
             voting_regions: Vec::new(),
             rebalancing: true,
             shards_that_fit: 1,
@@ -377,6 +382,8 @@ node     state  health  leaders  replicas  location  version           peer     
 shard   users  leader        replicas  moving to
 0      87.5 %       1             1 2        1 3
 1      12.5 %    none  1 (learners 3)
+
+users: 1, devices: 2
 
 problem: node 3 does not answer; start or replace it before you stop another";
         assert_eq!(table(&cluster()), want);

@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+pub(super) use oncekey_api::diagnosis::age;
 use serde_json::{Value, json};
 
 /// Prints the result of a command, as text or JSON.
@@ -36,16 +37,6 @@ impl Output {
         let (lines, rows): (Vec<_>, Vec<_>) = rows.unzip();
         let text = if lines.is_empty() { format!("no {name}") } else { lines.join("\n") };
         self.show(text, &json!({ name: rows }))
-    }
-}
-
-/// Seconds, as people say them.
-pub(super) fn age(seconds: u64) -> String {
-    match seconds {
-        ..60 => format!("{seconds} s"),
-        60..3600 => format!("{} min", seconds / 60),
-        3600..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} d", seconds / 86_400),
     }
 }
 

@@ -79,7 +79,10 @@ impl Shard {
         &self,
         query: &Query,
     ) -> Result<Option<(QueryResult, LogIndex)>, Fault> {
-        let query = query.clone();
+        let mut query = query.clone();
+        if let Query::Inspect(inspect) = &mut query {
+            inspect.log_time = self.group.log_clock.now();
+        }
         self.read(move |reader| {
             let header = reader.header().map(decode_header).transpose()?.unwrap_or_default();
             if header.is_discarded || header.applied.is_none() {

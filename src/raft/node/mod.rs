@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod config;
+pub(crate) mod count;
 pub(crate) mod disk;
 mod epoch;
 pub(crate) mod error;

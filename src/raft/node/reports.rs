@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use oncekey_state_machine::NetCount;
 use oncekey_storage::{disk::DiskSpace, state::StateEngine};
 use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, TimestampMs};
 use openraft::metrics::RaftMetrics;
@@ -138,6 +139,8 @@ pub struct ShardReport {
     pub applied: LogIndex,
     /// The hashes of the users that the replica owns.
     pub owned: HashRange,
+    /// The shard's part of the number of users and devices; none if the replica has no intact state.
+    pub count: Option<NetCount>,
     /// If the node leads: how many entries each other replica is behind.
     pub lags: Option<BTreeMap<NodeId, u64>>,
 }
@@ -200,6 +203,7 @@ impl Reporter {
                 };
                 followers(&metrics).into_iter().map(lag).collect()
             });
+            let is_intact = !shard.group.integrity.is_damaged();
             Some(ShardReport {
                 shard: shard.id(),
                 last_log: LogIndex(last_log),
@@ -209,6 +213,7 @@ impl Reporter {
                     .metas
                     .ownership(shard.id())
                     .map_or(HashRange::EMPTY, |it| it.owned),
+                count: self.groups.metas.count(shard.id()).filter(|_| is_intact),
                 lags,
             })
         });

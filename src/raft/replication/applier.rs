@@ -216,6 +216,8 @@ impl Applier {
         if let GroupKind::Shard(_, metas, _) = &self.kind {
             let meta = query::meta(&Records(&self.store.read()))?;
             metas.record(self.store.id(), (!self.header.is_discarded).then_some(meta));
+            let count = query::net_count(&Records(&self.store.read()))?;
+            metas.record_count(self.store.id(), (!self.header.is_discarded).then_some(count));
         }
         self.is_meta_noted = true;
         Ok(())
@@ -339,7 +341,13 @@ impl Applier {
         let changes_meta = |command: &Command| {
             matches!(command, Command::Restore(_) | Command::Release(_) | Command::Import(_))
         };
-        if !self.is_meta_noted || commands.iter().any(changes_meta) {
+        let changes_count = |command: &Command| {
+            matches!(command, Command::Register(_) | Command::RemoveDevice(_) | Command::Erase(_))
+        };
+        if !self.is_meta_noted
+            || commands.iter().any(changes_meta)
+            || commands.iter().any(changes_count)
+        {
             self.note_meta()?;
         }
         match &self.kind {

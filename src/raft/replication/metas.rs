@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, iter};
 
-use oncekey_state_machine::{EpochSignature, Ownership, ShardOrigin, outcome::ShardMeta};
+use oncekey_state_machine::{EpochSignature, NetCount, Ownership, ShardOrigin, outcome::ShardMeta};
 use oncekey_types::{Epoch, ShardId};
 use parking_lot::RwLock;
 
@@ -16,6 +16,7 @@ pub(crate) struct ShardMetas {
 #[derive(Default)]
 struct Known {
     shards: BTreeMap<ShardId, (ShardOrigin, Ownership)>,
+    counts: BTreeMap<ShardId, NetCount>,
     status: EpochStatus,
 }
 
@@ -50,8 +51,22 @@ impl ShardMetas {
         // The target of a split does not know the epoch before it has users.
         let meta = meta.filter(|meta| !meta.ownership.owned.is_empty());
         known.shards.extend(meta.map(|meta| (shard, (meta.origin, meta.ownership))));
-        let Known { shards, status } = &mut *known;
+        let Known { shards, status, .. } = &mut *known;
         status.update(&shards.values().map(|(origin, _)| *origin));
+    }
+
+    /// `count` is none for a replica that was discarded.
+    pub(crate) fn record_count(&self, shard: ShardId, count: Option<NetCount>) {
+        let mut known = self.known.write();
+        match count {
+            Some(count) => known.counts.insert(shard, count),
+            None => known.counts.remove(&shard),
+        };
+    }
+
+    /// None if this node has no state of `shard`.
+    pub(crate) fn count(&self, shard: ShardId) -> Option<NetCount> {
+        self.known.read().counts.get(&shard).copied()
     }
 
     /// Notes the origin of a shard on other nodes. It counts only while this node has no replica with users.

@@ -11,8 +11,8 @@ use oncekey_types::{CallerId, UserId};
 
 use super::{
     permission::{
-        AccountPermission, Action, Authenticated, DevicePermission, ErasePermission, Proof,
-        RegisterPermission, RemovePermission, ReportPermission,
+        AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
+        ErasePermission, Proof, RegisterPermission, RemovePermission, ReportPermission,
     },
     tokens::{KeyTrouble, KeysError},
     verifier::Verifier,
@@ -83,8 +83,8 @@ impl Authenticator {
         action: Action,
         client: &ClientAddress,
     ) -> Result<(Authenticated, Option<RequestBudgets>), Problem> {
-        // A read and an erasure need a token, and ignore signatures.
-        let is_signed = !matches!(action, Action::Read | Action::Erase(_))
+        // A read, a diagnosis and an erasure need a token, and ignore signatures.
+        let is_signed = !matches!(action, Action::Read | Action::Diagnose(_) | Action::Erase(_))
             && head.headers.contains_key(header::SIGNATURE_INPUT);
         match self {
             Self::Required(verifier) if is_signed => {
@@ -156,7 +156,7 @@ fn accept_unauthenticated(head: &mut Parts, action: Action) -> Result<(), Proble
         Action::PutDeviceList(user) => {
             head.extensions.insert(AccountPermission { user, by: Credentials::OPERATOR });
         }
-        Action::UseDevice(user, device) => {
+        Action::UseDevice(user, device) | Action::ReadDevice(user, device) => {
             let (registered, token_expires) = (None, None);
             head.extensions.insert(DevicePermission { user, device, registered, token_expires });
         }
@@ -167,6 +167,9 @@ fn accept_unauthenticated(head: &mut Parts, action: Action) -> Result<(), Proble
         Action::Remove(user, device) => {
             let by = Credentials::OPERATOR;
             head.extensions.insert(RemovePermission { user, device, by, own: None });
+        }
+        Action::Diagnose(user) => {
+            head.extensions.insert(DiagnosePermission(user));
         }
         Action::Erase(user) => {
             head.extensions.insert(ErasePermission(user));

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `authenticator.rs` | the entry, and the mode without authentication |
 //! | `verifier.rs` | which credentials each action needs |
+//! | `scopes.rs` | the same for operators, support and erasures |
 //! | `permission.rs` | the actions, and the permissions that handlers get |
 //! | `tokens/` | the tokens of users and operators (JWT), and the issuer's keys |
 //! | `signature.rs` | the signatures of devices on their requests (RFC 9421) |
@@ -17,6 +18,7 @@
 mod access_key;
 mod authenticator;
 mod permission;
+mod scopes;
 pub(crate) mod screening;
 pub(crate) mod signature;
 pub(crate) mod tokens;
@@ -27,8 +29,9 @@ pub(crate) use self::{
     access_key::AccessKeys,
     authenticator::{Authenticator, RequiredAuth},
     permission::{
-        Access, AccountPermission, Action, Authenticated, DevicePermission, ErasePermission,
-        RegisterPermission, RemovePermission, ReportPermission, StoredRegistration,
+        Access, AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
+        ErasePermission, RegisterPermission, RemovePermission, ReportPermission,
+        StoredRegistration,
     },
     screening::Screened,
 };

@@ -44,13 +44,17 @@ pub(crate) enum Access {
     DeviceList,
     /// The device in the path.
     Device,
+    /// The device in the path, support or an operator. The operation must only read.
+    DeviceOrSupport,
     /// The device in the query.
     Events,
     /// The device in the path, with or without the user.
     Register,
     /// An operator, the device in the path, or another device of the user.
     Remove,
-    /// An operator, at the listener for clients, where the account system can reach it.
+    /// Support or an operator.
+    Support,
+    /// A token with the scope for erasing, or an operator.
     Erase,
     /// Any device.
     Report,
@@ -64,8 +68,11 @@ pub(crate) enum Action {
     PutDeviceList(UserId),
     /// Write or read what belongs to a device.
     UseDevice(UserId, DeviceId),
+    /// Only read that.
+    ReadDevice(UserId, DeviceId),
     Register(UserId, DeviceId),
     Remove(UserId, DeviceId),
+    Diagnose(UserId),
     Erase(UserId),
     Report,
 }
@@ -94,6 +101,8 @@ impl Action {
             }
             Access::DeviceList
             | Access::Device
+            | Access::DeviceOrSupport
+            | Access::Support
             | Access::Register
             | Access::Remove
             | Access::Erase => {}
@@ -102,11 +111,13 @@ impl Action {
         let user = params.get("user")?;
         match access {
             Access::DeviceList => return Ok(Some(Self::PutDeviceList(user))),
+            Access::Support => return Ok(Some(Self::Diagnose(user))),
             Access::Erase => return Ok(Some(Self::Erase(user))),
             _ => {}
         }
         let device = params.get("device")?;
         Ok(Some(match access {
+            Access::DeviceOrSupport => Self::ReadDevice(user, device),
             Access::Register => Self::Register(user, device),
             Access::Remove => Self::Remove(user, device),
             _ => Self::UseDevice(user, device),
@@ -148,7 +159,7 @@ pub(crate) struct AccountPermission {
 pub(crate) struct DevicePermission {
     pub(crate) user: UserId,
     pub(crate) device: DeviceId,
-    /// The registration that the permission is for; none at a node without authentication. For a write of keys it may
+    /// The registration that the permission is for; none for support, and at a node without authentication. For a write of keys it may
     /// come from a replica that lags, so the leader goes by [`current`](Self::current).
     pub(crate) registered: Option<StoredRegistration>,
     /// When the token expires that came with the request, if a valid one did.
@@ -290,6 +301,10 @@ pub(crate) struct RemovePermission {
     /// The registration that has signed the request, if the device removes itself.
     pub(crate) own: Option<RegistrationId>,
 }
+
+/// Allows a request to read the diagnosis of this user.
+#[derive(Clone)]
+pub(crate) struct DiagnosePermission(pub(crate) UserId);
 
 /// Allows a request to erase this user.
 #[derive(Clone)]

@@ -22,8 +22,8 @@ use tokio::time::Instant;
 
 use super::{
     permission::{
-        AccountPermission, Action, Authenticated, DevicePermission, ErasePermission, Proof,
-        RegisterPermission, RemovePermission, ReportPermission, StoredRegistration,
+        AccountPermission, Action, Authenticated, DevicePermission, Proof, RegisterPermission,
+        RemovePermission, ReportPermission, StoredRegistration,
     },
     screening::{Screened, Screening, delay_refusal},
     signature::{Expected, SignedRequest, wrong_key},
@@ -129,6 +129,8 @@ impl Verifier {
             Action::UseDevice(user, device) => self.device(head, user, device).boxed(),
             Action::Register(user, device) => self.registrant(head, user, device).boxed(),
             Action::Remove(user, device) => self.remover(head, user, device).boxed(),
+            Action::ReadDevice(user, device) => self.device_reader(head, user, device).boxed(),
+            Action::Diagnose(user) => self.supporter(head, user).boxed(),
             Action::Erase(user) => self.eraser(head, user).boxed(),
             Action::Report => self.reporter(head).boxed(),
         }
@@ -183,7 +185,7 @@ impl Verifier {
 
     /// Authenticates a request for the keys of one device: by its signature, or by a token that names it if it has no
     /// authentication key.
-    async fn device(
+    pub(super) async fn device(
         &self,
         head: &mut Parts,
         user: UserId,
@@ -291,7 +293,7 @@ impl Verifier {
                     format!("send {token}, or one with the scope {}", self.settings.operator_scope);
                 return Err(Problem::new(Code::ScopeMissing, detail));
             }
-            self.check_scope(&bearer)?;
+            self.check_operator(&bearer)?;
             let by = Credentials::OPERATOR;
             head.extensions.insert(RemovePermission { user, device, by, own: None });
             return Ok(Authenticated {
@@ -315,14 +317,6 @@ impl Verifier {
         Ok(authenticated)
     }
 
-    /// Authenticates an erasure. A user's own token is not enough, because a thief could destroy the account with it.
-    async fn eraser(&self, head: &mut Parts, user: UserId) -> Result<Authenticated, Problem> {
-        let bearer = self.bearer(head).await?;
-        self.check_scope(&bearer)?;
-        head.extensions.insert(ErasePermission(user));
-        Ok(Authenticated { budget: Some(bearer.budget), ..Authenticated::default() })
-    }
-
     /// Authenticates a report, which any registered device may sign. Where devices use tokens, a user's token is enough.
     async fn reporter(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
         if self.relies_on_token(head) {
@@ -336,17 +330,6 @@ impl Verifier {
         self.signer(head, &signed, &user, device).await?;
         head.extensions.insert(ReportPermission(path::key_id(&user, device)));
         Ok(self.by_device(&user, device, signed))
-    }
-
-    pub(super) async fn operator(&self, head: &Parts) -> Result<(), Problem> {
-        self.check_scope(&self.bearer(head).await?)
-    }
-
-    fn check_scope(&self, bearer: &Bearer) -> Result<(), Problem> {
-        if bearer.identity.is_operator {
-            return Ok(());
-        }
-        Err(no_scope(&self.settings.operator_scope, &self.settings))
     }
 
     /// Checks that the right key has signed a registration, and that it replaces the device's current one.
@@ -468,8 +451,15 @@ impl Verifier {
             && !head.headers.contains_key(header::SIGNATURE_INPUT)
     }
 
-    /// Verifies the token in the header `Authorization`.
+    /// Verifies the token in the header `Authorization`, and refuses one that is only for diagnoses or erasures.
     async fn bearer(&self, head: &Parts) -> Result<Bearer, Problem> {
+        let bearer = self.any_bearer(head).await?;
+        self.check_unrestricted(&bearer)?;
+        Ok(bearer)
+    }
+
+    /// Verifies the token in the header `Authorization`. The caller must check its scope.
+    pub(super) async fn any_bearer(&self, head: &Parts) -> Result<Bearer, Problem> {
         let missing = || Problem::new(Code::TokenMissing, "the header authorization is missing");
         let value = single_header(head, "authorization")?.ok_or_else(missing)?;
         match value.split_once(' ') {

@@ -34,6 +34,8 @@ pub struct Tokens {
     pub operator_scope: String,
     pub start_over_scope: String,
     pub backend_scope: String,
+    pub support_scope: String,
+    pub erase_scope: String,
     pub devices: DeviceAuth,
     /// The names of this cluster that signed requests may have in `Host`, besides the addresses of the nodes.
     pub authorities: Vec<String>,
@@ -156,6 +158,8 @@ fn tokens(settings: &Settings) -> Result<Tokens, Error> {
         operator_scope: scope(&auth.operator_scope)?,
         start_over_scope: scope(&auth.start_over_scope)?,
         backend_scope: scope(&auth.backend_scope)?,
+        support_scope: scope(&auth.support_scope)?,
+        erase_scope: scope(&auth.erase_scope)?,
         devices: auth.devices.one_of(&devices)?,
         authorities: auth.authorities.list()?,
     })

@@ -179,7 +179,7 @@ settings! {
         user_claim: String = "sub",
         /// The claim with the number of a device, if auth.devices is token.
         device_claim: String = "device",
-        /// The claim with scopes or roles, or a list of such claims. The three scopes below are looked for there.
+        /// The claim with scopes or roles, or a list of such claims. The scopes below are looked for there.
         scope_claim: Vec<String> = vec!["scope", "scp"],
         /// How far the clocks of issuers and this node may be apart, in whole seconds. Those of devices may be ten
         /// minutes off.
@@ -190,6 +190,10 @@ settings! {
         start_over_scope: String = "oncekey:start-over",
         /// Scope of a backend's token, with which it may fetch for the user in the header Oncekey-On-Behalf-Of.
         backend_scope: String = "oncekey:backend",
+        /// Scope of a token that may run `oncekey user show`. Such a token is not a user's, whomever it names.
+        support_scope: String = "oncekey:support",
+        /// Scope of a token that may erase users. Such a token is not a user's, whomever it names.
+        erase_scope: String = "oncekey:erase",
         /// How devices authenticate. signature: they sign every request. token: for users whose devices do not sign,
         /// a token that names the device in auth.device_claim is enough. user_token: any token of the user is
         /// enough for them. docs/authentication.md says what these two give up.

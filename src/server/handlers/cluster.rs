@@ -16,7 +16,7 @@ use oncekey_api::{
 };
 use oncekey_raft::{
     MemberState, MemberStatus, NodeHealth, NodeReport, POOL_SIZES, Path, PlacementStatus,
-    RepairReport, RunningSplit, ServerTroubles, ShardStatus, SplitStatus, TroubleReport,
+    RepairReport, RunningSplit, ServerTroubles, ShardStatus, SplitStatus, TroubleReport, UserCount,
     environment::MembershipChange,
 };
 use oncekey_types::{HashRange, LogIndex, NodeId, limits};
@@ -69,6 +69,10 @@ pub(crate) async fn cluster(
         members: status.members.into_iter().map(member).collect(),
         shards: status.shards.into_iter().map(shard).collect(),
         placement: status.placement.into_iter().map(placement).collect(),
+        count: app
+            .node
+            .user_count()
+            .map(|UserCount { users, devices }| api::UserCount { users, devices }),
         voting_regions: status.voting_regions,
         // It is read after the members, so that it covers every change that they show.
         rebalancing: app.node.is_rebalancing(),

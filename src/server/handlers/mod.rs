@@ -13,6 +13,7 @@ pub(crate) mod bundles;
 pub(crate) mod check;
 pub(crate) mod cluster;
 pub(crate) mod devices;
+pub(crate) mod diagnosis;
 pub(crate) mod events;
 #[cfg(feature = "failpoints")]
 pub(crate) mod failpoints;

@@ -24,7 +24,7 @@ use oncekey_tlog::label_of;
 use oncekey_types::{AccessKeyHash, UserId, key::DeviceList, limits};
 use tokio::time::timeout_at;
 
-use super::many;
+use super::{diagnosis, many};
 use crate::{
     app::{App, json_body::JsonBody},
     auth::{AccountPermission, ErasePermission},
@@ -196,6 +196,10 @@ pub(crate) async fn erase(
     // Nodes repeat a request that has no outcome yet, and no such duplicate may erase the name's next owner.
     let random = || rand::random::<u64>().into();
     request.head.headers.entry(header::IDEMPOTENCY_KEY).or_insert_with(random);
+    if request.head.uri.query() == Some(user::REFUSE_UNKNOWN) {
+        let ErasePermission(user) = request.extension()?;
+        diagnosis::check_has_had_user(&app, &user).await?;
+    }
     let write = erase_command(&app, &request).await?;
     let (route, outcome) = commit(&app, write, &request).await?;
     let Outcome::Erased = outcome else { return Err(internal().into()) };

@@ -8,7 +8,7 @@ use axum::{
     http::{HeaderMap, HeaderName, Uri, header, request::Parts},
 };
 use http_body_util::BodyExt as _;
-use oncekey_api::{Code, Problem, header as names};
+use oncekey_api::{Code, Problem, header as names, path, user::REFUSE_UNKNOWN};
 use oncekey_types::{IdempotencyKey, PreKeyKind, RegistrationId, Seq, UnknownPreKeyKind, UserId};
 use serde::de::DeserializeOwned;
 use unicode_normalization::is_nfc;
@@ -76,6 +76,10 @@ pub(crate) enum QueryParams {
     Device,
     /// `kind`, of one-time prekeys.
     PreKeyKind,
+    /// `sender`, a user.
+    Sender,
+    /// `unknown=refuse`.
+    Erasure,
     /// `state=digest`.
     State,
     /// Probes and collectors may add what they like.
@@ -91,9 +95,28 @@ impl QueryParams {
             }
             Self::Removal => removal(uri).map(drop),
             Self::PreKeyKind => prekey_kind(uri).map(drop),
+            Self::Sender => sender(uri).map(drop),
+            Self::Erasure if !matches!(uri.query(), None | Some("" | REFUSE_UNKNOWN)) => {
+                let detail = format!("the only supported query is {REFUSE_UNKNOWN}");
+                Err(Problem::new(Code::MalformedQuery, detail))
+            }
             _ => Ok(()),
         }
     }
+}
+
+/// The user whom the query names, as `sender=…`.
+pub(crate) fn sender(uri: &Uri) -> Result<Option<UserId>, Problem> {
+    let Some(query) = uri.query().filter(|query| !query.is_empty()) else { return Ok(None) };
+    let malformed = |detail: &str| Problem::new(Code::MalformedQuery, detail);
+    let encoded = query.strip_prefix("sender=").filter(|name| !name.contains('&'));
+    let sender = encoded.and_then(path::user_of_segment);
+    let sender =
+        sender.ok_or_else(|| malformed("expected at most ?sender=…, a percent-encoded user"))?;
+    if !is_nfc(sender.as_str()) {
+        return Err(malformed(&format!("invalid sender ({NOT_NFC})")));
+    }
+    Ok(Some(sender))
 }
 
 /// The kind of one-time prekeys that the query names, as `kind=…`.

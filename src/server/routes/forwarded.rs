@@ -110,7 +110,7 @@ impl ForwardedRequests {
             routed.extensions_mut().remove().ok_or_else(not_forwarded)?;
         let mut body = Body::from(body);
         let body = if operation.is_for_operators() {
-            operators::admit(app, Some(operation), &head, &mut body).await?;
+            operators::admit(app, Some(operation), &mut head, &mut body).await?;
             buffered(body).await?
         } else {
             operation.query.check(&head.uri)?;

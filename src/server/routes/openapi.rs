@@ -8,7 +8,7 @@ use oncekey_api::{
     Code::{self, *},
     Problem, cluster,
     event::{EVENT_STREAM, Event},
-    header, path,
+    header, path, user,
 };
 use oncekey_types::{
     BackupId, DeviceId, Epoch, HashRange, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId,
@@ -48,6 +48,7 @@ const DESCRIPTION: &str = "\
 Bytes are base64url without padding; users are percent-encoded in paths; a request with an unknown \
 field is refused, a reply may gain fields. Problems are documents of RFC 9457 with a stable `code`. \
 Operations for clients are served on the public listener, those for operators on the admin listener. \
+The admin listener also serves `diagnosis` and `erase`. \
 Where this node requires no authentication, the first requirement of an operation is empty.";
 
 const EVENTS: &str = "\
@@ -69,6 +70,8 @@ const SIGNATURE_CODES: &[Code] =
 const TOKEN: &str = "token";
 const ACCESS_KEY: &str = "access_key";
 const OPERATOR_TOKEN: &str = "operator_token";
+const SUPPORT_TOKEN: &str = "support_token";
+const ERASE_TOKEN: &str = "erase_token";
 /// The three headers of a signature (RFC 9421). OpenAPI has no scheme for it, so each is described as a
 /// key in a header.
 const SIGNATURE: [(&str, &str, &str); 3] = [
@@ -137,6 +140,8 @@ fn components() -> Components {
         .schemas_from_iter(schemas)
         .security_scheme(TOKEN, user)
         .security_scheme(ACCESS_KEY, SecurityScheme::ApiKey(ApiKey::Header(access_key)))
+        .security_scheme(SUPPORT_TOKEN, bearer("A token with the scope of support."))
+        .security_scheme(ERASE_TOKEN, bearer("A token with the scope for erasing."))
         .security_scheme(OPERATOR_TOKEN, operator);
     let signature = SIGNATURE.into_iter();
     let components = signature.fold(components, |components, (name, field, description)| {
@@ -192,32 +197,43 @@ fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
     let none = SecurityRequirement::default;
     let token = |other: SecurityRequirement| other.add(TOKEN, [""; 0]);
     let operator = || none().add(OPERATOR_TOKEN, [""; 0]);
+    let support = || none().add(SUPPORT_TOKEN, [""; 0]);
     let signed = |other| {
         SIGNATURE.iter().fold(other, |all: SecurityRequirement, (name, ..)| all.add(*name, [""; 0]))
     };
+    // Every operation refuses the tokens of support and for erasing, unless it is theirs.
+    let token_codes = &[TOKEN_CODES, &[ScopeMissing]].concat()[..];
     match access {
         Access::OpenOnAdmin | Access::OpenRateLimited | Access::OpenUnlimited => (vec![], vec![]),
-        Access::Operator | Access::Erase => {
-            (vec![operator()], [TOKEN_CODES, &[ScopeMissing]].concat())
-        }
-        Access::Fetch | Access::ReadUser => {
-            (vec![token(none())], [TOKEN_CODES, &[ScopeMissing]].concat())
-        }
+        Access::Operator => (vec![operator()], token_codes.into()),
+        Access::Support => (vec![support(), operator()], token_codes.into()),
+        Access::Erase => (vec![none().add(ERASE_TOKEN, [""; 0]), operator()], token_codes.into()),
+        Access::Fetch | Access::ReadUser => (vec![token(none())], token_codes.into()),
         Access::DeviceList => {
-            (vec![token(none())], [TOKEN_CODES, SIGNATURE_CODES, &[OtherUser]].concat())
+            (vec![token(none())], [token_codes, SIGNATURE_CODES, &[OtherUser]].concat())
         }
         Access::Device | Access::Events | Access::Report => {
-            (vec![signed(none()), token(none())], [TOKEN_CODES, SIGNATURE_CODES].concat())
+            (vec![signed(none()), token(none())], [token_codes, SIGNATURE_CODES].concat())
         }
+        Access::DeviceOrSupport => (
+            vec![signed(none()), token(none()), support(), operator()],
+            [token_codes, SIGNATURE_CODES].concat(),
+        ),
         Access::Register => (
             vec![signed(token(none())), signed(none()), token(none())],
-            [TOKEN_CODES, SIGNATURE_CODES, &[OtherUser]].concat(),
+            [token_codes, SIGNATURE_CODES, &[OtherUser]].concat(),
         ),
         Access::Remove => (
             vec![signed(none()), operator(), token(none())],
-            [TOKEN_CODES, SIGNATURE_CODES, &[ScopeMissing]].concat(),
+            [token_codes, SIGNATURE_CODES].concat(),
         ),
     }
+}
+
+/// The name and the schema of a query parameter that has only one value, from the constant `name=value`.
+fn fixed_parameter(query: &'static str) -> (&'static str, RefOr<Schema>) {
+    let (name, value) = query.split_once('=').unwrap_or_default();
+    (name, ObjectBuilder::new().schema_type(Type::String).enum_values(Some([value])).into())
 }
 
 fn json(body: Schemas) -> Content {
@@ -255,9 +271,6 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
     let mut parameters: Vec<_> = ids
         .map(|(name, schema)| parameter(name, ParameterIn::Path, Required::True, schema))
         .collect();
-    // The name and its one value are one constant.
-    let (state, value) = cluster::WITH_STATE.split_once('=').unwrap_or_default();
-    let digest = ObjectBuilder::new().schema_type(Type::String).enum_values(Some([value]));
     let (required, query) = match operation.query {
         QueryParams::None | QueryParams::Any => (Required::False, vec![]),
         QueryParams::Device => {
@@ -268,7 +281,9 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
             vec![("seq", Seq::schema()), ("registration", RegistrationId::schema())],
         ),
         QueryParams::PreKeyKind => (Required::False, vec![("kind", PreKeyKind::schema())]),
-        QueryParams::State => (Required::False, vec![(state, digest.into())]),
+        QueryParams::State => (Required::False, vec![fixed_parameter(cluster::WITH_STATE)]),
+        QueryParams::Erasure => (Required::False, vec![fixed_parameter(user::REFUSE_UNKNOWN)]),
+        QueryParams::Sender => (Required::False, vec![("sender", UserId::schema())]),
     };
     for (name, schema) in query {
         parameters.push(parameter(name, ParameterIn::Query, required.clone(), schema));

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use oncekey_api::{
     Code::{self, *},
     Problem, backup as backup_types, bundle, check as check_types, cluster as cluster_types,
-    device,
+    device, diagnosis as diagnosis_types,
     event::EVENT_STREAM,
     import as import_types, path, report, user,
 };
@@ -28,7 +28,7 @@ use crate::{
     auth::Access,
     forward::{UncheckedWrite, WriteRequest},
     handlers::{
-        admin, backup, bundles, check, cluster, devices, events, import,
+        admin, backup, bundles, check, cluster, devices, diagnosis, events, import,
         metrics::{self, CONTENT_TYPE},
         reports, restore, status_page, tlog, users,
     },
@@ -153,6 +153,12 @@ impl Operation {
         matches!(self.access, Access::Operator | Access::OpenOnAdmin)
     }
 
+    /// Whether the admin listener serves it, too. The commands of operators know only that listener, while the tools of
+    /// support and the account system reach only that for clients.
+    pub(crate) fn is_on_both_listeners(&self) -> bool {
+        matches!(self.access, Access::Support | Access::Erase)
+    }
+
     /// Says who may call the operation.
     const fn by(self, access: Access) -> Self {
         Self { access, ..self }
@@ -231,8 +237,15 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .does("Erase a user, and free the name. With an Idempotency-Key, a retry spares the name's next owner.")
         .by(Access::Erase)
         .forwarded(Write(boxed!(users::erase_command)))
+        .query(QueryParams::Erasure)
         .replies(RoutedEmpty)
-        .or(&[&[MalformedHeader]]),
+        .or(&[&[MalformedHeader, UnknownUser]]),
+    operation(Get, path::DIAGNOSIS, "diagnosis", handler!(diagnosis::diagnosis))
+        .does("Why senders do or do not reach a user: devices, pools, limits and the log. Takes no key.")
+        .by(Access::Support)
+        .query(QueryParams::Sender)
+        .replies(Json(json::<diagnosis_types::Diagnosis>))
+        .or(&[&[UnknownUser, NoQuorum]]),
     operation(Post, path::USERS, "users", handler!(users::users))
         .does("The devices and device lists of several users. Takes no key.")
         .by(Access::ReadUser)
@@ -287,7 +300,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         ]),
     operation(Get, path::PREKEYS, "status", handler!(devices::status))
         .does("The keys of a device that the server has.")
-        .by(Access::Device)
+        .by(Access::DeviceOrSupport)
         .query(QueryParams::PreKeyKind)
         .replies(Routed(json::<device::Status>))
         .or(&[&[UnknownUser, UnknownDevice]]),

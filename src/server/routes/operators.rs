@@ -11,9 +11,12 @@ use oncekey_api::{Code, Problem, path};
 use super::{admission::read_body, operations::Operation};
 use crate::{
     app::App,
-    auth::{Access, Authenticated, RequiredAuth},
+    auth::{Access, Action, Authenticated, RequiredAuth},
     config::host,
-    http::extract::check_json,
+    http::{
+        extract::check_json,
+        reply::{Rejection, internal},
+    },
     limits::{
         addresses::ClientAddress,
         connections::{Connection, InUse},
@@ -26,12 +29,17 @@ use crate::{
 pub(super) async fn admit(
     app: &App,
     operation: Option<&Operation>,
-    head: &Parts,
+    head: &mut Parts,
     body: &mut Body,
-) -> Result<Option<InUse>, Problem> {
+) -> Result<Option<InUse>, Rejection> {
     let mut in_use = None;
     if operation.is_none_or(|operation| operation.access != Access::OpenOnAdmin) {
-        if app.required.operators {
+        if let Some(operation) = operation.filter(|operation| operation.is_on_both_listeners()) {
+            // It needs the same token as at the listener for clients, also on loopback.
+            let action = Action::of(operation.access, head).await?.ok_or_else(internal)?;
+            app.authenticator.authenticate(head, action).await?;
+            app.check_restored()?;
+        } else if app.required.operators {
             app.authenticator.operator(head).await?;
         }
         // A forwarded request has no connection of its own.

@@ -92,7 +92,8 @@ pub(crate) fn public(app: Arc<App>, addresses: Arc<Addresses>) -> Router {
 
 /// Makes the router of the listener for operators.
 pub(crate) fn admin(app: Arc<App>) -> Router {
-    let routes = routes(Operation::is_for_operators);
+    let routes =
+        routes(|operation| operation.is_for_operators() || operation.is_on_both_listeners());
     #[cfg(feature = "failpoints")]
     let routes = {
         use oncekey_api::path;
@@ -116,9 +117,9 @@ async fn receive_from_operator(app: Arc<App>, endpoint: Endpoint, request: Reque
     let traced = app.tracing.begin(request.headers());
     let responding = pin!(
         async move {
-            let (head, mut body) = request.into_parts();
+            let (mut head, mut body) = request.into_parts();
             operators::check_site(&head, app.required)?;
-            let in_use = operators::admit(app, operation, &head, &mut body).await?;
+            let in_use = operators::admit(app, operation, &mut head, &mut body).await?;
             let response =
                 (endpoint.handler)(Request::from_parts(head, body), Arc::clone(app)).await;
             Ok::<_, Rejection>(match in_use {

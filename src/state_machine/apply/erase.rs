@@ -107,6 +107,7 @@ impl<S: StateRead> Machine<'_, S> {
         self.records.delete(&DeviceListKey(user));
         self.records.delete(&CallerOverflowKey(user));
         self.records.delete(&FormerDevicesKey(user));
+        self.count_devices(user, 0)?;
         self.records.delete(&AccountKey(user));
         Ok(())
     }

@@ -152,7 +152,7 @@ impl<S: StateRead> Machine<'_, S> {
         let pool = entry.pool(kind).filter(|pool| pool.count() > 0);
         let pool = pool.filter(|_| entry.serves(kind, self.wall.to_seconds()));
         let pool = pool.ok_or(OneTimePreKeyResult::Exhausted)?;
-        self.pool_full_at(pool, &command.caller).ok_or(OneTimePreKeyResult::Withheld)
+        self.pool_full_at(pool, (&command.caller).into()).ok_or(OneTimePreKeyResult::Withheld)
     }
 }
 

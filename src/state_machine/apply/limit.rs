@@ -16,13 +16,14 @@
 
 use core::{mem, time::Duration};
 
-use oncekey_types::{TimestampMs, UserId};
+use oncekey_types::{CallerId, TimestampMs, UserId};
 
 use super::Machine;
 use crate::{
     ApplyFault,
     command::{BucketPolicy, Caller, Fetch},
-    digest,
+    digest::{self, CallerTag},
+    inspection::Allowance,
     record::{
         CorruptRecord, Kind, Value as _,
         account::Account,
@@ -43,6 +44,26 @@ const POOL_CAPACITY_MS: u64 = POOL_REFILL_MS / 2 * 3;
 const LIST_REFILL_MS: u64 = 10 * 60 * 1000;
 /// Keys of smaller pools cost as much as those of a pool of this size.
 const SMALL_POOL: u32 = 8;
+
+/// The tokens that an anonymous fetch takes from the bucket of all anonymous callers. That bucket has the policy of the
+/// user's own, so it allows half as many fetches.
+const ANONYMOUS_TOKENS: u64 = 2;
+
+/// All that the limit of a pool needs to know about a caller.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CallerClass {
+    Named,
+    Anonymous,
+}
+
+impl From<&Caller> for CallerClass {
+    fn from(caller: &Caller) -> Self {
+        match caller {
+            Caller::Named(_) => Self::Named,
+            Caller::Nameless(_) => Self::Anonymous,
+        }
+    }
+}
 
 /// The buckets after taking one token each; `None` where there is no limit.
 pub(super) struct Charge {
@@ -72,7 +93,7 @@ impl<S: StateRead> Machine<'_, S> {
             charge.target = Some(full_at);
             if let Caller::Nameless(_) = command.caller {
                 let Some(full_at) =
-                    take_tokens(account.nameless_full_at, 2, policy.per_target, now)
+                    take_tokens(account.nameless_full_at, ANONYMOUS_TOKENS, policy.per_target, now)
                 else {
                     return Ok(None);
                 };
@@ -83,20 +104,61 @@ impl<S: StateRead> Machine<'_, S> {
             && is_enabled(policy.per_caller)
         {
             let caller = digest::caller(&command.user, caller);
-            let bucket = match account.callers.find(caller) {
-                Some(bucket) => Some(bucket),
-                None => {
-                    let find = |bytes: &[u8]| CallerOverflow::find(bytes, caller);
-                    self.read_overflow(&command.user, account, find)?
-                }
-            };
-            let full_at = bucket.map_or(now, |bucket| bucket.full_at);
+            let full_at = self.caller_full_at(&command.user, account, caller)?;
             let Some(full_at) = take_tokens(full_at, 1, policy.per_caller, now) else {
                 return Ok(None);
             };
             charge.caller = Some(CallerBucket { caller, full_at });
         }
         Ok(Some(charge))
+    }
+
+    /// When the bucket that `caller` has with `user` is full again.
+    fn caller_full_at(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+        caller: CallerTag,
+    ) -> Result<TimestampMs, ApplyFault> {
+        let bucket = match account.callers.find(caller) {
+            Some(bucket) => Some(bucket),
+            None => {
+                self.read_overflow(user, account, |bytes| CallerOverflow::find(bytes, caller))?
+            }
+        };
+        Ok(bucket.map_or(self.now(), |bucket| bucket.full_at))
+    }
+
+    /// What is left of the limit of a `caller`, or of one who has not fetched. This and the next two return `None` if
+    /// the policy has no such limit.
+    pub(super) fn caller_allowance(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+        caller: Option<&CallerId>,
+    ) -> Result<Option<Allowance>, ApplyFault> {
+        let full_at = match caller {
+            Some(caller) => self.caller_full_at(user, account, digest::caller(user, caller))?,
+            None => self.now(),
+        };
+        let policy = self.policy.per_caller;
+        Ok(is_enabled(policy).then(|| allowance(full_at, 1, policy, self.now())))
+    }
+
+    pub(super) fn target_allowance(&self, account: &Account) -> Option<Allowance> {
+        let policy = self.policy.per_target;
+        is_enabled(policy).then(|| allowance(account.full_at, 1, policy, self.now()))
+    }
+
+    pub(super) fn anonymous_allowance(&self, account: &Account) -> Option<Allowance> {
+        let policy = self.policy.per_target;
+        let full_at = account.nameless_full_at;
+        is_enabled(policy).then(|| allowance(full_at, ANONYMOUS_TOKENS, policy, self.now()))
+    }
+
+    pub(super) fn list_allowance(&self, account: &Account) -> Allowance {
+        let policy = BucketPolicy { capacity: self.bounds.lists, refill_ms: LIST_REFILL_MS };
+        allowance(account.lists_full_at, 1, policy, self.now())
     }
 
     /// Decodes the user's overflow record with `decode`. Returns the default if all its buckets have refilled.
@@ -115,11 +177,11 @@ impl<S: StateRead> Machine<'_, S> {
 
     /// When the bucket of a pool is full again after one key more; `None` when it has too few tokens, or the key is not
     /// for this `caller`.
-    pub(super) fn pool_full_at(&self, pool: &Cursor, caller: &Caller) -> Option<TimestampMs> {
+    pub(super) fn pool_full_at(&self, pool: &Cursor, caller: CallerClass) -> Option<TimestampMs> {
         if !is_enabled(self.policy.per_target) {
             return Some(pool.full_at);
         }
-        if matches!(caller, Caller::Nameless(_)) && pool.count() <= pool.reserved {
+        if caller == CallerClass::Anonymous && pool.count() <= pool.reserved {
             return None;
         }
         let cost = POOL_REFILL_MS / u64::from(pool.count().max(SMALL_POOL));
@@ -173,6 +235,24 @@ impl<S: StateRead> Machine<'_, S> {
 
 fn is_enabled(policy: BucketPolicy) -> bool {
     policy.capacity > 0 && policy.refill_ms > 0
+}
+
+/// What is left of a bucket with an enabled `policy`, for requests that take so many `tokens` each.
+fn allowance(
+    full_at: TimestampMs,
+    tokens: u64,
+    policy: BucketPolicy,
+    now: TimestampMs,
+) -> Allowance {
+    let capacity_ms = policy.refill_ms.saturating_mul(u64::from(policy.capacity));
+    let cost_ms = policy.refill_ms.saturating_mul(tokens);
+    let used_ms = full_at.0.saturating_sub(now.0);
+    Allowance {
+        capacity: capacity_ms / cost_ms,
+        left: capacity_ms.saturating_sub(used_ms) / cost_ms,
+        refill_ms: cost_ms,
+        wait_ms: used_ms.saturating_add(cost_ms).saturating_sub(capacity_ms),
+    }
 }
 
 fn take_tokens(

@@ -46,6 +46,7 @@ mod erase;
 mod fetch;
 mod idempotency;
 mod idempotency_index;
+pub(crate) mod inspect;
 mod limit;
 mod list;
 mod overlay;
@@ -76,6 +77,7 @@ use crate::{
     record::{
         CorruptRecord, Kind,
         account::{Account, AccountKey, DeviceEntry},
+        count::{NetCount, NetCountKey},
         device::{Device, DeviceKey},
         idempotency::IdempotencyRecord,
         meta::{Meta, MetaKey},
@@ -294,6 +296,17 @@ impl<S: StateRead> Machine<'_, S> {
     fn account(&mut self, user: &UserId) -> Result<Account, CommandError> {
         let account = self.records.read(&AccountKey(user))?;
         account.filter(|account| !account.devices.is_empty()).ok_or(Refusal::UnknownUser.into())
+    }
+
+    /// Counts that `user` is about to have so many `devices`. Call it before the account is written or deleted.
+    fn count_devices(&mut self, user: &UserId, devices: usize) -> Result<(), ApplyFault> {
+        let stored = self.records.read(&AccountKey(user))?;
+        let before = stored.map_or(0, |account| account.devices.len());
+        if before != devices {
+            let count = self.records.read(&NetCountKey)?.unwrap_or_default();
+            self.records.write(&NetCountKey, &(count + NetCount::of_change(before, devices)));
+        }
+        Ok(())
     }
 
     /// A device and its entry in the account.

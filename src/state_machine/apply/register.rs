@@ -193,6 +193,7 @@ impl<S: StateRead> Machine<'_, S> {
         }
         self.meta.is_used = true;
         self.start_tlog(user, &mut account);
+        self.count_devices(user, account.devices.len())?;
         self.records.write(&AccountKey(user), &account);
         Ok(record.last_outcome)
     }
@@ -295,6 +296,7 @@ impl<S: StateRead> Machine<'_, S> {
             // The next device may be somebody else's, who must not inherit the contacts.
             account.access_key = None;
         }
+        self.count_devices(user, account.devices.len())?;
         self.records.write(&AccountKey(user), &account);
         Ok(Outcome::DeviceRemoved)
     }

@@ -121,6 +121,7 @@ impl<S: StateRead> Machine<'_, S> {
                     let earlier = self.records.read(&AccountKey(&user))?;
                     account.tlog_number = earlier.and_then(|earlier| earlier.tlog_number);
                     self.start_tlog(&user, &mut account);
+                    self.count_devices(&user, account.devices.len())?;
                     self.records.write(&AccountKey(&user), &account);
                 }
                 BackupRecord::DeviceList(user, list) => {

@@ -52,22 +52,8 @@ pub(crate) fn first_refusal(
     state: &impl StateRead,
     trial: &Trial,
 ) -> Result<Option<(usize, Refusal)>, ApplyFault> {
-    let mut records = Overlay::new(state, 0);
-    let meta = records.read(&MetaKey)?.unwrap_or_default();
-    // Only fetches use the idempotency records, and there are none here.
-    let (tags, taken) = (Vec::new(), Vec::new());
-    let mut machine = Machine {
-        records,
-        meta,
-        policy: trial.policy,
-        wall: trial.wall,
-        bounds: &Bounds::STANDARD,
-        idempotency_index: &mut IdempotencyIndex::default(),
-        is_awaited: true,
-        record: IdempotencyRecord { expires: meta.time, tags, taken, index: LogIndex(0) },
-        retried: HashMap::new(),
-        observations: Vec::new(),
-    };
+    let mut no_retries = IdempotencyIndex::default();
+    let mut machine = Machine::for_dry_run(state, trial.policy, trial.wall, &mut no_retries)?;
     let mut registration = trial.registration;
     for (position, write) in trial.writes.iter().enumerate() {
         match machine.apply(&write.clone().command(registration))? {
@@ -77,4 +63,34 @@ pub(crate) fn first_refusal(
         }
     }
     Ok(None)
+}
+
+impl<'a, S: StateRead> Machine<'a, S> {
+    /// A machine whose changes nobody commits. It must apply no fetch, because it knows no idempotency records.
+    pub(super) fn for_dry_run(
+        state: &'a S,
+        policy: Policy,
+        wall: TimestampMs,
+        idempotency_index: &'a mut IdempotencyIndex,
+    ) -> Result<Self, ApplyFault> {
+        let mut records = Overlay::new(state, 0);
+        let meta = records.read(&MetaKey)?.unwrap_or_default();
+        Ok(Self {
+            records,
+            meta,
+            policy,
+            wall,
+            bounds: &Bounds::STANDARD,
+            idempotency_index,
+            is_awaited: true,
+            record: IdempotencyRecord {
+                expires: meta.time,
+                tags: Vec::new(),
+                taken: Vec::new(),
+                index: LogIndex(0),
+            },
+            retried: HashMap::new(),
+            observations: Vec::new(),
+        })
+    }
 }

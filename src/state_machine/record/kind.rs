@@ -32,10 +32,12 @@ pub enum Kind {
     QueuedName = 0x11,
     /// What stays of erased users.
     Erased = 0x12,
+    /// The shard's part of the number of users and devices.
+    NetCount = 0x13,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 18] = [
+    pub(crate) const ALL: [Self; 19] = [
         Self::Meta,
         Self::Account,
         Self::DeviceList,
@@ -54,6 +56,7 @@ impl Kind {
         Self::FormerDevices,
         Self::QueuedName,
         Self::Erased,
+        Self::NetCount,
     ];
 
     /// Whether each record of this kind is under the hash of a user, and leaves the shard with that hash.
@@ -76,7 +79,8 @@ impl Kind {
             | Self::TlogTree
             | Self::TlogMap
             | Self::TlogListed
-            | Self::PendingImport => false,
+            | Self::PendingImport
+            | Self::NetCount => false,
         }
     }
 
@@ -108,6 +112,7 @@ impl fmt::Display for Kind {
             Self::FormerDevices => "former devices",
             Self::QueuedName => "queued name",
             Self::Erased => "erased users",
+            Self::NetCount => "net count",
         })
     }
 }

@@ -25,10 +25,12 @@
 //! | 0x10 | former devices | user | the last `seq`, the used prekey ids and the hashes of the identity keys of registrations that have ended |
 //! | 0x11 | queued name | hash, number | the name of the user with this number in the tlog queue |
 //! | 0x12 | erased users | hash | keyed hashes of their keys, and the numbers at which the next owner of a name begins |
+//! | 0x13 | net count | – | users and devices that were added here, minus those that were removed here |
 
 pub(crate) mod account;
 pub(crate) mod backup;
 pub(crate) mod callers;
+pub(crate) mod count;
 pub(crate) mod device;
 mod encoding;
 pub(crate) mod erased;
@@ -84,6 +86,7 @@ impl Kind {
                 check::<UserId>(key, value, |key| key.hash().and(key.number().map(drop)))
             }
             Self::Erased => check::<erased::Erased>(key, value, |key| key.hash().map(drop)),
+            Self::NetCount => check::<count::NetCount>(key, value, |_| Some(())),
         }
     }
 }

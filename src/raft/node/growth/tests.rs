@@ -60,6 +60,7 @@ fn replica(shard: u16, owned: HashRange) -> ShardReport {
         last_log: LogIndex(0),
         applied: LogIndex(0),
         owned,
+        count: None,
         lags: None,
     }
 }

@@ -22,6 +22,10 @@ pub(crate) struct Identity {
     pub(crate) is_operator: bool,
     /// Whether the bearer may fetch on behalf of any user.
     pub(crate) is_backend: bool,
+    /// Whether the bearer may read the diagnosis of any user.
+    pub(crate) may_diagnose: bool,
+    /// Whether the bearer may erase any user.
+    pub(crate) may_erase: bool,
     /// Whether a device of the user may replace the account key.
     pub(crate) may_start_over: bool,
     valid_from: UnixSeconds,
@@ -44,9 +48,11 @@ impl Identity {
         let has = |wanted: &str| scopes.clone().any(|claim| has_scope(claim, wanted));
         let (is_operator, is_backend) =
             (has(&settings.operator_scope), has(&settings.backend_scope));
+        let may_diagnose = is_operator || has(&settings.support_scope);
+        let may_erase = is_operator || has(&settings.erase_scope);
         let user = match find(claims, &names.user) {
             Some(claim) => Some(user(claim, &names.user)?),
-            None if is_operator || is_backend => None,
+            None if is_backend || may_diagnose || may_erase => None,
             None => return Err(no_user(settings)),
         };
         let expires = time(claims, "exp")?.ok_or_else(|| invalid("the claim exp is missing"))?;
@@ -56,10 +62,18 @@ impl Identity {
             device: find(claims, &names.device).and_then(text).and_then(|it| it.parse().ok()),
             is_operator,
             is_backend,
+            may_diagnose,
+            may_erase,
             may_start_over: has(&settings.start_over_scope),
             valid_from: UnixSeconds(time(claims, "nbf")?.unwrap_or(0).saturating_sub(skew_s)),
             valid_until: UnixSeconds(expires.saturating_add(skew_s)),
         })
+    }
+
+    /// Whether the token is only for diagnoses or erasures. It is not a user's then, although issuers name a subject in
+    /// every token.
+    pub(crate) fn is_restricted(&self) -> bool {
+        (self.may_diagnose || self.may_erase) && !self.is_operator && !self.is_backend
     }
 
     pub(crate) fn is_of(&self, user: &UserId) -> bool {

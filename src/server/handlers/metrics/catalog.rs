@@ -24,6 +24,13 @@ pub(super) const GROUPS: &[(&str, &[Metric])] = &[
 ];
 
 const BUNDLES_AND_DEVICES: &[Metric] = &[
+    gauge("oncekey_users", &[], "Users with a device, in the whole cluster.", |now, out| {
+        out.optional(now.count.map(|count| count.users))
+    })
+    .advice("Every node has the total, so take the `max`, not the `sum`."),
+    gauge("oncekey_devices", &[], "Registered devices, in the whole cluster.", |now, out| {
+        out.optional(now.count.map(|count| count.devices))
+    }),
     counter(
         "oncekey_one_time_prekeys_total",
         &["shard", "kind", "status"],

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use oncekey_raft::{
-    NodeReport, NodeStatus, ShardStatus, SplitStatus,
+    NodeReport, NodeStatus, ShardStatus, SplitStatus, UserCount,
     metrics::{Counter, Histogram},
 };
 
@@ -37,6 +37,7 @@ pub(super) struct Scrape<'a> {
     pub(super) status: NodeStatus,
     pub(super) report: NodeReport,
     pub(super) split: Option<SplitStatus>,
+    pub(super) count: Option<UserCount>,
 }
 
 pub(super) const fn counter(

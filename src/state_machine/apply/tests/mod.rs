@@ -8,6 +8,7 @@ mod exhaustive;
 mod expiry;
 mod ids;
 mod import;
+mod inspection;
 mod invariants;
 mod kinds;
 mod largest;

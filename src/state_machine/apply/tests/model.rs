@@ -360,6 +360,9 @@ impl Model {
         let known = |user: &UserId| self.users.get(user).filter(|user| !user.devices.is_empty());
         match query {
             Query::Trial(_) => unreachable!("a trial is compared with its writes, in `import`"),
+            Query::Inspect(_) => {
+                unreachable!("an inspection is compared with the fetches after it")
+            }
             Query::Meta(_) => unreachable!("the model has only one shard"),
             Query::Status { user, device, kind, .. } => {
                 let device = known(user).and_then(|user| user.devices.get(device));

@@ -27,6 +27,7 @@ use super::{
     shard::{as_listed, erase_user},
 };
 use crate::{
+    NetCount,
     apply::{Bounds, IdempotencyIndex},
     codec::entry,
     command::*,
@@ -127,6 +128,16 @@ impl Run {
             self.cluster.states().for_each(|state| invariants::name_is_in_no_record(state, &user));
         }
         self.compare_answers();
+        self.compare_counts();
+    }
+
+    /// The sum over all shards is the model's, also while users are on their way in a split.
+    fn compare_counts(&self) {
+        let counts = self.cluster.states().map(|state| query::net_count(state).unwrap());
+        let sum = counts.fold(NetCount::default(), |sum, count| sum + count);
+        let devices = self.model.users.values().map(|user| user.devices.len() as i64);
+        let users = devices.clone().filter(|devices| *devices > 0).count() as i64;
+        assert_eq!(sum, NetCount { users, devices: devices.sum() }, "not the model's count");
     }
 
     fn batch(&mut self, mut policy: Policy, acts: &[Act]) {

@@ -63,6 +63,8 @@ impl Issuer {
             operator_scope: "oncekey:operator".into(),
             start_over_scope: "oncekey:start-over".into(),
             backend_scope: "oncekey:backend".into(),
+            support_scope: "oncekey:support".into(),
+            erase_scope: "oncekey:erase".into(),
             devices: DeviceAuth::Token,
             authorities: vec!["test".into()],
         }))

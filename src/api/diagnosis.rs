@@ -1,0 +1,162 @@
+//! A user as support sees it: all that decides whether senders reach the user, and no key.
+
+use oncekey_types::{DeviceId, PreKeyKind, Seq, ShardId, TimestampMs, UnixSeconds, UserId};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::later;
+
+/// Reply to `GET` [`DIAGNOSIS`](crate::path::DIAGNOSIS).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Diagnosis {
+    pub user: UserId,
+    pub shard: ShardId,
+    /// The clock of the node that answers.
+    pub now: UnixSeconds,
+    /// Set if the shard has no quorum: when the replica that answers was last known to be current, or 0 if it never was.
+    pub as_of: Option<TimestampMs>,
+    /// What is wrong or worth knowing, the worst first.
+    pub findings: Vec<Finding>,
+    /// In the order of their ids.
+    pub devices: Vec<DiagnosedDevice>,
+    /// The version of the device list; none without one.
+    pub device_list_seq: Option<Seq>,
+    /// The version of the access key; none without one.
+    pub access_key_version: Option<u64>,
+    pub limits: UserLimits,
+    #[serde(deserialize_with = "log_state")]
+    pub tlog: LogState,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Finding {
+    pub severity: Severity,
+    /// A stable name, such as `pool_empty`. The runbook lists them.
+    pub kind: String,
+    /// The user's device that it is about; none if it is about the user or the sender.
+    pub device: Option<DeviceId>,
+    /// What is wrong and what to do, for people.
+    pub detail: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// First contacts fail: with the device, if the finding names one.
+    Error,
+    /// First contacts have less forward secrecy, or fail for some senders.
+    Warning,
+    /// It may explain what a user sees.
+    Note,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DiagnosedDevice {
+    pub device: DeviceId,
+    /// Whether it signs its requests. Otherwise it uses tokens.
+    pub signs: bool,
+    /// Whether the device list has its keys, or the user has no list.
+    pub listed: bool,
+    /// When it has last registered or uploaded a prekey.
+    pub last_active: UnixSeconds,
+    /// From when on fetches leave it out. None if the operator lets no device expire.
+    pub expires: Option<UnixSeconds>,
+    pub signed_prekey: Option<DiagnosedSignedPreKey>,
+    pub pools: Vec<DiagnosedPool>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DiagnosedSignedPreKey {
+    pub uploaded: UnixSeconds,
+    pub expires: UnixSeconds,
+    /// Whether a last-resort KEM prekey came with it.
+    pub has_kem_prekey: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DiagnosedPool {
+    pub kind: PreKeyKind,
+    /// The keys that have not expired.
+    pub count: u32,
+    /// The keys that have expired, and that no fetch has deleted yet.
+    pub expired: u32,
+    /// The count at or below which the device is asked to upload more.
+    pub low_watermark: u32,
+    /// How many keys senders with a token can take now, unless a limit of the user is lower.
+    pub available: u32,
+    /// The same for holders of the access key.
+    pub available_anonymously: u32,
+    /// When the prekey expires that stands in for the keys of this pool; none without one.
+    pub last_resort_expires: Option<UnixSeconds>,
+}
+
+/// The rate limits of one user. One that is turned off is none.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UserLimits {
+    /// Fetches by all senders together.
+    pub all_senders: Option<Allowance>,
+    /// Fetches by all holders of the access key together.
+    pub anonymous_senders: Option<Allowance>,
+    /// Fetches by the sender in the query. Without one, it is that of a sender who has not fetched lately.
+    pub one_sender: Option<Allowance>,
+    /// Changes of the device list.
+    pub device_lists: Allowance,
+}
+
+/// What is left of a rate limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Allowance {
+    /// How many requests it allows at once after a long pause.
+    pub capacity: u64,
+    /// How many it allows now.
+    pub left: u64,
+    /// The time in which it regains one request.
+    pub refill_ms: u64,
+    /// The time until it allows a request; 0 if it does now.
+    pub wait_ms: u64,
+}
+
+/// What the transparency log says about the user.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum LogState {
+    /// The cluster has no log.
+    Off,
+    /// The log has the user's device list, or has none like the user.
+    Confirmed,
+    /// The log does not have the newest change of the device list yet.
+    Pending,
+    /// The log has no checkpoint yet.
+    Unpublished,
+    /// Too few witnesses have cosigned the checkpoint in the last day, so clients refuse its proofs.
+    NotCosigned,
+    /// The shard of the log does not answer.
+    Unavailable,
+    /// The log has a device list that the user's own does not continue.
+    Contradicted,
+    /// A state of a later version.
+    #[serde(skip_deserializing)]
+    Other,
+}
+
+fn log_state<'de, D: Deserializer<'de>>(from: D) -> Result<LogState, D::Error> {
+    Ok(later::if_known(from)?.unwrap_or(LogState::Other))
+}
+
+/// Seconds, as people say them.
+pub fn age(seconds: u64) -> String {
+    match seconds {
+        ..60 => format!("{seconds} s"),
+        60..3600 => format!("{} min", seconds / 60),
+        3600..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} d", seconds / 86_400),
+    }
+}

@@ -1,0 +1,146 @@
+//! `oncekey user`.
+
+mod view;
+
+use std::io::{self, IsTerminal as _};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::{Args, Subcommand};
+use oncekey_admin::{
+    nodes::AdminError,
+    users::{self, UnknownName},
+};
+use oncekey_api::Code;
+use oncekey_cli::output;
+use oncekey_types::{IdempotencyKey, UserId};
+
+use crate::credentials::Nodes;
+
+/// Find out why a user cannot be reached, or erase a user.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  oncekey user show bob --token-file support.jwt
+  oncekey user show bob --sender alice --token-file support.jwt
+  oncekey user erase mia --token-file erase.jwt")]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    Show(Show),
+    Erase(Erase),
+}
+
+/// Show a user's devices, pools and limits, and say what keeps senders from the user.
+///
+/// It takes no prekey and changes nothing. It needs a token with the scope oncekey:support, or an operator's.
+/// The exit code is 0 whatever it finds. See docs/runbook.md#a-user-cannot-be-reached.
+#[derive(Debug, Args)]
+struct Show {
+    /// The user, as in the tokens of your account system.
+    #[arg(value_name = "NAME")]
+    user: UserId,
+    /// Also check this sender: its rate limit with the user, and whether the user can verify it.
+    #[arg(long, value_name = "NAME")]
+    sender: Option<UserId>,
+    /// Print what the node answers, as JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+/// Erase a user with all devices and keys, and free the name. This cannot be undone.
+///
+/// First end the user's sessions in your account system. It needs a token with the scope oncekey:erase, or an
+/// operator's. It also succeeds if the user is erased already. See docs/erasure.md.
+#[derive(Debug, Args)]
+struct Erase {
+    /// The user, as in the tokens of your account system.
+    #[arg(value_name = "NAME")]
+    user: UserId,
+    /// Erase without asking for confirmation.
+    #[arg(long)]
+    yes: bool,
+    /// Names this erasure, so that repeating it never erases the name's next owner. Default: a random key.
+    #[arg(long, value_name = "KEY")]
+    idempotency_key: Option<IdempotencyKey>,
+    /// Erase the name even if it has never had a user, so that no import brings one.
+    #[arg(long)]
+    allow_unknown: bool,
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
+    let result = match &arguments.command {
+        Command::Show(arguments) => show(arguments).await,
+        Command::Erase(arguments) => erase(arguments).await,
+    };
+    // Other commands need no token on loopback, so this refusal surprises operators.
+    if let Err(error) = &result
+        && let Some(AdminError::Refused { problem, .. }) = error.downcast_ref()
+        && problem.code == Code::TokenMissing
+    {
+        bail!(
+            "this command needs a token, also on loopback: pass --token-file or set ONCEKEY_TOKEN"
+        );
+    }
+    result
+}
+
+async fn show(arguments: &Show) -> Result<()> {
+    let admin = arguments.nodes.open()?;
+    let sender = arguments.sender.as_ref();
+    let diagnosis = users::diagnose(&admin, &arguments.user, sender).await?;
+    if arguments.json {
+        output::line(serde_json::to_string_pretty(&diagnosis)?);
+    } else {
+        output::line(view::text(&diagnosis, sender));
+    }
+    Ok(())
+}
+
+async fn erase(arguments: &Erase) -> Result<()> {
+    let admin = arguments.nodes.open()?;
+    let user = &arguments.user;
+    if !arguments.yes {
+        confirm(user)?;
+    }
+    let key = match &arguments.idempotency_key {
+        Some(key) => key.clone(),
+        None => IdempotencyKey::new(format!("{:032x}", rand::random::<u128>()))?,
+    };
+    let unknown = if arguments.allow_unknown { UnknownName::Erase } else { UnknownName::Refuse };
+    let erased = users::erase(&admin, user, &key, unknown).await;
+    if let Err(error) = &erased
+        && let Some(AdminError::Timeout { .. }) = error.downcast_ref()
+    {
+        return erased.context(format!(
+            "whether the user is erased is unknown; run the command again with --idempotency-key {}",
+            key.as_str()
+        ));
+    }
+    erased?;
+    output::line(format_args!("{} is erased", view::name(user)));
+    Ok(())
+}
+
+fn confirm(user: &UserId) -> Result<()> {
+    ensure!(
+        io::stdin().is_terminal(),
+        "there is no terminal to confirm the erasure: check the name, then pass --yes"
+    );
+    output::warn(format_args!(
+        "This erases {} with all devices and keys, and cannot be undone. Type the name to confirm:",
+        view::name(user)
+    ));
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    let answer = answer.trim_end_matches(['\r', '\n']);
+    ensure!(answer == user.as_str(), "the names differ, so nothing was erased");
+    Ok(())
+}

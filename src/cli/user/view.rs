@@ -1,0 +1,170 @@
+//! A diagnosis as text.
+
+use oncekey_api::diagnosis::{Allowance, Diagnosis, Finding, LogState, Severity, age};
+use oncekey_cli::table::Table;
+use oncekey_types::{DeviceId, UnixSeconds, UserId};
+
+/// The verdict and the findings, then the facts.
+pub(super) fn text(diagnosis: &Diagnosis, sender: Option<&UserId>) -> String {
+    let mut parts = vec![format!("{} {}", name(&diagnosis.user), verdict(diagnosis))];
+    if !diagnosis.findings.is_empty() {
+        parts.push(diagnosis.findings.iter().map(finding).collect::<Vec<_>>().join("\n"));
+    }
+    if !diagnosis.devices.is_empty() {
+        parts.push(devices(diagnosis).to_string());
+        parts.push(pools(diagnosis).to_string());
+    }
+    parts.push(limits(diagnosis, sender).to_string());
+    parts.push(account(diagnosis));
+    parts.join("\n\n")
+}
+
+/// Users choose their names, and this goes to a terminal.
+pub(super) fn name(user: &UserId) -> String {
+    printable(user.as_str())
+}
+
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, "\u{fffd}")
+}
+
+fn verdict(diagnosis: &Diagnosis) -> &'static str {
+    let of = |severity| diagnosis.findings.iter().filter(move |found| found.severity == severity);
+    let fails = |device: DeviceId| of(Severity::Error).any(|error| error.device == Some(device));
+    // A device that lacks the KeyPackages of one cipher suite may have other keys.
+    let has_keys = |device: DeviceId| {
+        let devices = diagnosis.devices.iter().filter(|other| other.device == device);
+        devices.flat_map(|device| &device.pools).any(|pool| pool.available > 0)
+    };
+    let mut devices = diagnosis.devices.iter().map(|device| device.device);
+    if devices.all(|device| fails(device) && !has_keys(device)) {
+        "cannot be reached"
+    } else if of(Severity::Error).next().is_some() {
+        "can be reached only in part"
+    } else if of(Severity::Warning).next().is_some() {
+        "can be reached, but perhaps not by every sender"
+    } else {
+        "can be reached"
+    }
+}
+
+fn finding(finding: &Finding) -> String {
+    let severity = match finding.severity {
+        Severity::Error => "error",
+        Severity::Warning => "warning",
+        Severity::Note => "note",
+    };
+    let device = finding.device.map(|device| format!("device {device}: ")).unwrap_or_default();
+    printable(&format!("{severity}: {device}{} [{}]", finding.detail, finding.kind))
+}
+
+fn devices(diagnosis: &Diagnosis) -> Table {
+    let now = diagnosis.now;
+    let mut table = Table::new(&[
+        "device",
+        "listed",
+        "uses",
+        "last upload",
+        "expires",
+        "signed prekey from",
+        "valid until",
+    ]);
+    for device in &diagnosis.devices {
+        let listed = match diagnosis.device_list_seq {
+            None => "-",
+            Some(_) if device.listed => "yes",
+            Some(_) => "no",
+        };
+        table.row([
+            device.device.to_string(),
+            listed.to_owned(),
+            if device.signs { "signatures" } else { "tokens" }.to_owned(),
+            when(Some(device.last_active), now),
+            when(device.expires, now),
+            when(device.signed_prekey.map(|signed| signed.uploaded), now),
+            when(device.signed_prekey.map(|signed| signed.expires), now),
+        ]);
+    }
+    table
+}
+
+fn pools(diagnosis: &Diagnosis) -> Table {
+    let mut table = Table::new(&[
+        "device",
+        "pool",
+        "keys",
+        "refill at",
+        "available",
+        "by access key",
+        "last resort until",
+    ]);
+    for device in &diagnosis.devices {
+        for pool in &device.pools {
+            let keys = match pool.expired {
+                0 => pool.count.to_string(),
+                expired => format!("{} (and {expired} expired)", pool.count),
+            };
+            table.row([
+                device.device.to_string(),
+                pool.kind.to_string(),
+                keys,
+                pool.low_watermark.to_string(),
+                pool.available.to_string(),
+                pool.available_anonymously.to_string(),
+                when(pool.last_resort_expires, diagnosis.now),
+            ]);
+        }
+    }
+    table
+}
+
+fn limits(diagnosis: &Diagnosis, sender: Option<&UserId>) -> Table {
+    let limits = diagnosis.limits;
+    let sender = sender.map_or_else(|| "a new sender".to_owned(), name);
+    let mut table = Table::new(&["rate limit", "left", "one more every"]);
+    for (limit, allowance) in [
+        ("fetches by all senders".to_owned(), limits.all_senders),
+        ("fetches by access key".to_owned(), limits.anonymous_senders),
+        (format!("fetches by {sender}"), limits.one_sender),
+        ("changes of the device list".to_owned(), Some(limits.device_lists)),
+    ] {
+        table.row(match allowance {
+            Some(Allowance { capacity, left, refill_ms, .. }) => {
+                [limit, format!("{left} of {capacity}"), age(refill_ms.div_ceil(1000))]
+            }
+            None => [limit, "no limit".to_owned(), "-".to_owned()],
+        });
+    }
+    table
+}
+
+fn account(diagnosis: &Diagnosis) -> String {
+    let version = |number: Option<u64>| {
+        number.map_or_else(|| "none".to_owned(), |number| format!("version {number}"))
+    };
+    let log = match diagnosis.tlog {
+        LogState::Off => "the cluster has none",
+        LogState::Confirmed => "up to date",
+        LogState::Pending => "the last change is not in it yet",
+        LogState::Unpublished => "not published yet",
+        LogState::NotCosigned => "not cosigned in the last day",
+        LogState::Unavailable => "cannot be read",
+        LogState::Contradicted => "contradicts the device list",
+        LogState::Other => "unknown",
+    };
+    format!(
+        "device list: {}\naccess key: {}\ntransparency log: {log}\nshard: {}",
+        version(diagnosis.device_list_seq.map(|seq| seq.0)),
+        version(diagnosis.access_key_version),
+        diagnosis.shard
+    )
+}
+
+fn when(time: Option<UnixSeconds>, now: UnixSeconds) -> String {
+    match time {
+        None => "-".to_owned(),
+        Some(UnixSeconds(u64::MAX)) => "for ever".to_owned(),
+        Some(time) if time <= now => format!("{} ago", age(now.0 - time.0)),
+        Some(time) => format!("in {}", age(time.0 - now.0)),
+    }
+}

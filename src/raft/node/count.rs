@@ -1,0 +1,43 @@
+//! Counts the users and devices of the cluster from the reports of its nodes, without reading any state.
+
+use oncekey_state_machine::NetCount;
+
+use crate::node::{reports::ShardReport, running::Node};
+
+/// The size of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct UserCount {
+    /// The users who have a device.
+    pub users: u64,
+    pub devices: u64,
+}
+
+impl Node {
+    /// The users and devices in all shards. A change shows within about a second, and a shard whose nodes are all lost
+    /// counts as it was last reported.
+    ///
+    /// None until the cluster is formed, and while this node has had no report of some shard since it started.
+    pub fn user_count(&self) -> Option<UserCount> {
+        let placement = self.status().placement;
+        if placement.is_empty() {
+            return None;
+        }
+        let others = self.others().into_values().filter_map(|health| health.report);
+        let reports = others.map(|(report, _)| report).chain([self.report()]);
+        let replicas: Vec<ShardReport> = reports.flat_map(|report| report.shards).collect();
+        let mut sum = NetCount::default();
+        for placed in placement {
+            let of_shard = replicas.iter().filter(|replica| replica.shard == placed.shard);
+            let with_state = of_shard.filter(|replica| replica.count.is_some());
+            let newest = with_state.max_by_key(|replica| replica.applied);
+            match newest.and_then(|replica| replica.count) {
+                Some(count) => sum = sum + count,
+                None if placed.has_users() => return None,
+                None => {}
+            }
+        }
+        // The reports differ in age, so one may show a removal before another shows the registration.
+        let at_least_zero = |number: i64| u64::try_from(number).unwrap_or(0);
+        Some(UserCount { users: at_least_zero(sum.users), devices: at_least_zero(sum.devices) })
+    }
+}

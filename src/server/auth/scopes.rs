@@ -1,0 +1,88 @@
+//! The actions that need a token with a scope: those of operators, of support, and erasures.
+
+use axum::http::{header::AUTHORIZATION, request::Parts};
+use oncekey_api::{Code, Problem, header};
+use oncekey_types::{DeviceId, UserId};
+
+use super::{
+    permission::{Authenticated, DevicePermission, DiagnosePermission, ErasePermission},
+    tokens::{Bearer, claims::no_scope},
+    verifier::Verifier,
+};
+
+impl Verifier {
+    pub(super) async fn operator(&self, head: &Parts) -> Result<(), Problem> {
+        self.check_operator(&self.any_bearer(head).await?)
+    }
+
+    pub(super) fn check_operator(&self, bearer: &Bearer) -> Result<(), Problem> {
+        if bearer.identity.is_operator {
+            return Ok(());
+        }
+        Err(no_scope(&self.settings.operator_scope, &self.settings))
+    }
+
+    pub(super) fn check_unrestricted(&self, bearer: &Bearer) -> Result<(), Problem> {
+        if !bearer.identity.is_restricted() {
+            return Ok(());
+        }
+        let detail = format!(
+            "a token with the scope {} or {} allows nothing else; send a token without them",
+            self.settings.support_scope, self.settings.erase_scope
+        );
+        Err(Problem::new(Code::ScopeMissing, detail))
+    }
+
+    /// Authenticates an erasure. A user's own token is not enough, because a thief could destroy the account with it.
+    pub(super) async fn eraser(
+        &self,
+        head: &mut Parts,
+        user: UserId,
+    ) -> Result<Authenticated, Problem> {
+        let bearer = self.any_bearer(head).await?;
+        if !bearer.identity.may_erase {
+            return Err(no_scope(&self.settings.erase_scope, &self.settings));
+        }
+        head.extensions.insert(ErasePermission(user));
+        Ok(paid_by(bearer))
+    }
+
+    /// Authenticates a diagnosis. A user's own token is not enough, because it would show who has fetched the keys.
+    pub(super) async fn supporter(
+        &self,
+        head: &mut Parts,
+        user: UserId,
+    ) -> Result<Authenticated, Problem> {
+        let bearer = self.any_bearer(head).await?;
+        if !bearer.identity.may_diagnose {
+            return Err(no_scope(&self.settings.support_scope, &self.settings));
+        }
+        head.extensions.insert(DiagnosePermission(user));
+        Ok(paid_by(bearer))
+    }
+
+    /// Authenticates a read of the status of a device: by support, or by the device itself.
+    pub(super) async fn device_reader(
+        &self,
+        head: &mut Parts,
+        user: UserId,
+        device: DeviceId,
+    ) -> Result<Authenticated, Problem> {
+        let is_signed = head.headers.contains_key(header::SIGNATURE_INPUT);
+        if !is_signed
+            && head.headers.contains_key(AUTHORIZATION)
+            && let Ok(bearer) = self.any_bearer(head).await
+            && bearer.identity.may_diagnose
+        {
+            let permission =
+                DevicePermission { user, device, registered: None, token_expires: None };
+            head.extensions.insert(permission);
+            return Ok(paid_by(bearer));
+        }
+        self.device(head, user, device).await
+    }
+}
+
+fn paid_by(bearer: Bearer) -> Authenticated {
+    Authenticated { budget: Some(bearer.budget), ..Authenticated::default() }
+}

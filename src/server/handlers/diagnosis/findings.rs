@@ -1,0 +1,322 @@
+//! Says in words what keeps senders from a user. `docs/runbook.md` has a row for each kind of finding.
+
+use std::time::Duration;
+
+use oncekey_api::{
+    Code, Problem,
+    diagnosis::{
+        Allowance, DiagnosedDevice, DiagnosedPool, Diagnosis, Finding, LogState,
+        Severity::{self, Error, Note, Warning},
+        age,
+    },
+};
+use oncekey_state_machine::outcome::StartOver;
+use oncekey_types::{DeviceId, PreKeyKind, UnixSeconds};
+
+const NO_DEVICES: &str = "no_devices";
+const NO_DEVICE_LIST: &str = "no_device_list";
+const DEVICE_NOT_LISTED: &str = "device_not_listed";
+const LOG_UNCONFIRMED: &str = "log_unconfirmed";
+const LOG_CONTRADICTED: &str = "log_contradicted";
+const ACCOUNT_KEY_CHANGED: &str = "account_key_changed";
+/// A recipient checks the sender of a first message, too. So these findings about a sender count.
+const OF_SENDERS: [&str; 6] = [
+    NO_DEVICES,
+    NO_DEVICE_LIST,
+    DEVICE_NOT_LISTED,
+    LOG_UNCONFIRMED,
+    LOG_CONTRADICTED,
+    ACCOUNT_KEY_CHANGED,
+];
+
+/// What the findings depend on, besides the diagnosis itself.
+#[derive(Default)]
+pub(super) struct Circumstances {
+    /// The numbers on the device list.
+    pub(super) listed_devices: Vec<DeviceId>,
+    pub(super) start_over: Option<StartOver>,
+    /// Whether the account key was ever replaced or removed.
+    pub(super) was_reset: bool,
+    /// Whether an earlier owner of the name was erased.
+    pub(super) was_erased: bool,
+    /// When the cluster was restored from a backup, if it was.
+    pub(super) restored: Option<UnixSeconds>,
+    /// The age at which a device is asked to replace its signed prekey.
+    pub(super) signed_prekey_due: Duration,
+    /// Whether the cluster refuses the writes of devices that use tokens.
+    pub(super) requires_signatures: bool,
+}
+
+pub(super) fn of_user(diagnosis: &Diagnosis, circumstances: &Circumstances) -> Vec<Finding> {
+    let mut judge = Judge { diagnosis, circumstances, device: None, findings: Vec::new() };
+    judge.cluster();
+    judge.account();
+    judge.limits();
+    for device in &diagnosis.devices {
+        judge.device = Some(device.device);
+        judge.device(device);
+    }
+    for listed in &circumstances.listed_devices {
+        if !diagnosis.devices.iter().any(|device| device.device == *listed) {
+            judge.device = Some(*listed);
+            let detail = "it is on the device list but not registered, so messages for it wait; open the app on \
+                          it, or take it off the list from another device";
+            judge.add(Error, "device_not_registered", detail);
+        }
+    }
+    judge.findings
+}
+
+/// What the diagnosis of a sender means for its messages to others.
+pub(super) fn of_sender(diagnosis: Result<Diagnosis, Problem>) -> Vec<Finding> {
+    let of_sender = |severity, kind: &str, detail| Finding {
+        severity,
+        kind: format!("sender_{kind}"),
+        device: None,
+        detail,
+    };
+    let findings = match diagnosis {
+        Ok(diagnosis) => diagnosis.findings,
+        Err(problem) if problem.code == Code::UnknownUser => {
+            let detail = format!("recipients cannot verify the sender: {}", problem.detail);
+            return vec![of_sender(Warning, "unknown", detail)];
+        }
+        Err(problem) => {
+            let detail = format!("the sender could not be read: {}", problem.detail);
+            return vec![of_sender(Warning, "unavailable", detail)];
+        }
+    };
+    let relevant = findings.into_iter().filter(|finding| OF_SENDERS.contains(&&*finding.kind));
+    let reworded = relevant.map(|Finding { severity, kind, device, detail }| {
+        let detail = match device {
+            Some(device) => format!("device {device} of the sender: {detail}"),
+            None => format!("the sender: {detail}"),
+        };
+        // The sender may write from another device, or with an app that does not check.
+        of_sender(severity.max(Warning), &kind, detail)
+    });
+    reworded.collect()
+}
+
+struct Judge<'a> {
+    diagnosis: &'a Diagnosis,
+    circumstances: &'a Circumstances,
+    /// The device that the next findings are about.
+    device: Option<DeviceId>,
+    findings: Vec<Finding>,
+}
+
+impl Judge<'_> {
+    fn add(&mut self, severity: Severity, kind: &str, detail: impl Into<String>) {
+        let (kind, detail) = (kind.to_owned(), detail.into());
+        self.findings.push(Finding { severity, kind, device: self.device, detail });
+    }
+
+    fn since(&self, time: UnixSeconds) -> String {
+        age(self.diagnosis.now.0.saturating_sub(time.0))
+    }
+
+    fn until(&self, time: UnixSeconds) -> String {
+        age(time.0.saturating_sub(self.diagnosis.now.0))
+    }
+
+    fn cluster(&mut self) {
+        if self.diagnosis.as_of.is_some() {
+            let detail = format!(
+                "shard {} has no quorum, so senders get no one-time prekeys, devices cannot upload, and this \
+                 diagnosis may be out of date; see `oncekey cluster status`",
+                self.diagnosis.shard
+            );
+            self.add(Warning, "no_quorum", detail);
+        }
+        let reason = match self.diagnosis.tlog {
+            LogState::Off | LogState::Confirmed | LogState::Other => return,
+            LogState::Contradicted => {
+                let detail = "the transparency log contradicts the device list, so clients get no proof; save the \
+                              logs of all nodes and report a bug";
+                return self.add(Warning, LOG_CONTRADICTED, detail);
+            }
+            LogState::Pending => "does not have the newest device list yet",
+            LogState::Unpublished => "has no checkpoint yet",
+            LogState::NotCosigned => "was not cosigned by enough witnesses in the last day",
+            LogState::Unavailable => "cannot be read",
+        };
+        let detail = format!(
+            "the transparency log {reason}, so apps that put security first refuse first contacts; if this lasts \
+             for minutes, see `oncekey cluster status`"
+        );
+        self.add(Warning, LOG_UNCONFIRMED, detail);
+    }
+
+    fn account(&mut self) {
+        let Diagnosis { devices, device_list_seq, access_key_version, .. } = self.diagnosis;
+        if devices.is_empty() {
+            let detail = "all devices were removed; the user must register one";
+            self.add(Error, NO_DEVICES, detail);
+        }
+        if device_list_seq.is_none() && devices.iter().any(|device| device.signs) {
+            let detail = "there is no device list, so apps that use Messenger take the user for unknown; apps \
+                          that use only the handshake need none";
+            self.add(Warning, NO_DEVICE_LIST, detail);
+        }
+        if device_list_seq.is_some() && access_key_version.is_none() {
+            let detail = "there is no access key, so senders who use a contact code or an earlier key are refused \
+                          until a device of the user syncs";
+            self.add(Warning, "no_access_key", detail);
+        }
+        if let Some(StartOver { device, date, .. }) = self.circumstances.start_over {
+            let detail = format!(
+                "device {device} is starting over; it gets no messages until it confirms its new account key, \
+                 which it can do in {}",
+                self.until(date.to_seconds())
+            );
+            self.add(Warning, "starting_over", detail);
+        }
+        if self.circumstances.was_erased || self.circumstances.was_reset {
+            let event = match self.circumstances.was_erased {
+                true => "an earlier user with this name was erased",
+                false => "the account key was replaced or removed",
+            };
+            let detail =
+                format!("{event}, so contacts from before must accept the new key in their apps");
+            self.add(Note, ACCOUNT_KEY_CHANGED, detail);
+        }
+    }
+
+    fn limits(&mut self) {
+        const WITHHELD: &str = "so their bundles have no one-time prekeys";
+        let limits = self.diagnosis.limits;
+        if let Some(wait) = wait_for(limits.all_senders) {
+            let detail = format!(
+                "senders have used up the user's rate limit, {WITHHELD}; one more fetch is allowed in {wait}"
+            );
+            self.add(Warning, "user_limit_reached", detail);
+        }
+        if let Some(wait) = wait_for(limits.anonymous_senders) {
+            let detail = format!(
+                "the holders of the access key have used up their rate limit, {WITHHELD}; one more fetch is \
+                 allowed in {wait}"
+            );
+            self.add(Warning, "anonymous_limit_reached", detail);
+        }
+        if let Some(wait) = wait_for(limits.one_sender) {
+            let detail = format!(
+                "the sender has fetched this user's keys too often, and gets no one-time prekey for {wait}; its \
+                 app may fetch in a loop"
+            );
+            self.add(Warning, "sender_limit_reached", detail);
+        }
+        if let Some(wait) = wait_for(Some(limits.device_lists)) {
+            let detail = format!(
+                "the device list has changed too often, so no device can be added to it or taken off for {wait}"
+            );
+            self.add(Warning, "device_list_limit_reached", detail);
+        }
+    }
+
+    fn device(&mut self, device: &DiagnosedDevice) {
+        let now = self.diagnosis.now;
+        if !device.listed {
+            let detail = "it is not on the device list, so others neither write to it nor trust it; add it or \
+                          remove it from a listed device";
+            return self.add(Error, DEVICE_NOT_LISTED, detail);
+        }
+        if device.expires.is_some_and(|expires| expires <= now) {
+            let detail = format!(
+                "it has been silent for {}, so fetches leave it out (policy.device_expiry_ms); open the app on it",
+                self.since(device.last_active)
+            );
+            return self.add(Error, "device_expired", detail);
+        }
+        if !device.signs && self.circumstances.requires_signatures {
+            let detail =
+                "it uses tokens, but auth.devices demands signatures, so it cannot upload prekeys";
+            self.add(Warning, "device_cannot_upload", detail);
+        }
+        if device.pools.is_empty() {
+            let detail = "it has registered but uploaded no prekeys; open the app on it";
+            self.add(Error, "no_prekeys", detail);
+        }
+        self.signed_prekey(device);
+        let is_usable = device.signed_prekey.is_some_and(|signed| now < signed.expires);
+        for pool in &device.pools {
+            if is_usable || matches!(pool.kind, PreKeyKind::KeyPackage(_)) {
+                self.pool(device, pool);
+            }
+        }
+    }
+
+    fn signed_prekey(&mut self, device: &DiagnosedDevice) {
+        let Some(signed) = device.signed_prekey else { return };
+        let now = self.diagnosis.now;
+        if signed.expires <= now {
+            let detail = format!(
+                "its signed prekey expired {} ago, so senders refuse its bundle; open the app on it, and check \
+                 its clock",
+                self.since(signed.expires)
+            );
+            return self.add(Error, "signed_prekey_expired", detail);
+        }
+        if now.0.saturating_sub(signed.uploaded.0) > self.circumstances.signed_prekey_due.as_secs()
+        {
+            let detail = format!(
+                "its signed prekey is {} old and should have been replaced; unless its app syncs, it cannot be \
+                 reached in {}",
+                self.since(signed.uploaded),
+                self.until(signed.expires)
+            );
+            self.add(Note, "signed_prekey_overdue", detail);
+        }
+        if !signed.has_kem_prekey {
+            let detail = "it has no last-resort KEM prekey, so senders who demand a post-quantum handshake may \
+                          refuse it; update its app";
+            self.add(Warning, "no_kem_prekey", detail);
+        }
+    }
+
+    fn pool(&mut self, device: &DiagnosedDevice, pool: &DiagnosedPool) {
+        let DiagnosedPool { kind, count, .. } = *pool;
+        let has_last_resort = pool.last_resort_expires > Some(self.diagnosis.now);
+        let (severity, effect) = match kind {
+            _ if has_last_resort => (Warning, "senders get its last-resort prekey"),
+            PreKeyKind::KeyPackage(_) => {
+                (Error, "nobody can add it to a group of this cipher suite")
+            }
+            PreKeyKind::X25519 | PreKeyKind::MlKem1024 => (
+                Warning,
+                "new sessions have less forward secrecy, and senders who require a one-time prekey fail",
+            ),
+        };
+        if count == 0 {
+            let state = if pool.expired > 0 {
+                "has only expired keys"
+            } else if self.circumstances.restored > Some(device.last_active) {
+                "has been empty since the cluster was restored"
+            } else {
+                "is empty"
+            };
+            let detail = format!("its {kind} pool {state}, so {effect}; open the app on it");
+            self.add(severity, "pool_empty", detail);
+        } else if pool.available == 0 {
+            let detail = format!(
+                "its {kind} pool was drained so fast that the rest is rationed, so {effect}; open the app on it"
+            );
+            self.add(severity, "pool_limit_reached", detail);
+        } else if pool.available_anonymously == 0 && self.diagnosis.access_key_version.is_some() {
+            let detail = format!(
+                "the rest of its {kind} pool is reserved for senders with a token, so holders of the access key \
+                 get none; open the app on it"
+            );
+            self.add(Warning, "pool_reserved", detail);
+        } else if count <= pool.low_watermark {
+            let detail = format!("its {kind} pool is low; its app refills it when it syncs");
+            self.add(Note, "pool_low", detail);
+        }
+    }
+}
+
+/// The time until a limit that is used up allows a request; none if it does now.
+fn wait_for(limit: Option<Allowance>) -> Option<String> {
+    let used_up = limit.filter(|limit| limit.left == 0)?;
+    Some(age(used_up.wait_ms.div_ceil(1000)))
+}

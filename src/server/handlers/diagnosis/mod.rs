@@ -1,0 +1,229 @@
+//! Tells support why senders do or do not reach a user. It takes no key and writes nothing.
+//!
+//! This file collects the facts from the user's shard and from the transparency log, and [`findings`] judges them.
+
+mod findings;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use axum::{Extension, Json, extract::State, http::Uri};
+use oncekey_api::{
+    Code, Problem,
+    diagnosis::{
+        Allowance, DiagnosedDevice, DiagnosedPool, DiagnosedSignedPreKey, Diagnosis, LogState,
+        UserLimits,
+    },
+};
+use oncekey_raft::SubmitError;
+use oncekey_state_machine::{
+    command::ListVersion,
+    inspection::{self, Inspect, InspectedAccount, InspectedDevice, InspectedPool, Inspection},
+    outcome::{TlogProof, low_watermark},
+    query::{Query, QueryResult, TlogQuery},
+};
+use oncekey_tlog::{Agreement, COSIGNATURE_AGE_MAX, Note, label_of};
+use oncekey_types::{CallerId, ShardId, TimestampMs, UserId};
+
+use self::findings::Circumstances;
+use crate::{
+    app::App,
+    auth::DiagnosePermission,
+    http::{
+        extract,
+        reply::{Rejection, internal, unanswered},
+    },
+};
+
+pub(crate) async fn diagnosis(
+    State(app): State<Arc<App>>,
+    Extension(DiagnosePermission(user)): Extension<DiagnosePermission>,
+    uri: Uri,
+) -> Result<Json<Diagnosis>, Rejection> {
+    let sender = extract::sender(&uri)?;
+    let of_sender = async {
+        let Some(sender) = &sender else { return Vec::new() };
+        findings::of_sender(diagnose(&app, sender, None).await)
+    };
+    let (diagnosis, of_sender) = tokio::join!(diagnose(&app, &user, sender.as_ref()), of_sender);
+    let mut diagnosis = diagnosis?;
+    diagnosis.findings.extend(of_sender);
+    diagnosis.findings.sort_by_key(|finding| finding.severity);
+    Ok(Json(diagnosis))
+}
+
+/// Fails if the name has never had a user. An erased name passes, so that an erasure can be repeated.
+pub(super) async fn check_has_had_user(app: &App, user: &UserId) -> Result<(), Problem> {
+    let read = app.node.query(&query(app, user, None)?, app.write_deadline()).await;
+    let inspection = inspection_in(read.map_err(|error| unanswered(&error))?.answer)?;
+    if inspection.account.is_none() && !inspection.was_erased {
+        return Err(unknown_user(&inspection));
+    }
+    Ok(())
+}
+
+async fn diagnose(app: &App, user: &UserId, sender: Option<&UserId>) -> Result<Diagnosis, Problem> {
+    // The log is read first. Otherwise it could be ahead of the user, which would look like a contradiction.
+    let logged = read_log(app, user).await;
+    let Read { inspection, shard, as_of } = read(app, &query(app, user, sender)?).await?;
+    let Some(account) = &inspection.account else { return Err(unknown_user(&inspection)) };
+    let tlog = match logged {
+        Ok(proof) => compare(&proof, &account.list),
+        Err(state) => state,
+    };
+    let mut diagnosis = Diagnosis {
+        user: user.clone(),
+        shard,
+        now: app.now().to_seconds(),
+        as_of,
+        findings: Vec::new(),
+        devices: account.devices.iter().map(|inspected| device(app, inspected)).collect(),
+        device_list_seq: account.list.listed.as_list().map(|list| list.seq),
+        access_key_version: account.access_key_version,
+        limits: limits(account),
+        // A replica without a quorum may be behind the log.
+        tlog: if as_of.is_some() && tlog == LogState::Contradicted {
+            LogState::Unavailable
+        } else {
+            tlog
+        },
+    };
+    let circumstances = Circumstances {
+        listed_devices: account.listed_devices.clone(),
+        start_over: account.start_over,
+        was_reset: account.list.resets > 0,
+        was_erased: inspection.was_erased,
+        restored: (!inspection.epoch.is_first())
+            .then(|| TimestampMs(inspection.epoch.0).to_seconds()),
+        signed_prekey_due: app.signed_prekey_due,
+        requires_signatures: app.authenticator.requires_signatures(),
+    };
+    diagnosis.findings = findings::of_user(&diagnosis, &circumstances);
+    Ok(diagnosis)
+}
+
+fn query(app: &App, user: &UserId, sender: Option<&UserId>) -> Result<Query, Problem> {
+    // This cannot fail, because a caller's id may be as long as a user's.
+    let sender = sender.map(|sender| CallerId::new(sender.as_str())).transpose();
+    Ok(Query::Inspect(Box::new(Inspect {
+        user: user.clone(),
+        sender: sender.map_err(|_| internal())?,
+        wall: app.now(),
+        policy: app.policy,
+        log_time: TimestampMs(0),
+    })))
+}
+
+struct Read {
+    inspection: Inspection,
+    shard: ShardId,
+    /// Set if a replica has answered without a quorum.
+    as_of: Option<TimestampMs>,
+}
+
+/// Reads linearizably, or from any replica if there is no quorum, because that is when users call support.
+async fn read(app: &App, query: &Query) -> Result<Read, Problem> {
+    let error = match app.node.query(query, app.write_deadline()).await {
+        Ok(read) => {
+            let inspection = inspection_in(read.answer)?;
+            return Ok(Read { inspection, shard: read.shard, as_of: None });
+        }
+        Err(error @ SubmitError::NoQuorum { .. }) => error,
+        Err(error) => return Err(unanswered(&error)),
+    };
+    let read = app.node.query_any_replica(query, app.nearby_deadline()).await;
+    let read = read.map_err(|fault| unanswered(&SubmitError::Fault(fault)))?;
+    let read = read.ok_or_else(|| unanswered(&error))?;
+    match read.answer {
+        // A replica that lags may not know the user yet.
+        QueryResult::Inspection(inspection) if inspection.account.is_some() => {
+            let as_of = Some(read.as_of.unwrap_or_default());
+            Ok(Read { inspection: *inspection, shard: read.shard, as_of })
+        }
+        _ => Err(unanswered(&error)),
+    }
+}
+
+fn inspection_in(answer: QueryResult) -> Result<Inspection, Problem> {
+    let QueryResult::Inspection(inspection) = answer else { return Err(internal()) };
+    Ok(*inspection)
+}
+
+fn unknown_user(inspection: &Inspection) -> Problem {
+    let detail = if inspection.was_erased {
+        "the user with this name was erased, and nobody has registered under it since"
+    } else {
+        "no device has registered under this name; check the spelling, including upper and lower case"
+    };
+    Problem::new(Code::UnknownUser, detail)
+}
+
+/// The proof about `user` that clients would accept, or why there is none.
+async fn read_log(app: &App, user: &UserId) -> Result<TlogProof, LogState> {
+    let tlog = app.tlog.as_ref().ok_or(LogState::Off)?;
+    let (output, vrf) = tlog.secret.vrf().prove(user.as_str().as_bytes());
+    let query = Query::tlog(TlogQuery::Proof { label: label_of(&output), vrf: vrf.into() });
+    // It is the shorter deadline, which leaves time to read the user.
+    let read = app.node.query(&query, app.fetch_deadline()).await;
+    let Ok(QueryResult::TlogProof(logged)) = read.map(|read| read.answer) else {
+        return Err(LogState::Unavailable);
+    };
+    let logged = logged.ok_or(LogState::Unpublished)?;
+    let note: Note = logged.proof.checkpoint.parse().map_err(|_| LogState::NotCosigned)?;
+    let witnesses = tlog.witnesses.as_ref().ok_or(LogState::NotCosigned)?;
+    let cosigned = witnesses.check_quorum(&note, app.now().to_seconds(), COSIGNATURE_AGE_MAX);
+    cosigned.map_err(|_| LogState::NotCosigned)?;
+    Ok(logged)
+}
+
+fn compare(logged: &TlogProof, list: &ListVersion) -> LogState {
+    if logged.resets < list.resets {
+        return LogState::Pending;
+    }
+    match Agreement::between(logged.proof.list(), list.listed.as_list()) {
+        Agreement::Same => LogState::Confirmed,
+        Agreement::LogBehind => LogState::Pending,
+        Agreement::Contradiction => LogState::Contradicted,
+    }
+}
+
+fn device(app: &App, device: &InspectedDevice) -> DiagnosedDevice {
+    let pool = |pool: &InspectedPool| DiagnosedPool {
+        kind: pool.kind,
+        count: pool.count,
+        expired: pool.expired,
+        low_watermark: low_watermark(pool.filled, app.low_watermark),
+        available: pool.available,
+        available_anonymously: pool.available_anonymously,
+        last_resort_expires: pool.last_resort_expires,
+    };
+    DiagnosedDevice {
+        device: device.device,
+        signs: device.signs,
+        listed: device.is_listed,
+        last_active: device.last_active,
+        expires: app.policy.device_expires(device.last_active),
+        signed_prekey: device.signed_prekey.map(|signed| DiagnosedSignedPreKey {
+            uploaded: signed.accepted.to_seconds(),
+            expires: signed.expires,
+            has_kem_prekey: signed.has_kem_prekey,
+        }),
+        pools: device.pools.iter().map(pool).collect(),
+    }
+}
+
+fn limits(account: &InspectedAccount) -> UserLimits {
+    let allowance = |inspection::Allowance { capacity, left, refill_ms, wait_ms }| Allowance {
+        capacity,
+        left,
+        refill_ms,
+        wait_ms,
+    };
+    UserLimits {
+        all_senders: account.all_callers.map(allowance),
+        anonymous_senders: account.anonymous_callers.map(allowance),
+        one_sender: account.sender.map(allowance),
+        device_lists: allowance(account.device_lists),
+    }
+}

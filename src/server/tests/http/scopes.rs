@@ -1,0 +1,82 @@
+//! The scopes of support and for erasing allow their own operations, and no other.
+
+use std::{collections::BTreeSet, net::SocketAddr};
+
+use oncekey_api::path;
+use oncekey_server::config::auth::{Auth, DeviceAuth};
+use serde_json::json;
+
+use crate::support::{Device, Fixture, Request, credentials::Issuer, http};
+
+/// Sends every operation that needs credentials to both listeners, and returns those that accept a token with `scope`.
+///
+/// The token names the user and the device in the paths, and that device uses tokens. So without the scope, it would
+/// be enough for most operations of clients.
+async fn allowed_with(scope: &str) -> BTreeSet<String> {
+    let issuer = Issuer::new();
+    let node = Fixture::start_with(|config| {
+        let Auth::Tokens(mut tokens) = issuer.auth() else { unreachable!() };
+        tokens.devices = DeviceAuth::UserToken;
+        config.auth = Auth::Tokens(tokens);
+        // Operators need tokens only beyond loopback.
+        config.admin = SocketAddr::from(([0, 0, 0, 0], 0));
+    });
+    let node = node.await;
+    node.ok(Device::new("bob", 1).register_for_tokens(3).bearer(&issuer.token("bob"))).await;
+    let token = issuer.token_with("bob", |_, claims| claims["scope"] = scope.into());
+    let described = node.ask_admin(Request::get(path::OPENAPI).bearer(&issuer.operator())).await;
+    let described = described.json();
+    let mut allowed = BTreeSet::new();
+    let mut refused = 0;
+    for (path, methods) in described["paths"].as_object().unwrap() {
+        for (method, operation) in methods.as_object().unwrap() {
+            if operation["security"] == json!([]) {
+                continue;
+            }
+            let name = operation["operationId"].as_str().unwrap();
+            let request = request(method, path).bearer(&token);
+            let mut is_served = false;
+            for listener in [node.public, node.admin] {
+                let reply = http::send(listener, request.clone()).await;
+                let code = reply.json()["code"].as_str().unwrap_or_default().to_owned();
+                match code.as_str() {
+                    "not_found" | "method_not_allowed" => continue,
+                    "scope_missing" => refused += 1,
+                    _ => drop(allowed.insert(name.to_owned())),
+                }
+                is_served = true;
+            }
+            assert!(is_served, "no listener serves {name}");
+        }
+    }
+    assert!(refused > 30, "only {refused} requests were refused");
+    allowed
+}
+
+fn request(method: &str, path: &str) -> Request {
+    let mut target = path.replace("{user}", "bob");
+    for parameter in ["{device}", "{from}", "{to}", "{epoch}", "{backup}"] {
+        target = target.replace(parameter, "1");
+    }
+    if path == path::EVENTS {
+        target += "?user=bob&device=1";
+    }
+    let request = match method {
+        "get" => Request::get(target),
+        "delete" => Request::new("DELETE", target),
+        "put" => Request::json("PUT", target, &json!({})),
+        "post" => Request::json("POST", target, &json!({})),
+        other => panic!("no operation had the method {other}"),
+    };
+    request.header("Idempotency-Key", "key")
+}
+
+#[tokio::test]
+async fn the_scope_of_support_allows_only_reading_a_user() {
+    assert_eq!(Vec::from_iter(allowed_with("oncekey:support").await), ["diagnosis", "status"]);
+}
+
+#[tokio::test]
+async fn the_scope_for_erasing_allows_only_erasing() {
+    assert_eq!(Vec::from_iter(allowed_with("oncekey:erase").await), ["erase"]);
+}

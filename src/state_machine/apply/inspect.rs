@@ -1,0 +1,148 @@
+//! Inspects a user for support. It asks the functions that decide a fetch, so that the two cannot disagree.
+
+use std::collections::BTreeSet;
+
+use oncekey_tlog::Listed;
+use oncekey_types::{PreKeyKind, UnixSeconds, UserId};
+
+use super::{IdempotencyIndex, Machine, limit::CallerClass};
+use crate::{
+    ApplyFault,
+    command::{DeviceInfo, DeviceList, ListVersion},
+    inspection::{
+        Inspect, InspectedAccount, InspectedDevice, InspectedPool, InspectedSignedPreKey,
+        Inspection,
+    },
+    record::{
+        Kind,
+        account::{Account, AccountKey, Authentication, DeviceEntry},
+        device::{Device, DeviceKey},
+        missing,
+        pool::{Cursor, PreKeyChunk, PreKeyChunkKey},
+    },
+    state::StateRead,
+};
+
+pub(crate) fn inspect(state: &impl StateRead, asked: &Inspect) -> Result<Inspection, ApplyFault> {
+    let mut no_retries = IdempotencyIndex::default();
+    let mut machine = Machine::for_dry_run(state, asked.policy, asked.wall, &mut no_retries)?;
+    machine.meta.time = machine.meta.time.max(asked.log_time);
+    let account = machine.records.read(&AccountKey(&asked.user))?;
+    let account = account.map(|account| machine.inspect_account(asked, &account)).transpose()?;
+    let was_erased = machine.erased(&asked.user)?.is_some();
+    Ok(Inspection { account, was_erased, epoch: machine.meta.origin.epoch() })
+}
+
+impl<S: StateRead> Machine<'_, S> {
+    fn inspect_account(
+        &mut self,
+        asked: &Inspect,
+        account: &Account,
+    ) -> Result<InspectedAccount, ApplyFault> {
+        let user = &asked.user;
+        let devices = account.devices.iter().map(|entry| self.inspect_device(user, entry));
+        let devices = devices.collect::<Result<_, _>>()?;
+        let list = self.stored_list(user, account)?;
+        let listed = list.as_ref().map_or_else(Listed::none, DeviceList::listed);
+        let listed_devices = list.iter().flat_map(|list| &list.devices);
+        let sender = self.caller_allowance(user, account, asked.sender.as_ref())?;
+        Ok(InspectedAccount {
+            devices,
+            list: ListVersion { resets: account.resets, listed },
+            listed_devices: listed_devices.map(|listed| listed.device).collect(),
+            start_over: account.start_over,
+            access_key_version: account.access_key.map(|key| key.version),
+            all_callers: self.target_allowance(account),
+            anonymous_callers: self.anonymous_allowance(account),
+            sender,
+            device_lists: self.list_allowance(account),
+        })
+    }
+
+    fn inspect_device(
+        &mut self,
+        user: &UserId,
+        entry: &DeviceEntry,
+    ) -> Result<InspectedDevice, ApplyFault> {
+        let record = self.records.read(&DeviceKey(user, entry.device))?;
+        let record = record.ok_or_else(|| missing(Kind::Device))?;
+        let signed_prekey = record.info.signed_prekey.as_ref();
+        let mut kinds: BTreeSet<_> = entry.pools.iter().map(|pool| pool.kind).collect();
+        kinds.extend(record.info.last_resort.iter().map(|prekey| prekey.kind));
+        kinds.extend(signed_prekey.map(|_| PreKeyKind::X25519));
+        let pools = kinds.into_iter().map(|kind| self.inspect_pool(user, entry, &record, kind));
+        Ok(InspectedDevice {
+            device: entry.device,
+            signs: Authentication::of(&record.authentication_key) == Authentication::Signatures,
+            is_listed: entry.is_listed,
+            last_active: entry.last_active,
+            signed_prekey: signed_prekey.map(|signed| InspectedSignedPreKey {
+                accepted: record.signed_prekey_accepted,
+                expires: signed.expires,
+                has_kem_prekey: signed.kem.is_some(),
+            }),
+            pools: pools.collect::<Result<_, _>>()?,
+        })
+    }
+
+    fn inspect_pool(
+        &mut self,
+        user: &UserId,
+        entry: &DeviceEntry,
+        record: &Device,
+        kind: PreKeyKind,
+    ) -> Result<InspectedPool, ApplyFault> {
+        let mut pool = entry.pool(kind).copied().unwrap_or(Cursor::empty(kind));
+        let expired = self.expired_keys(user, entry, &pool)?;
+        // A fetch deletes expired keys instead of handing them out.
+        pool.head += u64::from(expired);
+        let is_served = entry.serves(kind, self.wall.to_seconds()) && !self.has_expired(entry);
+        let available = |caller| if is_served { self.available(pool, caller) } else { 0 };
+        Ok(InspectedPool {
+            kind,
+            count: pool.count(),
+            expired,
+            filled: record.history(kind).map_or(0, |history| history.filled),
+            available: available(CallerClass::Named),
+            available_anonymously: available(CallerClass::Anonymous),
+            last_resort_expires: last_resort_expires(&record.info, kind),
+        })
+    }
+
+    /// How many keys the limit of a `pool` lets such callers take at once.
+    fn available(&self, mut pool: Cursor, caller: CallerClass) -> u32 {
+        let mut taken = 0;
+        while pool.count() > 0
+            && let Some(full_at) = self.pool_full_at(&pool, caller)
+        {
+            pool.full_at = full_at;
+            pool.head += 1;
+            taken += 1;
+        }
+        taken
+    }
+
+    fn expired_keys(
+        &mut self,
+        user: &UserId,
+        entry: &DeviceEntry,
+        pool: &Cursor,
+    ) -> Result<u32, ApplyFault> {
+        let PreKeyKind::KeyPackage(_) = pool.kind else { return Ok(0) };
+        let mut expired = 0;
+        for position in pool.head..pool.tail {
+            let chunk = PreKeyChunkKey::at(user, entry.registration, pool.kind, position);
+            let expires = self.records.read_with(&chunk, PreKeyChunk::expires_of)?;
+            let expires = expires.ok_or_else(|| missing(Kind::PreKeyChunk))?;
+            expired += u32::from(expires <= self.wall.to_seconds());
+        }
+        Ok(expired)
+    }
+}
+
+fn last_resort_expires(info: &DeviceInfo, kind: PreKeyKind) -> Option<UnixSeconds> {
+    let uploaded = info.last_resort.iter().find(|prekey| prekey.kind == kind);
+    let with_kem_prekey = info.signed_prekey.as_ref().filter(|signed| signed.kem.is_some());
+    let of_signed_prekey = with_kem_prekey.filter(|_| kind == PreKeyKind::MlKem1024);
+    uploaded.map(|prekey| prekey.expires).max(of_signed_prekey.map(|signed| signed.expires))
+}
