@@ -5,8 +5,9 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use oncekey_api::path;
 use oncekey_server::config::auth::{Auth, DeviceAuth};
 use serde_json::json;
+use tokio::time::timeout;
 
-use crate::support::{Device, Fixture, Request, credentials::Issuer, http};
+use crate::support::{Device, Fixture, LONG, Request, credentials::Issuer, http};
 
 /// Sends every operation that needs credentials to both listeners, and returns those that accept a token with `scope`.
 ///
@@ -37,7 +38,9 @@ async fn allowed_with(scope: &str) -> BTreeSet<String> {
             let request = request(method, path).bearer(&token);
             let mut is_served = false;
             for listener in [node.public, node.admin] {
-                let reply = http::send(listener, request.clone()).await;
+                // An event stream that is wrongly accepted never ends.
+                let reply = timeout(LONG, http::send(listener, request.clone())).await;
+                let reply = reply.unwrap_or_else(|_| panic!("{name} was not refused"));
                 let code = reply.json()["code"].as_str().unwrap_or_default().to_owned();
                 match code.as_str() {
                     "not_found" | "method_not_allowed" => continue,
