@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand, ValueHint};
 use oncekey_admin::issuer::{AUDIENCE, ISSUER};
+use oncekey_cli::input::CaArgument;
 use oncekey_local::Engine;
 
 use crate::{
@@ -59,9 +60,8 @@ pub(crate) struct Arguments {
         conflicts_with = "local"
     )]
     pub(crate) endpoints: Vec<String>,
-    /// CA certificates for https, in PEM, instead of the public CAs.
-    #[arg(long, value_name = "FILE", env = "ONCEKEY_CA", value_hint = ValueHint::FilePath)]
-    pub(crate) ca: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) ca: CaArgument,
     /// Start three nodes on this machine, with disks in the temporary directory (see TMPDIR). They run the
     /// program oncekey beside this one, or the one that ONCEKEY_BIN names.
     #[arg(long)]

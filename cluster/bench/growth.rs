@@ -13,7 +13,7 @@ use oncekey_local::{
     Cluster,
     wait::{self, Seen},
 };
-use oncekey_types::NodeId;
+use oncekey_types::{NodeId, plural};
 use serde::Serialize;
 
 use crate::{
@@ -133,14 +133,17 @@ impl fmt::Display for Growth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { nodes, shards, fetches, p99_ms, longest_wait_ms, without_key, .. } = self;
         let took: f64 = self.splits_s.iter().sum();
-        write!(f, "growing to {nodes} nodes and {shards} shards took {took:.0} s")?;
+        let shards = plural(shards, "shard");
+        let fetches = plural(fetches, "fetch");
+        let without_key = plural(without_key, "attempt");
+        write!(f, "growing to {nodes} nodes and {shards} took {took:.0} s")?;
         if let Some(cpu_s) = self.server_cpu_s {
             write!(f, ", {cpu_s:.0} s of CPU time on all nodes")?;
         }
         writeln!(
             f,
-            "\n{fetches} fetches meanwhile: p99 {p99_ms:.0} ms, longest {longest_wait_ms:.0} ms, \
-             {without_key} attempts without a key"
+            "\n{fetches} meanwhile: p99 {p99_ms:.0} ms, longest {longest_wait_ms:.0} ms, \
+             {without_key} without a key"
         )?;
         let mib = |sizes: &[u64]| sizes.iter().map(|bytes| bytes >> 20).collect::<Vec<_>>();
         let (before, after) = (mib(&self.bytes_before), mib(&self.bytes_after));

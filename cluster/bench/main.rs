@@ -42,7 +42,7 @@ use oncekey_cli::{
 };
 use oncekey_local::Cluster;
 use oncekey_server::{config::LogFormat, process::cpu_time};
-use oncekey_types::NodeId;
+use oncekey_types::{NodeId, plural};
 use tokio::{runtime::Handle, task::JoinSet};
 
 use self::{
@@ -165,7 +165,8 @@ async fn bench(arguments: &Arguments) -> Result<Report> {
         report.growth = Some(bench.grow(arguments, nodes).await?);
         for clients in &arguments.clients {
             let steps = bench.step(plan(clients * nodes / NODES), &[], arguments.runs).await?;
-            let named = |step| Step { server: format!("oncekey, {nodes} nodes"), ..step };
+            let named =
+                |step| Step { server: format!("oncekey, {}", plural(nodes, "node")), ..step };
             report.steps.extend(steps.into_iter().map(named));
         }
     }
@@ -270,7 +271,8 @@ impl Bench {
         let users = missing.div_ceil(self.population.keys_per_user().into());
         if users > 0 {
             output::line(format_args!(
-                "adding {users} users, so that the next run has enough keys"
+                "adding {}, so that the next run has enough keys",
+                plural(users, "user")
             ));
         }
         self.publish(users).await
@@ -397,7 +399,8 @@ async fn measure_rival(rival: Rival, keys: u64, plan: Plan) -> Result<Figures> {
     let Audit { delivered_twice, never_published, refused, .. } = population.audit();
     ensure!(
         is_no_op || delivered_twice + never_published + refused == 0,
-        "{delivered_twice} keys delivered twice, {never_published} never published, {refused} refused"
+        "{} delivered twice, {never_published} never published, {refused} refused",
+        plural(delivered_twice, "key")
     );
     drop(server);
     #[cfg(feature = "rivals")]

@@ -4,6 +4,7 @@ use std::fmt;
 
 use anyhow::{Result, ensure};
 use oncekey_cli::table::Table;
+use oncekey_types::plural;
 use serde::Serialize;
 
 use crate::{
@@ -98,7 +99,8 @@ impl Audit {
 impl fmt::Display for Stored {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { keys, users, published_s, .. } = self;
-        write!(f, "{keys} one-time prekeys of {users} users are stored, after {published_s:.1} s")?;
+        let users = plural(users, "user");
+        write!(f, "{keys} one-time prekeys of {users} are stored, after {published_s:.1} s")?;
         if let Some(cpu_s) = self.server_cpu_s {
             write!(f, ", {cpu_s:.1} s of CPU time on all nodes")?;
         }
@@ -161,10 +163,10 @@ impl fmt::Display for Report {
             median(failovers().map(|failover| failover.gap_ms)),
             median(failovers().map(|failover| failover.worst_client_gap_ms)),
         ) {
-            let kills = self.failovers.len();
+            let kills = plural(self.failovers.len(), "time");
             writeln!(
                 f,
-                "\nafter a leader was killed ({kills} times, median): {gap:.0} ms without a response, \
+                "\nafter a leader was killed ({kills}, median): {gap:.0} ms without a response, \
                  {worst:.0} ms for the unluckiest client"
             )?;
         }

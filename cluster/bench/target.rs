@@ -41,9 +41,11 @@ impl Target {
     /// The nodes of a local cluster, or those that the command line names.
     pub(crate) fn for_cluster(arguments: &Arguments, cluster: Option<&Cluster>) -> Result<Self> {
         let (endpoints, ca, key): (_, _, Option<PathBuf>) = match cluster {
-            None => {
-                (arguments.endpoints.clone(), arguments.ca.clone(), arguments.token_key.clone())
-            }
+            None => (
+                arguments.endpoints.clone(),
+                arguments.ca.file.clone(),
+                arguments.token_key.clone(),
+            ),
             Some(cluster) => (
                 cluster.endpoints(),
                 cluster.certs().map(Certs::ca),

@@ -104,10 +104,10 @@ impl Witness {
             return Ok(());
         }
         let mut command = Command::new(program);
-        command.args(["witness", "--name", WITNESS_NAME, "--policy"]).arg(self.policy_file());
+        command.args(["witness", "--name", WITNESS_NAME, "--tlog-policy"]).arg(self.policy_file());
         command.arg("--dir").arg(&self.dir).arg("--listen").arg(self.address.to_string());
         command.arg("--parent").arg(std::process::id().to_string());
-        command.envs(self.ca.iter().map(|ca| ("SSL_CERT_FILE", ca)));
+        command.envs(self.ca.iter().map(|ca| ("ONCEKEY_CA", ca)));
         self.process = Some(Process::spawn(command, &self.log())?);
         Ok(())
     }

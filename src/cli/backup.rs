@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, IsTerminal as _},
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -14,11 +14,14 @@ use oncekey_admin::{
 };
 use oncekey_cli::{logging, output};
 use oncekey_server::config::LogFormat;
-use oncekey_types::{ByteString, HashRange, TimestampMs};
+use oncekey_types::{ByteString, HashRange, TimestampMs, plural};
 use oncekey_x3dh::keys::OperatorKeyPair;
 use time::OffsetDateTime;
 
-use crate::credentials::{Nodes, OperatorKey};
+use crate::{
+    credentials::{Nodes, OperatorKeyArgument, OperatorKeyFile},
+    exit::Usage,
+};
 
 /// Take a backup of a running cluster, or check one.
 ///
@@ -49,9 +52,8 @@ pub(crate) struct Backup {
     /// The place for backups: a folder, file://… or s3://bucket/….
     #[arg(long, value_name = "PLACE", required = true)]
     to: Option<String>,
-    /// The operator's private key, which signs the backup.
-    #[arg(long, value_name = "FILE", required = true, value_hint = ValueHint::FilePath)]
-    key: Option<PathBuf>,
+    #[command(flatten)]
+    key: OperatorKeyFile,
     /// Then delete the oldest complete backups of this cluster in the same place, until N are left.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
@@ -78,9 +80,8 @@ enum Command {
         /// The folder of a backup, or a place with several, of which the newest is checked.
         #[arg(value_name = "PLACE")]
         place: String,
-        /// The operator's public key.
-        #[arg(long, value_name = "KEY", env = "ONCEKEY_OPERATOR_KEY", allow_hyphen_values = true)]
-        operator_key: OperatorKey,
+        #[command(flatten)]
+        operator: OperatorKeyArgument,
     },
 }
 
@@ -107,9 +108,8 @@ pub(crate) struct Restore {
     /// file://… or s3://bucket/….
     #[arg(long, value_name = "PLACE")]
     from: String,
-    /// The operator's private key. It verifies the backup and signs the epoch of the new cluster.
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
-    key: PathBuf,
+    #[command(flatten)]
+    key: OperatorKeyFile,
     /// Restore without asking for confirmation.
     #[arg(long)]
     yes: bool,
@@ -128,7 +128,11 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
             output::line(ByteString(key.public().as_bytes().to_vec()).to_text());
             return Ok(());
         }
-        Some(Command::Verify { place, operator_key }) => {
+        Some(Command::Verify { place, operator }) => {
+            let missing =
+                "the operator's public key is missing: set --operator-key or ONCEKEY_OPERATOR_KEY";
+            let operator_key =
+                operator.operator_key.as_ref().ok_or_else(|| Usage(missing.to_owned()))?;
             let location = Location::open(place)?.newest().await?;
             let manifest = backup::verify(&location, &operator_key.0).await?;
             describe(&manifest, &location);
@@ -137,11 +141,11 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
         }
     }
     let to = arguments.to.as_deref().context("--to PLACE is required")?;
-    let key = operator(arguments.key.as_deref().context("--key FILE is required")?)?;
+    let key = arguments.key.open()?;
     let (place, admin, now) = (Location::create(to)?, arguments.nodes.open()?, now());
     let location = place.folder(&folder(now));
     let is_alone = arguments.without_quorum;
-    let manifest = backup::take(&admin, &location, &key, now, is_alone, progress).await?;
+    let manifest = backup::take(&admin, &location, &key, now, is_alone, progress()).await?;
     describe(&manifest, &location);
     if let Some(keep) = arguments.keep {
         for removed in backup::prune(&place, key.public(), &manifest, keep.into()).await? {
@@ -153,7 +157,7 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
 
 pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
     logging::start("warn", LogFormat::Text)?;
-    let key = operator(&arguments.key)?;
+    let key = arguments.key.open()?;
     let location = Location::open(&arguments.from)?.newest().await?;
     let admin = arguments.nodes.open()?;
     let manifest = backup::verify(&location, key.public()).await?;
@@ -163,7 +167,7 @@ pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
     }
     let signer = (!arguments.trial).then_some(&key);
     let now = now();
-    let restored = backup::restore(&admin, &location, &manifest, signer, now, progress).await?;
+    let restored = backup::restore(&admin, &location, &manifest, signer, now, progress()).await?;
     output::line(format_args!(
         "the cluster is restored and serves, in epoch {}. Devices refill their pools by themselves: \
          those with an event stream within five minutes, others that are online within six hours, \
@@ -172,10 +176,6 @@ pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
         restored.epoch
     ));
     Ok(())
-}
-
-fn operator(key: &Path) -> Result<OperatorKeyPair> {
-    Ok(OperatorKeyPair::from_seed(&*key_file::open(key)?))
 }
 
 /// Asks to confirm the backup, as an older one has a valid signature, too.
@@ -191,10 +191,29 @@ fn confirm() -> Result<()> {
     Ok(())
 }
 
-/// Hashes spread users evenly, so the share of the hashes is that of the work.
-fn progress(BackupFile { hashes, bytes, totals, .. }: &BackupFile) {
-    let percent = 100 * (HashRange::ALL.end - hashes.start) / HashRange::ALL.end;
-    output::line(format_args!("{percent:3}%: {}, {bytes} bytes", amount(totals)));
+/// What a backup or a restore has copied so far.
+#[derive(Default)]
+struct Copied {
+    hashes: u64,
+    bytes: u64,
+    totals: BackupTotals,
+}
+
+impl Copied {
+    /// Counts `file`, and returns a line of progress. Hashes spread users evenly, so the share of the hashes is that
+    /// of the work, in whichever order the files come.
+    fn add(&mut self, file: &BackupFile) -> String {
+        self.hashes += file.hashes.width();
+        self.bytes += file.bytes;
+        self.totals += file.totals;
+        let percent = 100 * self.hashes / HashRange::ALL.width();
+        format!("{percent:3}%: {}, {}", amount(&self.totals), plural(self.bytes, "byte"))
+    }
+}
+
+fn progress() -> impl FnMut(&BackupFile) {
+    let mut copied = Copied::default();
+    move |file| output::line(copied.add(file))
 }
 
 fn describe(manifest: &Manifest, location: &Location) {
@@ -234,7 +253,10 @@ fn folder(taken: TimestampMs) -> String {
 fn amount(totals: &BackupTotals) -> String {
     let BackupTotals { users, devices, one_time_prekeys, .. } = totals;
     format!(
-        "{users} users with {devices} devices (and {one_time_prekeys} one-time prekeys, left out)"
+        "{} with {} (and {}, left out)",
+        plural(users, "user"),
+        plural(devices, "device"),
+        plural(one_time_prekeys, "one-time prekey")
     )
 }
 
@@ -246,6 +268,24 @@ pub(crate) fn now() -> TimestampMs {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn progress_counts_up_in_the_order_of_a_backup_and_of_a_restore() {
+        let quarter = HashRange::ALL.end / 4;
+        let file = |place: u64| BackupFile {
+            name: String::new(),
+            hashes: HashRange { start: place * quarter, end: (place + 1) * quarter },
+            bytes: 10,
+            sha256: Default::default(),
+            totals: BackupTotals { users: 1, devices: 1, ..BackupTotals::default() },
+        };
+        for order in [[3, 2, 1, 0], [0, 1, 2, 3]] {
+            let mut copied = Copied::default();
+            let [first, .., last] = order.map(|place| copied.add(&file(place)));
+            assert!(first.starts_with(" 25%: 1 user with 1 device ("), "{first}");
+            assert!(last.starts_with("100%: 4 users with 4 devices ("), "{last}");
+        }
+    }
 
     #[test]
     fn a_backup_without_keys_is_not_dated_to_1970() {

@@ -1,15 +1,19 @@
-//! Certificates, tokens and operators' keys from the command line.
+//! The arguments that several commands have: where the nodes are, whom to trust, and tokens.
+//!
+//! Each is defined once, with its environment variable, so that one set of variables serves all commands.
 
 use std::{convert::Infallible, path::PathBuf, str::FromStr, time::Duration};
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueHint};
 use hyper::header::HeaderValue;
-use oncekey_admin::nodes::Admin;
-use oncekey_cli::input::{read, tls};
+use oncekey_admin::{key_file, nodes::Admin};
+use oncekey_cli::input::{CaArgument, read, tls};
 use oncekey_client::{http::Token, internal::Connector};
 use oncekey_types::{ByteString, debug_only};
-use oncekey_x3dh::keys::OperatorPublic;
+use oncekey_x3dh::keys::{OperatorKeyPair, OperatorPublic};
+
+use crate::exit::Usage;
 
 /// A token that says who the caller is.
 #[derive(Debug, Args)]
@@ -39,17 +43,25 @@ impl TokenArguments {
 /// How an operator reaches the nodes.
 #[derive(Debug, Args)]
 pub(crate) struct OperatorAccess {
-    /// CA certificates for https, in PEM, instead of the public CAs.
-    #[arg(long, global = true, value_name = "FILE", env = "ONCEKEY_CA",
-          value_hint = ValueHint::FilePath)]
-    ca: Option<PathBuf>,
+    /// URLs of admin listeners. One node is enough; with several, some may be down.
+    #[arg(
+        long,
+        global = true,
+        value_name = "URL,…",
+        value_delimiter = ',',
+        env = "ONCEKEY_ADMIN",
+        default_value = "http://127.0.0.1:9080"
+    )]
+    pub(crate) admin: Vec<String>,
+    #[command(flatten)]
+    ca: CaArgument,
     #[command(flatten)]
     token: TokenArguments,
 }
 
 impl OperatorAccess {
     pub(crate) fn connector(&self) -> Result<Connector> {
-        Ok(Connector::with_tls(tls(self.ca.as_deref())?))
+        Ok(Connector::with_tls(tls(self.ca.file.as_deref())?))
     }
 
     pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>> {
@@ -64,14 +76,6 @@ impl OperatorAccess {
 /// The nodes that an operator's command asks in turn.
 #[derive(Debug, Args)]
 pub(crate) struct Nodes {
-    /// URLs of admin listeners. One node is enough; with several, some may be down.
-    #[arg(
-        long,
-        value_name = "URL,…",
-        value_delimiter = ',',
-        default_value = "http://127.0.0.1:9080"
-    )]
-    admin: Vec<String>,
     #[command(flatten)]
     access: OperatorAccess,
     /// How many seconds to retry while no node answers.
@@ -83,9 +87,46 @@ pub(crate) struct Nodes {
 impl Nodes {
     pub(crate) fn open(&self) -> Result<Admin> {
         let timeout = Duration::from_secs(self.timeout_s);
-        let admin = Admin::new(&self.admin, self.access.connector()?, timeout)?;
+        let admin = Admin::new(&self.access.admin, self.access.connector()?, timeout)?;
         Ok(admin.authorized(self.access.authorization()?))
     }
+}
+
+/// The public key with which backups and restored clusters are verified.
+#[derive(Debug, Args)]
+pub(crate) struct OperatorKeyArgument {
+    /// The operator's public key, as `oncekey backup key` prints it. A backup or a restored cluster is
+    /// accepted only if this key has signed it.
+    #[arg(long, value_name = "KEY", env = "ONCEKEY_OPERATOR_KEY", allow_hyphen_values = true)]
+    pub(crate) operator_key: Option<OperatorKey>,
+}
+
+/// The private key that signs backups and restored clusters.
+#[derive(Debug, Args)]
+pub(crate) struct OperatorKeyFile {
+    /// The operator's private key, which signs backups and the epoch of a restored cluster. Required.
+    #[arg(long, value_name = "FILE", env = "ONCEKEY_OPERATOR_KEY_FILE",
+          value_hint = ValueHint::FilePath)]
+    key: Option<PathBuf>,
+}
+
+impl OperatorKeyFile {
+    pub(crate) fn open(&self) -> Result<OperatorKeyPair> {
+        let missing =
+            "the operator's private key is missing: set --key or ONCEKEY_OPERATOR_KEY_FILE";
+        let file = self.key.as_deref().ok_or_else(|| Usage(missing.to_owned()))?;
+        Ok(OperatorKeyPair::from_seed(&*key_file::open(file)?))
+    }
+}
+
+/// The transparency log that devices and witnesses check.
+#[derive(Debug, Args)]
+pub(crate) struct TlogPolicyArgument {
+    /// The policy file that the operator publishes, with the transparency log and its witnesses. A device
+    /// then checks that everybody gets the same keys of a user; it reads the file each time.
+    #[arg(long, alias = "policy", value_name = "FILE", env = "ONCEKEY_TLOG_POLICY",
+          value_hint = ValueHint::FilePath)]
+    pub(crate) tlog_policy: Option<PathBuf>,
 }
 
 /// An operator's public key, in base64url.

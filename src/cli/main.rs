@@ -122,7 +122,55 @@ fn block_on(command: impl Future<Output = Result<()>>) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use clap::Arg;
+    use oncekey_server::{Config, Overrides};
+
     use super::*;
+
+    /// The options that say where a cluster is, whom to trust and who calls.
+    const SHARED: [&str; 8] =
+        ["admin", "endpoints", "ca", "token", "token-file", "key", "operator-key", "tlog-policy"];
+
+    /// Every option of `command` and of the commands below it, with the name of its command.
+    fn options(command: &clap::Command) -> Vec<(&str, &Arg)> {
+        let own = command.get_arguments().map(|option| (command.get_name(), option));
+        own.chain(command.get_subcommands().flat_map(options)).collect()
+    }
+
+    #[test]
+    fn all_commands_read_a_variable_by_one_definition() {
+        let program = Arguments::command();
+        let mut definitions = BTreeMap::new();
+        for (command, option) in options(&program) {
+            let long = option.get_long().unwrap_or_default();
+            let Some(variable) = option.get_env() else {
+                assert!(!SHARED.contains(&long), "--{long} of `{command}` reads no variable");
+                continue;
+            };
+            let help = option.get_help().map(ToString::to_string);
+            let definition =
+                (long, help, option.get_value_delimiter(), option.get_default_values());
+            let first = definitions.entry(variable).or_insert_with(|| definition.clone());
+            assert_eq!(*first, definition, "`{command}` defines {variable:?} again");
+        }
+        for long in SHARED {
+            assert!(definitions.values().any(|definition| definition.0 == long), "no --{long}");
+        }
+    }
+
+    #[test]
+    fn a_node_starts_in_the_environment_of_the_other_commands() {
+        let program = Arguments::command();
+        let names = options(&program).into_iter().filter_map(|(_, option)| option.get_env());
+        let variables = names.map(|name| (name.to_string_lossy().into_owned(), "x".to_owned()));
+        let settings = Overrides::default()
+            .set("node.id", "1")
+            .set("node.data_dir", "x")
+            .set("auth.mode", "open");
+        Config::from_sources(None, variables, &settings).unwrap();
+    }
 
     #[test]
     fn the_command_line_is_consistent() {

@@ -41,7 +41,7 @@ enum Command {
 #[derive(Debug, Args)]
 struct Mint {
     /// The private key that `oncekey token key` created.
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(long, value_name = "FILE", env = "ONCEKEY_ISSUER_KEY_FILE", value_hint = ValueHint::FilePath)]
     key: PathBuf,
     /// The user.
     #[arg(long, value_name = "NAME")]
@@ -58,7 +58,7 @@ struct Mint {
     #[arg(long, value_name = "SCOPES", default_value = "")]
     scope: String,
     /// The claim iss: auth.issuer of the nodes.
-    #[arg(long, value_name = "TEXT", default_value = ISSUER)]
+    #[arg(long, value_name = "TEXT", env = "ONCEKEY_ISSUER", default_value = ISSUER)]
     issuer: String,
     /// The claim aud: auth.audience of the nodes.
     #[arg(long, value_name = "TEXT", default_value = AUDIENCE)]

@@ -9,14 +9,14 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueHint};
 use oncekey_admin::key_file;
-use oncekey_cli::{logging, output, runtime};
+use oncekey_cli::{input::CaArgument, logging, output, runtime};
 use oncekey_server::{
     config::LogFormat,
     witness::{CONNECTIONS_MAX, Witness},
 };
 use oncekey_tlog::{Cosigner, Policy};
 
-use crate::serve::possible_connections;
+use crate::{credentials::TlogPolicyArgument, exit::Usage, serve::possible_connections};
 
 /// Run a witness: cosign transparency logs, so that servers cannot show different logs to different clients.
 ///
@@ -28,14 +28,15 @@ use crate::serve::possible_connections;
 #[command(after_help = "\
 Example:
   oncekey config tlog node.toml --url https://keys.example.org > policy
-  oncekey witness --name witness.example.net --policy policy --dir witness")]
+  oncekey witness --name witness.example.net --tlog-policy policy --dir witness")]
 pub(crate) struct Arguments {
     /// Name of this witness, such as witness.example.net.
     #[arg(long)]
     name: String,
-    /// File with the logs to cosign, as `oncekey config tlog` prints it.
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
-    policy: PathBuf,
+    #[command(flatten)]
+    log: TlogPolicyArgument,
+    #[command(flatten)]
+    ca: CaArgument,
     /// Folder for the key and the logs as they were cosigned. Created if missing.
     #[arg(long, value_hint = ValueHint::DirPath)]
     dir: PathBuf,
@@ -49,7 +50,9 @@ pub(crate) struct Arguments {
 
 /// Prints the public key and serves until it is stopped.
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
-    let Arguments { name, policy, dir, listen, parent } = arguments;
+    let Arguments { name, log, ca, dir, listen, parent } = arguments;
+    let missing = "the policy file is missing: set --tlog-policy or ONCEKEY_TLOG_POLICY";
+    let policy = log.tlog_policy.as_deref().ok_or_else(|| Usage(missing.to_owned()))?;
     if let Some(parent) = parent {
         runtime::die_with(*parent)?;
     }
@@ -69,7 +72,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
         policy.display()
     );
     let (public, connections_max) = (cosigner.public().clone(), possible_connections()?);
-    let witness = Witness::start(cosigner, logs.logs(), dir, *listen).await?;
+    let witness = Witness::start(cosigner, logs.logs(), dir, *listen, ca.file.as_deref()).await?;
     logging::start("info", LogFormat::Text)?;
     output::line(public);
     if is_new {

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use oncekey_raft::environment::Clock;
+use oncekey_types::plural;
 use tokio::{net::lookup_host, time::timeout};
 
 use crate::{
@@ -49,7 +50,7 @@ impl Config {
         findings.push(Finding { about: "tokens", result: self.tokens().await });
         if let Some(tlog) = &self.tlog {
             let witnesses = tlog.witnesses.as_ref().map_or(0, |policy| policy.witnesses().len());
-            let text = format!("{}, with {witnesses} witnesses", tlog.name);
+            let text = format!("{}, with {}", tlog.name, plural(witnesses, "witness"));
             findings.push(Finding { about: "tlog", result: Ok(text) });
         }
         for address in &node.join {
@@ -92,8 +93,8 @@ fn listener(address: SocketAddr, files: Option<&CertificateFiles>) -> Result<Str
     let Some(left_s) = expires.0.checked_sub(now.0) else {
         return Err(format!("{address} with TLS, but {path} has expired"));
     };
-    let (names, days) = (names.join(", "), left_s / DAY_S);
-    Ok(format!("{address} with TLS; {path} is valid for {names} and expires in {days} days"))
+    let (names, days) = (names.join(", "), plural(left_s / DAY_S, "day"));
+    Ok(format!("{address} with TLS; {path} is valid for {names} and expires in {days}"))
 }
 
 async fn resolve(address: &str) -> Result<String, String> {

@@ -9,7 +9,7 @@ use oncekey_tlog::{Agreement, Hash, Proof};
 use oncekey_types::{
     AccessKeyHash, ByteString, DeviceId, Epoch, HashRange, HashedAccessKey, LogIndex,
     OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs, UnixSeconds,
-    UserId, limits::UPLOAD_MAX,
+    UserId, limits::UPLOAD_MAX, plural,
 };
 use serde::{Deserialize, Serialize};
 
@@ -156,7 +156,7 @@ pub enum Refusal {
     /// A sequence number is so far above the last one that few would be left.
     #[error("the number {given} is too far above the last one: use at most {highest}")]
     NumberTooHigh { given: u64, highest: u64 },
-    #[error("the pool has {count} one-time prekeys; {given} more exceed the limit of {limit}")]
+    #[error("the pool has {}; {given} more would exceed the limit of {limit}", plural(.count, "one-time prekey"))]
     PoolFull { count: u32, given: u32, limit: u32 },
     #[error("the device already has one-time prekeys of {limit} kinds, the maximum")]
     TooManyKinds { limit: u32 },

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, str::FromStr, time::Duration};
 
-use oncekey_types::UnixSeconds;
+use oncekey_types::{UnixSeconds, plural};
 
 use crate::note::{Note, VerifierKey};
 
@@ -45,7 +45,7 @@ pub struct PolicyError {
 /// Too few witnesses have cosigned lately.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "too few witnesses have cosigned {log} in the last {hours} hours by this clock: {valid} of {known}"
+    "too few witnesses have cosigned {log} in the last {} by this clock: {valid} of {known}", plural(.hours, "hour")
 )]
 pub struct NoQuorum {
     pub log: String,

@@ -17,6 +17,7 @@ pub mod octets;
 #[cfg(feature = "openapi")]
 pub mod openapi;
 mod placement;
+mod plural;
 mod text;
 mod time;
 
@@ -29,5 +30,6 @@ pub use ids::{
 };
 pub use kind::{PreKeyKind, UnknownPreKeyKind};
 pub use placement::{HashRange, InvalidShardCount, ShardMap, Slot, Split, UserHash};
+pub use plural::plural;
 pub use text::{CallerId, IdempotencyKey, TextError, UserId};
 pub use time::{TimestampMs, UnixSeconds};

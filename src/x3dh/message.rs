@@ -10,7 +10,7 @@
 
 use alloc::vec::Vec;
 
-use oncekey_types::{DeviceId, OneTimePreKeyId, SignedPreKeyId, limits};
+use oncekey_types::{DeviceId, OneTimePreKeyId, SignedPreKeyId, limits, plural};
 
 use crate::{
     address::{Address, UserTooLong},
@@ -62,7 +62,7 @@ pub enum MessageError {
     #[error(transparent)]
     Key(#[from] KeyError),
     /// The ciphertext is shorter than its tag or over the limit, or is not one of the KEM.
-    #[error("a ciphertext must not have {bytes} bytes")]
+    #[error("a ciphertext must not have {}", plural(.bytes, "byte"))]
     CiphertextLength {
         /// The length that the message gives.
         bytes: usize,

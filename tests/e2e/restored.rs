@@ -239,7 +239,7 @@ async fn before(place: &str) -> Result<Before> {
     let (taken, during) =
         tokio::join!(succeeds(&arguments), issued.fetch_some(&alice, "bob", "during", 10));
     // The tablet is not on the device list yet, so nothing of it is handed out.
-    ensure!(taken?.contains("1 users with 2 devices") && during? == 10, "nothing was backed up");
+    ensure!(taken?.contains("1 user with 2 devices") && during? == 10, "nothing was backed up");
 
     // After the backup: a list, pops, uploads, pops of what was uploaded, a rotation, a new user.
     bob.add_device(tablet.listed()).await?;
@@ -367,7 +367,7 @@ async fn the_last_of_three_disks_is_enough_for_a_new_cluster() -> Result<()> {
     let admin = old.admin(last);
     let backup = backup(&place, &admin);
     let text = succeeds(&[&backup[..], &["--without-quorum"]].concat()).await?;
-    ensure!(text.contains("1 users with 1 devices") && text.contains("without a quorum"), "{text}");
+    ensure!(text.contains("1 user with 1 device ") && text.contains("without a quorum"), "{text}");
     fails(&[&backup[..], &["--timeout-s", "1"]].concat(), "no quorum").await?;
     old.finish().await?;
 

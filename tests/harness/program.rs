@@ -29,8 +29,8 @@ async fn run<A: AsRef<OsStr>>(arguments: &[A]) -> Result<(Output, String)> {
     let mut command = Command::new(binary::find()?);
     command.args(arguments);
     // The environment of the tests may have set them.
-    for name in ["ONCEKEY_TOKEN", "ONCEKEY_TOKEN_FILE", "ONCEKEY_CA", "ONCEKEY_ADMIN"] {
-        command.env_remove(name);
+    for name in ["TOKEN", "TOKEN_FILE", "CA", "ADMIN", "OPERATOR_KEY", "OPERATOR_KEY_FILE"] {
+        command.env_remove(format!("ONCEKEY_{name}"));
     }
     let text = format!("{command:?}");
     Ok((tokio::task::spawn_blocking(move || command.output()).await??, text))

@@ -14,6 +14,7 @@ use clap::{Args, ValueHint};
 use oncekey_cli::{output, progress::Progress};
 use oncekey_client::{Config, Messenger, Received, StoreKey, Unlock, http};
 use oncekey_local::Cluster;
+use oncekey_types::plural;
 
 use self::round::{Round, TEXT, ms_since};
 
@@ -40,7 +41,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
         "bytes",
         "send ms",
         "receive ms",
-        format!("to {devices} devices ms")
+        format!("to {} ms", plural(devices, "device"))
     ));
     print("Messenger, first", first, Some(to_new));
     print("Messenger, later", later, Some(to_known));

@@ -4,7 +4,7 @@
 //! shows the change itself; otherwise a cluster that has not begun would look like one that is done.
 
 use oncekey_api::cluster::{Cluster, MemberState, MemberStatus, Placement};
-use oncekey_types::NodeId;
+use oncekey_types::{NodeId, plural};
 
 use super::view::{self, is_lost, replicas};
 
@@ -78,8 +78,9 @@ impl Effect<'_> {
             None => cluster.placement.len(),
         };
         let (count, before, now) = (usize::from(count), wanted(before), wanted(now));
-        (before == count && (1..count).contains(&now))
-            .then(|| format!("a later request has asked for {now} shards instead of {count}"))
+        (before == count && (1..count).contains(&now)).then(|| {
+            format!("a later request has asked for {} instead of {count}", plural(now, "shard"))
+        })
     }
 }
 

@@ -53,15 +53,6 @@ Examples:
   oncekey cluster --admin https://10.0.0.1:9080 --ca ca.pem --token-file operator.jwt status
   oncekey cluster status --json | jq .placement")]
 pub(crate) struct Arguments {
-    /// URL of the admin listener of a node.
-    #[arg(
-        long,
-        global = true,
-        env = "ONCEKEY_ADMIN",
-        value_name = "URL",
-        default_value = "http://127.0.0.1:9080"
-    )]
-    admin: String,
     #[command(flatten)]
     access: OperatorAccess,
     /// Print what the node answers, as JSON.
@@ -171,7 +162,7 @@ enum Change {
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
-    let Arguments { admin, access, json, timeout_s, watch, command } = arguments;
+    let Arguments { access, json, timeout_s, watch, command } = arguments;
     let takes_long = matches!(
         command,
         Command::Check
@@ -186,8 +177,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let default = if takes_long { MOVE_TIMEOUT } else { TIMEOUT };
     let timeout = timeout_s.map_or(default, Duration::from_secs);
     let http = Http::default().through(access.connector()?).authorized(access.authorization()?);
-    let operator = Operator { http, admin, json, timeout };
-    let before = operator.cluster().await?;
+    let mut operator = Operator { http, admin: String::new(), json, timeout };
+    let before = operator.connect(&access.admin).await?;
     match command {
         Command::Status => operator.status(before, watch).await,
         Command::Check => operator.check().await,
@@ -294,6 +285,19 @@ struct Operator {
 }
 
 impl Operator {
+    /// Chooses the first of the admin listeners at `urls` that answers, and returns the cluster as that one sees it.
+    async fn connect(&mut self, urls: &[String]) -> Result<Cluster> {
+        let mut failures = Vec::new();
+        for url in urls {
+            self.admin.clone_from(url);
+            match self.cluster().await {
+                Ok(cluster) => return Ok(cluster),
+                Err(error) => failures.push(format!("{error:#}")),
+            }
+        }
+        bail!(failures.join("\n"))
+    }
+
     async fn cluster(&self) -> Result<Cluster> {
         let reply = self.http.bare(Method::GET, &self.url(path::CLUSTER)).await;
         let no_answer = || {

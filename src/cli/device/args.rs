@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueHint};
+use oncekey_cli::input::CaArgument;
 use oncekey_client::Preset;
 use oncekey_types::UserId;
 
-use crate::credentials::{OperatorKey, TokenArguments};
+use crate::credentials::{OperatorKeyArgument, TlogPolicyArgument, TokenArguments};
 
 const ENDPOINTS: &str = "http://127.0.0.1:8701,http://127.0.0.1:8702,http://127.0.0.1:8703";
 
@@ -205,17 +206,12 @@ pub(super) struct NewSettings {
     #[arg(long, value_name = "URL,…", value_delimiter = ',', env = "ONCEKEY_ENDPOINTS",
           default_value = ENDPOINTS)]
     pub(super) endpoints: Vec<String>,
-    /// CA certificates for https, in PEM, instead of the public CAs.
-    #[arg(long, value_name = "FILE", env = "ONCEKEY_CA", value_hint = ValueHint::FilePath)]
-    pub(super) ca: Option<PathBuf>,
-    /// The operator's public key, as `oncekey backup key` prints it. The device then accepts a restored
-    /// cluster only if this key signed its epoch.
-    #[arg(long, value_name = "KEY", env = "ONCEKEY_OPERATOR_KEY", allow_hyphen_values = true)]
-    pub(super) operator_key: Option<OperatorKey>,
-    /// The servers' transparency log and its witnesses, as the operator publishes them. The device then
-    /// checks that everybody gets the same keys of a user. It reads the file each time.
-    #[arg(long, value_name = "FILE", env = "ONCEKEY_TLOG_POLICY", value_hint = ValueHint::FilePath)]
-    pub(super) tlog_policy: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) ca: CaArgument,
+    #[command(flatten)]
+    pub(super) operator: OperatorKeyArgument,
+    #[command(flatten)]
+    pub(super) log: TlogPolicyArgument,
 }
 
 /// Send a message to all devices of a user, and to your other devices.

@@ -195,9 +195,18 @@ impl Settings {
     fn new(settings: &NewSettings) -> Result<Self> {
         Ok(Self {
             endpoints: settings.endpoints.clone(),
-            ca: settings.ca.as_deref().map(input::read).transpose()?,
-            operator_key: settings.operator_key.as_ref().map(|key| (*key.0.as_bytes()).into()),
-            tlog_policy: settings.tlog_policy.as_deref().map(std::path::absolute).transpose()?,
+            ca: settings.ca.file.as_deref().map(input::read).transpose()?,
+            operator_key: settings
+                .operator
+                .operator_key
+                .as_ref()
+                .map(|key| (*key.0.as_bytes()).into()),
+            tlog_policy: settings
+                .log
+                .tlog_policy
+                .as_deref()
+                .map(std::path::absolute)
+                .transpose()?,
             preset: settings.preset.to_string(),
         })
     }

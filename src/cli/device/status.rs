@@ -4,6 +4,7 @@ use anyhow::Result;
 use oncekey_api::Code;
 use oncekey_cli::progress::busy;
 use oncekey_client::handshake::error::WriteError;
+use oncekey_types::plural;
 use serde_json::json;
 
 use super::{
@@ -31,8 +32,9 @@ pub(super) async fn run(home: &Home<'_>, output: Output) -> Result<()> {
     let age_s = server.signed_prekey_age_ms / 1000;
     let mut lines = vec![
         format!(
-            "{address} has {} one-time prekeys and {kem} one-time KEM prekeys",
-            server.pool.count
+            "{address} has {} and {}",
+            plural(server.pool.count, "one-time prekey"),
+            plural(kem, "one-time KEM prekey")
         ),
         format!("its signed prekey is {} old", age(age_s)),
     ];

@@ -1,9 +1,19 @@
 //! Files that a command line names.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use clap::{Args, ValueHint};
 use oncekey_client::http::Tls;
+
+/// Whom a command trusts to certify nodes.
+#[derive(Debug, Args)]
+pub struct CaArgument {
+    /// CA certificates for https, in PEM, instead of the public CAs.
+    #[arg(long = "ca", id = "ca", global = true, value_name = "FILE", env = "ONCEKEY_CA",
+          value_hint = ValueHint::FilePath)]
+    pub file: Option<PathBuf>,
+}
 
 /// Trusts the CA certificates in the file `ca`, or the public CAs.
 pub fn tls(ca: Option<&Path>) -> Result<Tls> {

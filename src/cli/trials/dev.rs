@@ -17,7 +17,7 @@ use oncekey_client::{
 };
 use oncekey_local::{Cluster, Engine, Network, continents};
 use oncekey_server::config::LogFormat;
-use oncekey_types::{NodeId, UserId};
+use oncekey_types::{NodeId, UserId, plural};
 
 use crate::exit::Usage;
 
@@ -74,8 +74,8 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
 
     let mut cluster = prepare(arguments)?;
     output::line(format_args!(
-        "starting {} nodes with {} in {}",
-        cluster.nodes().len(),
+        "starting {} with {} in {}",
+        plural(cluster.nodes().len(), "node"),
         cluster.engine(),
         cluster.dir().display()
     ));

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use oncekey_types::limits;
+use oncekey_types::{limits, plural};
 
 const DAY_S: u64 = 24 * 60 * 60;
 const BATCH_MIN: u64 = 10;
@@ -149,7 +149,7 @@ impl fmt::Display for PoolPlanSteps {
         let (offline, upload_every) = (Days(offline.as_secs()), Days(upload_every.as_secs()));
         let PoolPlan { watermark, batch, target, covers_s } = plan;
         let (least, per_upload, pool) = (BATCH_MIN, limits::UPLOAD_MAX, limits::POOL_MAX);
-        writeln!(f, "λ = {rate} fetches a day that take a one-time prekey")?;
+        writeln!(f, "λ = {} a day for a one-time prekey", plural(rate, "fetch"))?;
         writeln!(f, "T = {offline} away at most")?;
         writeln!(f, "U = {upload_every} between two uploads")?;
         writeln!(f)?;
@@ -248,7 +248,7 @@ mod tests {
     fn the_formula_is_shown_with_its_numbers() {
         let shown = PoolPlan::steps(&Demand::default()).to_string();
         for line in [
-            "λ = 3 fetches a day that take a one-time prekey",
+            "λ = 3 fetches a day for a one-time prekey",
             "T = 14 d 0 h away at most",
             "watermark W = m + ⌈4·√m⌉ + 4 = 42 + 26 + 4 = 72",
             "batch     B = max(⌈λ·U⌉, 10), at most 200, = max(3, 10) = 10",

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use oncekey_types::{NodeId, ShardId};
+use oncekey_types::{NodeId, ShardId, plural};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
@@ -80,7 +80,7 @@ impl Node {
         }
         let state = membership.state();
         let held = state.shards.values().filter(|placement| placement.includes(old)).count();
-        Err(ChangeError::Unfinished(format!("node {old} still holds {held} shards")))
+        Err(ChangeError::Unfinished(format!("node {old} still holds {}", plural(held, "shard"))))
     }
 
     /// Has every member scrub its replicas now, and returns how far each is, or why it does not say. Call it again with

@@ -19,7 +19,7 @@ use oncekey_state_machine::{
     query::{Query, QueryResult, TlogQuery},
 };
 use oncekey_tlog::{FRESH_FOR, Note, Party, Policy, origin};
-use oncekey_types::{Epoch, ShardId, UserId, limits::TLOG_BATCH_MAX};
+use oncekey_types::{Epoch, ShardId, UserId, limits::TLOG_BATCH_MAX, plural};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
 use crate::{app::App, config::Tlog, http::client::HttpsClient};
@@ -306,7 +306,12 @@ impl Publisher<'_> {
                         old = size;
                         head = self.head(old).await?;
                     }
-                    _ => return Err(format!("it has seen a longer log, with {said} entries")),
+                    _ => {
+                        return Err(format!(
+                            "it has seen a longer log, with {}",
+                            plural(said, "entry")
+                        ));
+                    }
                 },
                 StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => {
                     let why = "it does not know the key of this log: give it the output of `oncekey config tlog`";

@@ -18,6 +18,9 @@ use super::schema::Section;
 
 pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
+/// The variable of devices and witnesses. It begins like those of the section `tlog`, but is not meant for a node.
+const DEVICES_POLICY_VARIABLE: &str = "ONCEKEY_TLOG_POLICY";
+
 /// What is wrong with a configuration. The message names the key, and where its value came from.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -83,7 +86,8 @@ impl Sources {
             let Some(rest) = variable.strip_prefix("ONCEKEY_") else { continue };
             let key = rest.to_ascii_lowercase().replacen('_', ".", 1);
             let section = key.split('.').next();
-            if is_of_a_service(rest) || !self.0.keys().any(|key| key.split('.').next() == section) {
+            let is_foreign = variable == DEVICES_POLICY_VARIABLE || is_of_a_service(rest);
+            if is_foreign || !self.0.keys().any(|key| key.split('.').next() == section) {
                 continue;
             }
             self.set(&key, Value::String(text), SettingSource::Env(variable))?;

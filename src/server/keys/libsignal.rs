@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 
 use oncekey_api::{Code, Problem};
-use oncekey_types::{ByteString, DeviceId, PreKeyKind, key};
+use oncekey_types::{ByteString, DeviceId, PreKeyKind, key, plural};
 use oncekey_x3dh::keys::{
     IdentityKind, IdentityPublic, KemPreKeyPublic, OneTimePreKeyPublic, SignedPreKeyPublic,
 };
@@ -109,7 +109,7 @@ fn bare<'a>(pointer: &str, key: &'a ByteString, expected: KeyType) -> Result<&'a
         }
         _ => {
             let found = key.0.len();
-            format!("the key has {found} bytes, expected {length} with the type byte")
+            format!("the key has {}, expected {length} with the type byte", plural(found, "byte"))
         }
     };
     Err(Problem::with(Code::InvalidKey, detail, at(pointer)))

@@ -1,13 +1,14 @@
 //! Turns the failures of parsing and verifying into problems that point to the invalid part of the body.
 
 use oncekey_api::{Code, Problem};
+use oncekey_types::plural;
 use oncekey_x3dh::keys::{KeyError, Signature};
 
 use crate::http::reply::at;
 
 pub(super) fn signature(pointer: &str, bytes: &[u8]) -> Result<Signature, Problem> {
     <[u8; 64]>::try_from(bytes).map(Signature::from_bytes).map_err(|_| {
-        let detail = format!("the signature has {} bytes, expected 64", bytes.len());
+        let detail = format!("the signature has {}, expected 64", plural(bytes.len(), "byte"));
         Problem::with(Code::InvalidSignature, detail, at(pointer))
     })
 }

@@ -18,7 +18,7 @@ use oncekey_tlog::{
     Checkpoint, Cosigner, Entry, Note, NoteError, Party, tree,
     witness::{AddCheckpoint, Refused, Replay},
 };
-use oncekey_types::UnixSeconds;
+use oncekey_types::{UnixSeconds, plural};
 use parking_lot::Mutex;
 use tokio::{
     task::spawn_blocking,
@@ -233,7 +233,7 @@ impl Log {
         });
         let entries: Option<Vec<_>> = entries.collect();
         let entries = entries.filter(|entries| entries.len() as u64 == width);
-        entries.ok_or_else(|| format!("{url} does not have {width} entries"))
+        entries.ok_or_else(|| format!("{url} does not have {}", plural(width, "entry")))
     }
 
     async fn get(&self, url: &str) -> Result<Bytes, String> {

@@ -72,7 +72,7 @@ struct Shared {
 
 impl Witness {
     /// Reads what was cosigned of `logs` from `dir`, and listens on `address`. The caller keeps other processes out
-    /// of `dir`.
+    /// of `dir`. The witness trusts the CA certificates in the file `authorities`, or else those of the machine.
     ///
     /// # Errors
     ///
@@ -82,8 +82,9 @@ impl Witness {
         logs: &[Party],
         dir: &Path,
         address: SocketAddr,
+        authorities: Option<&Path>,
     ) -> Result<Self, StartError> {
-        let client = client::new(Arc::new(Tcp), None).ok().flatten();
+        let client = client::new(Arc::new(Tcp), authorities)?;
         let (client, cosigner) = (client.ok_or(StartError::NoAuthorities)?, Arc::new(cosigner));
         let open = |party: &Party| {
             Log::open(dir, party.clone(), Arc::clone(&cosigner), client.clone()).map(Arc::new)

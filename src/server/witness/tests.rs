@@ -64,7 +64,9 @@ fn cosigner() -> Cosigner {
 
 async fn witness(dir: &Path, nodes: SocketAddr) -> Witness {
     let policy = Policy::of_logs(&format!("log {} http://{nodes}\n", signer(1).public())).unwrap();
-    Witness::start(cosigner(), policy.logs(), dir, (Ipv4Addr::LOCALHOST, 0).into()).await.unwrap()
+    Witness::start(cosigner(), policy.logs(), dir, (Ipv4Addr::LOCALHOST, 0).into(), None)
+        .await
+        .unwrap()
 }
 
 impl Fixture {

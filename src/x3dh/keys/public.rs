@@ -5,7 +5,7 @@ use curve25519_dalek::{
     montgomery::MontgomeryPoint,
 };
 use ed25519_dalek::VerifyingKey;
-use oncekey_types::debug_only;
+use oncekey_types::{debug_only, plural};
 
 /// Length of a public key in bytes.
 pub(crate) const KEY_BYTES: usize = 32;
@@ -15,7 +15,7 @@ pub(crate) const KEY_BYTES: usize = 32;
 #[non_exhaustive]
 pub enum KeyError {
     /// Keys of this algorithm have another length.
-    #[error("the key has {bytes} bytes, expected {expected}")]
+    #[error("the key has {}, expected {expected}", plural(.bytes, "byte"))]
     Length {
         /// The length that was given.
         bytes: usize,

@@ -1,5 +1,6 @@
 //! Why a KeyPackage is refused.
 
+use oncekey_types::plural;
 use oncekey_x3dh::keys::KeyError;
 
 /// Each message follows the words "the KeyPackage with the id 7: ".
@@ -7,7 +8,7 @@ use oncekey_x3dh::keys::KeyError;
 pub(crate) enum KeyPackageError {
     #[error("it is malformed at byte {0}")]
     Malformed(usize),
-    #[error("{0} bytes follow it; upload each KeyPackage as one MLSMessage")]
+    #[error("it is followed by {}; upload each KeyPackage as one MLSMessage", plural(.0, "byte"))]
     TrailingBytes(usize),
     #[error("the MLS version {0} is not supported, only 1 (mls10)")]
     Version(u16),
