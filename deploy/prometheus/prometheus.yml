@@ -18,6 +18,3 @@ scrape_configs:
     # The admin listeners of the nodes. Metrics need no token.
     static_configs:
       - targets: ["node-1:9080", "node-2:9080", "node-3:9080"]
-    # With deploy/kubernetes, set server_name to localhost, and write this instead of static_configs:
-    # dns_sd_configs:
-    #   - names: [_admin._tcp.oncekey-peers.oncekey.svc.cluster.local]

@@ -130,7 +130,7 @@ fn python_packages() -> Result<()> {
         .run()
 }
 
-/// Installs Kubernetes and a server of S3, against which `tests/e2e` tries the deployment files and backups.
+/// Installs Kubernetes, Helm and a server of S3, against which `tests/e2e` tries the deployment files and backups.
 fn servers() -> Result<()> {
     ensure!(
         is_installed("micromamba"),
@@ -140,7 +140,7 @@ fn servers() -> Result<()> {
     command("micromamba create --yes --quiet --channel conda-forge --no-deps --prefix")
         .arg(root().join("target/servers"))
         .args(["kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "etcd=3.4.16"])
-        .arg("seaweedfs=4.18")
+        .args(["kubernetes-helm=4.2.0", "seaweedfs=4.18"])
         .run()
 }
 

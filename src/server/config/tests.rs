@@ -241,10 +241,6 @@ fn the_files_in_deploy_are_valid() {
     let (explicit, default) = (load(&file, &env, &[]).unwrap(), load("", &env, &[]).unwrap());
     assert_eq!(format!("{explicit:?}"), format!("{default:?}"));
 
-    let kubernetes = include_str!("../../../deploy/kubernetes/node.toml");
-    let compose = include_str!("../../../deploy/compose/node.toml");
-    for file in [kubernetes, compose] {
-        let config = load(file, &env, &[]).unwrap();
-        assert_eq!((config.node.node, config.node.join.len()), (NodeId(2), 3));
-    }
+    let compose = load(include_str!("../../../deploy/compose/node.toml"), &env, &[]).unwrap();
+    assert_eq!((compose.node.node, compose.node.join.len()), (NodeId(2), 3));
 }

@@ -1,98 +1,141 @@
-//! A real API server accepts the manifests, and its controllers create the pods.
+//! The commands of `docs/kubernetes.md` install a region on a real control plane, which creates and schedules its pods.
 
-use std::fs;
+use std::{fs, os::unix::fs::symlink};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::{
+    chart::{list, string, strings},
     control_plane::ControlPlane,
-    pods::{list, string},
 };
 use crate::support::{file, program};
 
-const APPLY: &str = "apply --validate=strict --kustomize .";
-const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
+const ZONE: &str = "topology.kubernetes.io/zone";
 /// What connections and requests can take besides the cache, as `docs/threat-model.md` computes it.
 const CONNECTIONS_MAX_BYTES: u64 = 2 << 30;
+const POLICY: &str = "log keys.example.org/0+1+key https://eu.keys.example.org/v1/tlog/0\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Kubernetes and etcd"]
-async fn kubernetes_accepts_the_manifests_and_creates_their_pods() -> Result<()> {
+#[ignore = "needs Kubernetes, etcd and Helm"]
+async fn kubernetes_accepts_the_chart_and_gives_each_node_a_zone() -> Result<()> {
     let plane = ControlPlane::start().await?;
-    copy_manifests(&plane)?;
-    define_kinds_of_cert_manager(&plane).await?;
-    plane.until(APPLY).await?;
-    plane.until("wait pdb/oncekey --for=jsonpath={.status.expectedPods}=3").await?;
-    plane.until("get pod/node-1 pod/node-2 pod/node-3 pvc/data-node-3").await?;
-    plane.kubectl("create secret generic oncekey-operator").await?;
-    plane.kubectl("create job now --from=cronjob/backup").await?;
-    plane.until("wait job/now --for=jsonpath={.status.active}=1").await?;
+    prepare(&plane).await?;
+    plane.shell(&documented("oncekey certs ca")?).await?;
+    plane.shell(&documented("kubectl create namespace")?).await?;
+    let install = documented("helm upgrade")?;
+    refuses(&plane, &install, "nodes would have no zone").await?;
+    plane.shell("echo 'topologyLabelsGateEnabled: true' >> values.yaml").await?;
+    plane.shell(&install).await?;
 
-    let pods = plane.get("pods").await?;
-    for pod in list(&pods["items"])? {
+    plane.shell(&documented("tlog.key")?).await?;
+    let install = format!("{install} --set regions.us.nodes=2,tlog.name=a,witness.regions={{us}}");
+    let upgrade = format!("{install} --set-file tlog.policy=policy");
+    plane.shell(&upgrade).await?;
+    plane.kubectl("create job first-backup --from cronjob/backup").await?;
+    plane.until("wait job/first-backup --for=jsonpath={.status.active}=1").await?;
+    plane.until("wait pdb/oncekey --for=jsonpath={.status.expectedPods}=2").await?;
+    plane
+        .until("wait pod/node-101 pod/node-102 pod/witness-0 --for=condition=PodScheduled")
+        .await?;
+
+    for pod in list(&plane.get("pods").await?["items"])? {
         check_pod(&plane, &pod["spec"]).await.with_context(|| pod["metadata"]["name"].clone())?;
     }
+    check_nodes(&plane).await?;
     check_selectors(&plane).await?;
-    check_node(&plane, &plane.get("pod/node-2").await?).await?;
+    check_monitoring(&plane).await?;
+    refuses(&plane, "kubectl run as-root --image=oncekey", r#"PodSecurity "restricted"#).await?;
 
-    let refused = plane.kubectl("run as-root --image=oncekey").await.err();
-    let refused = refused.context("the namespace admits a pod of root")?.to_string();
-    ensure!(refused.contains(r#"violates PodSecurity "restricted"#), "{refused}");
+    refuses(&plane, &format!("{upgrade} --set region=eu"), "begin with 101").await?;
+    refuses(&plane, &install, "tlog.policy is empty").await?;
+    // Nodes reload their files, but they must restart for a setting.
+    let before = plane.get("statefulset/node").await?["spec"]["template"].take();
+    plane.shell(&format!("{upgrade} --set files.crl=new,regions.eu.nodes=3")).await?;
+    ensure!(plane.get("statefulset/node").await?["spec"]["template"] == before);
+    plane.shell(&format!("{upgrade} --set config.log.format=text")).await?;
+    ensure!(plane.get("statefulset/node").await?["spec"]["template"] != before);
 
-    // Nodes reload their secrets, but they must restart for a setting.
-    for (changed, generation) in [("secrets/jwks.json", 1), ("secrets/ca.pem", 1), ("node.toml", 2)]
-    {
-        fs::write(plane.dir().join(changed), "changed")?;
-        plane.kubectl(APPLY).await?;
-        let found = &plane.get("statefulset/node").await?["metadata"]["generation"];
-        ensure!(*found == generation, "after a new {changed}, the nodes have generation {found}");
-    }
+    // A restore begins with empty nodes, but the witness must keep its key.
+    plane.shell(&documented("helm uninstall")?).await?;
+    let claims = plane.kubectl("get pvc --output=name").await?;
+    ensure!(claims.trim() == "persistentvolumeclaim/data-witness-0", "these remain: {claims}");
     Ok(())
 }
 
-fn copy_manifests(plane: &ControlPlane) -> Result<()> {
-    let kustomization = fs::read_to_string(file("deploy/kubernetes/kustomization.yaml"))?;
-    for entry in fs::read_dir(file("deploy/kubernetes"))? {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        if name.ends_with(".yaml") || name.ends_with(".toml") {
-            let is_used = name == "kustomization.yaml" || kustomization.contains(&name);
-            ensure!(is_used, "kustomization.yaml does not list {name}");
-            fs::copy(file("deploy/kubernetes").join(&name), plane.dir().join(name))?;
+/// The first block of commands in the documentation that contains `words`.
+fn documented(words: &str) -> Result<String> {
+    let page = fs::read_to_string(file("docs/kubernetes.md"))?;
+    let mut blocks = page.split("```").filter_map(|block| block.strip_prefix("sh\n"));
+    let block = blocks.find(|block| block.contains(words));
+    Ok(block.with_context(|| format!("no command has `{words}`"))?.trim().to_owned())
+}
+
+async fn refuses(plane: &ControlPlane, script: &str, reason: &str) -> Result<()> {
+    let refusal = plane.shell(script).await.err().with_context(|| format!("{script} succeeds"))?;
+    ensure!(refusal.to_string().contains(reason), "{refusal}");
+    Ok(())
+}
+
+/// Creates what the documentation takes for granted: the operator's files, machines, volumes and other operators.
+async fn prepare(plane: &ControlPlane) -> Result<()> {
+    symlink(file("deploy"), plane.dir().join("deploy"))?;
+    plane.shell("cp tls/server.pem tls/server-key.pem .").await?;
+    for (name, text) in [("operator.jwt", "token"), ("bucket.env", "A=b"), ("policy", POLICY)] {
+        fs::write(plane.dir().join(name), text)?;
+    }
+    let mut objects = vec![
+        definition("cert-manager.io", "v1", "Issuer"),
+        definition("monitoring.coreos.com", "v1", "PrometheusRule"),
+        definition("monitoring.coreos.com", "v1alpha1", "ScrapeConfig"),
+    ];
+    // The scheduler prefers large machines, so only the chart can make it use zone b and avoid the one without a zone.
+    for (name, zone, cores) in
+        [("a1", Some("a"), 64), ("a2", Some("a"), 64), ("b1", Some("b"), 2), ("x", None, 256)]
+    {
+        let mut labels = json!({ "kubernetes.io/hostname": name });
+        if let Some(zone) = zone {
+            labels[ZONE] = zone.into();
         }
-    }
-    fs::create_dir(plane.dir().join("secrets"))?;
-    for name in
-        ["ca.pem", "server.pem", "server-key.pem", "admin.pem", "admin-key.pem", "jwks.json"]
-    {
-        fs::write(plane.dir().join("secrets").join(name), name)?;
-    }
-    Ok(())
-}
-
-/// Neither Debian nor conda-forge has cert-manager. These definitions take any field, so only references are checked.
-async fn define_kinds_of_cert_manager(plane: &ControlPlane) -> Result<()> {
-    for (kind, plural) in [("Issuer", "issuers"), ("Certificate", "certificates")] {
-        let schema = json!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true });
-        let definition = json!({
-            "apiVersion": "apiextensions.k8s.io/v1",
-            "kind": "CustomResourceDefinition",
-            "metadata": { "name": format!("{plural}.cert-manager.io") },
+        let room = json!({ "cpu": cores, "memory": format!("{}Gi", 4 * cores), "pods": 10 });
+        objects.push(json!({
+            "apiVersion": "v1", "kind": "Node", "metadata": { "name": name, "labels": labels },
+            "status": { "capacity": room },
+        }));
+        objects.push(json!({
+            "apiVersion": "v1", "kind": "PersistentVolume", "metadata": { "name": name },
             "spec": {
-                "group": "cert-manager.io",
-                "scope": "Namespaced",
-                "names": { "kind": kind, "plural": plural },
-                "versions": [{ "name": "v1", "served": true, "storage": true, "schema": { "openAPIV3Schema": schema } }],
+                "capacity": { "storage": "20Gi" }, "accessModes": ["ReadWriteOncePod"],
+                "csi": { "driver": "disks.example.org", "volumeHandle": name },
             },
-        });
-        fs::write(plane.dir().join("definition.json"), definition.to_string())?;
-        plane.kubectl("create --filename definition.json").await?;
+        }));
     }
-    plane.until("get issuers,certificates").await
+    let objects = json!({ "apiVersion": "v1", "kind": "List", "items": objects });
+    fs::write(plane.dir().join("objects.json"), objects.to_string())?;
+    plane.kubectl("create --filename objects.json").await?;
+    plane.until("get issuers,prometheusrules,scrapeconfigs").await
 }
 
-/// A kubelet would find all volumes of the pod, and the program knows its arguments.
+/// Neither Debian nor conda-forge has cert-manager or the Prometheus Operator. This definition takes any field.
+fn definition(group: &str, version: &str, kind: &str) -> Value {
+    let plural = format!("{}s", kind.to_lowercase());
+    let schema = json!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true });
+    json!({
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": { "name": format!("{plural}.{group}") },
+        "spec": {
+            "group": group,
+            "scope": "Namespaced",
+            "names": { "kind": kind, "plural": plural },
+            "versions": [{ "name": version, "served": true, "storage": true, "schema": { "openAPIV3Schema": schema } }],
+        },
+    })
+}
+
+/// A kubelet would find all volumes and variables of the pod, and the program knows its arguments.
 async fn check_pod(plane: &ControlPlane, pod: &Value) -> Result<()> {
+    let container = &pod["containers"][0];
     let mut sources = Vec::new();
     for volume in list(&pod["volumes"])? {
         let names = [
@@ -105,46 +148,69 @@ async fn check_pod(plane: &ControlPlane, pod: &Value) -> Result<()> {
             names.iter().find_map(|(kind, name)| Some(format!("{kind}/{}", name.as_str()?)));
         sources.push(source.with_context(|| format!("{volume} has no source"))?);
     }
+    let variables = container["envFrom"][0]["secretRef"]["name"].as_str();
+    sources.extend(variables.map(|name| format!("secret/{name}")));
     plane.get(&sources.join(" ")).await?;
-    let container = &pod["containers"][0];
     ensure!(container["securityContext"]["readOnlyRootFilesystem"] == true);
     let arguments = list(&container["args"])?.iter().filter_map(Value::as_str).chain(["--help"]);
     program::succeeds(&arguments.collect::<Vec<_>>()).await.map(drop)
 }
 
-/// Services and policies apply to all nodes, and not to the pod of the backup.
+/// The nodes have the labels and names that [`super::pods`] assumes, different zones, enough memory, and a CA.
+async fn check_nodes(plane: &ControlPlane) -> Result<()> {
+    let config = plane.get("configmap/oncekey").await?;
+    let mut config = string(&config["data"]["node.toml"])?.lines();
+    let cache = config.find_map(|line| line.strip_prefix("cache_bytes = "));
+    let needed = cache.context("the cache has no size")?.parse::<u64>()? + CONNECTIONS_MAX_BYTES;
+
+    let mut zones = Vec::new();
+    for id in ["101", "102"] {
+        let pod = plane.get(&format!("pod/node-{id}")).await?;
+        ensure!(pod["metadata"]["labels"]["apps.kubernetes.io/pod-index"] == id);
+        ensure!(pod["spec"]["subdomain"] == "oncekey-peers");
+        zones.push(string(&pod["metadata"]["labels"][ZONE]).context("no zone")?.to_owned());
+        let limit = string(&pod["spec"]["containers"][0]["resources"]["limits"]["memory"])?;
+        let limit_bytes = limit.trim_end_matches("Gi").parse::<u64>()? << 30;
+        ensure!(limit_bytes >= needed, "{limit} are too little");
+    }
+    zones.sort();
+    ensure!(zones == ["a", "b"], "the nodes are in the zones {zones:?}");
+
+    let issuer = plane.get("issuer/oncekey").await?;
+    plane.get(&format!("secret/{}", string(&issuer["spec"]["ca"]["secretName"])?)).await.map(drop)
+}
+
 async fn check_selectors(plane: &ControlPlane) -> Result<()> {
-    for item in list(&plane.get("services,networkpolicies,pdb").await?["items"])? {
-        let selector = item["spec"].get("podSelector").unwrap_or(&item["spec"]["selector"]);
-        let labels = selector.get("matchLabels").unwrap_or(selector).as_object();
-        let labels = labels
-            .into_iter()
-            .flatten()
-            .map(|(key, value)| Ok(format!("{key}={}", string(value)?)));
-        let labels = labels.collect::<Result<Vec<_>>>()?.join(",");
-        let pods = plane.get(&format!("pods --selector={labels}")).await?;
-        let names: Vec<_> =
-            list(&pods["items"])?.iter().map(|pod| &pod["metadata"]["name"]).collect();
-        ensure!(names == NODES, "{} selects {names:?}", item["metadata"]["name"]);
+    for (object, selector, expected) in [
+        ("service/oncekey", "/selector", "node node"),
+        ("service/oncekey-peers", "/selector", "node node witness"),
+        ("service/node-102", "/selector", "node"),
+        ("service/witness-0", "/selector", "witness"),
+        ("pdb/oncekey", "/selector/matchLabels", "node node"),
+        ("networkpolicy/oncekey", "/podSelector/matchLabels", "backup node node witness"),
+        ("networkpolicy/oncekey", "/ingress/1/from/0/podSelector/matchLabels", "node node"),
+        ("networkpolicy/oncekey", "/ingress/2/from/0/podSelector/matchLabels", "backup"),
+    ] {
+        let spec = plane.get(object).await?["spec"].take();
+        let labels = strings(spec.pointer(selector).context(selector)?)?;
+        let labels: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let pods = plane.get(&format!("pods --selector={}", labels.join(","))).await?;
+        let components = list(&pods["items"])?
+            .iter()
+            .map(|pod| string(&pod["metadata"]["labels"]["app.kubernetes.io/component"]));
+        let components = components.collect::<Result<Vec<_>>>()?.join(" ");
+        ensure!(components == expected, "{selector} of {object} selects {components}");
     }
     Ok(())
 }
 
-/// The second node has the id and the host name that [`super::pods`] assumes, enough memory, and an authority.
-async fn check_node(plane: &ControlPlane, pod: &Value) -> Result<()> {
-    ensure!(pod["metadata"]["labels"]["apps.kubernetes.io/pod-index"] == "2");
-    let (host, service) = (string(&pod["spec"]["hostname"])?, string(&pod["spec"]["subdomain"])?);
-    let config = fs::read_to_string(plane.dir().join("node.toml"))?;
-    ensure!(config.contains(&format!("\"{host}.{service}:")), "no node joins {host}.{service}");
-    ensure!(plane.get(&format!("service/{service}")).await?["spec"]["clusterIP"] == "None");
-
-    let cache = config.lines().find_map(|line| line.strip_prefix("cache_bytes = "));
-    let needed = cache.context("the cache has no size")?.parse::<u64>()? + CONNECTIONS_MAX_BYTES;
-    let limit = string(&pod["spec"]["containers"][0]["resources"]["limits"]["memory"])?;
-    ensure!(limit.trim_end_matches("Gi").parse::<u64>()? << 30 >= needed, "{limit} are too little");
-
-    let authority = &plane.get("certificate/oncekey-peer-ca").await?["spec"];
-    let issuer = &plane.get("issuer/oncekey-peers").await?["spec"];
-    ensure!(authority["isCA"] == true && issuer["ca"]["secretName"] == authority["secretName"]);
-    plane.get(&format!("issuer/{}", string(&authority["issuerRef"]["name"])?)).await.map(drop)
+/// The alerts and the dashboard arrive unchanged, although they contain templates of their own.
+async fn check_monitoring(plane: &ControlPlane) -> Result<()> {
+    let alerts: Value = serde_norway::from_slice(&fs::read(file("deploy/prometheus/alerts.yml"))?)?;
+    ensure!(plane.get("prometheusrule/oncekey").await?["spec"] == alerts, "the alerts differ");
+    let dashboard: Value = serde_json::from_slice(&fs::read(file("deploy/grafana/oncekey.json"))?)?;
+    let installed = plane.get("configmap/oncekey-dashboard").await?;
+    let installed: Value = serde_json::from_str(string(&installed["data"]["oncekey.json"])?)?;
+    ensure!(installed == dashboard, "the dashboard differs");
+    Ok(())
 }

@@ -1,8 +1,9 @@
-//! A real control plane of Kubernetes: etcd, the API server and the controllers. It has no machines, so no pod runs.
+//! A real control plane of Kubernetes: etcd, the API server, the controllers and the scheduler. It has no kubelets, so no
+//! pod runs.
 
-use std::{fs, path::Path, process::Command};
+use std::{env, fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use oncekey_local::{
     Certs, Process, binary, log_tail,
     ports::Port,
@@ -11,7 +12,7 @@ use oncekey_local::{
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{LIMIT, server};
+use crate::support::{LIMIT, file, server};
 
 pub(super) struct ControlPlane {
     processes: Vec<Process>,
@@ -30,29 +31,36 @@ impl ControlPlane {
         let config = json!({
             "clusters": [{ "name": "it", "cluster": cluster }],
             "users": [{ "name": "it", "user": { "token": "secret" } }],
-            "contexts": [{ "name": "it", "context": { "cluster": "it", "user": "it", "namespace": "oncekey" } }],
+            "contexts": [{ "name": "it", "context": { "cluster": "it", "user": "it" } }],
             "current-context": "it",
         });
         fs::write(dir.path().join("kubeconfig"), config.to_string())?;
+        // Helm warns of a file that others can read.
+        fs::set_permissions(dir.path().join("kubeconfig"), fs::Permissions::from_mode(0o600))?;
 
         let mut plane = Self { processes: Vec::new(), _ports: ports, dir };
         plane.spawn(&format!(
             "etcd --listen-client-urls=http://{etcd} --advertise-client-urls=http://{etcd} \
              --listen-peer-urls=http://{peer}"
         ))?;
+        // The two admission plugins that are off would wait for kubelets: to report machines ready, and to end pods.
         plane.spawn(&format!(
             "kube-apiserver --etcd-servers=http://{etcd} --bind-address=127.0.0.1 --secure-port={} \
              --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --token-auth-file=tokens \
              --tls-cert-file=tls/server.pem --tls-private-key-file=tls/server-key.pem \
              --service-account-issuer=test --service-account-key-file=tls/server.pem \
-             --service-account-signing-key-file=tls/server-key.pem",
+             --service-account-signing-key-file=tls/server-key.pem \
+             --feature-gates=PodTopologyLabelsAdmission=true \
+             --disable-admission-plugins=TaintNodesByCondition,StorageObjectInUseProtection",
             api.port()
         ))?;
         plane.until("get --raw /readyz").await?;
         plane.spawn(
             "kube-controller-manager --kubeconfig=kubeconfig --leader-elect=false --secure-port=0 \
-             --controllers=serviceaccount,statefulset,job,disruption",
+             --controllers=serviceaccount,statefulset,job,disruption,persistentvolume-binder",
         )?;
+        plane
+            .spawn("kube-scheduler --kubeconfig=kubeconfig --leader-elect=false --secure-port=0")?;
         Ok(plane)
     }
 
@@ -68,6 +76,22 @@ impl ControlPlane {
         let error = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "kubectl {arguments}: {error}");
         Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// Runs a shell script that may use `kubectl`, `helm` and `oncekey`. It must succeed without a warning.
+    pub(super) async fn shell(&self, script: &str) -> Result<()> {
+        let program = binary::find()?;
+        let folder = program.parent().context("the program has no folder")?;
+        let path = [&file("target/servers/bin"), folder, Path::new("/usr/bin"), Path::new("/bin")];
+        let mut shell = tokio::process::Command::new("/bin/sh");
+        shell.args(["-ec", script]).current_dir(self.dir()).env_clear();
+        shell.env("PATH", env::join_paths(path)?).env("HOME", self.dir());
+        shell.env("KUBECONFIG", self.dir().join("kubeconfig"));
+        let output = shell.output().await?;
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let has_warning = errors.to_lowercase().contains("warning");
+        ensure!(output.status.success() && !has_warning, "{script}\n{errors}");
+        Ok(())
     }
 
     pub(super) async fn get(&self, what: &str) -> Result<Value> {

@@ -1,106 +1,142 @@
-//! What Kubernetes does for the network: names of pods, a service, and forwarded ports.
+//! What Kubernetes and `ExternalDNS` do for the network: the names of pods, and a load balancer for clients.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
     fs,
-    net::{Ipv4Addr, SocketAddr},
-    path::{Path, PathBuf},
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicUsize, Ordering},
-    },
+    net::Ipv4Addr,
+    path::PathBuf,
+    sync::Arc,
 };
 
 use anyhow::Result;
 use oncekey_client::http::Tls;
+use parking_lot::Mutex;
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
 };
 
-/// The addresses of the running pods.
-pub(crate) struct Addresses {
-    /// The file in which pods look up names.
-    hosts: PathBuf,
-    pods: Mutex<BTreeMap<u64, Ipv4Addr>>,
+use super::{
+    chart::{Release, string, strings},
+    container::Container,
+};
+
+const EXTERNAL_NAME: &str = "external-dns.alpha.kubernetes.io/hostname";
+
+/// How a running pod is reached.
+struct Endpoint {
+    region: String,
+    /// The names that only its own Kubernetes cluster resolves.
+    local_names: Vec<String>,
+    global_names: Vec<String>,
+    serves_clients: bool,
 }
 
-impl Addresses {
-    pub(crate) fn new(hosts: PathBuf) -> Self {
-        Self { hosts, pods: Mutex::default() }
+pub(super) struct Network {
+    dir: PathBuf,
+    endpoints: Mutex<BTreeMap<Ipv4Addr, Endpoint>>,
+}
+
+impl Network {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self { dir, endpoints: Mutex::default() }
     }
 
-    pub(crate) fn hosts(&self) -> &Path {
-        &self.hosts
+    /// The file in which the pods of `region` look up names.
+    pub(super) fn hosts(&self, region: &str) -> PathBuf {
+        self.dir.join(format!("{region}.hosts"))
     }
 
-    fn pods(&self) -> BTreeMap<u64, Ipv4Addr> {
-        self.pods.lock().map(|pods| pods.clone()).unwrap_or_default()
-    }
-
-    pub(crate) fn of(&self, pod: u64) -> Option<Ipv4Addr> {
-        self.pods().get(&pod).copied()
-    }
-
-    pub(crate) fn add(&self, pod: u64, address: Ipv4Addr) -> Result<()> {
-        self.change(|pods| pods.insert(pod, address))
-    }
-
-    pub(crate) fn remove(&self, pod: u64) -> Result<()> {
-        self.change(|pods| pods.remove(&pod))
-    }
-
-    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Ipv4Addr>) -> T) -> Result<()> {
-        let mut hosts = String::new();
-        if let Ok(mut pods) = self.pods.lock() {
-            change(&mut pods);
-            for (pod, address) in &*pods {
-                writeln!(hosts, "{address} node-{pod}.oncekey-peers")?;
+    /// Gives a pod the names that follow from the services of its release.
+    pub(super) fn add(
+        &self,
+        address: Ipv4Addr,
+        region: &str,
+        release: &Release,
+        container: &Container,
+    ) -> Result<()> {
+        let mut endpoint = Endpoint {
+            region: region.to_owned(),
+            local_names: Vec::new(),
+            global_names: Vec::new(),
+            serves_clients: false,
+        };
+        for service in release.all("Service") {
+            let has_label = |(key, value): &(&str, &str)| {
+                container.labels.get(*key).is_some_and(|label| label == value)
+            };
+            if !strings(&service["spec"]["selector"])?.iter().all(has_label) {
+                continue;
             }
+            let name = string(&service["metadata"]["name"])?;
+            let external = service["metadata"]["annotations"][EXTERNAL_NAME].as_str();
+            if service["spec"]["clusterIP"] == "None" {
+                let pod = &container.pod;
+                endpoint.local_names.push(format!("{pod}.{name}"));
+                endpoint.global_names.extend(external.map(|domain| format!("{pod}.{domain}")));
+            } else {
+                endpoint.global_names.extend(external.map(str::to_owned));
+            }
+            endpoint.serves_clients |= name == "oncekey";
         }
-        let draft = self.hosts.with_extension("new");
-        fs::write(&draft, hosts)?;
-        Ok(fs::rename(draft, &self.hosts)?)
+        self.endpoints.lock().insert(address, endpoint);
+        self.write_hosts()
     }
-}
 
-/// Forwards a port of this machine to the port for operators of `pod`, as `kubectl port-forward`
-/// does. Returns the URL.
-pub(crate) async fn forward_port(addresses: &Arc<Addresses>, pod: u64) -> Result<String> {
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let url = format!("https://{}", listener.local_addr()?);
-    let addresses = Arc::clone(addresses);
-    tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            let Some(address) = addresses.of(pod) else { continue };
-            tokio::spawn(async move {
-                let mut node = TcpStream::connect((address, 9080)).await?;
-                copy_bidirectional(&mut client, &mut node).await
-            });
-        }
-    });
-    Ok(url)
-}
+    pub(super) fn remove(&self, address: Ipv4Addr) -> Result<()> {
+        self.endpoints.lock().remove(&address);
+        self.write_hosts()
+    }
 
-/// Forwards connections of clients to the pods in turn, ready or not. Unlike a service of
-/// Kubernetes, it also speaks TLS for the clients. Returns its URL.
-pub(crate) async fn serve_clients(addresses: &Arc<Addresses>, tls: Tls) -> Result<String> {
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let url = format!("http://{}", listener.local_addr()?);
-    let (addresses, next) = (Arc::clone(addresses), AtomicUsize::new(0));
-    tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            let pods: Vec<_> = addresses.pods().into_values().collect();
-            let number = next.fetch_add(1, Ordering::Relaxed);
-            let Some(address) = pods.get(number % pods.len().max(1)) else { continue };
-            let (address, tls) = (SocketAddr::from((*address, 8080)), tls.clone());
-            tokio::spawn(async move {
-                let node = TcpStream::connect(address).await?;
-                let mut node = tls.connect("127.0.0.1", node).await?;
-                copy_bidirectional(&mut client, &mut node).await
-            });
+    /// The address that all regions get for `name`.
+    pub(super) fn resolve(&self, name: &str) -> Option<Ipv4Addr> {
+        let endpoints = self.endpoints.lock();
+        let has_name = |endpoint: &Endpoint| endpoint.global_names.iter().any(|own| own == name);
+        endpoints.iter().find(|(_, endpoint)| has_name(endpoint)).map(|(address, _)| *address)
+    }
+
+    fn write_hosts(&self) -> Result<()> {
+        let endpoints = self.endpoints.lock();
+        let regions: BTreeSet<_> = endpoints.values().map(|endpoint| &endpoint.region).collect();
+        for region in regions {
+            let mut hosts = String::new();
+            for (address, endpoint) in &*endpoints {
+                let local = endpoint.local_names.iter().filter(|_| endpoint.region == *region);
+                for name in local.chain(&endpoint.global_names) {
+                    writeln!(hosts, "{address} {name}")?;
+                }
+            }
+            let draft = self.dir.join("hosts.new");
+            fs::write(&draft, hosts)?;
+            fs::rename(draft, self.hosts(region))?;
         }
-    });
-    Ok(url)
+        Ok(())
+    }
+
+    /// Forwards connections of clients to the nodes of all regions in turn, ready or not. Unlike a real load balancer,
+    /// it also speaks TLS for the clients. Returns its `host:port`.
+    pub(super) async fn serve_clients(self: Arc<Self>, tls: Tls) -> Result<String> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let authority = listener.local_addr()?.to_string();
+        tokio::spawn(async move {
+            for number in 0.. {
+                let Ok((mut client, _)) = listener.accept().await else { return };
+                let Some(address) = self.nodes().into_iter().cycle().nth(number) else { continue };
+                let tls = tls.clone();
+                tokio::spawn(async move {
+                    let node = TcpStream::connect((address, 8080)).await?;
+                    let mut node = tls.connect("127.0.0.1", node).await?;
+                    copy_bidirectional(&mut client, &mut node).await
+                });
+            }
+        });
+        Ok(authority)
+    }
+
+    fn nodes(&self) -> Vec<Ipv4Addr> {
+        let endpoints = self.endpoints.lock();
+        let nodes = endpoints.iter().filter(|(_, endpoint)| endpoint.serves_clients);
+        nodes.map(|(address, _)| *address).collect()
+    }
 }

@@ -1,77 +1,64 @@
-//! Runs the pods of `deploy/kubernetes` as processes, as Kubernetes would: with the arguments, the
-//! environment, the files and the probes of the manifests.
+//! Runs the pods of the chart as processes, as the Kubernetes clusters of several regions would.
 //!
-//! Each pod has a loopback address of its own, which changes when the pod is started again, and the
-//! names of the others (`shim/pod_network.c`). Paths begin with a folder of the pod. `oncekey.example.org` and
-//! `accounts.example.org` are replaced.
+//! Each pod has a loopback address of its own, which changes when the pod is started again, and the names of the
+//! others (`shim/pod_network.c`). A pod is called `REGION/NAME` here.
 
 use std::{
     collections::BTreeMap,
     fs::{self, File},
+    future,
     net::Ipv4Addr,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
-    sync::Arc,
+    process::{Command, Output, Stdio},
+    sync::{
+        Arc,
+        atomic::{AtomicU8, Ordering},
+    },
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use hyper::Method;
-use oncekey_admin::{
-    http::Http,
-    issuer::{Claims, ISSUER, Issuer, KEY_SET_FILE},
-};
-use oncekey_client::{http::Tls, internal::Connector};
 use oncekey_local::{
-    Certs, Process, binary,
+    Process, log_tail,
     wait::{self, Seen},
 };
-use oncekey_types::NodeId;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
-use tokio::{
-    task::JoinHandle,
-    time::{MissedTickBehavior, interval},
-};
+use tokio::task::JoinHandle;
 
-use super::network::Addresses;
+use super::{
+    chart::{Release, string, strings},
+    container::Container,
+    network::Network,
+};
 use crate::support::shim;
 
 /// Time for a pod to get ready, or for a command to succeed.
 const LIMIT: Duration = Duration::from_secs(180);
 
-pub(crate) struct Pods {
-    pub(crate) dir: TempDir,
-    stateful_set: Value,
-    kustomization: Value,
-    /// The file in the `ConfigMap`.
-    config: String,
-    program: PathBuf,
+/// The number of pods that the tests of this process have started, from which each gets its address.
+static STARTED: AtomicU8 = AtomicU8::new(0);
+
+pub(super) struct Pods {
+    dir: TempDir,
     shim: PathBuf,
-    pub(crate) certs: Certs,
-    pub(crate) issuer: Arc<Issuer>,
-    running: BTreeMap<u64, Pod>,
-    pub(crate) addresses: Arc<Addresses>,
-    /// How many pods were started.
-    started: u8,
+    pub(super) network: Arc<Network>,
+    releases: BTreeMap<String, Release>,
+    running: BTreeMap<String, Pod>,
 }
 
 struct Pod {
+    container: Container,
+    address: Ipv4Addr,
     process: Process,
     /// Ends when a probe has failed so often that the container would be restarted.
     kubelet: JoinHandle<Result<()>>,
 }
 
 impl Pods {
-    /// Reads the manifests, and creates the files in `secrets` as `docs/operations.md` says.
-    pub(crate) fn new() -> Result<Self> {
-        let manifests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/kubernetes");
-        let text = |name: &str| fs::read_to_string(manifests.join(name)).context(name.to_owned());
-        let config = text("node.toml")?
-            .replace("https://accounts.example.org", ISSUER)
-            .replace("oncekey.example.org", "127.0.0.1");
+    pub(super) fn new() -> Result<Self> {
         let mut dir = TempDir::with_prefix("oncekey-pods-")?;
         // After a failure, the logs are still there.
         dir.disable_cleanup(true);
@@ -79,284 +66,256 @@ impl Pods {
         {
             println!("the files of the pods are in {}", dir.path().display());
         }
-        let (program, secrets) = (binary::find()?, dir.path().join("secrets"));
-        let certs = Certs::make(&program, &secrets, "oncekey")?;
-        for file in ["server.pem", "server-key.pem"] {
-            fs::copy(secrets.join(file), secrets.join(file.replace("server", "admin")))?;
-        }
-        let issuer = Issuer::create(&dir.path().join("issuer"))?;
-        fs::copy(dir.path().join("issuer").join(KEY_SET_FILE), secrets.join(KEY_SET_FILE))?;
-        fs::write(dir.path().join("operator.jwt"), issuer.token(&Claims::operator()))?;
         Ok(Self {
-            stateful_set: serde_norway::from_str(&text("statefulset.yaml")?)?,
-            kustomization: serde_norway::from_str(&text("kustomization.yaml")?)?,
-            config,
-            program,
             shim: shim::compile("pod_network", dir.path())?,
-            certs,
-            issuer: Arc::new(issuer),
+            network: Arc::new(Network::new(dir.path().to_owned())),
+            releases: BTreeMap::new(),
             running: BTreeMap::new(),
-            addresses: Arc::new(Addresses::new(dir.path().join("hosts"))),
-            started: 0,
             dir,
         })
     }
 
-    fn template(&self) -> &Value {
-        &self.stateful_set["spec"]["template"]["spec"]
+    /// The operator's folder. Pods need `certs`, and a folder in `secrets` for each Secret.
+    pub(super) fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
-    fn container(&self) -> &Value {
-        &self.template()["containers"][0]
+    pub(super) fn release(&self, region: &str) -> Result<&Release> {
+        self.releases.get(region).with_context(|| format!("{region} has no release"))
     }
 
-    /// The pods that a new `StatefulSet` starts.
-    pub(crate) fn replicas(&self) -> Result<Vec<u64>> {
-        let spec = &self.stateful_set["spec"];
-        let first = spec["ordinals"]["start"].as_u64().context("no first ordinal")?;
-        let replicas = spec["replicas"].as_u64().context("no replicas")?;
-        Ok((first..first + replicas).collect())
+    pub(super) fn log(&self, pod: &str) -> PathBuf {
+        self.dir().join(format!("{pod}.log"))
     }
 
-    /// The folder that is the root of the pod's file system.
-    fn root(&self, pod: u64) -> PathBuf {
-        self.dir.path().join(format!("node-{pod}"))
+    /// The path on this machine of a `path` in the volumes of a pod.
+    pub(super) fn path(&self, pod: &str, path: &str) -> PathBuf {
+        self.dir().join(format!("{pod}{path}"))
     }
 
-    pub(crate) fn log(&self, pod: u64) -> PathBuf {
-        self.dir.path().join(format!("node-{pod}.log"))
+    fn pod(&self, pod: &str) -> Result<&Pod> {
+        self.running.get(pod).with_context(|| format!("{pod} does not run"))
     }
 
-    /// Puts the folder of the pod before all paths of its volumes in `text`.
-    fn within(&self, pod: u64, text: &str) -> Result<String> {
-        let root = self.root(pod);
-        let root = root.to_str().context("the path of a folder is not UTF-8")?;
-        let mounts = list(&self.container()["volumeMounts"])?;
-        let paths = mounts.iter().filter_map(|mount| mount["mountPath"].as_str());
-        Ok(paths.fold(text.to_owned(), |text, path| text.replace(path, &format!("{root}{path}"))))
-    }
-
-    /// Fills the volumes. The claim keeps what it has.
-    fn mount(&self, pod: u64) -> Result<()> {
-        let secrets = self.dir.path().join("secrets");
-        for mount in list(&self.container()["volumeMounts"])? {
-            let path = PathBuf::from(self.within(pod, string(&mount["mountPath"])?)?);
-            let volumes = list(&self.template()["volumes"])?;
-            let volume = volumes.iter().find(|volume| volume["name"] == mount["name"]);
-            let volume = volume.unwrap_or(&Value::Null);
-            if volume.get("configMap").is_some() {
-                fs::write(path, self.within(pod, &self.config)?)?;
+    /// Installs or upgrades a release: starts the pods that are missing, and replaces those whose template has changed,
+    /// one after the other. Returns the number of the latter.
+    pub(super) async fn apply(&mut self, region: &str, release: Release) -> Result<usize> {
+        self.releases.insert(region.to_owned(), release);
+        let mut replaced = 0;
+        for container in self.containers(region)?.into_iter().rev() {
+            let pod = format!("{region}/{}", container.pod);
+            let Some(running) = self.running.get(&pod) else {
+                self.start(region, container).await?;
                 continue;
-            }
-            fs::create_dir_all(&path)?;
-            if let Some(secret) = volume.get("secret") {
-                let generators = list(&self.kustomization["secretGenerator"])?;
-                let is_source = |it: &&Value| it["name"] == secret["secretName"];
-                let generator = generators.iter().find(is_source).context("no such secret")?;
-                for file in list(&generator["files"])? {
-                    let name = Path::new(string(file)?).file_name().context("no file name")?;
-                    fs::copy(secrets.join(name), path.join(name))?;
-                }
-            } else if let Some(csi) = volume.get("csi") {
-                let name = string(&csi["volumeAttributes"]["csi.cert-manager.io/dns-names"])?;
-                // The name of the certificate that `oncekey certs node` creates.
-                let name = name.replace("${POD_NAME}", &format!("node-{pod}"));
-                ensure!(name == format!("node-{pod}.oncekey.oncekey"), "{name}");
-                self.certs.node(NodeId(pod))?;
-                let own = format!("node-{pod}");
-                for (from, to) in [
-                    (format!("{own}.pem"), "tls.crt"),
-                    (format!("{own}-key.pem"), "tls.key"),
-                    ("ca.pem".to_owned(), "ca.crt"),
-                ] {
-                    fs::copy(secrets.join(from), path.join(to))?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// The program, in the container of a pod.
-    fn command(&self, pod: u64) -> Result<Command> {
-        let mut command = Command::new(&self.program);
-        command.env_clear();
-        let name = format!("node-{pod}");
-        for variable in list(&self.container()["env"])? {
-            let value = match variable["valueFrom"]["fieldRef"]["fieldPath"].as_str() {
-                Some("metadata.name") => name.clone(),
-                Some("metadata.labels['apps.kubernetes.io/pod-index']") => pod.to_string(),
-                Some(other) => bail!("{other} is not supported"),
-                None => string(&variable["value"])?.replace("$(POD_NAME)", &name),
             };
-            command.env(string(&variable["name"])?, self.within(pod, &value)?);
+            if running.container.template != container.template {
+                self.delete(&pod).await?;
+                self.start(region, container).await?;
+                self.available(&pod).await?;
+                replaced += 1;
+            }
         }
-        let address = self.addresses.of(pod).context("the pod has no address")?;
-        command.env("LD_PRELOAD", &self.shim).env("POD_HOSTS", self.addresses.hosts());
-        command.env("POD_IP", address.to_string());
-        Ok(command)
+        Ok(replaced)
     }
 
-    pub(crate) fn start(&mut self, pod: u64) -> Result<()> {
-        self.started += 1;
-        let [.., high, low] = std::process::id().to_be_bytes();
-        self.addresses.add(pod, Ipv4Addr::new(127, high | 64, low, self.started))?;
-        let root = self.root(pod);
-        fs::create_dir_all(PathBuf::from(self.within(pod, "/etc/oncekey/tls")?))?;
-        self.mount(pod).with_context(|| format!("the volumes in {}", root.display()))?;
-        let mut command = self.command(pod)?;
-        for argument in list(&self.container()["args"])? {
-            command.arg(self.within(pod, string(argument)?)?);
+    /// Starts a pod again that was deleted.
+    pub(super) async fn recreate(&mut self, pod: &str) -> Result<()> {
+        let (region, name) = pod.split_once('/').context("a pod is called REGION/NAME")?;
+        let container = self.containers(region)?.into_iter().find(|found| found.pod == name);
+        self.start(region, container.context("the release has no such pod")?).await
+    }
+
+    /// The containers of the `StatefulSet`s of a region. [`super::applied`] checks the labels that they get here.
+    fn containers(&self, region: &str) -> Result<Vec<Container>> {
+        let mut containers = Vec::new();
+        for set in self.release(region)?.all("StatefulSet") {
+            let first = set["spec"]["ordinals"]["start"].as_u64().unwrap_or(0);
+            let replicas = set["spec"]["replicas"].as_u64().context("no replicas")?;
+            for index in first..first + replicas {
+                let pod = format!("{}-{index}", string(&set["metadata"]["name"])?);
+                let mut container = self.container(region, &pod, &set["spec"]["template"])?;
+                container.labels.extend([
+                    ("apps.kubernetes.io/pod-index".into(), index.to_string()),
+                    ("statefulset.kubernetes.io/pod-name".into(), pod),
+                    ("topology.kubernetes.io/zone".into(), format!("{region}-{}", index % 100)),
+                ]);
+                containers.push(container);
+            }
         }
-        let process = Process::spawn(command, &self.log(pod))?;
-        let (startup, liveness) =
-            (self.probe(pod, "startupProbe")?, self.probe(pod, "livenessProbe")?);
+        Ok(containers)
+    }
+
+    fn container(&self, region: &str, pod: &str, template: &Value) -> Result<Container> {
+        let labels = strings(&template["metadata"]["labels"])?.into_iter();
+        Ok(Container {
+            pod: pod.to_owned(),
+            template: template.clone(),
+            labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
+            root: self.dir().join(region).join(pod),
+        })
+    }
+
+    /// Gives a command the network of a pod.
+    fn connect(&self, command: &mut Command, region: &str, address: Ipv4Addr) {
+        command.env("LD_PRELOAD", &self.shim);
+        command.env("POD_HOSTS", self.network.hosts(region)).env("POD_IP", address.to_string());
+        // This stands in for the public CAs in the image.
+        command.env("SSL_CERT_FILE", self.dir().join("certs/ca.pem"));
+    }
+
+    async fn start(&mut self, region: &str, container: Container) -> Result<()> {
+        let pod = format!("{region}/{}", container.pod);
+        let address = new_address();
+        container.mount(self.release(region)?, self.dir()).await.context(pod.clone())?;
+        self.network.add(address, region, self.release(region)?, &container)?;
+        let mut command = container.command(&container.arguments()?)?;
+        self.connect(&mut command, region, address);
+        let process = Process::spawn(command, &self.log(&pod))?;
+
+        let startup = container.probe("startupProbe", address)?;
+        let probes = startup.zip(container.probe("livenessProbe", address)?);
         let kubelet = tokio::spawn(async move {
-            startup.run(true).await?;
-            liveness.run(false).await
+            let Some((startup, liveness)) = probes else { return future::pending().await };
+            startup.until_success().await?;
+            loop {
+                liveness.until_success().await?;
+            }
         });
-        self.running.insert(pod, Pod { process, kubelet });
+        self.running.insert(pod, Pod { container, address, process, kubelet });
         Ok(())
     }
 
-    /// Ends a pod as a drained machine, an update or `kubectl delete pod` does.
-    pub(crate) async fn delete(&mut self, pod: u64) -> Result<()> {
+    /// Ends the pod of a node as a drained machine, an update or `kubectl delete pod` does.
+    pub(super) async fn delete(&mut self, pod: &str) -> Result<()> {
         self.check()?;
-        let grace =
-            self.template()["terminationGracePeriodSeconds"].as_u64().context("no limit")?;
-        let process = &self.running.get(&pod).context("no such pod")?.process;
-        process.signal(Signal::TERM)?;
-        self.until_ended(pod, Duration::from_secs(grace), 0).await
+        let running = self.pod(pod)?;
+        let grace = running.container.template["spec"]["terminationGracePeriodSeconds"].as_u64();
+        running.process.signal(Signal::TERM)?;
+        self.until_ended(pod, Duration::from_secs(grace.context("no grace period")?), 0).await
     }
 
     /// Waits until a pod has ended with an exit code, and removes it.
-    pub(crate) async fn until_ended(&mut self, pod: u64, limit: Duration, code: i32) -> Result<()> {
-        let Pod { mut process, kubelet } = self.running.remove(&pod).context("no such pod")?;
-        kubelet.abort();
-        let status = process.wait(limit).await?;
-        ensure!(status.code() == Some(code), "node-{pod} ended with {status}");
-        self.addresses.remove(pod)
+    pub(super) async fn until_ended(
+        &mut self,
+        pod: &str,
+        limit: Duration,
+        code: i32,
+    ) -> Result<()> {
+        let mut ending = self.running.remove(pod).context("no such pod")?;
+        ending.kubelet.abort();
+        let status = ending.process.wait(limit).await?;
+        ensure!(status.code() == Some(code), "{pod} ended with {status}");
+        self.network.remove(ending.address)
     }
 
-    pub(crate) async fn finish(mut self) -> Result<()> {
-        for pod in self.running.keys().copied().collect::<Vec<_>>() {
-            self.delete(pod).await?;
+    /// Kills all pods of a region at once. Their names go, too.
+    pub(super) fn kill_region(&mut self, region: &str) -> Result<()> {
+        let prefix = format!("{region}/");
+        let mut addresses = Vec::new();
+        self.running.retain(|name, pod| {
+            let is_lost = name.starts_with(&prefix);
+            if is_lost {
+                pod.kubelet.abort();
+                addresses.push(pod.address);
+            }
+            !is_lost
+        });
+        addresses.into_iter().try_for_each(|address| self.network.remove(address))
+    }
+
+    /// Deletes the volumes of all nodes that the region has ever had.
+    pub(super) fn delete_claims_of_nodes(&self, region: &str) -> Result<()> {
+        for entry in fs::read_dir(self.dir().join(region))? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with("node-") && entry.path().is_dir() {
+                fs::remove_dir_all(entry.path())?;
+            }
         }
+        Ok(())
+    }
+
+    pub(super) fn finish(mut self) -> Result<()> {
+        self.check()?;
+        self.running.clear();
         self.dir.disable_cleanup(false);
         Ok(self.dir.close()?)
     }
 
-    /// Deletes the files in the claim of a pod, which must not run.
-    pub(crate) fn lose_volume(&self, pod: u64) -> Result<()> {
-        ensure!(!self.running.contains_key(&pod), "node-{pod} runs");
-        Ok(fs::remove_dir_all(self.within(pod, "/var/lib/oncekey")?)?)
-    }
-
     /// Fails when a kubelet would have restarted a container.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<()> {
         let restarted = self.running.iter().find(|(_, pod)| pod.kubelet.is_finished());
-        ensure!(restarted.is_none(), "a probe of node-{:?} fails", restarted.map(|(pod, _)| pod));
+        ensure!(restarted.is_none(), "a probe of {:?} fails", restarted.map(|(pod, _)| pod));
         Ok(())
     }
 
-    /// Waits until the readiness probe of a pod succeeds. Kubernetes would also wait for `minReadySeconds`, which only
+    /// Waits until the readiness probe of a node succeeds. Kubernetes would also wait for `minReadySeconds`, which only
     /// makes an update gentler.
-    async fn available(&self, pod: u64) -> Result<()> {
-        let readiness = self.probe(pod, "readinessProbe")?;
-        wait::until(LIMIT, &format!("node-{pod} to be available"), async || {
+    async fn available(&self, pod: &str) -> Result<()> {
+        let Pod { container, address, .. } = self.pod(pod)?;
+        let Some(readiness) = container.probe("readinessProbe", *address)? else { return Ok(()) };
+        wait::until(LIMIT, &format!("{pod} to be available"), async || {
             Ok(readiness.once().await.into())
         })
         .await
-        .with_context(|| oncekey_local::log_tail(&self.log(pod), 25).unwrap_or_default())
+        .with_context(|| log_tail(&self.log(pod), 25).unwrap_or_default())
     }
 
-    pub(crate) async fn all_available(&self) -> Result<()> {
-        try_join_all(self.running.keys().map(|pod| self.available(*pod))).await.map(drop)
+    pub(super) async fn all_available(&self) -> Result<()> {
+        try_join_all(self.running.keys().map(|pod| self.available(pod))).await.map(drop)
     }
 
-    /// Changes the configuration as `kubectl apply` does: the pods are replaced one after the
-    /// other, the last one first.
-    pub(crate) async fn reconfigure(&mut self, change: impl Fn(&str) -> String) -> Result<()> {
-        self.config = change(&self.config);
-        for pod in self.running.keys().rev().copied().collect::<Vec<_>>() {
-            self.delete(pod).await?;
-            self.start(pod)?;
-            self.available(pod).await?;
+    /// Runs a `line` of the form `kubectl exec -i POD -- oncekey ARGUMENTS [< FILE] [> FILE]` in a region.
+    pub(super) async fn try_exec(&self, region: &str, line: &str) -> Result<Output> {
+        let (kubectl, rest) = line.split_once(" -- oncekey ").context(line.to_owned())?;
+        let name = kubectl.rsplit(' ').next().unwrap_or_default();
+        let pod = self.pod(&format!("{region}/{name}"))?;
+        let words: Vec<_> = rest.split(' ').collect();
+        let arguments = words.split(|word| ["<", ">"].contains(word)).next().unwrap_or_default();
+        let mut command = pod.container.command(arguments)?;
+        self.connect(&mut command, region, pod.address);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        for pair in words.windows(2) {
+            match pair {
+                ["<", file] => command.stdin(File::open(self.dir().join(file))?),
+                [">", file] => command.stdout(File::create(self.dir().join(file))?),
+                _ => continue,
+            };
         }
-        Ok(())
+        let child = tokio::process::Command::from(command).kill_on_drop(true).spawn()?;
+        Ok(child.wait_with_output().await?)
     }
 
-    /// Runs `kubectl exec -i node-N -- oncekey ARGUMENTS --token-file /dev/stdin < operator.jwt`
-    /// until it succeeds. Returns its output.
-    pub(crate) async fn exec(&self, pod: u64, arguments: &[&str]) -> Result<String> {
-        wait::until(LIMIT, &format!("oncekey {}", arguments.join(" ")), async || {
-            let mut command = self.command(pod)?;
-            command.args(arguments).args(["--token-file", "/dev/stdin"]);
-            command.stdin(Stdio::from(File::open(self.dir.path().join("operator.jwt"))?));
-            let output = tokio::task::spawn_blocking(move || command.output()).await??;
-            Ok(match output.status.success() {
-                true => Seen::Done(String::from_utf8(output.stdout)?),
-                false => Seen::not_yet(String::from_utf8_lossy(&output.stderr)),
-            })
+    /// Repeats [`try_exec`](Self::try_exec) until it succeeds, because pods may still be starting.
+    pub(super) async fn exec(&self, region: &str, line: &str) -> Result<()> {
+        wait::until(LIMIT, line, async || {
+            let output = self.try_exec(region, line).await?;
+            let error = || String::from_utf8_lossy(&output.stderr).into_owned();
+            Ok(Seen::when(output.status.success(), error))
         })
         .await
     }
 
-    fn probe(&self, pod: u64, name: &str) -> Result<Probe> {
-        let probe = &self.container()[name];
-        let request = &probe["httpGet"];
-        let ports = list(&self.container()["ports"])?;
-        let port = ports.iter().find(|port| port["name"] == request["port"]);
-        let port = port.context("the container has no such port")?["containerPort"].to_string();
-        let address = self.addresses.of(pod).context("the pod has no address")?;
-        let (scheme, path) = (string(&request["scheme"])?, string(&request["path"])?);
-        let seconds =
-            |key: &str| probe[key].as_u64().map(Duration::from_secs).context(key.to_owned());
-        // A kubelet does not verify certificates.
-        let tls = Tls::pinned(&fs::read(self.certs.file("admin.pem"))?)?;
-        Ok(Probe {
-            url: format!("{}://{address}:{port}{path}", scheme.to_lowercase()),
-            http: Http::with_limit(seconds("timeoutSeconds")?).through(Connector::with_tls(tls)),
-            period: seconds("periodSeconds")?,
-            failures_max: probe["failureThreshold"].as_u64().context("failureThreshold")?,
-        })
+    /// Runs the job of the `CronJob` with this `name` once.
+    pub(super) async fn run_job(&self, region: &str, name: &str) -> Result<()> {
+        let release = self.release(region)?;
+        let job = &release.get("CronJob", name)?["spec"]["jobTemplate"];
+        let container = self.container(region, name, &job["spec"]["template"])?;
+        container.mount(release, self.dir()).await?;
+        let mut command = container.command(&container.arguments()?)?;
+        self.connect(&mut command, region, new_address());
+        let output = tokio::process::Command::from(command).output().await?;
+        ensure!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(())
+    }
+
+    pub(super) fn create_secret(&self, name: &str, key: &str, value: &[u8]) -> Result<()> {
+        let secret = self.dir().join("secrets").join(name);
+        fs::create_dir_all(&secret)?;
+        Ok(fs::write(secret.join(key), value)?)
     }
 }
 
-struct Probe {
-    url: String,
-    http: Http,
-    period: Duration,
-    failures_max: u64,
-}
-
-impl Probe {
-    async fn once(&self) -> Result<()> {
-        self.http.bare(Method::GET, &self.url).await?.expect_success()
-    }
-
-    /// Probes until the first success, or for ever. Fails after too many failures in a row.
-    async fn run(&self, is_startup: bool) -> Result<()> {
-        let mut ticks = interval(self.period);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut failures = 0;
-        loop {
-            ticks.tick().await;
-            match self.once().await {
-                Ok(()) if is_startup => return Ok(()),
-                Ok(()) => failures = 0,
-                Err(error) => {
-                    failures += 1;
-                    ensure!(failures < self.failures_max, "{failures} failures: {error:#}");
-                }
-            }
-        }
-    }
-}
-
-pub(super) fn list(value: &Value) -> Result<&Vec<Value>> {
-    value.as_array().with_context(|| format!("{value} is no list"))
-}
-
-pub(super) fn string(value: &Value) -> Result<&str> {
-    value.as_str().with_context(|| format!("{value} is no text"))
+fn new_address() -> Ipv4Addr {
+    let [.., high, low] = std::process::id().to_be_bytes();
+    Ipv4Addr::new(127, high | 64, low, STARTED.fetch_add(1, Ordering::Relaxed) + 1)
 }

@@ -1,6 +1,7 @@
 /*
  * Preloaded into a node, gives it the network of a pod: POD_IP instead of all addresses and of the loopback
- * address, and the names in the file POD_HOSTS, with "address name" on each line.
+ * address, and the names in the file POD_HOSTS, with "address name" on each line. As with the Service for
+ * clients, port 443 leads to port 8080.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -21,6 +22,9 @@ static int in_pod(const char *call, int file, const struct sockaddr *address, so
     in_addr_t host = ntohl(changed.sin_addr.s_addr);
     if (host == INADDR_ANY || host == INADDR_LOOPBACK) {
         inet_pton(AF_INET, getenv("POD_IP"), &changed.sin_addr);
+    }
+    if (changed.sin_port == htons(443)) {
+        changed.sin_port = htons(8080);
     }
     return next(file, (struct sockaddr *)&changed, sizeof changed);
 }

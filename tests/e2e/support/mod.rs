@@ -53,7 +53,7 @@ pub(crate) fn installed(program: &str) -> Result<PathBuf> {
     found.with_context(|| format!("{program} is not installed; run `cargo xtask setup`"))
 }
 
-/// A command for a `program` of Kubernetes or SeaweedFS, whose working folder and home is `dir`.
+/// A command for a `program` of Kubernetes, Helm or SeaweedFS, whose working folder and home is `dir`.
 pub(crate) fn server(program: &str, dir: &Path) -> Result<Command> {
     let path = file("target/servers/bin").join(program);
     ensure!(path.is_file(), "{program} is not installed; run `cargo xtask setup`");

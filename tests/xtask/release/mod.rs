@@ -58,8 +58,7 @@ fn check_version() -> Result<()> {
     for (file, text) in [
         ("CHANGELOG.md", format!("## [{VERSION}]")),
         ("src/typescript/package.json", format!(r#""version": "{VERSION}""#)),
-        ("deploy/kubernetes/statefulset.yaml", format!("image: oncekey:{VERSION}")),
-        ("deploy/kubernetes/backup.yaml", format!("image: oncekey:{VERSION}")),
+        ("deploy/helm/oncekey/Chart.yaml", format!("version: {VERSION}\nappVersion: {VERSION}")),
     ] {
         let has_version = fs::read_to_string(root().join(file))?.contains(&text);
         ensure!(has_version, "{file} lacks `{text}`; follow RELEASING.md");

@@ -1,0 +1,7 @@
+apiVersion: v2
+name: oncekey
+description: One region of an Oncekey cluster, a server for one-time prekeys
+type: application
+version: 0.1.0
+appVersion: 0.1.0
+kubeVersion: ">=1.34.0-0"
