@@ -112,7 +112,8 @@ async fn prepare(plane: &ControlPlane) -> Result<()> {
     }
     let objects = json!({ "apiVersion": "v1", "kind": "List", "items": objects });
     fs::write(plane.dir().join("objects.json"), objects.to_string())?;
-    plane.kubectl("create --filename objects.json").await?;
+    // To validate a list, kubectl asks for the whole OpenAPI document, which a busy machine does not build in time.
+    plane.kubectl("create --validate=false --filename objects.json").await?;
     plane.until("get issuers,prometheusrules,scrapeconfigs").await
 }
 

@@ -153,7 +153,8 @@ impl Operator {
             // The exit code does not matter here, because a cluster that changes may have alarms.
             let output = self.pods.try_exec(HOME, &line).await?;
             let Ok(status) = serde_json::from_slice::<Cluster>(&output.stdout) else {
-                return Ok(Seen::not_yet(String::from_utf8_lossy(&output.stderr)));
+                let printed = [output.stdout, output.stderr].concat();
+                return Ok(Seen::not_yet(String::from_utf8_lossy(&printed)));
             };
             let has_members = status.members.iter().map(|member| &member.id.0).eq(members);
             let are_active = status.members.iter().all(|node| node.state == MemberState::Active);

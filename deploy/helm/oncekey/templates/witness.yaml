@@ -46,7 +46,7 @@ spec:
           args:
             - witness
             - --name=witness.{{ $region.host }}
-            - --policy=/etc/oncekey/policy
+            - --tlog-policy=/etc/oncekey/policy
             - --dir=/var/lib/oncekey
             - --listen=0.0.0.0:7380
           {{- with .Values.witness.operatorKey }}
