@@ -3,7 +3,10 @@
 use oncekey_types::{NodeId, ShardId};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::later;
+use crate::{
+    alarm::{Alarm, Survival},
+    later,
+};
 
 /// Query that adds a [`StateDigest`] of each shard. Expensive: for diagnosis only.
 pub const WITH_STATE: &str = "state=digest";
@@ -19,6 +22,10 @@ pub struct Cluster {
     /// If the node is not a member: why, and what to do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_a_member: Option<String>,
+    /// What is wrong, the most urgent first. It is empty only if all is well.
+    pub alarms: Vec<Alarm>,
+    /// None if the node is not a member.
+    pub survival: Option<Survival>,
     /// The members it knows, in the order of their ids; none until there is a cluster.
     pub members: Vec<MemberStatus>,
     /// The shards it hosts, in order.
@@ -41,7 +48,6 @@ pub struct Cluster {
     /// The nodes as they report themselves, in the order of their ids: the one that answers now, the
     /// others a second ago.
     pub nodes: Vec<NodeState>,
-    pub differing: Vec<DifferingSetting>,
 }
 
 /// The users and devices in all shards. A change shows within about a second.
@@ -73,23 +79,6 @@ pub struct RunningSplit {
     pub target: ShardId,
     /// How many of them have arrived, 0 to 100.
     pub percent: u8,
-}
-
-/// A setting that must be the same on all nodes and is not.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct DifferingSetting {
-    /// Its name in the configuration, `section.key`.
-    pub setting: String,
-    /// Its value on each node that answers.
-    pub values: Vec<SettingValue>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct SettingValue {
-    pub node: NodeId,
-    pub value: i64,
 }
 
 /// A node of the cluster, as another one sees it.
@@ -177,22 +166,8 @@ pub struct NodeReport {
     pub shards: Vec<Progress>,
     /// How it reaches the nodes that answer it.
     pub paths: Vec<Path>,
-    /// What keeps it from serving; empty if all is well.
+    /// The faults of its replicas. The alarms of the cluster include them.
     pub troubles: Vec<Trouble>,
-    /// Its replicas that were repaired in the last day, since it started.
-    #[serde(default)]
-    pub repairs: Vec<Repair>,
-}
-
-/// A node has replaced the damaged state of a replica by an intact one.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Repair {
-    /// None for the replica of the membership.
-    pub shard: Option<ShardId>,
-    pub age_s: u64,
-    /// What was wrong, for people.
-    pub reason: String,
 }
 
 /// How one node reaches another.
@@ -211,7 +186,7 @@ pub struct Path {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Trouble {
     /// `log_stalled`, `state_stalled`, `unreachable`, `entries_refused`, `no_quorum`, `no_leader`,
-    /// `behind`, `replica_damaged`, `replicas_disagree`, `token_keys` or `requests_fail`.
+    /// `behind`, `replica_damaged` or `replicas_disagree`.
     pub kind: String,
     /// What is wrong and what to do, for people.
     pub detail: String,

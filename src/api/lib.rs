@@ -8,6 +8,7 @@
 //! A [`ByteString`](oncekey_types::ByteString) of the wrong length is well-formed here; parsing the key
 //! refuses it.
 
+pub mod alarm;
 pub mod backup;
 pub mod bundle;
 pub mod check;

@@ -24,6 +24,11 @@ pub(crate) struct TextWaits;
 #[error("some lines were refused; they are listed on standard output")]
 pub(crate) struct LinesRefused;
 
+/// The status of a cluster was shown, and it lists alarms.
+#[derive(Debug, thiserror::Error)]
+#[error("the cluster has alarms; they are listed on standard output")]
+pub(crate) struct HasAlarms;
+
 /// The code for a command that failed with `error`.
 pub(crate) fn code(error: &anyhow::Error) -> ExitCode {
     let start = error.downcast_ref::<StartError>();
@@ -43,6 +48,8 @@ pub(crate) fn code(error: &anyhow::Error) -> ExitCode {
         5
     } else if error.is::<TextWaits>() {
         6
+    } else if error.is::<HasAlarms>() {
+        7
     } else {
         1
     })

@@ -36,6 +36,7 @@ Exit codes:
   1  failure; the last line on standard error says why
   2  invalid command line or configuration; nothing was started
   3  the node has a disk or data fault, or was removed from its cluster; do not restart it as it is
+  7  `cluster status` has listed alarms
 
 Start with `oncekey demo`.";
 

@@ -147,12 +147,12 @@ pub use node::{
     growth::{RunningSplit, SplitStatus},
     local_read::LocalRead,
     reports::{
-        NodeHealth, NodeReport, RepairReport, ServerTroubles, ShardReport, Totals, TroubleReport,
+        NodeHealth, NodeReport, RepairReport, ServerAlarm, ShardReport, Totals, TroubleReport,
     },
     requests::{Committed, Read},
     running::Node,
     scrubber::CheckProgress,
-    status::{MemberStatus, NodeStatus, PlacementStatus, ShardStatus},
+    status::{MemberStatus, MembershipStatus, NodeStatus, PlacementStatus, ShardStatus},
 };
 #[cfg(feature = "failpoints")]
 pub use oncekey_storage::failpoint;

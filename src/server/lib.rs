@@ -68,6 +68,7 @@
 //! | `keys` | the checks of uploaded keys |
 //! | [`auth`] | tokens and signatures of requests, and the permissions that they give |
 //! | `app` | the state that all handlers share |
+//! | `alarms` | the one list of what is wrong with the cluster, and what it survives |
 //! | `background` | tasks without a request: publishing the transparency log, and logging failures |
 //! | `forward` | commits a write, here or through the leader |
 //! | `handlers` | one function for each operation |
@@ -80,6 +81,7 @@
 // The futures of handlers nest those of Raft, and computing their size goes deeper than the default limit.
 #![recursion_limit = "256"]
 
+mod alarms;
 mod app;
 pub mod auth;
 mod background;

@@ -18,6 +18,7 @@ use tokio::{
 use crate::telemetry::trace::Exporter;
 
 use crate::{
+    alarms,
     app::App,
     auth::{Authenticator, KeysError, RequiredAuth},
     background::{failures, tlog},
@@ -112,6 +113,9 @@ impl Server {
         }
         let forwarded = Arc::new(ForwardedRequests::new());
         config.node.environment.requests = Arc::<ForwardedRequests>::clone(&forwarded);
+        // Otherwise the log would stand still without an alarm whenever a node without it leads the first shard.
+        let has_log = config.tlog.is_some();
+        config.node.shared_settings.insert("tlog.name (1 if set)".to_owned(), has_log.into());
         let network = &*config.node.environment.network;
         // An address in use is found before the node touches its disk.
         let public = bind(network, config.public, Some(BUFFER_BYTES)).await?;
@@ -131,6 +135,7 @@ impl Server {
         let certified = certificates.all;
         let app = App::new(&config, node, authenticator, required, certified, tracing, metrics);
         let app = Arc::new(app);
+        background.spawn(alarms::watch(Arc::clone(&app)));
         background.spawn(failures::watch(Arc::clone(&app)));
         match config.tlog.as_ref().map(|tlog| &tlog.witnesses) {
             Some(Some(_)) => {

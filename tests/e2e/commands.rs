@@ -33,6 +33,12 @@ async fn says(cluster: &Cluster, command: &str, text: &str) -> Result<()> {
     Ok(())
 }
 
+async fn shows(cluster: &Cluster, text: &str) -> Result<()> {
+    let status = program::status(&cluster.admin(ASKED)).await?;
+    ensure!(status.contains(text), "not {text:?} but {status}");
+    Ok(())
+}
+
 /// Repeats a command that cannot have its effect, until it fails and says `why`. On a busy machine, it may not
 /// get that far in its time, or an election may bring about the effect for a moment.
 async fn times_out(cluster: &Cluster, command: &str, why: &str) -> Result<()> {
@@ -59,7 +65,7 @@ async fn init_split_pause_and_regions_succeed_only_with_their_effect() -> Result
     says(&cluster, "split --shards 3", "the cluster has 3 shards").await?;
     let shards = cluster.status(ASKED).await?.shards;
     ensure!(shards.len() == 3 && shards.iter().all(|it| it.applied > 0), "{shards:?}");
-    says(&cluster, "status", "\n1      50.0 %").await?;
+    shows(&cluster, "\n1      50.0 %").await?;
     program::fails(&arguments(&cluster, "split --shards 2"), "shards do not merge").await?;
 
     // Callers keep fetching while the leaders move and a backup is taken.
@@ -141,7 +147,7 @@ async fn join_drain_replace_and_split_succeed_only_when_the_replicas_have_moved(
     says(&cluster, "join 5", next).await?;
     ensure!(holds(&cluster, 5).await?, "node 5 has no replica");
     says(&cluster, "split --shards 2", "does not split by itself").await?;
-    says(&cluster, "status", "4 shards would fit the nodes, but fewer were asked for").await?;
+    shows(&cluster, "4 shards would fit the nodes, but fewer were asked for").await?;
 
     program::fails(&arguments(&cluster, "drain 1"), "set --admin to another node").await?;
     cluster.kill(NodeId(5))?;

@@ -226,7 +226,7 @@ async fn a_check_finds_cold_damage_and_the_last_intact_replica_repairs_it() -> R
     cluster.kill(NodeId(3))?;
     program::fails(&check, "the check has found damage").await?;
     wait::until(LIMIT, "the status to show the repair", async || {
-        let status = program::succeeds(&["cluster", "--admin", &admin, "status"]).await?;
+        let status = program::status(&admin).await?;
         Ok(Seen::when(status.contains("node 1 has repaired its replica of shard 0"), || status))
     })
     .await?;

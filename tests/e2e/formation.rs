@@ -13,7 +13,7 @@ use oncekey_types::NodeId;
 
 use crate::support::{
     Bob, LIMIT, check_history, expect_log_line,
-    program::{fails, succeeds},
+    program::{self, fails, succeeds},
     small,
 };
 
@@ -82,7 +82,7 @@ async fn nodes_whose_disks_are_not_mounted_form_no_new_cluster() -> Result<()> {
     launch(&mut cluster).await?;
     for node in cluster.nodes() {
         expect_log_line(&cluster, node, "check that its disk is mounted")?;
-        let status = succeeds(&["cluster", "status", "--admin", &cluster.admin(node)]).await?;
+        let status = program::status(&cluster.admin(node)).await?;
         ensure!(status.contains("check that its disk is mounted"), "{status}");
         cluster.kill(node)?;
     }

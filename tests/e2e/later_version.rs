@@ -28,7 +28,13 @@ use tokio::net::TcpListener;
 
 use crate::{
     restored::{awaiting_restore, backup, restore},
-    support::{LIMIT, chat::exchange, device, nodes, program::succeeds, small},
+    support::{
+        LIMIT,
+        chat::exchange,
+        device, nodes,
+        program::{self, succeeds},
+        small,
+    },
 };
 
 const EVENTS: &str = r#"event: later
@@ -154,7 +160,7 @@ async fn the_commands_of_operators_ignore_what_they_do_not_know() -> Result<()> 
     )?;
     succeeds(&["import", &devices, "--admin", &later]).await?;
     succeeds(&["cluster", "split", "--shards", "3", "--admin", &later]).await?;
-    let status = succeeds(&["cluster", "status", "--admin", &later]).await?;
+    let status = program::status(&later).await?;
     ensure!(status.contains("unknown"), "the node's state is not new: {status}");
     succeeds(&backup(&place, &later)).await?;
     cluster.finish().await?;

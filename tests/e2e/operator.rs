@@ -98,12 +98,12 @@ async fn restore(backup: &str) -> Result<()> {
 async fn a_limit_that_differs_between_nodes_is_reported() -> Result<()> {
     let variable = "ONCEKEY_POLICY_PER_TARGET_CAPACITY";
     let cluster = small().variable(NodeId(2), variable, "7").start().await?;
-    let status = format!("cluster --admin {} status", cluster.admin(NodeId(1)));
-    let problem = "problem: policy.per_target_capacity must be the same on all nodes, but is \
+    let problem = "problem: policy.per_target_capacity must be the same on all nodes: it is \
                    0 on node 1, 7 on node 2, 0 on node 3";
     let warning = "policy.per_target_capacity is 7 on this node and 0 on node";
     wait::until(LIMIT, "the difference to be reported", async || {
-        let (status, log) = (succeeds(&status).await?, fs::read_to_string(cluster.log(NodeId(2)))?);
+        let status = program::status(&cluster.admin(NodeId(1))).await?;
+        let log = fs::read_to_string(cluster.log(NodeId(2)))?;
         let is_reported = status.contains(problem) && log.contains(warning);
         Ok(Seen::when(is_reported, || format!("{status}\n{log}")))
     })

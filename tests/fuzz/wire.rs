@@ -156,7 +156,7 @@ pub(crate) fn reply_bodies() -> Vec<Vec<u8>> {
             {"user": "carol", "route": route, "problem": problem},
         ]}),
         json!({
-            "name": "test", "node": 1, "nodes": [], "differing": [], "members": [{
+            "name": "test", "node": 1, "nodes": [], "alarms": [], "members": [{
                 "id": 1, "peer": "a:1", "public": "a:2", "state": "active", "version": "0.1.0",
                 "alive": true, "paused": false,
             }],

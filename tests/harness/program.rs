@@ -25,6 +25,25 @@ pub async fn fails<A: AsRef<OsStr>>(arguments: &[A], why: &str) -> Result<()> {
     Ok(())
 }
 
+/// The exit code of `oncekey cluster status` for a cluster with alarms.
+pub const HAS_ALARMS: i32 = 7;
+
+/// Runs `oncekey cluster status` at the listener `admin`, and returns its output, whether or not it has alarms. The exit
+/// code must say which.
+pub async fn status(admin: &str) -> Result<String> {
+    let (output, command) = run(&["cluster", "status", "--admin", admin]).await?;
+    let status = String::from_utf8(output.stdout)?;
+    let has_alarms = status.lines().any(|line| line.starts_with("problem: "));
+    let expected = if has_alarms { HAS_ALARMS } else { 0 };
+    let error = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.code() == Some(expected),
+        "{command}: {}\n{status}{error}",
+        output.status
+    );
+    Ok(status)
+}
+
 async fn run<A: AsRef<OsStr>>(arguments: &[A]) -> Result<(Output, String)> {
     let mut command = Command::new(binary::find()?);
     command.args(arguments);

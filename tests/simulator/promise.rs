@@ -3,7 +3,7 @@
 //! The promise: if a majority of a shard's voters have working disks, need no snapshot and can reach each other,
 //! every node that can reach one of them hands out the one-time prekeys that pools and limits allow, within five
 //! seconds or thirty round trips, whichever is longer. And a node that hands out none for so long says so, promised
-//! or not: it is not ready, and it logs a warning.
+//! or not: it is not ready, it logs a warning, and it lists an alarm.
 //!
 //! During a split, a user in transit needs such a majority in both shards, and the time that its round spends on the
 //! links. A node whose own disk hangs cannot start the group of a new shard, so it need not serve that.
@@ -21,7 +21,7 @@ use oncekey_types::{LogIndex, NodeId, ShardId, UserHash};
 
 use crate::{
     network::Host,
-    workload::{Probed, Readiness},
+    workload::{Claim, Probed},
     world::World,
 };
 
@@ -200,7 +200,8 @@ impl Watch {
                 let reached = reached.filter(|_| can_route && !is_joining);
                 let broken = self.check_keys(now, (id, user), reached, probed, limit);
                 let silent = self.check_report(world, id, running, probed, limit);
-                let violation = broken.or(silent).map(|how| {
+                let unlisted = check_alarms(world, running, probed, limit);
+                let violation = broken.or(silent).or(unlisted).map(|how| {
                     let shards: Vec<_> = shards.iter().map(ToString::to_string).collect();
                     format!(
                         "node-{id} handed out no one-time prekey of shard {} {how}",
@@ -250,7 +251,7 @@ impl Watch {
         limit: Duration,
     ) -> Option<String> {
         let since = running.max(probed.served);
-        let Readiness { is_ready, first, asked } =
+        let Claim { is_well: is_ready, first, asked } =
             probed.ready.filter(|it| it.asked > since + limit)?;
         // A node that has just become ready may have its first key on the way.
         if is_ready && asked < first + Limit::AFTER_READY.observed(world) {
@@ -266,6 +267,21 @@ impl Watch {
         };
         Some(format!("from {since:.1?} to {asked:.1?}, and {silence}"))
     }
+}
+
+/// A node that hands out no key for longer than the `limit` must not go on saying that all is well.
+fn check_alarms(
+    world: &World,
+    running: Duration,
+    probed: Probed,
+    limit: Duration,
+) -> Option<String> {
+    let since = running.max(probed.served);
+    let Claim { first, asked, .. } = probed.without_alarms.filter(|claim| claim.is_well)?;
+    // A node whose last alarm has just ended may have its first key on the way.
+    let has_insisted = asked >= first + Limit::AFTER_READY.observed(world);
+    (has_insisted && asked > since + limit)
+        .then(|| format!("from {since:.1?} to {asked:.1?}, and lists no alarm"))
 }
 
 fn replica(status: &NodeStatus, shard: ShardId) -> Option<&ShardStatus> {

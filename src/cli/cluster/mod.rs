@@ -6,11 +6,12 @@ mod view;
 
 use std::{cell::RefCell, time::Duration};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::{
+    alarm::{Alarm, Severity},
     cluster::{Cluster, Drain, Init, Join, Pause, Regions, Replace, Split},
     path,
 };
@@ -20,7 +21,10 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::effect::Effect;
-use crate::{credentials::OperatorAccess, exit::Usage};
+use crate::{
+    credentials::OperatorAccess,
+    exit::{HasAlarms, Usage},
+};
 
 /// Default time for a change, and for one that moves replicas or users.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,7 +75,11 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show nodes, shards, leaders, moving replicas and splits.
+    /// Show nodes, shards, leaders, moving replicas, splits, what the cluster survives, and its alarms.
+    ///
+    /// Each alarm is a line that begins with "problem:" and names its section of the runbook. The
+    /// exit code is 0 if there is none, 7 if there are some, and 1 if the node does not answer.
+    /// With --json it is 0 whenever the node answers; read the field `alarms`.
     Status,
     /// Scrub all replicas now: read their files and records, and compare them with each other.
     ///
@@ -268,6 +276,16 @@ async fn carry_out(
     })
 }
 
+/// The alarms that may keep a change from finishing, besides the lost nodes, which its [`Effect`] names.
+fn obstacles(cluster: &Cluster) -> impl Iterator<Item = String> {
+    let is_obstacle = |alarm: &&Alarm| {
+        let is_about_live_node = alarm.node.is_some_and(|node| !view::is_lost(cluster, node));
+        alarm.severity == Severity::Page && is_about_live_node && cluster.survival.is_some()
+    };
+    let obstacles = cluster.alarms.iter().filter(is_obstacle);
+    obstacles.map(|alarm| format!("{}: {}", alarm.summary, alarm.detail))
+}
+
 /// Round trips differ in every report, so they do not count as a change.
 fn without_round_trips(cluster: &Cluster) -> Cluster {
     let mut cluster = cluster.clone();
@@ -326,6 +344,8 @@ impl Operator {
                 shown = gist;
             }
             if !watch {
+                // A script that asks for JSON reads the alarms there, and needs the status most when there are some.
+                ensure!(self.json || cluster.alarms.is_empty(), HasAlarms);
                 return Ok(());
             }
             sleep(POLL_INTERVAL).await;
@@ -405,7 +425,7 @@ impl Operator {
         loop {
             // It is read first, so that only a status from after the confirmation ends the wait.
             let mut reasons = Vec::from_iter(unconfirmed.borrow().clone());
-            let mut troubles = Vec::new();
+            let mut problems = Vec::new();
             match self.cluster().await {
                 Ok(cluster) => {
                     reasons.extend(effect.missing(&cluster));
@@ -415,7 +435,7 @@ impl Operator {
                     if let Some(why) = last.and_then(|last| effect.replaced(&last, &cluster)) {
                         bail!(why);
                     }
-                    troubles.extend(view::troubles(&cluster).take(REASONS_MAX));
+                    problems.extend(obstacles(&cluster).take(REASONS_MAX));
                     last = Some(cluster);
                 }
                 Err(error) => reasons.push(format!("{error:#}")),
@@ -424,7 +444,7 @@ impl Operator {
                 let more = reasons.split_off(REASONS_MAX).len();
                 reasons.push(format!("and {more} more"));
             }
-            let text = [reasons, troubles].concat().join("; ");
+            let text = [reasons, problems].concat().join("; ");
             if text != shown && shown_at.elapsed() >= SHOW_INTERVAL {
                 output::warn(format!("waiting: {text}"));
                 (shown, shown_at) = (text.clone(), Instant::now());

@@ -3,17 +3,14 @@
 use std::time::Duration;
 
 use oncekey_api::cluster::{
-    Cluster, DifferingSetting, MemberState, MemberStatus, NodeReport, Placement, RunningSplit,
-    Splitting, UserCount,
+    Cluster, MemberState, MemberStatus, NodeReport, Placement, RunningSplit, Splitting, UserCount,
 };
 use oncekey_cli::table::Table;
 use oncekey_types::{NodeId, ShardId};
 
-/// Members, shards and round trips, each a table, and the splits and problems.
+/// Members, shards and round trips, each a table, then the splits, what the cluster survives, and the alarms.
 pub(super) fn table(cluster: &Cluster) -> String {
-    if let Some(not_a_member) = &cluster.not_a_member {
-        return not_a_member.clone();
-    }
+    let Some(survival) = &cluster.survival else { return verdict(cluster) };
     let mut text = format!("{}\n\n{}", members(cluster), shards(cluster));
     text += &match cluster.count {
         Some(UserCount { users, devices }) => format!("\n\nusers: {users}, devices: {devices}"),
@@ -33,46 +30,15 @@ pub(super) fn table(cluster: &Cluster) -> String {
     if reports(cluster).next().is_some() && cluster.members.len() > 1 {
         text += &format!("\n\n{}", round_trips(cluster));
     }
-    for problem in
-        lost(cluster).chain(troubles(cluster)).chain(cuts(cluster)).chain(outside(cluster))
-    {
-        text += &format!("\n\nproblem: {problem}");
-    }
-    let is_short = |placed: &&Placement| {
-        let alive = placed.replicas.iter().filter(|node| !is_lost(cluster, **node)).count();
-        placed.users_per_million > 0 && 2 * alive <= placed.replicas.len()
-    };
-    let shards: Vec<_> =
-        cluster.placement.iter().filter(is_short).map(|it| it.shard.to_string()).collect();
-    if !shards.is_empty() {
-        text += &format!(
-            "\n\nproblem: most nodes of the shards {} are lost, so they hand out no one-time prekeys, and no \
-             bundles at all if every replica is lost. Start the nodes; if their disks are lost, see docs/backup.md",
-            shards.join(", ")
-        );
-    }
-    for DifferingSetting { setting, values } in &cluster.differing {
-        let values = values.iter().map(|it| format!("{} on node {}", it.value, it.node));
-        let values = values.collect::<Vec<_>>().join(", ");
-        text += &format!("\n\nproblem: {setting} must be the same on all nodes, but is {values}");
-    }
-    for repair in repairs(cluster) {
-        text += &format!("\n\nnote: {repair}");
-    }
-    text
+    format!("{text}\n\n{}\n\n{}", survival.summary, verdict(cluster))
 }
 
-fn repairs(cluster: &Cluster) -> impl Iterator<Item = String> {
-    reports(cluster).flat_map(|(node, report)| {
-        report.repairs.iter().map(move |repair| {
-            format!(
-                "node {node} has repaired its replica of {} ({} min ago: {}); see docs/runbook.md#replica-damaged",
-                group(repair.shard),
-                repair.age_s / 60,
-                repair.reason
-            )
-        })
-    })
+fn verdict(cluster: &Cluster) -> String {
+    if cluster.alarms.is_empty() {
+        return "all is well".to_owned();
+    }
+    let problems: Vec<_> = cluster.alarms.iter().map(|alarm| format!("problem: {alarm}")).collect();
+    problems.join("\n\n")
 }
 
 pub(super) fn group(shard: Option<ShardId>) -> String {
@@ -213,46 +179,8 @@ fn round_trips(cluster: &Cluster) -> Table {
     table
 }
 
-fn lost(cluster: &Cluster) -> impl Iterator<Item = String> {
-    let lost = cluster.members.iter().filter(|it| !it.alive && it.state != MemberState::Joining);
-    lost.map(|it| {
-        format!("node {} does not answer; start or replace it before you stop another", it.id)
-    })
-}
-
-pub(super) fn troubles(cluster: &Cluster) -> impl Iterator<Item = String> {
-    reports(cluster).flat_map(|(node, report)| {
-        report.troubles.iter().map(move |trouble| {
-            let shards = trouble.shards.iter().map(|shard| format!("shard {shard}"));
-            let groups = shards.chain(trouble.membership.then(|| "membership".to_owned()));
-            match groups.collect::<Vec<_>>().join(", ").as_str() {
-                "" => format!("node {node}: {}", trouble.detail),
-                groups => format!("node {node} ({groups}): {}", trouble.detail),
-            }
-        })
-    })
-}
-
-fn cuts(cluster: &Cluster) -> impl Iterator<Item = String> {
-    reports(cluster).flat_map(|(from, report)| {
-        report.paths.iter().filter(|path| !path.relays.is_empty()).map(move |path| {
-            let (to, relays) = (path.node, nodes(&path.relays));
-            format!("node {from} reaches node {to} only through node {relays}; check the network between them")
-        })
-    })
-}
-
 pub(super) fn is_outside(cluster: &Cluster, member: &MemberStatus) -> bool {
     !cluster.voting_regions.is_empty() && !cluster.voting_regions.contains(&member.region)
-}
-
-/// The nodes that have to vote outside the voting regions.
-fn outside(cluster: &Cluster) -> impl Iterator<Item = String> {
-    let votes = |node| cluster.placement.iter().any(|placed| placed.replicas.contains(&node));
-    let outside = cluster.members.iter().filter(move |it| is_outside(cluster, it) && votes(it.id));
-    outside.filter(|_| !cluster.rebalancing).map(|it| {
-        format!("node {} votes outside the voting regions, because they have too few nodes that answer; add or start one there", it.id)
-    })
 }
 
 /// What the cluster will lack without `node`.
@@ -312,7 +240,7 @@ fn nodes(nodes: &[NodeId]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use oncekey_api::cluster::SettingValue;
+    use oncekey_api::alarm::{Alarm, Severity, Survival};
     use oncekey_types::ShardId;
 
     use super::*;
@@ -334,6 +262,20 @@ mod tests {
             name: "test".to_owned(),
             node: NodeId(1),
             not_a_member: None,
+            alarms: vec![Alarm {
+                name: "node_down".to_owned(),
+                severity: Severity::Page,
+                node: Some(NodeId(3)),
+                summary: "node 3 does not answer".to_owned(),
+                detail: "start it".to_owned(),
+                runbook: "docs/runbook.md#node-down".to_owned(),
+            }],
+            survival: Some(Survival {
+                region: false,
+                zone: false,
+                nodes: 0,
+                summary: "the cluster does not survive the loss of node 1 or 2".to_owned(),
+            }),
             members: vec![
                 member(1, MemberState::Active, true),
                 member(2, MemberState::Draining, true),
@@ -367,7 +309,6 @@ mod tests {
             splitting: None,
             membership_leader: None,
             nodes: Vec::new(),
-            differing: Vec::new(),
         }
     }
 
@@ -385,7 +326,9 @@ shard   users  leader        replicas  moving to
 
 users: 1, devices: 2
 
-problem: node 3 does not answer; start or replace it before you stop another";
+the cluster does not survive the loss of node 1 or 2
+
+problem: node 3 does not answer: start it; see docs/runbook.md#node-down";
         assert_eq!(table(&cluster()), want);
     }
 
@@ -405,40 +348,32 @@ problem: node 3 does not answer; start or replace it before you stop another";
     }
 
     #[test]
-    fn a_shard_without_a_quorum_is_a_problem() {
+    fn a_lost_node_leads_nothing() {
         let mut cluster = cluster();
         cluster.members[0].alive = false;
         let text = table(&cluster);
-        let line = "problem: most nodes of the shards 0, 1 are lost, so they hand out no one-time prekeys,";
-        assert!(text.lines().last().unwrap().starts_with(line), "{text}");
-        assert!(text.contains("87.5 %    none"), "a lost node leads nothing: {text}");
+        assert!(text.contains("87.5 %    none"), "{text}");
     }
 
     #[test]
-    fn round_trips_cuts_and_troubles_are_shown() {
+    fn round_trips_are_shown() {
         let report = serde_json::json!({
             "age_ms": 0, "version": "0.1.0", "uptime_ms": 0, "clock_ms": 0, "pools": [], "shards": [],
             "totals": { "issued": 0, "exhausted": 0, "withheld": 0, "repeated": 0 },
             "paths": [{ "node": 2, "round_trip_us": 230_040, "relays": [4] }],
-            "troubles": [{ "kind": "log_stalled", "detail": "check the disk", "shards": [0], "membership": true }],
+            "troubles": [],
         });
         let node = serde_json::json!({ "id": 1, "alive": true, "report": report });
         let nodes = vec![serde_json::from_value(node).unwrap()];
         let want = "\
 round trip  to 1     to 2  to 3
-from 1         -  230.0ms  lost
-
-problem: node 3 does not answer; start or replace it before you stop another
-
-problem: node 1 (shard 0, membership): check the disk
-
-problem: node 1 reaches node 2 only through node 4; check the network between them";
+from 1         -  230.0ms  lost";
         let text = table(&Cluster { nodes, ..cluster() });
-        assert!(text.ends_with(want), "{text}");
+        assert!(text.contains(want), "{text}");
     }
 
     #[test]
-    fn too_few_nodes_in_the_voting_regions_are_announced_and_then_a_problem() {
+    fn too_few_nodes_in_the_voting_regions_are_announced() {
         let mut cluster =
             Cluster { voting_regions: vec!["eu".to_owned()], rebalancing: false, ..cluster() };
         cluster.members[1] = MemberStatus {
@@ -446,18 +381,6 @@ problem: node 1 reaches node 2 only through node 4; check the network between th
             state: MemberState::Active,
             ..cluster.members[1].clone()
         };
-        let line = "problem: node 2 votes outside the voting regions, because they have too few nodes that answer; add or start one there";
-        assert_eq!(table(&cluster).lines().last(), Some(line));
         assert_eq!([1, 2, 9].map(|node| after_drain(&cluster, NodeId(node)).len()), [2, 1, 0]);
-    }
-
-    #[test]
-    fn a_setting_that_differs_is_a_problem() {
-        let value = |node, value| SettingValue { node: NodeId(node), value };
-        let setting = "policy.low_watermark".to_owned();
-        let differing = vec![DifferingSetting { setting, values: vec![value(1, 20), value(2, 5)] }];
-        let line = "problem: policy.low_watermark must be the same on all nodes, but is 20 on node \
-                    1, 5 on node 2";
-        assert_eq!(table(&Cluster { differing, ..cluster() }).lines().last(), Some(line));
     }
 }

@@ -35,19 +35,17 @@ pub enum Trouble {
     )]
     Behind,
     /// Has the reason.
-    #[error(
-        "its replica is damaged ({0}), and it is fetching an intact copy; see docs/runbook.md#replica-damaged"
-    )]
+    #[error("its replica is damaged ({0}), and it is fetching an intact copy")]
     ReplicaDamaged(String),
     #[error(
-        "no majority of the replicas agrees with its own, so it hands out no one-time prekeys; start the voters that are down, and see docs/runbook.md#replicas-disagree"
+        "no majority of the replicas agrees with its own, so it hands out no one-time prekeys; start the voters that are down"
     )]
     ReplicasDisagree,
 }
 
 impl Trouble {
     /// The values of [`Self::name`].
-    pub const NAMES: [&str; 9] = [
+    const NAMES: [&str; 9] = [
         "log_stalled",
         "state_stalled",
         "unreachable",
@@ -59,7 +57,7 @@ impl Trouble {
         "replicas_disagree",
     ];
 
-    /// Its name in metrics and in the API.
+    /// Its name in logs and in the API.
     pub fn name(&self) -> &'static str {
         Self::NAMES[match self {
             Self::LogStalled => 0,

@@ -14,7 +14,7 @@ use crate::{
     membership::{group::Propose, plan},
     node::{
         growth::SplitStatus,
-        reports::ServerTroubles,
+        reports::ServerAlarm,
         running::Node,
         scrubber::{Check, CheckProgress},
     },
@@ -127,9 +127,9 @@ impl Node {
         self.inner.groups.membership.group.leader()
     }
 
-    /// Sets [`NodeReport::server_troubles`](crate::NodeReport::server_troubles), so that every node can show them.
-    pub fn report_troubles(&self, troubles: ServerTroubles) {
-        *self.inner.reporter.server_troubles.lock() = troubles;
+    /// Sets [`NodeReport::server_alarms`](crate::NodeReport::server_alarms), so that every node can show them.
+    pub fn report_alarms(&self, alarms: Vec<ServerAlarm>) {
+        *self.inner.reporter.server_alarms.lock() = alarms;
     }
 
     /// Transfers leadership of `shard` to `to`, one of its voters. For tests: the rebalancer may transfer it

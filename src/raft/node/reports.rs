@@ -44,7 +44,7 @@ const REPAIR_REPORTED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 #[derive(Serialize, Deserialize)]
 pub(crate) struct GetReport;
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeReport {
     pub version: String,
     /// When it started, by its own clock.
@@ -68,7 +68,7 @@ pub struct NodeReport {
     /// How it reaches each node that it sees alive.
     pub paths: BTreeMap<NodeId, Path>,
     pub troubles: Vec<TroubleReport>,
-    pub server_troubles: ServerTroubles,
+    pub server_alarms: Vec<ServerAlarm>,
     /// Its replicas that were repaired in the last day, since it started.
     pub repairs: Vec<RepairReport>,
 }
@@ -90,13 +90,16 @@ fn recent_repair(group: &Arc<Group>) -> Option<RepairReport> {
     (age < REPAIR_REPORTED_FOR).then_some(RepairReport { shard, age, reason })
 }
 
-/// What the server above a node has noticed.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct ServerTroubles {
-    /// Why it refuses tokens that may be valid, if it does.
-    pub token_keys: Option<String>,
-    /// Which requests of its clients have failed in the last seconds and why, if any have.
-    pub failures: Option<String>,
+/// Something that the server above a node has noticed, and that the other nodes should show as well.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ServerAlarm {
+    /// Its kind. It is a string, so that a later version can add kinds.
+    pub name: String,
+    /// Whether it needs a person now.
+    pub is_urgent: bool,
+    /// What is wrong. It continues a sentence that begins with the node.
+    pub summary: String,
+    pub detail: String,
 }
 
 /// A trouble of a node, and the groups in which it has it.
@@ -161,7 +164,7 @@ pub(crate) struct Reporter {
     shared_settings: BTreeMap<String, i64>,
     groups: Arc<Groups>,
     engine: StateEngine,
-    pub(crate) server_troubles: Mutex<ServerTroubles>,
+    pub(crate) server_alarms: Mutex<Vec<ServerAlarm>>,
 }
 
 impl Reporter {
@@ -177,9 +180,9 @@ impl Reporter {
             Disks::Simulated(_) => None,
         };
         let shared_settings = config.shared_settings.clone();
-        let (groups, server_troubles) = (Arc::clone(groups), Mutex::default());
+        let (groups, server_alarms) = (Arc::clone(groups), Mutex::default());
         let (started, engine) = (clock.now(), engine.clone());
-        Self { started, clock, folder, shared_settings, groups, engine, server_troubles }
+        Self { started, clock, folder, shared_settings, groups, engine, server_alarms }
     }
 
     pub(crate) fn report(&self) -> NodeReport {
@@ -231,7 +234,7 @@ impl Reporter {
             shared_settings: self.shared_settings.clone(),
             paths: self.groups.liveness.paths(),
             troubles: troubles(&self.groups),
-            server_troubles: self.server_troubles.lock().clone(),
+            server_alarms: self.server_alarms.lock().clone(),
             repairs: self.groups.all().filter_map(recent_repair).collect(),
         }
     }

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::atomic::Ordering,
+    time::Duration,
 };
 
 use oncekey_storage::wal::WalStats;
@@ -16,7 +17,7 @@ use crate::{
         placement::Placement,
         state::{self, ClusterState, MemberState},
     },
-    group::shard::Shard,
+    group::{raft_group::Group, shard::Shard},
     membership::groups::Groups,
     node::reports::{self, TroubleReport},
     replication::types::LogId,
@@ -36,6 +37,9 @@ pub struct NodeStatus {
     pub shards: Vec<ShardStatus>,
     /// The placement of all shards, in order; empty until the cluster is formed.
     pub placement: Vec<PlacementStatus>,
+    pub membership: MembershipStatus,
+    /// The voters that each shard should have if there are enough nodes; 0 until the cluster is formed.
+    pub replicas_wanted: u16,
     /// The number of shards that gives every active node a share of the work.
     pub shards_that_fit: u16,
     /// The regions that vote, in the order in which they should lead; none if all vote alike.
@@ -45,6 +49,14 @@ pub struct NodeStatus {
     pub wal: WalStats,
     /// What keeps it from serving, if anything does.
     pub troubles: Vec<TroubleReport>,
+}
+
+/// The Raft group that decides on members and placement.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MembershipStatus {
+    pub voters: Vec<NodeId>,
+    /// Whether a quorum has followed a leader in the last seconds.
+    pub has_leader: bool,
 }
 
 /// A member as this node sees it.
@@ -58,6 +70,10 @@ pub struct MemberStatus {
     pub program: Option<String>,
     /// Whether it responds.
     pub is_alive: bool,
+    /// How long it has responded without a break; none for this node itself.
+    pub alive_for: Option<Duration>,
+    /// Whether its clock differs from those of most others.
+    pub has_wrong_clock: bool,
     /// Whether an operator has paused it, so that it leads no shard while another node can.
     pub is_paused: bool,
 }
@@ -127,6 +143,8 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
             location: known.info.as_ref().map(|info| info.location.clone()),
             program: known.info.as_ref().map(|info| info.program.clone()),
             is_alive,
+            alive_for: groups.liveness.alive_for(*id),
+            has_wrong_clock: groups.clock.is_wrong(*id),
             is_paused: state.paused.contains(id),
         };
         (*id, status)
@@ -156,6 +174,8 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
             .map(|shard| hosted(shard))
             .collect(),
         placement: state.shards.iter().map(placed).collect(),
+        membership: membership(&groups.membership.group),
+        replicas_wanted: state.cluster.as_ref().map_or(0, |cluster| cluster.replicas),
         shards_that_fit: state.shards_that_fit(),
         voting_regions: state.voting_regions.clone(),
         last_backup: state.last_backup,
@@ -179,6 +199,17 @@ fn owned(groups: &Groups, state: &ClusterState, shard: ShardId) -> HashRange {
     }
 }
 
+fn is_in_contact(group: &Group) -> bool {
+    group.current_at().is_some_and(|at| at.elapsed() <= group.outage_after())
+}
+
+fn membership(group: &Group) -> MembershipStatus {
+    MembershipStatus {
+        voters: group.members().voters.into_iter().collect(),
+        has_leader: is_in_contact(group) || group.has_quorum_elsewhere(),
+    }
+}
+
 fn hosted(shard: &Shard) -> ShardStatus {
     let metrics = shard.group.raft_metrics();
     let index = |log_id: Option<LogId>| LogIndex(log_id.map_or(0, |log_id| log_id.index));
@@ -193,10 +224,7 @@ fn hosted(shard: &Shard) -> ShardStatus {
         purged: index(metrics.purged),
         voters: known.voter_ids().collect(),
         learners: known.membership().learner_ids().collect(),
-        in_contact: shard
-            .group
-            .current_at()
-            .is_some_and(|at| at.elapsed() <= shard.group.outage_after()),
+        in_contact: is_in_contact(&shard.group),
         is_stuck: shard.group.is_stuck.load(Ordering::Relaxed),
         queued: shard.batcher.queued(),
         followers: reports::followers(&metrics),

@@ -69,6 +69,8 @@ pub(crate) struct App {
     /// One permit for each concurrent request of a caller, up to `http.concurrency_max`.
     pub(crate) request_permits: Arc<Semaphore>,
     pub(crate) tlog: Option<Tlog>,
+    /// Set while this node publishes the transparency log and has not got all device lists into it.
+    pub(crate) tlog_backlog: Mutex<Option<TlogBacklog>>,
     pub(crate) tiles: Tiles,
     /// Limits the warning that a proof could not be read.
     pub(crate) warned_of_proof: Throttle,
@@ -81,6 +83,14 @@ pub(crate) struct App {
     /// Whether `cluster.starts_from` is `backup`: no client may write before the restore has filled the cluster.
     awaits_restore: bool,
     shutting_down: watch::Sender<bool>,
+}
+
+#[derive(Clone)]
+pub(crate) struct TlogBacklog {
+    /// When the first round began that has not left the log complete and cosigned.
+    pub(crate) since: Instant,
+    /// Why the last round has failed, if it has.
+    pub(crate) error: Option<String>,
 }
 
 impl App {
@@ -116,6 +126,7 @@ impl App {
             unread: FairLimit::new(http.connections_max.saturating_mul(SMALL_REPLY_BYTES)),
             request_permits: Arc::new(Semaphore::new(http.concurrency_max)),
             tlog: config.tlog.clone(),
+            tlog_backlog: Mutex::default(),
             tiles: Tiles::new(),
             warned_of_proof: Throttle::default(),
             checks: Workers::new(&blocking, INLINE_CHECK_MAX_BYTES),

@@ -22,7 +22,11 @@ use oncekey_tlog::{FRESH_FOR, Note, Party, Policy, origin};
 use oncekey_types::{Epoch, ShardId, UserId, limits::TLOG_BATCH_MAX, plural};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
-use crate::{app::App, config::Tlog, http::client::HttpsClient};
+use crate::{
+    app::{App, TlogBacklog},
+    config::Tlog,
+    http::client::HttpsClient,
+};
 
 /// Age of the cosignatures of a quorum after which the head is cosigned again, so that proofs stay fresh.
 const COSIGN_AFTER: Duration = Duration::from_secs(FRESH_FOR.as_secs() / 2);
@@ -52,20 +56,22 @@ pub(crate) async fn publish(app: &App, client: &HttpsClient) {
     loop {
         ticks.tick().await;
         if !app.node.leads_tlog() || app.check_restored().is_err() {
+            app.tlog_backlog.lock().take();
             continue;
         }
+        // It is set before the round, so that a round that hangs raises the alarm, too.
+        let backlog = TlogBacklog { since: Instant::now(), error: None };
+        let since = app.tlog_backlog.lock().get_or_insert(backlog).since;
         let mut round = Round::default();
         let ended = timeout(TIMEOUT, publisher.run(&mut round)).await;
         let ended = ended.unwrap_or_else(|_| Err("timed out".to_owned()));
         if ended.is_ok() && !round.waiting.is_empty() {
             ticks.reset_immediately();
         }
-        let mut complete = app.metrics.tlog_complete.lock();
-        let complete = complete.get_or_insert_default();
-        let Some(error) = ended.err().or(round.failure) else {
-            if round.waiting.is_empty() {
-                *complete = app.now().to_seconds();
-            }
+        let error = ended.err().or(round.failure);
+        let is_behind = error.is_some() || !round.waiting.is_empty();
+        *app.tlog_backlog.lock() = is_behind.then(|| TlogBacklog { since, error: error.clone() });
+        let Some(error) = error else {
             if warned.take().is_some() {
                 tracing::info!("the transparency log is published again");
             }

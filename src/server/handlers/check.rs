@@ -11,8 +11,8 @@ use oncekey_raft::{CheckProgress, ScrubResult};
 use oncekey_types::{NodeId, ShardId};
 
 use crate::{
+    alarms::printable,
     app::{App, json_body::JsonBody},
-    handlers::cluster::printable,
     http::reply::Rejection,
 };
 

@@ -10,19 +10,19 @@ use axum::{
 use oncekey_api::{
     Code, Problem,
     cluster::{
-        self as api, Cluster, DifferingSetting, Drain, Init, Join, Pause, Regions, Replace,
-        SettingValue, Split, WITH_STATE,
+        self as api, Cluster, Drain, Init, Join, Pause, Regions, Replace, Split, WITH_STATE,
     },
 };
 use oncekey_raft::{
     MemberState, MemberStatus, NodeHealth, NodeReport, POOL_SIZES, Path, PlacementStatus,
-    RepairReport, RunningSplit, ServerTroubles, ShardStatus, SplitStatus, TroubleReport, UserCount,
+    RunningSplit, ShardStatus, SplitStatus, TroubleReport, UserCount,
     environment::MembershipChange,
 };
 use oncekey_types::{HashRange, LogIndex, NodeId, limits};
 use tokio::time::Instant;
 
 use crate::{
+    alarms::{ClusterView, alarms, printable, survival},
     app::{App, json_body::JsonBody},
     config,
     forward::WriteRequest,
@@ -62,10 +62,13 @@ pub(crate) async fn cluster(
         let digest = digests.remove(&status.shard);
         shard(status, digest)
     };
+    let view = ClusterView::of(&app);
     Ok(Json(Cluster {
         name: status.cluster,
         node: status.node,
         not_a_member: status.not_a_member.map(|why| why.to_string()),
+        alarms: alarms(&view),
+        survival: survival(&view),
         members: status.members.into_iter().map(member).collect(),
         shards: status.shards.into_iter().map(shard).collect(),
         placement: status.placement.into_iter().map(placement).collect(),
@@ -79,7 +82,6 @@ pub(crate) async fn cluster(
         shards_that_fit: status.shards_that_fit,
         splitting: app.node.split_status().map(splitting),
         membership_leader: app.node.membership_leader(),
-        differing: differing(&app.node.report().shared_settings, &nodes),
         nodes: nodes.into_iter().map(node).collect(),
     }))
 }
@@ -141,22 +143,8 @@ fn splitting(status: SplitStatus) -> api::Splitting {
 
 fn node((id, NodeHealth { alive, report }): (NodeId, NodeHealth)) -> api::NodeState {
     let report = report.map(|(report, age)| {
-        let ServerTroubles { token_keys, failures } = report.server_troubles.clone();
-        let of_server = [("token_keys", token_keys), ("requests_fail", failures)];
-        let of_server =
-            of_server.into_iter().filter_map(|(kind, it)| Some(server_trouble(kind, &it?)));
         let NodeReport {
-            version,
-            started,
-            now,
-            totals,
-            pools,
-            disk,
-            shards,
-            paths,
-            troubles,
-            repairs,
-            ..
+            version, started, now, totals, pools, disk, shards, paths, troubles, ..
         } = report;
         let bounds = POOL_SIZES.iter().copied().map(Some).chain([None]);
         let pools = bounds.zip(pools).map(|(up_to, count)| api::PoolCount { up_to, count });
@@ -183,8 +171,7 @@ fn node((id, NodeHealth { alive, report }): (NodeId, NodeHealth)) -> api::NodeSt
             disk: disk.map(|(total, free)| api::Disk { total, free }),
             shards: shards.collect(),
             paths: paths.into_iter().map(path).collect(),
-            troubles: troubles.into_iter().map(trouble).chain(of_server).collect(),
-            repairs: repairs.into_iter().map(repair).collect(),
+            troubles: troubles.into_iter().map(trouble).collect(),
         }
     });
     api::NodeState { id, alive, report }
@@ -198,41 +185,6 @@ fn path((node, path): (NodeId, Path)) -> api::Path {
 fn trouble(TroubleReport { trouble, shards, membership }: TroubleReport) -> api::Trouble {
     let detail = printable(&trouble.to_string());
     api::Trouble { kind: trouble.name().to_owned(), detail, shards, membership }
-}
-
-fn server_trouble(kind: &str, detail: &str) -> api::Trouble {
-    api::Trouble {
-        kind: kind.to_owned(),
-        detail: printable(detail),
-        shards: Vec::new(),
-        membership: false,
-    }
-}
-
-fn repair(RepairReport { shard, age, reason }: RepairReport) -> api::Repair {
-    api::Repair { shard, age_s: age.as_secs(), reason: printable(&reason) }
-}
-
-/// Removes control characters from what another node has said, because it may end up in a terminal.
-pub(super) fn printable(message: &str) -> String {
-    message.replace(char::is_control, " ")
-}
-
-/// Finds those of this node's `settings` whose values differ between the `nodes` that answer.
-fn differing(
-    settings: &BTreeMap<String, i64>,
-    nodes: &BTreeMap<NodeId, NodeHealth>,
-) -> Vec<DifferingSetting> {
-    let compare = |setting: &String| {
-        let value = |(node, health): (&NodeId, &NodeHealth)| {
-            let (report, _) = health.report.as_ref().filter(|_| health.alive)?;
-            Some(SettingValue { node: *node, value: *report.shared_settings.get(setting)? })
-        };
-        let values: Vec<_> = nodes.iter().filter_map(value).collect();
-        let is_same = values.windows(2).all(|pair| pair[0].value == pair[1].value);
-        (!is_same).then(|| DifferingSetting { setting: setting.clone(), values })
-    };
-    settings.keys().filter_map(compare).collect()
 }
 
 /// Forms a cluster of this node and its `peers`. It is not forwarded, because there is no leader yet.

@@ -4,6 +4,7 @@
 
 use std::{
     array,
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -13,7 +14,6 @@ use std::{
 
 use oncekey_api::{Code, event::Event, report::Reason};
 use oncekey_raft::metrics::{Counter, Histogram};
-use oncekey_types::UnixSeconds;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -38,8 +38,6 @@ pub(crate) struct Metrics {
     pub(crate) rollback_logged: Mutex<Option<Instant>>,
     /// Events sent to devices, in the order of [`Event::NAMES`].
     pub(crate) events: [Counter; Event::NAMES.len()],
-    /// When this node last had the transparency log complete; 0 if it never had, and none if it never tried.
-    pub(crate) tlog_complete: Mutex<Option<UnixSeconds>>,
 }
 
 pub(crate) struct OperationMetrics {
@@ -100,7 +98,6 @@ impl Metrics {
             reported: Default::default(),
             rollback_logged: Mutex::default(),
             events: Default::default(),
-            tlog_complete: Mutex::default(),
         }
     }
 
@@ -120,12 +117,37 @@ impl Metrics {
         operation.duration.record_duration(took);
     }
 
+    /// The failed requests and the bundles without a quorum since the totals were `seen`, if there are any.
+    pub(crate) fn new_failures(&self, seen: &mut FailureTotals) -> Option<NewFailures> {
+        let without_quorum = ("bundles_without_quorum", &self.bundles_unavailable);
+        let mut count = 0;
+        let mut kinds = Vec::new();
+        for (name, counter) in self.client_failures.by_code().chain([without_quorum]) {
+            let total = counter.total();
+            let new = total - seen.insert(name, total).unwrap_or(0);
+            if new > 0 {
+                count += new;
+                kinds.push(format!("{new} {name}"));
+            }
+        }
+        (count > 0).then(|| NewFailures { count, by_kind: kinds.join(", ") })
+    }
+
     pub(crate) fn event_sent(&self, event: &Event) {
         let names = Event::NAMES.iter().zip(&self.events);
         for (_, count) in names.filter(|(name, _)| **name == event.name()) {
             count.increment();
         }
     }
+}
+
+/// The number of failures of each kind.
+pub(crate) type FailureTotals = BTreeMap<&'static str, u64>;
+
+pub(crate) struct NewFailures {
+    pub(crate) count: u64,
+    /// Such as "3 no_quorum, 1 timeout".
+    pub(crate) by_kind: String,
 }
 
 pub(crate) struct InFlight<'a>(&'a Metrics);
@@ -164,7 +186,7 @@ impl ClientFailures {
     }
 
     /// Includes the codes that never occurred, because Prometheus misses the first increase of a new series.
-    pub(crate) fn by_code(&self) -> impl Iterator<Item = (&str, &Counter)> {
+    pub(crate) fn by_code(&self) -> impl Iterator<Item = (&'static str, &Counter)> {
         let all = Code::ALL.iter().zip(&self.0);
         all.filter(|(code, _)| is_failure(**code)).map(|(code, counter)| (code.as_str(), counter))
     }

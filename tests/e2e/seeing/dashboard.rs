@@ -62,12 +62,17 @@ fn every_alert_has_a_section_in_the_runbook_and_a_test() {
         lines.map(|value| value.trim().to_owned()).collect()
     };
     let (names, urls) = (values("- alert:"), values("runbook:"));
-    assert!(names.len() > 10 && names.len() == urls.len(), "{names:?} {urls:?}");
-    for (name, url) in names.iter().zip(&urls) {
+    // The first two pass on the alarms of the nodes, whose sections a test of the server checks.
+    let (of_alarms, others) = names.split_at(2);
+    assert_eq!(of_alarms, ["OncekeyPage", "OncekeyTicket"]);
+    assert_eq!(others.len(), urls[1..].len(), "{names:?} {urls:?}");
+    for (name, url) in others.iter().zip(&urls[1..]) {
         let (page, anchor) = url.rsplit_once('#').unwrap();
         assert!(page.ends_with(RUNBOOK), "{name}: {url}");
         assert!(anchors.contains(anchor), "{name}: the runbook has no {anchor}: {anchors:?}");
         assert!(runbook.contains(name), "{name} is not named in the runbook");
+    }
+    for name in &names {
         let calm = format!("alertname: {name} }}");
         assert!(tests.contains(&calm), "{name} is never tested not to fire");
         assert!(tests.contains(&format!("alertname: {name}\n")), "{name} is never tested to fire");
@@ -107,7 +112,7 @@ async fn in_prometheus_every_panel_has_data_and_an_alert_notices_a_dead_node() -
     }
     prometheus.evaluates_all_alerts().await?;
     cluster.kill(NodeId(3))?;
-    prometheus.notices("OncekeyNodeDown").await?;
+    prometheus.notices("too_few_replicas").await?;
     cluster.restart(NodeId(3)).await?;
     load.stop();
     load.finish().await?;
@@ -248,19 +253,14 @@ impl Prometheus {
                 .map(|rule| &rule["name"])
                 .collect();
             ensure!(firing.is_empty(), "all is well, yet {firing:?} fire");
-            Ok(Seen::when(rules.len() > 10 && healthy == rules.len(), || format!("{rules:#?}")))
+            Ok(Seen::when(!rules.is_empty() && healthy == rules.len(), || format!("{rules:#?}")))
         })
         .await
     }
 
-    async fn notices(&self, alert: &str) -> Result<()> {
-        wait::until(LIMIT, &format!("{alert} to be pending"), async || {
-            let rules = self.rules().await?;
-            let rule = rules.iter().find(|rule| rule["name"] == alert).context("no such alert")?;
-            let state = rule["state"].as_str().unwrap_or_default();
-            Ok(Seen::when(state == "pending" || state == "firing", || state.to_owned()))
-        })
-        .await
+    async fn notices(&self, alarm: &str) -> Result<()> {
+        let alert = format!(r#"ALERTS{{alertname="OncekeyPage",alarm="{alarm}"}}"#);
+        self.has_data("a pending alert", &alert).await
     }
 
     async fn rules(&self) -> Result<Vec<Value>> {

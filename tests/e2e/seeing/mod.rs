@@ -1,6 +1,7 @@
 //! What an operator sees of a real cluster: the status page in a real browser, traces in a
 //! collector, logs, and the alerts and the dashboard in a real Prometheus.
 
+mod alarms;
 pub(crate) mod browser;
 mod dashboard;
 mod logs;

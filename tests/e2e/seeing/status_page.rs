@@ -38,6 +38,11 @@ async fn the_status_page_shows_the_state_of_the_cluster() -> Result<()> {
 
     cluster.kill(NodeId(3))?;
     page.says("Node 3 does not answer.").await?;
+    let alarms =
+        "return document.getElementById('alarms').textContent.includes('#too-few-replicas')";
+    page.shows("the section of the runbook", alarms).await?;
+    let survival = "return document.getElementById('detail').textContent.endsWith('node 1 or 2.')";
+    page.shows("what the cluster survives", survival).await?;
     page.shows("a card", "return document.querySelectorAll('.node.gone').length === 1").await?;
     cluster.split(Some(3)).await?;
     let split = "return document.getElementById('split').textContent";
@@ -47,7 +52,7 @@ async fn the_status_page_shows_the_state_of_the_cluster() -> Result<()> {
     page.fits_its_window().await?;
 
     cluster.kill(NodeId(2))?;
-    page.says("No quorum.").await?;
+    page.says("Shards 0 and 1 have no quorum.").await?;
 
     cluster.kill(NodeId(1))?;
     page.says("This node does not answer.").await?;

@@ -103,8 +103,8 @@ impl Clients {
         Ok(clients)
     }
 
-    pub(super) fn user(&self, number: usize) -> &UserId {
-        &self.users[number].0.user
+    pub(super) fn any_user(&self, rng: &mut StdRng) -> &UserId {
+        &self.users[rng.random_range(0..self.users.len())].0.user
     }
 
     /// Waits until `count` more fetches are decided.

@@ -21,6 +21,7 @@ use oncekey_types::{NodeId, ShardId, Split};
 use rand::{RngExt as _, seq::SliceRandom as _};
 
 use super::{
+    alarms,
     fault::{Fault, Queue},
     hosts, report,
     round::{LOG_ENTRIES_MAX, READY_LIMIT, Round},
@@ -114,6 +115,8 @@ impl Round<'_> {
                 self.pause(100, 800).await;
             }
             self.pause(100, 1500).await;
+            let checked = alarms::check(&self.cluster, self.clients.any_user(&mut self.rng)).await;
+            checked.with_context(|| format!("during {fault}"))?;
         }
         self.heal().await.with_context(|| format!("healing after {fault}"))
     }

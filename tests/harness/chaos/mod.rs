@@ -7,6 +7,7 @@
 //!
 //! The seed repeats which faults are injected in which order, not when the threads of the nodes run.
 
+mod alarms;
 mod clients;
 mod clock;
 mod delay;

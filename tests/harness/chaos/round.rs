@@ -150,7 +150,7 @@ impl<'a> Round<'a> {
     }
 
     pub(super) async fn any_leader(&mut self) -> Result<NodeId> {
-        let user = self.clients.user(self.rng.random_range(0..USERS));
+        let user = self.clients.any_user(&mut self.rng);
         self.cluster.leader_of(user).await
     }
 

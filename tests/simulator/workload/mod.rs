@@ -60,7 +60,7 @@ use crate::{
     node::{ADMIN, PUBLIC},
     plan::{self, Plan},
 };
-pub(crate) use probed::{Probed, Readiness};
+pub(crate) use probed::{Claim, Probed};
 
 /// Time for one attempt if the nodes are near each other; short, so that a caller of a dead node soon asks another.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);

@@ -10,22 +10,26 @@ use oncekey_types::{ShardMap, UserId};
 pub(crate) struct Probed {
     /// When the node last handed out what the pool allows. The history shows whether an empty pool was empty.
     pub(crate) served: Duration,
-    pub(crate) ready: Option<Readiness>,
+    /// Whether it has passed its readiness check.
+    pub(crate) ready: Option<Claim>,
+    /// Whether its list of alarms was empty.
+    pub(crate) without_alarms: Option<Claim>,
 }
 
-/// What a node has last said about its readiness.
+/// What a node has last said about its health.
 #[derive(Clone, Copy)]
-pub(crate) struct Readiness {
-    pub(crate) is_ready: bool,
+pub(crate) struct Claim {
+    pub(crate) is_well: bool,
     /// Since when it has given this answer.
     pub(crate) first: Duration,
     pub(crate) asked: Duration,
 }
 
-impl Probed {
-    pub(super) fn note_readiness(&mut self, is_ready: bool, asked: Duration) {
-        let same = self.ready.filter(|last| last.is_ready == is_ready);
-        self.ready = Some(Readiness { is_ready, first: same.map_or(asked, |it| it.first), asked });
+impl Claim {
+    /// The claim that follows the `last` one.
+    pub(super) fn after(last: Option<Self>, is_well: bool, asked: Duration) -> Self {
+        let same = last.filter(|last| last.is_well == is_well);
+        Self { is_well, first: same.map_or(asked, |last| last.first), asked }
     }
 }
 

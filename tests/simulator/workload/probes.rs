@@ -7,7 +7,12 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
 use bytes::Bytes;
-use oncekey_api::{bundle::Fetched, cluster::Health, device::Pool, path};
+use oncekey_api::{
+    bundle::Fetched,
+    cluster::{Cluster, Health},
+    device::Pool,
+    path,
+};
 use oncekey_client::{
     http::{Backoff, HttpTransport},
     internal::{AttemptFailure, Call, Method, Transport as _},
@@ -18,7 +23,7 @@ use parking_lot::Mutex;
 use rand::RngExt as _;
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{Clients, Stage, call, fetch, is_committed};
+use super::{Clients, Shared, Stage, call, fetch, is_committed, probed::Claim};
 use crate::{
     clock::now,
     keys::Publisher,
@@ -29,7 +34,7 @@ use crate::{
 /// Longer than a node waits for a quorum, so that the node decides when a fetch has failed.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 const READY_TIMEOUT: Duration = Duration::from_millis(200);
-/// Time without a key after which a probe also asks whether its node is ready.
+/// Time without a key after which a probe also asks whether its node is ready, and for its alarms.
 const SUSPECT_AFTER: Duration = Duration::from_millis(2_500);
 /// A pool is filled up to this many keys, which last for a few seconds.
 const POOL_KEYS: u32 = 64;
@@ -59,7 +64,6 @@ impl Clients {
         let public = self.only(node, PUBLIC, FETCH_TIMEOUT, &caller)?;
         let public = Recorded::new(public, self.recorder.clone(), caller.clone());
         let admin = self.only(node, ADMIN, READY_TIMEOUT, &caller)?;
-        let readyz = call(Method::Get, path::READYZ.to_owned(), Bytes::new(), &user);
         // Fetches without an outcome are sent again instead of new ones, so that few are left at the end.
         let undecided = Arc::new(Mutex::new(Vec::<Call>::new()));
         let mut asking = JoinSet::new();
@@ -78,15 +82,8 @@ impl Clients {
                 }
             });
             if now() > self.shared.probed(node, hash).served + SUSPECT_AFTER {
-                let (admin, readyz, shared) =
-                    (admin.clone(), readyz.clone(), Arc::clone(&self.shared));
-                asking.spawn(async move {
-                    let asked = now();
-                    if let Some(is_ready) = is_ready(&admin, &readyz).await {
-                        let mut probes = shared.probes.lock();
-                        probes.entry((node, hash)).or_default().note_readiness(is_ready, asked);
-                    }
-                });
+                let shared = Arc::clone(&self.shared);
+                asking.spawn(ask_for_health(admin.clone(), shared, node, user.clone()));
             }
             sleep(self.shared.stage().probe_every()).await;
         }
@@ -128,6 +125,24 @@ impl Clients {
             sleep(REFILL_EVERY).await;
         }
         Ok(())
+    }
+}
+
+/// Notes what `node` says about its health while it hands out no key of `user`.
+async fn ask_for_health(admin: HttpTransport, shared: Arc<Shared>, node: NodeId, user: UserId) {
+    let get = |path: &str| call(Method::Get, path.to_owned(), Bytes::new(), &user);
+    let probe = (node, UserHash::of(&user));
+    let asked = now();
+    if let Some(is_ready) = is_ready(&admin, &get(path::READYZ)).await {
+        let mut probes = shared.probes.lock();
+        let ready = &mut probes.entry(probe).or_default().ready;
+        *ready = Some(Claim::after(*ready, is_ready, asked));
+    }
+    let asked = now();
+    if let Ok(answer) = admin.call::<Cluster>(&get(path::CLUSTER)).await {
+        let mut probes = shared.probes.lock();
+        let claim = &mut probes.entry(probe).or_default().without_alarms;
+        *claim = Some(Claim::after(*claim, answer.reply.alarms.is_empty(), asked));
     }
 }
 

@@ -8,7 +8,7 @@ use crate::{
         state::MemberRecord,
     },
     group::liveness::Path,
-    node::reports::{ServerTroubles, ShardReport, Totals, TroubleReport},
+    node::reports::{ShardReport, Totals, TroubleReport},
 };
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -45,7 +45,7 @@ fn report(node: NodeId) -> NodeReport {
             .map(|it| (it, Path { round_trip: Duration::ZERO, relays: Vec::new() }))
             .collect(),
         troubles: Vec::new(),
-        server_troubles: ServerTroubles::default(),
+        server_alarms: Vec::new(),
     }
 }
 

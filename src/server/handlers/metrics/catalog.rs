@@ -5,23 +5,44 @@
 
 use std::sync::atomic::Ordering;
 
-use oncekey_api::{Code, event::Event, report::Reason};
-use oncekey_raft::{KINDS, Trouble};
+use oncekey_api::{Code, alarm::Severity, event::Event, report::Reason};
+use oncekey_raft::KINDS;
 
 use super::exposition::{Metric, Samples, Scrape, counter, float, gauge, histogram};
-use crate::telemetry::{
-    counters::{ClosedConnections, Fetches, SpanCounts},
-    process,
+use crate::{
+    alarms::{ClusterView, Kind, alarms},
+    telemetry::{
+        counters::{ClosedConnections, Fetches, SpanCounts},
+        process,
+    },
 };
 
 /// All metrics, under their headings in the docs.
 pub(super) const GROUPS: &[(&str, &[Metric])] = &[
+    ("Alarms", ALARMS),
     ("Bundles and devices", BUNDLES_AND_DEVICES),
     ("Requests", REQUESTS),
     ("Shards", SHARDS),
     ("Splits", SPLITS),
     ("Disk and process", DISK_AND_PROCESS),
 ];
+
+const ALARMS: &[Metric] = &[gauge(
+    "oncekey_alarm",
+    &["alarm", "severity"],
+    "1 while this node lists such an alarm about its cluster, with the severity `page` or `ticket`.",
+    |now, out| {
+        let alarms = alarms(&ClusterView::of(now.app));
+        for name in Kind::ALL.iter().map(|kind| kind.name()) {
+            for severity in [Severity::Page, Severity::Ticket] {
+                let is_listed =
+                    alarms.iter().any(|alarm| alarm.name == name && alarm.severity == severity);
+                out.labelled(&[&name, &severity.as_str()], u8::from(is_listed));
+            }
+        }
+    },
+)
+.advice("`oncekey cluster status` has the details, and the [runbook](runbook.md) a section of the same name.")];
 
 const BUNDLES_AND_DEVICES: &[Metric] = &[
     gauge("oncekey_users", &[], "Users with a device, in the whole cluster.", |now, out| {
@@ -140,13 +161,6 @@ const REQUESTS: &[Metric] = &[
         |now, out| out.counters(now.app.metrics.client_failures.by_code()),
     )
     .advice("See the [runbook](runbook.md#requests-fail)."),
-    gauge(
-        "oncekey_token_keys_missing",
-        &[],
-        "1 if the node has no keys of the issuer, and so refuses every token.",
-        |now, out| out.value(u8::from(now.app.authenticator.missing_keys().is_some())),
-    )
-    .advice("See the [runbook](runbook.md#token-keys-unavailable)."),
     histogram(
         "oncekey_http_request_duration_seconds",
         &["endpoint"],
@@ -258,23 +272,6 @@ const SHARDS: &[Metric] = &[
         },
     ),
     gauge(
-        "oncekey_trouble",
-        &["kind"],
-        "1 while this node has this kind of trouble.",
-        |now, out| {
-            for kind in Trouble::NAMES {
-                let has = now.report.troubles.iter().any(|it| it.trouble.name() == kind);
-                out.labelled(&[&kind], u8::from(has));
-            }
-        },
-    ),
-    gauge(
-        "oncekey_replicas_repaired",
-        &[],
-        "Replicas on this node that were damaged, and repaired in the last day.",
-        |now, out| out.value(now.report.repairs.len()),
-    ),
-    gauge(
         "oncekey_scrub_age_seconds",
         &[],
         "Time since this node began its last complete scrub, or else since it started.",
@@ -347,17 +344,6 @@ const SHARDS: &[Metric] = &[
         &[],
         "Unix time of the last complete [backup](backup.md); 0 if there was none.",
         |now, out| out.value(now.status.last_backup.to_seconds().0),
-    ),
-    gauge(
-        "oncekey_tlog_complete_timestamp_seconds",
-        &[],
-        "When this node, as leader of shard 0, last had all device lists in the [transparency \
-         log](operations.md#transparency-log).",
-        |now, out| {
-            if let Some(complete) = *now.app.metrics.tlog_complete.lock() {
-                out.value(complete.0);
-            }
-        },
     ),
     histogram(
         "oncekey_entry_apply_duration_seconds",

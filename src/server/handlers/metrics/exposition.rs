@@ -109,9 +109,9 @@ impl Samples<'_> {
     }
 
     /// Adds counters that differ in the metric's one label.
-    pub(super) fn counters<'a>(
+    pub(super) fn counters<'a, 'b>(
         &mut self,
-        counters: impl IntoIterator<Item = (&'a str, &'a Counter)>,
+        counters: impl IntoIterator<Item = (&'a str, &'b Counter)>,
     ) {
         for (label, counter) in counters {
             self.labelled(&[&label], counter.total());

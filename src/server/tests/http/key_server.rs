@@ -172,19 +172,20 @@ async fn a_node_without_keys_is_not_ready_until_it_has_fetched_them_by_itself() 
     until(async || readiness().await.json()["reasons"][0].to_string().contains(why)).await;
     assert_eq!(node.send(Request::get("/healthz")).await.problem_code(), "not_ready");
     assert_eq!(code(&node, &issuer).await, UNDECIDED);
-    assert_eq!(node.metric("oncekey_token_keys_missing").await, 1.0);
     assert_eq!(node.metric(r#"oncekey_client_failures_total{code="keys_unavailable"}"#).await, 1.0);
-    let troubles = async || {
+    let alarms = async || {
         let cluster = node.ask_admin(Request::get("/v1/cluster")).await.json();
-        cluster["nodes"][0]["report"]["troubles"].to_string()
+        cluster["alarms"].to_string()
     };
-    until(async || troubles().await.contains(why)).await;
+    until(async || alarms().await.contains(why)).await;
+    let alarm = r#"oncekey_alarm{alarm="token_keys_unavailable",severity="page"}"#;
+    assert_eq!(node.metric(alarm).await, 1.0);
 
     server.show(&[&issuer]);
-    until(async || troubles().await == "[]").await;
+    until(async || !alarms().await.contains(why)).await;
     until(async || readiness().await.status == 200).await;
     until(async || node.send(Request::get("/healthz")).await.body == r#"{"ready":true}"#).await;
-    assert_eq!(node.metric("oncekey_token_keys_missing").await, 0.0);
+    assert_eq!(node.metric(alarm).await, 0.0);
     assert_eq!(code(&node, &issuer).await, ACCEPTED);
 }
 

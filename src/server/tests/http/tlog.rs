@@ -58,6 +58,17 @@ async fn after_a_restore_the_new_log_is_served_only_under_the_urls_of_its_epoch(
 }
 
 #[tokio::test]
+async fn a_log_that_no_witness_cosigns_is_an_alarm() {
+    let node = Fixture::start_with(with_log).await;
+    node.register(&mut Device::new("bob", 1), 0).await;
+    until(async || {
+        let cluster = node.ask_admin(Request::get(path::CLUSTER)).await.json();
+        cluster["alarms"].to_string().contains("too few witnesses cosign it: witness.example")
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_list_stays_queued_if_the_leader_stops_before_it_is_in_the_log() {
     // The publisher stops where it computes the labels of the users. Small requests compute nothing on other threads.
     let has_stopped = Arc::new(Notify::new());

@@ -1,0 +1,73 @@
+//! What is wrong with a cluster and what it survives, as parts of [`Cluster`](crate::cluster::Cluster).
+
+use std::fmt;
+
+use oncekey_types::NodeId;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::later;
+
+/// Something that makes clients wait, that makes the next failure fatal, or that will come to that if nobody acts.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Alarm {
+    /// Its kind, such as `quorum_lost`. It is also the label `alarm` of the metric `oncekey_alarm`.
+    pub name: String,
+    #[serde(deserialize_with = "severity")]
+    pub severity: Severity,
+    /// The node that it is about, if it is about one.
+    pub node: Option<NodeId>,
+    /// What is wrong, in a few words, for people.
+    pub summary: String,
+    /// The cause or the consequence, and what to do, for people.
+    pub detail: String,
+    /// Its section of the runbook, such as `docs/runbook.md#quorum-lost`.
+    pub runbook: String,
+}
+
+impl fmt::Display for Alarm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}; see {}", self.summary, self.detail, self.runbook)
+    }
+}
+
+/// How soon somebody must act on an alarm that does not end by itself.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// It needs a person now.
+    Page,
+    /// It can wait for the morning.
+    Ticket,
+}
+
+impl Severity {
+    /// Its name in JSON and in metrics.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Page => "page",
+            Self::Ticket => "ticket",
+        }
+    }
+}
+
+/// A severity of a later version counts as the highest, so that nobody overlooks its alarm.
+fn severity<'de, D: Deserializer<'de>>(from: D) -> Result<Severity, D::Error> {
+    Ok(later::if_known(from)?.unwrap_or(Severity::Page))
+}
+
+/// The further losses after which every shard and the membership group would still have a quorum. It counts only the
+/// voters that answer now and are not in trouble.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Survival {
+    /// Whether any one region may be lost.
+    pub region: bool,
+    /// Whether any one zone may be lost.
+    pub zone: bool,
+    /// How many nodes may be lost at once, whichever they are.
+    pub nodes: usize,
+    /// The same in one sentence, for people.
+    pub summary: String,
+}

@@ -1,0 +1,386 @@
+//! Turns what a node knows into the list of alarms.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use oncekey_api::alarm::{Alarm, Severity};
+use oncekey_raft::{NodeReport, NotAMember, ServerAlarm, Trouble, TroubleReport};
+use oncekey_types::{NodeId, ShardId};
+
+use super::{
+    kind::Kind,
+    survival::PLACES_MIN,
+    view::{ClusterView, Domain, GroupView, REPORT_AGE_MAX},
+    words::{groups, list, named, plural},
+};
+
+/// The entries that a replica may be behind its leader.
+const LAG_MAX: u64 = 10_000;
+/// A disk with this much room is not nearly full, however large it is, unless the node's state is larger still.
+const AMPLE_BYTES: u64 = 10 << 30;
+/// The fewest voters of which one may be lost.
+const VOTERS_MIN: usize = 3;
+
+/// All alarms, the most urgent first.
+pub(crate) fn alarms(view: &ClusterView) -> Vec<Alarm> {
+    if !view.is_member() {
+        return vec![not_a_member(view)];
+    }
+    let mut alarms = Vec::new();
+    alarms.extend(shards_without_quorum(view));
+    alarms.extend(membership_without_quorum(view));
+    alarms.extend(shards_without_leader(view));
+    alarms.extend(nodes_down(view));
+    alarms.extend(too_few_replicas(view));
+    alarms.extend(majority_in_one_place(view));
+    alarms.extend(voters_outside(view));
+    alarms.extend(restore_awaited(view));
+    alarms.extend(unreported_and_wrong_clocks(view));
+    alarms.extend(replicas_behind(view));
+    alarms.extend(differing_settings(view));
+    for (node, report) in view.reports() {
+        let reported = of_report(view, node, report).into_iter();
+        alarms.extend(reported.map(|alarm| about(node, alarm)));
+    }
+    let mut alarms = without_explained(&alarms);
+    alarms.sort_by_key(|alarm| (alarm.severity, Kind::named(&alarm.name)));
+    alarms
+}
+
+fn about(node: NodeId, alarm: Alarm) -> Alarm {
+    Alarm { node: Some(node), ..alarm }
+}
+
+fn ticket(alarm: Alarm) -> Alarm {
+    Alarm { severity: Severity::Ticket, ..alarm }
+}
+
+/// That a node is not ready is the alarm of last resort. It is left out if another one gives the cause.
+fn without_explained(alarms: &[Alarm]) -> Vec<Alarm> {
+    let is_explained = |unready: &Alarm| {
+        alarms.iter().any(|cause| match Kind::named(&cause.name) {
+            Some(Kind::QuorumLost | Kind::ShardWithoutLeader) => true,
+            Some(
+                Kind::NodeInTrouble
+                | Kind::ReplicaDamaged
+                | Kind::ReplicasDisagree
+                | Kind::TokenKeysUnavailable,
+            ) => cause.node == unready.node && cause.severity == Severity::Page,
+            _ => false,
+        })
+    };
+    let is_kept = |alarm: &&Alarm| alarm.name != Kind::NodeNotReady.name() || !is_explained(alarm);
+    alarms.iter().filter(is_kept).cloned().collect()
+}
+
+fn not_a_member(view: &ClusterView) -> Alarm {
+    let detail = match &view.not_a_member {
+        Some(why) => why.to_string(),
+        None => "the nodes have not all connected to each other and elected leaders yet".to_owned(),
+    };
+    let summary = format!("node {} is not a member of a cluster", view.me);
+    let alarm = about(view.me, Kind::NotAMember.alarm(summary, detail));
+    let waits_for_operator = matches!(view.not_a_member, Some(NotAMember::Joining(_)));
+    if waits_for_operator { ticket(alarm) } else { alarm }
+}
+
+/// The groups that pass `test`, or none if there are none.
+fn groups_where(
+    view: &ClusterView,
+    test: impl Fn(&GroupView) -> bool,
+) -> Option<Vec<Option<ShardId>>> {
+    let found = view.groups.iter().filter(|group| test(group));
+    let found: Vec<_> = found.map(|group| group.shard).collect();
+    (!found.is_empty()).then_some(found)
+}
+
+fn shards_without_quorum(view: &ClusterView) -> Option<Alarm> {
+    let shards = groups_where(view, |group| group.shard.is_some() && !view.has_quorum(group))?;
+    let summary = format!("{} {} no quorum", groups(&shards), plural(shards.len(), "has", "have"));
+    let detail = format!(
+        "most voters are down, or node {} is cut off from them. Users get bundles without one-time prekeys, or none \
+         if every replica is lost, and cannot upload. Start the nodes, or repair the network",
+        view.me
+    );
+    Some(Kind::QuorumLost.alarm(summary, detail))
+}
+
+fn membership_without_quorum(view: &ClusterView) -> Option<Alarm> {
+    let membership = view.groups.iter().find(|group| group.shard.is_none())?;
+    if view.has_quorum(membership) && membership.has_leader {
+        return None;
+    }
+    let detail = format!(
+        "no node can be added or removed, and no replica rebuilt, until most of its voters ({}) work and reach each \
+         other",
+        named("node", &membership.voters)
+    );
+    Some(Kind::MembershipWithoutQuorum.alarm("the membership group has no quorum", detail))
+}
+
+fn shards_without_leader(view: &ClusterView) -> Option<Alarm> {
+    let is_leaderless = |group: &GroupView| view.has_quorum(group) && !group.has_leader;
+    let shards = groups_where(view, |group| group.shard.is_some() && is_leaderless(group))?;
+    let summary = format!("{} {} no leader", groups(&shards), plural(shards.len(), "has", "have"));
+    let detail = "most voters answer, but no leader has a quorum. Users get bundles without one-time prekeys, and \
+                  cannot upload";
+    Some(Kind::ShardWithoutLeader.alarm(summary, detail))
+}
+
+/// One alarm for each region of which no node answers, and one for each other node that does not.
+fn nodes_down(view: &ClusterView) -> Vec<Alarm> {
+    let mut nodes_by_region = BTreeMap::<_, Vec<NodeId>>::new();
+    for id in view.nodes.keys() {
+        nodes_by_region.entry(view.place(*id, Domain::Region)).or_default().push(*id);
+    }
+    let alarm = |summary: String, down: &[NodeId]| {
+        let them = plural(down.len(), "it", "them");
+        let mut voters = view.groups.iter().flat_map(|group| &group.voters);
+        if voters.any(|voter| down.contains(voter)) {
+            let detail = format!("start, drain or replace {them} before you stop another node");
+            Kind::NodeDown.alarm(summary, detail)
+        } else {
+            let detail = format!("no quorum depends on {them}; start or drain {them}");
+            ticket(Kind::NodeDown.alarm(summary, detail))
+        }
+    };
+    let mut alarms = Vec::new();
+    for (region, nodes) in nodes_by_region {
+        let down: Vec<_> = nodes.iter().copied().filter(|id| !view.is_alive(*id)).collect();
+        match region {
+            Some(region) if down == nodes && down.len() > 1 => {
+                let summary = format!("region {region} does not answer ({})", named("node", &down));
+                alarms.push(alarm(summary, &down));
+            }
+            Some(_) | None => {
+                let of_node = |id| about(id, alarm(format!("node {id} does not answer"), &[id]));
+                alarms.extend(down.into_iter().map(of_node));
+            }
+        }
+    }
+    alarms
+}
+
+/// The voters that `group` should have. A single node is a choice, and so are three nodes with room for more replicas.
+/// Two nodes lack a third, because the loss of either one stops them.
+fn voters_wanted(view: &ClusterView, group: &GroupView) -> usize {
+    let staying = view.nodes.values().filter(|node| !node.is_draining).count();
+    let nodes = if staying == 1 { 1 } else { staying.max(VOTERS_MIN) };
+    let of_shards = view.replicas_wanted.min(nodes);
+    let wanted = match group.shard {
+        Some(_) => of_shards,
+        None => of_shards.min(VOTERS_MIN),
+    };
+    wanted.max(group.voters.len())
+}
+
+fn too_few_replicas(view: &ClusterView) -> Option<Alarm> {
+    let is_short = |group: &GroupView| {
+        view.has_quorum(group) && view.healthy_voters(group).len() < voters_wanted(view, group)
+    };
+    let short = groups_where(view, is_short)?;
+    let mut groups_by_count = BTreeMap::<_, Vec<_>>::new();
+    for group in view.groups.iter().filter(|group| short.contains(&group.shard)) {
+        let count = (view.healthy_voters(group).len(), voters_wanted(view, group));
+        groups_by_count.entry(count).or_default().push(group.shard);
+    }
+    let counts = groups_by_count.iter().map(|((healthy, wanted), ids)| {
+        let has = plural(ids.len(), "has", "have");
+        format!("{} {has} {healthy} of {wanted} voters in working order", groups(ids))
+    });
+    let detail = counts.collect::<Vec<_>>().join("; ");
+    let alarm = Kind::TooFewReplicas.alarm("there are too few replicas", detail);
+    // If all voters work, nothing has failed: the cluster is growing, or an operator has made it small.
+    let all_work = |group: &GroupView| view.healthy_voters(group).len() == group.voters.len();
+    Some(if view.groups.iter().all(all_work) { ticket(alarm) } else { alarm })
+}
+
+/// The place without whose voters `group` has no quorum, if the nodes would allow a better placement. If they would
+/// not, nothing is wrong, and the [survival](super::survival) says what the layout lacks.
+fn avoidable_majority(view: &ClusterView, group: &GroupView, domain: Domain) -> Option<String> {
+    let voters = group.voters.len();
+    // The number of a shard's voters is the operator's choice. The membership group may have fewer than it has.
+    let could_shrink = group.shard.is_none() && voters > PLACES_MIN;
+    let could_spread =
+        view.could_spread(voters, domain) || could_shrink && view.could_spread(PLACES_MIN, domain);
+    if !could_spread {
+        return None;
+    }
+    let places: Vec<_> = group.voters.iter().filter_map(|id| view.place(*id, domain)).collect();
+    let is_fatal = |place: &&String| {
+        let inside = places.iter().filter(|other| other == place).count();
+        voters - inside < group.quorum()
+    };
+    places.iter().find(is_fatal).cloned()
+}
+
+fn majority_in_one_place(view: &ClusterView) -> Vec<Alarm> {
+    let mut groups_by_place = BTreeMap::<_, Vec<_>>::new();
+    for group in &view.groups {
+        let place = [Domain::Region, Domain::Zone].into_iter().find_map(|domain| {
+            avoidable_majority(view, group, domain).map(|name| format!("{domain} {name}"))
+        });
+        if let Some(place) = place {
+            groups_by_place.entry(place).or_default().push(group.shard);
+        }
+    }
+    let alarm = |(place, ids): (String, Vec<_>)| {
+        let detail = format!(
+            "without it, {} would have no quorum. The nodes allow a better placement, so voters should be moving",
+            groups(&ids)
+        );
+        Kind::MajorityInOnePlace.alarm(format!("{place} has too many of the voters"), detail)
+    };
+    groups_by_place.into_iter().map(alarm).collect()
+}
+
+fn voters_outside(view: &ClusterView) -> Option<Alarm> {
+    // With enough nodes inside, the voters are on their way there.
+    if view.candidates().count() >= view.replicas_wanted {
+        return None;
+    }
+    let votes = |id: &NodeId| view.groups.iter().any(|group| group.voters.contains(id));
+    let outside = view.nodes.iter().filter(|(_, node)| !view.is_in_voting_region(node));
+    let outside: Vec<_> = outside.map(|(id, _)| *id).filter(votes).collect();
+    if outside.is_empty() {
+        return None;
+    }
+    let vote = plural(outside.len(), "votes", "vote");
+    let summary = format!("{} {vote} outside the voting regions", named("node", &outside));
+    let detail = "they have too few nodes that answer, which can slow down every fetch; add or start one there";
+    Some(Kind::VotersOutsideTheVotingRegions.alarm(summary, detail))
+}
+
+fn restore_awaited(view: &ClusterView) -> Option<Alarm> {
+    let detail = "no client is served until `oncekey restore` has finished";
+    Some(Kind::RestoreAwaited.alarm(view.awaits_restore.as_ref()?, detail))
+}
+
+fn unreported_and_wrong_clocks(view: &ClusterView) -> Vec<Alarm> {
+    let mut alarms = Vec::new();
+    for (id, node) in view.nodes.iter().filter(|(_, node)| node.is_alive) {
+        if node.owes_report && node.report.is_none() {
+            let summary = format!("the state of node {id} is unknown");
+            let detail = format!(
+                "it answers pings, but has sent node {} no report for {} s",
+                view.me,
+                REPORT_AGE_MAX.as_secs()
+            );
+            alarms.push(about(*id, Kind::ReportMissing.alarm(summary, detail)));
+        }
+        if node.has_wrong_clock {
+            let summary = format!("the clock of node {id} is wrong");
+            let detail = "it leads no shard while another node can; repair its time service";
+            alarms.push(about(*id, Kind::ClockOff.alarm(summary, detail)));
+        }
+    }
+    alarms
+}
+
+/// The voters that answer, and that their leaders see far behind.
+fn replicas_behind(view: &ClusterView) -> Vec<Alarm> {
+    let mut largest_lags = BTreeMap::<NodeId, u64>::new();
+    for led in view.reports().flat_map(|(_, report)| &report.shards) {
+        let Some(group) = view.groups.iter().find(|group| group.shard == Some(led.shard)) else {
+            continue;
+        };
+        for (id, lag) in led.lags.iter().flatten() {
+            if *lag > LAG_MAX && group.voters.contains(id) && view.is_alive(*id) {
+                let largest = largest_lags.entry(*id).or_default();
+                *largest = (*largest).max(*lag);
+            }
+        }
+    }
+    let alarm = |(id, lag)| {
+        let detail =
+            format!("it lacks {lag} entries, so it cannot take over if another node fails");
+        about(id, Kind::ReplicaBehind.alarm(format!("node {id} is behind"), detail))
+    };
+    largest_lags.into_iter().map(alarm).collect()
+}
+
+fn differing_settings(view: &ClusterView) -> Vec<Alarm> {
+    let own = view.reports().find(|(id, _)| *id == view.me);
+    let settings = own.into_iter().flat_map(|(_, report)| report.shared_settings.keys());
+    let compare = |setting: &String| {
+        let value = |(id, report): (_, &NodeReport)| {
+            report.shared_settings.get(setting).map(|value| (id, *value))
+        };
+        let values: Vec<_> = view.reports().filter_map(value).collect();
+        let distinct: BTreeSet<_> = values.iter().map(|(_, value)| value).collect();
+        (distinct.len() > 1).then(|| {
+            let each: Vec<_> =
+                values.iter().map(|(id, value)| format!("{value} on node {id}")).collect();
+            let summary = format!("{setting} must be the same on all nodes");
+            Kind::SettingsDiffer.alarm(summary, format!("it is {}", each.join(", ")))
+        })
+    };
+    settings.filter_map(compare).collect()
+}
+
+/// What `node` says about itself.
+fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm> {
+    let troubles = report.troubles.iter().filter_map(|reported| trouble(view, node, reported));
+    let mut alarms: Vec<_> = troubles.collect();
+    alarms.extend(report.server_alarms.iter().filter_map(|alarm| of_server(view, node, alarm)));
+    for repair in &report.repairs {
+        let summary =
+            format!("node {node} has repaired its replica of {}", groups(&[repair.shard]));
+        let minutes = repair.age.as_secs() / 60;
+        let detail = format!("{} ({minutes} min ago). Check its disk and memory", repair.reason);
+        alarms.push(ticket(Kind::ReplicaDamaged.alarm(summary, detail)));
+    }
+    for (peer, path) in report.paths.iter().filter(|(_, path)| !path.relays.is_empty()) {
+        // A node that has just joined or started is reached through others for some seconds.
+        if view.is_new(node) || view.is_new(*peer) {
+            continue;
+        }
+        let relays = list(&path.relays, "and");
+        let summary = format!("node {node} reaches node {peer} only through node {relays}");
+        let detail = "clients are served, but more slowly; check the network between them";
+        alarms.push(Kind::LinkCut.alarm(summary, detail));
+    }
+    if let Some((total, free)) = report.disk
+        && free < total / 10
+        && free < AMPLE_BYTES.max(report.state_bytes)
+    {
+        let summary = format!("the disk of node {node} is nearly full");
+        let detail = format!("{} MiB are left, and a node whose disk is full stops", free >> 20);
+        alarms.push(Kind::DiskNearlyFull.alarm(summary, detail));
+    }
+    alarms
+}
+
+fn trouble(view: &ClusterView, node: NodeId, reported: &TroubleReport) -> Option<Alarm> {
+    let shards = reported.shards.iter().copied().map(Some);
+    let mut affected: Vec<_> = shards.chain(reported.membership.then_some(None)).collect();
+    let (kind, state) = match reported.trouble {
+        Trouble::ReplicaDamaged(_) => (Kind::ReplicaDamaged, "has a damaged replica"),
+        Trouble::ReplicasDisagree => (Kind::ReplicasDisagree, "disagrees with the other replicas"),
+        Trouble::Behind => (Kind::ReplicaBehind, "is behind"),
+        Trouble::NoQuorum | Trouble::NoLeader => {
+            // Every node says this about a group that is down, and the group has an alarm of its own then.
+            let working = groups_where(view, |group| view.has_quorum(group) && group.has_leader)?;
+            affected.retain(|id| working.contains(id));
+            (Kind::NodeInTrouble, "is in trouble")
+        }
+        Trouble::LogStalled
+        | Trouble::StateStalled
+        | Trouble::Unreachable
+        | Trouble::EntriesRefused(_) => (Kind::NodeInTrouble, "is in trouble"),
+    };
+    let detail = format!("in {}, {}", groups(&affected), reported.trouble);
+    (!affected.is_empty()).then(|| kind.alarm(format!("node {node} {state}"), detail))
+}
+
+fn of_server(view: &ClusterView, node: NodeId, reported: &ServerAlarm) -> Option<Alarm> {
+    // A node of a later version may have alarms that this one does not know.
+    let kind = Kind::named(&reported.name).unwrap_or(Kind::NodeInTrouble);
+    // This node knows better than a report from a second ago, unless the other node alone is set to await a restore.
+    let knows_better = node == view.me || view.awaits_restore.is_some() || view.is_restored;
+    if kind == Kind::RestoreAwaited && knows_better {
+        return None;
+    }
+    let alarm = kind.alarm(format!("node {node} {}", reported.summary), &reported.detail);
+    let severity = if reported.is_urgent { Severity::Page } else { Severity::Ticket };
+    Some(Alarm { severity, ..alarm })
+}

@@ -1,0 +1,91 @@
+//! Every kind of alarm. Its name is also the heading of its section in `docs/runbook.md`.
+
+use oncekey_api::alarm::{Alarm, Severity};
+
+use super::words::printable;
+
+macro_rules! kinds {
+    ($($kind:ident = $name:literal, $severity:ident;)*) => {
+        /// Causes come before their consequences, because the first alarm is the headline of the status page.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub(crate) enum Kind {
+            $($kind,)*
+        }
+
+        impl Kind {
+            pub(crate) const ALL: &[Self] = &[$(Self::$kind),*];
+
+            /// Its name in the API, in metrics and between nodes. Stable, never reuse.
+            pub(crate) const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $name,)*
+                }
+            }
+
+            /// The severity that its alarms have, unless the code that raises one knows better.
+            const fn severity(self) -> Severity {
+                match self {
+                    $(Self::$kind => Severity::$severity,)*
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    NotAMember = "not_a_member", Page;
+    QuorumLost = "quorum_lost", Page;
+    MembershipWithoutQuorum = "membership_without_quorum", Page;
+    ReplicasDisagree = "replicas_disagree", Page;
+    NodeDown = "node_down", Page;
+    ReplicaDamaged = "replica_damaged", Page;
+    NodeInTrouble = "node_in_trouble", Page;
+    ShardWithoutLeader = "shard_without_leader", Page;
+    RestoreAwaited = "restore_awaited", Page;
+    TokenKeysUnavailable = "token_keys_unavailable", Page;
+    TransparencyLogBehind = "transparency_log_behind", Page;
+    ClusterRolledBack = "cluster_rolled_back", Page;
+    DoubleReports = "double_reports", Page;
+    TooFewReplicas = "too_few_replicas", Page;
+    NodeNotReady = "node_not_ready", Page;
+    RequestsFail = "requests_fail", Page;
+    DiskNearlyFull = "disk_nearly_full", Page;
+    MajorityInOnePlace = "majority_in_one_place", Ticket;
+    VotersOutsideTheVotingRegions = "voters_outside_the_voting_regions", Ticket;
+    ReportMissing = "report_missing", Ticket;
+    LinkCut = "link_cut", Ticket;
+    ReplicaBehind = "replica_behind", Ticket;
+    SettingsDiffer = "settings_differ", Ticket;
+    ClockOff = "clock_off", Ticket;
+    CertificatesDue = "certificates_due", Ticket;
+    ScrubOverdue = "scrub_overdue", Ticket;
+    SplitStuck = "split_stuck", Ticket;
+    LeadersChange = "leaders_change", Ticket;
+    DiskSlow = "disk_slow", Ticket;
+    PoolsExhausted = "pools_exhausted", Ticket;
+    DrainAttack = "drain_attack", Ticket;
+    SignedPrekeysOverdue = "signed_prekeys_overdue", Ticket;
+}
+
+impl Kind {
+    pub(super) fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|kind| kind.name() == name)
+    }
+
+    /// The alerts in `deploy/prometheus/alerts.yml` derive the same link from the name.
+    pub(super) fn runbook(self) -> String {
+        format!("docs/runbook.md#{}", self.name().replace('_', "-"))
+    }
+
+    /// An alarm of this kind that is about no single node.
+    pub(super) fn alarm(self, summary: impl AsRef<str>, detail: impl AsRef<str>) -> Alarm {
+        Alarm {
+            name: self.name().to_owned(),
+            severity: self.severity(),
+            node: None,
+            summary: printable(summary.as_ref()),
+            detail: printable(detail.as_ref()),
+            runbook: self.runbook(),
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! The alarms that only this node can know of. It checks them every second and passes them on in its report.
+//!
+//! Each summary here continues a sentence that begins with the node, such as "node 2".
+
+use std::{sync::Arc, time::Duration};
+
+use oncekey_api::{
+    alarm::{Alarm, Severity},
+    report::Reason,
+};
+use oncekey_raft::{ServerAlarm, SplitStatus};
+use tokio::time::{Instant, sleep};
+
+use super::{kind::Kind, trends::Trends, words::list};
+use crate::{
+    app::{App, readiness::why_not_ready},
+    telemetry::counters::FailureTotals,
+};
+
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// A node may be unready for a shorter time because of an election.
+const UNREADY_MAX: Duration = Duration::from_secs(2);
+/// At most one in so many requests may fail. The share is low, because it may be one of many shards that fails.
+const FAILURE_SHARE: u64 = 1000;
+/// How long failed requests are reported.
+const FAILURES_REPORTED_FOR: Duration = Duration::from_secs(5);
+/// Requests that go on failing for longer than a failover takes need a person.
+const FAILURES_URGENT_AFTER: Duration = Duration::from_secs(10);
+/// Time for the publisher to complete the transparency log. By default, it includes a second attempt.
+const PUBLICATION_MAX: Duration = Duration::from_secs(15);
+/// The least such time, if it publishes more often.
+const PUBLICATION_MIN: Duration = Duration::from_secs(3);
+/// How long the report of a device is shown.
+const DEVICE_REPORT_SHOWN_FOR: Duration = Duration::from_secs(60 * 60);
+/// Progress counts whole percents, so even the split of a very large shard changes it within minutes.
+const SPLIT_STALL_MAX: Duration = Duration::from_secs(30 * 60);
+const DAY_S: u64 = 24 * 60 * 60;
+const SCRUB_AGE_MAX: Duration = Duration::from_secs(DAY_S);
+const CERTIFICATE_NOTICE_DAYS: u64 = 14;
+
+/// Keeps the alarms in this node's report current, until it is dropped.
+pub(crate) async fn watch(app: Arc<App>) {
+    let mut watch = Watch::default();
+    loop {
+        sleep(CHECK_EVERY).await;
+        let alarms = watch.check(&app).into_iter().map(|alarm| ServerAlarm {
+            name: alarm.name,
+            is_urgent: alarm.severity == Severity::Page,
+            summary: alarm.summary,
+            detail: alarm.detail,
+        });
+        app.node.report_alarms(alarms.collect());
+    }
+}
+
+/// What one check must remember for the next.
+#[derive(Default)]
+struct Watch {
+    unready_since: Option<Instant>,
+    failure_totals: FailureTotals,
+    requests: u64,
+    failures: Failures,
+    double_reports: Increase,
+    rollback_reports: Increase,
+    /// The finished shards and the percent of the running split, and since when they have been the same.
+    split_progress: Option<((u16, Option<u8>), Instant)>,
+    trends: Trends,
+}
+
+impl Watch {
+    fn check(&mut self, app: &App) -> Vec<Alarm> {
+        let mut alarms = Vec::new();
+        alarms.extend(self.not_ready(app));
+        alarms.extend(self.requests_fail(app));
+        alarms.extend(self.device_reports(app));
+        alarms.extend(self.split_stuck(app));
+        alarms.extend(self.trends.check(app));
+        alarms.extend(transparency_log(app));
+        alarms.extend(certificates_due(app));
+        if let Some(trouble) = app.authenticator.key_trouble() {
+            alarms.push(Kind::TokenKeysUnavailable.alarm("refuses tokens", trouble.to_string()));
+        }
+        if app.check_restored().is_err() {
+            let detail = "it serves no client until `oncekey restore` has finished";
+            alarms.push(Kind::RestoreAwaited.alarm("waits for a restore", detail));
+        }
+        if app.node.scrub_age() > SCRUB_AGE_MAX {
+            let detail = "damage to records that nobody fetches may go unnoticed";
+            alarms
+                .push(Kind::ScrubOverdue.alarm("has not scrubbed its replicas for a day", detail));
+        }
+        alarms
+    }
+
+    fn not_ready(&mut self, app: &App) -> Option<Alarm> {
+        // These two have alarms of their own, which end at once, while a report is seconds old.
+        let has_other_alarm =
+            app.check_restored().is_err() || app.node.status().not_a_member.is_some();
+        let reasons = why_not_ready(app);
+        if reasons.is_empty() || has_other_alarm {
+            self.unready_since = None;
+            return None;
+        }
+        let since = self.unready_since.get_or_insert_with(Instant::now);
+        (since.elapsed() >= UNREADY_MAX)
+            .then(|| Kind::NodeNotReady.alarm("is not ready", list(reasons, "and")))
+    }
+
+    fn requests_fail(&mut self, app: &App) -> Option<Alarm> {
+        let operations = app.metrics.operations.iter();
+        let requests = operations.map(|operation| operation.duration.distribution().total()).sum();
+        let new_requests = requests - std::mem::replace(&mut self.requests, requests);
+        if let Some(new) = app.metrics.new_failures(&mut self.failure_totals)
+            && new.count.saturating_mul(FAILURE_SHARE) > new_requests
+        {
+            self.failures.note(new.by_kind);
+        }
+        self.failures.alarm()
+    }
+
+    fn device_reports(&mut self, app: &App) -> Vec<Alarm> {
+        let mut alarms = Vec::new();
+        if self.double_reports.is_recent(app.metrics.reported(Reason::OpkReused).total()) {
+            alarms.push(Kind::DoubleReports.alarm(
+                "has heard from a device that a one-time prekey was used twice",
+                "if that is true and no sender is broken, a server has handed out a key twice",
+            ));
+        }
+        if self.rollback_reports.is_recent(app.metrics.reported(Reason::ClusterRollback).total()) {
+            alarms.push(Kind::ClusterRolledBack.alarm(
+                "has heard from a device that the cluster was rolled back",
+                "if the nodes run on old copies of their disks, they hand out used one-time prekeys. Take a backup \
+                 now and restore it into a new cluster",
+            ));
+        }
+        alarms
+    }
+
+    /// Every node keeps the time, but only the leader of the membership reports, because it carries out the splits.
+    fn split_stuck(&mut self, app: &App) -> Option<Alarm> {
+        let Some(SplitStatus { shards, running, postponed, .. }) = app.node.split_status() else {
+            self.split_progress = None;
+            return None;
+        };
+        let progress = (shards, running.map(|split| split.percent));
+        self.split_progress.take_if(|(last, _)| *last != progress);
+        let (_, since) = self.split_progress.get_or_insert((progress, Instant::now()));
+        if since.elapsed() < SPLIT_STALL_MAX
+            || app.node.membership_leader() != Some(app.node.status().node)
+        {
+            return None;
+        }
+        let detail = postponed.unwrap_or_else(|| "no users have moved for half an hour".to_owned());
+        Some(Kind::SplitStuck.alarm("cannot finish a split", detail))
+    }
+}
+
+fn transparency_log(app: &App) -> Option<Alarm> {
+    let settings = app.tlog.as_ref().filter(|_| app.node.leads_tlog())?;
+    let cause = if settings.witnesses.is_none() {
+        "tlog.policy_file is not set".to_owned()
+    } else {
+        // A round that fails because of an election is repeated after `every`.
+        let patience = PUBLICATION_MAX.min(2 * settings.every + PUBLICATION_MIN);
+        let backlog = app.tlog_backlog.lock().clone();
+        let backlog = backlog.filter(|backlog| backlog.since.elapsed() > patience)?;
+        backlog.error.unwrap_or_else(|| "more device lists wait than it can publish".to_owned())
+    };
+    let detail = format!("{cause}. Strict clients refuse new contacts");
+    Some(Kind::TransparencyLogBehind.alarm("cannot publish the transparency log", detail))
+}
+
+fn certificates_due(app: &App) -> Vec<Alarm> {
+    let now = app.now().to_seconds();
+    let mut alarms = Vec::new();
+    for certificate in &app.certificates {
+        let left_s = certificate.expires().0.saturating_sub(now.0);
+        let (severity, when) = match left_s / DAY_S {
+            0 if left_s == 0 => (Severity::Page, "has expired".to_owned()),
+            0 => (Severity::Page, "expires within a day".to_owned()),
+            days @ 1..CERTIFICATE_NOTICE_DAYS => {
+                (Severity::Ticket, format!("expires within {} days", days + 1))
+            }
+            _ => continue,
+        };
+        let detail = format!("its {} certificate {when}; renew it", certificate.label);
+        alarms
+            .push(Alarm { severity, ..Kind::CertificatesDue.alarm("needs a certificate", detail) });
+    }
+    alarms
+}
+
+/// A series of seconds in which requests have failed, without a long pause between them.
+#[derive(Default)]
+struct Failures(Option<FailureSeries>);
+
+struct FailureSeries {
+    first: Instant,
+    last: Instant,
+    /// What has failed in the last of these seconds.
+    by_kind: String,
+}
+
+impl Failures {
+    fn note(&mut self, by_kind: String) {
+        let last = Instant::now();
+        let first = self.0.as_ref().map_or(last, |series| series.first);
+        self.0 = Some(FailureSeries { first, last, by_kind });
+    }
+
+    fn alarm(&mut self) -> Option<Alarm> {
+        self.0.take_if(|series| series.last.elapsed() >= FAILURES_REPORTED_FOR);
+        let series = self.0.as_ref()?;
+        let is_lasting = series.last - series.first >= FAILURES_URGENT_AFTER;
+        let severity = if is_lasting { Severity::Page } else { Severity::Ticket };
+        let detail = format!("{} in one second", series.by_kind);
+        Some(Alarm { severity, ..Kind::RequestsFail.alarm("fails requests of clients", detail) })
+    }
+}
+
+/// Remembers when a counter has last grown.
+#[derive(Default)]
+struct Increase {
+    total: u64,
+    at: Option<Instant>,
+}
+
+impl Increase {
+    fn is_recent(&mut self, total: u64) -> bool {
+        if total > self.total {
+            *self = Self { total, at: Some(Instant::now()) };
+        }
+        self.at.is_some_and(|at| at.elapsed() < DEVICE_REPORT_SHOWN_FOR)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn failures_page_only_if_they_outlast_a_failover_and_their_alarm_ends() {
+        let mut failures = Failures::default();
+        for (failing_s, worst) in
+            [(4, Severity::Ticket), (11, Severity::Page), (1, Severity::Ticket)]
+        {
+            let mut severities = Vec::new();
+            for second in 0..failing_s + 5 {
+                if second < failing_s {
+                    failures.note("1 no_quorum".to_owned());
+                }
+                severities.push(failures.alarm().map(|alarm| alarm.severity));
+                advance(CHECK_EVERY).await;
+            }
+            assert_eq!(severities.pop(), Some(None));
+            assert_eq!(severities.into_iter().min(), Some(Some(worst)), "after {failing_s} s");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_report_of_a_device_is_shown_for_an_hour() {
+        let mut reports = Increase::default();
+        assert!(!reports.is_recent(0));
+        assert!(reports.is_recent(1));
+        advance(DEVICE_REPORT_SHOWN_FOR).await;
+        assert!(!reports.is_recent(1));
+        assert!(reports.is_recent(2));
+    }
+}

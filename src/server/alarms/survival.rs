@@ -1,0 +1,93 @@
+//! Says which further losses the cluster survives, so that every shard and the membership group keep a quorum.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use oncekey_api::alarm::Survival;
+use oncekey_types::NodeId;
+
+use super::{
+    view::{ClusterView, Domain, GroupView},
+    words::{list, printable},
+};
+
+/// The fewest places over which voters can be spread so that any one place may be lost.
+pub(super) const PLACES_MIN: usize = 3;
+
+/// None on a node that is no member, because it does not know.
+pub(crate) fn survival(view: &ClusterView) -> Option<Survival> {
+    if !view.is_member() {
+        return None;
+    }
+    let Some(nodes) = view.groups.iter().map(|group| spare_voters(view, group)).min().flatten()
+    else {
+        return Some(nothing("the cluster survives no further loss: it lacks a quorum already"));
+    };
+    if nodes == 0 {
+        let tight = view.groups.iter().filter(|group| spare_voters(view, group) == Some(0));
+        let needed: BTreeSet<NodeId> = tight.flat_map(|group| view.healthy_voters(group)).collect();
+        let needed = list(needed, "or");
+        return Some(nothing(&format!("the cluster does not survive the loss of node {needed}")));
+    }
+    let fatal_regions = fatal_places(view, Domain::Region);
+    let fatal_zones = fatal_places(view, Domain::Zone);
+    let region = fatal_regions.is_empty();
+    let zone = region || fatal_zones.is_empty();
+    let any_nodes =
+        if nodes == 1 { "any one node".to_owned() } else { format!("any {nodes} nodes") };
+    let losses = if region {
+        format!("any one region, or of {any_nodes}")
+    } else if zone {
+        let limit = limit(view, Domain::Region, &fatal_regions).unwrap_or_default();
+        format!("any one zone, or of {any_nodes}{limit}")
+    } else {
+        let of_zones = limit(view, Domain::Zone, &fatal_zones);
+        let limit = of_zones.or_else(|| limit(view, Domain::Region, &fatal_regions));
+        format!("{any_nodes}{}", limit.unwrap_or_default())
+    };
+    let summary = printable(&format!("the cluster survives the loss of {losses}"));
+    Some(Survival { region, zone, nodes, summary })
+}
+
+fn nothing(summary: &str) -> Survival {
+    Survival { region: false, zone: false, nodes: 0, summary: summary.to_owned() }
+}
+
+/// How many voters `group` can lose; none if it does not work even now.
+fn spare_voters(view: &ClusterView, group: &GroupView) -> Option<usize> {
+    view.healthy_voters(group).len().checked_sub(group.quorum()).filter(|_| group.has_leader)
+}
+
+/// The places whose loss would leave some group without a quorum. Nodes that do not say where they are may be
+/// anywhere, so they count for every place, and for one without a name.
+fn fatal_places(view: &ClusterView, domain: Domain) -> BTreeSet<Option<String>> {
+    let mut fatal = BTreeSet::new();
+    for group in &view.groups {
+        let healthy = view.healthy_voters(group);
+        let mut voters_by_place = BTreeMap::<_, usize>::new();
+        for voter in &healthy {
+            *voters_by_place.entry(view.place(*voter, domain)).or_default() += 1;
+        }
+        let unplaced = voters_by_place.get(&None).copied().unwrap_or_default();
+        for (place, voters) in voters_by_place {
+            let lost = if place.is_some() { voters + unplaced } else { voters };
+            if healthy.len() - lost < group.quorum() {
+                fatal.insert(place);
+            }
+        }
+    }
+    fatal
+}
+
+/// The end of a sentence that names the `fatal` places, if they have names. If no placement would do better, there is
+/// no alarm about them, so this is where the operator learns why.
+fn limit(view: &ClusterView, domain: Domain, fatal: &BTreeSet<Option<String>>) -> Option<String> {
+    let names: Vec<_> = fatal.iter().flatten().collect();
+    if names.is_empty() {
+        return None;
+    }
+    let mut limit = format!(", but not of {domain} {}", list(names, "or"));
+    if !view.could_spread(PLACES_MIN, domain) {
+        limit += &format!("; that takes voters in three {domain}s");
+    }
+    Some(limit)
+}

@@ -1,0 +1,201 @@
+//! The alarms about what this node has counted in the last quarter of an hour.
+//!
+//! Each needs a share and a least number, so that a few requests in a quiet cluster raise none.
+
+use std::{collections::VecDeque, time::Duration};
+
+use oncekey_api::alarm::Alarm;
+use oncekey_raft::metrics::Histogram;
+use tokio::time::Instant;
+
+use super::kind::Kind;
+use crate::app::App;
+
+const SAMPLE_EVERY: Duration = Duration::from_secs(60);
+const SAMPLES_MAX: usize = 16;
+/// Nothing is judged in a node's first minutes, in which it catches up and leaders are balanced.
+const SAMPLES_MIN: usize = 6;
+const EVENTS_MIN: u64 = 100;
+/// A bound of the histogram of syncs.
+const SLOW_SYNC_US: u64 = 65_536;
+/// A bound of the histogram of the ages of signed prekeys.
+const OLD_SIGNED_PREKEY_S: u64 = 14 * 24 * 60 * 60;
+/// How often a node may become the leader of each shard. A restart or a new node causes that once or twice.
+const ELECTIONS_MAX: u64 = 3;
+
+#[derive(Default)]
+pub(super) struct Trends {
+    sampled_at: Option<Instant>,
+    samples: VecDeque<Sample>,
+}
+
+/// The totals since the node started.
+#[derive(Clone, Copy, Default)]
+struct Sample {
+    exhausted: Share,
+    withheld: Share,
+    old_signed_prekeys: Share,
+    slow_syncs: Share,
+    elections_won: u64,
+    replicas: u64,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Share {
+    part: u64,
+    whole: u64,
+}
+
+impl Share {
+    /// The values in `histogram` that are above `bound`.
+    fn above(histogram: &Histogram, bound: u64) -> Self {
+        let distribution = histogram.distribution();
+        let buckets_below = histogram.bounds().partition_point(|upper| *upper <= bound);
+        Self {
+            part: distribution.counts.iter().skip(buckets_below).sum(),
+            whole: distribution.total(),
+        }
+    }
+
+    /// The percentage since the `earlier` totals, if it reaches `percent_min` and is of enough events.
+    fn percent_since(self, earlier: Self, percent_min: u64) -> Option<u64> {
+        let part = self.part.saturating_sub(earlier.part);
+        let whole = self.whole.saturating_sub(earlier.whole);
+        let percent = (100 * part).checked_div(whole)?;
+        (part >= EVENTS_MIN && percent >= percent_min).then_some(percent)
+    }
+}
+
+impl Trends {
+    pub(super) fn check(&mut self, app: &App) -> Vec<Alarm> {
+        if self.sampled_at.is_none_or(|at| at.elapsed() >= SAMPLE_EVERY) {
+            self.sampled_at = Some(Instant::now());
+            self.add(sample(app));
+        }
+        self.alarms()
+    }
+
+    fn add(&mut self, sample: Sample) {
+        if self.samples.len() == SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        self.samples.push_back(sample);
+    }
+
+    fn alarms(&self) -> Vec<Alarm> {
+        match (self.samples.front(), self.samples.back()) {
+            (Some(first), Some(last)) if self.samples.len() >= SAMPLES_MIN => between(first, last),
+            _ => Vec::new(),
+        }
+    }
+}
+
+fn sample(app: &App) -> Sample {
+    let report = app.node.report();
+    let totals = report.totals;
+    let asked_for = totals.issued + totals.exhausted + totals.withheld;
+    let elections_won = app.node.shard_metrics().map(|(_, shard)| shard.leader_changes.total());
+    Sample {
+        exhausted: Share { part: totals.exhausted, whole: asked_for },
+        withheld: Share { part: totals.withheld, whole: asked_for },
+        old_signed_prekeys: Share::above(
+            &app.node.metrics().signed_prekey_ages,
+            OLD_SIGNED_PREKEY_S,
+        ),
+        slow_syncs: Share::above(&app.node.wal_times().sync, SLOW_SYNC_US),
+        elections_won: elections_won.sum(),
+        replicas: u64::try_from(report.shards.len()).unwrap_or(u64::MAX),
+    }
+}
+
+fn between(first: &Sample, last: &Sample) -> Vec<Alarm> {
+    let mut alarms = Vec::new();
+    if let Some(percent) = last.exhausted.percent_since(first.exhausted, 10) {
+        let detail = format!(
+            "{percent} % of the one-time prekeys that were asked for are missing, because devices do not upload as \
+             fast as others fetch"
+        );
+        alarms.push(Kind::PoolsExhausted.alarm("finds pools empty", detail));
+    }
+    if let Some(percent) = last.withheld.percent_since(first.withheld, 20) {
+        let detail = format!(
+            "callers are over their limits in {percent} % of the fetches. Somebody tries to empty pools, or a client \
+             fetches in a loop"
+        );
+        alarms.push(Kind::DrainAttack.alarm("withholds many one-time prekeys", detail));
+    }
+    if let Some(percent) = last.old_signed_prekeys.percent_since(first.old_signed_prekeys, 10) {
+        let detail =
+            format!("{percent} % are older than two weeks, and clients refuse expired ones");
+        alarms.push(Kind::SignedPrekeysOverdue.alarm("hands out old signed prekeys", detail));
+    }
+    if let Some(percent) = last.slow_syncs.percent_since(first.slow_syncs, 1) {
+        let detail = format!("{percent} % of its syncs take more than {} ms", SLOW_SYNC_US / 1000);
+        alarms.push(Kind::DiskSlow.alarm("has a slow disk", detail));
+    }
+    let elections_won = last.elections_won.saturating_sub(first.elections_won);
+    if elections_won > ELECTIONS_MAX.saturating_mul(last.replicas.max(1)) {
+        let detail = format!(
+            "it has won {elections_won} elections within a quarter of an hour, and requests wait during each"
+        );
+        alarms.push(Kind::LeadersChange.alarm("keeps gaining and losing leadership", detail));
+    }
+    alarms
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(trends: &Trends) -> Vec<String> {
+        trends.alarms().into_iter().map(|alarm| alarm.name).collect()
+    }
+
+    /// The totals after so many `minutes`, in each of which `part` of `whole` events were bad.
+    fn after(minutes: u64, part: u64, whole: u64) -> Sample {
+        let share = Share { part: minutes * part, whole: minutes * whole };
+        Sample {
+            exhausted: share,
+            withheld: share,
+            old_signed_prekeys: share,
+            slow_syncs: share,
+            elections_won: share.part / 100,
+            replicas: 1,
+        }
+    }
+
+    #[test]
+    fn a_trend_is_an_alarm_after_some_minutes_and_ends_a_quarter_of_an_hour_after_its_cause() {
+        let mut trends = Trends::default();
+        for minute in 0..=5 {
+            assert_eq!(names(&trends), [""; 0]);
+            trends.add(after(minute, 100, 400));
+        }
+        let all = "pools_exhausted drain_attack signed_prekeys_overdue disk_slow leaders_change";
+        assert_eq!(names(&trends).join(" "), all);
+        for _ in 0..15 {
+            assert_ne!(names(&trends), [""; 0]);
+            trends.add(after(5, 100, 400));
+        }
+        assert_eq!(names(&trends), [""; 0]);
+    }
+
+    #[test]
+    fn a_small_share_or_a_few_events_are_no_alarm() {
+        for (part, whole) in [(20, 10_000), (6, 6)] {
+            let mut trends = Trends::default();
+            (0..=15).for_each(|minute| trends.add(after(minute, part, whole)));
+            assert_eq!(names(&trends), [""; 0], "{part} of {whole}");
+        }
+    }
+
+    #[test]
+    fn a_value_at_the_bound_is_not_above_it() {
+        let syncs = Histogram::of_durations();
+        for value in [1, SLOW_SYNC_US, SLOW_SYNC_US + 1, u64::MAX >> 2] {
+            syncs.record(value);
+        }
+        let Share { part, whole } = Share::above(&syncs, SLOW_SYNC_US);
+        assert_eq!((part, whole), (2, 4));
+    }
+}
