@@ -27,7 +27,7 @@ pub(crate) async fn restore(cluster: &Cluster, users: u32) -> Result<()> {
     }
     let admin = cluster.admin(*cluster.nodes().first().context("there are no nodes")?);
     let (http, backup, epoch) = (Http::default(), BackupId(rand::random()), Epoch(1));
-    let begin = Restore { backup, epoch, signature: None };
+    let begin = Restore { backup, cluster_version: Default::default(), epoch, signature: None };
     let url = format!("{admin}{}", path::RESTORE);
     http.json(Method::POST, &url, &[], &begin).await?.expect_success()?;
 
@@ -56,7 +56,13 @@ pub(crate) async fn restore(cluster: &Cluster, users: u32) -> Result<()> {
 fn registered(users: &[UserId]) -> Result<MemoryState> {
     let commands = users.iter().map(|user| Command::Register(registration(user).into())).collect();
     let (time, mut state) = (TimestampMs(0), MemoryState::default());
-    let batch = Batch { time, wall: time, policy: Policy::default(), commands };
+    let batch = Batch {
+        time,
+        wall: time,
+        policy: Policy::default(),
+        version: Default::default(),
+        commands,
+    };
     state.commit(apply(&state, LogIndex(1), &batch)?.changes);
     Ok(state)
 }

@@ -16,7 +16,7 @@
 use oncekey_types::{BackupId, ByteString, Epoch};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::Member;
+use crate::{cluster::Member, version::ClusterVersion};
 
 /// Reply to `GET` [`BACKUP`](crate::path::BACKUP): what there is to be backed up.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -26,6 +26,9 @@ pub struct Plan {
     /// A random id, which distinguishes clusters of the same name.
     pub cluster_id: String,
     pub epoch: Epoch,
+    /// No record that was read before this reply is of a higher cluster version.
+    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    pub cluster_version: ClusterVersion,
     /// What the answering node has on its own disk.
     pub replicas: Vec<Replica>,
     /// The members, as the answering node knows them. A cluster that is made from the backup has
@@ -59,6 +62,10 @@ pub struct Completed {
 #[serde(deny_unknown_fields)]
 pub struct Restore {
     pub backup: BackupId,
+    /// The cluster version of the backup. A cluster with a lower one refuses the restore.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    pub cluster_version: ClusterVersion,
     /// The epoch that the cluster is to have; above that of every cluster before.
     pub epoch: Epoch,
     /// The operator's signature over the epoch; see

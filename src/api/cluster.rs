@@ -6,6 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::{
     alarm::{Alarm, Survival},
     later,
+    version::VersionStatus,
 };
 
 /// Query that adds a [`StateDigest`] of each shard. Expensive: for diagnosis only.
@@ -34,6 +35,7 @@ pub struct Cluster {
     pub placement: Vec<Placement>,
     /// None until there is a cluster, and while the node has had no report of some shard.
     pub count: Option<UserCount>,
+    pub cluster_version: VersionStatus,
     /// See [`Regions`].
     pub voting_regions: Vec<String>,
     /// Whether replicas are moving, or will.

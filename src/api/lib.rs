@@ -28,5 +28,6 @@ pub mod problem;
 pub mod report;
 pub mod signature;
 pub mod user;
+pub mod version;
 
 pub use problem::{Code, Problem};

@@ -43,6 +43,7 @@ pub const CLUSTER_REPLACE: &str = "/v1/cluster/replace";
 pub const CLUSTER_INIT: &str = "/v1/cluster/init";
 pub const CLUSTER_JOIN: &str = "/v1/cluster/join";
 pub const CLUSTER_DRAIN: &str = "/v1/cluster/drain";
+pub const CLUSTER_FINALIZE: &str = "/v1/cluster/finalize";
 pub const CLUSTER_PAUSE: &str = "/v1/cluster/pause";
 pub const CLUSTER_REGIONS: &str = "/v1/cluster/regions";
 pub const CLUSTER_SPLIT: &str = "/v1/cluster/split";

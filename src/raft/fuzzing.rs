@@ -122,7 +122,8 @@ const IDENTITY: &[u8] = br#"{
   "own_progress": 14,
   "excluded": null,
   "initial_members": null,
-  "checksum": 1014806149
+  "pinned_version": 1,
+  "checksum": 699368210
 }"#;
 
 fn encoded(message: &impl Serialize) -> Vec<u8> {
@@ -215,6 +216,7 @@ fn node_info() -> NodeInfo {
         location: Location { region: "eu".to_owned(), zone: "a".to_owned() },
         protocols: Protocols::default(),
         program: "1.0.0".to_owned(),
+        versions: Default::default(),
     }
 }
 

@@ -83,6 +83,9 @@
 //! id on an empty disk or on an old copy (`cluster/identity.rs`, ADRs 6 and 10). Such a node joins again under a new
 //! id.
 //!
+//! The membership also has the cluster version, which leaders put into each entry. It rises only when no member can start
+//! an earlier program any more (`cluster/version.rs`, `membership/upgrade.rs`, ADR 26).
+//!
 //! # Splits
 //!
 //! A cluster begins with one shard. When it has more nodes than a shard has replicas, the leader of the membership
@@ -131,6 +134,7 @@ pub use cluster::{
     member::{Location, Member, Protocols},
     not_a_member::NotAMember,
     state::{ClusterRefusal, MemberState},
+    version::{NodeVersions, VersionRefusal, VersionState},
 };
 pub use environment::{Environment, fault::Fault, trace};
 pub use group::{

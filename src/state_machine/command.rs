@@ -17,6 +17,7 @@ use crate::{
     digest,
     origin::{EpochSignature, ShardOrigin},
     retry::{FetchParams, Retry},
+    version::ClusterVersion,
 };
 
 /// The content of one log entry: commands that are applied together, in order.
@@ -29,6 +30,8 @@ pub struct Batch {
     pub wall: TimestampMs,
     /// The proposer's configured limits.
     pub policy: Policy,
+    /// The cluster version that the proposer knows. The shard keeps the highest, because a new leader may know less.
+    pub version: ClusterVersion,
     /// At most [`BATCH_COMMANDS_MAX`](oncekey_types::limits::BATCH_COMMANDS_MAX) commands.
     pub commands: Vec<Command>,
 }
@@ -75,6 +78,7 @@ pub struct BucketPolicy {
 /// A variant's position is its encoding, here and in [`Outcome`](crate::outcome::Outcome), so new ones go at the end.
 /// A new command needs:
 ///
+/// - a new [`ClusterVersion`], before which no node proposes it;
 /// - its effect in `apply/`, with something by which a retry is recognized;
 /// - its place in the model (`apply/tests/model/`) and among the largest inputs (`apply/tests/largest.rs`);
 /// - a decision whether another node may submit it as it is (`needs_no_request` in `oncekey-raft`);
@@ -468,6 +472,8 @@ impl Import {
 pub struct Inherited {
     /// The source's log time, to which the users' rate limits refer.
     pub time: TimestampMs,
+    /// The source's cluster version, whose rules the users' records may follow.
+    pub version: ClusterVersion,
     pub origin: ShardOrigin,
     /// See [`ShardMeta::is_used`](crate::outcome::ShardMeta::is_used).
     pub is_used: bool,

@@ -82,6 +82,7 @@ mod retry;
 pub mod snapshot;
 pub mod split;
 pub mod state;
+mod version;
 
 pub use apply::{Applied, IdempotencyIndex, Observation, apply, apply_next};
 pub use checksum::{Checksum, VerifiedScan};
@@ -89,3 +90,4 @@ pub use fault::ApplyFault;
 pub use origin::{EpochSignature, ShardOrigin};
 pub use ownership::Ownership;
 pub use record::{CorruptRecord, Kind, backup::BackupTotals, count::NetCount, scan::hash_in};
+pub use version::ClusterVersion;

@@ -145,7 +145,7 @@ impl Export {
     /// Fails with [`ApplyFault`] when the state cannot be read.
     pub fn next_part(&mut self, state: &impl StateScan) -> Result<Option<Import>, ApplyFault> {
         let Some(offset) = self.offset else { return Ok(None) };
-        let Meta { time, origin, is_used, ownership, .. } = self.meta;
+        let Meta { time, version, origin, is_used, ownership, .. } = self.meta;
         let mut part = Import {
             range: ownership.released(),
             index: self.index,
@@ -165,7 +165,7 @@ impl Export {
                 bytes += codec::size(&retry);
                 part.retries.push(retry);
             } else {
-                part.adopt = Some(Inherited { time, origin, is_used });
+                part.adopt = Some(Inherited { time, version, origin, is_used });
             }
         }
         self.cost += bytes;

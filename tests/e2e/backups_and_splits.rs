@@ -136,7 +136,12 @@ async fn a_split_waits_for_a_restore_and_its_new_shard_refuses_the_old_epoch() -
     let (http, admin, epoch) = (Http::default(), new.admin(asked), Epoch(now()?.0));
     let statement = oncekey_api::operator::epoch_statement(epoch);
     let signature = Some((*OPERATOR.1.sign(&statement).as_bytes()).into());
-    let begin = Restore { backup: taken.manifest.backup, epoch, signature };
+    let begin = Restore {
+        backup: taken.manifest.backup,
+        cluster_version: taken.manifest.cluster_version,
+        epoch,
+        signature,
+    };
     wait::until(LIMIT, "all nodes to know of the restore", async || {
         http.json(Method::POST, &format!("{admin}{}", path::RESTORE), &[], &begin).await?;
         for node in new.nodes() {

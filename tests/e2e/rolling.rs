@@ -30,7 +30,7 @@ async fn every_node_can_be_killed_and_restarted_under_load() -> Result<()> {
 }
 
 /// Takes one node after the other `down` and restarts it, and checks what the callers saw.
-pub(crate) async fn roll(
+async fn roll(
     mut cluster: Cluster,
     down: impl AsyncFn(&mut Cluster, NodeId) -> Result<()>,
 ) -> Result<Cluster> {

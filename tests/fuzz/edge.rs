@@ -164,7 +164,7 @@ pub(crate) fn upload(data: &[u8]) {
     if let Some(command) = check(body) {
         take();
         let commands = entry::Commands::new(vec![command]).expect("it is inside the limits");
-        let (batch, bytes) = commands.encode(NOW, NOW, Default::default());
+        let (batch, bytes) = commands.encode(NOW, NOW, Default::default(), Default::default());
         assert_eq!(entry::decode(&bytes).ok(), Some(batch));
     }
 }

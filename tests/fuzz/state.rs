@@ -53,7 +53,7 @@ fn new_target() -> MemoryState {
 }
 
 fn batch(commands: Vec<Command>) -> Batch {
-    Batch { time: NOW, wall: NOW, policy: POLICY, commands }
+    Batch { time: NOW, wall: NOW, policy: POLICY, version: Default::default(), commands }
 }
 
 fn fetch(key: &str) -> Command {
@@ -161,8 +161,8 @@ pub(crate) fn entries() -> Vec<Vec<u8>> {
     batches().into_iter().chain(others).map(|batch| encode(batch).expect("it is small")).collect()
 }
 
-fn encode(Batch { time, wall, policy, commands }: Batch) -> Option<Vec<u8>> {
-    Some(entry::Commands::new(commands).ok()?.encode(time, wall, policy).1)
+fn encode(Batch { time, wall, policy, version, commands }: Batch) -> Option<Vec<u8>> {
+    Some(entry::Commands::new(commands).ok()?.encode(time, wall, policy, version).1)
 }
 
 pub(crate) fn run_record(data: &[u8]) {

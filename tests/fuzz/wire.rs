@@ -165,6 +165,7 @@ pub(crate) fn reply_bodies() -> Vec<Vec<u8>> {
                 "learners": [], "target": null,
             }],
             "shards_that_fit": 1,
+            "cluster_version": {"active": 1, "target": 2, "available": 2, "held_back_by": [1], "summary": ""},
             "voting_regions": ["eu"],
             "rebalancing": false, "membership_leader": 1,
             "splitting": {

@@ -93,7 +93,7 @@ impl Replica {
     fn apply(&mut self, commands: Vec<Command>) -> Duration {
         let time = TimestampMs(self.fetches.into());
         let policy = Policy { retry_window_ms: REMEMBERED.into(), ..Policy::default() };
-        let batch = Batch { time, wall: time, policy, commands };
+        let batch = Batch { time, wall: time, policy, version: Default::default(), commands };
         let index = LogIndex(self.fetches.into());
         let began = cpu_time();
         let records = Records(self.shard.read());

@@ -130,6 +130,14 @@ impl<R: NodeRecorder> Cluster<R> {
         Ok(())
     }
 
+    /// Sets an environment variable for the later processes of `node`.
+    pub fn set_variable(&mut self, node: NodeId, name: &str, value: &str) -> Result<()> {
+        let environment = &mut self.node(node)?.launch.environment;
+        environment.retain(|(known, _)| known != name);
+        environment.push((name.to_owned(), value.to_owned()));
+        Ok(())
+    }
+
     pub async fn restart(&mut self, node: NodeId) -> Result<()> {
         self.launch(node)?;
         self.wait_ready_of(&[node]).await

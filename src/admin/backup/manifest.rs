@@ -3,7 +3,7 @@
 //! A valid signature does not show that there is no newer backup.
 
 use oncekey_api::{cluster::Member, operator::backup_statement};
-use oncekey_state_machine::BackupTotals;
+use oncekey_state_machine::{BackupTotals, ClusterVersion};
 use oncekey_types::{BackupId, ByteString, Epoch, HashRange, TimestampMs};
 use oncekey_x3dh::keys::{OperatorKeyPair, OperatorPublic, Signature};
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,8 @@ pub struct Manifest {
     /// Whether it was taken from what single nodes had, and so may lack their newest writes.
     pub without_quorum: bool,
     pub program: String,
+    /// Only a cluster with at least this version can be restored from it.
+    pub cluster_version: ClusterVersion,
     /// The cluster's nodes at the time, for information.
     pub members: Vec<Member>,
     /// In the order of their hashes. Together they cover each hash once.
@@ -58,6 +60,10 @@ pub enum ManifestError {
     Malformed(#[source] serde_json::Error),
     #[error("the backup has format {0}, this program supports format {FORMAT}")]
     Format(u32),
+    #[error(
+        "the backup has cluster version {0}, which this program does not support: use a later program"
+    )]
+    ClusterVersion(ClusterVersion),
     #[error("the manifest is damaged: its checksum does not match")]
     Checksum,
     #[error("the backup is not signed with this operator's key and may be forged")]
@@ -102,6 +108,9 @@ impl Manifest {
         if signature.is_none_or(|signature| operator.verify(&statement, &signature).is_err()) {
             return Err(ManifestError::Signature);
         }
+        if manifest.cluster_version > ClusterVersion::READABLE {
+            return Err(ManifestError::ClusterVersion(manifest.cluster_version));
+        }
         let end = manifest.files.iter().try_fold(0, |end, BackupFile { hashes, .. }| {
             (hashes.start == end && !hashes.is_empty()).then_some(hashes.end)
         });
@@ -140,6 +149,7 @@ pub(crate) mod tests {
             taken_ms: TimestampMs(1_790_000_000_000),
             without_quorum: false,
             program: "0.1.0".into(),
+            cluster_version: ClusterVersion::FIRST,
             members: Vec::new(),
             files: vec![file],
             totals,
@@ -168,6 +178,14 @@ pub(crate) mod tests {
                 assert!(Manifest::decode(&changed, operator().public()).is_err(), "byte {place}");
             }
         }
+    }
+
+    #[test]
+    fn a_backup_of_a_later_cluster_version_is_refused() {
+        let later = Manifest { cluster_version: ClusterVersion(99), ..manifest() };
+        let (_, bytes) = later.encode(&operator()).unwrap();
+        let refused = Manifest::decode(&bytes, operator().public());
+        assert!(matches!(refused, Err(ManifestError::ClusterVersion(ClusterVersion(99)))));
     }
 
     #[test]

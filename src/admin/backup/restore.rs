@@ -53,7 +53,8 @@ pub async fn restore(
     let backup = manifest.backup;
     let started = loop {
         let signature = operator.map(|key| (*key.sign(&epoch_statement(epoch)).as_bytes()).into());
-        let restore = Restore { backup, epoch, signature };
+        let restore =
+            Restore { backup, cluster_version: manifest.cluster_version, epoch, signature };
         let started: Restored = admin.post(path::RESTORE, &restore).await?;
         if started.epoch == epoch {
             break started;

@@ -97,6 +97,8 @@ async fn write(
         files.push(file);
     }
     files.reverse();
+    // The version may have risen while the files were read.
+    let cluster_version = admin.plan().await?.cluster_version;
     let manifest = Manifest {
         format: FORMAT,
         backup: BackupId(rand::random()),
@@ -106,6 +108,7 @@ async fn write(
         taken_ms: now,
         without_quorum,
         program: env!("CARGO_PKG_VERSION").to_owned(),
+        cluster_version,
         members: plan.members,
         files,
         totals,

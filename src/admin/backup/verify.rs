@@ -105,8 +105,13 @@ mod tests {
             edit(&mut register);
             let register = Command::Register(register.into());
             let time = TimestampMs(number);
-            let batch =
-                Batch { time, wall: time, policy: Policy::default(), commands: vec![register] };
+            let batch = Batch {
+                time,
+                wall: time,
+                policy: Policy::default(),
+                version: Default::default(),
+                commands: vec![register],
+            };
             state.commit(apply(&state, LogIndex(number), &batch).unwrap().changes);
         }
         state

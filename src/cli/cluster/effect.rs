@@ -3,7 +3,10 @@
 //! The node that is asked may apply a change after it has confirmed it. So an effect includes that this node
 //! shows the change itself; otherwise a cluster that has not begun would look like one that is done.
 
-use oncekey_api::cluster::{Cluster, MemberState, MemberStatus, Placement};
+use oncekey_api::{
+    cluster::{Cluster, MemberState, MemberStatus, Placement},
+    version::ClusterVersion,
+};
 use oncekey_types::{NodeId, plural};
 
 use super::view::{self, is_lost, replicas};
@@ -22,6 +25,8 @@ pub(super) enum Effect<'a> {
     Resumed(NodeId),
     /// These regions have the voters, the first one has the leaders, and the others have learners.
     Placed(&'a [String]),
+    /// This cluster version is active.
+    Finalized(ClusterVersion),
 }
 
 impl Effect<'_> {
@@ -64,6 +69,11 @@ impl Effect<'_> {
             }
             Self::Resumed(node) if member(cluster, node).is_some_and(|it| !it.paused) => Vec::new(),
             Self::Paused(_) | Self::Resumed(_) => not_applied(cluster),
+            Self::Finalized(version) if cluster.cluster_version.active >= version => Vec::new(),
+            Self::Finalized(version) if cluster.cluster_version.target < version => {
+                not_applied(cluster)
+            }
+            Self::Finalized(_) => vec![cluster.cluster_version.summary.clone()],
             Self::Placed(regions) if regions != cluster.voting_regions => not_applied(cluster),
             Self::Placed(_) if cluster.rebalancing => moves(cluster),
             Self::Placed(_) => shards.filter_map(|placed| misplaced(cluster, placed)).collect(),

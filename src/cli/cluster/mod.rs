@@ -12,8 +12,9 @@ use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::{
     alarm::{Alarm, Severity},
-    cluster::{Cluster, Drain, Init, Join, Pause, Regions, Replace, Split},
+    cluster::{Cluster, Drain, Init, Join, MemberState, Pause, Regions, Replace, Split},
     path,
+    version::Finalize,
 };
 use oncekey_cli::output;
 use oncekey_types::{NodeId, limits};
@@ -53,6 +54,7 @@ Examples:
   oncekey cluster drain 2
   oncekey cluster replace 3 4
   oncekey cluster pause 2
+  oncekey cluster finalize
   oncekey cluster regions us-east us-central us-west
   oncekey cluster --admin https://10.0.0.1:9080 --ca ca.pem --token-file operator.jwt status
   oncekey cluster status --json | jq .placement")]
@@ -154,6 +156,12 @@ enum Change {
         /// The node.
         node: NodeId,
     },
+    /// Finish an upgrade: raise the cluster version to that of the new program.
+    ///
+    /// Until then the nodes follow the rules of the earlier program, and each can be downgraded.
+    /// Afterwards the earlier program refuses to start or to join. This cannot be undone. It is
+    /// refused while a node has the earlier program or does not answer.
+    Finalize,
     /// Choose the regions that vote, in the order in which they should lead.
     ///
     /// Voters move to these regions. Leaders move to the first one that is available, and return
@@ -259,6 +267,7 @@ async fn carry_out(
             let after = operator.change(path::CLUSTER_PAUSE, &request, effect).await?;
             (format!("node {node} may lead shards again"), after)
         }
+        Change::Finalize => finalize(operator, before).await?,
         Change::Regions { voting, .. } => {
             if let Some(why) = &before.not_a_member {
                 bail!("{why}");
@@ -284,6 +293,27 @@ fn obstacles(cluster: &Cluster) -> impl Iterator<Item = String> {
     };
     let obstacles = cluster.alarms.iter().filter(is_obstacle);
     obstacles.map(|alarm| format!("{}: {}", alarm.summary, alarm.detail))
+}
+
+async fn finalize(operator: &Operator, before: &Cluster) -> Result<(String, Cluster)> {
+    if let Some(why) = &before.not_a_member {
+        bail!("{why}");
+    }
+    let version = before.cluster_version.available;
+    // A lost node would hold the version back, while the others could not be downgraded any more.
+    let lost =
+        before.members.iter().find(|member| !member.alive && member.state != MemberState::Joining);
+    if let Some(member) = lost.filter(|_| before.cluster_version.target < version) {
+        bail!("node {} does not answer: start or drain it first; nothing was changed", member.id);
+    }
+    let effect = Effect::Finalized(version);
+    let after = operator.change(path::CLUSTER_FINALIZE, &Finalize { version }, effect).await?;
+    let text = if before.cluster_version.active < version {
+        format!("the cluster now has version {version}, and programs without it cannot run in it")
+    } else {
+        format!("the cluster already has version {version}, and no node has announced a later one")
+    };
+    Ok((text, after))
 }
 
 /// Round trips differ in every report, so they do not count as a change.

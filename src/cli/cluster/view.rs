@@ -24,6 +24,7 @@ pub(super) fn table(cluster: &Cluster) -> String {
             cluster.shards_that_fit
         );
     }
+    text += &format!("\n\n{}", cluster.cluster_version.summary);
     if !cluster.voting_regions.is_empty() {
         text += &format!("\n\nvoting regions: {}", cluster.voting_regions.join(", "));
     }
@@ -276,6 +277,10 @@ mod tests {
                 nodes: 0,
                 summary: "the cluster does not survive the loss of node 1 or 2".to_owned(),
             }),
+            cluster_version: oncekey_api::version::VersionStatus {
+                summary: "cluster version 1".to_owned(),
+                ..Default::default()
+            },
             members: vec![
                 member(1, MemberState::Active, true),
                 member(2, MemberState::Draining, true),
@@ -325,6 +330,8 @@ shard   users  leader        replicas  moving to
 1      12.5 %    none  1 (learners 3)
 
 users: 1, devices: 2
+
+cluster version 1
 
 the cluster does not survive the loss of node 1 or 2
 

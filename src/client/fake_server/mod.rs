@@ -461,7 +461,7 @@ impl Inner {
         let unlimited = BucketPolicy { capacity: 0, refill_ms: 0 };
         let policy = Policy { per_caller: unlimited, per_target: unlimited, ..Policy::default() };
         let (time, commands) = (self.now(), vec![command]);
-        let batch = Batch { time, wall: time, policy, commands };
+        let batch = Batch { time, wall: time, policy, version: Default::default(), commands };
         let mut applied =
             oncekey_state_machine::apply(&self.state, LogIndex(self.index), &batch).unwrap();
         if is_stored {

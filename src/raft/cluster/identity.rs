@@ -20,6 +20,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use oncekey_state_machine::ClusterVersion;
 use oncekey_storage::{disk::Disk, wal::Wal};
 use oncekey_types::NodeId;
 use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
@@ -71,6 +72,8 @@ struct IdentityFile {
     excluded: Option<Exclusion>,
     /// Set when an operator formed the cluster.
     initial_members: Option<InitialMembers>,
+    /// Only a program that supports this [cluster version](crate::cluster::version) may use the folder.
+    pinned_version: ClusterVersion,
     /// Covers all other fields. A flipped bit often turns one digit into another.
     checksum: u32,
 }
@@ -79,6 +82,17 @@ impl IdentityFile {
     /// The CRC-32 of the compact JSON in which `checksum` is zero.
     fn compute_checksum(&self) -> serde_json::Result<u32> {
         Ok(crc32fast::hash(&serde_json::to_vec(&Self { checksum: 0, ..self.clone() })?))
+    }
+
+    fn check_program(&self, supported: ClusterVersion) -> Result<(), String> {
+        let pinned = self.pinned_version;
+        if pinned <= supported {
+            return Ok(());
+        }
+        Err(format!(
+            "the data folder needs cluster version {pinned}, but this program supports only versions up to \
+             {supported}: start the later program again; nothing was changed; see docs/operations.md#upgrade"
+        ))
     }
 
     fn is_new(&self) -> bool {
@@ -206,6 +220,7 @@ impl Identity {
                     own_progress: 0,
                     excluded: None,
                     initial_members: None,
+                    pinned_version: ClusterVersion::FIRST,
                     checksum: 0,
                 };
                 write(&*disk, &record)
@@ -373,8 +388,30 @@ impl Identity {
         if let Some(known) = &record.initial_members {
             return Ok(known == initial_members);
         }
-        self.update(&mut record, |record| record.initial_members = Some(initial_members.clone()))?;
+        self.update(&mut record, |record| {
+            record.initial_members = Some(initial_members.clone());
+            record.pinned_version = record.pinned_version.max(initial_members.version);
+        })?;
         Ok(true)
+    }
+
+    /// The cluster version that a program must support to use this folder.
+    pub(crate) fn pinned_version(&self) -> ClusterVersion {
+        self.record.read().pinned_version
+    }
+
+    /// Makes sure that no program without `version` uses this folder again. Blocks for a sync.
+    pub(crate) fn pin_version(&self, version: ClusterVersion) -> io::Result<()> {
+        let pin =
+            |record: &mut IdentityFile| record.pinned_version = record.pinned_version.max(version);
+        self.update(&mut self.record.upgradable_read(), pin)?;
+        tracing::info!(%version, "the data folder now needs a program that supports this cluster version");
+        Ok(())
+    }
+
+    /// Refuses a program whose `supported` cluster version is below the pinned one.
+    pub(crate) fn check_program(&self, supported: ClusterVersion) -> Result<(), String> {
+        self.record.read().check_program(supported)
     }
 
     /// Makes sure that the node does not start with this disk again.
@@ -403,11 +440,17 @@ pub(crate) fn check_not_missing(
 }
 
 /// Whether the data folder `dir` has been part of a cluster. Changes nothing; the node may run meanwhile.
-pub(crate) fn has_data(dir: &Path, cluster: &str, node: NodeId) -> Result<bool, String> {
+pub(crate) fn has_data(
+    dir: &Path,
+    cluster: &str,
+    node: NodeId,
+    supported: ClusterVersion,
+) -> Result<bool, String> {
     let path = dir.join(FILE);
     match fs::read(&path) {
         Ok(bytes) => {
             let record = parse(&path, &bytes, cluster, node).map_err(|error| error.to_string())?;
+            record.check_program(supported)?;
             record.excluded.map_or(Ok(!record.is_new()), |why| Err(why.advice(node)))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),

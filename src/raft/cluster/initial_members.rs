@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use oncekey_state_machine::ClusterVersion;
 use oncekey_types::{NodeId, limits};
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,8 @@ pub(crate) struct InitialMembers {
     pub(crate) nodes: BTreeMap<NodeId, (Member, Incarnation)>,
     /// Replicas of each shard. Without it, there are as many as initial members.
     pub(crate) replicas: Option<u16>,
+    /// The highest cluster version that all of them support. The cluster begins with it.
+    pub(crate) version: ClusterVersion,
 }
 
 impl InitialMembers {
@@ -38,7 +41,11 @@ mod tests {
 
     fn initial_members(count: u64, replicas: Option<u16>) -> InitialMembers {
         let node = |id| (NodeId(id), (Member::default(), Incarnation(id)));
-        InitialMembers { nodes: (1..=count).map(node).collect(), replicas }
+        InitialMembers {
+            nodes: (1..=count).map(node).collect(),
+            replicas,
+            version: ClusterVersion::FIRST,
+        }
     }
 
     #[test]

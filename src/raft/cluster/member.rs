@@ -5,6 +5,8 @@ use std::fmt;
 use oncekey_types::limits;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::version::NodeVersions;
+
 /// The addresses of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Member {
@@ -49,6 +51,7 @@ pub(crate) struct NodeInfo {
     /// Versions of the peer protocol that it speaks.
     pub(crate) protocols: Protocols,
     pub(crate) program: String,
+    pub(crate) versions: NodeVersions,
 }
 
 impl NodeInfo {

@@ -8,3 +8,4 @@ pub(crate) mod member;
 pub(crate) mod not_a_member;
 pub(crate) mod placement;
 pub(crate) mod state;
+pub(crate) mod version;

@@ -3,7 +3,7 @@
 use oncekey_types::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::exclusion::Exclusion;
+use crate::cluster::{exclusion::Exclusion, version::VersionRefusal};
 
 /// The text is for logs and operators. Of several reasons, the last in this order says most.
 #[derive(
@@ -33,6 +33,8 @@ pub enum NotAMember {
          stopped. If both run, stop one. If node {member} is lost, node {node} soon replaces it"
     )]
     SameCertificate { node: NodeId, member: NodeId },
+    #[error("{0}")]
+    Version(VersionRefusal),
     /// More members refuse it than serve it.
     #[error("other nodes refuse this one, and its log names them. If they are right: {advice}", advice = .1.advice(*.0))]
     Refused(NodeId, Exclusion),

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use oncekey_state_machine::ClusterVersion;
 use oncekey_types::{InvalidShardCount, NodeId, ShardId, ShardMap, Split, TimestampMs, limits};
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +15,7 @@ use crate::{
     cluster::{
         member::{Announcement, Incarnation, Member, NodeInfo},
         placement::{Placement, Replicas},
+        version::{VersionRefusal, VersionState},
     },
     environment::MembershipChange,
 };
@@ -52,6 +54,7 @@ pub(crate) struct ClusterState {
     pub(crate) revision: u64,
     /// When the last backup was completed; 0 if there was none.
     pub(crate) last_backup: TimestampMs,
+    pub(crate) version: VersionState,
 }
 
 /// The splits that are decided. One runs at a time, in the order of the [`ShardMap`].
@@ -124,6 +127,7 @@ pub(crate) enum ClusterCommand {
         cluster: Cluster,
         nodes: BTreeMap<NodeId, (Member, Incarnation)>,
         voters: BTreeSet<NodeId>,
+        version: ClusterVersion,
     },
     /// A node announces itself. An unknown node asks to join this way.
     Announce { node: NodeId, announcement: Announcement },
@@ -153,6 +157,8 @@ pub(crate) enum ClusterCommand {
     FinishSplit { target: u16 },
     /// Split to use added nodes, unless an operator has chosen a number since they were added.
     SplitForAddedNodes,
+    /// Raise the cluster version, as soon as every member has pinned it.
+    Finalize { version: ClusterVersion },
 }
 
 impl From<MembershipChange> for ClusterCommand {
@@ -165,6 +171,7 @@ impl From<MembershipChange> for ClusterCommand {
             MembershipChange::Replace { old, new } => Self::Replace { old, new },
             MembershipChange::RecordBackup { at } => Self::RecordBackup { at },
             MembershipChange::Split { shards } => Self::RequestShards { count: shards },
+            MembershipChange::Finalize { version } => Self::Finalize { version },
         }
     }
 }
@@ -209,20 +216,23 @@ pub enum ClusterRefusal {
     InvalidShardCount(u16),
     #[error("the cluster has {has} shards, and cannot go back to {wanted}: shards do not merge")]
     FewerShards { wanted: u16, has: u16 },
+    #[error(transparent)]
+    Version(#[from] VersionRefusal),
 }
 
 pub(crate) type Verdict = Result<(), ClusterRefusal>;
 
 pub(crate) fn apply(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
     apply_command(state, command)?;
+    state.advance_version();
     state.revision += 1;
     Ok(())
 }
 
 fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
     match command {
-        ClusterCommand::Bootstrap { cluster, nodes, voters } => {
-            bootstrap(state, cluster, nodes, voters)
+        ClusterCommand::Bootstrap { cluster, nodes, voters, version } => {
+            bootstrap(state, cluster, nodes, voters, version)
         }
         ClusterCommand::Announce { node, announcement } => announce(state, node, announcement),
         ClusterCommand::Activate { node } => state.activate(node),
@@ -257,6 +267,7 @@ fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
         ClusterCommand::SplitForAddedNodes if state.has_grown() => state.request_shards(None),
         ClusterCommand::SplitForAddedNodes => Ok(()),
         ClusterCommand::BeginSplit { target, on } => state.begin_split(target, on),
+        ClusterCommand::Finalize { version } => state.finalize(version),
         ClusterCommand::FinishSplit { target } => {
             if state.split().is_some_and(|split| split.target.0 == target) {
                 state.growth.first_voters = None;
@@ -402,6 +413,7 @@ impl ClusterState {
     }
 
     fn activate(&mut self, id: NodeId) -> Verdict {
+        self.check_version_of(id)?;
         if !self.known(id)?.is_admitted() && self.admitted().count() >= limits::NODES_MAX {
             return Err(ClusterRefusal::TooManyNodes);
         }
@@ -472,11 +484,13 @@ fn bootstrap(
     cluster: Cluster,
     nodes: BTreeMap<NodeId, (Member, Incarnation)>,
     voters: BTreeSet<NodeId>,
+    version: ClusterVersion,
 ) -> Verdict {
     if state.cluster.is_some() {
         return Ok(());
     }
     state.cluster = Some(cluster);
+    state.version = VersionState::starting_at(version);
     let since = state.revision;
     for (id, (member, incarnation)) in nodes {
         let node = MemberRecord {
@@ -553,6 +567,7 @@ fn replace(state: &mut ClusterState, old: NodeId, new: NodeId) -> Verdict {
     if !is_repeated && state.known(new)?.is_admitted() {
         return Err(ClusterRefusal::AlreadyAMember { old, new });
     }
+    state.check_version_of(new)?;
     // No check of the maximum: the old node leaves.
     state.known(new)?.member_state = MemberState::Active;
     drain(state, old, replacement)
@@ -573,3 +588,4 @@ fn remove(state: &mut ClusterState, id: NodeId) -> Verdict {
 
 #[cfg(test)]
 mod tests;
+mod upgrade;

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, ready};
-use oncekey_state_machine::command::Command;
+use oncekey_state_machine::{ClusterVersion, command::Command};
 use oncekey_types::{DeviceId, NodeId, OneTimePreKeyId, RegistrationId, TimestampMs};
 use serde::{Deserialize, Serialize};
 
@@ -68,6 +68,8 @@ pub enum MembershipChange {
     RecordBackup { at: TimestampMs },
     /// Split until there are so many shards; without a number, as many as fit the nodes.
     Split { shards: Option<u16> },
+    /// Raise the cluster version, if the programs of all members support it.
+    Finalize { version: ClusterVersion },
 }
 
 /// Refuses all forwarded requests.

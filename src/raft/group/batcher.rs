@@ -31,11 +31,13 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize};
 use tokio::{
+    sync::watch,
     task::JoinSet,
     time::{Instant, sleep},
 };
 
 use crate::{
+    cluster::state::ClusterState,
     environment::{
         Clock, RequestRefusal,
         trace::{Attribute, Span, SpanKind, SpanSink, TraceContext},
@@ -208,6 +210,7 @@ pub(crate) struct Proposer {
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) read_ahead: Arc<ReadAhead>,
     pub(crate) policy: Policy,
+    pub(crate) cluster: watch::Receiver<Arc<ClusterState>>,
     pub(crate) log_clock: Arc<LogClock>,
     pub(crate) clock: Clock,
     pub(crate) metrics: Arc<ShardMetrics>,
@@ -265,7 +268,8 @@ impl Proposer {
     async fn propose(&self, gathered: Gathered<BatchResult>) {
         let Gathered { commands, replies, traces, .. } = gathered;
         let (time, wall) = (self.log_clock.now(), self.clock.now());
-        let (batch, bytes) = commands.encode(time, wall, self.policy);
+        let version = self.cluster.borrow().version.active;
+        let (batch, bytes) = commands.encode(time, wall, self.policy, version);
         let batch = Arc::new(batch);
         failpoint::BEFORE_PROPOSE.reach();
         self.read_ahead.start_if_slow(&batch);

@@ -114,7 +114,13 @@ mod tests {
     fn batch(command: impl Fn(UserId) -> Command) -> Arc<Batch> {
         let users = ["bob", "carol"].map(|name| UserId::new(name).unwrap());
         let (time, commands) = (TimestampMs(1), users.map(command).into());
-        Arc::new(Batch { time, wall: time, policy: Policy::default(), commands })
+        Arc::new(Batch {
+            time,
+            wall: time,
+            policy: Policy::default(),
+            version: Default::default(),
+            commands,
+        })
     }
 
     fn fetch(user: UserId) -> Command {

@@ -61,7 +61,12 @@ impl Group {
         rpc: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, String> {
         self.check_leader(&rpc.vote)?;
-        plausible::check_append(self.id, &rpc, self.applied())?;
+        plausible::check_append(
+            self.id,
+            &rpc,
+            self.applied(),
+            self.pool.identity.pinned_version(),
+        )?;
         if !rpc.entries.is_empty() && self.is_log_held(&rpc.vote) {
             return Err(format!("the voters of shard {} are electing another leader", self.name()));
         }

@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use oncekey_state_machine::ClusterVersion;
 use oncekey_types::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -46,6 +47,7 @@ pub(crate) struct Probe;
 pub(crate) struct FreshNode {
     pub(crate) incarnation: Incarnation,
     pub(crate) member: Member,
+    pub(crate) supported_version: ClusterVersion,
 }
 
 /// Asks a node to form a cluster with these nodes.
@@ -58,6 +60,7 @@ pub(crate) struct Bootstrap {
     pub(crate) groups: Arc<Groups>,
     /// The addresses in `cluster.join`.
     pub(crate) join: Vec<String>,
+    pub(crate) supported_version: ClusterVersion,
 }
 
 impl Bootstrap {
@@ -91,9 +94,11 @@ impl Bootstrap {
         let (own, pool) = (self.identity.node, &self.groups.pool);
         let member = pool.member(own).unwrap_or_default();
         let mut nodes = BTreeMap::from([(own, (member, self.identity.incarnation))]);
+        let mut version = self.supported_version;
         for address in if peers.is_empty() { self.join.as_slice() } else { peers } {
             let answer = pool.ask(address, &Probe).await.map_err(not_fresh)?;
-            let (node, FreshNode { incarnation, member }) = answer;
+            let (node, FreshNode { incarnation, member, supported_version }) = answer;
+            version = version.min(supported_version);
             // Two addresses may be of one node, or of this one.
             if let Some((_, other)) = nodes.insert(node, (member, incarnation))
                 && other != incarnation
@@ -101,7 +106,7 @@ impl Bootstrap {
                 return Err(not_fresh(format!("two nodes have the id {node}")));
             }
         }
-        let initial = InitialMembers { nodes, replicas };
+        let initial = InitialMembers { nodes, replicas, version };
         self.check(&initial).map_err(not_fresh)?;
         for (_, (member, _)) in initial.nodes.iter().filter(|(node, _)| **node != own) {
             let asked = pool.ask(&member.peer, &FormCluster(initial.clone())).await;
@@ -148,6 +153,9 @@ impl Bootstrap {
         if !initial.has(me, self.identity.incarnation) {
             return Err(format!("node {me} is not among the initial members"));
         }
+        if initial.version > self.supported_version {
+            return Err(format!("node {me} does not support cluster version {}", initial.version));
+        }
         // Freshness is read first, because another node may ask this one to form the same cluster
         // between the two reads.
         let fresh = self.check_fresh();
@@ -164,7 +172,11 @@ impl Bootstrap {
             Some(_) | None => self.check_fresh()?,
         }
         let member = self.groups.pool.member(self.identity.node).unwrap_or_default();
-        Ok(FreshNode { incarnation: self.identity.incarnation, member })
+        Ok(FreshNode {
+            incarnation: self.identity.incarnation,
+            member,
+            supported_version: self.supported_version,
+        })
     }
 
     fn check_fresh(&self) -> Result<(), String> {

@@ -107,12 +107,9 @@ impl MembershipGroup {
         }
     }
 
-    /// Announces this node's addresses and version to the group, once it is a member.
-    pub(crate) async fn announce(self: Arc<Self>, announcement: Announcement) {
+    /// Announces this node's addresses and version to the group.
+    pub(crate) async fn announce(&self, announcement: Announcement) {
         let node = self.group.me;
-        if self.watch().wait_for(|state| state.admits(node)).await.is_err() {
-            return;
-        }
         let command = ClusterCommand::Announce { node, announcement: announcement.clone() };
         let request = Propose::Announcement(announcement);
         let warnings = Throttle::default();

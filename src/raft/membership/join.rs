@@ -29,9 +29,10 @@ use crate::{
         member::{Announcement, Member, NodeInfo},
         not_a_member::NotAMember,
         state::{ClusterCommand, ClusterRefusal, ClusterState},
+        version::VersionRefusal,
     },
-    environment::throttle::Throttle,
-    membership::group::MembershipGroup,
+    environment::{Blocking, throttle::Throttle},
+    membership::{group::MembershipGroup, upgrade},
     transport::{
         pool::{ListPeers, PeerPool},
         service::UnverifiedNode,
@@ -82,6 +83,7 @@ pub(crate) struct Joining {
     /// The addresses in `cluster.join`.
     pub(crate) addresses: BTreeSet<String>,
     pub(crate) info: NodeInfo,
+    pub(crate) blocking: Blocking,
 }
 
 /// What was replied to join requests.
@@ -183,7 +185,16 @@ impl Joining {
             JoinReply::Members { not_a_member, .. } => not_a_member.clone(),
             JoinReply::Refused { .. } => None,
         });
-        *known_members.waiting.lock() = reasons.max();
+        let reason = reasons.max();
+        // Only a new disk believes this, so that no single node can keep a member from being downgraded.
+        if let Some(NotAMember::Version(VersionRefusal::NotPinned { needed, .. })) = reason
+            && self.pool.identity.is_new()
+            && self.current_info().versions.should_pin(needed)
+        {
+            upgrade::pin(&self.pool, needed, &self.blocking).await;
+            return;
+        }
+        *known_members.waiting.lock() = reason;
         if let Some(not_a_member) = self.pool.not_a_member()
             && waiting_log.is_due()
         {
@@ -217,9 +228,15 @@ impl Joining {
         replies
     }
 
+    fn current_info(&self) -> NodeInfo {
+        let mut info = self.info.clone();
+        info.versions.pinned = self.pool.identity.pinned_version();
+        info
+    }
+
     async fn ask_at(&self, addresses: &BTreeSet<String>) -> Replies {
         let ask = async |address: &String| {
-            (address.clone(), self.pool.ask(address, &Join(self.info.clone())).await)
+            (address.clone(), self.pool.ask(address, &Join(self.current_info())).await)
         };
         let mut replies = Replies::default();
         for (address, answer) in join_all(addresses.iter().map(ask)).await {
@@ -285,7 +302,16 @@ impl MembershipGroup {
         if self.leader().is_none() {
             return Ok(Some(NotAMember::NoLeader(node)));
         }
-        let is_enough = is_certified && self.admits_by_certificate;
+        let version_check = self.state().version.check_new_member(node, info.versions);
+        let is_enough = is_certified && self.admits_by_certificate && version_check.is_ok();
+        let waiting = match version_check {
+            Ok(()) => NotAMember::Joining(node),
+            // The node pins the version and asks again. It is listed only then, so an operator can admit it at once.
+            Err(refusal @ VersionRefusal::NotPinned { .. }) => {
+                return Ok(Some(NotAMember::Version(refusal)));
+            }
+            Err(refusal @ VersionRefusal::Unsupported { .. }) => NotAMember::Version(refusal),
+        };
         let announcement = Announcement { member, incarnation, info };
         let is_recorded = self.state().nodes.get(&node).is_some_and(|known| {
             let Announcement { member, incarnation, info } = &announcement;
@@ -293,7 +319,7 @@ impl MembershipGroup {
                 == (member, incarnation, Some(info))
         });
         if !self.leads() || is_recorded && !is_enough || !self.join_requests.is_due() {
-            return Ok(Some(NotAMember::Joining(node)));
+            return Ok(Some(waiting));
         }
         if !is_recorded {
             match self.decide(&ClusterCommand::Announce { node, announcement }).await {
@@ -302,7 +328,7 @@ impl MembershipGroup {
             }
         }
         if !is_enough {
-            return Ok(Some(NotAMember::Joining(node)));
+            return Ok(Some(waiting));
         }
         let liveness = &self.group.liveness;
         let replace_after = Duration::from_millis(liveness.timing.replace_after_ms);

@@ -11,3 +11,4 @@ pub(crate) mod rebalancer;
 pub(crate) mod standby;
 #[cfg(test)]
 mod tests;
+pub(crate) mod upgrade;

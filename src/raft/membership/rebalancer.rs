@@ -198,7 +198,12 @@ impl Rebalancer {
         let voters = initial.voters().into_keys().collect();
         let replicas = initial.replicas_wanted();
         let cluster = Cluster { name: identity.cluster.clone(), id: rand::random(), replicas };
-        Some(ClusterCommand::Bootstrap { cluster, nodes: initial.nodes, voters })
+        Some(ClusterCommand::Bootstrap {
+            cluster,
+            nodes: initial.nodes,
+            voters,
+            version: initial.version,
+        })
     }
 
     /// Makes every member of the cluster a member of the membership group, and some of them voters.

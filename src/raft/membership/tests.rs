@@ -76,6 +76,7 @@ async fn start_node(dir: &TempDir, node: NodeId, region: &str) -> Node {
         admits_by_certificate: false,
         location: Location { region: region.to_owned(), zone: String::new() },
         protocols: Protocols::default(),
+        supported_version: oncekey_state_machine::ClusterVersion::SUPPORTED,
         engine: EngineKind::Fjall,
         state_cache_bytes: 8 << 20,
         policy: Policy::default(),

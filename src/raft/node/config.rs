@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::{net::SocketAddr, path::PathBuf};
 
-use oncekey_state_machine::command::Policy;
+use oncekey_state_machine::{ClusterVersion, command::Policy};
 use oncekey_storage::state::EngineKind;
 use oncekey_types::NodeId;
 
@@ -44,6 +44,8 @@ pub struct NodeConfig {
     pub shared_settings: BTreeMap<String, i64>,
     /// Versions of the peer protocol that the node speaks.
     pub protocols: Protocols,
+    /// The highest cluster version that the node supports. Only tests set another than [`ClusterVersion::SUPPORTED`].
+    pub supported_version: ClusterVersion,
     /// When a node counts as lost.
     pub timing: Timing,
     pub wal_segment_bytes: u64,
@@ -59,6 +61,6 @@ impl NodeConfig {
     ///
     /// Why the node would not start on it, and what to do.
     pub fn has_data(&self) -> Result<bool, String> {
-        identity::has_data(&self.data_dir, &self.cluster, self.node)
+        identity::has_data(&self.data_dir, &self.cluster, self.node, self.supported_version)
     }
 }

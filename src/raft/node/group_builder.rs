@@ -158,6 +158,7 @@ impl GroupBuilder {
             liveness: Arc::clone(&self.liveness),
             read_ahead: Arc::new(read_ahead),
             policy: self.config.policy,
+            cluster: self.cluster.clone(),
             log_clock,
             clock: environment.clock.clone(),
             metrics: Arc::clone(&group.metrics),

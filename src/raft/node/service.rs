@@ -299,7 +299,11 @@ impl Started {
     fn needs_no_request(&self, from: NodeId, shard: &Shard, command: &Command) -> bool {
         match command {
             Command::Fetch(_) => true,
-            Command::Import(import) => self.may_import(from, shard, import.range),
+            Command::Import(import) => {
+                let pinned = self.groups.pool.identity.pinned_version();
+                let has_known_version = import.adopt.is_none_or(|source| source.version <= pinned);
+                has_known_version && self.may_import(from, shard, import.range)
+            }
             Command::Restore(restore) => !matches!(restore.step, RestoreStep::Begin(_)),
             Command::Tlog(TlogStep::Dequeue { .. }) => self.leads(from, ShardId::FIRST),
             Command::Register(_)

@@ -15,12 +15,13 @@ use crate::{
         identity::Identity,
         known_members::KnownMembers,
         member::{Announcement, NodeInfo},
+        version::NodeVersions,
     },
     environment::{Clock, Listener, cluster_clock::ClusterClock, fault::FaultSink},
     group::{monitor, pings},
     membership::{
         bootstrap::Bootstrap, discard, join::Joining, moved::Search, rebalancer::Rebalancer,
-        standby,
+        standby, upgrade,
     },
     node::{
         config::NodeConfig,
@@ -95,6 +96,7 @@ impl Node {
             identity: Arc::clone(&disk.identity),
             groups: Arc::clone(&groups),
             join: config.join.clone(),
+            supported_version: config.supported_version,
         });
         let reporter = Arc::new(Reporter::new(&config, own_clock, &groups, &disk.engine));
         let scrubber = Arc::new(Scrubber::new(Arc::clone(&groups), disk.engine.clone()));
@@ -151,7 +153,8 @@ async fn choose_id(
         let joining = Joining {
             pool: Arc::new(peer_pool(config, identity, faults)),
             addresses: config.join.iter().cloned().collect(),
-            info: node_info(config),
+            info: node_info(config, identity),
+            blocking: config.environment.blocking.clone(),
         };
         if !may_change_id || !joining.is_id_used().await {
             return Ok(joining);
@@ -183,11 +186,15 @@ async fn listen(config: &NodeConfig) -> Result<(Box<dyn Listener>, SocketAddr), 
     Ok((listener, address))
 }
 
-fn node_info(config: &NodeConfig) -> NodeInfo {
+fn node_info(config: &NodeConfig, identity: &Identity) -> NodeInfo {
     NodeInfo {
         location: config.location.clone(),
         protocols: config.protocols,
         program: env!("CARGO_PKG_VERSION").to_owned(),
+        versions: NodeVersions {
+            supported: config.supported_version,
+            pinned: identity.pinned_version(),
+        },
     }
 }
 
@@ -215,9 +222,14 @@ fn spawn_tasks(
     let announcement = Announcement {
         member: config.me.clone(),
         incarnation: node.identity.incarnation,
-        info: node_info(config),
+        info: node_info(config, &node.identity),
     };
-    tasks.spawn(Arc::clone(&groups.membership).announce(announcement));
+    let membership = Arc::clone(&groups.membership);
+    tasks.spawn(upgrade::announce_versions(
+        membership,
+        announcement,
+        config.environment.blocking.clone(),
+    ));
     tasks.spawn(Arc::clone(&groups.membership).update_connections());
     let identity = Arc::clone(&node.identity);
     tasks.spawn(Rebalancer::new(Arc::clone(groups), identity).run());

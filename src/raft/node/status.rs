@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use oncekey_state_machine::ClusterVersion;
 use oncekey_storage::wal::WalStats;
 use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, ShardMap, TimestampMs};
 
@@ -16,6 +17,7 @@ use crate::{
         not_a_member::NotAMember,
         placement::Placement,
         state::{self, ClusterState, MemberState},
+        version::{NodeVersions, VersionState},
     },
     group::{raft_group::Group, shard::Shard},
     membership::groups::Groups,
@@ -46,6 +48,9 @@ pub struct NodeStatus {
     pub voting_regions: Vec<String>,
     /// When the last backup was completed; 0 if there was none.
     pub last_backup: TimestampMs,
+    pub version: VersionState,
+    /// The cluster version that its data folder needs. No shard of the cluster has a higher one.
+    pub pinned_version: ClusterVersion,
     pub wal: WalStats,
     /// What keeps it from serving, if anything does.
     pub troubles: Vec<TroubleReport>,
@@ -68,6 +73,8 @@ pub struct MemberStatus {
     pub location: Option<Location>,
     /// The version of its program; none until it has announced itself.
     pub program: Option<String>,
+    /// The cluster versions that it has announced.
+    pub versions: NodeVersions,
     /// Whether it responds.
     pub is_alive: bool,
     /// How long it has responded without a break; none for this node itself.
@@ -142,6 +149,7 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
             member_state: known.member_state,
             location: known.info.as_ref().map(|info| info.location.clone()),
             program: known.info.as_ref().map(|info| info.program.clone()),
+            versions: state.versions_of(*id),
             is_alive,
             alive_for: groups.liveness.alive_for(*id),
             has_wrong_clock: groups.clock.is_wrong(*id),
@@ -179,6 +187,8 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
         shards_that_fit: state.shards_that_fit(),
         voting_regions: state.voting_regions.clone(),
         last_backup: state.last_backup,
+        version: state.version,
+        pinned_version: identity.pinned_version(),
         wal,
         troubles: reports::troubles(groups),
     }

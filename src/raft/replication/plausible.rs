@@ -4,7 +4,7 @@
 //! node can apply, which would stop the node at every start. A compromised member that is
 //! elected can still write valid entries; see the threat model.
 
-use oncekey_state_machine::codec::entry;
+use oncekey_state_machine::{ClusterVersion, codec::entry};
 use oncekey_types::ShardId;
 use openraft::{EntryPayload, raft::AppendEntriesRequest};
 
@@ -17,11 +17,12 @@ use crate::{
 };
 
 /// Refuses an append to `group` with log ids that contradict each other, the vote, or the last
-/// `applied` entry, and entries that cannot be applied.
+/// `applied` entry, and entries that cannot be applied or are above the `pinned` cluster version.
 pub(crate) fn check_append(
     group: ShardId,
     rpc: &AppendEntriesRequest<TypeConfig>,
     applied: Option<LogId>,
+    pinned: ClusterVersion,
 ) -> Result<(), String> {
     check_log_id(rpc.prev_log_id, &rpc.vote, applied)?;
     let mut previous = rpc.prev_log_id;
@@ -32,7 +33,8 @@ pub(crate) fn check_append(
             return Err(format!("entry {log_id} does not follow the previous entry"));
         }
         check_log_id(Some(log_id), &rpc.vote, applied)?;
-        check_payload(group, entry).map_err(|why| format!("entry {log_id} is invalid: {why}"))?;
+        check_payload(group, entry, pinned)
+            .map_err(|why| format!("entry {log_id} is invalid: {why}"))?;
         previous = Some(log_id);
     }
     Ok(())
@@ -54,7 +56,7 @@ pub(crate) fn check_log_id(
     Ok(())
 }
 
-fn check_payload(group: ShardId, entry: &Entry) -> Result<(), String> {
+fn check_payload(group: ShardId, entry: &Entry, pinned: ClusterVersion) -> Result<(), String> {
     match &entry.payload {
         EntryPayload::Blank => Ok(()),
         EntryPayload::Normal(proposal) if group == MEMBERSHIP_GROUP => {
@@ -63,7 +65,13 @@ fn check_payload(group: ShardId, entry: &Entry) -> Result<(), String> {
                 .map_err(|error| error.to_string())
         }
         EntryPayload::Normal(proposal) => {
-            entry::decode(&proposal.0).map(drop).map_err(|error| error.to_string())
+            let version = entry::decode(&proposal.0).map_err(|error| error.to_string())?.version;
+            if version > pinned {
+                return Err(format!(
+                    "it has cluster version {version}, but this node has only {pinned}"
+                ));
+            }
+            Ok(())
         }
         EntryPayload::Membership(membership) => {
             let configs = membership.get_joint_config();
@@ -95,7 +103,7 @@ mod tests {
             entries,
             leader_commit: None,
         };
-        check_append(ShardId(0), &rpc, Some(log_id(6, 5)))
+        check_append(ShardId(0), &rpc, Some(log_id(6, 5)), ClusterVersion::FIRST)
     }
 
     fn blank(term: u64, index: u64) -> Entry {
@@ -119,6 +127,19 @@ mod tests {
         assert_eq!(check_log_id(Some(log_id(5, 2)), &vote, applied), Ok(()));
         check_log_id(Some(log_id(7, 2)), &vote, applied).unwrap_err();
         check_log_id(Some(log_id(7, 5)), &vote, applied).unwrap_err();
+    }
+
+    #[test]
+    fn an_entry_of_a_version_that_the_node_has_not_pinned_is_refused() {
+        let append_with = |version| {
+            let now = oncekey_types::TimestampMs(1);
+            let (_, bytes) =
+                entry::Commands::default().encode(now, now, Default::default(), version);
+            let payload = EntryPayload::Normal(Proposal(bytes.into()));
+            append(vec![Entry { log_id: log_id(7, 6), payload }])
+        };
+        assert_eq!(append_with(ClusterVersion::FIRST), Ok(()));
+        append_with(ClusterVersion(2)).unwrap_err();
     }
 
     #[test]

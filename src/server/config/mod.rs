@@ -17,7 +17,10 @@ mod tls;
 use std::{net::SocketAddr, path::Path, time::Duration};
 
 use oncekey_raft::{EngineKind, Environment, Location, Member, NodeConfig, Protocols, Timing};
-use oncekey_state_machine::command::{BucketPolicy, Policy};
+use oncekey_state_machine::{
+    ClusterVersion,
+    command::{BucketPolicy, Policy},
+};
 use oncekey_types::{NodeId, limits};
 
 use settings::Settings;
@@ -184,6 +187,7 @@ fn node(settings: &Settings, sources: &Sources) -> Result<NodeConfig, Error> {
             zone: label(&settings.node.zone)?,
         },
         protocols: Protocols::default(),
+        supported_version: supported_version(),
         engine: engine(settings)?,
         state_cache_bytes: settings.storage.cache_bytes.within(MIB..=1024 * GIB)?,
         policy: policy(settings)?,
@@ -193,6 +197,15 @@ fn node(settings: &Settings, sources: &Sources) -> Result<NodeConfig, Error> {
         log_entries_max: settings.raft.log_entries_max.within(10..=10_000_000)?,
         environment: Environment::default(),
     })
+}
+
+/// A test build plays the next release if `ONCEKEY_TEST_VERSION` is `next`, which spares the tests a second build.
+fn supported_version() -> ClusterVersion {
+    #[cfg(feature = "fuzzing")]
+    if std::env::var_os("ONCEKEY_TEST_VERSION").is_some_and(|value| value == "next") {
+        return ClusterVersion::TEST;
+    }
+    ClusterVersion::SUPPORTED
 }
 
 const MIB: u64 = 1024 * 1024;

@@ -51,6 +51,7 @@ pub(crate) async fn plan(State(app): Shared) -> Result<Json<Plan>, Rejection> {
         cluster: status.cluster,
         cluster_id: format!("{:016x}", status.cluster_id.ok_or_else(forming)?),
         epoch: app.node.epoch().epoch.ok_or_else(no_epoch)?,
+        cluster_version: status.pinned_version,
         replicas: replicas.collect(),
         members: members.collect(),
     }))

@@ -64,6 +64,7 @@ pub(crate) async fn cluster(
     };
     let view = ClusterView::of(&app);
     Ok(Json(Cluster {
+        cluster_version: super::version::status(&status),
         name: status.cluster,
         node: status.node,
         not_a_member: status.not_a_member.map(|why| why.to_string()),

@@ -25,3 +25,4 @@ pub(crate) mod restore;
 pub(crate) mod status_page;
 pub(crate) mod tlog;
 pub(crate) mod users;
+pub(crate) mod version;

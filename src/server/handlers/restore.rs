@@ -56,7 +56,15 @@ pub(crate) async fn begin_command(
     app: &App,
     request: &WriteRequest,
 ) -> Result<command::Restore, Problem> {
-    let Restore { backup, epoch, signature } = request.json(app).await?;
+    let Restore { backup, cluster_version, epoch, signature } = request.json(app).await?;
+    let active = app.node.status().version.active;
+    if active < cluster_version {
+        let detail = format!(
+            "the backup needs cluster version {cluster_version}, but this cluster has version {active}: upgrade its \
+             nodes and run `oncekey cluster finalize`; nothing was changed"
+        );
+        return Err(Problem::new(Code::MembershipConflict, detail));
+    }
     tracing::info!(%backup, %epoch, "restore started");
     let signature = signature.map(|bytes| {
         let text = "the epoch signature must have 64 bytes";

@@ -30,7 +30,7 @@ use crate::{
     handlers::{
         admin, backup, bundles, check, cluster, devices, diagnosis, events, import,
         metrics::{self, CONTENT_TYPE},
-        reports, restore, status_page, tlog, users,
+        reports, restore, status_page, tlog, users, version,
     },
     http::extract::QueryParams,
 };
@@ -425,6 +425,11 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .does("Split shards until there are so many, or as many as fit the nodes.")
         .forwarded(Membership(boxed!(cluster::split_change)))
         .takes(json::<cluster_types::Split>)
+        .or(&[&[MembershipConflict, NoQuorum]]),
+    operation(Post, path::CLUSTER_FINALIZE, "finalize", handler!(version::finalize))
+        .does("Raise the cluster version after an upgrade. No node can be downgraded afterwards.")
+        .forwarded(Membership(boxed!(version::finalize_change)))
+        .takes(json::<oncekey_api::version::Finalize>)
         .or(&[&[MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_CHECK, "check", handler!(check::check))
         .does("Have every node scrub its replicas, or see how far they are.")

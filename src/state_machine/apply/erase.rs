@@ -64,6 +64,12 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn new_account(&mut self, user: &UserId) -> Result<Account, ApplyFault> {
         let Erased { next_registration, resets, .. } = self.erased(user)?.unwrap_or_default();
         let first = first_registration(self.meta.origin.epoch());
+        #[cfg(any(test, feature = "fuzzing"))]
+        let first = if self.meta.version >= crate::ClusterVersion::TEST {
+            first.max(oncekey_types::RegistrationId(1000))
+        } else {
+            first
+        };
         let next_registration = next_registration.map(|next| next.max(first));
         Ok(Account { next_registration, resets, ..Account::default() })
     }

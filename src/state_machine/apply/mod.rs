@@ -2,6 +2,7 @@
 //!
 //! - **Time.** Log time is the highest time of any batch so far; it never goes back. Wall clocks do
 //!   not change it.
+//! - **Cluster version.** It is the highest of any batch so far, and a rule of a later version applies only from then on.
 //! - **One-time prekeys.** A key that was uploaded once is refused: by its hash, while that is among the user's last
 //!   ones (`used_keys`), and otherwise by its id (`used_ids`). Both outlast a registration.
 //! - **Sequence numbers** may be only a little above the last one, so that one write cannot use them all up.
@@ -192,8 +193,15 @@ fn apply_within(
         return Err(ApplyFault::StaleIdempotencyIndex);
     }
     meta.time = meta.time.max(batch.time);
+    meta.version = meta.version.max(batch.version);
     let (policy, wall) = (batch.policy, batch.wall);
     let expires = meta.time.plus(Duration::from_millis(policy.retry_window_ms));
+    #[cfg(any(test, feature = "fuzzing"))]
+    let expires = if meta.version >= crate::ClusterVersion::TEST {
+        expires.plus(Duration::from_millis(1))
+    } else {
+        expires
+    };
     let mut machine = Machine {
         records,
         meta,

@@ -112,6 +112,7 @@ impl<S: StateRead> Machine<'_, S> {
             meta.origin = source.origin;
         }
         meta.ownership.owned.end = range.end;
+        meta.version = meta.version.max(source.version);
         meta.to_adopt.start = range.end;
         meta.import = None;
         meta.is_used |= source.is_used;

@@ -10,10 +10,13 @@ use oncekey_types::{
 };
 
 use super::{DecodeError, TooLarge, append_versioned, size};
-use crate::command::{Batch, Command, Policy};
+use crate::{
+    command::{Batch, Command, Policy},
+    version::ClusterVersion,
+};
 
-/// Reserved in each entry for all but its commands: the version, the times, the policy and the number
-/// of commands.
+/// Reserved in each entry for all but its commands: the format, the times, the policy, the cluster version
+/// and the number of commands.
 const HEAD_MAX_BYTES: usize = 256;
 const COMMANDS_MAX_BYTES: usize = ENTRY_MAX_BYTES - HEAD_MAX_BYTES;
 
@@ -61,8 +64,14 @@ impl Commands {
     }
 
     /// The batch of these commands, and its bytes. [`Batch`] explains the arguments.
-    pub fn encode(self, time: TimestampMs, wall: TimestampMs, policy: Policy) -> (Batch, Vec<u8>) {
-        let batch = Batch { time, wall, policy, commands: self.commands };
+    pub fn encode(
+        self,
+        time: TimestampMs,
+        wall: TimestampMs,
+        policy: Policy,
+        version: ClusterVersion,
+    ) -> (Batch, Vec<u8>) {
+        let batch = Batch { time, wall, policy, version, commands: self.commands };
         let mut bytes = Vec::with_capacity(HEAD_MAX_BYTES + self.bytes);
         append_versioned(&batch, &mut bytes);
         (batch, bytes)
@@ -101,7 +110,12 @@ mod tests {
             start_over_wait_ms: u64::MAX,
             device_expiry_ms: u64::MAX,
         };
-        commands.encode(TimestampMs(u64::MAX), TimestampMs(u64::MAX), policy)
+        commands.encode(
+            TimestampMs(u64::MAX),
+            TimestampMs(u64::MAX),
+            policy,
+            ClusterVersion(u32::MAX),
+        )
     }
 
     /// A command that consists of lengths of one byte each, which bincode counts as eight.

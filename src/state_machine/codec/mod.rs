@@ -76,7 +76,7 @@ fn encoded<T>(result: Result<T, EncodeError>) {
 
 /// The first byte of every encoding. Raise it when existing bytes would change their meaning; nodes then refuse all
 /// older data. A variant at the end of an enum needs no new version, but older nodes cannot decode it, so no leader may
-/// propose it before all nodes are upgraded.
+/// propose it before its [`ClusterVersion`](crate::ClusterVersion) is active.
 pub(crate) const VERSION: u8 = 4;
 
 fn append_versioned(value: &impl Serialize, bytes: &mut Vec<u8>) {

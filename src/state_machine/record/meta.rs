@@ -7,7 +7,7 @@ use super::{
     BincodeValue, Key, KeyWriter, Kind, idempotency::IdempotencyQueue, import::ImportProgress,
     tlog::TlogQueue,
 };
-use crate::{origin::ShardOrigin, ownership::Ownership};
+use crate::{origin::ShardOrigin, ownership::Ownership, version::ClusterVersion};
 
 pub(crate) struct MetaKey;
 
@@ -15,6 +15,8 @@ pub(crate) struct MetaKey;
 pub(crate) struct Meta {
     /// Log time: the highest time of any batch so far.
     pub(crate) time: TimestampMs,
+    /// The highest cluster version of any batch so far. It decides which rules apply.
+    pub(crate) version: ClusterVersion,
     pub(crate) idempotency_queue: IdempotencyQueue,
     pub(crate) origin: ShardOrigin,
     pub(crate) tlog_queue: TlogQueue,

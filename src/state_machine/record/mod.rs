@@ -7,7 +7,7 @@
 //!
 //! | prefix | kind | key | value |
 //! |---|---|---|---|
-//! | 0x01 | meta | – | log time, queue of idempotency records, origin, the hashes that the shard owns |
+//! | 0x01 | meta | – | log time, cluster version, queue of idempotency records, origin, the hashes that the shard owns |
 //! | 0x02 | account | user | devices with the cursors of their pools, next registration id, position of the device list, hash of the access key, rate limits |
 //! | 0x03 | device list | user | the signed device list |
 //! | 0x04 | device | user, device | registration, keys, last writes, used prekey ids |

@@ -11,6 +11,7 @@ fn node_info(node: u64) -> NodeInfo {
         location: Location { region: region.to_owned(), zone: String::new() },
         protocols: Protocols::default(),
         program: "1.0.0".to_owned(),
+        versions: Default::default(),
     }
 }
 
@@ -20,7 +21,12 @@ fn formed() -> ClusterState {
     let nodes = (1..=3).map(|id| (NodeId(id), (Member::default(), Incarnation(1)))).collect();
     let voters = BTreeSet::from([1, 2, 3].map(NodeId));
     let commands = [
-        ClusterCommand::Bootstrap { cluster, nodes, voters: voters.clone() },
+        ClusterCommand::Bootstrap {
+            cluster,
+            nodes,
+            voters: voters.clone(),
+            version: ClusterVersion::FIRST,
+        },
         ClusterCommand::RequestShards { count: Some(2) },
         ClusterCommand::BeginSplit { target: 1, on: Replicas::of_voters(voters) },
         ClusterCommand::FinishSplit { target: 1 },

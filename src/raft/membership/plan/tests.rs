@@ -8,7 +8,12 @@ use crate::cluster::{
 
 fn node(member_state: MemberState, region: &str, zone: &str) -> MemberRecord {
     let location = Location { region: region.to_owned(), zone: zone.to_owned() };
-    let info = NodeInfo { location, protocols: Protocols::default(), program: String::new() };
+    let info = NodeInfo {
+        location,
+        protocols: Protocols::default(),
+        program: String::new(),
+        versions: Default::default(),
+    };
     let (member, incarnation) = (Member::default(), Incarnation(1));
     MemberRecord { member_state, member, incarnation, info: Some(info), since: 0 }
 }

@@ -16,7 +16,12 @@ const GIB: u64 = 1 << 30;
 
 fn member(member_state: MemberState) -> MemberRecord {
     let location = Location { region: String::new(), zone: String::new() };
-    let info = Some(NodeInfo { location, protocols: Protocols::default(), program: String::new() });
+    let info = Some(NodeInfo {
+        location,
+        protocols: Protocols::default(),
+        program: String::new(),
+        versions: Default::default(),
+    });
     MemberRecord {
         member_state,
         member: Member::default(),

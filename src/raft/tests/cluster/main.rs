@@ -153,6 +153,7 @@ impl Cluster {
             admits_by_certificate: false,
             location: Location::default(),
             protocols: Protocols::default(),
+            supported_version: oncekey_state_machine::ClusterVersion::SUPPORTED,
             engine: EngineKind::Fjall,
             state_cache_bytes: 8 << 20,
             policy: Policy {
@@ -311,6 +312,7 @@ async fn change_membership(node: &Node, change: MembershipChange) -> Result<(), 
         MembershipChange::Split { shards: Some(shards) } => format!("6 {shards}"),
         MembershipChange::Split { shards: None } => "6".to_owned(),
         MembershipChange::RecordBackup { .. } => panic!("no test makes backups"),
+        MembershipChange::Finalize { .. } => panic!("no test upgrades"),
     };
     node.change_membership(change, request.into(), Instant::now() + DEADLINE).await
 }

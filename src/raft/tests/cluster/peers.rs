@@ -209,7 +209,7 @@ async fn a_node_that_is_not_a_member_is_not_served() {
         assert_begins(reply.as_ref(), reply::REFUSED, "a request that only members may send");
         let (reply, _) = speaker.ask(&address, kind::PROBE, ()).await;
         assert_begins(reply.as_ref(), reply::REFUSED, "a node that has a cluster");
-        let initial_members = (vec![(speaker.node, (("a:1", ""), 7u64))], 0u8);
+        let initial_members = (vec![(speaker.node, (("a:1", ""), 7u64))], 0u8, 1u32);
         let (reply, _) = speaker.ask(&address, kind::FORM_CLUSTER, initial_members).await;
         assert_begins(reply.as_ref(), reply::REFUSED, "a node that has a cluster");
     }
@@ -254,7 +254,7 @@ async fn a_node_relays_only_from_a_member_to_another_member() {
 async fn a_node_that_asks_to_join_waits_and_owns_no_id() {
     let mut cluster = Cluster::start(1000).await;
     let Protocols { newest, oldest } = Protocols::default();
-    let join = (("", ""), (newest, oldest), "1.0.0");
+    let join = (("", ""), (newest, oldest), "1.0.0", (1u32, 1u32));
     let impostor = Speaker { node: 4, ..Speaker::stranger() };
     let deadline = Instant::now() + DEADLINE;
     while !cluster.nodes[&NodeId(1)].status().members.contains_key(&NodeId(4)) {
@@ -294,7 +294,7 @@ async fn a_greeting_is_short_and_its_texts_are_printable() {
     let address = cluster.nodes[&NodeId(1)].peer_addr().to_string();
     let Protocols { newest, oldest } = Protocols::default();
     for program in ["x".repeat(256), "\u{1b}[2J".to_owned()] {
-        let join = (("", ""), (newest, oldest), &program);
+        let join = (("", ""), (newest, oldest), &program, (1u32, 1u32));
         let (reply, _) = Speaker::stranger().ask(&address, kind::JOIN, join).await;
         assert_begins(reply.as_ref(), reply::REFUSED, &program);
         let speaker = Speaker { peer: program, ..Speaker::stranger() };

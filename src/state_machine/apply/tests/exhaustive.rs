@@ -99,7 +99,13 @@ impl<'a, E: Copy + Eq + Hash, F> States<'a, E, F> {
             return known.clone();
         }
         let (time, commands) = content(self);
-        let batch = Batch { time, wall: TimestampMs(0), policy: Shard::new().policy, commands };
+        let batch = Batch {
+            time,
+            wall: TimestampMs(0),
+            policy: Shard::new().policy,
+            version: Default::default(),
+            commands,
+        };
         let mut replicas = self.replicas(id).clone();
         let idempotency_index = &mut IdempotencyIndex::of(&replicas.leader).unwrap();
         // Records keep the index only to report it, and real ones would make equal states differ.

@@ -76,7 +76,8 @@ fn is_issued(outcome: &Outcome) -> bool {
 /// records that changed.
 fn count(shard: &mut Shard, commands: Vec<Command>, leads: bool) -> (usize, Vec<Option<Kind>>) {
     let time = TimestampMs(shard.time);
-    let batch = Batch { time, wall: time, policy: shard.policy, commands };
+    let batch =
+        Batch { time, wall: time, policy: shard.policy, version: Default::default(), commands };
     let counted = Counted { state: &shard.state, reads: Cell::new(0) };
     let applied =
         apply_next(&counted, LogIndex(9), &batch, &mut shard.idempotency_index, leads).unwrap();
@@ -160,7 +161,13 @@ fn a_missing_record_or_a_stale_index_is_a_fault() {
         assert!(matches!(index, Err(ApplyFault::Corrupt(_))), "record {number}: {index:?}");
     }
     let time = TimestampMs(shard.time);
-    let retry = Batch { time, wall: time, policy: shard.policy, commands: pops(1, "a") };
+    let retry = Batch {
+        time,
+        wall: time,
+        policy: shard.policy,
+        version: Default::default(),
+        commands: pops(1, "a"),
+    };
     let applied =
         apply_next(&shard.state, LogIndex(10), &retry, &mut IdempotencyIndex::default(), true);
     assert!(matches!(applied, Err(ApplyFault::StaleIdempotencyIndex)), "{applied:?}");

@@ -45,9 +45,10 @@ fn kinds() -> Vec<PreKeyKind> {
 impl Largest {
     /// Applies `commands` as one entry, after encoding and decoding it.
     fn apply(&mut self, commands: Vec<Command>, is_awaited: bool) -> Vec<Outcome> {
-        let Shard { state, idempotency_index, time, policy, index } = &mut self.shard;
+        let Shard { state, idempotency_index, time, policy, version, index } = &mut self.shard;
         let time = TimestampMs(*time);
-        let (batch, bytes) = entry::Commands::new(commands).unwrap().encode(time, time, *policy);
+        let (batch, bytes) =
+            entry::Commands::new(commands).unwrap().encode(time, time, *policy, *version);
         assert!(entry::decode(&bytes).unwrap() == batch);
         *index += 1;
         let applied =

@@ -283,7 +283,13 @@ fn every_bundle_is_observed_once_and_retries_are_not() {
     // The signed prekeys were created at second 1, and that of device 2 expires at second 2.
     let time = TimestampMs(2_000);
     let commands = ["a", "b", "a"].map(|idempotency_key| fetch("alice", idempotency_key)).into();
-    let batch = Batch { time: TimestampMs(0), wall: time, policy: shard.policy, commands };
+    let batch = Batch {
+        time: TimestampMs(0),
+        wall: time,
+        policy: shard.policy,
+        version: Default::default(),
+        commands,
+    };
     let observations = apply(&shard.state, LogIndex(9), &batch).unwrap().observations;
     let left: Vec<_> = observations
         .iter()

@@ -160,7 +160,8 @@ impl Run {
             self.commands.push(command.clone());
             commands.push(command);
         }
-        let (_, bytes) = entry::Commands::new(commands).unwrap().encode(time, wall, policy);
+        let (_, bytes) =
+            entry::Commands::new(commands).unwrap().encode(time, wall, policy, Default::default());
         let batch = entry::decode(&bytes).unwrap();
         let all = batch.commands.iter().zip(self.cluster.serve(&batch)).zip(expected);
         for ((command, outcome), (expected, displaced)) in all {

@@ -8,7 +8,7 @@ use oncekey_types::{
 };
 
 use crate::{
-    IdempotencyIndex, apply_next,
+    ClusterVersion, IdempotencyIndex, apply_next,
     command::*,
     outcome::*,
     query::{self, Query, QueryResult},
@@ -24,6 +24,7 @@ pub(super) struct Shard {
     pub(super) idempotency_index: IdempotencyIndex,
     pub(super) time: u64,
     pub(super) policy: Policy,
+    pub(super) version: ClusterVersion,
     pub(super) index: u64,
 }
 
@@ -32,7 +33,14 @@ impl Shard {
         let off = BucketPolicy { capacity: 0, refill_ms: 0 };
         let policy = Policy { per_caller: off, per_target: off, ..Policy::default() };
         let (state, idempotency_index) = (MemoryState::default(), IdempotencyIndex::default());
-        Self { state, idempotency_index, time: 1_000, policy, index: 0 }
+        Self {
+            state,
+            idempotency_index,
+            time: 1_000,
+            policy,
+            version: ClusterVersion::FIRST,
+            index: 0,
+        }
     }
 
     pub(super) fn apply(&mut self, command: Command) -> Outcome {
@@ -43,7 +51,7 @@ impl Shard {
         self.index += 1;
         let time = TimestampMs(self.time);
         let wall = TimestampMs(self.time + WALL_AHEAD);
-        let batch = Batch { time, wall, policy: self.policy, commands };
+        let batch = Batch { time, wall, policy: self.policy, version: self.version, commands };
         let index = LogIndex(self.index);
         let applied =
             apply_next(&self.state, index, &batch, &mut self.idempotency_index, true).unwrap();

@@ -8,6 +8,7 @@ use proptest::{prelude::*, sample::Index};
 
 use super::{invariants, shard::*};
 use crate::{
+    ClusterVersion,
     apply::Bounds,
     command::*,
     outcome::{Malformed, Outcome, Refusal},
@@ -60,6 +61,17 @@ fn import_of_bob() -> Import {
     source.apply(put_list(1, &[1]));
     source.fetch("alice", "a");
     export(&mut source, hash(&user()) + 1).remove(0)
+}
+
+#[test]
+fn a_later_rule_stays_in_effect_under_a_leader_that_knows_less_and_after_a_split() {
+    let mut source = Shard::new();
+    source.version = ClusterVersion::TEST;
+    source.batch(Vec::new());
+    source.version = ClusterVersion::FIRST;
+    let mut target = moved(source, hash(&user()) + 1);
+    target.register(1, 1, &[]);
+    assert_eq!(target.registration(1), Some(oncekey_types::RegistrationId(1000)));
 }
 
 #[test]

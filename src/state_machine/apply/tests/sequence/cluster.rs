@@ -113,7 +113,13 @@ impl Cluster {
     fn apply(&mut self, shard: usize, time: u64, commands: Vec<Command>) -> Vec<Outcome> {
         self.index += 1;
         let policy = Policy { retry_window_ms: SPLIT_RETRY_WINDOW_MS, ..Policy::default() };
-        let batch = Batch { time: TimestampMs(time), wall: TimestampMs(0), policy, commands };
+        let batch = Batch {
+            time: TimestampMs(time),
+            wall: TimestampMs(0),
+            policy,
+            version: Default::default(),
+            commands,
+        };
         self.shards[shard].apply(self.index, &batch, &self.bounds)
     }
 

@@ -1,0 +1,36 @@
+//! The cluster version on the admin listener. It says which commands and rules of the state machine are in effect.
+
+pub use oncekey_state_machine::ClusterVersion;
+use oncekey_types::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// The cluster version, and how far an upgrade is.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct VersionStatus {
+    /// The version that is in effect.
+    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    pub active: ClusterVersion,
+    /// The version that was last [finalized](Finalize). It becomes active when every member has confirmed it.
+    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    pub target: ClusterVersion,
+    /// The highest version that the program of any member supports.
+    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    pub available: ClusterVersion,
+    /// The members that have not confirmed the target. If all have, those whose programs lack the available version.
+    pub held_back_by: Vec<NodeId>,
+    /// The same for people, with what to do next.
+    pub summary: String,
+}
+
+/// `POST` [`CLUSTER_FINALIZE`](crate::path::CLUSTER_FINALIZE): raise the cluster version, which cannot be undone. It is
+/// refused unless the programs of all members support it. The reply has no body and comes when the target is committed;
+/// [`VersionStatus`] shows when it is active.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Finalize {
+    /// A version that the cluster has already reached changes nothing.
+    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    pub version: ClusterVersion,
+}

@@ -1,0 +1,40 @@
+//! Applies the rules of the [cluster version](crate::cluster::version) to the members.
+
+use oncekey_state_machine::ClusterVersion;
+use oncekey_types::NodeId;
+
+use super::{ClusterRefusal, ClusterState, Verdict};
+use crate::cluster::version::NodeVersions;
+
+impl ClusterState {
+    pub(super) fn finalize(&mut self, version: ClusterVersion) -> Verdict {
+        self.cluster.as_ref().ok_or(ClusterRefusal::NotFormed)?;
+        let members = self.member_versions();
+        Ok(self.version.finalize(version, &members)?)
+    }
+
+    pub(super) fn advance_version(&mut self) {
+        let members = self.member_versions();
+        self.version.advance(&members);
+    }
+
+    /// Refuses to admit `node` with an earlier version. A member passes, because it holds the target back instead.
+    pub(super) fn check_version_of(&self, node: NodeId) -> Verdict {
+        if self.nodes.contains_key(&node) && !self.admits(node) {
+            self.version.check_new_member(node, self.versions_of(node))?;
+        }
+        Ok(())
+    }
+
+    /// What `node` has announced. An initial member that has not done so yet has pinned the version of the new cluster.
+    pub(crate) fn versions_of(&self, node: NodeId) -> NodeVersions {
+        let info = self.nodes.get(&node).and_then(|record| record.info.as_ref());
+        let active = self.version.active;
+        info.map_or(NodeVersions { supported: active, pinned: active }, |info| info.versions)
+    }
+
+    /// Learners and draining or lost nodes count, too, because each of them may apply entries.
+    fn member_versions(&self) -> Vec<(NodeId, NodeVersions)> {
+        self.admitted().map(|node| (node, self.versions_of(node))).collect()
+    }
+}

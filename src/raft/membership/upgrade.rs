@@ -1,0 +1,54 @@
+//! This node's part in raising the [cluster version](crate::cluster::version).
+
+use std::{sync::Arc, time::Duration};
+
+use oncekey_state_machine::ClusterVersion;
+use tokio::time::sleep;
+
+use crate::{
+    cluster::{member::Announcement, state::ClusterState},
+    environment::{Blocking, fault::Fault},
+    membership::group::MembershipGroup,
+    transport::pool::PeerPool,
+};
+
+/// Time for an announcement to reach this node's replica of the membership, before it is repeated.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Announces this node once it is a member, and again whenever the membership has other versions for it than its real ones. That is so
+/// after it has pinned a new target, and when an announcement of an earlier process is committed late.
+pub(crate) async fn announce_versions(
+    membership: Arc<MembershipGroup>,
+    mut announcement: Announcement,
+    blocking: Blocking,
+) {
+    let (me, pool) = (membership.group.me, &membership.group.pool);
+    if membership.watch().wait_for(|state| state.admits(me)).await.is_err() {
+        return;
+    }
+    loop {
+        announcement.info.versions.pinned = pool.identity.pinned_version();
+        let versions = announcement.info.versions;
+        membership.announce(announcement.clone()).await;
+        sleep(PAUSE).await;
+        let is_due = |state: &Arc<ClusterState>| {
+            let is_outdated = state.versions_of(me) != versions;
+            state.admits(me) && (is_outdated || versions.should_pin(state.version.target))
+        };
+        if membership.watch().wait_for(is_due).await.is_err() {
+            return;
+        }
+        let target = membership.state().version.target;
+        if versions.should_pin(target) {
+            pin(pool, target, &blocking).await;
+        }
+    }
+}
+
+/// Pins the data folder to `version`. The node stops if it cannot.
+pub(crate) async fn pin(pool: &PeerPool, version: ClusterVersion, blocking: &Blocking) {
+    let identity = Arc::clone(&pool.identity);
+    if let Ok(Err(error)) = blocking.run(move || identity.pin_version(version)).await {
+        pool.fault(&Fault::new(format!("cannot write identity.json: {error}")));
+    }
+}

@@ -1,0 +1,64 @@
+//! Shows and raises the cluster version.
+
+use std::sync::Arc;
+
+use axum::{extract::State, http::StatusCode};
+use oncekey_api::{
+    Problem,
+    version::{Finalize, VersionStatus},
+};
+use oncekey_raft::{MemberState, NodeStatus, VersionState, environment::MembershipChange};
+use oncekey_types::NodeId;
+
+use crate::{app::App, forward::WriteRequest, http::reply::Rejection};
+
+pub(crate) async fn finalize(
+    State(app): State<Arc<App>>,
+    request: WriteRequest,
+) -> Result<StatusCode, Rejection> {
+    let change = finalize_change(&app, &request).await?;
+    app.node.change_membership(change, request.encode(), app.write_deadline()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(crate) async fn finalize_change(
+    app: &App,
+    request: &WriteRequest,
+) -> Result<MembershipChange, Problem> {
+    let Finalize { version } = request.json(app).await?;
+    tracing::info!(%version, "finalizing an upgrade");
+    Ok(MembershipChange::Finalize { version })
+}
+
+pub(super) fn status(node: &NodeStatus) -> VersionStatus {
+    let VersionState { active, target } = node.version;
+    let members =
+        node.members.iter().filter(|(_, member)| member.member_state != MemberState::Joining);
+    let supported = members.clone().map(|(_, member)| member.versions.supported);
+    let available = supported.fold(target, Ord::max);
+    let is_finalizing = active < target;
+    let holding_back = members.filter(|(_, member)| {
+        if is_finalizing {
+            member.versions.pinned < target
+        } else {
+            member.versions.supported < available
+        }
+    });
+    let held_back_by: Vec<NodeId> = holding_back.map(|(id, _)| *id).collect();
+    let nodes = held_back_by.iter().map(|id| format!("node {id}")).collect::<Vec<_>>().join(", ");
+    let next_step = if is_finalizing {
+        format!(
+            "; version {target} is finalized, but held back by {nodes}: start, upgrade or drain each"
+        )
+    } else if !held_back_by.is_empty() {
+        format!("; version {available} is held back by {nodes}: upgrade each")
+    } else if active < available {
+        format!(
+            "; all nodes support version {available}, and can be downgraded until you run `oncekey cluster finalize`"
+        )
+    } else {
+        String::new()
+    };
+    let summary = format!("cluster version {active}{next_step}");
+    VersionStatus { active, target, available, held_back_by, summary }
+}

@@ -1,0 +1,53 @@
+//! The cluster version, which says which commands and rules are in effect (ADR 26).
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A set of commands and rules of the state machines. Each version includes the earlier ones.
+///
+/// Replicas run different programs during an upgrade, and must still write the same records. So a program keeps the
+/// rules of all earlier versions, and the log says which of them apply.
+///
+/// The first change of a command or rule after a release adds a constant here, and raises [`SUPPORTED`](Self::SUPPORTED)
+/// to it. Then:
+///
+/// - A rule compares the constant with the version in the shard's meta record, as those of the test builds do.
+/// - A handler derives a new command only if the node's status has that version as the active one. Leaders derive each
+///   write themselves, so the entry has at least this version.
+/// - No record, entry or snapshot gets a new encoding before that version, because a node may still be downgraded.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ClusterVersion(pub u32);
+
+impl ClusterVersion {
+    /// The version of the first release.
+    pub const FIRST: Self = Self(1);
+
+    /// The highest version that this program supports.
+    pub const SUPPORTED: Self = Self::FIRST;
+
+    /// A later version that only test builds have. Its rules change what registrations and fetches write: the
+    /// registration ids of a new user begin at 1000, and idempotency records last one millisecond longer.
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub const TEST: Self = Self(Self::SUPPORTED.0 + 1);
+
+    /// The highest version whose records this build can read.
+    #[cfg(not(feature = "fuzzing"))]
+    pub const READABLE: Self = Self::SUPPORTED;
+    /// The highest version whose records this build can read.
+    #[cfg(feature = "fuzzing")]
+    pub const READABLE: Self = Self::TEST;
+}
+
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self::FIRST
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
