@@ -1,4 +1,4 @@
-//! `oncekey certs`: a private CA and certificates, for a trial. No file is ever replaced.
+//! `oncekey certs`: a private CA and certificates. No file is ever replaced.
 
 use std::{
     fmt,
@@ -21,7 +21,7 @@ use time::{Duration, OffsetDateTime};
 /// How much clocks may differ.
 const SKEW: Duration = Duration::hours(1);
 
-/// Create a private CA and certificates, for a trial.
+/// Create a private CA and certificates.
 ///
 /// Nodes on several machines need certificates: one each to prove to the others which node it is,
 /// and one, or one each, to show to clients. Every command writes a certificate and its key into
@@ -33,17 +33,16 @@ const SKEW: Duration = Duration::hours(1);
 /// certificate and their own key, and nothing else.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A cluster of three nodes, `prod`, whose clients know it as api.example.org:
+A cluster of three nodes, each with one certificate for nodes, operators and clients:
 
   oncekey certs ca
-  for id in 1 2 3; do oncekey certs node --cluster prod --id $id; done
-  oncekey certs server --name api.example.org --name 10.0.0.1 --name 10.0.0.2 --name 10.0.0.3
+  for id in 1 2 3; do oncekey certs node --id $id --name node-$id.example.org; done
 
 Replace the CA without downtime (docs/tls.md):
 
   oncekey certs ca --dir new
   cat certs/ca.pem new/ca.pem > both.pem      # as tls.peer_ca on every node, then
-  oncekey certs node --dir new --cluster prod --id 1      # for every node, then
+  oncekey certs node --dir new --id 1                     # for every node, then
   # new/ca.pem alone as tls.peer_ca on every node")]
 pub(crate) struct Arguments {
     /// Directory of the CA and of the new files. Created if missing.
@@ -72,6 +71,10 @@ enum Command {
         /// The cluster, as cluster.name has it.
         #[arg(long, value_name = "NAME", default_value = "oncekey")]
         cluster: String,
+        /// A host name or an address under which operators or clients reach the node; may be given several
+        /// times. The certificate then serves these, too.
+        #[arg(long = "name", value_name = "HOST")]
+        hosts: Vec<String>,
         /// Days until it expires.
         #[arg(long, value_name = "N", default_value = "365",
               value_parser = clap::value_parser!(u16).range(1..=36500))]
@@ -95,7 +98,7 @@ enum Command {
 pub(crate) fn run(Arguments { dir, command }: &Arguments) -> Result<()> {
     match command {
         Command::Ca { days } => ca(dir, *days),
-        Command::Node { id, cluster, days } => node(dir, *id, cluster, *days),
+        Command::Node { id, cluster, hosts, days } => node(dir, *id, cluster, hosts, *days),
         Command::Server { names, file, days } => server(dir, names, file, *days),
     }
 }
@@ -120,9 +123,9 @@ fn ca(dir: &Path, days: u16) -> Result<()> {
     Ok(())
 }
 
-fn node(dir: &Path, id: u64, cluster: &str, days: u16) -> Result<()> {
+fn node(dir: &Path, id: u64, cluster: &str, hosts: &[String], days: u16) -> Result<()> {
     let name = node_name(NodeId(id), cluster);
-    let mut params = params(std::slice::from_ref(&name), days)?;
+    let mut params = params(&[std::slice::from_ref(&name), hosts].concat(), days)?;
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let files = Files::new(dir, &format!("node-{id}"));
@@ -135,6 +138,12 @@ fn node(dir: &Path, id: u64, cluster: &str, days: u16) -> Result<()> {
         files.key,
         Files::new(dir, "ca").certificate,
     ));
+    if !hosts.is_empty() {
+        for prefix in ["admin_", ""] {
+            output::line(format_args!("  {prefix}certificate = {:?}", files.certificate));
+            output::line(format_args!("  {prefix}key = {:?}", files.key));
+        }
+    }
     Ok(())
 }
 

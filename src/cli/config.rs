@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use clap::{Args, Subcommand, ValueHint};
 use oncekey_api::path;
 use oncekey_cli::output;
 use oncekey_server::{Finding, config};
-use oncekey_types::Epoch;
+use oncekey_types::{Epoch, plural};
 
 use crate::{exit, serve::Settings};
 
@@ -27,7 +27,7 @@ pub(crate) struct Arguments {
 enum Command {
     /// Check a configuration, and what it refers to on this machine, without starting the node.
     ///
-    /// Reads the configuration as `oncekey serve` does. Exits with 2 if it finds a problem.
+    /// Reads the configuration as `oncekey serve` does, and lists all problems. Then it exits with 2.
     Check {
         /// The configuration file, in TOML.
         #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
@@ -61,26 +61,26 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
             return Ok(());
         }
         Some(Command::Tlog { file, epoch, url, set }) => {
-            let config = set.load(file.as_deref())?;
-            let tlog = config.tlog.context("tlog.name is not set, so there is no log")?;
             let url = url.map(|url| path::tlog(&url, Epoch(epoch)));
-            output::line(tlog.secret.policy(&tlog.name, Epoch(epoch), url.as_deref()).trim_end());
+            let keys = set.load(file.as_deref())?.tlog_keys(Epoch(epoch), url.as_deref())?;
+            output::line(keys.trim_end());
             return Ok(());
         }
         Some(Command::Check { file, set }) => (file, set),
     };
-    let mut has_problem = false;
+    let mut problems = 0;
     for Finding { about, result } in set.load(file.as_deref())?.dry_run().await {
         match result {
             Ok(text) => output::line(format_args!("{about:<10} {text}")),
             Err(text) => {
-                has_problem = true;
+                problems += 1;
                 output::line(format_args!("{about:<10} PROBLEM: {text}"));
             }
         }
     }
-    if has_problem {
-        return Err(exit::Usage("the configuration has a problem, see above".to_owned()).into());
+    if problems > 0 {
+        let problems = plural(problems, "problem");
+        return Err(exit::Usage(format!("the configuration has {problems}, see above")).into());
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueHint};
 use oncekey_cli::{logging, runtime};
-use oncekey_server::{Config, Overrides, Server};
+use oncekey_server::{Config, Draft, Overrides, Server};
 use rustix::process::{Resource, getrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -53,13 +53,10 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    pub(crate) fn load(
-        &self,
-        file: Option<&Path>,
-    ) -> Result<Config, oncekey_server::config::Error> {
+    pub(crate) fn load(&self, file: Option<&Path>) -> Result<Draft, oncekey_server::config::Error> {
         let none = Overrides::default();
         let overrides = self.set.iter().fold(none, |all, (key, value)| all.set(key, value));
-        Config::load(file, &overrides)
+        Draft::load(file, &overrides)
     }
 }
 
@@ -74,7 +71,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     if let Some(parent) = arguments.parent {
         runtime::die_with(parent)?;
     }
-    let mut config = arguments.set.load(arguments.config.as_deref())?;
+    let mut config = arguments.set.load(arguments.config.as_deref())?.config()?;
     logging::start(&config.log.filter, config.log.format)?;
     let possible = possible_connections()?;
     if config.http.connections_max > possible {

@@ -2,14 +2,15 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use oncekey_raft::environment::Clock;
-use oncekey_types::plural;
+use futures_util::future::join_all;
+use oncekey_raft::{NodeConfig, environment::Clock};
+use oncekey_types::{NodeId, plural};
 use tokio::{net::lookup_host, time::timeout};
 
 use crate::{
     auth::tokens,
-    config::{Auth, Config},
-    tls::{CertificateFiles, Certificates, names_and_expiry},
+    config::{Auth, Draft, Listener, Parts, Tlog},
+    tls::{CertificateFiles, LoadError, PeerFiles, inspect},
 };
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,77 +25,131 @@ pub struct Finding {
     pub result: Result<String, String>,
 }
 
-impl Config {
-    /// Checks everything that the node would use. Changes nothing; the node may be running.
+impl Draft {
+    /// Checks every key, and everything that the valid keys refer to. Changes nothing; the node may be running.
     pub async fn dry_run(&self) -> Vec<Finding> {
-        let node = &self.node;
-        let identity = format!(
-            "node {} of cluster {:?}, known to nodes as {} and to clients as {}",
-            node.node, node.cluster, node.me.peer, node.me.public
-        );
-        let tls = &self.tls;
-        let peer = tls.peer.as_ref().map(|files| &files.own);
-        let mut findings = vec![
-            Finding { about: "node", result: Ok(identity) },
-            Finding { about: "data", result: self.data() },
-            Finding { about: "clients", result: listener(self.public, tls.public.as_ref()) },
-            Finding { about: "operators", result: listener(self.admin, tls.admin.as_ref()) },
-            Finding { about: "nodes", result: listener(node.peer_listen, peer) },
-        ];
-        // Loading the certificates also shows whether the other nodes would accept that of this node.
-        if findings.iter().all(|finding| finding.result.is_ok())
-            && let Err(error) = Certificates::load(tls, node.node, &node.cluster)
-        {
-            findings.push(Finding { about: "tls", result: Err(error.to_string()) });
-        }
-        findings.push(Finding { about: "tokens", result: self.tokens().await });
-        if let Some(tlog) = &self.tlog {
-            let witnesses = tlog.witnesses.as_ref().map_or(0, |policy| policy.witnesses().len());
-            let text = format!("{}, with {}", tlog.name, plural(witnesses, "witness"));
-            findings.push(Finding { about: "tlog", result: Ok(text) });
-        }
-        for address in &node.join {
-            findings.push(Finding { about: "join", result: resolve(address).await });
-        }
-        findings
-    }
-
-    fn data(&self) -> Result<String, String> {
-        let dir = self.node.data_dir.display();
-        Ok(match self.node.has_data()? {
-            true => format!("{dir} has the data of this node"),
-            false if self.node.join.is_empty() => {
-                format!("{dir} is empty: the node waits for `oncekey cluster init`")
-            }
-            false => format!(
-                "{dir} is empty: the node asks the nodes in cluster.join to join their cluster, or waits \
-                 for `oncekey cluster init`"
-            ),
-        })
-    }
-
-    async fn tokens(&self) -> Result<String, String> {
-        let Auth::Tokens(settings) = &self.auth else {
-            return Ok("not required: everyone on this machine has full access".to_owned());
+        let mut findings = Vec::new();
+        let mut report = |about, results: Vec<Result<String, String>>| {
+            findings.extend(results.into_iter().map(|result| Finding { about, result }));
         };
-        let keys =
-            tokens::check_keys(settings).await.map_err(|error| error.to_string())?.join(", ");
-        let audiences = settings.audiences.join(" or ");
-        Ok(format!("issued by {} for {audiences}; the issuer's keys: {keys}", settings.issuer))
+        if let Err(error) = self.config() {
+            report("settings", error.faults.into_iter().map(Err).collect());
+        }
+        let Parts {
+            node,
+            id_and_cluster,
+            public,
+            admin,
+            peer,
+            advertised_public,
+            auth,
+            tlog,
+            join,
+        } = self.parts();
+        if let Some(node) = node {
+            report("node", vec![Ok(identity(&node))]);
+            report("data", vec![data(&node)]);
+        }
+        if let Some(public) = public {
+            report("clients", server(&public, advertised_public.as_deref()));
+        }
+        if let Some(admin) = admin {
+            report("operators", server(&admin, None));
+        }
+        if let (Some(peer), Some((id, cluster))) = (peer, id_and_cluster) {
+            report("nodes", peers(&peer, id, &cluster));
+        }
+        if let Some(auth) = auth {
+            report("tokens", vec![token_keys(&auth).await]);
+        }
+        if let Some(tlog) = tlog {
+            report("tlog", vec![Ok(log(&tlog))]);
+        }
+        report("join", join_all(join.iter().map(|address| resolve(address))).await);
+        findings
     }
 }
 
-fn listener(address: SocketAddr, files: Option<&CertificateFiles>) -> Result<String, String> {
-    let Some(files) = files else {
-        return Ok(format!("{address}, without TLS, for this machine only"));
+fn identity(node: &NodeConfig) -> String {
+    format!(
+        "node {} of cluster {:?}, known to nodes as {} and to clients as {}",
+        node.node, node.cluster, node.me.peer, node.me.public
+    )
+}
+
+fn data(node: &NodeConfig) -> Result<String, String> {
+    let dir = node.data_dir.display();
+    Ok(match node.has_data()? {
+        true => format!("{dir} has the data of this node"),
+        false if node.join.is_empty() => {
+            format!("{dir} is empty: the node waits for `oncekey cluster init`")
+        }
+        false => format!(
+            "{dir} is empty: the node asks the nodes in cluster.join to join their cluster, or waits \
+             for `oncekey cluster init`"
+        ),
+    })
+}
+
+async fn token_keys(auth: &Auth) -> Result<String, String> {
+    let Auth::Tokens(settings) = auth else {
+        return Ok("not required: everyone on this machine has full access".to_owned());
     };
-    let (names, expires) = names_and_expiry(files).map_err(|error| error.to_string())?;
-    let (path, now) = (files.certificate.display(), Clock::system().now().to_seconds());
-    let Some(left_s) = expires.0.checked_sub(now.0) else {
-        return Err(format!("{address} with TLS, but {path} has expired"));
-    };
-    let (names, days) = (names.join(", "), plural(left_s / DAY_S, "day"));
-    Ok(format!("{address} with TLS; {path} is valid for {names} and expires in {days}"))
+    let keys = tokens::check_keys(settings).await.map_err(|error| error.to_string())?.join(", ");
+    let audiences = settings.audiences.join(" or ");
+    Ok(format!("issued by {} for {audiences}; the issuer's keys: {keys}", settings.issuer))
+}
+
+fn log(tlog: &Tlog) -> String {
+    let witnesses = tlog.witnesses.as_ref().map_or(0, |policy| policy.witnesses().len());
+    format!("{}, with {}", tlog.name, plural(witnesses, "witness"))
+}
+
+/// Checks a listener for clients or operators, who connect to `advertised` if that is known.
+fn server(
+    listener: &Listener<CertificateFiles>,
+    advertised: Option<&str>,
+) -> Vec<Result<String, String>> {
+    let Some(files) = &listener.files else { return vec![Ok(without_tls(listener.address))] };
+    let mut results = with_tls(listener.address, files, &inspect::server(files));
+    if let Some(advertised) = advertised
+        && inspect::lacks_host(files, advertised)
+    {
+        results.push(Err(format!(
+            "{} is not valid for the advertised address {advertised}, so clients would refuse it: add \
+             that host to the certificate, or set advertise.public to one of its names",
+            files.certificate.display()
+        )));
+    }
+    results
+}
+
+/// Checks the listener for nodes. These verify the node's id, and not its address.
+fn peers(listener: &Listener<PeerFiles>, id: NodeId, cluster: &str) -> Vec<Result<String, String>> {
+    let Some(files) = &listener.files else { return vec![Ok(without_tls(listener.address))] };
+    with_tls(listener.address, &files.own, &inspect::peer(files, id, cluster))
+}
+
+fn without_tls(address: SocketAddr) -> String {
+    format!("{address}, without TLS")
+}
+
+/// Describes a certificate if it can be read, and adds the `faults` of loading it.
+fn with_tls(
+    address: SocketAddr,
+    files: &CertificateFiles,
+    faults: &[LoadError],
+) -> Vec<Result<String, String>> {
+    let path = files.certificate.display();
+    let now = Clock::system().now().to_seconds();
+    let description = inspect::names_and_expiry(files).ok().map(|(names, expires)| {
+        let left_s = expires.0.checked_sub(now.0);
+        let left_s = left_s.ok_or_else(|| format!("{address} with TLS, but {path} has expired"))?;
+        let names = names.join(", ");
+        let days = plural(left_s / DAY_S, "day");
+        Ok(format!("{address} with TLS; {path} is valid for {names} and expires in {days}"))
+    });
+    description.into_iter().chain(faults.iter().map(|fault| Err(fault.to_string()))).collect()
 }
 
 async fn resolve(address: &str) -> Result<String, String> {

@@ -100,7 +100,7 @@ mod telemetry;
 pub mod tls;
 pub mod witness;
 
-pub use config::{Config, Overrides};
+pub use config::{Config, Draft, Overrides};
 pub use dry_run::Finding;
 pub use server::{RunError, Server, StartError};
 pub use telemetry::process;

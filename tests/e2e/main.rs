@@ -37,6 +37,8 @@ mod operator;
 mod other_keys;
 #[cfg(target_os = "linux")]
 mod privacy;
+#[cfg(target_os = "linux")]
+mod production;
 mod proxies;
 mod quorum_lost;
 #[cfg(target_os = "linux")]

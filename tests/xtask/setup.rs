@@ -35,6 +35,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("setsid", "util-linux"),
     ("setpriv", "util-linux"),
     ("lsof", "lsof"),
+    ("openssl", "openssl"),
     // Debian keeps the server's own programs out of the path.
     ("pg_ctlcluster", "postgresql"),
     ("psql", "postgresql"),

@@ -100,7 +100,7 @@ fn without_a_passphrase_and_a_terminal_no_device_is_created() {
 
 #[test]
 fn an_unknown_key_is_reported_in_one_line_with_its_file() {
-    let (_dir, file) = configuration(&format!("{NODE}colour = 3\n"));
+    let (_dir, file) = configuration(&format!("{NODE}colour = 3\n[auth]\nmode = \"open\"\n"));
     let error = said(&["serve", "--config", &file], 2);
     let wanted = format!("error: node.colour is not a key of the configuration ({file})");
     assert_eq!(error.trim_end(), wanted);
@@ -130,6 +130,56 @@ fn a_configuration_is_checked_without_starting_the_node() {
     let error = said(&["serve", "--config", &file, "--set", &set], 1);
     assert!(error.contains(&address), "{error}");
     assert!(!dir.path().join("data").exists(), "the data folder was made");
+}
+
+#[test]
+fn one_check_finds_the_faults_of_keys_and_of_what_they_refer_to() {
+    let (dir, file) = configuration(&format!(
+        r#"{NODE}colour = 3
+        [advertise]
+        public = "b.example:443"
+        [cluster]
+        join = ["nowhere.invalid:1"]
+        [http]
+        body_max_bytes = 1
+        [auth]
+        issuer = "accounts"
+        audience = "oncekey"
+        jwks_file = "{{dir}}/no-jwks.json"
+        [tls]
+        certificate = "{{dir}}/node-2.pem"
+        key = "{{dir}}/node-2-key.pem"
+        admin_certificate = "{{dir}}/no-admin.pem"
+        admin_key = "{{dir}}/no-admin-key.pem"
+        peer_certificate = "{{dir}}/node-2.pem"
+        peer_key = "{{dir}}/node-2-key.pem"
+        peer_ca = "{{dir}}/ca.pem""#
+    ));
+    let dir = dir.path().display().to_string();
+    said(&["certs", "ca", "--dir", &dir], 0);
+    said(
+        &["certs", "node", "--dir", &dir, "--id", "2", "--name", "*.a.example", "--name", "::1"],
+        0,
+    );
+    let text = said(&["config", "check", &file], 2);
+    for fault in [
+        "node.colour is not a key",
+        "http.body_max_bytes is 1",
+        "is not valid for the advertised address b.example:443",
+        "no-admin.pem cannot be read",
+        "no-admin-key.pem cannot be read",
+        "is that of node 2, this is node 1",
+        "no-jwks.json",
+        "nowhere.invalid:1 cannot be resolved",
+        "has 8 problems",
+    ] {
+        assert!(text.contains(fault), "no {fault:?} in\n{text}");
+    }
+    for address in ["one.a.example:8080", "https://ONE.a.example:443", "[::1]:8080"] {
+        let set = format!("advertise.public={address}");
+        let text = said(&["config", "check", &file, "--set", &set], 2);
+        assert!(text.contains("has 7 problems"), "{text}");
+    }
 }
 
 #[test]

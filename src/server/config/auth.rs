@@ -5,8 +5,9 @@ use std::{path::PathBuf, time::Duration};
 use axum::http::Uri;
 
 use super::{
+    error::{Error, gather},
     settings::{AuthSettings, Settings},
-    sources::{DAY_MS, Error, Setting},
+    sources::{DAY_MS, Setting},
 };
 use crate::config::host;
 
@@ -121,8 +122,12 @@ pub enum KeysUrl {
     Discovery(Uri),
 }
 
+pub(super) fn is_open(settings: &Settings) -> Result<bool, Error> {
+    settings.auth.mode.one_of(&[("tokens", false), ("open", true)])
+}
+
 pub(super) fn auth(settings: &Settings) -> Result<Auth, Error> {
-    if settings.auth.mode.one_of(&[("tokens", false), ("open", true)])? {
+    if is_open(settings)? {
         return Ok(Auth::Open);
     }
     Ok(Auth::Tokens(Box::new(tokens(settings)?)))
@@ -134,7 +139,7 @@ fn tokens(settings: &Settings) -> Result<Tokens, Error> {
         let reason = "authentication is not configured: set auth.issuer, auth.audience and, if the issuer \
                       has no OpenID configuration, auth.jwks_file or auth.jwks_url; or, to try it on this \
                       machine alone, auth.mode = \"open\"";
-        return Err(Error(reason.to_owned()));
+        return Err(Error::new(reason.to_owned()));
     }
     let algorithm = auth.algorithm.is_set().then(|| auth.algorithm.one_of(&Algorithm::NAMES));
     let devices = [
@@ -142,19 +147,19 @@ fn tokens(settings: &Settings) -> Result<Tokens, Error> {
         ("token", DeviceAuth::Token),
         ("user_token", DeviceAuth::UserToken),
     ];
-    Ok(Tokens {
+    gather!(Tokens {
         issuer: auth.issuer.parsed()?,
         audiences: auth.audience.one_or_more()?,
         algorithm: algorithm.transpose()?,
         keys: key_source(auth)?,
         refresh: auth.jwks_refresh_ms.milliseconds(10_000..=DAY_MS)?,
         skew: auth.skew_ms.milliseconds(0..=120_000)?,
-        claims: ClaimNames {
+        claims: gather!(ClaimNames {
             audience: auth.audience_claim.parsed()?,
             user: auth.user_claim.parsed()?,
             device: auth.device_claim.parsed()?,
             scopes: auth.scope_claim.one_or_more()?,
-        },
+        })?,
         operator_scope: scope(&auth.operator_scope)?,
         start_over_scope: scope(&auth.start_over_scope)?,
         backend_scope: scope(&auth.backend_scope)?,

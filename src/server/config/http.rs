@@ -7,8 +7,9 @@ use ipnet::IpNet;
 use oncekey_types::limits;
 
 use super::{
+    error::{Error, all, gather},
     settings::Settings,
-    sources::{Error, Setting},
+    sources::Setting,
 };
 
 /// The limits and timeouts of the listeners, from the keys of the same names.
@@ -82,7 +83,7 @@ impl Http {
 
     pub(super) fn read(settings: &Settings) -> Result<Self, Error> {
         let duration = |setting: &Setting<u64>| setting.milliseconds(1..=600_000);
-        Ok(Self {
+        gather!(Self {
             body_max_bytes: settings.http.body_max_bytes.within(8192..=limits::BODY_MAX_BYTES)?,
             header_timeout: duration(&settings.http.header_timeout_ms)?,
             idle_timeout: duration(&settings.http.idle_timeout_ms)?,
@@ -108,29 +109,32 @@ impl Http {
 
 impl AddressLimits {
     pub(super) fn read(settings: &Settings) -> Result<Self, Error> {
-        let headers = [
-            ("x-forwarded-for", ForwardedHeader::XForwardedFor),
-            ("forwarded", ForwardedHeader::Forwarded),
-            ("proxy-protocol", ForwardedHeader::ProxyProtocol),
-        ];
-        let forwarded_header = settings.http.forwarded_header.one_of(&headers)?;
-        let trusted_proxies = networks(&settings.http.trusted_proxies)?;
-        if forwarded_header == ForwardedHeader::ProxyProtocol && trusted_proxies.is_empty() {
-            let reason = "is proxy-protocol, but nobody may send that: set http.trusted_proxies";
-            return Err(settings.http.forwarded_header.error(reason));
-        }
-        Ok(Self {
+        gather!(Self {
             connections_max: settings.http.address_connections_max.within(1..=1_000_000)?,
             units: units(&settings.http.address_units_per_s, &settings.http.address_units_burst)?,
             exempt: networks(&settings.http.exempt_addresses)?,
-            trusted_proxies,
-            forwarded_header,
+            trusted_proxies: networks(&settings.http.trusted_proxies)?,
+            forwarded_header: forwarded_header(settings)?,
         })
     }
 }
 
+fn forwarded_header(settings: &Settings) -> Result<ForwardedHeader, Error> {
+    let header = settings.http.forwarded_header.one_of(&[
+        ("x-forwarded-for", ForwardedHeader::XForwardedFor),
+        ("forwarded", ForwardedHeader::Forwarded),
+        ("proxy-protocol", ForwardedHeader::ProxyProtocol),
+    ])?;
+    if header == ForwardedHeader::ProxyProtocol && settings.http.trusted_proxies.list()?.is_empty()
+    {
+        let reason = "is proxy-protocol, but nobody may send that: set http.trusted_proxies";
+        return Err(settings.http.forwarded_header.error(reason));
+    }
+    Ok(header)
+}
+
 fn units(per_s: &Setting<u32>, burst: &Setting<u32>) -> Result<UnitRate, Error> {
-    Ok(UnitRate { per_s: per_s.within(0..=1_000_000)?, burst: burst.within(1..=1_000_000)? })
+    gather!(UnitRate { per_s: per_s.within(0..=1_000_000)?, burst: burst.within(1..=1_000_000)? })
 }
 
 /// Reads a list of networks and single addresses.
@@ -142,7 +146,7 @@ fn networks(setting: &Setting<Vec<String>>) -> Result<Vec<IpNet>, Error> {
             setting.error(reason)
         })
     };
-    setting.list()?.iter().map(network).collect()
+    all(setting.list()?.iter().map(network))
 }
 
 /// Reads `http.allowed_origins`, and writes each as a browser does in the header `Origin` (RFC 6454, section 6.2).
@@ -156,7 +160,7 @@ pub(super) fn allowed_origins(settings: &Settings) -> Result<Vec<String>, Error>
             ))
         })
     };
-    setting.list()?.iter().map(read).collect()
+    all(setting.list()?.iter().map(read))
 }
 
 fn origin(text: &str) -> Option<String> {

@@ -1,11 +1,14 @@
 //! The configuration of a node, from one TOML file, environment variables and flags.
 //!
 //! `settings.rs` declares every key with its default and its help, and `sources.rs` collects their values. This file
-//! and one for each larger section check them, once, and build the typed [`Config`] that the rest of the crate reads.
+//! and one for each larger section check a [`Draft`], and build the typed [`Config`] that the rest of the crate reads.
 //! The environment variable of `section.name` is `ONCEKEY_SECTION_NAME`. There are no secrets in a configuration
 //! file, only the names of files with secrets.
 
 pub mod auth;
+mod common;
+mod draft;
+mod error;
 pub(crate) mod host;
 mod http;
 mod schema;
@@ -14,23 +17,28 @@ mod sources;
 mod tlog;
 mod tls;
 
-use std::{net::SocketAddr, path::Path, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use oncekey_raft::{EngineKind, Environment, Location, Member, NodeConfig, Protocols, Timing};
 use oncekey_state_machine::{
     ClusterVersion,
     command::{BucketPolicy, Policy},
 };
-use oncekey_types::{NodeId, limits};
+use oncekey_types::limits;
+use tracing_subscriber::filter::Targets;
 
+use common::{address, admits_by_certificate, cluster_name, node_id};
+use error::{all, both, gather};
 use settings::Settings;
 use sources::{DAY_MS, Setting, Sources};
 
 pub use crate::tls::Tls;
 pub use auth::Auth;
+pub use draft::Draft;
+pub(crate) use draft::{Listener, Parts};
+pub use error::Error;
 pub use http::{AddressLimits, ForwardedHeader, Http, UnitRate};
 pub use settings::example;
-pub use sources::Error;
 pub use tlog::Tlog;
 
 /// A checked configuration. [`example`] explains the keys from which it is made.
@@ -91,50 +99,13 @@ impl Overrides {
 }
 
 impl Config {
-    /// Reads the file at `path`, when there is one, the process's environment and `overrides`.
-    pub fn load(path: Option<&Path>, overrides: &Overrides) -> Result<Self, Error> {
-        let read = |path: &Path| {
-            let failed = |error| Error(format!("cannot read {}: {error}", path.display()));
-            std::fs::read_to_string(path).map_err(failed)
-        };
-        let text = path.map(read).transpose()?;
-        // A variable that is not Unicode cannot be one of ours.
-        let env = std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
-        Self::from_sources(path.zip(text.as_deref()), env, overrides)
-    }
-
-    /// Reads the given sources: a file with its path, environment variables, and flags.
-    pub fn from_sources(
-        file: Option<(&Path, &str)>,
-        env: impl IntoIterator<Item = (String, String)>,
-        overrides: &Overrides,
-    ) -> Result<Self, Error> {
-        let mut sources = Sources::defaults(Settings::sections());
-        if let Some((path, text)) = file {
-            sources.add_file(path, text)?;
-        }
-        sources.add_env(env)?;
-        for (key, value) in &overrides.0 {
-            sources.add_flag(key, value)?;
-        }
-        Self::from_settings(&Settings::new(&sources), &sources)
-    }
-
     fn from_settings(settings: &Settings, sources: &Sources) -> Result<Self, Error> {
-        let node = node(settings, sources)?;
-        let tls = tls::tls(settings, &node)?;
-        let public = address(&settings.listen.public)?;
-        let admin = address(&settings.listen.admin)?;
-        let auth = auth::auth(settings)?;
-        tls::check_listeners(settings, [public, admin, node.peer_listen], &tls, &auth)?;
-        Ok(Self {
-            node,
-            public,
-            admin,
-            tls,
-            auth,
+        gather!(Self {
+            node: node(settings, sources)?,
+            public: address(&settings.listen.public)?,
+            admin: address(&settings.listen.admin)?,
+            tls: tls::tls(settings)?,
+            auth: auth::auth(settings)?,
             http: Http::read(settings)?,
             addresses: AddressLimits::read(settings)?,
             allowed_origins: http::allowed_origins(settings)?,
@@ -150,13 +121,13 @@ impl Config {
                 .cluster
                 .starts_from
                 .one_of(&[("nothing", false), ("backup", true)])?,
-            log: Log {
-                filter: settings.log.filter.parsed()?,
+            log: gather!(Log {
+                filter: log_filter(&settings.log.filter)?,
                 format: settings
                     .log
                     .format
                     .one_of(&[("text", LogFormat::Text), ("json", LogFormat::Json)])?,
-            },
+            })?,
             trace: trace(settings)?,
             tlog: tlog::tlog(settings)?,
         })
@@ -164,28 +135,21 @@ impl Config {
 }
 
 fn node(settings: &Settings, sources: &Sources) -> Result<NodeConfig, Error> {
-    let join: Vec<String> = settings.cluster.join.list()?;
-    for peer in &join {
-        host_port(peer).map_err(|reason| settings.cluster.join.error(reason))?;
-    }
-    Ok(NodeConfig {
-        node: NodeId(settings.node.id.within(1..=NodeId::PLACES - 1)?),
+    gather!(NodeConfig {
+        node: node_id(settings)?,
         cluster: cluster_name(&settings.cluster.name)?,
         data_dir: settings.node.data_dir.parsed()?,
         peer_listen: address(&settings.listen.peer)?,
-        me: Member {
+        me: gather!(Member {
             peer: advertised(&settings.advertise.peer, &settings.listen.peer)?,
             public: advertised(&settings.advertise.public, &settings.listen.public)?,
-        },
-        join,
-        admits_by_certificate: settings
-            .cluster
-            .admission
-            .one_of(&[("operator", false), ("certificate", true)])?,
-        location: Location {
+        })?,
+        join: join(&settings.cluster.join)?,
+        admits_by_certificate: admits_by_certificate(settings)?,
+        location: gather!(Location {
             region: label(&settings.node.region)?,
             zone: label(&settings.node.zone)?,
-        },
+        })?,
         protocols: Protocols::default(),
         supported_version: supported_version(),
         engine: engine(settings)?,
@@ -211,6 +175,18 @@ fn supported_version() -> ClusterVersion {
 const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
 
+fn join(setting: &Setting<Vec<String>>) -> Result<Vec<String>, Error> {
+    let peers = setting.list()?;
+    all(peers.iter().map(|peer| host_port(peer).map_err(|reason| setting.error(reason))))?;
+    Ok(peers)
+}
+
+fn log_filter(setting: &Setting<String>) -> Result<String, Error> {
+    let filter = setting.parsed()?;
+    filter.parse::<Targets>().map_err(|error| setting.error(format!("is invalid: {error}")))?;
+    Ok(filter)
+}
+
 /// The address under which others reach the listener `listen`.
 fn advertised(advertise: &Setting<String>, listen: &Setting<SocketAddr>) -> Result<String, Error> {
     if let Some(advertised) = advertise.optional()? {
@@ -224,19 +200,6 @@ fn advertised(advertise: &Setting<String>, listen: &Setting<SocketAddr>) -> Resu
         return Err(listen.error(reason));
     }
     Ok(address.to_string())
-}
-
-fn cluster_name(setting: &Setting<String>) -> Result<String, Error> {
-    let name: String = setting.parsed()?;
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    if name.is_empty() || name.len() > limits::CLUSTER_NAME_MAX_BYTES || !name.bytes().all(plain) {
-        let reason = format!(
-            "must be 1 to {} letters, digits, '-', '_' or '.'",
-            limits::CLUSTER_NAME_MAX_BYTES
-        );
-        return Err(setting.error(reason));
-    }
-    Ok(name)
 }
 
 fn label(setting: &Setting<String>) -> Result<String, Error> {
@@ -263,12 +226,12 @@ fn engine(settings: &Settings) -> Result<EngineKind, Error> {
 
 fn policy(settings: &Settings) -> Result<Policy, Error> {
     let bucket = |capacity: &Setting<u32>, refill: &Setting<u64>| {
-        Ok(BucketPolicy {
+        gather!(BucketPolicy {
             capacity: capacity.within(0..=1_000_000)?,
             refill_ms: refill.within(1..=DAY_MS)?,
         })
     };
-    Ok(Policy {
+    gather!(Policy {
         retry_window_ms: settings.policy.retry_window_ms.within(1000..=DAY_MS)?,
         per_caller: bucket(
             &settings.policy.per_caller_capacity,
@@ -284,10 +247,11 @@ fn policy(settings: &Settings) -> Result<Policy, Error> {
 }
 
 fn timing(settings: &Settings) -> Result<Timing, Error> {
-    let timing = Timing::new(
-        settings.raft.heartbeat_ms.within(5..=60_000)?,
-        settings.raft.node_timeout_ms.within(50..=600_000)?,
-    );
+    let (heartbeat_ms, node_timeout_ms) = both(
+        settings.raft.heartbeat_ms.within(5..=60_000),
+        settings.raft.node_timeout_ms.within(50..=600_000),
+    )?;
+    let timing = Timing::new(heartbeat_ms, node_timeout_ms);
     if timing.node_timeout_ms < 4 * timing.heartbeat_ms {
         let reason =
             format!("must be at least four times raft.heartbeat_ms, {}", timing.heartbeat_ms);
@@ -296,8 +260,7 @@ fn timing(settings: &Settings) -> Result<Timing, Error> {
     Ok(timing)
 }
 
-fn trace(settings: &Settings) -> Result<Trace, Error> {
-    let setting = &settings.trace.endpoint;
+fn trace_endpoint(setting: &Setting<String>) -> Result<Option<String>, Error> {
     let endpoint: Option<String> = setting.optional()?;
     if let Some(endpoint) = &endpoint {
         if !cfg!(feature = "otlp") {
@@ -307,20 +270,15 @@ fn trace(settings: &Settings) -> Result<Trace, Error> {
         host_port(host.trim_end_matches('/'))
             .map_err(|_| setting.error("must be http://host:port"))?;
     }
-    Ok(Trace {
-        endpoint,
+    Ok(endpoint)
+}
+
+fn trace(settings: &Settings) -> Result<Trace, Error> {
+    gather!(Trace {
+        endpoint: trace_endpoint(&settings.trace.endpoint)?,
         sampled_per_million: settings.trace.sampled_per_million.within(0..=1_000_000)?,
         per_second_max: settings.trace.per_second_max.within(0..=1_000_000)?,
     })
-}
-
-/// An address to listen on. Port 0 is refused: nobody would know where the node is.
-fn address(setting: &Setting<SocketAddr>) -> Result<SocketAddr, Error> {
-    let address: SocketAddr = setting.parsed()?;
-    if address.port() == 0 {
-        return Err(setting.error("has port 0"));
-    }
-    Ok(address)
 }
 
 /// Checks that `address` is `host:port`. The error continues a sentence that begins with where it stands.

@@ -14,17 +14,15 @@ use std::{
 
 use toml::{Table, Value};
 
-use super::schema::Section;
+use super::{
+    error::{Error, all},
+    schema::Section,
+};
 
 pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The variable of devices and witnesses. It begins like those of the section `tlog`, but is not meant for a node.
 const DEVICES_POLICY_VARIABLE: &str = "ONCEKEY_TLOG_POLICY";
-
-/// What is wrong with a configuration. The message names the key, and where its value came from.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Error(pub(super) String);
 
 /// Where a value came from.
 #[derive(Clone)]
@@ -48,29 +46,32 @@ impl fmt::Display for SettingSource {
 
 /// Every key, as `section.name`, with its value and the source of that if it has one. A later value replaces an
 /// earlier one, so the caller adds the sources in the order of their precedence.
-pub(super) struct Sources(BTreeMap<&'static str, Option<(Value, SettingSource)>>);
+pub(super) struct Sources {
+    values: BTreeMap<&'static str, Option<(Value, SettingSource)>>,
+    unknown_keys: Vec<Error>,
+}
 
 impl Sources {
     pub(super) fn defaults(sections: Vec<Section>) -> Self {
         let keys = sections.into_iter().flat_map(|section| section.keys);
-        Self(
-            keys.map(|key| (key.path, key.default.map(|value| (value, SettingSource::Default))))
-                .collect(),
-        )
+        let values =
+            keys.map(|key| (key.path, key.default.map(|value| (value, SettingSource::Default))));
+        Self { values: values.collect(), unknown_keys: Vec::new() }
     }
 
     pub(super) fn add_file(&mut self, path: &Path, text: &str) -> Result<(), Error> {
         let source = SettingSource::File(path.to_owned());
         let file: Table = toml::from_str(text).map_err(|error| {
             let reason = error.to_string();
-            Error(format!("{} is not valid TOML: {}", path.display(), reason.trim_end()))
+            Error::new(format!("{} is not valid TOML: {}", path.display(), reason.trim_end()))
         })?;
         for (section, values) in file {
             let Value::Table(values) = values else {
-                return Err(unknown(&section, &source));
+                self.unknown_keys.push(unknown(&section, &source));
+                continue;
             };
             for (name, value) in values {
-                self.set(&format!("{section}.{name}"), value, source.clone())?;
+                self.set(&format!("{section}.{name}"), value, source.clone());
             }
         }
         Ok(())
@@ -78,46 +79,48 @@ impl Sources {
 
     /// Takes `ONCEKEY_<SECTION>_<NAME>`. Other variables may begin like this, too: the program's own, such
     /// as `ONCEKEY_TOKEN`, and those that Kubernetes sets for services.
-    pub(super) fn add_env(
-        &mut self,
-        variables: impl IntoIterator<Item = (String, String)>,
-    ) -> Result<(), Error> {
+    pub(super) fn add_env(&mut self, variables: impl IntoIterator<Item = (String, String)>) {
         for (variable, text) in variables {
             let Some(rest) = variable.strip_prefix("ONCEKEY_") else { continue };
             let key = rest.to_ascii_lowercase().replacen('_', ".", 1);
             let section = key.split('.').next();
             let is_foreign = variable == DEVICES_POLICY_VARIABLE || is_of_a_service(rest);
-            if is_foreign || !self.0.keys().any(|key| key.split('.').next() == section) {
+            if is_foreign || !self.values.keys().any(|key| key.split('.').next() == section) {
                 continue;
             }
-            self.set(&key, Value::String(text), SettingSource::Env(variable))?;
+            self.set(&key, Value::String(text), SettingSource::Env(variable));
         }
-        Ok(())
     }
 
-    pub(super) fn add_flag(&mut self, key: &str, text: &str) -> Result<(), Error> {
-        self.set(key, Value::String(text.to_owned()), SettingSource::Flag)
+    pub(super) fn add_flag(&mut self, key: &str, text: &str) {
+        self.set(key, Value::String(text.to_owned()), SettingSource::Flag);
     }
 
-    fn set(&mut self, key: &str, value: Value, source: SettingSource) -> Result<(), Error> {
-        let Some(stored) = self.0.get_mut(key) else {
-            return Err(unknown(key, &source));
-        };
-        *stored = Some((value, source));
-        Ok(())
+    fn set(&mut self, key: &str, value: Value, source: SettingSource) {
+        match self.values.get_mut(key) {
+            Some(stored) => *stored = Some((value, source)),
+            None => self.unknown_keys.push(unknown(key, &source)),
+        }
+    }
+
+    /// Fails if a source has set a key that does not exist.
+    pub(super) fn check_keys(&self) -> Result<(), Error> {
+        all::<()>(self.unknown_keys.iter().cloned().map(Err)).map(drop)
     }
 
     pub(super) fn setting<T>(&self, key: &'static str) -> Setting<T> {
-        Setting { key, value: self.0.get(key).cloned().flatten(), parses_to: PhantomData }
+        Setting { key, value: self.values.get(key).cloned().flatten(), parses_to: PhantomData }
     }
 
     /// The settings that must be the same on all nodes. Nodes report them to each other, so that an operator sees
     /// when they differ.
     pub(super) fn shared(&self) -> Result<BTreeMap<String, i64>, Error> {
         let is_shared = |key: &&str| key.starts_with("policy.") || key.starts_with("raft.");
-        let keys = self.0.keys().copied().filter(is_shared);
-        keys.map(|key| Ok((key.to_owned(), self.setting(key).within(i64::MIN..=i64::MAX)?)))
-            .collect()
+        let keys = self.values.keys().copied().filter(is_shared);
+        let read = |key: &'static str| {
+            Ok((key.to_owned(), self.setting(key).within(i64::MIN..=i64::MAX)?))
+        };
+        all(keys.map(read)).map(BTreeMap::from_iter)
     }
 }
 
@@ -137,11 +140,11 @@ impl<T> Setting<T> {
     /// An error about the value; `reason` continues a sentence that begins with the key.
     pub(super) fn error(&self, reason: impl fmt::Display) -> Error {
         let source = self.value.as_ref().map_or(&SettingSource::Default, |(_, source)| source);
-        Error(format!("{} {reason} ({source})", self.key))
+        Error::new(format!("{} {reason} ({source})", self.key))
     }
 
     pub(super) fn missing(&self) -> Error {
-        Error(format!("{} is not set", self.key))
+        Error::new(format!("{} is not set", self.key))
     }
 
     /// Reads a number or a list. Variables and flags are text, in which these are written as in TOML.
@@ -224,7 +227,7 @@ impl Setting<Vec<String>> {
 }
 
 fn unknown(key: &str, source: &SettingSource) -> Error {
-    Error(format!("{key} is not a key of the configuration ({source})"))
+    Error::new(format!("{key} is not a key of the configuration ({source})"))
 }
 
 /// Whether `name` ends as the variables do that Kubernetes sets for a service, `oncekey-http` say:

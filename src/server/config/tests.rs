@@ -1,3 +1,7 @@
+use std::path::Path;
+
+use oncekey_types::NodeId;
+
 use super::*;
 
 const FILE: &str = r#"
@@ -60,8 +64,11 @@ fn every_error_names_its_key_and_where_it_came_from() {
     for (got, want) in [
         (in_file("[http]\nbody = 1"), "http.body is not a key of the configuration (oncekey.toml)"),
         (in_file("[htp]\nx = 1"), "htp.x is not a key of the configuration (oncekey.toml)"),
-        (load("id = 1", &[], &[]), "id is not a key of the configuration (oncekey.toml)"),
-        (load("", &[], &[]), "node.id is not set"),
+        (
+            load(&format!("id = 1{FILE}"), &[], &[]),
+            "id is not a key of the configuration (oncekey.toml)",
+        ),
+        (load(&FILE.replace("id = 2", ""), &[], &[]), "node.id is not set"),
         (
             in_env("ONCEKEY_LOG_LEVEL", "debug"),
             "log.level is not a key of the configuration (environment variable ONCEKEY_LOG_LEVEL)",
@@ -110,7 +117,40 @@ fn every_error_names_its_key_and_where_it_came_from() {
     assert!(error.contains("line 2"), "{error}");
     let file = "[node]\nid = 4\ndata_dir = \"x\"";
     let error = load(file, &[], &[("listen.peer", "0.0.0.0:7080")]).unwrap_err();
-    assert!(error.ends_with("nobody can connect: set advertise.peer, too (flag)"), "{error}");
+    assert!(error.contains("nobody can connect: set advertise.peer, too (flag)"), "{error}");
+}
+
+#[test]
+fn all_faults_are_reported_at_once_and_each_only_once() {
+    let faults = [
+        ("node.colour", "red"),
+        ("htp.x", "1"),
+        ("node.id", "0"),
+        ("node.zone", "\n"),
+        ("listen.peer", "nowhere"),
+        ("cluster.name", "a b"),
+        ("raft.heartbeat_ms", "\"fast\""),
+        ("raft.node_timeout_ms", "1"),
+        ("policy.per_caller_refill_ms", "0"),
+        ("policy.per_target_refill_ms", "0"),
+        ("tls.certificate", "x.pem"),
+        ("tls.poll_ms", "0"),
+        ("listen.admin", "0.0.0.0:9080"),
+        ("auth.audience", "[]"),
+        ("auth.skew_ms", "-1"),
+        ("http.body_max_bytes", "1"),
+        ("http.idle_timeout_ms", "0"),
+        ("http.trusted_proxies", "[\"proxy\"]"),
+        ("log.filter", "oncekey=loud"),
+        ("log.format", "xml"),
+        ("tlog.key_file", "tlog.key"),
+    ];
+    let error = load(FILE, &[], &faults).unwrap_err();
+    let mut reported: Vec<_> = error.lines().filter_map(|line| line.split(' ').next()).collect();
+    reported.sort_unstable();
+    let mut keys = faults.map(|(key, _)| key);
+    keys.sort_unstable();
+    assert_eq!(reported, keys, "{error}");
 }
 
 #[test]

@@ -5,8 +5,9 @@ use std::{fmt::Display, fs, path::PathBuf, time::Duration};
 use oncekey_tlog::{Party, Policy, Secret};
 
 use super::{
+    error::{Error, both, gather},
     settings::Settings,
-    sources::{DAY_MS, Error, Setting},
+    sources::{DAY_MS, Setting},
 };
 
 /// The transparency log.
@@ -22,42 +23,56 @@ pub struct Tlog {
 }
 
 pub(super) fn tlog(settings: &Settings) -> Result<Option<Tlog>, Error> {
-    let Some(name) = settings.tlog.name.optional()? else {
-        let other = [&settings.tlog.key_file, &settings.tlog.policy_file]
-            .into_iter()
-            .find(|it| it.is_set());
+    let tlog = &settings.tlog;
+    if !tlog.name.is_set() {
+        let other = [&tlog.key_file, &tlog.policy_file].into_iter().find(|file| file.is_set());
         return match other {
             Some(setting) => Err(setting.error("has no effect without tlog.name")),
             None => Ok(None),
         };
-    };
-    let secret = file(&settings.tlog.key_file, Secret::from_text)?;
+    }
+    let tlog = gather!(Tlog {
+        name: name(settings)?,
+        secret: secret(settings)?,
+        witnesses: tlog.policy_file.is_set().then(|| witnesses(settings)).transpose()?,
+        every: tlog.publish_every_ms.milliseconds(10..=DAY_MS)?,
+    });
+    tlog.map(Some)
+}
+
+pub(super) fn secret(settings: &Settings) -> Result<Secret, Error> {
+    file(&settings.tlog.key_file, Secret::from_text)
+}
+
+pub(super) fn name(settings: &Settings) -> Result<String, Error> {
+    let (name, secret) = both(settings.tlog.name.parsed(), secret(settings))?;
     if name.contains("://") || secret.signer(&name).is_none() {
         let reason = "must be the name of a server and may go on with a path, without https://";
         return Err(settings.tlog.name.error(reason));
     }
-    let witnesses = match settings.tlog.policy_file.is_set() {
-        true => Some(file(&settings.tlog.policy_file, str::parse::<Policy>)?),
-        false => None,
-    };
-    let mut all = witnesses.iter().flat_map(Policy::witnesses);
-    if let Some(witness) = all.find(|witness| witness.url.is_none()) {
+    Ok(name)
+}
+
+fn witnesses(settings: &Settings) -> Result<Policy, Error> {
+    let setting = &settings.tlog.policy_file;
+    let policy = file(setting, str::parse::<Policy>)?;
+    if let Some(witness) = policy.witnesses().iter().find(|witness| witness.url.is_none()) {
         let name = witness.key.name();
         let reason = format!("has no URL for the witness {name}: put it at the end of the line");
-        return Err(settings.tlog.policy_file.error(reason));
+        return Err(setting.error(reason));
     }
+    let secret = secret(settings)?;
     let is_own = |log: &Party| {
         secret.signer(log.key.name()).is_some_and(|signer| *signer.public() == log.key)
     };
-    if let Some(log) = witnesses.iter().flat_map(Policy::logs).find(|log| !is_own(log)) {
+    if let Some(log) = policy.logs().iter().find(|log| !is_own(log)) {
         let name = log.key.name();
         let reason = format!(
             "has another key of the log {name} than this node: use the output of `oncekey config tlog`"
         );
-        return Err(settings.tlog.policy_file.error(reason));
+        return Err(setting.error(reason));
     }
-    let every = settings.tlog.publish_every_ms.milliseconds(10..=DAY_MS)?;
-    Ok(Some(Tlog { name, secret, witnesses, every }))
+    Ok(policy)
 }
 
 /// Reads and parses the file that `setting` names.

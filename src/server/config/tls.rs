@@ -2,47 +2,55 @@
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use oncekey_raft::NodeConfig;
-
 use super::{
-    auth::Auth,
+    auth::is_open,
+    common::{address, admits_by_certificate, cluster_name, node_id},
+    error::{Error, all, both, gather},
     settings::Settings,
-    sources::{DAY_MS, Error, Setting},
+    sources::{DAY_MS, Setting},
 };
 use crate::tls::{CertificateFiles, PeerFiles, Tls, server_name};
 
-pub(super) fn tls(settings: &Settings, node: &NodeConfig) -> Result<Tls, Error> {
-    let peer =
-        together([&settings.tls.peer_certificate, &settings.tls.peer_key, &settings.tls.peer_ca])?;
-    let revoked = settings.tls.peer_crl.optional()?;
-    if peer.is_none() && revoked.is_some() {
-        return Err(lacks(&settings.tls.peer_crl, &settings.tls.peer_certificate));
-    }
-    let peer = peer.map(|[certificate, key, authorities]| PeerFiles {
-        own: CertificateFiles { certificate, key },
-        authorities,
-        revoked,
-    });
-    if node.admits_by_certificate && peer.is_none() {
-        let reason = "is \"certificate\", but nodes have none: set tls.peer_certificate, \
-                      tls.peer_key and tls.peer_ca";
-        return Err(settings.cluster.admission.error(reason));
-    }
-    if peer.is_some() && server_name(node.node, &node.cluster).is_none() {
+pub(super) fn tls(settings: &Settings) -> Result<Tls, Error> {
+    let tls = &settings.tls;
+    gather!(Tls {
+        public: certificate([&tls.certificate, &tls.key])?,
+        public_allows_tls12: tls.min_version.one_of(&[("1.3", false), ("1.2", true)])?,
+        admin: certificate([&tls.admin_certificate, &tls.admin_key])?,
+        peer: peer(settings)?,
+        handshake_timeout: tls.handshake_timeout_ms.milliseconds(1..=600_000)?,
+        poll_interval: tls.poll_ms.milliseconds(10..=DAY_MS)?,
+        expiry_warning: Duration::from_millis(tls.expiry_warning_days.within(0..=10_000)? * DAY_MS),
+    })
+}
+
+/// Reads the settings of a certificate and of its key.
+pub(super) fn certificate(
+    settings: [&Setting<PathBuf>; 2],
+) -> Result<Option<CertificateFiles>, Error> {
+    Ok(together(settings)?.map(|[certificate, key]| CertificateFiles { certificate, key }))
+}
+
+pub(super) fn peer(settings: &Settings) -> Result<Option<PeerFiles>, Error> {
+    let tls = &settings.tls;
+    let paths = together([&tls.peer_certificate, &tls.peer_key, &tls.peer_ca]);
+    let (paths, revoked) = both(paths, tls.peer_crl.optional())?;
+    let Some([certificate, key, authorities]) = paths else {
+        if revoked.is_some() {
+            return Err(lacks(&tls.peer_crl, &tls.peer_certificate));
+        }
+        if admits_by_certificate(settings)? {
+            let reason = "is \"certificate\", but nodes have none: set tls.peer_certificate, \
+                          tls.peer_key and tls.peer_ca";
+            return Err(settings.cluster.admission.error(reason));
+        }
+        return Ok(None);
+    };
+    if server_name(node_id(settings)?, &cluster_name(&settings.cluster.name)?).is_none() {
         let reason = "cannot be part of a DNS name, which the certificate of a node needs";
         return Err(settings.cluster.name.error(reason));
     }
-    let files = |[certificate, key]: [PathBuf; 2]| CertificateFiles { certificate, key };
-    let days: u64 = settings.tls.expiry_warning_days.within(0..=10_000)?;
-    Ok(Tls {
-        public: together([&settings.tls.certificate, &settings.tls.key])?.map(files),
-        public_allows_tls12: settings.tls.min_version.one_of(&[("1.3", false), ("1.2", true)])?,
-        admin: together([&settings.tls.admin_certificate, &settings.tls.admin_key])?.map(files),
-        peer,
-        handshake_timeout: settings.tls.handshake_timeout_ms.milliseconds(1..=600_000)?,
-        poll_interval: settings.tls.poll_ms.milliseconds(10..=DAY_MS)?,
-        expiry_warning: Duration::from_millis(days * DAY_MS),
-    })
+    Ok(Some(PeerFiles { own: CertificateFiles { certificate, key }, authorities, revoked }))
 }
 
 /// Reads the paths of settings that only make sense together: all of them must be set, or none.
@@ -56,7 +64,7 @@ fn together<const N: usize>(
         (None, _) => Ok(None),
         (Some(_), None) => {
             let paths = settings.into_iter().map(Setting::parsed);
-            Ok(paths.collect::<Result<Vec<_>, _>>()?.try_into().ok())
+            Ok(all(paths)?.try_into().ok())
         }
     }
 }
@@ -66,54 +74,54 @@ fn lacks(given: &Setting<PathBuf>, missing: &Setting<PathBuf>) -> Error {
 }
 
 /// Refuses listeners that other machines can reach without TLS, or without authentication.
-pub(super) fn check_listeners(
-    settings: &Settings,
-    [public, admin, peer]: [SocketAddr; 3],
-    tls: &Tls,
-    auth: &Auth,
-) -> Result<(), Error> {
-    let is_reachable = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
-    for (listener, address) in [(&settings.listen.public, public), (&settings.listen.admin, admin)]
-    {
-        if *auth == Auth::Open && is_reachable(address) {
-            let key = listener.key;
-            let reason = format!(
-                "is open, which is allowed on loopback only, but {key} is {address}: set \
-                 auth.issuer and auth.audience"
-            );
-            return Err(settings.auth.mode.error(reason));
-        }
+pub(super) fn check_listeners(settings: &Settings) -> Result<(), Error> {
+    let Settings { listen, tls, .. } = settings;
+    all([
+        check_authentication(settings, &listen.public),
+        check_authentication(settings, &listen.admin),
+        check_tls(&listen.public, "clients", &[&tls.certificate], &tls.key),
+        check_tls(&listen.admin, "operators", &[&tls.admin_certificate], &tls.admin_key),
+        check_tls(&listen.peer, "nodes", &[&tls.peer_certificate, &tls.peer_key], &tls.peer_ca),
+    ])
+    .map(drop)
+}
+
+fn is_reachable(address: SocketAddr) -> bool {
+    !address.ip().to_canonical().is_loopback()
+}
+
+fn check_authentication(settings: &Settings, listener: &Setting<SocketAddr>) -> Result<(), Error> {
+    let address = address(listener)?;
+    if is_open(settings)? && is_reachable(address) {
+        let key = listener.key;
+        let reason = format!(
+            "is open, which is allowed on loopback only, but {key} is {address}: set auth.issuer \
+             and auth.audience"
+        );
+        return Err(settings.auth.mode.error(reason));
     }
-    for (listener, address, is_protected, clients, keys) in [
-        (
-            &settings.listen.public,
-            public,
-            tls.public.is_some(),
-            "clients",
-            "tls.certificate and tls.key",
-        ),
-        (
-            &settings.listen.admin,
-            admin,
-            tls.admin.is_some(),
-            "operators",
-            "tls.admin_certificate and tls.admin_key",
-        ),
-        (
-            &settings.listen.peer,
-            peer,
-            tls.peer.is_some(),
-            "nodes",
-            "tls.peer_certificate, tls.peer_key and tls.peer_ca",
-        ),
-    ] {
-        if is_reachable(address) && !is_protected {
-            let reason = format!(
-                "is {address}, which other machines can reach, and {clients} need TLS there: set \
-                 {keys}; `oncekey certs` makes certificates for a trial"
-            );
-            return Err(listener.error(reason));
-        }
+    Ok(())
+}
+
+/// Requires the settings `files` and `last_file` if other machines can reach `listener`. If only some of them are set,
+/// [`together`] reports that.
+fn check_tls(
+    listener: &Setting<SocketAddr>,
+    callers: &str,
+    files: &[&Setting<PathBuf>],
+    last_file: &Setting<PathBuf>,
+) -> Result<(), Error> {
+    let address = address(listener)?;
+    let has_files = files.iter().any(|file| file.is_set()) || last_file.is_set();
+    if is_reachable(address) && !has_files {
+        let keys: Vec<_> = files.iter().map(|file| file.key).collect();
+        let reason = format!(
+            "is {address}, which other machines can reach, and {callers} need TLS there: set {} and \
+             {}; `oncekey certs` makes certificates",
+            keys.join(", "),
+            last_file.key
+        );
+        return Err(listener.error(reason));
     }
     Ok(())
 }

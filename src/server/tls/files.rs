@@ -40,7 +40,7 @@ pub struct PeerFiles {
 }
 
 /// Why a file with certificates or a key cannot be used.
-#[derive(Debug, thiserror::Error)]
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{path} {reason}", path = path.display())]
 pub struct LoadError {
     path: PathBuf,

@@ -5,6 +5,7 @@
 //! name of a node can act as that node; see [`node_name`].
 
 pub(crate) mod files;
+pub(crate) mod inspect;
 pub(crate) mod name;
 pub(crate) mod peers;
 mod reload;
@@ -12,7 +13,7 @@ mod reload;
 use std::{path::Path, sync::Arc, time::Duration};
 
 use oncekey_raft::{Environment, environment::PeerSecurity};
-use oncekey_types::{NodeId, UnixSeconds};
+use oncekey_types::NodeId;
 use rustls::{ClientConfig, ServerConfig};
 use sha2::{Digest as _, Sha256};
 use tokio::{sync::Notify, time::sleep};
@@ -41,15 +42,6 @@ pub struct Tls {
     pub handshake_timeout: Duration,
     pub poll_interval: Duration,
     pub expiry_warning: Duration,
-}
-
-/// Reads the names for which a certificate is valid, and when its chain expires.
-pub(crate) fn names_and_expiry(
-    CertificateFiles { certificate, .. }: &CertificateFiles,
-) -> Result<(Vec<String>, UnixSeconds), LoadError> {
-    let text = files::read(certificate, &mut Sha256::new())?;
-    let (chain, expires) = files::chain(certificate, &text)?;
-    Ok((chain.first().map(name::all_names).unwrap_or_default(), expires))
 }
 
 /// A client that trusts the CA certificates in the file `path`.

@@ -4,7 +4,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use oncekey_server::{
-    Config, Overrides, Server,
+    Draft, Overrides, Server,
     config::auth::{Auth, KeySource, KeysUrl},
 };
 use parking_lot::Mutex;
@@ -247,7 +247,7 @@ async fn discovery_and_redirects_lead_to_the_keys_of_this_issuer_over_tls_only()
         .set("auth.issuer", &issuer)
         .set("auth.audience", "oncekey")
         .set("auth.jwks_ca", server.ca_file().to_str().unwrap());
-    let config = Config::from_sources(None, [], &settings).unwrap();
+    let config = Draft::from_sources(None, [], &settings).unwrap();
     let plain = server.url.replace("https", "http");
     let naming = |issuer: &str, keys: &str| json!({"issuer": issuer, "jwks_uri": keys});
     for (configuration, expected) in [

@@ -1,0 +1,148 @@
+//! A configuration that has been read, but not checked.
+
+use std::{fs, net::SocketAddr, path::Path};
+
+use oncekey_raft::NodeConfig;
+use oncekey_types::{Epoch, NodeId};
+
+use super::{
+    Auth, Config, Overrides, Tlog, advertised, auth,
+    common::{address, cluster_name, node_id},
+    error::{Error, both},
+    join, node,
+    settings::Settings,
+    sources::Sources,
+    tlog, tls,
+};
+use crate::tls::{CertificateFiles, PeerFiles};
+
+/// A configuration that may have faults. Commands that prepare a node can work with its valid parts.
+pub struct Draft {
+    sources: Sources,
+    settings: Settings,
+}
+
+/// The parts of a configuration that refer to something outside it. A part is none if one of its keys has a fault.
+pub(crate) struct Parts {
+    pub(crate) node: Option<NodeConfig>,
+    pub(crate) id_and_cluster: Option<(NodeId, String)>,
+    pub(crate) public: Option<Listener<CertificateFiles>>,
+    pub(crate) admin: Option<Listener<CertificateFiles>>,
+    pub(crate) peer: Option<Listener<PeerFiles>>,
+    pub(crate) advertised_public: Option<String>,
+    pub(crate) auth: Option<Auth>,
+    /// This is also none if the cluster has no log.
+    pub(crate) tlog: Option<Tlog>,
+    pub(crate) join: Vec<String>,
+}
+
+pub(crate) struct Listener<Files> {
+    pub(crate) address: SocketAddr,
+    /// The files for TLS, if the listener has it.
+    pub(crate) files: Option<Files>,
+}
+
+impl Config {
+    /// Reads the file at `path`, when there is one, the process's environment and `overrides`.
+    pub fn load(path: Option<&Path>, overrides: &Overrides) -> Result<Self, Error> {
+        Draft::load(path, overrides)?.config()
+    }
+
+    /// Reads the given sources: a file with its path, environment variables, and flags.
+    pub fn from_sources(
+        file: Option<(&Path, &str)>,
+        env: impl IntoIterator<Item = (String, String)>,
+        overrides: &Overrides,
+    ) -> Result<Self, Error> {
+        Draft::from_sources(file, env, overrides)?.config()
+    }
+}
+
+impl Draft {
+    /// Reads the file at `path`, when there is one, the process's environment and `overrides`.
+    ///
+    /// # Errors
+    ///
+    /// The file cannot be read, or is not TOML.
+    pub fn load(path: Option<&Path>, overrides: &Overrides) -> Result<Self, Error> {
+        let read = |path: &Path| {
+            let failed = |error| Error::new(format!("cannot read {}: {error}", path.display()));
+            fs::read_to_string(path).map_err(failed)
+        };
+        let text = path.map(read).transpose()?;
+        // A variable that is not Unicode cannot be one of ours.
+        let env = std::env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
+        Self::from_sources(path.zip(text.as_deref()), env, overrides)
+    }
+
+    /// Reads the given sources: a file with its path, environment variables, and flags.
+    ///
+    /// # Errors
+    ///
+    /// The file is not TOML.
+    pub fn from_sources(
+        file: Option<(&Path, &str)>,
+        env: impl IntoIterator<Item = (String, String)>,
+        overrides: &Overrides,
+    ) -> Result<Self, Error> {
+        let mut sources = Sources::defaults(Settings::sections());
+        if let Some((path, text)) = file {
+            sources.add_file(path, text)?;
+        }
+        sources.add_env(env);
+        for (key, value) in &overrides.0 {
+            sources.add_flag(key, value);
+        }
+        Ok(Self { settings: Settings::new(&sources), sources })
+    }
+
+    /// Checks every key.
+    ///
+    /// # Errors
+    ///
+    /// The error has all faults.
+    pub fn config(&self) -> Result<Config, Error> {
+        let config = Config::from_settings(&self.settings, &self.sources);
+        let config = both(config, tls::check_listeners(&self.settings));
+        let ((), (config, ())) = both(self.sources.check_keys(), config)?;
+        Ok(config)
+    }
+
+    /// The lines with which the policy file of the transparency log begins. Witnesses read the log at `url`.
+    ///
+    /// # Errors
+    ///
+    /// A key is unknown, or `tlog.name` or `tlog.key_file` has a fault. The other keys are not checked, because
+    /// `tlog.policy_file` is made from this text.
+    pub fn tlog_keys(&self, epoch: Epoch, url: Option<&str>) -> Result<String, Error> {
+        let ((), name) = both(self.sources.check_keys(), tlog::name(&self.settings))?;
+        Ok(tlog::secret(&self.settings)?.policy(&name, epoch, url))
+    }
+
+    pub(crate) fn parts(&self) -> Parts {
+        let settings = &self.settings;
+        let Settings { listen, tls: files, .. } = settings;
+        let public = tls::certificate([&files.certificate, &files.key]);
+        let admin = tls::certificate([&files.admin_certificate, &files.admin_key]);
+        Parts {
+            node: node(settings, &self.sources).ok(),
+            id_and_cluster: both(node_id(settings), cluster_name(&settings.cluster.name)).ok(),
+            public: listener(address(&listen.public), public),
+            admin: listener(address(&listen.admin), admin),
+            peer: listener(address(&listen.peer), tls::peer(settings)),
+            advertised_public: advertised(&settings.advertise.public, &listen.public).ok(),
+            auth: auth::auth(settings).ok(),
+            tlog: tlog::tlog(settings).ok().flatten(),
+            join: join(&settings.cluster.join).unwrap_or_default(),
+        }
+    }
+}
+
+fn listener<Files>(
+    address: Result<SocketAddr, Error>,
+    files: Result<Option<Files>, Error>,
+) -> Option<Listener<Files>> {
+    Some(Listener { address: address.ok()?, files: files.ok()? })
+}

@@ -1,0 +1,70 @@
+//! The faults of a configuration. Reading goes on after a fault, so that an operator sees all of them at once.
+//!
+//! A rule about several keys is checked only when these are valid. So one mistake is reported once.
+
+/// What is wrong with a configuration, one fault on each line. Each names its key, and where the value came from.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{}", .faults.join("\n"))]
+pub struct Error {
+    pub(crate) faults: Vec<String>,
+}
+
+impl Error {
+    pub(super) fn new(fault: String) -> Self {
+        Self { faults: vec![fault] }
+    }
+
+    /// Joins `errors`. A key that is read in several places has its fault only once.
+    pub(super) fn merge(errors: impl IntoIterator<Item = Self>) -> Self {
+        let mut faults = Vec::new();
+        for fault in errors.into_iter().flat_map(|error| error.faults) {
+            if !faults.contains(&fault) {
+                faults.push(fault);
+            }
+        }
+        Self { faults }
+    }
+}
+
+/// Collects the values of `results`, or else all their faults.
+pub(super) fn all<T>(results: impl IntoIterator<Item = Result<T, Error>>) -> Result<Vec<T>, Error> {
+    let mut values = Vec::new();
+    let mut errors = Vec::new();
+    for result in results {
+        match result {
+            Ok(value) => values.push(value),
+            Err(error) => errors.push(error),
+        }
+    }
+    if errors.is_empty() { Ok(values) } else { Err(Error::merge(errors)) }
+}
+
+/// Returns both values, or else the faults of both.
+pub(super) fn both<A, B>(
+    first: Result<A, Error>,
+    second: Result<B, Error>,
+) -> Result<(A, B), Error> {
+    match (first, second) {
+        (Ok(first), Ok(second)) => Ok((first, second)),
+        (first, second) => Err(Error::merge(first.err().into_iter().chain(second.err()))),
+    }
+}
+
+/// Gives the closure around a field of [`gather`] its type.
+pub(super) fn attempt<T>(read: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+    read()
+}
+
+/// Builds a struct from a literal in which `?` ends only the field in which it stands. Returns the struct, or the
+/// faults of all its fields.
+macro_rules! gather {
+    ($Struct:ident { $($field:ident: $value:expr),+ $(,)? }) => {
+        match ($($crate::config::error::attempt(|| Ok($value)),)+) {
+            ($(Ok($field),)+) => Ok($Struct { $($field),+ }),
+            ($($field,)+) => {
+                Err($crate::config::error::Error::merge([$($field.err()),+].into_iter().flatten()))
+            }
+        }
+    };
+}
+pub(super) use gather;

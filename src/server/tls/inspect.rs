@@ -1,0 +1,63 @@
+//! Examines certificate files for `oncekey config check`.
+
+use std::path::PathBuf;
+
+use axum::http::Uri;
+use oncekey_types::{NodeId, UnixSeconds};
+use rustls::{
+    client::verify_server_name,
+    pki_types::{CertificateDer, ServerName},
+    server::ParsedCertificate,
+};
+use sha2::{Digest as _, Sha256};
+
+use super::{CertificateFiles, LoadError, PeerFiles, files, name, peers};
+
+/// Why a listener for clients or operators cannot use `files`.
+pub(crate) fn server(files: &CertificateFiles) -> Vec<LoadError> {
+    faults([&files.certificate, &files.key], files::server(files, false).err())
+}
+
+/// Why `node` of `cluster` cannot use `files`, or other nodes would refuse them.
+pub(crate) fn peer(files: &PeerFiles, node: NodeId, cluster: &str) -> Vec<LoadError> {
+    let required = [&files.own.certificate, &files.own.key, &files.authorities];
+    faults(required.into_iter().chain(&files.revoked), peers::load(files, node, cluster).err())
+}
+
+/// Loading stops at its first fault, so this adds the other files among `paths` that cannot be read.
+fn faults<'a>(
+    paths: impl IntoIterator<Item = &'a PathBuf>,
+    first: Option<LoadError>,
+) -> Vec<LoadError> {
+    let unreadable =
+        paths.into_iter().filter_map(|path| files::read(path, &mut Sha256::new()).err());
+    let mut faults: Vec<_> = first.into_iter().chain(unreadable).collect();
+    faults.dedup();
+    faults
+}
+
+/// Reads the names for which a certificate is valid, and when its chain expires.
+pub(crate) fn names_and_expiry(
+    files: &CertificateFiles,
+) -> Result<(Vec<String>, UnixSeconds), LoadError> {
+    let (chain, expires) = chain(files)?;
+    Ok((chain.first().map(name::all_names).unwrap_or_default(), expires))
+}
+
+/// Whether the certificate can be read, and a client that connects to `address`, `host:port` or a URL, would refuse
+/// it because of its names.
+pub(crate) fn lacks_host(files: &CertificateFiles, address: &str) -> bool {
+    let Ok((chain, _)) = chain(files) else { return false };
+    let Some(Ok(certificate)) = chain.first().map(ParsedCertificate::try_from) else {
+        return false;
+    };
+    let url: Uri = address.parse().unwrap_or_default();
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    !ServerName::try_from(host).is_ok_and(|host| verify_server_name(&certificate, &host).is_ok())
+}
+
+fn chain(
+    CertificateFiles { certificate, .. }: &CertificateFiles,
+) -> Result<(Vec<CertificateDer<'static>>, UnixSeconds), LoadError> {
+    files::chain(certificate, &files::read(certificate, &mut Sha256::new())?)
+}
