@@ -179,6 +179,12 @@ impl<R: NodeRecorder> Builder<R> {
         self
     }
 
+    /// Gives the witness the operator's public `key` in base64url, so that it follows a restore.
+    pub fn operator_key(mut self, key: impl Into<String>) -> Self {
+        self.setup.operator_key = Some(key.into());
+        self
+    }
+
     /// Starts the nodes and waits until all are ready.
     pub async fn start(self) -> Result<Cluster<R>> {
         let mut cluster = self.prepare()?;
@@ -211,8 +217,9 @@ impl<R: NodeRecorder> Builder<R> {
         };
         let mut witness = None;
         if let Some(at) = setup.witness {
+            let ca = certs.as_ref().map(Certs::ca);
             let new =
-                Witness::prepare(&dir.join("tlog"), &plan, at, certs.as_ref().map(Certs::ca))?;
+                Witness::prepare(&dir.join("tlog"), &plan, at, ca, setup.operator_key.take())?;
             setup.settings.extend(new.settings()?);
             witness = Some(new);
         }

@@ -41,6 +41,7 @@ pub(crate) struct Setup {
     pub(crate) exposed: bool,
     /// Whether there is a transparency log, and where its witness listens if that matters.
     pub(crate) witness: Option<Option<SocketAddr>>,
+    pub(crate) operator_key: Option<String>,
 }
 
 #[derive(Debug)]

@@ -34,6 +34,7 @@ pub(crate) struct Witness {
     address: SocketAddr,
     /// The CA certificate of the nodes, if they use TLS.
     ca: Option<PathBuf>,
+    operator_key: Option<String>,
     process: Option<Process>,
     _port: Option<Port>,
 }
@@ -46,6 +47,7 @@ impl Witness {
         plan: &Plan,
         at: Option<SocketAddr>,
         ca: Option<PathBuf>,
+        operator_key: Option<String>,
     ) -> Result<Self> {
         fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
         let key = dir.join("key.jwk");
@@ -73,7 +75,7 @@ impl Witness {
             .clone();
         let witnesses = format!("witness local {witness} http://{address}\nquorum local\n");
         fs::write(dir.join(POLICY), log + &witnesses)?;
-        Ok(Self { dir: dir.to_owned(), address, ca, process: None, _port: port })
+        Ok(Self { dir: dir.to_owned(), address, ca, operator_key, process: None, _port: port })
     }
 
     /// The configuration of every node.
@@ -107,6 +109,7 @@ impl Witness {
         command.args(["witness", "--name", WITNESS_NAME, "--tlog-policy"]).arg(self.policy_file());
         command.arg("--dir").arg(&self.dir).arg("--listen").arg(self.address.to_string());
         command.arg("--parent").arg(std::process::id().to_string());
+        command.args(self.operator_key.iter().map(|key| format!("--operator-key={key}")));
         command.envs(self.ca.iter().map(|ca| ("ONCEKEY_CA", ca)));
         self.process = Some(Process::spawn(command, &self.log())?);
         Ok(())

@@ -20,7 +20,7 @@ use hyper::{
 };
 use oncekey_api::{
     Problem,
-    backup::{Completed, Plan},
+    backup::{Completed, Erasures, Plan},
     header as names, path,
 };
 use oncekey_client::internal::Connector;
@@ -125,6 +125,16 @@ impl Admin {
     pub(crate) async fn record(&self, backup: BackupId) -> Result<(), AdminError> {
         let body = serde_json::to_vec(&Completed { backup }).unwrap_or_default().into();
         self.retry(Method::POST, path::BACKUP, ("application/json", body), async |_| Ok(())).await
+    }
+
+    /// Has a cluster that is being restored apply `erasures`.
+    pub(crate) async fn erase_again(
+        &self,
+        path: &str,
+        erasures: &Erasures,
+    ) -> Result<(), AdminError> {
+        let body = serde_json::to_vec(erasures).unwrap_or_default().into();
+        self.retry(Method::POST, path, ("application/json", body), async |_| Ok(())).await
     }
 
     /// Streams the users at `path`, whose hashes are below `end`.

@@ -1,10 +1,10 @@
 //! Diagnoses and erases users.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use hyper::{HeaderMap, Method};
-use oncekey_api::{diagnosis::Diagnosis, header, path, user::REFUSE_UNKNOWN};
-use oncekey_types::{IdempotencyKey, UserId};
+use hyper::{HeaderMap, Method, Response, body::Incoming};
+use oncekey_api::{backup::Erasure, diagnosis::Diagnosis, header, path, user::REFUSE_UNKNOWN};
+use oncekey_types::{IdempotencyKey, RegistrationId, UserId};
 
 use crate::nodes::{Admin, AdminError};
 
@@ -26,18 +26,25 @@ pub async fn diagnose(
 }
 
 /// Erases `user`. After [`AdminError::Timeout`] the outcome is unknown. A call with the same `key` then completes the
-/// erasure, and spares the name's next owner.
+/// erasure, and spares the name's next owner. Returns the record that a restore needs to repeat the erasure.
 pub async fn erase(
     admin: &Admin,
     user: &UserId,
     key: &IdempotencyKey,
     unknown: UnknownName,
-) -> Result<()> {
+) -> Result<Erasure> {
     let target = match unknown {
         UnknownName::Refuse => format!("{}?{REFUSE_UNKNOWN}", path::user(user)),
         UnknownName::Erase => path::user(user),
     };
     let mut headers = HeaderMap::new();
     headers.insert(header::IDEMPOTENCY_KEY, key.as_str().parse()?);
-    Ok(admin.retry_with(Method::DELETE, &target, headers, Bytes::new(), async |_| Ok(())).await?)
+    let read = async |response: Response<Incoming>| {
+        let next = response.headers().get(header::NEXT_REGISTRATION);
+        let next = next.context("the response lacks the header Oncekey-Next-Registration")?;
+        Ok(RegistrationId(next.to_str()?.parse()?))
+    };
+    let next_registration =
+        admin.retry_with(Method::DELETE, &target, headers, Bytes::new(), read).await?;
+    Ok(Erasure { user: user.clone(), next_registration })
 }

@@ -10,10 +10,10 @@
 //! [`BACKUP_REPLICA`](crate::path::BACKUP_REPLICA) gives the same from one of the [`Plan::replicas`] of a node.
 //!
 //! A restore is a `POST` of [`RESTORE`](crate::path::RESTORE), then of every chunk to
-//! [`RESTORE_RECORDS`](crate::path::RESTORE_RECORDS), then of
+//! [`RESTORE_RECORDS`](crate::path::RESTORE_RECORDS), then of any [`Erasures`], and then of
 //! [`RESTORE_END`](crate::path::RESTORE_END). Each may be sent again, to any node.
 
-use oncekey_types::{BackupId, ByteString, Epoch};
+use oncekey_types::{BackupId, ByteString, Epoch, RegistrationId, UserId};
 use serde::{Deserialize, Serialize};
 
 use crate::{cluster::Member, version::ClusterVersion};
@@ -74,6 +74,32 @@ pub struct Restore {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<oncekey_types::openapi::Signature>))]
     pub signature: Option<ByteString>,
+}
+
+/// The record of an erasure, which the operator keeps for a restore: a line of the file of `oncekey restore --erasures`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Erasure {
+    pub user: UserId,
+    /// The header `Oncekey-Next-Registration` of the reply to the erasure. The erased owners of the name had only lower
+    /// registration ids, and later owners have none of these.
+    pub next_registration: RegistrationId,
+}
+
+/// `POST` [`RESTORE_ERASURES`](crate::path::RESTORE_ERASURES): names to erase after all records are loaded. The sender
+/// leaves out those whose next owner is in the backup. The reply has no body.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Erasures {
+    /// At most 64.
+    pub erasures: Vec<Erasure>,
+}
+
+impl Erasures {
+    /// The most erasures in one request.
+    pub const MAX: usize = 64;
 }
 
 /// What became of a step of a restore.

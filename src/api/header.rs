@@ -26,6 +26,8 @@ pub const LEADER: &str = "oncekey-leader";
 /// Reply: log index of the commit; a repeated answer carries the original one. An answer without a
 /// quorum has none.
 pub const INDEX: &str = "oncekey-index";
+/// Reply to an erasure: the `next_registration` of its [record](crate::backup::Erasure).
+pub const NEXT_REGISTRATION: &str = "oncekey-next-registration";
 /// Reply with a [backup](crate::backup): the hash at which its users start.
 pub const BACKUP_FROM: &str = "oncekey-backup-from";
 /// Reply: the cluster's epoch; higher in a cluster that was restored from a backup.

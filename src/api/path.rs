@@ -54,6 +54,7 @@ pub const BACKUP_USERS: &str = "/v1/cluster/backup/users/{to}";
 pub const BACKUP_REPLICA: &str = "/v1/cluster/backup/replica/{from}/{to}";
 pub const RESTORE: &str = "/v1/cluster/restore";
 pub const RESTORE_RECORDS: &str = "/v1/cluster/restore/{backup}/{epoch}/records";
+pub const RESTORE_ERASURES: &str = "/v1/cluster/restore/{backup}/{epoch}/erasures";
 pub const RESTORE_END: &str = "/v1/cluster/restore/{backup}/{epoch}/end";
 
 pub const IMPORT: &str = "/v1/import";
@@ -150,6 +151,10 @@ pub fn backup_replica(HashRange { start, end }: HashRange) -> String {
 
 pub fn restore_records(backup: BackupId, epoch: Epoch) -> String {
     of_restore(RESTORE_RECORDS, backup, epoch)
+}
+
+pub fn restore_erasures(backup: BackupId, epoch: Epoch) -> String {
+    of_restore(RESTORE_ERASURES, backup, epoch)
 }
 
 pub fn restore_end(backup: BackupId, epoch: Epoch) -> String {

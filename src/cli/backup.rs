@@ -1,15 +1,16 @@
 //! `oncekey backup` and `oncekey restore`.
 
 use std::{
-    io::{self, IsTerminal as _},
-    path::PathBuf,
+    fs::File,
+    io::{self, BufReader, IsTerminal as _},
+    path::{Path, PathBuf},
     time::{SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueHint};
 use oncekey_admin::{
-    backup::{self, BackupFile, BackupTotals, Location, Manifest},
+    backup::{self, BackupFile, BackupTotals, ErasurePlan, Location, Manifest, RecordedErasures},
     key_file,
 };
 use oncekey_cli::{logging, output};
@@ -100,7 +101,7 @@ enum Command {
 #[command(after_help = "\
 Example:
   oncekey restore --from /backups --admin https://10.0.1.1:9080,https://10.0.1.2:9080 \\
-    --ca ca.pem --token-file operator.jwt --key operator.jwk")]
+    --ca ca.pem --token-file operator.jwt --key operator.jwk --erasures erasures.jsonl")]
 pub(crate) struct Restore {
     #[command(flatten)]
     nodes: Nodes,
@@ -110,6 +111,10 @@ pub(crate) struct Restore {
     from: String,
     #[command(flatten)]
     key: OperatorKeyFile,
+    /// The records of all erasures, one in each line; see docs/erasure.md. These users are erased before the
+    /// cluster serves, and the next owners of their names stay. Without it, users erased since the backup are back.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    erasures: Option<PathBuf>,
     /// Restore without asking for confirmation.
     #[arg(long)]
     yes: bool,
@@ -158,24 +163,57 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
 pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
     logging::start("warn", LogFormat::Text)?;
     let key = arguments.key.open()?;
+    let recorded = arguments.erasures.as_deref().map(read_erasures).transpose()?;
     let location = Location::open(&arguments.from)?.newest().await?;
     let admin = arguments.nodes.open()?;
     let manifest = backup::verify(&location, key.public()).await?;
     describe(&manifest, &location);
+    let erasures = plan_erasures(recorded, &location, &manifest).await?;
     if !arguments.yes {
         confirm()?;
     }
     let signer = (!arguments.trial).then_some(&key);
     let now = now();
-    let restored = backup::restore(&admin, &location, &manifest, signer, now, progress()).await?;
+    let restored =
+        backup::restore(&admin, &location, &manifest, &erasures, signer, now, progress()).await?;
+    let epoch = restored.epoch;
     output::line(format_args!(
-        "the cluster is restored and serves, in epoch {}. Devices refill their pools by themselves: \
+        "the cluster is restored and serves, in epoch {epoch}. Devices refill their pools by themselves: \
          those with an event stream within five minutes, others that are online within six hours, \
-         the rest when they come online. If you run a transparency log, it has restarted and needs a \
-         new policy: see docs/backup.md.",
-        restored.epoch
+         the rest when they come online."
     ));
+    if !arguments.trial {
+        output::line(format_args!(
+            "If you run a transparency log, witnesses and clients with the operator's key follow its new \
+             log by themselves. Give the others the output of `oncekey config tlog --epoch {epoch}`."
+        ));
+    }
     Ok(())
+}
+
+fn read_erasures(path: &Path) -> Result<RecordedErasures> {
+    let file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
+    RecordedErasures::read(BufReader::new(file)).with_context(|| path.display().to_string())
+}
+
+/// Also says what will happen, so that the operator can still refuse.
+async fn plan_erasures(
+    recorded: Option<RecordedErasures>,
+    location: &Location,
+    manifest: &Manifest,
+) -> Result<ErasurePlan> {
+    let Some(recorded) = recorded else {
+        output::line(
+            "warning: without --erasures, users who were erased since this backup come back",
+        );
+        return Ok(ErasurePlan::default());
+    };
+    let plan = recorded.plan(location, manifest).await?;
+    output::line(format_args!(
+        "users to erase again: {}; next owners of erased names, who stay: {}",
+        plan.erased_users, plan.next_owners
+    ));
+    Ok(plan)
 }
 
 /// Asks to confirm the backup, as an older one has a valid signature, too.
@@ -238,14 +276,21 @@ fn warning_without_quorum(totals: &BackupTotals) -> String {
     }
 }
 
-fn date(time: TimestampMs) -> OffsetDateTime {
+/// Such as `2026-11-23 02:00:00 UTC`.
+fn date(time: TimestampMs) -> String {
+    let time = utc(time);
+    let (hour, minute, second) = time.to_hms();
+    format!("{} {hour:02}:{minute:02}:{second:02} UTC", time.date())
+}
+
+fn utc(time: TimestampMs) -> OffsetDateTime {
     let date = OffsetDateTime::from_unix_timestamp_nanos(i128::from(time.0) * 1_000_000);
     date.unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }
 
 /// The name of a backup's folder, such as `2026-11-23T020000.123Z`. Names sort by time.
 fn folder(taken: TimestampMs) -> String {
-    let taken = date(taken);
+    let taken = utc(taken);
     let (hour, minute, second, ms) = taken.time().as_hms_milli();
     format!("{}T{hour:02}{minute:02}{second:02}.{ms:03}Z", taken.date())
 }
@@ -292,6 +337,6 @@ mod tests {
         let empty = BackupTotals::default();
         assert!(!warning_without_quorum(&empty).contains("1970"));
         let totals = BackupTotals { newest_signed_prekey: TimestampMs(1_790_000_000_000), ..empty };
-        assert!(warning_without_quorum(&totals).contains("2026-09-21"));
+        assert!(warning_without_quorum(&totals).ends_with("at 2026-09-21 14:13:20 UTC"));
     }
 }

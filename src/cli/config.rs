@@ -38,12 +38,13 @@ enum Command {
     /// Print the public keys of the transparency log, in the format of c2sp.org/tlog-policy.
     ///
     /// With the lines of the witnesses and a quorum added, this is the policy file that nodes, witnesses and clients
-    /// need. The comment with the VRF key is for clients. The keys depend on tlog.key_file, tlog.name and --epoch.
+    /// need. The comment with the VRF key is for clients. The keys depend on tlog.key_file and tlog.name.
     Tlog {
         /// The configuration file, in TOML.
         #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
         file: Option<PathBuf>,
-        /// The epoch of the cluster, as `oncekey restore` prints it.
+        /// The epoch of the cluster, as `oncekey restore` prints it. Only witnesses and clients without the
+        /// operator's key need a policy with it.
         #[arg(long, default_value_t = 0)]
         epoch: u64,
         /// Public URL of the cluster, where witnesses read the log.

@@ -16,7 +16,11 @@ use oncekey_server::{
 };
 use oncekey_tlog::{Cosigner, Policy};
 
-use crate::{credentials::TlogPolicyArgument, exit::Usage, serve::possible_connections};
+use crate::{
+    credentials::{OperatorKeyArgument, TlogPolicyArgument},
+    exit::Usage,
+    serve::possible_connections,
+};
 
 /// Run a witness: cosign transparency logs, so that servers cannot show different logs to different clients.
 ///
@@ -24,6 +28,9 @@ use crate::{credentials::TlogPolicyArgument, exit::Usage, serve::possible_connec
 /// before it. Run it on a machine that the operator of the servers does not control. Prints its public key when it
 /// starts. If the folder is lost, do not reuse the name: start a new witness, and replace the old one in
 /// tlog.policy_file and in clients.
+///
+/// With --operator-key, it follows a cluster that is restored from a backup to its new log. Otherwise it needs a new
+/// policy then.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
@@ -37,6 +44,8 @@ pub(crate) struct Arguments {
     log: TlogPolicyArgument,
     #[command(flatten)]
     ca: CaArgument,
+    #[command(flatten)]
+    operator: OperatorKeyArgument,
     /// Folder for the key and the logs as they were cosigned. Created if missing.
     #[arg(long, value_hint = ValueHint::DirPath)]
     dir: PathBuf,
@@ -50,7 +59,7 @@ pub(crate) struct Arguments {
 
 /// Prints the public key and serves until it is stopped.
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
-    let Arguments { name, log, ca, dir, listen, parent } = arguments;
+    let Arguments { name, log, ca, operator, dir, listen, parent } = arguments;
     let missing = "the policy file is missing: set --tlog-policy or ONCEKEY_TLOG_POLICY";
     let policy = log.tlog_policy.as_deref().ok_or_else(|| Usage(missing.to_owned()))?;
     if let Some(parent) = parent {
@@ -72,7 +81,9 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
         policy.display()
     );
     let (public, connections_max) = (cosigner.public().clone(), possible_connections()?);
-    let witness = Witness::start(cosigner, logs.logs(), dir, *listen, ca.file.as_deref()).await?;
+    let operator = operator.operator_key.as_ref().map(|key| key.0);
+    let witness =
+        Witness::start(cosigner, logs.logs(), operator, dir, *listen, ca.file.as_deref()).await?;
     logging::start("info", LogFormat::Text)?;
     output::line(public);
     if is_new {

@@ -420,6 +420,12 @@ pub enum RestoreStep {
     Put(Vec<RawRecord>),
     /// Completes the restore and opens the shard.
     End,
+    /// Erases whoever has this name in the backup. It must follow all records.
+    Erase {
+        user: UserId,
+        /// The name's next owner gets no lower registration id.
+        next_registration: RegistrationId,
+    },
 }
 
 /// A record from a backup or from another shard.

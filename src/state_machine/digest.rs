@@ -3,7 +3,7 @@
 //! `lp(x)` is `u16 length of x ‖ x`; numbers are big-endian.
 
 use oncekey_types::{
-    ByteString, CallerId, DeviceId, IdempotencyKey, PreKeyKind, UserId,
+    ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, PreKeyKind, UserId,
     key::{IdentityKey, OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
@@ -63,6 +63,11 @@ pub(crate) fn erased_key(user: &UserId, tag: KeyTag) -> ErasedTag {
 /// The first eight bytes of `SHA-256(lp("Oncekey v1 erasure") ‖ lp(user) ‖ lp(idempotency key))`.
 pub(crate) fn erasure(user: &UserId, key: &IdempotencyKey) -> ErasedTag {
     keyed("Oncekey v1 erasure", user.as_bytes(), key.as_str().as_bytes())
+}
+
+/// The first eight bytes of `SHA-256(lp("Oncekey v1 erasure in a restore") ‖ lp(user) ‖ lp(epoch))`.
+pub(crate) fn erasure_in_restore(user: &UserId, epoch: Epoch) -> ErasedTag {
+    keyed("Oncekey v1 erasure in a restore", user.as_bytes(), &epoch.0.to_be_bytes())
 }
 
 /// The first eight bytes of `SHA-256(lp("Oncekey v1 erased name") ‖ lp(key) ‖ lp(user))`.

@@ -89,5 +89,10 @@ pub use checksum::{Checksum, VerifiedScan};
 pub use fault::ApplyFault;
 pub use origin::{EpochSignature, ShardOrigin};
 pub use ownership::Ownership;
-pub use record::{CorruptRecord, Kind, backup::BackupTotals, count::NetCount, scan::hash_in};
+pub use record::{
+    CorruptRecord, Kind,
+    backup::{BackupTotals, owner_in},
+    count::NetCount,
+    scan::hash_in,
+};
 pub use version::ClusterVersion;

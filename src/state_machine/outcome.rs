@@ -44,7 +44,10 @@ pub enum Outcome {
     /// A step of a split is done, and leaves the shard with these users.
     SplitAdvanced(Ownership),
     /// The user was erased, now or earlier.
-    Erased,
+    Erased {
+        /// The erased owners of the name had only lower registration ids, and its next owner has none of these.
+        next_registration: RegistrationId,
+    },
     /// The access key was stored, now or earlier.
     AccessKeyPut,
 }

@@ -2,9 +2,9 @@
 
 use std::{str::FromStr, time::Duration};
 
-use oncekey_types::UnixSeconds;
+use oncekey_types::{Epoch, UnixSeconds};
 
-use crate::{Checkpoint, Note, Policy, PolicyError, ProofError, VerifierKey, keys::VRF_LINE, vrf};
+use crate::{Checkpoint, Note, Party, Policy, PolicyError, ProofError, keys::VRF_LINE, vrf};
 
 /// Clients reject older cosignatures.
 pub const COSIGNATURE_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
@@ -19,11 +19,21 @@ pub const FRESH_FOR: Duration = Duration::from_secs(5 * 60);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TlogPolicy {
     policy: Policy,
-    log: VerifierKey,
+    log: Party,
     vrf: vrf::PublicKey,
 }
 
 impl TlogPolicy {
+    /// The policy for a cluster that was restored in `epoch`: it accepts only that epoch's log, with the same keys and
+    /// witnesses. An epoch that is not later than the policy's own changes nothing.
+    ///
+    /// The operator must have signed `epoch`. Otherwise servers could give each client a log of its own.
+    #[must_use]
+    pub fn following(&self, epoch: Epoch) -> Self {
+        let log = self.log.successor(epoch).unwrap_or_else(|| self.log.clone());
+        Self { log, ..self.clone() }
+    }
+
     pub(crate) fn vrf(&self) -> &vrf::PublicKey {
         &self.vrf
     }
@@ -35,7 +45,7 @@ impl TlogPolicy {
         note: &'a Note,
         now: UnixSeconds,
     ) -> Result<&'a Checkpoint, ProofError> {
-        let log = &self.log;
+        let log = &self.log.key;
         let checkpoint = &note.checkpoint;
         if checkpoint.origin != log.name() {
             let (found, expected) = (checkpoint.origin.clone(), log.name().to_owned());
@@ -66,14 +76,12 @@ impl FromStr for TlogPolicy {
         let [log] = policy.logs() else {
             return Err(error("there must be exactly one log, as `oncekey config tlog` prints it"));
         };
-        Ok(Self { log: log.key.clone(), policy, vrf })
+        Ok(Self { log: log.clone(), policy, vrf })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use oncekey_types::Epoch;
-
     use super::*;
     use crate::{Cosigner, Secret};
 
@@ -85,17 +93,29 @@ mod tests {
         let text = secret.policy("keys.example", Epoch(0), Some("http://h/0"));
         let parsed: TlogPolicy = format!("{text}{witnesses}").parse().unwrap();
         assert_eq!(parsed.vrf, secret.vrf().public());
-        assert_eq!(parsed.log.name(), "keys.example/0");
+        assert_eq!(parsed.log.key.name(), "keys.example/0");
         assert_eq!(parsed.policy.logs()[0].url.as_deref(), Some("http://h/0"));
 
         let (vrf, log) = text.split_at(text.find("\nlog ").unwrap() + 1);
         for (text, reason) in [
             (log.to_owned(), "no line `# vrf KEY`"),
             (vrf.to_owned(), "exactly one log"),
-            (secret.policy("keys.example", Epoch(1), None) + log, "exactly one log"),
+            (secret.policy("other.example", Epoch(0), None) + log, "exactly one log"),
         ] {
             let error = format!("{text}{witnesses}").parse::<TlogPolicy>().unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
         }
+    }
+
+    #[test]
+    fn a_policy_follows_to_the_log_of_a_later_epoch_and_never_back() {
+        let secret = Secret::from_text(&"07".repeat(32)).unwrap();
+        let witness = Cosigner::new("w.example", &[1; 32]).unwrap();
+        let policy = |epoch| -> TlogPolicy {
+            let log = secret.policy("keys.example", epoch, Some(&format!("http://h/{epoch}")));
+            format!("{log}witness w {}\nquorum w\n", witness.public()).parse().unwrap()
+        };
+        assert_eq!(policy(Epoch(5)).following(Epoch(9)).log, policy(Epoch(9)).log);
+        assert_eq!(policy(Epoch(5)).following(Epoch(4)), policy(Epoch(5)));
     }
 }

@@ -45,10 +45,12 @@ impl Secret {
         vrf::SecretKey::from_seed(&seed)
     }
 
-    /// Signs the log `origin`; none if that is no name for a log.
+    /// Signs the log `origin`; none if that is no name for a log. The logs of all epochs have the key of the first one,
+    /// so that a policy outlasts a restore. A signature covers the origin, so none is valid for another epoch.
     pub fn signer(&self, origin: &str) -> Option<LogSigner> {
         let mut seed = Zeroizing::new([0; 32]);
-        self.derive(format!("log {origin}").as_bytes(), &mut *seed);
+        let name = split_origin(origin).map_or(origin, |(name, _)| name);
+        self.derive(format!("log {name}/{}", Epoch::FIRST).as_bytes(), &mut *seed);
         LogSigner::new(origin, &seed)
     }
 
@@ -72,18 +74,26 @@ pub fn origin(name: &str, epoch: Epoch) -> String {
     format!("{name}/{epoch}")
 }
 
+/// The name and the epoch in an [`origin`]; none if it does not end with an epoch.
+pub fn split_origin(origin: &str) -> Option<(&str, Epoch)> {
+    let (name, digits) = origin.rsplit_once('/')?;
+    let epoch: Epoch = digits.parse().ok()?;
+    (epoch.to_string() == digits).then_some((name, epoch))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn every_log_has_a_key_and_no_text_but_a_secret_is_one() {
+    fn the_logs_of_a_name_share_a_key_and_no_text_but_a_secret_is_one() {
         let secret = Secret::from_text(&"0aF1".repeat(16)).unwrap();
         assert_eq!(secret.0[..2], [0x0a, 0xf1]);
         let [one, two] = [7, 8].map(|epoch| origin("keys.example", Epoch(epoch)));
         assert_eq!(one, "keys.example/7");
         let [one, two] = [one, two].map(|origin| secret.signer(&origin).unwrap().public().clone());
-        assert!(!one.is_same_key(&two));
+        assert!(one.is_same_key(&two));
+        assert!(!one.is_same_key(secret.signer("other.example/7").unwrap().public()));
         for text in ["", "0a", &"0g".repeat(32), &"é".repeat(32), &"00".repeat(33)] {
             assert!(Secret::from_text(text).is_err(), "{text}");
         }

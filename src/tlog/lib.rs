@@ -23,7 +23,7 @@ pub mod witness;
 
 pub use client_policy::{COSIGNATURE_AGE_MAX, FRESH_FOR, TlogPolicy};
 pub use entry::{Agreement, Entry, Leaf, Listed};
-pub use keys::{InvalidSecret, Secret, origin};
+pub use keys::{InvalidSecret, Secret, origin, split_origin};
 pub use note::{Checkpoint, Cosigner, LogSigner, Note, NoteError, VerifierKey};
 pub use policy::{NoQuorum, Party, Policy, PolicyError};
 pub use proof::{Log, Proof, Proven, label_of};

@@ -86,6 +86,11 @@ impl VerifierKey {
         self.kind == COSIGNATURE
     }
 
+    /// The same key under another name; none if that is no name for a log or a witness.
+    pub(crate) fn renamed(&self, name: String) -> Option<Self> {
+        is_name(&name).then(|| Self::new(name, self.kind, self.key))
+    }
+
     pub(crate) fn is_same_key(&self, other: &Self) -> bool {
         self.key == other.key
     }

@@ -2,9 +2,12 @@
 
 use std::{collections::BTreeMap, str::FromStr, time::Duration};
 
-use oncekey_types::{UnixSeconds, plural};
+use oncekey_types::{Epoch, UnixSeconds, plural};
 
-use crate::note::{Note, VerifierKey};
+use crate::{
+    note::{Note, VerifierKey},
+    origin, split_origin,
+};
 
 /// How far the clocks of witnesses may be ahead.
 const CLOCK_AHEAD_MAX_S: u64 = 24 * 60 * 60;
@@ -25,6 +28,20 @@ pub struct Party {
     pub key: VerifierKey,
     /// Where the log has its tiles, or the witness takes checkpoints.
     pub url: Option<String>,
+}
+
+impl Party {
+    /// The log that replaces this one when its cluster is restored in `epoch`. It has the same key, and that epoch at
+    /// the end of its name and URL. None unless `epoch` is later than the epoch of this log.
+    pub fn successor(&self, epoch: Epoch) -> Option<Self> {
+        let (name, current) = split_origin(self.key.name())?;
+        if epoch <= current {
+            return None;
+        }
+        let base = self.url.as_deref().and_then(|url| split_origin(url.trim_end_matches('/')));
+        let url = base.map(|(base, _)| origin(base, epoch));
+        Some(Self { key: self.key.renamed(origin(name, epoch))?, url })
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

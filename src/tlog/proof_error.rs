@@ -9,7 +9,10 @@ pub enum ProofError {
     Note(#[from] NoteError),
     #[error(transparent)]
     NoQuorum(#[from] NoQuorum),
-    #[error("the proof is of the log {found}, expected {expected}")]
+    #[error(
+        "the proof is of the log {found}, expected {expected}; only with the operator's key does a client follow a \
+         restored cluster to its new log"
+    )]
     OtherLog { found: String, expected: String },
     #[error("invalid proof: {0}")]
     Wrong(&'static str),

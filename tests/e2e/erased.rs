@@ -1,4 +1,4 @@
-//! An operator erases a user who has moved in a split, and the name gets its next owner.
+//! An operator erases users, their names get next owners, and the cluster is split or restored.
 
 use std::{fs, path::Path};
 
@@ -14,7 +14,11 @@ use oncekey_types::{ShardId, ShardMap, UserId};
 use crate::{
     backups_and_splits::Taken,
     restored::{self, Device, Wire, admins, awaiting_restore, restore},
-    support::{LIMIT, program::succeeds, small},
+    support::{
+        LIMIT,
+        program::{fails, succeeds},
+        small,
+    },
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,6 +70,59 @@ async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_own
     new.wait_ready().await?;
     expect_refused(&erased.with_transport(Wire::to(&new, "late")?)).await?;
     join(&new, name.as_str()).await?;
+    new.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_repeats_erasures_before_it_serves_and_spares_next_owners() -> Result<()> {
+    let old = small().nodes(1).start().await?;
+    let erase =
+        async |name| succeeds(&["user", "erase", name, "--yes", "--admin", &admins(&old)]).await;
+    // Noa's next owner is in the backup. Mia is erased after it, and her name's next owner is not in it.
+    let mia = join(&old, "mia").await?;
+    join(&old, "noa").await?;
+    join(&old, "olga").await?;
+    let mut records = erase("noa").await?;
+    let next_noa = join(&old, "noa").await?;
+    let taken = Taken::through(&old, &old.nodes(), false, 3).await?;
+    records += &erase("mia").await?;
+    let next_mia = join(&old, "mia").await?;
+    let forgotten = erase("olga").await?;
+    old.finish().await?;
+
+    let mut new = awaiting_restore(small().nodes(3).shards(3)).await?;
+    let file = new.dir().join("erasures.jsonl").display().to_string();
+    let (place, admin) = (taken.place(), admins(&new));
+    let restore = [&restore(&place, &admin)[..], &["--erasures", &file]].concat();
+    fs::write(&file, format!("{records}olga\n"))?;
+    fails(&restore, "line 3 is not the record of an erasure").await?;
+    fs::write(&file, &records)?;
+    let output = succeeds(&restore).await?;
+    ensure!(
+        output.contains("erase again: 1; next owners of erased names, who stay: 1"),
+        "{output}"
+    );
+    new.wait_ready().await?;
+
+    let status = async |name: &str| {
+        let url = format!("{}{}", new.endpoints()[0], path::user(&name.parse()?));
+        anyhow::Ok(Http::with_limit(LIMIT).bare(Method::GET, &url).await?.status)
+    };
+    ensure!(status("mia").await? == StatusCode::NOT_FOUND, "the erased user is back");
+    ensure!(status("noa").await? == StatusCode::OK, "the next owner is erased");
+    expect_refused(&mia.with_transport(Wire::to(&new, "mia")?)).await?;
+    for owner in [next_mia, next_noa] {
+        let wire = Wire::to(&new, owner.user().as_str())?;
+        owner.with_transport(wire).maintain().await?.context("the next owner is not registered")?;
+    }
+
+    // Once the cluster serves, the command erases nobody any more.
+    succeeds(&restore).await?;
+    fs::write(&file, records + &forgotten)?;
+    fails(&restore, "the cluster serves already").await?;
+    for name in ["mia", "noa", "olga"] {
+        ensure!(status(name).await? == StatusCode::OK, "{name} is erased");
+    }
     new.finish().await
 }
 

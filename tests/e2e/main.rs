@@ -45,6 +45,7 @@ mod quorum_lost;
 mod regions;
 mod removed;
 mod restored;
+mod restored_log;
 mod rolled_back;
 mod rolling;
 mod s3;

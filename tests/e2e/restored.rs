@@ -176,9 +176,12 @@ pub(crate) fn backup<'a>(place: &'a str, admin: &'a str) -> [&'a str; 7] {
     ["backup", "--admin", admin, "--to", place, "--key", &OPERATOR.0]
 }
 
+pub(crate) fn operator_key() -> String {
+    ByteString(OPERATOR.1.public().as_bytes().to_vec()).to_text()
+}
+
 pub(crate) fn verify(place: &str) -> Vec<String> {
-    let key = ByteString(OPERATOR.1.public().as_bytes().to_vec()).to_text();
-    ["backup", "verify", place, "--operator-key", &key].map(str::to_owned).to_vec()
+    ["backup", "verify", place, "--operator-key", &operator_key()].map(str::to_owned).to_vec()
 }
 
 pub(crate) fn restore<'a>(place: &'a str, admin: &'a str) -> [&'a str; 8] {

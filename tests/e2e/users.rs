@@ -75,13 +75,13 @@ async fn support_diagnoses_and_erases_users_and_every_node_counts_them() -> Resu
     let without_token = ["user", "show", "mia", "--admin", &cluster.admin(ASKED)];
     program::fails(&without_token, "pass --token-file").await?;
     let erase = user(&cluster, ERASE, "erase mia --yes --idempotency-key ticket-7")?;
-    for _ in 0..2 {
-        ensure!(program::succeeds(&erase).await? == "mia is erased\n");
-    }
+    let record = program::succeeds(&erase).await?;
+    ensure!(record.starts_with(r#"{"user":"mia","next_registration":"#), "{record}");
+    ensure!(program::succeeds(&erase).await? == record);
     program::fails(&user(&cluster, SUPPORT, "show mia")?, "was erased").await?;
     counts(&cluster, 4).await?;
     register(&cluster, "mia").await?;
-    program::succeeds(&erase).await?;
+    ensure!(program::succeeds(&erase).await? == record);
     shows(&cluster, "show mia", "an earlier user with this name was erased").await?;
     counts(&cluster, 5).await?;
 

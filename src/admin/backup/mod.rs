@@ -11,6 +11,7 @@
 //!
 //! Each user's data is consistent; different files may be from different times.
 
+mod erasures;
 mod frames;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -22,6 +23,7 @@ mod retention;
 mod take;
 mod verify;
 
+pub use erasures::{ErasurePlan, ErasuresError, RecordedErasures};
 pub use frames::StreamError;
 pub use location::{Location, LocationError};
 pub use manifest::{BackupFile, Manifest, ManifestError};

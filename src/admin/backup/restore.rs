@@ -4,7 +4,8 @@
 //! old cluster is stopped.
 
 use oncekey_api::{
-    backup::{Restore, Restored},
+    Code,
+    backup::{Erasures, Restore, Restored},
     operator::epoch_statement,
     path,
 };
@@ -13,6 +14,7 @@ use oncekey_x3dh::keys::OperatorKeyPair;
 
 use crate::{
     backup::{
+        erasures::ErasurePlan,
         location::Location,
         manifest::{BackupFile, Manifest},
         verify::{VerifyError, read_file},
@@ -30,6 +32,12 @@ pub enum RestoreError {
          clock"
     )]
     Clock { now: TimestampMs, taken: TimestampMs },
+    /// An earlier run has finished the restore without some of the erasures.
+    #[error(
+        "the cluster serves already, and was restored without some of these erasures; they are not applied, because \
+         the names may have new owners by now: see \"After a restore\" in docs/erasure.md"
+    )]
+    TooLateToErase,
     #[error(transparent)]
     Admin(#[from] AdminError),
 }
@@ -37,11 +45,12 @@ pub enum RestoreError {
 /// Restores the new cluster of `admin` from the backup at `location`, whose `manifest` the caller
 /// has [verified](crate::backup::verify()). The new epoch is the time `now` in milliseconds. `operator`
 /// signs the epoch; without a signature, devices that know the operator's key refuse the cluster.
-/// Calls `progress` after each file.
+/// Calls `progress` after each file. The cluster serves only after it has applied the `erasures`.
 pub async fn restore(
     admin: &Admin,
     location: &Location,
     manifest: &Manifest,
+    erasures: &ErasurePlan,
     operator: Option<&OperatorKeyPair>,
     now: TimestampMs,
     mut progress: impl FnMut(&BackupFile),
@@ -62,14 +71,23 @@ pub async fn restore(
         // A restore that was interrupted continues in its epoch.
         epoch = started.epoch;
     };
-    if started.is_done {
-        return Ok(started);
+    if !started.is_done {
+        let records = path::restore_records(backup, epoch);
+        for file in &manifest.files {
+            let put = async |chunk| Ok::<_, RestoreError>(admin.post_bytes(&records, chunk).await?);
+            read_file(location, file, put).await?;
+            progress(file);
+        }
     }
-    let records = path::restore_records(backup, started.epoch);
-    for file in &manifest.files {
-        let put = async |chunk| Ok::<_, RestoreError>(admin.post_bytes(&records, chunk).await?);
-        read_file(location, file, put).await?;
-        progress(file);
+    // A cluster that serves already accepts only the erasures that it has applied.
+    for part in erasures.erasures.chunks(Erasures::MAX) {
+        let part = Erasures { erasures: part.to_vec() };
+        match admin.erase_again(&path::restore_erasures(backup, epoch), &part).await {
+            Err(AdminError::Refused { problem, .. }) if problem.code == Code::ClusterNotNew => {
+                return Err(RestoreError::TooLateToErase);
+            }
+            result => result?,
+        }
     }
     let end = path::restore_end(backup, started.epoch);
     Ok(admin.post(&end, &serde_json::json!({})).await?)

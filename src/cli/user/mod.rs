@@ -22,7 +22,7 @@ use crate::credentials::Nodes;
 Examples:
   oncekey user show bob --token-file support.jwt
   oncekey user show bob --sender alice --token-file support.jwt
-  oncekey user erase mia --token-file erase.jwt")]
+  oncekey user erase mia --token-file erase.jwt >> erasures.jsonl")]
 pub(crate) struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -56,7 +56,8 @@ struct Show {
 /// Erase a user with all devices and keys, and free the name. This cannot be undone.
 ///
 /// First end the user's sessions in your account system. It needs a token with the scope oncekey:erase, or an
-/// operator's. It also succeeds if the user is erased already. See docs/erasure.md.
+/// operator's. It also succeeds if the user is erased already. It prints a line of JSON, with which a restore
+/// repeats the erasure. See docs/erasure.md.
 #[derive(Debug, Args)]
 struct Erase {
     /// The user, as in the tokens of your account system.
@@ -119,13 +120,16 @@ async fn erase(arguments: &Erase) -> Result<()> {
     if let Err(error) = &erased
         && let Some(AdminError::Timeout { .. }) = error.downcast_ref()
     {
-        return erased.context(format!(
+        return erased.map(drop).context(format!(
             "whether the user is erased is unknown; run the command again with --idempotency-key {}",
             key.as_str()
         ));
     }
-    erased?;
-    output::line(format_args!("{} is erased", view::name(user)));
+    output::line(serde_json::to_string(&erased?)?);
+    output::warn(format_args!(
+        "{} is erased; keep this record for `oncekey restore --erasures`",
+        view::name(user)
+    ));
     Ok(())
 }
 

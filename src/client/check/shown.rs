@@ -43,7 +43,8 @@ impl NodeClaim {
             None => Err(Unconfirmed::NoProof),
             Some((policy, proof)) => match proof.verify(user, policy, now.to_seconds()) {
                 Ok(_) => Ok(proof),
-                // Honest servers send these when their witnesses are down, and after a restore.
+                // Honest servers send these when their witnesses are down, and after a restore that the client cannot
+                // follow because it lacks the operator's key.
                 Err(error @ (ProofError::NoQuorum(_) | ProofError::OtherLog { .. })) => {
                     tracing::warn!(%error, "the transparency log cannot be checked");
                     Err(Unconfirmed::InvalidProof(error))

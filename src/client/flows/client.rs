@@ -167,6 +167,12 @@ impl<T: Transport> Client<T> {
         (self.config.clock)()
     }
 
+    /// Stores the newest epoch that the operator has signed, if the transport knows one.
+    pub(crate) async fn save_signed_epoch(&self) -> Result<(), KeyStoreError> {
+        let Some(signed) = self.transport.signed_epoch() else { return Ok(()) };
+        self.run_on_store(move |store| store.save_signed_epoch(&signed)).await
+    }
+
     pub(crate) fn count(&self, failure: Failure) {
         self.tally.lock().count(failure);
     }

@@ -32,7 +32,8 @@ pub struct Config {
     /// prekey are refused in either case.
     pub require_post_quantum: bool,
     /// The servers' transparency log and its witnesses: the client checks device lists against them. Must come
-    /// with the application, not from the servers.
+    /// with the application, not from the servers. With the [operator's key](crate::http::Config::with_operator_key),
+    /// it stays valid when the cluster is restored from a backup and starts a new log.
     pub tlog_policy: Option<TlogPolicy>,
     /// Refuse the keys of a user until the transparency log has the account key, or proves that there is none.
     pub require_tlog: bool,

@@ -26,6 +26,16 @@ use crate::{
 const DEVICE: &str = "device";
 const PENDING: &str = "pending write";
 
+fn signed_epoch(db: Db<'_>) -> Result<Option<SignedEpoch>, KeyStoreError> {
+    let sql = "SELECT epoch_signature FROM device WHERE epoch_signature IS NOT NULL";
+    db.row(sql, [], |row| {
+        let damaged = || KeyStoreError::Damaged { record: DEVICE };
+        let (epoch, signature) = blob(row, 0, DEVICE)?.split_first_chunk().ok_or_else(damaged)?;
+        let signature = Signature::from_bytes(signature.try_into().map_err(|_| damaged())?);
+        Ok(SignedEpoch { epoch: Epoch(u64::from_be_bytes(*epoch)), signature })
+    })
+}
+
 impl SqliteKeyStore {
     /// Stores a new device, unless there is one.
     pub(crate) fn create(&self, device: &Device) -> Result<(), KeyStoreError> {
@@ -178,26 +188,31 @@ impl SqliteKeyStore {
         self.write(|db| resync(db, used))
     }
 
-    /// Sets the epoch of the cluster for which new keys are made, and stores the operator's signature
-    /// over it, if there is one.
-    pub(crate) fn enter_epoch(
-        &self,
-        epoch: Epoch,
-        signature: Option<&Signature>,
-    ) -> Result<(), KeyStoreError> {
-        let signature = signature.map(Signature::as_bytes);
-        let sql = "UPDATE device SET epoch = ?1, epoch_signature = ?2, acknowledged_seq = 0";
-        self.write(|db| Ok(db.execute(sql, params![int(epoch.0), signature])?)).map(drop)
+    /// Sets the epoch of the cluster for which new keys are made.
+    pub(crate) fn enter_epoch(&self, epoch: Epoch) -> Result<(), KeyStoreError> {
+        let sql = "UPDATE device SET epoch = ?1, acknowledged_seq = 0";
+        self.write(|db| Ok(db.execute(sql, [int(epoch.0)])?)).map(drop)
     }
 
-    /// The epoch, if it was stored with the operator's signature.
+    /// The newest epoch that the operator has signed, as far as this device has seen.
     pub(crate) fn signed_epoch(&self) -> Result<Option<SignedEpoch>, KeyStoreError> {
-        let sql = "SELECT epoch, epoch_signature FROM device WHERE epoch_signature IS NOT NULL";
-        self.read(|db| {
-            db.row(sql, [], |row| {
-                let signature = Signature::from_bytes(row.get(1)?);
-                Ok(SignedEpoch { epoch: Epoch(number(DEVICE, row.get(0)?)?), signature })
-            })
+        self.read(signed_epoch)
+    }
+
+    /// Stores `signed` unless the stored epoch is as new. The device may not have made keys for it yet.
+    pub(crate) fn save_signed_epoch(&self, signed: &SignedEpoch) -> Result<(), KeyStoreError> {
+        let is_newer =
+            |stored: Option<SignedEpoch>| stored.is_none_or(|stored| stored.epoch < signed.epoch);
+        // Nearly every call ends here, without the lock for writing.
+        if !is_newer(self.signed_epoch()?) {
+            return Ok(());
+        }
+        let bytes = [&signed.epoch.0.to_be_bytes()[..], signed.signature.as_bytes()].concat();
+        self.write(|db| {
+            if is_newer(signed_epoch(db)?) {
+                db.execute("UPDATE device SET epoch_signature = ?1", [&bytes])?;
+            }
+            Ok(())
         })
     }
 

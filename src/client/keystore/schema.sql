@@ -28,8 +28,9 @@ CREATE TABLE device (
     -- Prekeys up to these ids were thrown away when the device was restored.
     discarded_spk   INTEGER NOT NULL DEFAULT 0,
     discarded_opk   INTEGER NOT NULL DEFAULT 0,
-    -- The cluster's epoch, for which keys are made, and the operator's signature over it, if there is one.
+    -- The cluster's epoch, for which keys are made.
     epoch           INTEGER NOT NULL DEFAULT 0,
+    -- The newest epoch that the operator has signed, as eight big-endian bytes, and then that signature.
     epoch_signature BLOB
 ) STRICT;
 

@@ -25,7 +25,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 use crate::{
     app::{App, TlogBacklog},
     config::Tlog,
-    http::client::HttpsClient,
+    http::{client::HttpsClient, reply::add_epoch},
 };
 
 /// Age of the cosignatures of a quorum after which the head is cosigned again, so that proofs stay fresh.
@@ -320,8 +320,10 @@ impl Publisher<'_> {
                     }
                 },
                 StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => {
-                    let why = "it does not know the key of this log: give it the output of `oncekey config tlog`";
-                    return Err(format!("{why} ({said})"));
+                    return Err(format!(
+                        "it does not know the key of this log: give it the output of `oncekey config tlog --epoch {}` ({said})",
+                        head.epoch
+                    ));
                 }
                 status => return Err(format!("it responded with {status}: {said}")),
             }
@@ -330,7 +332,10 @@ impl Publisher<'_> {
     }
 
     async fn post(&self, url: &str, body: String) -> Result<(StatusCode, String), String> {
-        let request = Request::post(url).body(body.into()).map_err(|error| error.to_string())?;
+        let mut request =
+            Request::post(url).body(body.into()).map_err(|error| error.to_string())?;
+        // With the operator's signature, our witness follows a restored cluster to its new log.
+        add_epoch(self.app.node.epoch(), request.headers_mut());
         let exchange = async {
             let response = self
                 .client

@@ -13,9 +13,10 @@ use axum::{
     extract::{Request, State},
     http::StatusCode,
 };
+use futures_util::future::try_join_all;
 use oncekey_api::{
     Code, Problem,
-    backup::{Restore, Restored},
+    backup::{Erasure, Erasures, Restore, Restored},
 };
 use oncekey_state_machine::{
     EpochSignature, ShardOrigin,
@@ -27,7 +28,7 @@ use oncekey_state_machine::{
 use oncekey_types::{BackupId, Epoch, ShardId, UserHash, limits};
 
 use crate::{
-    app::App,
+    app::{App, json_body::JsonBody},
     forward::WriteRequest,
     http::{
         extract::{self, Params},
@@ -109,6 +110,40 @@ pub(crate) async fn records(
         }
     }
     Ok(StatusCode::NO_CONTENT)
+}
+
+pub(crate) async fn erasures(
+    State(app): Shared,
+    params: Params,
+    JsonBody(Erasures { erasures }): JsonBody<Erasures>,
+) -> Result<StatusCode, Rejection> {
+    let backup = params.get("backup")?;
+    let epoch = params.get("epoch")?;
+    if erasures.len() > Erasures::MAX {
+        let detail = format!("send at most {} erasures in a request", Erasures::MAX);
+        return Err(Problem::new(Code::LimitExceeded, detail).into());
+    }
+    let steps = erasures.into_iter().map(|Erasure { user, next_registration }| {
+        let hash = UserHash::of(&user);
+        let step = RestoreStep::Erase { user, next_registration };
+        in_owner(&app, hash, command::Restore { backup, epoch, step })
+    });
+    try_join_all(steps).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Takes `step` in the shard that owns `hash`.
+async fn in_owner(
+    app: &App,
+    hash: UserHash,
+    step: command::Restore,
+) -> Result<outcome::Restored, Rejection> {
+    loop {
+        let (shard, _) = app.node.owner(hash, app.write_deadline()).await?;
+        if let Some(restored) = take_step(app, shard, step.clone(), None).await? {
+            return Ok(restored);
+        }
+    }
 }
 
 pub(crate) async fn end(State(app): Shared, params: Params) -> Result<Json<Restored>, Rejection> {

@@ -202,8 +202,9 @@ pub(crate) async fn erase(
     }
     let write = erase_command(&app, &request).await?;
     let (route, outcome) = commit(&app, write, &request).await?;
-    let Outcome::Erased = outcome else { return Err(internal().into()) };
-    Ok(with_route(&route, StatusCode::NO_CONTENT.into_response()))
+    let Outcome::Erased { next_registration } = outcome else { return Err(internal().into()) };
+    let headers = [(header::NEXT_REGISTRATION, next_registration.0)];
+    Ok(with_route(&route, (StatusCode::NO_CONTENT, headers).into_response()))
 }
 
 pub(crate) async fn erase_command<'a>(

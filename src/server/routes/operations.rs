@@ -234,7 +234,8 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .replies(Routed(json::<user::User>))
         .or(&[&[UnknownUser]]),
     operation(Delete, path::USER, "erase", handler!(users::erase))
-        .does("Erase a user, and free the name. With an Idempotency-Key, a retry spares the name's next owner.")
+        .does("Erase a user, and free the name. With an Idempotency-Key, a retry spares the name's next owner. \
+               Keep the reply's header Oncekey-Next-Registration with the name: a restore needs both.")
         .by(Access::Erase)
         .forwarded(Write(boxed!(users::erase_command)))
         .query(QueryParams::Erasure)
@@ -462,6 +463,10 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Post, path::RESTORE_RECORDS, "restore_records", handler!(restore::records))
         .does("Add a chunk of a backup, which is the body, to the new cluster.")
         .or(&[&[ClusterNotNew, EpochChanged, InvalidBody, LimitExceeded, BodyTooLarge, NoQuorum]]),
+    operation(Post, path::RESTORE_ERASURES, "restore_erasures", handler!(restore::erasures))
+        .does("Erase the users of the backup who have these names. Send it after all chunks.")
+        .takes(json::<backup_types::Erasures>)
+        .or(&[&[ClusterNotNew, EpochChanged, LimitExceeded, NoQuorum]]),
     operation(Post, path::RESTORE_END, "restore_end", handler!(restore::end))
         .does("Finish the restore. The cluster serves clients from then on.")
         .replies(Json(json::<backup_types::Restored>))

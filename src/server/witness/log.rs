@@ -15,7 +15,7 @@ use axum::{
 use http_body_util::{BodyExt as _, Limited};
 use oncekey_raft::environment::throttle::Throttle;
 use oncekey_tlog::{
-    Checkpoint, Cosigner, Entry, Note, NoteError, Party, tree,
+    Checkpoint, Cosigner, Entry, Note, NoteError, Party, split_origin, tree,
     witness::{AddCheckpoint, Refused, Replay},
 };
 use oncekey_types::{UnixSeconds, plural};
@@ -79,6 +79,24 @@ struct Files {
     checkpoint: PathBuf,
 }
 
+/// The latest successor of `party` that has a checkpoint in `dir`, or else `party` itself. So a restart does not take a
+/// witness back to the log from before a restore.
+pub(super) fn newest_cosigned(dir: &Path, party: &Party) -> Result<Party, StartError> {
+    let unreadable = |error| StartError::Files(format!("cannot read {}: {error}", dir.display()));
+    let mut newest = party.clone();
+    for file in fs::read_dir(dir).map_err(unreadable)? {
+        let name = file.map_err(unreadable)?.file_name().to_string_lossy().replace('~', "/");
+        let epoch = name.strip_suffix(".checkpoint").and_then(split_origin).map(|(_, epoch)| epoch);
+        let successor = epoch.and_then(|epoch| newest.successor(epoch));
+        if let Some(successor) = successor
+            && Files::of(dir, successor.key.name()).checkpoint.exists()
+        {
+            newest = successor;
+        }
+    }
+    Ok(newest)
+}
+
 impl Log {
     pub(super) fn open(
         dir: &Path,
@@ -89,13 +107,16 @@ impl Log {
         let origin = party.key.name().to_owned();
         let url = party.url.as_deref().ok_or_else(|| StartError::NoUrl(origin.clone()))?;
         let url = url.trim_end_matches('/').to_owned();
-        let file = |what| dir.join(format!("{}.{what}", origin.replace('/', "~")));
-        let files = Files { entries: file("entries"), checkpoint: file("checkpoint") };
+        let files = Files::of(dir, &origin);
         let mut replay = files.read().map_err(StartError::Files)?;
         let checkpoint = Checkpoint { origin, size: replay.size(), root: replay.root() };
         let head = Mutex::new(Head { checkpoint, cosigned: None, verified: None });
         let (replay, (warned, accused)) = (Arc::new(Some(replay).into()), Default::default());
         Ok(Self { party, url, cosigner, client, files, head, replay, warned, accused })
+    }
+
+    pub(super) fn party(&self) -> &Party {
+        &self.party
     }
 
     pub(super) fn origin(&self) -> &str {
@@ -286,6 +307,11 @@ impl Head {
 }
 
 impl Files {
+    fn of(dir: &Path, origin: &str) -> Self {
+        let file = |what| dir.join(format!("{}.{what}", origin.replace('/', "~")));
+        Self { entries: file("entries"), checkpoint: file("checkpoint") }
+    }
+
     /// The log as it was cosigned last.
     fn read(&self) -> Result<Replay, String> {
         let mut replay = Replay::default();

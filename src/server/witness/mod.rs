@@ -7,6 +7,7 @@
 
 mod error;
 mod log;
+mod logs;
 #[cfg(test)]
 mod tests;
 
@@ -23,10 +24,14 @@ use oncekey_raft::{
     metrics::Counter,
 };
 use oncekey_tlog::{Cosigner, Party, witness::AddCheckpoint};
+use oncekey_x3dh::keys::OperatorPublic;
 use tokio::sync::watch;
 
 pub use self::error::StartError;
-use self::log::{Log, Refusal};
+use self::{
+    log::{Log, Refusal},
+    logs::Logs,
+};
 use crate::{
     config::UnitRate,
     http::{
@@ -64,7 +69,7 @@ pub struct Witness {
 }
 
 struct Shared {
-    logs: Vec<Arc<Log>>,
+    logs: Logs,
     strangers: Strangers,
     slowed: Counter,
     warned: Throttle,
@@ -73,6 +78,7 @@ struct Shared {
 impl Witness {
     /// Reads what was cosigned of `logs` from `dir`, and listens on `address`. The caller keeps other processes out
     /// of `dir`. The witness trusts the CA certificates in the file `authorities`, or else those of the machine.
+    /// With the `operator`'s key, the witness follows a restored cluster to its new log.
     ///
     /// # Errors
     ///
@@ -80,17 +86,15 @@ impl Witness {
     pub async fn start(
         cosigner: Cosigner,
         logs: &[Party],
+        operator: Option<OperatorPublic>,
         dir: &Path,
         address: SocketAddr,
         authorities: Option<&Path>,
     ) -> Result<Self, StartError> {
         let client = client::new(Arc::new(Tcp), authorities)?;
-        let (client, cosigner) = (client.ok_or(StartError::NoAuthorities)?, Arc::new(cosigner));
-        let open = |party: &Party| {
-            Log::open(dir, party.clone(), Arc::clone(&cosigner), client.clone()).map(Arc::new)
-        };
+        let client = client.ok_or(StartError::NoAuthorities)?;
         let shared = Arc::new(Shared {
-            logs: logs.iter().map(open).collect::<Result<_, _>>()?,
+            logs: Logs::open(dir, logs, operator, cosigner, client)?,
             strangers: Strangers::new(&RateLimit::new("witness", "strangers have", STRANGERS)),
             slowed: Counter::default(),
             warned: Throttle::default(),
@@ -151,13 +155,26 @@ impl Shared {
             Err((status, why)) => return refused(status, &why),
         };
         let extended = match log.check(&request) {
-            Ok(Some(cosignature)) => return Handled::Other(cosignature.into_response()),
+            Ok(Some(cosignature)) => {
+                // The node may have stopped waiting for the request that extended the log.
+                if request.note.checkpoint.size > 0 {
+                    self.logs.drop_predecessors(&log);
+                }
+                return Handled::Other(cosignature.into_response());
+            }
             // From the moment that its work begins, strangers' connections do not replace this one.
             Ok(None) => log.extend(request, || connection.as_ref().map(Connection::begin)).await,
             Err(refusal) => Err(refusal),
         };
         match extended {
-            Ok(cosignature) => Handled::Extended(cosignature),
+            // Servers decide how long their entries take to read, so they could hold back an extension of the old log.
+            Ok(_) if !self.logs.is_open(&log) => {
+                refused(StatusCode::NOT_FOUND, "a restore has replaced this log")
+            }
+            Ok(cosignature) => {
+                self.logs.drop_predecessors(&log);
+                Handled::Extended(cosignature)
+            }
             Err(Refusal::OtherSize(size)) => {
                 let header = [(CONTENT_TYPE, "text/x.tlog.size")];
                 Handled::Other((StatusCode::CONFLICT, header, format!("{size}\n")).into_response())
@@ -171,21 +188,22 @@ impl Shared {
     async fn verified(
         &self,
         request: Request,
-    ) -> Result<(&Arc<Log>, AddCheckpoint), (StatusCode, String)> {
+    ) -> Result<(Arc<Log>, AddCheckpoint), (StatusCode, String)> {
         if (request.method(), request.uri().path()) != (&Method::POST, "/add-checkpoint") {
             return Err((StatusCode::NOT_FOUND, "expected POST /add-checkpoint".to_owned()));
         }
-        let (body, nobody) = (&mut request.into_body(), &RequestBudgets::default());
-        let body = read(body, BODY_MAX_BYTES, TIMEOUTS.body, nobody).await.map_err(|problem| {
-            let status = StatusCode::from_u16(problem.code.status());
-            (status.unwrap_or(StatusCode::BAD_REQUEST), problem.to_string())
-        })?;
+        let (head, mut body) = request.into_parts();
+        let nobody = &RequestBudgets::default();
+        let body =
+            read(&mut body, BODY_MAX_BYTES, TIMEOUTS.body, nobody).await.map_err(|problem| {
+                let status = StatusCode::from_u16(problem.code.status());
+                (status.unwrap_or(StatusCode::BAD_REQUEST), problem.to_string())
+            })?;
         let request = String::from_utf8_lossy(&body).parse::<AddCheckpoint>();
         let request = request.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))?;
         let checkpoint = &request.note.checkpoint;
-        let Some(log) = self.logs.iter().find(|log| log.origin() == checkpoint.origin) else {
-            return Err((StatusCode::NOT_FOUND, "this witness does not know the log".to_owned()));
-        };
+        let log = self.logs.find(&request.note, &head.headers);
+        let log = log.map_err(|why| (StatusCode::NOT_FOUND, why))?;
         log.verify(&request.note).map_err(|error| (StatusCode::FORBIDDEN, error.to_string()))?;
         if request.old > checkpoint.size {
             let why = "the old size is larger than the new one";

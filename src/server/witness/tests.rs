@@ -4,8 +4,12 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
+use axum::http::HeaderMap;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use oncekey_api::{header, operator::epoch_statement};
 use oncekey_tlog::{Entry, Log as _, LogSigner, Note, Policy, tree, witness::Replay};
+use oncekey_types::{ByteString, Epoch};
+use oncekey_x3dh::keys::OperatorKeyPair;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::{
@@ -42,7 +46,7 @@ struct Nodes {
 async fn entries(State(nodes): State<Arc<Nodes>>, request: Request) -> (StatusCode, Vec<u8>) {
     nodes.reads.fetch_add(1, Ordering::Relaxed);
     let _running = nodes.stalled.lock().await;
-    let path = request.uri().path().strip_prefix("/tile/entries/").unwrap();
+    let path = request.uri().path().split_once("/tile/entries/").unwrap().1;
     let (index, width) = path.split_once(".p/").unwrap_or((path, "256"));
     let first = index.parse::<u64>().unwrap() * 256;
     let mut bundle = Vec::new();
@@ -62,11 +66,16 @@ fn cosigner() -> Cosigner {
     Cosigner::new("witness.example", &[9; 32]).unwrap()
 }
 
+fn operator() -> OperatorKeyPair {
+    OperatorKeyPair::from_seed(&[4; 32])
+}
+
 async fn witness(dir: &Path, nodes: SocketAddr) -> Witness {
-    let policy = Policy::of_logs(&format!("log {} http://{nodes}\n", signer(1).public())).unwrap();
-    Witness::start(cosigner(), policy.logs(), dir, (Ipv4Addr::LOCALHOST, 0).into(), None)
-        .await
-        .unwrap()
+    let policy =
+        Policy::of_logs(&format!("log {} http://{nodes}/0\n", signer(1).public())).unwrap();
+    let address = (Ipv4Addr::LOCALHOST, 0).into();
+    let operator = Some(*operator().public());
+    Witness::start(cosigner(), policy.logs(), operator, dir, address, None).await.unwrap()
 }
 
 impl Fixture {
@@ -222,7 +231,8 @@ async fn a_witness_waits_out_a_rate_limit_and_goes_on_after_a_failure_or_a_resta
 
     let restarted = witness(fixture.dir.path(), fixture.address).await;
     let again = format!("old 302\n\n{}", long.0).parse().unwrap();
-    assert!(matches!(restarted.shared.logs[0].check(&again), Ok(Some(_))));
+    let log = restarted.shared.logs.find(&long.0, &HeaderMap::new()).unwrap();
+    assert!(matches!(log.check(&again), Ok(Some(_))));
 }
 
 #[tokio::test]
@@ -235,4 +245,34 @@ async fn a_fork_is_refused_and_the_true_log_goes_on() {
     assert_eq!(fixture.post(&request).await.0, 200);
     assert_eq!(fixture.post(&format!("old 2\n\n{fork}")).await.0, 422);
     fixture.expect_cosigned(fixture.grow(1)).await;
+}
+
+#[tokio::test]
+async fn a_witness_follows_only_a_signed_epoch_and_then_cosigns_no_earlier_log() {
+    let fixture = Fixture::start().await;
+    let (old, request) = fixture.grow(2);
+    fixture.expect_cosigned((old.clone(), request)).await;
+    let offer = async |epoch: u64, log_seed: u8, by: &OperatorKeyPair, signed: u64| {
+        let signer = LogSigner::new(&format!("keys.example/{epoch}"), &[log_seed; 32]).unwrap();
+        let request = post(&format!("old 0\n\n{}", signer.sign(2, old.checkpoint.root)));
+        let signature = by.sign(&epoch_statement(Epoch(signed)));
+        let signature = ByteString(signature.as_bytes().to_vec()).to_text();
+        let line = format!("{}: {signature}\r\nhost:", header::EPOCH_SIGNATURE);
+        response(fixture.connect(0, &request.replacen("host:", &line, 1)).await).await.0
+    };
+    let again = format!("old 2\n\n{old}");
+
+    let forger = OperatorKeyPair::from_seed(&[5; 32]);
+    assert_eq!(offer(7, 1, &forger, 7).await, 404, "another operator");
+    assert_eq!(offer(8, 1, &operator(), 7).await, 404, "the signature of another epoch");
+    assert_eq!(offer(7, 2, &operator(), 7).await, 404, "another key of the log");
+    fixture.nodes.failures.lock().push(StatusCode::NOT_FOUND);
+    assert_eq!(offer(5, 1, &operator(), 5).await, 503, "a cluster that is not at the URL");
+    assert_eq!(fixture.post(&again).await.0, 200, "the old log goes on");
+
+    assert_eq!(offer(7, 1, &operator(), 7).await, 200);
+    assert_eq!(fixture.post(&again).await.0, 404);
+    assert_eq!(offer(5, 1, &operator(), 5).await, 404);
+    let restarted = witness(fixture.dir.path(), fixture.address).await;
+    assert!(restarted.shared.logs.find(&old, &HeaderMap::new()).is_err());
 }

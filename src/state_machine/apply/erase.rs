@@ -4,16 +4,19 @@
 //! hashes in its place. So an erasure deletes the user's own records, and needs neither a search nor the help of a shard
 //! that the user has left in a split.
 //!
+//! The registration ids of a name only grow, from one owner to the next and across restores. So one id separates the
+//! erased owners from all later ones. An erasure returns it, and a restore uses it to tell which of them a backup has.
+//!
 //! The transparency log is not told of an erasure, because its queue would need the name for that. It gets its next
 //! entry for the name when the next owner registers, as after a reset of the account key.
 
-use oncekey_types::{ByteString, UserHash, UserId};
+use oncekey_types::{ByteString, RegistrationId, UserHash, UserId};
 
 use super::{CommandError, Machine, restore::first_registration};
 use crate::{
     ApplyFault,
     command::Erase,
-    digest::{self, KeyTag},
+    digest::{self, ErasedTag, KeyTag},
     outcome::{Outcome, Refusal},
     record::{
         Kind,
@@ -31,11 +34,24 @@ impl<S: StateRead> Machine<'_, S> {
     /// Erases a name even if it has no user, because an import may still bring one.
     pub(super) fn erase(&mut self, command: &Erase) -> Result<Outcome, CommandError> {
         let user = &command.user;
+        self.erase_once(user, digest::erasure(user, &command.idempotency_key))?;
+        let first = self.new_account(user)?.next_registration.unwrap_or(RegistrationId(u32::MAX));
+        // At a retry, the name may have its next owner already, and a restore may have raised `first` above that one.
+        let owner = self.records.read(&AccountKey(user))?;
+        let next_registration = owner.map_or(first, |owner| first.min(owner.oldest_registration()));
+        Ok(Outcome::Erased { next_registration })
+    }
+
+    /// Erases whoever has the name, unless this `erasure` was applied before.
+    pub(super) fn erase_once(
+        &mut self,
+        user: &UserId,
+        erasure: ErasedTag,
+    ) -> Result<(), ApplyFault> {
         let key = ErasedKey(UserHash::of(user));
         let mut erased = self.records.read(&key)?.unwrap_or_default();
-        let erasure = digest::erasure(user, &command.idempotency_key);
         if erased.erasures.contains(erasure) {
-            return Ok(Outcome::Erased);
+            return Ok(());
         }
         erased.add(user, erasure);
         if let Some(account) = self.records.read(&AccountKey(user))? {
@@ -51,7 +67,7 @@ impl<S: StateRead> Machine<'_, S> {
         self.records.write(&key, &erased);
         // A restore would undo the erasure.
         self.meta.is_used = true;
-        Ok(Outcome::Erased)
+        Ok(())
     }
 
     /// What stays of earlier owners of the name; `None` if the name was never erased.

@@ -15,15 +15,20 @@
 //! The shard refuses clients until the restore is complete. Every step is idempotent, and a restore that is resumed
 //! keeps its first epoch.
 //!
+//! Users who were erased after the backup are loaded and then erased again, so that their keys stay refused. A
+//! duplicate of their records may arrive later still, and is ignored.
+//!
 //! It does not refuse the steps of a split. A split pauses once the nodes hear of a restore, but users may be on their
 //! way by then. Nobody owns them, so the restore cannot reach them until the target has adopted them: if the target
 //! refused, each would wait for the other. Restored records move like any others.
 
-use oncekey_types::{Epoch, RegistrationId, limits};
+use oncekey_types::{Epoch, RegistrationId, UserHash, UserId, limits};
 
 use super::{CommandError, Machine, check};
 use crate::{
+    ApplyFault,
     command::{Command, RawRecord, Restore, RestoreStep},
+    digest,
     origin::ShardOrigin,
     outcome::{Malformed, Outcome, Refusal, Restored},
     record::{
@@ -58,9 +63,12 @@ impl<S: StateRead> Machine<'_, S> {
 
     pub(super) fn restore(&mut self, command: &Restore) -> Result<Outcome, CommandError> {
         let Restore { backup, epoch, ref step } = *command;
+        let owned = self.meta.ownership.owned;
+        if matches!(step, RestoreStep::Erase { user, .. } if !owned.contains(UserHash::of(user))) {
+            return Err(Refusal::NotOwner { owned }.into());
+        }
         match (self.meta.origin, step) {
             (ShardOrigin::New, &RestoreStep::Begin(signature)) => {
-                let owned = self.meta.ownership.owned;
                 // The target of a split gets its origin from the source.
                 if owned.is_empty() {
                     return Err(Refusal::NotOwner { owned }.into());
@@ -72,18 +80,19 @@ impl<S: StateRead> Machine<'_, S> {
                 self.meta.origin = ShardOrigin::BeingRestored { backup, epoch, signature };
                 Ok(restored(self.meta.origin))
             }
-            (ShardOrigin::New, RestoreStep::Put(_) | RestoreStep::End) => {
-                Err(Refusal::NoRestore.into())
-            }
+            (ShardOrigin::New, _) => Err(Refusal::NoRestore.into()),
             (ShardOrigin::BeingRestored { backup: known, epoch: current, signature }, step)
                 if known == backup =>
             {
                 match step {
                     RestoreStep::Begin(_) => {}
-                    RestoreStep::Put(_) | RestoreStep::End if epoch != current => {
+                    _ if epoch != current => {
                         return Err(Refusal::OtherEpoch { given: epoch, current }.into());
                     }
                     RestoreStep::Put(records) => self.put(records)?,
+                    RestoreStep::Erase { user, next_registration } => {
+                        self.erase_again(user, *next_registration)?;
+                    }
                     RestoreStep::End => {
                         self.meta.origin = ShardOrigin::Restored { backup, epoch, signature };
                     }
@@ -91,12 +100,35 @@ impl<S: StateRead> Machine<'_, S> {
                 Ok(restored(self.meta.origin))
             }
             (ShardOrigin::Restored { backup: known, .. }, _) if known == backup => {
+                // The name may have its next owner by now, so it is too late for an erasure that is not a retry.
+                if let RestoreStep::Erase { user, .. } = step
+                    && !self.is_erased_again(user)?
+                {
+                    return Err(Refusal::NotNew.into());
+                }
                 Ok(restored(self.meta.origin))
             }
             (ShardOrigin::BeingRestored { .. } | ShardOrigin::Restored { .. }, _) => {
                 Err(Refusal::NotNew.into())
             }
         }
+    }
+
+    fn erase_again(&mut self, user: &UserId, next: RegistrationId) -> Result<(), ApplyFault> {
+        self.erase_once(user, digest::erasure_in_restore(user, self.meta.origin.epoch()))?;
+        // The operator's record must not fit the next owner at a later restore.
+        let key = ErasedKey(UserHash::of(user));
+        let mut erased = self.records.read(&key)?.unwrap_or_default();
+        erased.next_registration = erased.next_registration.map(|known| known.max(next));
+        self.records.write(&key, &erased);
+        Ok(())
+    }
+
+    /// Whether this restore has erased the name.
+    fn is_erased_again(&mut self, user: &UserId) -> Result<bool, ApplyFault> {
+        let erasure = digest::erasure_in_restore(user, self.meta.origin.epoch());
+        let erased = self.records.read(&ErasedKey(UserHash::of(user)))?;
+        Ok(erased.is_some_and(|erased| erased.erasures.contains(erasure)))
     }
 
     fn put(&mut self, records: &[RawRecord]) -> Result<(), CommandError> {
@@ -113,6 +145,11 @@ impl<S: StateRead> Machine<'_, S> {
 
         // From here on the command is accepted.
         for record in parsed.ok_or_else(malformed)? {
+            if let Some(user) = record.user()
+                && self.is_erased_again(user)?
+            {
+                continue;
+            }
             match record {
                 BackupRecord::Meta(meta) => self.meta.time = self.meta.time.max(meta.time),
                 BackupRecord::Account(user, account) => {
@@ -144,6 +181,9 @@ impl<S: StateRead> Machine<'_, S> {
                 BackupRecord::FormerDevices(user, mut former) => {
                     former.forget_keys();
                     self.records.write(&FormerDevicesKey(&user), &former);
+                }
+                // A duplicate must not undo the erasures of this restore.
+                BackupRecord::Erased(hash, _) if self.records.read(&ErasedKey(hash))?.is_some() => {
                 }
                 BackupRecord::Erased(hash, mut erased) => {
                     let epoch = self.meta.origin.epoch();

@@ -115,6 +115,14 @@ impl DeviceEntry {
 }
 
 impl Account {
+    /// The lowest registration id of the user's devices; without devices, the id before the next one. It tells this
+    /// owner of the name from earlier and later ones.
+    pub(crate) fn oldest_registration(&self) -> RegistrationId {
+        let last = self.next_registration.map_or(u32::MAX, |next| next.0).saturating_sub(1);
+        let oldest = self.devices.iter().map(|entry| entry.registration).min();
+        oldest.unwrap_or(RegistrationId(last))
+    }
+
     /// Whether the user has a device or a device list. Otherwise a read reports the user as unknown.
     pub(crate) fn is_known(&self) -> bool {
         !self.devices.is_empty() || self.list.is_some()

@@ -2,7 +2,7 @@
 //!
 //! A restored cluster must not use one-time prekeys or idempotency records of the old one.
 
-use oncekey_types::{DeviceId, TimestampMs, UserHash, UserId};
+use oncekey_types::{DeviceId, RegistrationId, TimestampMs, UserHash, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -31,6 +31,28 @@ pub(crate) enum BackupRecord {
     UsedKeys(UserId, u64, UsedKeys),
     FormerDevices(UserId, FormerDevices),
     Erased(UserHash, Erased),
+}
+
+impl BackupRecord {
+    /// The user whom the record names.
+    pub(crate) fn user(&self) -> Option<&UserId> {
+        match self {
+            Self::Account(user, _)
+            | Self::DeviceList(user, _)
+            | Self::Device(user, ..)
+            | Self::UsedKeys(user, ..)
+            | Self::FormerDevices(user, _) => Some(user),
+            Self::Meta(_) | Self::Erased(..) => None,
+        }
+    }
+}
+
+/// If this record of a backup is an account: the name, and a registration id of the user who has it.
+pub fn owner_in(key: &[u8], value: &[u8]) -> Option<(UserId, RegistrationId)> {
+    match parse(key, value)? {
+        BackupRecord::Account(user, account) => Some((user, account.oldest_registration())),
+        _ => None,
+    }
 }
 
 /// Decodes a record of a backup; `None` when it is damaged or does not belong in one.

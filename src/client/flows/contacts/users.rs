@@ -9,6 +9,7 @@
 //! them and passes the check; otherwise the user is read again, and so an early answer never raises an alarm.
 
 use oncekey_api::{bundle::Fetched, user::User};
+use oncekey_tlog::TlogPolicy;
 use oncekey_types::{Epoch, UserId};
 
 use crate::{
@@ -129,9 +130,13 @@ impl<T: Transport> Client<T> {
         for_bundles: bool,
     ) -> Result<ServersClaim, CallError> {
         type Parsed = Result<NodeClaim, DeviceListRefused>;
-        let (user, policy) = (&known.user, self.config.tlog_policy.as_ref());
+        let user = &known.user;
         let parse = |reply: Result<User, _>| {
-            std::future::ready(reply.map(|reply| NodeClaim::parse(reply, user, policy, self.now())))
+            // This very reply may have brought a new epoch.
+            let policy = self.tlog_policy();
+            let claim =
+                reply.map(|reply| NodeClaim::parse(reply, user, policy.as_ref(), self.now()));
+            std::future::ready(claim)
         };
         let is_same = |one: &Parsed, two: &Parsed| match (one, two) {
             (Ok(one), Ok(two)) => one.is_same(two),
@@ -151,6 +156,13 @@ impl<T: Transport> Client<T> {
         let call = Call { credentials, ..user_call(user) };
         let answer = self.ask_two_unless(&call, parse, rank, is_same, is_proven).await?;
         Ok(ServersClaim { shown: answer.value, is_agreed: answer.is_agreed })
+    }
+
+    /// The application's policy, for the log of the newest epoch that the operator has signed. An epoch that only
+    /// servers report never chooses the log.
+    fn tlog_policy(&self) -> Option<TlogPolicy> {
+        let epoch = self.transport.signed_epoch().map_or(Epoch::FIRST, |signed| signed.epoch);
+        self.config.tlog_policy.as_ref().map(|policy| policy.following(epoch))
     }
 
     /// Asks about `user` before the bundles are there, unless the pins may be enough for them. Stores nothing. None
@@ -264,6 +276,8 @@ impl<T: Transport> Client<T> {
         user: &UserId,
         said: Option<ServersClaim>,
     ) -> Result<CheckedUser, ListError> {
+        // Once the device has relied on a new log, a restart must not let servers show it the old one.
+        self.save_signed_epoch().await?;
         let (context, user) = (self.check_context(user), user.clone());
         let check = move |store: &SqliteKeyStore| store.check(&user, said, &context);
         self.run_on_store(check).await?.map_err(|refusal| match refusal {

@@ -81,12 +81,11 @@ impl<T: Transport> Client<T> {
     /// Makes keys for `epoch` from now on. A cluster refuses writes for another epoch, so a wrong epoch
     /// costs one attempt.
     pub(super) async fn enter_epoch(&self, epoch: Epoch) -> Result<(), KeyStoreError> {
+        self.save_signed_epoch().await?;
         if self.state().await?.epoch == epoch {
             return Ok(());
         }
-        let signed = self.transport.signed_epoch().filter(|signed| signed.epoch == epoch);
-        let signature = signed.map(|signed| signed.signature);
-        self.run_on_store(move |store| store.enter_epoch(epoch, signature.as_ref())).await
+        self.run_on_store(move |store| store.enter_epoch(epoch)).await
     }
 
     /// What the server holds, when the device that is registered is this one.

@@ -256,14 +256,15 @@ fn counters_never_fall() {
 }
 
 #[test]
-fn an_epoch_is_kept_with_its_signature_and_without() {
+fn the_signed_epoch_never_goes_back() {
     let (store, _) = store();
-    let signature = Signature::from_bytes([9; 64]);
-    for (epoch, signature) in [(Epoch(7), Some(signature)), (Epoch(3), None)] {
-        store.enter_epoch(epoch, signature.as_ref()).unwrap();
+    let signed = |epoch| SignedEpoch { epoch, signature: Signature::from_bytes([9; 64]) };
+    assert_eq!(store.signed_epoch().unwrap(), None);
+    for epoch in [Epoch(7), Epoch(3)] {
+        store.save_signed_epoch(&signed(epoch)).unwrap();
+        store.enter_epoch(epoch).unwrap();
         assert_eq!(store.state().unwrap().epoch, epoch);
-        let signed = signature.map(|signature| SignedEpoch { epoch, signature });
-        assert_eq!(store.signed_epoch().unwrap(), signed);
+        assert_eq!(store.signed_epoch().unwrap(), Some(signed(Epoch(7))));
     }
 }
 

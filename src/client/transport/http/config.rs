@@ -77,8 +77,9 @@ impl Config {
     }
 
     /// Sets the public key of the cluster's operator. After a restore from a backup, the client then
-    /// uses only nodes whose epoch the operator has signed, and none of the old cluster. Without the
-    /// key, it uses any node that answers.
+    /// uses only nodes whose epoch the operator has signed, and none of the old cluster, and it follows
+    /// that epoch's transparency log. Without the key, it uses any node that answers, and needs a new
+    /// [`tlog_policy`](crate::Config::tlog_policy).
     #[must_use]
     pub fn with_operator_key(mut self, operator: OperatorPublic) -> Self {
         self.operator = Some(operator);

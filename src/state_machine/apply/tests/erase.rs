@@ -32,9 +32,13 @@ fn used_shard() -> Shard {
     shard
 }
 
+fn erased_below(next: u32) -> Outcome {
+    Outcome::Erased { next_registration: RegistrationId(next) }
+}
+
 fn erased_shard() -> Shard {
     let mut shard = used_shard();
-    assert_eq!(shard.apply(erase("first")), Outcome::Erased);
+    assert_eq!(shard.apply(erase("first")), erased_below(3));
     shard
 }
 
@@ -57,7 +61,7 @@ fn an_erased_user_is_unknown_and_leaves_only_records_without_the_name() {
     // The last fetches empty a chunk, and their idempotency record is not written yet.
     let last = [fetch("carol", "a"), fetch("carol", "b"), Command::Fetch(without_keys)];
     let outcomes = shard.batch(last.into_iter().chain([erase("first")]).collect());
-    assert_eq!((issued(&outcomes[1]), &outcomes[3]), (vec![18], &Outcome::Erased));
+    assert_eq!((issued(&outcomes[1]), &outcomes[3]), (vec![18], &erased_below(3)));
 
     assert_eq!(kinds(&shard), [Kind::Meta, Kind::Idempotency, Kind::Erased, Kind::NetCount]);
     name_is_in_no_record(&shard.state, &user());
@@ -88,13 +92,13 @@ fn the_next_owner_starts_anew_and_no_old_write_or_retry_reaches_it() {
     assert_eq!(shard.apply(remove(1, RegistrationId(2), None)), changed);
     assert_eq!(shard.apply(register(2, 1, &[1])), OF_ERASED_USER);
     assert_eq!(shard.apply(put_list(1, &[1])), OF_ERASED_USER);
-    assert_eq!(shard.apply(erase("first")), Outcome::Erased);
+    assert_eq!(shard.apply(erase("first")), erased_below(3));
     assert_eq!(shard.fetch("alice", "4"), [0], "a retry takes no key of the next owner");
 
     assert_eq!(shard.fetch("alice", "new"), [1]);
     let first_list = put(of_other_account(device_list(1, &[])));
     assert!(matches!(shard.apply(first_list), Outcome::DeviceListPut { .. }));
-    assert_eq!(shard.apply(erase("second")), Outcome::Erased);
+    assert_eq!(shard.apply(erase("second")), erased_below(4));
     assert_eq!(shard.view(), None);
     assert_eq!(shard.apply(register(1, 1, &[])), OF_ERASED_USER, "the first owner stays erased");
 }
@@ -127,9 +131,9 @@ fn no_device_of_an_erased_name_is_imported_even_if_the_erasure_came_first() {
 #[test]
 fn a_retry_of_an_erasure_that_found_nobody_spares_the_first_owner() {
     let mut shard = Shard::new();
-    assert_eq!(shard.apply(erase("early")), Outcome::Erased);
+    assert_eq!(shard.apply(erase("early")), erased_below(1));
     shard.register(1, 1, &[1]);
-    assert_eq!(shard.apply(erase("early")), Outcome::Erased);
+    assert_eq!(shard.apply(erase("early")), erased_below(1));
     assert_eq!(shard.fetch("alice", "a"), [1]);
 }
 

@@ -233,3 +233,47 @@ fn a_split_goes_on_during_a_restore_and_moves_what_is_restored() {
     let queued = crate::apply::tlog::queued(&target.state, 1).unwrap();
     assert_eq!(queued.lists.len(), 1, "the duplicate has hidden bob from the transparency log");
 }
+
+fn erase_step(next: u32) -> Command {
+    step(RestoreStep::Erase { user: user(), next_registration: RegistrationId(next) })
+}
+
+#[test]
+fn no_duplicate_of_its_records_brings_back_a_user_whom_the_restore_has_erased() {
+    let mut old = Shard::new();
+    // The backup also has the record of an earlier erasure.
+    old.apply(Command::Erase(Erase { user: user(), idempotency_key: "a".parse().unwrap() }));
+    old.register(1, 1, &[1]);
+    let put = step(RestoreStep::Put(backup(&old)));
+    let mut new = Shard::new();
+    new.apply(step(RestoreStep::Begin(signature())));
+    let next = u32::MAX - 9;
+    for command in [put.clone(), erase_step(next), put.clone(), put] {
+        assert_eq!(new.apply(command), done(EPOCH, false));
+    }
+    new.apply(step(RestoreStep::End));
+    assert_eq!(new.view(), None);
+    let register = |device| {
+        let register = Register { epoch: EPOCH, ..Register::sample(user(), DeviceId(device), []) };
+        Command::Register(register.into())
+    };
+    assert_eq!(new.apply(register(1)), refused(Refusal::KeyOfErasedUser));
+
+    let Command::Register(mut next_owner) = register(2) else { unreachable!() };
+    next_owner.info.signed_prekey = Some(SignedPreKey { kem: None, ..SignedPreKey::sample(2) });
+    let outcome = new.apply(Command::Register(next_owner));
+    assert!(matches!(outcome, Outcome::Registered(_)), "{outcome:?}");
+    assert_eq!(new.apply(erase_step(next)), done(EPOCH, true));
+    assert_eq!(new.registration(2), Some(RegistrationId(next)));
+}
+
+#[test]
+fn a_restore_that_has_ended_erases_nobody() {
+    let mut old = Shard::new();
+    old.register(1, 1, &[1]);
+    let mut new = Shard::new();
+    let steps = [RestoreStep::Begin(None), RestoreStep::Put(backup(&old)), RestoreStep::End];
+    new.batch(steps.map(step).into());
+    assert_eq!(new.apply(erase_step(2)), refused(Refusal::NotNew));
+    assert!(new.view().is_some());
+}

@@ -18,7 +18,7 @@ impl Model {
     pub(super) fn erase(&mut self, Erase { user: name, idempotency_key }: &Erase) -> Outcome {
         let erased = self.erased.entry(name.clone()).or_default();
         if erased.erasures.contains(idempotency_key) {
-            return Outcome::Erased;
+            return self.erased_outcome(name);
         }
         erased.erasures.push(idempotency_key.clone());
         if let Some(mut user) = self.users.remove(name) {
@@ -32,7 +32,17 @@ impl Model {
         }
         self.deficits.retain(|(user, _), _| user != name);
         self.answers.iter_mut().for_each(|it| it.is_of_erased |= it.fetch.user == *name);
-        Outcome::Erased
+        self.erased_outcome(name)
+    }
+
+    fn erased_outcome(&self, name: &UserId) -> Outcome {
+        let first_of_epoch = u32::try_from(self.epoch.0 / 1000).unwrap();
+        let mut next = first_of_epoch.max(self.new_user(name).registrations + 1);
+        if let Some(owner) = self.users.get(name) {
+            let oldest = owner.devices.values().map(|device| device.registration().0).min();
+            next = next.min(oldest.unwrap_or(owner.registrations));
+        }
+        Outcome::Erased { next_registration: RegistrationId(next) }
     }
 
     /// A user without devices, who may be the next owner of an erased name.

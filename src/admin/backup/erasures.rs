@@ -1,0 +1,128 @@
+//! Finds out which of the operator's recorded erasures a backup lacks.
+//!
+//! A record has a name and the registration id that separates its erased owners from later ones. So the result depends
+//! on no clock, and not on the order of the records. It does no harm if records repeat or are older than the backup.
+
+use std::{
+    collections::BTreeMap,
+    io::{self, BufRead},
+};
+
+use bytes::Bytes;
+use oncekey_api::backup::Erasure;
+use oncekey_state_machine::{owner_in, snapshot};
+use oncekey_types::{RegistrationId, UserId};
+
+use crate::backup::{
+    frames::StreamError,
+    location::Location,
+    manifest::Manifest,
+    verify::{VerifyError, read_file},
+};
+
+/// Why a file of erasures is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum ErasuresError {
+    #[error("cannot read it")]
+    Read(#[from] io::Error),
+    /// It does not quote the line, which may have a name.
+    #[error(
+        "line {0} is not the record of an erasure, such as {{\"user\":\"mia\",\"next_registration\":3}}; see \
+         docs/erasure.md"
+    )]
+    Line(usize),
+}
+
+/// For each erased name, the lowest registration id that its next owner can have.
+#[derive(Default)]
+pub struct RecordedErasures(BTreeMap<UserId, RegistrationId>);
+
+/// What a restore does about the recorded erasures.
+#[derive(Default)]
+pub struct ErasurePlan {
+    /// It includes names that nobody has in the backup, so that no import brings their users back.
+    pub(crate) erasures: Vec<Erasure>,
+    /// Users in the backup who were erased since.
+    pub erased_users: usize,
+    /// Users in the backup who have an erased name as its next owner, and who stay.
+    pub next_owners: usize,
+}
+
+impl RecordedErasures {
+    /// Reads one JSON record from each line of `file` that is not blank.
+    pub fn read(file: impl BufRead) -> Result<Self, ErasuresError> {
+        let mut names = BTreeMap::new();
+        for (number, line) in (1..).zip(file.split(b'\n')) {
+            let line = line?;
+            if line.trim_ascii().is_empty() {
+                continue;
+            }
+            let Erasure { user, next_registration } =
+                serde_json::from_slice(&line).map_err(|_| ErasuresError::Line(number))?;
+            // Ids begin at 1, so no cluster has returned this, and it would erase nobody.
+            if next_registration == RegistrationId(0) {
+                return Err(ErasuresError::Line(number));
+            }
+            let next = names.entry(user).or_insert(next_registration);
+            *next = next_registration.max(*next);
+        }
+        Ok(Self(names))
+    }
+
+    /// Compares the records with the users of the backup at `location`.
+    pub async fn plan(
+        self,
+        location: &Location,
+        manifest: &Manifest,
+    ) -> Result<ErasurePlan, VerifyError> {
+        let Self(mut names) = self;
+        let mut plan = ErasurePlan::default();
+        for file in &manifest.files {
+            let compare = async |chunk: Bytes| {
+                let damaged =
+                    |error| VerifyError::Stream(file.name.clone(), StreamError::from(error));
+                for (key, value) in snapshot::records_of(&chunk).map_err(damaged)? {
+                    let Some((user, registration)) = owner_in(&key, &value) else { continue };
+                    match names.get(&user) {
+                        Some(next) if registration < *next => plan.erased_users += 1,
+                        Some(_) => {
+                            plan.next_owners += 1;
+                            names.remove(&user);
+                        }
+                        None => {}
+                    }
+                }
+                Ok::<_, VerifyError>(())
+            };
+            read_file(location, file, compare).await?;
+        }
+        let erasure = |(user, next_registration)| Erasure { user, next_registration };
+        plan.erasures = names.into_iter().map(erasure).collect();
+        Ok(plan)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIA: &str = r#"{"user":"mia","next_registration":7}"#;
+
+    #[test]
+    fn the_latest_erasure_of_a_name_counts_in_any_order() {
+        let earlier = MIA.replace('7', "3");
+        for text in [format!("{MIA}\r\n\n{earlier}"), format!("{earlier}\n{MIA}\n{MIA}\n")] {
+            let names = RecordedErasures::read(text.as_bytes()).unwrap().0;
+            assert_eq!(Vec::from_iter(names.into_values()), [RegistrationId(7)]);
+        }
+    }
+
+    #[test]
+    fn a_bad_line_is_refused_by_its_number_and_without_its_name() {
+        let bad = ["mia", r#"{"user":"mia"}"#, &MIA.replace('7', "0"), &MIA.replace("mia", "")];
+        for line in bad {
+            let error = RecordedErasures::read(format!("{MIA}\n{line}").as_bytes()).err();
+            assert!(matches!(error, Some(ErasuresError::Line(2))), "{line}: {error:?}");
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The logs that a witness cosigns, and how it follows a restored cluster to its new log.
+//!
+//! A node sends its epoch and the operator's signature over it with every checkpoint. If they are valid, the witness
+//! adds the log of that epoch. Once it has cosigned that log, it drops those of earlier epochs: otherwise servers could
+//! keep both alive, and show the old one to devices that have not heard of the restore. It waits until then so that a
+//! restored cluster that is not at the log's URL, and whose entries it therefore cannot read, ends nothing.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use axum::http::HeaderMap;
+use oncekey_api::{header, operator::epoch_statement};
+use oncekey_tlog::{Cosigner, Note, Party, split_origin};
+use oncekey_types::{ByteString, Epoch};
+use oncekey_x3dh::keys::{OperatorPublic, Signature};
+use parking_lot::Mutex;
+
+use super::{
+    error::StartError,
+    log::{Log, newest_cosigned},
+};
+use crate::http::client::HttpsClient;
+
+pub(super) struct Logs {
+    dir: PathBuf,
+    cosigner: Arc<Cosigner>,
+    client: HttpsClient,
+    operator: Option<OperatorPublic>,
+    open: Mutex<Vec<Arc<Log>>>,
+}
+
+impl Logs {
+    /// Opens each of `parties`, or the newest of its successors that was cosigned before.
+    pub(super) fn open(
+        dir: &Path,
+        parties: &[Party],
+        operator: Option<OperatorPublic>,
+        cosigner: Cosigner,
+        client: HttpsClient,
+    ) -> Result<Self, StartError> {
+        let cosigner = Arc::new(cosigner);
+        let logs = Self { dir: dir.to_owned(), cosigner, client, operator, open: Mutex::default() };
+        for party in parties {
+            let log = logs.open_log(newest_cosigned(dir, party)?)?;
+            logs.open.lock().push(log);
+        }
+        Ok(logs)
+    }
+
+    /// The log of `note`, which the caller must verify, or why this witness does not cosign it.
+    pub(super) fn find(&self, note: &Note, headers: &HeaderMap) -> Result<Arc<Log>, String> {
+        let origin = &note.checkpoint.origin;
+        if let Some(log) = with_origin(&self.open.lock(), origin) {
+            return Ok(log);
+        }
+        let unknown = "this witness does not know the log, or a restore has replaced it";
+        let (_, epoch) = split_origin(origin).ok_or(unknown)?;
+        let party = successor(&self.open.lock(), origin, epoch).ok_or(unknown)?;
+        let operator = self.operator.as_ref();
+        let operator = operator.ok_or("this witness follows a restore only with --operator-key")?;
+        if !is_signed(operator, epoch, headers) {
+            return Err("the operator has not signed the epoch of this log".to_owned());
+        }
+        note.verify(&party.key).map_err(|error| error.to_string())?;
+
+        // Another request may have added this log meanwhile, or a later one may have replaced its predecessor.
+        let mut open = self.open.lock();
+        if let Some(log) = with_origin(&open, origin) {
+            return Ok(log);
+        }
+        let log = self.open_log(successor(&open, origin, epoch).ok_or(unknown)?);
+        let log = log.map_err(|error| error.to_string())?;
+        open.push(Arc::clone(&log));
+        Ok(log)
+    }
+
+    pub(super) fn is_open(&self, log: &Log) -> bool {
+        with_origin(&self.open.lock(), log.origin()).is_some()
+    }
+
+    /// Stops cosigning the logs that `cosigned` replaces.
+    pub(super) fn drop_predecessors(&self, cosigned: &Log) {
+        let Some((_, epoch)) = split_origin(cosigned.origin()) else { return };
+        self.open.lock().retain(|log| {
+            let successor = log.party().successor(epoch);
+            let is_replaced = successor.is_some_and(|party| party.key == cosigned.party().key);
+            if is_replaced {
+                tracing::info!(old = log.origin(), new = cosigned.origin(), "following a restore");
+            }
+            !is_replaced
+        });
+    }
+
+    fn open_log(&self, party: Party) -> Result<Arc<Log>, StartError> {
+        Log::open(&self.dir, party, Arc::clone(&self.cosigner), self.client.clone()).map(Arc::new)
+    }
+}
+
+fn with_origin(logs: &[Arc<Log>], origin: &str) -> Option<Arc<Log>> {
+    logs.iter().find(|log| log.origin() == origin).cloned()
+}
+
+/// The log `origin`, if it replaces one of `logs` in `epoch`.
+fn successor(logs: &[Arc<Log>], origin: &str, epoch: Epoch) -> Option<Party> {
+    let mut successors = logs.iter().filter_map(|log| log.party().successor(epoch));
+    successors.find(|party| party.key.name() == origin)
+}
+
+fn is_signed(operator: &OperatorPublic, epoch: Epoch, headers: &HeaderMap) -> bool {
+    let text = headers.get(header::EPOCH_SIGNATURE).and_then(|value| value.to_str().ok());
+    let bytes = text.and_then(|text| ByteString::from_text(text)?.to_array());
+    let signature = bytes.map(Signature::from_bytes);
+    signature.is_some_and(|signature| operator.verify(&epoch_statement(epoch), &signature).is_ok())
+}
