@@ -65,3 +65,18 @@ pub fn stray_record(hash: u32) -> crate::state::Changes {
     Erased::default().append_to(&mut value);
     crate::state::Changes(vec![(ErasedKey(oncekey_types::UserHash(hash)).to_bytes(), Some(value))])
 }
+
+/// Whether `state` has a [`stray_record`]. A real record of that kind always has a name.
+pub fn has_stray_record(
+    state: &impl crate::state::StateScan,
+) -> Result<bool, crate::state::ReadFault> {
+    use crate::record::{Kind, scan};
+    let stray_value = stray_record(0).0.pop().and_then(|(_, value)| value);
+    let mut records = scan::Scan::of([scan::keys(Kind::Erased, oncekey_types::HashRange::ALL)]);
+    while let Some((_, value)) = records.next(state)? {
+        if Some(value) == stray_value {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -56,6 +56,10 @@ pub(crate) async fn run(node: &Node, state: &MemoryState, phase: &Mutex<Phase>) 
         sleep(POLL).await;
         let current = *phase.lock();
         match current {
+            // The node has copied a diverged replica, or was confirmed by such a copy.
+            Phase::Intact if is_disputed(node) && node.is_corrupt().await => {
+                *phase.lock() = Phase::Injected(StateFault::Corrupt(Corruption::Divergence));
+            }
             Phase::Intact | Phase::GivenUp => undisputed = Instant::now(),
             Phase::Due(fault) => {
                 *phase.lock() = Phase::Injected(fault);

@@ -235,7 +235,7 @@ impl Group {
         loop {
             let members = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
             let is_alive = |voter| self.liveness.is_alive(voter);
-            let comparison = Comparison::new(self.me, own, &members);
+            let comparison = Comparison::new(self.me, own, self.integrity.origin(), &members);
             let comparison = comparison.ask(&self.pool, self.id, is_alive).await;
             self.integrity.conclude(own, &comparison);
             if !comparison.is_worth_repeating() || began.elapsed() > COMPARISON_MAX {

@@ -10,7 +10,11 @@ use crate::{
         throttle::Throttle,
     },
     group::{raft_group::Group, scrub::Pace},
-    replication::{applier::Applier, comparison::Verdict, transfer},
+    replication::{
+        applier::Applier,
+        comparison::{Origin, Verdict},
+        transfer,
+    },
 };
 
 /// Pause between the comparisons of a replica that changes.
@@ -51,7 +55,8 @@ async fn keep_comparing(group: &Arc<Group>) {
     loop {
         let own = integrity.next_to_compare(confirmed.take()).await;
         if group.compare(own).await.verdict() == Verdict::Confirmed {
-            confirmed = Some(own);
+            // A copy goes on comparing, even while it is idle, until it is a witness of its own.
+            confirmed = (integrity.origin() == Origin::Independent).then_some(own);
             scrub.shutdown().await;
         } else if integrity.has_dissenters() && scrub.is_empty() {
             // Two replicas need no third one if one of them finds that its records do not match its checksum.

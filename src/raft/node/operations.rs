@@ -107,6 +107,17 @@ impl Node {
         }
     }
 
+    /// Whether a replica of this node has the record that [`corrupt`](Self::corrupt) adds, here or on another node.
+    #[cfg(feature = "test-util")]
+    pub async fn is_corrupt(&self) -> bool {
+        for shard in self.inner.groups.shards.iter() {
+            if let Ok(Some(true)) = shard.group.applier.run(|applier| applier.is_corrupt()).await {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Whether replicas are moving, or the rebalancer has more to move.
     pub fn is_rebalancing(&self) -> bool {
         let groups = &self.inner.groups;

@@ -191,7 +191,7 @@ impl Applier {
     fn load(&mut self) -> Result<(), BoxError> {
         self.header = StateHeader { is_suspect: false, ..read_header(&self.store)? };
         self.is_discarded.store(self.header.is_discarded, Ordering::Release);
-        self.integrity.restart_history(self.header.checksum_at());
+        self.integrity.restart_history(self.header.checksum_at(), self.header.origin);
         if self.header.applied.is_some() {
             self.note_meta()?;
         }
@@ -275,6 +275,7 @@ impl Applier {
             }
         };
         self.header.applied = Some(entry.log_id);
+        self.header.origin = self.integrity.origin();
         self.header.checksum.update(&Records(&self.store.read()), &effect.changes)?;
         self.store.commit(&effect.changes.0, &encode_header(&self.header)?)?;
         if let Some(applied) = self.header.checksum_at() {
@@ -388,8 +389,12 @@ impl Applier {
         let changes = oncekey_state_machine::fuzzing::stray_record(hash.try_into()?);
         if corruption == Corruption::Divergence {
             self.header.checksum.update(&Records(&self.store.read()), &changes)?;
-            self.integrity.restart_history(self.header.checksum_at());
+            self.integrity.restart_history(self.header.checksum_at(), self.header.origin);
         }
         Ok(self.store.commit(&changes.0, &encode_header(&self.header)?)?)
+    }
+
+    pub(crate) fn is_corrupt(&mut self) -> Result<bool, BoxError> {
+        Ok(oncekey_state_machine::fuzzing::has_stray_record(&Records(&self.store.view()?))?)
     }
 }

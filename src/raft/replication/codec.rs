@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::{
     cluster::member::Member,
     replication::{
-        comparison::ChecksumAt,
+        comparison::{ChecksumAt, Origin},
         types::{Entry, LogId, Proposal, SnapshotMeta, StoredMembership, Vote},
     },
 };
@@ -68,10 +68,17 @@ enum EntryHead {
     Membership(LogIdRecord, MembershipRecord),
 }
 
-/// A [`StateHeader`]: the applied log id, that of the membership, the membership, whether the replica
-/// is discarded, whether it is suspect, and the checksum.
-type HeaderRecord =
-    (Option<LogIdRecord>, Option<LogIdRecord>, MembershipRecord, bool, bool, Checksum);
+/// A [`StateHeader`].
+#[derive(Serialize, Deserialize)]
+struct HeaderRecord {
+    applied: Option<LogIdRecord>,
+    membership_entry: Option<LogIdRecord>,
+    membership: MembershipRecord,
+    is_discarded: bool,
+    is_suspect: bool,
+    checksum: Checksum,
+    origin: Origin,
+}
 
 /// The last log entry in a group's state, and its members. Written together with the changes of
 /// each entry.
@@ -84,6 +91,7 @@ pub(crate) struct StateHeader {
     /// The replica was found damaged after its last entry, so its records must be verified before they are used.
     pub(crate) is_suspect: bool,
     pub(crate) checksum: Checksum,
+    pub(crate) origin: Origin,
 }
 
 impl StateHeader {
@@ -167,29 +175,27 @@ pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, CodecError> {
 }
 
 pub(crate) fn encode_header(header: &StateHeader) -> Result<Bytes, CodecError> {
-    let StateHeader { applied, membership, is_discarded, is_suspect, checksum } = header;
-    let log_id = membership.log_id().map(Into::into);
-    let record: HeaderRecord = (
-        applied.map(Into::into),
-        log_id,
-        membership.membership().into(),
-        *is_discarded,
-        *is_suspect,
-        *checksum,
-    );
-    encode(&record)
+    encode(&HeaderRecord {
+        applied: header.applied.map(Into::into),
+        membership_entry: header.membership.log_id().map(Into::into),
+        membership: header.membership.membership().into(),
+        is_discarded: header.is_discarded,
+        is_suspect: header.is_suspect,
+        checksum: header.checksum,
+        origin: header.origin,
+    })
 }
 
 pub(crate) fn decode_header(bytes: &[u8]) -> Result<StateHeader, CodecError> {
-    let (applied, log_id, membership, is_discarded, is_suspect, checksum): HeaderRecord =
-        decode(bytes)?;
-    let membership = StoredMembership::new(log_id.map(Into::into), membership.try_into()?);
+    let record: HeaderRecord = decode(bytes)?;
+    let membership_entry = record.membership_entry.map(Into::into);
     Ok(StateHeader {
-        applied: applied.map(Into::into),
-        membership,
-        is_discarded,
-        is_suspect,
-        checksum,
+        applied: record.applied.map(Into::into),
+        membership: StoredMembership::new(membership_entry, record.membership.try_into()?),
+        is_discarded: record.is_discarded,
+        is_suspect: record.is_suspect,
+        checksum: record.checksum,
+        origin: record.origin,
     })
 }
 
@@ -302,9 +308,11 @@ mod tests {
             at in prop::option::of(log_id()),
             membership in membership(),
             is_discarded: bool,
+            source: Option<u64>,
         ) {
             let membership = StoredMembership::new(at, membership);
-            let header = StateHeader { is_suspect: false, checksum: Checksum::default(), applied, membership, is_discarded };
+            let origin = source.map_or(Origin::Independent, |node| Origin::CopyOf(NodeId(node)));
+            let header = StateHeader { applied, membership, is_discarded, origin, ..StateHeader::default() };
             prop_assert_eq!(decode_header(&encode_header(&header).unwrap()).unwrap(), header);
         }
 

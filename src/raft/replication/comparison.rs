@@ -2,6 +2,11 @@
 //!
 //! The node that wants to know asks the voters itself and counts their replies. So nobody relays a verdict, and the
 //! leader's checksum counts no more than any other.
+//!
+//! A snapshot has the errors of its source. If a diverged replica is copied while the third voter is down, the two agree
+//! with each other and would later outvote the only right one. So a replica remembers its [`Origin`], and a source and its
+//! copies count as one witness until another witness, or every voter, has agreed with them. They still form a majority
+//! while nobody contradicts them, because the last intact replica must be able to repair the others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,6 +35,26 @@ pub(crate) struct ChecksumAt {
     pub(crate) checksum: Checksum,
 }
 
+/// Whose word a replica's state rests on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) enum Origin {
+    /// The replica has applied the whole log itself, or has been [corroborated](Comparison::is_corroborated).
+    #[default]
+    Independent,
+    /// It began as a snapshot of the state of this node, and has not been corroborated since.
+    CopyOf(NodeId),
+}
+
+impl Origin {
+    /// The node for which the replica on `holder` speaks.
+    pub(crate) fn witness(self, holder: NodeId) -> NodeId {
+        match self {
+            Self::Independent => holder,
+            Self::CopyOf(source) => source,
+        }
+    }
+}
+
 /// Asks a node for the checksum that its replica had after the same entry as the `subject`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct GetChecksum {
@@ -39,7 +64,7 @@ pub(crate) struct GetChecksum {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum ChecksumReply {
-    Checksum(Checksum),
+    Checksum(Checksum, Origin),
     Damaged,
     /// The replica has not reached the entry in time.
     Behind,
@@ -47,11 +72,20 @@ pub(crate) enum ChecksumReply {
     Forgotten,
 }
 
+impl ChecksumReply {
+    fn checksum(self) -> Option<Checksum> {
+        match self {
+            Self::Checksum(checksum, _) => Some(checksum),
+            Self::Damaged | Self::Behind | Self::Forgotten => None,
+        }
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// A majority of the voters has the replica's checksum.
+    /// A majority of the voters has the replica's checksum. If that majority is only one witness, nobody differs.
     Confirmed,
-    /// A majority of at least two voters agrees on another checksum.
+    /// A majority of the voters, with at least two witnesses, agrees on another checksum.
     Outvoted,
     /// There is no such majority, and some voter differs, or is damaged while no other one is about to answer.
     Disputed,
@@ -68,13 +102,18 @@ pub(crate) struct Comparison {
 
 impl Comparison {
     /// Begins to compare the checksum `subject` of the replica on `node` with those of the voters in `members`.
-    pub(crate) fn new(node: NodeId, subject: ChecksumAt, members: &StoredMembership) -> Self {
+    pub(crate) fn new(
+        node: NodeId,
+        subject: ChecksumAt,
+        origin: Origin,
+        members: &StoredMembership,
+    ) -> Self {
         let quorums = members.membership().get_joint_config().clone();
-        let replies = BTreeMap::from([(node, ChecksumReply::Checksum(subject.checksum))]);
+        let replies = BTreeMap::from([(node, ChecksumReply::Checksum(subject.checksum, origin))]);
         Self { subject, quorums, replies }
     }
 
-    /// Asks the voters of `group` that are `reachable` at once, until there is a majority or all have answered.
+    /// Asks the voters of `group` that are `reachable` at once, until all have answered or no reply can change the verdict.
     pub(crate) async fn ask(
         mut self,
         pool: &PeerPool,
@@ -88,7 +127,7 @@ impl Comparison {
                 calls.push(async move { (voter, pool.call(voter, request, REPLY_TIMEOUT).await) });
             }
         }
-        while !self.is_decided()
+        while !self.is_final()
             && let Some((voter, reply)) = calls.next().await
         {
             if let Ok(reply) = reply {
@@ -99,19 +138,17 @@ impl Comparison {
     }
 
     pub(crate) fn verdict(&self) -> Verdict {
-        let outvotes = |reply: ChecksumReply| {
-            let votes = self.replies.values().filter(|other| **other == reply).count();
-            // A single voter is a majority, but its word alone must not make a learner give up its state.
-            self.differs(reply) && self.has_majority(reply) && votes >= 2
-        };
-        let replies = || self.replies.values().copied();
-        if self.has_majority(ChecksumReply::Checksum(self.subject.checksum)) {
+        let own = self.subject.checksum;
+        // A single voter is a majority, but its word alone must not make a learner give up its state.
+        let outvotes =
+            |other| other != own && self.has_majority(other) && self.witnesses(other) >= 2;
+        let lacks_intact_voters =
+            self.has(ChecksumReply::Damaged) && !self.has(ChecksumReply::Behind);
+        if self.has_majority(own) && (self.is_corroborated() || !self.has_dissent()) {
             Verdict::Confirmed
-        } else if replies().any(outvotes) {
+        } else if self.replies.values().filter_map(|reply| reply.checksum()).any(outvotes) {
             Verdict::Outvoted
-        } else if replies().any(|reply| self.differs(reply))
-            || self.has(ChecksumReply::Damaged) && !self.has(ChecksumReply::Behind)
-        {
+        } else if self.has_dissent() || lacks_intact_voters {
             Verdict::Disputed
         } else {
             Verdict::Undecided
@@ -120,8 +157,14 @@ impl Comparison {
 
     /// Whether a voter has another checksum, and no majority outvotes it.
     pub(crate) fn is_contradicted(&self) -> bool {
-        self.verdict() != Verdict::Confirmed
-            && self.replies.values().any(|reply| self.differs(*reply))
+        self.verdict() != Verdict::Confirmed && self.has_dissent()
+    }
+
+    /// Whether the replica is more than one node's word: two witnesses have its checksum, or all voters do.
+    pub(crate) fn is_corroborated(&self) -> bool {
+        let own = self.subject.checksum;
+        let is_unanimous = self.voters().into_iter().all(|voter| self.has_replied(voter, own));
+        is_unanimous || self.witnesses(own) >= 2
     }
 
     /// Updates the voters that contradict the replica. One that has not answered stays what it was.
@@ -132,7 +175,7 @@ impl Comparison {
         for (node, reply) in &self.replies {
             if self.differs(*reply) {
                 dissenters.insert(*node);
-            } else if matches!(reply, ChecksumReply::Checksum(_) | ChecksumReply::Damaged) {
+            } else if matches!(reply, ChecksumReply::Checksum(..) | ChecksumReply::Damaged) {
                 dissenters.remove(node);
             }
         }
@@ -148,6 +191,14 @@ impl Comparison {
         matches!(self.verdict(), Verdict::Confirmed | Verdict::Outvoted)
     }
 
+    fn is_final(&self) -> bool {
+        match self.verdict() {
+            Verdict::Confirmed => self.is_corroborated(),
+            Verdict::Outvoted => true,
+            Verdict::Disputed | Verdict::Undecided => false,
+        }
+    }
+
     fn has(&self, reply: ChecksumReply) -> bool {
         self.replies.values().any(|other| *other == reply)
     }
@@ -156,21 +207,47 @@ impl Comparison {
         self.quorums.iter().flatten().copied().collect()
     }
 
-    fn has_majority(&self, reply: ChecksumReply) -> bool {
+    fn has_replied(&self, node: NodeId, checksum: Checksum) -> bool {
+        self.replies.get(&node).and_then(|reply| reply.checksum()) == Some(checksum)
+    }
+
+    fn has_majority(&self, checksum: Checksum) -> bool {
         !self.quorums.is_empty()
-            && is_quorum(|voter| self.replies.get(&voter) == Some(&reply), &self.quorums)
+            && is_quorum(|voter| self.has_replied(voter, checksum), &self.quorums)
+    }
+
+    /// The number of replicas with this `checksum`, in which a source and its copies count once.
+    fn witnesses(&self, checksum: Checksum) -> usize {
+        let witnesses = self.replies.iter().filter_map(|(node, reply)| match reply {
+            ChecksumReply::Checksum(theirs, origin) if *theirs == checksum => {
+                Some(origin.witness(*node))
+            }
+            _ => None,
+        });
+        witnesses.collect::<BTreeSet<_>>().len()
+    }
+
+    fn has_dissent(&self) -> bool {
+        self.replies.values().any(|reply| self.differs(*reply))
     }
 
     fn differs(&self, reply: ChecksumReply) -> bool {
-        matches!(reply, ChecksumReply::Checksum(other) if other != self.subject.checksum)
+        reply.checksum().is_some_and(|other| other != self.subject.checksum)
     }
 }
 
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let describe = |voter: NodeId| match self.replies.get(&voter) {
-            Some(reply) if self.differs(*reply) => format!("node {voter} differs"),
-            Some(ChecksumReply::Checksum(_)) => format!("node {voter} agrees"),
+            Some(reply @ ChecksumReply::Checksum(_, origin)) => {
+                let opinion = if self.differs(*reply) { "differs" } else { "agrees" };
+                match origin {
+                    Origin::Independent => format!("node {voter} {opinion}"),
+                    Origin::CopyOf(source) => {
+                        format!("node {voter} (a copy of node {source}) {opinion}")
+                    }
+                }
+            }
             Some(ChecksumReply::Damaged) => format!("node {voter} is damaged"),
             Some(ChecksumReply::Behind) => format!("node {voter} is behind"),
             Some(ChecksumReply::Forgotten) => format!("node {voter} is ahead"),
@@ -187,13 +264,18 @@ mod tests {
     use super::*;
 
     /// The verdict on node 1. Each character is the reply of a node: a checksum, `!` for damaged, or `?` for behind.
+    /// A capital letter is the checksum of a copy of node 2.
     fn verdict(replies: &str, quorums: &[&[u64]]) -> Verdict {
         let checksum =
             |name| Checksum::of(&MemoryState::from_iter([(vec![6], vec![name])])).unwrap();
-        let reply = |name| match name {
+        let reply = |name: u8| match name {
             b'!' => ChecksumReply::Damaged,
             b'?' => ChecksumReply::Behind,
-            name => ChecksumReply::Checksum(checksum(name)),
+            b'A'..=b'Z' => ChecksumReply::Checksum(
+                checksum(name.to_ascii_lowercase()),
+                Origin::CopyOf(NodeId(2)),
+            ),
+            _ => ChecksumReply::Checksum(checksum(name), Origin::Independent),
         };
         let comparison = Comparison {
             subject: ChecksumAt { index: 1, checksum: checksum(b'a') },
@@ -204,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_majority_of_at_least_two_voters_condemns_a_replica() {
+    fn only_a_majority_with_two_witnesses_condemns_a_replica() {
         for (replies, expected) in [
             ("aab", Verdict::Confirmed),
             ("abb", Verdict::Outvoted),
@@ -214,6 +296,10 @@ mod tests {
             ("a!", Verdict::Disputed),
             ("a!?", Verdict::Undecided),
             ("a??", Verdict::Undecided),
+            ("abB", Verdict::Disputed),
+            ("Aab", Verdict::Disputed),
+            ("Aa?", Verdict::Confirmed),
+            ("Aba", Verdict::Confirmed),
         ] {
             assert_eq!(verdict(replies, &[&[1, 2, 3]]), expected, "{replies}");
         }

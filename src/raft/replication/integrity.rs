@@ -26,7 +26,7 @@ use tokio::{
 use crate::{
     cluster::state::group_name,
     environment::fault::{BoxError, Fault, FaultSink, chain},
-    replication::comparison::{APPLY_WAIT, ChecksumAt, ChecksumReply, Comparison, Verdict},
+    replication::comparison::{APPLY_WAIT, ChecksumAt, ChecksumReply, Comparison, Origin, Verdict},
 };
 
 /// The entries whose checksums a replica remembers. One that lags by more is compared when it has caught up.
@@ -70,6 +70,8 @@ pub(crate) struct Integrity {
     condition: watch::Sender<Condition>,
     /// The checksums after the last entries, oldest first.
     history: watch::Sender<VecDeque<ChecksumAt>>,
+    /// The state's header has it from the next entry on.
+    origin: Mutex<Origin>,
     /// The voters that had another checksum when they last answered, unless a majority has agreed since.
     dissenters: Mutex<BTreeSet<NodeId>>,
     /// Notified when there is a reason to compare the same checksum again.
@@ -84,6 +86,7 @@ impl Integrity {
             faults,
             condition: watch::Sender::new(Condition::Unconfirmed),
             history: watch::Sender::default(),
+            origin: Mutex::default(),
             dissenters: Mutex::default(),
             challenged: Notify::new(),
             last_repair: Mutex::default(),
@@ -92,6 +95,10 @@ impl Integrity {
 
     pub(crate) fn condition(&self) -> Condition {
         self.condition.borrow().clone()
+    }
+
+    pub(crate) fn origin(&self) -> Origin {
+        *self.origin.lock()
     }
 
     pub(crate) fn is_confirmed(&self) -> bool {
@@ -208,6 +215,9 @@ impl Integrity {
             return;
         }
         comparison.update_dissenters(&mut self.dissenters.lock());
+        if comparison.is_corroborated() {
+            *self.origin.lock() = Origin::Independent;
+        }
         let shard = group_name(self.group);
         match comparison.verdict() {
             Verdict::Confirmed => {
@@ -247,8 +257,9 @@ impl Integrity {
         earlier
     }
 
-    /// Forgets the checksums of an earlier state.
-    pub(crate) fn restart_history(&self, first: Option<ChecksumAt>) {
+    /// Forgets the checksums and the origin of an earlier state.
+    pub(crate) fn restart_history(&self, first: Option<ChecksumAt>, origin: Origin) {
+        *self.origin.lock() = origin;
         self.history.send_replace(first.into_iter().collect());
     }
 
@@ -300,6 +311,6 @@ impl Integrity {
         if own != subject.checksum {
             self.challenged.notify_one();
         }
-        ChecksumReply::Checksum(own)
+        ChecksumReply::Checksum(own, self.origin())
     }
 }

@@ -25,7 +25,7 @@ use crate::{
     },
     replication::{
         codec::{StateHeader, decode_header},
-        comparison::Comparison,
+        comparison::{Comparison, Origin},
         outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot},
         snapshot::{Decoder, StagedSnapshot, chunk_frames},
         types::LogId,
@@ -59,23 +59,27 @@ pub(crate) async fn fetch(
     let checksum = header.checksum_at().ok_or_else(|| format!("node {node} has no replica"))?;
     // The sender verifies its records against its checksum, but it may have diverged since its last comparison. A
     // majority cannot be demanded here, because the sender may have the last intact replica.
-    let uncontradicted = async {
+    let origin = async {
         let others = pool.others();
-        let comparison = Comparison::new(node, checksum, &header.membership);
+        let comparison = Comparison::new(node, checksum, header.origin, &header.membership);
         let comparison = comparison.ask(pool, shard, |voter| others.contains_key(&voter)).await;
         if comparison.is_contradicted() {
             return Err(format!("the state of node {node} is disputed: {comparison}").into());
         }
-        Ok(())
+        if comparison.is_corroborated() {
+            Ok(Origin::Independent)
+        } else {
+            Ok(Origin::CopyOf(header.origin.witness(node)))
+        }
     };
     let staging = stage(blocking, store).await?;
     let (pieces, arrived) = mpsc::channel(WAITING_PIECES_MAX);
     let download = Download { pool, node, shard, transfer, received: 0, heard: began };
     let written = write(blocking, shard, staging, arrived);
-    let (bytes, staging, ()) = try_join3(download.run(pieces), written, uncontradicted).await?;
+    let (bytes, staging, origin) = try_join3(download.run(pieces), written, origin).await?;
     let (index, seconds) = (header.applied_index(), began.elapsed().as_secs());
     tracing::info!(%shard, from = node.0, index, bytes, seconds, "snapshot fetched");
-    Ok(StagedSnapshot { staging, header })
+    Ok(StagedSnapshot { staging, header: StateHeader { origin, ..header } })
 }
 
 /// Opens a snapshot on `node` that has the entry `needed`. Returns the number of its transfer, and its header.

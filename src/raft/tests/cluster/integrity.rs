@@ -51,7 +51,7 @@ async fn expect_dispute(cluster: &Cluster) {
     let disagrees = |node: &Node| {
         node.status().troubles.iter().any(|report| report.trouble == Trouble::ReplicasDisagree)
     };
-    cluster.wait("both report the dispute", disagrees).await;
+    cluster.wait("all report the dispute", disagrees).await;
 }
 
 /// The number of records in a backup that `node` takes of the shard with the lowest hashes.
@@ -105,6 +105,25 @@ async fn two_replicas_that_differ_hand_out_nothing_and_keep_their_states_until_a
     cluster.start_node(THIRD).await;
     expect_repair(&cluster).await;
     assert_eq!(issued(&submit(&cluster.nodes[&WRONG], fetch_command(1)).await), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_diverged_replica_and_its_copy_do_not_outvote_the_third() {
+    let mut cluster = start(1000).await;
+    cluster.stop(RIGHT).await;
+    cluster.nodes[&THIRD].corrupt(ShardId::FIRST, Corruption::Silent).await;
+    corrupt(&cluster, Corruption::Divergence).await;
+    let is_as_expected = |node: &Node| is_repaired(node) == (node.status().node == THIRD);
+    cluster.wait("the damaged replica has copied the diverged one", is_as_expected).await;
+    assert_eq!(issued(&submit(&cluster.nodes[&WRONG], fetch_command(0)).await), 1);
+    assert!(cluster.nodes[&THIRD].is_corrupt().await);
+    // A restart does not make the copy a witness of its own.
+    cluster.stop(THIRD).await;
+    cluster.start_node(THIRD).await;
+
+    cluster.start_node(RIGHT).await;
+    expect_dispute(&cluster).await;
+    assert!(!cluster.nodes[&RIGHT].is_corrupt().await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
