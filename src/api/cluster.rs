@@ -40,6 +40,8 @@ pub struct Cluster {
     pub voting_regions: Vec<String>,
     /// Whether replicas are moving, or will.
     pub rebalancing: bool,
+    /// Why repairs, drains or other moves wait, and what to do about it, for people.
+    pub postponed_moves: Vec<String>,
     /// The number of shards that gives every active node a share of the work.
     pub shards_that_fit: u16,
     /// Set while shards split or wait to.
@@ -102,6 +104,8 @@ pub struct MemberStatus {
     pub version: Option<String>,
     /// Whether it answers pings.
     pub alive: bool,
+    /// Whether it has not answered for so long that no replica moves to it: 15 seconds by default.
+    pub lost: bool,
     /// Whether an operator has [paused](Pause) it.
     pub paused: bool,
 }
@@ -310,27 +314,48 @@ pub struct Init {
     /// Peer addresses of the other nodes. If there are none, those in `cluster.join` of the asked node.
     #[serde(default)]
     pub peers: Vec<String>,
-    /// Replicas of each shard, when there are nodes enough.
+    /// Replicas of each shard, once there are enough nodes. The default is 3.
     pub replicas: Option<u16>,
 }
 
-/// `POST` [`CLUSTER_JOIN`](crate::path::CLUSTER_JOIN): let a node that has asked to join hold replicas;
-/// or one that is draining after all. The reply has no body.
+/// The id of one node, or a list of up to [`NODES_MAX`](oncekey_types::limits::NODES_MAX) ids.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(untagged, expecting = "expected the id of a node, or a list of ids")]
+pub enum NodeIds {
+    One(NodeId),
+    Several(Vec<NodeId>),
+}
+
+impl NodeIds {
+    pub fn as_slice(&self) -> &[NodeId] {
+        match self {
+            Self::One(node) => std::slice::from_ref(node),
+            Self::Several(nodes) => nodes,
+        }
+    }
+}
+
+/// `POST` [`CLUSTER_JOIN`](crate::path::CLUSTER_JOIN): admit nodes that have asked to join, or cancel their drain. If
+/// one is refused, all are. The reply has no body.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Join {
-    /// The node; the asked one when it is not said.
-    pub node: Option<NodeId>,
+    /// The default is the node that gets the request.
+    pub node: Option<NodeIds>,
 }
 
-/// `POST` [`CLUSTER_DRAIN`](crate::path::CLUSTER_DRAIN): move everything away from a node, then remove
-/// it. The reply has no body and comes when that is decided; [`Cluster`] shows how far it is.
+/// `POST` [`CLUSTER_DRAIN`](crate::path::CLUSTER_DRAIN): move everything away from nodes, dead or alive, then
+/// remove them. If one is refused, all are. The reply has no body and comes when that is decided; [`Cluster`] shows how far it is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Drain {
-    pub node: NodeId,
+    pub node: NodeIds,
+    /// Allows fewer nodes to remain than a shard has replicas.
+    #[serde(default)]
+    pub force: bool,
 }
 
 /// `POST` [`CLUSTER_PAUSE`](crate::path::CLUSTER_PAUSE): keep a node from leading shards while another node

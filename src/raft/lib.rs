@@ -75,7 +75,8 @@
 //!
 //! An operator forms a cluster once (`membership/bootstrap.rs`), and further nodes ask to join (`membership/join.rs`).
 //! The membership group only records decisions (`cluster/state.rs`, ADR 14). Its leader plans the next move of a
-//! replica, with voters in the voting regions and learners in the others (`membership/plan.rs`, ADR 17), and
+//! replica, with voters in the voting regions and learners in the others (`membership/plan.rs`, ADR 17 and 25).
+//! Repairs of nodes that `membership/health.rs` finds dead come first.
 //! `membership/rebalancer.rs` asks the shard to carry it out by joint consensus (`group/voters.rs`). Shards serve
 //! requests even while the membership group has no quorum.
 //!

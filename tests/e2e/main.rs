@@ -50,6 +50,7 @@ mod rolled_back;
 mod rolling;
 mod s3;
 mod seeing;
+mod self_repair;
 mod strangers;
 mod structure;
 mod support;

@@ -41,6 +41,10 @@ pub const OUTAGE_REPORTED: &str = "outage_reported";
 pub const SPLIT: &str = "split";
 /// The event of a node that is added, so that the shards split by themselves.
 pub const NODE_ADDED: &str = "node_added";
+/// The event that a node is lost for good.
+pub const NODE_LOST: &str = "node_lost";
+/// The event that all nodes of a region are lost for good.
+pub const REGION_LOST: &str = "region_lost";
 /// The event of a node that dies while users are in transit: released by the source, but not yet adopted.
 pub const DIED_IN_TRANSIT: &str = "died_with_users_in_transit";
 

@@ -11,6 +11,7 @@ mod faults;
 mod keys;
 mod lasting;
 mod log;
+mod loss;
 mod network;
 mod node;
 mod plan;

@@ -244,6 +244,9 @@ impl Machine {
         if let Some(after_ms) = self.plan.split_after_ms {
             config.node.timing.split_after_ms = after_ms;
         }
+        if let Some(after_ms) = self.plan.repair_after_ms {
+            config.node.timing.repair_after_ms = after_ms;
+        }
         config.addresses.units.per_s = 0;
         config.http.caller_units.per_s = 0;
         config.node.policy.per_caller.capacity = 0;

@@ -25,6 +25,9 @@ pub(crate) struct Plan {
     pub(crate) shards_max: u16,
     /// If set, the operator adds a node and asks for no split. The cluster splits by itself after so long.
     pub(crate) split_after_ms: Option<u64>,
+    /// If set, the cluster repairs itself after so long, which other faults outlast, too. At the end of the run, a node
+    /// or a region is lost for good.
+    pub(crate) repair_after_ms: Option<u64>,
     /// Whether the lasting faults begin during a split.
     pub(crate) splits_last: bool,
     /// The nodes take so many regions in turn. With more than one, an operator keeps changing which of them vote.
@@ -140,6 +143,7 @@ impl Plan {
             shards_first: one_of(rng, [1, 1, 2]),
             shards_max: rng.random_range(2..=5),
             split_after_ms: None,
+            repair_after_ms: None,
             splits_last: rng.random(),
             quiet_users: one_of(rng, [0, 40, 40, 120]),
             users: rng.random_range(2..=5),
@@ -171,6 +175,13 @@ impl Plan {
         if nodes == 3 && plan.regions <= 2 && rng.random() {
             plan.split_after_ms = Some(rng.random_range(0..=2_000));
             (plan.shards_max, plan.splits_last) = (4, false);
+        }
+        // It has a generator of its own for the same reason as the state faults.
+        let losses = &mut self::rng(seed, "losses");
+        if losses.random_ratio(1, 3) {
+            plan.repair_after_ms = Some(losses.random_range(2_000..=5_000));
+            // Some of the regions have two nodes then.
+            plan.regions = plan.regions.min(3);
         }
         plan
     }
@@ -215,6 +226,9 @@ impl fmt::Display for Plan {
         write!(f, "{nodes} nodes in {regions} regions, ")?;
         if self.split_after_ms.is_some() {
             write!(f, "and one is added; ")?;
+        }
+        if let Some(after_ms) = self.repair_after_ms {
+            write!(f, "repairs after {after_ms} ms; ")?;
         }
         write!(f, "{shards_first} to {shards_max} shards of {replicas} replicas; ")?;
         write!(f, "{quiet_users} quiet users; round trips in ms:")?;

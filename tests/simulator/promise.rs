@@ -56,8 +56,12 @@ pub(crate) struct Replicas(BTreeMap<NodeId, NodeStatus>);
 
 impl Replicas {
     pub(crate) fn of(world: &World) -> Self {
-        let status = |id| Some((id, world.node(id)?.status()));
-        Self(world.living().into_iter().filter_map(status).collect())
+        Self::among(world, &world.living())
+    }
+
+    pub(crate) fn among(world: &World, nodes: &[NodeId]) -> Self {
+        let status = |id: &NodeId| Some((*id, world.node(*id)?.status()));
+        Self(nodes.iter().filter_map(status).collect())
     }
 
     fn of_shard(&self, shard: ShardId) -> impl Iterator<Item = (NodeId, &ShardStatus)> {

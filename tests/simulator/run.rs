@@ -1,6 +1,8 @@
-//! One run: form a cluster, let faults come and go, keep some of them, repair those, settle, drain, check.
+//! One run: form a cluster, let faults come and go, keep some of them, repair those, lose nodes for good, settle,
+//! drain, check.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -13,8 +15,9 @@ use crate::{
     faults::Faults,
     lasting::Lasting,
     log::Messages,
+    loss,
     plan::{Kind, Plan},
-    promise::{Limit, Replicas, Watch},
+    promise::{Limit, Replicas, Watch, names},
     workload::Stage,
     world::World,
 };
@@ -121,6 +124,10 @@ impl Run {
             return Ok(());
         }
 
+        if world.plan.repair_after_ms.is_some() && !self.lose_for_good(world)? {
+            return Ok(());
+        }
+
         world.shared.enter(Stage::Ending);
         let drained = |world: &World| world.shared.drained.load(Ordering::Relaxed);
         if !self.until(world, SETTLE_MAX, drained)? {
@@ -196,6 +203,56 @@ impl Run {
                 _ => self.wait(world)?,
             }
         }
+    }
+
+    /// Loses a node or a region for good. Demands that all replicas are rebuilt although the operator only supplies
+    /// enough machines, and that the lost nodes can be drained afterwards. Returns whether that has happened.
+    fn lose_for_good(&mut self, world: &mut World) -> Result<bool> {
+        world.shared.enter(Stage::Lasting);
+        let limit = loss::longest_wait(world) + CATCH_UP_MAX;
+        if !self.demand(world, limit, "the repair of all faults", |world| loss::unrest(world))? {
+            return Ok(false);
+        }
+        let victims = loss::inflict(world);
+        let event = format!("the loss of {}", names(&victims));
+        let rebuilt = self.demand(world, limit, &event, |world| {
+            world.add_missing_node();
+            loss::missing_replica(world)
+        })?;
+        if !rebuilt {
+            return Ok(false);
+        }
+        *world.shared.to_drain.lock() = victims;
+        self.demand(world, CATCH_UP_MAX, &format!("the drain that followed {event}"), |world| {
+            Replicas::of(world).behind(world, &BTreeMap::new())
+        })
+    }
+
+    /// Demands the promise until nothing is `missing`, which must be within the `limit` after the `event`. Returns whether
+    /// it was.
+    fn demand(
+        &mut self,
+        world: &mut World,
+        limit: Duration,
+        event: &str,
+        missing: impl Fn(&mut World) -> Option<String>,
+    ) -> Result<bool> {
+        let began = world.now();
+        let after = format!("after {event} at {began:.1?}");
+        let mut watch = Watch::new(world, Limit::PROMISED);
+        while let Some(missing) = missing(world) {
+            if world.now() > began + limit {
+                self.violations.push(format!("{missing}, {limit:?} {after}"));
+                return Ok(false);
+            }
+            // Machines that are added so late have no probes.
+            let mut probed = world.living();
+            probed.retain(|id| world.shared.is_probed(*id));
+            let violations = watch.look(world, &Replicas::among(world, &probed)).into_iter();
+            self.violations.extend(violations.map(|violation| format!("{violation}, {after}")));
+            self.wait(world)?;
+        }
+        Ok(true)
     }
 
     /// Steps until the next look.

@@ -352,12 +352,26 @@ impl World {
         if self.shared.newcomer.lock().is_some() || self.has_state_fault() {
             return false;
         }
-        self.power_cut(old, Duration::ZERO, 0, "for good");
-        self.down.remove(&old);
-        self.gone.insert(old);
+        self.lose_for_good(old);
         let new = self.add_machine(Some(old));
         self.event("membership", Some(old), &format!("replaced by node {new}"));
         true
+    }
+
+    /// Takes a machine and its disk away.
+    pub(crate) fn lose_for_good(&mut self, id: NodeId) {
+        self.power_cut(id, Duration::ZERO, 0, "for good");
+        self.down.remove(&id);
+        self.gone.insert(id);
+        *self.shared.members.lock() = self.members();
+    }
+
+    /// Adds a node if there are fewer than replicas, unless another one is on its way.
+    pub(crate) fn add_missing_node(&mut self) {
+        let is_short = self.members().len() < self.plan.replicas.into();
+        if is_short && self.shared.newcomer.lock().is_none() {
+            self.add_machine(None);
+        }
     }
 
     /// Adds a node, so that the cluster splits by itself. `false` while another one is on its way.

@@ -8,7 +8,7 @@ use oncekey_api::{
     check::{Check, CheckStatus},
     cluster as api, path,
 };
-use oncekey_types::NodeId;
+use oncekey_types::{NodeId, limits};
 use rustix::process::Signal;
 use serde::Serialize;
 
@@ -50,7 +50,10 @@ impl<R: NodeRecorder> Cluster<R> {
             return Ok(());
         }
         let first = *self.nodes.keys().next().context("there are no nodes")?;
-        let request = api::Init { peers: Vec::new(), replicas: self.setup.replicas };
+        let everywhere =
+            u16::try_from(self.nodes.len())?.clamp(limits::REPLICAS_DEFAULT, limits::REPLICAS_MAX);
+        let replicas = Some(self.setup.replicas.unwrap_or(everywhere));
+        let request = api::Init { peers: Vec::new(), replicas };
         let url = format!("{}{}", self.admin(first), path::CLUSTER_INIT);
         let (http, limit) = (self.http.clone(), self.ready_limit);
         let formed = wait::until(limit, "the nodes to form a cluster", async || {
@@ -254,14 +257,16 @@ impl<R: NodeRecorder> Cluster<R> {
     /// Admits `node`, which has asked to join, through the node `via`.
     pub async fn let_in(&self, node: NodeId, via: NodeId) -> Result<()> {
         let note = format!("node {node} joins");
-        let request = api::Join { node: Some(node) };
+        let request = api::Join { node: Some(api::NodeIds::One(node)) };
         self.change(node, via, note, path::CLUSTER_JOIN, &request).await
     }
 
-    /// Drains `node` through the node `via`, without waiting until it is removed.
+    /// Drains `node` through the node `via`, without waiting until it is removed. It may leave fewer nodes than
+    /// replicas.
     pub async fn drain(&self, node: NodeId, via: NodeId) -> Result<()> {
         let note = format!("node {node} is drained");
-        self.change(node, via, note, path::CLUSTER_DRAIN, &api::Drain { node }).await
+        let request = api::Drain { node: api::NodeIds::One(node), force: true };
+        self.change(node, via, note, path::CLUSTER_DRAIN, &request).await
     }
 
     /// Keeps `node` from leading, as `oncekey cluster pause` does, or lets it lead again.

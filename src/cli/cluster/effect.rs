@@ -3,6 +3,8 @@
 //! The node that is asked may apply a change after it has confirmed it. So an effect includes that this node
 //! shows the change itself; otherwise a cluster that has not begun would look like one that is done.
 
+use std::collections::BTreeSet;
+
 use oncekey_api::{
     cluster::{Cluster, MemberState, MemberStatus, Placement},
     version::ClusterVersion,
@@ -13,13 +15,13 @@ use super::view::{self, is_lost, replicas};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Effect<'a> {
-    /// Every shard has a leader that commits.
+    /// Every shard has a leader that commits, and the voters are spread over the regions and zones.
     Formed,
-    /// The node is an active member, is connected to the others, and has its share of the replicas.
-    Joined(NodeId),
+    /// The nodes are active members. Those that answer are connected to the others, and have their share of the replicas.
+    Joined(&'a [NodeId]),
     /// There are so many shards, or as many as fit the nodes. No split is left to do, and no replica to move.
     Split(Option<u16>),
-    Removed(NodeId),
+    Removed(&'a [NodeId]),
     /// The node leads neither a shard nor the membership.
     Paused(NodeId),
     Resumed(NodeId),
@@ -38,17 +40,9 @@ impl Effect<'_> {
         }
         let shards = cluster.placement.iter();
         match self {
+            Self::Formed if cluster.rebalancing => moves(cluster),
             Self::Formed => shards.filter_map(|placed| unserved(cluster, placed)).collect(),
-            Self::Joined(node) => match member(cluster, node) {
-                Some(it) if it.state == MemberState::Active && !it.alive => {
-                    vec![format!("node {node} does not answer")]
-                }
-                Some(it) if it.state == MemberState::Active && !cluster.rebalancing => {
-                    unconnected(cluster, node)
-                }
-                Some(it) if it.state == MemberState::Active => moves(cluster),
-                Some(_) | None => not_applied(cluster),
-            },
+            Self::Joined(nodes) => for_each(nodes, |node| unjoined(cluster, node)),
             Self::Split(count) => {
                 match unsplit(cluster, count.unwrap_or(cluster.shards_that_fit)) {
                     Some(why) => vec![why],
@@ -56,14 +50,7 @@ impl Effect<'_> {
                     None => shards.filter_map(|placed| unserved(cluster, placed)).collect(),
                 }
             }
-            Self::Removed(node) => match member(cluster, node) {
-                None => Vec::new(),
-                Some(it) if it.state != MemberState::Draining => not_applied(cluster),
-                Some(_) if cluster.rebalancing => moves(cluster),
-                Some(_) => {
-                    vec![format!("node {node} has not left the membership yet{}", lost(cluster))]
-                }
-            },
+            Self::Removed(nodes) => for_each(nodes, |node| unremoved(cluster, node)),
             Self::Paused(node) if member(cluster, node).is_some_and(|it| it.paused) => {
                 still_led(cluster, node)
             }
@@ -96,6 +83,33 @@ impl Effect<'_> {
 
 fn member(cluster: &Cluster, node: NodeId) -> Option<&MemberStatus> {
     cluster.members.iter().find(|member| member.id == node)
+}
+
+/// What is `missing` for any of the `nodes`, each sentence once.
+fn for_each(nodes: &[NodeId], missing: impl Fn(NodeId) -> Vec<String>) -> Vec<String> {
+    let sentences: BTreeSet<String> = nodes.iter().copied().flat_map(missing).collect();
+    sentences.into_iter().collect()
+}
+
+fn unjoined(cluster: &Cluster, node: NodeId) -> Vec<String> {
+    match member(cluster, node).filter(|member| member.state == MemberState::Active) {
+        None => not_applied(cluster),
+        // A move to a node that does not answer is cancelled as soon as that counts as lost.
+        Some(_) if cluster.rebalancing => moves(cluster),
+        Some(member) if member.lost => Vec::new(),
+        Some(member) if member.alive => unconnected(cluster, node),
+        Some(_) => vec![format!("node {node} does not answer")],
+    }
+}
+
+fn unremoved(cluster: &Cluster, node: NodeId) -> Vec<String> {
+    match member(cluster, node) {
+        None => Vec::new(),
+        Some(member) if member.state != MemberState::Draining => not_applied(cluster),
+        Some(_) if cluster.rebalancing => moves(cluster),
+        Some(_) if !cluster.postponed_moves.is_empty() => cluster.postponed_moves.clone(),
+        Some(_) => vec![format!("node {node} has not left the membership yet{}", lost(cluster))],
+    }
 }
 
 fn not_applied(cluster: &Cluster) -> Vec<String> {
@@ -155,9 +169,10 @@ fn moves(cluster: &Cluster) -> Vec<String> {
         Some(format!("shard {shard} moves from the nodes {from} to {to}{why}"))
     };
     let lines: Vec<_> = cluster.placement.iter().filter_map(line).collect();
-    match lines.is_empty() {
-        true => vec![format!("the next replica has not begun to move{}", lost(cluster))],
-        false => lines,
+    match (lines.is_empty(), cluster.postponed_moves.is_empty()) {
+        (false, _) => lines,
+        (true, false) => cluster.postponed_moves.clone(),
+        (true, true) => vec![format!("the next replica has not begun to move{}", lost(cluster))],
     }
 }
 
@@ -197,9 +212,12 @@ fn misplaced(cluster: &Cluster, placed: &Placement) -> Option<String> {
         let why = among(cluster, &[*node]);
         return Some(format!("node {node} has not caught up as a learner of shard {shard}{why}"));
     }
+    // If all nodes of the voting regions answer, a voter outside them is there for lack of a better node.
     let is_outside =
         |node: &&NodeId| member(cluster, **node).is_some_and(|it| view::is_outside(cluster, it));
-    if let Some(node) = placed.replicas.iter().find(is_outside) {
+    let awaits_nodes =
+        cluster.members.iter().any(|member| !member.alive && !view::is_outside(cluster, member));
+    if let Some(node) = placed.replicas.iter().find(is_outside).filter(|_| awaits_nodes) {
         return Some(format!("node {node} still votes for shard {shard}{}", lost(cluster)));
     }
     let is_first = |node: &NodeId| {

@@ -12,7 +12,7 @@ use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::{
     alarm::{Alarm, Severity},
-    cluster::{Cluster, Drain, Init, Join, MemberState, Pause, Regions, Replace, Split},
+    cluster::{Cluster, Drain, Init, Join, MemberState, NodeIds, Pause, Regions, Replace, Split},
     path,
     version::Finalize,
 };
@@ -49,7 +49,7 @@ Examples:
   oncekey cluster status
   oncekey cluster check
   oncekey cluster init
-  oncekey cluster join 4
+  oncekey cluster join 4 5 6
   oncekey cluster split
   oncekey cluster drain 2
   oncekey cluster replace 3 4
@@ -101,15 +101,16 @@ enum Change {
         /// node's cluster.join.
         #[arg(long = "peer", value_name = "HOST:PORT")]
         peers: Vec<String>,
-        /// Replicas of each shard. Default: one on each of these nodes, and 3 once there are three nodes.
+        /// Replicas of each shard. Default: 3, as soon as there are three nodes.
         #[arg(long, value_name = "N",
               value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::REPLICAS_MAX)))]
         replicas: Option<u16>,
     },
-    /// Admit a node that has asked to join, or cancel draining a node.
+    /// Admit nodes that have asked to join, or cancel their drain.
     Join {
-        /// The node. Default: the one at --admin.
-        node: Option<NodeId>,
+        /// The nodes. Default: the one at --admin.
+        #[arg(value_name = "NODE")]
+        nodes: Vec<NodeId>,
     },
     /// Split shards now, so that all nodes share the users. Clients are served meanwhile.
     ///
@@ -131,10 +132,17 @@ enum Change {
               value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::SHARDS_MAX)))]
         shards: Option<u16>,
     },
-    /// Move everything away from a node, then remove it.
+    /// Move everything away from nodes, then remove them.
+    ///
+    /// The nodes may be dead or alive. The replicas of a dead one are rebuilt from the others at
+    /// once, without waiting for cluster.repair_after_ms.
     Drain {
-        /// The node.
-        node: NodeId,
+        /// The nodes.
+        #[arg(value_name = "NODE", required = true)]
+        nodes: Vec<NodeId>,
+        /// Drain them even if fewer nodes remain than a shard has replicas.
+        #[arg(long)]
+        force: bool,
     },
     /// Replace a node, even a lost one, with a node that has asked to join.
     Replace {
@@ -177,6 +185,16 @@ enum Change {
     },
 }
 
+impl Change {
+    fn removes(&self, node: NodeId) -> bool {
+        match self {
+            Self::Drain { nodes, .. } => nodes.contains(&node),
+            Self::Replace { old, .. } => *old == node,
+            _ => false,
+        }
+    }
+}
+
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let Arguments { access, json, timeout_s, watch, command } = arguments;
     let takes_long = matches!(
@@ -217,23 +235,24 @@ async fn carry_out(
     change: Change,
     before: &Cluster,
 ) -> Result<(String, Cluster)> {
+    if change.removes(before.node) {
+        bail!(Usage(format!(
+            "node {} stops when it is removed, so it cannot report that; set --admin to another node",
+            before.node
+        )));
+    }
     Ok(match change {
-        Change::Drain { node } | Change::Replace { old: node, .. } if node == before.node => {
-            bail!(Usage(format!(
-                "node {node} stops when it is removed, so it cannot report that; set --admin to \
-                 another node"
-            )));
-        }
         Change::Init { peers, replicas } => {
             let request = Init { peers, replicas };
             let after = operator.change(path::CLUSTER_INIT, &request, Effect::Formed).await?;
             ("the nodes form a cluster, and every shard has a leader".to_owned(), after)
         }
-        Change::Join { node } => {
-            let node = node.unwrap_or(before.node);
-            let request = Join { node: Some(node) };
-            let after = operator.change(path::CLUSTER_JOIN, &request, Effect::Joined(node)).await?;
-            (view::after_join(&after, node), after)
+        Change::Join { nodes } => {
+            let nodes = if nodes.is_empty() { vec![before.node] } else { nodes };
+            let request = Join { node: Some(NodeIds::Several(nodes.clone())) };
+            let after =
+                operator.change(path::CLUSTER_JOIN, &request, Effect::Joined(&nodes)).await?;
+            (line_for_each(&nodes, |node| view::after_join(&after, node)), after)
         }
         Change::Split { shards } => {
             for note in view::before_split(before, shards).into_iter().chain(view::joining(before))
@@ -244,17 +263,19 @@ async fn carry_out(
             let after = operator.change(path::CLUSTER_SPLIT, &Split { shards }, effect).await?;
             (view::after_split(before, &after), after)
         }
-        Change::Drain { node } => {
-            for warning in view::after_drain(before, node) {
+        Change::Drain { nodes, force } => {
+            for warning in view::after_drain(before, &nodes) {
                 output::warn(format!("warning: {warning}"));
             }
-            let effect = Effect::Removed(node);
-            let after = operator.change(path::CLUSTER_DRAIN, &Drain { node }, effect).await?;
-            (format!("node {node} is removed and stops"), after)
+            let request = Drain { node: NodeIds::Several(nodes.clone()), force };
+            let after =
+                operator.change(path::CLUSTER_DRAIN, &request, Effect::Removed(&nodes)).await?;
+            (line_for_each(&nodes, |node| format!("node {node} is removed and stops")), after)
         }
         Change::Replace { old, new } => {
-            let (request, effect) = (Replace { old, new }, Effect::Removed(old));
-            let after = operator.change(path::CLUSTER_REPLACE, &request, effect).await?;
+            let request = Replace { old, new };
+            let after =
+                operator.change(path::CLUSTER_REPLACE, &request, Effect::Removed(&[old])).await?;
             (format!("node {new} has replaced node {old}"), after)
         }
         Change::Pause { node } => {
@@ -314,6 +335,10 @@ async fn finalize(operator: &Operator, before: &Cluster) -> Result<(String, Clus
         format!("the cluster already has version {version}, and no node has announced a later one")
     };
     Ok((text, after))
+}
+
+fn line_for_each(nodes: &[NodeId], line: impl Fn(NodeId) -> String) -> String {
+    nodes.iter().copied().map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// Round trips differ in every report, so they do not count as a change.

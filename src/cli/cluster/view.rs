@@ -147,6 +147,13 @@ pub(super) fn after_split(before: &Cluster, after: &Cluster) -> String {
 
 pub(super) fn after_join(cluster: &Cluster, node: NodeId) -> String {
     match replicas_on(cluster, node) {
+        _ if is_lost(cluster, node) => {
+            format!("node {node} is a member, but does not answer; it gets replicas when it does")
+        }
+        0 if !cluster.postponed_moves.is_empty() => {
+            let reasons = cluster.postponed_moves.join("; ");
+            format!("node {node} is a member, but stores nothing yet: {reasons}")
+        }
         0 if cluster.splitting.is_some() => {
             format!("node {node} is a member; it stores nothing until the shards have split")
         }
@@ -184,11 +191,11 @@ pub(super) fn is_outside(cluster: &Cluster, member: &MemberStatus) -> bool {
     !cluster.voting_regions.is_empty() && !cluster.voting_regions.contains(&member.region)
 }
 
-/// What the cluster will lack without `node`.
-pub(super) fn after_drain(cluster: &Cluster, node: NodeId) -> Vec<&'static str> {
+/// What the cluster will lack without the `nodes`.
+pub(super) fn after_drain(cluster: &Cluster, nodes: &[NodeId]) -> Vec<&'static str> {
     let is_active = |member: &&MemberStatus| member.state == MemberState::Active;
     let (drained, left): (Vec<_>, Vec<_>) =
-        cluster.members.iter().filter(is_active).partition(|it| it.id == node);
+        cluster.members.iter().filter(is_active).partition(|member| nodes.contains(&member.id));
     let voters = cluster.placement.iter().map(|it| it.replicas.len()).max().unwrap_or_default();
     let inside = left.iter().filter(|it| !is_outside(cluster, it)).count();
     let warnings = [

@@ -11,7 +11,7 @@ use crate::cluster::member::{Incarnation, Member};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct InitialMembers {
     pub(crate) nodes: BTreeMap<NodeId, (Member, Incarnation)>,
-    /// Replicas of each shard. Without it, there are as many as initial members.
+    /// Replicas of each shard. The default is [`limits::REPLICAS_DEFAULT`].
     pub(crate) replicas: Option<u16>,
     /// The highest cluster version that all of them support. The cluster begins with it.
     pub(crate) version: ClusterVersion,
@@ -24,14 +24,13 @@ impl InitialMembers {
 
     /// The first voters of the first shard and of the membership group. The one with the lowest id initializes both.
     pub(crate) fn voters(&self) -> BTreeMap<NodeId, Member> {
-        let voters = self.nodes.iter().take(self.replicas.map_or(usize::MAX, usize::from));
+        let voters = self.nodes.iter().take(self.replicas_wanted().into());
         voters.map(|(node, (member, _))| (*node, member.clone())).collect()
     }
 
     /// The number of replicas that each shard should have once there are enough nodes.
     pub(crate) fn replicas_wanted(&self) -> u16 {
-        let all = u16::try_from(self.nodes.len()).unwrap_or(limits::REPLICAS_MAX);
-        self.replicas.unwrap_or(limits::REPLICAS_DEFAULT.max(all))
+        self.replicas.unwrap_or(limits::REPLICAS_DEFAULT)
     }
 }
 
@@ -54,10 +53,10 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_starts_small_wants_the_default_number_of_replicas() {
+    fn the_number_of_replicas_does_not_depend_on_the_first_nodes() {
         assert_eq!(initial_members(1, None).replicas_wanted(), 3);
-        assert_eq!(initial_members(5, None).replicas_wanted(), 5);
-        assert_eq!(initial_members(5, Some(3)).replicas_wanted(), 3);
+        assert_eq!(initial_members(5, None).replicas_wanted(), 3);
+        assert_eq!(initial_members(5, Some(5)).replicas_wanted(), 5);
         assert_eq!(initial_members(2, Some(3)).voters().len(), 2);
     }
 }

@@ -42,6 +42,16 @@ impl Placement {
         self.target.as_ref().unwrap_or(&self.current)
     }
 
+    /// Whether the change that is in progress adds or removes a voter.
+    pub(crate) fn changes_voters(&self) -> bool {
+        self.wanted().voters != self.current.voters
+    }
+
+    /// The nodes that have a replica, or are getting one.
+    pub(crate) fn holders(&self) -> BTreeSet<NodeId> {
+        self.current.all().chain(self.wanted().all()).collect()
+    }
+
     /// Whether `node` has a replica or will have one.
     pub(crate) fn includes(&self, node: NodeId) -> bool {
         self.current.contains(node) || self.wanted().contains(node)

@@ -5,15 +5,17 @@
 //! Every command may come twice. The id of a removed node is never used again. The state only holds
 //! decisions; the [rebalancer](crate::membership::rebalancer) carries them out.
 
+mod splits;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncekey_state_machine::ClusterVersion;
-use oncekey_types::{InvalidShardCount, NodeId, ShardId, ShardMap, Split, TimestampMs, limits};
+use oncekey_types::{InvalidShardCount, NodeId, ShardId, TimestampMs, limits};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster::{
-        member::{Announcement, Incarnation, Member, NodeInfo},
+        member::{Announcement, Incarnation, Location, Member, NodeInfo},
         placement::{Placement, Replicas},
         version::{VersionRefusal, VersionState},
     },
@@ -57,7 +59,7 @@ pub(crate) struct ClusterState {
     pub(crate) version: VersionState,
 }
 
-/// The splits that are decided. One runs at a time, in the order of the [`ShardMap`].
+/// The splits that are decided. One runs at a time, in the order of the [`ShardMap`](oncekey_types::ShardMap).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SplitPlan {
     /// Shards split until there are so many.
@@ -131,10 +133,10 @@ pub(crate) enum ClusterCommand {
     },
     /// A node announces itself. An unknown node asks to join this way.
     Announce { node: NodeId, announcement: Announcement },
-    /// Let a joining or draining node hold replicas.
-    Activate { node: NodeId },
-    /// Move everything away from a node, then remove it.
-    Drain { node: NodeId },
+    /// Let joining or draining nodes hold replicas.
+    Activate { nodes: BTreeSet<NodeId> },
+    /// See [`MembershipChange::Drain`].
+    Drain { nodes: BTreeSet<NodeId>, is_forced: bool },
     /// Move everything from `old` to `new`, which has asked to join; then remove `old`.
     Replace { old: NodeId, new: NodeId },
     /// Pause or resume a node. A paused node leads a group only if no other node can.
@@ -164,8 +166,8 @@ pub(crate) enum ClusterCommand {
 impl From<MembershipChange> for ClusterCommand {
     fn from(change: MembershipChange) -> Self {
         match change {
-            MembershipChange::Activate { node } => Self::Activate { node },
-            MembershipChange::Drain { node } => Self::Drain { node },
+            MembershipChange::Activate { nodes } => Self::Activate { nodes },
+            MembershipChange::Drain { nodes, is_forced } => Self::Drain { nodes, is_forced },
             MembershipChange::Pause { node, is_paused } => Self::Pause { node, is_paused },
             MembershipChange::SetVotingRegions { regions } => Self::SetVotingRegions { regions },
             MembershipChange::Replace { old, new } => Self::Replace { old, new },
@@ -218,14 +220,22 @@ pub enum ClusterRefusal {
     FewerShards { wanted: u16, has: u16 },
     #[error(transparent)]
     Version(#[from] VersionRefusal),
+    #[error(
+        "each shard has {replicas} replicas, but the active nodes would be only {nodes}: add a node first, or use \
+         `oncekey cluster drain --force` to go on with fewer replicas"
+    )]
+    TooFewNodes { nodes: usize, replicas: u16 },
 }
 
 pub(crate) type Verdict = Result<(), ClusterRefusal>;
 
 pub(crate) fn apply(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
-    apply_command(state, command)?;
-    state.advance_version();
-    state.revision += 1;
+    // A command for several nodes may be refused at the last of them, and must then have changed nothing.
+    let mut next = state.clone();
+    apply_command(&mut next, command)?;
+    next.advance_version();
+    next.revision += 1;
+    *state = next;
     Ok(())
 }
 
@@ -235,8 +245,19 @@ fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
             bootstrap(state, cluster, nodes, voters, version)
         }
         ClusterCommand::Announce { node, announcement } => announce(state, node, announcement),
-        ClusterCommand::Activate { node } => state.activate(node),
-        ClusterCommand::Drain { node } => drain(state, node, None),
+        ClusterCommand::Activate { nodes } => {
+            nodes.into_iter().try_for_each(|id| state.activate(id))
+        }
+        ClusterCommand::Drain { nodes, is_forced } => {
+            let places_before = state.active_places();
+            nodes.into_iter().try_for_each(|id| drain(state, id, None))?;
+            let nodes = state.active_places();
+            let replicas = state.replicas();
+            if nodes < places_before.min(replicas.into()) && !is_forced {
+                return Err(ClusterRefusal::TooFewNodes { nodes, replicas });
+            }
+            Ok(())
+        }
         ClusterCommand::Replace { old, new } => replace(state, old, new),
         ClusterCommand::Pause { node, is_paused } => state.pause(node, is_paused),
         ClusterCommand::SetVotingRegions { regions } => state.set_voting_regions(regions),
@@ -285,6 +306,16 @@ impl ClusterState {
         self.nodes.iter().filter(active).map(|(id, _)| *id)
     }
 
+    /// The number of active nodes that can vote in one group: those with the same certificate count as one.
+    pub(crate) fn active_places(&self) -> usize {
+        self.active().map(NodeId::place).collect::<BTreeSet<_>>().len()
+    }
+
+    /// The number of voters that each shard should have.
+    pub(crate) fn replicas(&self) -> u16 {
+        self.cluster.as_ref().map_or(1, |cluster| cluster.replicas)
+    }
+
     pub(crate) fn admits(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(MemberRecord::is_admitted)
     }
@@ -298,10 +329,14 @@ impl ClusterState {
         self.shards.values().any(|placement| placement.includes(node))
     }
 
+    /// Where `node` is; none until it has announced itself.
+    pub(crate) fn location(&self, node: NodeId) -> Option<&Location> {
+        Some(&self.nodes.get(&node)?.info.as_ref()?.location)
+    }
+
     /// The region of `node`; empty if it has none.
     pub(crate) fn region(&self, node: NodeId) -> &str {
-        let info = self.nodes.get(&node).and_then(|node| node.info.as_ref());
-        info.map_or("", |info| &info.location.region)
+        self.location(node).map_or("", |location| &location.region)
     }
 
     /// The regions that have an active node.
@@ -320,89 +355,11 @@ impl ClusterState {
         !self.voting_regions.is_empty() && self.rank(node) == self.voting_regions.len()
     }
 
-    /// The number of shards, with the target of a running split.
-    pub(crate) fn shard_count(&self) -> u16 {
-        u16::try_from(self.shards.len()).unwrap_or(limits::SHARDS_MAX)
-    }
-
-    /// The split that is running.
-    pub(crate) fn split(&self) -> Option<Split> {
-        self.growth.first_voters.as_ref()?;
-        Split::creating(ShardId(*self.shards.last_key_value()?.0))
-    }
-
-    /// The map of the shards whose splits have finished.
-    pub(crate) fn finished_map(&self) -> ShardMap {
-        let finished = self.shard_count() - u16::from(self.split().is_some());
-        ShardMap::new(finished).unwrap_or(ShardMap::ONE)
-    }
-
-    /// The number of shards that gives every active node a share of the work.
-    ///
-    /// While each node has a replica of everything, more shards would only make the batches smaller. Otherwise each
-    /// node should be able to lead a shard. Only with a power of two are all shards equally large.
-    pub(crate) fn shards_that_fit(&self) -> u16 {
-        let nodes = self.active().count();
-        let voters = self.cluster.as_ref().map_or(nodes, |cluster| cluster.replicas.into());
-        let has_learner =
-            |region: &&str| !self.voting_regions.iter().take(voters).any(|it| it == region);
-        let learners = match self.voting_regions.is_empty() {
-            true => 0,
-            false => self.regions().into_iter().filter(has_learner).count(),
-        };
-        let count = if nodes > voters + learners { nodes.next_power_of_two() } else { 1 };
-        u16::try_from(count).unwrap_or(u16::MAX).min(limits::SHARDS_MAX)
-    }
-
-    /// Whether there are more active nodes than when the number of shards was last decided.
-    pub(crate) fn has_grown(&self) -> bool {
-        self.cluster.is_some() && self.active().count() > self.growth.nodes
-    }
-
     /// A node that is being drained, if there is one.
     pub(crate) fn draining(&self) -> Option<NodeId> {
         let is_draining =
             |it: &MemberRecord| matches!(it.member_state, MemberState::Draining { .. });
         self.nodes.iter().find(|(_, node)| is_draining(node)).map(|(id, _)| *id)
-    }
-
-    fn request_shards(&mut self, count: Option<u16>) -> Verdict {
-        self.cluster.as_ref().ok_or(ClusterRefusal::NotFormed)?;
-        let has = self.shard_count();
-        let wanted = count.unwrap_or(self.shards_that_fit().max(self.growth.shards_wanted));
-        ShardMap::new(wanted).map_err(|_| ClusterRefusal::InvalidShardCount(wanted))?;
-        if wanted < has {
-            return Err(ClusterRefusal::FewerShards { wanted, has });
-        }
-        (self.growth.shards_wanted, self.growth.nodes) = (wanted, self.active().count());
-        self.growth.shards_named = count.unwrap_or(self.growth.shards_named);
-        Ok(())
-    }
-
-    /// Drops the splits that were only for nodes that have left, because a split cannot be undone.
-    fn drop_needless_splits(&mut self) {
-        let needed = self.shards_that_fit().max(self.growth.shards_named).max(self.shard_count());
-        if needed < self.growth.shards_wanted {
-            (self.growth.shards_wanted, self.growth.nodes) = (needed, self.active().count());
-        }
-    }
-
-    fn begin_split(&mut self, target: u16, on: Replicas) -> Verdict {
-        let is_next = self.split().is_none()
-            && target == self.shard_count()
-            && target < self.growth.shards_wanted
-            && self.draining().is_none();
-        let is_active = |node| self.active().any(|active| active == node);
-        if !is_next || on.voters.is_empty() || !on.all().all(is_active) {
-            return Err(ClusterRefusal::PlacementConflict(ShardId(target)));
-        }
-        let voters = self.nodes.iter().filter(|(id, _)| on.voters.contains(id));
-        self.growth.first_voters =
-            Some(voters.map(|(id, node)| (*id, node.member.clone())).collect());
-        // The rebalancer adds the learners, as it does for any shard.
-        let current = Replicas::of_voters(on.voters.clone());
-        self.shards.insert(target, Placement { target: (on != current).then_some(on), current });
-        Ok(())
     }
 
     fn known(&mut self, node: NodeId) -> Result<&mut MemberRecord, ClusterRefusal> {

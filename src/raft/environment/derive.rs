@@ -6,6 +6,8 @@
 //! its token again: any user may fetch anybody's bundles, so a compromised node can use up keys this way, but it
 //! cannot change them.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, ready};
 use oncekey_state_machine::{ClusterVersion, command::Command};
@@ -54,10 +56,11 @@ pub struct RequestRefusal {
 /// A change of the membership's state that an operator asks for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MembershipChange {
-    /// Let a node hold replicas that has asked to join, or that is draining.
-    Activate { node: NodeId },
-    /// Move everything away from a node, then remove it.
-    Drain { node: NodeId },
+    /// Let nodes hold replicas that have asked to join, or that are draining. If one is refused, all are.
+    Activate { nodes: BTreeSet<NodeId> },
+    /// Move everything away from nodes, then remove them. If one is refused, all are. Only a forced drain may leave
+    /// fewer active nodes than a shard has replicas.
+    Drain { nodes: BTreeSet<NodeId>, is_forced: bool },
     /// Let a node lead no shard while another can, or no longer.
     Pause { node: NodeId, is_paused: bool },
     /// Let only these regions vote, and lead in this order. With none, all regions vote alike.

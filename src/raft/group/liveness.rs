@@ -26,6 +26,9 @@ use crate::{
 
 /// The most that [`Liveness::round_trip`] returns, so that one slow node cannot make clients wait without end.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
+/// The most that [`Timing::lost_after`] returns. It is longer than a restart, which should not undo a move that has copied
+/// much already.
+const LOST_AFTER_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Ping;
@@ -67,13 +70,30 @@ pub struct Timing {
     /// Time for which all nodes must have been up before shards split by themselves. A split is permanent, and a node
     /// may have been added only so that another one can be drained.
     pub split_after_ms: u64,
+    /// Time without a reply after which the replicas of a node are rebuilt on others. Must be longer than a reboot.
+    pub repair_after_ms: u64,
 }
 
 impl Timing {
     /// The timing in which a lost node is replaced after a hundred node timeouts, and shards split after a thousand.
+    /// Repairs begin after five minutes.
     pub fn new(heartbeat_ms: u64, node_timeout_ms: u64) -> Self {
-        let (replace_after_ms, split_after_ms) = (100 * node_timeout_ms, 1000 * node_timeout_ms);
-        Self { heartbeat_ms, node_timeout_ms, replace_after_ms, split_after_ms }
+        Self {
+            heartbeat_ms,
+            node_timeout_ms,
+            replace_after_ms: 100 * node_timeout_ms,
+            split_after_ms: 1000 * node_timeout_ms,
+            repair_after_ms: 300_000,
+        }
+    }
+
+    pub(crate) fn repair_after(self) -> Duration {
+        Duration::from_millis(self.repair_after_ms)
+    }
+
+    /// Time without a reply after which no replica moves to a node.
+    pub(crate) fn lost_after(self) -> Duration {
+        self.repair_after().min(LOST_AFTER_MAX)
     }
 }
 
@@ -112,6 +132,8 @@ struct PeerLiveness {
     unreachable: Option<String>,
     /// When it was found, if it is alive.
     found: Option<Instant>,
+    /// See [`Liveness::is_suspect`].
+    suspect_until: Option<Instant>,
     route: Route,
     round_trip: RoundTrip,
     leads: Leads,
@@ -196,6 +218,13 @@ impl Liveness {
         last.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
+    /// Whether `node` has returned from an absence, and has not yet stayed for as long as it was away, or for
+    /// [`Timing::repair_after_ms`] if that is shorter.
+    pub(crate) fn is_suspect(&self, node: NodeId) -> bool {
+        let until = self.peers.lock().get(&node).and_then(|peer| peer.suspect_until);
+        until.is_some_and(|until| Instant::now() < until)
+    }
+
     /// How long `node` has answered this node's pings without sending any itself.
     pub(crate) fn one_way_for(&self, node: NodeId) -> Duration {
         let since = self.if_alive(node, |peer| peer.last_ping.max(peer.found)).flatten();
@@ -239,6 +268,11 @@ impl Liveness {
             self.changed.notify_one();
         }
         let now = Instant::now();
+        let absence = peer.last_reply.map_or(Duration::ZERO, |last| now - last);
+        if absence >= self.timing.lost_after() {
+            let until = now + absence.min(self.timing.repair_after());
+            peer.suspect_until = peer.suspect_until.max(Some(until));
+        }
         // A node that is starting or in trouble counts as newly found until that is over. It has sent no pings yet,
         // or should not be given groups at once.
         peer.found = peer.found.filter(|_| can_lead && self.counts_as_alive(peer)).or(Some(now));

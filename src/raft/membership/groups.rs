@@ -6,7 +6,6 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU16, Ordering},
     },
-    time::Duration,
 };
 
 use oncekey_types::{NodeId, ShardId, ShardMap, limits};
@@ -25,10 +24,6 @@ use crate::{
     replication::{metas::ShardMetas, metrics::NodeMetrics, watchers::Watchers},
     transport::pool::PeerPool,
 };
-
-/// Time without a reply after which no replica moves to a node. It is longer than a restart, which
-/// should not undo a move that has copied much already.
-const LOST_AFTER: Duration = Duration::from_secs(15);
 
 /// The groups of all shards, and the membership group.
 pub(crate) struct Groups {
@@ -117,7 +112,8 @@ impl Groups {
     /// The members that have not answered for so long that no replica should move to them.
     pub(crate) fn lost(&self) -> BTreeSet<NodeId> {
         let others = self.pool.others().into_keys();
-        others.filter(|node| self.liveness.silent_for(*node) > LOST_AFTER).collect()
+        let lost_after = self.liveness.timing.lost_after();
+        others.filter(|node| self.liveness.silent_for(*node) >= lost_after).collect()
     }
 
     /// Whether this node has no trouble of its own, and is behind in no group. Catching up can fill its link or its disk,

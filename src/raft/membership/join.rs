@@ -366,7 +366,7 @@ fn admission(
     // Also while another node is replaced: that waits for all voters, and so for this one.
     Ok(match old {
         Some((_, old)) => ClusterCommand::Replace { old, new: node },
-        None => ClusterCommand::Activate { node },
+        None => ClusterCommand::Activate { nodes: [node].into() },
     })
 }
 
@@ -393,7 +393,7 @@ mod tests {
     fn a_certificate_admits_one_node_and_replaces_it_when_it_is_lost() {
         let replaced = |new| MemberState::Draining { replacement: Some(NodeId(new)) };
         let new = NodeId(2003);
-        let (activate, replace) = (ClusterCommand::Activate { node: new }, |old| {
+        let (activate, replace) = (ClusterCommand::Activate { nodes: [new].into() }, |old| {
             ClusterCommand::Replace { old: NodeId(old), new }
         });
         let same = |member| NotAMember::SameCertificate { node: new, member: NodeId(member) };

@@ -4,6 +4,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod discard;
 pub(crate) mod group;
 pub(crate) mod groups;
+pub(crate) mod health;
 pub(crate) mod join;
 pub(crate) mod moved;
 pub(crate) mod plan;

@@ -1,13 +1,11 @@
-//! Plans the next change of replicas and leaders, and the voters of the membership group.
+//! Plans the next change of replicas and leaders. Planning does no I/O.
 //!
-//! Planning does no I/O. A step moves one voter of a shard, or changes its learners. The goal: every shard has the
-//! configured number of voters, on active nodes, in the voting regions, in as many regions and zones as possible, and
-//! no node has two voters more than another without need. If voting regions are named, each region without a voter of a
-//! shard has one learner of it. Every step brings the placement nearer to that, so planning ends. All shards count the
-//! same, however busy they are.
-//!
-//! Regions only say which nodes are better, and never make a shard smaller. If the voting regions have too few nodes,
-//! because some were drained or have moved, nodes of other regions vote.
+//! A step changes the [`voters`] of a group, or the learners of a shard. The goal: every shard has the configured number
+//! of voters, on active nodes that answer, placed as well as the nodes allow, and no node has two voters more than
+//! another without need. If voting regions are named, each region without a voter of a shard has one learner of it.
+//! Every step brings the placement nearer to that, so planning ends. All shards count the same, however busy they are.
+
+mod voters;
 
 use std::{
     cmp::{Ordering, Reverse},
@@ -16,16 +14,19 @@ use std::{
 
 use oncekey_types::NodeId;
 
-use crate::cluster::{
-    member::Location,
-    placement::{Placement, Replicas},
-    state::{ClusterState, MemberState},
+pub(crate) use self::voters::{Postponed, Purpose};
+use self::voters::{Rule, Step};
+use crate::{
+    cluster::{
+        placement::{Placement, Replicas},
+        state::ClusterState,
+    },
+    membership::health::{ClusterHealth, Health},
 };
 
-/// Maximum number of shards whose voters change at the same time, and of those that get new learners.
+/// Maximum number of shards that are repaired at the same time, of those whose voters change for another reason, and of
+/// those that get new learners.
 pub(crate) const MOVES_MAX: usize = 2;
-/// Maximum number of voters of the membership group.
-const VOTERS_MAX: usize = 5;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Move {
@@ -33,294 +34,247 @@ pub(crate) struct Move {
     /// The placement that it changes.
     pub(crate) from: Placement,
     pub(crate) to: Replicas,
+    pub(crate) purpose: Purpose,
 }
 
 /// The next change of placement; none while the maximum number is in progress.
 ///
-/// Voters come first. Their moves neither wait for those of learners, nor count them, so a learner that does not catch
-/// up cannot keep a shard from getting its voters.
-///
-/// Nothing moves to one of the `lost` nodes if that can be avoided, because such a move would wait, and others behind
-/// it.
-pub(crate) fn next_move(state: &ClusterState, lost: &BTreeSet<NodeId>) -> Option<Move> {
-    let voters = View::of(state, lost, |replicas| &replicas.voters);
-    let learners = View::of(state, lost, |replicas| &replicas.learners);
-    let move_voters = |(shard, voters): (u16, BTreeSet<NodeId>)| {
-        let from = state.shards.get(&shard)?.clone();
-        // A voter that leaves has the data, so it stays as a learner if its region needs one.
-        let holders = from.current.all().filter(|node| from.wanted().contains(*node)).collect();
-        let learners = learners.kept(&voters, &holders);
-        Some(Move { shard, from, to: Replicas { voters, learners } })
-    };
-    let mut shards = state.shards.iter();
-    let unblock = |it| voters.avoid_lost(it).or_else(|| voters.drop_lost_first(it));
-    if let Some(next) = shards.find_map(|(shard, it)| Some((*shard, unblock(it)?))) {
-        return move_voters(next);
-    }
-    // A change whose target is no longer active is planned again.
-    let moves_voters = |placement: &Placement| {
-        let wanted = &placement.wanted().voters;
-        *wanted != placement.current.voters && wanted.is_subset(&voters.active)
-    };
-    if state.shards.values().filter(|placement| moves_voters(placement)).count() >= MOVES_MAX {
-        return None;
-    }
-    let open = || state.shards.iter().filter(|(_, placement)| !moves_voters(placement));
-    let first = |better: &dyn Fn(&BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>>| {
-        open().find_map(|(shard, placement)| Some((*shard, better(&placement.wanted().voters)?)))
-    };
-    let next = first(&|nodes| voters.fix_count(nodes))
-        .or_else(|| first(&|nodes| voters.spread(nodes)))
-        .or_else(|| voters.balance(open()));
-    if let Some(next) = next {
-        return move_voters(next);
-    }
-    let is_in_progress = |placement: &Placement| {
-        let is_active = |node| learners.active.contains(&node);
-        placement.target.as_ref().is_some_and(|target| target.all().all(is_active))
-    };
-    let is_full = state.shards.values().filter(|it| is_in_progress(it)).count() >= MOVES_MAX;
-    open().find_map(|(shard, from)| {
-        let Replicas { voters, learners: now } = from.wanted();
-        let next = match is_in_progress(from) {
-            // It may wait for a learner that is not needed any more.
-            true => learners.kept(voters, now),
-            false if is_full => return None,
-            false => learners.learners(voters, now),
-        };
-        let to = Replicas { voters: voters.clone(), learners: next };
-        (to.learners != *now).then(|| Move { shard: *shard, from: from.clone(), to })
-    })
+/// Repairs come first, then other moves of voters, then learners. No kind waits for a later one or counts it, so a slow
+/// copy that only balances the load cannot keep a shard from getting its voters back.
+pub(crate) fn next_move(state: &ClusterState, health: &ClusterHealth) -> Option<Move> {
+    let planner = Planner::new(state, health);
+    planner.unblock().or_else(|| planner.move_voters()).or_else(|| planner.move_learners())
 }
 
 /// The replicas of a new shard: where they are placed best, and then on the nodes that have the fewest.
 pub(crate) fn new_replicas(state: &ClusterState) -> Replicas {
-    let (none, mut voters) = (BTreeSet::new(), BTreeSet::new());
-    let view = View::of(state, &none, |replicas| &replicas.voters);
-    while voters.len() < view.wanted_voters()
-        && let Some(next) = view.best(&voters)
-    {
-        voters.insert(next);
-    }
-    let learners = View::of(state, &none, |replicas| &replicas.learners).learners(&voters, &none);
+    let all_up = ClusterHealth::default();
+    let planner = Planner::new(state, &all_up);
+    let voters = planner.rule.first_voters();
+    let learners = planner.learners(&voters, &BTreeSet::new());
     Replicas { voters, learners }
 }
 
-/// The nodes, as seen by a plan for voters or by one for learners.
-struct View<'a> {
+/// The next voters of the membership group, which has the voters `current`.
+pub(crate) fn membership_voters(
+    state: &ClusterState,
+    health: &ClusterHealth,
+    current: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let step = membership_step(state, health, current).ok().flatten();
+    step.map_or_else(|| current.clone(), |step| step.voters)
+}
+
+fn membership_step(
+    state: &ClusterState,
+    health: &ClusterHealth,
+    current: &BTreeSet<NodeId>,
+) -> Result<Option<Step>, Postponed> {
+    Rule::for_membership(state, health).next(current, &state.admitted().collect())
+}
+
+/// Whether all groups are where they should be, as far as that needs no operator and no lost node.
+pub(crate) fn is_at_rest(
+    state: &ClusterState,
+    health: &ClusterHealth,
+    membership: &BTreeSet<NodeId>,
+) -> bool {
+    let health = &health.without_suspects();
+    state.shards.values().all(|placement| placement.target.is_none())
+        && !Rule::for_shards(state, health).awaits_locations()
+        && next_move(state, health).is_none()
+        && membership_voters(state, health, membership) == *membership
+}
+
+/// Why groups do not get better voters yet. `membership` are the voters of the membership group.
+pub(crate) fn postponed(
+    state: &ClusterState,
+    health: &ClusterHealth,
+    membership: &BTreeSet<NodeId>,
+) -> BTreeSet<Postponed> {
+    let planner = Planner::new(state, health);
+    let of_shards = planner.resting().map(|(_, placement)| planner.step(placement));
+    let steps = of_shards.chain([membership_step(state, health, membership)]);
+    let mut reasons: BTreeSet<_> = steps.filter_map(Result::err).collect();
+    let suspects = health.nodes.iter().filter(|(_, health)| **health == Health::Suspect);
+    for (node, _) in suspects.filter(|_| !is_at_rest(state, health, membership)) {
+        reasons.insert(Postponed::Suspect(*node));
+    }
+    reasons
+}
+
+struct Planner<'a> {
     state: &'a ClusterState,
+    health: &'a ClusterHealth,
+    rule: Rule<'a>,
     active: BTreeSet<NodeId>,
-    lost: &'a BTreeSet<NodeId>,
-    /// The number of such replicas on each active node.
-    load: BTreeMap<NodeId, usize>,
+    /// The number of learners on each node.
+    learner_load: BTreeMap<NodeId, usize>,
 }
 
-/// How badly voters are placed. Less is better, and earlier fields matter more.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-struct Cost {
-    /// Voters outside the voting regions.
-    outside: usize,
-    /// Pairs of voters in the same region.
-    same_region: usize,
-    same_zone: usize,
-    /// The sum of the [ranks](State::rank) of their regions.
-    ranks: usize,
-}
-
-impl<'a> View<'a> {
-    fn of(
-        state: &'a ClusterState,
-        lost: &'a BTreeSet<NodeId>,
-        counted: impl Fn(&Replicas) -> &BTreeSet<NodeId>,
-    ) -> Self {
-        let active: BTreeSet<NodeId> = state.active().collect();
-        let mut load: BTreeMap<NodeId, usize> = active.iter().map(|node| (*node, 0)).collect();
-        for node in state.shards.values().flat_map(|placement| counted(placement.wanted())) {
-            if let Some(load) = load.get_mut(node) {
-                *load += 1;
-            }
+impl<'a> Planner<'a> {
+    fn new(state: &'a ClusterState, health: &'a ClusterHealth) -> Self {
+        Self {
+            state,
+            health,
+            rule: Rule::for_shards(state, health),
+            active: state.active().collect(),
+            learner_load: load(state, |replicas| &replicas.learners),
         }
-        Self { state, active, lost, load }
     }
 
-    fn load(&self, node: NodeId) -> usize {
-        self.load.get(&node).copied().unwrap_or_default()
+    fn shards(&self) -> impl Iterator<Item = (u16, &'a Placement)> {
+        self.state.shards.iter().map(|(shard, placement)| (*shard, placement))
+    }
+
+    /// The shards whose voters do not change at the moment.
+    fn resting(&self) -> impl Iterator<Item = (u16, &'a Placement)> {
+        self.shards().filter(|(_, placement)| !placement.changes_voters())
+    }
+
+    /// The shards whose voters change. One without a quorum makes no progress, and must not hold up the others.
+    fn moving(&self) -> impl Iterator<Item = (u16, &'a Placement)> {
+        let has_quorum = |voters| self.rule.spare_voters(voters).is_some();
+        self.shards().filter(move |(_, placement)| {
+            placement.changes_voters() && has_quorum(&placement.current.voters)
+        })
+    }
+
+    fn step(&self, placement: &Placement) -> Result<Option<Step>, Postponed> {
+        self.rule.next(&placement.current.voters, &placement.holders())
+    }
+
+    /// Replaces or cancels a move that cannot finish, because a node was lost or drained after it was planned.
+    fn unblock(&self) -> Option<Move> {
+        let is_blocked = |placement: &Placement| {
+            let wanted = &placement.wanted().voters;
+            let mut added = wanted.difference(&placement.current.voters);
+            wanted.iter().any(|voter| self.health.is_lost(*voter))
+                || added.any(|voter| !self.active.contains(voter))
+        };
+        let (shard, placement) = self.moving().find(|(_, placement)| is_blocked(placement))?;
+        let cancel = || Step { purpose: Purpose::Repair, voters: placement.current.voters.clone() };
+        let step = self.step(placement).ok().flatten().unwrap_or_else(cancel);
+        Some(self.with_learners(shard, placement, step))
+    }
+
+    fn move_voters(&self) -> Option<Move> {
+        let steps = self.resting().filter_map(|(shard, placement)| {
+            Some((shard, placement, self.step(placement).ok().flatten()?))
+        });
+        // Of two repairs, that of the shard with fewer voters to spare comes first.
+        let most_urgent = steps.min_by_key(|(_, placement, step)| {
+            (Reverse(step.purpose), self.rule.spare_voters(&placement.current.voters))
+        });
+        let is_repair = |placement: &Placement| {
+            let current = &placement.current.voters;
+            current.iter().any(|voter| self.health.is_lost(*voter))
+                || current.len() < placement.wanted().voters.len()
+        };
+        let running = match &most_urgent {
+            Some((.., Step { purpose: Purpose::Repair, .. })) => {
+                self.moving().filter(|(_, placement)| is_repair(placement)).count()
+            }
+            Some(_) | None => self.moving().count(),
+        };
+        if running >= MOVES_MAX {
+            return None;
+        }
+        let (shard, placement, step) = most_urgent.or_else(|| self.balance())?;
+        Some(self.with_learners(shard, placement, step))
+    }
+
+    /// The move between the nodes whose loads differ most.
+    fn balance(&self) -> Option<(u16, &'a Placement, Step)> {
+        let placed = self.resting().filter(|(_, placement)| self.step(placement) == Ok(None));
+        let swaps = placed.filter_map(|(shard, placement)| {
+            let (gap, voters) =
+                self.rule.balance(&placement.current.voters, &placement.holders())?;
+            Some((gap, (shard, placement, Step { purpose: Purpose::Balance, voters })))
+        });
+        swaps.min_by_key(|(gap, _)| Reverse(*gap)).map(|(_, swap)| swap)
+    }
+
+    /// The move that takes `step`. A voter that leaves has the data, so it stays as a learner if its region needs one.
+    fn with_learners(&self, shard: u16, from: &Placement, Step { purpose, voters }: Step) -> Move {
+        let complete = from.current.all().filter(|node| from.wanted().contains(*node)).collect();
+        let learners = self.kept_learners(&voters, &complete);
+        Move { shard, from: from.clone(), to: Replicas { voters, learners }, purpose }
+    }
+
+    fn move_learners(&self) -> Option<Move> {
+        let is_in_progress = |placement: &Placement| {
+            let is_active = |node| self.active.contains(&node);
+            placement.target.as_ref().is_some_and(|target| target.all().all(is_active))
+        };
+        let running = self.shards().filter(|(_, placement)| is_in_progress(placement)).count();
+        self.resting().find_map(|(shard, from)| {
+            let Replicas { voters, learners: now } = from.wanted();
+            let learners = match is_in_progress(from) {
+                // It may wait for a learner that is not needed any more.
+                true => self.kept_learners(voters, now),
+                false if running >= MOVES_MAX => return None,
+                false => self.learners(voters, now),
+            };
+            let to = Replicas { voters: voters.clone(), learners };
+            let purpose = Purpose::Balance;
+            (to.learners != *now).then(|| Move { shard, from: from.clone(), to, purpose })
+        })
     }
 
     /// The active nodes of each region in which a shard with these `voters` needs a learner.
     fn without_voter(&self, voters: &BTreeSet<NodeId>) -> Vec<BTreeSet<NodeId>> {
         let state = self.state;
         let needs_learner = |region: &&str| {
-            !state.voting_regions.is_empty() && voters.iter().all(|it| state.region(*it) != *region)
+            !state.voting_regions.is_empty()
+                && voters.iter().all(|voter| state.region(*voter) != *region)
         };
-        let nodes =
-            |region| self.active.iter().copied().filter(|it| state.region(*it) == region).collect();
+        let nodes = |region| {
+            self.active.iter().copied().filter(|node| state.region(*node) == region).collect()
+        };
         state.regions().into_iter().filter(needs_learner).map(nodes).collect()
     }
 
     /// Those of the `holders` of a shard's data that are needed as learners beside its `voters`.
-    fn kept(&self, voters: &BTreeSet<NodeId>, holders: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    fn kept_learners(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        holders: &BTreeSet<NodeId>,
+    ) -> BTreeSet<NodeId> {
         let regions = self.without_voter(voters);
         regions.iter().filter_map(|nodes| nodes.intersection(holders).next().copied()).collect()
     }
 
     /// The learners that a shard with these `voters` should have instead of those that it has `now`.
     fn learners(&self, voters: &BTreeSet<NodeId>, now: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let health = |node| self.health.of(node);
+        let load = |node| self.learner_load.get(&node).copied().unwrap_or_default();
         let choose = |nodes: &BTreeSet<NodeId>| {
-            let best = nodes
-                .iter()
-                .copied()
-                .min_by_key(|node| (self.lost.contains(node), self.load(*node)))?;
-            let mut kept = nodes.intersection(now).copied();
-            kept.find(|kept| self.lost.contains(&best) || self.load(*kept) < self.load(best) + 2)
-                .or(Some(best))
+            let with_room = nodes.difference(&self.health.full).copied();
+            let best = with_room.min_by_key(|node| (health(*node), load(*node)));
+            let is_replaced = |learner: NodeId| {
+                best.is_some_and(|best| match health(best) {
+                    Health::Up | Health::Suspect if health(learner) >= Health::Dead => true,
+                    Health::Up => load(learner) >= load(best) + 2,
+                    Health::Suspect | Health::Lost | Health::Dead | Health::LongDead => false,
+                })
+            };
+            nodes.intersection(now).copied().find(|learner| !is_replaced(*learner)).or(best)
         };
         self.without_voter(voters).iter().filter_map(choose).collect()
     }
+}
 
-    fn wanted_voters(&self) -> usize {
-        let replicas = self.state.cluster.as_ref().map_or(1, |cluster| cluster.replicas);
-        usize::from(replicas).min(self.active.len()).max(1)
+/// The number of `counted` replicas that each node has after the moves that are in progress.
+fn load(
+    state: &ClusterState,
+    counted: impl Fn(&Replicas) -> &BTreeSet<NodeId>,
+) -> BTreeMap<NodeId, usize> {
+    let mut load = BTreeMap::new();
+    for node in state.shards.values().flat_map(|placement| counted(placement.wanted())) {
+        *load.entry(*node).or_default() += 1;
     }
-
-    /// Takes one step towards the right number of voters, all on active nodes.
-    fn fix_count(&self, nodes: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
-        let wanted = self.wanted_voters();
-        if !nodes.is_subset(&self.active) {
-            return nodes.difference(&self.active).find_map(|leaving| {
-                let mut rest = without(nodes, *leaving);
-                let replacement = self.replacement(*leaving).filter(|node| !rest.contains(node));
-                if let Some(replacement) = replacement {
-                    rest.insert(replacement);
-                } else if rest.len() < wanted {
-                    rest.insert(self.best(&rest)?);
-                }
-                Some(rest).filter(|rest| !rest.is_empty())
-            });
-        }
-        if nodes.len() < wanted {
-            return Some(with(nodes, self.best(nodes)?));
-        }
-        if nodes.len() > wanted {
-            let out = nodes.iter().copied().min_by_key(|out| {
-                (self.cost(&without(nodes, *out)), usize::MAX - self.load(*out), *out)
-            })?;
-            return Some(without(nodes, out));
-        }
-        None
-    }
-
-    /// Other voters for a shard that is moving to a lost node, if there are any.
-    fn avoid_lost(&self, placement: &Placement) -> Option<BTreeSet<NodeId>> {
-        let current = &placement.current.voters;
-        let adds_lost =
-            |voters: &BTreeSet<NodeId>| voters.difference(current).any(|it| self.lost.contains(it));
-        let instead = || self.fix_count(current).unwrap_or_else(|| current.clone());
-        let instead = adds_lost(&placement.wanted().voters).then(instead);
-        instead.filter(|voters| !adds_lost(voters) && voters.is_subset(&self.active))
-    }
-
-    /// Other voters for a shard whose move keeps a lost voter, if moving that one is an improvement too. The move was
-    /// planned before the loss was noticed, and would wait until the voter is back.
-    fn drop_lost_first(&self, placement: &Placement) -> Option<BTreeSet<NodeId>> {
-        let (current, wanted) = (&placement.current.voters, &placement.wanted().voters);
-        let drops_lost =
-            |voters: &BTreeSet<NodeId>| current.difference(voters).any(|it| self.lost.contains(it));
-        if wanted == current || drops_lost(wanted) || self.fix_count(current).is_some() {
-            return None;
-        }
-        self.spread(current).filter(drops_lost)
-    }
-
-    /// Moves one voter to a better region or zone. A lost voter moves first, because all that stay must connect to the
-    /// new one.
-    fn spread(&self, nodes: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
-        let now = self.cost(nodes);
-        self.swaps(nodes)
-            .filter(|(.., swapped)| self.cost(swapped) < now)
-            .min_by_key(|(out, into, swapped)| {
-                (!self.lost.contains(out), self.cost(swapped), self.load(*into))
-            })
-            .map(|(.., swapped)| swapped)
-    }
-
-    /// Moves one voter from a node that has many to a node that has few, unless that raises the [`Cost`].
-    fn balance<'p>(
-        &self,
-        open: impl Iterator<Item = (&'p u16, &'p Placement)>,
-    ) -> Option<(u16, BTreeSet<NodeId>)> {
-        open.flat_map(|(shard, placement)| {
-            let nodes = &placement.wanted().voters;
-            let now = self.cost(nodes);
-            self.swaps(nodes)
-                .filter(|(out, into, _)| self.load(*out) >= self.load(*into) + 2)
-                .filter(move |(.., swapped)| self.cost(swapped) <= now)
-                .map(move |(out, into, to)| (self.load(out) - self.load(into), *shard, to))
-        })
-        .max_by_key(|(gain, shard, _)| (*gain, u16::MAX - shard))
-        .map(|(_, shard, to)| (shard, to))
-    }
-
-    /// All ways to move one voter to a node that is not lost: from, to, and the resulting nodes. Two nodes with the
-    /// same certificate never vote in one group.
-    fn swaps(
-        &self,
-        nodes: &BTreeSet<NodeId>,
-    ) -> impl Iterator<Item = (NodeId, NodeId, BTreeSet<NodeId>)> {
-        let others: Vec<NodeId> =
-            self.active.difference(nodes).copied().filter(|it| !self.lost.contains(it)).collect();
-        let nodes = nodes.clone();
-        nodes.clone().into_iter().flat_map(move |out| {
-            let rest = without(&nodes, out);
-            let others = others.iter().filter(|into| !has_place(&rest, **into));
-            others.map(|into| (out, *into, with(&rest, *into))).collect::<Vec<_>>()
-        })
-    }
-
-    /// The best node to add to `nodes`. Two nodes with the same certificate never vote in one group, so a node is not
-    /// added beside the one that it replaces.
-    fn best(&self, nodes: &BTreeSet<NodeId>) -> Option<NodeId> {
-        self.active.difference(nodes).copied().filter(|node| !has_place(nodes, *node)).min_by_key(
-            |node| {
-                (
-                    self.lost.contains(node),
-                    self.cost(&with(nodes, *node)),
-                    self.load.get(node),
-                    *node,
-                )
-            },
-        )
-    }
-
-    /// The node that replaces `leaving`, if it is active.
-    fn replacement(&self, leaving: NodeId) -> Option<NodeId> {
-        match self.state.nodes.get(&leaving)?.member_state {
-            MemberState::Draining { replacement } => {
-                replacement.filter(|node| self.active.contains(node))
-            }
-            MemberState::Joining | MemberState::Active => None,
-        }
-    }
-
-    fn cost(&self, nodes: &BTreeSet<NodeId>) -> Cost {
-        let state = self.state;
-        let mut cost = Cost {
-            outside: nodes.iter().filter(|node| state.is_outside(**node)).count(),
-            ranks: nodes.iter().map(|node| state.rank(*node)).sum(),
-            ..Cost::default()
-        };
-        let locations: Vec<&Location> = nodes
-            .iter()
-            .filter_map(|node| Some(&state.nodes.get(node)?.info.as_ref()?.location))
-            .collect();
-        for (position, a) in locations.iter().enumerate() {
-            for b in &locations[position + 1..] {
-                cost.same_region += usize::from(!a.region.is_empty() && a.region == b.region);
-                cost.same_zone += usize::from(!a.zone.is_empty() && a == b);
-            }
-        }
-        cost
-    }
+    load
 }
 
 /// A change of a shard's leader.
@@ -368,53 +322,6 @@ pub(crate) fn next_transfer(
     };
     let transfers = leaders.iter().filter_map(transfer);
     transfers.max_by_key(|(gain, it)| (it.reason, *gain, u16::MAX - it.shard)).map(|(_, it)| it)
-}
-
-/// The voters that the membership group should have instead of `current`: an odd number of active
-/// nodes, up to five, in the voting regions, and in different regions and zones if possible.
-pub(crate) fn voters(
-    state: &ClusterState,
-    current: &BTreeSet<NodeId>,
-    lost: &BTreeSet<NodeId>,
-) -> BTreeSet<NodeId> {
-    let view = View::of(state, lost, |replicas| &replicas.voters);
-    let inside = view.active.iter().filter(|node| !state.is_outside(**node)).count();
-    // It survives as many losses as the shards, even if that takes voters from other regions.
-    let size = match inside.max(view.wanted_voters()).min(view.active.len()) {
-        0 => return current.clone(),
-        // Two voters survive the loss of a disk, though not without intervention.
-        2 => 2,
-        count => count.min(VOTERS_MAX) - usize::from(count < VOTERS_MAX && count % 2 == 0),
-    };
-    let mut voters: BTreeSet<NodeId> = current.intersection(&view.active).copied().collect();
-    while voters.len() < size
-        && let Some(next) = view.best(&voters)
-    {
-        voters.insert(next);
-    }
-    while voters.len() > size
-        && let Some(out) = voters
-            .iter()
-            .copied()
-            .min_by_key(|out| (view.cost(&without(&voters, *out)), Reverse(*out)))
-    {
-        voters.remove(&out);
-    }
-    let is_placed = state.voting_regions.is_empty() || voters != *current;
-    if is_placed { voters } else { view.spread(&voters).unwrap_or(voters) }
-}
-
-/// Whether one of `nodes` has the same certificate as `node`.
-fn has_place(nodes: &BTreeSet<NodeId>, node: NodeId) -> bool {
-    nodes.iter().any(|other| other.place() == node.place())
-}
-
-fn with(nodes: &BTreeSet<NodeId>, node: NodeId) -> BTreeSet<NodeId> {
-    nodes.iter().copied().chain([node]).collect()
-}
-
-fn without(nodes: &BTreeSet<NodeId>, node: NodeId) -> BTreeSet<NodeId> {
-    nodes.iter().copied().filter(|other| *other != node).collect()
 }
 
 #[cfg(test)]

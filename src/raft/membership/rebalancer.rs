@@ -1,6 +1,6 @@
 //! Carries out what the membership group has decided. Runs on the leader of that group.
 //!
-//! The voters of at most [`plan::MOVES_MAX`] shards change at a time, one voter each. Leadership
+//! Only [a few](plan::MOVES_MAX) shards move at a time. Leadership
 //! moves one shard at a time, and never to a node that has just started. Two rebalancers may run
 //! for a moment, after a change of leader. A shard's leader follows only the placement that its own node knows, but
 //! that may be stale, too. So shards that are not moving are reconciled with their placement every few seconds.
@@ -16,7 +16,7 @@ use std::{
 use oncekey_types::{NodeId, ShardId};
 use tokio::{
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, timeout},
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 
 use crate::{
@@ -35,7 +35,8 @@ use crate::{
     membership::{
         group::MembershipGroup,
         groups::Groups,
-        plan::{self, Reason, Transfer},
+        health::ClusterHealth,
+        plan::{self, Postponed, Reason, Transfer},
     },
 };
 
@@ -54,6 +55,10 @@ const BACKOFF_MAX: Duration = Duration::from_secs(600);
 pub(crate) struct Rebalancer {
     groups: Arc<Groups>,
     identity: Arc<Identity>,
+    /// Tells how the nodes are at the moment.
+    health: Box<dyn Fn() -> ClusterHealth + Send + Sync>,
+    /// What was last logged about repairs and drains that wait.
+    postponed: BTreeSet<Postponed>,
     /// Running changes, and the groups that they change.
     changes: JoinSet<Changed>,
     busy: BTreeSet<ShardId>,
@@ -103,13 +108,19 @@ struct Changed {
 }
 
 impl Rebalancer {
-    pub(crate) fn new(groups: Arc<Groups>, identity: Arc<Identity>) -> Self {
+    pub(crate) fn new(
+        groups: Arc<Groups>,
+        identity: Arc<Identity>,
+        health: impl Fn() -> ClusterHealth + Send + Sync + 'static,
+    ) -> Self {
         let (changes, busy, transfer, backoff) = Default::default();
         let next_transfer = Instant::now() + TRANSFER_EVERY;
         let next_reconciliation = Instant::now() + RECONCILE_EVERY;
         Self {
             groups,
             identity,
+            health: Box::new(health),
+            postponed: BTreeSet::new(),
             changes,
             busy,
             transfer,
@@ -152,7 +163,8 @@ impl Rebalancer {
             }
             return;
         }
-        self.update_membership_group(membership, &state);
+        let health = (self.health)();
+        self.update_membership_group(membership, &state, &health);
         for (shard, placement) in &state.shards {
             if let Some(target) = &placement.target {
                 // A move of voters never waits for a learner.
@@ -162,13 +174,21 @@ impl Rebalancer {
                 self.start(ShardId(*shard), target.clone(), awaited);
             }
         }
-        if let Some(plan::Move { shard, from, to }) = plan::next_move(&state, &self.groups.lost()) {
-            tracing::info!(shard, voters = ?to.voters, learners = ?to.learners, "changing the replicas of a shard");
+        self.log_postponed(plan::postponed(&state, &health, &membership.group.members().voters));
+        if let Some(plan::Move { shard, from, to, purpose }) = plan::next_move(&state, &health) {
+            tracing::info!(shard, ?purpose, voters = ?to.voters, learners = ?to.learners, "changing the replicas of a shard");
             decide(membership, ClusterCommand::Move { shard, from, to }).await;
         }
         self.move_leaders(&state);
         self.finish_drains(membership, &state).await;
         self.reconcile(membership).await;
+    }
+
+    fn log_postponed(&mut self, postponed: BTreeSet<Postponed>) {
+        for reason in postponed.difference(&self.postponed) {
+            tracing::warn!(%reason, "a move of replicas is postponed");
+        }
+        self.postponed = postponed;
     }
 
     /// Asks the shards that are not moving for the members that they should have. Usually that changes nothing.
@@ -207,9 +227,14 @@ impl Rebalancer {
     }
 
     /// Makes every member of the cluster a member of the membership group, and some of them voters.
-    fn update_membership_group(&mut self, membership: &MembershipGroup, state: &ClusterState) {
+    fn update_membership_group(
+        &mut self,
+        membership: &MembershipGroup,
+        state: &ClusterState,
+        health: &ClusterHealth,
+    ) {
         let GroupMembers { voters: current, all: nodes, is_joint } = membership.group.members();
-        let voters = plan::voters(state, &current, &self.groups.lost());
+        let voters = plan::membership_voters(state, health, &current);
         let all: BTreeSet<NodeId> = state.admitted().collect();
         if is_joint || voters != current || nodes != all {
             let learners = all.difference(&voters).copied().collect();
@@ -225,22 +250,9 @@ impl Rebalancer {
         let groups = Arc::clone(&self.groups);
         self.changes.spawn(async move {
             let change = Change::SetMembers { to: to.clone(), awaited };
-            // A change that waits for a lost node ends when that is replaced.
-            let mut states = groups.membership.watch();
-            let regions = groups.membership.state().voting_regions.clone();
-            let is_outdated = |state: &ClusterState| match state.shards.get(&id.0) {
-                Some(placement) => *placement.wanted() != to,
-                // The membership has no stored target, so its change is outdated when what it was planned from changes.
-                None => {
-                    state.voting_regions != regions
-                        || !to.voters.iter().all(|voter| state.active().any(|it| it == *voter))
-                }
-            };
             let result = tokio::select! {
                 result = change_group(&groups, id, change, CHANGE_TIMEOUT) => result,
-                Ok(_) = states.wait_for(|state| is_outdated(state)) => {
-                    Err(ClusterRefusal::PlacementConflict(id).into())
-                }
+                () = outdated(&groups, id, &to) => Err(ClusterRefusal::PlacementConflict(id).into()),
             };
             Changed { group: id, to, result }
         });
@@ -322,6 +334,26 @@ impl Rebalancer {
                 decide(membership, ClusterCommand::Remove { node: *id }).await;
             }
         }
+    }
+}
+
+/// Returns when the change of the group `id` should give way to another, because it may wait for a lost node.
+async fn outdated(groups: &Groups, id: ShardId, to: &Replicas) {
+    if id != MEMBERSHIP_GROUP {
+        let is_replaced = |state: &ClusterState| {
+            state.shards.get(&id.0).is_some_and(|placement| placement.wanted() != to)
+        };
+        let _ = groups.membership.watch().wait_for(|state| is_replaced(state)).await;
+        return;
+    }
+    // The membership has no stored target, so its change is outdated when what it was planned from changes.
+    let inputs = || {
+        let state = groups.membership.state();
+        (state.voting_regions.clone(), BTreeSet::from_iter(state.active()), groups.lost())
+    };
+    let planned_from = inputs();
+    while inputs() == planned_from {
+        sleep(CHECK_EVERY).await;
     }
 }
 

@@ -6,7 +6,7 @@
 //! reports, so each can tell the operator why a split is postponed.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -22,7 +22,7 @@ use crate::{
     },
     environment::throttle::Throttle,
     group::{raft_group::Destination, trouble::Trouble},
-    membership::{groups::Groups, plan},
+    membership::{groups::Groups, health::ClusterHealth, plan},
     node::{
         reports::{NodeReport, Reporter, Reports},
         routing,
@@ -34,9 +34,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// A split is often postponed for a moment, which is not worth a warning.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 const WARN_EVERY: Duration = Duration::from_secs(60);
-/// Free space that a split leaves on every disk. A node whose disk is full stops.
+/// Free space that a split or a move leaves on every disk. A node whose disk is full stops.
 const DISK_RESERVE_BYTES: u64 = 256 << 20;
-/// The size at which the write-ahead log is purged by default, and the engine's journal.
+/// The size at which the write-ahead log is purged by default.
 const LOGGED_MAX_BYTES: u64 = 256 << 20;
 
 /// The splits that are decided, or that are due because nodes were added.
@@ -164,6 +164,11 @@ impl Growth {
         Some(SplitStatus { shards, shards_wanted, running, postponed })
     }
 
+    /// The health of the members, with the room on their disks.
+    pub(crate) fn health(&self) -> ClusterHealth {
+        ClusterHealth::observe(&self.groups, full_nodes(&self.live_reports()))
+    }
+
     /// Takes the next decision, as the leader of the membership group.
     async fn step(&self, state: &ClusterState) -> Result<(), Obstacle> {
         let membership = &self.groups.membership;
@@ -213,7 +218,7 @@ impl Growth {
             return Err(Obstacle::Moving(ShardId(*shard)));
         }
         self.check_leader(split.source)?;
-        // The engine needs as much again while it compacts, and its journal and the log each have the newest part.
+        // The engine needs as much again while it compacts, and the log has the newest part.
         let bytes = bytes_to_move(split, &reports);
         check_disks(&on, &reports, 2 * (bytes + bytes.min(LOGGED_MAX_BYTES)))?;
         Ok(Some((split, on)))
@@ -324,14 +329,30 @@ fn check_disks(replicas: &Replicas, reports: &LiveReports, bytes: u64) -> Result
     Ok(())
 }
 
-/// Estimates the size of the users who move. Hashes spread users evenly, so each takes the same share of a node's
-/// state. The smallest estimate counts, because a node may still have records that are waiting to be deleted.
+/// The nodes that have no room for the largest shard. The engine needs as much again while it compacts.
+fn full_nodes(reports: &LiveReports) -> BTreeSet<NodeId> {
+    let replicas = reports.values().flat_map(|report| &report.shards);
+    let largest = replicas.max_by_key(|replica| replica.owned.width());
+    let bytes = largest.map_or(0, |replica| bytes_of(replica.shard, replica.owned, reports));
+    let is_full = |report: &NodeReport| {
+        report.disk.is_some_and(|(_, free)| free < 2 * bytes + DISK_RESERVE_BYTES)
+    };
+    reports.iter().filter(|(_, report)| is_full(report)).map(|(node, _)| *node).collect()
+}
+
 fn bytes_to_move(split: Split, reports: &LiveReports) -> u64 {
+    bytes_of(split.source, split.range, reports)
+}
+
+/// Estimates the size of the users of `shard` whose hashes are in `range`. Hashes spread users evenly, so each takes the
+/// same share of a node's state. The smallest estimate counts, because a node may still have records that are waiting to
+/// be deleted.
+fn bytes_of(shard: ShardId, range: HashRange, reports: &LiveReports) -> u64 {
     let estimate = |report: &NodeReport| {
-        report.shards.iter().find(|replica| replica.shard == split.source)?;
+        report.shards.iter().find(|replica| replica.shard == shard)?;
         let widths =
             report.shards.iter().map(|replica| replica.owned.width().min(HashRange::ALL.end));
-        let bytes = u128::from(report.state_bytes) * u128::from(split.range.width());
+        let bytes = u128::from(report.state_bytes) * u128::from(range.width());
         u64::try_from(bytes.checked_div(widths.sum::<u64>().into())?).ok()
     };
     reports.values().filter_map(estimate).min().unwrap_or_default().min(u64::MAX / 4)

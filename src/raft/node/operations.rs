@@ -26,7 +26,7 @@ const CHECK_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 impl Node {
     /// Forms a new cluster of this node and those at the peer addresses `peers`, by default
     /// [`NodeConfig::join`](crate::NodeConfig::join). None of them may belong to a cluster. The cluster begins
-    /// with one shard, which gets a replica on every node, or so many `replicas`. Returns when all have agreed; the
+    /// with one shard, which gets so many `replicas`, by default three. Returns when all have agreed; the
     /// shard starts in the background.
     ///
     /// # Errors
@@ -120,13 +120,22 @@ impl Node {
 
     /// Whether replicas are moving, or the rebalancer has more to move.
     pub fn is_rebalancing(&self) -> bool {
-        let groups = &self.inner.groups;
-        let (state, lost) = (groups.membership.state(), groups.lost());
-        let voters = groups.membership.group.members().voters;
-        state.shards.values().any(|placement| placement.target.is_some())
-            || plan::next_move(&state, &lost).is_some()
-            // The operator must not think that the other regions may be lost while the membership still needs them.
-            || !state.voting_regions.is_empty() && plan::voters(&state, &voters, &lost) != voters
+        let membership = &self.inner.groups.membership;
+        let state = membership.state();
+        let voters = membership.group.members().voters;
+        state.cluster.is_some() && !plan::is_at_rest(&state, &self.inner.growth().health(), &voters)
+    }
+
+    /// Why repairs, drains or other moves wait, and what to do about it: a sentence for each reason.
+    pub fn postponed_moves(&self) -> Vec<String> {
+        let membership = &self.inner.groups.membership;
+        let state = membership.state();
+        if state.cluster.is_none() {
+            return Vec::new();
+        }
+        let voters = membership.group.members().voters;
+        let reasons = plan::postponed(&state, &self.inner.growth().health(), &voters);
+        reasons.iter().map(ToString::to_string).collect()
     }
 
     /// How far the splits are that were decided or are due; none if there are none.

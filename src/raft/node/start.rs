@@ -232,7 +232,8 @@ fn spawn_tasks(
     ));
     tasks.spawn(Arc::clone(&groups.membership).update_connections());
     let identity = Arc::clone(&node.identity);
-    tasks.spawn(Rebalancer::new(Arc::clone(groups), identity).run());
+    let growth = node.growth();
+    tasks.spawn(Rebalancer::new(Arc::clone(groups), identity, move || growth.health()).run());
     tasks.spawn(discard::run(Arc::clone(groups)));
     tasks.spawn(epoch::learn(Arc::clone(groups)));
     tasks.spawn(node.growth().run());

@@ -81,6 +81,8 @@ pub struct MemberStatus {
     pub alive_for: Option<Duration>,
     /// Whether its clock differs from those of most others.
     pub has_wrong_clock: bool,
+    /// Whether it has not responded for so long that no replica moves to it.
+    pub is_lost: bool,
     /// Whether an operator has paused it, so that it leads no shard while another node can.
     pub is_paused: bool,
 }
@@ -142,6 +144,7 @@ impl ShardStatus {
 
 pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeStatus {
     let state = groups.membership.state();
+    let lost = groups.lost();
     let member = |(id, known): (&NodeId, &state::MemberRecord)| {
         let is_alive = groups.is_alive(*id);
         let status = MemberStatus {
@@ -153,6 +156,7 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
             is_alive,
             alive_for: groups.liveness.alive_for(*id),
             has_wrong_clock: groups.clock.is_wrong(*id),
+            is_lost: lost.contains(id),
             is_paused: state.paused.contains(id),
         };
         (*id, status)

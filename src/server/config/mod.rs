@@ -257,7 +257,9 @@ fn timing(settings: &Settings) -> Result<Timing, Error> {
             format!("must be at least four times raft.heartbeat_ms, {}", timing.heartbeat_ms);
         return Err(settings.raft.node_timeout_ms.error(reason));
     }
-    Ok(timing)
+    let shortest = 4 * timing.node_timeout_ms;
+    let repair_after_ms = settings.cluster.repair_after_ms.within(shortest..=400 * DAY_MS)?;
+    Ok(Timing { repair_after_ms, ..timing })
 }
 
 fn trace_endpoint(setting: &Setting<String>) -> Result<Option<String>, Error> {

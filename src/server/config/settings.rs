@@ -100,6 +100,10 @@ settings! {
         /// What a new cluster is made from: nothing, or backup. With backup, the nodes serve clients only
         /// once `oncekey restore` has filled the cluster.
         starts_from: String = "nothing",
+        /// Time without a response after which the replicas of a node are rebuilt on others. Longer than a
+        /// reboot. A repair that concentrates voters in one region or zone waits six times as long. Must be the
+        /// same on all nodes.
+        repair_after_ms: u64 = 300_000,
     }
 
     storage: struct StorageSettings {

@@ -115,7 +115,11 @@ impl Sources {
     /// The settings that must be the same on all nodes. Nodes report them to each other, so that an operator sees
     /// when they differ.
     pub(super) fn shared(&self) -> Result<BTreeMap<String, i64>, Error> {
-        let is_shared = |key: &&str| key.starts_with("policy.") || key.starts_with("raft.");
+        let is_shared = |key: &&str| {
+            key.starts_with("policy.")
+                || key.starts_with("raft.")
+                || *key == "cluster.repair_after_ms"
+        };
         let keys = self.values.keys().copied().filter(is_shared);
         let read = |key: &'static str| {
             Ok((key.to_owned(), self.setting(key).within(i64::MIN..=i64::MAX)?))

@@ -1,6 +1,10 @@
 //! What an operator reads of the cluster and changes in it.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use axum::{
     Json,
@@ -10,7 +14,7 @@ use axum::{
 use oncekey_api::{
     Code, Problem,
     cluster::{
-        self as api, Cluster, Drain, Init, Join, Pause, Regions, Replace, Split, WITH_STATE,
+        self as api, Cluster, Drain, Init, Join, NodeIds, Pause, Regions, Replace, Split, WITH_STATE,
     },
 };
 use oncekey_raft::{
@@ -80,6 +84,7 @@ pub(crate) async fn cluster(
         voting_regions: status.voting_regions,
         // It is read after the members, so that it covers every change that they show.
         rebalancing: app.node.is_rebalancing(),
+        postponed_moves: app.node.postponed_moves(),
         shards_that_fit: status.shards_that_fit,
         splitting: app.node.split_status().map(splitting),
         membership_leader: app.node.membership_leader(),
@@ -102,6 +107,7 @@ fn member((id, status): (NodeId, MemberStatus)) -> api::MemberStatus {
         zone: location.zone,
         version: status.program,
         alive: status.is_alive,
+        lost: status.is_lost,
         paused: status.is_paused,
     }
 }
@@ -223,8 +229,18 @@ pub(crate) async fn join_change(
 ) -> Result<MembershipChange, Problem> {
     let Join { node } = request.json(app).await?;
     // Without a node in the body, the operator means the one that has received the request.
-    let node = node.or(request.forwarded_by).unwrap_or_else(|| app.node.status().node);
-    Ok(MembershipChange::Activate { node })
+    let asked = || NodeIds::One(request.forwarded_by.unwrap_or_else(|| app.node.status().node));
+    Ok(MembershipChange::Activate { nodes: node_set(&node.unwrap_or_else(asked))? })
+}
+
+fn node_set(nodes: &NodeIds) -> Result<BTreeSet<NodeId>, Problem> {
+    let nodes = nodes.as_slice();
+    if nodes.len() > limits::NODES_MAX {
+        let detail =
+            format!("{} nodes, but at most {} are allowed", nodes.len(), limits::NODES_MAX);
+        return Err(Problem::new(Code::LimitExceeded, detail));
+    }
+    Ok(nodes.iter().copied().collect())
 }
 
 pub(crate) async fn drain(State(app): Shared, request: WriteRequest) -> Done {
@@ -235,8 +251,8 @@ pub(crate) async fn drain_change(
     app: &App,
     request: &WriteRequest,
 ) -> Result<MembershipChange, Problem> {
-    let Drain { node } = request.json(app).await?;
-    Ok(MembershipChange::Drain { node })
+    let Drain { node, force } = request.json(app).await?;
+    Ok(MembershipChange::Drain { nodes: node_set(&node)?, is_forced: force })
 }
 
 pub(crate) async fn pause(State(app): Shared, request: WriteRequest) -> Done {

@@ -403,15 +403,15 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .takes(json::<cluster_types::Init>)
         .or(&[&[LimitExceeded, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_JOIN, "join", handler!(cluster::join))
-        .does("Admit a node that has asked to join, or keep one that is draining.")
+        .does("Admit nodes that have asked to join, or cancel their drain.")
         .forwarded(Membership(boxed!(cluster::join_change)))
         .takes(json::<cluster_types::Join>)
-        .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
+        .or(&[&[LimitExceeded, UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_DRAIN, "drain", handler!(cluster::drain))
-        .does("Move everything away from a node, then remove it.")
+        .does("Move everything away from nodes, then remove them.")
         .forwarded(Membership(boxed!(cluster::drain_change)))
         .takes(json::<cluster_types::Drain>)
-        .or(&[&[UnknownNode, MembershipConflict, NoQuorum]]),
+        .or(&[&[LimitExceeded, UnknownNode, MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_PAUSE, "pause", handler!(cluster::pause))
         .does("Pause a node, so that it leads no shard while another node can, or resume it.")
         .forwarded(Membership(boxed!(cluster::pause_change)))

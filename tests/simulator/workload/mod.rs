@@ -107,6 +107,8 @@ pub(crate) struct Shared {
     probes: Mutex<BTreeMap<(NodeId, UserHash), Probed>>,
     /// A machine that the operator has yet to admit.
     pub(crate) newcomer: Mutex<Option<Newcomer>>,
+    /// The machines that the operator has yet to drain.
+    pub(crate) to_drain: Mutex<Vec<NodeId>>,
     /// The number of shards that the operator is to ask for.
     pub(crate) shards_requested: AtomicU16,
     /// The history so far, as in a file.
@@ -124,6 +126,10 @@ impl Shared {
 
     pub(crate) fn enter(&self, stage: Stage) {
         *self.stage.lock() = stage;
+    }
+
+    pub(crate) fn is_probed(&self, node: NodeId) -> bool {
+        self.probes.lock().keys().any(|(probed, _)| *probed == node)
     }
 
     pub(crate) fn probed(&self, node: NodeId, user: UserHash) -> Probed {
@@ -186,6 +192,7 @@ pub(crate) async fn run(
     tasks.spawn(clients.clone().send_large(large));
     tasks.spawn(clients.clone().erase_users());
     tasks.spawn(clients.clone().admit());
+    tasks.spawn(clients.clone().drain_nodes());
     tasks.spawn(clients.clone().split());
     tasks.spawn(clients.clone().change_regions());
     tasks.spawn(clients.clone().probe_all(probed_owners));

@@ -4,7 +4,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use anyhow::Result;
 use oncekey_api::{
-    cluster::{Init, Join, Regions, Replace, Split},
+    cluster::{Drain, Init, Join, NodeIds, Regions, Replace, Split},
     path,
 };
 use oncekey_client::internal::{Method, Transport as _};
@@ -50,11 +50,33 @@ impl Clients {
             let is_done = if let Some(old) = replaces {
                 self.change_cluster(&nodes, path::CLUSTER_REPLACE, &Replace { old, new }, 1).await?
             } else {
-                self.change_cluster(&nodes, path::CLUSTER_JOIN, &Join { node: Some(new) }, 1)
-                    .await?
+                self.change_cluster(
+                    &nodes,
+                    path::CLUSTER_JOIN,
+                    &Join { node: Some(NodeIds::One(new)) },
+                    1,
+                )
+                .await?
             };
             if is_done {
                 *self.shared.newcomer.lock() = None;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn drain_nodes(self) -> Result<()> {
+        let mut rng = self.rng("drains");
+        while self.shared.stage() != Stage::Ending {
+            sleep(PAUSE).await;
+            let nodes = self.shared.to_drain.lock().clone();
+            if nodes.is_empty() {
+                continue;
+            }
+            let drain = Drain { node: NodeIds::Several(nodes), force: false };
+            let members = self.shuffled_members(&mut rng);
+            if self.change_cluster(&members, path::CLUSTER_DRAIN, &drain, 1).await? {
+                self.shared.to_drain.lock().clear();
             }
         }
         Ok(())

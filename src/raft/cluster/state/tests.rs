@@ -1,3 +1,4 @@
+use oncekey_types::{ShardMap, Split};
 use proptest::prelude::*;
 use serde::de::DeserializeOwned;
 
@@ -48,7 +49,7 @@ fn a_node_that_asks_to_join_waits_until_it_is_activated() {
     let mut state = formed();
     apply(&mut state, announce_with(4, 1)).unwrap();
     assert_eq!(state.nodes[&NodeId(4)].member_state, MemberState::Joining);
-    apply(&mut state, ClusterCommand::Activate { node: NodeId(4) }).unwrap();
+    apply(&mut state, ClusterCommand::Activate { nodes: [NodeId(4)].into() }).unwrap();
     assert_eq!(state.active().collect::<Vec<_>>(), [1, 2, 3, 4].map(NodeId));
     apply(&mut state, announce_with(4, 1)).unwrap();
     assert_eq!(
@@ -81,9 +82,10 @@ fn a_waiting_node_owns_no_id_and_uses_no_place_of_others() {
         assert!(state.nodes.len() <= 3 + WAITING_MAX);
     }
     apply(&mut state, announce_with(4, 2)).unwrap();
-    apply(&mut state, ClusterCommand::Activate { node: NodeId(4) }).unwrap();
+    apply(&mut state, ClusterCommand::Activate { nodes: [NodeId(4)].into() }).unwrap();
     assert_eq!(state.admitted().collect::<Vec<_>>(), [1, 2, 3, 4].map(NodeId));
-    apply(&mut state, ClusterCommand::Drain { node: NodeId(199) }).unwrap();
+    apply(&mut state, ClusterCommand::Drain { nodes: [NodeId(199)].into(), is_forced: true })
+        .unwrap();
     assert!(!state.nodes.contains_key(&NodeId(199)) && state.removed.contains(&NodeId(199)));
     apply(&mut state, announce_with(1198, 1)).unwrap();
     assert!(!state.nodes.contains_key(&NodeId(198)), "a certificate waits once");
@@ -108,16 +110,28 @@ fn a_node_is_removed_only_when_it_holds_nothing_and_never_comes_back() {
     apply(&mut state, ClusterCommand::Remove { node: NodeId(3) }).unwrap();
     let refusal = apply(&mut state, announce_with(3, 1)).unwrap_err();
     assert_eq!(refusal, ClusterRefusal::Removed(NodeId(3)));
-    assert!(apply(&mut state, ClusterCommand::Activate { node: NodeId(3) }).is_err());
+    assert!(apply(&mut state, ClusterCommand::Activate { nodes: [NodeId(3)].into() }).is_err());
+}
+
+#[test]
+fn only_a_forced_drain_leaves_fewer_nodes_than_replicas_and_its_repetition_needs_no_force() {
+    let mut state = formed();
+    let drain = |is_forced| ClusterCommand::Drain { nodes: [NodeId(3)].into(), is_forced };
+    let refusal = ClusterRefusal::TooFewNodes { nodes: 2, replicas: 3 };
+    assert_eq!(apply(&mut state, drain(false)), Err(refusal));
+    assert_eq!(apply(&mut state, drain(true)), Ok(()));
+    assert_eq!(apply(&mut state, drain(false)), Ok(()));
 }
 
 #[test]
 fn the_last_active_node_cannot_be_drained() {
     let mut state = formed();
     for node in [1, 2].map(NodeId) {
-        apply(&mut state, ClusterCommand::Drain { node }).unwrap();
+        apply(&mut state, ClusterCommand::Drain { nodes: [node].into(), is_forced: true }).unwrap();
     }
-    let refusal = apply(&mut state, ClusterCommand::Drain { node: NodeId(3) }).unwrap_err();
+    let refusal =
+        apply(&mut state, ClusterCommand::Drain { nodes: [NodeId(3)].into(), is_forced: true })
+            .unwrap_err();
     assert_eq!(refusal, ClusterRefusal::LastActive(NodeId(3)));
 }
 
@@ -148,7 +162,7 @@ fn voting_regions_must_exist_and_have_a_node_for_each_voter() {
     assert!(set(&mut state, &["eu"]).unwrap_err().contains("are only 2"), "node 5 is not active");
     set(&mut state, &["us", "eu"]).unwrap();
     assert_eq!([1, 2].map(|node| state.rank(NodeId(node))), [1, 0]);
-    apply(&mut state, ClusterCommand::Activate { node: NodeId(5) }).unwrap();
+    apply(&mut state, ClusterCommand::Activate { nodes: [NodeId(5)].into() }).unwrap();
     set(&mut state, &["eu"]).unwrap();
     assert_eq!([1, 2].map(|node| state.is_outside(NodeId(node))), [false, true]);
     set(&mut state, &[]).unwrap();
@@ -181,7 +195,7 @@ fn a_request_for_shards_can_be_lowered_but_not_below_the_splits_that_have_begun(
     assert_eq!(request(&mut state, Some(3)), Ok(3));
     apply(&mut state, announce_with(4, 1)).unwrap();
     assert_eq!((request(&mut state, None), state.growth.nodes), (Ok(3), 3), "node 4 only waits");
-    apply(&mut state, ClusterCommand::Activate { node: NodeId(4) }).unwrap();
+    apply(&mut state, ClusterCommand::Activate { nodes: [NodeId(4)].into() }).unwrap();
     assert_eq!((request(&mut state, None), state.growth.nodes), (Ok(4), 4));
 }
 
@@ -189,7 +203,7 @@ fn a_request_for_shards_can_be_lowered_but_not_below_the_splits_that_have_begun(
 fn an_automatic_split_that_comes_late_does_not_overrule_the_operator() {
     let mut state = formed();
     apply(&mut state, announce_with(4, 1)).unwrap();
-    apply(&mut state, ClusterCommand::Activate { node: NodeId(4) }).unwrap();
+    apply(&mut state, ClusterCommand::Activate { nodes: [NodeId(4)].into() }).unwrap();
     let mut decided = state.clone();
     request(&mut decided, Some(2)).unwrap();
     for (mut state, wanted) in [(state, 4), (decided, 2)] {
@@ -204,10 +218,11 @@ fn splits_for_a_node_that_has_left_are_dropped_unless_their_number_was_named() {
         let mut state = formed();
         for node in [4, 5] {
             apply(&mut state, announce_with(node, 1)).unwrap();
-            apply(&mut state, ClusterCommand::Activate { node: NodeId(node) }).unwrap();
+            apply(&mut state, ClusterCommand::Activate { nodes: [NodeId(node)].into() }).unwrap();
         }
         assert_eq!(request(&mut state, count), Ok(8));
-        apply(&mut state, ClusterCommand::Drain { node: NodeId(5) }).unwrap();
+        apply(&mut state, ClusterCommand::Drain { nodes: [NodeId(5)].into(), is_forced: true })
+            .unwrap();
         apply(&mut state, ClusterCommand::Remove { node: NodeId(5) }).unwrap();
         assert_eq!(state.growth.shards_wanted, wanted);
     }
@@ -219,9 +234,10 @@ fn wanted_splits_run_one_at_a_time_in_their_order_and_begin_only_on_active_nodes
     assert!(begin(&mut state, 2, &[1, 2, 3]).is_err(), "nobody has asked for it");
     request(&mut state, Some(4)).unwrap();
     apply(&mut state, announce_with(4, 1)).unwrap();
-    apply(&mut state, ClusterCommand::Drain { node: NodeId(3) }).unwrap();
+    apply(&mut state, ClusterCommand::Drain { nodes: [NodeId(3)].into(), is_forced: true })
+        .unwrap();
     assert!(begin(&mut state, 2, &[1, 2]).is_err(), "a node is being drained");
-    apply(&mut state, ClusterCommand::Activate { node: NodeId(3) }).unwrap();
+    apply(&mut state, ClusterCommand::Activate { nodes: [NodeId(3)].into() }).unwrap();
     for (target, voters) in [(1, &[1][..]), (3, &[1]), (2, &[]), (2, &[4]), (2, &[9])] {
         assert!(begin(&mut state, target, voters).is_err(), "shard {target} on {voters:?}");
     }
@@ -255,11 +271,13 @@ fn encoded_and_decoded<T: Serialize + DeserializeOwned>(value: &T) -> T {
 
 fn command() -> impl Strategy<Value = ClusterCommand> {
     let node = || (1..6u64).prop_map(NodeId);
-    let set = || prop::collection::btree_set(node(), 1..4).prop_map(Replicas::of_voters);
+    let nodes = || prop::collection::btree_set(node(), 1..4);
+    let set = || nodes().prop_map(Replicas::of_voters);
     prop_oneof![
         (node(), 1..3u64).prop_map(|(node, disk)| announce_with(node.0, disk)),
-        node().prop_map(|node| ClusterCommand::Activate { node }),
-        node().prop_map(|node| ClusterCommand::Drain { node }),
+        nodes().prop_map(|nodes| ClusterCommand::Activate { nodes }),
+        (nodes(), any::<bool>())
+            .prop_map(|(nodes, is_forced)| ClusterCommand::Drain { nodes, is_forced }),
         (node(), any::<bool>())
             .prop_map(|(node, is_paused)| ClusterCommand::Pause { node, is_paused }),
         prop::collection::vec("eu|us|", 0..3)

@@ -1,9 +1,12 @@
+mod repair;
+mod survival;
+
 use proptest::prelude::*;
 
 use super::*;
 use crate::cluster::{
-    member::{Incarnation, Member, NodeInfo, Protocols},
-    state::{Cluster, ClusterCommand, MemberRecord, apply},
+    member::{Incarnation, Location, Member, NodeInfo, Protocols},
+    state::{Cluster, ClusterCommand, MemberRecord, MemberState, apply},
 };
 
 fn node(member_state: MemberState, region: &str, zone: &str) -> MemberRecord {
@@ -34,26 +37,67 @@ fn cluster(nodes: &[(u64, MemberState, &str, &str)], shards: &[&[u64]]) -> Clust
     }
 }
 
-/// Makes all planned moves and returns their number. No step may take away more than one
-/// replica.
+/// Makes all planned moves while all nodes are up, and returns their number.
 fn settle(state: &mut ClusterState) -> usize {
+    settle_with(state, &ClusterHealth::default())
+}
+
+fn settle_with(state: &mut ClusterState, health: &ClusterHealth) -> usize {
     for moves in 0..1000 {
-        let Some(Move { shard, from, to }) = next_move(state, NONE) else { return moves };
-        assert!(from.wanted().voters.difference(&to.voters).count() <= 1, "{from:?} to {to:?}");
-        assert!(to.voters.difference(&from.wanted().voters).count() <= 1, "{from:?} to {to:?}");
-        let places: BTreeSet<_> = to.voters.iter().map(|node| node.place()).collect();
-        assert_eq!(places.len(), to.voters.len(), "a certificate has two votes: {to:?}");
-        apply(state, ClusterCommand::Move { shard, from, to: to.clone() }).unwrap();
+        let Some(Move { shard, to, .. }) = begin_move(state, health) else { return moves };
         apply(state, ClusterCommand::FinishMove { shard, to }).unwrap();
     }
     panic!("planning does not end: {state:#?}");
 }
 
-const ACTIVE: MemberState = MemberState::Active;
-const NONE: &BTreeSet<NodeId> = &BTreeSet::new();
+/// Begins the next move, after checking that a shard's leader could carry it out.
+fn begin_move(state: &mut ClusterState, health: &ClusterHealth) -> Option<Move> {
+    let next = next_move(state, health)?;
+    let Move { shard, from, to, .. } = next.clone();
+    assert_feasible(&from.current.voters, &to.voters, health);
+    apply(state, ClusterCommand::Move { shard, from, to }).unwrap();
+    Some(next)
+}
 
+fn assert_feasible(from: &BTreeSet<NodeId>, to: &BTreeSet<NodeId>, health: &ClusterHealth) {
+    let places: BTreeSet<_> = to.iter().map(|node| node.place()).collect();
+    assert_eq!(places.len(), to.len(), "a certificate has two votes: {to:?}");
+    let needs_lost = from != to && to.iter().any(|voter| health.is_lost(*voter));
+    assert!(!needs_lost, "{from:?} to {to:?} would wait for a lost node: {health:?}");
+}
+
+const ACTIVE: MemberState = MemberState::Active;
+
+/// The voters at which the membership group comes to rest while all nodes are up.
 fn membership(state: &ClusterState, current: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    voters(state, current, NONE)
+    membership_with(state, &ClusterHealth::default(), current)
+}
+
+fn membership_with(
+    state: &ClusterState,
+    health: &ClusterHealth,
+    current: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let mut voters = current.clone();
+    for _ in 0..100 {
+        let next = membership_voters(state, health, &voters);
+        if next == voters {
+            return voters;
+        }
+        assert_feasible(&voters, &next, health);
+        voters = next;
+    }
+    panic!("the voters of the membership group move back and forth: {voters:?} in {state:#?}");
+}
+
+/// A cluster in which these `nodes` have this `health`, and all others are up.
+fn health_of(health: Health, nodes: &[u64]) -> ClusterHealth {
+    let nodes = ids(nodes).into_iter().map(|node| (node, health)).collect();
+    ClusterHealth { nodes, full: BTreeSet::new() }
+}
+
+fn drain(state: &mut ClusterState, nodes: &[u64]) {
+    apply(state, ClusterCommand::Drain { nodes: ids(nodes), is_forced: true }).unwrap();
 }
 
 const ALL: &[u64] = &[1, 2, 3];
@@ -110,10 +154,11 @@ fn replicas_go_to_different_regions_then_to_different_zones() {
     ];
     let mut state = cluster(&nodes, &[ALL; 3]);
     settle(&mut state);
-    let view = View::of(&state, NONE, |it| &it.voters);
     for placement in state.shards.values() {
-        let Cost { same_region, same_zone, .. } = view.cost(&placement.current.voters);
-        assert_eq!((same_region, same_zone), (1, 0), "{placement:?}");
+        let voters = &placement.current.voters;
+        let regions: BTreeSet<_> = voters.iter().map(|node| state.region(*node)).collect();
+        let zones: BTreeSet<_> = voters.iter().map(|node| state.location(*node)).collect();
+        assert_eq!((regions.len(), zones.len()), (2, 3), "{placement:?}");
     }
 }
 
@@ -193,18 +238,17 @@ fn voters_move_to_the_voting_regions_and_those_that_leave_stay_as_learners() {
 #[test]
 fn voters_move_away_from_lost_nodes_first_and_not_towards_them() {
     let target = |state: &ClusterState, lost| {
-        next_move(state, &ids(&[lost]))
+        next_move(state, &health_of(Health::Lost, &[lost]))
             .map(|it| Vec::from_iter(it.to.voters.iter().map(|node| node.0)))
     };
     let regions = ["a", "b", "c", "d", "e"];
     assert_eq!(target(&in_regions(&regions, 1, &["d", "e", "a"]), 3), Some(vec![1, 2, 4]));
 
     let mut state = in_regions(&regions, 1, &["e", "a", "b"]);
-    let Move { shard, from, to } = next_move(&state, NONE).unwrap();
-    apply(&mut state, ClusterCommand::Move { shard, from, to }).unwrap();
+    begin_move(&mut state, &ClusterHealth::default()).unwrap();
     assert_eq!(target(&state, 4), None, "the move to node 5 goes on");
     assert_eq!(target(&state, 5), Some(vec![1, 2, 3]), "it is undone");
-    apply(&mut state, ClusterCommand::Drain { node: NodeId(3) }).unwrap();
+    drain(&mut state, &[3]);
     assert_eq!(target(&state, 5), Some(vec![1, 2, 4]), "a node of another region steps in");
 }
 
@@ -213,11 +257,14 @@ fn a_voter_that_is_lost_during_a_move_leaves_first() {
     let mut state = in_regions(&["a", "b", "c", "d", "e"], 1, &["d", "e", "a"]);
     let (from, to) = (state.shards[&0].clone(), replicas(&[1, 3, 4], &[2]));
     apply(&mut state, ClusterCommand::Move { shard: 0, from, to }).unwrap();
-    assert_eq!(next_move(&state, &ids(&[5])), None, "the move does not need node 5");
-    let Move { shard, from, to } = next_move(&state, &ids(&[3])).unwrap();
-    assert_eq!(to.voters, ids(&[1, 2, 4]));
-    apply(&mut state, ClusterCommand::Move { shard, from, to }).unwrap();
-    assert_eq!(next_move(&state, &ids(&[3])), None);
+    assert_eq!(
+        next_move(&state, &health_of(Health::Lost, &[5])),
+        None,
+        "the move does not need node 5"
+    );
+    let next = begin_move(&mut state, &health_of(Health::Lost, &[3])).unwrap();
+    assert_eq!(next.to.voters, ids(&[1, 2, 4]));
+    assert_eq!(next_move(&state, &health_of(Health::Lost, &[3])), None);
 }
 
 #[test]
@@ -225,7 +272,7 @@ fn learners_do_not_move_to_a_node_that_is_lost() {
     let mut state = in_regions(&["us", "us", "us", "eu"], 4, &["us"]);
     settle(&mut state);
     state.nodes.insert(NodeId(5), node(ACTIVE, "eu", ""));
-    assert_eq!(next_move(&state, &ids(&[5])), None);
+    assert_eq!(next_move(&state, &health_of(Health::Lost, &[5])), None);
     assert_eq!(settle(&mut state), 2);
 }
 
@@ -234,13 +281,10 @@ fn learners_that_never_catch_up_keep_no_shard_from_its_voters() {
     let mut state = in_regions(&["us", "us", "us", "us", "eu"], 4, &["us"]);
     settle(&mut state);
     state.nodes.insert(NodeId(6), node(ACTIVE, "asia", ""));
-    while let Some(Move { shard, from, to }) = next_move(&state, NONE) {
-        apply(&mut state, ClusterCommand::Move { shard, from, to }).unwrap();
-    }
+    while begin_move(&mut state, &ClusterHealth::default()).is_some() {}
     assert_eq!(state.shards.values().filter(|it| it.target.is_some()).count(), MOVES_MAX);
-    apply(&mut state, ClusterCommand::Drain { node: NodeId(1) }).unwrap();
-    while let Some(Move { shard, from, to }) = next_move(&state, NONE) {
-        apply(&mut state, ClusterCommand::Move { shard, from, to: to.clone() }).unwrap();
+    drain(&mut state, &[1]);
+    while let Some(Move { shard, to, .. }) = begin_move(&mut state, &ClusterHealth::default()) {
         if !to.contains(NodeId(6)) {
             apply(&mut state, ClusterCommand::FinishMove { shard, to }).unwrap();
         }
@@ -254,7 +298,7 @@ fn the_membership_has_an_odd_number_of_voters_and_keeps_those_it_has() {
     let sizes = [1, 2, 3, 3, 5, 5];
     for (count, size) in (1..=6).zip(sizes) {
         let state = cluster(&nodes[..count], &[]);
-        let voters = membership(&state, &BTreeSet::new());
+        let voters = membership(&state, &ids(&[1]));
         assert_eq!(voters.len(), size, "of {count}");
     }
     let state = cluster(&nodes, &[]);
@@ -304,11 +348,12 @@ proptest! {
         prop_assert_eq!(state.shards.len(), expected);
 
         let quality = |state: &ClusterState| {
-            let view = View::of(state, NONE, |it| &it.voters);
+            let all_up = ClusterHealth::default();
+            let rule = Rule::for_shards(state, &all_up);
             let of_shard = |Placement { current: Replicas { voters, learners }, .. }: &Placement| {
                 let served = learners.iter().chain(voters).map(|node| state.region(*node));
                 let needed = served.filter(|it| !it.is_empty() && !state.voting_regions.is_empty());
-                (voters.len(), learners.len(), view.cost(voters), needed.collect::<BTreeSet<_>>().len())
+                (voters.len(), learners.len(), rule.cost(voters), needed.collect::<BTreeSet<_>>().len())
             };
             Vec::from_iter(state.shards.values().map(of_shard))
         };
@@ -332,10 +377,15 @@ proptest! {
         state.nodes.insert(NodeId(moved.0), node(ACTIVE, &moved.1, ""));
         settle(&mut state);
         let active: Vec<_> = state.active().collect();
-        let inside = active.iter().filter(|node| !state.is_outside(**node)).count();
+        let inside: Vec<_> = active.iter().copied().filter(|node| !state.is_outside(*node)).collect();
+        // Whoever names three regions wants to survive the loss of one, even if one of them has no nodes.
+        let inside_regions: BTreeSet<_> = inside.iter().map(|node| state.region(*node)).collect();
+        let is_confined = voting.len() < 3 || inside_regions.len() >= 3;
+        let inside = inside.len();
         let outside = |voters: &BTreeSet<NodeId>| voters.iter().filter(|it| state.is_outside(**it)).count();
         for Placement { current, .. } in state.shards.values() {
-            prop_assert_eq!((current.voters.len(), outside(&current.voters)), (3, 3 - inside.min(3)));
+            prop_assert_eq!(current.voters.len(), 3);
+            prop_assert!(!is_confined || outside(&current.voters) == 3 - inside.min(3));
             for region in state.regions() {
                 let count = |nodes: &BTreeSet<NodeId>| nodes.iter().filter(|it| state.region(**it) == region).count();
                 prop_assert_eq!(count(&current.learners), usize::from(count(&current.voters) == 0));
@@ -345,9 +395,8 @@ proptest! {
         let best = active.iter().map(|node| state.rank(*node)).min();
         let ready: Vec<_> = active.iter().map(|node| node.0).collect();
         prop_assert!(lead(&state, &leaders, &ready).iter().all(|it| Some(state.rank(NodeId(*it))) == best));
-        let settled = (0..10).fold(ids(&[1, 2, 3]), |now, _| membership(&state, &now));
-        prop_assert_eq!(&membership(&state, &settled), &settled);
-        prop_assert_eq!(outside(&settled), 3 - inside.min(3));
+        let settled = membership(&state, &ids(ALL));
+        prop_assert!(!is_confined || outside(&settled) == 3 - inside.min(3));
     }
 
     #[test]
@@ -379,14 +428,14 @@ proptest! {
         settle(&mut state);
         let active: BTreeSet<NodeId> = state.active().collect();
         let labelled = nodes.iter().any(|(.., zone)| !zone.is_empty());
-        let view = View::of(&state, NONE, |it| &it.voters);
+        let load = load(&state, |replicas| &replicas.voters);
         for placement in state.shards.values() {
             prop_assert!(placement.current.voters.is_subset(&active), "{:?}", placement);
             prop_assert_eq!(placement.current.voters.len(), active.len().min(3));
         }
         if !labelled {
-            let (least, most) = (view.load.values().min(), view.load.values().max());
-            prop_assert!(most.unwrap() - least.unwrap() <= 1, "{:?}", view.load);
+            let loads = || active.iter().map(|node| load.get(node).copied().unwrap_or_default());
+            prop_assert!(loads().max().unwrap() - loads().min().unwrap() <= 1, "{:?}", load);
         }
     }
 }

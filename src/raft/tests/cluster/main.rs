@@ -282,8 +282,12 @@ impl DeriveCommand for AcceptAll {
         let mut words = text.split(' ');
         let mut next = || words.next()?.parse().ok().map(NodeId);
         let order = match (next(), next(), next()) {
-            (Some(NodeId(1)), Some(node), None) => MembershipChange::Activate { node },
-            (Some(NodeId(2)), Some(node), None) => MembershipChange::Drain { node },
+            (Some(NodeId(1)), Some(node), None) => {
+                MembershipChange::Activate { nodes: [node].into() }
+            }
+            (Some(NodeId(2)), Some(node), None) => {
+                MembershipChange::Drain { nodes: [node].into(), is_forced: true }
+            }
             (Some(NodeId(3)), Some(old), Some(new)) => MembershipChange::Replace { old, new },
             (Some(NodeId(4)), Some(node), Some(NodeId(is_paused))) => {
                 MembershipChange::Pause { node, is_paused: is_paused == 1 }
@@ -304,8 +308,8 @@ impl DeriveCommand for AcceptAll {
 /// Changes the members through `node`, as an operator would.
 async fn change_membership(node: &Node, change: MembershipChange) -> Result<(), ChangeError> {
     let request = match &change {
-        MembershipChange::Activate { node } => format!("1 {node}"),
-        MembershipChange::Drain { node } => format!("2 {node}"),
+        MembershipChange::Activate { nodes } => format!("1 {}", nodes.first().unwrap()),
+        MembershipChange::Drain { nodes, .. } => format!("2 {}", nodes.first().unwrap()),
         MembershipChange::Replace { old, new } => format!("3 {old} {new}"),
         MembershipChange::Pause { node, is_paused } => format!("4 {node} {}", u8::from(*is_paused)),
         MembershipChange::SetVotingRegions { regions } => format!("5 {}", regions.join(" ")),

@@ -85,9 +85,12 @@ async fn a_drained_node_ends_and_does_not_start_again() {
     let mut cluster = Cluster::of(4, 1000).await;
     submit(&cluster.nodes[&NodeId(1)], register()).await;
     let drained = cluster.nodes.remove(&NodeId(4)).unwrap();
-    change_membership(&cluster.nodes[&NodeId(2)], MembershipChange::Drain { node: NodeId(4) })
-        .await
-        .unwrap();
+    change_membership(
+        &cluster.nodes[&NodeId(2)],
+        MembershipChange::Drain { nodes: [NodeId(4)].into(), is_forced: true },
+    )
+    .await
+    .unwrap();
     cluster
         .wait("the node is removed and not pinged any more", |node| {
             let status = node.status();
@@ -99,7 +102,7 @@ async fn a_drained_node_ends_and_does_not_start_again() {
     assert!(holders(&remaining).iter().all(|nodes| *nodes == BTreeSet::from([1, 2, 3])));
     let again = change_membership(
         &cluster.nodes[&NodeId(3)],
-        MembershipChange::Activate { node: NodeId(4) },
+        MembershipChange::Activate { nodes: [NodeId(4)].into() },
     )
     .await;
     assert!(matches!(again, Err(ChangeError::Refused(ClusterRefusal::Removed(_)))), "{again:?}");
@@ -130,7 +133,7 @@ async fn draining_a_node_while_another_is_down_blocks_nothing() {
     let mut cluster = Cluster::start(1000).await;
     submit(&cluster.nodes[&NodeId(1)], register()).await;
     cluster.stop(NodeId(1)).await;
-    let drain = MembershipChange::Drain { node: NodeId(3) };
+    let drain = MembershipChange::Drain { nodes: [NodeId(3)].into(), is_forced: true };
     change_membership(&cluster.nodes[&NodeId(2)], drain).await.unwrap();
     cluster.wait("the shards are to move", |node| !is_settled(&node.status())).await;
     // Alone, node 2 is no majority of nodes 1 and 2.

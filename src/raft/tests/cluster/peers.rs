@@ -281,9 +281,12 @@ async fn a_node_that_asks_to_join_waits_and_owns_no_id() {
             status.node == NodeId(4) || status.members[&NodeId(4)].member == there
         })
         .await;
-    change_membership(&cluster.nodes[&NodeId(1)], MembershipChange::Activate { node: NodeId(4) })
-        .await
-        .unwrap();
+    change_membership(
+        &cluster.nodes[&NodeId(1)],
+        MembershipChange::Activate { nodes: [NodeId(4)].into() },
+    )
+    .await
+    .unwrap();
     cluster.wait("it is a member", |node| node.member(NodeId(4)).is_some()).await;
     cluster.wait("it holds a replica", |node| !node.status().shards.is_empty()).await;
 }
@@ -416,9 +419,12 @@ async fn a_connection_of_a_node_that_is_removed_is_closed() {
     let mut stream = speaker.served(&cluster.nodes[&NodeId(1)]).await;
     let peers = ask(&mut stream, kind::LIST_PEERS, ()).await;
     assert_begins(peers.as_ref(), reply::ANSWERED, "a member");
-    change_membership(&cluster.nodes[&NodeId(2)], MembershipChange::Drain { node: leaving })
-        .await
-        .unwrap();
+    change_membership(
+        &cluster.nodes[&NodeId(2)],
+        MembershipChange::Drain { nodes: [leaving].into(), is_forced: true },
+    )
+    .await
+    .unwrap();
     cluster.wait("it is removed", |node| node.member(leaving).is_none()).await;
     assert_eq!(ask(&mut stream, kind::LIST_PEERS, ()).await, None, "it is still served");
     let (answer, _) =

@@ -127,7 +127,9 @@ impl Joining {
         let allowed = STATE_BYTES / 4 * 3;
         link.0.send_modify(|bulk| bulk.allowed = allowed);
         join_over(&mut cluster, NEW, Arc::new(link.clone())).await;
-        change_membership(&leader, MembershipChange::Activate { node: NEW }).await.unwrap();
+        change_membership(&leader, MembershipChange::Activate { nodes: [NEW].into() })
+            .await
+            .unwrap();
         cluster.wait("the snapshot stands still", |_| link.received() >= allowed).await;
         Self { cluster, link, id, before }
     }
@@ -207,7 +209,7 @@ async fn a_replica_that_moves_away_is_discarded_and_can_come_back() {
     assert_eq!(issued(&submit(&first, fetch_command(1)).await), 1);
     wait_until_equal(&cluster, id, 3).await;
     join(&mut cluster, new).await;
-    change_membership(&first, MembershipChange::Activate { node: new }).await.unwrap();
+    change_membership(&first, MembershipChange::Activate { nodes: [new].into() }).await.unwrap();
     let replicas = |node: &Node| node.status().placement[usize::from(id.0)].replicas.clone();
     let deadline = Instant::now() + DEADLINE;
     // The old replica is left with entries of which it never learns that they are committed.
@@ -233,7 +235,9 @@ async fn a_replica_that_moves_away_is_discarded_and_can_come_back() {
     let other = cluster.nodes.iter().find(|(node, _)| **node != old).unwrap().1;
     let before = link.received();
     link.0.send_modify(|bulk| bulk.allowed = before + 1);
-    change_membership(other, MembershipChange::Drain { node: new }).await.unwrap();
+    change_membership(other, MembershipChange::Drain { nodes: [new].into(), is_forced: true })
+        .await
+        .unwrap();
     cluster.wait("it fetches the records", |_| link.received() > before).await;
     // It must not apply these entries to its empty state.
     write(other, 20).await;

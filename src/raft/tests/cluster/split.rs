@@ -165,9 +165,12 @@ async fn a_cluster_splits_by_itself_to_use_a_new_node() {
 
     let node = NodeId(4);
     join(&mut cluster, node).await;
-    change_membership(&cluster.nodes[&NodeId(1)], MembershipChange::Activate { node })
-        .await
-        .unwrap();
+    change_membership(
+        &cluster.nodes[&NodeId(1)],
+        MembershipChange::Activate { nodes: [node].into() },
+    )
+    .await
+    .unwrap();
     cluster
         .wait("each node has three of four shards", |node| {
             let status = node.status();

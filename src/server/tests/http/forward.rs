@@ -84,11 +84,11 @@ async fn an_order_of_another_node_needs_its_operators_token() {
     assert_eq!(change_membership(&node, &user).await.unwrap_err(), "scope_missing");
     let operator = issuer.operator();
     let drain = change_membership(&node, &drain.bearer(&operator)).await;
-    assert_eq!(drain, Ok(MembershipChange::Drain { node: NodeId(1) }));
+    assert_eq!(drain, Ok(MembershipChange::Drain { nodes: [NodeId(1)].into(), is_forced: false }));
     let join = Request::json("POST", path::CLUSTER_JOIN, &json!({})).bearer(&operator);
     assert_eq!(
         change_membership(&node, &join).await,
-        Ok(MembershipChange::Activate { node: OTHER }),
+        Ok(MembershipChange::Activate { nodes: [OTHER].into() }),
         "the asked node"
     );
 }
@@ -100,6 +100,6 @@ async fn without_operators_tokens_a_node_is_believed_that_an_operator_asked() {
     let drain = Request::json("POST", path::CLUSTER_DRAIN, &json!({"node": 1}));
     assert_eq!(
         change_membership(&node, &drain).await,
-        Ok(MembershipChange::Drain { node: NodeId(1) })
+        Ok(MembershipChange::Drain { nodes: [NodeId(1)].into(), is_forced: false })
     );
 }

@@ -1,0 +1,86 @@
+//! How many shards the cluster has and should have, and which split is running.
+
+use oncekey_types::{ShardId, ShardMap, Split, limits};
+
+use super::{ClusterRefusal, ClusterState, Verdict};
+use crate::cluster::placement::{Placement, Replicas};
+
+impl ClusterState {
+    /// The number of shards, with the target of a running split.
+    pub(crate) fn shard_count(&self) -> u16 {
+        u16::try_from(self.shards.len()).unwrap_or(limits::SHARDS_MAX)
+    }
+
+    /// The split that is running.
+    pub(crate) fn split(&self) -> Option<Split> {
+        self.growth.first_voters.as_ref()?;
+        Split::creating(ShardId(*self.shards.last_key_value()?.0))
+    }
+
+    /// The map of the shards whose splits have finished.
+    pub(crate) fn finished_map(&self) -> ShardMap {
+        let finished = self.shard_count() - u16::from(self.split().is_some());
+        ShardMap::new(finished).unwrap_or(ShardMap::ONE)
+    }
+
+    /// The number of shards that gives every active node a share of the work.
+    ///
+    /// While each node has a replica of everything, more shards would only make the batches smaller. Otherwise each
+    /// node should be able to lead a shard. Only with a power of two are all shards equally large.
+    pub(crate) fn shards_that_fit(&self) -> u16 {
+        let nodes = self.active().count();
+        let voters = self.cluster.as_ref().map_or(nodes, |cluster| cluster.replicas.into());
+        let has_learner =
+            |region: &&str| !self.voting_regions.iter().take(voters).any(|it| it == region);
+        let learners = match self.voting_regions.is_empty() {
+            true => 0,
+            false => self.regions().into_iter().filter(has_learner).count(),
+        };
+        let count = if nodes > voters + learners { nodes.next_power_of_two() } else { 1 };
+        u16::try_from(count).unwrap_or(u16::MAX).min(limits::SHARDS_MAX)
+    }
+
+    /// Whether there are more active nodes than when the number of shards was last decided.
+    pub(crate) fn has_grown(&self) -> bool {
+        self.cluster.is_some() && self.active().count() > self.growth.nodes
+    }
+
+    pub(super) fn request_shards(&mut self, count: Option<u16>) -> Verdict {
+        self.cluster.as_ref().ok_or(ClusterRefusal::NotFormed)?;
+        let has = self.shard_count();
+        let wanted = count.unwrap_or(self.shards_that_fit().max(self.growth.shards_wanted));
+        ShardMap::new(wanted).map_err(|_| ClusterRefusal::InvalidShardCount(wanted))?;
+        if wanted < has {
+            return Err(ClusterRefusal::FewerShards { wanted, has });
+        }
+        (self.growth.shards_wanted, self.growth.nodes) = (wanted, self.active().count());
+        self.growth.shards_named = count.unwrap_or(self.growth.shards_named);
+        Ok(())
+    }
+
+    /// Drops the splits that were only for nodes that have left, because a split cannot be undone.
+    pub(super) fn drop_needless_splits(&mut self) {
+        let needed = self.shards_that_fit().max(self.growth.shards_named).max(self.shard_count());
+        if needed < self.growth.shards_wanted {
+            (self.growth.shards_wanted, self.growth.nodes) = (needed, self.active().count());
+        }
+    }
+
+    pub(super) fn begin_split(&mut self, target: u16, on: Replicas) -> Verdict {
+        let is_next = self.split().is_none()
+            && target == self.shard_count()
+            && target < self.growth.shards_wanted
+            && self.draining().is_none();
+        let is_active = |node| self.active().any(|active| active == node);
+        if !is_next || on.voters.is_empty() || !on.all().all(is_active) {
+            return Err(ClusterRefusal::PlacementConflict(ShardId(target)));
+        }
+        let voters = self.nodes.iter().filter(|(id, _)| on.voters.contains(id));
+        self.growth.first_voters =
+            Some(voters.map(|(id, node)| (*id, node.member.clone())).collect());
+        // The rebalancer adds the learners, as it does for any shard.
+        let current = Replicas::of_voters(on.voters.clone());
+        self.shards.insert(target, Placement { target: (on != current).then_some(on), current });
+        Ok(())
+    }
+}

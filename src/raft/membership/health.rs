@@ -1,0 +1,125 @@
+//! Which nodes may get replicas, and whose replicas are rebuilt elsewhere.
+//!
+//! Every node judges this from its own pings, and nothing of it is replicated. The judgement of the membership group's
+//! leader is the one that moves replicas. A wrong one costs a copy, but never safety, because voters change only
+//! through joint consensus. See ADR 25.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use oncekey_types::NodeId;
+
+use crate::{group::liveness::Timing, membership::groups::Groups};
+
+/// A repair that concentrates voters in one region or zone waits so many times longer than others. A whole region is
+/// far more often cut off than destroyed, and every such copy has to be undone when it returns.
+pub(crate) const LONG_DEAD_FACTOR: u32 = 6;
+
+/// How far a node can be relied on. Later ones are worse.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) enum Health {
+    #[default]
+    Up,
+    /// It answers, but was lost not long ago. It gets a replica only if no other node can.
+    Suspect,
+    /// It has not answered for [`Timing::lost_after`], and gets no replica.
+    Lost,
+    /// It has not answered for [`Timing::repair_after_ms`], and its replicas are rebuilt.
+    Dead,
+    /// It has been dead for [`LONG_DEAD_FACTOR`] times as long.
+    LongDead,
+}
+
+impl Health {
+    fn after_silence(silent_for: Duration, timing: Timing) -> Self {
+        match silent_for {
+            _ if silent_for >= LONG_DEAD_FACTOR * timing.repair_after() => Self::LongDead,
+            _ if silent_for >= timing.repair_after() => Self::Dead,
+            _ if silent_for >= timing.lost_after() => Self::Lost,
+            _ => Self::Up,
+        }
+    }
+}
+
+/// The health of all members at one moment. A node that it does not name is up and has room.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct ClusterHealth {
+    pub(crate) nodes: BTreeMap<NodeId, Health>,
+    /// The nodes whose disks have no room for another replica.
+    pub(crate) full: BTreeSet<NodeId>,
+}
+
+impl ClusterHealth {
+    pub(crate) fn observe(groups: &Groups, full: BTreeSet<NodeId>) -> Self {
+        let liveness = &groups.liveness;
+        let health = |node| match Health::after_silence(liveness.silent_for(node), liveness.timing)
+        {
+            Health::Up if liveness.is_suspect(node) => (node, Health::Suspect),
+            health => (node, health),
+        };
+        let nodes = groups.pool.others().into_keys().map(health).collect();
+        let voters = groups.membership.group.members().voters;
+        Self { nodes, full }.with_excuses(&groups.membership.state().paused, &voters)
+    }
+
+    /// Counts nodes as lost rather than dead if their silence has another explanation.
+    ///
+    /// A `paused` node is under maintenance. And if most `voters` of the membership group were away as well, then either
+    /// this node was cut off or the whole cluster was down, and the rest deserve time to return.
+    fn with_excuses(mut self, paused: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> Self {
+        let steady = voters.iter().filter(|voter| self.of(**voter) == Health::Up).count();
+        let follows_outage = 2 * steady <= voters.len();
+        for (node, health) in &mut self.nodes {
+            if follows_outage || paused.contains(node) {
+                *health = Health::Lost.min(*health);
+            }
+        }
+        self
+    }
+
+    /// The health after the suspects have stayed up for long enough.
+    pub(crate) fn without_suspects(&self) -> Self {
+        let mut health = self.clone();
+        health.nodes.retain(|_, health| *health != Health::Suspect);
+        health
+    }
+
+    pub(crate) fn of(&self, node: NodeId) -> Health {
+        self.nodes.get(&node).copied().unwrap_or_default()
+    }
+
+    /// Whether `node` is lost or dead.
+    pub(crate) fn is_lost(&self, node: NodeId) -> bool {
+        self.of(node) >= Health::Lost
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Health::*, *};
+
+    fn excused(nodes: [Health; 3], paused: &[u64]) -> Vec<Health> {
+        let nodes: BTreeMap<_, _> = (1..).map(NodeId).zip(nodes).collect();
+        let voters = nodes.keys().copied().collect();
+        let paused = paused.iter().copied().map(NodeId).collect();
+        let health = ClusterHealth { nodes, full: BTreeSet::new() };
+        health.with_excuses(&paused, &voters).nodes.into_values().collect()
+    }
+
+    #[test]
+    fn by_default_a_node_is_dead_after_five_minutes() {
+        let after =
+            |seconds| Health::after_silence(Duration::from_secs(seconds), Timing::default());
+        let expected = [Up, Lost, Lost, Dead, Dead, LongDead];
+        assert_eq!([14, 15, 299, 300, 1799, 1800].map(after), expected);
+    }
+
+    #[test]
+    fn no_node_is_dead_while_it_is_paused_or_just_after_an_outage() {
+        assert_eq!(excused([Up, Up, Dead], &[1]), [Up, Up, Dead]);
+        assert_eq!(excused([Up, Up, LongDead], &[3]), [Up, Up, Lost]);
+        assert_eq!(excused([Up, Suspect, Dead], &[]), [Up, Suspect, Lost]);
+    }
+}

@@ -1,0 +1,106 @@
+//! What happens to the replicas of nodes that are lost.
+
+use super::*;
+
+/// Two nodes in each of three regions, with six shards that are spread and balanced. Nodes 1 and 2 are in region a.
+fn six_nodes() -> ClusterState {
+    let mut state = in_regions(&["a", "a", "b", "b", "c", "c"], 6, &[]);
+    settle(&mut state);
+    state
+}
+
+fn reasons(state: &ClusterState, health: &ClusterHealth) -> Vec<Postponed> {
+    let membership = membership_with(state, health, &membership(state, &ids(ALL)));
+    postponed(state, health, &membership).into_iter().collect()
+}
+
+fn holds_nothing(state: &ClusterState, nodes: &[u64]) -> bool {
+    let is_whole = |placement: &Placement| placement.current.voters.len() == 3;
+    state.shards.values().all(is_whole) && !ids(nodes).iter().any(|node| state.holds_any(*node))
+}
+
+#[test]
+fn a_dead_node_is_replaced_within_its_region_and_used_again_when_it_has_stayed_up() {
+    let mut state = six_nodes();
+    assert_eq!(settle_with(&mut state, &health_of(Health::Lost, &[1])), 0);
+    assert_eq!(reasons(&state, &health_of(Health::Lost, &[1])), [Postponed::NotDue(NodeId(1))]);
+
+    assert_eq!(settle_with(&mut state, &health_of(Health::Dead, &[1])), 3);
+    assert!(state.shards.values().all(|placement| placement.has_voter(NodeId(2))));
+
+    let returned = health_of(Health::Suspect, &[1]);
+    assert_eq!(settle_with(&mut state, &returned), 0);
+    assert_eq!(reasons(&state, &returned), [Postponed::Suspect(NodeId(1))]);
+    assert_eq!(settle(&mut state), 3);
+}
+
+#[test]
+fn the_replicas_of_a_region_are_rebuilt_in_others_only_after_a_long_time() {
+    let mut state = six_nodes();
+    let cut_off = health_of(Health::Dead, &[1, 2]);
+    assert_eq!(settle_with(&mut state, &cut_off), 0);
+    assert!(reasons(&state, &cut_off).contains(&Postponed::Spread(NodeId(1))));
+
+    let gone = health_of(Health::LongDead, &[1, 2]);
+    settle_with(&mut state, &gone);
+    assert!(holds_nothing(&state, &[1, 2]), "{state:#?}");
+    let voters = membership_with(&state, &gone, &ids(&[1, 2, 3, 4, 5]));
+    assert!(voters.is_disjoint(&ids(&[1, 2])), "{voters:?}");
+}
+
+#[test]
+fn the_drain_of_one_lost_node_does_not_wait_for_another() {
+    let mut state = six_nodes();
+    let lost = health_of(Health::Lost, &[1, 2]);
+    drain(&mut state, &[1]);
+    settle_with(&mut state, &lost);
+    assert!(holds_nothing(&state, &[1]), "{state:#?}");
+    assert!(!membership_with(&state, &lost, &ids(&[1, 2, 3, 4, 5])).contains(&NodeId(1)));
+}
+
+#[test]
+fn a_repair_without_a_node_room_or_quorum_waits_and_says_why() {
+    let mut state = in_regions(&["", "", ""], 2, &[]);
+    let mut health = health_of(Health::LongDead, &[3]);
+    assert_eq!(settle_with(&mut state, &health), 0);
+    assert_eq!(reasons(&state, &health), [Postponed::NoNode(NodeId(3))]);
+    assert_eq!(reasons(&state, &health_of(Health::LongDead, &[2, 3])), [Postponed::NoQuorum]);
+
+    state.nodes.insert(NodeId(4), node(ACTIVE, "", ""));
+    health.full.insert(NodeId(4));
+    assert_eq!(settle_with(&mut state, &health), 0);
+    drain(&mut state, &[3]);
+    assert_eq!(settle_with(&mut state, &health), 0, "a drain needs room, too");
+    assert_eq!(reasons(&state, &health), [Postponed::NoRoom(NodeId(4))]);
+
+    health.full.clear();
+    assert_eq!(settle_with(&mut state, &health), 2);
+}
+
+#[test]
+fn a_node_that_answers_keeps_its_replicas_until_another_can_take_them() {
+    let mut state = in_regions(&["", "", "", ""], 1, &[]);
+    drain(&mut state, &[3]);
+    assert_eq!(settle_with(&mut state, &health_of(Health::LongDead, &[4])), 0);
+    assert_eq!(settle(&mut state), 1);
+}
+
+#[test]
+fn repairs_do_not_wait_for_moves_that_only_balance() {
+    let nodes: Vec<_> = (1..=8).map(|id| (id, ACTIVE, "", "")).collect();
+    let mut state = cluster(&nodes, &[ALL, ALL, ALL, ALL, &[4, 5, 6], &[4, 5, 6], &[4, 5, 6]]);
+    let purposes = |state: &mut ClusterState, health: ClusterHealth| {
+        Vec::from_iter(std::iter::from_fn(|| begin_move(state, &health)).map(|next| next.purpose))
+    };
+    assert_eq!(purposes(&mut state, ClusterHealth::default()), [Purpose::Balance; MOVES_MAX]);
+    assert_eq!(purposes(&mut state, health_of(Health::Dead, &[6])), [Purpose::Repair; MOVES_MAX]);
+}
+
+#[test]
+fn a_dead_learner_is_replaced_within_its_region() {
+    let mut state = in_regions(&["us", "us", "us", "eu", "eu"], 2, &["us"]);
+    settle(&mut state);
+    assert_eq!(settle_with(&mut state, &health_of(Health::Lost, &[4])), 0);
+    assert_eq!(settle_with(&mut state, &health_of(Health::Dead, &[4])), 1);
+    assert!(!state.holds_any(NodeId(4)));
+}

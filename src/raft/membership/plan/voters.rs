@@ -1,0 +1,397 @@
+//! The one rule that chooses the voters of every group, a shard's or the membership's.
+//!
+//! The best voters are those with the least [`Cost`]. Each of its terms is a convex function of how many voters are in
+//! a region or in a zone, and zones nest in regions. For such functions, a placement that no single swap improves is
+//! the best of all (M-convexity; Murota, *Discrete Convex Analysis*, chapter 6). So the rule looks only one voter
+//! ahead, and still ends at a placement that survives the loss of a region or zone whenever there is one.
+//!
+//! A new voter must have been met by all voters that stay (ADR 6), which a lost one cannot do. So a group with lost
+//! voters takes only one kind of step: a repair that replaces all of them at once.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use oncekey_types::NodeId;
+
+use crate::{
+    cluster::state::{ClusterState, MemberState},
+    membership::health::{ClusterHealth, Health},
+};
+
+type Nodes = BTreeSet<NodeId>;
+
+/// The fewest voters, and the fewest places for them, with which a group survives a loss.
+const SURVIVORS_MIN: usize = 3;
+/// The membership group has no more voters than this, unless the shards do.
+const MEMBERSHIP_VOTERS_MAX: usize = 5;
+
+/// The next voters of a group.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Step {
+    pub(super) purpose: Purpose,
+    pub(super) voters: Nodes,
+}
+
+/// Why voters change. Later ones are more urgent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Purpose {
+    /// To even out the number of replicas on the nodes, or to place learners.
+    Balance,
+    /// To get a better spread over regions and zones, or to drop needless voters.
+    Spread,
+    Drain,
+    /// To replace voters that are lost or missing.
+    Repair,
+}
+
+/// Why a group does not get better voters yet, and what the operator can do about it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, thiserror::Error)]
+pub(crate) enum Postponed {
+    #[error("replicas are rebuilt only from a quorum; start most of the voters")]
+    NoQuorum,
+    #[error("node {0} has no room for another replica; free space on its disk, or add a node")]
+    NoRoom(NodeId),
+    #[error("no other node can take the replicas of node {0}; add a node, or start a lost one")]
+    NoNode(NodeId),
+    #[error("node {0} is paused, so its replicas stay; start, resume or drain it")]
+    Paused(NodeId),
+    #[error(
+        "rebuilding the replicas of node {0} would concentrate voters in one region or zone, so it waits six times \
+         cluster.repair_after_ms; if the node is lost for good, drain it or add one in its place"
+    )]
+    Spread(NodeId),
+    #[error(
+        "the replicas of node {0} are rebuilt when it has been lost for cluster.repair_after_ms, or once it is drained"
+    )]
+    NotDue(NodeId),
+    #[error(
+        "node {0} was lost a short while ago, and gets replicas when it has stayed up for as long as it was away"
+    )]
+    Suspect(NodeId),
+}
+
+/// How badly voters are placed. Less is better, and earlier fields matter more.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Cost {
+    /// Voters outside the voting regions, if those are too few to survive the loss of one. The operator has then chosen
+    /// latency over survival.
+    unconfined: usize,
+    /// Voters beyond the number that one region may take with it.
+    region_excess: usize,
+    /// Voters outside the voting regions.
+    outside: usize,
+    zone_excess: usize,
+    region_pairs: usize,
+    zone_pairs: usize,
+    /// The sum of the [ranks](ClusterState::rank) of their regions.
+    ranks: usize,
+}
+
+/// Chooses the voters for one kind of group.
+pub(super) struct Rule<'a> {
+    state: &'a ClusterState,
+    health: &'a ClusterHealth,
+    active: Nodes,
+    /// The voters on each node. Of equally good nodes, the one with the fewest is chosen.
+    load: BTreeMap<NodeId, usize>,
+    /// The number of voters that a group should have.
+    size: usize,
+}
+
+impl<'a> Rule<'a> {
+    pub(super) fn for_shards(state: &'a ClusterState, health: &'a ClusterHealth) -> Self {
+        let load = super::load(state, |replicas| &replicas.voters);
+        let rule = Self { state, health, active: state.active().collect(), load, size: 1 };
+        let replicas = usize::from(state.replicas());
+        let size = replicas.min(state.active_places()).max(1);
+        // An even number that only a lack of nodes causes survives no more than the odd one below it.
+        let is_cut_to_even = size < replicas && size > SURVIVORS_MIN && size.is_multiple_of(2);
+        rule.with_best_size([size].into_iter().chain(is_cut_to_even.then_some(size - 1)))
+    }
+
+    /// The membership group is small and all members have its data, so load does not count. It has as many voters as
+    /// the shards, or another odd number if that survives more.
+    pub(super) fn for_membership(state: &'a ClusterState, health: &'a ClusterHealth) -> Self {
+        let rule = Self { load: BTreeMap::new(), ..Self::for_shards(state, health) };
+        let most = MEMBERSHIP_VOTERS_MAX.max(rule.size).min(state.active_places());
+        let odd = (SURVIVORS_MIN..=most).step_by(2);
+        // Two voters survive the loss of a disk, though not without intervention.
+        let few = (most < SURVIVORS_MIN).then_some(most.max(1));
+        rule.with_best_size(odd.chain(few))
+    }
+
+    /// Takes the largest of the `sizes` whose best placement is as good as any.
+    fn with_best_size(self, sizes: impl Iterator<Item = usize>) -> Self {
+        // Lost nodes count, so that a restart does not change the size of every group.
+        let all_up = ClusterHealth::default();
+        let shortcomings = |size: &usize| {
+            let active = self.active.clone();
+            let ideal =
+                Rule { health: &all_up, active, load: BTreeMap::new(), size: *size, ..self };
+            let cost = ideal.cost(&ideal.first_voters());
+            let Cost { unconfined, region_excess, outside, zone_excess, .. } = cost;
+            (unconfined, region_excess > 0, outside, zone_excess > 0, Reverse(*size))
+        };
+        let size = sizes.min_by_key(shortcomings).unwrap_or(self.size);
+        Self { size, ..self }
+    }
+
+    /// The voters of a new group.
+    pub(super) fn first_voters(&self) -> Nodes {
+        self.fill(Nodes::new(), &Nodes::new())
+    }
+
+    /// The next step of a group with the voters `current`; none if they are right. The `holders` have its data already.
+    pub(super) fn next(&self, current: &Nodes, holders: &Nodes) -> Result<Option<Step>, Postponed> {
+        let step = |purpose, voters| Some(Step { purpose, voters });
+        if let Some(lost) = current.iter().copied().find(|voter| self.health.is_lost(*voter)) {
+            return Ok(step(Purpose::Repair, self.repair(current, lost, holders)?));
+        }
+        if let Some(leaving) = current.difference(&self.active).next() {
+            return Ok(step(Purpose::Drain, self.drain(current, *leaving, holders)?));
+        }
+        let filled = self.fill(current.clone(), holders);
+        if filled != *current {
+            return Ok(step(Purpose::Repair, filled));
+        }
+        let better = self.trim(current).or_else(|| self.spread(current, holders));
+        Ok(better.and_then(|voters| step(Purpose::Spread, voters)))
+    }
+
+    /// Replaces all lost voters, of which `first` is one.
+    fn repair(&self, current: &Nodes, first: NodeId, holders: &Nodes) -> Result<Nodes, Postponed> {
+        let spare_before = self.spare_voters(current).ok_or(Postponed::NoQuorum)?;
+        let (lost, live): (Nodes, Nodes) =
+            current.iter().partition(|voter| self.health.is_lost(**voter));
+        let voters = self.fill(self.with_replacements(live, &lost), holders);
+        let shortage = self.shortage(&voters, holders, first);
+        if let Some(drained) = lost.difference(&self.active).next() {
+            // The operator has given the node up. It leaves even without a successor, unless one is in sight.
+            let is_short = voters.len() < self.size.min(current.len());
+            let has_successor =
+                matches!(shortage, Postponed::NoRoom(_)) || self.replacement(*drained).is_some();
+            return if is_short && has_successor { Err(shortage) } else { Ok(voters) };
+        }
+        // Without a gain the lost voters stay, because they may return.
+        if self.spare_voters(&voters) <= Some(spare_before) {
+            return Err(shortage);
+        }
+        // A better placement is due whether or not the voters that it drops are lost.
+        if voters.len() >= current.len() && self.cost(&voters) < self.cost(current) {
+            return Ok(voters);
+        }
+        let worst = lost.iter().copied().max_by_key(|node| self.health.of(*node)).unwrap_or(first);
+        match self.health.of(worst) {
+            Health::LongDead => Ok(voters),
+            _ if self.state.paused.contains(&worst) => Err(Postponed::Paused(worst)),
+            _ if self.concentrates(current, &voters) => Err(Postponed::Spread(worst)),
+            Health::Dead => Ok(voters),
+            Health::Up | Health::Suspect | Health::Lost => Err(Postponed::NotDue(worst)),
+        }
+    }
+
+    /// Replaces a voter that answers. It stays until another node can take over.
+    fn drain(&self, current: &Nodes, leaving: NodeId, holders: &Nodes) -> Result<Nodes, Postponed> {
+        let rest = self.with_replacements(without(current, leaving), &[leaving].into());
+        let voters = self.fill(rest, holders);
+        if voters.len() < self.size.min(current.len()) {
+            return Err(self.shortage(&with(&voters, leaving), holders, leaving));
+        }
+        Ok(voters)
+    }
+
+    /// Why no node takes the place of `node` beside the `voters`.
+    fn shortage(&self, voters: &Nodes, holders: &Nodes, node: NodeId) -> Postponed {
+        let mut others = self.active.difference(voters).copied();
+        let full =
+            others.find(|other| !self.health.is_lost(*other) && !self.has_room(*other, holders));
+        full.map_or(Postponed::NoNode(node), Postponed::NoRoom)
+    }
+
+    /// Adds the nodes that the operator has named to replace those that are `leaving`.
+    fn with_replacements(&self, mut voters: Nodes, leaving: &Nodes) -> Nodes {
+        for replacement in leaving.iter().filter_map(|node| self.replacement(*node)) {
+            let is_usable =
+                !self.health.is_lost(replacement) && !self.health.full.contains(&replacement);
+            if is_usable && !has_place(&voters, replacement) {
+                voters.insert(replacement);
+            }
+        }
+        voters
+    }
+
+    /// The node that replaces `leaving`, if it is active.
+    fn replacement(&self, leaving: NodeId) -> Option<NodeId> {
+        match self.state.nodes.get(&leaving)?.member_state {
+            MemberState::Draining { replacement } => {
+                replacement.filter(|node| self.active.contains(node))
+            }
+            MemberState::Joining | MemberState::Active => None,
+        }
+    }
+
+    /// Adds the best nodes until there are enough voters, or no more candidates.
+    fn fill(&self, mut voters: Nodes, holders: &Nodes) -> Nodes {
+        while voters.len() < self.size {
+            let merit = |node: &NodeId| {
+                let cost = self.cost(&with(&voters, *node));
+                (cost, self.health.of(*node), !holders.contains(node), self.load(*node))
+            };
+            let Some(best) = self.candidates(&voters, holders).min_by_key(merit) else { break };
+            voters.insert(best);
+        }
+        voters
+    }
+
+    /// Drops the worst voters, if there are too many.
+    fn trim(&self, current: &Nodes) -> Option<Nodes> {
+        let mut voters = current.clone();
+        while voters.len() > self.size {
+            let rest = |out: &NodeId| {
+                (self.cost(&without(&voters, *out)), Reverse((self.load(*out), *out)))
+            };
+            let worst = voters.iter().copied().min_by_key(rest)?;
+            voters.remove(&worst);
+        }
+        (voters != *current).then_some(voters)
+    }
+
+    /// Moves one voter to a better region or zone.
+    fn spread(&self, current: &Nodes, holders: &Nodes) -> Option<Nodes> {
+        let cost_now = self.cost(current);
+        let better = self.swaps(current, holders).filter(|swap| swap.cost < cost_now);
+        let merit = |swap: &Swap| {
+            let loads = (self.load(swap.into), Reverse(self.load(swap.out)));
+            (swap.cost, !holders.contains(&swap.into), loads)
+        };
+        better.min_by_key(merit).map(|swap| swap.voters)
+    }
+
+    /// Moves one voter from a node that has many to a node that has few, unless that raises the [`Cost`]. Returns the
+    /// difference between their loads, too. The `current` voters must need no other [step](Self::next).
+    pub(super) fn balance(&self, current: &Nodes, holders: &Nodes) -> Option<(usize, Nodes)> {
+        let cost_now = self.cost(current);
+        let harmless = self.swaps(current, holders).filter(|swap| swap.cost <= cost_now);
+        let with_gap =
+            |swap: Swap| (self.load(swap.out).saturating_sub(self.load(swap.into)), swap.voters);
+        harmless.map(with_gap).filter(|(gap, _)| *gap >= 2).max_by_key(|(gap, _)| *gap)
+    }
+
+    /// All ways to move one voter by choice. Such a move can wait, so it goes to no node that may be flapping, and none
+    /// is made before all nodes have said where they are.
+    fn swaps(&self, current: &Nodes, holders: &Nodes) -> impl Iterator<Item = Swap> {
+        let mut swaps = Vec::new();
+        for out in current.iter().copied().filter(|_| !self.awaits_locations()) {
+            let rest = without(current, out);
+            let others = self.candidates(&rest, holders).filter(|node| *node != out);
+            for into in others.filter(|node| self.health.of(*node) == Health::Up) {
+                let voters = with(&rest, into);
+                swaps.push(Swap { out, into, cost: self.cost(&voters), voters });
+            }
+        }
+        swaps.into_iter()
+    }
+
+    /// Whether a node that answers has not announced its region and zone yet.
+    pub(super) fn awaits_locations(&self) -> bool {
+        let is_unannounced = |node: &NodeId| self.state.location(*node).is_none();
+        self.active.iter().any(|node| is_unannounced(node) && !self.health.is_lost(*node))
+    }
+
+    /// The nodes that can be added to `voters`. Two nodes with the same certificate never vote in one group.
+    fn candidates(&self, voters: &Nodes, holders: &Nodes) -> impl Iterator<Item = NodeId> {
+        self.active.iter().copied().filter(|node| {
+            !has_place(voters, *node)
+                && !self.health.is_lost(*node)
+                && self.has_room(*node, holders)
+        })
+    }
+
+    fn has_room(&self, node: NodeId, holders: &Nodes) -> bool {
+        holders.contains(&node) || !self.health.full.contains(&node)
+    }
+
+    fn load(&self, node: NodeId) -> usize {
+        self.load.get(&node).copied().unwrap_or_default()
+    }
+
+    /// How many more of the `voters` may be lost; none if they have no quorum.
+    pub(super) fn spare_voters(&self, voters: &Nodes) -> Option<usize> {
+        let live = voters.iter().filter(|voter| !self.health.is_lost(**voter)).count();
+        live.checked_sub(voters.len() / 2 + 1)
+    }
+
+    pub(super) fn cost(&self, voters: &Nodes) -> Cost {
+        let state = self.state;
+        let [regions, zones] = self.counts(voters);
+        let excess = |counts: &[usize]| {
+            counts.iter().map(|count| count.saturating_sub(tolerated(self.size))).sum()
+        };
+        let pairs = |counts: &[usize]| counts.iter().map(|count| count * (count - 1) / 2).sum();
+        let outside = voters.iter().filter(|voter| state.is_outside(**voter)).count();
+        Cost {
+            unconfined: if state.voting_regions.len() < SURVIVORS_MIN { outside } else { 0 },
+            region_excess: excess(&regions),
+            outside,
+            zone_excess: excess(&zones),
+            region_pairs: pairs(&regions),
+            zone_pairs: pairs(&zones),
+            ranks: voters.iter().map(|voter| state.rank(*voter)).sum(),
+        }
+    }
+
+    /// Whether one region or zone has a greater share of the voters `after` than any had `before`, and the group would
+    /// not survive its loss.
+    fn concentrates(&self, before: &Nodes, after: &Nodes) -> bool {
+        let largest =
+            |voters| self.counts(voters).map(|counts| counts.into_iter().max().unwrap_or(0));
+        let mut by_level = largest(before).into_iter().zip(largest(after));
+        by_level.any(|(most_before, most_after)| {
+            most_after > tolerated(after.len())
+                && most_after * before.len() > most_before * after.len()
+        })
+    }
+
+    /// The number of `voters` in each region that has any, and in each zone. Nodes without a label may be in the same
+    /// place, and so they count as if they were.
+    fn counts(&self, voters: &Nodes) -> [Vec<usize>; 2] {
+        let mut regions = BTreeMap::new();
+        let mut zones = BTreeMap::new();
+        for voter in voters {
+            let region = self.state.region(*voter);
+            let zone = self.state.location(*voter).map_or("", |location| &location.zone);
+            *regions.entry(region).or_default() += 1;
+            *zones.entry((region, zone)).or_default() += 1;
+        }
+        [regions.into_values().collect(), zones.into_values().collect()]
+    }
+}
+
+/// One voter moves from one node to another.
+struct Swap {
+    out: NodeId,
+    into: NodeId,
+    /// The voters afterwards, and their cost.
+    voters: Nodes,
+    cost: Cost,
+}
+
+/// How many of so many `voters` may be lost.
+fn tolerated(voters: usize) -> usize {
+    voters.saturating_sub(1) / 2
+}
+
+/// Whether one of `nodes` has the same certificate as `node`.
+fn has_place(nodes: &Nodes, node: NodeId) -> bool {
+    nodes.iter().any(|other| other.place() == node.place())
+}
+
+fn with(nodes: &Nodes, node: NodeId) -> Nodes {
+    nodes.iter().copied().chain([node]).collect()
+}
+
+fn without(nodes: &Nodes, node: NodeId) -> Nodes {
+    nodes.iter().copied().filter(|other| *other != node).collect()
+}
