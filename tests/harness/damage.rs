@@ -136,14 +136,15 @@ fn draw_offset(content: &[u8], rng: &mut impl Rng) -> Option<usize> {
     })
 }
 
-/// The offset of the highest byte of one of the last distinct numbers. Lengths, offsets and sequence numbers are much
-/// smaller than their eight bytes allow.
+/// The offset of the highest byte of one of the numbers that were the last to occur for the first time. Most of those are
+/// sequence numbers: they are much smaller than their eight bytes allow, and unlike lengths they do not repeat.
 fn draw_number(content: &[u8], rng: &mut impl Rng) -> Option<usize> {
     let used = used(content)?;
     let is_number = |offset: &usize| used[*offset] != 0 && used[offset + 1..].starts_with(&[0; 6]);
     let mut seen = BTreeSet::new();
-    let numbers = (0..used.len()).rev().filter(is_number);
-    numbers.filter(|offset| seen.insert(used[*offset])).take(8).choose(rng)
+    let is_new = |offset: &usize| seen.insert(&used[offset - 1..=*offset]);
+    let new: Vec<_> = (1..used.len()).filter(is_number).filter(is_new).collect();
+    new.into_iter().rev().take(6).choose(rng)
 }
 
 /// A number below `limit`. Each order of magnitude is about equally likely.
