@@ -342,7 +342,8 @@ proptest! {
         // If these regions have too few nodes, all regions vote.
         let _ = apply(&mut state, ClusterCommand::SetVotingRegions { regions });
         settle(&mut state);
-        let is_everywhere = state.active().all(|node| state.holds_any(node));
+        // With too few nodes, one may be left out to keep the number of voters odd.
+        let is_everywhere = state.active().all(|node| state.holds_any(node)) || locations.len() < replicas.into();
         split(&mut state);
         let expected = if is_everywhere { 1 } else { locations.len().next_power_of_two() };
         prop_assert_eq!(state.shards.len(), expected);
