@@ -263,6 +263,7 @@ mod tests {
             zone: String::new(),
             version: Some("0.1.0".to_owned()),
             alive,
+            lost: false,
             paused: id == 3,
         };
         let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<Vec<_>>();
@@ -317,6 +318,7 @@ mod tests {
             count: Some(UserCount { users: 1, devices: 2 }),
             voting_regions: Vec::new(),
             rebalancing: true,
+            postponed_moves: Vec::new(),
             shards_that_fit: 1,
             splitting: None,
             membership_leader: None,
@@ -395,6 +397,6 @@ from 1         -  230.0ms  lost";
             state: MemberState::Active,
             ..cluster.members[1].clone()
         };
-        assert_eq!([1, 2, 9].map(|node| after_drain(&cluster, NodeId(node)).len()), [2, 1, 0]);
+        assert_eq!([1, 2, 9].map(|node| after_drain(&cluster, &[NodeId(node)]).len()), [2, 1, 0]);
     }
 }

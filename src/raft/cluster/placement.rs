@@ -47,6 +47,11 @@ impl Placement {
         self.wanted().voters != self.current.voters
     }
 
+    /// Whether the change that is in progress copies a replica to `node`.
+    pub(crate) fn adds(&self, node: NodeId) -> bool {
+        self.wanted().contains(node) && !self.current.contains(node)
+    }
+
     /// The nodes that have a replica, or are getting one.
     pub(crate) fn holders(&self) -> BTreeSet<NodeId> {
         self.current.all().chain(self.wanted().all()).collect()

@@ -51,8 +51,17 @@ pub(crate) struct Pong {
     pub(crate) leads: Leads,
     pub(crate) progress: LogProgress,
     pub(crate) neighbours: Neighbours,
-    /// False while it has [trouble](crate::Trouble::is_own) of its own.
-    pub(crate) can_lead: bool,
+    pub(crate) fitness: Fitness,
+}
+
+/// What a node that answers is good for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Fitness {
+    Leader,
+    /// It is starting, is behind, or has [trouble](crate::Trouble::is_own) of its own.
+    Follower,
+    /// Its disk hangs, so its replicas are as good as gone.
+    Stalled,
 }
 
 /// When a node counts as lost, in milliseconds.
@@ -132,14 +141,32 @@ struct PeerLiveness {
     unreachable: Option<String>,
     /// When it was found, if it is alive.
     found: Option<Instant>,
-    /// See [`Liveness::is_suspect`].
-    suspect_until: Option<Instant>,
+    /// When it last replied without being [stalled](Fitness::Stalled).
+    last_available: Option<Instant>,
+    /// When it last returned from an absence, and for how long it is [suspect](Liveness::is_suspect) after that.
+    suspicion: Option<(Instant, Duration)>,
     route: Route,
     round_trip: RoundTrip,
     leads: Leads,
     cannot_lead: bool,
     /// The route to it according to the last log line; none if it was lost.
     reported: Option<Route>,
+}
+
+impl PeerLiveness {
+    fn note_available(&mut self, timing: Timing) {
+        let now = Instant::now();
+        let absence = self.last_available.replace(now).map_or(Duration::ZERO, |last| now - last);
+        if absence < timing.lost_after() {
+            return;
+        }
+        // Each relapse doubles the time, so a node that keeps flapping soon attracts no more copies.
+        let is_relapse =
+            |(returned, _): &(Instant, _)| now - *returned < absence + timing.repair_after();
+        let doubled =
+            self.suspicion.filter(is_relapse).map_or(Duration::ZERO, |(_, time)| 2 * time);
+        self.suspicion = Some((now, absence.max(doubled).min(timing.repair_after())));
+    }
 }
 
 impl Liveness {
@@ -218,11 +245,17 @@ impl Liveness {
         last.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
-    /// Whether `node` has returned from an absence, and has not yet stayed for as long as it was away, or for
-    /// [`Timing::repair_after_ms`] if that is shorter.
+    /// Like [`Self::silent_for`], but replies of a node whose disk hangs do not count.
+    pub(crate) fn unavailable_for(&self, node: NodeId) -> Duration {
+        let last = self.peers.lock().get(&node).and_then(|peer| peer.last_available.or(peer.since));
+        last.map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
+    /// Whether `node` has returned from an absence and has not yet stayed for long enough: as long as it was away, longer
+    /// if it flaps, and at most [`Timing::repair_after_ms`].
     pub(crate) fn is_suspect(&self, node: NodeId) -> bool {
-        let until = self.peers.lock().get(&node).and_then(|peer| peer.suspect_until);
-        until.is_some_and(|until| Instant::now() < until)
+        let suspicion = self.peers.lock().get(&node).and_then(|peer| peer.suspicion);
+        suspicion.is_some_and(|(returned, time)| returned.elapsed() < time)
     }
 
     /// How long `node` has answered this node's pings without sending any itself.
@@ -260,7 +293,7 @@ impl Liveness {
         route: &Route,
         round_trip: RoundTrip,
         leads: Leads,
-        can_lead: bool,
+        fitness: Fitness,
     ) {
         let mut peers = self.peers.lock();
         let Some(peer) = peers.get_mut(&node) else { return };
@@ -268,11 +301,10 @@ impl Liveness {
             self.changed.notify_one();
         }
         let now = Instant::now();
-        let absence = peer.last_reply.map_or(Duration::ZERO, |last| now - last);
-        if absence >= self.timing.lost_after() {
-            let until = now + absence.min(self.timing.repair_after());
-            peer.suspect_until = peer.suspect_until.max(Some(until));
+        if fitness != Fitness::Stalled {
+            peer.note_available(self.timing);
         }
+        let can_lead = fitness == Fitness::Leader;
         // A node that is starting or in trouble counts as newly found until that is over. It has sent no pings yet,
         // or should not be given groups at once.
         peer.found = peer.found.filter(|_| can_lead && self.counts_as_alive(peer)).or(Some(now));
@@ -335,5 +367,51 @@ impl Liveness {
         }
         let micros = u64::try_from(farthest.min(ROUND_TRIP_MAX).as_micros()).unwrap_or(u64::MAX);
         self.round_trip.store(micros, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const NODE: NodeId = NodeId(2);
+
+    fn liveness() -> Liveness {
+        let liveness = Liveness::new(Timing::default());
+        liveness.note_members(&BTreeMap::from([(NODE, ())]));
+        liveness
+    }
+
+    /// Lets the node reply once a second. Returns for how many of these seconds it was suspect.
+    async fn reply_for(liveness: &Liveness, seconds: u32, fitness: Fitness) -> u32 {
+        let mut suspect = 0;
+        for _ in 0..seconds {
+            liveness.note_reply(NODE, &Route::new(), RoundTrip::default(), Leads::new(), fitness);
+            suspect += u32::from(liveness.is_suspect(NODE));
+            advance(Duration::from_secs(1)).await;
+        }
+        suspect
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_flaps_is_suspect_for_ever_longer() {
+        let liveness = liveness();
+        let mut times = Vec::new();
+        for up_for in [100, 100, 100, 100, 400, 100] {
+            times.push(reply_for(&liveness, up_for, Fitness::Leader).await);
+            advance(Duration::from_secs(19)).await;
+        }
+        assert_eq!(times, [0, 20, 40, 80, 160, 20]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_whose_disk_hangs_is_unavailable_although_it_answers() {
+        let liveness = liveness();
+        reply_for(&liveness, 1, Fitness::Follower).await;
+        reply_for(&liveness, 59, Fitness::Stalled).await;
+        assert_eq!(liveness.silent_for(NODE), Duration::from_secs(1));
+        assert_eq!(liveness.unavailable_for(NODE), Duration::from_secs(60));
     }
 }

@@ -128,7 +128,7 @@ impl Pinger {
             tokio::select! {
                 biased;
                 Some((sent, reply)) = pings.next() => match reply {
-                    Ok(Pong { leads, progress, neighbours, can_lead }) => {
+                    Ok(Pong { leads, progress, neighbours, fitness }) => {
                         let sample = Instant::elapsed(&sent);
                         let round_trip =
                             estimate.map_or(RoundTrip::new(sample), |it| it.with(sample));
@@ -136,7 +136,7 @@ impl Pinger {
                         pool.note_progress(*node, progress);
                         link.note_neighbours(neighbours, round_trip.mean);
                         contact(*node, &leads, sent);
-                        liveness.note_reply(*node, &link.route, round_trip, leads, can_lead);
+                        liveness.note_reply(*node, &link.route, round_trip, leads, fitness);
                     }
                     Err(CallError::Closed) => return,
                     Err(_) => {}

@@ -144,8 +144,8 @@ pub(crate) struct GroupMembers {
     pub(crate) voters: BTreeSet<NodeId>,
     /// Voters and learners.
     pub(crate) all: BTreeSet<NodeId>,
-    /// Whether the voters are changing.
-    pub(crate) is_joint: bool,
+    /// While the voters change by joint consensus, the new ones.
+    pub(crate) incoming: Option<BTreeSet<NodeId>>,
 }
 
 impl Group {
@@ -298,7 +298,7 @@ impl Group {
         GroupMembers {
             voters: known.voter_ids().collect(),
             all: known.nodes().map(|(node, _)| *node).collect(),
-            is_joint: known.get_joint_config().len() > 1,
+            incoming: known.get_joint_config().get(1).cloned(),
         }
     }
 

@@ -55,7 +55,7 @@ async fn keep_comparing(group: &Arc<Group>) {
     loop {
         let own = integrity.next_to_compare(confirmed.take()).await;
         if group.compare(own).await.verdict() == Verdict::Confirmed {
-            // A copy goes on comparing, even while it is idle, until it is a witness of its own.
+            // A copy goes on comparing, even while it is idle, until it is a source of its own.
             confirmed = (integrity.origin() == Origin::Independent).then_some(own);
             scrub.shutdown().await;
         } else if integrity.has_dissenters() && scrub.is_empty() {

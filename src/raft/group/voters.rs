@@ -248,7 +248,7 @@ impl Group {
             self.wait_until_caught_up(*new).await?;
             tracing::info!(shard = %self.name(), node = new.0, "a new voter has caught up");
         }
-        if current != *wanted || self.members().is_joint {
+        if current != *wanted || self.members().incoming.is_some() {
             if !self.reaches_most_of(wanted).await {
                 return Err(ChangeFailure::Other("most of the new voters are down".to_owned()));
             }

@@ -15,7 +15,7 @@ use crate::{
     cluster::{placement::Placement, state::MEMBERSHIP_GROUP},
     environment::cluster_clock::ClusterClock,
     group::{
-        liveness::{Leads, Liveness, ReadPoint},
+        liveness::{Fitness, Leads, Liveness, ReadPoint},
         raft_group::Group,
         shard::Shard,
         trouble::Trouble,
@@ -109,18 +109,25 @@ impl Groups {
         node == self.me || self.liveness.is_alive(node)
     }
 
-    /// The members that have not answered for so long that no replica should move to them.
+    /// The members that have been unavailable for so long that no replica should move to them.
     pub(crate) fn lost(&self) -> BTreeSet<NodeId> {
         let others = self.pool.others().into_keys();
         let lost_after = self.liveness.timing.lost_after();
-        others.filter(|node| self.liveness.silent_for(*node) >= lost_after).collect()
+        others.filter(|node| self.liveness.unavailable_for(*node) >= lost_after).collect()
     }
 
-    /// Whether this node has no trouble of its own, and is behind in no group. Catching up can fill its link or its disk,
-    /// and the requests for the groups that it leads would wait behind that.
-    pub(crate) fn can_lead(&self) -> bool {
-        let mut troubles = self.all().filter_map(|group| group.trouble());
-        !troubles.any(|trouble| trouble.is_own() || trouble == Trouble::Behind)
+    /// This node is fit to lead if it has no trouble of its own, and is behind in no group. Catching up can fill its link or
+    /// its disk, and the requests for the groups that it leads would wait behind that.
+    pub(crate) fn fitness(&self) -> Fitness {
+        let mut fitness = Fitness::Leader;
+        for trouble in self.all().filter_map(|group| group.trouble()) {
+            if matches!(trouble, Trouble::LogStalled | Trouble::StateStalled) {
+                return Fitness::Stalled;
+            } else if trouble.is_own() || trouble == Trouble::Behind {
+                fitness = Fitness::Follower;
+            }
+        }
+        fitness
     }
 
     /// Whether `node` may lead `group` or campaign for it, because it votes or will vote.
@@ -132,11 +139,14 @@ impl Groups {
         state.shards.get(&group.id.0).is_none_or(|placement| placement.has_voter(node))
     }
 
-    /// Whether `node` leads no group while another can, because its clock is wrong, it [cannot
-    /// lead](Self::can_lead), or an operator has paused it.
+    /// Whether `node` leads no group while another can, because its clock is wrong, it is not
+    /// [fit](Self::fitness), or an operator has paused it.
     pub(crate) fn is_on_standby(&self, node: NodeId) -> bool {
-        let is_troubled =
-            if node == self.me { !self.can_lead() } else { self.liveness.cannot_lead(node) };
+        let is_troubled = if node == self.me {
+            self.fitness() != Fitness::Leader
+        } else {
+            self.liveness.cannot_lead(node)
+        };
         is_troubled || self.clock.is_wrong(node) || self.membership.state().paused.contains(&node)
     }
 

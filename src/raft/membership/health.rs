@@ -17,27 +17,28 @@ use crate::{group::liveness::Timing, membership::groups::Groups};
 /// far more often cut off than destroyed, and every such copy has to be undone when it returns.
 pub(crate) const LONG_DEAD_FACTOR: u32 = 6;
 
-/// How far a node can be relied on. Later ones are worse.
+/// How far a node can be relied on. Later ones are worse. A node is unavailable while it does not answer or its disk
+/// hangs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) enum Health {
     #[default]
     Up,
     /// It answers, but was lost not long ago. It gets a replica only if no other node can.
     Suspect,
-    /// It has not answered for [`Timing::lost_after`], and gets no replica.
+    /// It has been unavailable for [`Timing::lost_after`], and gets no replica.
     Lost,
-    /// It has not answered for [`Timing::repair_after_ms`], and its replicas are rebuilt.
+    /// It has been unavailable for [`Timing::repair_after_ms`], and its replicas are rebuilt.
     Dead,
-    /// It has been dead for [`LONG_DEAD_FACTOR`] times as long.
+    /// It has been unavailable for [`LONG_DEAD_FACTOR`] times as long.
     LongDead,
 }
 
 impl Health {
-    fn after_silence(silent_for: Duration, timing: Timing) -> Self {
-        match silent_for {
-            _ if silent_for >= LONG_DEAD_FACTOR * timing.repair_after() => Self::LongDead,
-            _ if silent_for >= timing.repair_after() => Self::Dead,
-            _ if silent_for >= timing.lost_after() => Self::Lost,
+    fn after(unavailable_for: Duration, timing: Timing) -> Self {
+        match unavailable_for {
+            _ if unavailable_for >= LONG_DEAD_FACTOR * timing.repair_after() => Self::LongDead,
+            _ if unavailable_for >= timing.repair_after() => Self::Dead,
+            _ if unavailable_for >= timing.lost_after() => Self::Lost,
             _ => Self::Up,
         }
     }
@@ -54,21 +55,20 @@ pub(crate) struct ClusterHealth {
 impl ClusterHealth {
     pub(crate) fn observe(groups: &Groups, full: BTreeSet<NodeId>) -> Self {
         let liveness = &groups.liveness;
-        let health = |node| match Health::after_silence(liveness.silent_for(node), liveness.timing)
-        {
+        let health = |node| match Health::after(liveness.unavailable_for(node), liveness.timing) {
             Health::Up if liveness.is_suspect(node) => (node, Health::Suspect),
             health => (node, health),
         };
         let nodes = groups.pool.others().into_keys().map(health).collect();
         let voters = groups.membership.group.members().voters;
-        Self { nodes, full }.with_excuses(&groups.membership.state().paused, &voters)
+        Self { nodes, full }.with_grace(&groups.membership.state().paused, &voters)
     }
 
-    /// Counts nodes as lost rather than dead if their silence has another explanation.
+    /// Counts nodes as lost rather than dead if their absence has another explanation.
     ///
     /// A `paused` node is under maintenance. And if most `voters` of the membership group were away as well, then either
     /// this node was cut off or the whole cluster was down, and the rest deserve time to return.
-    fn with_excuses(mut self, paused: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> Self {
+    fn with_grace(mut self, paused: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> Self {
         let steady = voters.iter().filter(|voter| self.of(**voter) == Health::Up).count();
         let follows_outage = 2 * steady <= voters.len();
         for (node, health) in &mut self.nodes {
@@ -84,6 +84,13 @@ impl ClusterHealth {
         let mut health = self.clone();
         health.nodes.retain(|_, health| *health != Health::Suspect);
         health
+    }
+
+    /// The health after all nodes that are not dead have recovered.
+    pub(crate) fn only_dead(&self) -> Self {
+        let mut nodes = self.nodes.clone();
+        nodes.retain(|_, health| *health >= Health::Dead);
+        Self { nodes, full: BTreeSet::new() }
     }
 
     pub(crate) fn of(&self, node: NodeId) -> Health {
@@ -105,13 +112,12 @@ mod tests {
         let voters = nodes.keys().copied().collect();
         let paused = paused.iter().copied().map(NodeId).collect();
         let health = ClusterHealth { nodes, full: BTreeSet::new() };
-        health.with_excuses(&paused, &voters).nodes.into_values().collect()
+        health.with_grace(&paused, &voters).nodes.into_values().collect()
     }
 
     #[test]
     fn by_default_a_node_is_dead_after_five_minutes() {
-        let after =
-            |seconds| Health::after_silence(Duration::from_secs(seconds), Timing::default());
+        let after = |seconds| Health::after(Duration::from_secs(seconds), Timing::default());
         let expected = [Up, Lost, Lost, Dead, Dead, LongDead];
         assert_eq!([14, 15, 299, 300, 1799, 1800].map(after), expected);
     }

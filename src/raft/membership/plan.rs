@@ -14,8 +14,8 @@ use std::{
 
 use oncekey_types::NodeId;
 
+use self::voters::{Allocator, Step};
 pub(crate) use self::voters::{Postponed, Purpose};
-use self::voters::{Rule, Step};
 use crate::{
     cluster::{
         placement::{Placement, Replicas},
@@ -50,7 +50,7 @@ pub(crate) fn next_move(state: &ClusterState, health: &ClusterHealth) -> Option<
 pub(crate) fn new_replicas(state: &ClusterState) -> Replicas {
     let all_up = ClusterHealth::default();
     let planner = Planner::new(state, &all_up);
-    let voters = planner.rule.first_voters();
+    let voters = planner.allocator.first_voters();
     let learners = planner.learners(&voters, &BTreeSet::new());
     Replicas { voters, learners }
 }
@@ -70,7 +70,7 @@ fn membership_step(
     health: &ClusterHealth,
     current: &BTreeSet<NodeId>,
 ) -> Result<Option<Step>, Postponed> {
-    Rule::for_membership(state, health).next(current, &state.admitted().collect())
+    Allocator::for_membership(state, health).next(current, &state.admitted().collect())
 }
 
 /// Whether all groups are where they should be, as far as that needs no operator and no lost node.
@@ -81,7 +81,7 @@ pub(crate) fn is_at_rest(
 ) -> bool {
     let health = &health.without_suspects();
     state.shards.values().all(|placement| placement.target.is_none())
-        && !Rule::for_shards(state, health).awaits_locations()
+        && !Allocator::for_shards(state, health).awaits_locations()
         && next_move(state, health).is_none()
         && membership_voters(state, health, membership) == *membership
 }
@@ -106,7 +106,7 @@ pub(crate) fn postponed(
 struct Planner<'a> {
     state: &'a ClusterState,
     health: &'a ClusterHealth,
-    rule: Rule<'a>,
+    allocator: Allocator<'a>,
     active: BTreeSet<NodeId>,
     /// The number of learners on each node.
     learner_load: BTreeMap<NodeId, usize>,
@@ -117,7 +117,7 @@ impl<'a> Planner<'a> {
         Self {
             state,
             health,
-            rule: Rule::for_shards(state, health),
+            allocator: Allocator::for_shards(state, health),
             active: state.active().collect(),
             learner_load: load(state, |replicas| &replicas.learners),
         }
@@ -134,14 +134,14 @@ impl<'a> Planner<'a> {
 
     /// The shards whose voters change. One without a quorum makes no progress, and must not hold up the others.
     fn moving(&self) -> impl Iterator<Item = (u16, &'a Placement)> {
-        let has_quorum = |voters| self.rule.spare_voters(voters).is_some();
+        let has_quorum = |voters| self.allocator.spare_voters(voters).is_some();
         self.shards().filter(move |(_, placement)| {
             placement.changes_voters() && has_quorum(&placement.current.voters)
         })
     }
 
     fn step(&self, placement: &Placement) -> Result<Option<Step>, Postponed> {
-        self.rule.next(&placement.current.voters, &placement.holders())
+        self.allocator.next(&placement.current.voters, &placement.holders())
     }
 
     /// Replaces or cancels a move that cannot finish, because a node was lost or drained after it was planned.
@@ -164,7 +164,7 @@ impl<'a> Planner<'a> {
         });
         // Of two repairs, that of the shard with fewer voters to spare comes first.
         let most_urgent = steps.min_by_key(|(_, placement, step)| {
-            (Reverse(step.purpose), self.rule.spare_voters(&placement.current.voters))
+            (Reverse(step.purpose), self.allocator.spare_voters(&placement.current.voters))
         });
         let is_repair = |placement: &Placement| {
             let current = &placement.current.voters;
@@ -189,7 +189,7 @@ impl<'a> Planner<'a> {
         let placed = self.resting().filter(|(_, placement)| self.step(placement) == Ok(None));
         let swaps = placed.filter_map(|(shard, placement)| {
             let (gap, voters) =
-                self.rule.balance(&placement.current.voters, &placement.holders())?;
+                self.allocator.balance(&placement.current.voters, &placement.holders())?;
             Some((gap, (shard, placement, Step { purpose: Purpose::Balance, voters })))
         });
         swaps.min_by_key(|(gap, _)| Reverse(*gap)).map(|(_, swap)| swap)

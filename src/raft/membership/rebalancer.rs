@@ -233,8 +233,10 @@ impl Rebalancer {
         state: &ClusterState,
         health: &ClusterHealth,
     ) {
-        let GroupMembers { voters: current, all: nodes, is_joint } = membership.group.members();
-        let voters = plan::membership_voters(state, health, &current);
+        let GroupMembers { voters: current, all: nodes, incoming } = membership.group.members();
+        // A joint consensus is finished first, because its two sets of voters cannot be planned from as one.
+        let is_joint = incoming.is_some();
+        let voters = incoming.unwrap_or_else(|| plan::membership_voters(state, health, &current));
         let all: BTreeSet<NodeId> = state.admitted().collect();
         if is_joint || voters != current || nodes != all {
             let learners = all.difference(&voters).copied().collect();

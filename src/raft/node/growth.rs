@@ -166,7 +166,8 @@ impl Growth {
 
     /// The health of the members, with the room on their disks.
     pub(crate) fn health(&self) -> ClusterHealth {
-        ClusterHealth::observe(&self.groups, full_nodes(&self.live_reports()))
+        let full = full_nodes(&self.groups.membership.state(), &self.live_reports());
+        ClusterHealth::observe(&self.groups, full)
     }
 
     /// Takes the next decision, as the leader of the membership group.
@@ -329,15 +330,19 @@ fn check_disks(replicas: &Replicas, reports: &LiveReports, bytes: u64) -> Result
     Ok(())
 }
 
-/// The nodes that have no room for the largest shard. The engine needs as much again while it compacts.
-fn full_nodes(reports: &LiveReports) -> BTreeSet<NodeId> {
+/// The nodes that have no room for the largest shard, beside the replicas that they are getting. The engine needs as
+/// much again while it compacts.
+fn full_nodes(state: &ClusterState, reports: &LiveReports) -> BTreeSet<NodeId> {
     let replicas = reports.values().flat_map(|report| &report.shards);
     let largest = replicas.max_by_key(|replica| replica.owned.width());
     let bytes = largest.map_or(0, |replica| bytes_of(replica.shard, replica.owned, reports));
-    let is_full = |report: &NodeReport| {
-        report.disk.is_some_and(|(_, free)| free < 2 * bytes + DISK_RESERVE_BYTES)
+    let is_full = |node: NodeId, free: u64| {
+        let incoming = state.shards.values().filter(|placement| placement.adds(node));
+        let needed = incoming.fold(2 * bytes, |sum, _| sum.saturating_add(bytes));
+        free < needed.saturating_add(DISK_RESERVE_BYTES)
     };
-    reports.iter().filter(|(_, report)| is_full(report)).map(|(node, _)| *node).collect()
+    let disks = reports.iter().filter_map(|(node, report)| Some((*node, report.disk?.1)));
+    disks.filter(|(node, free)| is_full(*node, *free)).map(|(node, _)| node).collect()
 }
 
 fn bytes_to_move(split: Split, reports: &LiveReports) -> u64 {

@@ -23,7 +23,7 @@ use crate::{
         batcher::LeaderError,
         forwarder::{ForwardCommands, Outcomes},
         leadership::GetApplied,
-        liveness::{Leads, Ping, Pong},
+        liveness::{Fitness, Leads, Ping, Pong},
         raft_group::Group,
         shard::Shard,
         voters::{Change, ChangeFailure, ChangeGroup},
@@ -99,12 +99,12 @@ impl PeerService {
                 leads: Leads::new(),
                 progress,
                 neighbours: Neighbours::new(),
-                can_lead: false,
+                fitness: Fitness::Follower,
             };
         };
         groups.liveness.note_ping(from);
         let (leads, neighbours) = (groups.led().collect(), groups.liveness.neighbours());
-        Pong { leads, progress, neighbours, can_lead: groups.can_lead() }
+        Pong { leads, progress, neighbours, fitness: groups.fitness() }
     }
 
     /// Refuses ids that no group can have, because each one that is named takes memory and a directory.

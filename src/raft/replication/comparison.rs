@@ -5,7 +5,7 @@
 //!
 //! A snapshot has the errors of its source. If a diverged replica is copied while the third voter is down, the two agree
 //! with each other and would later outvote the only right one. So a replica remembers its [`Origin`], and a source and its
-//! copies count as one witness until another witness, or every voter, has agreed with them. They still form a majority
+//! copies count as one source until another source, or every voter, has agreed with them. They still form a majority
 //! while nobody contradicts them, because the last intact replica must be able to repair the others.
 
 use std::{
@@ -47,7 +47,7 @@ pub(crate) enum Origin {
 
 impl Origin {
     /// The node for which the replica on `holder` speaks.
-    pub(crate) fn witness(self, holder: NodeId) -> NodeId {
+    pub(crate) fn source(self, holder: NodeId) -> NodeId {
         match self {
             Self::Independent => holder,
             Self::CopyOf(source) => source,
@@ -83,9 +83,9 @@ impl ChecksumReply {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// A majority of the voters has the replica's checksum. If that majority is only one witness, nobody differs.
+    /// A majority of the voters has the replica's checksum. If that majority is only one source, nobody differs.
     Confirmed,
-    /// A majority of the voters, with at least two witnesses, agrees on another checksum.
+    /// A majority of the voters, with at least two sources, agrees on another checksum.
     Outvoted,
     /// There is no such majority, and some voter differs, or is damaged while no other one is about to answer.
     Disputed,
@@ -140,8 +140,7 @@ impl Comparison {
     pub(crate) fn verdict(&self) -> Verdict {
         let own = self.subject.checksum;
         // A single voter is a majority, but its word alone must not make a learner give up its state.
-        let outvotes =
-            |other| other != own && self.has_majority(other) && self.witnesses(other) >= 2;
+        let outvotes = |other| other != own && self.has_majority(other) && self.sources(other) >= 2;
         let lacks_intact_voters =
             self.has(ChecksumReply::Damaged) && !self.has(ChecksumReply::Behind);
         if self.has_majority(own) && (self.is_corroborated() || !self.has_dissent()) {
@@ -160,11 +159,11 @@ impl Comparison {
         self.verdict() != Verdict::Confirmed && self.has_dissent()
     }
 
-    /// Whether the replica is more than one node's word: two witnesses have its checksum, or all voters do.
+    /// Whether the replica is more than one node's word: two sources have its checksum, or all voters do.
     pub(crate) fn is_corroborated(&self) -> bool {
         let own = self.subject.checksum;
         let is_unanimous = self.voters().into_iter().all(|voter| self.has_replied(voter, own));
-        is_unanimous || self.witnesses(own) >= 2
+        is_unanimous || self.sources(own) >= 2
     }
 
     /// Updates the voters that contradict the replica. One that has not answered stays what it was.
@@ -217,14 +216,14 @@ impl Comparison {
     }
 
     /// The number of replicas with this `checksum`, in which a source and its copies count once.
-    fn witnesses(&self, checksum: Checksum) -> usize {
-        let witnesses = self.replies.iter().filter_map(|(node, reply)| match reply {
+    fn sources(&self, checksum: Checksum) -> usize {
+        let sources = self.replies.iter().filter_map(|(node, reply)| match reply {
             ChecksumReply::Checksum(theirs, origin) if *theirs == checksum => {
-                Some(origin.witness(*node))
+                Some(origin.source(*node))
             }
             _ => None,
         });
-        witnesses.collect::<BTreeSet<_>>().len()
+        sources.collect::<BTreeSet<_>>().len()
     }
 
     fn has_dissent(&self) -> bool {
@@ -286,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_majority_with_two_witnesses_condemns_a_replica() {
+    fn only_a_majority_with_two_sources_condemns_a_replica() {
         for (replies, expected) in [
             ("aab", Verdict::Confirmed),
             ("abb", Verdict::Outvoted),

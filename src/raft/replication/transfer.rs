@@ -69,7 +69,7 @@ pub(crate) async fn fetch(
         if comparison.is_corroborated() {
             Ok(Origin::Independent)
         } else {
-            Ok(Origin::CopyOf(header.origin.witness(node)))
+            Ok(Origin::CopyOf(header.origin.source(node)))
         }
     };
     let staging = stage(blocking, store).await?;

@@ -350,11 +350,11 @@ proptest! {
 
         let quality = |state: &ClusterState| {
             let all_up = ClusterHealth::default();
-            let rule = Rule::for_shards(state, &all_up);
+            let allocator = Allocator::for_shards(state, &all_up);
             let of_shard = |Placement { current: Replicas { voters, learners }, .. }: &Placement| {
                 let served = learners.iter().chain(voters).map(|node| state.region(*node));
                 let needed = served.filter(|it| !it.is_empty() && !state.voting_regions.is_empty());
-                (voters.len(), learners.len(), rule.cost(voters), needed.collect::<BTreeSet<_>>().len())
+                (voters.len(), learners.len(), allocator.cost(voters), needed.collect::<BTreeSet<_>>().len())
             };
             Vec::from_iter(state.shards.values().map(of_shard))
         };

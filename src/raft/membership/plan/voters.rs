@@ -17,13 +17,13 @@ use oncekey_types::NodeId;
 
 use crate::{
     cluster::state::{ClusterState, MemberState},
-    membership::health::{ClusterHealth, Health},
+    membership::health::{ClusterHealth, Health, LONG_DEAD_FACTOR},
 };
 
 type Nodes = BTreeSet<NodeId>;
 
 /// The fewest voters, and the fewest places for them, with which a group survives a loss.
-const SURVIVORS_MIN: usize = 3;
+const FAULT_TOLERANT_MIN: usize = 3;
 /// The membership group has no more voters than this, unless the shards do.
 const MEMBERSHIP_VOTERS_MAX: usize = 5;
 
@@ -58,7 +58,7 @@ pub(crate) enum Postponed {
     #[error("node {0} is paused, so its replicas stay; start, resume or drain it")]
     Paused(NodeId),
     #[error(
-        "rebuilding the replicas of node {0} would concentrate voters in one region or zone, so it waits six times \
+        "rebuilding the replicas of node {0} would concentrate voters in one region or zone, so it waits {LONG_DEAD_FACTOR} times \
          cluster.repair_after_ms; if the node is lost for good, drain it or add one in its place"
     )]
     Spread(NodeId),
@@ -67,7 +67,7 @@ pub(crate) enum Postponed {
     )]
     NotDue(NodeId),
     #[error(
-        "node {0} was lost a short while ago, and gets replicas when it has stayed up for as long as it was away"
+        "node {0} was lost a short while ago, and gets replicas when it has stayed up for a while"
     )]
     Suspect(NodeId),
 }
@@ -76,8 +76,8 @@ pub(crate) enum Postponed {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Cost {
     /// Voters outside the voting regions, if those are too few to survive the loss of one. The operator has then chosen
-    /// latency over survival.
-    unconfined: usize,
+    /// latency over survival, and the regions are a constraint.
+    violations: usize,
     /// Voters beyond the number that one region may take with it.
     region_excess: usize,
     /// Voters outside the voting regions.
@@ -90,7 +90,7 @@ pub(super) struct Cost {
 }
 
 /// Chooses the voters for one kind of group.
-pub(super) struct Rule<'a> {
+pub(super) struct Allocator<'a> {
     state: &'a ClusterState,
     health: &'a ClusterHealth,
     active: Nodes,
@@ -100,39 +100,39 @@ pub(super) struct Rule<'a> {
     size: usize,
 }
 
-impl<'a> Rule<'a> {
+impl<'a> Allocator<'a> {
     pub(super) fn for_shards(state: &'a ClusterState, health: &'a ClusterHealth) -> Self {
         let load = super::load(state, |replicas| &replicas.voters);
-        let rule = Self { state, health, active: state.active().collect(), load, size: 1 };
+        let allocator = Self { state, health, active: state.active().collect(), load, size: 1 };
         let replicas = usize::from(state.replicas());
         let size = replicas.min(state.active_places()).max(1);
         // An even number that only a lack of nodes causes survives no more than the odd one below it.
-        let is_cut_to_even = size < replicas && size > SURVIVORS_MIN && size.is_multiple_of(2);
-        rule.with_best_size([size].into_iter().chain(is_cut_to_even.then_some(size - 1)))
+        let is_cut_to_even = size < replicas && size > FAULT_TOLERANT_MIN && size.is_multiple_of(2);
+        allocator.with_best_size([size].into_iter().chain(is_cut_to_even.then_some(size - 1)))
     }
 
-    /// The membership group is small and all members have its data, so load does not count. It has as many voters as
-    /// the shards, or another odd number if that survives more.
+    /// The membership group is small and all members have its data, so load does not count. It has the largest odd
+    /// number of voters up to [`MEMBERSHIP_VOTERS_MAX`] that is placed as well as any.
     pub(super) fn for_membership(state: &'a ClusterState, health: &'a ClusterHealth) -> Self {
-        let rule = Self { load: BTreeMap::new(), ..Self::for_shards(state, health) };
-        let most = MEMBERSHIP_VOTERS_MAX.max(rule.size).min(state.active_places());
-        let odd = (SURVIVORS_MIN..=most).step_by(2);
+        let allocator = Self { load: BTreeMap::new(), ..Self::for_shards(state, health) };
+        let most = MEMBERSHIP_VOTERS_MAX.max(allocator.size).min(state.active_places());
+        let odd = (FAULT_TOLERANT_MIN..=most).step_by(2);
         // Two voters survive the loss of a disk, though not without intervention.
-        let few = (most < SURVIVORS_MIN).then_some(most.max(1));
-        rule.with_best_size(odd.chain(few))
+        let few = (most < FAULT_TOLERANT_MIN).then_some(most.max(1));
+        allocator.with_best_size(odd.chain(few))
     }
 
     /// Takes the largest of the `sizes` whose best placement is as good as any.
     fn with_best_size(self, sizes: impl Iterator<Item = usize>) -> Self {
-        // Lost nodes count, so that a restart does not change the size of every group.
-        let all_up = ClusterHealth::default();
+        // Lost nodes count until they are dead, so that a restart does not change the size of every group.
+        let health = &self.health.only_dead();
         let shortcomings = |size: &usize| {
             let active = self.active.clone();
-            let ideal =
-                Rule { health: &all_up, active, load: BTreeMap::new(), size: *size, ..self };
-            let cost = ideal.cost(&ideal.first_voters());
-            let Cost { unconfined, region_excess, outside, zone_excess, .. } = cost;
-            (unconfined, region_excess > 0, outside, zone_excess > 0, Reverse(*size))
+            let ideal = Allocator { health, active, load: BTreeMap::new(), size: *size, ..self };
+            let voters = ideal.first_voters();
+            let Cost { violations, region_excess, outside, zone_excess, .. } = ideal.cost(&voters);
+            let missing = size - voters.len();
+            (missing, violations, region_excess > 0, outside, zone_excess > 0, Reverse(*size))
         };
         let size = sizes.min_by_key(shortcomings).unwrap_or(self.size);
         Self { size, ..self }
@@ -157,7 +157,15 @@ impl<'a> Rule<'a> {
             return Ok(step(Purpose::Repair, filled));
         }
         let better = self.trim(current).or_else(|| self.spread(current, holders));
-        Ok(better.and_then(|voters| step(Purpose::Spread, voters)))
+        let spare =
+            self.active.difference(current).find(|node| !shares_certificate(current, **node));
+        match (better, spare) {
+            (Some(voters), _) => Ok(step(Purpose::Spread, voters)),
+            (None, Some(unusable)) if current.len() < self.size => {
+                Err(self.shortage(current, holders, *unusable))
+            }
+            (None, _) => Ok(None),
+        }
     }
 
     /// Replaces all lost voters, of which `first` is one.
@@ -165,7 +173,8 @@ impl<'a> Rule<'a> {
         let spare_before = self.spare_voters(current).ok_or(Postponed::NoQuorum)?;
         let (lost, live): (Nodes, Nodes) =
             current.iter().partition(|voter| self.health.is_lost(**voter));
-        let voters = self.fill(self.with_replacements(live, &lost), holders);
+        let filled = self.fill(self.with_replacements(live, &lost), holders);
+        let voters = self.trim(&filled).unwrap_or(filled);
         let shortage = self.shortage(&voters, holders, first);
         if let Some(drained) = lost.difference(&self.active).next() {
             // The operator has given the node up. It leaves even without a successor, unless one is in sight.
@@ -174,8 +183,13 @@ impl<'a> Rule<'a> {
                 matches!(shortage, Postponed::NoRoom(_)) || self.replacement(*drained).is_some();
             return if is_short && has_successor { Err(shortage) } else { Ok(voters) };
         }
+        // A group that has too many voters shrinks anyway, and the lost ones are those to go.
+        let shrinks = current.len() > self.size && voters.len() == self.size;
+        if shrinks && !self.concentrates(current, &voters) {
+            return Ok(voters);
+        }
         // Without a gain the lost voters stay, because they may return.
-        if self.spare_voters(&voters) <= Some(spare_before) {
+        if self.spare_voters(&voters) <= Some(spare_before) && !shrinks {
             return Err(shortage);
         }
         // A better placement is due whether or not the voters that it drops are lost.
@@ -215,7 +229,7 @@ impl<'a> Rule<'a> {
         for replacement in leaving.iter().filter_map(|node| self.replacement(*node)) {
             let is_usable =
                 !self.health.is_lost(replacement) && !self.health.full.contains(&replacement);
-            if is_usable && !has_place(&voters, replacement) {
+            if is_usable && !shares_certificate(&voters, replacement) {
                 voters.insert(replacement);
             }
         }
@@ -245,12 +259,16 @@ impl<'a> Rule<'a> {
         voters
     }
 
-    /// Drops the worst voters, if there are too many.
+    /// Drops the worst voters, if there are too many. Those that are being drained go first.
     fn trim(&self, current: &Nodes) -> Option<Nodes> {
         let mut voters = current.clone();
         while voters.len() > self.size {
             let rest = |out: &NodeId| {
-                (self.cost(&without(&voters, *out)), Reverse((self.load(*out), *out)))
+                (
+                    self.active.contains(out),
+                    self.cost(&without(&voters, *out)),
+                    Reverse((self.load(*out), *out)),
+                )
             };
             let worst = voters.iter().copied().min_by_key(rest)?;
             voters.remove(&worst);
@@ -303,7 +321,7 @@ impl<'a> Rule<'a> {
     /// The nodes that can be added to `voters`. Two nodes with the same certificate never vote in one group.
     fn candidates(&self, voters: &Nodes, holders: &Nodes) -> impl Iterator<Item = NodeId> {
         self.active.iter().copied().filter(|node| {
-            !has_place(voters, *node)
+            !shares_certificate(voters, *node)
                 && !self.health.is_lost(*node)
                 && self.has_room(*node, holders)
         })
@@ -332,7 +350,7 @@ impl<'a> Rule<'a> {
         let pairs = |counts: &[usize]| counts.iter().map(|count| count * (count - 1) / 2).sum();
         let outside = voters.iter().filter(|voter| state.is_outside(**voter)).count();
         Cost {
-            unconfined: if state.voting_regions.len() < SURVIVORS_MIN { outside } else { 0 },
+            violations: if state.voting_regions.len() < FAULT_TOLERANT_MIN { outside } else { 0 },
             region_excess: excess(&regions),
             outside,
             zone_excess: excess(&zones),
@@ -384,7 +402,7 @@ fn tolerated(voters: usize) -> usize {
 }
 
 /// Whether one of `nodes` has the same certificate as `node`.
-fn has_place(nodes: &Nodes, node: NodeId) -> bool {
+fn shares_certificate(nodes: &Nodes, node: NodeId) -> bool {
     nodes.iter().any(|other| other.place() == node.place())
 }
 

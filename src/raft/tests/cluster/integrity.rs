@@ -117,7 +117,7 @@ async fn a_diverged_replica_and_its_copy_do_not_outvote_the_third() {
     cluster.wait("the damaged replica has copied the diverged one", is_as_expected).await;
     assert_eq!(issued(&submit(&cluster.nodes[&WRONG], fetch_command(0)).await), 1);
     assert!(cluster.nodes[&THIRD].is_corrupt().await);
-    // A restart does not make the copy a witness of its own.
+    // A restart does not make the copy a source of its own.
     cluster.stop(THIRD).await;
     cluster.start_node(THIRD).await;
 
