@@ -136,15 +136,19 @@ fn draw_offset(content: &[u8], rng: &mut impl Rng) -> Option<usize> {
     })
 }
 
-/// The offset of the highest byte of one of the numbers that were the last to occur for the first time. Most of those are
-/// sequence numbers: they are much smaller than their eight bytes allow, and unlike lengths they do not repeat.
+/// The offset of the highest byte of one of the last sequence numbers. These are much smaller than their eight bytes
+/// allow, and each occurs for the first time after its predecessor.
 fn draw_number(content: &[u8], rng: &mut impl Rng) -> Option<usize> {
     let used = used(content)?;
     let is_number = |offset: &usize| used[*offset] != 0 && used[offset + 1..].starts_with(&[0; 6]);
     let mut seen = BTreeSet::new();
-    let is_new = |offset: &usize| seen.insert(&used[offset - 1..=*offset]);
-    let new: Vec<_> = (1..used.len()).filter(is_number).filter(is_new).collect();
-    new.into_iter().rev().take(6).choose(rng)
+    let is_next = |offset: &usize| {
+        let [lower, highest] = [used[offset - 1], used[*offset]];
+        let predecessors = [[lower, highest - 1], [lower.wrapping_sub(1), highest]];
+        seen.insert([lower, highest]) && predecessors.iter().any(|number| seen.contains(number))
+    };
+    let sequence: Vec<_> = (1..used.len()).filter(is_number).filter(is_next).collect();
+    sequence.into_iter().rev().take(3).choose(rng)
 }
 
 /// A number below `limit`. Each order of magnitude is about equally likely.
