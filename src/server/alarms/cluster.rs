@@ -187,7 +187,7 @@ fn too_few_replicas(view: &ClusterView) -> Option<Alarm> {
         let has = plural(ids.len(), "has", "have");
         format!("{} {has} {healthy} of {wanted} voters in working order", groups(ids))
     });
-    let detail = counts.collect::<Vec<_>>().join("; ");
+    let detail = counts.chain(view.postponed_moves.iter().cloned()).collect::<Vec<_>>().join("; ");
     let alarm = Kind::TooFewReplicas.alarm("there are too few replicas", detail);
     // If all voters work, nothing has failed: the cluster is growing, or an operator has made it small.
     let all_work = |group: &GroupView| view.healthy_voters(group).len() == group.voters.len();

@@ -36,6 +36,7 @@ fn cluster(locations: &[&str], shard_voters: &[u64], membership_voters: &[u64]) 
         groups: vec![group(Some(ShardId(0)), shard_voters), group(None, membership_voters)],
         replicas_wanted: 3,
         voting_regions: Vec::new(),
+        postponed_moves: Vec::new(),
         awaits_restore: None,
         is_restored: false,
     }
@@ -177,6 +178,14 @@ fn a_lost_region_pages_until_its_voters_are_rebuilt() {
     let rebuilt = cluster(&SEVEN, &[1, 5, 7], &[1, 5, 6]).without(&[2, 3, 4]);
     let [down] = &alarms(&rebuilt)[..] else { panic!("{}", rebuilt.names()) };
     assert_eq!(down.severity, Severity::Ticket);
+}
+
+#[test]
+fn too_few_replicas_says_why_the_repair_waits() {
+    let mut view = three_nodes().without(&[3]);
+    view.postponed_moves.push("no other node can take them".to_owned());
+    let [_, short] = &alarms(&view)[..] else { panic!("{}", view.names()) };
+    assert!(short.detail.ends_with("in working order; no other node can take them"), "{short}");
 }
 
 #[test]

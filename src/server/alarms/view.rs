@@ -23,6 +23,8 @@ pub(crate) struct ClusterView {
     /// The voters that each shard should have if there are enough nodes.
     pub(super) replicas_wanted: usize,
     pub(super) voting_regions: Vec<String>,
+    /// Why repairs and other moves of replicas wait.
+    pub(super) postponed_moves: Vec<String>,
     /// Why this node serves no clients until a restore has finished.
     pub(super) awaits_restore: Option<String>,
     /// Whether a restore has filled the cluster.
@@ -101,6 +103,7 @@ impl ClusterView {
             nodes: nodes.collect(),
             groups: groups(&status),
             replicas_wanted: status.replicas_wanted.into(),
+            postponed_moves: app.node.postponed_moves(),
             awaits_restore: app.check_restored().err().map(|problem| problem.detail),
             is_restored: epoch.is_some_and(|epoch| !epoch.is_first()),
             not_a_member: status.not_a_member,

@@ -247,19 +247,25 @@ fn policy(settings: &Settings) -> Result<Policy, Error> {
 }
 
 fn timing(settings: &Settings) -> Result<Timing, Error> {
+    let repair_after_ms = settings.cluster.repair_after_ms.within(1_000..=400 * DAY_MS);
+    let (timing, repair_after_ms) = both(liveness_timing(settings), repair_after_ms)?;
+    if repair_after_ms < timing.node_timeout_ms {
+        let reason = format!("must be at least raft.node_timeout_ms, {}", timing.node_timeout_ms);
+        return Err(settings.cluster.repair_after_ms.error(reason));
+    }
+    Ok(Timing { repair_after_ms, ..timing })
+}
+
+fn liveness_timing(settings: &Settings) -> Result<Timing, Error> {
     let (heartbeat_ms, node_timeout_ms) = both(
         settings.raft.heartbeat_ms.within(5..=60_000),
         settings.raft.node_timeout_ms.within(50..=600_000),
     )?;
-    let timing = Timing::new(heartbeat_ms, node_timeout_ms);
-    if timing.node_timeout_ms < 4 * timing.heartbeat_ms {
-        let reason =
-            format!("must be at least four times raft.heartbeat_ms, {}", timing.heartbeat_ms);
+    if node_timeout_ms < 4 * heartbeat_ms {
+        let reason = format!("must be at least four times raft.heartbeat_ms, {heartbeat_ms}");
         return Err(settings.raft.node_timeout_ms.error(reason));
     }
-    let shortest = 4 * timing.node_timeout_ms;
-    let repair_after_ms = settings.cluster.repair_after_ms.within(shortest..=400 * DAY_MS)?;
-    Ok(Timing { repair_after_ms, ..timing })
+    Ok(Timing::new(heartbeat_ms, node_timeout_ms))
 }
 
 fn trace_endpoint(setting: &Setting<String>) -> Result<Option<String>, Error> {

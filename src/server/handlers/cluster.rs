@@ -14,7 +14,8 @@ use axum::{
 use oncekey_api::{
     Code, Problem,
     cluster::{
-        self as api, Cluster, Drain, Init, Join, NodeIds, Pause, Regions, Replace, Split, WITH_STATE,
+        self as api, Cluster, Drain, Init, Join, NodeIds, Pause, Regions, Replace, Split,
+        WITH_STATE,
     },
 };
 use oncekey_raft::{

@@ -36,9 +36,10 @@ const REMOVED: i32 = 3;
 /// The longest time without an answer: an election and a few retries.
 const GAP_MAX_MS: u64 = 20_000;
 
-/// The limits are off, because the load is a few callers that fetch one user.
+/// The limits are off, because the load is a few callers that fetch one user. Repairs begin within seconds.
 const VALUES: &str = "
     --set=config.policy.per_caller_capacity=0,config.policy.per_target_capacity=0
+    --set=config.cluster.repair_after_ms=4000
     --set=tlog.name=keys.example.org,config.tlog.publish_every_ms=100,witness.regions={us,eu,asia}
     --set=backup.bucket=,backup.envSecret=,backup.existingClaim=backups";
 
@@ -73,8 +74,8 @@ async fn three_regions_can_be_operated_and_survive_the_loss_of_one() -> Result<(
     new_user_gets_into_the_log(&operator, "carol").await?;
     let backups = take_backup(&operator, "eu").await?;
 
-    operator.drain(101).await?;
-    operator.drain(102).await?;
+    operator.until_placed(&[101, 102, 201, 202, 1301], &[201, 202, 1301]).await?;
+    operator.drain("101 102").await?;
     operator.until_members_are(&[201, 202, 1301]).await?;
     clients.are_served().await?;
     clients.finish().await?;
@@ -83,6 +84,7 @@ async fn three_regions_can_be_operated_and_survive_the_loss_of_one() -> Result<(
     let reader = client(&operator, "dave")?;
     let fetched = reader.fetch(&"carol".parse()?, &Default::default()).await;
     fetched.context("the restored cluster does not serve Carol's keys")?;
+    new_user_gets_into_the_log(&operator, "erin").await?;
     operator.pods.finish()
 }
 
@@ -114,10 +116,12 @@ async fn grow_and_shrink(operator: &mut Operator) -> Result<()> {
     ensure!(places == expected, "the nodes are in {places:?}");
     scrape(operator, "eu", expected.len()).await?;
 
-    operator.drain(302).await?;
+    operator.drain("302").await?;
     operator.pods.until_ended("asia/node-302", LIMIT, REMOVED).await?;
     operator.upgrade("--set=regions.asia.nodes=1").await?;
-    operator.until_members_are(&[101, 102, 201, 202, 1301]).await?;
+    let status = operator.until_members_are(&[101, 102, 201, 202, 1301]).await?;
+    let survival = status.survival.context("the node is no member")?;
+    ensure!(survival.region, "{}", survival.summary);
     operator.pods.all_available().await
 }
 

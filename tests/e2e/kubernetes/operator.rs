@@ -114,9 +114,9 @@ impl Operator {
         Ok(())
     }
 
-    pub(super) async fn drain(&self, node: u64) -> Result<()> {
+    pub(super) async fn drain(&self, nodes: &str) -> Result<()> {
         let status = self.pods.release(HOME)?.command("cluster status")?;
-        self.pods.exec(HOME, &status.replace("status", &format!("drain {node}"))).await
+        self.pods.exec(HOME, &status.replace("status", &format!("drain {nodes}"))).await
     }
 
     /// Replaces the cluster with a new one that has one node in each region, and loads the newest of `backups`.
@@ -146,6 +146,11 @@ impl Operator {
 
     /// Waits until the cluster has these members, and each shard its voters on three of them.
     pub(super) async fn until_members_are(&self, members: &[u64]) -> Result<Cluster> {
+        self.until_placed(members, members).await
+    }
+
+    /// Waits until the cluster has these `members`, is at rest, and each shard has its voters on three of the `holders`.
+    pub(super) async fn until_placed(&self, members: &[u64], holders: &[u64]) -> Result<Cluster> {
         let line = self.pods.release(HOME)?.command("cluster status")?;
         let line = line.replace("status", "status --json");
         wait::until(MOVES, &format!("the members {members:?}"), async || {
@@ -159,12 +164,12 @@ impl Operator {
             let has_members = status.members.iter().map(|member| &member.id.0).eq(members);
             let are_active = status.members.iter().all(|node| node.state == MemberState::Active);
             let is_settled = status.placement.iter().all(|shard| {
-                let is_member = |node: &NodeId| members.contains(&node.0);
+                let is_holder = |node: &NodeId| holders.contains(&node.0);
                 shard.target.is_none()
                     && shard.replicas.len() == 3
-                    && shard.replicas.iter().all(is_member)
+                    && shard.replicas.iter().all(is_holder)
             });
-            if has_members && are_active && is_settled {
+            if has_members && are_active && is_settled && !status.rebalancing {
                 return Ok(Seen::Done(status));
             }
             Ok(Seen::not_yet(format!("{:?} {:?}", status.members, status.placement)))
