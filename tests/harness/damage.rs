@@ -137,18 +137,22 @@ fn draw_offset(content: &[u8], rng: &mut impl Rng) -> Option<usize> {
 }
 
 /// The offset of the highest byte of one of the last sequence numbers. These are much smaller than their eight bytes
-/// allow, and each occurs for the first time after its predecessor.
+/// allow, and each is followed by the same bytes as its predecessor.
 fn draw_number(content: &[u8], rng: &mut impl Rng) -> Option<usize> {
-    let used = used(content)?;
-    let is_number = |offset: &usize| used[*offset] != 0 && used[offset + 1..].starts_with(&[0; 6]);
     let mut seen = BTreeSet::new();
-    let is_next = |offset: &usize| {
-        let [lower, highest] = [used[offset - 1], used[*offset]];
-        let predecessors = [[lower, highest - 1], [lower.wrapping_sub(1), highest]];
-        seen.insert([lower, highest]) && predecessors.iter().any(|number| seen.contains(number))
-    };
-    let sequence: Vec<_> = (1..used.len()).filter(is_number).filter(is_next).collect();
-    sequence.into_iter().rev().take(3).choose(rng)
+    let mut sequence = Vec::new();
+    for (start, window) in used(content)?.windows(10).enumerate() {
+        let &[lower, highest @ 1..=u8::MAX, 0, 0, 0, 0, 0, 0, first, second] = window else {
+            continue;
+        };
+        let next = [first, second];
+        let predecessors = [(lower, highest - 1, next), (lower.wrapping_sub(1), highest, next)];
+        let is_new = seen.insert((lower, highest, next));
+        if is_new && predecessors.iter().any(|number| seen.contains(number)) {
+            sequence.push(start + 1);
+        }
+    }
+    sequence.into_iter().rev().take(4).choose(rng)
 }
 
 /// A number below `limit`. Each order of magnitude is about equally likely.
