@@ -30,6 +30,12 @@ config:
   auth:
     issuer: https://accounts.example.org
 
+# docs/kubernetes.md has the steps that turn on the transparency log.
+# tlog:
+#   name: keys.example.org
+# witness:
+#   regions: [us, eu, asia]
+
 backup:
   regions: [us, eu]
   bucket: s3://example-backups/oncekey

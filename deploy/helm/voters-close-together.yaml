@@ -41,6 +41,12 @@ config:
   auth:
     issuer: https://accounts.example.org
 
+# docs/kubernetes.md has the steps that turn on the transparency log.
+# tlog:
+#   name: keys.example.org
+# witness:
+#   regions: [us-east, eu, asia]
+
 backup:
   regions: [us-east, eu]
   bucket: s3://example-backups/oncekey

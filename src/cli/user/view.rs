@@ -41,6 +41,8 @@ fn verdict(diagnosis: &Diagnosis) -> &'static str {
         "cannot be reached"
     } else if of(Severity::Error).next().is_some() {
         "can be reached only in part"
+    } else if of(Severity::Warning).any(|warning| warning.kind.starts_with("sender_")) {
+        "can be reached, but perhaps not by this sender"
     } else if of(Severity::Warning).next().is_some() {
         "can be reached, but perhaps not by every sender"
     } else {

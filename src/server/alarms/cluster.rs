@@ -60,7 +60,7 @@ fn without_explained(alarms: &[Alarm]) -> Vec<Alarm> {
         alarms.iter().any(|cause| match Kind::named(&cause.name) {
             Some(Kind::QuorumLost | Kind::ShardWithoutLeader) => true,
             Some(
-                Kind::NodeInTrouble
+                Kind::NodeUnhealthy
                 | Kind::ReplicaDamaged
                 | Kind::ReplicasDisagree
                 | Kind::TokenKeysUnavailable,
@@ -114,7 +114,10 @@ fn membership_without_quorum(view: &ClusterView) -> Option<Alarm> {
          other",
         named("node", &membership.voters)
     );
-    Some(Kind::MembershipWithoutQuorum.alarm("the membership group has no quorum", detail))
+    let lacks = if view.has_quorum(membership) { "leader" } else { "quorum" };
+    Some(
+        Kind::MembershipWithoutQuorum.alarm(format!("the membership group has no {lacks}"), detail),
+    )
 }
 
 fn shards_without_leader(view: &ClusterView) -> Option<Alarm> {
@@ -194,48 +197,48 @@ fn too_few_replicas(view: &ClusterView) -> Option<Alarm> {
     Some(if view.groups.iter().all(all_work) { ticket(alarm) } else { alarm })
 }
 
-/// The place without whose voters `group` has no quorum, if the nodes would allow a better placement. If they would
-/// not, nothing is wrong, and the [survival](super::survival) says what the layout lacks.
-fn avoidable_majority(view: &ClusterView, group: &GroupView, domain: Domain) -> Option<String> {
-    let voters = group.voters.len();
-    // The number of a shard's voters is the operator's choice. The membership group may have fewer than it has.
-    let could_shrink = group.shard.is_none() && voters > PLACES_MIN;
-    let could_spread =
-        view.could_spread(voters, domain) || could_shrink && view.could_spread(PLACES_MIN, domain);
-    if !could_spread {
-        return None;
-    }
+/// The place without whose voters `group` has no quorum. If all nodes that may vote are in one place, the operator has
+/// chosen that, and only the [survival](super::survival) mentions it.
+fn fatal_place(view: &ClusterView, group: &GroupView, domain: Domain) -> Option<String> {
+    let staying = view.nodes.values().filter(|node| !node.is_draining);
+    let eligible = staying.filter(|node| view.is_in_voting_region(node));
+    let available: BTreeSet<_> = eligible.filter_map(|node| domain.of(&node.location)).collect();
     let places: Vec<_> = group.voters.iter().filter_map(|id| view.place(*id, domain)).collect();
     let is_fatal = |place: &&String| {
         let inside = places.iter().filter(|other| other == place).count();
-        voters - inside < group.quorum()
+        group.voters.len() - inside < group.quorum()
     };
-    places.iter().find(is_fatal).cloned()
+    places.iter().find(is_fatal).filter(|_| available.len() > 1).cloned()
 }
 
 fn majority_in_one_place(view: &ClusterView) -> Vec<Alarm> {
     let mut groups_by_place = BTreeMap::<_, Vec<_>>::new();
-    for group in &view.groups {
-        let place = [Domain::Region, Domain::Zone].into_iter().find_map(|domain| {
-            avoidable_majority(view, group, domain).map(|name| format!("{domain} {name}"))
-        });
-        if let Some(place) = place {
-            groups_by_place.entry(place).or_default().push(group.shard);
-        }
+    for group in view.groups.iter().filter(|group| group.voters.len() >= VOTERS_MIN) {
+        let in_domain = |domain| Some((domain, fatal_place(view, group, domain)?));
+        let Some((domain, name)) = [Domain::Region, Domain::Zone].into_iter().find_map(in_domain)
+        else {
+            continue;
+        };
+        // The number of a shard's voters is the operator's choice. The membership group may have fewer than it has.
+        let fewest = if group.shard.is_some() { group.voters.len() } else { PLACES_MIN };
+        let advice = match view.could_spread(fewest, domain) {
+            true => "The nodes allow a better placement, so voters should be moving".to_owned(),
+            false => format!("Add or start nodes in another {domain}"),
+        };
+        groups_by_place.entry((format!("{domain} {name}"), advice)).or_default().push(group.shard);
     }
-    let alarm = |(place, ids): (String, Vec<_>)| {
-        let detail = format!(
-            "without it, {} would have no quorum. The nodes allow a better placement, so voters should be moving",
-            groups(&ids)
-        );
+    let alarm = |((place, advice), ids): ((String, String), Vec<_>)| {
+        let detail = format!("without it, {} would have no quorum. {advice}", groups(&ids));
         Kind::MajorityInOnePlace.alarm(format!("{place} has too many of the voters"), detail)
     };
     groups_by_place.into_iter().map(alarm).collect()
 }
 
 fn voters_outside(view: &ClusterView) -> Option<Alarm> {
-    // With enough nodes inside, the voters are on their way there.
-    if view.candidates().count() >= view.replicas_wanted {
+    // With enough nodes inside, the voters are on their way there, unless the cluster would then not survive a region.
+    let spreads_enough = view.voting_regions.len() < PLACES_MIN
+        || view.could_spread(view.replicas_wanted, Domain::Region);
+    if view.candidates().count() >= view.replicas_wanted && spreads_enough {
         return None;
     }
     let votes = |id: &NodeId| view.groups.iter().any(|group| group.voters.contains(id));
@@ -361,12 +364,12 @@ fn trouble(view: &ClusterView, node: NodeId, reported: &TroubleReport) -> Option
             // Every node says this about a group that is down, and the group has an alarm of its own then.
             let working = groups_where(view, |group| view.has_quorum(group) && group.has_leader)?;
             affected.retain(|id| working.contains(id));
-            (Kind::NodeInTrouble, "is in trouble")
+            (Kind::NodeUnhealthy, "is unhealthy")
         }
         Trouble::LogStalled
         | Trouble::StateStalled
         | Trouble::Unreachable
-        | Trouble::EntriesRefused(_) => (Kind::NodeInTrouble, "is in trouble"),
+        | Trouble::EntriesRefused(_) => (Kind::NodeUnhealthy, "is unhealthy"),
     };
     let detail = format!("in {}, {}", groups(&affected), reported.trouble);
     (!affected.is_empty()).then(|| kind.alarm(format!("node {node} {state}"), detail))
@@ -374,10 +377,11 @@ fn trouble(view: &ClusterView, node: NodeId, reported: &TroubleReport) -> Option
 
 fn of_server(view: &ClusterView, node: NodeId, reported: &ServerAlarm) -> Option<Alarm> {
     // A node of a later version may have alarms that this one does not know.
-    let kind = Kind::named(&reported.name).unwrap_or(Kind::NodeInTrouble);
-    // This node knows better than a report from a second ago, unless the other node alone is set to await a restore.
-    let knows_better = node == view.me || view.awaits_restore.is_some() || view.is_restored;
-    if kind == Kind::RestoreAwaited && knows_better {
+    let kind = Kind::named(&reported.name).unwrap_or(Kind::NodeUnhealthy);
+    // A report is a second old, so this node's own view of a restore overrides it. The report matters only if the other
+    // node alone is configured to await one.
+    let is_stale = node == view.me || view.awaits_restore.is_some() || view.is_restored;
+    if kind == Kind::RestoreAwaited && is_stale {
         return None;
     }
     let alarm = kind.alarm(format!("node {node} {}", reported.summary), &reported.detail);

@@ -39,19 +39,20 @@ kinds! {
     ReplicasDisagree = "replicas_disagree", Page;
     NodeDown = "node_down", Page;
     ReplicaDamaged = "replica_damaged", Page;
-    NodeInTrouble = "node_in_trouble", Page;
+    NodeUnhealthy = "node_unhealthy", Page;
     ShardWithoutLeader = "shard_without_leader", Page;
     RestoreAwaited = "restore_awaited", Page;
     TokenKeysUnavailable = "token_keys_unavailable", Page;
     TransparencyLogBehind = "transparency_log_behind", Page;
     ClusterRolledBack = "cluster_rolled_back", Page;
-    DoubleReports = "double_reports", Page;
+    PrekeyReused = "prekey_reused", Page;
     TooFewReplicas = "too_few_replicas", Page;
     NodeNotReady = "node_not_ready", Page;
     RequestsFail = "requests_fail", Page;
     DiskNearlyFull = "disk_nearly_full", Page;
     MajorityInOnePlace = "majority_in_one_place", Ticket;
     VotersOutsideTheVotingRegions = "voters_outside_the_voting_regions", Ticket;
+    WitnessMissing = "witness_missing", Ticket;
     ReportMissing = "report_missing", Ticket;
     LinkCut = "link_cut", Ticket;
     ReplicaBehind = "replica_behind", Ticket;
@@ -61,9 +62,11 @@ kinds! {
     ScrubOverdue = "scrub_overdue", Ticket;
     SplitStuck = "split_stuck", Ticket;
     LeadersChange = "leaders_change", Ticket;
+    RequestsSlow = "requests_slow", Ticket;
+    RequestsRefused = "requests_refused", Ticket;
     DiskSlow = "disk_slow", Ticket;
     PoolsExhausted = "pools_exhausted", Ticket;
-    DrainAttack = "drain_attack", Ticket;
+    PrekeyDepletion = "prekey_depletion", Ticket;
     SignedPrekeysOverdue = "signed_prekeys_overdue", Ticket;
 }
 

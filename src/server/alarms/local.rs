@@ -60,7 +60,7 @@ struct Watch {
     failure_totals: FailureTotals,
     requests: u64,
     failures: Failures,
-    double_reports: Increase,
+    reuse_reports: Increase,
     rollback_reports: Increase,
     /// The finished shards and the percent of the running split, and since when they have been the same.
     split_progress: Option<((u16, Option<u8>), Instant)>,
@@ -76,6 +76,7 @@ impl Watch {
         alarms.extend(self.split_stuck(app));
         alarms.extend(self.trends.check(app));
         alarms.extend(transparency_log(app));
+        alarms.extend(witnesses_missing(app));
         alarms.extend(certificates_due(app));
         if let Some(trouble) = app.authenticator.key_trouble() {
             alarms.push(Kind::TokenKeysUnavailable.alarm("refuses tokens", trouble.to_string()));
@@ -120,8 +121,8 @@ impl Watch {
 
     fn device_reports(&mut self, app: &App) -> Vec<Alarm> {
         let mut alarms = Vec::new();
-        if self.double_reports.is_recent(app.metrics.reported(Reason::OpkReused).total()) {
-            alarms.push(Kind::DoubleReports.alarm(
+        if self.reuse_reports.is_recent(app.metrics.reported(Reason::OpkReused).total()) {
+            alarms.push(Kind::PrekeyReused.alarm(
                 "has heard from a device that a one-time prekey was used twice",
                 "if that is true and no sender is broken, a server has handed out a key twice",
             ));
@@ -168,6 +169,16 @@ fn transparency_log(app: &App) -> Option<Alarm> {
     };
     let detail = format!("{cause}. Strict clients refuse new contacts");
     Some(Kind::TransparencyLogBehind.alarm("cannot publish the transparency log", detail))
+}
+
+fn witnesses_missing(app: &App) -> Option<Alarm> {
+    let missing = app.missing_witnesses.lock().clone();
+    (!missing.is_empty() && app.node.leads_tlog()).then(|| {
+        let summary =
+            format!("has published the transparency log without {}", list(missing, "and"));
+        Kind::WitnessMissing
+            .alarm(summary, "if more witnesses fail, strict clients may refuse new contacts")
+    })
 }
 
 fn certificates_due(app: &App) -> Vec<Alarm> {

@@ -122,11 +122,6 @@ fn a_healthy_cluster_of_any_layout_has_no_alarm_and_says_what_it_survives() {
             "any one zone, or of any one node",
         ),
         (
-            cluster(&["a", "a", "b"], &[1, 2, 3], &[1, 2, 3]),
-            (false, false, 1),
-            "any one node, but not of region a; that takes voters in three regions",
-        ),
-        (
             cluster(&["a", "b", ""], &[1, 2, 3], &[1, 2, 3]),
             (false, false, 1),
             "but not of region a or b; that takes voters in three regions",
@@ -145,7 +140,14 @@ fn a_healthy_cluster_of_any_layout_has_no_alarm_and_says_what_it_survives() {
 }
 
 #[test]
-fn a_majority_in_one_place_is_an_alarm_if_the_nodes_allow_better() {
+fn a_majority_in_one_place_is_an_alarm_unless_there_is_only_one() {
+    let two_regions = cluster(&["a", "a", "b"], &[1, 2, 3], &[1, 2, 3]);
+    let [alarm] = &alarms(&two_regions)[..] else { panic!("{}", two_regions.names()) };
+    assert!(alarm.detail.ends_with("Add or start nodes in another region"), "{alarm}");
+    assert!(
+        two_regions.survives().ends_with("not of region a; that takes voters in three regions")
+    );
+
     let view = cluster(&SEVEN, &[1, 2, 5], &[1, 2, 3, 4, 5]);
     let [alarm] = &alarms(&view)[..] else { panic!("{}", view.names()) };
     let text = "region b has too many of the voters: without it, the membership group would have no quorum.";
@@ -156,12 +158,12 @@ fn a_majority_in_one_place_is_an_alarm_if_the_nodes_allow_better() {
     );
     assert_eq!(
         view.without(&[2, 3, 4]).names(),
-        "membership_without_quorum node_down too_few_replicas"
+        "membership_without_quorum node_down too_few_replicas majority_in_one_place"
     );
 
     let zones = cluster(&["a/x", "a/x", "a/y", "a/z"], &[1, 2, 3], &[1, 3, 4]);
     assert_eq!(alarms(&zones)[0].summary, "zone a/x has too many of the voters");
-    assert_eq!(zones.without(&[4]).names(), "node_down too_few_replicas");
+    assert_eq!(zones.without(&[4]).names(), "node_down too_few_replicas majority_in_one_place");
 }
 
 #[test]
@@ -176,8 +178,8 @@ fn a_lost_region_pages_until_its_voters_are_rebuilt() {
     assert_eq!(view.survives(), "the cluster does not survive the loss of node 1, 5 or 6");
 
     let rebuilt = cluster(&SEVEN, &[1, 5, 7], &[1, 5, 6]).without(&[2, 3, 4]);
-    let [down] = &alarms(&rebuilt)[..] else { panic!("{}", rebuilt.names()) };
-    assert_eq!(down.severity, Severity::Ticket);
+    assert_eq!(rebuilt.names(), "node_down majority_in_one_place");
+    assert_eq!(alarms(&rebuilt)[0].severity, Severity::Ticket);
 }
 
 #[test]
@@ -196,7 +198,7 @@ fn a_group_has_too_few_replicas_if_a_voter_is_missing_in_trouble_or_behind() {
     assert_eq!(cluster(&[""; 3], &[1], &[1, 2, 3]).names(), "too_few_replicas");
     assert_eq!(cluster(&[""; 3], &[1, 2, 3], &[1]).names(), "too_few_replicas");
     for (trouble, names) in [
-        (Trouble::LogStalled, "node_in_trouble too_few_replicas"),
+        (Trouble::LogStalled, "node_unhealthy too_few_replicas"),
         (Trouble::ReplicaDamaged(String::new()), "replica_damaged too_few_replicas"),
         (Trouble::Behind, "too_few_replicas replica_behind"),
     ] {
@@ -234,7 +236,7 @@ fn a_cause_is_listed_once_and_hides_what_follows_from_it() {
     view.add_server_alarm(2, "node_not_ready");
     assert_eq!(view.names(), "node_not_ready");
     view.add_trouble(2, Trouble::NoLeader);
-    assert_eq!(view.names(), "node_in_trouble");
+    assert_eq!(view.names(), "node_unhealthy");
     view.groups[0].has_leader = false;
     assert_eq!(view.names(), "shard_without_leader");
     assert_eq!(survival(&view).unwrap().nodes, 0);
@@ -262,7 +264,7 @@ fn what_another_node_reports_is_an_alarm_here() {
     };
     let log = "transparency_log_behind";
     assert_eq!(names_after(&|view| view.add_server_alarm(3, log)), log);
-    assert_eq!(names_after(&|view| view.add_server_alarm(3, "later")), "node_in_trouble");
+    assert_eq!(names_after(&|view| view.add_server_alarm(3, "later")), "node_unhealthy");
     assert_eq!(names_after(&|view| view.node(3).has_wrong_clock = true), "clock_off");
     assert_eq!(names_after(&|view| view.report(3).disk = Some((100, 9))), "disk_nearly_full");
     assert_eq!(names_after(&|view| view.report(3).disk = Some((1 << 40, 50 << 30))), "");
@@ -290,6 +292,10 @@ fn what_another_node_reports_is_an_alarm_here() {
 
 #[test]
 fn voters_outside_the_voting_regions_are_an_alarm_unless_they_can_move_inside() {
+    let mut one_is_empty = cluster(&["a", "a", "b", "b", "d"], &[1, 3, 5], &[1, 3, 5]);
+    one_is_empty.voting_regions = ["a", "b", "c"].map(str::to_owned).to_vec();
+    assert_eq!(one_is_empty.names(), "voters_outside_the_voting_regions");
+
     let voting_regions = vec!["a".to_owned()];
     let view =
         ClusterView { voting_regions, ..cluster(&["a", "a", "b", "a"], &[1, 2, 3], &[1, 2, 3]) };

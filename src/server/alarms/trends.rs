@@ -4,7 +4,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use oncekey_api::alarm::Alarm;
+use oncekey_api::{Code, alarm::Alarm};
 use oncekey_raft::metrics::Histogram;
 use tokio::time::Instant;
 
@@ -18,6 +18,8 @@ const SAMPLES_MIN: usize = 6;
 const EVENTS_MIN: u64 = 100;
 /// A bound of the histogram of syncs.
 const SLOW_SYNC_US: u64 = 65_536;
+/// A bound of the histograms of requests: about two seconds, which is several round trips between continents.
+const SLOW_REQUEST_US: u64 = 1 << 21;
 /// A bound of the histogram of the ages of signed prekeys.
 const OLD_SIGNED_PREKEY_S: u64 = 14 * 24 * 60 * 60;
 /// How often a node may become the leader of each shard. A restart or a new node causes that once or twice.
@@ -36,6 +38,9 @@ struct Sample {
     withheld: Share,
     old_signed_prekeys: Share,
     slow_syncs: Share,
+    slow_requests: Share,
+    /// The requests that were refused for their credentials or by a rate limit.
+    refused_requests: Share,
     elections_won: u64,
     replicas: u64,
 }
@@ -95,7 +100,19 @@ fn sample(app: &App) -> Sample {
     let totals = report.totals;
     let asked_for = totals.issued + totals.exhausted + totals.withheld;
     let elections_won = app.node.shard_metrics().map(|(_, shard)| shard.leader_changes.total());
+    let mut slow_requests = Share::default();
+    let mut refused = 0;
+    for operation in &app.metrics.operations {
+        let slow = Share::above(&operation.duration, SLOW_REQUEST_US);
+        slow_requests.part += slow.part;
+        slow_requests.whole += slow.whole;
+        let problems = Code::ALL.iter().zip(&operation.problems);
+        let refusals = problems.filter(|(code, _)| matches!(code.status(), 401 | 429));
+        refused += refusals.map(|(_, count)| count.total()).sum::<u64>();
+    }
     Sample {
+        slow_requests,
+        refused_requests: Share { part: refused, whole: slow_requests.whole },
         exhausted: Share { part: totals.exhausted, whole: asked_for },
         withheld: Share { part: totals.withheld, whole: asked_for },
         old_signed_prekeys: Share::above(
@@ -122,12 +139,21 @@ fn between(first: &Sample, last: &Sample) -> Vec<Alarm> {
             "callers are over their limits in {percent} % of the fetches. Somebody tries to empty pools, or a client \
              fetches in a loop"
         );
-        alarms.push(Kind::DrainAttack.alarm("withholds many one-time prekeys", detail));
+        alarms.push(Kind::PrekeyDepletion.alarm("withholds many one-time prekeys", detail));
     }
     if let Some(percent) = last.old_signed_prekeys.percent_since(first.old_signed_prekeys, 10) {
         let detail =
             format!("{percent} % are older than two weeks, and clients refuse expired ones");
         alarms.push(Kind::SignedPrekeysOverdue.alarm("hands out old signed prekeys", detail));
+    }
+    if let Some(percent) = last.slow_requests.percent_since(first.slow_requests, 5) {
+        let detail = format!("{percent} % of its requests take more than two seconds");
+        alarms.push(Kind::RequestsSlow.alarm("answers slowly", detail));
+    }
+    if let Some(percent) = last.refused_requests.percent_since(first.refused_requests, 25) {
+        let detail =
+            format!("{percent} % of its requests have no valid credentials or exceed a rate limit");
+        alarms.push(Kind::RequestsRefused.alarm("refuses many requests", detail));
     }
     if let Some(percent) = last.slow_syncs.percent_since(first.slow_syncs, 1) {
         let detail = format!("{percent} % of its syncs take more than {} ms", SLOW_SYNC_US / 1000);
@@ -159,6 +185,8 @@ mod tests {
             withheld: share,
             old_signed_prekeys: share,
             slow_syncs: share,
+            slow_requests: share,
+            refused_requests: share,
             elections_won: share.part / 100,
             replicas: 1,
         }
@@ -171,7 +199,7 @@ mod tests {
             assert_eq!(names(&trends), [""; 0]);
             trends.add(after(minute, 100, 400));
         }
-        let all = "pools_exhausted drain_attack signed_prekeys_overdue disk_slow leaders_change";
+        let all = "pools_exhausted prekey_depletion signed_prekeys_overdue requests_slow requests_refused disk_slow leaders_change";
         assert_eq!(names(&trends).join(" "), all);
         for _ in 0..15 {
             assert_ne!(names(&trends), [""; 0]);

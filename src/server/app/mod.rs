@@ -71,6 +71,8 @@ pub(crate) struct App {
     pub(crate) tlog: Option<Tlog>,
     /// Set while this node publishes the transparency log and has not got all device lists into it.
     pub(crate) tlog_backlog: Mutex<Option<TlogBacklog>>,
+    /// The witnesses that did not cosign the last checkpoint that this node has published.
+    pub(crate) missing_witnesses: Mutex<Vec<String>>,
     pub(crate) tiles: Tiles,
     /// Limits the warning that a proof could not be read.
     pub(crate) warned_of_proof: Throttle,
@@ -127,6 +129,7 @@ impl App {
             request_permits: Arc::new(Semaphore::new(http.concurrency_max)),
             tlog: config.tlog.clone(),
             tlog_backlog: Mutex::default(),
+            missing_witnesses: Mutex::default(),
             tiles: Tiles::new(),
             warned_of_proof: Throttle::default(),
             checks: Workers::new(&blocking, INLINE_CHECK_MAX_BYTES),

@@ -57,6 +57,7 @@ pub(crate) async fn publish(app: &App, client: &HttpsClient) {
         ticks.tick().await;
         if !app.node.leads_tlog() || app.check_restored().is_err() {
             app.tlog_backlog.lock().take();
+            app.missing_witnesses.lock().clear();
             continue;
         }
         // It is set before the round, so that a round that hangs raises the alarm, too.
@@ -252,9 +253,12 @@ impl Publisher<'_> {
             .collect();
         let mut wait_until = Instant::now() + 2 * WITNESS_TIMEOUT;
         let mut failed = Vec::new();
+        let mut missing: Vec<_> =
+            witnesses.iter().map(|witness| witness.key.name().to_owned()).collect();
         while let Ok(Some((witness, response))) = timeout_at(wait_until, asked.next()).await {
             match response {
                 Ok(lines) if note.add_cosignature(&lines, &witness.key) => {
+                    missing.retain(|name| name != witness.key.name());
                     if is_cosigned(&note).is_ok() {
                         wait_until = wait_until.min(Instant::now() + OTHERS_TIMEOUT);
                     }
@@ -275,6 +279,7 @@ impl Publisher<'_> {
                 failed.join("; ")
             ));
         }
+        *self.app.missing_witnesses.lock() = missing;
         let step = TlogStep::Publish { size: head.size, checkpoint: note.to_string() };
         self.take(ShardId::FIRST, step).await
     }

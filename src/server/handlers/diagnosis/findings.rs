@@ -31,7 +31,7 @@ const OF_SENDERS: [&str; 6] = [
 
 /// What the findings depend on, besides the diagnosis itself.
 #[derive(Default)]
-pub(super) struct Circumstances {
+pub(super) struct Context {
     /// The numbers on the device list.
     pub(super) listed_devices: Vec<DeviceId>,
     pub(super) start_over: Option<StartOver>,
@@ -47,24 +47,24 @@ pub(super) struct Circumstances {
     pub(super) requires_signatures: bool,
 }
 
-pub(super) fn of_user(diagnosis: &Diagnosis, circumstances: &Circumstances) -> Vec<Finding> {
-    let mut judge = Judge { diagnosis, circumstances, device: None, findings: Vec::new() };
-    judge.cluster();
-    judge.account();
-    judge.limits();
+pub(super) fn of_user(diagnosis: &Diagnosis, context: &Context) -> Vec<Finding> {
+    let mut builder = FindingsBuilder { diagnosis, context, device: None, findings: Vec::new() };
+    builder.cluster();
+    builder.account();
+    builder.limits();
     for device in &diagnosis.devices {
-        judge.device = Some(device.device);
-        judge.device(device);
+        builder.device = Some(device.device);
+        builder.device(device);
     }
-    for listed in &circumstances.listed_devices {
+    for listed in &context.listed_devices {
         if !diagnosis.devices.iter().any(|device| device.device == *listed) {
-            judge.device = Some(*listed);
+            builder.device = Some(*listed);
             let detail = "it is on the device list but not registered, so messages for it wait; open the app on \
                           it, or take it off the list from another device";
-            judge.add(Error, "device_not_registered", detail);
+            builder.add(Error, "device_not_registered", detail);
         }
     }
-    judge.findings
+    builder.findings
 }
 
 /// What the diagnosis of a sender means for its messages to others.
@@ -93,20 +93,21 @@ pub(super) fn of_sender(diagnosis: Result<Diagnosis, Problem>) -> Vec<Finding> {
             None => format!("the sender: {detail}"),
         };
         // The sender may write from another device, or with an app that does not check.
-        of_sender(severity.max(Warning), &kind, detail)
+        let at_most_warning = if severity == Error { Warning } else { severity };
+        of_sender(at_most_warning, &kind, detail)
     });
     reworded.collect()
 }
 
-struct Judge<'a> {
+struct FindingsBuilder<'a> {
     diagnosis: &'a Diagnosis,
-    circumstances: &'a Circumstances,
+    context: &'a Context,
     /// The device that the next findings are about.
     device: Option<DeviceId>,
     findings: Vec<Finding>,
 }
 
-impl Judge<'_> {
+impl FindingsBuilder<'_> {
     fn add(&mut self, severity: Severity, kind: &str, detail: impl Into<String>) {
         let (kind, detail) = (kind.to_owned(), detail.into());
         self.findings.push(Finding { severity, kind, device: self.device, detail });
@@ -164,16 +165,16 @@ impl Judge<'_> {
                           until a device of the user syncs";
             self.add(Warning, "no_access_key", detail);
         }
-        if let Some(StartOver { device, date, .. }) = self.circumstances.start_over {
+        if let Some(StartOver { device, date, .. }) = self.context.start_over {
             let detail = format!(
                 "device {device} is starting over; it gets no messages until it confirms its new account key, \
                  which it can do in {}",
                 self.until(date.to_seconds())
             );
-            self.add(Warning, "starting_over", detail);
+            self.add(Warning, "account_reset_pending", detail);
         }
-        if self.circumstances.was_erased || self.circumstances.was_reset {
-            let event = match self.circumstances.was_erased {
+        if self.context.was_erased || self.context.was_reset {
+            let event = match self.context.was_erased {
                 true => "an earlier user with this name was erased",
                 false => "the account key was replaced or removed",
             };
@@ -228,7 +229,7 @@ impl Judge<'_> {
             );
             return self.add(Error, "device_expired", detail);
         }
-        if !device.signs && self.circumstances.requires_signatures {
+        if !device.signs && self.context.requires_signatures {
             let detail =
                 "it uses tokens, but auth.devices demands signatures, so it cannot upload prekeys";
             self.add(Warning, "device_cannot_upload", detail);
@@ -257,8 +258,7 @@ impl Judge<'_> {
             );
             return self.add(Error, "signed_prekey_expired", detail);
         }
-        if now.0.saturating_sub(signed.uploaded.0) > self.circumstances.signed_prekey_due.as_secs()
-        {
+        if now.0.saturating_sub(signed.uploaded.0) > self.context.signed_prekey_due.as_secs() {
             let detail = format!(
                 "its signed prekey is {} old and should have been replaced; unless its app syncs, it cannot be \
                  reached in {}",
@@ -290,7 +290,7 @@ impl Judge<'_> {
         if count == 0 {
             let state = if pool.expired > 0 {
                 "has only expired keys"
-            } else if self.circumstances.restored > Some(device.last_active) {
+            } else if self.context.restored > Some(device.last_active) {
                 "has been empty since the cluster was restored"
             } else {
                 "is empty"

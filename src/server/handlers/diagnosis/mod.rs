@@ -26,7 +26,7 @@ use oncekey_state_machine::{
 use oncekey_tlog::{Agreement, COSIGNATURE_AGE_MAX, Note, label_of};
 use oncekey_types::{CallerId, ShardId, TimestampMs, UserId};
 
-use self::findings::Circumstances;
+use self::findings::Context;
 use crate::{
     app::App,
     auth::DiagnosePermission,
@@ -89,7 +89,7 @@ async fn diagnose(app: &App, user: &UserId, sender: Option<&UserId>) -> Result<D
             tlog
         },
     };
-    let circumstances = Circumstances {
+    let context = Context {
         listed_devices: account.listed_devices.clone(),
         start_over: account.start_over,
         was_reset: account.list.resets > 0,
@@ -99,7 +99,7 @@ async fn diagnose(app: &App, user: &UserId, sender: Option<&UserId>) -> Result<D
         signed_prekey_due: app.signed_prekey_due,
         requires_signatures: app.authenticator.requires_signatures(),
     };
-    diagnosis.findings = findings::of_user(&diagnosis, &circumstances);
+    diagnosis.findings = findings::of_user(&diagnosis, &context);
     Ok(diagnosis)
 }
 

@@ -13,7 +13,7 @@ const USED_UP: Allowance = Allowance { left: 0, wait_ms: 1000, ..FULL };
 
 struct Case {
     diagnosis: Diagnosis,
-    circumstances: Circumstances,
+    context: Context,
 }
 
 impl Case {
@@ -54,12 +54,12 @@ impl Case {
             },
             tlog: LogState::Confirmed,
         };
-        let circumstances = Circumstances {
+        let context = Context {
             signed_prekey_due: Duration::from_secs(100),
             requires_signatures: true,
-            ..Circumstances::default()
+            ..Context::default()
         };
-        Self { diagnosis, circumstances }
+        Self { diagnosis, context }
     }
 
     fn device(&mut self) -> &mut DiagnosedDevice {
@@ -98,8 +98,8 @@ const CAUSES: &[Cause] = &[
     (Error, "no_devices", |case| case.diagnosis.devices.clear()),
     (Warning, "no_device_list", |case| case.diagnosis.device_list_seq = None),
     (Warning, "no_access_key", |case| case.diagnosis.access_key_version = None),
-    (Warning, "starting_over", |case| case.circumstances.start_over = Some(START_OVER)),
-    (Note, "account_key_changed", |case| case.circumstances.was_reset = true),
+    (Warning, "account_reset_pending", |case| case.context.start_over = Some(START_OVER)),
+    (Note, "account_key_changed", |case| case.context.was_reset = true),
     (Warning, "user_limit_reached", |case| case.diagnosis.limits.all_senders = Some(USED_UP)),
     (Warning, "sender_limit_reached", |case| case.diagnosis.limits.one_sender = Some(USED_UP)),
     (Warning, "anonymous_limit_reached", |case| {
@@ -107,7 +107,7 @@ const CAUSES: &[Cause] = &[
     }),
     (Warning, "device_list_limit_reached", |case| case.diagnosis.limits.device_lists = USED_UP),
     (Error, "device_not_listed", |case| case.device().listed = false),
-    (Error, "device_not_registered", |case| case.circumstances.listed_devices.push(DeviceId(2))),
+    (Error, "device_not_registered", |case| case.context.listed_devices.push(DeviceId(2))),
     (Error, "device_expired", |case| case.device().expires = Some(NOW)),
     (Warning, "device_cannot_upload", |case| case.device().signs = false),
     (Error, "no_prekeys", |case| case.device().pools.clear()),
@@ -126,11 +126,11 @@ const CAUSES: &[Cause] = &[
 fn each_cause_gives_one_finding_that_the_runbook_lists() {
     let runbook = include_str!("../../../../docs/runbook.md");
     let healthy = Case::healthy();
-    assert_eq!(findings::of_user(&healthy.diagnosis, &healthy.circumstances), []);
+    assert_eq!(findings::of_user(&healthy.diagnosis, &healthy.context), []);
     for (severity, kind, cause) in CAUSES {
         let mut case = Case::healthy();
         cause(&mut case);
-        let findings = findings::of_user(&case.diagnosis, &case.circumstances);
+        let findings = findings::of_user(&case.diagnosis, &case.context);
         let found = findings.iter().map(|finding| (finding.severity, finding.kind.as_str()));
         assert_eq!(Vec::from_iter(found), [(*severity, *kind)]);
         assert!(runbook.contains(&format!("`{kind}`")), "the runbook lacks {kind}");
