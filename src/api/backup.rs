@@ -66,7 +66,8 @@ pub struct Restore {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = u32))]
     pub cluster_version: ClusterVersion,
-    /// The epoch that the cluster is to have; above that of every cluster before.
+    /// The epoch that the cluster is to have; above that of every cluster before. With 0, nothing changes, and the reply
+    /// has the epoch in which this restore has begun, or 0. Ask this way first, so that no other epoch is ever signed.
     pub epoch: Epoch,
     /// The operator's signature over the epoch; see
     /// [`epoch_statement`](crate::operator::epoch_statement). Without one, devices that know the

@@ -32,6 +32,12 @@ pub enum RestoreError {
          clock"
     )]
     Clock { now: TimestampMs, taken: TimestampMs },
+    /// A node claims an epoch that no earlier run of this restore can have chosen.
+    #[error(
+        "a node says that the restore has begun in epoch {0}, which does not fit this backup and this machine's clock: \
+         check the clock, and that no other restore is running; otherwise the node lies, so restore into new nodes"
+    )]
+    ImplausibleEpoch(Epoch),
     /// An earlier run has finished the restore without some of the erasures.
     #[error(
         "the cluster serves already, and was restored without some of these erasures; they are not applied, because \
@@ -55,22 +61,21 @@ pub async fn restore(
     now: TimestampMs,
     mut progress: impl FnMut(&BackupFile),
 ) -> Result<Restored, RestoreError> {
-    let mut epoch = Epoch(now.0);
-    if now <= manifest.taken_ms || epoch <= manifest.epoch {
+    let earliest = Epoch(manifest.taken_ms.0).max(manifest.epoch);
+    if Epoch(now.0) <= earliest {
         return Err(RestoreError::Clock { now, taken: manifest.taken_ms });
     }
     let backup = manifest.backup;
-    let started = loop {
-        let signature = operator.map(|key| (*key.sign(&epoch_statement(epoch)).as_bytes()).into());
-        let restore =
-            Restore { backup, cluster_version: manifest.cluster_version, epoch, signature };
-        let started: Restored = admin.post(path::RESTORE, &restore).await?;
-        if started.epoch == epoch {
-            break started;
-        }
-        // A restore that was interrupted continues in its epoch.
-        epoch = started.epoch;
-    };
+    let cluster_version = manifest.cluster_version;
+    let inquiry = Restore { backup, cluster_version, epoch: Epoch::FIRST, signature: None };
+    let begun: Restored = admin.post(path::RESTORE, &inquiry).await?;
+    let epoch = choose_epoch(begun.epoch, earliest, now)?;
+    let signature = operator.map(|key| (*key.sign(&epoch_statement(epoch)).as_bytes()).into());
+    let started: Restored =
+        admin.post(path::RESTORE, &Restore { epoch, signature, ..inquiry }).await?;
+    if started.epoch != epoch {
+        return Err(RestoreError::ImplausibleEpoch(started.epoch));
+    }
     if !started.is_done {
         let records = path::restore_records(backup, epoch);
         for file in &manifest.files {
@@ -89,6 +94,32 @@ pub async fn restore(
             result => result?,
         }
     }
-    let end = path::restore_end(backup, started.epoch);
+    let end = path::restore_end(backup, epoch);
     Ok(admin.post(&end, &serde_json::json!({})).await?)
+}
+
+/// The one epoch that this run signs: that of an interrupted restore if one has `begun`, and otherwise the time `now`.
+///
+/// Clients and witnesses follow the highest epoch that the operator has signed, and never go back. So nothing is signed
+/// before the cluster has said that it takes the restore, and no node can have an epoch signed that a later restore
+/// would not exceed.
+fn choose_epoch(begun: Epoch, earliest: Epoch, now: TimestampMs) -> Result<Epoch, RestoreError> {
+    match begun {
+        Epoch::FIRST => Ok(Epoch(now.0)),
+        _ if earliest < begun && begun <= Epoch(now.0) => Ok(begun),
+        _ => Err(RestoreError::ImplausibleEpoch(begun)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_cannot_have_an_epoch_of_the_future_or_of_an_earlier_cluster_signed() {
+        let choose = |begun| choose_epoch(begun, Epoch(100), TimestampMs(200)).ok();
+        assert_eq!(choose(Epoch::FIRST), Some(Epoch(200)));
+        assert_eq!(choose(Epoch(150)), Some(Epoch(150)));
+        assert_eq!([100, 201, u64::MAX].map(Epoch).map(choose), [None; 3]);
+    }
 }

@@ -46,11 +46,26 @@ pub(crate) async fn begin(
     request: WriteRequest,
 ) -> Result<Json<Restored>, Rejection> {
     let begin = begin_command(&app, &request).await?;
-    Ok(Json(match check_new(&app, begin.backup).await? {
-        // The operator must sign the epoch in which the restore began, and ask again.
-        Some(epoch) if epoch != begin.epoch => Restored { epoch, is_done: false },
-        Some(_) | None => in_every_shard(&app, &begin, Some(&request.encode())).await?,
-    }))
+    let begun = check_new(&app, begin.backup).await?;
+    let epoch = begun.map_or(Epoch::FIRST, |begun| begun.epoch);
+    if begin.epoch.is_first() || begun.is_some() && epoch != begin.epoch {
+        return Ok(Json(Restored { epoch, is_done: false }));
+    }
+    let is_signed = matches!(begin.step, RestoreStep::Begin(Some(_)));
+    if begun.is_some_and(|begun| is_signed && !begun.is_signed) {
+        let detail = "this cluster was restored as a trial, so clients with the operator's key refuse it; restore into \
+                      new nodes";
+        return Err(Problem::new(Code::ClusterNotNew, detail).into());
+    }
+    tracing::info!(backup = %begin.backup, epoch = %begin.epoch, "restore started");
+    Ok(Json(in_every_shard(&app, &begin, Some(&request.encode())).await?))
+}
+
+/// A restore that an earlier request has begun.
+#[derive(Clone, Copy)]
+struct Begun {
+    epoch: Epoch,
+    is_signed: bool,
 }
 
 pub(crate) async fn begin_command(
@@ -66,7 +81,6 @@ pub(crate) async fn begin_command(
         );
         return Err(Problem::new(Code::MembershipConflict, detail));
     }
-    tracing::info!(%backup, %epoch, "restore started");
     let signature = signature.map(|bytes| {
         let text = "the epoch signature must have 64 bytes";
         let bytes = bytes.to_array::<64>().ok_or_else(|| Problem::new(Code::InvalidBody, text));
@@ -156,17 +170,17 @@ pub(crate) async fn end(State(app): Shared, params: Params) -> Result<Json<Resto
 
 /// Fails if any shard would refuse to be restored from `backup`. Nothing undoes the first step, so a mistake must be
 /// found before the shards that happen to be empty take it. Returns the epoch if this restore has begun before.
-async fn check_new(app: &App, backup: BackupId) -> Result<Option<Epoch>, Rejection> {
+async fn check_new(app: &App, backup: BackupId) -> Result<Option<Begun>, Rejection> {
     let (mut next, mut begun) = (Some(UserHash(0)), None);
     while let Some(hash) = next {
         let (_, meta) = app.node.owner(hash, app.write_deadline()).await?;
         match meta.origin {
             ShardOrigin::New if !meta.is_used => {}
-            ShardOrigin::BeingRestored { backup: known, epoch, .. }
-            | ShardOrigin::Restored { backup: known, epoch, .. }
+            ShardOrigin::BeingRestored { backup: known, epoch, signature }
+            | ShardOrigin::Restored { backup: known, epoch, signature }
                 if known == backup =>
             {
-                begun = Some(epoch);
+                begun = Some(Begun { epoch, is_signed: signature.is_some() });
             }
             _ => return Err(Refusal::NotNew.into()),
         }

@@ -455,7 +455,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .replies(Other("application/octet-stream"))
         .or(&[&[NotReady]]),
     operation(Post, path::RESTORE, "restore", handler!(restore::begin))
-        .does("Begin to fill a new cluster from a backup. If the reply has another epoch, ask for that one.")
+        .does("Begin to fill a new cluster from a backup. With epoch 0, only ask in which epoch that has begun.")
         .forwarded(Restore(boxed!(restore::begin_command)))
         .takes(json::<backup_types::Restore>)
         .replies(Json(json::<backup_types::Restored>))

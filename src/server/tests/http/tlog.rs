@@ -58,6 +58,19 @@ async fn after_a_restore_the_new_log_is_served_only_under_the_urls_of_its_epoch(
 }
 
 #[tokio::test]
+async fn the_epoch_of_a_restore_can_be_asked_for_and_a_trial_cannot_be_signed_afterwards() {
+    let node = Fixture::start_with(with_log).await;
+    let backup = BackupId([7; 16]);
+    let begin = async |body| node.ask_admin(Request::json("POST", path::RESTORE, &body)).await;
+    let inquiry = json!({"backup": backup, "epoch": 0});
+    assert_eq!(begin(inquiry.clone()).await.json()["epoch"], 0);
+    assert_eq!(begin(json!({"backup": backup, "epoch": 9})).await.status, 200);
+    assert_eq!(begin(inquiry).await.json()["epoch"], 9);
+    let signed = begin(json!({"backup": backup, "epoch": 9, "signature": "A".repeat(86)})).await;
+    assert!(signed.body.contains("restored as a trial"), "{signed:?}");
+}
+
+#[tokio::test]
 async fn a_log_that_no_witness_cosigns_is_an_alarm() {
     let node = Fixture::start_with(with_log).await;
     node.register(&mut Device::new("bob", 1), 0).await;
