@@ -158,7 +158,7 @@ pub(crate) fn reply_bodies() -> Vec<Vec<u8>> {
         json!({
             "name": "test", "node": 1, "nodes": [], "alarms": [], "members": [{
                 "id": 1, "peer": "a:1", "public": "a:2", "state": "active", "version": "0.1.0",
-                "alive": true, "paused": false,
+                "alive": true, "lost": false, "paused": false,
             }],
             "placement": [{
                 "shard": 0, "users_per_million": 1_000_000, "leader": 1, "replicas": [1],
@@ -167,7 +167,7 @@ pub(crate) fn reply_bodies() -> Vec<Vec<u8>> {
             "shards_that_fit": 1,
             "cluster_version": {"active": 1, "target": 2, "available": 2, "held_back_by": [1], "summary": ""},
             "voting_regions": ["eu"],
-            "rebalancing": false, "membership_leader": 1,
+            "rebalancing": false, "postponed_moves": [], "membership_leader": 1,
             "splitting": {
                 "shards": 1, "shards_wanted": 4, "postponed": "node 2 does not answer",
                 "running": {"source": 0, "target": 1, "percent": 40},

@@ -324,6 +324,18 @@ impl ClusterState {
         self.nodes.iter().filter(|(_, node)| node.is_admitted()).map(|(id, _)| *id)
     }
 
+    /// The number of `counted` replicas that each node has after the moves that are in progress.
+    pub(crate) fn load(
+        &self,
+        counted: impl Fn(&Replicas) -> &BTreeSet<NodeId>,
+    ) -> BTreeMap<NodeId, usize> {
+        let mut load = BTreeMap::new();
+        for node in self.shards.values().flat_map(|placement| counted(placement.wanted())) {
+            *load.entry(*node).or_default() += 1;
+        }
+        load
+    }
+
     /// Whether `node` holds a replica of any shard, or will.
     pub(crate) fn holds_any(&self, node: NodeId) -> bool {
         self.shards.values().any(|placement| placement.includes(node))

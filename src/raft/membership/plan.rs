@@ -119,7 +119,7 @@ impl<'a> Planner<'a> {
             health,
             allocator: Allocator::for_shards(state, health),
             active: state.active().collect(),
-            learner_load: load(state, |replicas| &replicas.learners),
+            learner_load: state.load(|replicas| &replicas.learners),
         }
     }
 
@@ -263,18 +263,6 @@ impl<'a> Planner<'a> {
         };
         self.without_voter(voters).iter().filter_map(choose).collect()
     }
-}
-
-/// The number of `counted` replicas that each node has after the moves that are in progress.
-fn load(
-    state: &ClusterState,
-    counted: impl Fn(&Replicas) -> &BTreeSet<NodeId>,
-) -> BTreeMap<NodeId, usize> {
-    let mut load = BTreeMap::new();
-    for node in state.shards.values().flat_map(|placement| counted(placement.wanted())) {
-        *load.entry(*node).or_default() += 1;
-    }
-    load
 }
 
 /// A change of a shard's leader.

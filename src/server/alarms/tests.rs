@@ -177,7 +177,7 @@ fn a_lost_region_pages_until_its_voters_are_rebuilt() {
     assert!(short.detail.starts_with(counts), "{short}");
     assert_eq!(view.survives(), "the cluster does not survive the loss of node 1, 5 or 6");
 
-    let rebuilt = cluster(&SEVEN, &[1, 5, 7], &[1, 5, 6]).without(&[2, 3, 4]);
+    let rebuilt = cluster(&SEVEN, &[1, 5, 7], &[1, 5, 7]).without(&[2, 3, 4]);
     assert_eq!(rebuilt.names(), "node_down majority_in_one_place");
     assert_eq!(alarms(&rebuilt)[0].severity, Severity::Ticket);
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, anyhow, ensure};
-use oncekey_harness::simulate::{PROMISE_CHECKED, Run, SPLIT};
+use oncekey_harness::simulate::{PROMISE_CHECKED, REGION_LOST, Run, SPLIT};
 
 fn run(seed: u64, seconds: u64) -> Result<Run> {
     let arguments = ["--seed", &seed.to_string(), "--seconds", &seconds.to_string()];
@@ -19,7 +19,7 @@ fn run(seed: u64, seconds: u64) -> Result<Run> {
 }
 
 /// These draw a snapshot that takes longer than the log is kept, a replaced node, and distant nodes to which one is
-/// added. All of them split shards.
+/// added. All of them split shards, and the first loses a region for good.
 const SEEDS: [u64; 3] = [51, 15, 19];
 
 #[test]
@@ -32,6 +32,8 @@ fn short_runs_break_no_invariant_keep_the_promise_and_can_be_repeated() -> Resul
     let (runs, again) = (SEEDS.map(start), start(SEEDS[0]));
     let runs = runs.into_iter().map(finish).collect::<Result<Vec<_>>>()?;
     assert_eq!(runs[0], finish(again)?, "the same seed gave another run");
+
+    ensure!(runs[0].summary.events.contains_key(REGION_LOST), "no region is lost");
 
     let mut killed = 0;
     for (seed, Run { summary, .. }) in SEEDS.iter().zip(runs) {

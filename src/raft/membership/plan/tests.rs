@@ -429,7 +429,7 @@ proptest! {
         settle(&mut state);
         let active: BTreeSet<NodeId> = state.active().collect();
         let labelled = nodes.iter().any(|(.., zone)| !zone.is_empty());
-        let load = load(&state, |replicas| &replicas.voters);
+        let load = state.load(|replicas| &replicas.voters);
         for placement in state.shards.values() {
             prop_assert!(placement.current.voters.is_subset(&active), "{:?}", placement);
             prop_assert_eq!(placement.current.voters.len(), active.len().min(3));

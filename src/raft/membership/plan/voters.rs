@@ -102,7 +102,7 @@ pub(super) struct Allocator<'a> {
 
 impl<'a> Allocator<'a> {
     pub(super) fn for_shards(state: &'a ClusterState, health: &'a ClusterHealth) -> Self {
-        let load = super::load(state, |replicas| &replicas.voters);
+        let load = state.load(|replicas| &replicas.voters);
         let allocator = Self { state, health, active: state.active().collect(), load, size: 1 };
         let replicas = usize::from(state.replicas());
         let size = replicas.min(state.active_places()).max(1);

@@ -122,7 +122,8 @@ impl Cluster {
 
     /// Forms a cluster of the running nodes, and waits until it works.
     async fn formed(&self) {
-        self.form(None).await;
+        // Every node gets a replica of every shard.
+        self.form(u16::try_from(self.members.len().max(3)).ok()).await;
         self.split(SHARDS).await;
         self.wait("every shard has a leader", |node| {
             let shards = node.status().shards;

@@ -74,6 +74,7 @@ impl Route {
     fn request(&self, device: &mut Device) -> Request {
         match &*self.name {
             "user" => Request::get(device.user_path()),
+            "diagnosis" => Request::get(format!("{}/diagnosis", device.user_path())),
             "users" => Request::json("POST", path::USERS, &json!({"users": [device.user]})),
             "erase" => Request::new("DELETE", "/v1/users/nobody"),
             "register" => device.register(1),

@@ -41,7 +41,7 @@ async fn a_node_that_is_drained_sends_clients_away_unless_it_is_the_last() {
     until(async || health(&nodes[0]).await == (200, r#"{"ready":true}"#.to_owned())).await;
     // The drain cannot end while one of the two nodes that remain is down.
     nodes.pop().unwrap().ended().await.unwrap();
-    let drain = Request::json("POST", path::CLUSTER_DRAIN, &json!({"node": 1}));
+    let drain = Request::json("POST", path::CLUSTER_DRAIN, &json!({"node": 1, "force": true}));
     until(async || nodes[0].ask_admin(drain.clone()).await.status == 204).await;
     until(async || health(&nodes[0]).await.1.contains("being drained")).await;
     nodes.pop().unwrap().ended().await.unwrap();

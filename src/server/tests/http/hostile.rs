@@ -401,7 +401,7 @@ async fn bad_requests_of_operators_change_nothing() {
     for replace in [replace(1, 4), replace(1, 0), replace(9, 4)] {
         cases.push(case("an unknown node", replace, "unknown_node"));
     }
-    cases.push(case("a client's path", Request::get("/v1/users/bob"), "not_found"));
+    cases.push(case("a client's path", Request::new("POST", "/v1/users/bob/bundles"), "not_found"));
     for Case { name, request, code } in cases {
         assert_eq!(node.ask_admin(request).await.problem_code(), code, "{name}");
     }

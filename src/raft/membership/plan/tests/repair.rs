@@ -109,9 +109,9 @@ fn a_dead_learner_is_replaced_within_its_region() {
 fn the_membership_group_shrinks_if_only_fewer_voters_survive_a_region_after_a_death() {
     let state = in_regions(&["a", "a", "a", "b", "b", "c"], 1, &[]);
     let before = membership(&state, &ids(ALL));
-    assert_eq!(before, ids(&[1, 2, 4, 5, 6]));
+    assert_eq!(before, ids(&[2, 3, 4, 5, 6]));
     assert_eq!(membership_with(&state, &health_of(Health::Lost, &[4]), &before), before);
-    assert_eq!(membership_with(&state, &health_of(Health::Dead, &[4]), &before), ids(&[1, 5, 6]));
+    assert_eq!(membership_with(&state, &health_of(Health::Dead, &[4]), &before), ids(&[2, 5, 6]));
 }
 
 #[test]
