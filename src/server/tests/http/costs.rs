@@ -265,8 +265,10 @@ async fn replies_cost_their_bytes_on_every_route() {
         world.node.ok(register.bearer(&world.issuer.token("bob"))).await;
     }
     let mut bob = Device::new("bob", 1);
-    // The reply to an erasure has no body.
-    let is_read = |it: &&Route| !it.is_signed && !it.is_public && it.name != "erase";
+    // The reply to an erasure has no body, and no user may ask for a diagnosis.
+    let is_read = |route: &&Route| {
+        !route.is_signed && !route.is_public && !["erase", "diagnosis"].contains(&&*route.name)
+    };
     for route in routes(&world.node).await.iter().filter(is_read) {
         let request = route.request(&mut bob).bearer(&world.issuer.token(&route.name));
         let (began, mut replies) = (Instant::now(), Vec::<Reply>::new());
