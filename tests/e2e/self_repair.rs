@@ -86,7 +86,12 @@ async fn the_nodes_of_a_lost_region_are_drained_at_once_but_not_below_the_replic
     }
 
     program::fails(&arguments(&cluster, "drain 1 2 3"), "--force").await?;
-    program::fails(&arguments(&cluster, "drain 1 9"), "has no node 9").await?;
+    program::fails(&arguments(&cluster, "drain 1 9 --force"), "has no node 9").await?;
+    at_rest(&cluster, "the loss to be noticed", |status| {
+        status.members.iter().all(|member| member.alive != lost.contains(&member.id))
+    })
+    .await?;
+    program::fails(&arguments(&cluster, "drain 1"), "that answer are only 2").await?;
     let members = cluster.status(ASKED).await?.members;
     ensure!(members.iter().all(|member| member.state == api::MemberState::Active), "{members:?}");
 

@@ -69,6 +69,15 @@ impl Effect<'_> {
 
     /// Why the effect will not come, if it was on its way `before` and another request has replaced it `now`.
     pub(super) fn replaced(self, before: &Cluster, now: &Cluster) -> Option<String> {
+        if let Self::Removed(nodes) = self {
+            let state = |cluster, node| member(cluster, node).map(|member| member.state);
+            let is_cancelled = |node: &&NodeId| {
+                state(before, **node) == Some(MemberState::Draining)
+                    && state(now, **node) == Some(MemberState::Active)
+            };
+            let node = nodes.iter().find(is_cancelled)?;
+            return Some(format!("a later request has cancelled the drain of node {node}"));
+        }
         let Self::Split(Some(count)) = self else { return None };
         let wanted = |cluster: &Cluster| match &cluster.splitting {
             Some(splitting) => splitting.shards_wanted.into(),

@@ -4,7 +4,7 @@ mod check;
 mod effect;
 mod view;
 
-use std::{cell::RefCell, time::Duration};
+use std::{cell::RefCell, collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
@@ -338,7 +338,7 @@ async fn finalize(operator: &Operator, before: &Cluster) -> Result<(String, Clus
 }
 
 fn line_for_each(nodes: &[NodeId], line: impl Fn(NodeId) -> String) -> String {
-    nodes.iter().copied().map(line).collect::<Vec<_>>().join("\n")
+    BTreeSet::from_iter(nodes.iter().copied()).into_iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// Round trips differ in every report, so they do not count as a change.

@@ -24,6 +24,11 @@ pub(super) fn table(cluster: &Cluster) -> String {
             cluster.shards_that_fit
         );
     }
+    let is_in_alarm =
+        |reason: &&String| cluster.alarms.iter().any(|alarm| alarm.detail.contains(*reason));
+    for reason in cluster.postponed_moves.iter().filter(|reason| !is_in_alarm(reason)) {
+        text += &format!("\n\npostponed: {reason}");
+    }
     text += &format!("\n\n{}", cluster.cluster_version.summary);
     if !cluster.voting_regions.is_empty() {
         text += &format!("\n\nvoting regions: {}", cluster.voting_regions.join(", "));

@@ -100,6 +100,12 @@ impl Timing {
         Duration::from_millis(self.repair_after_ms)
     }
 
+    /// The time after which even a repair that concentrates voters in one region or zone begins. A whole region is far
+    /// more often cut off than destroyed, and every such copy has to be undone when it returns.
+    pub(crate) fn long_repair_after(self) -> Duration {
+        6 * self.repair_after()
+    }
+
     /// Time without a reply after which no replica moves to a node.
     pub(crate) fn lost_after(self) -> Duration {
         self.repair_after().min(LOST_AFTER_MAX)
@@ -161,11 +167,13 @@ impl PeerLiveness {
             return;
         }
         // Each relapse doubles the time, so a node that keeps flapping soon attracts no more copies.
-        let is_relapse =
-            |(returned, _): &(Instant, _)| now - *returned < absence + timing.repair_after();
+        let is_relapse = |(returned, time): &(Instant, Duration)| {
+            now - *returned < absence + *time + timing.repair_after()
+        };
         let doubled =
             self.suspicion.filter(is_relapse).map_or(Duration::ZERO, |(_, time)| 2 * time);
-        self.suspicion = Some((now, absence.max(doubled).min(timing.repair_after())));
+        let time = absence.min(timing.repair_after()).max(doubled.min(timing.long_repair_after()));
+        self.suspicion = Some((now, time));
     }
 }
 
@@ -251,8 +259,8 @@ impl Liveness {
         last.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
-    /// Whether `node` has returned from an absence and has not yet stayed for long enough: as long as it was away, longer
-    /// if it flaps, and at most [`Timing::repair_after_ms`].
+    /// Whether `node` has returned from an absence and has not yet stayed for long enough: as long as it was away, up to
+    /// [`Timing::repair_after_ms`], and longer if it flaps.
     pub(crate) fn is_suspect(&self, node: NodeId) -> bool {
         let suspicion = self.peers.lock().get(&node).and_then(|peer| peer.suspicion);
         suspicion.is_some_and(|(returned, time)| returned.elapsed() < time)
@@ -399,7 +407,7 @@ mod tests {
     async fn a_node_that_flaps_is_suspect_for_ever_longer() {
         let liveness = liveness();
         let mut times = Vec::new();
-        for up_for in [100, 100, 100, 100, 400, 100] {
+        for up_for in [100, 100, 100, 100, 500, 100] {
             times.push(reply_for(&liveness, up_for, Fitness::Leader).await);
             advance(Duration::from_secs(19)).await;
         }

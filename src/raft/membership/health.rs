@@ -13,10 +13,6 @@ use oncekey_types::NodeId;
 
 use crate::{group::liveness::Timing, membership::groups::Groups};
 
-/// A repair that concentrates voters in one region or zone waits so many times longer than others. A whole region is
-/// far more often cut off than destroyed, and every such copy has to be undone when it returns.
-pub(crate) const LONG_DEAD_FACTOR: u32 = 6;
-
 /// How far a node can be relied on. Later ones are worse. A node is unavailable while it does not answer or its disk
 /// hangs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -29,14 +25,14 @@ pub(crate) enum Health {
     Lost,
     /// It has been unavailable for [`Timing::repair_after_ms`], and its replicas are rebuilt.
     Dead,
-    /// It has been unavailable for [`LONG_DEAD_FACTOR`] times as long.
+    /// It has been unavailable for [`Timing::long_repair_after`].
     LongDead,
 }
 
 impl Health {
     fn after(unavailable_for: Duration, timing: Timing) -> Self {
         match unavailable_for {
-            _ if unavailable_for >= LONG_DEAD_FACTOR * timing.repair_after() => Self::LongDead,
+            _ if unavailable_for >= timing.long_repair_after() => Self::LongDead,
             _ if unavailable_for >= timing.repair_after() => Self::Dead,
             _ if unavailable_for >= timing.lost_after() => Self::Lost,
             _ => Self::Up,

@@ -19,8 +19,8 @@ use oncekey_api::{
     },
 };
 use oncekey_raft::{
-    MemberState, MemberStatus, NodeHealth, NodeReport, POOL_SIZES, Path, PlacementStatus,
-    RunningSplit, ShardStatus, SplitStatus, TroubleReport, UserCount,
+    MemberState, MemberStatus, NodeHealth, NodeReport, NodeStatus, POOL_SIZES, Path,
+    PlacementStatus, RunningSplit, ShardStatus, SplitStatus, TroubleReport, UserCount,
     environment::MembershipChange,
 };
 use oncekey_types::{HashRange, LogIndex, NodeId, limits};
@@ -253,7 +253,29 @@ pub(crate) async fn drain_change(
     request: &WriteRequest,
 ) -> Result<MembershipChange, Problem> {
     let Drain { node, force } = request.json(app).await?;
-    Ok(MembershipChange::Drain { nodes: node_set(&node)?, is_forced: force })
+    let nodes = node_set(&node)?;
+    if !force {
+        check_successors(&app.node.status(), &nodes)?;
+    }
+    Ok(MembershipChange::Drain { nodes, is_forced: force })
+}
+
+/// Refuses to drain a dead node if too few others answer. Unlike one that answers, it would be removed without waiting
+/// for a successor. The membership's own check cannot tell, because its state does not say who is alive.
+fn check_successors(status: &NodeStatus, drained: &BTreeSet<NodeId>) -> Result<(), Problem> {
+    let active =
+        status.members.iter().filter(|(_, member)| member.member_state == MemberState::Active);
+    let (leaving, staying): (Vec<_>, Vec<_>) = active.partition(|(id, _)| drained.contains(id));
+    let alive = staying.iter().filter(|(_, member)| member.is_alive).count();
+    let replicas = status.replicas_wanted;
+    if leaving.iter().all(|(_, member)| member.is_alive) || alive >= replicas.into() {
+        return Ok(());
+    }
+    let detail = format!(
+        "each shard has {replicas} replicas, but the other nodes that answer are only {alive}: add or start a node \
+         first, or use `oncekey cluster drain --force` to go on with fewer replicas"
+    );
+    Err(Problem::new(Code::MembershipConflict, detail))
 }
 
 pub(crate) async fn pause(State(app): Shared, request: WriteRequest) -> Done {

@@ -17,7 +17,7 @@ use oncekey_types::NodeId;
 
 use crate::{
     cluster::state::{ClusterState, MemberState},
-    membership::health::{ClusterHealth, Health, LONG_DEAD_FACTOR},
+    membership::health::{ClusterHealth, Health},
 };
 
 type Nodes = BTreeSet<NodeId>;
@@ -53,17 +53,18 @@ pub(crate) enum Postponed {
     NoQuorum,
     #[error("node {0} has no room for another replica; free space on its disk, or add a node")]
     NoRoom(NodeId),
-    #[error("no other node can take the replicas of node {0}; add a node, or start a lost one")]
+    #[error("no other node can take the place of node {0}; add a node, or start a lost one")]
     NoNode(NodeId),
     #[error("node {0} is paused, so its replicas stay; start, resume or drain it")]
     Paused(NodeId),
     #[error(
-        "rebuilding the replicas of node {0} would concentrate voters in one region or zone, so it waits {LONG_DEAD_FACTOR} times \
-         cluster.repair_after_ms; if the node is lost for good, drain it or add one in its place"
+        "rebuilding the replicas of node {0} would concentrate voters in one region or zone, so it waits six times \
+         cluster.repair_after_ms (half an hour by default); if the node is lost for good, drain it or add one in its place"
     )]
     Spread(NodeId),
     #[error(
-        "the replicas of node {0} are rebuilt when it has been lost for cluster.repair_after_ms, or once it is drained"
+        "the replicas of node {0} are rebuilt when it has been lost for cluster.repair_after_ms (five minutes by \
+         default), or once it is drained"
     )]
     NotDue(NodeId),
     #[error(
@@ -201,7 +202,12 @@ impl<'a> Allocator<'a> {
             Health::LongDead => Ok(voters),
             _ if self.state.paused.contains(&worst) => Err(Postponed::Paused(worst)),
             _ if self.concentrates(current, &voters) => Err(Postponed::Spread(worst)),
-            Health::Dead => Ok(voters),
+            // The nodes of a region return one by one, and the first must not get the replicas of the others.
+            Health::Dead => {
+                let mut added = voters.difference(current).copied();
+                let suspect = added.find(|node| self.health.of(*node) == Health::Suspect);
+                suspect.map_or(Ok(voters), |node| Err(Postponed::Suspect(node)))
+            }
             Health::Up | Health::Suspect | Health::Lost => Err(Postponed::NotDue(worst)),
         }
     }

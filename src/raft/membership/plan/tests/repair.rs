@@ -41,6 +41,10 @@ fn the_replicas_of_a_region_are_rebuilt_in_others_only_after_a_long_time() {
     assert_eq!(settle_with(&mut state, &cut_off), 0);
     assert!(reasons(&state, &cut_off).contains(&Postponed::Spread(NodeId(1))));
 
+    let mut returning = health_of(Health::Dead, &[1]);
+    returning.nodes.insert(NodeId(2), Health::Suspect);
+    assert_eq!(settle_with(&mut state, &returning), 0);
+
     let gone = health_of(Health::LongDead, &[1, 2]);
     settle_with(&mut state, &gone);
     assert!(holds_nothing(&state, &[1, 2]), "{state:#?}");
