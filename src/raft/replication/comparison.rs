@@ -87,7 +87,7 @@ pub(crate) enum Verdict {
     Confirmed,
     /// A majority of the voters, with at least two sources, agrees on another checksum.
     Outvoted,
-    /// There is no such majority, and some voter differs, or is damaged while no other one is about to answer.
+    /// There is no such majority, and some voter differs, or is damaged while no other one is behind or ahead.
     Disputed,
     /// Too few voters have answered, and none of them contradicts.
     Undecided,
@@ -141,8 +141,10 @@ impl Comparison {
         let own = self.subject.checksum;
         // A single voter is a majority, but its word alone must not make a learner give up its state.
         let outvotes = |other| other != own && self.has_majority(other) && self.sources(other) >= 2;
-        let lacks_intact_voters =
-            self.has(ChecksumReply::Damaged) && !self.has(ChecksumReply::Behind);
+        // A voter that is behind or ahead may be intact, and can answer about another entry.
+        let lacks_intact_voters = self.has(ChecksumReply::Damaged)
+            && !self.has(ChecksumReply::Behind)
+            && !self.has(ChecksumReply::Forgotten);
         if self.has_majority(own) && (self.is_corroborated() || !self.has_dissent()) {
             Verdict::Confirmed
         } else if self.replies.values().filter_map(|reply| reply.checksum()).any(outvotes) {
@@ -262,14 +264,15 @@ mod tests {
 
     use super::*;
 
-    /// The verdict on node 1. Each character is the reply of a node: a checksum, `!` for damaged, or `?` for behind.
-    /// A capital letter is the checksum of a copy of node 2.
+    /// The verdict on node 1. Each character is the reply of a node: a checksum, `!` for damaged, `?` for behind, or `>`
+    /// for ahead. A capital letter is the checksum of a copy of node 2.
     fn verdict(replies: &str, quorums: &[&[u64]]) -> Verdict {
         let checksum =
             |name| Checksum::of(&MemoryState::from_iter([(vec![6], vec![name])])).unwrap();
         let reply = |name: u8| match name {
             b'!' => ChecksumReply::Damaged,
             b'?' => ChecksumReply::Behind,
+            b'>' => ChecksumReply::Forgotten,
             b'A'..=b'Z' => ChecksumReply::Checksum(
                 checksum(name.to_ascii_lowercase()),
                 Origin::CopyOf(NodeId(2)),
@@ -294,6 +297,7 @@ mod tests {
             ("a!!", Verdict::Disputed),
             ("a!", Verdict::Disputed),
             ("a!?", Verdict::Undecided),
+            ("a!>", Verdict::Undecided),
             ("a??", Verdict::Undecided),
             ("abB", Verdict::Disputed),
             ("Aab", Verdict::Disputed),
