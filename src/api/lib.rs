@@ -9,9 +9,11 @@
 //! refuses it.
 
 pub mod alarm;
+#[cfg(feature = "state-machine")]
 pub mod backup;
 pub mod bundle;
 pub mod check;
+#[cfg(feature = "state-machine")]
 pub mod cluster;
 #[cfg(feature = "state-machine")]
 pub mod convert;
@@ -28,6 +30,7 @@ pub mod problem;
 pub mod report;
 pub mod signature;
 pub mod user;
+#[cfg(feature = "state-machine")]
 pub mod version;
 
 pub use problem::{Code, Problem};
