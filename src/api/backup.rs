@@ -27,7 +27,7 @@ pub struct Plan {
     pub cluster_id: String,
     pub epoch: Epoch,
     /// No record that was read before this reply is of a higher cluster version.
-    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64, maximum = 4_294_967_295_u64))]
     pub cluster_version: ClusterVersion,
     /// What the answering node has on its own disk.
     pub replicas: Vec<Replica>,
@@ -64,7 +64,7 @@ pub struct Restore {
     pub backup: BackupId,
     /// The cluster version of the backup. A cluster with a lower one refuses the restore.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64, maximum = 4_294_967_295_u64))]
     pub cluster_version: ClusterVersion,
     /// The epoch that the cluster is to have; above that of every cluster before. With 0, nothing changes, and the reply
     /// has the epoch in which this restore has begun, or 0. Ask this way first, so that no other epoch is ever signed.

@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VersionStatus {
     /// The version that is in effect.
-    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64, maximum = 4_294_967_295_u64))]
     pub active: ClusterVersion,
     /// The version that was last [finalized](Finalize). It becomes active when every member has confirmed it.
-    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64, maximum = 4_294_967_295_u64))]
     pub target: ClusterVersion,
     /// The highest version that the program of any member supports.
-    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64, maximum = 4_294_967_295_u64))]
     pub available: ClusterVersion,
     /// The members that have not confirmed the target. If all have, those whose programs lack the available version.
     pub held_back_by: Vec<NodeId>,
@@ -31,6 +31,6 @@ pub struct VersionStatus {
 #[serde(deny_unknown_fields)]
 pub struct Finalize {
     /// A version that the cluster has already reached changes nothing.
-    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64, maximum = 4_294_967_295_u64))]
     pub version: ClusterVersion,
 }
