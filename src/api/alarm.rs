@@ -58,7 +58,7 @@ fn severity<'de, D: Deserializer<'de>>(from: D) -> Result<Severity, D::Error> {
 }
 
 /// The further losses after which every shard and the membership group would still have a quorum. It counts only the
-/// voters that answer now and are not in trouble.
+/// voters that are reachable and healthy now.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Survival {

@@ -58,7 +58,7 @@ pub(crate) struct Pong {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Fitness {
     Leader,
-    /// It is starting, is behind, or has [trouble](crate::Trouble::is_own) of its own.
+    /// It is starting, is catching up, or has a [local fault](crate::Trouble::is_own).
     Follower,
     /// Its disk hangs, so its replicas are as good as gone.
     Stalled,

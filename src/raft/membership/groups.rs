@@ -116,7 +116,7 @@ impl Groups {
         others.filter(|node| self.liveness.unavailable_for(*node) >= lost_after).collect()
     }
 
-    /// This node is fit to lead if it has no trouble of its own, and is behind in no group. Catching up can fill its link or
+    /// This node is fit to lead if it has no local fault, and no replica of it lags. Catching up can fill its link or
     /// its disk, and the requests for the groups that it leads would wait behind that.
     pub(crate) fn fitness(&self) -> Fitness {
         let mut fitness = Fitness::Leader;

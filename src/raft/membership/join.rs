@@ -393,9 +393,8 @@ mod tests {
     fn a_certificate_admits_one_node_and_replaces_it_when_it_is_lost() {
         let replaced = |new| MemberState::Draining { replacement: Some(NodeId(new)) };
         let new = NodeId(2003);
-        let (activate, replace) = (ClusterCommand::Activate { nodes: [new].into() }, |old| {
-            ClusterCommand::Replace { old: NodeId(old), new }
-        });
+        let activate = ClusterCommand::Activate { nodes: [new].into() };
+        let replace = |old| ClusterCommand::Replace { old: NodeId(old), new };
         let same = |member| NotAMember::SameCertificate { node: new, member: NodeId(member) };
         for (nodes, lost, expected) in [
             (&[(1, ACTIVE), (2, ACTIVE)][..], &[][..], Ok(activate.clone())),

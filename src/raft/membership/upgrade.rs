@@ -22,7 +22,8 @@ pub(crate) async fn announce_versions(
     mut announcement: Announcement,
     blocking: Blocking,
 ) {
-    let (me, pool) = (membership.group.me, &membership.group.pool);
+    let me = membership.group.me;
+    let pool = &membership.group.pool;
     if membership.watch().wait_for(|state| state.admits(me)).await.is_err() {
         return;
     }

@@ -180,9 +180,15 @@ impl Reporter {
             Disks::Simulated(_) => None,
         };
         let shared_settings = config.shared_settings.clone();
-        let (groups, server_alarms) = (Arc::clone(groups), Mutex::default());
-        let (started, engine) = (clock.now(), engine.clone());
-        Self { started, clock, folder, shared_settings, groups, engine, server_alarms }
+        Self {
+            started: clock.now(),
+            clock,
+            folder,
+            shared_settings,
+            groups: Arc::clone(groups),
+            engine: engine.clone(),
+            server_alarms: Mutex::default(),
+        }
     }
 
     pub(crate) fn report(&self) -> NodeReport {

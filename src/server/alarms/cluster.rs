@@ -322,8 +322,8 @@ fn differing_settings(view: &ClusterView) -> Vec<Alarm> {
 
 /// What `node` says about itself.
 fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm> {
-    let troubles = report.troubles.iter().filter_map(|reported| trouble(view, node, reported));
-    let mut alarms: Vec<_> = troubles.collect();
+    let faults = report.troubles.iter().filter_map(|reported| of_fault(view, node, reported));
+    let mut alarms: Vec<_> = faults.collect();
     alarms.extend(report.server_alarms.iter().filter_map(|alarm| of_server(view, node, alarm)));
     for repair in &report.repairs {
         let summary =
@@ -353,7 +353,7 @@ fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm
     alarms
 }
 
-fn trouble(view: &ClusterView, node: NodeId, reported: &TroubleReport) -> Option<Alarm> {
+fn of_fault(view: &ClusterView, node: NodeId, reported: &TroubleReport) -> Option<Alarm> {
     let shards = reported.shards.iter().copied().map(Some);
     let mut affected: Vec<_> = shards.chain(reported.membership.then_some(None)).collect();
     let (kind, state) = match reported.trouble {

@@ -31,7 +31,7 @@ impl ClusterState {
         let nodes = self.active().count();
         let voters = self.cluster.as_ref().map_or(nodes, |cluster| cluster.replicas.into());
         let has_learner =
-            |region: &&str| !self.voting_regions.iter().take(voters).any(|it| it == region);
+            |region: &&str| !self.voting_regions.iter().take(voters).any(|voting| voting == region);
         let learners = match self.voting_regions.is_empty() {
             true => 0,
             false => self.regions().into_iter().filter(has_learner).count(),

@@ -109,7 +109,8 @@ struct FindingsBuilder<'a> {
 
 impl FindingsBuilder<'_> {
     fn add(&mut self, severity: Severity, kind: &str, detail: impl Into<String>) {
-        let (kind, detail) = (kind.to_owned(), detail.into());
+        let kind = kind.to_owned();
+        let detail = detail.into();
         self.findings.push(Finding { severity, kind, device: self.device, detail });
     }
 
