@@ -23,7 +23,7 @@ use crate::{
     },
     group::forwarder::{ForwardCommands, Outcomes},
     membership::{group::Propose, join::Join},
-    node::{protocol, routing::ReadLeader},
+    node::{follower_read::ReadLeader, protocol},
     replication::{
         codec::{self, StateHeader},
         network::Append,

@@ -37,9 +37,10 @@
 //!
 //! # Reads
 //!
-//! [`Node::query`] is linearizable. It goes to the leader, which first has a quorum confirm that it still leads (Raft's
-//! ReadIndex, in `group/leadership.rs`). [`Node::query_local`] and [`Node::query_any_replica`] read one replica without
-//! a quorum, and the result says how stale it may be.
+//! [`Node::query`] is linearizable. The leader has a quorum confirm that it still leads, and names its commit index
+//! (Raft's ReadIndex, in `group/leadership.rs`). The asked node answers from its own replica when that has applied the
+//! index, or else from two others that agree (`node/follower_read.rs`, ADR 27). [`Node::query_local`] and
+//! [`Node::query_any_replica`] read one replica without a quorum, and the result says how stale it may be.
 //!
 //! # Elections
 //!

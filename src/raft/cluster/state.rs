@@ -43,7 +43,7 @@ pub(crate) struct ClusterState {
     pub(crate) cluster: Option<Cluster>,
     pub(crate) nodes: BTreeMap<NodeId, MemberRecord>,
     /// Their ids have no gaps. The target of a running split is the last one.
-    pub(crate) shards: BTreeMap<u16, Placement>,
+    pub(crate) shards: BTreeMap<ShardId, Placement>,
     pub(crate) growth: SplitPlan,
     /// The members that an operator has paused. They lead a group only if no other node can.
     pub(crate) paused: BTreeSet<NodeId>,
@@ -144,9 +144,9 @@ pub(crate) enum ClusterCommand {
     /// Set [`ClusterState::voting_regions`].
     SetVotingRegions { regions: Vec<String> },
     /// Change the replicas of a shard, if its placement is still `from`.
-    Move { shard: u16, from: Placement, to: Replicas },
+    Move { shard: ShardId, from: Placement, to: Replicas },
     /// Record that the replicas of a shard have changed.
-    FinishMove { shard: u16, to: Replicas },
+    FinishMove { shard: ShardId, to: Replicas },
     /// Remove a draining node that holds nothing any more.
     Remove { node: NodeId },
     /// Record that a backup was completed.
@@ -154,9 +154,9 @@ pub(crate) enum ClusterCommand {
     /// Split until there are so many shards; without a number, as many as [fit](ClusterState::shards_that_fit).
     RequestShards { count: Option<u16> },
     /// Add the next shard on these nodes, and let it take over its users. A split cannot be cancelled.
-    BeginSplit { target: u16, on: Replicas },
+    BeginSplit { target: ShardId, on: Replicas },
     /// Record that the target has all its users.
-    FinishSplit { target: u16 },
+    FinishSplit { target: ShardId },
     /// Split to use added nodes, unless an operator has chosen a number since they were added.
     SplitForAddedNodes,
     /// Raise the cluster version, as soon as every member has pinned it.
@@ -262,7 +262,7 @@ fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
         ClusterCommand::Pause { node, is_paused } => state.pause(node, is_paused),
         ClusterCommand::SetVotingRegions { regions } => state.set_voting_regions(regions),
         ClusterCommand::Move { shard, from, to } => {
-            let conflict = ClusterRefusal::PlacementConflict(ShardId(shard));
+            let conflict = ClusterRefusal::PlacementConflict(shard);
             let placement = state.shards.get_mut(&shard).ok_or(conflict.clone())?;
             if *placement != from || to.voters.is_empty() {
                 return Err(conflict);
@@ -271,7 +271,7 @@ fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
             Ok(())
         }
         ClusterCommand::FinishMove { shard, to } => {
-            let conflict = ClusterRefusal::PlacementConflict(ShardId(shard));
+            let conflict = ClusterRefusal::PlacementConflict(shard);
             let placement = state.shards.get_mut(&shard).ok_or(conflict.clone())?;
             if *placement.wanted() != to {
                 return Err(conflict);
@@ -290,7 +290,7 @@ fn apply_command(state: &mut ClusterState, command: ClusterCommand) -> Verdict {
         ClusterCommand::BeginSplit { target, on } => state.begin_split(target, on),
         ClusterCommand::Finalize { version } => state.finalize(version),
         ClusterCommand::FinishSplit { target } => {
-            if state.split().is_some_and(|split| split.target.0 == target) {
+            if state.split().is_some_and(|split| split.target == target) {
                 state.growth.first_voters = None;
             }
             Ok(())
@@ -472,7 +472,7 @@ fn bootstrap(
         state.nodes.insert(id, node);
     }
     let placement = Placement { current: Replicas::of_voters(voters), target: None };
-    state.shards = BTreeMap::from([(ShardId::FIRST.0, placement)]);
+    state.shards = BTreeMap::from([(ShardId::FIRST, placement)]);
     state.growth.shards_wanted = 1;
     Ok(())
 }

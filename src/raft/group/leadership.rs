@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures_util::{
     FutureExt as _, StreamExt as _, TryFutureExt as _, future::try_join, stream::FuturesUnordered,
 };
-use oncekey_types::{NodeId, ShardId};
+use oncekey_types::{LogIndex, NodeId, ShardId};
 use openraft::{
     ReadPolicy,
     errors::{LinearizableReadError, RaftError},
@@ -41,8 +41,10 @@ pub(crate) struct GetApplied {
 
 impl Group {
     /// Waits until a quorum has confirmed that this node leads, and until this replica reflects
-    /// everything that was answered before.
-    pub(crate) async fn confirm_leadership(&self) -> Result<(), LeaderError> {
+    /// everything that was answered before. Returns Raft's read index: any replica that has applied it reflects the same.
+    ///
+    /// openraft's round carries the commit index to all replicas, so they need not wait for a later heartbeat.
+    pub(crate) async fn confirm_leadership(&self) -> Result<LogIndex, LeaderError> {
         // openraft brings the state up to date, the other call confirms leadership.
         let applied =
             self.raft.ensure_linearizable(ReadPolicy::ReadIndex).map_err(|error| match error {
@@ -55,12 +57,12 @@ impl Group {
         let confirmed = self.is_followed_by_quorum();
         let confirmed =
             confirmed.map(|is| is.then_some(()).ok_or(LeaderError::NotLeader { leader: None }));
-        try_join(applied, confirmed).await?;
+        let (read_log_id, ()) = try_join(applied, confirmed).await?;
         // This comes last, because Raft counts the entries that a damaged replica skips as applied.
         if !self.integrity.may_serve().await {
             return Err(LeaderError::NotLeader { leader: None });
         }
-        Ok(())
+        Ok(LogIndex(read_log_id.index()))
     }
 
     /// Whether `node` could lead in place of this node: it follows, and has applied nearly the whole log. A new

@@ -257,6 +257,12 @@ impl Group {
         self.raft.metrics().borrow_watched().last_applied
     }
 
+    /// The last entry that this replica knows to be committed.
+    pub(crate) fn committed_index(&self) -> LogIndex {
+        let committed = self.raft.metrics().borrow_watched().local_committed;
+        LogIndex(committed.map_or(0, |log_id| log_id.index))
+    }
+
     /// Why openraft has stopped, if it has. A panic leaves no error, only a closed channel.
     pub(crate) fn stopped(&self) -> Option<String> {
         let mut metrics = self.raft.metrics();

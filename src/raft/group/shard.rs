@@ -22,7 +22,7 @@ use crate::{
     },
     replication::{
         codec::decode_header,
-        records::{Records, read_header, view_header},
+        records::{Records, view_header},
     },
 };
 
@@ -60,17 +60,8 @@ impl Shard {
         &self,
         query: &Query,
     ) -> Result<(QueryResult, LogIndex), LeaderError> {
-        self.read_index().await?;
-        self.query_replica(query).await.ok().flatten().ok_or(LeaderError::Unknown)
-    }
-
-    /// Raft's ReadIndex: the index of an applied entry that includes every command answered so far. Fails unless a
-    /// quorum confirms that this node leads the shard.
-    pub(crate) async fn read_index(&self) -> Result<LogIndex, LeaderError> {
         self.group.confirm_leadership().await?;
-        // Raft's metrics may be behind the state.
-        let header = self.group.integrity.observe(read_header(&self.group.store));
-        Ok(LogIndex(header.map_err(|_| LeaderError::Unknown)?.applied_index()))
+        self.query_replica(query).await.ok().flatten().ok_or(LeaderError::Unknown)
     }
 
     /// Reads from this replica, and returns the index of the last entry in the same state. None if the replica

@@ -216,7 +216,7 @@ impl Group {
     ) -> Result<(), ChangeFailure> {
         let mut states = self.cluster.clone();
         let is_outdated = |state: &ClusterState| {
-            state.shards.get(&self.id.0).is_some_and(|placement| placement.wanted() != to)
+            state.shards.get(&self.id).is_some_and(|placement| placement.wanted() != to)
         };
         tokio::select! {
             biased;

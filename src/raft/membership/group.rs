@@ -187,7 +187,7 @@ impl MembershipGroup {
     /// Whether it is decided that the shard `group` gets these replicas.
     pub(crate) fn wants(&self, group: ShardId, replicas: &Replicas) -> bool {
         let state = self.state();
-        state.shards.get(&group.0).is_some_and(|placement| placement.wanted() == replicas)
+        state.shards.get(&group).is_some_and(|placement| placement.wanted() == replicas)
     }
 
     pub(crate) fn leads(&self) -> bool {

@@ -136,7 +136,7 @@ impl Groups {
             return true;
         }
         let state = self.membership.state();
-        state.shards.get(&group.id.0).is_none_or(|placement| placement.has_voter(node))
+        state.shards.get(&group.id).is_none_or(|placement| placement.has_voter(node))
     }
 
     /// Whether `node` leads no group while another can, because its clock is wrong, it is not
@@ -155,7 +155,7 @@ impl Groups {
         if group.id == MEMBERSHIP_GROUP {
             return true;
         }
-        match self.membership.state().shards.get(&group.id.0) {
+        match self.membership.state().shards.get(&group.id) {
             // After a power cut, the membership on this node may be older than the move.
             _ if group.replica.is_discarded() => false,
             // A move ends without a learner that is lost, so only the replica itself knows whether it is complete. One
@@ -170,18 +170,34 @@ impl Groups {
 
     /// The other nodes that have a replica of `shard` and are alive, the nearest first.
     pub(crate) fn nearest_replicas(&self, shard: ShardId) -> Vec<NodeId> {
+        self.nearest(shard, |placement, node| placement.current.contains(node))
+    }
+
+    /// Like [`Self::nearest_replicas`], but includes the nodes to which the shard is moving.
+    pub(crate) fn nearest_members(&self, shard: ShardId) -> Vec<NodeId> {
+        self.nearest(shard, Placement::includes)
+    }
+
+    fn nearest(&self, shard: ShardId, is_wanted: fn(&Placement, NodeId) -> bool) -> Vec<NodeId> {
         let state = self.membership.state();
-        let Some(placement) = state.shards.get(&shard.0) else { return Vec::new() };
+        let Some(placement) = state.shards.get(&shard) else { return Vec::new() };
         let mut paths = Vec::from_iter(self.liveness.paths());
         paths.sort_by_key(|(_, path)| path.round_trip);
         let nodes = paths.into_iter().map(|(node, _)| node);
-        nodes.filter(|node| placement.current.contains(*node)).collect()
+        nodes.filter(|node| is_wanted(placement, *node)).collect()
+    }
+
+    /// Whether `voter` is the only voter of `shard`, and this node has no replica. Then there may be no second one to ask.
+    pub(crate) fn depends_on_one_voter(&self, shard: ShardId, voter: NodeId) -> bool {
+        let state = self.membership.state();
+        let Some(Placement { current, .. }) = state.shards.get(&shard) else { return false };
+        current.voters.iter().eq([&voter]) && !current.contains(self.me)
     }
 
     /// Whether this node has a replica of `shard` or will have one, unless the membership says otherwise.
     pub(crate) fn is_placed_here(&self, shard: ShardId) -> bool {
         let state = self.membership.state();
-        state.shards.get(&shard.0).is_none_or(|placement| placement.includes(self.me))
+        state.shards.get(&shard).is_none_or(|placement| placement.includes(self.me))
     }
 
     /// Notes that `node` is alive and leads the groups `led`, as it said when it was `asked`.

@@ -12,7 +12,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use oncekey_types::NodeId;
+use oncekey_types::{NodeId, ShardId};
 
 use self::voters::{Allocator, Step};
 pub(crate) use self::voters::{Postponed, Purpose};
@@ -30,7 +30,7 @@ pub(crate) const MOVES_MAX: usize = 2;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Move {
-    pub(crate) shard: u16,
+    pub(crate) shard: ShardId,
     /// The placement that it changes.
     pub(crate) from: Placement,
     pub(crate) to: Replicas,
@@ -123,17 +123,17 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn shards(&self) -> impl Iterator<Item = (u16, &'a Placement)> {
+    fn shards(&self) -> impl Iterator<Item = (ShardId, &'a Placement)> {
         self.state.shards.iter().map(|(shard, placement)| (*shard, placement))
     }
 
     /// The shards whose voters do not change at the moment.
-    fn resting(&self) -> impl Iterator<Item = (u16, &'a Placement)> {
+    fn resting(&self) -> impl Iterator<Item = (ShardId, &'a Placement)> {
         self.shards().filter(|(_, placement)| !placement.changes_voters())
     }
 
     /// The shards whose voters change. One without a quorum makes no progress, and must not hold up the others.
-    fn moving(&self) -> impl Iterator<Item = (u16, &'a Placement)> {
+    fn moving(&self) -> impl Iterator<Item = (ShardId, &'a Placement)> {
         let has_quorum = |voters| self.allocator.spare_voters(voters).is_some();
         self.shards().filter(move |(_, placement)| {
             placement.changes_voters() && has_quorum(&placement.current.voters)
@@ -185,7 +185,7 @@ impl<'a> Planner<'a> {
     }
 
     /// The move between the nodes whose loads differ most.
-    fn balance(&self) -> Option<(u16, &'a Placement, Step)> {
+    fn balance(&self) -> Option<(ShardId, &'a Placement, Step)> {
         let placed = self.resting().filter(|(_, placement)| self.step(placement) == Ok(None));
         let swaps = placed.filter_map(|(shard, placement)| {
             let (gap, voters) =
@@ -196,7 +196,12 @@ impl<'a> Planner<'a> {
     }
 
     /// The move that takes `step`. A voter that leaves has the data, so it stays as a learner if its region needs one.
-    fn with_learners(&self, shard: u16, from: &Placement, Step { purpose, voters }: Step) -> Move {
+    fn with_learners(
+        &self,
+        shard: ShardId,
+        from: &Placement,
+        Step { purpose, voters }: Step,
+    ) -> Move {
         let complete = from.current.all().filter(|node| from.wanted().contains(*node)).collect();
         let learners = self.kept_learners(&voters, &complete);
         Move { shard, from: from.clone(), to: Replicas { voters, learners }, purpose }
@@ -268,7 +273,7 @@ impl<'a> Planner<'a> {
 /// A change of a shard's leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Transfer {
-    pub(crate) shard: u16,
+    pub(crate) shard: ShardId,
     pub(crate) to: NodeId,
     pub(crate) reason: Reason,
 }
@@ -287,12 +292,12 @@ pub(crate) enum Reason {
 /// The most urgent transfer of leadership to a node that `is_ready` for the shard.
 pub(crate) fn next_transfer(
     state: &ClusterState,
-    leaders: &BTreeMap<u16, NodeId>,
-    is_ready: impl Fn(u16, NodeId) -> bool,
+    leaders: &BTreeMap<ShardId, NodeId>,
+    is_ready: impl Fn(ShardId, NodeId) -> bool,
 ) -> Option<Transfer> {
     let active: BTreeSet<NodeId> = state.active().collect();
     let led_by = |node: NodeId| leaders.values().filter(|leader| **leader == node).count();
-    let transfer = |(&shard, &leader): (&u16, &NodeId)| {
+    let transfer = |(&shard, &leader): (&ShardId, &NodeId)| {
         let placement = state.shards.get(&shard)?;
         let staying = placement.current.voters.intersection(&placement.wanted().voters).copied();
         let others = staying.filter(|node| *node != leader && is_ready(shard, *node));
@@ -309,7 +314,7 @@ pub(crate) fn next_transfer(
         Some((gain, Transfer { shard, to, reason }))
     };
     let transfers = leaders.iter().filter_map(transfer);
-    transfers.max_by_key(|(gain, it)| (it.reason, *gain, u16::MAX - it.shard)).map(|(_, it)| it)
+    transfers.max_by_key(|(gain, it)| (it.reason, *gain, Reverse(it.shard))).map(|(_, it)| it)
 }
 
 #[cfg(test)]

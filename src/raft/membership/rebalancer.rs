@@ -77,16 +77,16 @@ pub(crate) struct Rebalancer {
 #[derive(Default)]
 struct Backoff {
     /// For a shard and a node, the time of the last transfer and the pause after it.
-    transfers: BTreeMap<(u16, NodeId), (Instant, Duration)>,
+    transfers: BTreeMap<(ShardId, NodeId), (Instant, Duration)>,
     voting_regions: Vec<String>,
 }
 
 impl Backoff {
-    fn allows(&self, shard: u16, to: NodeId) -> bool {
+    fn allows(&self, shard: ShardId, to: NodeId) -> bool {
         self.transfers.get(&(shard, to)).is_none_or(|(at, pause)| at.elapsed() >= *pause)
     }
 
-    fn note(&mut self, shard: u16, to: NodeId) {
+    fn note(&mut self, shard: ShardId, to: NodeId) {
         let last = self.transfers.get(&(shard, to));
         let pause = last.map_or(SETTLE_TIME, |(_, pause)| BACKOFF_MAX.min(2 * *pause));
         self.transfers.insert((shard, to), (Instant::now(), pause));
@@ -171,12 +171,12 @@ impl Rebalancer {
                 let is_of_learners = target.voters == placement.current.voters;
                 let new = target.learners.difference(&placement.current.learners);
                 let awaited = new.copied().filter(|_| is_of_learners).collect();
-                self.start(ShardId(*shard), target.clone(), awaited);
+                self.start(*shard, target.clone(), awaited);
             }
         }
         self.log_postponed(plan::postponed(&state, &health, &membership.group.members().voters));
         if let Some(plan::Move { shard, from, to, purpose }) = plan::next_move(&state, &health) {
-            tracing::info!(shard, ?purpose, voters = ?to.voters, learners = ?to.learners, "changing the replicas of a shard");
+            tracing::info!(shard = shard.0, ?purpose, voters = ?to.voters, learners = ?to.learners, "changing the replicas of a shard");
             decide(membership, ClusterCommand::Move { shard, from, to }).await;
         }
         self.move_leaders(&state);
@@ -201,8 +201,7 @@ impl Rebalancer {
         if membership.group.confirm_leadership().await.is_err() {
             return;
         }
-        for (shard, placement) in &membership.state().shards {
-            let shard = ShardId(*shard);
+        for (&shard, placement) in &membership.state().shards {
             let has_leader =
                 self.groups.get(shard).is_some_and(|group| group.destination().is_some());
             if has_leader && placement.target.is_none() {
@@ -267,14 +266,14 @@ impl Rebalancer {
     ) {
         self.busy.remove(&group);
         let state = membership.state();
-        let target = state.shards.get(&group.0).and_then(|placement| placement.target.as_ref());
+        let target = state.shards.get(&group).and_then(|placement| placement.target.as_ref());
         match result {
             // Only the end of a move is recorded.
             Ok(()) if target != Some(&to) => {}
             Ok(()) => {
                 let Replicas { voters, learners } = &to;
                 tracing::info!(shard = %group, ?voters, ?learners, "the replicas of a shard have changed");
-                decide(membership, ClusterCommand::FinishMove { shard: group.0, to }).await;
+                decide(membership, ClusterCommand::FinishMove { shard: group, to }).await;
             }
             // Another move has replaced it.
             Err(ChangeError::Refused(ClusterRefusal::PlacementConflict(_))) => {}
@@ -295,7 +294,7 @@ impl Rebalancer {
         }
         let shards = self.groups.shards.iter();
         let leaders =
-            shards.filter_map(|shard| Some((shard.id().0, shard.group.destination()?))).collect();
+            shards.filter_map(|shard| Some((shard.id(), shard.group.destination()?))).collect();
         let is_ready = |node: &NodeId| {
             let alive_for = if *node == self.groups.me {
                 Some(self.groups.started.elapsed())
@@ -309,11 +308,11 @@ impl Rebalancer {
         let next = plan::next_transfer(state, &leaders, is_ready);
         let Some(Transfer { shard, to, reason }) = next else { return };
         self.backoff.note(shard, to);
-        tracing::info!(shard, to = to.0, ?reason, "transferring leadership");
+        tracing::info!(shard = shard.0, to = to.0, ?reason, "transferring leadership");
         if reason == Reason::Balance {
             self.next_transfer = Instant::now() + TRANSFER_EVERY;
         }
-        let (groups, shard) = (Arc::clone(&self.groups), ShardId(shard));
+        let groups = Arc::clone(&self.groups);
         self.transfer.spawn(async move {
             let transfer = Change::TransferLeadership { to };
             let result = change_group(&groups, shard, transfer, TRANSFER_TIMEOUT).await;
@@ -343,7 +342,7 @@ impl Rebalancer {
 async fn outdated(groups: &Groups, id: ShardId, to: &Replicas) {
     if id != MEMBERSHIP_GROUP {
         let is_replaced = |state: &ClusterState| {
-            state.shards.get(&id.0).is_some_and(|placement| placement.wanted() != to)
+            state.shards.get(&id).is_some_and(|placement| placement.wanted() != to)
         };
         let _ = groups.membership.watch().wait_for(|state| is_replaced(state)).await;
         return;
@@ -388,11 +387,11 @@ mod tests {
         for second in 0..300 {
             backoff.forget(&state);
             // From the hundredth second on, it keeps the shard.
-            if second < 100 && backoff.allows(0, NodeId(1)) {
-                backoff.note(0, NodeId(1));
+            if second < 100 && backoff.allows(ShardId(0), NodeId(1)) {
+                backoff.note(ShardId(0), NodeId(1));
                 times.push(second);
             }
-            assert!(backoff.allows(0, NodeId(2)) && backoff.allows(1, NodeId(1)));
+            assert!(backoff.allows(ShardId(0), NodeId(2)) && backoff.allows(ShardId(1), NodeId(1)));
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         assert_eq!(times, [0, 10, 30, 70]);

@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::FutureExt as _;
 use oncekey_state_machine::command::Policy;
-use oncekey_types::NodeId;
+use oncekey_types::{NodeId, ShardId};
 use openraft::ChangeMembers;
 use tempfile::TempDir;
 use tokio::{
@@ -56,7 +56,7 @@ impl Cluster {
         let membership = &self.voter.inner.groups.membership;
         let command = ClusterCommand::SetVotingRegions { regions: vec!["eu".to_owned()] };
         membership.decide(&command).await.unwrap().unwrap();
-        until(|| membership.state().shards[&0].current.contains(LEARNER)).await;
+        until(|| membership.state().shards[&ShardId(0)].current.contains(LEARNER)).await;
     }
 }
 

@@ -178,14 +178,13 @@ impl Growth {
                 return self.check_may_release(state, split);
             }
             failpoint::BEFORE_SPLIT_FINISH.reach();
-            let verdict =
-                membership.decide(&ClusterCommand::FinishSplit { target: target.0 }).await;
+            let verdict = membership.decide(&ClusterCommand::FinishSplit { target }).await;
             if verdict == Some(Ok(())) {
                 tracing::info!(%source, %target, "a split has finished");
             }
         } else if let Some((Split { source, target, .. }, on)) = self.next_split(state)? {
             tracing::info!(%source, %target, voters = ?on.voters, learners = ?on.learners, "splitting a shard");
-            membership.decide(&ClusterCommand::BeginSplit { target: target.0, on }).await;
+            membership.decide(&ClusterCommand::BeginSplit { target, on }).await;
         } else if self.due_in(state) == Some(Duration::ZERO) {
             check_nodes(state, &self.live_reports())?;
             tracing::info!(
@@ -216,7 +215,7 @@ impl Growth {
         let (reports, on) = (self.live_reports(), plan::new_replicas(state));
         check_nodes(state, &reports)?;
         if let Some((shard, _)) = state.shards.iter().find(|(_, it)| it.target.is_some()) {
-            return Err(Obstacle::Moving(ShardId(*shard)));
+            return Err(Obstacle::Moving(*shard));
         }
         self.check_leader(split.source)?;
         // The engine needs as much again while it compacts, and the log has the newest part.
@@ -232,7 +231,7 @@ impl Growth {
         state: &ClusterState,
         split: Split,
     ) -> Result<(), Obstacle> {
-        let Some(placement) = state.shards.get(&split.target.0) else { return Ok(()) };
+        let Some(placement) = state.shards.get(&split.target) else { return Ok(()) };
         let reports = self.live_reports();
         self.check_leader(split.source)?;
         self.check_leader(split.target)?;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use oncekey_state_machine::query::{Query, QueryResult};
 use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs};
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,13 @@ pub(crate) struct ReadReplica {
     pub(crate) query: Query,
 }
 
+/// The replicas that answer for a node that has none.
+#[derive(Clone, Copy)]
+enum Remote {
+    Nearest,
+    TwoThatAgree,
+}
+
 impl Node {
     /// Reads from this node's replica, if it has one that owns the query's user.
     ///
@@ -65,6 +73,29 @@ impl Node {
         query: &Query,
         deadline: Instant,
     ) -> Result<Option<LocalRead>, Fault> {
+        self.query_stale(query, Remote::Nearest, deadline).await
+    }
+
+    /// Reads from this node's replica, or from two others that agree if it has none. So a client can count the answer as
+    /// this node's own (ADR 27).
+    ///
+    /// # Errors
+    ///
+    /// A [`Fault`] of the disk, which stops the node.
+    pub async fn query_own_or_two_replicas(
+        &self,
+        query: &Query,
+        deadline: Instant,
+    ) -> Result<Option<LocalRead>, Fault> {
+        self.query_stale(query, Remote::TwoThatAgree, deadline).await
+    }
+
+    async fn query_stale(
+        &self,
+        query: &Query,
+        remote: Remote,
+        deadline: Instant,
+    ) -> Result<Option<LocalRead>, Fault> {
         let Ok(local) = timeout_at(deadline, self.query_local(query)).await else {
             return Ok(None);
         };
@@ -74,8 +105,12 @@ impl Node {
         let groups = &self.inner.groups;
         let Ok((likely, other)) = shards_for(groups, query) else { return Ok(None) };
         for shard in [likely].into_iter().chain(other) {
-            if let Some(read) = read_nearest(groups, shard, query, deadline).await {
-                return Ok(Some(read));
+            let read = match remote {
+                Remote::Nearest => read_nearest(groups, shard, query, deadline).await,
+                Remote::TwoThatAgree => read_two(groups, shard, query, deadline).await,
+            };
+            if read.is_some() {
+                return Ok(read);
             }
         }
         Ok(None)
@@ -90,17 +125,49 @@ async fn read_nearest(
     deadline: Instant,
 ) -> Option<LocalRead> {
     for node in groups.nearest_replicas(shard.id()) {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left == Duration::ZERO {
-            break;
-        }
-        let request = ReadReplica { shard: shard.id(), query: query.clone() };
-        if let Ok(Some(read)) = groups.pool.call(node, request, left).await {
-            let leader = shard.group.destination();
-            return Some(LocalRead { shard: shard.id(), leader, ..read });
+        if let Some(read) = read_remote(groups, shard, query, node, deadline).await {
+            return Some(read);
         }
     }
     None
+}
+
+/// Reads from all other replicas of `shard` at once, until two give the same answer.
+async fn read_two(
+    groups: &Groups,
+    shard: &Shard,
+    query: &Query,
+    deadline: Instant,
+) -> Option<LocalRead> {
+    let ask = |node| read_remote(groups, shard, query, node, deadline);
+    let mut replies: FuturesUnordered<_> =
+        groups.nearest_replicas(shard.id()).into_iter().map(ask).collect();
+    let mut reads: Vec<LocalRead> = Vec::new();
+    while let Some(reply) = replies.next().await {
+        let Some(read) = reply else { continue };
+        if let Some(same) = reads.iter().find(|other| other.answer == read.answer) {
+            // Either may claim to be more recent than it is.
+            return Some(LocalRead { as_of: read.as_of.min(same.as_of), ..read });
+        }
+        reads.push(read);
+    }
+    None
+}
+
+async fn read_remote(
+    groups: &Groups,
+    shard: &Shard,
+    query: &Query,
+    node: NodeId,
+    deadline: Instant,
+) -> Option<LocalRead> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    if left == Duration::ZERO {
+        return None;
+    }
+    let request = ReadReplica { shard: shard.id(), query: query.clone() };
+    let read = groups.pool.call(node, request, left).await.ok()??;
+    Some(LocalRead { shard: shard.id(), leader: shard.group.destination(), ..read })
 }
 
 /// Reads from this node's replica, if it has one that owns the query's user, and still belongs to the cluster.

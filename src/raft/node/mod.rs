@@ -6,6 +6,7 @@ pub(crate) mod count;
 pub(crate) mod disk;
 mod epoch;
 pub(crate) mod error;
+pub(crate) mod follower_read;
 mod group_builder;
 pub(crate) mod growth;
 pub(crate) mod local_read;

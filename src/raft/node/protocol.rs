@@ -21,12 +21,12 @@ use crate::{
         join::{Join, JoinReply},
     },
     node::{
+        follower_read::{Answer, GetReadIndex, ReadApplied, ReadLeader},
         local_read::{LocalRead, ReadReplica},
         remote_watch::AwaitChange,
         replica_backup::{OpenBackup, OpenedBackup, PullBackup},
         reports::{GetReport, NodeReport},
         requests::ForwardRequest,
-        routing::ReadLeader,
         scrubber::{Check, CheckProgress},
     },
     replication::{
@@ -82,7 +82,7 @@ requests! {
     13: Data, Propose => Result<Verdict, LeaderError>,
     14: Data, ReadReplica => Option<LocalRead>,
     15: Writes, ForwardRequest => Result<(Outcome, LogIndex), LeaderError>,
-    16: Data, ReadLeader => Result<(QueryResult, LogIndex), LeaderError>,
+    16: Data, ReadLeader => Result<Answer, LeaderError>,
     18: Data, AwaitChange => Option<QueryResult>,
     19: Data, GetReport => NodeReport,
     20: Control, Heartbeat => AppendEntriesResponse<TypeConfig>,
@@ -93,4 +93,6 @@ requests! {
     25: Data, OpenBackup => OpenedBackup,
     26: Data, GetChecksum => ChecksumReply,
     27: Data, Check => CheckProgress,
+    28: Data, GetReadIndex => Result<LogIndex, LeaderError>,
+    29: Data, ReadApplied => Option<Answer>,
 }

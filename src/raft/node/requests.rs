@@ -25,7 +25,7 @@ use crate::{
     group::{batcher::LeaderError, shard::Shard},
     node::{
         error::SubmitError,
-        routing::{self, ask_leader, shards_for},
+        routing::{self, LeaderReply, ask_leader, shards_for},
         running::Node,
     },
 };
@@ -136,7 +136,8 @@ impl Node {
             }
             None => Payload::Command(Box::new(Command::Restore(step))),
         };
-        Ok(self.submit(shard, &payload, &mut false, deadline).await?.outcome)
+        let (outcome, _) = self.submit(shard, &payload, deadline).await?.value;
+        Ok(outcome)
     }
 
     /// Whether this node leads the first shard, which has the transparency log.
@@ -158,15 +159,18 @@ impl Node {
     ) -> Result<Outcome, SubmitError> {
         let shard = self.inner.groups.shards.get(shard).ok_or(SubmitError::NoQuorum(shard))?;
         let payload = Payload::Command(Box::new(Command::Tlog(step)));
-        Ok(self.submit(shard, &payload, &mut false, deadline).await?.outcome)
+        let (outcome, _) = self.submit(shard, &payload, deadline).await?.value;
+        Ok(outcome)
     }
 
-    /// Reads linearizably from the shard of the query's user.
+    /// Reads linearizably from the shard of the query's user. What clients compare between nodes comes from this node's
+    /// replica, or from two others that agree.
     pub async fn query(&self, query: &Query, deadline: Instant) -> Result<Read, SubmitError> {
         let groups = &self.inner.groups;
         let mut shard = shards_for(groups, query).map_err(SubmitError::NoQuorum)?.0;
         loop {
-            let ((answer, index), leader) = routing::read(groups, shard, query, deadline).await?;
+            let LeaderReply { value: (answer, index), leader, .. } =
+                routing::read(groups, shard, query, deadline).await?;
             let (QueryResult::NotOwner(owned), Some(user)) = (&answer, query.user()) else {
                 return Ok(Read { answer, shard: shard.id(), index, leader });
             };
@@ -183,12 +187,22 @@ impl Node {
         deadline: Instant,
     ) -> Result<Committed, SubmitError> {
         let groups = &self.inner.groups;
-        // An attempt at the source counts at the target too, because its effects move with the user.
-        let (mut shard, mut may_be_applied) = (routing::likely_owner(groups, hash), false);
+        let mut shard = routing::likely_owner(groups, hash);
+        let mut may_be_applied = false;
         loop {
-            let committed = self.submit(shard, &payload, &mut may_be_applied, deadline).await?;
-            let Outcome::Refused(Refusal::NotOwner { owned }) = committed.outcome else {
-                return Ok(committed);
+            let reply = match self.submit(shard, &payload, deadline).await {
+                // An attempt at the source counts at the target too, because its effects move with the user.
+                Err(SubmitError::Overloaded(_) | SubmitError::RefusedByLeader(_))
+                    if may_be_applied =>
+                {
+                    return Err(SubmitError::NoQuorum(shard.id()));
+                }
+                reply => reply?,
+            };
+            may_be_applied |= reply.may_be_applied;
+            let (outcome, index) = reply.value;
+            let Outcome::Refused(Refusal::NotOwner { owned }) = outcome else {
+                return Ok(Committed { outcome, shard: shard.id(), index, leader: reply.leader });
             };
             shard = Box::pin(routing::find_owner(groups, hash, (shard, owned), deadline)).await?;
         }
@@ -198,9 +212,8 @@ impl Node {
         &self,
         shard: &Shard,
         payload: &Payload,
-        may_be_applied: &mut bool,
         deadline: Instant,
-    ) -> Result<Committed, SubmitError> {
+    ) -> Result<LeaderReply<(Outcome, LogIndex)>, SubmitError> {
         let attempt = move |leader: NodeId, left: Duration| async move {
             if leader != self.inner.groups.me {
                 return self.forward(shard, leader, payload.clone(), left).await;
@@ -217,10 +230,9 @@ impl Node {
             };
             shard.batcher.submit(*command, trace::current()).await
         };
-        let ((outcome, index), leader) =
-            ask_leader(shard, deadline, may_be_applied, attempt).await?;
+        let reply = ask_leader(shard, deadline, attempt).await?;
         failpoint::BEFORE_REPLY.reach();
-        Ok(Committed { outcome, shard: shard.id(), index, leader })
+        Ok(reply)
     }
 
     async fn forward(

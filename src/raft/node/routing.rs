@@ -17,27 +17,30 @@ use oncekey_state_machine::{
     query::{Query, QueryResult},
 };
 use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, Split, UserHash};
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::{
     group::{batcher::LeaderError, raft_group::Destination, shard::Shard},
     membership::groups::Groups,
-    node::error::SubmitError,
+    node::{
+        error::SubmitError,
+        follower_read::{Answer, FollowerRead},
+    },
 };
 
 /// How long a request waits for a leader during an [outage](Destination::Outage).
 const OUTAGE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Pause before the same leader is asked again.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Pause before a shard is asked again whether it has adopted a user.
 const TRANSIT_PAUSE: Duration = Duration::from_millis(10);
 
-/// Asks a shard's leader for a linearizable read.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct ReadLeader {
-    pub(crate) shard: ShardId,
-    pub(crate) query: Query,
+/// What [`ask_leader`] has got, and under which leader.
+pub(crate) struct LeaderReply<T> {
+    pub(crate) value: T,
+    pub(crate) leader: NodeId,
+    /// Whether an earlier attempt had an unknown result.
+    pub(crate) may_be_applied: bool,
 }
 
 /// The shard that probably owns `hash`.
@@ -158,43 +161,42 @@ async fn read_meta_and_index(
     shard: &Shard,
     deadline: Instant,
 ) -> Result<(ShardMeta, LogIndex), SubmitError> {
-    match read(groups, shard, &Query::Meta(shard.id()), deadline).await? {
-        ((QueryResult::Meta(meta), index), _) => Ok((meta, index)),
+    match read(groups, shard, &Query::Meta(shard.id()), deadline).await?.value {
+        (QueryResult::Meta(meta), index) => Ok((meta, index)),
         // Only a leader that lies gives another answer.
         _ => Err(SubmitError::NoQuorum(shard.id())),
     }
 }
 
-/// Reads linearizably from `shard`. Also returns the index of the state, and the leader.
+/// Reads linearizably from `shard`.
 pub(crate) async fn read(
     groups: &Groups,
     shard: &Shard,
     query: &Query,
     deadline: Instant,
-) -> Result<((QueryResult, LogIndex), NodeId), SubmitError> {
+) -> Result<LeaderReply<Answer>, SubmitError> {
     let attempt = move |leader: NodeId, left: Duration| async move {
         if leader == groups.me {
             return shard.query_as_leader(query).await;
         }
-        let request = ReadLeader { shard: shard.id(), query: query.clone() };
-        groups.pool.call(leader, request, left).await?
+        // It is boxed to keep the futures of requests small.
+        Box::pin(FollowerRead { groups, shard, query, leader, timeout: left }.run()).await
     };
-    ask_leader(shard, deadline, &mut false, attempt).await
+    ask_leader(shard, deadline, attempt).await
 }
 
-/// Calls `attempt` with the leader, and with the next one, until there is an answer. Sets `may_be_applied`
-/// when an attempt has an unknown result.
+/// Calls `attempt` with the leader, and with the next one, until there is an answer.
 pub(crate) async fn ask_leader<T, F>(
     shard: &Shard,
     deadline: Instant,
-    may_be_applied: &mut bool,
     attempt: impl Fn(NodeId, Duration) -> F,
-) -> Result<(T, NodeId), SubmitError>
+) -> Result<LeaderReply<T>, SubmitError>
 where
     F: Future<Output = Result<T, LeaderError>>,
 {
     let mut destinations = shard.group.destination.subscribe();
     let mut hint = None;
+    let mut may_be_applied = false;
     loop {
         if let Some(fault) = shard.faults.current() {
             return Err(fault.into());
@@ -205,9 +207,9 @@ where
             let attempt = shard.group.unless_replaced(leader, attempt(leader, left));
             let result = timeout_at(deadline, attempt).await.ok().flatten();
             match result.unwrap_or(Err(LeaderError::Unknown)) {
-                Ok(value) => return Ok((value, leader)),
+                Ok(value) => return Ok(LeaderReply { value, leader, may_be_applied }),
                 // An earlier attempt may have been applied, and this one refused because of that.
-                Err(LeaderError::Overloaded | LeaderError::Refused(_)) if *may_be_applied => {
+                Err(LeaderError::Overloaded | LeaderError::Refused(_)) if may_be_applied => {
                     return Err(SubmitError::NoQuorum(shard.id()));
                 }
                 Err(LeaderError::Overloaded) => {
@@ -223,7 +225,7 @@ where
                     hint = Some(other);
                 }
                 Err(LeaderError::NotLeader { .. }) => {}
-                Err(LeaderError::Unknown) => *may_be_applied = true,
+                Err(LeaderError::Unknown) => may_be_applied = true,
             }
         }
         // The next attempt waits for a new leader, or for a pause. In an outage, one pause without a new leader ends

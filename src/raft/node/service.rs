@@ -36,12 +36,12 @@ use crate::{
         join::Join,
     },
     node::{
+        follower_read::{self, GetReadIndex, ReadApplied, ReadLeader},
         local_read::{self, ReadReplica},
         remote_watch::{self, AwaitChange},
         replica_backup::{BackupTransfers, OpenBackup, OpenedBackup, PullBackup, ReplicaBackup},
         reports::{GetReport, Reporter},
         requests::ForwardRequest,
-        routing::ReadLeader,
         scrubber::{Check, Scrubber},
     },
     replication::{
@@ -200,6 +200,13 @@ impl Started {
             ForwardRequest::KIND => request.answer(move |request| self.write(from, request)),
             ReadLeader::KIND => request.answer(|ReadLeader { shard, query }| async move {
                 Ok(self.shard(shard)?.query_as_leader(&query).await)
+            }),
+            GetReadIndex::KIND => request.answer(|GetReadIndex { shard }| async move {
+                Ok(self.shard(shard)?.group.confirm_leadership().await)
+            }),
+            ReadApplied::KIND => request.answer(|ReadApplied { shard, query, index }| async move {
+                let shard = self.shard(shard)?;
+                Ok(follower_read::read_applied(&self.groups, shard, &query, index).await)
             }),
             OpenBackup::KIND => request.answer(move |request| self.open_backup(from, request)),
             PullBackup::KIND => request.answer(move |pull| async move {

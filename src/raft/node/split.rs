@@ -174,22 +174,24 @@ impl<'a> Mover<'a> {
     }
 
     async fn import(&self, part: Import) -> Result<Ownership, BoxError> {
-        let (target, command) = (self.target, &Command::Import(Box::new(part)));
+        let target = self.target;
+        let command = &Command::Import(Box::new(part));
         let attempt = move |leader: NodeId, left: Duration| async move {
-            let result = match leader == target.group.me {
-                true => target.batcher.submit(command.clone(), None).await,
-                false => {
+            loop {
+                let result = if leader == target.group.me {
+                    target.batcher.submit(command.clone(), None).await
+                } else {
                     target.forwarder.submit(leader, Box::new(command.clone()), None, left).await
+                };
+                match result {
+                    // The users of the round wait, so a full queue is no reason to give up before the deadline.
+                    Err(LeaderError::Overloaded) => sleep(routing::RETRY_PAUSE).await,
+                    result => return result,
                 }
-            };
-            // The users of the round wait, so a full queue is no reason to give up. This asks again after a pause.
-            result.map_err(|error| match error {
-                LeaderError::Overloaded => LeaderError::NotLeader { leader: None },
-                error => error,
-            })
+            }
         };
         let deadline = Instant::now() + TARGET_TIMEOUT;
-        let ((outcome, _), _) = routing::ask_leader(target, deadline, &mut false, attempt).await?;
+        let (outcome, _) = routing::ask_leader(target, deadline, attempt).await?.value;
         advanced(outcome)
     }
 

@@ -162,13 +162,11 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
         (*id, status)
     };
     let ids = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().collect::<Vec<_>>();
-    let placed = |(shard, placement): (&u16, &Placement)| PlacementStatus {
-        shard: ShardId(*shard),
-        leader: groups.shards.get(ShardId(*shard)).and_then(|shard| shard.group.destination()),
-        has_quorum_elsewhere: groups
-            .get(ShardId(*shard))
-            .is_some_and(|group| group.has_quorum_elsewhere()),
-        owned: owned(groups, &state, ShardId(*shard)),
+    let placed = |(shard, placement): (&ShardId, &Placement)| PlacementStatus {
+        shard: *shard,
+        leader: groups.shards.get(*shard).and_then(|shard| shard.group.destination()),
+        has_quorum_elsewhere: groups.get(*shard).is_some_and(|group| group.has_quorum_elsewhere()),
+        owned: owned(groups, &state, *shard),
         replicas: ids(&placement.current.voters),
         learners: ids(&placement.current.learners),
         target: placement.target.as_ref().map(|to| (ids(&to.voters), ids(&to.learners))),

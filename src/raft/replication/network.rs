@@ -39,8 +39,8 @@ use crate::{
 
 /// Maximum number of appends to one follower that wait for replies.
 const PIPELINE_MAX: usize = 32;
-/// How long a new commit index may wait for the next entry. No client waits for it: only the
-/// leader's state matters for a reply.
+/// How long a new commit index may wait for the next entry. A write is answered from the leader's
+/// state, and a read sends the commit index with its own heartbeat.
 const COMMIT_DELAY_MAX: Duration = Duration::from_millis(10);
 /// Timeout of an append. A full pipeline on a slow link can take minutes, and starting again would only add to it. A
 /// connection that is broken or silent ends the wait much sooner.

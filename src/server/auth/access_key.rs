@@ -89,7 +89,7 @@ impl AccessKeys {
         let (query, valid) = (Query::AccessKey { user }, QueryResult::AccessKey(Some(hash)));
         if self.replica.read(&query).await.as_ref() != Some(&valid) {
             // Boxed, because it is rare and would make the future of every request large.
-            if let Err(problem) = Box::pin(self.ask_leader(&query, &valid, client)).await {
+            if let Err(problem) = Box::pin(self.check_linearizably(&query, &valid, client)).await {
                 delay_refusal(began).await;
                 return Err(problem.into());
             }
@@ -107,7 +107,7 @@ impl AccessKeys {
     }
 
     /// Fails unless a linearizable read gives the answer that makes the key `valid`.
-    async fn ask_leader(
+    async fn check_linearizably(
         &self,
         query: &Query,
         valid: &QueryResult,

@@ -114,7 +114,7 @@ async fn read(
     let (route, answer, as_of) = match read {
         Ok(read) => (app.route(read.shard, Some(read.leader), Some(read.index)), read.answer, None),
         Err(error @ SubmitError::NoQuorum { .. }) => {
-            let read = app.node.query_any_replica(&query, app.nearby_deadline()).await;
+            let read = app.node.query_own_or_two_replicas(&query, app.nearby_deadline()).await;
             // A replica that lags may not know the user or the access key yet.
             let knows = |read: &LocalRead| {
                 !matches!(read.answer, QueryResult::User(None)) && !is_shut_out(&read.answer)
@@ -142,7 +142,7 @@ async fn proof(app: &App, user: &UserId) -> Option<TlogProof> {
     let query = Query::tlog(TlogQuery::Proof { label: label_of(&output), vrf: vrf.into() });
     match app.node.query(&query, app.write_deadline()).await.map(|read| read.answer) {
         Ok(QueryResult::TlogProof(proof)) => proof,
-        Ok(_) => no_proof(app, "the leader answered another query"),
+        Ok(_) => no_proof(app, "the shard answered another query"),
         Err(error) => no_proof(app, error),
     }
 }

@@ -14,7 +14,7 @@ impl ClusterState {
     /// The split that is running.
     pub(crate) fn split(&self) -> Option<Split> {
         self.growth.first_voters.as_ref()?;
-        Split::creating(ShardId(*self.shards.last_key_value()?.0))
+        Split::creating(*self.shards.last_key_value()?.0)
     }
 
     /// The map of the shards whose splits have finished.
@@ -66,14 +66,14 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn begin_split(&mut self, target: u16, on: Replicas) -> Verdict {
+    pub(super) fn begin_split(&mut self, target: ShardId, on: Replicas) -> Verdict {
         let is_next = self.split().is_none()
-            && target == self.shard_count()
-            && target < self.growth.shards_wanted
+            && target.0 == self.shard_count()
+            && target.0 < self.growth.shards_wanted
             && self.draining().is_none();
         let is_active = |node| self.active().any(|active| active == node);
         if !is_next || on.voters.is_empty() || !on.all().all(is_active) {
-            return Err(ClusterRefusal::PlacementConflict(ShardId(target)));
+            return Err(ClusterRefusal::PlacementConflict(target));
         }
         let voters = self.nodes.iter().filter(|(id, _)| on.voters.contains(id));
         self.growth.first_voters =

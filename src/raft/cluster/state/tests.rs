@@ -29,8 +29,8 @@ fn formed() -> ClusterState {
             version: ClusterVersion::FIRST,
         },
         ClusterCommand::RequestShards { count: Some(2) },
-        ClusterCommand::BeginSplit { target: 1, on: Replicas::of_voters(voters) },
-        ClusterCommand::FinishSplit { target: 1 },
+        ClusterCommand::BeginSplit { target: ShardId(1), on: Replicas::of_voters(voters) },
+        ClusterCommand::FinishSplit { target: ShardId(1) },
     ];
     commands.into_iter().for_each(|command| apply(&mut state, command).unwrap());
     state
@@ -101,7 +101,7 @@ fn a_node_is_removed_only_when_it_holds_nothing_and_never_comes_back() {
     apply(&mut state, replace).unwrap();
     let refusal = apply(&mut state, ClusterCommand::Remove { node: NodeId(3) }).unwrap_err();
     assert_eq!(refusal, ClusterRefusal::StillHolds(NodeId(3)));
-    for shard in 0..2 {
+    for shard in (0..2).map(ShardId) {
         let from = state.shards[&shard].clone();
         let to = Replicas::of_voters([1, 2, 4].map(NodeId));
         apply(&mut state, ClusterCommand::Move { shard, from, to: to.clone() }).unwrap();
@@ -138,11 +138,16 @@ fn the_last_active_node_cannot_be_drained() {
 #[test]
 fn of_two_moves_of_a_shard_the_second_is_refused() {
     let mut state = formed();
-    let from = state.shards[&0].clone();
+    let from = state.shards[&ShardId(0)].clone();
     let to = |last| Replicas::of_voters([1, 2, last].map(NodeId));
-    apply(&mut state, ClusterCommand::Move { shard: 0, from: from.clone(), to: to(4) }).unwrap();
-    assert!(apply(&mut state, ClusterCommand::Move { shard: 0, from, to: to(5) }).is_err());
-    assert!(apply(&mut state, ClusterCommand::FinishMove { shard: 0, to: to(5) }).is_err());
+    apply(&mut state, ClusterCommand::Move { shard: ShardId(0), from: from.clone(), to: to(4) })
+        .unwrap();
+    assert!(
+        apply(&mut state, ClusterCommand::Move { shard: ShardId(0), from, to: to(5) }).is_err()
+    );
+    assert!(
+        apply(&mut state, ClusterCommand::FinishMove { shard: ShardId(0), to: to(5) }).is_err()
+    );
 }
 
 #[test]
@@ -175,7 +180,7 @@ fn request(state: &mut ClusterState, count: Option<u16>) -> Result<u16, ClusterR
 
 fn begin(state: &mut ClusterState, target: u16, voters: &[u64]) -> Verdict {
     let on = Replicas::of_voters(voters.iter().copied().map(NodeId));
-    apply(state, ClusterCommand::BeginSplit { target, on })
+    apply(state, ClusterCommand::BeginSplit { target: ShardId(target), on })
 }
 
 #[test]
@@ -243,12 +248,12 @@ fn wanted_splits_run_one_at_a_time_in_their_order_and_begin_only_on_active_nodes
     }
     begin(&mut state, 2, &[1, 2]).unwrap();
     for other in [1, 3] {
-        apply(&mut state, ClusterCommand::FinishSplit { target: other }).unwrap();
+        apply(&mut state, ClusterCommand::FinishSplit { target: ShardId(other) }).unwrap();
     }
     assert_eq!(state.split(), Split::creating(ShardId(2)));
     assert_eq!(Ok(state.finished_map()), ShardMap::new(2));
     assert!(begin(&mut state, 2, &[1]).is_err() && begin(&mut state, 3, &[1]).is_err());
-    apply(&mut state, ClusterCommand::FinishSplit { target: 2 }).unwrap();
+    apply(&mut state, ClusterCommand::FinishSplit { target: ShardId(2) }).unwrap();
     assert_eq!((state.split(), Ok(state.finished_map())), (None, ShardMap::new(3)));
     begin(&mut state, 3, &[1]).unwrap();
 }
@@ -259,9 +264,9 @@ fn a_new_shard_starts_with_its_voters_and_gets_its_learners_by_a_move() {
     request(&mut state, Some(3)).unwrap();
     let current = Replicas::of_voters([1, 3].map(NodeId));
     let on = Replicas { learners: [NodeId(2)].into(), ..current.clone() };
-    apply(&mut state, ClusterCommand::BeginSplit { target: 2, on: on.clone() }).unwrap();
+    apply(&mut state, ClusterCommand::BeginSplit { target: ShardId(2), on: on.clone() }).unwrap();
     assert!(state.growth.first_voters.iter().flat_map(BTreeMap::keys).eq(&current.voters));
-    assert_eq!(state.shards[&2], Placement { current, target: Some(on) });
+    assert_eq!(state.shards[&ShardId(2)], Placement { current, target: Some(on) });
 }
 
 fn encoded_and_decoded<T: Serialize + DeserializeOwned>(value: &T) -> T {
@@ -283,18 +288,18 @@ fn command() -> impl Strategy<Value = ClusterCommand> {
         prop::collection::vec("eu|us|", 0..3)
             .prop_map(|regions| ClusterCommand::SetVotingRegions { regions }),
         (node(), node()).prop_map(|(old, new)| ClusterCommand::Replace { old, new }),
-        (0..2u16, set(), set()).prop_map(|(shard, from, to)| ClusterCommand::Move {
-            shard,
-            from: Placement { current: from, target: None },
-            to
+        ((0..2u16).prop_map(ShardId), set(), set()).prop_map(|(shard, from, to)| {
+            ClusterCommand::Move { shard, from: Placement { current: from, target: None }, to }
         }),
-        (0..2u16, set()).prop_map(|(shard, to)| ClusterCommand::FinishMove { shard, to }),
+        ((0..2u16).prop_map(ShardId), set())
+            .prop_map(|(shard, to)| ClusterCommand::FinishMove { shard, to }),
         node().prop_map(|node| ClusterCommand::Remove { node }),
         any::<u64>().prop_map(|at| ClusterCommand::RecordBackup { at: TimestampMs(at) }),
         Just(ClusterCommand::SplitForAddedNodes),
         prop::option::of(0..6u16).prop_map(|count| ClusterCommand::RequestShards { count }),
-        (1..4u16, set()).prop_map(|(target, on)| ClusterCommand::BeginSplit { target, on }),
-        (1..4u16).prop_map(|target| ClusterCommand::FinishSplit { target }),
+        (1..4u16, set())
+            .prop_map(|(target, on)| ClusterCommand::BeginSplit { target: ShardId(target), on }),
+        (1..4u16).prop_map(|target| ClusterCommand::FinishSplit { target: ShardId(target) }),
     ]
 }
 
@@ -314,7 +319,7 @@ proptest! {
             prop_assert!(state.removed.iter().all(|node| !state.nodes.contains_key(node)));
             prop_assert!(state.active().next().is_some(), "no node is active: {:?}", state);
             prop_assert!(state.paused.iter().all(|node| state.admits(*node)));
-            prop_assert!(state.shards.keys().copied().eq(0..state.shard_count()));
+            prop_assert!(state.shards.keys().map(|shard| shard.0).eq(0..state.shard_count()));
             prop_assert!((before.shard_count()..=state.growth.shards_wanted).contains(&state.shard_count()));
             prop_assert!(before.split().is_none() || state.shard_count() == before.shard_count());
             prop_assert_eq!(&encoded_and_decoded(&state), &state);

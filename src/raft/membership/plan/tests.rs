@@ -32,7 +32,7 @@ fn cluster(nodes: &[(u64, MemberState, &str, &str)], shards: &[&[u64]]) -> Clust
                 (NodeId(*id), node(*member_state, region, zone))
             })
             .collect(),
-        shards: (0u16..).zip(shards.iter().map(placed)).collect(),
+        shards: (0..).map(ShardId).zip(shards.iter().map(placed)).collect(),
         ..ClusterState::default()
     }
 }
@@ -164,7 +164,7 @@ fn replicas_go_to_different_regions_then_to_different_zones() {
 
 /// Makes all planned transfers to the nodes `ready`, and returns the leaders of the shards in order.
 fn lead(state: &ClusterState, leaders: &[u64], ready: &[u64]) -> Vec<u64> {
-    let mut leaders = (0..).zip(leaders.iter().copied().map(NodeId)).collect();
+    let mut leaders = (0..).map(ShardId).zip(leaders.iter().copied().map(NodeId)).collect();
     for _ in 0..1000 {
         let Some(Transfer { shard, to, .. }) =
             next_transfer(state, &leaders, |_, node| ready.contains(&node.0))
@@ -223,16 +223,20 @@ fn voters_move_to_the_voting_regions_and_those_that_leave_stay_as_learners() {
     let regions = ["eu", "east", "asia", "central", "west"];
     let mut state = in_regions(&regions, 1, &["east", "central", "west"]);
     assert_eq!(settle(&mut state), 2, "no learner is copied again");
-    assert_eq!(state.shards[&0].current, replicas(&[2, 4, 5], &[1, 3]));
+    assert_eq!(state.shards[&ShardId(0)].current, replicas(&[2, 4, 5], &[1, 3]));
     assert_eq!(membership(&state, &ids(&[1, 2, 3, 4, 5])), ids(&[2, 4, 5]));
 
     state.nodes.insert(NodeId(5), node(ACTIVE, "eu", ""));
     assert_eq!(settle(&mut state), 1);
-    assert_eq!(state.shards[&0].current, replicas(&[2, 4, 5], &[3]), "a moved node goes on voting");
+    assert_eq!(
+        state.shards[&ShardId(0)].current,
+        replicas(&[2, 4, 5], &[3]),
+        "a moved node goes on voting"
+    );
 
     state.voting_regions.clear();
     settle(&mut state);
-    assert_eq!(state.shards[&0].current, replicas(&[2, 4, 5], &[]));
+    assert_eq!(state.shards[&ShardId(0)].current, replicas(&[2, 4, 5], &[]));
 }
 
 #[test]
@@ -255,8 +259,8 @@ fn voters_move_away_from_lost_nodes_first_and_not_towards_them() {
 #[test]
 fn a_voter_that_is_lost_during_a_move_leaves_first() {
     let mut state = in_regions(&["a", "b", "c", "d", "e"], 1, &["d", "e", "a"]);
-    let (from, to) = (state.shards[&0].clone(), replicas(&[1, 3, 4], &[2]));
-    apply(&mut state, ClusterCommand::Move { shard: 0, from, to }).unwrap();
+    let (from, to) = (state.shards[&ShardId(0)].clone(), replicas(&[1, 3, 4], &[2]));
+    apply(&mut state, ClusterCommand::Move { shard: ShardId(0), from, to }).unwrap();
     assert_eq!(
         next_move(&state, &health_of(Health::Lost, &[5])),
         None,
@@ -309,7 +313,7 @@ fn the_membership_has_an_odd_number_of_voters_and_keeps_those_it_has() {
 /// Splits until there are as many shards as fit the nodes.
 fn split(state: &mut ClusterState) {
     apply(state, ClusterCommand::RequestShards { count: None }).unwrap();
-    for target in state.shard_count()..state.growth.shards_wanted {
+    for target in (state.shard_count()..state.growth.shards_wanted).map(ShardId) {
         let on = new_replicas(state);
         apply(state, ClusterCommand::BeginSplit { target, on: on.clone() }).unwrap();
         apply(state, ClusterCommand::FinishMove { shard: target, to: on }).unwrap();

@@ -12,6 +12,7 @@ mod integrity;
 mod large;
 mod leadership_transfer;
 mod links;
+mod lying_reads;
 mod membership;
 mod moved;
 mod old_disk;

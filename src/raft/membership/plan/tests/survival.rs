@@ -77,7 +77,9 @@ impl Model {
             }
             Event::Split => {
                 let current = new_replicas(state);
-                state.shards.insert(state.shard_count(), Placement { current, target: None });
+                state
+                    .shards
+                    .insert(ShardId(state.shard_count()), Placement { current, target: None });
             }
             Event::BeginMoves(count) => {
                 for _ in 0..count {
