@@ -178,5 +178,3 @@ pub const PASSPHRASE_MAX_BYTES: usize = 1024;
 pub const ARGON2_MEMORY_MAX_KIB: u32 = 1024 * 1024;
 /// Argon2 passes and lanes that a key store may specify.
 pub const ARGON2_PASSES_MAX: u32 = 16;
-/// Length of an exported identity in bytes.
-pub const EXPORT_MAX_BYTES: usize = 16 * 1024 * 1024;

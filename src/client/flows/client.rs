@@ -12,7 +12,7 @@ use oncekey_x3dh::{
 use parking_lot::Mutex;
 use rand_core::UnwrapErr;
 
-use super::{Config, config::system_time, tally::Tally};
+use super::{Config, config::system_time, tally::Tally, wakeups::Wakeups};
 use crate::{
     keystore::{Export, KeyStoreError, SqliteKeyStore},
     platform::run_blocking,
@@ -60,6 +60,7 @@ pub struct Client<T> {
     /// Held until a write is answered, because the key store keeps only one pending write.
     pub(super) write_lock: tokio::sync::Mutex<()>,
     pub(super) tally: Mutex<Tally>,
+    pub(super) wakeups: Mutex<Wakeups>,
 }
 
 impl<T: Transport> Client<T> {
@@ -99,6 +100,7 @@ impl<T: Transport> Client<T> {
             config: Config::default(),
             write_lock: tokio::sync::Mutex::new(()),
             tally: Mutex::default(),
+            wakeups: Mutex::default(),
         })
     }
 
@@ -109,8 +111,8 @@ impl<T: Transport> Client<T> {
         self
     }
 
-    /// Gives the device a new account key, to [start over](Self::start_over) with, unless it has one.
-    pub async fn create_account_key(&self) -> Result<(), KeyStoreError> {
+    /// Gives the first device of a user an account key, unless it has one.
+    pub(crate) async fn create_account_key(&self) -> Result<(), KeyStoreError> {
         let device = Arc::clone(&self.device);
         self.run_on_store(move |store| {
             device.set_account(store.add_account(AccountKeyPair::generate(&mut os_random()))?);
@@ -126,8 +128,8 @@ impl<T: Transport> Client<T> {
         if let Some(signed) = self.transport.signed_epoch() {
             transport.expect_epoch(&signed);
         }
-        let Self { device, store, config, write_lock, tally, .. } = self;
-        Client { device, store, transport, config, write_lock, tally }
+        let Self { device, store, config, write_lock, tally, wakeups, .. } = self;
+        Client { device, store, transport, config, write_lock, tally, wakeups }
     }
 
     /// The user who owns this device.

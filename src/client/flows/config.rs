@@ -43,8 +43,8 @@ pub struct Config {
     /// device within 10 minutes, or within this time if the servers are down or hide the list; after that, messages wait.
     /// The default is 7 days.
     pub max_list_age: Duration,
-    /// The clock. A device with a wrong clock refuses good bundles, and deletes no secrets for their age while
-    /// the servers' clocks do not confirm it.
+    /// The clock. A device with a wrong clock refuses good bundles, and erases secrets too early if the clock
+    /// stays ahead for more than a day.
     pub clock: Box<dyn Fn() -> TimestampMs + Send + Sync>,
 }
 

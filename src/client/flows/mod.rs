@@ -20,6 +20,7 @@ mod preset;
 mod publish;
 mod sessions;
 mod tally;
+mod wakeups;
 
 pub(crate) use ask::{READS_MAX, at_once};
 pub use client::{Client, NewDevice};

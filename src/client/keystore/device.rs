@@ -1,7 +1,7 @@
 //! The device, its counters and its writes.
 
 use oncekey_types::{
-    DeviceId, Epoch, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId, TimestampMs, limits,
+    DeviceId, Epoch, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId, TimestampMs,
 };
 use oncekey_x3dh::{
     Address,
@@ -46,23 +46,6 @@ impl SqliteKeyStore {
         self.read(device)
     }
 
-    /// Stores an account key, unless there is one. Returns the one that is stored.
-    pub(crate) fn add_account(
-        &self,
-        account: AccountKeyPair,
-    ) -> Result<AccountKeyPair, KeyStoreError> {
-        self.write(|db| {
-            let me = device(db)?;
-            if let Some(stored) = me.account() {
-                return Ok(AccountKeyPair::from_seed(&stored.to_seed()));
-            }
-            let sealed = db.sealer.seal(Record::Account(me.address()), &*account.to_seed())?;
-            let sql = "UPDATE device SET account_sealed = ?1";
-            db.execute(sql, [sealed])?;
-            Ok(account)
-        })
-    }
-
     /// Counters and the pending write.
     pub(crate) fn state(&self) -> Result<DeviceState, KeyStoreError> {
         self.read(state)
@@ -78,7 +61,8 @@ impl SqliteKeyStore {
     pub(crate) fn progress(&self) -> Result<Progress, KeyStoreError> {
         let sql = "SELECT epoch, acknowledged_seq,
                  max(issued_opk, (SELECT coalesce(max(id), 0) FROM one_time_prekey WHERE sealed IS NULL)),
-                 (SELECT coalesce(max(id), 0) FROM one_time_kem_prekey WHERE sealed IS NULL)
+                 (SELECT coalesce(max(id), 0) FROM one_time_kem_prekey WHERE sealed IS NULL),
+                 expired_opk
              FROM device";
         let progress = self.read(|db| {
             db.row(sql, [], |row| {
@@ -87,6 +71,7 @@ impl SqliteKeyStore {
                     acknowledged: Seq(number(DEVICE, row.get(1)?)?),
                     issued: OneTimePreKeyId(row.get(2)?),
                     issued_kem: OneTimePreKeyId(row.get(3)?),
+                    expired: OneTimePreKeyId(row.get(4)?),
                 })
             })
         })?;
@@ -129,10 +114,7 @@ impl SqliteKeyStore {
                 return Err(KeyStoreError::Stale);
             }
             let spk = write.signed_prekey.map(|id| id.0);
-            db.execute(
-                "INSERT INTO pending_write (only, seq, kind, spk, body) VALUES (1, ?1, ?2, ?3, ?4)",
-                params![int(write.seq.0), write.kind as u8, spk, write.body],
-            )?;
+            insert_pending_write(db, write)?;
             if let Some(held) = &staged.signed_prekey {
                 db.execute(
                     "INSERT INTO signed_prekey (id, sealed, created_s, expires_s)
@@ -145,14 +127,16 @@ impl SqliteKeyStore {
                     ],
                 )?;
             }
-            let sql = "INSERT INTO one_time_prekey (id, sealed, public) VALUES (?1, ?2, ?3)";
+            let sql = "SELECT expires_s FROM signed_prekey, device WHERE id = coalesce(?1, current_spk)";
+            let expires_s: Option<i64> = db.row(sql, [spk], |row| Ok(row.get(0)?))?;
+            let sql = "INSERT INTO one_time_prekey (id, sealed, public, expires_s) VALUES (?1, ?2, ?3, ?4)";
             let mut insert = db.prepare_cached(sql)?;
             for pair in &staged.one_time_prekeys {
                 let sealed =
                     db.sealer.seal(Record::OneTimePreKey(pair.id()), &*pair.to_secret())?;
-                insert.execute(params![pair.id().0, sealed, pair.public().as_bytes()])?;
+                insert.execute(params![pair.id().0, sealed, pair.public().as_bytes(), expires_s])?;
             }
-            insert_kem_prekeys(db, &staged.one_time_kem_prekeys)
+            insert_kem_prekeys(db, &staged.one_time_kem_prekeys, expires_s)
         })
     }
 
@@ -214,18 +198,6 @@ impl SqliteKeyStore {
             }
             Ok(())
         })
-    }
-
-    /// Deletes whatever is over the limits. Given the last time of a replacement, and the time now, also the
-    /// secrets of signed prekeys that were replaced until then, with the handshakes remembered under them.
-    pub(crate) fn purge(
-        &self,
-        replaced: Option<(TimestampMs, TimestampMs)>,
-    ) -> Result<(), KeyStoreError> {
-        if self.write(|db| purge(db, replaced))? {
-            self.truncate_wal();
-        }
-        Ok(())
     }
 
     /// Deletes every prekey, the handshakes remembered under them, the keys and ratchets of sessions, the
@@ -320,16 +292,34 @@ pub(super) fn state(db: Db<'_>) -> Result<DeviceState, KeyStoreError> {
             pending: None,
         })
     })?;
-    let pending = db.row("SELECT seq, kind, spk, body FROM pending_write", [], |row| {
+    Ok(DeviceState { pending: pending_write(db)?, ..state.ok_or(KeyStoreError::NoDevice)? })
+}
+
+/// The write is sealed because the device will sign it, so whoever can change the file must not choose it.
+fn insert_pending_write(db: Db<'_>, write: &PendingWrite) -> Result<(), KeyStoreError> {
+    let signed_prekey = write.signed_prekey.map_or(0, |id| id.0);
+    let contents = [&[write.kind as u8][..], &signed_prekey.to_be_bytes(), &write.body].concat();
+    let sealed = db.sealer.seal(Record::PendingWrite(write.seq), &contents)?;
+    let sql = "INSERT INTO pending_write (only, seq, sealed) VALUES (1, ?1, ?2)";
+    db.execute(sql, params![int(write.seq.0), sealed])?;
+    Ok(())
+}
+
+fn pending_write(db: Db<'_>) -> Result<Option<PendingWrite>, KeyStoreError> {
+    db.row("SELECT seq, sealed FROM pending_write", [], |row| {
+        let damaged = || KeyStoreError::Damaged { record: PENDING };
+        let seq = Seq(number(PENDING, row.get(0)?)?);
+        let contents = db.sealer.open(Record::PendingWrite(seq), blob(row, 1, PENDING)?)?;
+        let (kind, rest) = contents.split_first().ok_or_else(damaged)?;
+        let (signed_prekey, body) = rest.split_first_chunk().ok_or_else(damaged)?;
+        let signed_prekey = u32::from_be_bytes(*signed_prekey);
         Ok(PendingWrite {
-            seq: Seq(number(PENDING, row.get(0)?)?),
-            kind: WriteKind::from_number(row.get(1)?)
-                .ok_or(KeyStoreError::Damaged { record: PENDING })?,
-            signed_prekey: row.get::<_, Option<u32>>(2)?.map(SignedPreKeyId),
-            body: row.get(3)?,
+            seq,
+            kind: WriteKind::from_number(*kind).ok_or_else(damaged)?,
+            signed_prekey: (signed_prekey > 0).then_some(SignedPreKeyId(signed_prekey)),
+            body: body.to_vec(),
         })
-    })?;
-    Ok(DeviceState { pending, ..state.ok_or(KeyStoreError::NoDevice)? })
+    })
 }
 
 /// Stores that the servers have accepted `write`. Its signed prekey is current now, and those before it are replaced.
@@ -357,46 +347,6 @@ fn resync(db: Db<'_>, used: &Resync) -> Result<(), KeyStoreError> {
         ],
     )?;
     Ok(())
-}
-
-/// Does the work of [`SqliteKeyStore::purge`], and returns whether it has deleted anything.
-fn purge(db: Db<'_>, replaced: Option<(TimestampMs, TimestampMs)>) -> Result<bool, KeyStoreError> {
-    let replaced_until = match replaced {
-        Some((until, now)) => {
-            // A replacement that lies in the future was stored while the clock was ahead. It counts from now.
-            let sql = "UPDATE signed_prekey SET replaced_ms = ?1 WHERE replaced_ms > ?1";
-            db.execute(sql, [int(now.0)])?;
-            until
-        }
-        None => TimestampMs(0),
-    };
-    // A handshake is remembered for as long as it could be replayed.
-    db.execute(
-        "DELETE FROM handshake WHERE spk IN (SELECT id FROM signed_prekey WHERE replaced_ms <= ?1)",
-        [int(replaced_until.0)],
-    )?;
-    let mut deleted = db.execute(
-        "UPDATE signed_prekey SET sealed = NULL WHERE replaced_ms <= ?1 AND sealed IS NOT NULL",
-        [int(replaced_until.0)],
-    )?;
-    // The lowest ids were handed out first.
-    for (table, kind, limit) in [
-        ("one_time_prekey", "sealed IS NOT NULL", limits::SECRETS_HELD_MAX),
-        ("one_time_prekey", "sealed IS NULL", limits::TOMBSTONES_MAX),
-        ("one_time_kem_prekey", "sealed IS NOT NULL", limits::SECRETS_HELD_MAX),
-        ("one_time_kem_prekey", "sealed IS NULL", limits::TOMBSTONES_MAX),
-        ("signed_prekey", "sealed IS NULL", limits::SPK_TOMBSTONES_MAX),
-    ] {
-        deleted += db.execute(
-            &format!(
-                "DELETE FROM {table} WHERE {kind} AND id <= (
-                     SELECT id FROM {table} WHERE {kind}
-                     ORDER BY id DESC LIMIT 1 OFFSET ?1)"
-            ),
-            [limit],
-        )?;
-    }
-    Ok(deleted > 0)
 }
 
 pub(super) fn discard_prekeys(db: Db<'_>) -> Result<(), KeyStoreError> {

@@ -20,7 +20,7 @@ pub enum KeyStoreError {
     Version {
         /// The version of the format in the file.
         found: i64,
-        /// The only version that this library reads.
+        /// The newest version that this library reads.
         supported: i64,
     },
     /// The package for Node.js wraps its key store in a format of its own.
@@ -38,6 +38,9 @@ pub enum KeyStoreError {
     /// the lock is damaged, which looks the same.
     #[error("wrong passphrase or key")]
     Locked,
+    /// The data key was replaced through another handle on the same file.
+    #[error("the passphrase or key of the key store has changed; open it again with the new one")]
+    SecretChanged,
     /// A passphrase must have 1 to 1,024 bytes.
     #[error("a passphrase of {bytes} bytes is outside the limits")]
     Passphrase {

@@ -1,13 +1,12 @@
 //! The backup of an identity.
 //!
 //! ```text
-//! export = "Oncekey export" ‖ u8 version = 1 ‖ box (see `lock`)
 //! secret = IK[32] ‖ AK[32] ‖ (0x01 ‖ UK[32] | 0x00) ‖ the rest in JSON
 //! ```
 
 use oncekey_types::{
     ByteString, DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId,
-    debug_only, key::DeviceList as WireList, limits,
+    debug_only, key::DeviceList as WireList,
 };
 use oncekey_x3dh::{
     Address,
@@ -21,15 +20,14 @@ use super::{
     KeyStoreError, SqliteKeyStore,
     change::{decode, encode},
     db::{Db, address_of, blob, int, user_of},
-    device, events,
-    lock::{EXPORT, Unlock, lock, unlock},
+    device, events, export_file,
+    lock::Unlock,
     pin,
     queues::Tx,
+    schema::MIGRATIONS,
 };
 use crate::protocol::{Device, PinnedDeviceList, TrustDecision, TrustEvent, TrustEventId};
 
-const MAGIC: &[u8] = b"Oncekey export";
-const VERSION: u8 = 1;
 const RECORD: &str = "export";
 
 /// A backup of a device's identity.
@@ -74,26 +72,12 @@ debug_only!(Export { device });
 impl Export {
     /// The bytes to keep elsewhere, locked.
     pub fn to_bytes(&self, with: &Unlock) -> Result<Vec<u8>, KeyStoreError> {
-        let secret = self.encode()?;
-        let mut bytes = MAGIC.to_vec();
-        bytes.push(VERSION);
-        bytes.extend_from_slice(&lock(with, EXPORT, &secret)?);
-        Ok(bytes)
+        export_file::seal(&self.encode()?, with, MIGRATIONS)
     }
 
     /// Opens what [`to_bytes`](Self::to_bytes) gave. [`KeyStoreError::Locked`] with another passphrase or key.
     pub fn from_bytes(bytes: &[u8], with: &Unlock) -> Result<Self, KeyStoreError> {
-        let damaged = KeyStoreError::Damaged { record: RECORD };
-        if bytes.len() > limits::EXPORT_MAX_BYTES {
-            return Err(damaged);
-        }
-        match bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first) {
-            Some((&VERSION, locked)) => decode_secret(&unlock(with, EXPORT, locked)?),
-            Some((&found, _)) => {
-                Err(KeyStoreError::Version { found: found.into(), supported: VERSION.into() })
-            }
-            None => Err(damaged),
-        }
+        decode_secret(&export_file::open(bytes, with, MIGRATIONS)?)
     }
 
     pub(crate) fn encode(&self) -> Result<Zeroizing<Vec<u8>>, KeyStoreError> {
@@ -200,6 +184,8 @@ fn parse(secret: &[u8]) -> Option<Export> {
 impl SqliteKeyStore {
     /// What of the device may leave it in a backup.
     pub(crate) fn export(&self) -> Result<Export, KeyStoreError> {
+        // The backup can leak, so the next reset must make another account key.
+        self.forget_reset()?;
         self.read(read)
     }
 

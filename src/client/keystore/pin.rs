@@ -48,7 +48,7 @@ impl SqliteKeyStore {
     }
 
     /// Pins a list of the own user that this device has put. [`KeyStoreError::Stale`] when a list with a higher
-    /// sequence number is pinned.
+    /// sequence number and the same account key is pinned.
     pub(crate) fn pin_own_device_list(
         &self,
         user: &UserId,
@@ -57,7 +57,9 @@ impl SqliteKeyStore {
         now: TimestampMs,
     ) -> Result<(), KeyStoreError> {
         self.write(|db| {
-            if device_list(db, user)?.is_some_and(|pinned| pinned.seq() > list.seq()) {
+            if device_list(db, user)?.is_some_and(|pinned| {
+                pinned.account() == list.account() && pinned.seq() > list.seq()
+            }) {
                 return Err(KeyStoreError::Stale);
             }
             pin_device_list(db, user, list, epoch, now)?;

@@ -53,11 +53,12 @@ impl SqliteKeyStore {
 pub(super) fn insert_kem_prekeys(
     db: Db<'_>,
     pairs: &[(OneTimePreKeyId, KemPreKeyPair)],
+    expires_s: Option<i64>,
 ) -> Result<(), KeyStoreError> {
     for (id, pair) in pairs {
         let sealed = db.sealer.seal(Record::OneTimeKemPreKey(*id), &*pair.to_seed())?;
-        let sql = "INSERT INTO one_time_kem_prekey (id, sealed) VALUES (?1, ?2)";
-        db.execute(sql, params![id.0, sealed])?;
+        let sql = "INSERT INTO one_time_kem_prekey (id, sealed, expires_s) VALUES (?1, ?2, ?3)";
+        db.execute(sql, params![id.0, sealed, expires_s])?;
     }
     Ok(())
 }

@@ -21,7 +21,7 @@ pub enum MissingPreKey {
     /// The device discarded all its prekeys since, because it was restored from a backup.
     #[error("was discarded when the device was restored")]
     Discarded,
-    /// The key store keeps a limited number of old prekeys, and this id is below them or was skipped.
+    /// The prekey was erased for its age or to make room, or its id was skipped.
     #[error("is too old to be remembered")]
     Forgotten,
 }

@@ -1,61 +1,138 @@
-//! The file's schema, and its version.
+//! The file's schema, its version, and the migrations from older versions.
+//!
+//! To change a released table, sealed record or export, edit `schema.sql` and the code, and append a [`Migration`] to
+//! [`MIGRATIONS`]. That raises the version, which stores and exports share.
 
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
+use zeroize::Zeroizing;
 
-use super::{KeyStoreError, lock::Unlock, seal::Sealer};
+use super::{KeyStoreError, db::Db, lock::Unlock, seal::Sealer};
 
-/// Version of the schema and of what it holds. Any change of them needs another.
-pub(super) const VERSION: i64 = 4;
+/// The oldest version that can be opened.
+const FIRST_VERSION: u8 = 5;
+/// The steps from the first version to the current one. Never change or remove a released step.
+pub(super) const MIGRATIONS: Migrations<'static> = Migrations(&[]);
 /// "OncK", which no other program's databases have. Stable, never reuse.
 const APPLICATION_ID: i64 = 0x4f6e_634b;
 
-/// Unlocks the data key, and creates the schema in an empty file. Without an `unlock` the data key is
-/// not stored.
+pub(super) type Plaintext = Zeroizing<Vec<u8>>;
+
+/// The step from one version to the next.
+#[derive(Clone, Copy)]
+pub(super) struct Migration {
+    /// Changes the tables of an unlocked store. `SealedColumn::rewrite` converts sealed records. Foreign keys are only
+    /// checked after the last step, so that a table can be rebuilt without deleting the rows that refer to it.
+    pub(super) store: fn(Db<'_>) -> Result<(), KeyStoreError>,
+    /// Converts the decrypted contents of an export.
+    pub(super) export: fn(Plaintext) -> Result<Plaintext, KeyStoreError>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Migrations<'a>(pub(super) &'a [Migration]);
+
+impl<'a> Migrations<'a> {
+    /// The version after the last step.
+    pub(super) fn version(self) -> u8 {
+        self.0.iter().fold(FIRST_VERSION, |version, _| version + 1)
+    }
+
+    /// The steps that a store or an export of the version `found` needs.
+    pub(super) fn since(self, found: i64) -> Result<&'a [Migration], KeyStoreError> {
+        let done = usize::try_from(found - i64::from(FIRST_VERSION)).ok();
+        done.and_then(|done| self.0.get(done..)).ok_or(self.unsupported(found))
+    }
+
+    fn unsupported(self, found: i64) -> KeyStoreError {
+        KeyStoreError::Version { found, supported: self.version().into() }
+    }
+}
+
+/// The data key of a file, and what the file said when it was unlocked.
+pub(super) struct Unlocked {
+    pub(super) sealer: Sealer,
+    /// The data key as it is stored; none in a store that lives in memory.
+    pub(super) locked: Option<Vec<u8>>,
+    version: u8,
+}
+
+impl Unlocked {
+    /// Gives access to an open transaction. Fails if another handle has migrated the file or replaced its data key,
+    /// because nobody could read what this one would write.
+    pub(super) fn db<'a>(&'a self, connection: &'a Connection) -> Result<Db<'a>, KeyStoreError> {
+        let found = pragma(connection, "user_version")?;
+        let supported = i64::from(self.version);
+        if found != supported {
+            return Err(KeyStoreError::Version { found, supported });
+        }
+        if locked_data_key(connection)? != self.locked {
+            return Err(KeyStoreError::SecretChanged);
+        }
+        Ok(Db { connection, sealer: &self.sealer })
+    }
+}
+
+/// Unlocks the data key and migrates the file, or creates the schema in an empty one. Without an `unlock` the data key
+/// is not stored.
 pub(super) fn prepare(
     connection: &mut Connection,
     unlock: Option<&Unlock>,
-) -> Result<Sealer, KeyStoreError> {
+    migrations: Migrations<'_>,
+) -> Result<Unlocked, KeyStoreError> {
+    let version = migrations.version();
     let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    let pragma = |name: &str| {
-        transaction.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i64>(0))
-    };
-    match (pragma("application_id")?, pragma("user_version")?) {
-        (APPLICATION_ID, VERSION) => {
-            drop(transaction);
-            stored_sealer(connection, unlock)
-        }
-        (0, 0) => {
-            let sealer = create(&transaction, unlock)?;
+    let found = pragma(&transaction, "user_version")?;
+    let steps = match pragma(&transaction, "application_id")? {
+        APPLICATION_ID => migrations.since(found)?,
+        0 if found == 0 => {
+            let unlocked = create(&transaction, unlock, version)?;
             transaction.commit()?;
-            Ok(sealer)
+            return Ok(unlocked);
         }
-        (_, found) => Err(KeyStoreError::Version { found, supported: VERSION }),
+        _ => return Err(migrations.unsupported(found)),
+    };
+    let unlock = unlock.ok_or(KeyStoreError::Locked)?;
+    let locked = locked_data_key(&transaction)?.ok_or(KeyStoreError::Locked)?;
+    // A passphrase takes long, so other processes wait for it only if there is something to migrate.
+    let migration = (!steps.is_empty()).then_some(transaction);
+    let sealer = Sealer::unlock(unlock, &locked)?;
+    if let Some(transaction) = migration {
+        migrate(Db { connection: &transaction, sealer: &sealer }, steps, version)?;
+        transaction.commit()?;
     }
+    Ok(Unlocked { sealer, locked: Some(locked), version })
+}
+
+fn migrate(db: Db<'_>, steps: &[Migration], version: u8) -> Result<(), KeyStoreError> {
+    for step in steps {
+        (step.store)(db)?;
+    }
+    if db.prepare("PRAGMA foreign_key_check")?.exists([])? {
+        return Err(KeyStoreError::Damaged { record: "foreign key" });
+    }
+    Ok(db.pragma_update(None, "user_version", version)?)
 }
 
 /// Makes the tables, and stores the data key when there is something to store it under.
-fn create(connection: &Connection, unlock: Option<&Unlock>) -> Result<Sealer, KeyStoreError> {
-    let sealer = Sealer::generate();
-    connection.execute_batch(include_str!("schema.sql"))?;
-    if let Some(unlock) = unlock {
-        let locked = sealer.lock(unlock)?;
-        connection.execute("INSERT INTO lock (only, locked) VALUES (1, ?1)", [locked])?;
-    }
-    connection.execute_batch(&format!(
-        "PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {VERSION};"
-    ))?;
-    Ok(sealer)
-}
-
-fn stored_sealer(
+fn create(
     connection: &Connection,
     unlock: Option<&Unlock>,
-) -> Result<Sealer, KeyStoreError> {
-    let locked = connection
-        .query_row("SELECT locked FROM lock", [], |row| row.get::<_, Vec<u8>>(0))
-        .optional()?;
-    match (unlock, locked) {
-        (Some(unlock), Some(locked)) => Sealer::unlock(unlock, &locked),
-        _ => Err(KeyStoreError::Locked),
+    version: u8,
+) -> Result<Unlocked, KeyStoreError> {
+    let sealer = Sealer::generate();
+    connection.execute_batch(include_str!("schema.sql"))?;
+    let locked = unlock.map(|unlock| sealer.lock(unlock)).transpose()?;
+    if let Some(locked) = &locked {
+        connection.execute("INSERT INTO lock (only, locked) VALUES (1, ?1)", [locked])?;
     }
+    connection.pragma_update(None, "application_id", APPLICATION_ID)?;
+    connection.pragma_update(None, "user_version", version)?;
+    Ok(Unlocked { sealer, locked, version })
+}
+
+fn pragma(connection: &Connection, name: &str) -> rusqlite::Result<i64> {
+    connection.prepare_cached(&format!("PRAGMA {name}"))?.query_row([], |row| row.get(0))
+}
+
+fn locked_data_key(connection: &Connection) -> rusqlite::Result<Option<Vec<u8>>> {
+    connection.prepare_cached("SELECT locked FROM lock")?.query_row([], |row| row.get(0)).optional()
 }

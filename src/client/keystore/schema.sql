@@ -1,4 +1,4 @@
--- Columns that end in "sealed" hold sealed blobs. Times end in their unit.
+-- Columns that end in "sealed" hold sealed blobs, and reseal.rs lists them. Times end in their unit.
 
 -- The data key, under a passphrase or a key that is kept elsewhere; no row in a store that lives in
 -- memory.
@@ -14,6 +14,10 @@ CREATE TABLE device (
     identity_sealed BLOB    NOT NULL,
     authentication_sealed BLOB NOT NULL,
     account_sealed  BLOB,
+    -- The new account key of a reset that has begun.
+    next_account_sealed BLOB,
+    -- When a reset took effect whose caller has not been told so.
+    reset_ms        INTEGER,
     registration    INTEGER,
     seq             INTEGER NOT NULL DEFAULT 0,
     -- The last write that was made here; a server may have raised seq above it.
@@ -22,6 +26,10 @@ CREATE TABLE device (
     acknowledged_seq INTEGER NOT NULL DEFAULT 0,
     -- The servers have shown that the one-time prekeys up to this id have left the pool.
     issued_opk      INTEGER NOT NULL DEFAULT 0,
+    -- The one-time prekeys up to this id are erased or will be, so they must leave the pools.
+    expired_opk     INTEGER NOT NULL DEFAULT 0,
+    -- An earlier reading of the clock; expiry.rs says when it is trusted.
+    clock_ms        INTEGER NOT NULL DEFAULT 0,
     current_spk     INTEGER,
     highest_spk     INTEGER NOT NULL DEFAULT 0,
     highest_opk     INTEGER NOT NULL DEFAULT 0,
@@ -36,11 +44,10 @@ CREATE TABLE device (
 
 -- The write whose answer is not known.
 CREATE TABLE pending_write (
-    only INTEGER PRIMARY KEY CHECK (only = 1),
-    seq  INTEGER NOT NULL,
-    kind INTEGER NOT NULL,
-    spk  INTEGER,
-    body BLOB    NOT NULL
+    only   INTEGER PRIMARY KEY CHECK (only = 1),
+    seq    INTEGER NOT NULL,
+    -- The kind as one byte, the id of the signed prekey or 0 as four big-endian bytes, and the body.
+    sealed BLOB    NOT NULL
 ) STRICT;
 
 -- A row without a secret is the tombstone of a deleted key.
@@ -58,14 +65,20 @@ CREATE TABLE one_time_prekey (
     id      INTEGER PRIMARY KEY,
     sealed  BLOB,
     public  BLOB    NOT NULL,
-    used_ms INTEGER
+    used_ms INTEGER,
+    -- The expiry of the signed prekey that was current when this key was made.
+    expires_s INTEGER,
+    -- The key is erased once the signed prekeys up to this id are.
+    last_spk INTEGER
 ) STRICT;
 
 -- The same for KEM prekeys, under their ids on the servers. The secret is the seed. Both tables take their ids from
 -- highest_opk.
 CREATE TABLE one_time_kem_prekey (
-    id     INTEGER PRIMARY KEY,
-    sealed BLOB
+    id        INTEGER PRIMARY KEY,
+    sealed    BLOB,
+    expires_s INTEGER,
+    last_spk  INTEGER
 ) STRICT;
 
 -- Handshakes that were accepted, for as long as the secret of their signed prekey is held.

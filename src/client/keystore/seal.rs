@@ -8,7 +8,7 @@
 //! A blob opens only as the record that it was sealed as, so one key cannot be put in the place of another.
 //! Nonces are random; 24 bytes never repeat.
 
-use oncekey_types::{DeviceId, OneTimePreKeyId, SignedPreKeyId};
+use oncekey_types::{DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId};
 use oncekey_x3dh::Address;
 use zeroize::Zeroizing;
 
@@ -29,6 +29,8 @@ pub(super) enum Record<'a> {
     Identity(&'a Address),
     Authentication(&'a Address),
     Account(&'a Address),
+    NextAccount,
+    PendingWrite(Seq),
     SignedPreKey(SignedPreKeyId),
     OneTimePreKey(OneTimePreKeyId),
     OneTimeKemPreKey(OneTimePreKeyId),
@@ -57,6 +59,8 @@ impl Record<'_> {
             Self::Identity(_) => (1, "device"),
             Self::Authentication(_) => (2, "device"),
             Self::Account(_) => (3, "device"),
+            Self::NextAccount => (30, "device"),
+            Self::PendingWrite(_) => (31, "pending write"),
             Self::SignedPreKey(_) => (4, "signed prekey"),
             Self::OneTimePreKey(_) => (5, "one-time prekey"),
             Self::Session(_) => (6, "session"),
@@ -87,6 +91,8 @@ impl Record<'_> {
                 aad.extend_from_slice(of.user());
             }
             Self::SignedPreKey(id) => aad.extend_from_slice(&id.0.to_be_bytes()),
+            Self::NextAccount => {}
+            Self::PendingWrite(seq) => aad.extend_from_slice(&seq.0.to_be_bytes()),
             Self::OneTimePreKey(id) | Self::OneTimeKemPreKey(id) => {
                 aad.extend_from_slice(&id.0.to_be_bytes());
             }

@@ -6,7 +6,13 @@ use oncekey_types::debug_only;
 use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
-use super::{KeyStoreError, Unlock, db::Db, schema, seal::Sealer};
+use super::{
+    KeyStoreError, Unlock,
+    db::Db,
+    reseal::SEALED_COLUMNS,
+    schema::{self, MIGRATIONS, Migrations, Unlocked},
+    seal::Sealer,
+};
 use crate::platform::create_private;
 
 pub(super) const FILE_NAME: &str = "keystore.sqlite3";
@@ -31,7 +37,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(5);
 /// [`Client::discard_prekeys`](crate::handshake::Client::discard_prekeys).
 pub struct SqliteKeyStore {
     pub(super) connection: Mutex<Connection>,
-    pub(super) sealer: Sealer,
+    /// It is locked only while `connection` is.
+    unlocked: Mutex<Unlocked>,
     #[cfg(test)]
     pub(crate) crash_at: Mutex<Option<CrashPoint>>,
     /// How many transactions pass that point before one fails.
@@ -49,37 +56,61 @@ impl SqliteKeyStore {
         }
         let file = folder.join(FILE_NAME);
         create_private(folder, &file).map_err(|error| KeyStoreError::Backend(error.into()))?;
-        Self::with(Connection::open(file)?, Some(unlock))
+        Self::with(Connection::open(file)?, Some(unlock), MIGRATIONS)
     }
 
     /// A store that is gone when it is dropped.
     pub fn in_memory() -> Result<Self, KeyStoreError> {
-        Self::with(Connection::open_in_memory()?, None)
+        Self::with(Connection::open_in_memory()?, None, MIGRATIONS)
     }
 
-    /// Locks the store under another passphrase or key. The data key stays, so an attacker who opens an earlier copy of the
-    /// file can also read later ones.
-    pub fn change_lock(&self, unlock: &Unlock) -> Result<(), KeyStoreError> {
-        let locked = self.sealer.lock(unlock)?;
-        self.write(|db| Ok(db.execute("UPDATE lock SET locked = ?1", [locked])?))?;
+    /// Locks the store under another passphrase or key, and encrypts everything under a new data key. So whoever can
+    /// open an earlier copy of the file cannot open later ones. Other handles on the file fail with
+    /// [`KeyStoreError::SecretChanged`] from then on.
+    pub fn change_secret(&self, secret: &Unlock) -> Result<(), KeyStoreError> {
+        let sealer = Sealer::generate();
+        let locked = sealer.lock(secret)?;
+        self.replace_data_key(sealer, locked)?;
         self.truncate_wal();
         Ok(())
     }
 
-    fn with(mut connection: Connection, unlock: Option<&Unlock>) -> Result<Self, KeyStoreError> {
+    fn replace_data_key(&self, sealer: Sealer, locked: Vec<u8>) -> Result<(), KeyStoreError> {
+        let mut connection = self.connection.lock();
+        let mut unlocked = self.unlocked.lock();
+        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let db = unlocked.db(&transaction)?;
+        for column in SEALED_COLUMNS {
+            column.rewrite(db, &sealer, Ok)?;
+        }
+        db.execute("INSERT OR REPLACE INTO lock (only, locked) VALUES (1, ?1)", [&locked])?;
+        #[cfg(test)]
+        self.crash(CrashPoint::BeforeCommit)?;
+        transaction.commit()?;
+        unlocked.sealer = sealer;
+        unlocked.locked = Some(locked);
+        Ok(())
+    }
+
+    pub(super) fn with(
+        mut connection: Connection,
+        unlock: Option<&Unlock>,
+        migrations: Migrations<'_>,
+    ) -> Result<Self, KeyStoreError> {
         connection.busy_timeout(BUSY_TIMEOUT)?;
         use_write_ahead_log(&connection)?;
         connection.execute_batch(
             "PRAGMA synchronous = FULL;
-             PRAGMA foreign_keys = ON;
+             PRAGMA foreign_keys = OFF;
              PRAGMA temp_store = MEMORY;
              PRAGMA trusted_schema = OFF;",
         )?;
         connection.query_row("PRAGMA secure_delete = ON", [], |_| Ok(()))?;
-        let sealer = schema::prepare(&mut connection, unlock)?;
+        let unlocked = schema::prepare(&mut connection, unlock, migrations)?;
+        connection.execute_batch("PRAGMA foreign_keys = ON")?;
         let store = Self {
             connection: Mutex::new(connection),
-            sealer,
+            unlocked: Mutex::new(unlocked),
             #[cfg(test)]
             crash_at: Mutex::new(None),
             #[cfg(test)]
@@ -97,7 +128,7 @@ impl SqliteKeyStore {
     ) -> Result<R, KeyStoreError> {
         let connection = self.connection.lock();
         let transaction = connection.unchecked_transaction()?;
-        read(Db { connection: &transaction, sealer: &self.sealer })
+        read(self.unlocked.lock().db(&transaction)?)
     }
 
     /// Runs `write` in a transaction that takes the write lock at once. An error undoes it.
@@ -107,7 +138,7 @@ impl SqliteKeyStore {
     ) -> Result<R, KeyStoreError> {
         let mut connection = self.connection.lock();
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let result = write(Db { connection: &transaction, sealer: &self.sealer })?;
+        let result = write(self.unlocked.lock().db(&transaction)?)?;
         #[cfg(test)]
         self.crash(CrashPoint::BeforeCommit)?;
         transaction.commit()?;

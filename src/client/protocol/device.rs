@@ -4,10 +4,7 @@
 //! heard of. A [`PreparedWrite`] has the secrets of the keys that the write publishes, so that the
 //! [`Client`](crate::handshake::Client) can store them before it sends the write.
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use oncekey_api::{
     device::{AddOneTimePreKeys, Register, ReplaceSignedPreKey},
@@ -26,6 +23,7 @@ use oncekey_x3dh::{
         KemPreKeyPair, OneTimePreKeyPair, SignedPreKeyPair,
     },
 };
+use parking_lot::Mutex;
 use rand_core::CryptoRng;
 
 use super::{DeviceState, HeldSignedPreKey, PendingWrite, PreparedWrite, WriteKind};
@@ -37,9 +35,9 @@ use super::{Signer, wire};
 pub struct Lifetimes {
     /// Age at which a device that is online replaces its signed prekey.
     pub rotate_after_s: u64,
-    /// How long a signed prekey is signed as valid.
+    /// How long a signed prekey is signed as valid. One-time prekeys that nobody takes are replaced after this time.
     pub valid_for_s: u64,
-    /// How long the secret of a signed prekey is kept after it was replaced.
+    /// How long the secret of a signed prekey is kept after it was replaced or found to have expired.
     pub retain_for_s: u64,
 }
 
@@ -97,8 +95,8 @@ pub struct Device {
     address: Address,
     identity: IdentityKeyPair,
     authentication: Arc<AuthenticationKeyPair>,
-    /// A messenger gets it only when it learns that it is its user's first device.
-    account: OnceLock<AccountKeyPair>,
+    /// A messenger gets it only when it learns that it is its user's first device. A reset replaces it.
+    account: Mutex<Option<Arc<AccountKeyPair>>>,
 }
 
 impl Device {
@@ -125,13 +123,13 @@ impl Device {
     ) -> Self {
         let address = Address::new(&user, device);
         let authentication = Arc::new(authentication);
-        let account = account.map_or_else(OnceLock::new, OnceLock::from);
+        let account = Mutex::new(account.map(Arc::new));
         Self { user, address, identity, authentication, account }
     }
 
-    /// Gives the device an account key, unless it has one.
+    /// Gives the device an account key. An earlier one is erased from memory when its last user drops it.
     pub(crate) fn set_account(&self, account: AccountKeyPair) {
-        self.account.get_or_init(|| account);
+        *self.account.lock() = Some(Arc::new(account));
     }
 
     /// The user who owns the device.
@@ -161,8 +159,8 @@ impl Device {
     }
 
     /// The user's account key pair (UK), if this device has it.
-    pub fn account(&self) -> Option<&AccountKeyPair> {
-        self.account.get()
+    pub fn account(&self) -> Option<Arc<AccountKeyPair>> {
+        self.account.lock().clone()
     }
 
     /// This device's half of a handshake.
@@ -225,20 +223,34 @@ impl Device {
         one_time_prekeys: usize,
         rng: &mut dyn CryptoRng,
     ) -> Result<PreparedWrite, PlanError> {
-        if one_time_prekeys == 0 {
-            return Err(PlanError::UploadSize { count: 0, limit: limits::UPLOAD_MAX });
-        }
-        let (pairs, signed) = self.one_time_prekeys(state, one_time_prekeys, rng)?;
-        Ok(PreparedWrite { one_time_prekeys: pairs, ..upload(state, PreKeyKind::X25519, signed)? })
+        self.upload(state, Upload::Add(one_time_prekeys), rng)
     }
 
-    /// Adds `count` one-time KEM prekeys, which must fit into one request.
-    pub(crate) fn replenish_kem(
+    /// Uploads one-time prekeys for X25519.
+    pub(crate) fn upload(
         &self,
         state: &DeviceState,
-        count: usize,
+        upload: Upload,
         rng: &mut dyn CryptoRng,
     ) -> Result<PreparedWrite, PlanError> {
+        if upload.count() == 0 {
+            return Err(PlanError::UploadSize { count: 0, limit: limits::UPLOAD_MAX });
+        }
+        let (pairs, signed) = self.one_time_prekeys(state, upload.count(), rng)?;
+        Ok(PreparedWrite {
+            one_time_prekeys: pairs,
+            ..upload_write(state, upload, PreKeyKind::X25519, signed)?
+        })
+    }
+
+    /// Uploads one-time KEM prekeys, which must fit into one request.
+    pub(crate) fn upload_kem(
+        &self,
+        state: &DeviceState,
+        upload: Upload,
+        rng: &mut dyn CryptoRng,
+    ) -> Result<PreparedWrite, PlanError> {
+        let count = upload.count();
         let mut id = state.highest_one_time_prekey;
         let (mut pairs, mut signed) = (Vec::with_capacity(count), Vec::with_capacity(count));
         for _ in 0..count {
@@ -251,7 +263,7 @@ impl Device {
             ));
             pairs.push((id, pair));
         }
-        let write = upload(state, PreKeyKind::MlKem1024, signed)?;
+        let write = upload_write(state, upload, PreKeyKind::MlKem1024, signed)?;
         Ok(PreparedWrite { one_time_kem_prekeys: pairs, ..write })
     }
 
@@ -301,6 +313,24 @@ impl Device {
 
 debug_only!(Device { address });
 
+/// What an upload does to a pool of one-time prekeys.
+#[derive(Clone, Copy)]
+pub(crate) enum Upload {
+    /// It adds this many keys.
+    Add(usize),
+    /// It replaces all keys by one new key. Servers would take an empty upload for a retry of the last empty one.
+    Replace,
+}
+
+impl Upload {
+    fn count(self) -> usize {
+        match self {
+            Self::Add(count) => count,
+            Self::Replace => 1,
+        }
+    }
+}
+
 /// What making and signing a key takes besides the device.
 pub struct Signing<'a> {
     /// The time at which a new signed prekey becomes valid.
@@ -325,8 +355,9 @@ fn next_id(id: u32) -> Result<u32, PlanError> {
 }
 
 /// The write that adds prekeys to the pool of their `kind`. The caller adds their secrets.
-fn upload(
+fn upload_write(
     state: &DeviceState,
+    upload: Upload,
     kind: PreKeyKind,
     one_time_prekeys: Vec<OneTimePreKey>,
 ) -> Result<PreparedWrite, PlanError> {
@@ -335,7 +366,7 @@ fn upload(
         seq,
         registration: None,
         kind,
-        replace: false,
+        replace: matches!(upload, Upload::Replace),
         one_time_prekeys,
         last_resort: None,
         epoch: state.epoch,

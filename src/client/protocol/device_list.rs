@@ -11,7 +11,7 @@ use oncekey_x3dh::{
         DeviceList, DeviceListError, FIRST_PREV_HASH, ListedDevice, SuccessionError,
         VerifiedDeviceList,
     },
-    keys::{AccountPublic, KeyError, Signature},
+    keys::{AccountKeyPair, AccountPublic, KeyError, Signature},
 };
 
 use super::{Device, wire};
@@ -198,6 +198,16 @@ impl Device {
         let Some(account) = self.account() else {
             return Ok(None);
         };
+        self.next_device_list_of(&account, current, change)
+    }
+
+    /// Like [`next_device_list`](Self::next_device_list), with an account key that this device need not hold yet.
+    pub(crate) fn next_device_list_of(
+        &self,
+        account: &AccountKeyPair,
+        current: Option<&PinnedDeviceList>,
+        change: &ListChange,
+    ) -> Result<Option<PinnedDeviceList>, DeviceListRefused> {
         let is_other = current.is_some_and(|current| current.account != *account.public());
         if is_other && !matches!(change, ListChange::StartOver(_)) {
             return Err(DeviceListRefused::AccountChanged);

@@ -25,8 +25,8 @@ pub(crate) mod wire;
 mod write;
 
 pub use contact_code::{ContactCode, ContactCodeError};
-pub(crate) use device::PlanError;
 pub use device::{Device, Lifetimes, Signing};
+pub(crate) use device::{PlanError, Upload};
 pub use device_list::{DeviceListRefused, ListChange, PinnedDeviceList};
 pub use pairing::{PairingCode, PairingCodeError};
 pub use pool_plan::{Demand, PoolPlan};

@@ -16,6 +16,8 @@ pub(crate) struct Progress {
     pub(crate) issued: OneTimePreKeyId,
     /// The same for the pool of KEM prekeys.
     pub(crate) issued_kem: OneTimePreKeyId,
+    /// The device has given up the one-time prekeys of both pools up to this id, so their secrets may be missing.
+    pub(crate) expired: OneTimePreKeyId,
 }
 
 impl Progress {
@@ -25,6 +27,13 @@ impl Progress {
         let has_lost_write = status.epoch == self.epoch && status.seq < self.acknowledged;
         let offers_issued_key = status.ids.iter().any(|(first, _)| *first <= self.issued);
         has_lost_write || offers_issued_key
+    }
+
+    /// The ranges of ids in the pool whose secrets the device must have.
+    pub(crate) fn unexpired(&self, status: &Status) -> Vec<(OneTimePreKeyId, OneTimePreKeyId)> {
+        let oldest = OneTimePreKeyId(self.expired.0.saturating_add(1));
+        let ranges = status.ids.iter().filter(|(_, last)| *last >= oldest);
+        ranges.map(|(first, last)| (oldest.max(*first), *last)).collect()
     }
 
     /// Whether the pool has more KEM prekeys than it can have left. The servers do not list the ids in this pool.

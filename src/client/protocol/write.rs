@@ -2,7 +2,8 @@
 //!
 //! A refused write is never sent again. One that the server merely finds out of date is made again, above
 //! what the server says is used. A server may lie about that: one lie makes a device skip at most
-//! [`RESYNC_JUMP_MAX`](limits::RESYNC_JUMP_MAX) ids, and a skipped id costs nothing else.
+//! [`RESYNC_JUMP_MAX`](limits::RESYNC_JUMP_MAX) ids. Once half of all ids are gone, it skips no more than one upload
+//! takes, because a few thousand such lies would use up the rest.
 
 use oncekey_api::{
     Code, Problem,
@@ -155,7 +156,15 @@ impl Resync {
     /// Lowers each number so that the device skips no more than the limit.
     pub(crate) fn bounded(self, state: &DeviceState) -> Self {
         let most = |from: u64| from.saturating_add(limits::RESYNC_JUMP_MAX);
-        let most_id = |from: u32| u32::try_from(most(from.into())).unwrap_or(u32::MAX);
+        let most_id = |from: u32| {
+            let are_ids_scarce = from > limits::PREKEY_ID_MAX / 2;
+            let jump = if are_ids_scarce {
+                u32::try_from(limits::UPLOAD_MAX)
+            } else {
+                u32::try_from(limits::RESYNC_JUMP_MAX)
+            };
+            from.saturating_add(jump.unwrap_or_default())
+        };
         let (spk, opk) = (state.highest_signed_prekey.0, state.highest_one_time_prekey.0);
         Self {
             seq: self.seq.map(|seq| Seq(seq.0.min(most(state.seq.0)))),

@@ -65,7 +65,10 @@ fn number_of(
     let (list, own_unlisted) = store.list_and_unlisted(me.user())?;
     // Without the list, nothing shows which sessions with own devices are covered.
     let held = me.account().filter(|_| own_unlisted.is_empty());
-    let own = list.as_ref().map(PinnedDeviceList::account).or(held.map(AccountKeyPair::public));
+    let own = list
+        .as_ref()
+        .map(PinnedDeviceList::account)
+        .or(held.as_deref().map(AccountKeyPair::public));
     let own = own.ok_or(SafetyNumberError::OwnAccount)?;
     let other = other.ok_or(SafetyNumberError::OtherAccount)?;
     // To spoil the number, this device's identity key goes into the hash after each name. The unlisted keys would

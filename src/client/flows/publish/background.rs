@@ -9,7 +9,7 @@ use oncekey_types::Seq;
 use super::{MaintenanceResult, WriteError};
 use crate::{
     flows::{Client, ListError},
-    platform::{Instant, sleep_until, timeout_at},
+    platform::{Instant, sleep, sleep_until, timeout_at},
     protocol::{Method, PinnedDeviceList},
     transport::{EventSource, Subscribe, http::Backoff},
 };
@@ -57,6 +57,22 @@ impl<T: Subscribe> Client<T> {
             self.wait_for_event(&mut events, due).await?;
             sleep_until(started + RUN_EVERY).await;
         }
+    }
+
+    /// Opens an event stream, and returns when it says that something is due. A new stream repeats all events that still
+    /// apply, so none is lost between two calls or when the future is dropped.
+    pub(crate) async fn wait_until_woken(&self) {
+        let pause = self.wakeups.lock().pause_left();
+        sleep(pause).await;
+        let mut events = Events { open: None, lost: 0, again_at: Instant::now() };
+        while let Event::DeviceListChanged { seq } = events.next(self).await {
+            // If the key store fails, the maintenance that follows reports it.
+            let is_known = self.own_list_seq().await.is_ok_and(|pinned| pinned == Some(seq));
+            if !is_known {
+                break;
+            }
+        }
+        self.wakeups.lock().count();
     }
 
     /// Waits for an event that asks for maintenance, until `due`.

@@ -5,14 +5,11 @@
 //! give it their newest one back.
 
 use bytes::Bytes;
-use oncekey_api::{
-    Code, path,
-    user::{DeviceListPut, User},
-};
+use oncekey_api::{Code, path, user::DeviceListPut};
 use oncekey_types::{DeviceId, Epoch, RegistrationId, TimestampMs, limits};
 use oncekey_x3dh::device_list::ListedDevice;
 
-use super::WriteError;
+use super::{WriteError, status::PendingReset};
 use crate::{
     flows::{
         Client, ListError,
@@ -46,44 +43,13 @@ impl<T: Transport> Client<T> {
         self.change_devices(&ListChange::Add(Box::new(device))).await
     }
 
-    /// Registers this device if it is not registered, and gives its user its account key in place of the old
-    /// one, which is lost. The account system must have approved it with the scope of the token. Every peer is
-    /// asked whether to trust the new key. May be repeated at will.
-    ///
-    /// A device without an account key gets one from [`create_account_key`](Self::create_account_key).
-    ///
-    /// While other devices of the user are registered, they may object by [removing](Self::remove_device) this
-    /// one. Then this returns the time until which they may; call it again at that time.
-    pub async fn start_over(
-        &self,
-        one_time_prekeys: usize,
-    ) -> Result<Option<TimestampMs>, WriteError> {
-        if self.device.account().is_none() {
-            return Err(WriteError::NoAccountKey);
-        }
-        let _writing = self.write_lock.lock().await;
-        self.publish_as(one_time_prekeys, false).await?;
-        let is_same = |one: &User, two: &User| one.device_list == two.device_list;
-        let call = user_call(self.user());
-        let shown = self.ask_two(&call, |answer| answer, |_| false, is_same).await?.value;
-        // Only its position and hash are used; nothing on it is trusted.
-        let current = shown.device_list.map(|list| PinnedDeviceList::from_wire(&list, self.user()));
-        let current = current.transpose().map_err(ListError::from)?;
-        let change = ListChange::StartOver(Box::new(self.listed()));
-        let next = self.device.next_device_list(current.as_ref(), &change);
-        // There is nothing to change if an earlier call has put the list and its reply was lost.
-        let Some(list) = next.map_err(ListError::from)?.or(current) else { return Ok(None) };
-        let epoch = self.transport.epoch().unwrap_or_default();
-        Ok(self.put_device_list(&list, epoch).await?)
-    }
-
     /// Takes a device, such as a lost one, off the user's signed list and then off the servers. Returns the
     /// list, if the user has one. May be repeated at will.
     ///
     /// Without the account key, the list stays as it is, and the servers decide: a listed device can remove
-    /// one whose keys are not on the list, and one that is about to [start over](Self::start_over). If the user
-    /// has no list, the oldest device can remove the others. Fails with [`WriteError::NoAccountKey`] if it is
-    /// the list that has to change.
+    /// one whose keys are not on the list, and one that is about to [reset the account key](Self::reset_account_key). If the user
+    /// has no list, the oldest device can remove the others. Fails with [`WriteError::NoAccountKey`] if the
+    /// number stays on the list, even if the registration is removed and its reset is cancelled.
     ///
     /// Peers end their sessions with it, and start no new ones, when they next see the list. Anyone with
     /// the device keeps its messages and sessions. If it has the account key, it can add itself again; then
@@ -103,37 +69,41 @@ impl<T: Transport> Client<T> {
             return Ok(Some(list));
         }
         let has_objected = self.object_to(device).await;
-        if has_objected && self.device.account().is_none() {
-            return Ok(self.pinned_list(self.user()).await?);
-        }
-        match self.change_devices(&change).await {
-            Ok(list) => {
-                self.remove_other(device).await?;
-                Ok(Some(list))
-            }
-            Err(WriteError::NoAccountKey) => {
-                // The list may have the number with the keys of a device that is gone.
-                let list = self.pinned_list(self.user()).await?;
-                match self.remove_other(device).await {
-                    Ok(is_removed) if is_removed || has_objected || list.is_none() => Ok(list),
-                    Err(error) if list.is_none() => Err(error.into()),
-                    Err(error) if !is_refused_with(&error, &[Code::RemovalNotAllowed]) => {
-                        Err(error.into())
-                    }
-                    Ok(_) | Err(_) => Err(WriteError::NoAccountKey),
+        if !has_objected || self.device.account().is_some() {
+            match self.change_devices(&change).await {
+                Ok(list) => {
+                    self.remove_other(device).await?;
+                    return Ok(Some(list));
                 }
+                Err(WriteError::NoAccountKey) => {}
+                Err(error) => return Err(error),
             }
-            Err(error) => Err(error),
         }
+        let list = self.pinned_list(self.user()).await?;
+        let is_listed = list.as_ref().is_some_and(|list| !change.is_done(list));
+        if !has_objected {
+            // The list may have the number with the keys of a device that is gone.
+            match self.remove_other(device).await {
+                Err(WriteError::Call(error))
+                    if is_listed && is_refused_with(&error, &[Code::RemovalNotAllowed]) => {}
+                removed => removed?,
+            }
+        }
+        // Peers trust a listed device, whatever the servers have done with its registration.
+        if is_listed {
+            return Err(WriteError::NoAccountKey);
+        }
+        Ok(list)
     }
 
     /// Removes `device` if it is about to start over, and returns whether that has succeeded. This device signs
     /// both requests, so it works without a token, and when a thief uses up the rate limit of the user's tokens.
     async fn object_to(&self, device: DeviceId) -> bool {
-        let start_over = self.status().await.ok().and_then(|shown| shown.server.start_over);
-        match start_over.filter(|it| it.device == device) {
-            Some(it) => self.remove_registration(device, it.registration).await.is_ok(),
-            None => false,
+        match self.status().await.map(|shown| shown.reset) {
+            Ok(PendingReset::Shown(reset)) if reset.device == device => {
+                self.remove_registration(device, reset.registration).await.is_ok()
+            }
+            Ok(_) | Err(_) => false,
         }
     }
 
@@ -148,21 +118,23 @@ impl<T: Transport> Client<T> {
         let registered = self.read_user(self.user()).await?.registered();
         match registered.ok_or(WriteError::Contradicted)? {
             (registered, _) if registered.contains(&device) => Ok(()),
-            _ => Ok(self.remove_other(device).await.map(drop)?),
+            _ => self.remove_other(device).await,
         }
     }
 
-    /// Removes another device from the servers. Returns whether it was registered.
-    async fn remove_other(&self, device: DeviceId) -> Result<bool, CallError> {
+    /// Removes another device from the servers, if it is registered.
+    async fn remove_other(&self, device: DeviceId) -> Result<(), WriteError> {
         let registration = |answer| {
             let devices = registered_user(answer)?.map(|user| user.devices).unwrap_or_default();
             Ok(devices.iter().find(|it| it.device == device).map(|it| it.registration))
         };
         let call = user_call(self.user());
         let shown = self.ask_two(&call, registration, Option::is_some, PartialEq::eq).await?;
-        let Some(registration) = shown.value else { return Ok(false) };
-        self.remove_registration(device, registration).await?;
-        Ok(true)
+        match shown.value {
+            Some(registration) => Ok(self.remove_registration(device, registration).await?),
+            None if shown.is_agreed => Ok(()),
+            None => Err(WriteError::Contradicted),
+        }
     }
 
     pub(super) async fn remove_registration(
@@ -224,8 +196,27 @@ impl<T: Transport> Client<T> {
             {
                 Ok(false)
             }
-            result => result.map(|_| true),
+            // The servers are from before a reset of the account key, which the user must repeat.
+            Err(ListError::Call(error))
+                if is_refused_with(&error, &[Code::DeviceListOtherAccount]) =>
+            {
+                Ok(false)
+            }
+            result => result.map(|valid_from| valid_from.is_none()),
         }
+    }
+
+    /// Sends the own list to the servers. Returns the time until which it must wait, if it has another account key.
+    pub(super) async fn send_device_list(
+        &self,
+        list: &PinnedDeviceList,
+    ) -> Result<Option<TimestampMs>, CallError> {
+        // The user's first list needs the signature of a device.
+        let call =
+            self.signed_call(Method::Put, path::device_list(self.user()), json(&list.to_wire()));
+        // If the nodes disagree, the list does not count as valid.
+        let waits = |put: &DeviceListPut| put.valid_from.is_some();
+        Ok(self.ask_two(&call, |answer| answer, waits, PartialEq::eq).await?.value.valid_from)
     }
 
     /// Sends the own list to the servers and pins it, unless it must wait until the returned time.
@@ -234,21 +225,38 @@ impl<T: Transport> Client<T> {
         list: &PinnedDeviceList,
         epoch: Epoch,
     ) -> Result<Option<TimestampMs>, ListError> {
-        let (user, list, now) = (self.user().clone(), list.clone(), self.now());
-        // The user's first list needs the signature of a device.
-        let call = self.signed_call(Method::Put, path::device_list(&user), json(&list.to_wire()));
-        let DeviceListPut { valid_from, .. } = self.send(&call).await?;
+        let valid_from = self.send_device_list(list).await?;
         if valid_from.is_none() {
+            let user = self.user().clone();
+            let list = list.clone();
+            let now = self.now();
             self.run_on_store(move |store| store.pin_own_device_list(&user, &list, epoch, now))
                 .await?;
         }
         Ok(valid_from)
     }
 
+    /// Puts the pinned list again if a restore of the cluster may have lost it.
+    async fn ensure_on_servers(&self, pinned: &PinnedDeviceList) -> Result<(), WriteError> {
+        let epoch = self.transport.epoch();
+        if !self.known(self.user()).await?.is_from_before(epoch) {
+            return Ok(());
+        }
+        match self.put_device_list(pinned, epoch.unwrap_or_default()).await? {
+            None => Ok(()),
+            Some(_) => Err(WriteError::Contradicted),
+        }
+    }
+
     async fn change_devices(&self, change: &ListChange) -> Result<PinnedDeviceList, WriteError> {
+        // A list of the old account key must not be pinned after a reset.
+        let _writing = self.write_lock.lock().await;
         for _ in 0..limits::RESYNCS_MAX {
             let current = match self.own_device_list().await? {
-                Some(current) if change.is_done(&current) => return Ok(current),
+                Some(current) if change.is_done(&current) => {
+                    self.ensure_on_servers(&current).await?;
+                    return Ok(current);
+                }
                 current => current,
             };
             if self.device.account().is_none() {
@@ -263,7 +271,9 @@ impl<T: Transport> Client<T> {
             let next = next.ok_or(ListError::from(DeviceListRefused::Disappeared))?;
             let epoch = self.transport.epoch().unwrap_or_default();
             match self.put_device_list(&next, epoch).await {
-                Ok(_) => return Ok(next),
+                Ok(None) => return Ok(next),
+                // The servers have another account key, and take the list for a reset.
+                Ok(Some(_)) => return Err(WriteError::NoAccountKey),
                 Err(ListError::Call(error)) if is_out_of_date(&error) => {}
                 Err(error) => return Err(error.into()),
             }

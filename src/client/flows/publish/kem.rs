@@ -7,7 +7,7 @@ use oncekey_api::{
     device::{Pool, Status},
     path,
 };
-use oncekey_types::{PreKeyKind, limits};
+use oncekey_types::{OneTimePreKeyId, PreKeyKind, limits};
 
 use super::{WriteError, write::Intent};
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
         ask::{BestAnswer, is_refused_with},
     },
     keystore::{KemPreKeyRecord, KeyStoreError},
-    protocol::{Method, Progress},
+    protocol::{Method, Progress, Upload},
     transport::{CallError, Transport},
 };
 
@@ -38,7 +38,7 @@ impl<T: Transport> Client<T> {
         let call = self.signed_call(Method::Get, path, Bytes::new());
         let view = |answer: Result<Status, CallError>| async move {
             let pool = answer?.pool;
-            Ok((pool, self.lacks_kem_secret(&pool).await))
+            Ok((pool, self.lacks_kem_secret(&pool, progress).await))
         };
         // Fetches may shrink the pool between two answers, so the nodes need only agree on whether it is low.
         let facts = |(pool, lacks): &(Pool, Result<bool, _>)| {
@@ -60,12 +60,32 @@ impl<T: Transport> Client<T> {
 
     /// Whether the newest key of the pool has no secret here. The servers do not list the ids in this pool. But they hand
     /// out the newest key last, and it is the first that an old copy of the key store lacks.
-    async fn lacks_kem_secret(&self, pool: &Pool) -> Result<bool, KeyStoreError> {
+    async fn lacks_kem_secret(
+        &self,
+        pool: &Pool,
+        progress: &Progress,
+    ) -> Result<bool, KeyStoreError> {
         let Some(newest) = pool.highest_accepted.filter(|_| pool.count > 0) else {
             return Ok(false);
         };
+        if newest <= progress.expired {
+            return Ok(false);
+        }
         let record = self.run_on_store(move |store| store.one_time_kem_prekey(newest)).await?;
         Ok(!matches!(record, KemPreKeyRecord::Held(_)))
+    }
+
+    /// Replaces the pool if it has keys that have expired or are used, and refills it if it is low.
+    pub(super) async fn maintain_kem(&self, pool: Pool) -> Result<(), WriteError> {
+        let newest = pool.highest_accepted.unwrap_or(OneTimePreKeyId(0));
+        let usable = self.run_on_store(move |store| store.usable_kem_prekeys(newest)).await?;
+        if pool.count > usable {
+            let replaced = self.write_pool(Intent::ReplenishKem(Upload::Replace)).await?;
+            self.fill_kem(replaced.count, limits::POOL_MAX).await?;
+        } else if self.is_kem_pool_low(&pool) {
+            self.fill_kem(pool.count, limits::POOL_MAX).await?;
+        }
+        Ok(())
     }
 
     /// Whether half of the keys are gone, or the pool is at the servers' watermark.
@@ -81,7 +101,7 @@ impl<T: Transport> Client<T> {
         let mut count = size(count);
         while count < target {
             let upload = (target - count).min(KEM_UPLOAD_MAX);
-            count = match self.write_pool(Intent::ReplenishKem(upload)).await {
+            count = match self.write_pool(Intent::ReplenishKem(Upload::Add(upload))).await {
                 // Another process may have added keys, too.
                 Ok(pool) => size(pool.count).max(count + upload),
                 // The pool has more keys than its last count said.

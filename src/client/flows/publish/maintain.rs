@@ -5,11 +5,11 @@ use std::time::Duration;
 use oncekey_api::device::{Pool, Status};
 use oncekey_types::{Epoch, SignedPreKeyId, limits};
 
-use super::{WriteError, write::Intent};
+use super::{WriteError, status::PendingReset, write::Intent};
 use crate::{
     flows::{Client, ListError},
     keystore::KeyStoreError,
-    protocol::{DeviceState, PoolPlan},
+    protocol::{DeviceState, PoolPlan, Upload},
     transport::Transport,
 };
 
@@ -34,7 +34,7 @@ pub struct MaintenanceResult {
 
 impl<T: Transport> Client<T> {
     /// Does what is due: deletes secrets whose time is over, sends a write that was left
-    /// unanswered, replaces the signed prekey when it is old, adds one-time prekeys when the pool
+    /// unanswered, replaces prekeys that are old, adds one-time prekeys when the pool
     /// is at the watermark of the [`PoolPlan`] or of the server, does the same for
     /// [one-time KEM prekeys](crate::Config::one_time_kem_prekeys), checks device lists against the
     /// [transparency log](crate::Config::tlog_policy), and [reports](crate::config::Reports) why
@@ -51,6 +51,7 @@ impl<T: Transport> Client<T> {
     /// anything.
     pub async fn maintain(&self) -> Result<Option<MaintenanceResult>, WriteError> {
         let _writing = self.write_lock.lock().await;
+        // This comes first, so that no error of a server prevents it.
         self.drop_expired_secrets().await?;
         let before = self.state().await?;
         if before.pending.is_some() && before.registration.is_some() {
@@ -58,7 +59,7 @@ impl<T: Transport> Client<T> {
         }
         self.resend_pending().await?;
         let Some((status, kem_pool)) = self.checked_status(&before).await? else { return Ok(None) };
-        self.notice_start_over(status.start_over).await?;
+        Box::pin(self.finish_interrupted_reset(&status)).await?;
         let restored = (status.epoch != before.epoch).then_some(status.epoch);
         match self.restore_device_list(status.epoch).await {
             // A refused list is a pending trust change by now.
@@ -74,14 +75,18 @@ impl<T: Transport> Client<T> {
         }
         // By now the servers have confirmed the clock, also in a new process.
         self.drop_expired_secrets().await?;
+        let expired = self.run_on_store(|store| store.progress()).await?.expired;
+        if status.ids.iter().any(|(first, _)| *first <= expired) {
+            pool = self.write_pool(Intent::Replenish(Upload::Replace)).await?;
+        }
         let count = pool.count;
         let plan = self.effective_plan(&pool);
         if plan.missing(count) > 0 {
             let target = usize::try_from(plan.target).unwrap_or(limits::POOL_MAX);
             self.fill(target, &mut pool).await?;
         }
-        if let Some(kem_pool) = kem_pool.filter(|pool| self.is_kem_pool_low(pool)) {
-            self.fill_kem(kem_pool.count, limits::POOL_MAX).await?;
+        if let Some(kem_pool) = kem_pool {
+            Box::pin(self.maintain_kem(kem_pool)).await?;
         }
         let due = self.due_in(pool.signed_prekey).await?;
         self.check_lists().await?;
@@ -138,9 +143,10 @@ impl<T: Transport> Client<T> {
         if shown.is_agreed {
             self.run_on_store(move |store| store.note_issued(shown.issued)).await?;
         }
-        // One node alone must not make the user remove a device.
-        let start_over = shown.server.start_over.filter(|_| shown.is_agreed);
-        Ok(Some((Status { start_over, ..shown.server }, shown.kem_pool)))
+        if shown.reset == PendingReset::Absent {
+            self.notice_start_over(None).await?;
+        }
+        Ok(Some((shown.server, shown.kem_pool)))
     }
 
     /// Time until the signed prekey is due; zero if there is none.

@@ -3,7 +3,7 @@
 //! `status` reads what the servers have, `write` changes the device's keys, and `devices` changes the list. `maintain`
 //! refills and rotates keys when that is due, `background` runs it regularly, and `report` reports failed handshakes.
 //! `access_key` sets the key with which contacts ask about the user without a name. `rollback` repairs what the servers
-//! have lost if all of them were started on old disks.
+//! have lost if all of them were started on old disks. `reset` replaces the account key.
 
 mod access_key;
 mod background;
@@ -12,6 +12,7 @@ mod error;
 mod kem;
 mod maintain;
 mod report;
+mod reset;
 mod rollback;
 mod status;
 mod write;

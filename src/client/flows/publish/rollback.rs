@@ -131,6 +131,12 @@ impl<T: Transport> Client<T> {
         answer.is_agreed.then_some(answer.value).ok_or(WriteError::Contradicted)
     }
 
+    /// The own user's list as two nodes show it, whichever account key has signed it.
+    pub(super) async fn unchecked_own_list(&self) -> Result<Option<PinnedDeviceList>, WriteError> {
+        let Some(user) = self.unchecked_own_user().await? else { return Ok(None) };
+        Ok(self.list_of(&user)?)
+    }
+
     fn list_of(&self, user: &User) -> Result<Option<PinnedDeviceList>, ListError> {
         let Some(list) = &user.device_list else { return Ok(None) };
         Ok(Some(PinnedDeviceList::from_wire(list, self.user())?))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures_util::future::join;
 use oncekey_api::{
-    device::{Pool, Status},
+    device::{Pool, StartOver, Status},
     path,
     user::User,
 };
@@ -45,6 +45,36 @@ pub struct StatusReport {
     /// Two nodes agree on it, or there is only one. Only then may the device act on a status that contradicts what it
     /// knows.
     pub(super) is_agreed: bool,
+    pub(super) reset: PendingReset,
+}
+
+/// Whether a device is about to reset the user's account key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum PendingReset {
+    Shown(StartOver),
+    Absent,
+    /// No two nodes agree, so a warning is neither raised nor withdrawn.
+    Disputed,
+}
+
+impl PendingReset {
+    /// What counts if the nodes disagree about the status. They may still agree on this part of it.
+    fn among(statuses: &[Status], list: Option<&PinnedDeviceList>) -> Self {
+        let is_confirmed =
+            |reset| statuses.iter().filter(|status| status.start_over == reset).count() > 1;
+        let mut resets = statuses.iter().filter_map(|status| status.start_over);
+        if let Some(reset) = resets.clone().find(|reset| is_confirmed(Some(*reset))) {
+            return Self::Shown(reset);
+        }
+        if is_confirmed(None) {
+            return Self::Absent;
+        }
+        // One node alone must not make the user remove a listed device, but removing any other does no harm.
+        let Some(list) = list else { return Self::Disputed };
+        let is_unlisted =
+            |reset: &StartOver| list.devices().iter().all(|listed| listed.device != reset.device);
+        resets.find(is_unlisted).map_or(Self::Disputed, Self::Shown)
+    }
 }
 
 impl StatusReport {
@@ -112,7 +142,8 @@ impl<T: Transport> Client<T> {
         Ok(shown)
     }
 
-    /// Asks two nodes what they hold under this device's number, and compares it with the key store. Changes nothing.
+    /// Asks two nodes what they hold under this device's number, and compares it with the key store. It warns of a
+    /// pending reset of the account key at once, so that no later error hides that, and changes nothing else.
     #[doc(hidden)]
     pub async fn status(&self) -> Result<StatusReport, WriteError> {
         let state = self.state().await?;
@@ -123,13 +154,14 @@ impl<T: Transport> Client<T> {
             let is_older = status.device_list_seq.is_some_and(|shown| Some(shown) < pinned);
             is_older && !known.is_from_before(Some(status.epoch))
         };
-        let issued_by_node = &Mutex::new(Vec::new());
+        let statuses = &Mutex::new(Vec::new());
         let path = path::prekeys(self.user(), self.address().device());
         let call = self.signed_call(Method::Get, path, Bytes::new());
         let view = |answer: Result<Status, CallError>| async move {
             let status = answer?;
-            issued_by_node.lock().push(issued_up_to(&status));
-            let (epoch, ids) = (self.transport.epoch().unwrap_or(status.epoch), status.ids.clone());
+            statuses.lock().push(status.clone());
+            let epoch = self.transport.epoch().unwrap_or(status.epoch);
+            let ids = progress.unexpired(&status);
             let missing = self.run_on_store(move |store| store.missing_secrets(&ids)).await;
             Ok((Status { epoch, ..status }, missing))
         };
@@ -152,14 +184,22 @@ impl<T: Transport> Client<T> {
         let (answer, kem) = join(asked, self.kem_status(&progress)).await;
         let answer = answer?;
         let (server, missing) = answer.value;
+        let reset = match answer.is_agreed {
+            true => server.start_over.map_or(PendingReset::Absent, PendingReset::Shown),
+            false => PendingReset::among(&statuses.lock(), known.list.as_ref()),
+        };
+        if let PendingReset::Shown(reset) = reset {
+            self.notice_start_over(Some(reset)).await?;
+        }
         let missing_secrets = missing?;
         let mut report = StatusReport {
             kem_pool: None,
             missing_secrets,
             is_cluster_rolled_back: progress.is_ahead_of(&server),
             has_older_list: has_older_list(&server),
-            issued: issued_by_node.lock().iter().copied().min().unwrap_or(progress.issued),
+            issued: statuses.lock().iter().map(issued_up_to).min().unwrap_or(progress.issued),
             is_agreed: answer.is_agreed,
+            reset,
             server,
         };
         if let Some(kem) = kem? {

@@ -5,14 +5,14 @@
 //! ids higher than the server's. Its secrets are kept, because an earlier attempt may yet be accepted, or was accepted
 //! by a cluster that was restored since.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use oncekey_api::{
     Code,
     device::{Pool, Register, Registered},
     path,
 };
-use oncekey_types::{RegistrationId, Seq, TimestampMs, key::DeviceList, limits};
+use oncekey_types::{RegistrationId, Seq, key::DeviceList, limits};
 
 use super::WriteError;
 use crate::{
@@ -21,24 +21,21 @@ use crate::{
         ask::{is_of_another_key, is_refused_with, is_unregistered},
         client::{blocking, os_random},
     },
-    keystore::KeyStoreError,
+    keystore::{Clock, KeyStoreError},
     protocol::{
         DeviceListRefused, DeviceState, ListChange, Method, PendingWrite, PinnedDeviceList,
-        PreparedWrite, Resync, Signing, WriteKind, WriteOutcome, refused,
+        PreparedWrite, Resync, Signing, Upload, WriteKind, WriteOutcome, refused,
     },
     transport::{Call, CallError, Transport},
 };
-
-/// How far the clocks of device and servers may be apart when secrets are deleted for their age.
-const CLOCK_TOLERANCE: Duration = Duration::from_secs(10 * 60);
 
 /// What a write should achieve. If the servers refuse the write as out of date, a new one is built from this.
 #[derive(Clone, Copy)]
 pub(super) enum Intent {
     Register(Registration),
     Rotate,
-    Replenish(usize),
-    ReplenishKem(usize),
+    Replenish(Upload),
+    ReplenishKem(Upload),
     Remove,
 }
 
@@ -158,9 +155,8 @@ impl<T: Transport> Client<T> {
         Ok(false)
     }
 
-    /// Replaces the signed prekey. The secret of the old one is kept for a while, for messages
-    /// that are on their way.
-    #[doc(hidden)]
+    /// Replaces the signed prekey and the last-resort KEM prekey now, as [`maintain`](Self::maintain) does when they are
+    /// due. Their secrets are [kept for a while](crate::config::Lifetimes::retain_for_s), for messages that are on their way.
     pub async fn rotate(&self) -> Result<Pool, WriteError> {
         let _writing = self.write_lock.lock().await;
         self.resend_pending().await?;
@@ -194,14 +190,11 @@ impl<T: Transport> Client<T> {
         self.run_on_store(|store| store.state()).await
     }
 
-    /// Deletes the secrets that are over the limits or too old. A clock that is ahead would destroy keys that are still
-    /// needed, so nothing is deleted for its age unless a server's clock confirms that of this device.
+    /// Deletes the secrets that are over the limits or too old. It asks no server.
     pub(crate) async fn drop_expired_secrets(&self) -> Result<(), KeyStoreError> {
-        let now = self.now();
-        let is_near = |time: TimestampMs| now.since(time).max(time.since(now)) <= CLOCK_TOLERANCE;
-        let is_clock_right = self.transport.server_time().is_some_and(is_near);
-        let until = self.config.lifetimes.replaced_until(now);
-        self.run_on_store(move |store| store.purge(is_clock_right.then_some((until, now)))).await
+        let clock = Clock { now: self.now(), server: self.transport.server_time() };
+        let lifetimes = self.config.lifetimes;
+        self.run_on_store(move |store| store.purge(clock, &lifetimes)).await
     }
 
     /// Adds one-time prekeys until the pool has `target`, or stops when others keep taking them.
@@ -212,7 +205,7 @@ impl<T: Transport> Client<T> {
             if missing == 0 {
                 break;
             }
-            let upload = Intent::Replenish(missing.min(limits::UPLOAD_MAX));
+            let upload = Intent::Replenish(Upload::Add(missing.min(limits::UPLOAD_MAX)));
             *pool = match self.write_pool(upload).await {
                 // The pool has more keys than its last count said.
                 Err(WriteError::Call(error)) if is_refused_with(&error, &[Code::PoolFull]) => break,
@@ -304,8 +297,8 @@ impl<T: Transport> Client<T> {
                     device.register(&state, follows, register.one_time_prekeys, device_list, at)
                 }
                 Intent::Rotate => device.rotate(&state, at),
-                Intent::Replenish(count) => device.replenish(&state, count, at.rng),
-                Intent::ReplenishKem(count) => device.replenish_kem(&state, count, at.rng),
+                Intent::Replenish(upload) => device.upload(&state, upload, at.rng),
+                Intent::ReplenishKem(upload) => device.upload_kem(&state, upload, at.rng),
                 Intent::Remove => device.remove(&state),
             })
         });

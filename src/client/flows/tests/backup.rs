@@ -1,7 +1,7 @@
 //! Backups: what is in one, and what a device does that was restored from one.
 
 use oncekey_types::SignedPreKeyId;
-use oncekey_x3dh::{Failure, keys::AccountKeyPair};
+use oncekey_x3dh::Failure;
 
 use super::*;
 use crate::{
@@ -40,8 +40,8 @@ async fn an_export_has_the_identity_and_the_pins_but_no_prekeys_and_sessions() {
     let restored = import(&world, &Export::from_bytes(&bytes, &lock).unwrap());
     assert_eq!(restored.address(), alice.address());
     assert_eq!(restored.identity(), alice.identity());
-    let account = restored.device.account().map(AccountKeyPair::public);
-    assert_eq!(account, Some(user.account().public()));
+    let account = restored.device.account().map(|account| *account.public());
+    assert_eq!(account, Some(*user.account().public()));
     assert_eq!(restored.store.pinned_identity(bob.address()).unwrap(), Some(*bob.identity()));
     let list = restored.store.pinned_device_list(alice.user()).unwrap();
     assert!(list.is_some() && list == alice.store.pinned_device_list(alice.user()).unwrap());

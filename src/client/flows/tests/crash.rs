@@ -72,6 +72,7 @@ async fn the_key_store_changes_whole_or_not_at_all() {
     let outgoing = first_message(&alice, "bob").await;
     let receive = async || bob.receive_offline(&outgoing.message, b"ad").is_ok();
     interrupt("accept", &bob.store, receive).await;
+    interrupt("reseal", &bob.store, async || bob.store.change_secret(&unlock()).is_ok()).await;
     interrupt("erase", &bob.store, async || bob.erase_keys(outgoing.session.id).is_ok()).await;
 
     let (now, lifetimes) = (world.clock.now(), &Lifetimes::default());

@@ -218,11 +218,11 @@ async fn a_user_who_lost_the_account_key_starts_over_and_everybody_is_asked() {
     let phone = world.create(SqliteKeyStore::in_memory().unwrap(), new);
     let error = phone.publish(5).await.unwrap_err();
     assert!(matches!(error, WriteError::DeviceList(ListError::Refused(_))), "{error}");
-    let error = phone.start_over(5).await.unwrap_err();
-    assert!(matches!(error, WriteError::DeviceList(ListError::Call(_))), "not approved: {error}");
+    let error = phone.reset_account_key(5).await.unwrap_err();
+    assert!(matches!(error, WriteError::Call(_)), "not approved: {error}");
 
     world.server.approve_new_account_keys(true);
-    assert!(phone.start_over(5).await.unwrap() > Some(world.clock.now()));
+    assert!(phone.reset_account_key(5).await.unwrap() > Some(world.clock.now()));
     for _ in 0..2 {
         laptop.maintain().await.unwrap();
         let event = only_question(&laptop);
@@ -234,9 +234,7 @@ async fn a_user_who_lost_the_account_key_starts_over_and_everybody_is_asked() {
     assert!(fetch(&alice, "bob").await.unwrap().bundles[0].bundle.is_ok(), "not yet");
 
     world.clock.pass_days(3);
-    for _ in 0..2 {
-        assert_eq!(phone.start_over(5).await.unwrap(), None);
-    }
+    assert_eq!(phone.reset_account_key(5).await.unwrap(), None);
     assert_eq!(questions(&phone), []);
     for device in [&alice, &laptop] {
         assert_eq!(list_refusal(fetch(device, "bob").await.unwrap_err()), AccountChanged);
@@ -262,9 +260,9 @@ async fn a_device_that_is_left_takes_over_when_the_account_key_is_lost() {
     assert!(matches!(error, WriteError::NoAccountKey), "not yet the user's: {error}");
 
     world.server.approve_new_account_keys(true);
-    assert!(laptop.start_over(5).await.unwrap().is_some(), "the other device may object");
+    assert!(laptop.reset_account_key(5).await.unwrap().is_some(), "the other device may object");
     world.clock.pass_days(3);
-    assert_eq!(laptop.start_over(5).await.unwrap(), None);
+    assert_eq!(laptop.reset_account_key(5).await.unwrap(), None);
     laptop.create_account_key().await.unwrap();
     let list = laptop.remove_device(DeviceId(1)).await.unwrap();
     assert_eq!(numbers(list.unwrap().list().list().devices()), [2], "it keeps its key");
@@ -299,9 +297,8 @@ async fn a_device_that_is_left_objects_whichever_device_starts_over() {
         let list = world.server.list("bob");
         world.server.remove("bob", 1);
         let thief = if number == 3 { tablet } else { world.device("bob", number) };
-        thief.create_account_key().await.unwrap();
         world.server.approve_new_account_keys(true);
-        assert!(thief.start_over(1).await.unwrap().is_some());
+        assert!(thief.reset_account_key(1).await.unwrap().is_some());
         world.server.approve_new_account_keys(false);
 
         let before = world.server.calls().len();
@@ -309,7 +306,7 @@ async fn a_device_that_is_left_objects_whichever_device_starts_over() {
         let is_signed = |call: &Call| matches!(call.credentials, Credentials::Signature(_));
         assert!(world.server.calls()[before..].iter().all(is_signed), "it needs no token");
         world.clock.pass_days(3);
-        thief.start_over(1).await.unwrap_err();
+        thief.reset_account_key(1).await.unwrap_err();
         assert_eq!(world.server.list("bob"), list, "device {number}");
     }
 }
@@ -322,7 +319,8 @@ async fn a_device_under_the_number_of_a_lost_one_is_removed_without_the_account_
     lost.add_paired(&laptop.pairing_code()).await.unwrap();
     world.server.remove("bob", 1);
     let thief = world.published("bob", 1).await;
-    laptop.remove_device(DeviceId(1)).await.unwrap();
+    let error = laptop.remove_device(DeviceId(1)).await.unwrap_err();
+    assert!(matches!(error, WriteError::NoAccountKey), "the lost one is still listed: {error}");
     assert!(thief.maintain().await.unwrap().is_none());
 }
 

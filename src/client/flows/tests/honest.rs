@@ -216,7 +216,7 @@ impl History {
             let DeviceId(number) = lost.address().device();
             self.world.server.remove(NAMES[user], number);
         }
-        assert_eq!(device.start_over(3).await.unwrap(), None, "nobody is left to object");
+        assert_eq!(device.reset_account_key(3).await.unwrap(), None, "nobody is left to object");
         self.users[user] = vec![device];
     }
 

@@ -327,8 +327,7 @@ async fn a_session_with_a_device_that_is_listed_later_goes_on() {
     let alice = world.published("alice", 1).await;
     let message = first_message(&laptop, "alice").await.message;
     let id = new_session(alice.receive(&message, b"ad").await.unwrap()).id;
-    phone.create_account_key().await.unwrap();
-    phone.start_over(1).await.unwrap();
+    phone.reset_account_key(1).await.unwrap();
     alice.refresh_device_list(phone.user()).await.unwrap();
     assert!(matches!(only_question(&alice).change, Change::Unlisted(_)));
     assert_eq!(alice.session(id).unwrap().unwrap().peer.verified(), None);

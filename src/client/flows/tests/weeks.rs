@@ -3,7 +3,7 @@
 //! and start again between any two steps.
 //!
 //! The model knows the rules alone: a signed prekey is retained for 30 days after its device learned that it
-//! was replaced, a one-time prekey until its one message is opened. So after every step it knows whether a
+//! was replaced or had expired, a one-time prekey until its one message is opened. So after every step it knows whether a
 //! message must open, and why not.
 
 use std::collections::BTreeMap;
@@ -249,7 +249,11 @@ impl Weeks {
         let state = receiver.client.store.state().unwrap();
         let current = state.current.unwrap().0;
         for id in receiver.current..current {
-            receiver.replaced.insert(id, now);
+            receiver.replaced.entry(id).or_insert(now);
+        }
+        let held = receiver.client.store.signed_prekey(SignedPreKeyId(current)).unwrap();
+        if held.is_ok_and(|held| held.expires <= now.to_seconds()) {
+            receiver.replaced.entry(current).or_insert(now);
         }
         receiver.current = current;
         for (id, replaced) in &receiver.replaced {

@@ -13,12 +13,38 @@ fn passphrase(text: &str) -> Unlock {
 }
 
 #[test]
+fn a_new_data_key_covers_every_sealed_column_of_the_schema() {
+    let (store, _) = store();
+    let sql = "SELECT tables.name || '.' || columns.name
+         FROM sqlite_schema AS tables, pragma_table_info(tables.name) AS columns
+         WHERE columns.name LIKE '%sealed' ORDER BY 1";
+    let in_schema: Vec<String> = store.read(|db| db.rows(sql, [], |row| Ok(row.get(0)?))).unwrap();
+    let mut covered: Vec<_> = reseal::SEALED_COLUMNS
+        .iter()
+        .map(|column| format!("{}.{}", column.table, column.name))
+        .collect();
+    covered.sort();
+    assert_eq!(covered, in_schema);
+}
+
+#[test]
+fn another_handle_neither_reads_nor_writes_after_the_secret_has_changed() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = SqliteKeyStore::open(folder.path(), &key()).unwrap();
+    let other = SqliteKeyStore::open(folder.path(), &key()).unwrap();
+    store.change_secret(&key()).unwrap();
+    assert!(matches!(other.create(&device()), Err(KeyStoreError::SecretChanged)));
+    assert!(matches!(other.device(), Err(KeyStoreError::SecretChanged)));
+    assert!(matches!(other.change_secret(&key()), Err(KeyStoreError::SecretChanged)));
+}
+
+#[test]
 fn after_a_change_of_the_lock_the_old_one_no_longer_opens() {
     let folder = tempfile::tempdir().unwrap();
     let store = SqliteKeyStore::open(folder.path(), &key()).unwrap();
     let device = device();
     store.create(&device).unwrap();
-    store.change_lock(&passphrase("correct horse")).unwrap();
+    store.change_secret(&passphrase("correct horse")).unwrap();
     assert!(matches!(SqliteKeyStore::open(folder.path(), &key()), Err(KeyStoreError::Locked)));
     let again = SqliteKeyStore::open(folder.path(), &passphrase("correct horse")).unwrap();
     assert_eq!(again.device().unwrap().identity().public(), device.identity().public());

@@ -1,4 +1,5 @@
 mod lock;
+mod migrations;
 
 use std::{
     path::Path,
@@ -123,7 +124,8 @@ impl SqliteKeyStore {
             })
             .collect();
         for Session { id, .. } in self.sessions_with_keys().unwrap() {
-            let keys = self.sealer.open(Record::Session(id), &self.sealed("session", id.0));
+            let sealed = self.sealed("session", id.0);
+            let keys = self.read(|db| db.sealer.open(Record::Session(id), &sealed));
             found.push(keys.unwrap().to_vec());
         }
         found
@@ -180,7 +182,9 @@ fn folder_and_files_are_their_owners_alone() {
 
 #[test]
 fn a_store_of_another_version_or_program_is_refused() {
-    for (pragma, value) in [("user_version", schema::VERSION + 1), ("application_id", 7)] {
+    for (pragma, value) in
+        [("user_version", schema::MIGRATIONS.version() + 1), ("application_id", 7)]
+    {
         let folder = tempfile::tempdir().unwrap();
         SqliteKeyStore::open(folder.path(), &key()).unwrap();
         Connection::open(folder.path().join(FILE_NAME))
@@ -277,7 +281,7 @@ fn over_the_limits_the_oldest_go_first() {
         INSERT INTO one_time_prekey (id, sealed, public)
         SELECT id, CASE WHEN id > ?1 THEN x'00' END, x'00' FROM ids";
     store.connection.lock().execute(insert, [used + 3, used + 3 + held + 4]).unwrap();
-    store.purge(None).unwrap();
+    store.purge(Clock { now: TimestampMs(0), server: None }, &Default::default()).unwrap();
     let kept = "SELECT min(id), max(id) FROM one_time_prekey GROUP BY sealed IS NULL ORDER BY 1";
     let kept: Vec<(u32, u32)> =
         store.read(|db| db.rows(kept, [], |row| Ok((row.get(0)?, row.get(1)?)))).unwrap();

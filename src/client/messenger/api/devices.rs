@@ -82,9 +82,8 @@ impl<T: Transport> Messenger<T> {
     /// While other devices of the user are registered, they may object. Then this returns the time until which they may;
     /// call it again at that time.
     pub async fn start_over(&self) -> Result<Option<TimestampMs>, Error> {
-        self.client.create_account_key().await?;
         let waits_until =
-            self.client.start_over(self.pool_target()).await.map_err(Error::of_write)?;
+            self.client.reset_account_key(self.pool_target()).await.map_err(Error::of_write)?;
         self.check(self.me()).await?;
         Ok(waits_until)
     }

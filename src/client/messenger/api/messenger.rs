@@ -122,10 +122,10 @@ impl<T: Transport> Messenger<T> {
         Ok(self.client.run_on_store(move |store| store.export()?.to_bytes(&unlock)).await?)
     }
 
-    /// Locks the folder under another passphrase or key. An attacker who opens an earlier copy can also read later ones,
-    /// so remove a device whose folder was stolen.
-    pub async fn change_lock(&self, unlock: Unlock) -> Result<(), Error> {
-        Ok(self.client.run_on_store(move |store| store.change_lock(&unlock)).await?)
+    /// Locks the folder under another passphrase or key, and encrypts it under a new data key. Whoever can open an earlier
+    /// copy cannot open later ones, but has the keys of the device; so remove a device whose folder was stolen.
+    pub async fn change_secret(&self, unlock: Unlock) -> Result<(), Error> {
+        Ok(self.client.run_on_store(move |store| store.change_secret(&unlock)).await?)
     }
 
     pub(super) fn me(&self) -> &UserId {

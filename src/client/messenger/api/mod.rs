@@ -10,5 +10,6 @@ mod messenger;
 mod questions;
 mod queues;
 mod sync;
+mod wait;
 
 pub use messenger::Messenger;

@@ -65,9 +65,9 @@ async fn a_folder_opens_once_and_only_as_its_device_and_with_its_key() {
     let open = |address| world.try_open(folder.path(), address, world.config());
     let first = open("bob/1").await.unwrap();
     assert!(matches!(open("bob/1").await, Err(Error::InUse)));
-    first.change_lock(Unlock::Key(StoreKey::from_bytes(&[8; 32]))).await.unwrap();
+    first.change_secret(Unlock::Key(StoreKey::from_bytes(&[8; 32]))).await.unwrap();
     let address = first.address().clone();
-    first.change_lock(unlock()).await.unwrap();
+    first.change_secret(unlock()).await.unwrap();
     drop(first);
     assert!(matches!(open("bob/2").await, Err(Error::OtherDevice)));
     let wrong = Unlock::Key(StoreKey::from_bytes(&[8; 32]));

@@ -5,6 +5,7 @@ mod bad_input;
 mod conversations;
 mod later_version;
 mod model;
+mod secrets;
 mod sessions;
 mod trust;
 mod world;

@@ -30,7 +30,7 @@ fn used_up_ids_and_uploads_of_another_size_are_errors() {
     assert!(device.replenish(&opk, 1, rng).is_ok());
     let replenished = device.replenish(&opk, 2, rng).unwrap_err();
     assert_eq!(replenished, PlanError::IdsExhausted);
-    assert_eq!(device.replenish_kem(&opk, 2, rng).unwrap_err(), PlanError::IdsExhausted);
+    assert_eq!(device.upload_kem(&opk, Upload::Add(2), rng).unwrap_err(), PlanError::IdsExhausted);
     assert_eq!(device.remove(&seq).unwrap_err(), PlanError::IdsExhausted);
     for count in [0, limits::UPLOAD_MAX + 1] {
         let error = device.replenish(&state(), count, rng).unwrap_err();

@@ -254,8 +254,7 @@ async fn an_old_proof_hides_a_new_account_key_for_a_day_at_most() {
     world.server.publish_log();
     let before = world.server.user("bob").tlog;
     let alice = logged(&world, world.device("alice", 1));
-    bob.create_account_key().await.unwrap();
-    bob.start_over(1).await.unwrap();
+    bob.reset_account_key(1).await.unwrap();
     world.server.publish_log();
     world.server.show_list(None);
     world.server.lie(shown(move |user| user.tlog.clone_from(&before)));
@@ -273,7 +272,7 @@ async fn a_user_who_starts_over_raises_no_alarm_before_the_log_has_the_new_key()
     it.world.server.remove("bob", 1);
     let new = NewDevice::new(user_id("bob"), 2).with_new_account();
     let phone = logged(&it.world, it.world.create(SqliteKeyStore::in_memory().unwrap(), new));
-    assert_eq!(phone.start_over(5).await.unwrap(), None);
+    assert_eq!(phone.reset_account_key(5).await.unwrap(), None);
     phone.maintain().await.unwrap();
     assert_eq!(questions(&phone), []);
     assert!(!is_refused(&it.alice).await);
@@ -303,8 +302,7 @@ async fn keys_that_the_log_has_contradicted_stay_refused_when_servers_go_back_to
     let bob = world.published("bob", 1).await;
     world.server.publish_log();
     let before = world.server.user("bob").tlog;
-    bob.create_account_key().await.unwrap();
-    bob.start_over(1).await.unwrap();
+    bob.reset_account_key(1).await.unwrap();
     world.server.publish_log();
     User::new(&elsewhere, "bob").device(1).await;
     let lie = |proof: Option<oncekey_tlog::Proof>| {

@@ -1,0 +1,151 @@
+//! Erases the secrets of old prekeys. Servers can make that happen sooner, but cannot prevent it.
+//!
+//! * A signed prekey is retained for a while after it was replaced. One that has expired counts as replaced from when
+//!   the device notices that, so a device that was away can still read its mailbox.
+//! * A one-time prekey is retired when it has left the pool, and at the latest when the signed prekey of its time
+//!   expires. It is erased with the last signed prekey that can be in the same bundle.
+//!
+//! A clock that is ahead would destroy keys that are still needed. So a reading of it is trusted only if a server
+//! confirms it, or once the clock has gone on for a day without falling behind that reading.
+
+use std::time::Duration;
+
+use oncekey_types::{OneTimePreKeyId, TimestampMs, limits};
+
+use super::{
+    KeyStoreError, SqliteKeyStore,
+    db::{Db, int, number},
+};
+use crate::protocol::Lifetimes;
+
+const CLOCK_TRUSTED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+/// How far apart the clocks of the device and of a server may be if one is to confirm the other.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(10 * 60);
+const POOLS: [&str; 2] = ["one_time_prekey", "one_time_kem_prekey"];
+
+/// What time it is according to the device and to the last server that has named one.
+#[derive(Clone, Copy)]
+pub(crate) struct Clock {
+    pub(crate) now: TimestampMs,
+    pub(crate) server: Option<TimestampMs>,
+}
+
+impl Clock {
+    fn is_confirmed(self) -> bool {
+        self.server.is_some_and(|server| {
+            self.now.since(server).max(server.since(self.now)) <= CLOCK_TOLERANCE
+        })
+    }
+}
+
+impl SqliteKeyStore {
+    /// Erases the prekeys that are too old or over the limits, with the handshakes that are remembered under them.
+    pub(crate) fn purge(&self, clock: Clock, lifetimes: &Lifetimes) -> Result<(), KeyStoreError> {
+        let erased = self.write(|db| {
+            let mut erased = 0;
+            if let Some(trusted) = trusted_time(db, clock)? {
+                retire(db, trusted, clock.now)?;
+                erased += erase_retired(db, lifetimes.replaced_until(trusted))?;
+            }
+            Ok(erased + enforce_limits(db)?)
+        })?;
+        if erased > 0 {
+            self.truncate_wal();
+        }
+        Ok(())
+    }
+
+    /// How many one-time KEM prekeys up to the id `newest` are unused and have not expired.
+    pub(crate) fn usable_kem_prekeys(&self, newest: OneTimePreKeyId) -> Result<u32, KeyStoreError> {
+        let sql = "SELECT count(sealed) FROM one_time_kem_prekey, device WHERE id > expired_opk AND id <= ?1";
+        self.read(|db| Ok(db.query_row(sql, [newest.0], |row| row.get(0))?))
+    }
+}
+
+/// A time that has certainly come, if this reading of the clock establishes one.
+fn trusted_time(db: Db<'_>, clock: Clock) -> Result<Option<TimestampMs>, KeyStoreError> {
+    let earlier = db.query_row("SELECT clock_ms FROM device", [], |row| row.get(0))?;
+    let earlier = TimestampMs(number("device", earlier)?);
+    let has_lasted = clock.now.since(earlier) >= CLOCK_TRUSTED_AFTER;
+    if has_lasted || clock.now < earlier {
+        db.execute("UPDATE device SET clock_ms = ?1", [int(clock.now.0)])?;
+    }
+    if clock.is_confirmed() {
+        return Ok(Some(clock.now));
+    }
+    Ok(has_lasted.then_some(earlier))
+}
+
+/// Starts the retention of the prekeys that senders should no longer get.
+fn retire(db: Db<'_>, trusted: TimestampMs, now: TimestampMs) -> Result<(), KeyStoreError> {
+    let trusted_s = int(trusted.to_seconds().0);
+    // A replacement that lies in the future was stored while some clock was ahead.
+    db.execute(
+        "UPDATE signed_prekey SET replaced_ms = ?1
+         WHERE replaced_ms > ?1 OR (replaced_ms IS NULL AND expires_s <= ?2)",
+        [int(now.0), trusted_s],
+    )?;
+    for table in POOLS {
+        let sql = format!("SELECT max(id) FROM {table} WHERE sealed NOT NULL AND expires_s <= ?1");
+        note_expired(db, db.query_row(&sql, [trusted_s], |row| row.get(0))?)?;
+    }
+    // The servers do not say which KEM prekeys they have handed out.
+    for (table, newest) in [
+        ("one_time_prekey", "max(issued_opk, expired_opk)"),
+        ("one_time_kem_prekey", "expired_opk"),
+    ] {
+        // Maintenance rotates the signed prekey before it replaces a pool, so the next one counts, too.
+        let sql = format!(
+            "UPDATE {table} SET last_spk = (SELECT highest_spk + 1 FROM device)
+             WHERE sealed NOT NULL AND last_spk IS NULL AND id <= (SELECT {newest} FROM device)"
+        );
+        db.execute(&sql, [])?;
+    }
+    Ok(())
+}
+
+fn note_expired(db: Db<'_>, newest: Option<u32>) -> Result<(), KeyStoreError> {
+    db.execute("UPDATE device SET expired_opk = ?1 WHERE expired_opk < ?1", [newest])?;
+    Ok(())
+}
+
+/// Returns how many secrets it has erased.
+fn erase_retired(db: Db<'_>, replaced_until: TimestampMs) -> Result<usize, KeyStoreError> {
+    // A handshake is remembered for as long as it could be replayed.
+    db.execute(
+        "DELETE FROM handshake WHERE spk IN (SELECT id FROM signed_prekey WHERE replaced_ms <= ?1)",
+        [int(replaced_until.0)],
+    )?;
+    let mut erased = db.execute(
+        "UPDATE signed_prekey SET sealed = NULL WHERE replaced_ms <= ?1 AND sealed IS NOT NULL",
+        [int(replaced_until.0)],
+    )?;
+    let sql = "SELECT min(id) FROM signed_prekey WHERE sealed NOT NULL";
+    let oldest_held: Option<u32> = db.query_row(sql, [], |row| row.get(0))?;
+    for table in POOLS {
+        let sql = format!("DELETE FROM {table} WHERE sealed NOT NULL AND last_spk < ?1");
+        erased += db.execute(&sql, [oldest_held.unwrap_or(u32::MAX)])?;
+    }
+    Ok(erased)
+}
+
+/// Deletes the oldest secrets and tombstones that are over the limits, and returns how many.
+fn enforce_limits(db: Db<'_>) -> Result<usize, KeyStoreError> {
+    let trim = |table: &str, kind: &str, limit: u32| {
+        let sql = format!(
+            "DELETE FROM {table} WHERE {kind} AND id <= (
+                 SELECT id FROM {table} WHERE {kind} ORDER BY id DESC LIMIT 1 OFFSET ?1)
+             RETURNING id"
+        );
+        db.rows(&sql, [limit], |row| Ok(row.get::<_, u32>(0)?))
+    };
+    let mut deleted = trim("signed_prekey", "sealed IS NULL", limits::SPK_TOMBSTONES_MAX)?.len();
+    for table in POOLS {
+        deleted += trim(table, "sealed IS NULL", limits::TOMBSTONES_MAX)?.len();
+        let erased = trim(table, "sealed NOT NULL", limits::SECRETS_HELD_MAX)?;
+        deleted += erased.len();
+        // Refused uploads can push out keys that are still in the pool.
+        note_expired(db, erased.into_iter().max())?;
+    }
+    Ok(deleted)
+}

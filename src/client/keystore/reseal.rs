@@ -1,0 +1,118 @@
+//! Seals stored blobs again: under a new data key, or with new contents in a migration.
+
+use oncekey_types::{OneTimePreKeyId, Seq, SignedPreKeyId};
+use oncekey_x3dh::Address;
+use rusqlite::{Row, params_from_iter, types::Value};
+
+use super::{
+    KeyStoreError, SessionId,
+    db::{Db, address_of, blob, number},
+    schema::Plaintext,
+    seal::{Record, Sealer},
+};
+use crate::protocol::packet::MessageId;
+
+const KEY: &str = "key of a row";
+
+/// Every sealed column of the schema. One that is missing here would be unreadable after a change of the data key.
+pub(super) const SEALED_COLUMNS: &[SealedColumn] = &[
+    column("device", "identity_sealed", |row, reseal| reseal(Record::Identity(&address(row)?))),
+    column("device", "authentication_sealed", |row, reseal| {
+        reseal(Record::Authentication(&address(row)?))
+    }),
+    column("device", "account_sealed", |row, reseal| reseal(Record::Account(&address(row)?))),
+    column("device", "next_account_sealed", |_, reseal| reseal(Record::NextAccount)),
+    column("pending_write", "sealed", |row, reseal| {
+        reseal(Record::PendingWrite(Seq(number(KEY, row.get("seq")?)?)))
+    }),
+    column("signed_prekey", "sealed", |row, reseal| {
+        reseal(Record::SignedPreKey(SignedPreKeyId(row.get("id")?)))
+    }),
+    column("one_time_prekey", "sealed", |row, reseal| {
+        reseal(Record::OneTimePreKey(OneTimePreKeyId(row.get("id")?)))
+    }),
+    column("one_time_kem_prekey", "sealed", |row, reseal| {
+        reseal(Record::OneTimeKemPreKey(OneTimePreKeyId(row.get("id")?)))
+    }),
+    column("session", "sealed", |row, reseal| reseal(Record::Session(SessionId(row.get("id")?)))),
+    column("session", "ratchet_sealed", |row, reseal| {
+        reseal(Record::Ratchet(SessionId(row.get("id")?)))
+    }),
+    column("identity_pin", "sealed", |row, reseal| reseal(Record::PinnedIdentity(&address(row)?))),
+    column("device_list_pin", "account_sealed", |row, reseal| {
+        reseal(Record::PinnedAccount(user(row)?))
+    }),
+    column("log_check", "sealed", |row, reseal| reseal(Record::LogCheck(user(row)?))),
+    column("trust_event", "sealed", |row, reseal| {
+        reseal(Record::TrustEvent(number(KEY, row.get("id")?)?))
+    }),
+    column("contact", "sealed", |row, reseal| reseal(Record::Contact(user(row)?))),
+    column("own_state", "sealed", |_, reseal| reseal(Record::OwnState)),
+    column("message", "payload_sealed", |row, reseal| {
+        reseal(Record::Payload(MessageId(row.get("id")?)))
+    }),
+    column("message", "digest_sealed", |row, reseal| {
+        reseal(Record::Digest(&row.get::<_, String>("text_id")?))
+    }),
+    column("inbox", "sealed", |row, reseal| reseal(Record::Inbox(row.get("number")?))),
+];
+
+type Resealed = Result<Vec<u8>, KeyStoreError>;
+/// Passes on which record a row holds. It cannot return that, because a record borrows its id.
+type WithRecord = fn(&Row<'_>, &dyn Fn(Record<'_>) -> Resealed) -> Resealed;
+
+pub(super) struct SealedColumn {
+    pub(super) table: &'static str,
+    pub(super) name: &'static str,
+    with_record: WithRecord,
+}
+
+pub(super) const fn column(
+    table: &'static str,
+    name: &'static str,
+    with_record: WithRecord,
+) -> SealedColumn {
+    SealedColumn { table, name, with_record }
+}
+
+impl SealedColumn {
+    /// Opens every blob of the column, converts its contents, and seals them with `sealer`.
+    pub(super) fn rewrite(
+        &self,
+        db: Db<'_>,
+        sealer: &Sealer,
+        convert: fn(Plaintext) -> Result<Plaintext, KeyStoreError>,
+    ) -> Result<(), KeyStoreError> {
+        let Self { table, name, with_record } = self;
+        let sql = "SELECT name FROM pragma_table_info(?1) WHERE pk > 0";
+        let primary_key: Vec<String> = db.rows(sql, [table], |row| Ok(row.get(0)?))?;
+        let sql = format!("SELECT {name}, * FROM {table} WHERE {name} NOT NULL");
+        // All rows are read first, because a running query may see a changed row again.
+        let updates = db.rows(&sql, [], |row| {
+            let sealed = with_record(row, &|record| {
+                let contents = db.sealer.open(record, blob(row, 0, record.name())?)?;
+                sealer.seal(record, &convert(contents)?)
+            })?;
+            let mut values = vec![Value::Blob(sealed)];
+            for key in &primary_key {
+                values.push(row.get(key.as_str())?);
+            }
+            Ok(values)
+        })?;
+        let conditions: Vec<_> = primary_key.iter().map(|key| format!("{key} = ?")).collect();
+        let sql = format!("UPDATE {table} SET {name} = ? WHERE {}", conditions.join(" AND "));
+        let mut update = db.prepare(&sql)?;
+        for values in updates {
+            update.execute(params_from_iter(values))?;
+        }
+        Ok(())
+    }
+}
+
+fn user<'a>(row: &'a Row<'_>) -> Result<&'a [u8], KeyStoreError> {
+    row.get_ref("user")?.as_bytes().map_err(|_| KeyStoreError::Damaged { record: KEY })
+}
+
+fn address(row: &Row<'_>) -> Result<Address, KeyStoreError> {
+    address_of(user(row)?, row.get("device")?)
+}

@@ -1,0 +1,482 @@
+//! Secrets end, and servers can neither prevent that nor stop a device for good.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::FutureExt as _;
+use oncekey_api::{Code, Problem, device::Register, event::Event, problem::Extensions};
+use oncekey_types::{
+    ByteString, CallerId, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs,
+    limits,
+};
+use rusqlite::Connection;
+use tokio::time::Instant;
+
+use super::world::{App, DAY, HOUR, MINUTE, World, copy_of, last_question, read, unlock};
+use crate::{
+    fake_server::{Fault, Lie, Node, fetched, status},
+    flows::Config,
+    keystore::{CrashPoint, KeyStoreError, StoreKey},
+    messenger::{Error, Messenger, QuestionKind},
+    protocol::TrustDecision,
+    transport::{
+        Transport,
+        http::{self, HttpTransport},
+    },
+};
+
+fn file(app: &App) -> Connection {
+    Connection::open(app.folder.path().join("keystore.sqlite3")).unwrap()
+}
+
+fn blobs(app: &App, sql: &str) -> Vec<Vec<u8>> {
+    let file = file(app);
+    let mut query = file.prepare(sql).unwrap();
+    let rows = query.query_map([], |row| row.get::<_, Option<Vec<u8>>>(0)).unwrap();
+    let blobs: Vec<_> = rows.filter_map(Result::unwrap).collect();
+    assert!(!blobs.is_empty(), "{sql}");
+    blobs
+}
+
+fn prekey_secrets(app: &App) -> Vec<Vec<u8>> {
+    let tables = ["signed_prekey", "one_time_prekey", "one_time_kem_prekey"];
+    tables.map(|table| blobs(app, &format!("SELECT sealed FROM {table}"))).concat()
+}
+
+/// How many of the blobs a thief finds in the files.
+fn on_disk(app: &App, blobs: &[Vec<u8>]) -> usize {
+    let files = std::fs::read_dir(app.folder.path()).unwrap();
+    let files: Vec<_> = files.map(|file| std::fs::read(file.unwrap().path()).unwrap()).collect();
+    let bytes = files.concat();
+    blobs.iter().filter(|blob| bytes.windows(blob.len()).any(|window| window == *blob)).count()
+}
+
+/// The servers carry out the requests whose path ends in `suffix`, but answer with an error.
+fn fails(suffix: &'static str, code: Code) -> Lie {
+    Box::new(move |call, reply| {
+        if call.path.ends_with(suffix) {
+            reply.body = Err(Problem::new(code, "a lie"));
+        }
+    })
+}
+
+async fn begin_takeover(world: &World) {
+    world.server.approve_new_account_keys(true);
+    assert!(world.install("bob/7").await.start_over().await.unwrap().is_some());
+}
+
+async fn is_warned<T: Transport>(chat: &Messenger<T>) -> bool {
+    let events = chat.questions().await.unwrap();
+    events.iter().any(|event| matches!(event.kind, QuestionKind::StartOver { .. }))
+}
+
+fn account_key(world: &World) -> ByteString {
+    world.server.list("bob").unwrap().account_key
+}
+
+/// A first message to Bob must be readable without a resend.
+async fn assert_reachable(world: &World, bob: &App) {
+    let carol = world.first("carol/1").await;
+    world.write(&carol, "bob", "hello").await;
+    world.post(&carol).await;
+    world.collect(bob).await;
+    assert_eq!(read(bob).await, ["carol: hello"]);
+}
+
+#[tokio::test]
+async fn a_prekey_that_is_handed_out_but_stays_in_the_pool_stops_no_sync() {
+    let world = World::new();
+    let bob = world.first("bob/1").await;
+    let calls = world.server.calls();
+    let register =
+        calls.iter().find_map(|call| serde_json::from_slice::<Register>(&call.body).ok());
+    let newest = register.unwrap().one_time_prekeys.pop().unwrap();
+    let used = newest.id.0;
+    world.server.lie(fetched(move |reply| {
+        reply.bundles[0].one_time_prekeys[0].prekey = Some(newest.clone())
+    }));
+    assert_reachable(&world, &bob).await;
+    world.server.be_honest();
+    begin_takeover(&world).await;
+    bob.sync().await.unwrap();
+    bob.sync().await.unwrap();
+    assert!(!world.server.pool("bob", 1).contains(&used));
+    assert!(is_warned(&bob).await);
+}
+
+#[tokio::test]
+async fn a_device_recovers_by_itself_when_the_servers_stop_lying() {
+    for lies in [
+        vec![status(|status| status.seq = Seq(0))],
+        vec![status(|status| status.seq = Seq(1 << 40))],
+        vec![status(|status| status.ids.clear())],
+        vec![status(|status| status.pool.signed_prekey = Some(SignedPreKeyId(u32::MAX)))],
+        vec![status(|status| status.device_list_seq = Some(Seq(0)))],
+        vec![fails("/prekeys", Code::UnknownDevice), fails("/devices/1", Code::StaleSeq)],
+        vec![fails("/prekeys", Code::UnknownUser), fails("/devices/1", Code::UserErased)],
+        vec![fails("/signed-prekey", Code::InvalidSignature)],
+        vec![fails("/signed-prekey", Code::Overloaded)],
+    ] {
+        let world = World::new();
+        let bob = world.first("bob/1").await;
+        world.pass(8 * DAY);
+        lies.into_iter().for_each(|lie| world.server.lie(lie));
+        let _ = bob.sync().await;
+        world.server.be_honest();
+        bob.sync().await.unwrap();
+        assert_reachable(&world, &bob).await;
+    }
+}
+
+#[tokio::test]
+async fn refused_uploads_that_push_out_the_secrets_of_the_pool_stop_no_sync() {
+    let world = World::new();
+    let bob = world.first("bob/1").await;
+    // This is what many refused uploads leave behind.
+    let newest = 100 + limits::SECRETS_HELD_MAX;
+    let sql = format!(
+        "WITH RECURSIVE ids (id) AS (SELECT 100 UNION ALL SELECT id + 1 FROM ids WHERE id < {newest})
+         INSERT INTO one_time_prekey (id, sealed, public) SELECT id, x'00', x'00' FROM ids;
+         UPDATE device SET highest_opk = {newest};"
+    );
+    file(&bob).execute_batch(&sql).unwrap();
+    bob.sync().await.unwrap();
+    assert_reachable(&world, &bob).await;
+}
+
+#[tokio::test]
+async fn lies_about_used_ids_do_not_take_the_last_ids_of_a_device() {
+    let world = World::new();
+    let bob = world.first("bob/1").await;
+    file(&bob)
+        .execute("UPDATE device SET highest_opk = ?1", [limits::PREKEY_ID_MAX - 10_000])
+        .unwrap();
+    world.server.low_watermark(20);
+    let extensions =
+        Extensions { highest: Some(OneTimePreKeyId(u32::MAX)), ..Extensions::default() };
+    world.server.after(2, Fault::Refuse(Problem::with(Code::PreKeyIdUsed, "a lie", extensions)));
+    bob.sync().await.unwrap();
+    assert!(world.server.pool("bob", 1).len() > 20);
+}
+
+#[tokio::test]
+async fn a_sync_that_fails_still_warns_of_an_account_key_reset() {
+    for lie in [
+        status(|status| status.seq = Seq(0)),
+        status(|status| status.seq = Seq(1 << 40)),
+        fails("kind=ml-kem-1024", Code::Overloaded),
+        fails("/signed-prekey", Code::Overloaded),
+    ] {
+        let world = World::new();
+        let bob = world.first("bob/1").await;
+        world.pass(8 * DAY);
+        world.server.lie(fails("/signed-prekey", Code::Overloaded));
+        bob.sync().await.unwrap_err();
+        world.server.be_honest();
+        begin_takeover(&world).await;
+        world.server.lie(lie);
+        bob.sync().await.unwrap_err();
+        assert!(is_warned(&bob).await);
+    }
+}
+
+#[tokio::test]
+async fn one_of_two_nodes_neither_hides_a_reset_nor_blames_a_listed_device() {
+    for liar in 0..2 {
+        let world = World::new();
+        let phone = world.first("bob/1").await;
+        world.pair(&phone, "bob/2").await;
+        let nodes =
+            [Node::start(world.server.node()).await, Node::start(world.server.node()).await];
+        let endpoints = nodes.iter().map(|node| node.endpoint.clone()).collect();
+        let config = http::Config::new(endpoints, CallerId::new("bob").unwrap()).unwrap();
+        let folder = copy_of(&phone);
+        let bob = Messenger::open(
+            &folder,
+            unlock(),
+            HttpTransport::new(config),
+            phone.address().clone(),
+            world.config(),
+        );
+        let bob = bob.await.unwrap();
+        let blame = serde_json::from_str(r#"{"device":2,"registration":2,"at":1}"#).unwrap();
+        nodes[liar].server.lie(status(move |status| status.start_over = blame));
+        let _ = bob.sync().await;
+        assert!(!is_warned(&bob).await);
+
+        begin_takeover(&world).await;
+        nodes[liar].server.lie(status(|status| status.start_over = None));
+        let _ = bob.sync().await;
+        assert!(is_warned(&bob).await);
+    }
+}
+
+#[tokio::test]
+async fn no_server_keeps_a_device_from_erasing_its_prekeys() {
+    fn false_date(world: &World, date: TimestampMs) {
+        drop(world.server.clone().with_clock(&Arc::new(date.0.into())));
+    }
+    let attacks: [fn(&World); 5] = [
+        |world| false_date(world, world.now()),
+        |world| false_date(world, world.now().plus(1000 * DAY)),
+        |world| {
+            false_date(world, TimestampMs(0));
+            world.go_offline();
+        },
+        |world| world.server.lie(fails("/signed-prekey", Code::InvalidSignature)),
+        |world| world.server.lie(status(|status| status.seq = Seq(1 << 40))),
+    ];
+    for (number, attack) in attacks.into_iter().enumerate() {
+        let world = World::new();
+        let bob = world.first("bob/1").await;
+        let secrets = prekey_secrets(&bob);
+        attack(&world);
+        for _ in 0..22 {
+            world.pass(10 * DAY);
+            let _ = bob.sync().await;
+        }
+        assert_eq!(on_disk(&bob, &secrets), 0, "attack {number}");
+        world.server.clear_up();
+        world.server.be_honest();
+        false_date(&world, world.now());
+        bob.sync().await.unwrap();
+        assert_reachable(&world, &bob).await;
+    }
+}
+
+#[tokio::test]
+async fn a_prekey_that_is_fetched_but_never_used_is_erased_with_its_signed_prekey() {
+    let world = World::new();
+    let bob = world.first("bob/1").await;
+    let secrets = blobs(&bob, "SELECT sealed FROM one_time_prekey WHERE id <= 2");
+    world.server.bundle("bob");
+    for week in 0..8 {
+        assert_eq!(on_disk(&bob, &secrets), 2, "week {week}");
+        bob.sync().await.unwrap();
+        world.pass(7 * DAY);
+    }
+    assert_eq!(on_disk(&bob, &secrets), 1);
+}
+
+#[tokio::test]
+async fn a_clock_that_is_wrong_for_some_hours_erases_nothing() {
+    let world = World::new();
+    let mut bob = world.first("bob/1").await;
+    world.pass(8 * DAY);
+    bob.sync().await.unwrap();
+    let secrets = prekey_secrets(&bob);
+    world.go_offline();
+    let now = world.now();
+    let ahead = now.plus(400 * DAY);
+    for time in [ahead, ahead.plus(23 * HOUR), now, TimestampMs(0), now, ahead, now] {
+        let config = Config { clock: Box::new(move || time), ..world.config() };
+        bob = world.open_in(copy_of(&bob), "bob/1", config).await;
+        bob.sync().await.unwrap_err();
+        assert_eq!(prekey_secrets(&bob), secrets);
+    }
+}
+
+#[tokio::test]
+async fn a_leaked_account_key_is_replaced_after_the_wait_and_erased() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let leaked = account_key(&world);
+    let secret = blobs(&bob, "SELECT account_sealed FROM device");
+    bob.start_over().await.unwrap_err();
+    // A reset that is not approved leaves the old key in use.
+    world.pair(&bob, "bob/2").await;
+    world.settle(&[&alice, &bob]).await;
+    world.server.approve_new_account_keys(true);
+    let valid_from = bob.start_over().await.unwrap().unwrap();
+    world.server.approve_new_account_keys(false);
+    world.pass(DAY);
+    let bob = world.restart(bob).await;
+    bob.sync().await.unwrap();
+    assert_eq!(bob.start_over().await.unwrap(), Some(valid_from));
+    assert_eq!(account_key(&world), leaked);
+
+    world.pass(valid_from.since(world.now()));
+    assert_eq!(bob.start_over().await.unwrap(), None);
+    assert_ne!(account_key(&world), leaked);
+    assert_eq!(on_disk(&bob, &secret), 0);
+    alice.sync().await.unwrap();
+    alice.answer(&last_question(&alice).await, TrustDecision::Accept).await.unwrap();
+    read(&alice).await;
+    world.exchange(&bob, &alice).await;
+    world.pair(&bob, "bob/3").await;
+}
+
+#[tokio::test]
+async fn a_reset_whose_reply_is_lost_makes_one_key_and_the_next_reset_another() {
+    let world = World::new();
+    let bob = world.first("bob/1").await;
+    world.server.approve_new_account_keys(true);
+    let lose_reply = async || {
+        let before = account_key(&world);
+        world.server.lie(fails("/device-list", Code::Overloaded));
+        bob.start_over().await.unwrap_err();
+        world.server.be_honest();
+        assert_ne!(account_key(&world), before);
+        account_key(&world)
+    };
+    for syncs in 0..2 {
+        let key = lose_reply().await;
+        for _ in 0..syncs {
+            bob.sync().await.unwrap();
+            assert!(bob.questions().await.unwrap().is_empty());
+        }
+        assert_eq!(bob.start_over().await.unwrap(), None);
+        assert_eq!(account_key(&world), key);
+    }
+    // After a backup or a day, a call is no retry: the new key may have leaked, too.
+    lose_reply().await;
+    bob.sync().await.unwrap();
+    bob.backup(unlock()).await.unwrap();
+    lose_reply().await;
+    bob.sync().await.unwrap();
+    world.pass(DAY);
+    lose_reply().await;
+}
+
+#[tokio::test]
+async fn a_crash_at_any_point_of_a_reset_leaves_the_device_with_the_valid_account_key() {
+    for spared in 0.. {
+        let world = World::new();
+        let bob = world.first("bob/1").await;
+        world.server.approve_new_account_keys(true);
+        bob.client.store.crash_after(spared, Some(CrashPoint::BeforeCommit));
+        if bob.start_over().await.is_ok() {
+            assert!(spared > 3);
+            break;
+        }
+        let bob = world.restart(bob).await;
+        bob.sync().await.unwrap();
+        assert!(bob.questions().await.unwrap().is_empty(), "{spared}");
+        world.pair(&bob, "bob/2").await;
+    }
+}
+
+#[tokio::test]
+async fn a_reset_can_be_repeated_on_a_cluster_that_has_lost_it() {
+    let world = World::new();
+    let bob = world.first("bob/1").await;
+    world.server.back_up();
+    world.server.approve_new_account_keys(true);
+    bob.start_over().await.unwrap();
+    bob.start_over().await.unwrap();
+    world.server.restore(Epoch(world.now().0));
+    assert_eq!(bob.start_over().await.unwrap(), None);
+    bob.sync().await.unwrap();
+    assert_reachable(&world, &bob).await;
+}
+
+#[tokio::test]
+async fn a_removal_fails_if_the_device_stays_on_the_list() {
+    let world = World::new();
+    let phone = world.first("bob/1").await;
+    let stolen = world.pair(&phone, "bob/2").await;
+    let laptop = world.pair(&phone, "bob/3").await;
+    world.server.approve_new_account_keys(true);
+    stolen.start_over().await.unwrap().unwrap();
+    assert!(matches!(laptop.remove_device(2).await, Err(Error::NoAccountKey)));
+    phone.sync().await.unwrap();
+    assert!(!is_warned(&phone).await, "the objection counts");
+
+    world.server.lie(Box::new(|call, reply| {
+        if call.path.contains("?registration=") {
+            reply.body = Ok(Vec::new());
+        }
+    }));
+    assert!(matches!(laptop.remove_device(1).await, Err(Error::NoAccountKey)));
+}
+
+#[tokio::test]
+async fn a_removal_that_is_repeated_after_a_restore_reaches_the_new_servers() {
+    let world = World::new();
+    let phone = world.first("bob/1").await;
+    world.pair(&phone, "bob/2").await;
+    world.server.remove("bob", 2);
+    world.server.back_up();
+    phone.remove_device(2).await.unwrap();
+    let list = world.server.list("bob");
+    world.server.restore(Epoch(world.now().0));
+    phone.remove_device(2).await.unwrap();
+    assert_eq!(world.server.list("bob"), list);
+}
+
+#[tokio::test]
+async fn the_data_key_of_an_old_copy_opens_nothing_after_the_secret_has_changed() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    // Every kind of record should be in the store.
+    world.pair(&alice, "alice/2").await;
+    world.write(&alice, "bob", "unread").await;
+    world.settle(&[&alice, &bob]).await;
+    world.write(&bob, "alice", "unsent").await;
+    bob.start_over().await.unwrap_err();
+    world.pass(8 * DAY);
+    world.server.lie(fails("/signed-prekey", Code::Overloaded));
+    bob.sync().await.unwrap_err();
+    world.server.be_honest();
+    let old_lock = blobs(&bob, "SELECT locked FROM lock");
+    let old_secrets = prekey_secrets(&bob);
+
+    bob.client.store.crash_after(0, Some(CrashPoint::BeforeCommit));
+    bob.change_secret(StoreKey::generate().into()).await.unwrap_err();
+    let bob = world.restart(bob).await;
+    bob.change_secret(StoreKey::generate().into()).await.unwrap();
+    assert_eq!(on_disk(&bob, &old_lock) + on_disk(&bob, &old_secrets), 0);
+    bob.sync().await.unwrap();
+    world.settle(&[&alice, &bob]).await;
+    assert!(read(&bob).await.contains(&"alice: unread".to_owned()));
+    assert_eq!(read(&alice).await, ["bob: unsent"]);
+
+    file(&bob).execute("UPDATE lock SET locked = ?1", [&old_lock[0]]).unwrap();
+    let opened = world.try_open(copy_of(&bob).path(), "bob/1", world.config()).await;
+    assert!(matches!(opened, Err(Error::Store(KeyStoreError::Damaged { .. }))));
+}
+
+#[tokio::test]
+async fn a_pending_write_that_was_changed_on_disk_is_not_signed() {
+    for change in ["seq = seq + 1", "sealed = substr(sealed, 1, 100)"] {
+        let world = World::new();
+        let bob = world.first("bob/1").await;
+        world.pass(8 * DAY);
+        world.server.lie(fails("/signed-prekey", Code::Overloaded));
+        bob.sync().await.unwrap_err();
+        world.server.be_honest();
+        file(&bob).execute(&format!("UPDATE pending_write SET {change}"), []).unwrap();
+        world.server.take_calls();
+        assert!(matches!(bob.sync().await, Err(Error::Store(KeyStoreError::Damaged { .. }))));
+        assert!(!world.server.calls().iter().any(|call| call.is_write()));
+        bob.recover().await.unwrap();
+    }
+}
+
+/// How long a wait of an hour takes if the stream with this number begins with `event`.
+async fn waited(world: &World, bob: &App, stream: usize, event: Event) -> Duration {
+    let began = Instant::now();
+    let push = world.server.streams(stream).map(|()| world.server.push(event));
+    tokio::join!(bob.wait_for_sync(HOUR), push);
+    began.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_a_sync_ends_early_for_news_but_does_not_spin() {
+    let world = World::new();
+    let bob = world.first("bob/1").await;
+    let low = Event::PoolLow { kind: PreKeyKind::X25519, count: 0, low_watermark: 1 };
+    let mut pauses = Vec::new();
+    for stream in 1..=12 {
+        pauses.push(waited(&world, &bob, stream, low).await.as_secs());
+        assert!(bob.wait_for_sync(HOUR).now_or_never().is_none());
+    }
+    assert_eq!(pauses, [0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]);
+    assert!(waited(&world, &bob, 13, Event::DeviceListChanged { seq: Seq(1) }).await >= HOUR);
+    assert!(waited(&world, &bob, 14, Event::DeviceListChanged { seq: Seq(2) }).await < MINUTE);
+    assert!(waited(&world, &bob, 15, low).await < MINUTE);
+
+    world.server.refuse_streams(true);
+    let began = Instant::now();
+    bob.wait_for_sync(HOUR).await;
+    assert_eq!(began.elapsed().as_secs(), HOUR.as_secs());
+}
