@@ -35,7 +35,7 @@ pub(crate) async fn publish(
     let (path, body) = (path::access_key(&user, DEVICE), serde_json::to_vec(&put)?);
     let now = TimestampMs(0).plus(SystemTime::UNIX_EPOCH.elapsed()?);
     let credentials = Credentials::Signature(client.export()?.device.signer(now));
-    let call = Call { credentials, ..Call::new(Method::Put, path, body.into(), &user) };
+    let call = Call::new(Method::Put, path, body.into(), &user, credentials);
     nodes.call::<()>(&call).await.context("cannot set an access key")?;
     Ok(())
 }

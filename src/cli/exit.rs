@@ -11,13 +11,13 @@ pub(crate) struct Usage(pub(crate) String);
 
 /// Someone's keys have changed, and the user has not accepted or rejected them.
 #[derive(Debug, thiserror::Error)]
-#[error("{0} waits for your answer: see `oncekey device trust`")]
-pub(crate) struct Questioned(pub(crate) &'static str);
+#[error("{0} waits for your decision: see `oncekey device trust`")]
+pub(crate) struct Undecided(pub(crate) &'static str);
 
 /// A message is stored, and a later command sends it to the devices that it has not reached.
 #[derive(Debug, thiserror::Error)]
 #[error("the message is stored, and waits for some devices; `oncekey device sync` tries again")]
-pub(crate) struct TextWaits;
+pub(crate) struct MessageWaits;
 
 /// An import has read its whole file, and has not imported every line.
 #[derive(Debug, thiserror::Error)]
@@ -42,11 +42,11 @@ pub(crate) fn code(error: &anyhow::Error) -> ExitCode {
         || start.is_some_and(StartError::is_fault)
     {
         3
-    } else if error.is::<Questioned>() {
+    } else if error.is::<Undecided>() {
         4
     } else if error.is::<LinesRefused>() {
         5
-    } else if error.is::<TextWaits>() {
+    } else if error.is::<MessageWaits>() {
         6
     } else if error.is::<HasAlarms>() {
         7

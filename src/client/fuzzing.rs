@@ -1,12 +1,13 @@
 //! What this crate decodes and keeps to itself, opened to the fuzz targets.
 
 use oncekey_api::bundle::Bundle as WireBundle;
-use oncekey_types::{OneTimePreKeyId, Seq, SignedPreKeyId, UserId};
+use oncekey_types::{Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId};
 use oncekey_x3dh::Bundle;
 
 use crate::{
-    keystore::{Export, change, export},
+    keystore::{Export, export, queues::OwnState},
     protocol::{BundleMalformed, Device, PinnedDeviceList, packet, wire},
+    trust::{self, Context, Evidence, TrustRecord},
 };
 
 /// Parses the bundle of a device of `user`, as a reply brings it.
@@ -14,16 +15,15 @@ pub fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleMalforme
     wire::bundle(user, wire)
 }
 
-/// An export of `device`, which has pinned its own identity key and `list`.
-pub fn export_of(device: Device, list: PinnedDeviceList) -> Export {
+/// An export of `device`, which has pinned `list`.
+pub fn export_of(device: Device, list: &PinnedDeviceList) -> Export {
     Export {
         seq: Seq(7),
         highest_signed_prekey: SignedPreKeyId(12),
         highest_one_time_prekey: OneTimePreKeyId(341),
-        identities: vec![(device.address().clone(), *device.identity().public())],
-        device_lists: vec![(device.user().clone(), list)],
-        trust_events: Vec::new(),
-        contacts: Vec::new().into(),
+        trust: vec![own_record(&device, list)],
+        own: OwnState::default(),
+        conversations: Vec::new(),
         device,
     }
 }
@@ -38,9 +38,20 @@ pub fn export_secret_again(secret: &[u8]) -> Option<Vec<u8>> {
     export_secret(&export::decode_secret(secret).ok()?)
 }
 
-/// A stored change of trust, decoded and encoded again; none when it is refused.
-pub fn change_again(bytes: &[u8]) -> Option<Vec<u8>> {
-    change::encode(&change::decode(bytes).ok()?).ok()
+/// The stored trust record of a device that has published `list`.
+pub fn trust_record(device: &Device, list: &PinnedDeviceList) -> Option<Vec<u8>> {
+    serde_json::to_vec(&own_record(device, list)).ok()
+}
+
+/// A stored trust record, decoded and encoded again; none when it is refused.
+pub fn trust_record_again(bytes: &[u8]) -> Option<Vec<u8>> {
+    serde_json::to_vec(&serde_json::from_slice::<TrustRecord>(bytes).ok()?).ok()
+}
+
+fn own_record(me: &Device, list: &PinnedDeviceList) -> TrustRecord {
+    let context = Context { now: TimestampMs(0), me, sessions: &[], confirmed_sessions: &[] };
+    let evidence = Evidence::OwnListPublished(list, Epoch::FIRST);
+    trust::apply(TrustRecord::new(me.user().clone()), evidence, &context).record
 }
 
 /// What messengers say to each other, decoded and encoded again; none when it is refused as a packet and as a payload.

@@ -4,8 +4,8 @@
 //! message to each. Then both sides have a [`Session`] with the same keys. `examples/handshake.rs` runs this.
 //!
 //! ```no_run
-//! # use oncekey_client::{Unlock, http::HttpTransport};
-//! # async fn story(nodes: HttpTransport, unlock: Unlock) -> Result<(), Box<dyn std::error::Error>> {
+//! # use oncekey_client::{StoreSecret, http::HttpTransport};
+//! # async fn story(nodes: HttpTransport, unlock: StoreSecret) -> Result<(), Box<dyn std::error::Error>> {
 //! use oncekey_client::handshake::{Client, FetchOptions, NewDevice, Received, SqliteKeyStore};
 //!
 //! // Once for each device. Later: `Client::open`.
@@ -19,8 +19,8 @@
 //! for device in alice.fetch(bob.user(), &FetchOptions::default()).await?.bundles {
 //!     let outgoing = alice.initiate(device.bundle?, b"hello", b"")?;
 //!     if let Received::New { payload, session } = bob.receive(&outgoing.message, b"").await? {
-//!         // Anybody can claim to be alice: show a name only when it is verified.
-//!         assert_eq!(session.peer.verified(), Some(alice.address()));
+//!         // Anybody can claim to be alice: show a name only when it is confirmed.
+//!         assert_eq!(session.peer.confirmed(), Some(alice.address()));
 //!         assert_eq!((payload.as_bytes(), session.id), (&b"hello"[..], outgoing.session.id));
 //!     }
 //! }
@@ -49,7 +49,7 @@
 //!   payload is not stored: a crash right after [`receive`](Client::receive) loses it.
 //! * Call [`maintain`](Client::maintain) regularly, or [run](Client::run_maintenance) it in a task.
 //! * Show the [pending changes of trust](Client::pending_trust_changes). Whatever contradicts a key that the key store
-//!   has pinned takes no effect before the [answer](Client::answer).
+//!   has pinned takes no effect before the [decision](Client::resolve).
 //! * [Refresh](Client::refresh_device_list) the device lists of your peers, and [read a session](Client::session) before
 //!   you use its ratchet. If it [has ended](Session::is_ended), its device was removed: delete the ratchet.
 //!
@@ -70,8 +70,8 @@
 //!    node after the other until one answers. The key makes them all hand out the same one-time prekeys.
 //! 2. Meanwhile `flows/contacts/users.rs` asks two nodes for the user's devices and signed device list, unless the pins
 //!    may be enough. So a first contact takes one round trip to the leader.
-//! 3. `keystore/check.rs` runs `check/`, which compares what the nodes have said with the pins and the transparency log.
-//!    It stores the new list, or a question for the user, in the same transaction.
+//! 3. `keystore/trust.rs` runs `trust/`, which compares what the nodes have said with the pins and the transparency log.
+//!    It stores the new list, or an event for the user, in the same transaction.
 //! 4. `fetch.rs` verifies the signatures of each bundle, and that its identity key is one of that user's. If a bundle
 //!    is refused, it asks other nodes, under the same idempotency key.
 //!
@@ -100,7 +100,6 @@ pub mod error {
     pub use oncekey_api::Code;
 
     pub use crate::{
-        check::Unconfirmed,
         flows::{
             BundleRefused, FetchError, InitiateError, ListError, ReceiveError, SafetyNumberError,
             WriteError,
@@ -108,14 +107,15 @@ pub mod error {
         keystore::MissingPreKey,
         protocol::DeviceListRefused,
         transport::CallError,
+        trust::Unconfirmed,
     };
 }
 
 /// The changes of keys that a [`Client`] asks its user about.
 pub mod trust {
     pub use crate::protocol::{
-        AccountChanged, Change, Contradiction, DevicesChanged, IdentityChanged, ListContradiction,
-        LogContradiction, PinnedDeviceList, StartOver, TrustEvent, TrustEventId, UnconfirmedList,
+        AccountChanged, AccountKeyReset, Change, Contradiction, DevicesChanged, IdentityChanged,
+        ListContradiction, LogContradiction, PendingChange, PinnedDeviceList, UnconfirmedList,
         UnlistedDevices,
     };
 }

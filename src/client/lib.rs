@@ -4,13 +4,13 @@
 //! Each device has a [`Messenger`]. It keeps keys, sessions and trust in a folder, and gives the application two queues:
 //!
 //! ```no_run
-//! # use oncekey_client::{Address, Config, Messenger, Unlock, http::HttpTransport};
+//! # use oncekey_client::{Address, Config, Messenger, StoreSecret, http::HttpTransport};
 //! # mod mailbox {
 //! #     pub fn put(_: &oncekey_client::Address, _: &[u8]) {}
 //! #     pub fn list() -> Vec<Vec<u8>> { Vec::new() }
 //! #     pub fn delete(_: &[u8]) {}
 //! # }
-//! # async fn run(unlock: Unlock, nodes: HttpTransport) -> Result<(), Box<dyn std::error::Error>> {
+//! # async fn run(unlock: StoreSecret, nodes: HttpTransport) -> Result<(), Box<dyn std::error::Error>> {
 //! let chat = Messenger::open("keys", unlock, nodes, "alice/1".parse()?, Config::default()).await?;
 //! let sync_again_after = chat.sync().await?;
 //! chat.send("message 1", &["bob"], "hello").await?;
@@ -21,11 +21,11 @@
 //! }
 //! for envelope in chat.outbox().await? {
 //!     mailbox::put(&envelope.to, &envelope.bytes);
-//!     chat.sent(&envelope).await?;
+//!     chat.mark_sent(&envelope).await?;
 //! }
 //! for item in chat.inbox().await? {
 //!     println!("{item}");
-//!     chat.done(&item).await?;
+//!     chat.acknowledge(&item).await?;
 //! }
 //! # Ok(())
 //! # }
@@ -36,14 +36,15 @@
 //!
 //! # What you can rely on
 //!
-//! * A text reaches each trusted device of its recipients exactly once, or its sender is told. The mailbox may delay,
+//! * A message reaches each trusted device of its recipients exactly once, or its sender is told. The mailbox may delay,
 //!   reorder, repeat and lose envelopes, and the process may end at any moment.
-//! * Only devices on their user's signed list get texts and are believed. A device that is known to be removed gets
+//! * Only devices on their user's signed list can send and receive messages. A device that is known to be removed gets
 //!   nothing more, and a sender learns of that within a [stated time](Config::max_list_age).
+//! * Every message says how well its sender is [verified](Verification), and no server can replace a key unnoticed.
 //! * Sessions begin with PQXDH and go on with the Double Ratchet. A broken one is repaired, and what could not be read is
 //!   sent again.
 //! * An [`Envelope`] hides its sender. After a [`ContactCode`], no request to the servers names both users.
-//! * Secrets and texts are encrypted on disk, and erased when they are no longer needed.
+//! * Secrets and messages are encrypted on disk, and erased when they are no longer needed.
 //!
 //! # The folders
 //!
@@ -53,18 +54,18 @@
 //! |---|---|
 //! | `platform/` | has the clocks, tasks and files of an operating system, or of WebAssembly |
 //! | `protocol/` | makes writes; parses bundles, device lists, packets and codes; no I/O |
-//! | `check/` | decides whether to believe what servers say about a user; no I/O |
+//! | `trust/` | decides what is trusted about a user, and why; no I/O |
 //! | `transport/` | carries a call to some node, and tries others if that fails |
-//! | `keystore/` | keeps keys, sessions, pins and queues in SQLite |
+//! | `keystore/` | keeps keys, sessions, trust records and queues in SQLite |
 //! | `flows/` | publishes, fetches and runs handshakes, in an order that survives a crash |
-//! | `messenger/` | moves texts between the queues and the ratchets |
+//! | `messenger/` | moves messages between the queues and the ratchets |
 //!
-//! # How a text travels
+//! # How a message travels
 //!
 //! 1. `send` stores it, with a *delivery* to each recipient and to the own user (`messenger/steps/sending.rs`).
-//! 2. `messenger/api/contacts.rs` asks two nodes for each user whose device list is older than ten minutes. The delivery to
-//!    a user then becomes one to each device that `messenger/steps/trust.rs` allows.
-//! 3. `messenger/api/delivery.rs` fetches bundles for the devices without a session. One transaction starts the sessions,
+//! 2. `messenger/api/lookups.rs` asks two nodes for each user whose device list is older than ten minutes. The delivery to
+//!    a user then becomes one to each device that `trust/gate.rs` allows.
+//! 3. `messenger/api/delivery.rs` fetches bundles for the devices without a session, for a first contact beside step 2. One transaction starts the sessions,
 //!    saves their ratchets and fills the outbox.
 //! 4. The recipient opens the envelope, and holds it until it has checked the sender's user in the same way. One
 //!    transaction erases the one-time prekeys, saves the ratchet and fills the inbox (`messenger/steps/receiving.rs`).
@@ -72,7 +73,6 @@
 
 #![deny(missing_docs)]
 
-mod check;
 #[cfg(test)]
 mod fake_server;
 mod flows;
@@ -84,12 +84,13 @@ mod messenger;
 mod platform;
 mod protocol;
 mod transport;
+mod trust;
 
-pub use flows::{Config, Preset};
-pub use keystore::{KeyStoreError, Passphrase, StoreKey, Unlock};
+pub use flows::{Config, Preset, SafetyNumbers};
+pub use keystore::{KeyStoreError, Passphrase, StoreKey, StoreSecret};
 pub use messenger::{
-    DeviceInfo, Envelope, Error, Item, LeftOut, Message, Messenger, Question, QuestionKind,
-    Received, SessionInfo, Undelivered, Unreadable,
+    ContactInfo, DeviceInfo, Envelope, Error, Item, Message, Messenger, Received, SessionInfo,
+    TrustEvent, TrustEventKind, Undelivered, Unreadable, UnsentRecipient,
 };
 pub use oncekey_types::{DeviceId, TimestampMs, UserId};
 pub use oncekey_x3dh::{Address, SafetyNumber};
@@ -99,6 +100,7 @@ pub use protocol::{
     ContactCode, ContactCodeError, PairingCode, PairingCodeError, Reason, TrustDecision,
 };
 pub use transport::http;
+pub use trust::Verification;
 
 /// The types of the fields of [`Config`]. Most applications take a [`Preset`] and need none of them.
 pub mod config {

@@ -9,9 +9,6 @@ use crate::{Checkpoint, Note, Party, Policy, PolicyError, ProofError, keys::VRF_
 /// Clients reject older cosignatures.
 pub const COSIGNATURE_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long after its cosignatures a proof can take the place of a second node's answer.
-pub const FRESH_FOR: Duration = Duration::from_secs(5 * 60);
-
 /// The transparency log of a cluster, and the witnesses that must have cosigned it.
 ///
 /// As text, it is the output of `oncekey config tlog`, followed by the witnesses and the quorum
@@ -54,11 +51,6 @@ impl TlogPolicy {
         note.verify(log)?;
         self.policy.check_quorum(note, now, COSIGNATURE_AGE_MAX)?;
         Ok(checkpoint)
-    }
-
-    /// Whether a quorum of the witnesses has cosigned `note` less than [`FRESH_FOR`] before `now`.
-    pub(crate) fn is_fresh(&self, note: &Note, now: UnixSeconds) -> bool {
-        self.policy.check_quorum(note, now, FRESH_FOR).is_ok()
     }
 }
 

@@ -21,7 +21,7 @@ pub mod tree;
 pub mod vrf;
 pub mod witness;
 
-pub use client_policy::{COSIGNATURE_AGE_MAX, FRESH_FOR, TlogPolicy};
+pub use client_policy::{COSIGNATURE_AGE_MAX, TlogPolicy};
 pub use entry::{Agreement, Entry, Leaf, Listed};
 pub use keys::{InvalidSecret, Secret, origin, split_origin};
 pub use note::{Checkpoint, Cosigner, LogSigner, Note, NoteError, VerifierKey};

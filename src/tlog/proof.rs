@@ -84,12 +84,6 @@ impl Proof {
         self.checkpoint.lines().next().unwrap_or_default()
     }
 
-    /// Whether a quorum of the witnesses has cosigned the checkpoint less than [`FRESH_FOR`](crate::FRESH_FOR) before
-    /// `now`. It does not [verify](Self::verify) the proof.
-    pub fn is_fresh(&self, policy: &TlogPolicy, now: UnixSeconds) -> bool {
-        self.checkpoint.parse::<Note>().is_ok_and(|note| policy.is_fresh(&note, now))
-    }
-
     /// What the proof says about `user`, if it is valid: it is from the log of the policy, and witnesses have
     /// cosigned it in the 24 hours before `now`.
     pub fn verify(

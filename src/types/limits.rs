@@ -170,8 +170,6 @@ pub const SECRETS_HELD_MAX: u32 = 16 * 1024;
 pub const TOMBSTONES_MAX: u32 = 64 * 1024;
 /// Deleted signed prekeys that a device stores, to report why a message cannot be opened.
 pub const SPK_TOMBSTONES_MAX: u32 = 256;
-/// Accepted changes of trust that a device stores.
-pub const TRUST_EVENTS_KEPT: u64 = 1024;
 /// Length of a passphrase in bytes.
 pub const PASSPHRASE_MAX_BYTES: usize = 1024;
 /// Argon2 memory parameter that a key store may specify in KiB.

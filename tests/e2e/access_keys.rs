@@ -169,15 +169,20 @@ async fn put(
     let put = PutAccessKey { version, hash: key.hash_for(user), registration: None };
     let (path, body) = (path::access_key(user, DeviceId(1)), serde_json::to_vec(&put)?);
     let credentials = Credentials::Signature(owner.export()?.device.signer(now));
-    let call = Call { credentials, ..Call::new(Method::Put, path, body.into(), user) };
+    let call = Call::new(Method::Put, path, body.into(), user, credentials);
     through.call::<()>(&call).await?;
     Ok(())
 }
 
 fn read(user: &str, key: AccessKey) -> Result<Call> {
     let user = UserId::new(user)?;
-    let call = Call::new(Method::Get, path::user(&user), Vec::new().into(), &user);
-    Ok(Call { credentials: Credentials::AccessKey(key), ..call })
+    Ok(Call::new(
+        Method::Get,
+        path::user(&user),
+        Vec::new().into(),
+        &user,
+        Credentials::AccessKey(key),
+    ))
 }
 
 /// A fetch with `key`, or by name.

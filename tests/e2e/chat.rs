@@ -97,7 +97,7 @@ async fn three_terminals_chat_through_a_pairing_a_crash_a_failover_and_a_removal
     laptop.types("send money").await?;
     phone.shows("bob: send money").await?;
     phone.types("/remove 2\n/remove 2").await?;
-    phone.shows("the user has no device with that number").await?;
+    phone.shows("the user has no such device; list the devices again").await?;
     let mut alice = Terminal::start(&cluster, dir.path(), "alice/1", "bob")?;
     alice.shows("bob has removed device 2.").await?;
     alice.shows("A message was not read: the device is not on its user's list of devices.").await?;

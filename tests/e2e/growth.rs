@@ -140,7 +140,13 @@ async fn is_proven(cluster: &Cluster, policy: &TlogPolicy, user: &UserId, seq: S
 /// A stream of the user's first device at `node`. Unlike those of the library, it is not opened again when it ends.
 async fn open_stream(cluster: &Cluster, node: NodeId, user: &UserId) -> Result<EventStream> {
     let path = path::events(user, DeviceId(1));
-    let call = Call::new(oncekey_client::internal::Method::Get, path, Vec::new().into(), user);
+    let call = Call::new(
+        oncekey_client::internal::Method::Get,
+        path,
+        Vec::new().into(),
+        user,
+        oncekey_client::internal::Credentials::Token,
+    );
     let mut stream =
         nodes(cluster, &[cluster.endpoint(node)], user.as_str())?.subscribe(&call).await?;
     expect_list(&mut stream, Seq(1)).await?;

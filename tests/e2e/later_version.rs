@@ -17,7 +17,7 @@ use oncekey_api::{
     path,
 };
 use oncekey_client::{
-    Config, Messenger, Reason, StoreKey, Unlock,
+    Config, Messenger, Reason, StoreKey, StoreSecret,
     internal::{Call, EventSource as _, Method, Subscribe as _},
 };
 use oncekey_local::wait::{self, Seen};
@@ -116,7 +116,8 @@ async fn the_client_library_ignores_what_it_does_not_know() -> Result<()> {
     let open = async |user: &str, one_time_kem_prekeys| {
         let tlog_policy = cluster.tlog_policy()?;
         let config = Config { one_time_kem_prekeys, tlog_policy, ..Config::default() };
-        let (folder, key) = (dir.path().join(user), Unlock::Key(StoreKey::from_bytes(&[7; 32])));
+        let (folder, key) =
+            (dir.path().join(user), StoreSecret::Key(StoreKey::from_bytes(&[7; 32])));
         let (nodes, address) = (nodes(&cluster, &later, user)?, format!("{user}/1").parse()?);
         let chat = Messenger::open(folder, key, nodes, address, config).await?;
         Box::pin(chat.sync()).await?;
@@ -141,7 +142,13 @@ async fn the_client_library_ignores_what_it_does_not_know() -> Result<()> {
     })
     .await?;
 
-    let call = Call::new(Method::Get, path::EVENTS.into(), Vec::new().into(), carl.user());
+    let call = Call::new(
+        Method::Get,
+        path::EVENTS.into(),
+        Vec::new().into(),
+        carl.user(),
+        oncekey_client::internal::Credentials::Token,
+    );
     let event = nodes.subscribe(&call).await?.next().await;
     ensure!(event == Some(Event::DeviceListChanged { seq: Seq(7) }));
     cluster.finish().await

@@ -17,7 +17,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use oncekey_admin::issuer::Claims;
 use oncekey_client::{
-    Address, Config, Item, Messenger, StoreKey, Unlock,
+    Address, Config, Item, Messenger, StoreKey, StoreSecret,
     http::{self, Dial, Dialing, HttpTransport, NodeConnection, Token},
 };
 use oncekey_harness::Cluster;
@@ -132,7 +132,7 @@ impl Week {
         });
         let address: Address = format!("{}/{device}", USERS[user]).parse()?;
         let (folder, unlock) =
-            (self.dir.path().join(address.to_string()), Unlock::Key(StoreKey::generate()));
+            (self.dir.path().join(address.to_string()), StoreSecret::Key(StoreKey::generate()));
         let config = Config { clock, one_time_kem_prekeys: 4, ..Config::default() };
         self.devices.push(Messenger::open(folder, unlock, nodes, address, config).await?);
         Ok(())
@@ -156,13 +156,13 @@ impl Week {
                     if let Some(to) = self.devices.iter().find(|it| *it.address() == envelope.to) {
                         to.receive(&envelope.bytes).await?;
                     }
-                    from.sent(&envelope).await?;
+                    from.mark_sent(&envelope).await?;
                     self.envelopes.push(envelope.bytes);
                 }
                 for item in from.inbox().await? {
                     ensure!(!matches!(item, Item::Unreadable(_) | Item::Undelivered(_)), "{item}");
                     self.texts_read += usize::from(matches!(item, Item::Message(_)));
-                    from.done(&item).await?;
+                    from.acknowledge(&item).await?;
                 }
             }
         }
@@ -232,9 +232,9 @@ async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by
         match day {
             2 => {
                 week.install(BOB, 2).await?;
-                week.devices[BOB].add_device(&week.devices[5].pairing_code()).await?;
+                week.devices[BOB].add_device(&week.devices[5].pairing_code().await?).await?;
             }
-            3 => week.devices[ALICE].replace_access_key(&[""; 0]).await?,
+            3 => week.devices[ALICE].rotate_access_key(&[""; 0]).await?,
             4 => drop(week.devices[DAVE].end_sessions(USERS[CAROL]).await?),
             6 => {
                 week.devices.pop();
@@ -246,8 +246,8 @@ async fn no_request_and_no_disk_names_both_users_of_a_conversation_that_began_by
         for (guest, host) in talks.iter().copied() {
             let (from, to) = if day % 2 == 0 { (guest, host) } else { (host, guest) };
             let device = week.devices.get(5).filter(|_| from == BOB).unwrap_or(&week.devices[from]);
-            let left_out = device.send(&format!("{day}-{to}"), &[USERS[to]], "hello").await?;
-            ensure!(left_out.is_empty(), "day {day}: {left_out:?}");
+            let unsent = device.send(&format!("{day}-{to}"), &[USERS[to]], "hello").await?;
+            ensure!(unsent.is_empty(), "day {day}: {unsent:?}");
             written += 1 + usize::from(host == BOB && week.devices.len() == 6);
         }
         week.pass(12).await?;

@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
 use oncekey_client::{
-    Config, Error, Messenger, Preset, Reason, StoreKey, Unlock,
+    Config, Error, Messenger, Preset, Reason, StoreKey, StoreSecret,
     config::PoolPlan,
     http::{self, HttpTransport},
 };
@@ -76,7 +76,7 @@ async fn restore_in_place(cluster: &mut Cluster, place: &str, old_disk: &Path) -
     cluster.wait_ready().await
 }
 
-/// Two users who have never heard of each other exchange texts, and neither is asked a question.
+/// Two users who have never heard of each other exchange texts, and neither gets a trust event.
 async fn begin_conversation(ann: &Messenger, other: &Messenger, name: &str) -> Result<()> {
     ann.sync().await?;
     other.sync().await?;
@@ -84,8 +84,8 @@ async fn begin_conversation(ann: &Messenger, other: &Messenger, name: &str) -> R
     wait_confirmed(other, "ann").await?;
     exchange(ann, other, &format!("hello, ann and {name}")).await?;
     for app in [ann, other] {
-        let questions = app.questions().await?;
-        ensure!(questions.is_empty(), "{questions:?}");
+        let events = app.trust_events().await?;
+        ensure!(events.is_empty(), "{events:?}");
     }
     Ok(())
 }
@@ -111,7 +111,7 @@ async fn open_with(cluster: &Cluster, user: &str, nodes: HttpTransport) -> Resul
         tlog_policy: cluster.tlog_policy()?,
         ..Preset::SecurityFirst.config()
     };
-    let unlock = Unlock::Key(StoreKey::from_bytes(&[7; 32]));
+    let unlock = StoreSecret::Key(StoreKey::from_bytes(&[7; 32]));
     let address = format!("{user}/1").parse()?;
     Ok(Messenger::open(cluster.dir().join(user), unlock, nodes, address, config).await?)
 }

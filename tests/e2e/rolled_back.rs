@@ -1,7 +1,7 @@
 //! All nodes go back to snapshots of their volumes. No node can notice that, but devices do.
 
 use anyhow::{Result, ensure};
-use oncekey_client::{Config, Error, Messenger, StoreKey, Unlock};
+use oncekey_client::{Config, Error, Messenger, StoreKey, StoreSecret};
 use oncekey_harness::{Builder, Cluster};
 
 use crate::support::{
@@ -24,7 +24,7 @@ async fn play(builder: Builder) -> Result<()> {
     let ann = first_device(&cluster, "ann").await?;
     let bob = first_device(&cluster, "bob").await?;
     let stolen = open(&cluster, "bob", 2, Config::default()).await?;
-    Box::pin(bob.add_device(&stolen.pairing_code())).await?;
+    Box::pin(bob.add_device(&stolen.pairing_code().await?)).await?;
     sync(&[&stolen, &bob]).await?;
     settle(&bob, &stolen).await?;
     volumes::snapshot(&mut cluster).await?;
@@ -71,7 +71,7 @@ async fn play(builder: Builder) -> Result<()> {
 
 async fn open(cluster: &Cluster, user: &str, device: u32, config: Config) -> Result<Messenger> {
     let folder = cluster.dir().join(format!("{user}-{device}"));
-    let key = Unlock::Key(StoreKey::from_bytes(&[7; 32]));
+    let key = StoreSecret::Key(StoreKey::from_bytes(&[7; 32]));
     let nodes = nodes(cluster, &cluster.endpoints(), user)?;
     let config = Config { one_time_kem_prekeys: 4, tlog_policy: cluster.tlog_policy()?, ..config };
     Ok(Messenger::open(folder, key, nodes, format!("{user}/{device}").parse()?, config).await?)

@@ -95,10 +95,10 @@ impl Terminal {
         Ok(())
     }
 
-    async fn last_question(&self) -> Result<String> {
+    async fn last_event(&self) -> Result<String> {
         let json = self.json(&["trust"]).await?;
-        let last = json["questions"].as_array().and_then(|all| all.last());
-        Ok(last.and_then(|it| it["question"].as_str()).context("no question")?.to_owned())
+        let last = json["events"].as_array().and_then(|all| all.last());
+        Ok(last.and_then(|row| row["event"].as_str()).context("no event")?.to_owned())
     }
 
     /// A new device that has published.
@@ -164,6 +164,14 @@ async fn two_people_write_to_each_other_and_compare_their_number() -> Result<()>
     ensure!(ours["digits"].as_str().is_some_and(|digits| digits.len() == 60), "{ours}");
     ensure!(ours["digits"] == theirs["digits"], "{ours} and {theirs}");
     alice.run(&["safety-number", "bob", "--qr"]).await?.ending(0)?.saying("████ ▄▄▄▄▄ █")?;
+
+    alice.run(&["verify", "bob", &"0".repeat(60)]).await?.ending(1)?.saying("safety number")?;
+    alice.run(&["contact", "bob"]).await?.ending(0)?.saying("bob is confirmed")?;
+    let digits = theirs["digits"].as_str().context("digits")?;
+    alice.good(&["verify", "bob", &digits[..5], &digits[5..]]).await?;
+    bob.good(&["send", "alice", "it matches"]).await?;
+    let inbox = alice.json(&["inbox"]).await?;
+    ensure!(inbox["messages"][0]["verification"] == "verified", "{inbox}");
     cluster.finish().await
 }
 
@@ -205,11 +213,19 @@ async fn a_contact_code_works_until_the_access_key_is_replaced() -> Result<()> {
     alice.run(&["add-contact", &code[..30]]).await?.ending(1)?.saying("contact code")?;
     alice.run(&["add-contact", &code]).await?.ending(0)?.saying("bob is a contact")?;
 
-    bob.good(&["replace-access-key", "--shut-out", "alice"]).await?;
+    bob.good(&["rotate-access-key", "--exclude", "alice"]).await?;
     alice.run(&["add-contact", &code]).await?.ending(1)?.saying("refuse the user's access key")?;
     alice.run(&["send", "bob", "hello"]).await?.ending(6)?.saying("access key")?;
-    alice.good(&["use-name", "bob"]).await?;
+    alice.good(&["allow-identified-lookup", "bob"]).await?;
     bob.shows("alice: hello").await?;
+
+    alice.good(&["block", "bob"]).await?;
+    alice.run(&["contact", "bob"]).await?.ending(0)?.saying("bob is verified and blocked")?;
+    bob.run(&["send", "alice", "unwanted"]).await?;
+    alice.shows("no messages").await?;
+    alice.good(&["unblock", "bob"]).await?;
+    alice.good(&["send", "bob", "sorry"]).await?;
+    bob.shows("alice: sorry").await?;
     cluster.finish().await
 }
 
@@ -261,12 +277,18 @@ async fn a_second_device_is_written_to_once_the_first_has_signed_for_it() -> Res
     phone.good(&["add", code]).await?;
     laptop.good(&["sync"]).await?;
     phone.good(&["sync"]).await?;
-    strict.run(&["devices", "bob"]).await?.ending(0)?.saying("it gets nothing: a question")?;
+    strict.run(&["devices", "bob"]).await?.ending(0)?.saying("it gets nothing")?;
+    let listed = strict.json(&["devices", "bob"]).await?;
+    let key = listed["devices"][1]["identity_key"].as_str().context("no identity key")?;
+    strict.good(&["trust", "device", "reject", "bob", key]).await?;
+    strict.run(&["devices", "bob"]).await?.ending(0)?.saying("rejected")?;
+    strict.good(&["trust", "device", "accept", "bob", key]).await?;
+    ensure!(!strict.good(&["devices", "bob"]).await?.contains("it gets nothing"));
 
     laptop.good(&["send", "alice", "from the laptop"]).await?;
     phone.shows("bob: from the laptop").await?;
     alice.run(&["inbox"]).await?.ending(0)?.saying("from the laptop")?.saying("added device 2")?;
-    alice.good(&["trust", "accept", &alice.last_question().await?]).await?;
+    alice.good(&["trust", "accept", &alice.last_event().await?]).await?;
     alice.good(&["send", "bob", "hello, both"]).await?;
     for device in [&phone, &laptop] {
         device.shows("alice: hello, both").await?;
@@ -325,30 +347,30 @@ async fn a_user_who_lost_the_account_key_starts_over_when_the_operator_allows_it
 
     let mut phone = Terminal { token: token(""), ..Terminal::new(&cluster, home("phone")) };
     phone.good(&["new", "--user", "mia", "--device", "3"]).await?;
-    phone.run(&["sync"]).await?.ending(1)?.saying("oncekey device start-over")?;
-    phone.run(&["start-over"]).await?.ending(1)?.saying("scope")?;
+    phone.run(&["sync"]).await?.ending(1)?.saying("oncekey device reset-account-key")?;
+    phone.run(&["reset-account-key"]).await?.ending(1)?.saying("scope")?;
     phone.token = token("oncekey:start-over");
-    phone.run(&["start-over"]).await?.ending(0)?.saying("can object")?;
+    phone.run(&["reset-account-key"]).await?.ending(0)?.saying("can object")?;
     laptop.run(&["sync"]).await?.ending(0)?.saying("Device 3 is about to take over")?;
-    let reject = ["trust", "reject", &laptop.last_question().await?];
+    let reject = ["trust", "reject", &laptop.last_event().await?];
     laptop.run(&reject).await?.ending(1)?.saying("`oncekey device remove 3`")?;
 
     // After an objection, it takes a new approval.
     laptop.good(&["remove", "3"]).await?;
     phone.token = token("");
-    phone.run(&["start-over"]).await?.ending(1)?.saying("objected")?;
+    phone.run(&["reset-account-key"]).await?.ending(1)?.saying("objected")?;
     phone.token = token("oncekey:start-over");
-    phone.run(&["start-over"]).await?.ending(0)?.saying("can object")?;
+    phone.run(&["reset-account-key"]).await?.ending(0)?.saying("can object")?;
 
     // From now on, an ordinary token is enough.
     phone.token = token("");
     let started = async {
-        while phone.json(&["start-over"]).await?["waits_until_ms"].is_number() {}
+        while phone.json(&["reset-account-key"]).await?["waits_until_ms"].is_number() {}
         anyhow::Ok(())
     };
     timeout(LIMIT, started).await??;
     phone.good(&["send", "carol", "it is me"]).await?;
-    let said = carol.run(&["inbox"]).await?.ending(4)?.saying("mia has started over")?;
+    let said = carol.run(&["inbox"]).await?.ending(4)?.saying("mia has new keys")?;
     ensure!(!said.out.contains("it is me"), "{}", said.out);
     carol.run(&["send", "mia", "is it you?"]).await?.ending(4)?;
     phone.shows("no messages").await?;
@@ -356,8 +378,13 @@ async fn a_user_who_lost_the_account_key_starts_over_when_the_operator_allows_it
     let hers = phone.json(&["safety-number", "carol"]).await?;
     ensure!(hers["digits"] != before["digits"], "{hers} and {before}");
     carol.run(&["trust"]).await?.saying(hers["digits"].as_str().context("digits")?)?;
-    carol.run(&["trust", "accept", "7"]).await?.ending(1)?.saying("no question 7")?;
-    carol.good(&["trust", "accept", &carol.last_question().await?]).await?;
+    carol.run(&["trust", "accept", "7"]).await?.ending(1)?.saying("no event 7")?;
+    carol.good(&["trust", "reject", &carol.last_event().await?]).await?;
+    carol.shows("no messages").await?;
+    let numbers = carol.json(&["safety-number", "mia"]).await?;
+    ensure!(numbers["digits"] == before["digits"], "{numbers} and {before}");
+    let offered = numbers["offered_digits"].as_str().context("no number is offered")?;
+    carol.good(&["trust", "account", "accept", "mia", offered]).await?;
     carol.shows("mia: it is me").await?;
     phone.shows("carol: is it you?").await?;
     cluster.finish().await

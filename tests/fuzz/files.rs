@@ -4,8 +4,8 @@ use std::path::Path;
 
 use oncekey_admin::backup::fuzzing::{file_again, manifest_again, sealed};
 use oncekey_client::{
-    StoreKey, Unlock,
-    fuzzing::{export_of, export_secret, export_secret_again},
+    StoreKey, StoreSecret,
+    fuzzing::{export_of, export_secret, export_secret_again, trust_record},
     handshake::Export,
 };
 use oncekey_harness::{check, history::History};
@@ -77,7 +77,7 @@ pub(crate) fn backups() -> Vec<Vec<u8>> {
     vec![chosen(0, &right), chosen(1, manifest.as_bytes()), chosen(2, &frames)]
 }
 
-fn key() -> Unlock {
+fn key() -> StoreSecret {
     StoreKey::from_bytes(&[7; 32]).into()
 }
 
@@ -101,20 +101,14 @@ pub(crate) fn exports() -> Vec<Vec<u8>> {
         AuthenticationKeyPair::from_seed(&DEVICE.authentication().to_seed()),
         account,
     );
-    let export = export_of(device, list);
+    let export = export_of(device, &list);
     let secret = export_secret(&export).expect("the device has its seed");
     vec![secret, export.to_bytes(&key()).expect("the device has its seed")]
 }
 
-pub(crate) fn trust_changes() -> Vec<Vec<u8>> {
-    [
-        r#"{"contradiction":{"user":"bob","kind":{"rolled_back":{"pinned":3,"offered":2}}}}"#,
-        r#"{"contradiction":{"user":"bob","kind":{"forked":{"offered":2}}}}"#,
-        r#"{"devices":{"user":"bob","seq":2,"added":[],"renewed":[],"removed":[1],"trusted":true}}"#,
-        r#"{"identity":{"user":"Ym9i","device":1,"pinned":"AddamAGCsQq31Uv-08lkBzoO4XLz2qYjJa8CGmj3B1Ea","offered":"AddamAGCsQq31Uv-08lkBzoO4XLz2qYjJa8CGmj3B1Ea"}}"#,
-    ]
-    .map(|text| text.as_bytes().to_vec())
-    .into()
+pub(crate) fn trust_records() -> Vec<Vec<u8>> {
+    let list = device_list();
+    Vec::from_iter(trust_record(&DEVICE, &list))
 }
 
 const FILE: u8 = 0;

@@ -115,13 +115,21 @@ pub(crate) fn packet(data: &[u8]) {
     }
 }
 
-/// A message with a handshake, a reply with one of everything, and the payload of a text with its recipient.
+/// A message with a handshake, a reply with one of everything, and the payload of a message with its recipient.
 pub(crate) fn packets() -> Vec<Vec<u8>> {
     let (id, session) = (&[7; 16][..], &[8; 32][..]);
     vec![
         [&[1, 5, 1], id, &[0, 0], id, &[1, 9], session, &[1, 2, 7, 7, 1, 7]].concat(),
-        [&[1, 5, 0, 1], session, &[2, 1], id, &[1], id, &[3, 1], session, &[0, 1, 7]].concat(),
-        [id, b"\x01\x01a\x02hi\x01\x04\x00\x00\x01\x03bob\x01", id, &[0, 1]].concat(),
+        [&[1, 5, 0, 0, 2, 1], id, &[1], id, &[3, 1], session, &[0, 1, 7]].concat(),
+        [
+            id,
+            b"\x01\x01a\x02hi\x01\x01\x03bob\x01\x03bob\x01\x00\x05\x03",
+            id,
+            &[0, 9, 1],
+            id,
+            &[9, 0],
+        ]
+        .concat(),
     ]
 }
 

@@ -23,7 +23,7 @@ mod target;
 mod tlog;
 mod wire;
 
-use oncekey_client::fuzzing::change_again;
+use oncekey_client::fuzzing::trust_record_again;
 use oncekey_raft::fuzzing::Format;
 use oncekey_state_machine::codec::decode_limit;
 use oncekey_types::limits;
@@ -91,7 +91,7 @@ pub const TARGETS: &[Target] = &[
     // Files that people bring.
     target("backup", files::backup, files::backups),
     target("export", files::run_export, files::exports),
-    target("trust_change", |data| comes_back(data, change_again), files::trust_changes),
+    target("trust_record", |data| comes_back(data, trust_record_again), files::trust_records),
     target("configuration", files::configuration, files::configurations),
     target("history", files::history, files::histories),
 ];

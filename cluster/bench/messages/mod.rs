@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueHint};
 use oncekey_cli::{output, progress::Progress};
-use oncekey_client::{Config, Messenger, Received, StoreKey, Unlock, http};
+use oncekey_client::{Config, Messenger, Received, StoreKey, StoreSecret, http};
 use oncekey_local::Cluster;
 use oncekey_types::plural;
 
@@ -83,7 +83,8 @@ async fn messenger(devices: usize) -> Result<([Round; 2], [f64; 2])> {
         let endpoints =
             cluster.endpoints().iter().map(|it| it.parse()).collect::<Result<_, _>>()?;
         let nodes = http::HttpTransport::new(http::Config::new(endpoints, name.parse()?)?);
-        let (unlock, address) = (Unlock::Key(StoreKey::generate()), format!("{name}/1").parse()?);
+        let (unlock, address) =
+            (StoreSecret::Key(StoreKey::generate()), format!("{name}/1").parse()?);
         let chat =
             Messenger::open(cluster.dir().join(name), unlock, nodes, address, Config::default())
                 .await?;
@@ -112,11 +113,11 @@ async fn messenger(devices: usize) -> Result<([Round; 2], [f64; 2])> {
 /// Times `send` and `outbox`, after which the envelopes can leave.
 async fn send(from: &Messenger, id: &str, to: &[impl AsRef<str>]) -> Result<(f64, Vec<Vec<u8>>)> {
     let start = Instant::now();
-    let (left_out, outbox) = (from.send(id, to, TEXT).await?, from.outbox().await?);
+    let (unsent, outbox) = (from.send(id, to, TEXT).await?, from.outbox().await?);
     let ms = ms_since(start);
-    ensure!(outbox.len() == to.len(), "left out are {left_out:?}");
+    ensure!(outbox.len() == to.len(), "nothing was sent to {unsent:?}");
     for envelope in &outbox {
-        from.sent(envelope).await?;
+        from.mark_sent(envelope).await?;
     }
     Ok((ms, outbox.into_iter().map(|it| it.bytes).collect()))
 }
@@ -126,13 +127,13 @@ async fn receive(to: &Messenger, envelope: &[u8], from: &Messenger) -> Result<f6
     let start = Instant::now();
     let (received, inbox) = (to.receive(envelope).await?, to.inbox().await?);
     let ms = ms_since(start);
-    ensure!(received == Received::Read, "a message was not read: {received:?}");
+    ensure!(received == Received::Decrypted, "a message was not read: {received:?}");
     for item in &inbox {
-        to.done(item).await?;
+        to.acknowledge(item).await?;
     }
     for receipt in to.outbox().await? {
         from.receive(&receipt.bytes).await?;
-        to.sent(&receipt).await?;
+        to.mark_sent(&receipt).await?;
     }
     Ok(ms)
 }

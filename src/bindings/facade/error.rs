@@ -23,29 +23,31 @@ pub enum OncekeyError {
     /// Another messenger has the folder open.
     InUse { detail: String },
     /// The folder belongs to another device, or is not empty for a restore.
-    OtherDevice { detail: String },
+    DeviceMismatch { detail: String },
     /// The folder cannot be read or written now, as on a full disk. Repeat the call.
     Store { detail: String },
     /// The folder or the backup is damaged, or a later version of this library has written it.
     Damaged { detail: String },
-    /// `send` was called with this id before, for another text or other users.
+    /// `send` was called with this id before, for another body or other users.
     IdUsed { detail: String },
     /// The user has other devices, and this one is not on their list. Show its `pairing_code`.
     NotPaired { detail: String },
     /// The folder is an old copy. Make sure that no other copy is in use, and call `recover`.
     RestoredCopy { detail: String },
     /// Another installation has registered under this device's number.
-    NumberTaken { detail: String },
-    /// Only the user's first device, or the one that has started over, can add and remove devices.
+    DeviceIdTaken { detail: String },
+    /// Only the user's first device, or the one that has reset the account key, can add and remove devices.
     NoAccountKey { detail: String },
-    /// The user has no device with that number.
+    /// The user has no device with that number or identity key.
     NoSuchDevice { detail: String },
     /// The application gives no token, or the servers refuse it. Log the user in again.
     Token { detail: String },
-    /// The user has started over since the contact code was made, or the servers lie.
-    OtherAccount { detail: String },
-    /// The question was answered already, or the keys have changed again.
-    QuestionClosed { detail: String },
+    /// The user has reset the account key since the contact code was made, or the servers lie.
+    AccountMismatch { detail: String },
+    /// The digits are those of neither the current nor the offered safety number. Nothing was changed.
+    SafetyNumberMismatch { detail: String },
+    /// The trust event was resolved already, or the keys have changed again.
+    EventClosed { detail: String },
     /// The call needs a user's keys, and cannot have them for this `reason`.
     Keys { detail: String, reason: Reason },
     /// The servers have not answered, so the call may or may not have taken effect. Repeat it later.
@@ -60,7 +62,7 @@ impl OncekeyError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Store { .. } | Self::Unavailable { .. } => true,
-            Self::Keys { reason: Reason::AccessKeyRefused, .. } => false,
+            Self::Keys { reason: Reason::AccessKeyRefused | Reason::AccountRejected, .. } => false,
             Self::Keys { reason, .. } => !reason.is_final(),
             _ => false,
         }
@@ -84,21 +86,22 @@ impl From<Error> for OncekeyError {
             Error::Store(error) => error.into(),
             Error::Name(_)
             | Error::Size { .. }
-            | Error::TooManyUsers { .. }
             | Error::PairingCode(_)
             | Error::ContactCode(_)
-            | Error::OtherUser
-            | Error::OwnNumber => Self::InvalidArgument { detail },
+            | Error::UserMismatch
+            | Error::OwnUser
+            | Error::OwnDevice => Self::InvalidArgument { detail },
             Error::InUse => Self::InUse { detail },
-            Error::OtherDevice => Self::OtherDevice { detail },
+            Error::DeviceMismatch => Self::DeviceMismatch { detail },
             Error::IdUsed => Self::IdUsed { detail },
             Error::NotPaired => Self::NotPaired { detail },
             Error::RestoredCopy => Self::RestoredCopy { detail },
-            Error::NumberTaken => Self::NumberTaken { detail },
+            Error::DeviceIdTaken => Self::DeviceIdTaken { detail },
             Error::NoAccountKey => Self::NoAccountKey { detail },
             Error::NoSuchDevice => Self::NoSuchDevice { detail },
-            Error::OtherAccount => Self::OtherAccount { detail },
-            Error::QuestionClosed => Self::QuestionClosed { detail },
+            Error::AccountMismatch => Self::AccountMismatch { detail },
+            Error::SafetyNumberMismatch => Self::SafetyNumberMismatch { detail },
+            Error::EventClosed => Self::EventClosed { detail },
             Error::Token(_) => Self::Token { detail },
             Error::Keys(reason) => Self::Keys { detail, reason: reason.into() },
             error if error.is_retryable() => Self::Unavailable { detail },
@@ -118,7 +121,7 @@ impl From<KeyStoreError> for OncekeyError {
             KeyStoreError::Passphrase { .. } | KeyStoreError::OtherPlatform => {
                 Self::InvalidArgument { detail }
             }
-            KeyStoreError::DeviceExists => Self::OtherDevice { detail },
+            KeyStoreError::DeviceExists => Self::DeviceMismatch { detail },
             KeyStoreError::Stale | KeyStoreError::Backend(_) => Self::Store { detail },
             KeyStoreError::ShuttingDown => Self::closed(),
             _ => Self::Damaged { detail },

@@ -15,20 +15,24 @@ mod redacted;
 #[cfg(not(target_family = "wasm"))]
 mod threads;
 mod tickets;
+mod time;
 mod tokens;
+mod trust;
 mod worker;
 
 pub use error::OncekeyError;
 pub use items::{
-    Content, Decision, DeviceInfo, Envelope, Item, LeftOut, Message, Question, QuestionKind,
-    Received, SafetyNumber, SessionInfo,
+    Content, DeviceInfo, Envelope, Item, Message, Received, SessionInfo, UnsentRecipient,
 };
 pub use messenger::Messenger;
-pub use options::{Options, Preset, Unlock};
+pub use options::{Options, Preset, StoreSecret};
 pub use reason::Reason;
 #[cfg(not(target_family = "wasm"))]
 pub use threads::close_all;
 pub use tokens::{TokenSource, Tokens};
+pub use trust::{
+    ContactInfo, Decision, SafetyNumber, SafetyNumbers, TrustEvent, TrustEventKind, Verification,
+};
 
 #[cfg(feature = "uniffi")]
 uniffi::setup_scaffolding!("oncekey");

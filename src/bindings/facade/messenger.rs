@@ -5,8 +5,9 @@ use std::time::{Duration, SystemTime};
 use oncekey_client as client;
 
 use crate::{
-    Decision, DeviceInfo, Envelope, Item, LeftOut, OncekeyError, Options, Question, Received,
-    SafetyNumber, SessionInfo, Unlock, items::time, options::parse, tickets::Queue, worker::Worker,
+    ContactInfo, Decision, DeviceInfo, Envelope, Item, OncekeyError, Options, Received,
+    SafetyNumbers, SessionInfo, StoreSecret, TrustEvent, UnsentRecipient, options::parse,
+    tickets::Queue, time::time, worker::Worker,
 };
 
 /// One device of a user, in conversation with all devices of other users and with its user's other devices.
@@ -20,7 +21,6 @@ use crate::{
 pub struct Messenger {
     worker: Worker,
     address: String,
-    pairing_code: String,
 }
 
 #[cfg_attr(feature = "uniffi", uniffi::export)]
@@ -28,41 +28,41 @@ impl Messenger {
     /// Opens the device in `folder`, and creates both if they are not there. It asks no server; call `sync` next.
     ///
     /// `address` is the user's name and a number that none of its other devices has, such as `ann/1`. It fails with
-    /// `Locked`, `InUse` or `OtherDevice`.
+    /// `Locked`, `InUse` or `DeviceMismatch`.
     #[cfg_attr(feature = "uniffi", uniffi::constructor)]
     pub async fn open(
         folder: String,
         address: String,
-        unlock: Unlock,
+        secret: StoreSecret,
         options: Options,
     ) -> Result<Self, OncekeyError> {
         let worker = Worker::start(options.tokens.clone(), async move || {
             let address: client::Address = parse("the address", &address)?;
             let nodes = options.transport(&String::from_utf8_lossy(address.user()))?;
-            Ok(client::Messenger::open(folder, unlock.parse()?, nodes, address, options.config()?)
+            Ok(client::Messenger::open(folder, secret.parse()?, nodes, address, options.config()?)
                 .await?)
         });
         Self::over(worker.await?).await
     }
 
     /// Creates the device of a `backup` in an empty folder. Call `sync` next. Messages that were sent to the old folder
-    /// are asked for again. It fails with `Locked` if `backup_unlock` is wrong. A restore that is cancelled goes on; if its
-    /// repetition fails with `OtherDevice`, `open` the folder.
+    /// are asked for again. It fails with `Locked` if `backup_secret` is wrong. A restore that is cancelled goes on; if its
+    /// repetition fails with `DeviceMismatch`, `open` the folder.
     #[cfg_attr(feature = "uniffi", uniffi::constructor)]
     pub async fn restore(
         folder: String,
         backup: Vec<u8>,
-        backup_unlock: Unlock,
-        unlock: Unlock,
+        backup_secret: StoreSecret,
+        secret: StoreSecret,
         options: Options,
     ) -> Result<Self, OncekeyError> {
         let worker = Worker::start(options.tokens.clone(), async move || {
             // The user's name is still encrypted.
             let nodes = options.transport("restored")?;
-            let backup = (backup, backup_unlock.parse()?);
+            let backup = (backup, backup_secret.parse()?);
             Ok(client::Messenger::restore(
                 folder,
-                unlock.parse()?,
+                secret.parse()?,
                 nodes,
                 backup,
                 options.config()?,
@@ -89,45 +89,56 @@ impl Messenger {
     /// It fails with `NotPaired`, `RestoredCopy` or `Token`. After `Unavailable`, call it again in a minute;
     /// conversations go on meanwhile.
     pub async fn sync(&self) -> Result<Duration, OncekeyError> {
-        self.worker.run(async |it| Ok(it.chat.sync().await?)).await
+        self.worker.run(async |own| Ok(own.chat.sync().await?)).await
     }
 
-    /// Sends `text`, of up to 64 KiB, to all devices of about 400 users at most, and to the own other devices. Empty the
+    /// Returns when the next `sync` is due: after the time that the last one has returned, or earlier if the servers
+    /// call for one, as when the prekeys run low.
+    pub async fn wait_for_sync(&self, after: Duration) -> Result<(), OncekeyError> {
+        self.worker
+            .run(async move |own| {
+                own.chat.wait_for_sync(after).await;
+                Ok(())
+            })
+            .await
+    }
+
+    /// Sends `body`, of up to 64 KiB, to all devices of about 400 users at most, and to the own other devices. Empty the
     /// outbox next.
     ///
     /// `id` names the message, with up to 64 bytes. A call with the same id sends nothing twice, for 90 days; with another
-    /// text it fails with `IdUsed`.
+    /// body it fails with `IdUsed`.
     ///
-    /// Returns who is left out so far; usually nobody. The messenger sends the text when it can, and reports in the inbox
-    /// if it gives up.
+    /// Returns the recipients without an envelope; usually none. The messenger sends the message when it can, and reports
+    /// in the inbox if it gives up.
     pub async fn send(
         &self,
         id: String,
         to: Vec<String>,
-        text: Vec<u8>,
-    ) -> Result<Vec<LeftOut>, OncekeyError> {
-        self.worker.run(async move |it| Ok(all(it.chat.send(&id, &to, text).await?))).await
+        body: Vec<u8>,
+    ) -> Result<Vec<UnsentRecipient>, OncekeyError> {
+        self.worker.run(async move |own| Ok(all(own.chat.send(&id, &to, body).await?))).await
     }
 
-    /// The envelopes to carry, the oldest first. Put each into the mailbox that it names, then call `sent`.
+    /// The envelopes to carry, the oldest first. Put each into the mailbox that it names, then call `mark_sent`.
     ///
     /// Call it after every other call, since receipts travel in envelopes, too. Do not keep the result for later: each
     /// call leaves out the devices that are no longer trusted.
     pub async fn outbox(&self) -> Result<Vec<Envelope>, OncekeyError> {
         self.worker
-            .run(async |it| {
-                let envelopes = it.chat.outbox().await?.into_iter();
-                Ok(envelopes.map(|envelope| Envelope::new(envelope, &it.tickets)).collect())
+            .run(async |own| {
+                let envelopes = own.chat.outbox().await?.into_iter();
+                Ok(envelopes.map(|envelope| Envelope::new(envelope, &own.tickets)).collect())
             })
             .await
     }
 
     /// Takes an envelope out of this messenger's outbox, because the mailbox has stored it.
-    pub async fn sent(&self, envelope: Envelope) -> Result<(), OncekeyError> {
+    pub async fn mark_sent(&self, envelope: Envelope) -> Result<(), OncekeyError> {
         self.worker
-            .run(async move |it| {
-                let number = it.tickets.number(Queue::Outbox, &envelope.ticket)?;
-                Ok(it.chat.sent_by_number(number).await?)
+            .run(async move |own| {
+                let number = own.tickets.number(Queue::Outbox, &envelope.ticket)?;
+                Ok(own.chat.mark_sent_by_number(number).await?)
             })
             .await
     }
@@ -135,152 +146,204 @@ impl Messenger {
     /// Takes the bytes of an envelope from this device's mailbox. They may come late, twice and in any order. Unless this
     /// fails, the mailbox may forget them. Empty the outbox and the inbox after the last one.
     pub async fn receive(&self, envelope: Vec<u8>) -> Result<Received, OncekeyError> {
-        self.worker.run(async move |it| Ok(it.chat.receive(&envelope).await?.into())).await
+        self.worker.run(async move |own| Ok(own.chat.receive(&envelope).await?.into())).await
     }
 
-    /// What there is to show: first the questions, then the rest as it has arrived. Store or show each item, then call
-    /// `done`. It asks no server.
+    /// What there is to show: first the trust events, then the rest as it has arrived. Store or show each item, then call
+    /// `acknowledge`. It asks no server.
     pub async fn inbox(&self) -> Result<Vec<Item>, OncekeyError> {
         self.worker
-            .run(async |it| {
-                let items = it.chat.inbox().await?.into_iter();
-                Ok(items.map(|item| Item::new(item, &it.tickets)).collect())
+            .run(async |own| {
+                let items = own.chat.inbox().await?.into_iter();
+                Ok(items.map(|item| Item::new(item, &own.tickets)).collect())
             })
             .await
     }
 
-    /// Takes an item out of this messenger's inbox, and erases its text. This accepts no new key or device: such a
-    /// question stays among the `questions`.
-    pub async fn done(&self, item: Item) -> Result<(), OncekeyError> {
+    /// Takes an item out of this messenger's inbox, and erases its body. This accepts no new key or device: such a
+    /// trust event stays among the `trust_events`.
+    pub async fn acknowledge(&self, item: Item) -> Result<(), OncekeyError> {
         self.worker
-            .run(async move |it| {
-                if let Ok(question) = it.tickets.question(&item.ticket) {
-                    return Ok(it.chat.done(&client::Item::Question(question)).await?);
+            .run(async move |own| {
+                if let Ok(event) = own.tickets.event(&item.ticket) {
+                    return Ok(own.chat.acknowledge(&client::Item::TrustEvent(event)).await?);
                 }
-                Ok(it.chat.done_by_number(it.tickets.number(Queue::Inbox, &item.ticket)?).await?)
+                let number = own.tickets.number(Queue::Inbox, &item.ticket)?;
+                Ok(own.chat.acknowledge_by_number(number).await?)
             })
             .await
     }
 
-    /// All questions without an answer, also those that the inbox has shown already.
-    pub async fn questions(&self) -> Result<Vec<Question>, OncekeyError> {
+    /// All unresolved trust events, also those that the inbox has shown already.
+    pub async fn trust_events(&self) -> Result<Vec<TrustEvent>, OncekeyError> {
         self.worker
-            .run(async |it| {
-                let questions = it.chat.questions().await?;
-                Ok(questions.iter().map(|question| Question::new(question, &it.tickets)).collect())
+            .run(async |own| {
+                let events = own.chat.trust_events().await?;
+                Ok(events.iter().map(|event| TrustEvent::new(event, &own.tickets)).collect())
             })
             .await
     }
 
-    /// Stores the user's answer, and lets the messages go on that have waited for it. It fails with `QuestionClosed` if
-    /// the keys have changed again since the question was shown.
-    pub async fn answer(&self, question: Question, decision: Decision) -> Result<(), OncekeyError> {
+    /// Stores the user's decision, and lets the messages go on that have waited for it. It fails with `EventClosed` if
+    /// the keys have changed again since the event was shown.
+    pub async fn resolve(&self, event: TrustEvent, decision: Decision) -> Result<(), OncekeyError> {
         self.worker
-            .run(async move |it| {
-                Ok(it.chat.answer(&it.tickets.question(&question.ticket)?, decision.into()).await?)
+            .run(async move |own| {
+                Ok(own.chat.resolve(&own.tickets.event(&event.ticket)?, decision.into()).await?)
             })
             .await
     }
 
     /// The number that the own user and another compare in person. It covers all their devices, and changes only when
-    /// one of them starts over. It fails with `Keys` if the user's keys cannot be had.
-    pub async fn safety_number(&self, user: String) -> Result<SafetyNumber, OncekeyError> {
-        self.worker.run(async move |it| Ok(it.chat.safety_number(&user).await?.into())).await
+    /// one of them resets the account key. It fails with `Keys` if the user's keys cannot be had, or if this device has
+    /// not yet received the proof of its pairing.
+    pub async fn safety_number(&self, user: String) -> Result<SafetyNumbers, OncekeyError> {
+        self.worker.run(async move |own| Ok(own.chat.safety_number(&user).await?.into())).await
     }
 
-    /// What a new device shows, as text or QR code, to its user's first device, which gives it to `add_device`. It must
-    /// not travel through a server, which could replace it.
-    pub fn pairing_code(&self) -> String {
-        self.pairing_code.clone()
+    /// How well a user's account key is verified, and whether the user is blocked. It asks no server.
+    pub async fn contact(&self, user: String) -> Result<ContactInfo, OncekeyError> {
+        self.worker.run(async move |own| Ok(own.chat.contact(&user).await?.into())).await
+    }
+
+    /// Stores that the other user sees these `digits` as the safety number, and uses the account key that they stand
+    /// for. Spaces are ignored. It fails with `SafetyNumberMismatch` unless they are those of the current or the
+    /// offered number. Empty the outbox after this and every other decision: it tells the own other devices.
+    pub async fn mark_verified(&self, user: String, digits: String) -> Result<(), OncekeyError> {
+        self.worker.run(async move |own| Ok(own.chat.mark_verified(&user, &digits).await?)).await
+    }
+
+    /// Revises the decision about the account key whose safety number has these `digits`. Accepting uses the key
+    /// without calling it verified; rejecting makes messages wait. It fails with `SafetyNumberMismatch`.
+    pub async fn set_account_trust(
+        &self,
+        user: String,
+        digits: String,
+        decision: Decision,
+    ) -> Result<(), OncekeyError> {
+        self.worker
+            .run(async move |own| {
+                Ok(own.chat.set_account_trust(&user, &digits, decision.into()).await?)
+            })
+            .await
+    }
+
+    /// Revises the decision about one of the user's `devices`. It fails with `NoSuchDevice`.
+    pub async fn set_device_trust(
+        &self,
+        user: String,
+        identity_key: Vec<u8>,
+        decision: Decision,
+    ) -> Result<(), OncekeyError> {
+        self.worker
+            .run(async move |own| {
+                Ok(own.chat.set_device_trust(&user, &identity_key, decision.into()).await?)
+            })
+            .await
+    }
+
+    /// Stops messages and receipts to and from a user, and rotates the access key, which ends the old contact codes.
+    pub async fn block(&self, user: String) -> Result<(), OncekeyError> {
+        self.worker.run(async move |own| Ok(own.chat.block(&user).await?)).await
+    }
+
+    /// Allows messages to and from a blocked user again.
+    pub async fn unblock(&self, user: String) -> Result<(), OncekeyError> {
+        self.worker.run(async move |own| Ok(own.chat.unblock(&user).await?)).await
+    }
+
+    /// What a new device shows, as text or QR code, to its user's first device, which gives it to `add_device`. It
+    /// serves one pairing, and must not travel through a server, which could replace it.
+    pub async fn pairing_code(&self) -> Result<String, OncekeyError> {
+        self.worker.run(async |own| Ok(own.chat.pairing_code().await?.to_string())).await
     }
 
     /// Adds the device that shows this pairing code to the user's signed list. The new device calls `sync`, and gets the
     /// contacts after this device's next `sync`. It fails with `NoAccountKey` except on the first device.
     pub async fn add_device(&self, code: String) -> Result<(), OncekeyError> {
         let code = parse("the code", &code)?;
-        self.worker.run(async move |it| Ok(it.chat.add_device(&code).await?)).await
+        self.worker.run(async move |own| Ok(own.chat.add_device(&code).await?)).await
     }
 
     /// Takes an own device off the signed list and off the servers. Empty the outbox next: it notifies the contacts. After
-    /// a theft, call `replace_access_key`, too. It fails with `NoAccountKey` or `NoSuchDevice`.
+    /// a theft, call `rotate_access_key`, too. It fails with `NoAccountKey` or `NoSuchDevice`.
     pub async fn remove_device(&self, device: u32) -> Result<(), OncekeyError> {
-        self.worker.run(async move |it| Ok(it.chat.remove_device(device).await?)).await
+        self.worker.run(async move |own| Ok(own.chat.remove_device(device).await?)).await
     }
 
     /// Gives the user a new account key with this device as the only one, because the first device is lost. The token
     /// needs the scope for that. While other devices may object, this returns a time; call it again then.
-    pub async fn start_over(&self) -> Result<Option<SystemTime>, OncekeyError> {
-        self.worker.run(async |it| Ok(it.chat.start_over().await?.map(time))).await
+    pub async fn reset_account_key(&self) -> Result<Option<SystemTime>, OncekeyError> {
+        self.worker.run(async |own| Ok(own.chat.reset_account_key().await?.map(time))).await
     }
 
     /// The devices of a user, as the servers show them now or else as they were last known. It fails with `Keys` if none
     /// are known.
     pub async fn devices(&self, user: String) -> Result<Vec<DeviceInfo>, OncekeyError> {
-        self.worker.run(async move |it| Ok(all(it.chat.devices(&user).await?))).await
+        self.worker.run(async move |own| Ok(all(own.chat.devices(&user).await?))).await
     }
 
     /// The link with which others begin a conversation with this user without telling the servers who they are.
     pub async fn contact_code(&self) -> Result<String, OncekeyError> {
-        self.worker.run(async |it| Ok(it.chat.contact_code().await?.to_string())).await
+        self.worker.run(async |own| Ok(own.chat.contact_code().await?.to_string())).await
     }
 
-    /// Pins the keys of the user who has made this contact code, and returns the user's name. From now on, no request
-    /// about that user has this device's name. It fails with `Keys` or `OtherAccount` if the code is out of date.
+    /// Verifies the keys of the user who has made this contact code, and returns the user's name. From now on, no request
+    /// about that user has this device's name. It fails with `Keys` or `AccountMismatch` if the code is out of date;
+    /// the code holds nevertheless, and messages wait for a new one.
     pub async fn add_contact(&self, code: String) -> Result<String, OncekeyError> {
         let code: client::ContactCode = parse("the code", &code)?;
         let user = code.user().as_str().to_owned();
-        self.worker.run(async move |it| Ok(it.chat.add_contact(&code).await?)).await?;
+        self.worker.run(async move |own| Ok(own.chat.add_contact(&code).await?)).await?;
         Ok(user)
     }
 
     /// Ends the old contact codes. Empty the outbox next: it gives the new access key to everybody that this user has
-    /// written to, except up to 120 users in `shut_out`. This stops their nameless requests, not their messages. A later
+    /// written to, except the users in `exclude`. This stops their anonymous requests, not their messages. A later
     /// `send` to one of them lets that user back in.
-    pub async fn replace_access_key(&self, shut_out: Vec<String>) -> Result<(), OncekeyError> {
-        self.worker.run(async move |it| Ok(it.chat.replace_access_key(&shut_out).await?)).await
+    pub async fn rotate_access_key(&self, exclude: Vec<String>) -> Result<(), OncekeyError> {
+        self.worker.run(async move |own| Ok(own.chat.rotate_access_key(&exclude).await?)).await
     }
 
     /// Forgets a user's access key and asks for the user by name, which shows the servers that the two are in contact.
-    pub async fn use_name(&self, user: String) -> Result<(), OncekeyError> {
-        self.worker.run(async move |it| Ok(it.chat.use_name(&user).await?)).await
+    pub async fn allow_identified_lookup(&self, user: String) -> Result<(), OncekeyError> {
+        self.worker.run(async move |own| Ok(own.chat.allow_identified_lookup(&user).await?)).await
     }
 
     /// All sessions that have not ended, by user and device.
     pub async fn sessions(&self) -> Result<Vec<SessionInfo>, OncekeyError> {
-        self.worker.run(async |it| Ok(all(it.chat.sessions().await?))).await
+        self.worker.run(async |own| Ok(all(own.chat.sessions().await?))).await
     }
 
-    /// Erases the keys of all sessions with a user, and returns how many there were. The next text starts new ones.
+    /// Erases the keys of all sessions with a user, and returns how many there were. The next message starts new ones.
     pub async fn end_sessions(&self, user: String) -> Result<u32, OncekeyError> {
-        let ended = self.worker.run(async move |it| Ok(it.chat.end_sessions(&user).await?)).await?;
+        let ended =
+            self.worker.run(async move |own| Ok(own.chat.end_sessions(&user).await?)).await?;
         Ok(ended.try_into().unwrap_or(u32::MAX))
     }
 
     /// The device's identity and contacts, without messages, encrypted for `restore`. Whoever can open it can act as the
-    /// device. Make a new one after `replace_access_key`.
-    pub async fn backup(&self, unlock: Unlock) -> Result<Vec<u8>, OncekeyError> {
-        self.worker.run(async |it| Ok(it.chat.backup(unlock.parse()?).await?)).await
+    /// device. Make a new one after `rotate_access_key`.
+    pub async fn backup(&self, secret: StoreSecret) -> Result<Vec<u8>, OncekeyError> {
+        self.worker.run(async |own| Ok(own.chat.backup(secret.parse()?).await?)).await
     }
 
-    /// Locks the folder under another passphrase or key. An attacker who opens an earlier copy can also read later ones,
+    /// Locks the folder under another passphrase or key. Whoever opens an earlier copy still has the keys of the device,
     /// so remove a device whose folder was stolen.
-    pub async fn change_lock(&self, unlock: Unlock) -> Result<(), OncekeyError> {
-        self.worker.run(async |it| Ok(it.chat.change_lock(unlock.parse()?).await?)).await
+    pub async fn change_secret(&self, secret: StoreSecret) -> Result<(), OncekeyError> {
+        self.worker.run(async |own| Ok(own.chat.change_secret(secret.parse()?).await?)).await
     }
 
     /// Makes a folder usable again after `RestoredCopy`: discards its prekeys and sessions, and publishes new keys.
     pub async fn recover(&self) -> Result<(), OncekeyError> {
-        self.worker.run(async |it| Ok(it.chat.recover().await?)).await
+        self.worker.run(async |own| Ok(own.chat.recover().await?)).await
     }
 }
 
 impl Messenger {
     async fn over(worker: Worker) -> Result<Self, OncekeyError> {
-        let names = worker.run(async |it| {
-            Ok((it.chat.address().to_string(), it.chat.pairing_code().to_string()))
-        });
-        let (address, pairing_code) = names.await?;
-        Ok(Self { worker, address, pairing_code })
+        let address = worker.run(async |own| Ok(own.chat.address().to_string())).await?;
+        Ok(Self { worker, address })
     }
 }
 

@@ -8,14 +8,14 @@ use crate::{OncekeyError, Tokens, redacted::redacted, tokens};
 
 /// What encrypts a folder or a backup.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum), uniffi::export(Debug, Display))]
-pub enum Unlock {
+pub enum StoreSecret {
     /// A text of 1 to 1,024 bytes, which is not normalized. Opening with it takes a good part of a second.
     Passphrase(String),
     /// 32 bytes from a secure random generator, which the application keeps in the system's keychain.
     Key(Vec<u8>),
 }
 
-redacted!(Unlock);
+redacted!(StoreSecret);
 
 /// Whether availability or security has priority. The client guide compares them.
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +23,7 @@ redacted!(Unlock);
 pub enum Preset {
     /// Writes to a device without one-time prekeys, and to new devices of a contact.
     AvailabilityFirst,
-    /// Texts wait for a one-time prekey, for the transparency log, and until the user accepts a new device.
+    /// Messages wait for a one-time prekey, for confirmed keys, and until the user accepts a new device or session.
     SecurityFirst,
 }
 
@@ -54,12 +54,12 @@ pub struct Options {
     pub reports: bool,
 }
 
-impl Unlock {
-    pub(crate) fn parse(self) -> Result<client::Unlock, OncekeyError> {
+impl StoreSecret {
+    pub(crate) fn parse(self) -> Result<client::StoreSecret, OncekeyError> {
         match self {
-            Self::Passphrase(text) => Ok(client::Unlock::passphrase(text)?),
+            Self::Passphrase(text) => Ok(client::StoreSecret::passphrase(text)?),
             Self::Key(bytes) => match Zeroizing::new(bytes).as_slice().try_into() {
-                Ok(key) => Ok(client::Unlock::Key(client::StoreKey::from_bytes(key))),
+                Ok(key) => Ok(client::StoreSecret::Key(client::StoreKey::from_bytes(key))),
                 Err(_) => Err(OncekeyError::invalid("the key", "it must have 32 bytes")),
             },
         }

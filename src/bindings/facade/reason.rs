@@ -36,16 +36,16 @@ reasons! {
     Unavailable,
     /// The servers contradict each other, the pinned keys or the transparency log.
     Unconfirmed,
-    /// A `Question` about the user waits for its answer.
-    Question,
+    /// A `TrustEvent` about the user waits for a decision.
+    Undecided,
     /// The device is on its user's list but has no usable prekeys: it was just paired, has been silent for months, or
     /// has none of the one-time prekeys that the preset demands.
     NoKeys,
-    /// The user has replaced the access key or no longer exists. The new key may be in the mailbox; if it does not come,
-    /// get a new contact code or call `use_name`.
+    /// The user has rotated the access key or no longer exists. The new key may be in the mailbox; if it does not come,
+    /// get a new contact code or call `allow_identified_lookup`.
     AccessKeyRefused,
-    /// This device was just paired, or another device of its user has replaced the access key. It waits for that
-    /// device's message. If none comes, pair this device again; if the other one is lost, call `replace_access_key`.
+    /// This device was just paired, or another device of its user has rotated the access key. It waits for that
+    /// device's message. If none comes, pair this device again; if the other one is lost, call `rotate_access_key`.
     AwaitingOwnDevice,
     /// The servers know no such user, or the user has no signed device list and so no messenger.
     UnknownUser,
@@ -53,6 +53,12 @@ reasons! {
     NotListed,
     /// The user of this device has rejected the other one.
     Rejected,
+    /// The user's account key was rejected. Messages wait until a key is accepted or verified.
+    AccountRejected,
+    /// The user is blocked.
+    Blocked,
+    /// The envelope has no message, and comes from a user whom this one has never written to.
+    UnknownSender,
     /// The message was sent five times in 30 days, and no receipt has come. It may have arrived nevertheless.
     NoReceipt,
     /// The message could not be decrypted, and asking for it again has not helped so far.

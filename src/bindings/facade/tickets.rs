@@ -1,7 +1,7 @@
-//! Recognizes the envelopes, items and questions that an application gives back.
+//! Recognizes the envelopes, items and events that an application gives back.
 //!
 //! They are plain data, so that no language has to free them. Each has a *ticket*: its number in its queue, after a random
-//! prefix of the messenger that made it. So a question that is given to the wrong messenger is refused, and answers no other
+//! prefix of the messenger that made it. So a trust event that is given to the wrong messenger is refused, and resolves no other
 //! one there. This guards against mistakes, not against the application.
 
 use std::cell::RefCell;
@@ -15,14 +15,14 @@ use crate::OncekeyError;
 pub(crate) enum Queue {
     Outbox,
     Inbox,
-    Questions,
+    TrustEvents,
 }
 
 pub(crate) struct Tickets {
     prefix: u64,
-    /// Each question that the application has seen, once. An answer must hold for the keys that were shown, even if the
+    /// Each event that the application has seen, once. A decision must hold for the keys that were shown, even if the
     /// key store has others by now.
-    questions: RefCell<Vec<client::Question>>,
+    events: RefCell<Vec<client::TrustEvent>>,
 }
 
 impl Tickets {
@@ -30,20 +30,20 @@ impl Tickets {
         let prefix = getrandom::u64().map_err(|error| OncekeyError::Store {
             detail: format!("the system gives no random numbers: {error}"),
         })?;
-        Ok(Self { prefix, questions: RefCell::default() })
+        Ok(Self { prefix, events: RefCell::default() })
     }
 
     pub(crate) fn issue(&self, queue: Queue, number: impl std::fmt::Display) -> String {
         format!("{:x}-{queue:?}-{number}", self.prefix)
     }
 
-    pub(crate) fn issue_for(&self, question: &client::Question) -> String {
-        let mut questions = self.questions.borrow_mut();
-        let index = questions.iter().position(|it| it == question).unwrap_or_else(|| {
-            questions.push(question.clone());
-            questions.len() - 1
+    pub(crate) fn issue_for(&self, event: &client::TrustEvent) -> String {
+        let mut events = self.events.borrow_mut();
+        let index = events.iter().position(|known| known == event).unwrap_or_else(|| {
+            events.push(event.clone());
+            events.len() - 1
         });
-        self.issue(Queue::Questions, index)
+        self.issue(Queue::TrustEvents, index)
     }
 
     pub(crate) fn number<N: std::str::FromStr>(
@@ -55,9 +55,9 @@ impl Tickets {
         number.and_then(|number| number.parse().ok()).ok_or_else(foreign)
     }
 
-    pub(crate) fn question(&self, ticket: &str) -> Result<client::Question, OncekeyError> {
-        let index: usize = self.number(Queue::Questions, ticket)?;
-        self.questions.borrow().get(index).cloned().ok_or_else(foreign)
+    pub(crate) fn event(&self, ticket: &str) -> Result<client::TrustEvent, OncekeyError> {
+        let index: usize = self.number(Queue::TrustEvents, ticket)?;
+        self.events.borrow().get(index).cloned().ok_or_else(foreign)
     }
 }
 

@@ -11,29 +11,31 @@ export type ErrorType =
   /** Another messenger has the folder open. */
   | "InUse"
   /** The folder belongs to another device, or is not empty for a restore. */
-  | "OtherDevice"
+  | "DeviceMismatch"
   /** The folder cannot be read or written now, as on a full disk. Repeat the call. */
   | "Store"
   /** The folder or the backup is damaged, or a later version of this library has written it. */
   | "Damaged"
-  /** `send` was called with this id before, for another text or other users. */
+  /** `send` was called with this id before, for another body or other users. */
   | "IdUsed"
   /** The user has other devices, and this one is not on their list. Show its `pairingCode`. */
   | "NotPaired"
   /** The folder is an old copy. Make sure that no other copy is in use, and call `recover`. */
   | "RestoredCopy"
   /** Another installation has registered under this device's number. */
-  | "NumberTaken"
-  /** Only the user's first device, or the one that has started over, can add and remove devices. */
+  | "DeviceIdTaken"
+  /** Only the user's first device, or the one that has reset the account key, can add and remove devices. */
   | "NoAccountKey"
-  /** The user has no device with that number. */
+  /** The user has no device with that number or identity key. */
   | "NoSuchDevice"
   /** The application gives no token, or the servers refuse it. Log the user in again. */
   | "Token"
-  /** The user has started over since the contact code was made, or the servers lie. */
-  | "OtherAccount"
-  /** The question was answered already, or the keys have changed again. */
-  | "QuestionClosed"
+  /** The user has reset the account key since the contact code was made, or the servers lie. */
+  | "AccountMismatch"
+  /** The digits are those of neither the current nor the offered safety number. Nothing was changed. */
+  | "SafetyNumberMismatch"
+  /** The trust event was resolved already, or the keys have changed again. */
+  | "EventClosed"
   /** The call needs a user's keys, and cannot have them for this `reason`. */
   | "Keys"
   /** The servers have not answered, so the call may or may not have taken effect. Repeat it later. */

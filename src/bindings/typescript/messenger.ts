@@ -1,6 +1,7 @@
 import { Remote } from "./remote.js";
 import type {
-  Decision, DeviceInfo, Envelope, Item, LeftOut, Options, Question, Received, SafetyNumber, SessionInfo, Unlock,
+  ContactInfo, Decision, DeviceInfo, Envelope, Item, Options, Received, SafetyNumber, SafetyNumbers, SessionInfo, StoreSecret,
+  TrustEvent, UnsentRecipient,
 } from "./types.js";
 
 /**
@@ -16,31 +17,29 @@ import type {
 export class Messenger {
   readonly #worker: Remote;
   readonly #address: string;
-  readonly #pairingCode: string;
 
-  private constructor(worker: Remote, [address, pairingCode]: [string, string]) {
+  private constructor(worker: Remote, address: string) {
     this.#worker = worker;
     this.#address = address;
-    this.#pairingCode = pairingCode;
   }
 
   /**
    * Opens the device in `folder`, and creates both if they are not there. It asks no server; call `sync` next. It fails
-   * with `Locked`, `InUse` or `OtherDevice`.
+   * with `Locked`, `InUse` or `DeviceMismatch`.
    *
    * @param folder A path on disk in Node.js, and in the origin private file system in a browser.
    * @param address The user's name and a number that none of its other devices has, such as `ann/1`.
    */
-  static open(folder: string, address: string, unlock: Unlock, options: Options): Promise<Messenger> {
-    return Messenger.#start("open", folder, options, [address, unlock]);
+  static open(folder: string, address: string, secret: StoreSecret, options: Options): Promise<Messenger> {
+    return Messenger.#start("open", folder, options, [address, secret]);
   }
 
   /**
    * Creates the device of a `backup` in an empty folder. Call `sync` next. Messages that were sent to the old folder are
-   * asked for again. It fails with `Locked` if `backupUnlock` is wrong.
+   * asked for again. It fails with `Locked` if `backupSecret` is wrong.
    */
-  static restore(folder: string, backup: Uint8Array, backupUnlock: Unlock, unlock: Unlock, options: Options): Promise<Messenger> {
-    return Messenger.#start("restore", folder, options, [backup, backupUnlock, unlock]);
+  static restore(folder: string, backup: Uint8Array, backupSecret: StoreSecret, secret: StoreSecret, options: Options): Promise<Messenger> {
+    return Messenger.#start("restore", folder, options, [backup, backupSecret, secret]);
   }
 
   static async #start(method: string, folder: string, { tokens, ...options }: Options, values: unknown[]) {
@@ -64,14 +63,6 @@ export class Messenger {
   }
 
   /**
-   * What a new device shows, as text or QR code, to its user's first device, which gives it to `addDevice`. It must not
-   * travel through a server, which could replace it.
-   */
-  get pairingCode(): string {
-    return this.#pairingCode;
-  }
-
-  /**
    * Publishes keys and does all else that is due. Call it at every start, and again after the milliseconds that it returns,
    * which are at most an hour. Then empty the outbox and the inbox.
    *
@@ -83,21 +74,29 @@ export class Messenger {
   }
 
   /**
-   * Sends `text`, of up to 64 KiB, to all devices of about 400 users at most, and to the own other devices. A string is sent
-   * as UTF-8. Empty the outbox next.
-   *
-   * `id` names the message, with up to 64 bytes. A call with the same id sends nothing twice, for 90 days; with another text
-   * it fails with `IdUsed`.
-   *
-   * Returns who is left out so far; usually nobody. The messenger sends the text when it can, and reports in the inbox
-   * if it gives up.
+   * Returns when the next `sync` is due: after the milliseconds that the last one has returned, or earlier if the servers
+   * call for one, as when the prekeys run low.
    */
-  send(id: string, to: readonly string[], text: string | Uint8Array): Promise<LeftOut[]> {
-    return this.#worker.call("send", id, to, typeof text === "string" ? new TextEncoder().encode(text) : text);
+  waitForSync(after: number): Promise<void> {
+    return this.#worker.call("waitForSync", after);
   }
 
   /**
-   * The envelopes to carry, the oldest first. Put each into the mailbox that it names, then call `sent`.
+   * Sends `body`, of up to 64 KiB, to all devices of about 400 users at most, and to the own other devices. A string is sent
+   * as UTF-8. Empty the outbox next.
+   *
+   * `id` names the message, with up to 64 bytes. A call with the same id sends nothing twice, for 90 days; with another body
+   * it fails with `IdUsed`.
+   *
+   * Returns the recipients without an envelope; usually none. The messenger sends the message when it can, and reports
+   * in the inbox if it gives up.
+   */
+  send(id: string, to: readonly string[], body: string | Uint8Array): Promise<UnsentRecipient[]> {
+    return this.#worker.call("send", id, to, typeof body === "string" ? new TextEncoder().encode(body) : body);
+  }
+
+  /**
+   * The envelopes to carry, the oldest first. Put each into the mailbox that it names, then call `markSent`.
    *
    * Call it after every other call, since receipts travel in envelopes, too. Do not keep the result for later: each call
    * leaves out the devices that are no longer trusted.
@@ -107,8 +106,8 @@ export class Messenger {
   }
 
   /** Takes an envelope out of this messenger's outbox, because the mailbox has stored it. */
-  sent(envelope: Envelope): Promise<void> {
-    return this.#worker.call("sent", envelope);
+  markSent(envelope: Envelope): Promise<void> {
+    return this.#worker.call("markSent", envelope);
   }
 
   /**
@@ -120,7 +119,7 @@ export class Messenger {
   }
 
   /**
-   * What there is to show: first the questions, then the rest as it has arrived. Store or show each item, then call `done`.
+   * What there is to show: first the trust events, then the rest as it has arrived. Store or show each item, then call `acknowledge`.
    * It asks no server.
    */
   inbox(): Promise<Item[]> {
@@ -128,31 +127,32 @@ export class Messenger {
   }
 
   /**
-   * Takes an item out of this messenger's inbox, and erases its text. This accepts no new key or device: such a question
-   * stays among the `questions`.
+   * Takes an item out of this messenger's inbox, and erases its body. This accepts no new key or device: such a trust event
+   * stays among the `trustEvents`.
    */
-  done(item: Item): Promise<void> {
-    return this.#worker.call("done", item);
+  acknowledge(item: Item): Promise<void> {
+    return this.#worker.call("acknowledge", item);
   }
 
-  /** All questions without an answer, also those that the inbox has shown already. */
-  questions(): Promise<Question[]> {
-    return this.#worker.call("questions");
+  /** All unresolved trust events, also those that the inbox has shown already. */
+  trustEvents(): Promise<TrustEvent[]> {
+    return this.#worker.call("trustEvents");
   }
 
   /**
-   * Stores the user's answer, and lets the messages go on that have waited for it. It fails with `QuestionClosed` if the
-   * keys have changed again since the question was shown.
+   * Stores the user's decision, and lets the messages go on that have waited for it. It fails with `EventClosed` if the
+   * keys have changed again since the event was shown.
    */
-  answer(question: Question, decision: Decision): Promise<void> {
-    return this.#worker.call("answer", question, decision);
+  resolve(event: TrustEvent, decision: Decision): Promise<void> {
+    return this.#worker.call("resolve", event, decision);
   }
 
   /**
    * The number that the own user and another compare in person. It covers all their devices, and changes only when one of
-   * them starts over. It fails with `Keys` if the user's keys cannot be had.
+   * them resets the account key. It fails with `Keys` if the user's keys cannot be had, or if this device has not yet
+   * received the proof of its pairing.
    */
-  safetyNumber(user: string): Promise<SafetyNumber> {
+  safetyNumber(user: string): Promise<SafetyNumbers> {
     return this.#worker.call("safetyNumber", user);
   }
 
@@ -162,6 +162,51 @@ export class Messenger {
    */
   matchesCode(number: SafetyNumber, scanned: Uint8Array): Promise<boolean> {
     return this.#worker.call("matchesCode", number, scanned);
+  }
+
+  /** How well a user's account key is verified, and whether the user is blocked. It asks no server. */
+  contact(user: string): Promise<ContactInfo> {
+    return this.#worker.call("contact", user);
+  }
+
+  /**
+   * Stores that the other user sees these `digits` as the safety number, and uses the account key that they stand for.
+   * Spaces are ignored. It fails with `SafetyNumberMismatch` unless they are those of the current or the offered number.
+   * Empty the outbox after this and every other decision: it tells the own other devices.
+   */
+  markVerified(user: string, digits: string): Promise<void> {
+    return this.#worker.call("markVerified", user, digits);
+  }
+
+  /**
+   * Revises the decision about the account key whose safety number has these `digits`. Accepting uses the key without
+   * calling it verified; rejecting makes messages wait. It fails with `SafetyNumberMismatch`.
+   */
+  setAccountTrust(user: string, digits: string, decision: Decision): Promise<void> {
+    return this.#worker.call("setAccountTrust", user, digits, decision);
+  }
+
+  /** Revises the decision about one of the user's `devices`. It fails with `NoSuchDevice`. */
+  setDeviceTrust(user: string, identityKey: Uint8Array, decision: Decision): Promise<void> {
+    return this.#worker.call("setDeviceTrust", user, identityKey, decision);
+  }
+
+  /** Stops messages and receipts to and from a user, and rotates the access key, which ends the old contact codes. */
+  block(user: string): Promise<void> {
+    return this.#worker.call("block", user);
+  }
+
+  /** Allows messages to and from a blocked user again. */
+  unblock(user: string): Promise<void> {
+    return this.#worker.call("unblock", user);
+  }
+
+  /**
+   * What a new device shows, as text or QR code, to its user's first device, which gives it to `addDevice`. It serves one
+   * pairing, and must not travel through a server, which could replace it.
+   */
+  pairingCode(): Promise<string> {
+    return this.#worker.call("pairingCode");
   }
 
   /**
@@ -174,7 +219,7 @@ export class Messenger {
 
   /**
    * Takes an own device off the signed list and off the servers. Empty the outbox next: it notifies the contacts. After a
-   * theft, call `replaceAccessKey`, too. It fails with `NoAccountKey` or `NoSuchDevice`.
+   * theft, call `rotateAccessKey`, too. It fails with `NoAccountKey` or `NoSuchDevice`.
    */
   removeDevice(device: number): Promise<void> {
     return this.#worker.call("removeDevice", device);
@@ -184,8 +229,8 @@ export class Messenger {
    * Gives the user a new account key with this device as the only one, because the first device is lost. The token needs the
    * scope for that. While other devices may object, this returns a time; call it again then.
    */
-  startOver(): Promise<Date | undefined> {
-    return this.#worker.call("startOver");
+  resetAccountKey(): Promise<Date | undefined> {
+    return this.#worker.call("resetAccountKey");
   }
 
   /**
@@ -202,9 +247,10 @@ export class Messenger {
   }
 
   /**
-   * Pins the keys of the user who has made this contact code, and returns the user's name. From now on, no request about
+   * Verifies the keys of the user who has made this contact code, and returns the user's name. From now on, no request about
    * that user has this device's name, but a browser sends it over a connection with requests that have.
-   * It fails with `Keys` or `OtherAccount` if the code is out of date.
+   * It fails with `Keys` or `AccountMismatch` if the code is out of date;
+   * the code holds nevertheless, and messages wait for a new one.
    */
   addContact(code: string): Promise<string> {
     return this.#worker.call("addContact", code);
@@ -212,16 +258,16 @@ export class Messenger {
 
   /**
    * Ends the old contact codes. Empty the outbox next: it gives the new access key to everybody that this user has written
-   * to, except up to 120 users in `shutOut`. This stops their nameless requests, not their messages.
+   * to, except the users in `exclude`. This stops their anonymous requests, not their messages.
    * A later `send` to one of them lets that user back in.
    */
-  replaceAccessKey(shutOut: readonly string[] = []): Promise<void> {
-    return this.#worker.call("replaceAccessKey", shutOut);
+  rotateAccessKey(exclude: readonly string[] = []): Promise<void> {
+    return this.#worker.call("rotateAccessKey", exclude);
   }
 
   /** Forgets a user's access key and asks for the user by name, which shows the servers that the two are in contact. */
-  useName(user: string): Promise<void> {
-    return this.#worker.call("useName", user);
+  allowIdentifiedLookup(user: string): Promise<void> {
+    return this.#worker.call("allowIdentifiedLookup", user);
   }
 
   /** All sessions that have not ended, by user and device. */
@@ -229,25 +275,25 @@ export class Messenger {
     return this.#worker.call("sessions");
   }
 
-  /** Erases the keys of all sessions with a user, and returns how many there were. The next text starts new ones. */
+  /** Erases the keys of all sessions with a user, and returns how many there were. The next message starts new ones. */
   endSessions(user: string): Promise<number> {
     return this.#worker.call("endSessions", user);
   }
 
   /**
    * The device's identity and contacts, without messages, encrypted for `restore`. Whoever can open it can act as the
-   * device. Make a new one after `replaceAccessKey`.
+   * device. Make a new one after `rotateAccessKey`.
    */
-  backup(unlock: Unlock): Promise<Uint8Array<ArrayBuffer>> {
-    return this.#worker.call("backup", unlock);
+  backup(secret: StoreSecret): Promise<Uint8Array<ArrayBuffer>> {
+    return this.#worker.call("backup", secret);
   }
 
   /**
-   * Locks the folder under another passphrase or key. An attacker who opens an earlier copy can also read later ones,
+   * Locks the folder under another passphrase or key. Whoever opens an earlier copy still has the keys of the device,
    * so remove a device whose folder was stolen.
    */
-  changeLock(unlock: Unlock): Promise<void> {
-    return this.#worker.call("changeLock", unlock);
+  changeSecret(secret: StoreSecret): Promise<void> {
+    return this.#worker.call("changeSecret", secret);
   }
 
   /** Makes a folder usable again after `RestoredCopy`: discards its prekeys and sessions, and publishes new keys. */

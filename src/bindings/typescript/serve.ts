@@ -40,7 +40,7 @@ export function serve(platform: Platform): Channel {
     files = await platform.openFiles(folder);
     const tokens = hasTokens ? () => channel.call("token", []) : undefined;
     messenger = await Messenger[method]({ ...options, tokens }, values);
-    return [messenger.address(), messenger.pairingCode()];
+    return messenger.address();
   }
 
   async function close() {

@@ -1,7 +1,7 @@
 // What a messenger takes and gives. `wasm/records.rs` converts it.
 
 /** What encrypts a folder or a backup. */
-export type Unlock =
+export type StoreSecret =
   /** A text of 1 to 1,024 bytes, which is not normalized. Opening with it takes about a second. */
   | { passphrase: string; key?: never }
   /** 32 bytes from a secure random generator, which the application keeps elsewhere. */
@@ -38,8 +38,8 @@ export interface Envelope {
 
 /** What `receive` has done with an envelope. In every case, the mailbox may forget it. */
 export type Received =
-  /** It was read. If it had a text, that is in the inbox. */
-  | { type: "Read" }
+  /** It was decrypted. If it had a message, that is in the inbox. */
+  | { type: "Decrypted" }
   /** It has arrived before. */
   | { type: "Duplicate" }
   /** It is stored, and is read when its sender can be trusted. After 30 days it may be reported as unreadable. */
@@ -49,8 +49,8 @@ export type Received =
       reason: Reason;
     }
   /** It could not be decrypted, and the outbox asks its sender to send it again. */
-  | { type: "AskedAgain" }
-  /** It will never be read, and is reported as unreadable. */
+  | { type: "ResendRequested" }
+  /** It will never be read, and is reported as unreadable unless it had no message or its sender is blocked. */
   | {
       type: "Refused";
       /** What is wrong with it. */
@@ -59,7 +59,7 @@ export type Received =
 
 /** Something in the inbox. */
 export interface Item {
-  /** A message, a question or a report. */
+  /** A message, a trust event or a report. */
   content: Content;
   /** The content as one English line for the user, such as `ann: hello`. Control characters are escaped. */
   line: string;
@@ -72,14 +72,14 @@ export type Content =
   /** A trusted device has written. */
   | {
       type: "Message";
-      /** The text and its sender. */
+      /** The message and its sender. */
       message: Message;
     }
   /** A user's keys have changed. */
   | {
-      type: "Question";
-      /** What to ask the user, and to give to `answer`. */
-      question: Question;
+      type: "TrustEvent";
+      /** What to ask the user, and to give to `resolve`. */
+      event: TrustEvent;
     }
   /** Something has arrived that cannot be read. */
   | {
@@ -89,20 +89,20 @@ export type Content =
       /** Why it was not read. If it could not be decrypted, it may still come. */
       reason: Reason;
     }
-  /** The messenger has given up sending a text to a user or to a device. */
+  /** The messenger has given up sending a message to a user or to a device. */
   | {
       type: "Undelivered";
       /** The id that was given to `send`. */
       id: string;
       /** Who has not got it, and why. */
-      to: LeftOut;
+      to: UnsentRecipient;
     };
 
-/** A text from a device on its user's signed list. */
+/** A message from a device on its user's signed list. */
 export interface Message {
   /** The id that the sender has given to `send`. */
   id: string;
-  /** 16 random bytes. By these and `sender`, recognize a message that you had stored when you crashed before `done`. */
+  /** 16 random bytes. By these and `sender`, recognize a message that you had stored when you crashed before `acknowledge`. */
   uniqueId: Uint8Array<ArrayBuffer>;
   /** The user who wrote it. That is the own user for the copy of what another own device has sent. */
   sender: string;
@@ -113,68 +113,113 @@ export interface Message {
   /** When it was written, by the sender's clock. Messages can arrive in any order, so sort them by this. */
   sentAt: Date;
   /** What the sender has given to `send`. It need not be UTF-8. */
-  text: Uint8Array<ArrayBuffer>;
+  body: Uint8Array<ArrayBuffer>;
+  /** Why the sender's account key is trusted. Mark a message that is `Unverified`: one node could have forged it. */
+  verification: Verification;
 }
 
-/** A user, or one of its devices, for whom a text is not in the outbox. */
-export interface LeftOut {
+/** A user, or one of its devices, for whom a message is not in the outbox. */
+export interface UnsentRecipient {
   /** A recipient, or the own user. */
   user: string;
   /** Absent if it concerns all devices of the user. */
   device?: number;
-  /** Unless the reason is final, the text waits and is sent as soon as it can be. */
+  /** Unless the reason is final, the message waits and is sent as soon as it can be. */
   reason: Reason;
 }
 
 /** A change of a user's keys. */
-export interface Question {
+export interface TrustEvent {
   /** The user whose keys have changed; it may be the own one. */
   user: string;
   /** What has changed. */
-  kind: QuestionKind;
-  /** Whether messages wait for the `answer`. */
-  needsAnswer: boolean;
-  /** The question in English, for the user. */
+  kind: TrustEventKind;
+  /** Whether messages wait for `resolve`. */
+  needsDecision: boolean;
+  /** The event in English, for the user. */
   line: string;
   /** An opaque handle, valid until the messenger is closed. */
   ticket: string;
 }
 
-/** What a question is about, and what an answer does. */
-export type QuestionKind =
-  /** The user has signed another list of devices. Rejecting blocks the added ones for good. */
+/** What a trust event is about, and what a decision does. */
+export type TrustEventKind =
+  /** The user has signed another list of devices. Rejecting refuses the added ones. */
   | {
       type: "DevicesChanged";
       /** Devices that are new or reinstalled. */
       added: number[];
-      /** Devices that get nothing more, and are no longer believed. */
+      /** Devices that get nothing more, and are no longer trusted. */
       removed: number[];
     }
-  /** The user has started over, or somebody is intercepting. Accepting replaces all devices of the user. */
+  /** The user has reset the account key, or somebody is intercepting. Accepting replaces all devices of the user. */
   | {
       type: "AccountChanged";
       /** The safety number after accepting. Accept only if the other user sees the same. */
       safetyNumber?: SafetyNumber;
     }
-  /** Another device is about to take over the own account. To object, call `removeDevice`; an answer changes nothing. */
+  /** Another device is about to take over the own account. To object, call `removeDevice`; a decision changes nothing. */
   | {
-      type: "StartOver";
+      type: "AccountKeyReset";
       /** The number of that device. */
       device: number;
       /** The time from which it may do so. */
       at: Date;
     }
-  /** The servers show keys that contradict the pinned ones or the transparency log. An answer changes nothing. */
+  /** The servers have shown keys that contradict what this device knows. A decision changes nothing. */
   | { type: "Contradiction" }
-  /** The transparency log has not confirmed the user's keys for a day. An answer changes nothing. */
-  | { type: "Unconfirmed" };
+  /** The transparency log has not confirmed the user's keys for a day. A decision changes nothing. */
+  | { type: "Unconfirmed" }
+  /** A device has replaced its session: it was restored, or somebody has its keys. Rejecting refuses the device. */
+  | {
+      type: "SessionReplaced";
+      /** The number of that device. */
+      device: number;
+    }
+  /** The servers refuse the access key of an unverified contact, whose messages may be forged. Compare safety numbers. */
+  | { type: "AccessKeyRefused" }
+  /** An own device was removed, so its decisions about the user no longer hold. */
+  | {
+      type: "DecisionsRevoked";
+      /** Whether that device had verified the user. */
+      wasVerified: boolean;
+      /** Whether that device had blocked the user. */
+      wasBlocked: boolean;
+    };
 
-/** The user's answer to a question. */
+/** The user's decision about a trust event. */
 export type Decision =
   /** The new keys take the place of the pinned ones. */
   | "Accept"
   /** The pinned keys stay, and the new ones stay refused. */
   | "Reject";
+
+/** Why a user's account key is trusted, from the weakest reason to the strongest. */
+export type Verification =
+  /** Trust on first use: only one of several nodes has answered, or the transparency log has given no proof. */
+  | "Unverified"
+  /** Two nodes have shown the key, each from its own replica; or the only node that is configured has. */
+  | "Confirmed"
+  /** A cosigned proof of the transparency log has the key. */
+  | "Logged"
+  /** A contact code, a compared safety number or a pairing has proved the key, whatever the servers say. */
+  | "Verified";
+
+/** What this device has stored about a user. */
+export interface ContactInfo {
+  /** Absent if no account key of the user is known. */
+  verification?: Verification;
+  /** Whether the user's messages are refused, until `unblock`. */
+  isBlocked: boolean;
+}
+
+/** The safety numbers for a user. There are two while the servers show another account key than the one in use. */
+export interface SafetyNumbers {
+  /** The number of the account key that is in use. */
+  current: SafetyNumber;
+  /** The number of the other key. */
+  offered?: SafetyNumber;
+}
 
 /** What two users compare. If both see the same, nobody is between them. */
 export interface SafetyNumber {
@@ -188,12 +233,14 @@ export interface SafetyNumber {
 export interface DeviceInfo {
   /** Its number. */
   device: number;
+  /** The 32 bytes of its public identity key, by which `setDeviceTrust` names it. */
+  identityKey: Uint8Array<ArrayBuffer>;
   /** When it was added, by the clock of the device that added it. */
   addedAt: Date;
   /** For an own device: when it has last uploaded keys, which it does every week. One node reports it, unverified. */
   lastActive?: Date;
-  /** Why it gets no texts now, if so. */
-  leftOut?: Reason;
+  /** Why it gets no messages now, if so. */
+  unusable?: Reason;
 }
 
 /** A session that has not ended. */
@@ -204,7 +251,7 @@ export interface SessionInfo {
   peer: string;
   /** When this device started or accepted it. */
   began: Date;
-  /** Whether texts are sent in it. The other sessions with the peer only read messages that are late. */
+  /** Whether messages are sent in it. The other sessions with the peer only receive and repeat messages. */
   isCurrent: boolean;
   /** Whether the peer is known to have it. */
   isAnswered: boolean;
@@ -221,21 +268,21 @@ export interface Reason {
     | "Unavailable"
     /** The servers contradict each other, the pinned keys or the transparency log. */
     | "Unconfirmed"
-    /** A `Question` about the user waits for its answer. */
-    | "Question"
+    /** A `TrustEvent` about the user waits for a decision. */
+    | "Undecided"
     /**
      * The device is on its user's list but has no usable prekeys: it was just paired, has been silent for months, or has none
      * of the one-time prekeys that the preset demands.
      */
     | "NoKeys"
     /**
-     * The user has replaced the access key or no longer exists. The new key may be in the mailbox; if it does not come, get a
-     * new contact code or call `useName`.
+     * The user has rotated the access key or no longer exists. The new key may be in the mailbox; if it does not come, get a
+     * new contact code or call `allowIdentifiedLookup`.
      */
     | "AccessKeyRefused"
     /**
-     * This device was just paired, or another device of its user has replaced the access key. It waits for that device's
-     * message. If none comes, pair this device again; if the other one is lost, call `replaceAccessKey`.
+     * This device was just paired, or another device of its user has rotated the access key. It waits for that device's
+     * message. If none comes, pair this device again; if the other one is lost, call `rotateAccessKey`.
      */
     | "AwaitingOwnDevice"
     /** The servers know no such user, or the user has no signed device list and so no messenger. */
@@ -244,6 +291,12 @@ export interface Reason {
     | "NotListed"
     /** The user of this device has rejected the other one. */
     | "Rejected"
+    /** The user's account key was rejected. Messages wait until a key is accepted or verified. */
+    | "AccountRejected"
+    /** The user is blocked. */
+    | "Blocked"
+    /** The envelope has no message, and comes from a user whom this one has never written to. */
+    | "UnknownSender"
     /** The message was sent five times in 30 days, and no receipt has come. It may have arrived nevertheless. */
     | "NoReceipt"
     /** The message could not be decrypted, and asking for it again has not helped so far. */

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueHint};
+use clap::{Args, Subcommand, ValueEnum, ValueHint};
 use oncekey_cli::input::CaArgument;
-use oncekey_client::Preset;
+use oncekey_client::{Preset, TrustDecision};
 use oncekey_types::UserId;
 
 use crate::credentials::{OperatorKeyArgument, TlogPolicyArgument, TokenArguments};
@@ -86,13 +86,13 @@ pub(super) enum Action {
     /// They are erased only when standard output has taken them. Exits with 1 if it also reports a
     /// message that was not read or not delivered.
     Inbox,
-    /// List the questions about changed keys, or answer one.
+    /// List the trust events, which report changed keys; resolve one, or revise a decision.
     ///
     /// Keys change when a user reinstalls, or adds or loses a device, but also when someone is
     /// intercepting. Compare safety numbers over another channel before you accept.
     Trust {
         #[command(subcommand)]
-        answer: Option<Answer>,
+        command: Option<Trust>,
     },
     /// Show the safety number. If the other user sees the same one, nobody is intercepting.
     SafetyNumber {
@@ -101,6 +101,35 @@ pub(super) enum Action {
         /// Draw it as a QR code too.
         #[arg(long)]
         qr: bool,
+    },
+    /// Mark a user as verified, after you have compared the safety number.
+    Verify {
+        /// The other user.
+        user: String,
+        /// The 60 digits that the other user sees; spaces are ignored.
+        #[arg(required = true)]
+        digits: Vec<String>,
+    },
+    /// Show how well a user's account key is verified, and whether the user is blocked.
+    #[command(after_help = "\
+Levels:
+  unverified  only one of several nodes has shown the key, or the transparency log has not
+  confirmed   two nodes have shown it, or the only one that this device knows
+  logged      it is in the transparency log
+  verified    you have added a contact code, or compared the safety number")]
+    Contact {
+        /// The other user.
+        user: String,
+    },
+    /// Stop all messages to and from a user. This also makes your contact codes invalid.
+    Block {
+        /// The other user.
+        user: String,
+    },
+    /// Allow messages to and from a blocked user again.
+    Unblock {
+        /// The other user.
+        user: String,
     },
     /// Show the link with which others write to you without telling the servers who they are.
     ContactCode {
@@ -114,13 +143,13 @@ pub(super) enum Action {
         code: String,
     },
     /// Make your contact codes invalid. The users that you have written to get the new access key.
-    ReplaceAccessKey {
+    RotateAccessKey {
         /// A user who does not get it; may be repeated.
         #[arg(long, value_name = "USER")]
-        shut_out: Vec<String>,
+        exclude: Vec<String>,
     },
     /// Ask for a user whose access key is refused. The servers learn that you write to this user.
-    UseName {
+    AllowIdentifiedLookup {
         /// The other user.
         user: String,
     },
@@ -158,7 +187,7 @@ A second device of Carol's, at a third terminal:
     },
     /// Remove a device of yours from the servers and from your list, and tell your contacts.
     ///
-    /// Needs the account key, except to object to a device that starts over.
+    /// Needs the account key, except to object to a device that is about to reset it.
     Remove {
         /// Number of the device, such as a lost one.
         device: u32,
@@ -167,7 +196,7 @@ A second device of Carol's, at a third terminal:
     ///
     /// The token must have the scope oncekey:start-over. Your other devices may object for some days;
     /// then repeat the command. Every contact is asked whether to trust the new key.
-    StartOver,
+    ResetAccountKey,
     /// Make a home usable again that is an old copy: discard its prekeys and sessions.
     Recover,
     /// Write a backup of the device's identity and contacts, encrypted with its own passphrase.
@@ -198,8 +227,8 @@ pub(super) struct New {
 #[derive(Debug, Args)]
 pub(super) struct NewSettings {
     /// availability-first or security-first. The latter refuses bundles without a one-time
-    /// prekey, and new contacts that are not in the transparency log; asks you before it uses a peer's new
-    /// device; and rotates its signed prekey every day.
+    /// prekey, and new contacts whose keys are not confirmed; asks you before it uses a peer's new
+    /// device or session; and rotates its signed prekey every day.
     #[arg(long, value_name = "PRESET", default_value_t)]
     pub(super) preset: Preset,
     /// URLs of one or more nodes.
@@ -229,17 +258,52 @@ pub(super) struct Send {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Answer {
+pub(super) enum Trust {
     /// Trust the new keys, or close a notice.
     Accept {
-        /// Name of the question.
-        question: String,
+        /// Name of the event.
+        event: String,
     },
-    /// Trust only the old keys.
+    /// Refuse the new keys.
     Reject {
-        /// Name of the question.
-        question: String,
+        /// Name of the event.
+        event: String,
     },
+    /// Revise your decision about a user's account key. After a rejection, messages wait.
+    Account {
+        /// Whether to use the key.
+        decision: Decision,
+        /// The other user.
+        user: String,
+        /// The key's number, as `oncekey device safety-number` shows it.
+        #[arg(required = true)]
+        digits: Vec<String>,
+    },
+    /// Revise your decision about a device.
+    Device {
+        /// Whether to exchange messages with the device.
+        decision: Decision,
+        /// The user of the device.
+        user: String,
+        /// Its identity key, as `oncekey device devices` shows it.
+        #[arg(allow_hyphen_values = true)]
+        identity_key: String,
+    },
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum Decision {
+    Accept,
+    Reject,
+}
+
+impl From<Decision> for TrustDecision {
+    fn from(decision: Decision) -> Self {
+        match decision {
+            Decision::Accept => Self::Accept,
+            Decision::Reject => Self::Reject,
+        }
+    }
 }
 
 /// Restore a device from a backup, into an empty home. Sync next.

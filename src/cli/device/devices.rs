@@ -8,6 +8,7 @@ use oncekey_client::{
     Messenger,
     qr::{self, Background},
 };
+use oncekey_types::ByteString;
 use serde_json::json;
 
 use super::{
@@ -50,32 +51,34 @@ pub(super) async fn sync(chat: &Messenger, output: Output) -> Result<()> {
 pub(super) async fn list(chat: &Messenger, user: Option<&str>, output: Output) -> Result<()> {
     let own = String::from_utf8_lossy(chat.address().user());
     let devices = busy("asking a node", chat.devices(user.unwrap_or(&own))).await?;
-    let rows = devices.into_iter().map(|it| {
-        let why = it.left_out.map(|reason| reason.to_string());
+    let rows = devices.into_iter().map(|info| {
+        let why = info.unusable.map(|reason| reason.to_string());
         let note = why.as_ref().map(|why| format!("; it gets nothing: {why}")).unwrap_or_default();
-        let silent = it.last_active.map(|time| age(now().since(time).as_secs()));
+        let silent = info.last_active.map(|time| age(now().since(time).as_secs()));
         let silent =
             silent.map(|age| format!(", has uploaded nothing for {age}")).unwrap_or_default();
-        let age = age(now().since(it.added_at).as_secs());
+        let age = age(now().since(info.added_at).as_secs());
+        let key = ByteString::from(info.identity_key).to_text();
         let json = json!({
-            "device": it.device,
-            "added_ms": it.added_at,
-            "last_active_ms": it.last_active,
-            "left_out": why,
+            "device": info.device,
+            "identity_key": key,
+            "added_ms": info.added_at,
+            "last_active_ms": info.last_active,
+            "unusable": why,
         });
-        (format!("device {}, added {age} ago{silent}{note}", it.device), json)
+        (format!("device {}, identity key {key}, added {age} ago{silent}{note}", info.device), json)
     });
     output.list("devices", rows)
 }
 
-pub(super) fn pair(chat: &Messenger, qr: bool, output: Output) -> Result<()> {
-    let code = chat.pairing_code();
+pub(super) async fn pair(chat: &Messenger, qr: bool, output: Output) -> Result<()> {
+    let code = chat.pairing_code().await?;
     let drawn = if qr { qr::draw_pairing(&code, Background::default())? } else { String::new() };
     output.show(format_args!("{drawn}{code}"), &json!({ "code": code.to_string() }))
 }
 
-pub(super) async fn start_over(chat: &Messenger, output: Output) -> Result<()> {
-    let waits_until = busy("replacing the account key", chat.start_over()).await?;
+pub(super) async fn reset_account_key(chat: &Messenger, output: Output) -> Result<()> {
+    let waits_until = busy("replacing the account key", chat.reset_account_key()).await?;
     let text = match waits_until {
         // It is rounded up to a minute.
         Some(time) => format!(

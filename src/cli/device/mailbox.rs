@@ -33,9 +33,11 @@ impl Mailbox<'_> {
                 .with_context(|| format!("cannot read {}", file.display()))?;
             match chat.receive(&envelope).await? {
                 Received::Held(reason) => warn(format_args!("a message is held back: {reason}")),
-                Received::AskedAgain => warn("a message cannot be read; its sender is asked again"),
+                Received::ResendRequested => {
+                    warn("a message cannot be read; its sender is asked again")
+                }
                 // The inbox reports what is refused.
-                Received::Read | Received::Duplicate | Received::Refused(_) => {}
+                Received::Decrypted | Received::Duplicate | Received::Refused(_) => {}
             }
             fs::remove_file(&file).with_context(|| format!("cannot delete {}", file.display()))?;
         }
@@ -48,7 +50,7 @@ impl Mailbox<'_> {
             self.put(&envelope).with_context(|| {
                 format!("messages wait for the next command to put them into {}", self.0.display())
             })?;
-            chat.sent(&envelope).await?;
+            chat.mark_sent(&envelope).await?;
         }
         Ok(())
     }

@@ -1,23 +1,23 @@
-//! Sends and shows texts, and lists the sessions in which they travel.
+//! Sends and shows messages, and lists the sessions in which they travel.
 
 use std::io::{self, Read as _};
 
 use anyhow::{Context, Result, ensure};
 use oncekey_cli::{output::warn, progress::busy};
-use oncekey_client::{Item, LeftOut, Messenger, Question, Reason};
+use oncekey_client::{Item, Messenger, Reason, TrustEvent, UnsentRecipient};
 use oncekey_types::ByteString;
 use serde_json::{Value, json};
 
 use super::{
     args::Send,
-    text::{Output, age, hex},
+    text::{Output, age, hex, level},
 };
 use crate::{
     backup,
-    exit::{Questioned, TextWaits},
+    exit::{MessageWaits, Undecided},
 };
 
-/// More than a text may have, so that the library refuses a longer one and names the limit.
+/// More than a message may have, so that the library refuses a longer one and names the limit.
 const INPUT_MAX_BYTES: u64 = 1024 * 1024;
 
 pub(super) async fn send(chat: &Messenger, send: &Send, output: Output) -> Result<()> {
@@ -26,13 +26,13 @@ pub(super) async fn send(chat: &Messenger, send: &Send, output: Output) -> Resul
         io::stdin().take(INPUT_MAX_BYTES).read_to_end(&mut text).context("standard input")?;
     }
     let id = send.id.clone().unwrap_or_else(|| hex(&rand::random::<[u8; 8]>()));
-    let left_out = busy("sending", chat.send(&id, &[&send.user], text)).await?;
-    left_out.iter().for_each(|it| warn(format_args!("not sent to {it}")));
-    let json = json!({ "id": id, "left_out": Value::from_iter(left_out.iter().map(describe)) });
+    let unsent = busy("sending", chat.send(&id, &[&send.user], text)).await?;
+    unsent.iter().for_each(|it| warn(format_args!("not sent to {it}")));
+    let json = json!({ "id": id, "unsent": Value::from_iter(unsent.iter().map(describe)) });
     output.show(format_args!("message {id}"), &json)?;
-    ensure!(left_out.iter().all(|it| it.reason != Reason::Question), Questioned("the message"));
-    ensure!(!left_out.iter().any(|it| it.reason.is_final()), "some will never get the message");
-    ensure!(left_out.is_empty(), TextWaits);
+    ensure!(unsent.iter().all(|it| it.reason != Reason::Undecided), Undecided("the message"));
+    ensure!(!unsent.iter().any(|it| it.reason.is_final()), "some will never get the message");
+    ensure!(unsent.is_empty(), MessageWaits);
     Ok(())
 }
 
@@ -42,15 +42,18 @@ pub(super) async fn inbox(chat: &Messenger, output: Output) -> Result<()> {
         items.iter().filter_map(|item| Some((item, row(item)?))).unzip();
     output.list("messages", rows.into_iter())?;
     for item in &items {
-        chat.done(item).await?;
+        chat.acknowledge(item).await?;
     }
-    ensure!(!chat.questions().await?.iter().any(Question::needs_answer), Questioned("a contact"));
+    ensure!(
+        !chat.trust_events().await?.iter().any(TrustEvent::needs_decision),
+        Undecided("a contact")
+    );
     let is_lost = items.iter().any(|item| !matches!(item, Item::Message(_)));
     ensure!(!is_lost, "some messages were not read or not delivered");
     Ok(())
 }
 
-/// None for a question. It stays open for `oncekey device trust`, where a new device can still be rejected.
+/// None for a trust event. It stays open for `oncekey device trust`, where a new device can still be rejected.
 fn row(item: &Item) -> Option<(String, Value)> {
     let json = match item {
         Item::Message(it) => json!({
@@ -60,7 +63,8 @@ fn row(item: &Item) -> Option<(String, Value)> {
             "device": it.device,
             "to": it.to,
             "sent_ms": it.sent_at,
-            "text": ByteString::from(it.text.clone()),
+            "body": ByteString::from(it.body.clone()),
+            "verification": level(it.verification),
         }),
         Item::Unreadable(it) => json!({
             "kind": "unreadable",
@@ -70,12 +74,12 @@ fn row(item: &Item) -> Option<(String, Value)> {
         Item::Undelivered(it) => {
             json!({ "kind": "undelivered", "id": it.id, "to": describe(&it.to) })
         }
-        Item::Question(_) => return None,
+        Item::TrustEvent(_) => return None,
     };
     Some((item.to_string(), json))
 }
 
-fn describe(LeftOut { user, device, reason }: &LeftOut) -> Value {
+fn describe(UnsentRecipient { user, device, reason }: &UnsentRecipient) -> Value {
     json!({ "user": user, "device": device, "why": reason.to_string(), "final": reason.is_final() })
 }
 
@@ -85,7 +89,7 @@ pub(super) async fn sessions(chat: &Messenger, output: Output) -> Result<()> {
         let state = match (it.is_current, it.is_answered) {
             (true, true) => "in use",
             (true, false) => "not answered yet",
-            (false, _) => "only for late messages",
+            (false, _) => "only for receiving and resending",
         };
         let age = age(backup::now().since(it.began).as_secs());
         let json = json!({

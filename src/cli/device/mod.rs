@@ -12,6 +12,7 @@ mod passphrase;
 mod plan;
 mod status;
 mod text;
+mod trust;
 
 use anyhow::{Result, anyhow};
 use oncekey_cli::{logging, progress::busy};
@@ -52,10 +53,10 @@ async fn perform(home: &Home<'_>, arguments: &Arguments) -> Result<()> {
     // What has arrived comes first: it may need old prekeys, or say that a device is removed.
     busy("reading the mailbox", mailbox.collect(&chat)).await?;
     let done = act(&chat, action, output).await;
-    // A command that has failed may have left receipts, or a text for some of its recipients.
+    // A command that has failed may have left receipts, or a message for some of its recipients.
     busy("emptying the outbox", mailbox.post(&chat)).await?;
     if !matches!(action, Action::Trust { .. }) {
-        contacts::warn_of_questions(&chat).await?;
+        trust::warn_of_events(&chat).await?;
     }
     done
 }
@@ -65,23 +66,36 @@ async fn act(chat: &Messenger, action: &Action, output: Output) -> Result<()> {
         Action::Sync => devices::sync(chat, output).await,
         Action::Send(send) => messages::send(chat, send, output).await,
         Action::Inbox => messages::inbox(chat, output).await,
-        Action::Trust { answer: None } => contacts::questions(chat, output).await,
-        Action::Trust { answer: Some(answer) } => contacts::answer(chat, answer, output).await,
+        Action::Trust { command: None } => trust::list(chat, output).await,
+        Action::Trust { command: Some(command) } => trust::decide(chat, command, output).await,
+        Action::Verify { user, digits } => {
+            busy("asking a node", chat.mark_verified(user, &digits.concat())).await?;
+            contacts::show(chat, user, output).await
+        }
+        Action::Contact { user } => contacts::show(chat, user, output).await,
+        Action::Block { user } => {
+            busy("rotating the access key", chat.block(user)).await?;
+            output.done("the user is blocked, and your old contact codes no longer work")
+        }
+        Action::Unblock { user } => {
+            busy("asking a node", chat.unblock(user)).await?;
+            output.done("the user is not blocked")
+        }
         Action::SafetyNumber { user, qr } => contacts::safety_number(chat, user, *qr, output).await,
         Action::ContactCode { qr } => contacts::code(chat, *qr, output).await,
         Action::AddContact { code } => contacts::add(chat, code, output).await,
-        Action::ReplaceAccessKey { shut_out } => {
-            busy("replacing the access key", chat.replace_access_key(shut_out)).await?;
-            output.done("the access key is replaced, and the old contact codes no longer work")
+        Action::RotateAccessKey { exclude } => {
+            busy("rotating the access key", chat.rotate_access_key(exclude)).await?;
+            output.done("the access key is rotated, and the old contact codes no longer work")
         }
-        Action::UseName { user } => {
-            busy("asking a node", chat.use_name(user)).await?;
+        Action::AllowIdentifiedLookup { user } => {
+            busy("asking a node", chat.allow_identified_lookup(user)).await?;
             output.done("the servers are now asked about this user under your name")
         }
         Action::Sessions => messages::sessions(chat, output).await,
         Action::EndSessions { user } => messages::end_sessions(chat, user, output).await,
         Action::Devices { user } => devices::list(chat, user.as_deref(), output).await,
-        Action::Pair { qr } => devices::pair(chat, *qr, output),
+        Action::Pair { qr } => devices::pair(chat, *qr, output).await,
         Action::Add { code } => {
             busy("signing the device list", chat.add_device(&code.parse()?)).await?;
             output.done("the device is added; run `oncekey device sync` there, and then here")
@@ -90,7 +104,7 @@ async fn act(chat: &Messenger, action: &Action, output: Output) -> Result<()> {
             busy("removing the device", chat.remove_device(*device)).await?;
             output.done(format_args!("device {device} is removed"))
         }
-        Action::StartOver => devices::start_over(chat, output).await,
+        Action::ResetAccountKey => devices::reset_account_key(chat, output).await,
         Action::Recover => {
             busy("publishing new keys", chat.recover()).await?;
             output.done("the device has new prekeys")
@@ -102,7 +116,9 @@ async fn act(chat: &Messenger, action: &Action, output: Output) -> Result<()> {
 /// Adds to an error of the library the command that helps.
 fn advise(error: anyhow::Error) -> anyhow::Error {
     let advice = match error.downcast_ref() {
-        Some(Error::NotPaired) => "see `oncekey device pair` and `oncekey device start-over`",
+        Some(Error::NotPaired) => {
+            "see `oncekey device pair` and `oncekey device reset-account-key`"
+        }
         Some(Error::RestoredCopy) => "if no other copy is in use, run `oncekey device recover`",
         Some(Error::Servers { is_retryable: true, .. }) => {
             "check that the nodes are running, then repeat the command"

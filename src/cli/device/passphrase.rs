@@ -5,7 +5,7 @@ use std::{env, fs, io, path::Path};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use oncekey_cli::output;
-use oncekey_client::{Passphrase, Unlock};
+use oncekey_client::{Passphrase, StoreSecret};
 use rpassword::prompt_password;
 
 use crate::exit::Usage;
@@ -31,16 +31,16 @@ impl<'a> Source<'a> {
     }
 
     /// Reads the passphrase of something that exists.
-    pub(super) fn to_open(self) -> Result<Unlock> {
+    pub(super) fn to_open(self) -> Result<StoreSecret> {
         self.read(false)
     }
 
     /// Reads a new passphrase; on the terminal twice.
-    pub(super) fn to_lock(self) -> Result<Unlock> {
+    pub(super) fn to_lock(self) -> Result<StoreSecret> {
         self.read(true)
     }
 
-    fn read(self, is_new: bool) -> Result<Unlock> {
+    fn read(self, is_new: bool) -> Result<StoreSecret> {
         let text = if let Some(file) = self.file {
             first_line(file)?
         } else if let Some(text) = env::var_os(self.variable) {
@@ -57,7 +57,7 @@ impl<'a> Source<'a> {
             )
         );
         let passphrase = Passphrase::new(text).map_err(|error| Usage(error.to_string()))?;
-        Ok(Unlock::Passphrase(passphrase))
+        Ok(StoreSecret::Passphrase(passphrase))
     }
 
     fn ask(self, is_new: bool) -> Result<String> {

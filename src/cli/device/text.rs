@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Context, Result};
 pub(super) use oncekey_api::diagnosis::age;
+use oncekey_client::Verification;
 use serde_json::{Value, json};
 
 /// Prints the result of a command, as text or JSON.
@@ -37,6 +38,15 @@ impl Output {
         let (lines, rows): (Vec<_>, Vec<_>) = rows.unzip();
         let text = if lines.is_empty() { format!("no {name}") } else { lines.join("\n") };
         self.show(text, &json!({ name: rows }))
+    }
+}
+
+pub(super) fn level(verification: Verification) -> &'static str {
+    match verification {
+        Verification::Unverified => "unverified",
+        Verification::Confirmed => "confirmed",
+        Verification::Logged => "logged",
+        Verification::Verified => "verified",
     }
 }
 

@@ -25,7 +25,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             return Err("the message was delivered before".into());
         };
         // Anybody can claim a name.
-        let sender = session.peer.verified().ok_or("the sender is unverified")?;
+        let sender = session.peer.confirmed().ok_or("the sender is unverified")?;
         println!("{sender} writes: {}", String::from_utf8_lossy(payload.as_bytes()));
 
         for (name, client, session) in [("alice", &alice, outgoing.session), ("bob", &bob, session)]

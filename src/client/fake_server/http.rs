@@ -51,7 +51,8 @@ pub(super) async fn answer(
         _ => Method::Post,
     };
     let body = body.collect().await.unwrap().to_bytes();
-    let mut call = Call::new(method, head.uri.to_string(), body, &user_id("anyone"));
+    let mut call =
+        Call::new(method, head.uri.to_string(), body, &user_id("anyone"), Credentials::Token);
     call.idempotency_key = key.map(|key| IdempotencyKey::new(key).unwrap());
     if let Some(key) = head.headers.get(header::ACCESS_KEY) {
         let key = AccessKey::from_text(key.to_str().unwrap()).unwrap();

@@ -13,11 +13,6 @@ impl FakeServer {
     pub(crate) fn take_calls(&self) -> Vec<Call> {
         std::mem::take(&mut self.0.lock().calls)
     }
-
-    /// Hands the same key out again and again, or no longer.
-    pub(crate) fn set_reissuing(&self, is_reissuing: bool) {
-        self.0.lock().reissue = is_reissuing;
-    }
 }
 
 impl Transport for FakeServer {

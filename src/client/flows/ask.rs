@@ -18,13 +18,13 @@ use futures_util::{
     stream,
 };
 use oncekey_api::{Code, path, user::User};
-use oncekey_types::UserId;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::Client;
 use crate::{
     protocol::Method,
     transport::{Call, CallError, Credentials, Response, Transport},
+    trust::Lookup,
 };
 
 /// Most users that are read at the same time. By default, a node serves one caller twice as many requests at once.
@@ -35,13 +35,26 @@ pub(super) struct BestAnswer<V> {
     pub(super) value: V,
     /// Two nodes agree, or there is only one.
     pub(super) is_agreed: bool,
+    /// If no two agree: the other answers, and the refusal of a single node.
+    pub(super) dissent: Vec<Result<V, Code>>,
 }
 
 impl<T: Transport> Client<T> {
     /// A request that this device signs.
     pub(super) fn signed_call(&self, method: Method, path: String, body: Bytes) -> Call {
         let credentials = Credentials::Signature(self.device.signer(self.now()));
-        Call { credentials, ..Call::new(method, path, body, self.user()) }
+        Call::new(method, path, body, self.user(), credentials)
+    }
+
+    /// Reads this device's own user.
+    pub(super) fn own_user_call(&self) -> Call {
+        Call::new(
+            Method::Get,
+            path::user(self.user()),
+            Bytes::new(),
+            self.user(),
+            Credentials::Token,
+        )
     }
 
     /// Asks until two nodes agree. If no two do, the answer with the highest `rank` counts, and among equals the
@@ -57,18 +70,16 @@ impl<T: Transport> Client<T> {
         R: DeserializeOwned + Send,
         V: Send,
     {
-        self.ask_two_unless(call, move |answer| ready(view(answer)), rank, is_same, |_| false).await
+        self.ask_two_async(call, move |answer| ready(view(answer)), rank, is_same).await
     }
 
-    /// Like [`ask_two`](Self::ask_two), but does not wait for a second node if the first answer `is_proven`. A second
-    /// node that has answered already still counts. Here `view` may wait, as for the key store.
-    pub(super) async fn ask_two_unless<R, V, K: Ord, F>(
+    /// Like [`ask_two`](Self::ask_two), but `view` may wait, as for the key store.
+    pub(super) async fn ask_two_async<R, V, K: Ord, F>(
         &self,
         call: &Call,
         view: impl Fn(Result<R, CallError>) -> F + Send,
         rank: impl Fn(&V) -> K + Send,
         is_same: impl Fn(&V, &V) -> bool + Send,
-        is_proven: impl Fn(&V) -> bool + Send,
     ) -> Result<BestAnswer<V>, CallError>
     where
         R: DeserializeOwned + Send,
@@ -76,7 +87,7 @@ impl<T: Transport> Client<T> {
         F: Future<Output = Result<V, CallError>> + Send,
     {
         // The transport has asked a second node about a refusal.
-        let confirmed = |value| BestAnswer { value, is_agreed: true };
+        let confirmed = |value| BestAnswer { value, is_agreed: true, dissent: Vec::new() };
         // To save a round trip, the second request starts at once, to any node but the one that gets the first.
         let expected = Vec::from_iter(self.transport.first_node(call));
         let mut beside = pin!(maybe_done(async {
@@ -95,14 +106,12 @@ impl<T: Transport> Client<T> {
         };
         let mut asked = Vec::new();
         let mut values: Vec<V> = Vec::new();
+        let mut refusal = None;
         let is_only_node = loop {
             asked.extend(answer.attempts.answered().map(str::to_owned));
             let value = view(Ok(answer.reply)).await?;
             if values.iter().any(|other| is_same(other, &value)) {
-                return Ok(BestAnswer { value, is_agreed: true });
-            }
-            if values.is_empty() && !beside.is_terminated() && is_proven(&value) {
-                return Ok(BestAnswer { value, is_agreed: false });
+                return Ok(confirmed(value));
             }
             values.push(value);
             let next = match take_second(beside.as_mut(), &expected, &asked).await {
@@ -121,11 +130,16 @@ impl<T: Transport> Client<T> {
                 ) if values.len() == 1 && call.is_write() && attempts.nodes() > 1 => {
                     return Err(CallError::Unknown { failure, attempts });
                 }
-                Err(_) => break false,
+                Err(error) => {
+                    refusal = error.refusal().map(|problem| problem.code);
+                    break false;
+                }
             };
         };
         let place = (0..values.len()).max_by_key(|place| rank(&values[*place])).unwrap_or(0);
-        Ok(BestAnswer { value: values.swap_remove(place), is_agreed: is_only_node })
+        let value = values.swap_remove(place);
+        let dissent = values.into_iter().map(Ok).chain(refusal.map(Err)).collect();
+        Ok(BestAnswer { value, is_agreed: is_only_node, dissent })
     }
 
     /// Sends a write until two nodes acknowledge it with the same reply.
@@ -169,9 +183,10 @@ pub(super) fn json(body: &impl Serialize) -> Bytes {
     serde_json::to_vec(body).unwrap_or_default().into()
 }
 
-/// Reads a user. Uses no one-time prekey.
-pub(super) fn user_call(user: &UserId) -> Call {
-    Call::new(Method::Get, path::user(user), Bytes::new(), user)
+/// A request about another user, which is anonymous or identified as that user's trust record says.
+pub(super) fn call_about(lookup: &Lookup, method: Method, path: String, body: Bytes) -> Call {
+    let credentials = lookup.access_key().map_or(Credentials::Token, Credentials::AccessKey);
+    Call::new(method, path, body, lookup.user(), credentials)
 }
 
 /// The user in an answer; none when no device of it is registered.

@@ -107,6 +107,11 @@ impl<T: Transport> Client<T> {
     /// Replaces the default configuration. The key store does not keep it, so set it after every start.
     #[must_use]
     pub fn with_config(mut self, config: Config) -> Self {
+        if config.require_confirmation && config.tlog_policy.is_none() {
+            tracing::warn!(
+                "no transparency log is checked, so two nodes can confirm a false key; set tlog_policy"
+            );
+        }
         self.config = config;
         self
     }

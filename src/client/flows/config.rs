@@ -21,7 +21,7 @@ pub struct Config {
     /// [`maintain`](crate::handshake::Client::maintain) uploads more when half of them are gone. When all are gone, senders use the
     /// last-resort KEM prekey. With 0, the device neither publishes one-time KEM prekeys nor fetches those of others.
     pub one_time_kem_prekeys: u32,
-    /// What to do with devices that a pinned account key adds.
+    /// What to do with devices that a pinned account key adds, and with devices that replace a session.
     pub new_devices: NewDevices,
     /// Whether to report to the servers why handshakes fail.
     pub reports: Reports,
@@ -35,8 +35,9 @@ pub struct Config {
     /// with the application, not from the servers. With the [operator's key](crate::http::Config::with_operator_key),
     /// it stays valid when the cluster is restored from a backup and starts a new log.
     pub tlog_policy: Option<TlogPolicy>,
-    /// Refuse the keys of a user until the transparency log has the account key, or proves that there is none.
-    pub require_tlog: bool,
+    /// Refuse the keys of a user until two nodes have shown them and, with a [`tlog_policy`](Self::tlog_policy), until the
+    /// log has the account key or proves that there is none. A [verified](crate::Verification::Verified) user needs neither.
+    pub require_confirmation: bool,
     /// For a [`Messenger`](crate::Messenger): how long it trusts a user's device list that it cannot read again.
     ///
     /// It reads a list before any message to or from that user if its copy is 10 minutes old. So it learns of a removed
@@ -59,7 +60,7 @@ impl Default for Config {
             require_opk: false,
             require_post_quantum: true,
             tlog_policy: None,
-            require_tlog: false,
+            require_confirmation: false,
             max_list_age: Duration::from_secs(7 * 24 * 60 * 60),
             clock: Box::new(system_time),
         }

@@ -26,15 +26,15 @@ pub(crate) use ask::{READS_MAX, at_once};
 pub use client::{Client, NewDevice};
 pub(crate) use client::{blocking, os_random};
 pub use config::{Config, Reports};
-pub(crate) use contacts::safety_number;
-pub use contacts::{ListError, SafetyNumberError};
+pub(crate) use contacts::Comparison;
+pub use contacts::{ListError, SafetyNumberError, SafetyNumbers};
 pub use preset::Preset;
 pub use publish::{MaintenanceResult, WriteError};
 pub use sessions::{
     BundleRefused, CheckedBundle, DeviceBundle, FetchError, FetchOptions, Fetched, InitiateError,
     Outgoing, ReceiveError, Received, UserFetched,
 };
-pub(crate) use sessions::{new_idempotency_key, open_handshake};
+pub(crate) use sessions::{UncheckedFetch, new_idempotency_key, open_handshake};
 
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! The account key, and its successor during a reset.
 
-use oncekey_types::TimestampMs;
+use oncekey_types::{Epoch, TimestampMs};
 use oncekey_x3dh::keys::AccountKeyPair;
 use rusqlite::params;
 
@@ -9,7 +9,9 @@ use super::{
     db::{Db, blob, int, number},
     device::device,
     seal::Record,
+    trust,
 };
+use crate::{protocol::PinnedDeviceList, trust::Evidence};
 
 impl SqliteKeyStore {
     /// Stores an account key, unless there is one. Returns the one that is stored.
@@ -49,10 +51,12 @@ impl SqliteKeyStore {
         self.read(next_account)
     }
 
-    /// Erases the account key, and puts `next` in its place.
+    /// Erases the account key, puts `next` in its place, and pins the `list` that `next` has signed.
     pub(crate) fn finish_reset(
         &self,
         next: &AccountKeyPair,
+        list: &PinnedDeviceList,
+        epoch: Epoch,
         now: TimestampMs,
     ) -> Result<(), KeyStoreError> {
         self.write(|db| {
@@ -60,7 +64,9 @@ impl SqliteKeyStore {
                 db.sealer.seal(Record::Account(device(db)?.address()), &*next.to_seed())?;
             let sql =
                 "UPDATE device SET account_sealed = ?1, next_account_sealed = NULL, reset_ms = ?2";
-            Ok(db.execute(sql, params![sealed, int(now.0)])?)
+            db.execute(sql, params![sealed, int(now.0)])?;
+            let me = device(db)?;
+            trust::apply(db, &me, me.user(), Evidence::OwnListPublished(list, epoch), now)
         })?;
         self.truncate_wal();
         Ok(())

@@ -356,7 +356,7 @@ pub(super) fn discard_prekeys(db: Db<'_>) -> Result<(), KeyStoreError> {
          DELETE FROM one_time_kem_prekey;
          DELETE FROM signed_prekey;
          DELETE FROM pending_write;
-         UPDATE session SET peer_verified = 0, ended = 1, sealed = NULL, ratchet_sealed = NULL;",
+         UPDATE session SET peer_confirmed = 0, ended = 1, sealed = NULL, ratchet_sealed = NULL;",
     )?;
     let updated = db.execute(
         "UPDATE device

@@ -5,28 +5,23 @@
 //! ```
 
 use oncekey_types::{
-    ByteString, DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId,
-    debug_only, key::DeviceList as WireList,
+    DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId, debug_only,
 };
-use oncekey_x3dh::{
-    Address,
-    keys::{AccountKeyPair, AuthenticationKeyPair, IdentityKeyPair, IdentityPublic},
-};
+use oncekey_x3dh::keys::{AccountKeyPair, AuthenticationKeyPair, IdentityKeyPair};
 use rusqlite::params;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::{
     KeyStoreError, SqliteKeyStore,
-    change::{decode, encode},
-    db::{Db, address_of, blob, int, user_of},
-    device, events, export_file,
-    lock::Unlock,
-    pin,
-    queues::Tx,
+    db::{Db, int},
+    device, export_file,
+    lock::StoreSecret,
+    queues::{Conversation, OwnState, Tx},
     schema::MIGRATIONS,
+    trust,
 };
-use crate::protocol::{Device, PinnedDeviceList, TrustDecision, TrustEvent, TrustEventId};
+use crate::{protocol::Device, trust::TrustRecord};
 
 const RECORD: &str = "export";
 
@@ -57,51 +52,36 @@ pub struct Export {
     pub(crate) highest_signed_prekey: SignedPreKeyId,
     /// Highest one-time prekey id ever made or heard of.
     pub(crate) highest_one_time_prekey: OneTimePreKeyId,
-    /// The identity key that is pinned for each device of a peer.
-    pub(crate) identities: Vec<(Address, IdentityPublic)>,
-    /// The device list that is pinned for each user.
-    pub(crate) device_lists: Vec<(UserId, PinnedDeviceList)>,
-    /// The changes of trust, each with the user's decision if there is one, the oldest first.
-    pub(crate) trust_events: Vec<(TrustEvent, Option<TrustDecision>)>,
-    /// What a messenger knows about access keys and contacts.
-    pub(crate) contacts: ByteString,
+    pub(crate) trust: Vec<TrustRecord>,
+    pub(crate) own: OwnState,
+    pub(crate) conversations: Vec<(UserId, Conversation)>,
 }
 
 debug_only!(Export { device });
 
 impl Export {
     /// The bytes to keep elsewhere, locked.
-    pub fn to_bytes(&self, with: &Unlock) -> Result<Vec<u8>, KeyStoreError> {
+    pub fn to_bytes(&self, with: &StoreSecret) -> Result<Vec<u8>, KeyStoreError> {
         export_file::seal(&self.encode()?, with, MIGRATIONS)
     }
 
     /// Opens what [`to_bytes`](Self::to_bytes) gave. [`KeyStoreError::Locked`] with another passphrase or key.
-    pub fn from_bytes(bytes: &[u8], with: &Unlock) -> Result<Self, KeyStoreError> {
+    pub fn from_bytes(bytes: &[u8], with: &StoreSecret) -> Result<Self, KeyStoreError> {
         decode_secret(&export_file::open(bytes, with, MIGRATIONS)?)
     }
 
     pub(crate) fn encode(&self) -> Result<Zeroizing<Vec<u8>>, KeyStoreError> {
         let damaged = || KeyStoreError::Damaged { record: RECORD };
         let device = &self.device;
-        let identities = self.identities.iter().map(|(peer, identity)| {
-            let identity = identity.to_tagged_bytes().to_vec();
-            (peer.user().to_vec().into(), peer.device(), identity.into())
-        });
-        let device_lists = self.device_lists.iter();
-        let trust_events = self.trust_events.iter().map(|(event, answer)| {
-            let answer = answer.map(|answer| answer as u8);
-            Ok((event.id.0, event.noticed, answer, encode(&event.change)?.into()))
-        });
         let contents = serde_json::to_vec(&Contents {
             user: device.user().clone(),
             device: device.address().device(),
             seq: self.seq,
             highest_signed_prekey: self.highest_signed_prekey,
             highest_one_time_prekey: self.highest_one_time_prekey,
-            identities: identities.collect(),
-            device_lists: device_lists.map(|(user, list)| (user.clone(), list.to_wire())).collect(),
-            trust_events: trust_events.collect::<Result<_, KeyStoreError>>()?,
-            contacts: self.contacts.clone(),
+            trust: self.trust.clone(),
+            own: self.own.clone(),
+            conversations: self.conversations.clone(),
         });
         let contents = contents.map_err(|_| damaged())?;
         // Sized up front: a buffer that grew would leave copies of the secrets behind.
@@ -125,10 +105,9 @@ struct Contents {
     seq: Seq,
     highest_signed_prekey: SignedPreKeyId,
     highest_one_time_prekey: OneTimePreKeyId,
-    identities: Vec<(ByteString, DeviceId, ByteString)>,
-    device_lists: Vec<(UserId, WireList)>,
-    trust_events: Vec<(u64, TimestampMs, Option<u8>, ByteString)>,
-    contacts: ByteString,
+    trust: Vec<TrustRecord>,
+    own: OwnState,
+    conversations: Vec<(UserId, Conversation)>,
 }
 
 pub(crate) fn decode_secret(secret: &[u8]) -> Result<Export, KeyStoreError> {
@@ -147,22 +126,6 @@ fn parse(secret: &[u8]) -> Option<Export> {
         _ => return None,
     };
     let contents: Contents = serde_json::from_slice(contents).ok()?;
-    let identities = contents.identities.into_iter().map(|(user, device, identity)| {
-        let identity = IdentityPublic::from_tagged_bytes(&identity.0).ok()?;
-        Some((Address::from_bytes(&user.0, device).ok()?, identity))
-    });
-    let device_lists = contents.device_lists.into_iter().map(|(user, list)| {
-        let list = PinnedDeviceList::from_wire(&list, &user).ok()?;
-        Some((user, list))
-    });
-    let trust_events = contents.trust_events.into_iter().map(|(id, noticed, answer, change)| {
-        let answer = match answer {
-            Some(number) => Some(TrustDecision::from_number(number)?),
-            None => None,
-        };
-        let event = TrustEvent { id: TrustEventId(id), noticed, change: decode(&change.0).ok()? };
-        Some((event, answer))
-    });
     Some(Export {
         device: Device::from_keys(
             contents.user,
@@ -174,10 +137,9 @@ fn parse(secret: &[u8]) -> Option<Export> {
         seq: contents.seq,
         highest_signed_prekey: contents.highest_signed_prekey,
         highest_one_time_prekey: contents.highest_one_time_prekey,
-        identities: identities.collect::<Option<_>>()?,
-        device_lists: device_lists.collect::<Option<_>>()?,
-        trust_events: trust_events.collect::<Option<_>>()?,
-        contacts: contents.contacts,
+        trust: contents.trust,
+        own: contents.own,
+        conversations: contents.conversations,
     })
 }
 
@@ -201,17 +163,21 @@ impl SqliteKeyStore {
                     export.highest_one_time_prekey.0
                 ],
             )?;
-            // First, so that a question that a pin raises gets an id after theirs.
-            for (event, answer) in &export.trust_events {
-                events::put(db, event, *answer)?;
+            for record in &export.trust {
+                trust::import(db, &export.device, record, now)?;
             }
-            for (peer, identity) in &export.identities {
-                pin::pin_identity(db, peer, identity, now)?;
+            let own = OwnState {
+                is_current: false,
+                next: None,
+                partial_snapshot: None,
+                ..export.own.clone()
+            };
+            Tx(db).update_own_state(|stored| *stored = own)?;
+            for (user, conversation) in &export.conversations {
+                Tx(db).update_conversation(user, |stored| {
+                    stored.forgotten_until = conversation.forgotten_until
+                })?;
             }
-            for (user, list) in &export.device_lists {
-                pin::pin_device_list(db, user, list, Epoch::FIRST, now)?;
-            }
-            Tx(db).import_contacts(&export.contacts.0)?;
             device::discard_prekeys(db)
         })
     }
@@ -219,26 +185,13 @@ impl SqliteKeyStore {
 
 fn read(db: Db<'_>) -> Result<Export, KeyStoreError> {
     let state = device::state(db)?;
-    let peers = db.rows("SELECT user, device FROM identity_pin", [], |row| {
-        address_of(blob(row, 0, "address")?, row.get(1)?)
-    })?;
-    let mut identities = Vec::new();
-    for peer in peers {
-        identities.extend(pin::identity(db, &peer)?.map(|identity| (peer, identity)));
-    }
-    let sql = "SELECT user FROM device_list_pin";
-    let mut device_lists = Vec::new();
-    for user in db.rows(sql, [], |row| user_of(row, 0, "pinned device list"))? {
-        device_lists.extend(pin::device_list(db, &user)?.map(|list| (user, list)));
-    }
     Ok(Export {
         device: device::device(db)?,
         seq: state.seq,
         highest_signed_prekey: state.highest_signed_prekey,
         highest_one_time_prekey: state.highest_one_time_prekey,
-        identities,
-        device_lists,
-        trust_events: events::list(db, None)?,
-        contacts: Tx(db).export_contacts()?.into(),
+        trust: Tx(db).known_users()?,
+        own: Tx(db).own_state()?,
+        conversations: Tx(db).conversations()?,
     })
 }

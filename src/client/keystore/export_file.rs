@@ -8,7 +8,7 @@
 
 use super::{
     KeyStoreError,
-    lock::{EXPORT, Unlock, lock, unlock},
+    lock::{EXPORT, StoreSecret, lock, unlock},
     schema::{Migrations, Plaintext},
 };
 
@@ -16,7 +16,7 @@ const MAGIC: &[u8] = b"Oncekey export";
 
 pub(super) fn seal(
     contents: &[u8],
-    with: &Unlock,
+    with: &StoreSecret,
     migrations: Migrations<'_>,
 ) -> Result<Vec<u8>, KeyStoreError> {
     let version = migrations.version();
@@ -27,7 +27,7 @@ pub(super) fn seal(
 /// Returns the contents in the current version.
 pub(super) fn open(
     bytes: &[u8],
-    with: &Unlock,
+    with: &StoreSecret,
     migrations: Migrations<'_>,
 ) -> Result<Plaintext, KeyStoreError> {
     let Some([version, locked @ ..]) = bytes.strip_prefix(MAGIC) else {

@@ -16,11 +16,11 @@ use super::{
     KeyStoreError, MissingPreKey, OneTimePreKeyRecord, Peer, Role, Session, SessionId,
     SqliteKeyStore, Started,
     db::{Db, address_of, blob, blob_or_null, int, number},
-    pin,
     prekeys::{erase_kem_prekey, why_gone},
     seal::Record,
+    trust,
 };
-use crate::{check::Vouched, protocol::HeldSignedPreKey};
+use crate::{protocol::HeldSignedPreKey, trust::Vouched};
 
 const SPK: &str = "signed prekey";
 const OPK: &str = "one-time prekey";
@@ -68,7 +68,20 @@ impl SqliteKeyStore {
         vouched: Option<&Vouched>,
         now: TimestampMs,
     ) -> Result<Session, KeyStoreError> {
-        let session = self.write(|db| accept(db, commit, vouched, now))?;
+        let session = self.write(|db| {
+            let sender = commit.sender();
+            let record = sender.user_id().map(|user| trust::read(db, &user)).transpose()?;
+            if record.is_some_and(|record| {
+                !record.allows_session(sender.device(), commit.sender_identity())
+            }) {
+                return Err(KeyStoreError::Stale);
+            }
+            let id = accept(db, commit, now)?;
+            if let Some(vouched) = vouched {
+                trust::confirm(db, vouched, now)?;
+            }
+            stored_session(db, id)
+        })?;
         if commit.one_time_prekey_id().is_some() || commit.one_time_kem_prekey_id().is_some() {
             self.truncate_wal();
         }
@@ -164,7 +177,7 @@ fn one_time_prekey(
     }
 }
 
-pub(super) fn start(
+fn start(
     db: Db<'_>,
     session: &Session,
     message: &[u8],
@@ -172,40 +185,44 @@ pub(super) fn start(
     now: TimestampMs,
 ) -> Result<Started, KeyStoreError> {
     let keys = session.keys.as_ref().ok_or(KeyStoreError::Damaged { record: SESSION })?;
-    let (peer, identity) = (session.peer.claimed(), &session.peer_identity);
-    let earlier = db.row(
-        "SELECT id FROM session
-         WHERE peer_user = ?1 AND peer_device = ?2 AND opk = ?3 AND peer_identity = ?4
-             AND role = ?5",
-        params![
-            peer.user(),
-            peer.device().0,
-            session.one_time_prekey.map(|id| id.0),
-            identity.to_tagged_bytes(),
-            Role::Initiator as u8
-        ],
-        |row| Ok(SessionId(row.get(0)?)),
-    )?;
-    if let Some(earlier) = earlier {
+    if let Some(earlier) = session_with_same_prekey(db, session)? {
         return Ok(Started::OneTimePreKeyUsed(earlier));
     }
-    if !pin::allows(db, peer, identity)? {
+    let peer = session.peer.claimed();
+    let user = peer.user_id().ok_or(KeyStoreError::Damaged { record: SESSION })?;
+    if !trust::pin_identity(db, &user, &(peer.device(), session.peer_identity), now)? {
         return Ok(Started::IdentityChanged);
     }
-    pin::pin_identity(db, peer, identity, now)?;
     insert(db, session, keys, Some(message), now)?;
     if let Some(vouched) = vouched {
-        pin::verify(db, vouched, now)?;
+        trust::confirm(db, vouched, now)?;
     }
     Ok(Started::Stored(stored_session(db, session.id)?.peer))
+}
+
+/// The session that this device has started with the one-time prekey of `session`, if there is one.
+pub(super) fn session_with_same_prekey(
+    db: Db<'_>,
+    session: &Session,
+) -> Result<Option<SessionId>, KeyStoreError> {
+    let peer = session.peer.claimed();
+    let sql =
+        format!("SELECT id FROM session WHERE {} AND opk = ?4 AND role = ?5", trust::WITH_PEER);
+    let values = params![
+        peer.user(),
+        peer.device().0,
+        session.peer_identity.to_tagged_bytes(),
+        session.one_time_prekey.map(|id| id.0),
+        Role::Initiator as u8
+    ];
+    db.row(&sql, values, |row| Ok(SessionId(row.get(0)?)))
 }
 
 pub(super) fn accept(
     db: Db<'_>,
     commit: &Commit,
-    vouched: Option<&Vouched>,
     now: TimestampMs,
-) -> Result<Session, KeyStoreError> {
+) -> Result<SessionId, KeyStoreError> {
     let (sender, identity) = (commit.sender().clone(), *commit.sender_identity());
     let (id, opk) = (SessionId::of(commit.session()), commit.one_time_prekey_id());
     let is_new = db.execute(
@@ -218,7 +235,7 @@ pub(super) fn accept(
          WHERE id = ?1 AND sealed IS NOT NULL",
         params![opk.map(|id| id.0), int(now.0)],
     )? > 0;
-    if !is_new || is_erased != opk.is_some() || !pin::allows(db, &sender, &identity)? {
+    if !is_new || is_erased != opk.is_some() {
         return Err(KeyStoreError::Stale);
     }
     erase_kem_prekey(db, commit)?;
@@ -234,14 +251,11 @@ pub(super) fn accept(
         keys: None,
     };
     insert(db, &session, commit.session(), None, now)?;
-    if let Some(vouched) = vouched {
-        pin::verify(db, vouched, now)?;
-    }
-    stored_session(db, id)
+    Ok(id)
 }
 
 /// Stores a session with its keys, unverified. Only one that this device started has a `first_message`.
-fn insert(
+pub(super) fn insert(
     db: Db<'_>,
     session: &Session,
     keys: &SessionKeys,
@@ -280,22 +294,19 @@ fn stored_session(db: Db<'_>, id: SessionId) -> Result<Session, KeyStoreError> {
 
 fn session(db: Db<'_>, id: SessionId) -> Result<Option<Session>, KeyStoreError> {
     let sql =
-        "SELECT role, peer_user, peer_device, peer_identity, spk, opk, sealed, peer_verified, suite,
+        "SELECT role, peer_user, peer_device, peer_identity, spk, opk, sealed, peer_confirmed, suite,
              ended
          FROM session WHERE id = ?1";
     db.row(sql, [id.0], |row| {
         let damaged = || KeyStoreError::Damaged { record: SESSION };
-        let role = match row.get::<_, u8>(0)? {
-            1 => Role::Initiator,
-            2 => Role::Responder,
-            _ => return Err(damaged()),
-        };
+        let role = Role::from_number(row.get(0)?).ok_or_else(damaged)?;
         let sealed = blob_or_null(row, 6, SESSION)?;
         let address = address_of(blob(row, 1, SESSION)?, row.get(2)?)?;
         let peer_identity =
             IdentityPublic::from_tagged_bytes(blob(row, 3, SESSION)?).map_err(|_| damaged())?;
-        let peer = match pin::identity(db, &address)? {
-            Some(pinned) if pinned == peer_identity && row.get(7)? => Peer::Verified(address),
+        let record = address.user_id().map(|user| trust::read(db, &user)).transpose()?;
+        let peer = match record.and_then(|record| record.pinned_identity(address.device())) {
+            Some(pinned) if pinned == peer_identity && row.get(7)? => Peer::Confirmed(address),
             Some(_) | None => Peer::Unverified { claimed: address },
         };
         Ok(Session {

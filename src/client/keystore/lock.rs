@@ -61,21 +61,21 @@ impl StoreKey {
 }
 
 /// What opens a key store or an export.
-pub enum Unlock {
+pub enum StoreSecret {
     /// A passphrase that someone types. Takes a good part of a second and 64 MiB.
     Passphrase(Passphrase),
     /// A random key, for applications that start unattended. Takes no noticeable time.
     Key(StoreKey),
 }
 
-impl Unlock {
+impl StoreSecret {
     /// Takes `text` as it is, without normalizing it. Fails unless it has 1 to 1,024 bytes.
     pub fn passphrase(text: impl Into<String>) -> Result<Self, KeyStoreError> {
         Passphrase::new(text.into()).map(Self::Passphrase)
     }
 }
 
-impl std::fmt::Debug for Unlock {
+impl std::fmt::Debug for StoreSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Passphrase(_) => "Passphrase(..)",
@@ -84,7 +84,7 @@ impl std::fmt::Debug for Unlock {
     }
 }
 
-impl From<StoreKey> for Unlock {
+impl From<StoreKey> for StoreSecret {
     fn from(key: StoreKey) -> Self {
         Self::Key(key)
     }
@@ -117,10 +117,14 @@ impl Cost {
 }
 
 /// Locks `secret` under `unlock`.
-pub(super) fn lock(unlock: &Unlock, label: &[u8], secret: &[u8]) -> Result<Vec<u8>, KeyStoreError> {
+pub(super) fn lock(
+    unlock: &StoreSecret,
+    label: &[u8],
+    secret: &[u8],
+) -> Result<Vec<u8>, KeyStoreError> {
     let (kind, cost) = match unlock {
-        Unlock::Passphrase(_) => (KIND_PASSPHRASE, Cost::PASSPHRASE),
-        Unlock::Key(_) => (KIND_KEY, Cost::KEY),
+        StoreSecret::Passphrase(_) => (KIND_PASSPHRASE, Cost::PASSPHRASE),
+        StoreSecret::Key(_) => (KIND_KEY, Cost::KEY),
     };
     let mut head = vec![kind];
     for number in [cost.memory_kib, cost.passes, cost.lanes] {
@@ -134,7 +138,7 @@ pub(super) fn lock(unlock: &Unlock, label: &[u8], secret: &[u8]) -> Result<Vec<u
 
 /// Opens what [`lock`] returned.
 pub(super) fn unlock(
-    unlock: &Unlock,
+    unlock: &StoreSecret,
     label: &[u8],
     locked: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, KeyStoreError> {
@@ -143,8 +147,8 @@ pub(super) fn unlock(
         |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
     let cost = Cost { memory_kib: number(1), passes: number(5), lanes: number(9) };
     let expected = match unlock {
-        Unlock::Passphrase(_) => KIND_PASSPHRASE,
-        Unlock::Key(_) => KIND_KEY,
+        StoreSecret::Passphrase(_) => KIND_PASSPHRASE,
+        StoreSecret::Key(_) => KIND_KEY,
     };
     if head[0] != expected {
         return Err(KeyStoreError::Locked);
@@ -153,10 +157,14 @@ pub(super) fn unlock(
     decrypt(&kek, &[label, head].concat(), sealed).ok_or(KeyStoreError::Locked)
 }
 
-fn key_encryption_key(unlock: &Unlock, cost: Cost, salt: &[u8]) -> Result<StoreKey, KeyStoreError> {
+fn key_encryption_key(
+    unlock: &StoreSecret,
+    cost: Cost,
+    salt: &[u8],
+) -> Result<StoreKey, KeyStoreError> {
     let passphrase = match unlock {
-        Unlock::Key(key) => return Ok(StoreKey(key.to_bytes())),
-        Unlock::Passphrase(passphrase) => passphrase,
+        StoreSecret::Key(key) => return Ok(StoreKey(key.to_bytes())),
+        StoreSecret::Passphrase(passphrase) => passphrase,
     };
     if cost.memory_kib > limits::ARGON2_MEMORY_MAX_KIB
         || cost.passes > limits::ARGON2_PASSES_MAX
@@ -217,24 +225,24 @@ mod tests {
     assert_impl_all!(StoreKey: ZeroizeOnDrop);
     assert_not_impl_any!(Passphrase: Clone, Debug, Serialize);
     assert_not_impl_any!(StoreKey: Clone, Debug, Serialize);
-    assert_not_impl_any!(Unlock: Clone, Serialize);
+    assert_not_impl_any!(StoreSecret: Clone, Serialize);
     assert_not_impl_any!(crate::keystore::seal::Sealer: Clone, Debug, Serialize);
     assert_not_impl_any!(crate::keystore::Export: Clone, Serialize);
     assert_not_impl_any!(crate::protocol::Device: Clone, Serialize);
 
-    fn passphrase(text: &str) -> Unlock {
-        Unlock::passphrase(text).unwrap()
+    fn passphrase(text: &str) -> StoreSecret {
+        StoreSecret::passphrase(text).unwrap()
     }
 
     #[test]
     fn a_box_opens_with_what_locked_it_and_with_nothing_else() {
         let key = StoreKey::generate();
-        let same = Unlock::Key(StoreKey::from_bytes(&key.to_bytes()));
+        let same = StoreSecret::Key(StoreKey::from_bytes(&key.to_bytes()));
         let other = StoreKey::generate();
         for (right, again, wrong) in [
-            (Unlock::Key(key), same, Unlock::Key(StoreKey::generate())),
+            (StoreSecret::Key(key), same, StoreSecret::Key(StoreKey::generate())),
             (passphrase("correct horse"), passphrase("correct horse"), passphrase("Correct horse")),
-            (passphrase("correct horse"), passphrase("correct horse"), Unlock::Key(other)),
+            (passphrase("correct horse"), passphrase("correct horse"), StoreSecret::Key(other)),
         ] {
             let locked = lock(&right, DATA_KEY, b"secret").unwrap();
             assert_eq!(**unlock(&again, DATA_KEY, &locked).unwrap(), *b"secret");

@@ -7,27 +7,19 @@
 //! * `account` has the account key and its successor, and `expiry` erases old prekeys.
 //! * `device` has the device's own keys and writes, and `handshake` its sessions, whose types are in `record`.
 //!   `prekeys` has its one-time KEM prekeys.
-//! * `events` has the changes of trust, encoded by `change`; `log_check` has what the transparency log has said; and
-//!   `pin` has the trusted keys. `check` and `decision` change all three at once, after servers or the user have
-//!   answered.
+//! * `trust` has the trust record of each user.
 //! * `queues/` has the tables of a messenger, which combines their changes into transactions itself.
 //! * `export` makes a backup of the identity, and `export_file` locks it.
 
 mod account;
-pub(crate) mod change;
-mod check;
 mod db;
-mod decision;
 mod device;
 mod error;
-mod events;
 mod expiry;
 pub(crate) mod export;
 mod export_file;
 mod handshake;
 mod lock;
-mod log_check;
-mod pin;
 mod prekeys;
 pub(crate) mod queues;
 mod record;
@@ -35,13 +27,15 @@ mod reseal;
 mod schema;
 mod seal;
 mod store;
+mod trust;
 
+pub use crate::protocol::SessionId;
 pub use error::KeyStoreError;
 pub(crate) use expiry::Clock;
 pub use export::Export;
-pub use lock::{Passphrase, StoreKey, Unlock};
+pub use lock::{Passphrase, StoreKey, StoreSecret};
 pub(crate) use prekeys::KemPreKeyRecord;
-pub use record::{MissingPreKey, Peer, Role, Session, SessionId};
+pub use record::{MissingPreKey, Peer, Role, Session};
 pub(crate) use record::{OneTimePreKeyRecord, Started};
 #[cfg(test)]
 pub(crate) use store::CrashPoint;

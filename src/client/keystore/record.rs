@@ -6,6 +6,8 @@ use oncekey_x3dh::{
     keys::{IdentityPublic, OneTimePreKeyPair, OneTimePreKeyPublic},
 };
 
+use crate::protocol::SessionId;
+
 /// Why a device does not hold the secret of one of its prekeys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MissingPreKey {
@@ -53,28 +55,23 @@ pub enum Role {
     Responder = 2,
 }
 
-/// Names a session; the same on both sides, and not secret.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct SessionId(pub [u8; 32]);
-
-impl SessionId {
-    /// The session of these keys.
-    pub(crate) fn of(keys: &SessionKeys) -> Self {
-        Self(*keys.transcript().as_bytes())
+impl Role {
+    pub(super) fn from_number(number: u8) -> Option<Self> {
+        [Self::Initiator, Self::Responder].into_iter().find(|role| *role as u8 == number)
     }
 }
 
 /// The other device of a session.
 ///
-/// Anybody can send a first message and claim to be somebody else. Show a name only when it is verified.
+/// Anybody can send a first message and claim to be somebody else. Show a name only when it is confirmed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Peer {
     /// The device has the identity key that is pinned for this address. Two nodes or the user's device list showed it
     /// as a device of the user, and the transparency log, if there is one, has no other account key. A session stops
-    /// being verified when this device learns otherwise, so read it again before you show a name.
-    Verified(Address),
+    /// being confirmed when this device learns otherwise, so read it again before you show a name.
+    Confirmed(Address),
     /// The device claims this address; nobody has confirmed it, or something contradicts it. See
-    /// [`verify_peer`](crate::handshake::Client::verify_peer).
+    /// [`confirm_peer`](crate::handshake::Client::confirm_peer).
     Unverified {
         /// The user and the device that the peer says it is. Do not show it as a fact.
         claimed: Address,
@@ -82,18 +79,18 @@ pub enum Peer {
 }
 
 impl Peer {
-    /// The address, when it is verified.
-    pub fn verified(&self) -> Option<&Address> {
+    /// The address, when it is confirmed.
+    pub fn confirmed(&self) -> Option<&Address> {
         match self {
-            Self::Verified(address) => Some(address),
+            Self::Confirmed(address) => Some(address),
             Self::Unverified { .. } => None,
         }
     }
 
-    /// The address, verified or not.
+    /// The address, confirmed or not.
     pub(crate) fn claimed(&self) -> &Address {
         match self {
-            Self::Verified(address) | Self::Unverified { claimed: address } => address,
+            Self::Confirmed(address) | Self::Unverified { claimed: address } => address,
         }
     }
 }
@@ -104,7 +101,7 @@ pub struct Session {
     pub id: SessionId,
     /// Whether this device has sent the first message or received it.
     pub role: Role,
-    /// The other device, and whether it was verified when this value was read.
+    /// The other device, and whether it was confirmed when this value was read.
     pub peer: Peer,
     /// The identity key (IK) that the peer has used in the handshake.
     pub peer_identity: IdentityPublic,

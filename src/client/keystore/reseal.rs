@@ -38,21 +38,14 @@ pub(super) const SEALED_COLUMNS: &[SealedColumn] = &[
     column("session", "ratchet_sealed", |row, reseal| {
         reseal(Record::Ratchet(SessionId(row.get("id")?)))
     }),
-    column("identity_pin", "sealed", |row, reseal| reseal(Record::PinnedIdentity(&address(row)?))),
-    column("device_list_pin", "account_sealed", |row, reseal| {
-        reseal(Record::PinnedAccount(user(row)?))
-    }),
-    column("log_check", "sealed", |row, reseal| reseal(Record::LogCheck(user(row)?))),
-    column("trust_event", "sealed", |row, reseal| {
-        reseal(Record::TrustEvent(number(KEY, row.get("id")?)?))
-    }),
-    column("contact", "sealed", |row, reseal| reseal(Record::Contact(user(row)?))),
+    column("trust", "sealed", |row, reseal| reseal(Record::Trust(user(row)?))),
+    column("conversation", "sealed", |row, reseal| reseal(Record::Conversation(user(row)?))),
     column("own_state", "sealed", |_, reseal| reseal(Record::OwnState)),
     column("message", "payload_sealed", |row, reseal| {
         reseal(Record::Payload(MessageId(row.get("id")?)))
     }),
     column("message", "digest_sealed", |row, reseal| {
-        reseal(Record::Digest(&row.get::<_, String>("text_id")?))
+        reseal(Record::Digest(&row.get::<_, String>("app_id")?))
     }),
     column("inbox", "sealed", |row, reseal| reseal(Record::Inbox(row.get("number")?))),
 ];

@@ -6,7 +6,7 @@
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 use zeroize::Zeroizing;
 
-use super::{KeyStoreError, db::Db, lock::Unlock, seal::Sealer};
+use super::{KeyStoreError, db::Db, lock::StoreSecret, seal::Sealer};
 
 /// The oldest version that can be opened.
 const FIRST_VERSION: u8 = 5;
@@ -75,7 +75,7 @@ impl Unlocked {
 /// is not stored.
 pub(super) fn prepare(
     connection: &mut Connection,
-    unlock: Option<&Unlock>,
+    unlock: Option<&StoreSecret>,
     migrations: Migrations<'_>,
 ) -> Result<Unlocked, KeyStoreError> {
     let version = migrations.version();
@@ -115,7 +115,7 @@ fn migrate(db: Db<'_>, steps: &[Migration], version: u8) -> Result<(), KeyStoreE
 /// Makes the tables, and stores the data key when there is something to store it under.
 fn create(
     connection: &Connection,
-    unlock: Option<&Unlock>,
+    unlock: Option<&StoreSecret>,
     version: u8,
 ) -> Result<Unlocked, KeyStoreError> {
     let sealer = Sealer::generate();

@@ -90,16 +90,16 @@ CREATE TABLE handshake (
 
 CREATE INDEX handshake_spk ON handshake (spk);
 
--- A row without keys is a session that a ratchet has continued, or that has ended. pin.rs says when the peer is
--- verified.
+-- A row without keys is a session that a ratchet has continued, or that has ended. trust.rs says when the peer is
+-- confirmed.
 CREATE TABLE session (
     id            BLOB    PRIMARY KEY,
     role          INTEGER NOT NULL,
     peer_user     BLOB    NOT NULL,
     peer_device   INTEGER NOT NULL,
     peer_identity BLOB    NOT NULL,
-    peer_verified INTEGER NOT NULL DEFAULT 0,
-    ended         INTEGER NOT NULL DEFAULT 0 CHECK (NOT (ended AND peer_verified)),
+    peer_confirmed INTEGER NOT NULL DEFAULT 0,
+    ended         INTEGER NOT NULL DEFAULT 0 CHECK (NOT (ended AND peer_confirmed)),
     spk           INTEGER NOT NULL,
     opk           INTEGER,
     suite         INTEGER NOT NULL,
@@ -109,51 +109,29 @@ CREATE TABLE session (
     -- Of a messenger: the ratchet, and since when it has kept the oldest key of a missing message.
     ratchet_sealed BLOB,
     skipped_s     INTEGER,
-    -- The session of the highest generation is sent in, unless the peer could not read it.
-    generation    INTEGER NOT NULL DEFAULT 0,
-    broken        INTEGER NOT NULL DEFAULT 0,
+    -- The session that the peer has begun at the same time, and since when a replaced session is unused.
+    crossed       BLOB,
+    retired_ms    INTEGER,
     created_ms    INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX session_opk ON session (peer_user, peer_device, opk);
 
-CREATE TABLE identity_pin (
-    user      BLOB    NOT NULL,
-    device    INTEGER NOT NULL,
-    sealed    BLOB    NOT NULL,
-    pinned_ms INTEGER NOT NULL,
-    PRIMARY KEY (user, device)
-) STRICT, WITHOUT ROWID;
-
-CREATE TABLE device_list_pin (
-    user        TEXT    PRIMARY KEY,
-    account_sealed BLOB NOT NULL,
-    list        BLOB    NOT NULL,
-    signature   BLOB    NOT NULL,
-    -- The cluster's epoch in which the list was shown.
-    epoch       INTEGER NOT NULL
-) STRICT, WITHOUT ROWID;
-
--- What the transparency log said last about the device list of a user.
-CREATE TABLE log_check (
-    user       TEXT    PRIMARY KEY,
-    checked_ms INTEGER NOT NULL,
-    confirmed  INTEGER NOT NULL,
-    sealed     BLOB    NOT NULL
-) STRICT, WITHOUT ROWID;
-
--- Changes of trust that the user was or is to be asked about.
-CREATE TABLE trust_event (
-    id         INTEGER PRIMARY KEY,
-    user       BLOB    NOT NULL,
-    sealed     BLOB    NOT NULL,
-    noticed_ms INTEGER NOT NULL,
-    answer     INTEGER,
-    -- The inbox of a messenger has shown it.
-    shown      INTEGER NOT NULL DEFAULT 0
+-- The trust record of each user, in JSON. The other columns only repeat what queries search for.
+CREATE TABLE trust (
+    user            TEXT    PRIMARY KEY,
+    is_known        INTEGER NOT NULL,
+    is_unsynced     INTEGER NOT NULL,
+    has_new_events  INTEGER NOT NULL,
+    has_open_events INTEGER NOT NULL,
+    -- Null while the transparency log confirms the user.
+    log_checked_ms  INTEGER,
+    sealed          BLOB    NOT NULL
 ) STRICT;
 
-CREATE INDEX trust_event_user ON trust_event (user);
+CREATE INDEX trust_unknown ON trust (user) WHERE NOT is_known;
+CREATE INDEX trust_unsynced ON trust (user) WHERE is_unsynced;
+CREATE INDEX trust_new_events ON trust (user) WHERE has_new_events;
 
 -- The tables below are those of a messenger. queues/ has their queries, and says what the sealed records hold.
 
@@ -162,7 +140,7 @@ CREATE TABLE own_state (
     sealed BLOB    NOT NULL
 ) STRICT;
 
-CREATE TABLE contact (
+CREATE TABLE conversation (
     user   TEXT PRIMARY KEY,
     sealed BLOB NOT NULL
 ) STRICT, WITHOUT ROWID;
@@ -173,8 +151,8 @@ CREATE TABLE message (
     id             BLOB    NOT NULL,
     is_notice      INTEGER NOT NULL,
     payload_sealed BLOB,
-    -- Of a text: the application's id, and a hash by which a repeated call is recognized.
-    text_id        TEXT    UNIQUE,
+    -- Of a message with content: the application's id, and a hash by which a repeated call is recognized.
+    app_id         TEXT    UNIQUE,
     digest_sealed  BLOB,
     created_ms     INTEGER NOT NULL
 ) STRICT;
@@ -193,6 +171,7 @@ CREATE TABLE delivery (
     -- How many of the transmissions the device could not read, and the session of the last one.
     repairs       INTEGER NOT NULL DEFAULT 0,
     session       BLOB,
+    first_sent_ms INTEGER,
     -- When to send it; null while it is in the outbox, and after it has failed.
     due_ms        INTEGER,
     -- Why it waits or has failed.
@@ -202,6 +181,7 @@ CREATE TABLE delivery (
 
 CREATE INDEX delivery_message ON delivery (message);
 CREATE INDEX delivery_user ON delivery (user, due_ms);
+CREATE INDEX delivery_open ON delivery (user, identity, message) WHERE NOT failed;
 CREATE INDEX delivery_due ON delivery (due_ms) WHERE due_ms NOT NULL;
 
 -- Envelopes that the application has not confirmed. One without a delivery is a reply.
@@ -224,32 +204,39 @@ CREATE TABLE arrival (
     identity     BLOB    NOT NULL,
     id           BLOB    NOT NULL,
     transmission INTEGER NOT NULL,
-    -- 0: read; 1: asked for again; 2: reported as unreadable.
+    -- 0: decrypted; 1: resend requested; 2: reported as unreadable.
     state        INTEGER NOT NULL,
-    -- The reply that the sender is owed. 1: a receipt; 2: a request for repair.
+    -- The reply that the sender is owed. 1: a receipt; 2: a resend request.
     owed         INTEGER,
     session      BLOB,
     sent_ms      INTEGER NOT NULL,
     arrived_ms   INTEGER NOT NULL,
+    -- While its sender may still wait for the receipt: when it was written, by the sender's clock.
+    unsettled_ms INTEGER,
     PRIMARY KEY (user, identity, id)
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX arrival_owed ON arrival (user) WHERE owed NOT NULL;
+CREATE INDEX arrival_unsettled ON arrival (user, identity, unsettled_ms) WHERE unsettled_ms NOT NULL;
 CREATE INDEX arrival_age ON arrival (state, arrived_ms);
 
 -- Envelopes whose sender can be neither trusted nor refused yet.
 CREATE TABLE held (
-    number     INTEGER PRIMARY KEY AUTOINCREMENT,
-    user       TEXT    NOT NULL,
-    reason     BLOB    NOT NULL,
-    arrived_ms INTEGER NOT NULL,
-    due_ms     INTEGER NOT NULL,
-    envelope   BLOB    NOT NULL
+    number          INTEGER PRIMARY KEY AUTOINCREMENT,
+    user            TEXT    NOT NULL,
+    has_payload     INTEGER NOT NULL,
+    is_from_contact INTEGER NOT NULL,
+    has_untried_key INTEGER NOT NULL,
+    needs_lookup    INTEGER NOT NULL,
+    reason          BLOB    NOT NULL,
+    arrived_ms      INTEGER NOT NULL,
+    due_ms          INTEGER NOT NULL,
+    envelope        BLOB    NOT NULL
 ) STRICT;
 
 CREATE INDEX held_user ON held (user, due_ms);
 
--- What the application has not confirmed, except for questions, which are in trust_event.
+-- What the application has not acknowledged, except for the events in the trust records.
 CREATE TABLE inbox (
     number       INTEGER PRIMARY KEY AUTOINCREMENT,
     -- It is a report that anybody can cause, so only a limited number of these is kept.

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use super::{
     KeyStoreError, SessionId,
-    lock::{DATA_KEY, StoreKey, Unlock, decrypt, encrypt, lock, unlock},
+    lock::{DATA_KEY, StoreKey, StoreSecret, decrypt, encrypt, lock, unlock},
 };
 use crate::protocol::packet::MessageId;
 
@@ -35,13 +35,10 @@ pub(super) enum Record<'a> {
     OneTimePreKey(OneTimePreKeyId),
     OneTimeKemPreKey(OneTimePreKeyId),
     Session(SessionId),
-    PinnedIdentity(&'a Address),
-    PinnedAccount(&'a [u8]),
-    TrustEvent(u64),
-    LogCheck(&'a [u8]),
+    Trust(&'a [u8]),
     Ratchet(SessionId),
     OwnState,
-    Contact(&'a [u8]),
+    Conversation(&'a [u8]),
     Payload(MessageId),
     Digest(&'a str),
     Inbox(i64),
@@ -64,14 +61,11 @@ impl Record<'_> {
             Self::SignedPreKey(_) => (4, "signed prekey"),
             Self::OneTimePreKey(_) => (5, "one-time prekey"),
             Self::Session(_) => (6, "session"),
-            Self::PinnedIdentity(_) => (7, "pinned identity"),
-            Self::PinnedAccount(_) => (8, "pinned device list"),
-            Self::TrustEvent(_) => (9, "trust event"),
+            Self::Trust(_) => (7, "trust record"),
             Self::Ratchet(_) => (10, "ratchet"),
-            Self::LogCheck(_) => (11, "check of a device list"),
             Self::OneTimeKemPreKey(_) => (12, "one-time KEM prekey"),
             Self::OwnState => (13, "access key"),
-            Self::Contact(_) => (14, "contact"),
+            Self::Conversation(_) => (14, "conversation"),
             Self::Payload(_) => (15, "message"),
             Self::Digest(_) => (16, "message"),
             Self::Inbox(_) => (17, "inbox"),
@@ -82,10 +76,7 @@ impl Record<'_> {
         let mut aad = LABEL.to_vec();
         aad.extend_from_slice(&[SEALED, self.kind().0]);
         match self {
-            Self::Identity(of)
-            | Self::Authentication(of)
-            | Self::Account(of)
-            | Self::PinnedIdentity(of) => {
+            Self::Identity(of) | Self::Authentication(of) | Self::Account(of) => {
                 let DeviceId(device) = of.device();
                 aad.extend_from_slice(&device.to_be_bytes());
                 aad.extend_from_slice(of.user());
@@ -98,14 +89,11 @@ impl Record<'_> {
             }
             Self::Session(id) => aad.extend_from_slice(&id.0),
             Self::Ratchet(id) => aad.extend_from_slice(&id.0),
-            Self::PinnedAccount(user) | Self::LogCheck(user) | Self::Contact(user) => {
-                aad.extend_from_slice(user)
-            }
+            Self::Trust(user) | Self::Conversation(user) => aad.extend_from_slice(user),
             Self::OwnState => {}
             Self::Payload(id) => aad.extend_from_slice(&id.0),
             Self::Digest(id) => aad.extend_from_slice(id.as_bytes()),
             Self::Inbox(number) => aad.extend_from_slice(&number.to_be_bytes()),
-            Self::TrustEvent(id) => aad.extend_from_slice(&id.to_be_bytes()),
         }
         aad
     }
@@ -123,12 +111,12 @@ impl Sealer {
     }
 
     /// The data key under `with`, to be stored beside the blobs.
-    pub(super) fn lock(&self, with: &Unlock) -> Result<Vec<u8>, KeyStoreError> {
+    pub(super) fn lock(&self, with: &StoreSecret) -> Result<Vec<u8>, KeyStoreError> {
         lock(with, DATA_KEY, &*self.data_key.to_bytes())
     }
 
     /// A sealer with a data key that [`lock`](Self::lock) gave.
-    pub(super) fn unlock(with: &Unlock, locked: &[u8]) -> Result<Self, KeyStoreError> {
+    pub(super) fn unlock(with: &StoreSecret, locked: &[u8]) -> Result<Self, KeyStoreError> {
         let key = unlock(with, DATA_KEY, locked)?;
         let key: &[u8; 32] = key.as_slice().try_into().map_err(|_| KeyStoreError::Locked)?;
         Ok(Self { data_key: StoreKey::from_bytes(key) })
@@ -185,18 +173,17 @@ mod tests {
             Record::Identity(&one),
             Record::Authentication(&one),
             Record::Account(&one),
-            Record::PinnedIdentity(&one),
-            Record::PinnedIdentity(&two),
-            Record::PinnedIdentity(&bob),
-            Record::PinnedAccount(b"alice"),
+            Record::Identity(&two),
+            Record::Identity(&bob),
+            Record::Trust(b"alice"),
             Record::SignedPreKey(SignedPreKeyId(7)),
             OPK,
             Record::OneTimePreKey(OneTimePreKeyId(8)),
             Record::Session(SessionId([7; 32])),
-            Record::TrustEvent(7),
+            Record::Trust(b"bob"),
             Record::Ratchet(SessionId([7; 32])),
             Record::OwnState,
-            Record::Contact(b"alice"),
+            Record::Conversation(b"alice"),
             Record::Payload(MessageId([7; 16])),
             Record::Digest("alice"),
             Record::Inbox(7),

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
 use super::{
-    KeyStoreError, Unlock,
+    KeyStoreError, StoreSecret,
     db::Db,
     reseal::SEALED_COLUMNS,
     schema::{self, MIGRATIONS, Migrations, Unlocked},
@@ -49,7 +49,7 @@ pub struct SqliteKeyStore {
 impl SqliteKeyStore {
     /// Opens the store in `folder` with what it was created with, creating both when they are not
     /// there. A passphrase takes a good part of a second.
-    pub fn open(folder: impl AsRef<Path>, unlock: &Unlock) -> Result<Self, KeyStoreError> {
+    pub fn open(folder: impl AsRef<Path>, unlock: &StoreSecret) -> Result<Self, KeyStoreError> {
         let folder = folder.as_ref();
         if folder.join(STORE_OF_NODE_JS).is_dir() {
             return Err(KeyStoreError::OtherPlatform);
@@ -67,7 +67,7 @@ impl SqliteKeyStore {
     /// Locks the store under another passphrase or key, and encrypts everything under a new data key. So whoever can
     /// open an earlier copy of the file cannot open later ones. Other handles on the file fail with
     /// [`KeyStoreError::SecretChanged`] from then on.
-    pub fn change_secret(&self, secret: &Unlock) -> Result<(), KeyStoreError> {
+    pub fn change_secret(&self, secret: &StoreSecret) -> Result<(), KeyStoreError> {
         let sealer = Sealer::generate();
         let locked = sealer.lock(secret)?;
         self.replace_data_key(sealer, locked)?;
@@ -94,7 +94,7 @@ impl SqliteKeyStore {
 
     pub(super) fn with(
         mut connection: Connection,
-        unlock: Option<&Unlock>,
+        unlock: Option<&StoreSecret>,
         migrations: Migrations<'_>,
     ) -> Result<Self, KeyStoreError> {
         connection.busy_timeout(BUSY_TIMEOUT)?;

@@ -22,9 +22,9 @@ pub enum Error {
     /// Two messengers on one folder would each show and send every message.
     #[error("another messenger has the folder open; close it first")]
     InUse,
-    /// The folder was created for another user or device number.
+    /// The folder was created for another user or device id.
     #[error("the folder belongs to another device; give its address or another folder")]
-    OtherDevice,
+    DeviceMismatch,
     /// A user's name has 1 to 255 bytes, and is neither `.` nor `..`.
     #[error("the name of a user is invalid: {0}")]
     Name(#[from] TextError),
@@ -40,18 +40,12 @@ pub enum Error {
         /// The largest size that is allowed.
         most: usize,
     },
-    /// Too many users are to be shut out at once. Nothing was changed.
-    #[error("at most {most} users can be shut out at once; replace the access key several times")]
-    TooManyUsers {
-        /// How many are allowed.
-        most: usize,
-    },
-    /// [`send`](crate::Messenger::send) was called with this id before, for another text or other users.
+    /// [`send`](crate::Messenger::send) was called with this id before, for another message or other users.
     #[error("the id belongs to another message; give each message an id of its own")]
     IdUsed,
     /// The user has other devices, and this one is not on their list: it is new, or was removed.
     #[error(
-        "this device is not on its user's list; pair it with the first device or, if that is lost, start over with a new number"
+        "this device is not on its user's list; pair it with the first device or, if that is lost, reset the account key under a new device id"
     )]
     NotPaired,
     /// The servers know writes or prekeys that the folder does not. Servers that offer a used prekey again look the same.
@@ -60,10 +54,10 @@ pub enum Error {
         "the folder is an old copy, or another copy of it is in use; recover it if no other is"
     )]
     RestoredCopy,
-    /// Another installation has registered under this device's number.
-    #[error("another installation has this device's number; pair this one, or use another number")]
-    NumberTaken,
-    /// Only the user's first device, or the one that has [started over](crate::Messenger::start_over), signs the list.
+    /// Another installation has registered under this device's id.
+    #[error("another installation has this device's id; pair this one, or use another id")]
+    DeviceIdTaken,
+    /// Only the user's first device, or the one that has [reset the account key](crate::Messenger::reset_account_key), signs the list.
     #[error("this device does not have the account key; use the user's first device")]
     NoAccountKey,
     /// The text is no pairing code.
@@ -74,22 +68,30 @@ pub enum Error {
     ContactCode(#[from] ContactCodeError),
     /// The pairing code is that of another user's device.
     #[error("the pairing code is of another user's device")]
-    OtherUser,
+    UserMismatch,
     /// A device can neither remove nor replace itself, because its user would lose the account key.
-    #[error("that is the number of this device, which can neither remove nor replace itself")]
-    OwnNumber,
-    /// The device is neither listed nor registered: its number is wrong, or it was removed before.
-    #[error("the user has no device with that number")]
+    #[error("that is this device, which cannot remove, replace or reject itself")]
+    OwnDevice,
+    /// The device is neither listed nor registered: its id is wrong, or it was removed before.
+    #[error("the user has no such device; list the devices again")]
     NoSuchDevice,
     /// The application's source gives no token, or the servers refuse it. Log the user in again.
     #[error("{0}")]
     Token(Box<dyn std::error::Error + Send + Sync>),
-    /// The user has started over since the code was made, or the servers lie.
+    /// The user has reset the account key since the code was made, or the servers lie.
     #[error("the servers show another account key than the contact code; ask for a new code")]
-    OtherAccount,
-    /// The question was answered already, or the keys have changed again.
-    #[error("the question is no longer open; read the inbox again")]
-    QuestionClosed,
+    AccountMismatch,
+    /// The digits are not those of a safety number with the user, or the user's keys have changed since they were shown.
+    #[error(
+        "the digits are not the safety number with this user; show the number again and compare it"
+    )]
+    SafetyNumberMismatch,
+    /// The call is only for contacts. A device gets its own user's keys by pairing.
+    #[error("that is this device's own user; name another one")]
+    OwnUser,
+    /// The event was resolved already, or the keys have changed again.
+    #[error("the trust event is no longer open; read the inbox again")]
+    EventClosed,
     /// The call needs a user's keys, and cannot have them.
     #[error(transparent)]
     Keys(Reason),
@@ -108,8 +110,8 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Servers { is_retryable, .. } => *is_retryable,
-            // A text can wait for the next access key, but an old contact code never works again.
-            Self::Keys(Reason::AccessKeyRefused) => false,
+            // A message can wait for the next access key, but an old contact code never works again.
+            Self::Keys(Reason::AccessKeyRefused | Reason::AccountRejected) => false,
             Self::Keys(reason) => !reason.is_final(),
             Self::Store(error) => matches!(error, KeyStoreError::Stale | KeyStoreError::Backend(_)),
             _ => false,
@@ -122,8 +124,8 @@ impl Error {
             WriteError::DeviceList(error) => Self::of_list(error),
             WriteError::Call(error) => Self::of_call(error),
             WriteError::NoAccountKey => Self::NoAccountKey,
-            WriteError::OtherUser => Self::OtherUser,
-            WriteError::Replaced => Self::NumberTaken,
+            WriteError::OtherUser => Self::UserMismatch,
+            WriteError::Replaced => Self::DeviceIdTaken,
             WriteError::KeyStoreRolledBack => Self::RestoredCopy,
             error => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },
         }

@@ -1,11 +1,15 @@
-//! What a messenger gives to its application. `Debug` shows neither names nor texts; `Display` does.
+//! What a messenger gives to its application. `Debug` shows neither names nor messages; `Display` does.
 
 use std::fmt;
 
 use oncekey_types::{DeviceId, TimestampMs, UserId, debug_only};
 use oncekey_x3dh::{Address, SafetyNumber};
 
-use crate::protocol::{Reason, TrustEvent};
+use crate::{
+    keystore::queues::{InboxId, OutboxId},
+    protocol::{Change, Reason},
+    trust::Verification,
+};
 
 /// Bytes that the application has to put into the mailbox of a device.
 ///
@@ -16,7 +20,7 @@ pub struct Envelope {
     pub to: Address,
     /// What that device gives to [`receive`](crate::Messenger::receive).
     pub bytes: Vec<u8>,
-    pub(super) number: i64,
+    pub(super) number: OutboxId,
 }
 
 debug_only!(Envelope { number });
@@ -24,52 +28,55 @@ debug_only!(Envelope { number });
 /// What [`receive`](crate::Messenger::receive) has done with an envelope. In every case, the mailbox may forget it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Received {
-    /// It was read. If it had a text, that is in the inbox.
-    Read,
+    /// It was processed. If it had a message, that is in the inbox.
+    Decrypted,
     /// It has arrived before, or another task has just dealt with it.
     Duplicate,
     /// It is stored, and is read when its sender can be trusted. After 30 days it may be reported as [`Unreadable`].
     Held(Reason),
     /// It could not be decrypted, and the outbox asks its sender to send it again in a new session. If that has not
-    /// happened after a day, it is reported as [`Unreadable`].
-    AskedAgain,
-    /// It will never be read, and is reported as [`Unreadable`].
+    /// happened after a day, it is reported as [`Unreadable`]; at once if this user has never written to its sender.
+    ResendRequested,
+    /// It will never be read, and is reported as [`Unreadable`] unless it had no message or its sender is blocked.
     Refused(Reason),
 }
 
 /// Something in the [inbox](crate::Messenger::inbox). `Display` gives a line for the user.
 #[derive(Clone, Debug)]
 pub enum Item {
-    /// A text from a trusted device.
+    /// A message from a trusted device.
     Message(Message),
     /// A user's keys have changed.
-    Question(Question),
+    TrustEvent(TrustEvent),
     /// Something has arrived that cannot be read.
     Unreadable(Unreadable),
-    /// A text of this device has not reached a device.
+    /// A message of this device has not reached a device.
     Undelivered(Undelivered),
 }
 
-/// A text. Its sender is on the signed device list of `from`, and no question about it is open.
+/// A message. Its sender is on the signed device list of `from`.
 #[derive(Clone)]
 pub struct Message {
-    /// The id that the sender has given to [`send`](crate::Messenger::send), by which later texts can refer to this one.
+    /// The id that the sender has given to [`send`](crate::Messenger::send), by which later messages can refer to this one.
     pub id: String,
     /// Random bytes that all copies of the message have. Together with `from`, they let the application recognize a
-    /// message that it had stored when it crashed before `done`.
+    /// message that it had stored when it crashed before `acknowledge`.
     pub unique_id: [u8; 16],
     /// The user who wrote it. That is this device's own user if it is the copy of what another own device has sent.
     pub from: UserId,
     /// The device that has sent it.
     pub device: DeviceId,
+    /// Why the keys of `from` are trusted, when the inbox is read. Mark a message that is unverified: one node may have
+    /// forged it.
+    pub verification: Verification,
     /// For such a copy, the users that it was sent to. Otherwise only this device's user: recipients do not learn of
     /// each other.
     pub to: Vec<UserId>,
     /// When it was written, by the sender's clock. Messages can arrive in any order, so sort them by this.
     pub sent_at: TimestampMs,
     /// What the sender has given to `send`.
-    pub text: Vec<u8>,
-    pub(super) number: i64,
+    pub body: Vec<u8>,
+    pub(super) number: InboxId,
 }
 
 debug_only!(Message { number });
@@ -81,114 +88,142 @@ pub struct Unreadable {
     pub from: Option<Address>,
     /// Why it was not read. After [`Reason::Undecryptable`], the message may still come.
     pub reason: Reason,
-    pub(super) number: i64,
+    pub(super) number: InboxId,
 }
 
 debug_only!(Unreadable { reason });
 
-/// The report that a messenger has given up sending a text to a user or to one of its devices.
+/// The report that a messenger has given up sending a message to a user or to one of its devices.
 #[derive(Clone)]
 pub struct Undelivered {
     /// The id that was given to [`send`](crate::Messenger::send).
     pub id: String,
     /// Who has not got it, and why.
-    pub to: LeftOut,
-    pub(super) number: i64,
+    pub to: UnsentRecipient,
+    pub(super) number: InboxId,
 }
 
 debug_only!(Undelivered { to });
 
 /// A user, or one of its devices, for whom a text is not in the outbox.
 #[derive(Clone, PartialEq, Eq)]
-pub struct LeftOut {
+pub struct UnsentRecipient {
     /// A recipient, or this device's own user.
     pub user: UserId,
     /// None if it concerns all devices of the user.
     pub device: Option<DeviceId>,
-    /// Unless the reason [is final](Reason::is_final), the text waits and is sent as soon as it can be.
+    /// Unless the reason [is final](Reason::is_final), the message waits and is sent as soon as it can be.
     pub reason: Reason,
 }
 
-debug_only!(LeftOut { device, reason });
+debug_only!(UnsentRecipient { device, reason });
 
-/// A change of a user's keys. `Display` gives the question in English.
+/// A change of a user's keys. `Display` gives a sentence in English.
 #[derive(Clone)]
-pub struct Question {
+pub struct TrustEvent {
     /// The user whose keys have changed; it may be this device's own.
     pub user: UserId,
     /// What has changed.
-    pub kind: QuestionKind,
-    pub(super) event: Box<TrustEvent>,
+    pub kind: TrustEventKind,
+    pub(super) change: Box<Change>,
 }
 
-debug_only!(Question { kind });
+debug_only!(TrustEvent { kind });
 
-/// What a [`Question`] is about, and what an answer does.
+/// What a [`TrustEvent`] is about, and what a decision does.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub enum QuestionKind {
-    /// The user's account key has signed another list of devices. Rejecting blocks the added ones for good.
+pub enum TrustEventKind {
+    /// The user's account key has signed another list of devices. Rejecting stops all messages to and from the added ones.
     DevicesChanged {
         /// Devices that are new or reinstalled.
         added: Vec<DeviceId>,
-        /// Devices that get nothing more, and are no longer believed.
+        /// Devices that can no longer send or receive.
         removed: Vec<DeviceId>,
         /// Whether the added devices wait until they are accepted, as with [`Preset::SecurityFirst`](crate::Preset).
         are_waiting: bool,
     },
-    /// The user has started over with a new account key, or somebody is intercepting. Messages to and from the user
-    /// wait for the answer. Accepting replaces all devices of the user; rejecting keeps the old ones.
+    /// The user has reset the account key, or somebody is intercepting. Messages to and from the user
+    /// wait until it is accepted, which replaces all devices of the user, or until the servers show the old key again.
     AccountChanged {
         /// The safety number after accepting. Accept only if the other user sees the same.
         safety_number: Option<SafetyNumber>,
     },
     /// Another device is about to take over this user's account. To object,
-    /// [remove](crate::Messenger::remove_device) it; an answer changes nothing.
-    StartOver {
-        /// The number of that device.
+    /// [remove](crate::Messenger::remove_device) it; a decision changes nothing.
+    AccountKeyReset {
+        /// The id of that device.
         device: DeviceId,
         /// The time from which it may do so.
         at: TimestampMs,
     },
-    /// The servers show keys that contradict the pinned ones or the transparency log. An answer changes nothing.
+    /// The servers have shown keys that contradict the pinned ones, another node, the transparency log, a contact code or
+    /// another device of this user. A decision changes nothing.
     Contradiction,
-    /// The transparency log has not confirmed the user's keys for a day. An answer changes nothing.
+    /// The transparency log has not confirmed the user's keys for a day. A decision changes nothing.
     Unconfirmed,
+    /// A device has given up its session for a new one. It was restored from a backup, could not use a prekey, or somebody
+    /// has its keys: these look the same. Rejecting stops all messages to and from the device.
+    SessionReplaced {
+        /// The id of that device.
+        device: DeviceId,
+        /// Whether its messages wait until this is accepted, as with [`Preset::SecurityFirst`](crate::Preset).
+        is_waiting: bool,
+    },
+    /// The servers refuse the access key of an [unverified](Verification::Unverified) user, as honest ones do with a forger's.
+    /// The user's messages so far may be forged. A decision changes nothing; get the user's contact code.
+    AccessKeyRefused,
+    /// One of this user's devices was removed, and what only it had decided about the user no longer holds. Verify, block or
+    /// write to the user again if that was right. A decision changes nothing.
+    DecisionsRevoked {
+        /// The user is no longer verified.
+        was_verified: bool,
+        /// The user is no longer blocked.
+        was_blocked: bool,
+    },
 }
 
-impl Question {
-    /// Whether rejecting has an effect. Otherwise it is only news, and [`done`](crate::Messenger::done) closes it.
-    pub(super) fn can_be_rejected(&self) -> bool {
-        matches!(&self.kind, QuestionKind::DevicesChanged { added, .. } if !added.is_empty())
-            || self.needs_answer()
-    }
-
-    /// Whether messages wait for the [answer](crate::Messenger::answer).
-    pub fn needs_answer(&self) -> bool {
+impl TrustEvent {
+    /// Whether messages wait for the [decision](crate::Messenger::resolve).
+    pub fn needs_decision(&self) -> bool {
         match &self.kind {
-            QuestionKind::DevicesChanged { added, are_waiting, .. } => {
+            TrustEventKind::DevicesChanged { added, are_waiting, .. } => {
                 *are_waiting && !added.is_empty()
             }
-            QuestionKind::AccountChanged { .. } => true,
-            QuestionKind::StartOver { .. }
-            | QuestionKind::Contradiction
-            | QuestionKind::Unconfirmed => false,
+            TrustEventKind::AccountChanged { .. } => true,
+            TrustEventKind::AccountKeyReset { .. }
+            | TrustEventKind::Contradiction
+            | TrustEventKind::Unconfirmed
+            | TrustEventKind::AccessKeyRefused
+            | TrustEventKind::DecisionsRevoked { .. } => false,
+            TrustEventKind::SessionReplaced { is_waiting, .. } => *is_waiting,
         }
     }
+}
+
+/// What a device knows about a user.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ContactInfo {
+    /// Why the user's account key is trusted; none if no key of the user is known.
+    pub verification: Option<Verification>,
+    /// Whether the user is [blocked](crate::Messenger::block).
+    pub is_blocked: bool,
 }
 
 /// A device on a user's signed list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeviceInfo {
-    /// Its number.
+    /// Its id among the devices of its user.
     pub device: DeviceId,
+    /// Its public identity key, which changes when it is reinstalled.
+    pub identity_key: [u8; 32],
     /// When it was added, by the clock of the device that added it.
     pub added_at: TimestampMs,
     /// For a device of the own user: when it has last uploaded keys, which it does every week while it is in use. It is
     /// the word of one node, and none if no node answers.
     pub last_active: Option<TimestampMs>,
-    /// Why it gets no texts now, if so.
-    pub left_out: Option<Reason>,
+    /// Why it gets no messages now, if so.
+    pub unusable: Option<Reason>,
 }
 
 /// A session that has not ended.
@@ -200,7 +235,7 @@ pub struct SessionInfo {
     pub peer: Address,
     /// When this device started or accepted it.
     pub began: TimestampMs,
-    /// Whether texts are sent in it. The other sessions with the peer only read messages that are late.
+    /// Whether messages are sent in it. The other sessions with the peer only receive and repeat messages.
     pub is_current: bool,
     /// Whether the peer is known to have it. Until then, every message repeats the handshake.
     pub is_answered: bool,
@@ -212,7 +247,7 @@ macro_rules! numbered {
         impl $name {
             #[doc(hidden)]
             pub fn number(&self) -> i64 {
-                self.number
+                self.number.0
             }
         }
     )*};
@@ -220,33 +255,40 @@ macro_rules! numbered {
 
 numbered!(Envelope, Message, Unreadable, Undelivered);
 
-/// Two questions are the same if they are about the same change to the same keys.
-impl PartialEq for Question {
+/// Two events are the same if they are about the same change to the same keys.
+impl PartialEq for TrustEvent {
     fn eq(&self, other: &Self) -> bool {
-        self.event == other.event
+        self.change == other.change
     }
 }
 
 impl fmt::Display for Item {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Message(it) => {
-                // A stranger named `bob: hi` must not look like Bob.
-                let quote = if it.from.as_str().contains(':') { "\"" } else { "" };
-                write!(f, "{quote}{}{quote}: ", Escaped(it.from.as_str()))?;
-                Escaped(&String::from_utf8_lossy(&it.text)).fmt(f)
+            Self::Message(message) => {
+                if message.verification == Verification::Unverified {
+                    f.write_str("[unverified] ")?;
+                }
+                // A user named `bob: hi` must not look like Bob.
+                let quote = if message.from.as_str().contains(':') { "\"" } else { "" };
+                write!(f, "{quote}{}{quote}: ", Escaped(message.from.as_str()))?;
+                Escaped(&String::from_utf8_lossy(&message.body)).fmt(f)
             }
-            Self::Question(question) => question.fmt(f),
+            Self::TrustEvent(event) => event.fmt(f),
             Self::Unreadable(Unreadable { from: Some(from), reason, .. }) => {
                 write!(f, "A message of {} was not read: {reason}.", Escaped(&from.to_string()))
             }
-            Self::Unreadable(it) => write!(f, "A message was not read: {}.", it.reason),
-            Self::Undelivered(it) => write!(f, "Message {} was not delivered to {}.", it.id, it.to),
+            Self::Unreadable(Unreadable { reason, .. }) => {
+                write!(f, "A message was not read: {reason}.")
+            }
+            Self::Undelivered(Undelivered { id, to, .. }) => {
+                write!(f, "Message {id} was not delivered to {to}.")
+            }
         }
     }
 }
 
-impl fmt::Display for LeftOut {
+impl fmt::Display for UnsentRecipient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let user = Escaped(self.user.as_str());
         match self.device {
@@ -256,21 +298,21 @@ impl fmt::Display for LeftOut {
     }
 }
 
-impl fmt::Display for Question {
+impl fmt::Display for TrustEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let user = Escaped(self.user.as_str());
         match &self.kind {
-            QuestionKind::DevicesChanged { added, removed, .. } => {
+            TrustEventKind::DevicesChanged { added, removed, .. } => {
                 let added = added.iter().map(|device| format!("added device {device}"));
                 let removed = removed.iter().map(|device| format!("removed device {device}"));
                 write!(f, "{user} has {}.", Vec::from_iter(added.chain(removed)).join(" and "))?;
-                match self.needs_answer() {
+                match self.needs_decision() {
                     true => write!(f, " Ask {user} whether that is right."),
                     false => Ok(()),
                 }
             }
-            QuestionKind::AccountChanged { safety_number } => {
-                write!(f, "{user} has started over with new keys, or somebody is intercepting.")?;
+            TrustEventKind::AccountChanged { safety_number } => {
+                write!(f, "{user} has new keys, or somebody is intercepting.")?;
                 match safety_number {
                     Some(number) => {
                         write!(f, " Accept only if {user} sees this number, too: {number}")
@@ -278,18 +320,36 @@ impl fmt::Display for Question {
                     None => write!(f, " Ask {user} before you accept."),
                 }
             }
-            QuestionKind::StartOver { device, .. } => write!(
+            TrustEventKind::AccountKeyReset { device, .. } => write!(
                 f,
                 "Device {device} is about to take over your account. If it is not yours, remove it."
             ),
-            QuestionKind::Contradiction => write!(
+            TrustEventKind::Contradiction => write!(
                 f,
-                "The service shows contradictory keys for {user}. Compare your safety numbers."
+                "The service has shown contradictory keys for {user}. Compare your safety numbers."
             ),
-            QuestionKind::Unconfirmed => write!(
+            TrustEventKind::Unconfirmed => write!(
                 f,
                 "The keys of {user} could not be confirmed for a day. Compare your safety numbers."
             ),
+            TrustEventKind::SessionReplaced { device, .. } => write!(
+                f,
+                "Device {device} of {user} has replaced its session. Ask {user} whether it was restored."
+            ),
+            TrustEventKind::AccessKeyRefused => write!(
+                f,
+                "Messages from {user} may have been forged. Ask {user} for a contact code."
+            ),
+            TrustEventKind::DecisionsRevoked { was_verified, was_blocked } => {
+                write!(f, "What your removed device had decided about {user} no longer holds.")?;
+                if *was_verified {
+                    write!(f, " Verify {user} again.")?;
+                }
+                if *was_blocked {
+                    write!(f, " The block has ended.")?;
+                }
+                Ok(())
+            }
         }
     }
 }
@@ -300,10 +360,13 @@ struct Escaped<'a>(&'a str);
 
 impl fmt::Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_direction = |it| matches!(it, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        self.0.chars().try_for_each(|it| match it.is_control() || is_direction(it) {
-            true => it.escape_default().fmt(f),
-            false => it.fmt(f),
+        let is_direction =
+            |character| matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        self.0.chars().try_for_each(|character| {
+            match character.is_control() || is_direction(character) {
+                true => character.escape_default().fmt(f),
+                false => character.fmt(f),
+            }
         })
     }
 }

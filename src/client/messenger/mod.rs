@@ -17,8 +17,8 @@ mod steps;
 pub use api::Messenger;
 pub use error::Error;
 pub use items::{
-    DeviceInfo, Envelope, Item, LeftOut, Message, Question, QuestionKind, Received, SessionInfo,
-    Undelivered, Unreadable,
+    ContactInfo, DeviceInfo, Envelope, Item, Message, Received, SessionInfo, TrustEvent,
+    TrustEventKind, Undelivered, Unreadable, UnsentRecipient,
 };
 
 #[cfg(test)]

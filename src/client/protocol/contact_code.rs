@@ -2,10 +2,14 @@
 
 use std::{fmt, str::FromStr};
 
-use oncekey_types::{AccessKey, ByteString, UserId, debug_only};
+use oncekey_types::{AccessKey, ByteString, Seq, UserId, debug_only};
+use oncekey_x3dh::keys::AccountPublic;
 use serde::{Deserialize, Serialize};
 
-use super::packet::{decode, encode};
+use super::{
+    Fingerprint, encoding,
+    packet::{decode, encode},
+};
 
 /// What the text of every code begins with.
 const PREFIX: &str = "oncekey-contact:";
@@ -15,12 +19,17 @@ const VERSION: u8 = 1;
 /// both users in one request, and no server can give false keys for the user.
 ///
 /// `Display` gives the link, `oncekey-contact:` and base64url, and `parse` reads it. Everybody who has it can fetch the
-/// user's keys without a name, until the user [replaces the access key](crate::Messenger::replace_access_key).
+/// user's keys anonymously, until the user [rotates the access key](crate::Messenger::rotate_access_key).
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContactCode {
     pub(crate) user: UserId,
     pub(crate) access_key: AccessKey,
-    pub(crate) account: [u8; 32],
+    #[serde(with = "encoding")]
+    pub(crate) account: AccountPublic,
+    /// The device that shows the code.
+    pub(crate) device: Fingerprint,
+    /// The position of the device list that it has.
+    pub(crate) list: Seq,
 }
 
 /// A text is not a whole [`ContactCode`].

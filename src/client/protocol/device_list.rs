@@ -5,13 +5,16 @@
 //! the newest list.
 
 use oncekey_tlog::{Listed, ProofError};
-use oncekey_types::{DeviceId, Seq, TimestampMs, UserId, key::DeviceList as WireList};
+use oncekey_types::{
+    DeviceId, Seq, TimestampMs, UserId,
+    key::{DeviceList as WireList, IdentityKey},
+};
 use oncekey_x3dh::{
     device_list::{
         DeviceList, DeviceListError, FIRST_PREV_HASH, ListedDevice, SuccessionError,
         VerifiedDeviceList,
     },
-    keys::{AccountKeyPair, AccountPublic, KeyError, Signature},
+    keys::{AccountKeyPair, AccountPublic, IdentityPublic, KeyError, Signature},
 };
 
 use super::{Device, wire};
@@ -115,6 +118,17 @@ impl PinnedDeviceList {
 
     pub(crate) fn devices(&self) -> &[ListedDevice] {
         self.list.list().devices()
+    }
+
+    pub(crate) fn has(&self, device: DeviceId, identity: &IdentityPublic) -> bool {
+        self.devices().iter().any(|listed| listed.device == device && listed.identity == *identity)
+    }
+
+    /// Like [`has`](Self::has), for a key that is not parsed.
+    pub(crate) fn has_on_wire(&self, device: DeviceId, key: &IdentityKey) -> bool {
+        self.devices()
+            .iter()
+            .any(|listed| listed.device == device && wire::identity(&listed.identity) == *key)
     }
 
     /// The list as the transparency log has it.

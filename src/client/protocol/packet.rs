@@ -1,7 +1,7 @@
 //! What messengers say to each other, in [postcard](https://postcard.jamesmunns.com/wire-format).
 //!
 //! There are three layers. An *envelope* ([`oncekey_x3dh::envelope`]) hides and authenticates the sender. It holds a
-//! [`Packet`], which a device can read even if it has lost its sessions. So receipts and requests for repair need no
+//! [`Packet`], which a device can read even if it has lost its sessions. So receipts and resend requests need no
 //! session, and cannot break with one. Only the innermost layer, a [`Payload`], is protected by the Double Ratchet.
 //!
 //! The order of fields and variants is the format. A reader ignores bytes after the last field of a [`Packet`] and of a
@@ -12,11 +12,18 @@ use oncekey_types::{AccessKey, Seq, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use super::{PairingProof, SessionId, Statement};
+
 /// The associated data of a messenger's handshakes, which keeps them apart from those of other applications.
 pub(crate) const HANDSHAKE_AD: &[u8] = b"Oncekey v1 messenger";
 
 /// The first byte of a [`Packet`].
 pub(crate) const VERSION: u8 = 1;
+
+/// The longest id that an application can give a message.
+pub(crate) const ID_MAX_BYTES: usize = 64;
+/// The longest body of a message.
+pub(crate) const BODY_MAX_BYTES: usize = 64 * 1024;
 
 /// Names a message on all devices that get it. It is random.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -41,7 +48,7 @@ pub(crate) struct Packet {
     /// The access key of the sender's user, if the recipient may have it.
     pub(crate) access_key: Option<AccessKey>,
     /// For a device that the sender has paired, the [proof](super::PairingCode) of the account key.
-    pub(crate) pairing_proof: Option<[u8; 32]>,
+    pub(crate) pairing_proof: Option<PairingProof>,
     pub(crate) body: Body,
 }
 
@@ -56,7 +63,7 @@ pub(crate) enum Body {
         receipts: Vec<MessageId>,
         /// These transmissions could not be decrypted, and are wanted again in a new session.
         unreadable: Vec<(MessageId, u32)>,
-        /// An empty message for each session of the receipts. It answers the handshake, and turns the ratchet even if
+        /// [`Acks`] for each session of the receipts. It answers the handshake, and turns the ratchet even if
         /// only one side writes.
         answers: Vec<Ciphertext>,
     },
@@ -65,7 +72,7 @@ pub(crate) enum Body {
 /// A message of the Double Ratchet.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Ciphertext {
-    pub(crate) session: [u8; 32],
+    pub(crate) session: SessionId,
     /// The first message of the handshake, until it is answered. Its payload is the generation of the session.
     pub(crate) handshake: Option<Vec<u8>>,
     pub(crate) bytes: Vec<u8>,
@@ -76,40 +83,58 @@ pub(crate) struct Ciphertext {
 pub(crate) struct Payload {
     /// The same as in the packet, where the thief of an identity key could change it.
     pub(crate) id: MessageId,
-    pub(crate) text: Option<Text>,
+    pub(crate) content: Option<Content>,
     /// Only for the other devices of the sender's user.
-    pub(crate) own: Option<OwnNews>,
+    pub(crate) sync: Option<SyncMessage>,
+    /// The same as in the packet, too.
+    pub(crate) sent_at: TimestampMs,
+    pub(crate) acks: Acks,
 }
 
 /// What the application has given to `send`.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Text {
+pub(crate) struct Content {
     pub(crate) id: String,
-    pub(crate) bytes: Vec<u8>,
+    pub(crate) body: Vec<u8>,
 }
 
-/// What the devices of a user tell each other, so that each can reach every contact without a name.
+/// What every ratchet message says about the conversation.
+///
+/// A sender keeps a message until its receipt, and a later thief of the recipient's keys could ask for it. So a carrier must
+/// not be able to drop only the receipts, and they are repeated until the peer shows that it waits for them no more.
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct OwnNews {
-    /// The version of the user's access key when this was written.
-    pub(crate) version: u64,
-    /// That key, and the users who must not get it.
-    pub(crate) access_key: Option<(AccessKey, Vec<UserId>)>,
-    /// The messages with the other contacts, if there are too many for one.
-    pub(crate) other_parts: Vec<MessageId>,
-    /// With a text, these are its recipients.
-    pub(crate) contacts: Vec<KnownUser>,
+pub(crate) struct Acks {
+    pub(crate) receipts: Vec<MessageId>,
+    /// The sender waits for no receipt of a message that it has written before this time.
+    pub(crate) settled_before: TimestampMs,
+    /// Another session that the sender has begun and that is not answered. When its handshake arrives, the recipient knows
+    /// that the two sessions have only crossed.
+    pub(crate) crossed_session: Option<SessionId>,
+}
+
+/// What the devices of a user tell each other.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct SyncMessage {
+    /// The users to whom the content was sent.
+    pub(crate) recipients: Vec<UserId>,
+    pub(crate) contacts: Vec<ContactUpdate>,
+    /// Set in the last of the messages that together have all contacts.
+    pub(crate) snapshot: Option<Snapshot>,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct KnownUser {
+pub(crate) struct ContactUpdate {
     pub(crate) user: UserId,
-    /// None if the user was written to by name.
-    pub(crate) access_key: Option<AccessKey>,
-    /// The account key that the sender has pinned, so that no server can show another to the sender's other devices.
-    pub(crate) account: Option<[u8; 32]>,
-    /// Whether the user gets the access key of the sender's user.
-    pub(crate) is_shared: bool,
+    pub(crate) statements: Vec<Statement>,
+}
+
+/// The user's access key travels only with all contacts, because these say who must not get it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Snapshot {
+    pub(crate) access_key: AccessKey,
+    pub(crate) version: u64,
+    /// The messages with the other contacts, if there are too many for one.
+    pub(crate) other_parts: Vec<MessageId>,
 }
 
 /// Encodes a value of this module, or a record of the key store.

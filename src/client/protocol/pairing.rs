@@ -8,9 +8,10 @@ use oncekey_x3dh::{
     pairing::{PairingData, PairingDataError},
 };
 use rand_core::CryptoRng;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::Device;
+use super::{Device, encoding};
 
 /// What the text of every code begins with.
 const PREFIX: &str = "oncekey-device:";
@@ -31,14 +32,47 @@ const PREFIX: &str = "oncekey-device:";
 /// through the server, which could replace it to add a device of its own.
 ///
 /// The last 16 bytes are a secret. With it, the device that scans the code proves the account key to the new messenger,
-/// to which the servers could otherwise show a list of their own.
+/// to which the servers could otherwise show a list of their own. The secret serves one pairing.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PairingCode {
     data: PairingData,
-    secret: [u8; 16],
+    secret: PairingSecret,
 }
 
 debug_only!(PairingCode { data });
+
+/// What only a new device and those who have seen its screen know.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PairingSecret([u8; 16]);
+
+/// Shows a new device that the device which has scanned its code has this account key.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PairingProof {
+    #[serde(with = "encoding")]
+    pub(crate) account: AccountPublic,
+    tag: [u8; 32],
+}
+
+impl PairingSecret {
+    pub(crate) fn generate(rng: &mut dyn CryptoRng) -> Self {
+        let mut secret = [0; 16];
+        rng.fill_bytes(&mut secret);
+        Self(secret)
+    }
+
+    pub(crate) fn prove(&self, account: &AccountPublic) -> PairingProof {
+        let hash = Sha256::new_with_prefix("Oncekey v1 pairing proof").chain_update(self.0);
+        PairingProof {
+            account: *account,
+            tag: hash.chain_update(account.as_bytes()).finalize().into(),
+        }
+    }
+
+    /// Compares hashes of the tags, so that the time of the comparison says nothing about the right one.
+    pub(crate) fn verifies(&self, proof: &PairingProof) -> bool {
+        Sha256::digest(self.prove(&proof.account).tag) == Sha256::digest(proof.tag)
+    }
+}
 
 /// Why a text cannot be used as a [`PairingCode`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -56,20 +90,15 @@ pub enum PairingCodeError {
 }
 
 impl PairingCode {
-    /// The code of `device`. Its secret is the same every time, so that the device need not remember it.
-    pub(crate) fn of(device: &Device, rng: &mut dyn CryptoRng) -> Self {
-        let (address, key) = (device.address().clone(), device.authentication());
-        let hash = Sha256::new_with_prefix("Oncekey v1 pairing secret")
-            .chain_update(*key.to_seed())
-            .finalize();
-        let data = PairingData::new(address, device.identity(), *key.public(), rng);
-        Self { data, secret: std::array::from_fn(|at| hash[at]) }
+    pub(crate) fn new(device: &Device, secret: PairingSecret, rng: &mut dyn CryptoRng) -> Self {
+        let authentication = *device.authentication().public();
+        let data =
+            PairingData::new(device.address().clone(), device.identity(), authentication, rng);
+        Self { data, secret }
     }
 
-    /// What only the new device and whoever has seen its screen can compute for an account key.
-    pub(crate) fn proof(&self, account: &AccountPublic) -> [u8; 32] {
-        let hash = Sha256::new_with_prefix("Oncekey v1 pairing proof").chain_update(self.secret);
-        hash.chain_update(account.as_bytes()).finalize().into()
+    pub(crate) fn secret(&self) -> &PairingSecret {
+        &self.secret
     }
 
     /// The name and the public keys of the new device, whose signature is verified.
@@ -83,7 +112,7 @@ impl fmt::Display for PairingCode {
         write!(
             f,
             "{PREFIX}{}",
-            ByteString([&self.data.to_bytes()[..], &self.secret].concat()).to_text()
+            ByteString([&self.data.to_bytes()[..], &self.secret.0].concat()).to_text()
         )
     }
 }
@@ -95,7 +124,7 @@ impl FromStr for PairingCode {
         let text = text.trim().strip_prefix(PREFIX).ok_or(PairingCodeError::Prefix)?;
         let bytes = ByteString::from_text(text).ok_or(PairingCodeError::Base64)?;
         let (data, secret) = bytes.0.split_last_chunk().ok_or(PairingDataError::Truncated)?;
-        Ok(Self { data: PairingData::from_bytes(data)?, secret: *secret })
+        Ok(Self { data: PairingData::from_bytes(data)?, secret: PairingSecret(*secret) })
     }
 }
 
@@ -107,7 +136,8 @@ mod tests {
 
     fn code() -> PairingCode {
         let rng = &mut rand_core::UnwrapErr(getrandom::SysRng);
-        PairingCode::of(&Device::generate(UserId::new("bob").unwrap(), DeviceId(2), None, rng), rng)
+        let device = Device::generate(UserId::new("bob").unwrap(), DeviceId(2), None, rng);
+        PairingCode::new(&device, PairingSecret::generate(rng), rng)
     }
 
     #[test]

@@ -10,22 +10,23 @@ pub enum Reason {
     /// The key servers cannot be reached, or refuse requests for now.
     #[error("the key servers do not answer")]
     Unavailable,
-    /// The servers contradict each other, the pinned keys or the transparency log.
+    /// The servers contradict each other, the pinned keys or the transparency log, or
+    /// [`Config::require_confirmation`](crate::Config::require_confirmation) is not met yet.
     #[error("the user's keys could not be confirmed")]
     Unconfirmed,
-    /// A [`Question`](crate::Question) about the user waits for its answer.
-    #[error("a question about the user's keys waits for your answer")]
-    Question,
+    /// A [`TrustEvent`](crate::TrustEvent) about the user waits for a decision.
+    #[error("a change of the user's keys waits for your decision")]
+    Undecided,
     /// The device is on its user's list but has no usable prekeys: it was just paired, has been silent for months, or
     /// has none of the one-time prekeys that [`Config::require_opk`](crate::Config::require_opk) demands.
     #[error("the device has no usable keys on the servers")]
     NoKeys,
-    /// The user has replaced the access key or no longer exists. The new key may be in the mailbox; if it does not come,
-    /// get a new contact code or call [`use_name`](crate::Messenger::use_name).
+    /// The user has rotated the access key or no longer exists. The new key may be in the mailbox; if it does not come,
+    /// get a new contact code or call [`allow_identified_lookup`](crate::Messenger::allow_identified_lookup).
     #[error("the servers refuse the user's access key")]
     AccessKeyRefused,
-    /// This device was just paired, or another device of its user has replaced the access key. It waits for that
-    /// device's message. If none comes, pair this device again; if the other one is lost, call [`replace_access_key`](crate::Messenger::replace_access_key).
+    /// This device was just paired, or another device of its user has rotated the access key. It waits for that
+    /// device's message. If none comes, pair this device again; if the other one is lost, call [`rotate_access_key`](crate::Messenger::rotate_access_key).
     #[error("this device waits for the contacts and the access key from another device of yours")]
     AwaitingOwnDevice,
     /// The servers know no such user, or the user has no signed device list and so no messenger.
@@ -58,6 +59,16 @@ pub enum Reason {
     /// The message is so old that this device no longer knows whether it has shown it.
     #[error("the message has arrived too late")]
     TooLate,
+    /// The account key that the servers show for the user was rejected. A contact code ends that, and so does
+    /// [`set_account_trust`](crate::Messenger::set_account_trust).
+    #[error("you have rejected the user's keys; scan the user's code or compare safety numbers")]
+    AccountRejected,
+    /// The user is [blocked](crate::Messenger::block).
+    #[error("you have blocked the user")]
+    Blocked,
+    /// The envelope has no message, and its sender is not a contact.
+    #[error("the sender is not a contact")]
+    UnknownSender,
 }
 
 impl Reason {
@@ -67,7 +78,8 @@ impl Reason {
             self,
             Self::Unavailable
                 | Self::Unconfirmed
-                | Self::Question
+                | Self::Undecided
+                | Self::AccountRejected
                 | Self::NoKeys
                 | Self::AccessKeyRefused
                 | Self::AwaitingOwnDevice

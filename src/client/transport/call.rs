@@ -109,10 +109,15 @@ pub struct Call {
 }
 
 impl Call {
-    /// A call about `user`, with the user's token.
-    pub fn new(method: Method, path: String, body: Bytes, user: &UserId) -> Self {
-        let (slot, credentials) = (Slot::of(user), Credentials::Token);
-        Self { method, path, body, idempotency_key: None, slot, credentials }
+    /// A call about `user`. There are no default credentials, because a token would identify its sender.
+    pub fn new(
+        method: Method,
+        path: String,
+        body: Bytes,
+        user: &UserId,
+        credentials: Credentials,
+    ) -> Self {
+        Self { method, path, body, idempotency_key: None, slot: Slot::of(user), credentials }
     }
 
     /// Whether it is neither a read nor a fetch.

@@ -18,7 +18,7 @@ use oncekey_state_machine::{
     outcome::{Outcome, Refusal, TlogHead, TlogQueued},
     query::{Query, QueryResult, TlogQuery},
 };
-use oncekey_tlog::{FRESH_FOR, Note, Party, Policy, origin};
+use oncekey_tlog::{Note, Party, Policy, origin};
 use oncekey_types::{Epoch, ShardId, UserId, limits::TLOG_BATCH_MAX, plural};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
@@ -28,8 +28,8 @@ use crate::{
     http::{client::HttpsClient, reply::add_epoch},
 };
 
-/// Age of the cosignatures of a quorum after which the head is cosigned again, so that proofs stay fresh.
-const COSIGN_AFTER: Duration = Duration::from_secs(FRESH_FOR.as_secs() / 2);
+/// The age at which an unchanged checkpoint is cosigned again, so that an idle cluster soon notices a witness that is down.
+const COSIGN_AFTER: Duration = Duration::from_secs(150);
 /// Maximum age of new cosignatures by this node's clock. Clients accept 24 hours.
 const COSIGNATURE_AGE_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use oncekey_client::{Config, Messenger, Received, StoreKey, Unlock, config::PoolPlan};
+use oncekey_client::{Config, Messenger, Received, StoreKey, StoreSecret, config::PoolPlan};
 use oncekey_harness::Cluster;
 
 use crate::support::{
@@ -43,11 +43,11 @@ pub(super) async fn go_on(cluster: &Cluster, dir: &Path) -> Result<()> {
     let receipt = post(&ann, &carl).await?.pop().context("there is no receipt")?;
     fs::write(file(dir, "receipt.envelope"), receipt)?;
 
-    let pairing_code = open(cluster, dir, "ann", 2).await?.pairing_code();
+    let pairing_code = open(cluster, dir, "ann", 2).await?.pairing_code().await?;
     fs::write(file(dir, "pairing-code"), pairing_code.to_string())?;
     fs::write(file(dir, "contact-code"), ben.contact_code().await?.to_string())?;
-    fs::write(file(dir, "safety-number"), ben.safety_number("ann").await?.to_string())?;
-    Ok(fs::write(file(dir, "ben.backup"), ben.backup(Unlock::passphrase(PASSPHRASE)?).await?)?)
+    fs::write(file(dir, "safety-number"), ben.safety_number("ann").await?.current.to_string())?;
+    Ok(fs::write(file(dir, "ben.backup"), ben.backup(StoreSecret::passphrase(PASSPHRASE)?).await?)?)
 }
 
 pub(super) async fn check(cluster: &Cluster, dir: &Path) -> Result<()> {
@@ -57,11 +57,11 @@ pub(super) async fn check(cluster: &Cluster, dir: &Path) -> Result<()> {
     let sessions = session_ids(&ann).await?;
     for (to, name, expected) in [
         (&ben, "read", Received::Duplicate),
-        (&ben, "later", Received::Read),
-        (&ben, "overtaken", Received::Read),
-        (&ben, "first", Received::Read),
+        (&ben, "later", Received::Decrypted),
+        (&ben, "overtaken", Received::Decrypted),
+        (&ben, "first", Received::Decrypted),
         (&ann, "confirmed", Received::Duplicate),
-        (&carl, "receipt", Received::Read),
+        (&carl, "receipt", Received::Decrypted),
     ] {
         let received = to.receive(&fs::read(file(dir, &format!("{name}.envelope")))?).await?;
         ensure!(received == expected, "the envelope {name:?} is {received:?}");
@@ -81,17 +81,17 @@ pub(super) async fn check(cluster: &Cluster, dir: &Path) -> Result<()> {
     dora.add_contact(&text("contact-code")?.parse()?).await?;
     exchange(&dora, &ben, "by an old code").await?;
 
-    let backup = (fs::read(file(dir, "ben.backup"))?, Unlock::passphrase(PASSPHRASE)?);
+    let backup = (fs::read(file(dir, "ben.backup"))?, StoreSecret::passphrase(PASSPHRASE)?);
     let nodes = nodes(cluster, &cluster.endpoints(), "ben")?;
     let ben =
         Messenger::restore(file(dir, "restored"), key(), nodes, backup, config(cluster)?).await?;
     ben.sync().await?;
-    ensure!(ben.safety_number("ann").await?.to_string() == text("safety-number")?);
+    ensure!(ben.safety_number("ann").await?.current.to_string() == text("safety-number")?);
     exchange(&ben, &ann, "after the restore").await?;
 
     ann.add_device(&text("pairing-code")?.parse()?).await?;
     let paired = open(cluster, dir, "ann", 2).await?;
-    ensure!(paired.pairing_code() == text("pairing-code")?.parse()?);
+    ensure!(paired.pairing_code().await? == text("pairing-code")?.parse()?);
     paired.sync().await?;
     Ok(())
 }
@@ -110,7 +110,7 @@ async fn session_ids(chat: &Messenger) -> Result<Vec<[u8; 32]>> {
 
 async fn open(cluster: &Cluster, dir: &Path, user: &str, device: u32) -> Result<Messenger> {
     // A passphrase takes time, so only one folder has one.
-    let unlock = if user == "carl" { Unlock::passphrase(PASSPHRASE)? } else { key() };
+    let unlock = if user == "carl" { StoreSecret::passphrase(PASSPHRASE)? } else { key() };
     let (folder, address) = (file(dir, &format!("{user}-{device}")), format!("{user}/{device}"));
     let nodes = nodes(cluster, &cluster.endpoints(), user)?;
     Ok(Messenger::open(folder, unlock, nodes, address.parse()?, config(cluster)?).await?)
@@ -126,8 +126,8 @@ fn config(cluster: &Cluster) -> Result<Config> {
     })
 }
 
-fn key() -> Unlock {
-    Unlock::Key(StoreKey::from_bytes(&[7; 32]))
+fn key() -> StoreSecret {
+    StoreSecret::Key(StoreKey::from_bytes(&[7; 32]))
 }
 
 fn file(dir: &Path, name: &str) -> PathBuf {

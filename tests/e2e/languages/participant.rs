@@ -8,15 +8,15 @@
 //! |---|---|
 //! | `open PASSPHRASE`, `sync`, `receive HEX`, `add_device CODE` | |
 //! | `send ID TEXT USER...` | the users who are left out |
-//! | `outbox` | `TO HEX` for each envelope, after `sent` |
-//! | `inbox` | the line of each item, after `done` |
+//! | `outbox` | `TO HEX` for each envelope, after `mark_sent` |
+//! | `inbox` | the line of each item, after `acknowledge` |
 //! | `pairing_code` | the code |
 //! | `safety_number USER` | the digits |
 
 use std::process::Stdio;
 
 use anyhow::{Context, Result, bail, ensure};
-use oncekey_client::{Config, Error, KeyStoreError, Messenger, Unlock};
+use oncekey_client::{Config, Error, KeyStoreError, Messenger, StoreSecret};
 use oncekey_harness::Cluster;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
@@ -125,7 +125,8 @@ impl Participant {
                 return program.output.next_line().await?.context("its program has ended");
             }
             (Device::Rust(nodes, chat), ["open", passphrase]) => {
-                let (unlock, address) = (Unlock::passphrase(*passphrase)?, self.address.parse()?);
+                let (unlock, address) =
+                    (StoreSecret::passphrase(*passphrase)?, self.address.parse()?);
                 let opened = Messenger::open(
                     &self.folder,
                     unlock,
@@ -164,17 +165,19 @@ async fn run(chat: &Messenger, command: &[&str]) -> Result<Vec<String>> {
         ["outbox"] => {
             for envelope in chat.outbox().await? {
                 results.extend([envelope.to.to_string(), hex::encode(&envelope.bytes)]);
-                chat.sent(&envelope).await?;
+                chat.mark_sent(&envelope).await?;
             }
         }
         ["inbox"] => {
             for item in chat.inbox().await? {
                 results.push(item.to_string());
-                chat.done(&item).await?;
+                chat.acknowledge(&item).await?;
             }
         }
-        ["pairing_code"] => results.push(chat.pairing_code().to_string()),
-        ["safety_number", user] => results.push(chat.safety_number(user).await?.to_string()),
+        ["pairing_code"] => results.push(chat.pairing_code().await?.to_string()),
+        ["safety_number", user] => {
+            results.push(chat.safety_number(user).await?.current.to_string())
+        }
         _ => bail!("there is no such command"),
     }
     Ok(results)

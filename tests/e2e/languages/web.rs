@@ -48,6 +48,9 @@ async fn the_example_chat_pairs_a_device_after_the_leader_is_killed() -> Result<
     let number = ann.shows("#safety-number", "").await?;
     ensure!(number.matches(char::is_numeric).count() == 60, "{number}");
     ben.shows("#safety-number", &number).await?;
+    ben.shows("#verify", "").await?;
+    browser.run("document.getElementById('verify').click()").await?;
+    ben.shows("#verified", "").await?;
 
     cluster.kill(cluster.leader_of(&"ben".parse()?).await?)?;
     ann.shows("#nodes .down", "").await?;

@@ -8,12 +8,13 @@ use anyhow::{Context, Result, ensure};
 use crate::support::file;
 
 /// Each enum, the file that declares it, and the file in `src/bindings` that must name all its variants.
-const MIRRORS: [(&str, &str, &str); 7] = [
+const MIRRORS: [(&str, &str, &str); 8] = [
     ("Reason", "client/protocol/reason.rs", "facade/reason.rs"),
-    ("QuestionKind", "client/messenger/items.rs", "facade/items.rs"),
+    ("TrustEventKind", "client/messenger/items.rs", "facade/trust.rs"),
     ("Reason", "client/protocol/reason.rs", "typescript/types.ts"),
-    ("QuestionKind", "bindings/facade/items.rs", "typescript/types.ts"),
+    ("TrustEventKind", "bindings/facade/trust.rs", "typescript/types.ts"),
     ("Content", "bindings/facade/items.rs", "typescript/types.ts"),
+    ("Verification", "bindings/facade/trust.rs", "typescript/types.ts"),
     ("Received", "bindings/facade/items.rs", "typescript/types.ts"),
     ("OncekeyError", "bindings/facade/error.rs", "typescript/error.ts"),
 ];

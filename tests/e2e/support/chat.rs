@@ -9,7 +9,7 @@ use oncekey_client::Messenger;
 pub(crate) async fn post(from: &Messenger, to: &Messenger) -> Result<Vec<Vec<u8>>> {
     let mut envelopes = Vec::new();
     for envelope in from.outbox().await? {
-        from.sent(&envelope).await?;
+        from.mark_sent(&envelope).await?;
         envelopes.extend((envelope.to == *to.address()).then_some(envelope.bytes));
     }
     Ok(envelopes)
@@ -18,8 +18,8 @@ pub(crate) async fn post(from: &Messenger, to: &Messenger) -> Result<Vec<Vec<u8>
 /// Sends `text`, which is also its id. Its envelope stays in the outbox.
 pub(crate) async fn send(from: &Messenger, to: &Messenger, text: &str) -> Result<()> {
     let user = to.address().user_id().context("the address has no user")?;
-    let left_out = Box::pin(from.send(text, &[user.as_str()], text)).await?;
-    ensure!(left_out.is_empty(), "{text:?} leaves out {left_out:?}");
+    let unsent = Box::pin(from.send(text, &[user.as_str()], text)).await?;
+    ensure!(unsent.is_empty(), "{text:?} leaves out {unsent:?}");
     Ok(())
 }
 
@@ -40,7 +40,7 @@ pub(crate) async fn expect_inbox(chat: &Messenger, lines: &[&str]) -> Result<()>
     let mut shown = Vec::new();
     for item in chat.inbox().await? {
         shown.push(item.to_string());
-        chat.done(&item).await?;
+        chat.acknowledge(&item).await?;
     }
     ensure!(shown == lines, "the inbox shows {shown:?} instead of {lines:?}");
     Ok(())

@@ -9,7 +9,7 @@ const RETRY_MS = 2000;
 const nodes = await (await fetch("/nodes")).json();
 /** The history is the application's. This one is not encrypted. */
 let lines;
-let chat, me, asked, syncAt = 0;
+let chat, me, undecided, syncAt = 0;
 
 onSubmit("login", async ({ user, device, passphrase }) => {
   me = user.normalize();
@@ -41,8 +41,9 @@ onSubmit("add-device", async ({ code }) => {
   syncSoon();
 });
 
-$("accept").onclick = () => chat.answer(asked, "Accept").catch(showProblem);
-$("reject").onclick = () => chat.answer(asked, "Reject").catch(showProblem);
+$("accept").onclick = () => chat.resolve(undecided, "Accept").catch(showProblem);
+$("reject").onclick = () => chat.resolve(undecided, "Reject").catch(showProblem);
+$("verify").onclick = () => chat.markVerified($("peer").value, $("safety-number").textContent).then(draw, showProblem);
 $("peer").onchange = draw;
 watchNodes(nodes);
 showScreen("login");
@@ -56,7 +57,7 @@ async function sync() {
     showProblem();
   } catch (error) {
     syncAt = Date.now() + RETRY_MS;
-    $("pairing-code").textContent = chat.pairingCode;
+    if (error.type === "NotPaired") $("pairing-code").textContent = await chat.pairingCode();
     showScreen(error.type === "NotPaired" ? "pairing" : "chat");
     if (error.type !== "NotPaired") showProblem(error);
   }
@@ -78,16 +79,16 @@ async function exchange() {
   }
   for (const envelope of await chat.outbox()) {
     await mailbox("POST", [envelope.to], envelope.bytes);
-    await chat.sent(envelope);
+    await chat.markSent(envelope);
   }
   for (const item of await chat.inbox()) {
     const { message } = item.content;
     store(message ? lineOf(message) : { text: item.line });
-    await chat.done(item);
+    await chat.acknowledge(item);
   }
-  asked = (await chat.questions()).find((it) => it.needsAnswer);
-  $("question").hidden = !asked;
-  $("question-text").textContent = asked?.line;
+  undecided = (await chat.trustEvents()).find((event) => event.needsDecision);
+  $("event").hidden = !undecided;
+  $("event-text").textContent = undecided?.line;
 }
 
 async function mailbox(method, path, body) {
@@ -96,10 +97,11 @@ async function mailbox(method, path, body) {
   return response;
 }
 
-function lineOf({ sender, device, to, uniqueId, sentAt, text }) {
+function lineOf({ sender, device, to, uniqueId, sentAt, body, verification }) {
   const [kind, peer] = sender === me ? ["mine", to[0]] : ["theirs", sender];
   const from = `${sender}/${device}`;
-  return { id: `${from} ${uniqueId}`, kind, peer, from, at: sentAt.getTime(), text: new TextDecoder().decode(text) };
+  const text = new TextDecoder().decode(body);
+  return { id: `${from} ${uniqueId}`, kind, peer, from, verification, at: sentAt.getTime(), text };
 }
 
 /** A line whose id is known replaces the old one, so a message that comes again after a crash is shown once. */
@@ -112,6 +114,12 @@ function store({ id = crypto.randomUUID(), kind = "notice", at = Date.now(), ...
 async function draw() {
   showLines(Object.values(lines));
   const peer = $("peer").value;
-  const digits = peer && (await chat.safetyNumber(peer).then((it) => it.digits.match(/.{5}/g).join(" "), (error) => error.message));
-  if (peer === $("peer").value) $("safety-number").textContent = digits;
+  if (!peer) return;
+  const grouped = ({ current }) => current.digits.match(/.{5}/g).join(" ");
+  const digits = await chat.safetyNumber(peer).then(grouped, (error) => error.message);
+  const { verification } = await chat.contact(peer);
+  if (peer !== $("peer").value) return;
+  $("safety-number").textContent = digits;
+  $("verified").hidden = verification !== "Verified";
+  $("verify").hidden = verification === "Verified";
 }

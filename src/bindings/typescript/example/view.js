@@ -27,9 +27,9 @@ export function showLines(lines) {
   $("peer").replaceChildren(...[...peers].map((peer) => new Option(peer, peer, false, peer === chosen)));
   const shown = lines.filter((it) => !it.peer || it.peer === $("peer").value).sort((a, b) => a.at - b.at);
   $("lines").replaceChildren();
-  for (const { kind, text, from } of shown) {
+  for (const { kind, text, from, verification } of shown) {
     const line = $("lines").appendChild(element("li", { className: kind, textContent: text }));
-    if (from) line.dataset.from = from;
+    if (from) line.dataset.from = verification === "Unverified" ? `unverified · ${from}` : from;
   }
   $("lines").scrollTop = $("lines").scrollHeight;
 }

@@ -69,6 +69,9 @@ convert!(String, |it| it, |value| value.as_string());
 // A cast would turn -1 or 1.5 into the number of another device.
 convert!(u32, |it| *it, |value| value.as_f64()?.to_string().parse().ok());
 convert!(Vec<u8>, |it| Uint8Array::from(&it[..]), |value| value.dyn_ref().map(Uint8Array::to_vec));
+convert!(Duration, |time| time.as_millis() as f64, |value| {
+    Duration::try_from_secs_f64(value.as_f64()? / 1000.0).ok()
+});
 convert!(
     SystemTime,
     |it| Date::new(&it.duration_since(UNIX_EPOCH).unwrap_or_default().to_js()),
@@ -81,12 +84,6 @@ convert!(
 impl ToJs for () {
     fn to_js(&self) -> JsValue {
         JsValue::UNDEFINED
-    }
-}
-
-impl ToJs for Duration {
-    fn to_js(&self) -> JsValue {
-        (self.as_millis() as f64).into()
     }
 }
 

@@ -76,23 +76,18 @@ pub struct Messenger(facade::Messenger);
 #[wasm_bindgen]
 impl Messenger {
     pub async fn open(options: JsValue, values: Array) -> Result<Self, Thrown> {
-        let (address, unlock) = (next(&values, "address")?, next(&values, "unlock")?);
-        Ok(Self(facade::Messenger::open(ROOT, address, unlock, named("options", options)?).await?))
+        let (address, secret) = (next(&values, "address")?, next(&values, "secret")?);
+        Ok(Self(facade::Messenger::open(ROOT, address, secret, named("options", options)?).await?))
     }
 
     pub async fn restore(options: JsValue, values: Array) -> Result<Self, Thrown> {
-        let (backup, backup_unlock) = (next(&values, "backup")?, next(&values, "backupUnlock")?);
-        let (unlock, options) = (next(&values, "unlock")?, named("options", options)?);
-        Ok(Self(facade::Messenger::restore(ROOT, backup, backup_unlock, unlock, options).await?))
+        let (backup, backup_secret) = (next(&values, "backup")?, next(&values, "backupSecret")?);
+        let (secret, options) = (next(&values, "secret")?, named("options", options)?);
+        Ok(Self(facade::Messenger::restore(ROOT, backup, backup_secret, secret, options).await?))
     }
 
     pub fn address(&self) -> String {
         self.0.address()
-    }
-
-    #[wasm_bindgen(js_name = pairingCode)]
-    pub fn pairing_code(&self) -> String {
-        self.0.pairing_code()
     }
 
     pub async fn close(&self) {
@@ -109,11 +104,14 @@ impl Messenger {
             )*};
         }
         methods! {
-            sync(); send(id, to, text); outbox(); sent(envelope); receive(envelope); inbox(); done(item);
-            questions(); answer(question, decision); safety_number(user);
-            add_device(code); remove_device(device); start_over(); devices(user);
-            contact_code(); add_contact(code); replace_access_key(shut_out); use_name(user);
-            sessions(); end_sessions(user); backup(unlock); change_lock(unlock); recover();
+            sync(); wait_for_sync(after);
+            send(id, to, body); outbox(); mark_sent(envelope); receive(envelope); inbox(); acknowledge(item);
+            trust_events(); resolve(event, decision); safety_number(user); contact(user); mark_verified(user, digits);
+            set_account_trust(user, digits, decision); set_device_trust(user, identity_key, decision);
+            block(user); unblock(user);
+            pairing_code(); add_device(code); remove_device(device); reset_account_key(); devices(user);
+            contact_code(); add_contact(code); rotate_access_key(exclude); allow_identified_lookup(user);
+            sessions(); end_sessions(user); backup(secret); change_secret(secret); recover();
         }
         if method == "matchesCode" {
             let number: SafetyNumber = next(&values, "number")?;

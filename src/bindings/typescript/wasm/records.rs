@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use js_sys::{Function, Promise};
 use oncekey_facade::{
-    Content, Decision, DeviceInfo, Envelope, Item, LeftOut, Message, OncekeyError, Options, Preset,
-    Question, QuestionKind, Reason, Received, SafetyNumber, SessionInfo, TokenSource, Tokens,
-    Unlock,
+    ContactInfo, Content, Decision, DeviceInfo, Envelope, Item, Message, OncekeyError, Options,
+    Preset, Reason, Received, SafetyNumber, SafetyNumbers, SessionInfo, StoreSecret, TokenSource,
+    Tokens, TrustEvent, TrustEventKind, UnsentRecipient, Verification,
 };
 use send_wrapper::SendWrapper;
 use wasm_bindgen::prelude::*;
@@ -51,7 +51,7 @@ macro_rules! unions {
     )*};
 }
 
-/// A choice of the application is a string.
+/// A variant of an enum without fields or methods is a string.
 macro_rules! choices {
     ($($type:ident { $($variant:ident),* })*) => {$(
         convert!(
@@ -65,42 +65,47 @@ macro_rules! choices {
 records! {
     Envelope { to, bytes, ticket }
     Item { content, line, ticket }
-    Message { id, unique_id, sender, device, to, sent_at, text }
-    LeftOut { user, device, reason }
-    Question { user, kind, needs_answer, line, ticket }
+    Message { id, unique_id, sender, device, to, sent_at, body, verification }
+    UnsentRecipient { user, device, reason }
+    TrustEvent { user, kind, needs_decision, line, ticket }
     SafetyNumber { digits, code }
-    DeviceInfo { device, added_at, last_active, left_out }
+    SafetyNumbers { current, offered }
+    ContactInfo { verification, is_blocked }
+    DeviceInfo { device, identity_key, added_at, last_active, unusable }
     SessionInfo { id, peer, began, is_current, is_answered }
 }
 
 unions! {
-    Received [] { Read, Duplicate, Held { reason }, AskedAgain, Refused { reason } }
+    Received [] { Decrypted, Duplicate, Held { reason }, ResendRequested, Refused { reason } }
     Content [] {
-        Message { message }, Question { question }, Unreadable { sender, reason }, Undelivered { id, to }
+        Message { message }, TrustEvent { event }, Unreadable { sender, reason }, Undelivered { id, to }
     }
-    QuestionKind [] {
-        DevicesChanged { added, removed }, AccountChanged { safety_number }, StartOver { device, at },
-        Contradiction, Unconfirmed
+    TrustEventKind [] {
+        DevicesChanged { added, removed }, AccountChanged { safety_number }, AccountKeyReset { device, at },
+        Contradiction, Unconfirmed, SessionReplaced { device }, AccessKeyRefused,
+        DecisionsRevoked { was_verified, was_blocked }
     }
     Reason [is_final: is_final(), description: describe()] {
-        Unavailable, Unconfirmed, Question, NoKeys, AccessKeyRefused, AwaitingOwnDevice, UnknownUser, NotListed,
-        Rejected, NoReceipt, Undecryptable, Damaged, NewerVersion, OtherDevice, OtherInstallation, TooLate
+        Unavailable, Unconfirmed, Undecided, NoKeys, AccessKeyRefused, AwaitingOwnDevice, UnknownUser, NotListed,
+        Rejected, AccountRejected, Blocked, UnknownSender, NoReceipt, Undecryptable, Damaged, NewerVersion,
+        OtherDevice, OtherInstallation, TooLate
     }
     OncekeyError [is_retryable: is_retryable()] {
-        InvalidArgument { detail }, Closed { detail }, Locked { detail }, InUse { detail }, OtherDevice { detail },
+        InvalidArgument { detail }, Closed { detail }, Locked { detail }, InUse { detail }, DeviceMismatch { detail },
         Store { detail }, Damaged { detail }, IdUsed { detail }, NotPaired { detail }, RestoredCopy { detail },
-        NumberTaken { detail }, NoAccountKey { detail }, NoSuchDevice { detail }, Token { detail },
-        OtherAccount { detail }, QuestionClosed { detail }, Keys { detail, reason }, Unavailable { detail },
-        Refused { detail }
+        DeviceIdTaken { detail }, NoAccountKey { detail }, NoSuchDevice { detail }, Token { detail },
+        AccountMismatch { detail }, EventClosed { detail }, Keys { detail, reason }, Unavailable { detail },
+        SafetyNumberMismatch { detail }, Refused { detail }
     }
 }
 
 choices! {
     Decision { Accept, Reject }
+    Verification { Unverified, Confirmed, Logged, Verified }
     Preset { AvailabilityFirst, SecurityFirst }
 }
 
-impl FromJs for Unlock {
+impl FromJs for StoreSecret {
     fn from_js(value: JsValue) -> Option<Self> {
         match (field(&value, "passphrase")?, field(&value, "key")?) {
             (Some(passphrase), None) => Some(Self::Passphrase(passphrase)),

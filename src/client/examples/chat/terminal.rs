@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use oncekey_client::{Address, LeftOut, http::Endpoint};
+use oncekey_client::{Address, UnsentRecipient, http::Endpoint};
 use tokio::{sync::mpsc, time::timeout};
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -82,8 +82,8 @@ pub(crate) fn say(line: impl Display) {
     println!("{line}");
 }
 
-pub(crate) fn say_left_out(left_out: &LeftOut) {
-    say(format!("Not sent to {left_out}."));
+pub(crate) fn say_unsent(unsent: &UnsentRecipient) {
+    say(format!("Not sent to {unsent}."));
 }
 
 /// An application with a database takes the key of the message's row.

@@ -1,11 +1,13 @@
-//! What this device believes about users, its own included.
+//! What this device trusts about users, its own included.
 //!
-//! `users` asks the servers about a user and has the answer [checked](crate::check). `questions` shows the application
-//! the changes of trust that checks have found, and takes its answers. `safety_number` computes what two users compare.
+//! `users` asks the servers about a user and has the answer [checked](crate::trust). `decisions` shows the application
+//! the changes of trust that checks have found, and takes its decisions. `safety_number` computes what two users compare.
 
-mod questions;
-pub(crate) mod safety_number;
+mod decisions;
+mod safety_number;
 mod users;
 
-pub use safety_number::SafetyNumberError;
+pub(crate) use safety_number::Comparison;
+pub use safety_number::{SafetyNumberError, SafetyNumbers};
 pub use users::ListError;
+pub(super) use users::UserRead;

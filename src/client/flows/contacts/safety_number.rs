@@ -1,15 +1,22 @@
-//! The number that two users compare. [`Client::safety_number`](crate::handshake::Client::safety_number) says what it covers.
+//! The number that two users compare.
 
-use oncekey_types::{DeviceId, UserId};
-use oncekey_x3dh::{
-    Address, SafetyNumber,
-    keys::{AccountKeyPair, IdentityPublic},
-};
+use oncekey_types::UserId;
+use oncekey_x3dh::{SafetyNumber, keys::AccountPublic};
 
 use crate::{
     keystore::{KeyStoreError, SqliteKeyStore},
-    protocol::{AccountChanged, Change, Device, PinnedDeviceList},
+    protocol::{Device, PinnedDeviceList},
+    trust::{DeviceKey, TrustRecord},
 };
+
+/// What two users compare in person or on the phone. If both see the same number, nobody is between them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SafetyNumbers {
+    /// The number for the account key that is in use.
+    pub current: SafetyNumber,
+    /// The number for another account key, while the servers show one. If the other user sees this one, that key is theirs.
+    pub offered: Option<SafetyNumber>,
+}
 
 /// Why there is no safety number. It is made of two account keys, so this device must know both.
 #[derive(Debug, thiserror::Error)]
@@ -27,55 +34,72 @@ pub enum SafetyNumberError {
     Store(#[from] KeyStoreError),
 }
 
-pub(crate) fn now(
-    store: &SqliteKeyStore,
-    me: &Device,
-    with: &UserId,
-) -> Result<SafetyNumber, SafetyNumberError> {
-    let events = store.trust_events(Some(with.as_bytes()))?;
-    let offered = events.into_iter().find_map(|(event, answer)| match (event.change, answer) {
-        (Change::Account(changed), None) => Some(changed.offered),
-        _ => None,
-    });
-    let (list, keys) = match offered {
-        Some(offered) => (offered, store.keys_in_use(with)?),
-        None => store.list_and_unlisted(with)?,
-    };
-    number_of(store, me, with, list.as_ref(), &keys)
+/// The safety numbers with one user, and the account keys that they stand for.
+pub(crate) struct Comparison {
+    current: (SafetyNumber, AccountPublic),
+    offered: Option<(SafetyNumber, AccountPublic)>,
 }
 
-pub(crate) fn if_accepted(
-    store: &SqliteKeyStore,
-    me: &Device,
-    changed: &AccountChanged,
-) -> Result<SafetyNumber, SafetyNumberError> {
-    let (_, remaining) = store.list_and_unlisted(&changed.user)?;
-    number_of(store, me, &changed.user, changed.offered.as_ref(), &remaining)
+impl Comparison {
+    pub(crate) fn read(
+        store: &SqliteKeyStore,
+        me: &Device,
+        with: &UserId,
+    ) -> Result<Self, SafetyNumberError> {
+        let own = store.trust(me.user())?;
+        let own_unlisted = unlisted_sessions(store, &own)?;
+        // Without the list, nothing shows which sessions with this user's devices are covered.
+        let held =
+            me.account().filter(|_| own_unlisted.is_empty()).map(|account| *account.public());
+        let own_account = own.account().or(held).ok_or(SafetyNumberError::OwnAccount)?;
+        let other = store.trust(with)?;
+        let unlisted = unlisted_sessions(store, &other)?;
+
+        // A session with a device that no list covers must spoil the number, so this device's identity key then goes into
+        // the hash after each name. The unlisted keys would not do, because an attacker can give the same ones to both sides.
+        let spoiler = me.identity().public().to_tagged_bytes();
+        let number = |account: AccountPublic, list: Option<&PinnedDeviceList>| {
+            let is_covered = own_unlisted.is_empty() && unlisted.iter().all(|key| is_on(list, key));
+            let name =
+                |user: &UserId| [user.as_bytes(), if is_covered { &[] } else { &spoiler }].concat();
+            (SafetyNumber::new((&own_account, &name(me.user())), (&account, &name(with))), account)
+        };
+        Ok(Self {
+            current: number(other.account().ok_or(SafetyNumberError::OtherAccount)?, other.list()),
+            offered: other.offered_list().map(|list| number(*list.account(), Some(list))),
+        })
+    }
+
+    pub(crate) fn numbers(&self) -> SafetyNumbers {
+        SafetyNumbers { current: self.current.0, offered: self.offered.map(|(number, _)| number) }
+    }
+
+    pub(crate) fn number_of(&self, account: &AccountPublic) -> Option<SafetyNumber> {
+        self.both().find(|(_, key)| key == account).map(|(number, _)| number)
+    }
+
+    /// The account key whose number has these digits. White space does not count.
+    pub(crate) fn account_of(&self, digits: &str) -> Option<AccountPublic> {
+        let compact = |text: &str| String::from_iter(text.split_whitespace());
+        self.both()
+            .find(|(number, _)| compact(&number.to_string()) == compact(digits))
+            .map(|(_, key)| key)
+    }
+
+    fn both(&self) -> impl Iterator<Item = (SafetyNumber, AccountPublic)> {
+        std::iter::once(self.current).chain(self.offered)
+    }
 }
 
-/// The number for the `other` user's list. It matches nobody's unless the list has all keys `in_use`.
-fn number_of(
+fn unlisted_sessions(
     store: &SqliteKeyStore,
-    me: &Device,
-    with: &UserId,
-    other: Option<&PinnedDeviceList>,
-    in_use: &[(DeviceId, IdentityPublic)],
-) -> Result<SafetyNumber, SafetyNumberError> {
-    // An account key that is only offered for the own user does not count: a thief's would match at the contacts.
-    let (list, own_unlisted) = store.list_and_unlisted(me.user())?;
-    // Without the list, nothing shows which sessions with own devices are covered.
-    let held = me.account().filter(|_| own_unlisted.is_empty());
-    let own = list
-        .as_ref()
-        .map(PinnedDeviceList::account)
-        .or(held.as_deref().map(AccountKeyPair::public));
-    let own = own.ok_or(SafetyNumberError::OwnAccount)?;
-    let other = other.ok_or(SafetyNumberError::OtherAccount)?;
-    // To spoil the number, this device's identity key goes into the hash after each name. The unlisted keys would
-    // not do, because an attacker can give the same ones to both sides.
-    let is_covered = own_unlisted.is_empty()
-        && in_use.iter().all(|(device, key)| other.list().lists(&Address::new(with, *device), key));
-    let key = me.identity().public().to_tagged_bytes();
-    let name = |user: &UserId| [user.as_bytes(), if is_covered { &[] } else { &key }].concat();
-    Ok(SafetyNumber::new((own, &name(me.user())), (other.account(), &name(with))))
+    record: &TrustRecord,
+) -> Result<Vec<DeviceKey>, KeyStoreError> {
+    let mut keys = store.session_keys(record.user())?;
+    keys.retain(|key| !is_on(record.list(), key));
+    Ok(keys)
+}
+
+fn is_on(list: Option<&PinnedDeviceList>, (device, identity): &DeviceKey) -> bool {
+    list.is_some_and(|list| list.has(*device, identity))
 }

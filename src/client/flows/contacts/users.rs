@@ -1,30 +1,51 @@
-//! Asks the servers about users, and has the answers [checked](crate::check).
+//! Asks the servers about users, and has the answers [checked](crate::trust).
 //!
 //! A user is read for every first message that arrives. For a fetch, the pins are enough while they cover all its
 //! bundles and the [transparency log](crate::Config::tlog_policy) has confirmed them in the last day.
 //! [`maintain`](Client::maintain) rereads unconfirmed users, and once a day this device's own account.
 //!
-//! If the pins cannot be enough, the user is read *early*: beside the fetch, or before it with `require_tlog`. That
+//! If the pins cannot be enough, the user is read *early*: beside the fetch, or before it with `require_confirmation`. That
 //! answer may be older than the bundles, so nothing of it is stored until they are there. It counts only if it covers
 //! them and passes the check; otherwise the user is read again, and so an early answer never raises an alarm.
 
-use oncekey_api::{bundle::Fetched, user::User};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use oncekey_api::{
+    Code,
+    bundle::{Bundle, Fetched},
+    path,
+    user::User,
+};
 use oncekey_tlog::TlogPolicy;
 use oncekey_types::{Epoch, UserId};
 
 use crate::{
-    check::{
-        CheckContext, CheckedUser, NodeClaim, Own, Pinned, ServersClaim, Unconfirmed, UserRefused,
-        behind, check, is_day_over, is_proven,
-    },
     flows::{
         Client,
-        ask::{at_once, user_call},
+        ask::{BestAnswer, at_once, call_about},
     },
-    keystore::{KeyStoreError, SqliteKeyStore},
-    protocol::{DeviceListRefused, PinnedDeviceList},
-    transport::{AttemptFailure, Call, CallError, Credentials, Transport},
+    keystore::KeyStoreError,
+    protocol::{DeviceListRefused, Method, PinnedDeviceList, wire},
+    transport::{AttemptFailure, CallError, Transport},
+    trust::{
+        self, CheckedUser, Context, Decision, Evidence, Lookup, NodeClaim, Outcome, Policy,
+        Refusal, ServersClaim, Support, TrustRecord, Unconfirmed, behind, is_day_over,
+    },
 };
+
+type Parsed = Result<NodeClaim, DeviceListRefused>;
+
+/// How the user of a fetch was read before its bundles have arrived.
+#[derive(Default)]
+pub(in crate::flows) enum UserRead {
+    #[default]
+    NotYet,
+    /// The answer is not applied to the trust record.
+    Early(Box<ServersClaim>),
+    /// A messenger keeps the record fresh itself.
+    ByCaller,
+}
 
 /// Most users that one maintenance checks again.
 const CHECKS_MAX: u32 = 16;
@@ -37,12 +58,12 @@ pub enum ListError {
     /// pending.
     #[error(transparent)]
     Refused(#[from] DeviceListRefused),
-    /// [`require_tlog`](crate::Config::require_tlog) is set, or the log has contradicted the servers before.
-    #[error("the user's keys are refused until the transparency log confirms them: {0}")]
+    /// [`require_confirmation`](crate::Config::require_confirmation) is set, or the nodes or the log contradict the answer.
+    #[error("the user's keys are refused until they are confirmed: {0}")]
     Unconfirmed(Unconfirmed),
-    /// The servers show another account key than a contact code.
-    #[error("the servers show another account key than the contact code")]
-    OtherAccount,
+    /// The application has not named the user, so the request would have to be anonymous.
+    #[error("no access key of the user is known")]
+    NoAccessKey,
     /// No node has answered, or the servers do not know the user.
     #[error(transparent)]
     Call(#[from] CallError),
@@ -58,7 +79,7 @@ impl ListError {
             Self::Call(error) => error.is_retryable(),
             Self::Refused(DeviceListRefused::Behind { .. }) | Self::Unconfirmed(_) => true,
             Self::Store(error) => matches!(error, KeyStoreError::Stale),
-            Self::Refused(_) | Self::OtherAccount => false,
+            Self::Refused(_) | Self::NoAccessKey => false,
         }
     }
 
@@ -77,85 +98,82 @@ impl ListError {
                 error.is_retryable() && !failures.any(is_malformed)
             }
             Self::Refused(refused) => matches!(refused, DeviceListRefused::Behind { .. }),
-            Self::Unconfirmed(_) | Self::OtherAccount | Self::Store(_) => false,
+            Self::Unconfirmed(_) | Self::NoAccessKey | Self::Store(_) => false,
         }
     }
 }
 
 impl<T: Transport> Client<T> {
-    /// Reads the signed device list of `user` and pins it, when it follows the one pinned. A user's first list is
-    /// pinned only if two nodes show it or the transparency log has its account key. Call it when a message comes from
+    /// Reads the signed device list of `user` and pins it, when it follows the one pinned. Call it when a message comes from
     /// a device that the pinned list does not have, and for the own user, to learn of devices that were added.
     pub async fn refresh_device_list(
         &self,
         user: &UserId,
     ) -> Result<Option<PinnedDeviceList>, ListError> {
-        Ok(self.read_user(user).await?.list().cloned())
+        let lookup = self.allow_lookup(user).await?;
+        Ok(self.look_up(lookup).await?.list().cloned())
     }
 
-    /// Asks two nodes about `user`, and checks what they say.
-    pub(crate) async fn read_user(&self, user: &UserId) -> Result<CheckedUser, ListError> {
-        self.read_user_as(user, self.credentials_for(user).await?, None).await
-    }
-
-    /// The same with other credentials. If the user's `account` key is known from elsewhere, nothing else is pinned.
-    pub(crate) async fn read_user_as(
+    /// Notes that the application asks about `user`, which allows an identified lookup unless an access key is known.
+    pub(in crate::flows) async fn allow_lookup(
         &self,
         user: &UserId,
-        credentials: Credentials,
-        account: Option<[u8; 32]>,
-    ) -> Result<CheckedUser, ListError> {
-        let said = self.ask_about(&self.known(user).await?, credentials, false).await?;
-        if account.is_some() && account != said.shown.as_ref().ok().and_then(NodeClaim::account) {
-            return Err(ListError::OtherAccount);
+    ) -> Result<Lookup, KeyStoreError> {
+        if let Some(lookup) = self.trust(user).await?.lookup() {
+            return Ok(lookup);
         }
-        self.check(user, Some(said)).await
+        let outcome = self.apply(user, (), |()| Evidence::Decision(Decision::LookUp)).await?;
+        outcome.record.lookup().ok_or(KeyStoreError::Stale)
     }
 
-    /// The user's access key if a messenger has stored one, so that no request about the user has this device's name.
-    pub(crate) async fn credentials_for(
-        &self,
-        user: &UserId,
-    ) -> Result<Credentials, KeyStoreError> {
-        let user = user.clone();
-        let key = self.run_on_store(move |store| store.access_key(&user)).await?;
-        Ok(key.map_or(Credentials::Token, Credentials::AccessKey))
+    pub(crate) async fn read_own_user(&self) -> Result<CheckedUser, ListError> {
+        self.look_up(self.allow_lookup(self.user()).await?).await
     }
 
-    /// Asks two nodes about a user. If the answer is only `for_bundles`, one may [prove](is_proven) it.
+    /// Asks two nodes about a user, and applies what they say to the trust record.
+    pub(crate) async fn look_up(&self, lookup: Lookup) -> Result<CheckedUser, ListError> {
+        let record = self.trust(lookup.user()).await?;
+        let claim = self.ask_about(&record, lookup).await?;
+        self.check(record.user(), Some(claim)).await
+    }
+
+    async fn look_up_again(&self, user: &UserId) -> Result<CheckedUser, ListError> {
+        self.look_up(self.trust(user).await?.lookup().ok_or(ListError::NoAccessKey)?).await
+    }
+
     async fn ask_about(
         &self,
-        known: &Pinned,
-        credentials: Credentials,
-        for_bundles: bool,
+        record: &TrustRecord,
+        lookup: Lookup,
     ) -> Result<ServersClaim, CallError> {
-        type Parsed = Result<NodeClaim, DeviceListRefused>;
-        let user = &known.user;
+        let user = lookup.user();
+        let began = self.now();
+        let claim = |shown, support| ServersClaim {
+            lookup: lookup.clone(),
+            began,
+            epoch: self.transport.epoch(),
+            shown,
+            support,
+        };
         let parse = |reply: Result<User, _>| {
             // This very reply may have brought a new epoch.
             let policy = self.tlog_policy();
-            let claim =
-                reply.map(|reply| NodeClaim::parse(reply, user, policy.as_ref(), self.now()));
-            std::future::ready(claim)
+            reply.map(|reply| NodeClaim::parse(reply, user, policy.as_ref(), self.now()))
         };
         let is_same = |one: &Parsed, two: &Parsed| match (one, two) {
             (Ok(one), Ok(two)) => one.is_same(two),
             (one, two) => one.is_err() && two.is_err(),
         };
-        // If no two nodes agree, an answer that contradicts nothing is better than one that does. Best is a new list
-        // that the log or the pinned account key proves: one node must not be able to hide it.
-        let context = self.check_context(user);
+        // If no two nodes agree, an answer that contradicts nothing is better than one that does. Best is the newest list:
+        // one node must not be able to hide it.
         let rank = |shown: &Parsed| {
-            let said = ServersClaim { shown: shown.clone(), is_agreed: false };
-            let (checked, findings) = check(known, Some(said), &context);
-            (checked.is_ok(), findings.list_to_pin.is_some())
+            let outcome = self.dry_run(record, &claim(shown.clone(), Support::Agreed));
+            (outcome.verdict.is_ok(), outcome.record.list().map(PinnedDeviceList::seq))
         };
-        let is_proven = |shown: &Parsed| {
-            for_bundles && shown.as_ref().is_ok_and(|shown| is_proven(known, shown, &context))
-        };
-        let call = Call { credentials, ..user_call(user) };
-        let answer = self.ask_two_unless(&call, parse, rank, is_same, is_proven).await?;
-        Ok(ServersClaim { shown: answer.value, is_agreed: answer.is_agreed })
+        let call = call_about(&lookup, Method::Get, path::user(user), Bytes::new());
+        let answer = self.ask_two(&call, parse, rank, is_same).await?;
+        let support = support_of(&answer);
+        Ok(claim(answer.value, support))
     }
 
     /// The application's policy, for the log of the newest epoch that the operator has signed. An epoch that only
@@ -165,64 +183,75 @@ impl<T: Transport> Client<T> {
         self.config.tlog_policy.as_ref().map(|policy| policy.following(epoch))
     }
 
-    /// Asks about `user` before the bundles are there, unless the pins may be enough for them. Stores nothing. None
-    /// also after an error, which the read after the fetch reports if it lasts.
-    pub(crate) async fn read_user_early(&self, user: &UserId) -> Option<ServersClaim> {
-        let known = self.known(user).await.ok()?;
-        let has_pins = known.list.is_some() || !known.verified.is_empty();
-        if has_pins && self.is_confirmed(&known) {
-            return None;
-        }
-        self.ask_about(&known, self.credentials_for(user).await.ok()?, true).await.ok()
+    /// Asks about a user before the bundles are there, unless the pins may be enough for them. Stores nothing, and leaves
+    /// an error to the read after the fetch.
+    pub(in crate::flows) async fn read_user_early(&self, lookup: &Lookup) -> UserRead {
+        let read = async {
+            let record = self.trust(lookup.user()).await.ok()?;
+            let has_pins = record.list().is_some()
+                || !self.confirmed_keys(lookup.user()).await.ok()?.is_empty();
+            if has_pins && self.are_pins_enough(&record) {
+                return None;
+            }
+            self.ask_about(&record, lookup.clone()).await.ok()
+        };
+        read.await.map_or(UserRead::NotYet, |claim| UserRead::Early(Box::new(claim)))
     }
 
-    /// Like [`read_user_early`](Self::read_user_early), but fails if the bundles of `user` would be refused.
-    pub(crate) async fn check_user_before_fetch(
+    /// Like [`read_user_early`](Self::read_user_early), but fails if the bundles of the user would be refused.
+    pub(in crate::flows) async fn check_user_before_fetch(
         &self,
-        user: &UserId,
-    ) -> Result<Option<ServersClaim>, ListError> {
+        lookup: &Lookup,
+    ) -> Result<UserRead, ListError> {
         // Without an answer, the fetch has the same error, or goes by the pins.
-        let Some(said) = self.read_user_early(user).await else { return Ok(None) };
-        if self.passes(&self.known(user).await?, &said) {
-            return Ok(Some(said));
+        let UserRead::Early(claim) = self.read_user_early(lookup).await else {
+            return Ok(UserRead::NotYet);
+        };
+        if self.dry_run(&self.trust(lookup.user()).await?, &claim).verdict.is_ok() {
+            return Ok(UserRead::Early(claim));
         }
-        match self.check(user, Some(said)).await {
-            Ok(_) | Err(ListError::Refused(DeviceListRefused::Behind { .. })) => Ok(None),
+        match self.check(lookup.user(), Some(*claim)).await {
+            Ok(_) | Err(ListError::Refused(DeviceListRefused::Behind { .. })) => {
+                Ok(UserRead::NotYet)
+            }
             Err(error) => Err(error),
         }
     }
 
-    /// Whether the check would accept what is `said`.
-    fn passes(&self, known: &Pinned, said: &ServersClaim) -> bool {
-        check(known, Some(said.clone()), &self.check_context(&known.user)).0.is_ok()
+    /// What `claim` would do to the record.
+    fn dry_run(&self, record: &TrustRecord, claim: &ServersClaim) -> Outcome {
+        let context =
+            Context { now: self.now(), me: &self.device, sessions: &[], confirmed_sessions: &[] };
+        trust::apply(record.clone(), Evidence::Answer(claim, self.policy()), &context)
     }
 
     /// Checks the user whose bundles are in `reply`, which came from a node in `epoch`.
     ///
     /// A reply that names an older device list than the pinned one is no contradiction: the reply to a retry names the
     /// list of the first attempt. What the servers show now decides.
-    pub(crate) async fn recipient(
+    pub(in crate::flows) async fn recipient(
         &self,
         user: &UserId,
         reply: &Fetched,
         epoch: Option<Epoch>,
-        early: Option<ServersClaim>,
+        read: UserRead,
     ) -> Result<CheckedUser, ListError> {
-        let known = self.known(user).await?;
-        let (pinned, named) =
-            (known.list.as_ref().map(PinnedDeviceList::seq), reply.device_list_seq);
-        let may_be_behind = reply.as_of.is_some() || known.is_from_before(epoch);
+        let record = self.trust(user).await?;
+        let pinned = record.list().map(PinnedDeviceList::seq);
+        let named = reply.device_list_seq;
+        let may_be_behind = reply.as_of.is_some() || record.is_from_before(epoch);
         let is_pin_current = pinned == named || (pinned > named && may_be_behind);
-        let is_covered = reply.bundles.iter().all(|it| known.has(it.device, &it.identity_key));
-        if is_pin_current && is_covered && self.is_confirmed(&known) {
+        let is_fresh = matches!(read, UserRead::ByCaller) || self.are_pins_enough(&record);
+        if is_pin_current && is_fresh && self.pins_cover(&record, &reply.bundles).await? {
             return self.check(user, None).await;
         }
-        let covers =
-            |said: &ServersClaim| said.shown.as_ref().is_ok_and(|shown| shown.covers(reply));
-        if let Some(said) = early.filter(|said| covers(said) && self.passes(&known, said)) {
-            return self.check(user, Some(said)).await;
+        if let UserRead::Early(claim) = read {
+            let covers = claim.shown.as_ref().is_ok_and(|shown| shown.covers(reply));
+            if covers && self.dry_run(&record, &claim).verdict.is_ok() {
+                return self.check(user, Some(*claim)).await;
+            }
         }
-        let checked = match self.read_user(user).await {
+        let checked = match self.look_up_again(user).await {
             Err(error) if is_pin_current && error.is_outage() => self.check(user, None).await?,
             checked => checked?,
         };
@@ -239,14 +268,15 @@ impl<T: Transport> Client<T> {
         if self.config.tlog_policy.is_none() {
             return Ok(());
         }
-        let mut users = self.run_on_store(|store| store.unconfirmed_users(CHECKS_MAX)).await?;
-        let checked = self.known(self.user()).await?.log.checked;
+        let mut users = self.run_on_store(|store| store.users_awaiting_log(CHECKS_MAX)).await?;
+        self.allow_lookup(self.user()).await?;
+        let checked = self.trust(self.user()).await?.log_checked();
         if is_day_over(checked, self.now()) && !users.contains(self.user()) {
             users.push(self.user().clone());
         }
-        let reread = async |user: UserId| match self.read_user(&user).await {
+        let reread = async |user: UserId| match self.look_up_again(&user).await {
             // Time without an answer counts as unconfirmed.
-            Err(ListError::Call(_)) => self.check(&user, None).await,
+            Err(ListError::Call(_) | ListError::NoAccessKey) => self.check(&user, None).await,
             checked => checked,
         };
         let mut reads = Vec::new();
@@ -262,39 +292,77 @@ impl<T: Transport> Client<T> {
         Ok(())
     }
 
-    pub(crate) async fn known(&self, user: &UserId) -> Result<Pinned, KeyStoreError> {
+    pub(crate) async fn trust(&self, user: &UserId) -> Result<TrustRecord, KeyStoreError> {
         let user = user.clone();
-        self.run_on_store(move |store| store.known(&user)).await
+        self.run_on_store(move |store| store.trust(&user)).await
     }
 
-    fn is_confirmed(&self, known: &Pinned) -> bool {
-        self.config.tlog_policy.is_none() || known.is_confirmed(self.now())
+    /// Applies evidence to the trust record of `user`. The evidence borrows from `data`, which moves to a blocking thread.
+    pub(crate) async fn apply<D: Send + 'static>(
+        &self,
+        user: &UserId,
+        data: D,
+        evidence: fn(&D) -> Evidence<'_>,
+    ) -> Result<Outcome, KeyStoreError> {
+        let me = Arc::clone(&self.device);
+        let user = user.clone();
+        let now = self.now();
+        self.run_on_store(move |store| store.apply(&me, &user, evidence(&data), now)).await
+    }
+
+    /// Whether the pinned list has the keys of all `bundles` or, without a list, these were confirmed before.
+    async fn pins_cover(
+        &self,
+        record: &TrustRecord,
+        bundles: &[Bundle],
+    ) -> Result<bool, KeyStoreError> {
+        if let Some(list) = record.list() {
+            return Ok(bundles
+                .iter()
+                .all(|bundle| list.has_on_wire(bundle.device, &bundle.identity_key)));
+        }
+        let confirmed = self.confirmed_keys(record.user()).await?;
+        Ok(bundles.iter().all(|bundle| {
+            confirmed.iter().any(|(device, key)| {
+                *device == bundle.device && wire::identity(key) == bundle.identity_key
+            })
+        }))
+    }
+
+    async fn confirmed_keys(&self, user: &UserId) -> Result<Vec<trust::DeviceKey>, KeyStoreError> {
+        let user = user.clone();
+        self.run_on_store(move |store| store.confirmed_session_keys(&user)).await
+    }
+
+    fn are_pins_enough(&self, record: &TrustRecord) -> bool {
+        let is_logged = self.config.tlog_policy.is_none() || record.is_in_log(self.now());
+        is_logged && !record.is_unverified() && !record.has_offer()
     }
 
     async fn check(
         &self,
         user: &UserId,
-        said: Option<ServersClaim>,
+        claim: Option<ServersClaim>,
     ) -> Result<CheckedUser, ListError> {
         // Once the device has relied on a new log, a restart must not let servers show it the old one.
         self.save_signed_epoch().await?;
-        let (context, user) = (self.check_context(user), user.clone());
-        let check = move |store: &SqliteKeyStore| store.check(&user, said, &context);
-        self.run_on_store(check).await?.map_err(|refusal| match refusal {
-            UserRefused::List(refused) => ListError::Refused(refused),
-            UserRefused::Unconfirmed(why) => ListError::Unconfirmed(why),
-        })
+        let outcome = self.apply(user, (claim, self.policy()), |(claim, policy)| match claim {
+            Some(claim) => Evidence::Answer(claim, *policy),
+            None => Evidence::NoAnswer(*policy),
+        });
+        match outcome.await?.verdict {
+            Ok(Some(checked)) => Ok(checked),
+            Err(Refusal::List(refused)) => Err(ListError::Refused(refused)),
+            Err(Refusal::Unconfirmed(why)) => Err(ListError::Unconfirmed(why)),
+            Ok(None) | Err(Refusal::Stale) => Err(KeyStoreError::Stale.into()),
+        }
     }
 
-    fn check_context(&self, user: &UserId) -> CheckContext {
-        let account = self.device.account().map(|account| *account.public());
-        CheckContext {
-            now: self.now(),
-            epoch: self.transport.epoch(),
+    fn policy(&self) -> Policy {
+        Policy {
             has_log: self.config.tlog_policy.is_some(),
-            require_tlog: self.config.require_tlog,
+            require_confirmation: self.config.require_confirmation,
             new_devices: self.config.new_devices,
-            own: (user == self.user()).then(|| Own { device: self.listed(), account }),
         }
     }
 
@@ -304,5 +372,20 @@ impl<T: Transport> Client<T> {
     ) -> Result<Option<PinnedDeviceList>, KeyStoreError> {
         let user = user.clone();
         self.run_on_store(move |store| store.pinned_device_list(&user)).await
+    }
+}
+
+fn support_of(answer: &BestAnswer<Parsed>) -> Support {
+    let account = |parsed: &Parsed| parsed.as_ref().ok().and_then(NodeClaim::account);
+    let contests = |other: &Result<Parsed, Code>| match other {
+        Ok(other) => account(other).is_some() && account(other) != account(&answer.value),
+        Err(code) => matches!(code, Code::UnknownUser | Code::AccessKeyInvalid),
+    };
+    if answer.is_agreed {
+        Support::Agreed
+    } else if answer.dissent.iter().any(contests) {
+        Support::Contested
+    } else {
+        Support::OneNode
     }
 }

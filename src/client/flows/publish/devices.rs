@@ -13,10 +13,12 @@ use super::{WriteError, status::PendingReset};
 use crate::{
     flows::{
         Client, ListError,
-        ask::{is_refused_with, is_unregistered, json, registered_user, user_call},
+        ask::{is_refused_with, is_unregistered, json, registered_user},
         client::os_random,
     },
-    protocol::{DeviceListRefused, ListChange, Method, PairingCode, PinnedDeviceList},
+    protocol::{
+        DeviceListRefused, ListChange, Method, PairingCode, PairingSecret, PinnedDeviceList,
+    },
     transport::{CallError, Transport},
 };
 
@@ -24,7 +26,8 @@ impl<T: Transport> Client<T> {
     /// What this device shows to one of the user's that has the account key; see
     /// [`PairingCode`].
     pub fn pairing_code(&self) -> PairingCode {
-        PairingCode::of(&self.device, &mut os_random())
+        // Only a messenger can be sent the proof that the secret is for.
+        PairingCode::new(&self.device, PairingSecret::generate(&mut os_random()), &mut os_random())
     }
 
     /// Adds the device that showed `code` to the user's signed list, in place of another under its
@@ -109,17 +112,17 @@ impl<T: Transport> Client<T> {
 
     /// Whether the own user has a device with this number, on its list or on the servers.
     pub(crate) async fn has_device(&self, device: DeviceId) -> Result<bool, ListError> {
-        Ok(self.read_user(self.user()).await?.has(device))
+        Ok(self.read_own_user().await?.has(device))
     }
 
     /// Removes the registration under a listed number if it has other keys than the list, so that the listed device can
     /// register.
     pub(crate) async fn remove_replaced(&self, device: DeviceId) -> Result<(), WriteError> {
-        let registered = self.read_user(self.user()).await?.registered();
-        match registered.ok_or(WriteError::Contradicted)? {
-            (registered, _) if registered.contains(&device) => Ok(()),
-            _ => self.remove_other(device).await,
+        let is_registered = self.read_own_user().await?.is_registered(device);
+        if !is_registered.ok_or(WriteError::Contradicted)? {
+            self.remove_other(device).await?;
         }
+        Ok(())
     }
 
     /// Removes another device from the servers, if it is registered.
@@ -128,7 +131,7 @@ impl<T: Transport> Client<T> {
             let devices = registered_user(answer)?.map(|user| user.devices).unwrap_or_default();
             Ok(devices.iter().find(|it| it.device == device).map(|it| it.registration))
         };
-        let call = user_call(self.user());
+        let call = self.own_user_call();
         let shown = self.ask_two(&call, registration, Option::is_some, PartialEq::eq).await?;
         match shown.value {
             Some(registration) => Ok(self.remove_registration(device, registration).await?),
@@ -160,7 +163,7 @@ impl<T: Transport> Client<T> {
             }
             // A cluster that was restored has lost the pinned one.
             Err(ListError::Refused(DeviceListRefused::Behind { .. }))
-                if self.known(user).await?.is_from_before(self.transport.epoch()) =>
+                if self.trust(user).await?.is_from_before(self.transport.epoch()) =>
             {
                 Ok(self.pinned_list(user).await?)
             }
@@ -172,7 +175,7 @@ impl<T: Transport> Client<T> {
     pub(super) async fn restore_device_list(&self, epoch: Epoch) -> Result<(), ListError> {
         let user = self.user();
         let Some(pinned) = self.pinned_list(user).await? else { return Ok(()) };
-        if !self.known(user).await?.is_from_before(Some(epoch)) {
+        if !self.trust(user).await?.is_from_before(Some(epoch)) {
             return Ok(());
         }
         match self.refresh_device_list(user).await {
@@ -239,7 +242,7 @@ impl<T: Transport> Client<T> {
     /// Puts the pinned list again if a restore of the cluster may have lost it.
     async fn ensure_on_servers(&self, pinned: &PinnedDeviceList) -> Result<(), WriteError> {
         let epoch = self.transport.epoch();
-        if !self.known(self.user()).await?.is_from_before(epoch) {
+        if !self.trust(self.user()).await?.is_from_before(epoch) {
             return Ok(());
         }
         match self.put_device_list(pinned, epoch.unwrap_or_default()).await? {

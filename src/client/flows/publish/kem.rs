@@ -53,9 +53,9 @@ impl<T: Transport> Client<T> {
         let is_expected =
             |(pool, lacks): &_| matches!(lacks, Ok(false)) && !progress.is_ahead_of_kem(pool);
         let is_same = |one: &_, two: &_| facts(one) == facts(two);
-        let BestAnswer { value: (pool, lacks), is_agreed } =
-            self.ask_two_unless(&call, view, is_expected, is_same, |_| false).await?;
-        Ok(Some(BestAnswer { value: (pool, lacks?), is_agreed }))
+        let BestAnswer { value: (pool, lacks), is_agreed, .. } =
+            self.ask_two_async(&call, view, is_expected, is_same).await?;
+        Ok(Some(BestAnswer { value: (pool, lacks?), is_agreed, dissent: Vec::new() }))
     }
 
     /// Whether the newest key of the pool has no secret here. The servers do not list the ids in this pool. But they hand

@@ -90,9 +90,7 @@ impl<T: Transport> Client<T> {
         let epoch = self.transport.epoch().unwrap_or_default();
         let now = self.now();
         self.run_on_store(move |store| {
-            // The pin comes first, because after a crash only the stored successor shows that work is left.
-            store.pin_own_device_list(device.user(), &list, epoch, now)?;
-            store.finish_reset(&next, now)?;
+            store.finish_reset(&next, &list, epoch, now)?;
             device.set_account(next);
             Ok(())
         })

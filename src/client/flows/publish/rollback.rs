@@ -14,7 +14,7 @@ use super::{StatusReport, WriteError};
 use crate::{
     flows::{
         Client, ListError,
-        ask::{is_refused_with, registered_user, user_call},
+        ask::{is_refused_with, registered_user},
     },
     protocol::{PinnedDeviceList, wire},
     transport::Transport,
@@ -126,7 +126,7 @@ impl<T: Transport> Client<T> {
     async fn unchecked_own_user(&self) -> Result<Option<User>, WriteError> {
         let list = |user: &Option<User>| user.as_ref().map(|user| user.device_list.clone());
         let is_same = |one: &_, two: &_| list(one) == list(two);
-        let call = user_call(self.user());
+        let call = self.own_user_call();
         let answer = self.ask_two(&call, registered_user, |_| false, is_same).await?;
         answer.is_agreed.then_some(answer.value).ok_or(WriteError::Contradicted)
     }

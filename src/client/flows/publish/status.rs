@@ -18,7 +18,7 @@ use super::WriteError;
 use crate::{
     flows::{
         Client,
-        ask::{is_of_another_key, is_unregistered, registered_user, user_call},
+        ask::{is_of_another_key, is_unregistered, registered_user},
     },
     keystore::KeyStoreError,
     protocol::{DeviceState, Method, PinnedDeviceList, issued_up_to, wire},
@@ -148,9 +148,9 @@ impl<T: Transport> Client<T> {
     pub async fn status(&self) -> Result<StatusReport, WriteError> {
         let state = self.state().await?;
         let progress = self.run_on_store(|store| store.progress()).await?;
-        let known = self.known(self.user()).await?;
+        let known = self.trust(self.user()).await?;
         let has_older_list = |status: &Status| {
-            let pinned = known.list.as_ref().map(PinnedDeviceList::seq);
+            let pinned = known.list().map(PinnedDeviceList::seq);
             let is_older = status.device_list_seq.is_some_and(|shown| Some(shown) < pinned);
             is_older && !known.is_from_before(Some(status.epoch))
         };
@@ -180,13 +180,13 @@ impl<T: Transport> Client<T> {
             fits(&state, status) && !is_cluster_rolled_back && matches!(missing, Ok(0))
         };
         let is_same = |one: &_, two: &_| facts(one) == facts(two);
-        let asked = self.ask_two_unless(&call, view, is_expected, is_same, |_| false);
+        let asked = self.ask_two_async(&call, view, is_expected, is_same);
         let (answer, kem) = join(asked, self.kem_status(&progress)).await;
         let answer = answer?;
         let (server, missing) = answer.value;
         let reset = match answer.is_agreed {
             true => server.start_over.map_or(PendingReset::Absent, PendingReset::Shown),
-            false => PendingReset::among(&statuses.lock(), known.list.as_ref()),
+            false => PendingReset::among(&statuses.lock(), known.list()),
         };
         if let PendingReset::Shown(reset) = reset {
             self.notice_start_over(Some(reset)).await?;
@@ -216,7 +216,7 @@ impl<T: Transport> Client<T> {
 
     /// When each device of the own user has last uploaded keys, as one node says.
     pub(crate) async fn last_active(&self) -> Result<BTreeMap<DeviceId, TimestampMs>, CallError> {
-        let devices = self.transport.call::<User>(&user_call(self.user())).await?.reply.devices;
+        let devices = self.transport.call::<User>(&self.own_user_call()).await?.reply.devices;
         Ok(devices
             .iter()
             .map(|it| (it.device, TimestampMs(it.last_active.0.saturating_mul(1000))))
@@ -241,7 +241,7 @@ impl<T: Transport> Client<T> {
             Ok(shown.map(|shown| (shown.registration, shown.identity_key == own)))
         };
         let is_own = |shown: &Option<(_, bool)>| shown.is_some_and(|(_, is_own)| is_own);
-        let call = user_call(self.user());
+        let call = self.own_user_call();
         let answer = self.ask_two(&call, view, is_own, |one, two| one == two).await?;
         match answer.value {
             Some((registration, true)) => Ok(Some(registration)),

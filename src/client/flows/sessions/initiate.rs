@@ -8,11 +8,11 @@ use oncekey_x3dh::{
 };
 
 use crate::{
-    check::Vouched,
     flows::{Client, client::os_random},
     keystore::{KeyStoreError, Peer, Role, Session, SessionId, Started},
     protocol::Device,
     transport::Transport,
+    trust::Vouched,
 };
 
 /// A bundle that a [fetch](Client::fetch) has checked. It serves one handshake.
@@ -29,9 +29,9 @@ impl CheckedBundle {
         self.bundle.bundle()
     }
 
-    /// Whether the session's peer will be [verified](Peer::Verified). If not, nothing contradicts the keys, but no
+    /// Whether the session's peer will be [confirmed](Peer::Confirmed). If not, nothing contradicts the keys, but no
     /// second node or the transparency log has confirmed them.
-    pub fn is_verified(&self) -> bool {
+    pub fn is_confirmed(&self) -> bool {
         self.vouched.is_some()
     }
 
@@ -132,7 +132,7 @@ impl<T: Transport> Client<T> {
         self.store.first_message(id)
     }
 
-    /// Reads a session as it is now: since it began, it may have ended, or its peer may have become verified or
+    /// Reads a session as it is now: since it began, it may have ended, or its peer may have become confirmed or
     /// unverified. None if the key store has no such session.
     pub fn session(&self, id: SessionId) -> Result<Option<Session>, KeyStoreError> {
         self.store.session(id)

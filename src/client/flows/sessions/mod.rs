@@ -4,6 +4,7 @@
 //! has `sender` check who wrote.
 
 mod fetch;
+mod fetched;
 mod idempotency;
 mod initiate;
 mod kem;
@@ -11,7 +12,8 @@ mod receive;
 mod receive_error;
 mod sender;
 
-pub use fetch::{BundleRefused, DeviceBundle, FetchError, FetchOptions, Fetched, UserFetched};
+pub(crate) use fetch::UncheckedFetch;
+pub use fetched::{BundleRefused, DeviceBundle, FetchError, FetchOptions, Fetched, UserFetched};
 pub(crate) use idempotency::new_idempotency_key;
 pub use initiate::{CheckedBundle, InitiateError, Outgoing};
 pub use receive::Received;

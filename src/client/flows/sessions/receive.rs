@@ -18,11 +18,11 @@ use super::{
     sender::{Pins, check_sender},
 };
 use crate::{
-    check::KeyStatus,
     flows::Client,
     keystore::{KeyStoreError, MissingPreKey, OneTimePreKeyRecord, Session, SqliteKeyStore},
-    protocol::{Change, Device, HeldSignedPreKey, Lifetimes},
+    protocol::{Device, HeldSignedPreKey, Lifetimes},
     transport::Transport,
+    trust::{Evidence, KeyStatus},
 };
 
 /// A first message that was accepted, now or earlier.
@@ -58,7 +58,7 @@ impl<T: Transport> Client<T> {
     /// [`initiate`](Self::initiate). After an error, the message may be received again.
     ///
     /// [`Session::peer`] says whether the sender is verified. If no server answers, the servers
-    /// disagree or their answer is refused, it is not: see [`verify_peer`](Self::verify_peer).
+    /// disagree or their answer is refused, it is not: see [`confirm_peer`](Self::confirm_peer).
     ///
     /// # Cancellation
     ///
@@ -182,7 +182,7 @@ impl Incoming {
         Ok(Opening::Decrypted(Box::new(opened), spk.pair))
     }
 
-    /// Accepts the opened message. If the sender has a new identity key, it stores the question for the user instead.
+    /// Accepts the opened message. If the sender has a new identity key, it raises an event for the user instead.
     fn accept(
         &self,
         store: &SqliteKeyStore,
@@ -196,8 +196,11 @@ impl Incoming {
             }
             committed => committed,
         };
-        if let Err(ReceiveError::IdentityChanged(changed)) = &accepted {
-            store.notice(&Change::Identity((**changed).clone()), self.now)?;
+        if let Err(ReceiveError::IdentityChanged(changed)) = &accepted
+            && let Some(user) = changed.peer.user_id()
+        {
+            let evidence = Evidence::IdentityOffered(changed.peer.device(), &changed.offered);
+            store.apply(&self.device, &user, evidence, self.now)?;
         }
         accepted
     }

@@ -9,7 +9,7 @@ use oncekey_x3dh::{
 
 use crate::{
     keystore::{KeyStoreError, MissingPreKey},
-    protocol::{IdentityChanged, TrustEventId},
+    protocol::IdentityChanged,
 };
 
 /// Why a first message was refused. The peer does not learn of it.
@@ -62,7 +62,7 @@ pub enum ReceiveError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The sender's identity key differs from the pinned one, and the servers confirm the new one.
-    /// [Answer](crate::handshake::Client::answer) the event and try again.
+    /// [Resolve](crate::handshake::Client::resolve) the event and try again.
     #[error(transparent)]
     IdentityChanged(Box<IdentityChanged>),
     /// The servers have no such device, or another identity key for it: somebody else sent the message,
@@ -76,12 +76,9 @@ pub enum ReceiveError {
     )]
     SenderNotConfirmed,
     /// The sender's device is new in its user's list, and the user of this one has not said yes.
-    /// [Answer](crate::handshake::Client::answer) the event and try again.
+    /// [Resolve](crate::handshake::Client::resolve) the event and try again.
     #[error("the sender's device is new, and the user has not accepted it yet")]
-    Questioned {
-        /// The [pending change](crate::handshake::Client::pending_trust_changes) that names the device.
-        event: TrustEventId,
-    },
+    NotAccepted,
     /// The pinned device list of the sender's user does not have the device with this identity key.
     #[error("the sender's device is not in the user's signed device list")]
     IdentityNotListed,
@@ -106,7 +103,7 @@ impl ReceiveError {
             Self::Open(error) => (*error).into(),
             Self::IdentityChanged(_)
             | Self::IdentityNotListed
-            | Self::Questioned { .. }
+            | Self::NotAccepted
             | Self::SenderNotRegistered
             | Self::SenderNotConfirmed => Failure::IdentityChanged,
             Self::IdentityKind => Failure::Malformed,

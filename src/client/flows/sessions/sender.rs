@@ -1,7 +1,7 @@
 //! Checks who sent a first message.
 //!
 //! A message proves that its sender has an identity key, not whose key that is, nor that the device is
-//! still its user's. So for each new session two nodes are asked, and the [check](crate::check) of their answer
+//! still its user's. So for each new session two nodes are asked, and the [check](crate::trust) of their answer
 //! decides whether the session names its peer as verified.
 
 use oncekey_api::Code;
@@ -9,20 +9,20 @@ use oncekey_x3dh::{Address, Expectations, bundle::IdentityError, keys::IdentityP
 
 use super::ReceiveError;
 use crate::{
-    check::KeyStatus,
     flows::{Client, ListError, ask::is_refused_with},
     keystore::{KeyStoreError, Session, SessionId, SqliteKeyStore},
     protocol::{IdentityChanged, PinnedDeviceList},
     transport::Transport,
+    trust::{KeyStatus, TrustRecord},
 };
 
 impl<T: Transport> Client<T> {
     /// Asks the servers whether the peer of an unverified session is who it claims to be, and updates
     /// the session. It stays unverified when no server answers. None when there is no such session. Fails
     /// when the peer is not who it claims to be.
-    pub async fn verify_peer(&self, id: SessionId) -> Result<Option<Session>, ReceiveError> {
+    pub async fn confirm_peer(&self, id: SessionId) -> Result<Option<Session>, ReceiveError> {
         let session = match self.run_on_store(move |store| store.session(id)).await? {
-            Some(session) if session.peer.verified().is_none() => session,
+            Some(session) if session.peer.confirmed().is_none() => session,
             verified => return Ok(verified),
         };
         let (peer, identity) = (session.peer.claimed().clone(), session.peer_identity);
@@ -31,7 +31,7 @@ impl<T: Transport> Client<T> {
         let verify = move |store: &SqliteKeyStore| {
             check_sender(store, &peer, &identity, &standing)?;
             if let Some(vouched) = standing.vouched()
-                && !store.verify(vouched, now)?
+                && !store.confirm(vouched, now)?
             {
                 return Err(ReceiveError::SenderNotConfirmed);
             }
@@ -49,7 +49,7 @@ impl<T: Transport> Client<T> {
         let Some(user) = peer.user_id() else { return Ok(KeyStatus::NotRegistered) };
         // A malformed path means that no user can have such a name.
         let no_such_user = [Code::UnknownUser, Code::MalformedPath];
-        match self.read_user(&user).await {
+        match self.look_up(self.allow_lookup(&user).await?).await {
             Ok(checked) => Ok(checked.sender(peer.device(), identity)),
             Err(ListError::Store(error)) => Err(error),
             Err(ListError::Call(error)) if is_refused_with(&error, &no_such_user) => {
@@ -73,32 +73,30 @@ pub(super) fn check_sender(
         (_, KeyStatus::NotRegistered) => Err(ReceiveError::SenderNotRegistered),
         (Err(IdentityError::Changed), KeyStatus::Unknown) => Err(ReceiveError::SenderNotConfirmed),
         (Err(error), _) => Err(pins.refusal(error, peer, identity)),
-        (Ok(()), _) => match store.questioned_by(peer, identity)? {
-            Some(event) => Err(ReceiveError::Questioned { event }),
-            None => Ok(()),
-        },
+        (Ok(()), _) if pins.record.is_some_and(|record| record.is_unapproved(identity)) => {
+            Err(ReceiveError::NotAccepted)
+        }
+        (Ok(()), _) => Ok(()),
     }
 }
 
 /// What the key store has pinned for a peer: its identity key, and its user's device list.
 pub(super) struct Pins {
     identity: Option<IdentityPublic>,
-    devices: Option<PinnedDeviceList>,
+    record: Option<TrustRecord>,
 }
 
 impl Pins {
     pub(super) fn read(store: &SqliteKeyStore, peer: &Address) -> Result<Self, KeyStoreError> {
-        let devices = match peer.user_id() {
-            Some(user) => store.pinned_device_list(&user)?,
-            None => None,
-        };
-        Ok(Self { identity: store.pinned_identity(peer)?, devices })
+        let record = peer.user_id().map(|user| store.trust(&user)).transpose()?;
+        let identity = record.as_ref().and_then(|record| record.pinned_identity(peer.device()));
+        Ok(Self { identity, record })
     }
 
     pub(super) fn as_expectations(&self) -> Expectations<'_> {
         Expectations {
             identity: self.identity.as_ref(),
-            devices: self.devices.as_ref().map(PinnedDeviceList::list),
+            devices: self.record.as_ref().and_then(TrustRecord::list).map(PinnedDeviceList::list),
         }
     }
 

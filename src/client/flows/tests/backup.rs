@@ -31,23 +31,27 @@ async fn an_export_has_the_identity_and_the_pins_but_no_prekeys_and_sessions() {
         world.published(name, 1).await;
         fetch(&alice, name).await.unwrap();
         if let Some(answer) = answer {
-            alice.answer(&only_question(&alice), answer).unwrap();
+            alice.resolve(&only_change(&alice), answer).unwrap();
         }
     }
 
-    let lock = Unlock::passphrase("correct horse").unwrap();
+    let lock = StoreSecret::passphrase("correct horse").unwrap();
     let bytes = alice.export().unwrap().to_bytes(&lock).unwrap();
     let restored = import(&world, &Export::from_bytes(&bytes, &lock).unwrap());
     assert_eq!(restored.address(), alice.address());
     assert_eq!(restored.identity(), alice.identity());
     let account = restored.device.account().map(|account| *account.public());
     assert_eq!(account, Some(*user.account().public()));
-    assert_eq!(restored.store.pinned_identity(bob.address()).unwrap(), Some(*bob.identity()));
+    assert_eq!(
+        restored.store.trust(bob.user()).unwrap().pinned_identity(bob.address().device()),
+        Some(*bob.identity())
+    );
     let list = restored.store.pinned_device_list(alice.user()).unwrap();
     assert!(list.is_some() && list == alice.store.pinned_device_list(alice.user()).unwrap());
-    let events = restored.store.trust_events(None).unwrap();
-    assert_eq!(events.len(), 2);
-    assert_eq!(events, alice.store.trust_events(None).unwrap());
+    for user in ["carol", "dora"] {
+        assert!(matches!(refusal(&restored, user).await, BundleRefused::IdentityChanged(_)));
+    }
+    assert_eq!(only_change(&restored), only_change(&alice));
     assert!(restored.session(outgoing.session.id).unwrap().is_none());
     let state = restored.store.state().unwrap();
     assert_eq!((state.registration, state.current, state.pending), (None, None, None));
@@ -58,9 +62,9 @@ async fn an_export_has_the_identity_and_the_pins_but_no_prekeys_and_sessions() {
 #[test]
 fn an_export_opens_whole_and_with_its_own_key_or_not_at_all() {
     let alice = World::new().device("alice", 1);
-    let lock = Unlock::Key(StoreKey::generate());
+    let lock = StoreSecret::Key(StoreKey::generate());
     let bytes = alice.export().unwrap().to_bytes(&lock).unwrap();
-    for other in [unlock(), Unlock::passphrase("correct horse").unwrap()] {
+    for other in [unlock(), StoreSecret::passphrase("correct horse").unwrap()] {
         let error = Export::from_bytes(&bytes, &other).unwrap_err();
         assert!(matches!(error, KeyStoreError::Locked), "{error}");
     }

@@ -91,10 +91,10 @@ async fn the_key_store_changes_whole_or_not_at_all() {
     world.server.forget("bob");
     User::new(&world, "bob").device(1).await;
     fetch(&alice, "bob").await.unwrap_err();
-    let changes = questions(&alice);
+    let changes = pending_changes(&alice);
     let change = changes.last().unwrap();
     assert!(matches!(change.change, Change::Account(_)), "{change:?}");
-    let answer = async || alice.answer(change, TrustDecision::Accept).is_ok();
+    let answer = async || alice.resolve(change, TrustDecision::Accept).is_ok();
     interrupt("answer", &alice.store, answer).await;
 
     let (export, store) = (alice.export().unwrap(), SqliteKeyStore::in_memory().unwrap());

@@ -6,7 +6,7 @@ use oncekey_x3dh::device_list::DeviceList;
 use super::*;
 use crate::{
     flows::WriteError,
-    protocol::{DeviceListRefused::AccountChanged, IdentityChanged, PairingCode, TrustDecision},
+    protocol::{DeviceListRefused::AccountChanged, PairingCode, TrustDecision},
     transport::Credentials,
 };
 
@@ -21,7 +21,7 @@ async fn a_lost_device_is_removed_from_the_list_and_from_the_servers() {
     let list = kept.remove_device(DeviceId(2)).await.unwrap().unwrap();
     assert_eq!((list.seq(), numbers(list.list().list().devices())), (Seq(3), vec![1]));
     assert_eq!(fetch(&alice, "bob").await.unwrap().bundles.len(), 1);
-    assert_eq!(devices_changed(&only_question(&alice)).removed, [DeviceId(2)]);
+    assert_eq!(devices_changed(&only_change(&alice)).removed, [DeviceId(2)]);
     let error = receive_error(&alice, &in_flight.message);
     assert!(matches!(error, ReceiveError::IdentityNotListed), "{error}");
 
@@ -58,7 +58,7 @@ async fn a_device_continues_from_the_pinned_list_not_from_an_older_one() {
     let (one, _two) = (bob.device(1).await, bob.device(2).await);
     let shown = world.server.list("bob");
     let removed = one.remove_device(DeviceId(2)).await.unwrap().unwrap();
-    one.answer(&only_question(&one), TrustDecision::Accept).unwrap();
+    one.resolve(&only_change(&one), TrustDecision::Accept).unwrap();
     // The server wants device 2 back: it shows the list that had it.
     world.server.show_list(shown);
     let error = one.add_device(world.device("bob", 3).listed()).await.unwrap_err();
@@ -78,7 +78,7 @@ async fn a_device_with_the_account_key_refuses_a_list_of_another_key_for_its_use
     let error = two.publish(1).await.unwrap_err();
     assert!(!error.is_retryable(), "{error}");
     assert!(two.store.pinned_device_list(two.user()).unwrap().is_none());
-    let event = only_question(&two);
+    let event = only_change(&two);
     let Change::Account(changed) = &event.change else { panic!("{event:?}") };
     assert_eq!(changed.pinned, *bob.account().public());
     assert_eq!(changed.offered.as_ref().unwrap().account(), eve.account().public());
@@ -90,13 +90,13 @@ async fn a_user_learns_of_devices_that_others_add_to_the_own_account() {
     let bob = User::new(&world, "bob");
     let one = bob.device(1).await;
     one.refresh_device_list(one.user()).await.unwrap();
-    assert_eq!(questions(&one), [], "that itself was added is no news");
+    assert_eq!(pending_changes(&one), [], "that itself was added is no news");
     one.add_device(world.device("bob", 7).listed()).await.unwrap();
-    assert_eq!(questions(&one), [], "nor what it did itself");
+    assert_eq!(pending_changes(&one), [], "nor what it did itself");
     // Someone has the account key.
     bob.device(9).await;
     one.refresh_device_list(one.user()).await.unwrap();
-    assert_eq!(numbers(&devices_changed(&only_question(&one)).added), [9]);
+    assert_eq!(numbers(&devices_changed(&only_change(&one)).added), [9]);
 }
 
 #[tokio::test]
@@ -137,7 +137,7 @@ async fn a_device_that_comes_back_under_its_old_number_is_trusted_as_the_list_sa
             let sent = first_messages(device, "bob").await.unwrap();
             assert!(sent.iter().all(|(_, outgoing)| outgoing.is_ok()));
         }
-        phone.answer(&only_question(&phone), TrustDecision::Accept).unwrap();
+        phone.resolve(&only_change(&phone), TrustDecision::Accept).unwrap();
         open(&alice, &first_message(&laptop, "alice").await);
         let laptop = reinstalled(&world, &phone, async || {
             if has_seen_the_removal {
@@ -149,16 +149,16 @@ async fn a_device_that_comes_back_under_its_old_number_is_trusted_as_the_list_sa
         // It writes first.
         let message = first_message(&laptop, "alice").await.message;
         let session = new_session(alice.receive(&message, b"ad").await.unwrap());
-        assert!(session.peer.verified().is_some());
+        assert!(session.peer.confirmed().is_some());
         for device in [&alice, &phone] {
             let sent = first_messages(device, "bob").await.unwrap();
             for (to, outgoing) in sent {
                 open(if to == DeviceId(2) { &laptop } else { &phone }, &outgoing.unwrap());
             }
         }
-        let is_news = |event: &TrustEvent| matches!(event.change, Change::Devices(_));
-        assert!(questions(&alice).iter().all(is_news), "{:?}", questions(&alice));
-        assert_eq!(questions(&phone), []);
+        let is_news = |event: &PendingChange| matches!(event.change, Change::Devices(_));
+        assert!(pending_changes(&alice).iter().all(is_news), "{:?}", pending_changes(&alice));
+        assert_eq!(pending_changes(&phone), []);
     }
 }
 
@@ -176,11 +176,11 @@ async fn a_device_that_writes_before_it_is_listed_again_waits_and_raises_no_alar
     let error = alice.receive(&message, b"ad").await.unwrap_err();
     assert!(matches!(error, ReceiveError::IdentityNotListed), "{error}");
     assert!(fetch(&alice, "bob").await.unwrap().bundles[1].bundle.is_err());
-    assert_eq!(questions(&alice), []);
+    assert_eq!(pending_changes(&alice), []);
 
     phone.add_paired(&laptop.pairing_code()).await.unwrap();
     new_session(alice.receive(&message, b"ad").await.unwrap());
-    assert_eq!(numbers(&devices_changed(&only_question(&alice)).renewed), [2]);
+    assert_eq!(numbers(&devices_changed(&only_change(&alice)).renewed), [2]);
 }
 
 #[tokio::test]
@@ -192,17 +192,13 @@ async fn a_question_that_the_device_list_answers_is_closed() {
     phone.add_paired(&laptop.pairing_code()).await.unwrap();
     laptop.publish(5).await.unwrap();
     fetch(&alice, "bob").await.unwrap();
-    open(&alice, &first_message(&laptop, "alice").await);
-    let changed = IdentityChanged {
-        peer: laptop.address().clone(),
-        pinned: *laptop.identity(),
-        offered: *other.identity(),
-    };
-    alice.notice(Change::Identity(changed)).await.unwrap();
+    first_messages(&alice, "bob").await.unwrap();
+    let offered = crate::trust::Evidence::IdentityOffered(DeviceId(2), other.identity());
+    alice.store.apply(&alice.device, other.user(), offered, alice.now()).unwrap();
     phone.add_paired(&other.pairing_code()).await.unwrap();
-    assert_eq!(questions(&alice).len(), 1);
+    assert_eq!(pending_changes(&alice).len(), 1);
     alice.refresh_device_list(phone.user()).await.unwrap();
-    assert_eq!(numbers(&devices_changed(&only_question(&alice)).renewed), [2]);
+    assert_eq!(numbers(&devices_changed(&only_change(&alice)).renewed), [2]);
 }
 
 #[tokio::test]
@@ -225,20 +221,20 @@ async fn a_user_who_lost_the_account_key_starts_over_and_everybody_is_asked() {
     assert!(phone.reset_account_key(5).await.unwrap() > Some(world.clock.now()));
     for _ in 0..2 {
         laptop.maintain().await.unwrap();
-        let event = only_question(&laptop);
-        assert!(matches!(event.change, Change::StartOver(_)), "{event:?}");
+        let event = only_change(&laptop);
+        assert!(matches!(event.change, Change::AccountKeyReset(_)), "{event:?}");
     }
-    laptop.answer(&only_question(&laptop), TrustDecision::Accept).unwrap();
+    laptop.resolve(&only_change(&laptop), TrustDecision::Accept).unwrap();
     laptop.maintain().await.unwrap();
-    assert_eq!(questions(&laptop), [], "it was seen");
+    assert_eq!(pending_changes(&laptop), [], "it was seen");
     assert!(fetch(&alice, "bob").await.unwrap().bundles[0].bundle.is_ok(), "not yet");
 
     world.clock.pass_days(3);
     assert_eq!(phone.reset_account_key(5).await.unwrap(), None);
-    assert_eq!(questions(&phone), []);
+    assert_eq!(pending_changes(&phone), []);
     for device in [&alice, &laptop] {
         assert_eq!(list_refusal(fetch(device, "bob").await.unwrap_err()), AccountChanged);
-        device.answer(&only_question(device), TrustDecision::Accept).unwrap();
+        device.resolve(&only_change(device), TrustDecision::Accept).unwrap();
     }
     phone.add_paired(&laptop.pairing_code()).await.unwrap();
     let fetched = fetch(&alice, "bob").await.unwrap();
@@ -267,7 +263,7 @@ async fn a_device_that_is_left_takes_over_when_the_account_key_is_lost() {
     let list = laptop.remove_device(DeviceId(1)).await.unwrap();
     assert_eq!(numbers(list.unwrap().list().list().devices()), [2], "it keeps its key");
     assert_eq!(list_refusal(fetch(&alice, "bob").await.unwrap_err()), AccountChanged);
-    alice.answer(&only_question(&alice), TrustDecision::Accept).unwrap();
+    alice.resolve(&only_change(&alice), TrustDecision::Accept).unwrap();
     first_message(&alice, "bob").await;
 }
 

@@ -124,7 +124,7 @@ async fn a_device_that_registers_again_after_a_reset_does_not_accuse_the_log() {
     history.world.server.publish_log();
     let device = &history.users[0][0];
     device.publish(3).await.unwrap();
-    device.answer(&only_question(device), TrustDecision::Accept).unwrap();
+    device.resolve(&only_change(device), TrustDecision::Accept).unwrap();
     history.settle().await;
 }
 
@@ -226,7 +226,7 @@ impl History {
         let mut verified = 0;
         for (device, outgoing) in sent.into_iter().flatten() {
             let Ok(outgoing) = outgoing else { continue };
-            verified += usize::from(outgoing.session.peer.verified().is_some());
+            verified += usize::from(outgoing.session.peer.confirmed().is_some());
             let receiver = self.users[to].iter().find(|it| it.address().device() == device);
             let _ = receiver.unwrap().receive(&outgoing.message, b"ad").await;
         }
@@ -235,7 +235,7 @@ impl History {
 
     fn check(&self) {
         let is_day_over = self.world.clock.now().since(self.started).as_secs() >= DAY_S;
-        for question in self.users.iter().flatten().flat_map(questions) {
+        for question in self.users.iter().flatten().flat_map(pending_changes) {
             match question.change {
                 Change::LogContradiction(_) | Change::Contradiction(_) => {
                     panic!("the servers are accused: {question:?}")
@@ -266,15 +266,15 @@ impl History {
             assert_eq!(self.write(contact, 0).await, self.users[0].len());
         }
         self.check();
-        assert_eq!(questions(&stranger), []);
-        for question in self.users.iter().flatten().flat_map(questions) {
+        assert_eq!(pending_changes(&stranger), []);
+        for question in self.users.iter().flatten().flat_map(pending_changes) {
             assert!(!matches!(question.change, Change::Unconfirmed(_)), "{question:?}");
         }
     }
 }
 
 fn accept_all(device: &TestClient) {
-    while let Some(question) = questions(device).first() {
-        device.answer(question, TrustDecision::Accept).unwrap();
+    while let Some(question) = pending_changes(device).first() {
+        device.resolve(question, TrustDecision::Accept).unwrap();
     }
 }

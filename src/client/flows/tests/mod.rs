@@ -38,9 +38,9 @@ use super::{
 };
 use crate::{
     fake_server::FakeServer,
-    keystore::{Session, SqliteKeyStore, StoreKey, Unlock},
+    keystore::{Session, SqliteKeyStore, StoreKey, StoreSecret},
     protocol::{
-        Change, Contradiction, DeviceListRefused, DevicesChanged, Method, PoolPlan, TrustEvent,
+        Change, Contradiction, DeviceListRefused, DevicesChanged, Method, PendingChange, PoolPlan,
     },
     transport::{Call, Transport},
 };
@@ -160,8 +160,8 @@ impl<'a> User<'a> {
 }
 
 /// What all stores of these tests are locked with.
-fn unlock() -> Unlock {
-    Unlock::Key(StoreKey::from_bytes(&[7; 32]))
+fn unlock() -> StoreSecret {
+    StoreSecret::Key(StoreKey::from_bytes(&[7; 32]))
 }
 
 fn user_id(name: &str) -> UserId {
@@ -217,17 +217,17 @@ fn receive_error<T: Transport>(device: &Client<T>, message: &[u8]) -> ReceiveErr
     device.receive_offline(message, b"ad").unwrap_err()
 }
 
-fn questions<T: Transport>(client: &Client<T>) -> Vec<TrustEvent> {
+fn pending_changes<T: Transport>(client: &Client<T>) -> Vec<PendingChange> {
     client.pending_trust_changes().unwrap()
 }
 
-fn only_question<T: Transport>(client: &Client<T>) -> TrustEvent {
-    let mut questions = questions(client);
+fn only_change<T: Transport>(client: &Client<T>) -> PendingChange {
+    let mut questions = pending_changes(client);
     assert_eq!(questions.len(), 1, "{questions:#?}");
     questions.remove(0)
 }
 
-fn devices_changed(event: &TrustEvent) -> &DevicesChanged {
+fn devices_changed(event: &PendingChange) -> &DevicesChanged {
     let Change::Devices(changed) = &event.change else { panic!("{event:?}") };
     changed
 }
@@ -238,10 +238,10 @@ fn numbers(listed: &[ListedDevice]) -> Vec<u32> {
 
 /// Answers the only question, which is about a contradiction.
 fn contradiction<T: Transport>(client: &Client<T>) -> Contradiction {
-    let event = only_question(client);
+    let event = only_change(client);
     let Change::Contradiction(contradiction) = &event.change else { panic!("{event:?}") };
     // No answer makes it true.
-    client.answer(&event, crate::protocol::TrustDecision::Accept).unwrap();
+    client.resolve(&event, crate::protocol::TrustDecision::Accept).unwrap();
     contradiction.kind
 }
 

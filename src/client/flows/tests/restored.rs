@@ -123,7 +123,7 @@ async fn a_device_list_that_is_newer_than_the_backup_is_restored_without_an_alar
     let behind = alice.refresh_device_list(bob.user()).await.unwrap_err();
     assert!(matches!(behind, ListError::Refused(DeviceListRefused::Behind { .. })), "{behind}");
     let is_alarmed = |client: &TestClient| {
-        let mut questions = questions(client).into_iter();
+        let mut questions = pending_changes(client).into_iter();
         questions.any(|event| matches!(event.change, Change::Contradiction(_) | Change::Account(_)))
     };
     assert!(!is_alarmed(&alice) && !is_alarmed(&bob));

@@ -33,7 +33,7 @@ async fn assert_repairs(world: &World, bob: &TestClient) {
         assert_eq!(world.server.list("bob"), list);
         assert_eq!(reported(world), 1);
     }
-    assert_eq!(questions(bob), []);
+    assert_eq!(pending_changes(bob), []);
     open(bob, &first_message(&world.device("carol", 1), "bob").await);
 }
 

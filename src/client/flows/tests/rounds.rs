@@ -51,7 +51,7 @@ async fn timed<T>(future: impl Future<Output = T>) -> (T, Duration) {
 /// Whether the session with `user` is verified, and how long the send took.
 async fn send(alice: &Alice, user: &str) -> (bool, Duration) {
     let (outgoing, took) = timed(first_message(alice, user)).await;
-    (outgoing.session.peer.verified().is_some(), took)
+    (outgoing.session.peer.confirmed().is_some(), took)
 }
 
 /// The time of a request to the second nearest node, which is never less than that to the nearest.
@@ -60,30 +60,20 @@ fn second_opinion(from: Region) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_a_fresh_proof_a_first_contact_takes_one_fetch_even_over_new_connections() {
+async fn a_policy_that_requires_confirmation_asks_two_nodes_before_the_fetch() {
     let (world, _bob) = world_with_bob().await;
     for from in Region::ALL {
         let regions = Regions::new(&world.server, from);
-        // With `require_tlog`, two nodes are asked before the fetch.
-        let presets = [
-            (Preset::AvailabilityFirst, Duration::ZERO),
-            (Preset::SecurityFirst, second_opinion(from)),
-        ];
-        for (preset, before) in presets {
-            let alice = alice(&world, &regions, preset).await;
-            if !before.is_zero() {
-                connect(&alice).await;
-            }
-            let expected = (true, before + from.round_through(from));
-            assert_eq!(send(&alice, "bob").await, expected, "{from:?}, {preset}");
-        }
+        let alice = alice(&world, &regions, Preset::SecurityFirst).await;
+        connect(&alice).await;
+        let both = second_opinion(from) + from.round_through(from);
+        assert_eq!(send(&alice, "bob").await, (true, both), "{from:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn second_opinions_are_asked_for_beside_the_first() {
     let (world, bob) = world_with_bob().await;
-    world.clock.pass_hours(1);
     for from in Region::ALL {
         let alice = alice(&world, &Regions::new(&world.server, from), Preset::default()).await;
         connect(&alice).await;
@@ -92,7 +82,7 @@ async fn second_opinions_are_asked_for_beside_the_first() {
         assert_eq!(send(&alice, "bob").await, (true, from.round_through(from)), "known, {from:?}");
         let message = first_message(&bob, alice.user().as_str()).await.message;
         let (received, took) = timed(alice.receive(&message, b"ad")).await;
-        assert!(new_session(received.unwrap()).peer.verified().is_some());
+        assert!(new_session(received.unwrap()).peer.confirmed().is_some());
         assert_eq!(took, round, "receive, {from:?}");
         let (rotated, took) = timed(alice.rotate()).await;
         assert_eq!((rotated.is_ok(), took), (true, round), "write, {from:?}");
@@ -113,16 +103,16 @@ async fn many_new_contacts_take_few_rounds() {
     let regions = Regions::new(&world.server, Asia);
     let round = Asia.round_through(Asia);
     for (preset, count, at_most) in [
-        (Preset::AvailabilityFirst, 4, round),
         // The second node is asked over new connections.
+        (Preset::AvailabilityFirst, 4, 3 * second_opinion(Asia)),
         (Preset::SecurityFirst, 4, round + 3 * second_opinion(Asia)),
-        (Preset::AvailabilityFirst, users.len(), 3 * round),
+        (Preset::AvailabilityFirst, users.len(), round + 4 * second_opinion(Asia)),
     ] {
         let alice = alice(&world, &regions, preset).await;
         let (fetched, took) = timed(alice.fetch_many(&users[..count], false, None)).await;
         let bundle = |user: UserFetched| user.outcome.unwrap().bundles.remove(0);
         let bundles = fetched.unwrap().into_iter().map(|user| bundle(user).bundle.unwrap());
-        assert_eq!(bundles.filter(|bundle| bundle.is_verified()).count(), count);
+        assert_eq!(bundles.filter(|bundle| bundle.is_confirmed()).count(), count);
         assert!(took <= at_most, "{count} users, {preset}: {took:?}");
     }
 }
@@ -141,8 +131,6 @@ async fn no_key_is_taken_of_one_of_many_users_who_is_not_in_the_log_that_is_requ
 #[tokio::test(start_paused = true)]
 async fn a_region_that_is_cut_off_waits_for_the_others_only_once() {
     let (world, _bob) = world_with_bob().await;
-    // Only a second node can verify Bob.
-    world.clock.pass_hours(1);
     let regions = Regions::new(&world.server, Asia);
     let mut alice = alice(&world, &regions, Preset::default()).await;
     let restarted = |alice: Alice| {
@@ -199,8 +187,8 @@ async fn a_list_that_was_read_before_the_fetch_and_is_older_raises_no_alarm() {
         }
         let fetched = fetch(&alice, "bob").await.unwrap();
         let bundles = fetched.bundles.iter().map(|it| it.bundle.as_ref().unwrap());
-        assert_eq!(bundles.filter(|it| it.is_verified()).count(), 2, "{preset}");
+        assert_eq!(bundles.filter(|it| it.is_confirmed()).count(), 2, "{preset}");
         assert_eq!(fetched.attempts.len(), 1, "{preset}: the bundles were never in doubt");
-        assert!(questions(&alice).is_empty(), "{preset}");
+        assert!(pending_changes(&alice).is_empty(), "{preset}");
     }
 }

@@ -6,7 +6,7 @@ use super::*;
 use crate::{fake_server::Fault, keystore::Peer, protocol::TrustDecision};
 
 fn verified(device: &TestClient) -> Peer {
-    Peer::Verified(device.address().clone())
+    Peer::Confirmed(device.address().clone())
 }
 
 fn claimed(device: &TestClient) -> Peer {
@@ -33,14 +33,18 @@ async fn whoever_claims_the_name_of_another_is_refused_and_leaves_no_trace() {
         let message = first_message(&eve, "carol").await.message;
         let error = carol.receive(&message, b"ad").await.unwrap_err();
         assert!(matches!(error, ReceiveError::SenderNotRegistered), "{user}/{device}: {error}");
-        assert_eq!(carol.store.pinned_identity(eve.address()).unwrap(), None, "{user}/{device}");
+        assert_eq!(
+            carol.store.trust(eve.user()).unwrap().pinned_identity(eve.address().device()),
+            None,
+            "{user}/{device}"
+        );
     }
-    assert_eq!(questions(&carol), []);
+    assert_eq!(pending_changes(&carol), []);
     let pool = world.server.pool("anna", 1);
     for device in [&alice, &anna] {
         assert_eq!(peer(&carol, device).await, verified(device));
     }
-    assert_eq!(questions(&carol), []);
+    assert_eq!(pending_changes(&carol), []);
     assert_eq!(world.server.pool("anna", 1), pool, "asking about a sender uses no prekey");
 }
 
@@ -55,13 +59,13 @@ async fn a_name_that_was_claimed_offline_stays_free_for_its_owner() {
 
     let offline = open(&dora, &first_message(&alice, "dora").await);
     assert_eq!(offline.peer, claimed(&alice));
-    let known = dora.verify_peer(offline.id).await.unwrap().unwrap();
+    let known = dora.confirm_peer(offline.id).await.unwrap().unwrap();
     assert_eq!(known.peer, verified(&alice));
 
-    let error = dora.verify_peer(forged.id).await.unwrap_err();
+    let error = dora.confirm_peer(forged.id).await.unwrap_err();
     assert!(matches!(error, ReceiveError::SenderNotRegistered), "{error}");
     assert_eq!(dora.session(forged.id).unwrap().unwrap().peer, claimed(&alice));
-    dora.answer(&only_question(&dora), TrustDecision::Accept).unwrap();
+    dora.resolve(&only_change(&dora), TrustDecision::Accept).unwrap();
     let is_ended = |id| dora.session(id).unwrap().unwrap().is_ended;
     assert_eq!([is_ended(forged.id), is_ended(known.id)], [true, false]);
 }
@@ -76,7 +80,7 @@ async fn a_stranger_raises_no_question_about_somebody_known() {
     assert!(matches!(error, ReceiveError::SenderNotConfirmed), "{error}");
     let error = carol.receive(&forged, b"ad").await.unwrap_err();
     assert!(matches!(error, ReceiveError::SenderNotRegistered), "{error}");
-    assert_eq!(questions(&carol), []);
+    assert_eq!(pending_changes(&carol), []);
 
     // The same message is a question once the servers show its key.
     world.server.remove("alice", 1);
@@ -84,9 +88,9 @@ async fn a_stranger_raises_no_question_about_somebody_known() {
     let message = first_message(&new, "carol").await.message;
     let error = carol.receive(&message, b"ad").await.unwrap_err();
     let ReceiveError::IdentityChanged(changed) = error else { panic!("{error}") };
-    let question = only_question(&carol);
+    let question = only_change(&carol);
     assert_eq!(question.change, Change::Identity(*changed));
-    carol.answer(&question, TrustDecision::Accept).unwrap();
+    carol.resolve(&question, TrustDecision::Accept).unwrap();
     new_session(carol.receive(&message, b"ad").await.unwrap());
 }
 
@@ -110,7 +114,7 @@ async fn a_device_that_was_removed_writes_no_more_though_its_key_is_pinned() {
         world.server.next(Fault::LoseRequest);
         let received = new_session(alice.receive(&first, b"ad").await.unwrap());
         assert_eq!(received.peer, claimed(device), "no server answers");
-        let late = alice.verify_peer(received.id).await.unwrap_err();
+        let late = alice.confirm_peer(received.id).await.unwrap_err();
         let error = alice.receive(&second, b"ad").await.unwrap_err();
         for error in [late, error] {
             assert!(matches!(error, ReceiveError::SenderNotRegistered), "{error}");

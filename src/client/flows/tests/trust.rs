@@ -1,19 +1,13 @@
 //! Which keys a device trusts, and what it asks its user.
 
 use oncekey_types::{DeviceId, Seq};
-use oncekey_x3dh::{
-    Failure,
-    keys::{AuthenticationKeyPair, IdentityKeyPair},
-};
+use oncekey_x3dh::Failure;
 
 use super::*;
 use crate::{
     flows::SafetyNumberError,
     keystore::KeyStoreError,
-    protocol::{
-        DeviceListRefused, ListChange, NewDevices, PinnedDeviceList, TrustDecision, TrustEventId,
-        questioned_by,
-    },
+    protocol::{DeviceListRefused, ListChange, NewDevices, PinnedDeviceList, TrustDecision},
 };
 
 #[tokio::test]
@@ -25,16 +19,19 @@ async fn a_rejected_identity_stays_refused_and_is_not_asked_about_again() {
     for _ in 0..2 {
         fetch(&alice, "bob").await.unwrap();
     }
-    alice.answer(&only_question(&alice), TrustDecision::Reject).unwrap();
+    alice.resolve(&only_change(&alice), TrustDecision::Reject).unwrap();
     let refused = refusal(&alice, "bob").await;
     assert!(matches!(refused, BundleRefused::IdentityChanged(_)), "{refused}");
-    assert_eq!(questions(&alice), []);
-    assert_eq!(alice.store.pinned_identity(bob.address()).unwrap(), Some(*bob.identity()));
+    assert_eq!(pending_changes(&alice), []);
+    assert_eq!(
+        alice.store.trust(bob.user()).unwrap().pinned_identity(bob.address().device()),
+        Some(*bob.identity())
+    );
     // Another key is another question.
     world.server.forget("bob");
     world.published("bob", 1).await;
     fetch(&alice, "bob").await.unwrap();
-    let _ = only_question(&alice);
+    let _ = only_change(&alice);
 }
 
 #[tokio::test]
@@ -46,14 +43,13 @@ async fn an_answer_is_to_what_was_shown() {
         world.server.forget("bob");
         world.published("bob", 1).await;
         fetch(&alice, "bob").await.unwrap();
-        shown.push(only_question(&alice));
+        shown.push(only_change(&alice));
     }
     // The keys were exchanged while the user looked at the first question.
-    assert_eq!(shown[0].id, shown[1].id);
-    let error = alice.answer(&shown[0], TrustDecision::Accept).unwrap_err();
+    let error = alice.resolve(&shown[0], TrustDecision::Accept).unwrap_err();
     assert!(matches!(error, KeyStoreError::Stale), "{error}");
-    alice.answer(&shown[1], TrustDecision::Accept).unwrap();
-    let error = alice.answer(&shown[1], TrustDecision::Reject).unwrap_err();
+    alice.resolve(&shown[1], TrustDecision::Accept).unwrap();
+    let error = alice.resolve(&shown[1], TrustDecision::Reject).unwrap_err();
     assert!(matches!(error, KeyStoreError::Stale), "answered: {error}");
     assert!(fetch(&alice, "bob").await.unwrap().bundles[0].bundle.is_ok());
 }
@@ -65,17 +61,17 @@ async fn a_device_that_the_account_key_adds_is_trusted_and_announced() {
     let bob = User::new(&world, "bob");
     bob.device(1).await;
     fetch(&alice, "bob").await.unwrap();
-    assert_eq!(questions(&alice), [], "the first use asks nothing");
+    assert_eq!(pending_changes(&alice), [], "the first use asks nothing");
     let second = bob.device(2).await;
     let fetched = fetch(&alice, "bob").await.unwrap();
     assert!(fetched.bundles.iter().all(|bundle| bundle.bundle.is_ok()));
-    let event = only_question(&alice);
+    let event = only_change(&alice);
     let changed = devices_changed(&event);
     assert_eq!((changed.seq, numbers(&changed.added)), (Seq(2), vec![2]));
     assert_eq!((numbers(&changed.renewed), &changed.removed), (vec![], &vec![]));
     open(&alice, &first_message(&second, "alice").await);
 
-    alice.answer(&event, TrustDecision::Reject).unwrap();
+    alice.resolve(&event, TrustDecision::Reject).unwrap();
     let fetched = fetch(&alice, "bob").await.unwrap();
     let verdicts: Vec<_> = fetched.bundles.iter().map(|bundle| bundle.bundle.is_ok()).collect();
     assert_eq!(verdicts, [true, false], "the user has said no");
@@ -92,15 +88,15 @@ async fn a_device_that_is_questioned_waits_for_its_answer_both_ways() {
     let second = bob.device(2).await;
     let fetched = fetch(&alice, "bob").await.unwrap();
     assert!(fetched.bundles[0].bundle.is_ok());
-    let event = only_question(&alice);
+    let event = only_change(&alice);
     let refused = fetched.bundles[1].bundle.as_ref().unwrap_err();
-    assert_eq!(*refused, BundleRefused::Questioned { event: event.id });
+    assert_eq!(*refused, BundleRefused::NotAccepted);
     let outgoing = first_message(&second, "alice").await;
     let error = receive_error(&alice, &outgoing.message);
-    assert!(matches!(error, ReceiveError::Questioned { event: e } if e == event.id), "{error}");
+    assert!(matches!(error, ReceiveError::NotAccepted), "{error}");
     assert_eq!(error.failure(), Some(Failure::IdentityChanged));
 
-    alice.answer(&event, TrustDecision::Accept).unwrap();
+    alice.resolve(&event, TrustDecision::Accept).unwrap();
     assert!(fetch(&alice, "bob").await.unwrap().bundles[1].bundle.is_ok());
     open(&alice, &outgoing);
 }
@@ -122,14 +118,14 @@ async fn a_user_who_lost_every_device_is_trusted_again_when_the_answer_is_yes() 
 
         let refused = list_refusal(fetch(&alice, "bob").await.unwrap_err());
         assert_eq!(refused, DeviceListRefused::AccountChanged);
-        let event = only_question(&alice);
+        let event = only_change(&alice);
         let Change::Account(changed) = &event.change else { panic!("{event:?}") };
         assert_eq!(changed.pinned, *before.account().public());
         assert_eq!(changed.offered.as_ref().unwrap().account(), after.account().public());
-        alice.answer(&event, TrustDecision::Accept).unwrap();
+        alice.resolve(&event, TrustDecision::Accept).unwrap();
         open(&new, &first_message(&alice, "bob").await);
         open(&alice, &first_message(&new, "alice").await);
-        assert_eq!(questions(&alice), []);
+        assert_eq!(pending_changes(&alice), []);
     }
 }
 
@@ -179,10 +175,10 @@ async fn a_node_without_a_quorum_may_be_behind_and_raises_no_alarm() {
         assert!(fetched.bundles.iter().all(|bundle| bundle.bundle.is_ok()), "the pin stands");
         let error = alice.refresh_device_list(&user_id("bob")).await.unwrap_err();
         assert!(error.is_retryable(), "{error}");
-        assert_eq!(questions(&alice), []);
+        assert_eq!(pending_changes(&alice), []);
         world.server.cut_off(None);
         assert!(fetch(&alice, "bob").await.is_err(), "with a quorum there is no excuse");
-        alice.answer(&only_question(&alice), TrustDecision::Reject).unwrap();
+        alice.resolve(&only_change(&alice), TrustDecision::Reject).unwrap();
     }
 }
 
@@ -200,7 +196,7 @@ async fn a_repeated_answer_from_before_the_list_changed_is_no_contradiction() {
     assert!(fetched.repeated);
     assert!(fetched.bundles[0].bundle.is_ok());
     assert_eq!(fetched.hidden, [DeviceId(2)], "not registered then");
-    assert!(matches!(only_question(&alice).change, Change::Devices(_)));
+    assert!(matches!(only_change(&alice).change, Change::Devices(_)));
 }
 
 #[tokio::test]
@@ -216,11 +212,11 @@ async fn both_users_see_the_same_safety_number() {
     for (client, other) in [(&a, "bob"), (&b, "alice"), (&plain, "alice")] {
         client.refresh_device_list(&user_id(other)).await.unwrap();
     }
-    let seen_by_alice = a.safety_number(&user_id("bob")).unwrap();
-    let seen_by_bob = plain.safety_number(&user_id("alice")).unwrap();
+    let seen_by_alice = a.safety_number(&user_id("bob")).unwrap().current;
+    let seen_by_bob = plain.safety_number(&user_id("alice")).unwrap().current;
     assert_eq!(seen_by_alice.to_string().len(), 60);
     assert_eq!(seen_by_alice.to_string(), seen_by_bob.to_string());
-    assert_eq!(seen_by_bob, b.safety_number(&user_id("alice")).unwrap());
+    assert_eq!(seen_by_bob, b.safety_number(&user_id("alice")).unwrap().current);
     assert_eq!(seen_by_alice.matches_code(&seen_by_bob.to_code()), Ok(true));
 }
 
@@ -241,55 +237,19 @@ async fn the_safety_number_tells_who_has_the_offered_account_key() {
         for client in [&alice, &old] {
             client.refresh_device_list(new.user()).await.unwrap_err();
         }
-        let question = only_question(&alice);
-        let Change::Account(changed) = &question.change else { panic!("{question:?}") };
+        alice.resolve(&only_change(&alice), TrustDecision::Reject).unwrap();
 
         // Bob has the old key if a thief has started over, and the new one if he has.
         let [with_old, with_new] =
-            [&old, &new].map(|bob| bob.safety_number(alice.user()).unwrap().to_string());
-        let number = || alice.safety_number(new.user()).unwrap().to_string();
+            [&old, &new].map(|bob| bob.safety_number(alice.user()).unwrap().current.to_string());
+        let number = || alice.safety_number(new.user()).unwrap().current.to_string();
         assert_ne!(with_old, with_new);
-        assert_ne!(number(), with_old);
-        assert_eq!(number() == with_new, !has_session);
-        assert_eq!(alice.safety_number_if_accepted(changed).unwrap().to_string(), with_new);
-        alice.answer(&question, TrustDecision::Accept).unwrap();
+        assert_eq!(number(), with_old);
+        assert_eq!(alice.safety_number(new.user()).unwrap().offered.unwrap().to_string(), with_new);
+        assert!(!alice.mark_verified(new.user(), &with_new[1..]).unwrap());
+        assert!(alice.mark_verified(new.user(), &with_new).unwrap());
+        assert_eq!(alice.verification(new.user()).unwrap(), Some(crate::Verification::Verified));
         assert_eq!(number(), with_new);
-    }
-}
-
-#[test]
-fn the_last_answer_about_a_device_counts() {
-    let identity = *IdentityKeyPair::generate(&mut os_random()).public();
-    let listed = ListedDevice {
-        device: DeviceId(1),
-        identity,
-        authentication: *AuthenticationKeyPair::generate(&mut os_random()).public(),
-        added_at: TimestampMs(0).to_seconds(),
-    };
-    let event = |id: u64, trusted: bool, answer: Option<TrustDecision>| {
-        let change = Change::Devices(DevicesChanged {
-            user: user_id("bob"),
-            seq: Seq(id),
-            added: vec![listed],
-            renewed: Vec::new(),
-            removed: Vec::new(),
-            trusted,
-        });
-        (TrustEvent { id: TrustEventId(id), noticed: TimestampMs(0), change }, answer)
-    };
-    let (yes, no) = (Some(TrustDecision::Accept), Some(TrustDecision::Reject));
-    for (events, expected) in [
-        (vec![], None),
-        (vec![event(1, true, None)], None),
-        (vec![event(1, false, None)], Some(1)),
-        (vec![event(1, true, no)], Some(1)),
-        (vec![event(1, false, yes)], None),
-        (vec![event(1, true, no), event(2, false, yes)], None),
-        (vec![event(1, false, yes), event(2, false, None)], Some(2)),
-    ] {
-        let by = questioned_by(&events, DeviceId(1), &identity);
-        assert_eq!(by, expected.map(TrustEventId), "{events:?}");
-        assert_eq!(questioned_by(&events, DeviceId(2), &identity), None, "{events:?}");
     }
 }
 
@@ -303,14 +263,14 @@ async fn sessions_with_a_device_end_when_it_is_removed_or_rejected() {
     let sent = first_messages(&alice, "bob").await.unwrap().into_iter();
     let ids: Vec<_> = sent.map(|(_, outgoing)| outgoing.unwrap().session.id).collect();
     let late = fetch(&alice, "bob").await.unwrap().bundles.split_off(1);
-    alice.answer(&only_question(&alice), TrustDecision::Reject).unwrap();
+    alice.resolve(&only_change(&alice), TrustDecision::Reject).unwrap();
     phone.remove_device(DeviceId(2)).await.unwrap();
     alice.refresh_device_list(phone.user()).await.unwrap();
 
-    assert_eq!(devices_changed(&only_question(&alice)).removed, [DeviceId(2)]);
+    assert_eq!(devices_changed(&only_change(&alice)).removed, [DeviceId(2)]);
     let state = |id: &_| {
         let session = alice.session(*id).unwrap().unwrap();
-        (session.peer.verified().is_some(), session.is_ended, session.keys.is_some())
+        (session.peer.confirmed().is_some(), session.is_ended, session.keys.is_some())
     };
     let (live, ended) = ((true, false, true), (false, true, false));
     assert_eq!(ids.iter().map(state).collect::<Vec<_>>(), [live, ended, ended]);
@@ -329,11 +289,11 @@ async fn a_session_with_a_device_that_is_listed_later_goes_on() {
     let id = new_session(alice.receive(&message, b"ad").await.unwrap()).id;
     phone.reset_account_key(1).await.unwrap();
     alice.refresh_device_list(phone.user()).await.unwrap();
-    assert!(matches!(only_question(&alice).change, Change::Unlisted(_)));
-    assert_eq!(alice.session(id).unwrap().unwrap().peer.verified(), None);
+    assert!(matches!(only_change(&alice).change, Change::Unlisted(_)));
+    assert_eq!(alice.session(id).unwrap().unwrap().peer.confirmed(), None);
 
     phone.add_device(laptop.listed()).await.unwrap();
-    let session = alice.verify_peer(id).await.unwrap().unwrap();
-    assert!(session.peer.verified().is_some() && session.keys.is_some());
-    assert_eq!(numbers(&devices_changed(&only_question(&alice)).added), [2]);
+    let session = alice.confirm_peer(id).await.unwrap().unwrap();
+    assert!(session.peer.confirmed().is_some() && session.keys.is_some());
+    assert_eq!(numbers(&devices_changed(&only_change(&alice)).added), [2]);
 }

@@ -1,32 +1,37 @@
 //! The tables of a messenger. A step of a messenger changes several of them together with its ratchets, so they are
 //! reached through an open transaction, a [`Tx`], and the messenger decides what belongs into one.
 //!
-//! `contacts` has what is known about users, `sessions` the ratchets, `outgoing` the messages that wait for a receipt,
-//! and `incoming` those that have arrived.
+//! `state` has what is known about users, `sessions` the ratchets, `outgoing` the messages that wait for a receipt,
+//! `incoming` those that have arrived, and `held` the envelopes that wait for trust.
 
-mod contacts;
+mod held;
 mod incoming;
 mod outgoing;
 mod sessions;
+mod state;
 
 use oncekey_types::{DeviceId, TimestampMs, UserId};
-use oncekey_x3dh::{Address, keys::IdentityPublic};
+use oncekey_x3dh::keys::IdentityPublic;
 use rusqlite::Row;
 use serde::{Serialize, de::DeserializeOwned};
 
-pub(crate) use contacts::{CheckFailure, Contact, NextAccessKey};
-pub(crate) use incoming::{Arrival, ArrivalState, Entry, Held, Owed};
-pub(crate) use outgoing::{Delivery, NewMessage, Target};
-pub(crate) use sessions::RatchetSession;
+pub(crate) use held::{Held, HeldId, NewHeld};
+pub(crate) use incoming::{Arrival, ArrivalState, Entry, InboxId, Owed};
+pub(crate) use outgoing::{Delivery, NewMessage, OutboxId, Target};
+pub(crate) use sessions::{RatchetSession, SESSIONS_PER_DEVICE_MAX};
+pub(crate) use state::{Conversation, NextAccessKey, OwnState, PartialSnapshot, PlannedFetch};
 
 use super::{
     KeyStoreError, SqliteKeyStore,
     db::{Db, blob, number, user_of},
     seal::Record,
 };
-use crate::protocol::{
-    Reason,
-    packet::{decode, encode},
+use crate::{
+    protocol::{
+        PeerDevice, Reason,
+        packet::{decode, encode},
+    },
+    trust::Traffic,
 };
 
 type Result<T> = std::result::Result<T, KeyStoreError>;
@@ -37,33 +42,8 @@ const QUEUE: &str = "queue";
 #[derive(Clone, Copy)]
 pub(crate) struct Tx<'a>(pub(super) Db<'a>);
 
-/// One installation of the application. A device that is reinstalled keeps its number, but is another one.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct PeerDevice {
-    pub(crate) user: UserId,
-    pub(crate) device: DeviceId,
-    pub(crate) identity: IdentityPublic,
-}
-
-impl PeerDevice {
-    pub(crate) fn address(&self) -> Address {
-        Address::new(&self.user, self.device)
-    }
-
-    /// Reads the columns `user`, `device` and `identity`.
-    fn of(row: &Row<'_>) -> Result<Self> {
-        let column = |name| row.as_ref().column_index(name);
-        let identity = IdentityPublic::from_tagged_bytes(blob(row, column("identity")?, QUEUE)?);
-        Ok(Self {
-            user: user_of(row, column("user")?, QUEUE)?,
-            device: DeviceId(row.get("device")?),
-            identity: identity.map_err(|_| KeyStoreError::Damaged { record: QUEUE })?,
-        })
-    }
-}
-
 impl SqliteKeyStore {
-    /// Runs `step` in one transaction. Nearly every step that writes replaces a ratchet or erases a text, so the old
+    /// Runs `step` in one transaction. Nearly every step that writes replaces a ratchet or erases a message, so the old
     /// versions are then removed from the write-ahead log.
     pub(crate) fn transact<R>(&self, step: impl FnOnce(Tx<'_>) -> Result<R>) -> Result<R> {
         let (result, has_written) = self.write(|db| {
@@ -102,4 +82,23 @@ fn time(row: &Row<'_>, column: &str) -> Result<TimestampMs> {
 
 fn reason(row: &Row<'_>) -> Result<Reason> {
     decode(&row.get::<_, Vec<u8>>("reason")?).ok_or(KeyStoreError::Damaged { record: QUEUE })
+}
+
+fn time_or_null(row: &Row<'_>, column: &str) -> Result<Option<TimestampMs>> {
+    row.get::<_, Option<i64>>(column)?.map(|_| time(row, column)).transpose()
+}
+
+fn traffic(row: &Row<'_>) -> Result<Traffic> {
+    Ok(if row.get("has_payload")? { Traffic::Payload } else { Traffic::Control })
+}
+
+/// Reads the columns `user`, `device` and `identity`.
+fn peer(row: &Row<'_>) -> Result<PeerDevice> {
+    let column = |name| row.as_ref().column_index(name);
+    let identity = IdentityPublic::from_tagged_bytes(blob(row, column("identity")?, QUEUE)?);
+    Ok(PeerDevice {
+        user: user_of(row, column("user")?, QUEUE)?,
+        device: DeviceId(row.get("device")?),
+        identity: identity.map_err(|_| KeyStoreError::Damaged { record: QUEUE })?,
+    })
 }

@@ -3,7 +3,7 @@
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 use rusqlite::{Row, params};
 
-use super::{PeerDevice, QUEUE, Result, Tx, reason, time};
+use super::{QUEUE, Result, Tx, peer, reason, time, time_or_null, traffic};
 use crate::{
     keystore::{
         KeyStoreError, SessionId,
@@ -11,12 +11,13 @@ use crate::{
         seal::Record,
     },
     protocol::{
-        Reason,
+        PeerDevice, Reason,
         packet::{MessageId, Payload, encode},
     },
+    trust::Traffic,
 };
 
-const SELECT: &str = "SELECT delivery.*, id, is_notice, text_id, created_ms
+const SELECT: &str = "SELECT delivery.*, id, NOT is_notice AS has_payload, app_id, created_ms
      FROM delivery JOIN message ON message = message.number";
 
 /// A message to store.
@@ -24,7 +25,7 @@ pub(crate) struct NewMessage<'a> {
     pub(crate) id: MessageId,
     /// None for a notice.
     pub(crate) payload: Option<&'a Payload>,
-    /// For a text, a hash of the arguments of `send`.
+    /// A hash of the arguments of `send`.
     pub(crate) digest: Option<[u8; 32]>,
     pub(crate) to: &'a [UserId],
 }
@@ -42,20 +43,25 @@ pub(crate) struct Delivery {
     number: i64,
     message: i64,
     pub(crate) id: MessageId,
-    pub(crate) is_notice: bool,
-    pub(crate) text_id: Option<String>,
+    pub(crate) traffic: Traffic,
+    pub(crate) app_id: Option<String>,
     pub(crate) created: TimestampMs,
     pub(crate) target: Target,
     pub(crate) transmissions: u32,
     pub(crate) repairs: u32,
+    /// The session of the last transmission, unless the device could not decrypt that.
     pub(crate) session: Option<SessionId>,
+    pub(crate) first_sent: Option<TimestampMs>,
 }
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OutboxId(pub(crate) i64);
 
 /// An envelope that the application has not confirmed.
 pub(crate) struct Queued {
-    pub(crate) number: i64,
+    pub(crate) number: OutboxId,
     pub(crate) to: PeerDevice,
-    pub(crate) has_payload: bool,
+    pub(crate) traffic: Traffic,
     pub(crate) envelope: Vec<u8>,
 }
 
@@ -78,13 +84,18 @@ impl Target {
 impl Tx<'_> {
     /// Stores a message with a delivery to each user, which is due at once.
     pub(crate) fn add_message(self, new: &NewMessage<'_>, now: TimestampMs) -> Result<()> {
-        let payload = new.payload.map(|it| self.seal(Record::Payload(new.id), it)).transpose()?;
-        let text_id = new.payload.and_then(|it| it.text.as_ref()).map(|text| text.id.as_str());
-        let digest = text_id.zip(new.digest).map(|(id, it)| self.seal(Record::Digest(id), &it));
+        let payload =
+            new.payload.map(|payload| self.seal(Record::Payload(new.id), payload)).transpose()?;
+        let app_id = new
+            .payload
+            .and_then(|payload| payload.content.as_ref())
+            .map(|content| content.id.as_str());
+        let digest =
+            app_id.zip(new.digest).map(|(id, digest)| self.seal(Record::Digest(id), &digest));
         self.run(
-            "INSERT INTO message (id, is_notice, payload_sealed, text_id, digest_sealed, created_ms)
+            "INSERT INTO message (id, is_notice, payload_sealed, app_id, digest_sealed, created_ms)
              VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
-            params![new.id.0, payload.is_none(), payload, text_id, digest.transpose()?, int(now.0)],
+            params![new.id.0, payload.is_none(), payload, app_id, digest.transpose()?, int(now.0)],
         )?;
         let message = self.0.last_insert_rowid();
         for user in new.to {
@@ -94,10 +105,10 @@ impl Tx<'_> {
         self.erase_if_done(message)
     }
 
-    /// The hash that the text with this id was stored with.
-    pub(crate) fn digest(self, text_id: &str) -> Result<Option<[u8; 32]>> {
-        let sql = "SELECT digest_sealed FROM message WHERE text_id = ?1";
-        self.0.row(sql, [text_id], |row| self.open(Record::Digest(text_id), blob(row, 0, QUEUE)?))
+    /// The hash that the message with this id was stored with.
+    pub(crate) fn digest(self, app_id: &str) -> Result<Option<[u8; 32]>> {
+        let sql = "SELECT digest_sealed FROM message WHERE app_id = ?1";
+        self.0.row(sql, [app_id], |row| self.open(Record::Digest(app_id), blob(row, 0, QUEUE)?))
     }
 
     pub(crate) fn payload(self, delivery: &Delivery) -> Result<Payload> {
@@ -106,10 +117,10 @@ impl Tx<'_> {
         self.0.row(sql, [delivery.message], read)?.ok_or(KeyStoreError::Damaged { record: QUEUE })
     }
 
-    /// The deliveries of a text that wait or have failed.
-    pub(crate) fn left_out(self, text_id: &str) -> Result<Vec<(Target, Reason)>> {
-        let sql = format!("{SELECT} WHERE text_id = ?1 AND reason NOT NULL ORDER BY user, device");
-        self.0.rows(&sql, [text_id], |row| Ok((target(row)?, reason(row)?)))
+    /// The deliveries of a message that wait or have failed.
+    pub(crate) fn unsent(self, app_id: &str) -> Result<Vec<(Target, Reason)>> {
+        let sql = format!("{SELECT} WHERE app_id = ?1 AND reason NOT NULL ORDER BY user, device");
+        self.0.rows(&sql, [app_id], |row| Ok((target(row)?, reason(row)?)))
     }
 
     /// The users who have a due delivery, an envelope in the outbox, or a message without a reply.
@@ -140,6 +151,15 @@ impl Tx<'_> {
             params![id.0, peer.user.as_str(), peer.identity.to_tagged_bytes()],
             delivery,
         )
+    }
+
+    /// When the oldest message was written for which a receipt of `peer` is due.
+    pub(crate) fn oldest_unconfirmed(self, peer: &PeerDevice) -> Result<Option<TimestampMs>> {
+        let sql = "SELECT created_ms FROM message WHERE number = (
+             SELECT min(message) FROM delivery WHERE user = ?1 AND identity = ?2 AND NOT failed)";
+        self.0.row(sql, params![peer.user.as_str(), peer.identity.to_tagged_bytes()], |row| {
+            time(row, "created_ms")
+        })
     }
 
     /// Replaces a delivery to a user by one to each of the `devices`.
@@ -206,15 +226,18 @@ impl Tx<'_> {
         delivery: &Delivery,
         session: Option<SessionId>,
         envelope: &[u8],
+        now: TimestampMs,
     ) -> Result<()> {
         self.run(
-            "UPDATE delivery SET transmissions = transmissions + 1, session = ?2, due_ms = NULL, reason = NULL
+            "UPDATE delivery SET transmissions = transmissions + 1, session = ?2, due_ms = NULL, reason = NULL,
+                 first_sent_ms = coalesce(first_sent_ms, ?3)
              WHERE number = ?1",
-            params![delivery.number, session.map(|id| id.0)],
+            params![delivery.number, session.map(|id| id.0), int(now.0)],
         )?;
         let sql = "INSERT INTO outbox (delivery, user, device, identity, has_payload, envelope)
              SELECT number, user, device, identity, ?2, ?3 FROM delivery WHERE number = ?1";
-        self.run(sql, params![delivery.number, !delivery.is_notice, envelope]).map(drop)
+        self.run(sql, params![delivery.number, delivery.traffic == Traffic::Payload, envelope])
+            .map(drop)
     }
 
     pub(crate) fn queue_reply(self, to: &PeerDevice, envelope: &[u8]) -> Result<()> {
@@ -226,16 +249,16 @@ impl Tx<'_> {
     pub(crate) fn outbox(self) -> Result<Vec<Queued>> {
         self.0.rows("SELECT * FROM outbox ORDER BY number", [], |row| {
             Ok(Queued {
-                number: row.get("number")?,
-                to: PeerDevice::of(row)?,
-                has_payload: row.get("has_payload")?,
+                number: OutboxId(row.get("number")?),
+                to: peer(row)?,
+                traffic: traffic(row)?,
                 envelope: row.get("envelope")?,
             })
         })
     }
 
     /// Takes an envelope out of the outbox, and returns its delivery if it has one. Give that a new time or end it.
-    pub(crate) fn dequeue(self, number: i64) -> Result<Option<Delivery>> {
+    pub(crate) fn dequeue(self, OutboxId(number): OutboxId) -> Result<Option<Delivery>> {
         let sql = format!(
             "{SELECT} WHERE delivery.number = (SELECT delivery FROM outbox WHERE number = ?1)"
         );
@@ -276,7 +299,7 @@ impl Tx<'_> {
 
 fn target(row: &Row<'_>) -> Result<Target> {
     Ok(match row.get::<_, Option<u32>>("device")? {
-        Some(_) => Target::Device(Box::new(PeerDevice::of(row)?)),
+        Some(_) => Target::Device(Box::new(peer(row)?)),
         None => Target::User(user_of(row, row.as_ref().column_index("user")?, QUEUE)?),
     })
 }
@@ -286,11 +309,12 @@ fn delivery(row: &Row<'_>) -> Result<Delivery> {
         number: row.get("number")?,
         message: row.get("message")?,
         id: MessageId(row.get("id")?),
-        is_notice: row.get("is_notice")?,
-        text_id: row.get("text_id")?,
+        traffic: traffic(row)?,
+        app_id: row.get("app_id")?,
         created: time(row, "created_ms")?,
         target: target(row)?,
         transmissions: row.get("transmissions")?,
+        first_sent: time_or_null(row, "first_sent_ms")?,
         repairs: row.get("repairs")?,
         session: row.get::<_, Option<[u8; 32]>>("session")?.map(SessionId),
     })

@@ -1,93 +1,95 @@
 //! Sessions with a ratchet.
+//!
+//! A device has one *active* session with a peer, or two if both have begun one at the same time. A session that has been
+//! replaced is *retired*: it only decrypts messages that are late, and repeats those that were first sent in it.
 
 use oncekey_types::{TimestampMs, UnixSeconds, UserId};
 use oncekey_x3dh::{ratchet::Ratchet, responder::Commit};
 use rusqlite::{Row, params};
+use zeroize::Zeroizing;
 
-use super::{PeerDevice, QUEUE, Result, Tx, time};
-use crate::keystore::{
-    KeyStoreError, Session, SessionId, Started,
-    db::{blob, int},
-    handshake,
-    seal::Record,
+use super::{QUEUE, Result, Tx, peer, time, time_or_null};
+use crate::{
+    keystore::{
+        KeyStoreError, Role, Session,
+        db::{blob, int},
+        handshake,
+        seal::Record,
+        trust::{END_SESSION, WITH_PEER},
+    },
+    protocol::{PeerDevice, SessionId, packet::encode},
 };
 
-/// Most sessions with one device. The older ones only read messages that are late.
-const SESSIONS_PER_DEVICE_MAX: u32 = 8;
+/// Most sessions with one device.
+pub(crate) const SESSIONS_PER_DEVICE_MAX: usize = 8;
 
 const SELECT: &str =
-    "SELECT id, CAST(peer_user AS TEXT) AS user, peer_device AS device, peer_identity AS identity,
-         first_message, created_ms, ratchet_sealed
+    "SELECT ratchet_sealed, id, role, CAST(peer_user AS TEXT) AS user, peer_device AS device,
+         peer_identity AS identity, first_message, crossed, retired_ms, created_ms
      FROM session WHERE ratchet_sealed NOT NULL";
-const WITH_PEER: &str = "peer_user = ?1 AND peer_device = ?2 AND peer_identity = ?3";
-const BEST_FIRST: &str = "ORDER BY broken, generation DESC, id";
-/// Erases all that a session could go on with. Its row stays, so that a replay of its handshake is recognized.
-const END: &str = "UPDATE session
-     SET ended = 1, peer_verified = 0, ratchet_sealed = NULL, first_message = NULL, skipped_s = NULL";
 
 /// A session that has not ended.
 pub(crate) struct RatchetSession {
     pub(crate) id: SessionId,
     pub(crate) peer: PeerDevice,
+    pub(crate) role: Role,
     pub(crate) ratchet: Ratchet,
     /// The first message of a handshake that this device has started, until the peer answers.
     pub(crate) handshake: Option<Vec<u8>>,
+    /// The session that the peer has begun before it knew of this one.
+    pub(crate) crossed: Option<SessionId>,
+    /// When it was retired, or has last decrypted a message since.
+    pub(crate) retired: Option<TimestampMs>,
     pub(crate) began: TimestampMs,
 }
 
 impl Tx<'_> {
-    /// Stores a handshake that this device starts. It becomes a session with [`begin_session`](Self::begin_session).
-    pub(crate) fn start_handshake(
-        self,
-        session: &Session,
-        message: &[u8],
-        now: TimestampMs,
-    ) -> Result<bool> {
-        Ok(matches!(handshake::start(self.0, session, message, None, now)?, Started::Stored(_)))
+    /// Stores a handshake that this device starts, unless it has used the same one-time prekey before. It becomes a session
+    /// with [`begin_session`](Self::begin_session).
+    pub(crate) fn start_handshake(self, session: &Session, now: TimestampMs) -> Result<bool> {
+        if handshake::session_with_same_prekey(self.0, session)?.is_some() {
+            return Ok(false);
+        }
+        let keys = session.keys.as_ref().ok_or(KeyStoreError::Damaged { record: QUEUE })?;
+        handshake::insert(self.0, session, keys, None, now)?;
+        Ok(true)
     }
 
     /// Stores a handshake that this device accepts, and erases its one-time prekeys.
     pub(crate) fn accept_handshake(self, commit: &Commit, now: TimestampMs) -> Result<()> {
-        handshake::accept(self.0, commit, None, now).map(drop)
+        handshake::accept(self.0, commit, now).map(drop)
     }
 
-    /// Replaces the keys of a handshake by a ratchet, and ends the peer's worst session if it has too many.
-    pub(crate) fn begin_session(
-        self,
-        id: SessionId,
-        peer: &PeerDevice,
-        generation: u32,
-        ratchet: &Ratchet,
-    ) -> Result<()> {
-        let (user, key) = (peer.user.as_bytes(), peer.identity.to_tagged_bytes());
-        let sql = format!(
-            "{END} WHERE id IN (SELECT id FROM session WHERE ratchet_sealed NOT NULL AND {WITH_PEER}
-                 {BEST_FIRST} LIMIT -1 OFFSET ?4)"
-        );
-        self.run(&sql, params![user, peer.device.0, key, SESSIONS_PER_DEVICE_MAX - 1])?;
-        let sql = "UPDATE session SET sealed = NULL, generation = ?2 WHERE id = ?1";
-        self.run(sql, params![id.0, generation])?;
-        self.save_ratchet(id, ratchet)
+    /// Replaces the keys of a handshake by a ratchet, and ends the peer's oldest session if it has too many.
+    pub(crate) fn begin_session(self, session: &RatchetSession) -> Result<()> {
+        for excess in self.sessions_with(&session.peer)?.iter().skip(SESSIONS_PER_DEVICE_MAX - 1) {
+            self.run(&format!("{END_SESSION} WHERE id = ?1"), [excess.id.0])?;
+        }
+        self.save_session(session)
     }
 
-    pub(crate) fn save_ratchet(self, id: SessionId, ratchet: &Ratchet) -> Result<()> {
-        let sealed = self.0.sealer.seal(Record::Ratchet(id), &ratchet.to_bytes())?;
-        let skipped = ratchet.oldest_skipped().map(|time| int(time.0));
-        let sql = "UPDATE session SET ratchet_sealed = ?2, skipped_s = ?3 WHERE id = ?1";
-        self.run(sql, params![id.0, sealed, skipped]).map(drop)
+    pub(crate) fn save_session(self, session: &RatchetSession) -> Result<()> {
+        let binding = binding(&session.peer, session.role);
+        let secret = Zeroizing::new([&binding[..], &session.ratchet.to_bytes()].concat());
+        let sql = "UPDATE session SET sealed = NULL, ratchet_sealed = ?2, skipped_s = ?3, first_message = ?4,
+                 crossed = ?5, retired_ms = ?6
+             WHERE id = ?1";
+        let values = params![
+            session.id.0,
+            self.0.sealer.seal(Record::Ratchet(session.id), &secret)?,
+            session.ratchet.oldest_skipped().map(|time| int(time.0)),
+            session.handshake,
+            session.crossed.map(|id| id.0),
+            session.retired.map(|time| int(time.0))
+        ];
+        self.run(sql, values).map(drop)
     }
 
-    pub(crate) fn mark_answered(self, id: SessionId) -> Result<()> {
-        self.run("UPDATE session SET first_message = NULL WHERE id = ?1", [id.0]).map(drop)
-    }
-
-    /// Stops sending in a session, and in the older ones with its peer.
-    pub(crate) fn mark_broken(self, id: SessionId) -> Result<()> {
-        let sql = "UPDATE session SET broken = 1 FROM session AS named
-             WHERE named.id = ?1 AND session.peer_user = named.peer_user
-                 AND session.peer_identity = named.peer_identity
-                 AND session.generation <= named.generation";
-        self.run(sql, [id.0]).map(drop)
+    pub(crate) fn retire_sessions(self, peer: &PeerDevice, now: TimestampMs) -> Result<()> {
+        let sql =
+            format!("UPDATE session SET retired_ms = ?4 WHERE {WITH_PEER} AND retired_ms IS NULL");
+        let identity = peer.identity.to_tagged_bytes();
+        self.run(&sql, params![peer.user.as_bytes(), peer.device.0, identity, int(now.0)]).map(drop)
     }
 
     pub(crate) fn session(
@@ -100,20 +102,15 @@ impl Tx<'_> {
         Ok(session.filter(|session| session.peer == *peer))
     }
 
-    /// The session to send in: that of the highest generation, and among equals the one with the lowest id. Both sides
-    /// choose the same, so sessions that have crossed converge. Sesame's rule, the session that was last received in,
-    /// lets two devices that answer each other at once swap their sessions for ever.
-    pub(crate) fn current_session(self, peer: &PeerDevice) -> Result<Option<RatchetSession>> {
-        let sql = format!("{SELECT} AND NOT broken AND {WITH_PEER} {BEST_FIRST} LIMIT 1");
-        let with = params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes()];
-        self.0.row(&sql, with, |row| self.session_of(row))
+    /// The active sessions with `peer`, and then the retired ones, the most recently used first.
+    pub(crate) fn sessions_with(self, peer: &PeerDevice) -> Result<Vec<RatchetSession>> {
+        self.select_sessions(peer, "ORDER BY retired_ms DESC NULLS FIRST, created_ms DESC")
     }
 
-    /// The generation of a new session with `peer`: above all that there were.
-    pub(crate) fn next_generation(self, peer: &PeerDevice) -> Result<u32> {
-        let sql = format!("SELECT coalesce(max(generation), 0) FROM session WHERE {WITH_PEER}");
-        let with = params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes()];
-        Ok(self.0.query_row(&sql, with, |row| row.get::<_, u32>(0))?.saturating_add(1))
+    /// The session to send in. Of two active ones, it is the one that this device has begun, because an identity key alone
+    /// is enough to begin the other.
+    pub(crate) fn current_session(self, peer: &PeerDevice) -> Result<Option<RatchetSession>> {
+        Ok(self.select_sessions(peer, "AND retired_ms IS NULL ORDER BY role LIMIT 1")?.pop())
     }
 
     pub(crate) fn sessions(self) -> Result<Vec<RatchetSession>> {
@@ -121,15 +118,19 @@ impl Tx<'_> {
         self.0.rows(&sql, [], |row| self.session_of(row))
     }
 
-    pub(crate) fn users_with_sessions(self) -> Result<Vec<UserId>> {
-        self.users(
-            "SELECT DISTINCT CAST(peer_user AS TEXT) FROM session WHERE ratchet_sealed NOT NULL",
-            [],
-        )
+    pub(crate) fn has_sessions(self, user: &UserId) -> Result<bool> {
+        let sql = "SELECT 1 FROM session WHERE peer_user = ?1 AND NOT ended LIMIT 1";
+        Ok(self.0.row(sql, [user.as_bytes()], |_| Ok(()))?.is_some())
     }
 
     pub(crate) fn end_sessions(self, user: &UserId) -> Result<usize> {
-        self.run(&format!("{END} WHERE peer_user = ?1 AND NOT ended"), [user.as_bytes()])
+        self.run(&format!("{END_SESSION} WHERE peer_user = ?1 AND NOT ended"), [user.as_bytes()])
+    }
+
+    /// Ends the retired sessions that have been unused since before `time`.
+    pub(crate) fn end_retired_sessions(self, time: TimestampMs) -> Result<()> {
+        self.run(&format!("{END_SESSION} WHERE retired_ms < ?1 AND NOT ended"), [int(time.0)])
+            .map(drop)
     }
 
     /// Erases the keys of the messages that have been missing since before `time`.
@@ -137,7 +138,7 @@ impl Tx<'_> {
         let sql = format!("{SELECT} AND skipped_s < ?1");
         for mut session in self.0.rows(&sql, [int(time.0)], |row| self.session_of(row))? {
             session.ratchet.erase_skipped_before(time);
-            self.save_ratchet(session.id, &session.ratchet)?;
+            self.save_session(&session)?;
         }
         Ok(())
     }
@@ -149,16 +150,34 @@ impl Tx<'_> {
         self.run(sql, [int(time.0)]).map(drop)
     }
 
+    fn select_sessions(self, peer: &PeerDevice, clause: &str) -> Result<Vec<RatchetSession>> {
+        let sql = format!("{SELECT} AND {WITH_PEER} {clause}");
+        let with = params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes()];
+        self.0.rows(&sql, with, |row| self.session_of(row))
+    }
+
     fn session_of(self, row: &Row<'_>) -> Result<RatchetSession> {
         let id = SessionId(row.get("id")?);
         let record = Record::Ratchet(id);
-        let ratchet = Ratchet::from_bytes(&self.0.sealer.open(record, blob(row, 6, QUEUE)?)?);
+        let damaged = || KeyStoreError::Damaged { record: record.name() };
+        let peer = peer(row)?;
+        let role = Role::from_number(row.get("role")?).ok_or_else(damaged)?;
+        let secret = self.0.sealer.open(record, blob(row, 0, QUEUE)?)?;
+        let ratchet = secret.strip_prefix(&binding(&peer, role)[..]).ok_or_else(damaged)?;
         Ok(RatchetSession {
             id,
-            peer: PeerDevice::of(row)?,
-            ratchet: ratchet.ok_or(KeyStoreError::Damaged { record: record.name() })?,
+            peer,
+            role,
+            ratchet: Ratchet::from_bytes(ratchet).ok_or_else(damaged)?,
             handshake: row.get("first_message")?,
+            crossed: row.get::<_, Option<[u8; 32]>>("crossed")?.map(SessionId),
+            retired: time_or_null(row, "retired_ms")?,
             began: time(row, "created_ms")?,
         })
     }
+}
+
+/// What is sealed with a ratchet, so that an attacker who can write to the file cannot move it to another peer.
+fn binding(peer: &PeerDevice, role: Role) -> Zeroizing<Vec<u8>> {
+    encode(&(&peer.user, peer.device, peer.fingerprint(), role as u8))
 }

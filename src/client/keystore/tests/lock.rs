@@ -8,8 +8,8 @@ use std::{
 
 use super::*;
 
-fn passphrase(text: &str) -> Unlock {
-    Unlock::passphrase(text).unwrap()
+fn passphrase(text: &str) -> StoreSecret {
+    StoreSecret::passphrase(text).unwrap()
 }
 
 #[test]
@@ -55,11 +55,11 @@ fn after_a_change_of_the_lock_the_old_one_no_longer_opens() {
 fn secrets_that_are_exchanged_in_the_file_are_damage() {
     let (store, device) = store();
     store.stage(&replenish(&store, &device, 2)).unwrap();
-    let peer = |number| Address::new(device.user(), DeviceId(number));
+    let peer = |number: u32| UserId::new(number.to_string()).unwrap();
     for number in [1, 2] {
         let identity = super::device();
-        let key = identity.identity().public();
-        store.write(|db| pin::pin_identity(db, &peer(number), key, TimestampMs(1))).unwrap();
+        let key = &(DeviceId(1), *identity.identity().public());
+        store.write(|db| trust::pin_identity(db, &peer(number), key, TimestampMs(1))).unwrap();
     }
     let swap = |table: &str, column: &str, key: &str| {
         let swap = format!(
@@ -74,8 +74,8 @@ fn secrets_that_are_exchanged_in_the_file_are_damage() {
         store.one_time_prekey(OneTimePreKeyId(1)),
         Err(KeyStoreError::Damaged { .. })
     ));
-    swap("identity_pin", "sealed", "device");
-    assert!(matches!(store.pinned_identity(&peer(1)), Err(KeyStoreError::Damaged { .. })));
+    swap("trust", "sealed", "rowid");
+    assert!(matches!(store.trust(&peer(1)), Err(KeyStoreError::Damaged { .. })));
     store
         .connection
         .lock()

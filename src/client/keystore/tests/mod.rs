@@ -12,7 +12,7 @@ use std::{
 use oncekey_types::{
     DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId, limits,
 };
-use oncekey_x3dh::{Address, keys::Signature};
+use oncekey_x3dh::keys::Signature;
 use rusqlite::{Connection, types::Value};
 
 use super::{seal::Record, store::FILE_NAME, *};
@@ -58,8 +58,8 @@ impl SqliteKeyStore {
         *self.crash_at.lock() = point;
     }
 
-    /// Whether a text is kept that no device waits for.
-    pub(crate) fn keeps_a_finished_text(&self) -> bool {
+    /// Whether a message is kept that no device waits for.
+    pub(crate) fn keeps_a_finished_message(&self) -> bool {
         let sql = "SELECT 1 FROM message WHERE payload_sealed NOT NULL
              AND number NOT IN (SELECT message FROM delivery WHERE NOT failed)";
         self.connection.lock().prepare_cached(sql).unwrap().exists([]).unwrap()
@@ -136,8 +136,8 @@ fn rng() -> rand_core::UnwrapErr<getrandom::SysRng> {
     rand_core::UnwrapErr(getrandom::SysRng)
 }
 
-fn key() -> Unlock {
-    Unlock::Key(StoreKey::from_bytes(&[7; 32]))
+fn key() -> StoreSecret {
+    StoreSecret::Key(StoreKey::from_bytes(&[7; 32]))
 }
 
 fn device() -> Device {

@@ -1,18 +1,27 @@
-//! Gets the messages that are due into the outbox: checks their recipients, fetches bundles, and encrypts.
+//! Gets the messages that are due into the outbox: looks up their recipients, fetches bundles, and encrypts.
+//!
+//! For a first contact, the bundles are requested beside the lookup and checked after it, so both take one round trip.
 
+use std::collections::BTreeMap;
+
+use futures_util::future::join;
 use oncekey_api::Code;
 use oncekey_types::UserId;
 
-use super::Messenger;
+use super::{Messenger, lookups::Wait};
 use crate::{
-    flows::{CheckedBundle, FetchError, FetchOptions, ListError, at_once},
-    messenger::{
-        Error,
-        steps::{Kind, Wanted},
-    },
+    flows::{FetchError, FetchOptions, ListError, READS_MAX, UncheckedFetch, at_once},
+    keystore::queues::PlannedFetch,
+    messenger::Error,
     protocol::Reason,
     transport::{CallError, Transport},
+    trust::{Lookup, Traffic},
 };
+
+/// Most fetches that run beside the lookups, so that together they stay within what a node serves one caller at once.
+const EARLY_FETCHES_MAX: usize = READS_MAX / 2;
+/// Most senders whose held envelopes one call looks at, so that made-up names cannot hold it up.
+const HELD_SENDERS_MAX: u32 = 32;
 
 /// Who wants the messages to go.
 #[derive(Clone, Copy, PartialEq)]
@@ -22,101 +31,194 @@ pub(super) enum Urgency {
     Routine,
 }
 
+/// Each user gets a request of its own: one for many would show that they belong together.
+struct BundleRequest {
+    lookup: Lookup,
+    fetch: PlannedFetch,
+}
+
+/// What is asked of the servers before messages are dispatched.
+#[derive(Default)]
+struct FirstRound {
+    stale: Vec<UserId>,
+    fetches: Vec<BundleRequest>,
+}
+
+type BundleReply = Result<UncheckedFetch, FetchError>;
+
 impl<T: Transport> Messenger<T> {
     /// Looks at the held envelopes that are due, and puts into the outbox what is due and the replies that are owed.
     pub(super) async fn deliver_due(&self) -> Result<(), Error> {
-        // The call that has changed the device list may have failed before it could tell the contacts.
-        let held = self
-            .step(|step| {
-                step.announce_devices().and_then(|()| step.tx.users_with_held_due(step.now))
-            })
-            .await?;
-        self.check_all(&held, true).await?;
-        let users = self.step(|step| step.tx.users_to_serve(step.now)).await?;
+        self.retry_held().await?;
+        let users = self.transaction(|step| {
+            // The call that has changed the device list may have failed before it could tell the contacts.
+            step.announce_devices()?;
+            step.send_statements()?;
+            step.tx.users_to_serve(step.now)
+        });
+        let users = users.await?;
         if users.is_empty() {
             return Ok(());
         }
         self.deliver(users.clone(), Urgency::Routine).await?;
-        self.step(move |step| users.iter().try_for_each(|user| step.reply(user))).await
+        self.transaction(move |step| users.iter().try_for_each(|user| step.reply(user))).await
+    }
+
+    async fn retry_held(&self) -> Result<(), Error> {
+        let senders = self
+            .transaction(|step| step.tx.users_with_held_due(step.now, HELD_SENDERS_MAX))
+            .await?;
+        let mut to_refresh = Vec::new();
+        for user in senders {
+            if self.transaction_for(&user, |step, user| step.tx.held_needs_lookup(user)).await? {
+                to_refresh.push(user);
+            } else {
+                self.process_held(&user).await?;
+            }
+        }
+        self.refresh_all(&to_refresh, Wait::Briefly).await
     }
 
     pub(super) async fn deliver(&self, users: Vec<UserId>, urgency: Urgency) -> Result<(), Error> {
-        let asked = users.clone();
-        let stale = self.step(move |step| {
-            let mut stale = Vec::new();
-            for user in asked {
-                let trust = step.trust(&user)?;
-                let is_stuck = urgency == Urgency::Now && trust.of_user(Kind::Payload).is_err();
-                let is_due = trust.is_stale() || step.tx.awaits_keys(&user, step.now)?;
-                stale.extend((is_stuck || is_due && !trust.is_paused()).then_some(user));
-            }
-            Ok(stale)
-        });
-        self.check_all(&stale.await?, true).await?;
+        let FirstRound { stale, fetches } = self.plan_first_round(users.clone(), urgency).await?;
+        let requesting =
+            at_once(fetches.iter().map(|request| self.request_bundles(request)).collect());
+        let (refreshed, replies) =
+            Box::pin(join(self.refresh_all(&stale, Wait::Briefly), requesting)).await;
+        refreshed?;
+        let mut early =
+            BTreeMap::from_iter(fetches.iter().map(|request| request.lookup.user()).zip(replies));
 
-        let wanted = self.step(move |step| {
-            let wanted =
-                users.into_iter().map(|user| Ok(step.dispatch(&user, None)?.map(|it| (user, it))));
-            wanted.filter_map(Result::transpose).collect::<Result<Vec<_>, _>>()
-        });
-        let wanted = wanted.await?;
-        if wanted.is_empty() {
-            return Ok(());
+        let requests = self.dispatch(users).await?;
+        let mut fetching = Vec::new();
+        for request in &requests {
+            fetching.push(self.start_sessions(request, early.remove(request.lookup.user())));
         }
-        // Each user gets a request of its own: one for many would show that they belong together.
-        let fetched =
-            at_once(wanted.iter().map(|(user, wanted)| self.fetch(user, wanted)).collect()).await;
-        let fetched = fetched.into_iter().collect::<Result<Vec<_>, _>>()?;
-        self.step(move |step| {
-            wanted
-                .iter()
-                .zip(fetched)
-                .try_for_each(|((user, _), fetched)| step.start_sessions(user, fetched))
+        at_once(fetching).await.into_iter().collect()
+    }
+
+    async fn plan_first_round(
+        &self,
+        users: Vec<UserId>,
+        urgency: Urgency,
+    ) -> Result<FirstRound, Error> {
+        // A policy that may refuse the user waits for the lookup, so that a refusal wastes no one-time prekey.
+        let fetches_max =
+            if self.client.config.require_confirmation { 0 } else { EARLY_FETCHES_MAX };
+        self.transaction(move |step| {
+            let mut round = FirstRound::default();
+            for user in users {
+                let gate = step.gate(&user)?;
+                if round.fetches.len() < fetches_max
+                    && step.is_first_contact(&gate)?
+                    && let Some(lookup) = gate.lookup()
+                {
+                    round
+                        .fetches
+                        .push(BundleRequest { lookup, fetch: step.plan_fetch(&user, None)? });
+                }
+                let is_stuck =
+                    urgency == Urgency::Now && gate.check_user(Traffic::Payload).is_err();
+                let is_due = gate.is_stale() || step.tx.awaits_keys(&user, step.now)?;
+                if is_stuck || is_due && !gate.is_paused() {
+                    round.stale.push(user);
+                }
+            }
+            Ok(round)
         })
         .await
     }
 
-    async fn fetch(
+    /// Fills the outbox as far as there are sessions, and returns the requests for the bundles that are missing.
+    async fn dispatch(&self, users: Vec<UserId>) -> Result<Vec<BundleRequest>, Error> {
+        self.transaction(move |step| {
+            let mut requests = Vec::new();
+            for user in &users {
+                let peers = step.dispatch(user)?;
+                if peers.is_empty() {
+                    continue;
+                }
+                match step.tx.trust(user)?.lookup() {
+                    Some(lookup) => requests.push(BundleRequest {
+                        lookup,
+                        fetch: step.plan_fetch(user, Some(&peers))?,
+                    }),
+                    None => step.defer_without_session(user, Reason::AccessKeyRefused)?,
+                }
+            }
+            Ok(requests)
+        })
+        .await
+    }
+
+    async fn request_bundles(
         &self,
-        user: &UserId,
-        (key, devices): &Wanted,
-    ) -> Result<Result<Vec<CheckedBundle>, Reason>, Error> {
-        let (devices, idempotency_key) = (Some(devices.clone()), Some(key.clone()));
-        let error = match self
-            .client
-            .fetch(user, &FetchOptions { devices, idempotency_key, require_opk: false })
-            .await
-        {
-            Ok(fetched) => {
-                let bundles = fetched.bundles.into_iter().filter_map(|it| {
-                    it.bundle
-                        .inspect_err(|error| tracing::warn!(%error, "a bundle is refused"))
-                        .ok()
-                });
-                return Ok(Ok(bundles.collect()));
+        BundleRequest { lookup, fetch }: &BundleRequest,
+    ) -> BundleReply {
+        let idempotency_key = Some(fetch.idempotency_key.clone());
+        let options =
+            FetchOptions { devices: fetch.devices.clone(), idempotency_key, require_opk: false };
+        self.client.request_bundles(lookup, &options).await
+    }
+
+    async fn start_sessions(
+        &self,
+        request: &BundleRequest,
+        early: Option<BundleReply>,
+    ) -> Result<(), Error> {
+        let user = request.lookup.user();
+        let reply = match early {
+            // The lookup may have found a newer access key.
+            None | Some(Err(FetchError::Call { error: CallError::Refused { .. }, .. })) => {
+                self.request_bundles(request).await
             }
-            Err(error) => error,
+            Some(reply) => reply,
         };
-        tracing::warn!(%error, "the bundles of a user could not be fetched");
-        Ok(Err(match error {
-            FetchError::Store(error)
-            | FetchError::DeviceList { error: ListError::Store(error), .. } => {
-                return Err(error.into());
+        let fetched = match reply {
+            Ok(unchecked) => self.client.check_bundles(unchecked).await,
+            Err(error) => Err(error),
+        };
+        let devices = match fetched {
+            Ok(fetched) => fetched.bundles,
+            Err(error) => match reason_of(error)? {
+                Reason::NoKeys => Vec::new(),
+                reason => {
+                    return self
+                        .transaction_for(user, move |step, user| {
+                            step.defer_without_session(user, reason)
+                        })
+                        .await;
+                }
+            },
+        };
+        let mut bundles = Vec::new();
+        for device in devices {
+            match device.bundle {
+                Ok(bundle) => bundles.push(bundle),
+                Err(error) => tracing::warn!(%error, "a bundle is refused"),
             }
-            FetchError::Call { error, .. }
-            | FetchError::DeviceList { error: ListError::Call(error), .. } => reason_of(&error),
-            FetchError::DeviceList { .. } | FetchError::OtherAnswer => Reason::Unconfirmed,
-            FetchError::Refused { .. } | FetchError::Users { .. } | FetchError::DevicesRemoved => {
-                Reason::NoKeys
-            }
-        }))
+        }
+        self.transaction_for(user, move |step, user| step.use_bundles(user, bundles)).await
     }
 }
 
-fn reason_of(error: &CallError) -> Reason {
-    match error.refusal().map(|problem| problem.code) {
-        Some(Code::AccessKeyInvalid) => Reason::AccessKeyRefused,
-        Some(code) if !matches!(code.status(), 401 | 403) => Reason::NoKeys,
-        _ => Reason::Unavailable,
-    }
+/// Why messages wait after this error, unless it is the key store's.
+fn reason_of(error: FetchError) -> Result<Reason, Error> {
+    tracing::warn!(%error, "the bundles of a user could not be fetched");
+    Ok(match error {
+        FetchError::Store(error)
+        | FetchError::DeviceList { error: ListError::Store(error), .. } => return Err(error.into()),
+        FetchError::Call { error, .. }
+        | FetchError::DeviceList { error: ListError::Call(error), .. } => {
+            match error.refusal().map(|problem| problem.code) {
+                Some(Code::AccessKeyInvalid) => Reason::AccessKeyRefused,
+                Some(code) if !matches!(code.status(), 401 | 403) => Reason::NoKeys,
+                _ => Reason::Unavailable,
+            }
+        }
+        FetchError::DeviceList { .. } | FetchError::OtherAnswer => Reason::Unconfirmed,
+        FetchError::Refused { .. } | FetchError::Users { .. } | FetchError::DevicesRemoved => {
+            Reason::NoKeys
+        }
+    })
 }

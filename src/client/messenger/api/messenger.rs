@@ -10,7 +10,7 @@ use oncekey_x3dh::Address;
 
 use crate::{
     flows::{Client, Config, NewDevice, blocking},
-    keystore::{Export, KeyStoreError, SqliteKeyStore, Unlock},
+    keystore::{Export, KeyStoreError, SqliteKeyStore, StoreSecret},
     messenger::{
         Error,
         steps::{Local, Step},
@@ -42,15 +42,15 @@ impl<T: Transport> Messenger<T> {
     /// Opens the device in `folder`, and creates both if they are not there. Asks no server; call [`sync`](Self::sync)
     /// next.
     ///
-    /// The application chooses the device's number in `address`, which must differ from those of the user's other
+    /// The application chooses the device's id in `address`, which must differ from those of the user's other
     /// devices. `unlock` encrypts the folder; a passphrase takes a good part of a second.
     ///
     /// # Errors
     ///
-    /// [`KeyStoreError::Locked`] for a wrong passphrase, [`Error::InUse`] and [`Error::OtherDevice`].
+    /// [`KeyStoreError::Locked`] for a wrong passphrase, [`Error::InUse`] and [`Error::DeviceMismatch`].
     pub async fn open(
         folder: impl AsRef<Path>,
-        unlock: Unlock,
+        unlock: StoreSecret,
         nodes: T,
         address: Address,
         config: Config,
@@ -62,7 +62,11 @@ impl<T: Transport> Messenger<T> {
                 Err(KeyStoreError::NoDevice) => Client::create(store, nodes, new),
                 _ => Client::open(store, nodes),
             });
-        Some(messenger.await?).filter(|it| *it.address() == address).ok_or(Error::OtherDevice)
+        let messenger = messenger.await?;
+        if *messenger.address() != address {
+            return Err(Error::DeviceMismatch);
+        }
+        Ok(messenger)
     }
 
     /// Creates the device of a [`backup`](Self::backup) in an empty folder. Call [`sync`](Self::sync) next. Messages that
@@ -74,9 +78,9 @@ impl<T: Transport> Messenger<T> {
     /// future was dropped; [`open`](Self::open) the folder then.
     pub async fn restore(
         folder: impl AsRef<Path>,
-        unlock: Unlock,
+        unlock: StoreSecret,
         nodes: T,
-        (backup, backup_unlock): (Vec<u8>, Unlock),
+        (backup, backup_unlock): (Vec<u8>, StoreSecret),
         config: Config,
     ) -> Result<Self, Error> {
         let export = blocking(move || Export::from_bytes(&backup, &backup_unlock)).await?;
@@ -88,7 +92,7 @@ impl<T: Transport> Messenger<T> {
 
     async fn open_with(
         folder: &Path,
-        unlock: Unlock,
+        unlock: StoreSecret,
         config: Config,
         client: impl FnOnce(SqliteKeyStore) -> Result<Client<T>, KeyStoreError> + Send + 'static,
     ) -> Result<Self, Error> {
@@ -109,22 +113,22 @@ impl<T: Transport> Messenger<T> {
         })
     }
 
-    /// This device's user and number, which name its mailbox.
+    /// This device's user and id, which name its mailbox.
     pub fn address(&self) -> &Address {
         self.client.address()
     }
 
     /// The device's identity, account key and contacts, encrypted under `unlock`, for [`restore`](Self::restore). It has
     /// no messages and no sessions, so unlike a copy of the folder it repeats no key. Make a new one after
-    /// [`replace_access_key`](Self::replace_access_key), or a restored device lets those back in who were shut out.
+    /// a decision about a contact, such as a block: a restored device knows later ones only if another device tells it.
     /// Whoever can open it can act as the device.
-    pub async fn backup(&self, unlock: Unlock) -> Result<Vec<u8>, Error> {
+    pub async fn backup(&self, unlock: StoreSecret) -> Result<Vec<u8>, Error> {
         Ok(self.client.run_on_store(move |store| store.export()?.to_bytes(&unlock)).await?)
     }
 
     /// Locks the folder under another passphrase or key, and encrypts it under a new data key. Whoever can open an earlier
     /// copy cannot open later ones, but has the keys of the device; so remove a device whose folder was stolen.
-    pub async fn change_secret(&self, unlock: Unlock) -> Result<(), Error> {
+    pub async fn change_secret(&self, unlock: StoreSecret) -> Result<(), Error> {
         Ok(self.client.run_on_store(move |store| store.change_secret(&unlock)).await?)
     }
 
@@ -132,34 +136,41 @@ impl<T: Transport> Messenger<T> {
         self.client.user()
     }
 
+    /// The user with this name, unless that is this device's own.
+    pub(super) fn other_user(&self, name: &str) -> Result<UserId, Error> {
+        let user = UserId::new(name)?;
+        if user == *self.me() { Err(Error::OwnUser) } else { Ok(user) }
+    }
+
     /// Runs one transaction.
-    pub(super) async fn step<R: Send + 'static>(
+    pub(super) async fn transaction<R: Send + 'static>(
         &self,
         step: impl FnOnce(&Step<'_>) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, Error> {
-        self.steps(move |local, store| local.transact(store, step)).await
+        self.with_store(move |local, store| local.transact(store, step)).await
     }
 
     /// Runs one transaction about a user.
-    pub(super) async fn step_for<R: Send + 'static>(
+    pub(super) async fn transaction_for<R: Send + 'static>(
         &self,
         user: &UserId,
         step: impl FnOnce(&Step<'_>, &UserId) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, Error> {
         let user = user.clone();
-        self.step(move |it| step(it, &user)).await
+        self.transaction(move |open| step(open, &user)).await
     }
 
     /// Runs code that opens its transactions itself.
-    pub(super) async fn steps<R: Send + 'static>(
+    pub(super) async fn with_store<R: Send + 'static>(
         &self,
         steps: impl FnOnce(&Local, &SqliteKeyStore) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, Error> {
-        let Config { lifetimes, max_list_age, .. } = self.client.config;
+        let Config { lifetimes, max_list_age, new_devices, .. } = self.client.config;
         let local = Local {
             device: Arc::clone(&self.client.device),
             lifetimes,
             max_list_age,
+            new_devices,
             now: self.client.now(),
         };
         Ok(self.client.run_on_store(move |store| steps(&local, store)).await?)

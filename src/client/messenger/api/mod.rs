@@ -1,13 +1,15 @@
 //! The methods of [`Messenger`].
 //!
-//! `messenger` has the type, `contacts` asks the servers about users, and `delivery` gets messages into the outbox. The
-//! rest is what applications call: `queues`, `sync`, `devices` and `questions`.
+//! `messenger` has the type, `lookups` asks the servers about users, and `delivery` gets messages into the outbox. The
+//! rest is what applications call: `queues`, `sync`, `devices`, `contacts`, `access` and `events`.
 
+mod access;
 mod contacts;
 mod delivery;
 mod devices;
+mod events;
+mod lookups;
 mod messenger;
-mod questions;
 mod queues;
 mod sync;
 mod wait;

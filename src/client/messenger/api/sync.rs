@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use oncekey_types::limits;
 
-use super::Messenger;
+use super::{Messenger, lookups::Wait};
 use crate::{
     flows::{ListError, WriteError},
     messenger::Error,
-    protocol::DeviceListRefused,
+    protocol::{DeviceListRefused, Reason},
     transport::Transport,
 };
 
@@ -17,7 +17,7 @@ impl<T: Transport> Messenger<T> {
     /// start, best after the waiting envelopes are received. Then read the inbox and empty the outbox.
     ///
     /// It registers the device, refills and rotates its prekeys, and erases old secrets. It checks each contact once a
-    /// day, reads envelopes that were held, and sends again what has no receipt. The first device of a user creates the
+    /// day and an unverified one each time, reads envelopes that were held, and sends again what has no receipt. The first device of a user creates the
     /// account key.
     ///
     /// # Errors
@@ -28,11 +28,19 @@ impl<T: Transport> Messenger<T> {
     /// * [`Error::Servers`]: call it again in a minute. Conversations go on meanwhile.
     pub async fn sync(&self) -> Result<Duration, Error> {
         let published = Box::pin(self.publish()).await;
-        let users = self.step(|step| step.clean_up().and_then(|()| step.users_to_check())).await?;
-        let rotate_after = published?;
-        self.check_all(&users, false).await?;
+        self.transaction(|step| step.clean_up()).await?;
+        let wait = match published {
+            Ok(_) => Wait::UntilDeadline,
+            Err(error @ (Error::Store(_) | Error::NotPaired)) => return Err(error),
+            // What is wrong with this device's keys must not keep it from noticing what is wrong with those of its contacts.
+            Err(_) => Wait::Briefly,
+        };
+        let users = self.transaction(|step| step.users_to_refresh()).await?;
+        self.refresh_all(&users, wait).await?;
+        let maintain_after = published?;
         self.deliver_due().await?;
-        Ok(self.step(|step| step.next_sync()).await?.min(rotate_after.max(Duration::from_secs(1))))
+        let next_sync = self.transaction(move |step| step.next_sync(&users)).await?;
+        Ok(next_sync.min(maintain_after.max(Duration::from_secs(1))))
     }
 
     /// Makes a folder usable again that is an old copy: discards its prekeys and sessions, and publishes new keys.
@@ -44,11 +52,18 @@ impl<T: Transport> Messenger<T> {
 
     /// Publishes if the device has never been in a state to send.
     pub(super) async fn ensure_published(&self) -> Result<(), Error> {
-        let is_listed = self.step(|step| step.is_listed()).await?;
+        let is_listed = self.transaction(|step| step.is_listed()).await?;
         if !is_listed || self.client.state().await?.registration.is_none() {
             Box::pin(self.publish()).await?;
         }
         Ok(())
+    }
+
+    /// Fails until this device has the proof of its pairing. Before that, it can tell its user's other devices nothing.
+    pub(super) async fn ensure_paired(&self) -> Result<(), Error> {
+        self.ensure_published().await?;
+        let is_paired = self.transaction(|step| step.is_paired()).await?;
+        if is_paired { Ok(()) } else { Err(Error::Keys(Reason::AwaitingOwnDevice)) }
     }
 
     /// Registers or maintains the device, and returns the time until that is due again.
@@ -59,22 +74,22 @@ impl<T: Transport> Messenger<T> {
             Err(error) if error.is_retryable() => return Err(Error::of_write(error)),
             // The servers refuse a device that was removed in several ways. Its list says what has happened.
             Err(error) => {
-                self.check(self.me()).await?;
-                let is_listed = self.step(|step| step.is_listed()).await?;
+                self.refresh_own_user().await?;
+                let is_listed = self.transaction(|step| step.is_listed()).await?;
                 return Err(if is_listed { Error::of_write(error) } else { Error::NotPaired });
             }
         };
-        self.check(self.me()).await?;
-        if self.step(|step| step.tx.contact(step.me())).await?.failure.is_some()
-            && let Err(ListError::Call(error)) = self.client.read_user(self.me()).await
+        self.refresh_own_user().await?;
+        if self.client.trust(self.me()).await?.failure().is_some()
+            && let Err(ListError::Call(error)) = self.client.read_own_user().await
         {
             // The device's own requests are signed, so this is the first that needs a token.
             return Err(Error::of_call(error));
         }
-        if !self.step(|step| step.is_listed()).await? {
+        if !self.transaction(|step| step.is_listed()).await? {
             return Err(Error::NotPaired);
         }
-        if !self.step(|step| step.tx.own_state()).await?.is_current {
+        if !self.transaction(|step| step.tx.own_state()).await?.is_current {
             // The check has tried this, but has kept quiet about a failure.
             self.agree_on_access_key().await?;
         }
@@ -95,7 +110,7 @@ impl<T: Transport> Messenger<T> {
         self.client.publish(self.pool_target()).await.map_err(Error::of_write)?;
         let maintained = Box::pin(self.client.maintain())
             .await
-            .and_then(|it| it.ok_or(WriteError::Contradicted));
+            .and_then(|maintained| maintained.ok_or(WriteError::Contradicted));
         Ok(maintained.map_err(Error::of_write)?.next_run_after)
     }
 

@@ -1,17 +1,19 @@
 //! The rules of a messenger. Each method of [`Step`] runs inside one transaction.
 //!
-//! `trust` says which devices may get texts and be believed. `sending` and `receiving` move messages between the queues
-//! and the ratchets, `own` keeps the user's devices and contacts informed, and `upkeep` ends what is too old.
+//! On the way out, `sending` turns messages into envelopes. On the way in, `admission` decides whether an envelope is read,
+//! held or refused, and `receiving` reads it. Both ways use the ratchets in `sessions`, and `receipts` connects them. `own`
+//! keeps the user's devices informed, `access_key` has the user's access key, and `upkeep` ends what is too old.
 
+mod access_key;
+mod admission;
 mod own;
+mod receipts;
 mod receiving;
 mod sending;
+mod sessions;
 mod step;
-mod trust;
 mod upkeep;
 
-pub(super) use own::USERS_MAX;
-pub(super) use receiving::Verdict;
-pub(super) use sending::Wanted;
+pub(super) use access_key::Action;
+pub(super) use admission::{Admission, HeldKeys, Processed};
 pub(super) use step::{Local, Step};
-pub(super) use trust::{Checked, Kind};

@@ -1,251 +1,240 @@
-//! Makes the user's devices agree on keys and contacts, and tells the contacts what has changed.
+//! Keeps the user's devices informed with sync messages, and tells the contacts what has changed.
 //!
-//! A contact is asked about without a name only if every device has its access key, and is shut out only if no device
-//! gives it the new one. So the devices send each other both, as messages that are repeated like texts.
+//! A device sends its statements about a contact when they change. It sends a *snapshot* of all contacts, with the access key,
+//! when that key or the device list changes, and when a device may have missed something.
 
-use std::collections::BTreeSet;
+use oncekey_types::Seq;
 
-use oncekey_types::{AccessKey, Seq, UserId};
-use rand_core::Rng as _;
-
-use super::step::{Result, Step};
+use super::step::{PAYLOAD_MAX_BYTES, Result, Step};
 use crate::{
-    flows::os_random,
-    keystore::queues::{ArrivalState, Contact, NextAccessKey, PeerDevice},
+    keystore::queues::{ArrivalState, NextAccessKey, PartialSnapshot},
     protocol::{
-        PairingCode,
-        packet::{KnownUser, MessageId, OwnNews},
+        PairingCode, PeerDevice,
+        packet::{ContactUpdate, MessageId, Snapshot, SyncMessage, encode},
     },
+    trust::{Evidence, TrustRecord},
 };
 
-/// Most users in one list of a message, so that two lists of the longest names fit an envelope.
-pub(in crate::messenger) const USERS_MAX: usize = 120;
+/// The size of the contacts in one sync message. It leaves room for receipts and for the ids of the other parts.
+const PART_MAX_BYTES: usize = PAYLOAD_MAX_BYTES - 16 * 1024;
 
 impl Step<'_> {
-    /// Makes the next access key, which the users in `shut_out` will not get.
-    pub(in crate::messenger) fn make_access_key(&self, shut_out: &[UserId]) -> Result<()> {
-        let mut key = [0; 16];
-        os_random().fill_bytes(&mut key);
-        let version = self.tx.own_state()?.version.saturating_add(1);
-        for user in shut_out {
-            self.tx.update_contact(user, |it| {
-                (it.is_shared, it.shut_out) = (false, version.max(it.shut_out))
-            })?;
-        }
-        let next = NextAccessKey { key: AccessKey::from_bytes(key), is_made_here: true, version };
-        self.tx.update_own_state(|own| (own.next, own.missing_parts) = (Some(next), Vec::new()))
-    }
-
-    fn shut_out(&self, users: &[UserId], version: u64) -> Result<()> {
-        users.iter().try_for_each(|user| {
-            self.tx.update_contact(user, |it| {
-                if version > it.shut_out {
-                    (it.is_shared, it.shut_out) = (false, version);
-                }
-            })
-        })
-    }
-
-    /// Notes that the servers have `key` under this version. If this device has just made it, it tells the others.
-    pub(in crate::messenger) fn confirm_access_key(
-        &self,
-        key: AccessKey,
-        version: u64,
-    ) -> Result<()> {
-        let before = self.tx.own_state()?;
-        self.tx.update_own_state(|own| {
-            (own.access_key, own.version, own.is_current) = (Some(key), version, true);
-            own.next
-                .take_if(|next| next.key == key || !next.is_made_here && next.version <= version);
-        })?;
-        if !before.is_current {
-            self.tx.wake(None, self.now)?;
-        }
-        if before.next.is_some_and(|next| next.key == key && next.is_made_here) {
-            // If this device has missed a key, the version is higher than it thought when it shut these users out.
-            let contacts = self.tx.contacts()?.into_iter();
-            let shut_out = contacts.filter(|(_, it)| !it.is_shared && it.shut_out > before.version);
-            self.shut_out(&Vec::from_iter(shut_out.map(|(user, _)| user)), version)?;
-            self.brief_own_devices()?;
-            // Otherwise servers could make this device write to all its contacts, by pretending to have lost the key.
-            if before.access_key != Some(key) {
-                self.notify_contacts(Vec::new())?;
-            }
-        }
-        Ok(())
-    }
-
-    /// If the own device list has changed, gives its devices the contacts. The device that signs the list also tells
-    /// the contacts, so that they need not wait for their next check.
-    pub(in crate::messenger) fn announce_devices(&self) -> Result<()> {
-        let (own, Some(list)) = (self.tx.own_state()?, self.tx.device_list(self.me())?) else {
-            return Ok(());
-        };
-        if own.announced.is_some_and(|announced| announced != list.seq()) && self.is_listed()? {
-            // A removed device may have given a key of a version that no honest one will reach.
-            if own.next.is_some_and(|next| !next.is_made_here) && own.is_current {
-                self.tx.update_own_state(|own| own.next = None)?;
-            }
-            self.brief_own_devices()?;
-            if self.device.account().is_some() {
-                self.notify_contacts(self.tx.users_with_sessions()?)?;
-            }
-        }
-        self.tx.update_own_state(|own| own.announced = Some(list.seq()))
-    }
-
-    /// Prepares the proof for a device that is about to be paired, and has the contacts sent to it even if it is listed.
-    pub(in crate::messenger) fn prepare_pairing(&self, code: &PairingCode) -> Result<()> {
-        let Some(account) = self.device.account() else { return Ok(()) };
-        self.tx.update_own_state(|own| {
-            own.pairing_proofs.insert(code.data().owner().device(), code.proof(account.public()));
-            own.announced = Some(Seq(0));
-        })
-    }
-
-    /// Returns whether `proof` has just shown that the pinned account key is the user's.
-    pub(super) fn take_pairing_proof(&self, proof: Option<[u8; 32]>) -> Result<bool> {
-        if proof.is_none() || self.is_paired()? {
-            return Ok(false);
-        }
-        let code = PairingCode::of(self.device, &mut os_random());
-        let is_right =
-            proof == self.tx.device_list(self.me())?.map(|list| code.proof(list.account()));
-        if is_right {
-            self.tx.update_own_state(|own| own.is_paired = true)?;
-            self.tx.wake_held(self.me(), self.now)?;
-        }
-        Ok(is_right)
+    /// Whether this device is on its user's pinned list.
+    pub(in crate::messenger) fn is_listed(&self) -> Result<bool> {
+        let own = self.tx.trust(self.me())?;
+        Ok(own.list().is_some_and(|list| {
+            list.has(self.device.address().device(), self.device.identity().public())
+        }))
     }
 
     /// Whether this device knows its user's account key from more than the servers' word.
     pub(in crate::messenger) fn is_paired(&self) -> Result<bool> {
-        let held = self.device.account().map(|account| *account.public());
-        Ok(self.tx.own_state()?.is_paired
-            || held.is_some() && held == self.tx.device_list(self.me())?.map(|it| *it.account()))
+        Ok(self.tx.trust(self.me())?.verified_account().is_some())
     }
 
-    /// Gives the own devices the keys of a user that have just come from a contact code or an answer.
-    pub(in crate::messenger) fn share_contact(
-        &self,
-        user: &UserId,
-        account: Option<[u8; 32]>,
-    ) -> Result<()> {
-        self.tx.update_contact(user, |it| it.account = account)?;
-        let (version, contacts) = (self.tx.own_state()?.version, vec![self.known_user(user)?]);
-        self.tell_own_devices(OwnNews { version, contacts, ..OwnNews::default() }).map(drop)
+    pub(super) fn is_only_device(&self) -> Result<bool> {
+        let own = self.tx.trust(self.me())?;
+        Ok(own.list().is_some() && self.other_devices(&own).is_empty())
     }
 
-    pub(super) fn known_user(&self, user: &UserId) -> Result<KnownUser> {
-        let trust = self.trust(user)?;
-        let Contact { access_key, account, is_shared, .. } = trust.contact;
-        Ok(KnownUser {
-            user: user.clone(),
-            access_key,
-            account: account.or(trust.account()),
-            is_shared,
+    /// The devices of the record's user, without this one.
+    pub(super) fn other_devices(&self, record: &TrustRecord) -> Vec<PeerDevice> {
+        let mut devices = record.devices();
+        devices.retain(|peer| peer.address() != *self.device.address());
+        devices
+    }
+
+    /// Whether this device has yet to get a whole snapshot. Until then it makes no identified lookup, because its user may
+    /// have that contact's access key, and gives nobody its own, because its user may have excluded that contact.
+    pub(in crate::messenger) fn awaits_contacts(&self) -> Result<bool> {
+        let own = self.tx.own_state()?;
+        let record = self.tx.trust(self.me())?;
+        let is_new = own.access_key.is_none() && !self.other_devices(&record).is_empty();
+        let is_partial = own
+            .partial_snapshot
+            .is_some_and(|partial| record.fingerprints().contains(&partial.sender));
+        Ok(record.verified_account().is_none() || is_new || is_partial)
+    }
+
+    /// Prepares the proof for a device that is about to be paired, and has a snapshot sent to it even if it is listed.
+    pub(in crate::messenger) fn prepare_pairing(&self, code: &PairingCode) -> Result<()> {
+        let Some(account) = self.device.account() else { return Ok(()) };
+        self.tx.update_own_state(|own| {
+            own.pairing_proofs
+                .insert(code.data().owner().device(), code.secret().prove(account.public()));
+            own.announced = Some(Seq(0));
         })
     }
 
-    /// Sends a notice to the users that have the access key, and to `others`.
-    fn notify_contacts(&self, others: Vec<UserId>) -> Result<()> {
-        let shared = self.tx.contacts()?.into_iter().filter(|(_, it)| it.is_shared);
-        let mut users = BTreeSet::from_iter(shared.map(|(user, _)| user).chain(others));
-        users.remove(self.me());
-        self.notify(&Vec::from_iter(users))
-    }
-
-    /// Sends all contacts to the own devices, and with the last of them the own access key.
-    fn brief_own_devices(&self) -> Result<()> {
-        let (own, mut contacts) = (self.tx.own_state()?, self.tx.contacts()?);
-        contacts.retain(|(user, _)| user != self.me());
-        contacts.sort_by_key(|(_, it)| std::cmp::Reverse(it.shut_out));
-        // Those who were shut out before these have not had the last key, either.
-        let shut_out =
-            contacts.iter().filter(|(_, it)| it.shut_out > 0 && !it.is_shared).take(USERS_MAX);
-        let shut_out = shut_out.map(|(user, _)| user.clone()).collect();
-        let reachable =
-            contacts.into_iter().filter(|(_, it)| it.access_key.is_some() || it.is_by_name);
-        let mut contacts =
-            reachable.map(|(user, _)| self.known_user(&user)).collect::<Result<Vec<_>>>()?;
-        let (version, mut other_parts) = (own.version, Vec::new());
-        while contacts.len() > USERS_MAX {
-            let contacts = contacts.split_off(contacts.len() - USERS_MAX);
-            other_parts.push(self.tell_own_devices(OwnNews {
-                version,
-                contacts,
-                ..OwnNews::default()
-            })?);
+    /// If the own device list has changed, sends its devices a snapshot. The device that signs the list also sends notices,
+    /// so that contacts need not wait for their next lookup and a new device gets its proof before it has prekeys.
+    pub(in crate::messenger) fn announce_devices(&self) -> Result<()> {
+        let own = self.tx.own_state()?;
+        let Some(seq) = self.tx.trust(self.me())?.list().map(|list| list.seq()) else {
+            return Ok(());
+        };
+        if own.announced.is_some_and(|announced| announced != seq) && self.is_listed()? {
+            // A removed device may have given a key of a version that no honest one will reach.
+            if own.next.is_some_and(|next| !next.is_made_here) && own.is_current {
+                self.tx.update_own_state(|own| own.next = None)?;
+            }
+            if self.device.account().is_some() {
+                self.notify(std::slice::from_ref(self.me()))?;
+                self.notify_contacts(|record| {
+                    Ok(record.has_access() || self.tx.has_sessions(record.user())?)
+                })?;
+            }
+            self.send_snapshot()?;
         }
-        let access_key = own.access_key.filter(|_| own.is_current).map(|key| (key, shut_out));
-        self.tell_own_devices(OwnNews { version, access_key, other_parts, contacts }).map(drop)
+        self.tx.update_own_state(|own| own.announced = Some(seq))
     }
 
-    pub(super) fn take_own_news(
+    pub(super) fn notify_contacts(
+        &self,
+        is_wanted: impl Fn(&TrustRecord) -> Result<bool>,
+    ) -> Result<()> {
+        let mut users = Vec::new();
+        for record in self.tx.known_users()? {
+            if record.user() != self.me() && !record.is_blocked() && is_wanted(&record)? {
+                users.push(record.user().clone());
+            }
+        }
+        self.notify(&users)
+    }
+
+    /// Sends the statements that the user's other devices do not have yet.
+    pub(in crate::messenger) fn send_statements(&self) -> Result<()> {
+        let parts = self.split_into_parts(&self.tx.unsynced_users()?)?;
+        // A device that is added later gets a snapshot.
+        if parts.is_empty() || self.is_only_device()? {
+            return Ok(());
+        }
+        for contacts in parts {
+            self.store_sync_message(SyncMessage { contacts, ..SyncMessage::default() })?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn send_snapshot(&self) -> Result<()> {
+        let mut parts = self.split_into_parts(&self.tx.known_users()?)?;
+        let contacts = parts.pop().unwrap_or_default();
+        let mut other_parts = Vec::new();
+        for contacts in parts {
+            other_parts
+                .push(self.store_sync_message(SyncMessage { contacts, ..SyncMessage::default() })?);
+        }
+        let version = self.tx.own_state()?.version;
+        let snapshot = self.access_key_to_share()?.map(|access_key| Snapshot {
+            access_key,
+            version,
+            other_parts,
+        });
+        self.store_sync_message(SyncMessage { recipients: Vec::new(), contacts, snapshot })?;
+        self.tx.update_own_state(|own| own.lagging_devices.clear())
+    }
+
+    /// Notes that `peer` may have missed sync messages, if it is a device of this user.
+    pub(super) fn mark_lagging(&self, peer: &PeerDevice) -> Result<()> {
+        self.tx.update_own_state(|own| {
+            if peer.user == *self.me() && !own.lagging_devices.contains(&peer.device) {
+                own.lagging_devices.push(peer.device);
+            }
+        })
+    }
+
+    /// Sends a snapshot if `peer`, which has just been heard from, is lagging.
+    pub(super) fn catch_up(&self, peer: &PeerDevice) -> Result<()> {
+        if peer.user == *self.me() && self.tx.own_state()?.lagging_devices.contains(&peer.device) {
+            self.send_snapshot()?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn apply_sync_message(
         &self,
         from: &PeerDevice,
         id: MessageId,
-        news: OwnNews,
+        sync: &SyncMessage,
     ) -> Result<()> {
-        let OwnNews { version, access_key, other_parts, contacts } = news;
-        for known in contacts.iter().filter(|known| known.user != *self.me()) {
-            self.take_contact(known, version)?;
-        }
-        let mut missing = Vec::new();
-        for part in other_parts {
-            let is_read =
-                self.tx.arrival(from, part)?.is_some_and(|it| it.state == ArrivalState::Read);
-            missing.extend((!is_read).then_some(part));
-        }
-        if let Some((_, shut_out)) = &access_key {
-            self.shut_out(shut_out, version)?;
+        let sender = from.fingerprint();
+        let listed = &self.tx.trust(self.me())?.fingerprints();
+        let was_waiting = self.awaits_contacts()?;
+        for ContactUpdate { user, statements } in &sync.contacts {
+            self.apply(user, Evidence::Statements { sender, statements, listed })?;
         }
         self.tx.update_own_state(|own| {
-            own.missing_parts.retain(|part| *part != id);
-            let Some((key, _)) = access_key else { return };
-            if own.access_key.is_none() || missing.is_empty() {
-                own.missing_parts = missing;
+            if let Some(partial) = &mut own.partial_snapshot {
+                partial.missing.retain(|part| *part != id);
             }
+            own.partial_snapshot.take_if(|partial| partial.missing.is_empty());
+        })?;
+        if let Some(snapshot) = &sync.snapshot {
+            self.apply_snapshot(from, snapshot)?;
+        }
+        if was_waiting {
+            self.tx.wake(None, self.now)?;
+        }
+        Ok(())
+    }
+
+    fn apply_snapshot(&self, from: &PeerDevice, snapshot: &Snapshot) -> Result<()> {
+        let Snapshot { access_key: key, version, .. } = *snapshot;
+        let mut missing = Vec::new();
+        for part in &snapshot.other_parts {
+            let arrival = self.tx.arrival(from, *part)?;
+            if arrival.is_none_or(|arrival| arrival.state != ArrivalState::Decrypted) {
+                missing.push(*part);
+            }
+        }
+        self.tx.update_own_state(|own| {
             let is_overtaken =
-                own.next.as_ref().is_some_and(|next| next.is_made_here || next.version > version);
-            if own.access_key != Some(key)
-                && !is_overtaken
-                && (version >= own.version || !own.is_current)
-            {
+                own.next.is_some_and(|next| next.is_made_here || next.version > version);
+            let is_outdated = own.is_current && version < own.version;
+            if is_overtaken || is_outdated {
+                return;
+            }
+            let is_new_key = own.access_key != Some(key);
+            if is_new_key {
                 own.next = Some(NextAccessKey { key, is_made_here: false, version });
             }
-        })
-    }
-
-    fn take_contact(&self, known: &KnownUser, version: u64) -> Result<()> {
-        let pinned = self.trust(&known.user)?.account();
-        self.tx.update_contact(&known.user, |it| {
-            // News from before a user was shut out does not let the user back in.
-            it.is_shared |= known.is_shared && version >= it.shut_out;
-            match (it.access_key, known.access_key) {
-                (None, key) => (it.access_key, it.is_by_name) = (key, key.is_none()),
-                (Some(_), Some(key)) => {
-                    it.offer(key);
-                }
-                (Some(_), None) => {}
-            }
-            // Late news does not replace an account key that this device has both been given and pinned.
-            if known.account.is_some() && (it.account.is_none() || it.account != pinned) {
-                it.account = known.account;
+            if missing.is_empty() {
+                own.partial_snapshot = None;
+            } else if is_new_key || own.partial_snapshot.is_some() {
+                own.partial_snapshot =
+                    Some(PartialSnapshot { sender: from.fingerprint(), missing });
             }
         })
     }
 
-    /// Whether this device is new, and has yet to get the contacts. Until then it asks about nobody by name, because
-    /// its user may have that user's access key.
-    pub(in crate::messenger) fn awaits_contacts(&self) -> Result<bool> {
-        let own = self.tx.own_state()?;
-        let is_incomplete = own.access_key.is_none() || !own.missing_parts.is_empty();
-        Ok(!self.is_paired()? || is_incomplete && !self.is_only_device()?)
+    /// Groups the statements of `records` so that each group fits a sync message, and marks them as sent.
+    fn split_into_parts(&self, records: &[TrustRecord]) -> Result<Vec<Vec<ContactUpdate>>> {
+        let mut parts = Vec::new();
+        let mut rest = records;
+        while !rest.is_empty() {
+            let part = self.take_updates(rest, PART_MAX_BYTES)?;
+            rest = &rest[part.len().max(1)..];
+            parts.push(part);
+        }
+        Ok(parts)
     }
 
-    /// Whether no other device could give this one the user's access key.
-    pub(in crate::messenger) fn is_only_device(&self) -> Result<bool> {
-        Ok(self.others(&self.trust(self.me())?).is_empty())
+    /// The statements of the first `records` that fit into `room` bytes. They are marked as sent.
+    pub(super) fn take_updates(
+        &self,
+        records: &[TrustRecord],
+        mut room: usize,
+    ) -> Result<Vec<ContactUpdate>> {
+        let mut updates = Vec::new();
+        for record in records {
+            let update =
+                ContactUpdate { user: record.user().clone(), statements: record.statements() };
+            let Some(left) = room.checked_sub(encode(&update).len()) else { break };
+            room = left;
+            if record.is_unsynced() {
+                self.apply(record.user(), Evidence::StatementsSent)?;
+            }
+            updates.push(update);
+        }
+        Ok(updates)
     }
 }

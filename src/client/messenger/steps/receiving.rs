@@ -1,410 +1,282 @@
-//! From an envelope to the inbox.
+//! From the packet of a trusted device to the inbox.
 //!
 //! One transaction erases the one-time prekeys, saves the ratchet, remembers the message, notes the receipt that is owed
-//! and fills the inbox. So a text is either in the inbox, or its envelope can still be read.
+//! and fills the inbox. So a message is either in the inbox, or its envelope can still be read.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
-use oncekey_types::{AccessKey, TimestampMs, UserId};
-use oncekey_x3dh::{
-    Expectations, Failure,
-    envelope::{self, EnvelopeError},
-    keys::SignedPreKeyPair,
-    ratchet::Ratchet,
-    responder::Opened,
-};
-use zeroize::Zeroizing;
+use oncekey_x3dh::Address;
 
 use super::{
-    step::{DAY, Local, Result, Step, WAIT_MAX},
-    trust::{Kind, Trust},
+    sessions::NewHandshake,
+    step::{RECEIPT_WAITS, REPAIRS_MAX, Result, Step},
 };
 use crate::{
-    flows::{ReceiveError, open_handshake, os_random},
-    keystore::{
-        KeyStoreError, SessionId, SqliteKeyStore,
-        queues::{Arrival, ArrivalState, Entry, Held, Owed, PeerDevice},
-    },
-    messenger::items::Received,
+    keystore::queues::{Arrival, ArrivalState, Entry, Owed},
+    messenger::items::{Item, Message, Received, Undelivered, Unreadable, UnsentRecipient},
     protocol::{
-        PinnedDeviceList, Reason,
-        packet::{Body, Ciphertext, HANDSHAKE_AD, Packet, Payload, Transmission, VERSION, decode},
+        PeerDevice, Reason, SessionId,
+        packet::{
+            BODY_MAX_BYTES, Body, Ciphertext, Content, ID_MAX_BYTES, Payload, Transmission, decode,
+        },
     },
+    trust::{Evidence, Gate, Traffic},
 };
 
-/// Most envelopes that are held. Anybody can send them, so the oldest make room; an honest sender sends them again.
-const HELD_MAX: u32 = 2_000;
-
-/// An envelope that is authentic: it is from the owner of an identity key, who may or may not be who it says.
-struct Arriving {
-    from: PeerDevice,
-    packet: Packet,
-    /// The handshake of a session that this device does not have yet, and its signed prekey.
-    handshake: Option<(Opened, SignedPreKeyPair)>,
-    /// Why such a handshake could not be opened.
-    failure: Option<Failure>,
-}
-
-/// What has become of an envelope.
-pub(in crate::messenger) enum Verdict {
-    /// It is dealt with. A failed handshake is counted for the device's report.
-    Done(Received, Option<Failure>),
-    /// It is held under this number until the servers have been asked about the user.
-    Check(UserId, i64),
-}
-
-impl Local {
-    /// Reads an envelope that has just arrived, unless the servers must be asked first.
-    pub(in crate::messenger) fn receive(
-        &self,
-        store: &SqliteKeyStore,
-        bytes: &[u8],
-    ) -> Result<Verdict> {
-        let arriving = self.open(store, bytes)?;
-        self.transact(store, |step| match arriving {
-            Ok(arriving) => step.arrive(arriving, bytes),
-            Err(reason) => Ok(Verdict::Done(step.refuse(reason)?, None)),
-        })
-    }
-
-    /// Reads, refuses or keeps each envelope that is held for `user` and is due, and returns what has become of them.
-    pub(in crate::messenger) fn process_held(
-        &self,
-        store: &SqliteKeyStore,
-        user: &UserId,
-    ) -> Result<Vec<(i64, Verdict)>> {
-        let mut verdicts = Vec::new();
-        for held in self.transact(store, |step| step.tx.held_due(user, step.now))? {
-            let arriving = self.open(store, &held.envelope)?;
-            let verdict = self.transact(store, |step| match arriving {
-                Ok(arriving) => step.process_held(arriving, &held),
-                // It was damaged on disk. Its sender has no receipt, and sends it again.
-                Err(_) => {
-                    step.tx.release(held.number)?;
-                    Ok(Verdict::Done(step.refuse(Reason::Damaged)?, None))
-                }
-            });
-            verdicts.push((held.number, verdict?));
-        }
-        Ok(verdicts)
-    }
-
-    /// The access key in the newest envelope that is held for `user`, and who has sent it.
-    pub(in crate::messenger) fn held_access_key(
-        &self,
-        step: &Step<'_>,
-        user: &UserId,
-    ) -> Result<Option<(AccessKey, PeerDevice)>> {
-        let unsealed = step.tx.newest_held(user)?.and_then(|held| self.unseal(&held.envelope).ok());
-        Ok(unsealed.and_then(|(from, packet)| Some((packet.access_key?, from))))
-    }
-
-    /// Adopts that access key if its sender is listed by now.
-    pub(in crate::messenger) fn adopt_held_access_key(
-        &self,
-        step: &Step<'_>,
-        user: &UserId,
-    ) -> Result<()> {
-        if let Some((key, from)) = self.held_access_key(step, user)?
-            && step.trust(user)?.lists(from.device, from.identity.as_bytes()).is_ok()
-        {
-            step.tx.update_contact(user, |it| it.adopt(key))?;
-        }
-        Ok(())
-    }
-
-    /// Opens an envelope, and its handshake if that is new. Changes nothing.
-    fn open(
-        &self,
-        store: &SqliteKeyStore,
-        bytes: &[u8],
-    ) -> Result<std::result::Result<Arriving, Reason>> {
-        let (from, packet) = match self.unseal(bytes) {
-            Ok(unsealed) => unsealed,
-            Err(reason) => return Ok(Err(reason)),
-        };
-        let mut arriving = Arriving { from, packet, handshake: None, failure: None };
-        if let Body::Message { ciphertext: Ciphertext { handshake: Some(first), .. }, .. } =
-            &arriving.packet.body
-        {
-            match open_handshake(store, &self.device, self.lifetimes, first, HANDSHAKE_AD, self.now)
-            {
-                Ok(handshake) => arriving.handshake = handshake,
-                Err(ReceiveError::Store(error)) => return Err(error),
-                Err(error) => arriving.failure = error.failure(),
-            }
-        }
-        Ok(Ok(arriving))
-    }
-
-    fn unseal(&self, bytes: &[u8]) -> std::result::Result<(PeerDevice, Packet), Reason> {
-        let unsealed = envelope::open(self.device.local(), bytes).map_err(|error| match error {
-            EnvelopeError::OtherDevice => Reason::OtherDevice,
-            EnvelopeError::OtherInstallation => Reason::OtherInstallation,
-            EnvelopeError::Version { .. } => Reason::NewerVersion,
-            _ => Reason::Damaged,
-        })?;
-        let user = unsealed.sender.user_id().ok_or(Reason::Damaged)?;
-        let from =
-            PeerDevice { user, device: unsealed.sender.device(), identity: unsealed.identity };
-        if unsealed.body.first() > Some(&VERSION) {
-            return Err(Reason::NewerVersion);
-        }
-        Ok((from, decode(&unsealed.body).ok_or(Reason::Damaged)?))
-    }
-}
-
-impl Arriving {
-    fn kind(&self) -> Kind {
-        match self.packet.body {
-            Body::Message { .. } => Kind::Payload,
-            Body::Notice { .. } | Body::Reply { .. } => Kind::Control,
-        }
-    }
-}
+/// An honest sender repeats a message less often than this.
+const REPEAT_AFTER_MIN: Duration = Duration::from_secs(30 * 60);
+const TRANSMISSIONS_MAX: usize = RECEIPT_WAITS.len() + REPAIRS_MAX as usize;
 
 impl Step<'_> {
-    fn arrive(&self, arriving: Arriving, bytes: &[u8]) -> Result<Verdict> {
-        let user = arriving.from.user.clone();
-        let has_news = self.take_header(&arriving)?;
-        let trust = self.trust(&user)?;
-        let is_trusted = trust.of(&arriving.from, arriving.kind()).is_ok();
-        if is_trusted && !has_news && (!trust.is_stale() || trust.is_paused()) {
-            return self.read(arriving);
-        }
-        let number = self.tx.hold(&user, bytes, self.now)?;
-        if let Some(oldest) = self.tx.held_in_excess(HELD_MAX, number)? {
-            self.tx.release(oldest.number)?;
-            self.refuse(oldest.reason)?;
-        }
-        Ok(Verdict::Check(user, number))
-    }
-
-    /// Notes what a listed device says about its user's keys. Returns whether any of it is new.
-    fn take_header(&self, Arriving { from, packet, .. }: &Arriving) -> Result<bool> {
-        let (trust, identity) = (self.trust(&from.user)?, *from.identity.as_bytes());
-        if trust.lists(from.device, &identity).is_err() {
-            return Ok(false);
-        }
-        let is_own = from.user == *self.me();
-        let mut has_news = is_own && self.take_pairing_proof(packet.pairing_proof)?;
-        let announced = trust.contact.announced.filter(|_| trust.is_behind()).map(|(seq, _)| seq);
-        self.tx.update_contact(&from.user, |contact| {
-            if Some(packet.list) > announced.max(trust.list.as_ref().map(PinnedDeviceList::seq)) {
-                (contact.announced, has_news) = (Some((packet.list, identity)), true);
-            }
-            has_news |= packet.access_key.is_some_and(|key| !is_own && contact.offer(key));
-        })?;
-        Ok(has_news)
-    }
-
-    fn process_held(&self, arriving: Arriving, held: &Held) -> Result<Verdict> {
-        // The sender may be on the list only since the envelope has arrived.
-        self.take_header(&arriving)?;
-        let trust = self.trust(&arriving.from.user)?;
-        let standing = standing(&trust, &arriving, held.arrived);
-        // After a start-over, the envelope has the only copy of the new access key.
-        let is_over = self.now.since(held.arrived) >= WAIT_MAX && !trust.has_account_question();
-        match standing {
-            Err(reason) if !reason.is_final() && !is_over => {
-                self.tx.hold_until(held.number, reason, self.retry_at(held.arrived, DAY))?;
-                Ok(Verdict::Done(Received::Held(reason), None))
-            }
-            _ if !self.tx.release(held.number)? => Ok(Verdict::Done(Received::Duplicate, None)),
-            Ok(()) => self.read(arriving),
-            Err(reason) => {
-                // Without a payload, nothing is lost that a user would miss.
-                if arriving.kind() == Kind::Payload {
-                    self.refuse(reason)?;
+    /// The inbox. A message whose sender has been removed or rejected since it was decrypted is replaced by a report.
+    pub(in crate::messenger) fn inbox(&self) -> Result<Vec<Item>> {
+        let mut items = Vec::new();
+        let mut gates = BTreeMap::new();
+        for (number, entry) in self.tx.inbox()? {
+            items.push(match entry {
+                Entry::Message {
+                    from,
+                    device,
+                    identity,
+                    to,
+                    transmission,
+                    content: Content { id, body },
+                } => {
+                    let gate = self.cached_gate(&mut gates, &from)?;
+                    let verification = gate.verification().unwrap_or_default();
+                    let Transmission { id: unique_id, sent_at, .. } = transmission;
+                    match gate.check_listed(device, identity) {
+                        Ok(()) => Item::Message(Message {
+                            id,
+                            unique_id: unique_id.0,
+                            from,
+                            device,
+                            verification,
+                            to,
+                            sent_at,
+                            body,
+                            number,
+                        }),
+                        Err(reason) => Item::Unreadable(Unreadable { from: None, reason, number }),
+                    }
                 }
-                Ok(Verdict::Done(Received::Refused(reason), None))
-            }
+                Entry::Unreadable { from, reason } => {
+                    let from = from.map(|(user, device)| Address::new(&user, device));
+                    Item::Unreadable(Unreadable { from, reason, number })
+                }
+                Entry::Undelivered { id, user, device, reason } => Item::Undelivered(Undelivered {
+                    id,
+                    to: UnsentRecipient { user, device, reason },
+                    number,
+                }),
+            });
         }
+        Ok(items)
     }
 
-    /// The inbox. A text whose sender has been removed or rejected since it was read is replaced by a report.
-    pub(in crate::messenger) fn inbox(&self) -> Result<Vec<(i64, Entry)>> {
-        let (mut entries, mut trusts) = (self.tx.inbox()?, BTreeMap::new());
-        for (_, entry) in &mut entries {
-            if let Entry::Message { from, device, identity, .. } = entry
-                && let Err(reason) = self.cached_trust(&mut trusts, from)?.lists(*device, identity)
-            {
-                *entry = Entry::Unreadable { from: None, reason };
-            }
+    /// Refuses an envelope whose sender is not trusted. Without a payload, nothing is lost that a user would miss.
+    pub(super) fn refuse(&self, traffic: Traffic, reason: Reason) -> Result<Received> {
+        if traffic == Traffic::Payload {
+            self.tx.add_capped_to_inbox(&Entry::Unreadable { from: None, reason })?;
         }
-        Ok(entries)
-    }
-
-    fn refuse(&self, reason: Reason) -> Result<Received> {
-        self.tx.add_to_inbox(&Entry::Unreadable { from: None, reason })?;
         Ok(Received::Refused(reason))
     }
 
-    /// Reads an envelope from a trusted device.
-    fn read(&self, Arriving { from, packet, handshake, failure }: Arriving) -> Result<Verdict> {
-        let received = match packet.body {
-            Body::Message { transmission, .. } if self.is_too_late(&from, transmission)? => {
-                let (from, reason) = (Some((from.user, from.device)), Reason::TooLate);
-                self.tx.add_to_inbox(&Entry::Unreadable { from, reason })?;
-                Received::Refused(reason)
-            }
-            Body::Message { transmission, ciphertext } => {
-                let plaintext = self.decrypt(&from, &ciphertext, handshake)?;
-                let payload = plaintext.and_then(|it| decode::<Payload>(&it));
-                match payload.filter(|payload| payload.id == transmission.id) {
-                    Some(payload) => self.take(
-                        from,
-                        transmission,
-                        Some((payload, SessionId(ciphertext.session))),
-                    )?,
-                    None => self.ask_again(from, transmission)?,
-                }
-            }
-            Body::Notice { transmission } => self.take(from, transmission, None)?,
-            Body::Reply { receipts, unreadable, answers } => {
-                for answer in &answers {
-                    self.decrypt(&from, answer, None)?;
-                }
-                self.take_reply(&from, &receipts, &unreadable)?;
-                Received::Read
-            }
-        };
-        Ok(Verdict::Done(received, failure.filter(|_| received == Received::AskedAgain)))
-    }
-
-    /// Whether this device may have shown the message, and has forgotten that.
-    fn is_too_late(&self, from: &PeerDevice, transmission: Transmission) -> Result<bool> {
-        Ok(Some(transmission.sent_at) <= self.tx.contact(&from.user)?.forgotten_until
-            && self.tx.arrival(from, transmission.id)?.is_none())
-    }
-
-    /// Decrypts and saves the ratchet. Changes nothing if the ciphertext cannot be read.
-    fn decrypt(
+    /// Reads the body of a packet whose sender has passed `gate`.
+    pub(super) fn read(
         &self,
+        gate: &Gate,
         from: &PeerDevice,
-        ciphertext: &Ciphertext,
-        handshake: Option<(Opened, SignedPreKeyPair)>,
-    ) -> Result<Option<Zeroizing<Vec<u8>>>> {
-        let Some(mut session) = self.tx.session(SessionId(ciphertext.session), from)? else {
-            return handshake
-                .map_or(Ok(None), |(opened, spk)| self.accept(from, ciphertext, opened, &spk));
-        };
-        let decrypted =
-            session.ratchet.decrypt(&ciphertext.bytes, self.now.to_seconds(), &mut os_random());
-        if decrypted.is_ok() {
-            self.tx.save_ratchet(session.id, &session.ratchet)?;
-            self.tx.mark_answered(session.id)?;
-        }
-        Ok(decrypted.ok())
-    }
-
-    /// Begins the session of a handshake, if its message can be read.
-    fn accept(
-        &self,
-        from: &PeerDevice,
-        ciphertext: &Ciphertext,
-        opened: Opened,
-        signed_prekey: &SignedPreKeyPair,
-    ) -> Result<Option<Zeroizing<Vec<u8>>>> {
-        if *opened.sender() != from.address() {
-            return Ok(None);
-        }
-        let expected = Expectations { identity: Some(&from.identity), devices: None };
-        // The payload is used in the same transaction that stores the handshake below.
-        let delivered =
-            opened.accept(&expected).map(|it| it.commit(|_| Ok::<_, KeyStoreError>(())));
-        let Ok(delivered) = delivered else { return Ok(None) };
-        let (delivered, now) = (delivered?, self.now.to_seconds());
-        let (keys, id) = (delivered.record.session(), SessionId(ciphertext.session));
-        let generation =
-            delivered.payload.as_bytes().first_chunk().copied().map(u32::from_be_bytes);
-        let decrypted =
-            Ratchet::responder(keys, signed_prekey, &ciphertext.bytes, now, &mut os_random());
-        let (Some(generation), Ok((ratchet, plaintext)), true) =
-            (generation, decrypted, SessionId::of(keys) == id)
-        else {
-            return Ok(None);
-        };
-        self.tx.accept_handshake(&delivered.record, self.now)?;
-        self.tx.begin_session(id, from, generation, &ratchet)?;
-        Ok(Some(plaintext))
-    }
-
-    /// Takes a notice or a decrypted message, once, and confirms it as often as its sender asks.
-    fn take(
-        &self,
-        from: PeerDevice,
-        transmission: Transmission,
-        read: Option<(Payload, SessionId)>,
+        body: Body,
+        handshake: Option<NewHandshake>,
     ) -> Result<Received> {
-        let (payload, session) = read.unzip();
-        let earlier = self.tx.arrival(&from, transmission.id)?;
-        if let Some(earlier) = earlier.filter(|it| it.state == ArrivalState::Read) {
-            return self.confirm_again(Arrival { session, ..earlier }, transmission);
-        }
-        if let Some(Payload { text, own, .. }) = payload {
-            let own = own.filter(|_| from.user == *self.me());
-            if let Some(text) = text {
-                let to =
-                    own.as_ref().map(|own| own.contacts.iter().map(|it| it.user.clone()).collect());
-                let to = to.unwrap_or_else(|| vec![self.me().clone()]);
-                self.tx.add_to_inbox(&Entry::Message {
-                    from: from.user.clone(),
-                    device: from.device,
-                    identity: *from.identity.as_bytes(),
-                    to,
-                    transmission,
-                    text,
-                })?;
+        match body {
+            Body::Message { transmission, ciphertext } => {
+                self.read_message(gate, from, transmission, &ciphertext, handshake)
             }
-            own.map(|own| self.take_own_news(&from, transmission.id, own)).transpose()?;
+            // The header of a notice is all that it says.
+            Body::Notice { .. } if !self.is_contact(gate) => Ok(Received::Decrypted),
+            Body::Notice { transmission } => match self.tx.arrival(from, transmission.id)? {
+                Some(earlier) if earlier.state == ArrivalState::Decrypted => {
+                    self.confirm_again(gate, earlier, transmission)
+                }
+                _ => self.confirm(from, transmission, None),
+            },
+            Body::Reply { receipts, unreadable, answers } => {
+                self.apply_answers(from, &answers)?;
+                self.apply_receipts(from, &receipts)?;
+                self.apply_resend_requests(from, &unreadable)?;
+                if !receipts.is_empty() {
+                    self.catch_up(from)?;
+                }
+                Ok(Received::Decrypted)
+            }
         }
-        let (state, owed) = (ArrivalState::Read, Some(Owed::Receipt));
-        self.tx.put_arrival(&Arrival {
-            from,
+    }
+
+    fn read_message(
+        &self,
+        gate: &Gate,
+        from: &PeerDevice,
+        transmission: Transmission,
+        ciphertext: &Ciphertext,
+        handshake: Option<NewHandshake>,
+    ) -> Result<Received> {
+        if !gate.is_known() {
+            // Each way from here on puts an item into the inbox that names the sender.
+            self.apply(&from.user, Evidence::MessageShown)?;
+        }
+        let earlier = self.tx.arrival(from, transmission.id)?;
+        let may_be_forgotten =
+            Some(transmission.sent_at) <= self.tx.conversation(&from.user)?.forgotten_until;
+        if earlier.is_none() && may_be_forgotten {
+            self.report_unreadable(from, Reason::TooLate)?;
+            return Ok(Received::Refused(Reason::TooLate));
+        }
+        let Some(plaintext) = self.decrypt(from, ciphertext, handshake)? else {
+            return self.request_resend(gate, from, transmission, earlier);
+        };
+        let Some(payload) =
+            decode(&plaintext).filter(|payload| self.is_well_formed(from, payload, transmission))
+        else {
+            self.report_unreadable(from, Reason::Damaged)?;
+            return Ok(Received::Refused(Reason::Damaged));
+        };
+        self.apply_acks(from, ciphertext.session, &payload.acks)?;
+        self.catch_up(from)?;
+        let session = Some(ciphertext.session);
+        if let Some(earlier) = earlier.filter(|earlier| earlier.state == ArrivalState::Decrypted) {
+            return self.confirm_again(gate, Arrival { session, ..earlier }, transmission);
+        }
+        self.deliver(from, transmission, payload)?;
+        self.confirm(from, transmission, session)
+    }
+
+    fn is_well_formed(
+        &self,
+        from: &PeerDevice,
+        payload: &Payload,
+        transmission: Transmission,
+    ) -> bool {
+        if payload.id != transmission.id || payload.sent_at != transmission.sent_at {
+            return false;
+        }
+        let is_own = from.user == *self.me();
+        if payload.sync.is_some() != is_own {
+            return false;
+        }
+        match &payload.content {
+            Some(Content { id, body }) => {
+                (1..=ID_MAX_BYTES).contains(&id.len()) && body.len() <= BODY_MAX_BYTES
+            }
+            None => is_own,
+        }
+    }
+
+    fn deliver(
+        &self,
+        from: &PeerDevice,
+        transmission: Transmission,
+        payload: Payload,
+    ) -> Result<()> {
+        if let Some(sync) = &payload.sync {
+            self.apply_sync_message(from, payload.id, sync)?;
+        }
+        let Some(content) = payload.content else { return Ok(()) };
+        self.tx.add_to_inbox(&Entry::Message {
+            from: from.user.clone(),
+            device: from.device,
+            identity: from.fingerprint(),
+            to: payload.sync.map_or_else(|| vec![self.me().clone()], |sync| sync.recipients),
             transmission,
-            state,
-            owed,
+            content,
+        })
+    }
+
+    fn confirm(
+        &self,
+        from: &PeerDevice,
+        transmission: Transmission,
+        session: Option<SessionId>,
+    ) -> Result<Received> {
+        self.tx.put_arrival(&Arrival {
+            from: from.clone(),
+            transmission,
+            state: ArrivalState::Decrypted,
+            owed: Some(Owed::Receipt),
             session,
             arrived: self.now,
         })?;
-        Ok(Received::Read)
+        Ok(Received::Decrypted)
     }
 
-    fn confirm_again(&self, earlier: Arrival, transmission: Transmission) -> Result<Received> {
-        if transmission.number > earlier.transmission.number {
-            self.tx.put_arrival(&Arrival { transmission, owed: Some(Owed::Receipt), ..earlier })?;
+    /// Repeats a receipt for a sender who still waits. The application does not see that, so anybody but a contact gets it
+    /// only as often as an honest sender could need it.
+    fn confirm_again(
+        &self,
+        gate: &Gate,
+        earlier: Arrival,
+        transmission: Transmission,
+    ) -> Result<Received> {
+        let is_later = transmission.number > earlier.transmission.number;
+        let is_plausible = transmission.number as usize <= TRANSMISSIONS_MAX
+            && self.now.since(earlier.arrived) >= REPEAT_AFTER_MIN;
+        if is_later && (self.is_contact(gate) || is_plausible) {
+            self.tx.put_arrival(&Arrival {
+                transmission,
+                owed: Some(Owed::Receipt),
+                arrived: self.now,
+                ..earlier
+            })?;
         }
         Ok(Received::Duplicate)
     }
 
     /// Asks for a message that could not be decrypted, unless it was read or asked for before.
-    fn ask_again(&self, from: PeerDevice, transmission: Transmission) -> Result<Received> {
-        let (state, owed) = (ArrivalState::AskedAgain, Some(Owed::Repair));
-        let arrival = match self.tx.arrival(&from, transmission.id)? {
-            Some(earlier) if earlier.state == ArrivalState::Read => {
-                return self.confirm_again(earlier, transmission);
+    fn request_resend(
+        &self,
+        gate: &Gate,
+        from: &PeerDevice,
+        transmission: Transmission,
+        earlier: Option<Arrival>,
+    ) -> Result<Received> {
+        let owed = Some(Owed::ResendRequest);
+        let mut arrival = match earlier {
+            Some(earlier) if earlier.state == ArrivalState::Decrypted => {
+                return self.confirm_again(gate, earlier, transmission);
             }
             Some(earlier) if transmission.number <= earlier.transmission.number => {
                 return Ok(Received::Duplicate);
             }
             Some(earlier) => Arrival { transmission, owed, ..earlier },
-            None => Arrival { from, transmission, state, owed, session: None, arrived: self.now },
+            None => {
+                let state = ArrivalState::ResendRequested;
+                Arrival {
+                    from: from.clone(),
+                    transmission,
+                    state,
+                    owed,
+                    session: None,
+                    arrived: self.now,
+                }
+            }
         };
+        if !self.is_contact(gate) {
+            let is_reported = self.report_unreadable(from, Reason::Undecryptable)?;
+            if !is_reported {
+                return Ok(Received::Refused(Reason::Undecryptable));
+            }
+            arrival.state = ArrivalState::Reported;
+        }
         self.tx.put_arrival(&arrival)?;
-        Ok(Received::AskedAgain)
+        Ok(Received::ResendRequested)
     }
-}
 
-/// Whether the sender is trusted. One that is not on the pinned list may be on a newer one, so it is refused only by a
-/// check that has begun after its envelope `arrived`.
-fn standing(
-    trust: &Trust,
-    arriving: &Arriving,
-    arrived: TimestampMs,
-) -> std::result::Result<(), Reason> {
-    match trust.of(&arriving.from, arriving.kind()) {
-        Err(Reason::NotListed) if !trust.is_checked_since(arrived) => Err(trust.why_unchecked()),
-        standing => standing,
+    /// False if the inbox has no room for the report.
+    fn report_unreadable(&self, from: &PeerDevice, reason: Reason) -> Result<bool> {
+        self.tx.add_capped_to_inbox(&Entry::Unreadable {
+            from: Some((from.user.clone(), from.device)),
+            reason,
+        })
     }
 }

@@ -1,74 +1,82 @@
-//! From a text to envelopes, and from receipts to the end of a delivery.
+//! From a message to envelopes.
 //!
-//! A text is stored with one delivery for each user, which becomes one for each device when the user's list is fresh. A
+//! A message is stored with one delivery for each user, which becomes one for each device when the user's list is fresh. A
 //! delivery is encrypted when it is due, and is due again some time after it was sent, until its receipt comes.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use oncekey_types::{DeviceId, IdempotencyKey, Seq, UserId};
-use oncekey_x3dh::{envelope, ratchet::Ratchet};
+use oncekey_types::{AccessKey, DeviceId, Seq, UserId};
+use oncekey_x3dh::envelope;
 use rand_core::Rng as _;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    step::{DAY, HOUR, Result, Step, WAIT_MAX},
-    trust::{Kind, Trust},
+    sessions::SessionChoice,
+    step::{DAY, HOUR, PAYLOAD_MAX_BYTES, RECEIPT_WAITS, REPAIRS_MAX, Result, Step, WAIT_MAX},
 };
 use crate::{
     flows::{CheckedBundle, new_idempotency_key, os_random},
     keystore::{
-        KeyStoreError, SessionId,
-        queues::{
-            Arrival, Contact, Delivery, Entry, NewMessage, Owed, PeerDevice, RatchetSession, Target,
-        },
+        KeyStoreError,
+        queues::{Delivery, Entry, NewMessage, OutboxId, PlannedFetch, Target},
     },
-    messenger::items::{Envelope, LeftOut},
+    messenger::items::{Envelope, UnsentRecipient},
     protocol::{
-        PinnedDeviceList, Reason,
+        PairingProof, PeerDevice, PinnedDeviceList, Reason,
         packet::{
-            Body, Ciphertext, HANDSHAKE_AD, KnownUser, MessageId, OwnNews, Packet, Payload, Text,
-            Transmission, VERSION, encode,
+            Acks, Body, Content, MessageId, Packet, Payload, SyncMessage, Transmission, VERSION,
+            encode,
         },
+        retry_at,
     },
+    trust::{Decision, Evidence, Gate, LookupFailure, Traffic},
 };
 
-/// How long a receipt may take after each transmission; 30 days in all. A device that is offline finds that many copies.
-const RECEIPT_WAITS: [Duration; 5] =
-    [HOUR, DAY, DAY.saturating_mul(3), DAY.saturating_mul(8), DAY.saturating_mul(18)];
 /// A sender that comes back after this long sends a message no more, because its recipients will soon have forgotten
 /// whether they have shown it.
 const AGE_MAX: Duration = DAY.saturating_mul(60);
-/// How often a message is sent again because it could not be read. Each time may take a one-time prekey.
-const REPAIRS_MAX: u32 = 8;
-/// Most messages that one reply answers, so that it fits an envelope even if each has a session of its own.
-const ANSWERED_MAX: usize = 400;
 
-/// The devices of a user that need a new session, and the idempotency key with which to fetch their bundles.
-pub(in crate::messenger) type Wanted = (IdempotencyKey, Vec<DeviceId>);
+/// What the packets for one user say about this device's user.
+pub(super) struct OwnHeader {
+    list: Seq,
+    access_key: Option<AccessKey>,
+    pairing_proofs: BTreeMap<DeviceId, PairingProof>,
+}
 
 impl Step<'_> {
-    /// Stores a text for `to` and the own devices, unless it is stored. False if the id is that of another text.
-    pub(in crate::messenger) fn store_text(&self, text: Text, to: &[UserId]) -> Result<bool> {
-        let digest = Sha256::digest(&*encode(&(to, &text))).into();
-        if let Some(stored) = self.tx.digest(&text.id)? {
+    /// Stores a message for `to` and this user's devices, unless it is stored. False if the id is that of another message.
+    pub(in crate::messenger) fn store_message(
+        &self,
+        content: Content,
+        to: &[UserId],
+    ) -> Result<bool> {
+        let arguments = encode(&(to, &content));
+        let digest = Sha256::digest(&*arguments).into();
+        if let Some(stored) = self.tx.digest(&content.id)? {
             return Ok(stored == digest);
         }
-        let mut contacts = Vec::new();
+        let mut records = Vec::new();
         for user in to {
-            let Contact { access_key, is_shared, shut_out, .. } = self.tx.contact(user)?;
-            if !is_shared && shut_out > 0 {
-                // The text would bring the access key, but cannot go if that user has shut this one out, too.
+            let record = self.tx.trust(user)?;
+            if record.is_blocked() {
+                continue;
+            }
+            if record.is_excluded() {
+                // The message would bring the access key, but cannot go if that user has excluded this one, too.
                 self.notify(std::slice::from_ref(user))?;
             }
-            contacts.push(KnownUser { is_shared: true, ..self.known_user(user)? });
-            self.tx.update_contact(user, |it| {
-                (it.is_shared, it.is_by_name) = (true, access_key.is_none())
-            })?;
+            records.push(self.decide(user, Decision::Write)?.record);
         }
-        let own = OwnNews { version: self.tx.own_state()?.version, contacts, ..OwnNews::default() };
+        // A device that shows the copy must be able to write to its recipients anonymously.
+        let contacts =
+            self.take_updates(&records, PAYLOAD_MAX_BYTES.saturating_sub(arguments.len()))?;
+        let sync = SyncMessage { recipients: to.to_vec(), contacts, snapshot: None };
+        let payload = self.new_payload(Some(content), sync);
+
         let mut users = to.to_vec();
-        users.extend((!to.contains(self.me())).then(|| self.me().clone()));
-        let payload = Payload { id: new_id(), text: Some(text), own: Some(own) };
+        if !users.contains(self.me()) {
+            users.push(self.me().clone());
+        }
         let new = NewMessage {
             id: payload.id,
             payload: Some(&payload),
@@ -79,165 +87,198 @@ impl Step<'_> {
         Ok(true)
     }
 
-    /// Stores a message for the own devices.
-    pub(super) fn tell_own_devices(&self, own: OwnNews) -> Result<MessageId> {
-        let payload = Payload { id: new_id(), text: None, own: Some(own) };
+    pub(super) fn store_sync_message(&self, sync: SyncMessage) -> Result<MessageId> {
+        let payload = self.new_payload(None, sync);
         let to = std::slice::from_ref(self.me());
-        self.tx.add_message(
-            &NewMessage { id: payload.id, payload: Some(&payload), digest: None, to },
-            self.now,
-        )?;
+        let new = NewMessage { id: payload.id, payload: Some(&payload), digest: None, to };
+        self.tx.add_message(&new, self.now)?;
         Ok(payload.id)
     }
 
     /// Stores a notice that the device list or the access key is new.
-    pub(super) fn notify(&self, to: &[UserId]) -> Result<()> {
+    pub(in crate::messenger) fn notify(&self, to: &[UserId]) -> Result<()> {
         self.tx.add_message(&NewMessage { id: new_id(), payload: None, digest: None, to }, self.now)
     }
 
-    pub(in crate::messenger) fn left_out(&self, text_id: &str) -> Result<Vec<LeftOut>> {
-        let left_out = self.tx.left_out(text_id)?.into_iter();
-        Ok(left_out
-            .map(|(to, reason)| LeftOut { user: to.user().clone(), device: to.device(), reason })
-            .collect())
+    fn new_payload(&self, content: Option<Content>, sync: SyncMessage) -> Payload {
+        Payload {
+            id: new_id(),
+            content,
+            sync: Some(sync),
+            sent_at: self.now,
+            acks: Acks::default(),
+        }
     }
 
-    /// Puts into the outbox what is due for `user`, and postpones or gives up what cannot go.
-    ///
-    /// Deliveries to devices without a session stay due, and the devices are returned. After their fetch, call this again
-    /// with the reason that holds for those that still have none.
-    pub(in crate::messenger) fn dispatch(
-        &self,
-        user: &UserId,
-        no_session: Option<Reason>,
-    ) -> Result<Option<Wanted>> {
-        let trust = self.trust(user)?;
-        let (is_new, has_key) = (self.awaits_contacts()?, self.tx.own_state()?.is_current);
-        // The notice of a removal must not wait for an access key that the removed device has replaced.
-        let is_ready = |it: &Delivery| user == self.me() || !is_new && (has_key || it.is_notice);
-        for delivery in self.tx.due(user, self.now)? {
-            if let Target::User(_) = delivery.target {
-                match trust.of_user(kind(&delivery)) {
-                    _ if !is_ready(&delivery) => {
-                        self.defer(&delivery, Reason::AwaitingOwnDevice)?
-                    }
-                    Ok(()) => self.tx.fan_out(&delivery, &self.others(&trust))?,
-                    Err(reason) => self.defer(&delivery, reason)?,
-                }
+    pub(in crate::messenger) fn unsent(&self, app_id: &str) -> Result<Vec<UnsentRecipient>> {
+        let recipient = |(to, reason): (Target, _)| UnsentRecipient {
+            user: to.user().clone(),
+            device: to.device(),
+            reason,
+        };
+        Ok(self.tx.unsent(app_id)?.into_iter().map(recipient).collect())
+    }
+
+    /// Puts into the outbox what is due for `user`, and postpones or gives up what cannot go. Returns the devices that need a
+    /// new session; their deliveries stay due.
+    pub(in crate::messenger) fn dispatch(&self, user: &UserId) -> Result<Vec<PeerDevice>> {
+        let due = self.tx.due(user, self.now)?;
+        if due.is_empty() {
+            return Ok(Vec::new());
+        }
+        let gate = self.gate(user)?;
+        let ready = self.ready_traffic(user)?;
+        for delivery in due.iter().filter(|delivery| delivery.target.device().is_none()) {
+            match check_delivery(&gate, ready, delivery) {
+                Ok(()) => self.tx.fan_out(delivery, &self.other_devices(&gate))?,
+                Err(reason) => self.defer(delivery, reason)?,
             }
         }
-        let mut wanted = Vec::new();
+        let header = self.header_for(user)?;
+        let mut without_session = Vec::new();
         for delivery in self.tx.due(user, self.now)? {
             let Target::Device(peer) = &delivery.target else { continue };
-            match trust.of(peer, kind(&delivery)) {
-                _ if delivery.repairs > REPAIRS_MAX => {
-                    self.defer(&delivery, Reason::Undecryptable)?
-                }
-                _ if without_receipt(&delivery) >= RECEIPT_WAITS.len()
-                    || self.now.since(delivery.created) > AGE_MAX =>
-                {
-                    self.defer(&delivery, Reason::NoReceipt)?
-                }
-                Err(reason) => self.defer(&delivery, reason)?,
-                Ok(()) if !is_ready(&delivery) => {
-                    self.defer(&delivery, Reason::AwaitingOwnDevice)?
-                }
-                Ok(()) if self.transmit(&delivery, peer)? => {}
-                Ok(()) => match no_session {
-                    Some(reason) => self.defer(&delivery, reason)?,
-                    None => wanted.push(peer.device),
-                },
+            let verdict = self
+                .check_attempts(&delivery)
+                .and_then(|()| check_delivery(&gate, ready, &delivery));
+            if let Err(reason) = verdict {
+                self.defer(&delivery, reason)?;
+                continue;
+            }
+            let is_dealt_with = self.transmit(&delivery, peer, &header)?;
+            if !is_dealt_with && !without_session.contains(&**peer) {
+                without_session.push((**peer).clone());
             }
         }
-        self.fetch_for(user, wanted)
+        Ok(without_session)
     }
 
-    /// The user's devices, without this one.
-    pub(super) fn others(&self, trust: &Trust) -> Vec<PeerDevice> {
-        let mut devices = trust.devices();
-        devices.retain(|peer| peer.address() != *self.device.address());
-        devices
+    /// What this device is in a state to send to `user`.
+    fn ready_traffic(&self, user: &UserId) -> Result<&'static [Traffic]> {
+        Ok(if user == self.me() || self.access_key_to_share()?.is_some() {
+            &[Traffic::Control, Traffic::Payload]
+        } else if self.awaits_contacts()? {
+            &[]
+        } else {
+            // The notice of a removal must not wait for an access key that the removed device has rotated.
+            &[Traffic::Control]
+        })
     }
 
-    /// Chooses the idempotency key of a fetch. It is stored, so that a crash wastes no one-time prekey.
-    fn fetch_for(&self, user: &UserId, mut devices: Vec<DeviceId>) -> Result<Option<Wanted>> {
-        if devices.is_empty() {
-            return Ok(None);
+    fn check_attempts(&self, delivery: &Delivery) -> std::result::Result<(), Reason> {
+        if delivery.repairs > REPAIRS_MAX {
+            return Err(Reason::Undecryptable);
         }
-        devices.sort_unstable();
-        devices.dedup();
-        let earlier = self.tx.contact(user)?.fetch.filter(|(_, earlier)| *earlier == devices);
-        let wanted = earlier.unwrap_or_else(|| (new_idempotency_key(), devices));
-        self.tx.update_contact(user, |it| it.fetch = Some(wanted.clone()))?;
-        Ok(Some(wanted))
-    }
-
-    /// Starts sessions with the bundles that a fetch has brought, or notes why it has brought none. Then dispatches.
-    pub(in crate::messenger) fn start_sessions(
-        &self,
-        user: &UserId,
-        fetched: std::result::Result<Vec<CheckedBundle>, Reason>,
-    ) -> Result<()> {
-        let reason = fetched.as_ref().err().copied().unwrap_or(Reason::NoKeys);
-        self.tx.update_contact(user, |contact| {
-            if reason == Reason::AccessKeyRefused {
-                self.note_failure(contact, reason);
-            }
-            if matches!(reason, Reason::NoKeys) {
-                contact.fetch = None;
-            }
-        })?;
-        let trust = self.trust(user)?;
-        for bundle in fetched.unwrap_or_default() {
-            let (device, identity) = (bundle.bundle().owner.device(), bundle.bundle().identity);
-            let peer = PeerDevice { user: user.clone(), device, identity };
-            if trust.of(&peer, Kind::Payload).is_ok() && self.tx.current_session(&peer)?.is_none() {
-                self.start_session(&peer, bundle)?;
-            }
-        }
-        self.dispatch(user, Some(reason)).map(drop)
-    }
-
-    /// Starts no session if the bundle has a key of low order, or a one-time prekey that this device has used before.
-    fn start_session(&self, peer: &PeerDevice, bundle: CheckedBundle) -> Result<()> {
-        let (generation, signed_prekey) =
-            (self.tx.next_generation(peer)?, bundle.bundle().signed_prekey.key);
-        let Ok(outgoing) = bundle.initiate(self.device, &generation.to_be_bytes(), HANDSHAKE_AD)
-        else {
-            return Ok(());
-        };
-        let keys = outgoing.session.keys.as_ref();
-        if let Some(Ok(ratchet)) =
-            keys.map(|keys| Ratchet::initiator(keys, &signed_prekey, &mut os_random()))
-            && self.tx.start_handshake(&outgoing.session, &outgoing.message, self.now)?
+        if unanswered(delivery) >= RECEIPT_WAITS.len() || self.now.since(delivery.created) > AGE_MAX
         {
-            self.tx.begin_session(outgoing.session.id, peer, generation, &ratchet)?;
+            return Err(Reason::NoReceipt);
         }
         Ok(())
     }
 
-    /// Puts the next transmission into the outbox, or gives up a damaged message. False if it needs a session and there is none.
-    fn transmit(&self, delivery: &Delivery, peer: &PeerDevice) -> Result<bool> {
+    /// Whether a message is due for a user with whom there is no session, and nothing says yet that it cannot go. Then all
+    /// of the user's bundles will be needed.
+    pub(in crate::messenger) fn is_first_contact(&self, gate: &Gate) -> Result<bool> {
+        let user = gate.user();
+        if user == self.me() || gate.failure().is_some() || gate.check_account().is_err() {
+            return Ok(false);
+        }
+        if self.tx.has_sessions(user)? || self.access_key_to_share()?.is_none() {
+            return Ok(false);
+        }
+        let is_new = |delivery: &Delivery| {
+            delivery.traffic == Traffic::Payload && delivery.target.device().is_none()
+        };
+        Ok(self.tx.due(user, self.now)?.iter().any(is_new))
+    }
+
+    /// Plans a fetch for these devices, or for all. It is stored, so that a crash wastes no one-time prekey.
+    pub(in crate::messenger) fn plan_fetch(
+        &self,
+        user: &UserId,
+        peers: Option<&[PeerDevice]>,
+    ) -> Result<PlannedFetch> {
+        let devices = peers.map(|peers| {
+            let mut devices = Vec::from_iter(peers.iter().map(|peer| peer.device));
+            devices.sort_unstable();
+            devices
+        });
+        let earlier = self.tx.conversation(user)?.fetch;
+        let earlier =
+            earlier.filter(|earlier| earlier.devices.is_none() || earlier.devices == devices);
+        let fetch = earlier
+            .unwrap_or_else(|| PlannedFetch { idempotency_key: new_idempotency_key(), devices });
+        self.tx
+            .update_conversation(user, |conversation| conversation.fetch = Some(fetch.clone()))?;
+        Ok(fetch)
+    }
+
+    /// Starts the sessions that are needed with the bundles of a fetch, and dispatches.
+    pub(in crate::messenger) fn use_bundles(
+        &self,
+        user: &UserId,
+        bundles: Vec<CheckedBundle>,
+    ) -> Result<()> {
+        self.tx.update_conversation(user, |conversation| conversation.fetch = None)?;
+        let without_session = self.dispatch(user)?;
+        for bundle in bundles {
+            let device = bundle.bundle().owner.device();
+            let peer =
+                PeerDevice { user: user.clone(), device, identity: bundle.bundle().identity };
+            if without_session.contains(&peer) {
+                self.start_session(&peer, bundle)?;
+            }
+        }
+        self.defer_without_session(user, Reason::NoKeys)
+    }
+
+    /// Dispatches, and postpones for this reason what still has no session.
+    pub(in crate::messenger) fn defer_without_session(
+        &self,
+        user: &UserId,
+        reason: Reason,
+    ) -> Result<()> {
+        if reason == Reason::AccessKeyRefused {
+            self.apply(user, Evidence::LookupFailed(LookupFailure::AccessKeyRefused, self.now))?;
+        }
+        self.dispatch(user)?;
+        self.tx.due(user, self.now)?.iter().try_for_each(|delivery| self.defer(delivery, reason))
+    }
+
+    /// Puts the next transmission into the outbox, or gives the delivery up. False if it needs a new session.
+    fn transmit(&self, delivery: &Delivery, peer: &PeerDevice, header: &OwnHeader) -> Result<bool> {
         let transmission = Transmission {
             id: delivery.id,
             number: delivery.transmissions + 1,
             sent_at: delivery.created,
         };
-        if delivery.is_notice {
-            self.tx.transmit(delivery, None, &self.seal(peer, Body::Notice { transmission })?)?;
+        if delivery.traffic == Traffic::Control {
+            let envelope = self.seal(peer, header, Body::Notice { transmission })?;
+            self.tx.transmit(delivery, None, &envelope, self.now)?;
             return Ok(true);
         }
-        let Some(session) = self.tx.current_session(peer)? else { return Ok(false) };
-        let Some(payload) = self.payload_for(delivery, &peer.user)? else {
+        let session = match self.choose_session(delivery, peer)? {
+            SessionChoice::Existing(session) => *session,
+            SessionChoice::New => return Ok(false),
+            SessionChoice::TooLate => {
+                let reason = if delivery.session.is_some() {
+                    Reason::NoReceipt
+                } else {
+                    Reason::Undecryptable
+                };
+                self.defer(delivery, reason)?;
+                return Ok(true);
+            }
+        };
+        let Some(mut payload) = self.payload_for(delivery, &peer.user)? else {
             self.defer(delivery, Reason::Damaged)?;
             return Ok(true);
         };
-        let (id, ciphertext) = (session.id, self.encrypt(session, &encode(&payload))?);
-        self.tx.transmit(
-            delivery,
-            Some(id),
-            &self.seal(peer, Body::Message { transmission, ciphertext })?,
-        )?;
+        payload.acks = self.acks_for(&session, encode(&payload).len())?;
+        let session_id = session.id;
+        let ciphertext = self.encrypt(session, &encode(&payload))?;
+        let envelope = self.seal(peer, header, Body::Message { transmission, ciphertext })?;
+        self.tx.transmit(delivery, Some(session_id), &envelope, self.now)?;
         Ok(true)
     }
 
@@ -254,27 +295,31 @@ impl Step<'_> {
         if user == self.me() {
             return Ok(Some(payload));
         }
-        let contacts = payload.own.take().unwrap_or_default().contacts;
-        let is_recipient = payload.text.is_some() && contacts.iter().any(|it| it.user == *user);
-        Ok(is_recipient.then_some(payload))
+        let recipients = payload.sync.take().unwrap_or_default().recipients;
+        Ok(recipients.contains(user).then_some(payload))
     }
 
-    /// Encrypts and saves the ratchet. The result leaves the transaction only if that is on disk.
-    fn encrypt(&self, mut session: RatchetSession, plaintext: &[u8]) -> Result<Ciphertext> {
-        let bytes = session.ratchet.encrypt(plaintext, &mut os_random());
-        self.tx.save_ratchet(session.id, &session.ratchet)?;
-        Ok(Ciphertext { session: session.id.0, handshake: session.handshake, bytes })
-    }
-
-    fn seal(&self, to: &PeerDevice, body: Body) -> Result<Vec<u8>> {
+    /// The user's access key, if the servers have it and this device knows who must not get it.
+    pub(in crate::messenger) fn access_key_to_share(&self) -> Result<Option<AccessKey>> {
         let own = self.tx.own_state()?;
-        // The own devices get the key together with the users who must not get it.
-        let is_shared =
-            own.is_current && to.user != *self.me() && self.tx.contact(&to.user)?.is_shared;
-        let list = self.tx.device_list(self.me())?.as_ref().map_or(Seq(0), PinnedDeviceList::seq);
-        let access_key = own.access_key.filter(|_| is_shared);
-        let pairing_proof =
-            own.pairing_proofs.get(&to.device).copied().filter(|_| to.user == *self.me());
+        let may_share = own.is_current && !self.awaits_contacts()?;
+        Ok(own.access_key.filter(|_| may_share))
+    }
+
+    pub(super) fn header_for(&self, user: &UserId) -> Result<OwnHeader> {
+        let list = self.tx.trust(self.me())?.list().map_or(Seq(0), PinnedDeviceList::seq);
+        let mut header = OwnHeader { list, access_key: None, pairing_proofs: BTreeMap::new() };
+        if user == self.me() {
+            header.pairing_proofs = self.tx.own_state()?.pairing_proofs;
+        } else if self.tx.trust(user)?.has_access() {
+            header.access_key = self.access_key_to_share()?;
+        }
+        Ok(header)
+    }
+
+    pub(super) fn seal(&self, to: &PeerDevice, header: &OwnHeader, body: Body) -> Result<Vec<u8>> {
+        let OwnHeader { list, access_key, .. } = *header;
+        let pairing_proof = header.pairing_proofs.get(&to.device).cloned();
         let packet = encode(&Packet { version: VERSION, list, access_key, pairing_proof, body });
         // The key has passed the check of a device list, and all that is stored has been measured.
         envelope::seal(self.device.local(), &to.address(), &to.identity, &packet, &mut os_random())
@@ -284,106 +329,68 @@ impl Step<'_> {
     /// Postpones a delivery, or gives it up and reports that.
     fn defer(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
         if !reason.is_final() && self.now.since(delivery.created) < WAIT_MAX {
-            return self.tx.postpone(delivery, reason, self.retry_at(delivery.created, HOUR));
+            return self.tx.postpone(delivery, reason, retry_at(delivery.created, self.now, HOUR));
         }
-        if let Some(id) = delivery.text_id.clone() {
-            let (user, device) = (delivery.target.user().clone(), delivery.target.device());
-            self.tx.add_to_inbox(&Entry::Undelivered { id, user, device, reason })?;
+        let user = delivery.target.user();
+        if let Some(id) = delivery.app_id.clone() {
+            let device = delivery.target.device();
+            self.tx.add_to_inbox(&Entry::Undelivered { id, user: user.clone(), device, reason })?;
+        }
+        // A device that can decrypt nothing would be sent one snapshot after the other.
+        if user == self.me() && delivery.repairs <= REPAIRS_MAX {
+            let mut missed_by = self.other_devices(&self.tx.trust(user)?);
+            missed_by
+                .retain(|peer| delivery.target.device().is_none_or(|device| device == peer.device));
+            missed_by.iter().try_for_each(|peer| self.mark_lagging(peer))?;
         }
         self.tx.fail(delivery, reason)
     }
 
-    /// Puts into the outbox the replies that the devices of `user` are owed. They are made as late as this, so that one
-    /// envelope answers all that a device has sent.
-    pub(in crate::messenger) fn reply(&self, user: &UserId) -> Result<()> {
-        let arrived = self.tx.owed_replies(user)?;
-        let of_devices = arrived.chunk_by(|one, two| one.from == two.from);
-        for arrivals in of_devices.flat_map(|arrivals| arrivals.chunks(ANSWERED_MAX)) {
-            let owed = |kind| {
-                arrivals.iter().filter(move |it| it.owed == Some(kind)).map(|it| it.transmission)
-            };
-            let peer = &arrivals[0].from;
-            let mut sessions: Vec<SessionId> =
-                arrivals.iter().filter_map(|it| it.session).collect();
-            sessions.sort_unstable();
-            sessions.dedup();
-            let mut answers = Vec::new();
-            for id in sessions {
-                answers.extend(
-                    self.tx.session(id, peer)?.map(|it| self.encrypt(it, &[])).transpose()?,
-                );
-            }
-            let receipts = owed(Owed::Receipt).map(|it| it.id).collect();
-            let reply = Body::Reply {
-                receipts,
-                unreadable: owed(Owed::Repair).map(|it| (it.id, it.number)).collect(),
-                answers,
-            };
-            self.tx.queue_reply(peer, &self.seal(peer, reply)?)?;
-        }
-        arrived.into_iter().try_for_each(|it| self.tx.put_arrival(&Arrival { owed: None, ..it }))
-    }
-
     /// The envelopes whose recipients are trusted now. The others are deleted; their deliveries wait or are given up.
     pub(in crate::messenger) fn outbox(&self) -> Result<Vec<Envelope>> {
-        let (mut envelopes, mut trusts) = (Vec::new(), BTreeMap::new());
+        let mut envelopes = Vec::new();
+        let mut gates = BTreeMap::new();
         for queued in self.tx.outbox()? {
-            let kind = if queued.has_payload { Kind::Payload } else { Kind::Control };
-            match self.cached_trust(&mut trusts, &queued.to.user)?.of(&queued.to, kind) {
-                Ok(()) => {
-                    envelopes.push(Envelope {
-                        to: queued.to.address(),
-                        bytes: queued.envelope,
-                        number: queued.number,
-                    });
+            let gate = self.cached_gate(&mut gates, &queued.to.user)?;
+            if let Err(reason) = gate.check_device(&queued.to, queued.traffic) {
+                if let Some(delivery) = self.tx.dequeue(queued.number)? {
+                    self.defer(&delivery, reason)?;
                 }
-                Err(reason) => {
-                    if let Some(delivery) = self.tx.dequeue(queued.number)? {
-                        self.defer(&delivery, reason)?;
-                    }
-                }
+                continue;
             }
+            envelopes.push(Envelope {
+                to: queued.to.address(),
+                bytes: queued.envelope,
+                number: queued.number,
+            });
         }
         Ok(envelopes)
     }
 
     /// Takes an envelope out of the outbox, and begins to wait for its receipt.
-    pub(in crate::messenger) fn sent(&self, number: i64) -> Result<()> {
+    pub(in crate::messenger) fn mark_sent(&self, number: OutboxId) -> Result<()> {
         let Some(delivery) = self.tx.dequeue(number)? else { return Ok(()) };
-        let wait = RECEIPT_WAITS.get(without_receipt(&delivery).saturating_sub(1)).unwrap_or(&HOUR);
+        let wait = RECEIPT_WAITS.get(unanswered(&delivery).saturating_sub(1)).unwrap_or(&HOUR);
         self.tx.await_receipt(&delivery, self.now.plus(*wait))
     }
+}
 
-    /// Ends the deliveries that `peer` has confirmed, and repeats in a new session those that it could not read.
-    pub(super) fn take_reply(
-        &self,
-        peer: &PeerDevice,
-        receipts: &[MessageId],
-        unreadable: &[(MessageId, u32)],
-    ) -> Result<()> {
-        for id in receipts {
-            self.tx.delivery(*id, peer)?.map(|it| self.tx.complete(&it)).transpose()?;
-        }
-        for (id, number) in unreadable {
-            // Only the latest transmission counts, and only once, so a replayed request does nothing.
-            if let Some(delivery) = self.tx.delivery(*id, peer)?
-                && let Some(session) =
-                    delivery.session.filter(|_| delivery.transmissions == *number)
-            {
-                self.tx.mark_broken(session)?;
-                self.tx.repeat(&delivery, self.now)?;
-            }
-        }
-        Ok(())
+fn check_delivery(
+    gate: &Gate,
+    ready: &[Traffic],
+    delivery: &Delivery,
+) -> std::result::Result<(), Reason> {
+    if !ready.contains(&delivery.traffic) && !gate.is_blocked() {
+        return Err(Reason::AwaitingOwnDevice);
+    }
+    match &delivery.target {
+        Target::User(_) => gate.check_user(delivery.traffic),
+        Target::Device(peer) => gate.check_device(peer, delivery.traffic),
     }
 }
 
-fn kind(delivery: &Delivery) -> Kind {
-    if delivery.is_notice { Kind::Control } else { Kind::Payload }
-}
-
-/// The transmissions of which nothing was heard.
-fn without_receipt(delivery: &Delivery) -> usize {
+/// The number of transmissions of which nothing was heard.
+fn unanswered(delivery: &Delivery) -> usize {
     delivery.transmissions.saturating_sub(delivery.repairs) as usize
 }
 

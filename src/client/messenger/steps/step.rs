@@ -1,22 +1,29 @@
-//! What every step has, and the times that several of them use.
+//! What every step has, and the limits that several of them use.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use oncekey_types::{TimestampMs, UserId};
+use oncekey_x3dh::envelope;
 
 use crate::{
     keystore::{KeyStoreError, SqliteKeyStore, queues::Tx},
-    protocol::{Device, Lifetimes},
+    protocol::{Device, Lifetimes, NewDevices},
+    trust::{Decision, Evidence, Gate, Outcome, TrustRecord},
 };
 
 pub(super) type Result<T> = std::result::Result<T, KeyStoreError>;
 
 pub(super) const HOUR: Duration = Duration::from_secs(60 * 60);
 pub(super) const DAY: Duration = HOUR.saturating_mul(24);
-/// How long a message waits until it can be sent or read, and how long the key of a missing one is kept.
+/// How long a message waits until it can be sent or read, and how long the keys for a late one are kept.
 pub(super) const WAIT_MAX: Duration = DAY.saturating_mul(30);
-/// The shortest pause before something that has failed is tried again.
-const PAUSE_MIN: Duration = Duration::from_secs(2);
+/// How long a receipt may take after each transmission; 30 days in all. A device that is offline finds that many copies.
+pub(super) const RECEIPT_WAITS: [Duration; 5] =
+    [HOUR, DAY, DAY.saturating_mul(3), DAY.saturating_mul(8), DAY.saturating_mul(18)];
+/// How often a message is sent again because it could not be decrypted. Each time may take a one-time prekey.
+pub(super) const REPAIRS_MAX: u32 = 8;
+/// The longest payload that fits an envelope beside the longest handshake and all headers.
+pub(super) const PAYLOAD_MAX_BYTES: usize = envelope::BODY_MAX_BYTES - 3 * 1024;
 
 /// The device, its settings and the time. It owns these, so that a blocking thread can have it.
 #[derive(Clone)]
@@ -24,6 +31,7 @@ pub(in crate::messenger) struct Local {
     pub(in crate::messenger) device: Arc<Device>,
     pub(in crate::messenger) lifetimes: Lifetimes,
     pub(in crate::messenger) max_list_age: Duration,
+    pub(in crate::messenger) new_devices: NewDevices,
     pub(in crate::messenger) now: TimestampMs,
 }
 
@@ -32,7 +40,8 @@ pub(in crate::messenger) struct Step<'a> {
     pub(in crate::messenger) tx: Tx<'a>,
     pub(in crate::messenger) now: TimestampMs,
     pub(super) device: &'a Device,
-    pub(super) max_list_age: Duration,
+    pub(super) new_devices: NewDevices,
+    max_list_age: Duration,
 }
 
 impl Local {
@@ -41,8 +50,8 @@ impl Local {
         store: &SqliteKeyStore,
         step: impl FnOnce(&Step<'_>) -> Result<R>,
     ) -> Result<R> {
-        let Self { device, max_list_age, now, .. } = self;
-        store.transact(|tx| step(&Step { tx, now: *now, device, max_list_age: *max_list_age }))
+        let Self { ref device, max_list_age, new_devices, now, .. } = *self;
+        store.transact(|tx| step(&Step { tx, now, device, new_devices, max_list_age }))
     }
 }
 
@@ -51,9 +60,45 @@ impl Step<'_> {
         self.device.user()
     }
 
-    /// When to try again what has failed `since` that time. The pauses grow exponentially, without a counter.
-    pub(super) fn retry_at(&self, since: TimestampMs, longest: Duration) -> TimestampMs {
-        self.now.plus((self.now.since(since) / 2).clamp(PAUSE_MIN, longest))
+    pub(in crate::messenger) fn gate(&self, user: &UserId) -> Result<Gate> {
+        Ok(self.gate_of(self.tx.trust(user)?))
+    }
+
+    pub(super) fn gate_of(&self, record: TrustRecord) -> Gate {
+        Gate::new(record, self.me(), self.max_list_age, self.now)
+    }
+
+    pub(super) fn cached_gate<'a>(
+        &self,
+        cache: &'a mut BTreeMap<UserId, Gate>,
+        user: &UserId,
+    ) -> Result<&'a Gate> {
+        if !cache.contains_key(user) {
+            cache.insert(user.clone(), self.gate(user)?);
+        }
+        Ok(&cache[user])
+    }
+
+    pub(in crate::messenger) fn apply(
+        &self,
+        user: &UserId,
+        evidence: Evidence<'_>,
+    ) -> Result<Outcome> {
+        self.tx.apply(self.device, user, evidence, self.now)
+    }
+
+    pub(in crate::messenger) fn decide(
+        &self,
+        user: &UserId,
+        decision: Decision<'_>,
+    ) -> Result<Outcome> {
+        self.apply(user, Evidence::Decision(decision))
+    }
+
+    /// Whether the record is of this user or of one whom this user has written to. Anybody else gets only answers to what the
+    /// application sees, because an answer shows when the device is awake.
+    pub(super) fn is_contact(&self, record: &TrustRecord) -> bool {
+        record.user() == self.me() || record.has_access()
     }
 
     pub(super) fn ago(&self, time: Duration) -> TimestampMs {

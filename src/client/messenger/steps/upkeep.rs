@@ -6,7 +6,7 @@ use oncekey_types::UserId;
 
 use super::step::{DAY, HOUR, Result, Step, WAIT_MAX};
 use crate::{
-    keystore::queues::{Arrival, ArrivalState, Contact, Entry},
+    keystore::queues::{Arrival, ArrivalState, Entry},
     protocol::Reason,
 };
 
@@ -14,6 +14,8 @@ use crate::{
 const IDS_KEPT: Duration = DAY.saturating_mul(90);
 /// The shortest time until the next sync, so that no loop of an application spins.
 const SYNC_AFTER_MIN: Duration = Duration::from_secs(1);
+/// The longest time until the next sync while a contact waits for a second node.
+const RECHECK_AFTER: Duration = Duration::from_secs(5 * 60);
 
 impl Step<'_> {
     /// Reports the messages that have not come again, and erases the keys and records whose time is over.
@@ -24,31 +26,31 @@ impl Step<'_> {
             self.tx.put_arrival(&Arrival { state: ArrivalState::Reported, ..missing })?;
         }
         self.tx.erase_skipped_keys(self.ago(WAIT_MAX).to_seconds())?;
+        self.tx.end_retired_sessions(self.ago(WAIT_MAX))?;
         self.tx.correct_times(self.now.plus(WAIT_MAX), self.now)?;
         self.tx.forget_arrivals(self.ago(IDS_KEPT))?;
         self.tx.forget_messages(self.ago(IDS_KEPT))?;
         self.tx.forget_sessions(self.ago(IDS_KEPT))?;
-        self.tx.forget_strangers()
+        self.tx.forget_unknown_senders()
     }
 
-    /// The users that were written to, and have not been checked for a day or whose last check has had no answer. Their
-    /// changes then reach the inbox even if nobody writes.
-    pub(in crate::messenger) fn users_to_check(&self) -> Result<Vec<UserId>> {
-        let mut users = Vec::new();
-        for user in self.tx.users_with_sessions()? {
-            let Contact { is_shared, checked, failure, .. } = self.tx.contact(&user)?;
-            let is_due = match failure {
-                Some(failure) if failure.reason == Reason::Unavailable => true,
-                Some(failure) => is_shared && self.now.since(failure.retry_at) >= DAY,
-                None => is_shared && checked.is_none_or(|time| self.now.since(time) >= DAY),
-            };
-            users.extend(is_due.then_some(user));
+    pub(in crate::messenger) fn users_to_refresh(&self) -> Result<Vec<UserId>> {
+        let gates = self.tx.known_users()?.into_iter().map(|record| self.gate_of(record));
+        Ok(gates
+            .filter(|gate| gate.is_due_in_background())
+            .map(|gate| gate.user().clone())
+            .collect())
+    }
+
+    /// The time until something is due, and at most an hour. This sync has tried to refresh the users in `refreshed`.
+    pub(in crate::messenger) fn next_sync(&self, refreshed: &[UserId]) -> Result<Duration> {
+        let mut after = self.tx.next_due()?.map_or(HOUR, |due| due.since(self.now));
+        for user in refreshed {
+            let record = self.tx.trust(user)?;
+            if record.is_unverified() && record.failure() == Some(Reason::Unavailable) {
+                after = after.min(RECHECK_AFTER);
+            }
         }
-        Ok(users)
-    }
-
-    /// The time until something is due, and at most an hour.
-    pub(in crate::messenger) fn next_sync(&self) -> Result<Duration> {
-        Ok(self.tx.next_due()?.map_or(HOUR, |due| due.since(self.now)).clamp(SYNC_AFTER_MIN, HOUR))
+        Ok(after.clamp(SYNC_AFTER_MIN, HOUR))
     }
 }

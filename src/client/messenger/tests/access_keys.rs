@@ -2,7 +2,7 @@
 
 use oncekey_types::Epoch;
 
-use super::world::{App, DAY, HOUR, MINUTE, World, last_question, left_out, read};
+use super::world::{App, DAY, HOUR, MINUTE, World, last_event, read, unsent};
 use crate::{
     fake_server::another_world,
     messenger::{Error, Received},
@@ -43,7 +43,7 @@ async fn after_a_contact_code_no_device_of_either_user_asks_by_name() {
         world.pass(2 * DAY);
         assert_eq!(world.write(&laptop, "alice", "hi").await, []);
         laptop.sync().await.unwrap();
-        laptop.safety_number("alice").await.unwrap();
+        laptop.safety_number("alice").await.unwrap().current;
         world.post(&laptop).await
     };
     assert_eq!(by_name(&world, "alice", later).await, 0);
@@ -76,9 +76,12 @@ async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_who_is_shut_out()
     world.settle(&all).await;
     world.write(&eve, "bob", "to both devices").await;
     world.settle(&all).await;
-    bob.replace_access_key(&["eve"]).await.unwrap();
+    bob.rotate_access_key(&["eve"]).await.unwrap();
     world.settle(&all).await;
-    assert_eq!(laptop.contact_code().await.unwrap(), bob.contact_code().await.unwrap());
+    assert_eq!(
+        laptop.contact_code().await.unwrap().access_key,
+        bob.contact_code().await.unwrap().access_key
+    );
     assert!(matches!(eve.add_contact(&old).await, Err(Error::Keys(Reason::AccessKeyRefused))));
 
     // Eve has sessions for ten more minutes, and the receipts must not give her the key.
@@ -89,13 +92,16 @@ async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_who_is_shut_out()
         assert_eq!(world.write(&alice, "bob", "hello").await, []);
         assert_eq!(
             world.write(&eve, "bob", "hello").await,
-            left_out("bob", Reason::AccessKeyRefused)
+            unsent("bob", Reason::AccessKeyRefused)
         );
         eve.sync().await.unwrap();
         eve.devices("bob").await.unwrap();
     };
     assert_eq!(by_name(&world, "bob", both).await, 0);
-    assert!(by_name(&world, "bob", async { eve.use_name("bob").await.unwrap() }).await > 0);
+    assert!(
+        by_name(&world, "bob", async { eve.allow_identified_lookup("bob").await.unwrap() }).await
+            > 0
+    );
     read(&bob).await;
     world.settle(&all).await;
     assert_eq!(read(&bob).await.len(), 2);
@@ -108,12 +114,9 @@ async fn a_contact_who_has_missed_the_new_key_sends_nothing_to_a_removed_device(
     let laptop = world.pair(&bob, "bob/2").await;
     world.settle(&[&alice, &bob, &laptop]).await;
     bob.remove_device(2).await.unwrap();
-    bob.replace_access_key(&[""; 0]).await.unwrap();
+    bob.rotate_access_key(&[""; 0]).await.unwrap();
     world.pass(10 * MINUTE);
-    assert_eq!(
-        world.write(&alice, "bob", "secret").await,
-        left_out("bob", Reason::AccessKeyRefused)
-    );
+    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob", Reason::AccessKeyRefused));
     world.settle(&[&alice, &bob]).await;
     assert_eq!(read(&bob).await, ["alice: secret"]);
     assert_eq!(world.take(&laptop).len(), 0);
@@ -125,7 +128,7 @@ async fn two_users_who_replace_their_keys_at_once_still_tell_each_other() {
     let (alice, bob) = world.conversation().await;
     world.pass(HOUR);
     for app in [&alice, &bob] {
-        app.replace_access_key(&[""; 0]).await.unwrap();
+        app.rotate_access_key(&[""; 0]).await.unwrap();
     }
     world.settle(&[&alice, &bob]).await;
     world.exchange(&alice, &bob).await;
@@ -138,7 +141,7 @@ async fn a_message_with_a_replaced_key_is_held_until_the_new_one_comes() {
     introduce(&alice, &bob).await;
     world.write(&alice, "bob", "hello").await;
     world.post(&alice).await;
-    alice.replace_access_key(&[""; 0]).await.unwrap();
+    alice.rotate_access_key(&[""; 0]).await.unwrap();
     let held =
         async { assert_eq!(world.collect(&bob).await, [Received::Held(Reason::AccessKeyRefused)]) };
     assert_eq!(by_name(&world, "alice", held).await, 0);
@@ -152,7 +155,7 @@ async fn a_restored_cluster_has_the_replaced_key_only_until_the_next_sync() {
     let (alice, bob) = world.conversation().await;
     let old = bob.contact_code().await.unwrap();
     world.server.back_up();
-    bob.replace_access_key(&[""; 0]).await.unwrap();
+    bob.rotate_access_key(&[""; 0]).await.unwrap();
     world.settle(&[&alice, &bob]).await;
     world.server.restore(Epoch(5));
     let eve = world.first("eve/1").await;
@@ -173,9 +176,10 @@ async fn a_contact_code_lets_no_server_pin_other_keys() {
         (bob.contact_code().await.unwrap(), impostor.contact_code().await.unwrap());
     world.server.lie(another_world("bob", other.server.clone()));
     let accepted_by_the_liar = ContactCode { access_key: false_code.access_key, ..code.clone() };
-    assert!(matches!(alice.add_contact(&accepted_by_the_liar).await, Err(Error::OtherAccount)));
+    assert!(matches!(alice.add_contact(&accepted_by_the_liar).await, Err(Error::AccountMismatch)));
     world.server.be_honest();
     alice.add_contact(&code).await.unwrap();
+    assert!(read(&alice).await[0].contains("has shown contradictory keys"));
     world.exchange(&alice, &bob).await;
     let text = code.to_string();
     assert!((0..text.len()).all(|cut| text[..cut].parse::<ContactCode>().is_err()));
@@ -186,7 +190,7 @@ async fn a_new_device_asks_about_nobody_by_name_before_it_has_the_contacts() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     let laptop = world.install("bob/2").await;
-    bob.add_device(&laptop.pairing_code()).await.unwrap();
+    bob.add_device(&laptop.pairing_code().await.unwrap()).await.unwrap();
     let early = async {
         let devices = laptop.devices("alice").await;
         assert!(matches!(devices, Err(Error::Keys(Reason::AwaitingOwnDevice))));
@@ -203,8 +207,8 @@ async fn a_new_device_asks_about_nobody_by_name_before_it_has_the_contacts() {
 async fn two_users_who_have_shut_each_other_out_let_each_other_in_by_writing() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
-    alice.replace_access_key(&["bob"]).await.unwrap();
-    bob.replace_access_key(&["alice"]).await.unwrap();
+    alice.rotate_access_key(&["bob"]).await.unwrap();
+    bob.rotate_access_key(&["alice"]).await.unwrap();
     world.pass(HOUR);
     world.write(&alice, "bob", "sorry").await;
     world.write(&bob, "alice", "me too").await;
@@ -224,10 +228,10 @@ async fn a_user_is_shut_out_by_the_second_try_although_a_text_was_written_after_
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     world.go_offline();
-    bob.replace_access_key(&["alice"]).await.unwrap_err();
+    bob.rotate_access_key(&["alice"]).await.unwrap_err();
     world.write(&bob, "alice", "go away").await;
     world.server.clear_up();
-    bob.replace_access_key(&["alice"]).await.unwrap();
+    bob.rotate_access_key(&["alice"]).await.unwrap();
     assert!(!has_key_of_bob(&world, &alice, &[&alice, &bob]).await);
 }
 
@@ -237,10 +241,10 @@ async fn a_device_that_has_missed_a_key_does_not_let_a_user_back_in_for_older_ne
     let (alice, phone) = world.conversation().await;
     let laptop = world.pair(&phone, "bob/2").await;
     world.write(&alice, "bob", "to be confirmed").await;
-    laptop.replace_access_key(&[""; 0]).await.unwrap();
+    laptop.rotate_access_key(&[""; 0]).await.unwrap();
     world.write(&laptop, "alice", "older").await;
     world.post(&laptop).await;
-    phone.replace_access_key(&["alice"]).await.unwrap();
+    phone.rotate_access_key(&["alice"]).await.unwrap();
     assert!(!has_key_of_bob(&world, &alice, &[&alice, &phone, &laptop]).await);
 }
 
@@ -258,7 +262,7 @@ async fn a_contact_code_protects_the_other_devices_of_whoever_has_scanned_it() {
             *reply = liar.answer(&Call { credentials: Credentials::Token, ..call.clone() });
         }
     }));
-    assert_eq!(world.write(&laptop, "bob", "secret").await, left_out("bob", Reason::Unconfirmed));
+    assert_eq!(world.write(&laptop, "bob", "secret").await, unsent("bob", Reason::Undecided));
     world.server.be_honest();
     world.pass(HOUR);
     world.settle(&[&alice, &laptop, &bob]).await;
@@ -280,7 +284,8 @@ async fn a_forged_envelope_cannot_give_a_device_an_access_key_that_identifies_it
         }
     }));
     alice.receive(&impostor.outbox().await.unwrap()[0].bytes).await.unwrap();
-    let stored = alice.client.store.access_key(&"bob".parse().unwrap()).unwrap();
+    let stored =
+        alice.client.store.trust(&"bob".parse().unwrap()).unwrap().lookup().unwrap().access_key();
     assert_eq!(stored, Some(bob.contact_code().await.unwrap().access_key));
 }
 
@@ -296,16 +301,19 @@ async fn the_access_key_of_a_new_account_is_kept_only_if_the_user_accepts_the_ac
         other.write(&new, "alice", "it is me").await;
         world.server.lie(another_world("bob", other.server.node()));
         let received = alice.receive(&new.outbox().await.unwrap()[0].bytes).await.unwrap();
-        assert_eq!(received, Received::Held(Reason::Question));
+        assert_eq!(received, Received::Held(Reason::Undecided));
         // Other held envelopes would be gone by now.
         world.pass(31 * DAY);
         alice.sync().await.unwrap();
-        alice.answer(&last_question(&alice).await, decision).await.unwrap();
+        alice.resolve(&last_event(&alice).await, decision).await.unwrap();
         assert_eq!(read(&alice).await.contains(&"bob: it is me".to_owned()), is_accepted);
         world.settle(&[&alice, &laptop]).await;
         world.write(&laptop, "bob", "hello").await;
         for device in [&alice, &laptop] {
-            assert_eq!(device.client.store.access_key(code.user()).unwrap(), Some(code.access_key));
+            assert_eq!(
+                device.client.store.trust(code.user()).unwrap().lookup().unwrap().access_key(),
+                Some(code.access_key)
+            );
         }
     }
 }

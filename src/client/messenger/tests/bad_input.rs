@@ -4,7 +4,7 @@ use oncekey_api::{Code, Problem};
 
 use super::world::{App, HOUR, World, read, unlock};
 use crate::{
-    keystore::{KeyStoreError, StoreKey, Unlock},
+    keystore::{KeyStoreError, StoreKey, StoreSecret},
     messenger::{Error, Messenger, Received},
     protocol::Reason,
     transport::Credentials,
@@ -23,7 +23,7 @@ async fn an_envelope_that_is_cut_changed_misdelivered_or_repeated_leaves_the_tru
         assert_eq!(bob.receive(damaged).await.unwrap(), Received::Refused(Reason::Damaged));
     }
     assert_eq!(carol.receive(&envelope).await.unwrap(), Received::Refused(Reason::OtherDevice));
-    assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Read);
+    assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Decrypted);
     assert_eq!(world.post(&bob).await, 1);
     assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Duplicate);
     assert_eq!(world.post(&bob).await, 0, "a replay gets no answer");
@@ -54,7 +54,7 @@ async fn on_a_full_disk_a_call_fails_and_can_be_repeated() {
     bob.client.store.limit_pages(1);
     assert!(is_full(bob.receive(&envelope).await.unwrap_err()));
     bob.client.store.limit_pages(u32::MAX);
-    assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Read);
+    assert_eq!(bob.receive(&envelope).await.unwrap(), Received::Decrypted);
     assert_eq!(read(&bob).await, [format!("alice: {text}")]);
 }
 
@@ -65,12 +65,12 @@ async fn a_folder_opens_once_and_only_as_its_device_and_with_its_key() {
     let open = |address| world.try_open(folder.path(), address, world.config());
     let first = open("bob/1").await.unwrap();
     assert!(matches!(open("bob/1").await, Err(Error::InUse)));
-    first.change_secret(Unlock::Key(StoreKey::from_bytes(&[8; 32]))).await.unwrap();
+    first.change_secret(StoreSecret::Key(StoreKey::from_bytes(&[8; 32]))).await.unwrap();
     let address = first.address().clone();
     first.change_secret(unlock()).await.unwrap();
     drop(first);
-    assert!(matches!(open("bob/2").await, Err(Error::OtherDevice)));
-    let wrong = Unlock::Key(StoreKey::from_bytes(&[8; 32]));
+    assert!(matches!(open("bob/2").await, Err(Error::DeviceMismatch)));
+    let wrong = StoreSecret::Key(StoreKey::from_bytes(&[8; 32]));
     let opened =
         Messenger::open(&folder, wrong, world.server.clone(), address, world.config()).await;
     assert!(matches!(opened, Err(Error::Store(KeyStoreError::Locked))));
@@ -101,14 +101,18 @@ fn tasks_can_share_a_messenger() {
             let _ = (
                 chat.outbox().await,
                 chat.inbox().await,
-                chat.answer(&question, crate::TrustDecision::Accept).await,
+                chat.resolve(&question, crate::TrustDecision::Accept).await,
             );
             let _ = (
                 chat.add_device(&code).await,
                 chat.remove_device(1).await,
                 chat.add_contact(&contact).await,
             );
-            let _ = (chat.start_over().await, chat.recover().await, chat.safety_number("").await);
+            let _ = (
+                chat.reset_account_key().await,
+                chat.recover().await,
+                chat.safety_number("").await,
+            );
         });
     };
 }
@@ -132,10 +136,10 @@ async fn what_is_confirmed_to_the_wrong_messenger_erases_nothing_there() {
     world.write(&alice, "bob", "hello").await;
     world.write(&bob, "alice", "hi").await;
     let to_bob = alice.outbox().await.unwrap().remove(0);
-    bob.sent(&to_bob).await.unwrap();
+    bob.mark_sent(&to_bob).await.unwrap();
     alice.receive(&bob.outbox().await.unwrap()[0].bytes).await.unwrap();
     bob.receive(&to_bob.bytes).await.unwrap();
-    alice.done(&bob.inbox().await.unwrap()[0]).await.unwrap();
+    alice.acknowledge(&bob.inbox().await.unwrap()[0]).await.unwrap();
     assert_eq!(read(&alice).await, ["bob: hi"]);
 }
 

@@ -2,7 +2,7 @@
 
 use oncekey_x3dh::envelope::SIZES;
 
-use super::world::{DAY, HOUR, MINUTE, World, left_out, read, receive_all};
+use super::world::{DAY, HOUR, MINUTE, World, read, receive_all, unsent};
 use crate::{
     fake_server::Fault,
     messenger::{Error, Item, Received},
@@ -28,7 +28,7 @@ async fn a_text_reaches_all_devices_of_its_recipients_and_the_other_own_ones() {
             panic!("not one message")
         };
         assert_eq!((&*message.id, message.from.as_str(), message.device.0), ("a", "alice", 2));
-        assert_eq!(message.text, b"hello");
+        assert_eq!(message.body, b"hello");
         assert_eq!(Vec::from_iter(message.to.iter().map(|it| it.as_str())), to);
     }
     world.pass(40 * DAY);
@@ -71,7 +71,7 @@ async fn a_thousand_texts_are_read_with_the_newest_page_first_and_confirmed_in_f
     }
     world.post(&alice).await;
     for page in world.take(&bob).chunks(50).rev() {
-        assert_eq!(receive_all(&bob, page).await, [Received::Read; 50]);
+        assert_eq!(receive_all(&bob, page).await, [Received::Decrypted; 50]);
     }
     assert_eq!(bob.inbox().await.unwrap().len(), 1_050);
     assert_eq!(world.post(&bob).await, 3);
@@ -86,7 +86,7 @@ async fn a_lost_text_is_sent_again_and_a_lost_receipt_shows_nothing_twice() {
     world.take(&bob);
     world.pass(HOUR);
     world.post(&alice).await;
-    assert_eq!(world.collect(&bob).await, [Received::Read]);
+    assert_eq!(world.collect(&bob).await, [Received::Decrypted]);
     world.post(&bob).await;
     world.take(&alice);
     world.pass(DAY);
@@ -138,7 +138,7 @@ async fn without_the_servers_a_conversation_goes_on_and_a_first_contact_waits_on
     world.go_offline();
     world.exchange(&alice, &bob).await;
     assert!(alice.sync().await.unwrap_err().is_retryable());
-    assert_eq!(world.write(&alice, "carol", "hello").await, left_out("carol", Reason::Unavailable));
+    assert_eq!(world.write(&alice, "carol", "hello").await, unsent("carol", Reason::Unavailable));
 
     world.server.clear_up();
     world.pass(alice.sync().await.unwrap());
@@ -163,7 +163,8 @@ async fn the_largest_text_fits_and_short_ones_look_alike_whether_first_later_or_
     let users = Vec::from_iter((0..93).map(|number| format!("{number:0255}")));
     alice.send(&"i".repeat(64), &users, vec![0; 64 * 1024]).await.unwrap();
     world.post(&alice).await;
-    assert_eq!(world.collect(&laptop).await, [Received::Read]);
+    // What is known about the recipients does not fit beside it.
+    assert_eq!(world.collect(&laptop).await, [Received::Decrypted; 2]);
     assert!(matches!(
         alice.send("b", &["bob"], vec![0; 64 * 1024 + 1]).await,
         Err(Error::Size { .. })
@@ -189,7 +190,7 @@ async fn no_call_uses_the_key_store_on_the_thread_of_its_caller() {
     world.exchange(&alice, &bob).await;
     world.pair(&alice, "alice/2").await;
     alice.remove_device(2).await.unwrap();
-    alice.safety_number("bob").await.unwrap();
+    alice.safety_number("bob").await.unwrap().current;
     let threads = Vec::from_iter(seen.try_iter());
     assert!(!threads.is_empty() && !threads.contains(&caller));
 }

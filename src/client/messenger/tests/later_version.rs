@@ -5,11 +5,10 @@ use oncekey_x3dh::envelope;
 use super::world::{App, DAY, World, read};
 use crate::{
     flows::os_random,
-    keystore::queues::PeerDevice,
     messenger::Received,
     protocol::{
-        Reason,
-        packet::{Body, Packet, Payload, Text, VERSION, decode, encode},
+        PeerDevice, Reason,
+        packet::{Acks, Body, Content, Packet, Payload, VERSION, decode, encode},
     },
 };
 
@@ -36,11 +35,23 @@ async fn fields_at_the_end_of_a_packet_and_of_its_payload_are_ignored() {
     let (user, identity) = (bob.client.user().clone(), *bob.client.identity());
     let peer = PeerDevice { user, device: bob.address().device(), identity };
     let session = alice.client.store.transact(|tx| tx.current_session(&peer));
-    let text = Some(Text { id: "1".into(), bytes: "hello".into() });
-    let payload = encode(&(Payload { id: transmission.id, text, own: None }, "a later field"));
+    let content = Some(Content { id: "1".into(), body: "hello".into() });
+    let payload = encode(&(
+        Payload {
+            id: transmission.id,
+            content,
+            sync: None,
+            sent_at: transmission.sent_at,
+            acks: Acks::default(),
+        },
+        "a later field",
+    ));
     ciphertext.bytes = session.unwrap().unwrap().ratchet.encrypt(&payload, &mut os_random());
 
-    assert_eq!(deliver(&alice, &bob, &encode(&(packet, "a later field"))).await, Received::Read);
+    assert_eq!(
+        deliver(&alice, &bob, &encode(&(packet, "a later field"))).await,
+        Received::Decrypted
+    );
     assert_eq!(read(&bob).await, ["alice: hello"]);
 }
 

@@ -4,7 +4,6 @@ mod access_keys;
 mod bad_input;
 mod conversations;
 mod later_version;
-mod model;
 mod secrets;
 mod sessions;
 mod trust;

@@ -11,12 +11,12 @@ use oncekey_types::{
 use rusqlite::Connection;
 use tokio::time::Instant;
 
-use super::world::{App, DAY, HOUR, MINUTE, World, copy_of, last_question, read, unlock};
+use super::world::{App, DAY, HOUR, MINUTE, World, copy_of, last_event, read, unlock};
 use crate::{
     fake_server::{Fault, Lie, Node, fetched, status},
     flows::Config,
     keystore::{CrashPoint, KeyStoreError, StoreKey},
-    messenger::{Error, Messenger, QuestionKind},
+    messenger::{Error, Messenger, TrustEventKind},
     protocol::TrustDecision,
     transport::{
         Transport,
@@ -61,12 +61,12 @@ fn fails(suffix: &'static str, code: Code) -> Lie {
 
 async fn begin_takeover(world: &World) {
     world.server.approve_new_account_keys(true);
-    assert!(world.install("bob/7").await.start_over().await.unwrap().is_some());
+    assert!(world.install("bob/7").await.reset_account_key().await.unwrap().is_some());
 }
 
 async fn is_warned<T: Transport>(chat: &Messenger<T>) -> bool {
-    let events = chat.questions().await.unwrap();
-    events.iter().any(|event| matches!(event.kind, QuestionKind::StartOver { .. }))
+    let events = chat.trust_events().await.unwrap();
+    events.iter().any(|event| matches!(event.kind, TrustEventKind::AccountKeyReset { .. }))
 }
 
 fn account_key(world: &World) -> ByteString {
@@ -281,25 +281,25 @@ async fn a_leaked_account_key_is_replaced_after_the_wait_and_erased() {
     let (alice, bob) = world.conversation().await;
     let leaked = account_key(&world);
     let secret = blobs(&bob, "SELECT account_sealed FROM device");
-    bob.start_over().await.unwrap_err();
+    bob.reset_account_key().await.unwrap_err();
     // A reset that is not approved leaves the old key in use.
     world.pair(&bob, "bob/2").await;
     world.settle(&[&alice, &bob]).await;
     world.server.approve_new_account_keys(true);
-    let valid_from = bob.start_over().await.unwrap().unwrap();
+    let valid_from = bob.reset_account_key().await.unwrap().unwrap();
     world.server.approve_new_account_keys(false);
     world.pass(DAY);
     let bob = world.restart(bob).await;
     bob.sync().await.unwrap();
-    assert_eq!(bob.start_over().await.unwrap(), Some(valid_from));
+    assert_eq!(bob.reset_account_key().await.unwrap(), Some(valid_from));
     assert_eq!(account_key(&world), leaked);
 
     world.pass(valid_from.since(world.now()));
-    assert_eq!(bob.start_over().await.unwrap(), None);
+    assert_eq!(bob.reset_account_key().await.unwrap(), None);
     assert_ne!(account_key(&world), leaked);
     assert_eq!(on_disk(&bob, &secret), 0);
     alice.sync().await.unwrap();
-    alice.answer(&last_question(&alice).await, TrustDecision::Accept).await.unwrap();
+    alice.resolve(&last_event(&alice).await, TrustDecision::Accept).await.unwrap();
     read(&alice).await;
     world.exchange(&bob, &alice).await;
     world.pair(&bob, "bob/3").await;
@@ -313,7 +313,7 @@ async fn a_reset_whose_reply_is_lost_makes_one_key_and_the_next_reset_another() 
     let lose_reply = async || {
         let before = account_key(&world);
         world.server.lie(fails("/device-list", Code::Overloaded));
-        bob.start_over().await.unwrap_err();
+        bob.reset_account_key().await.unwrap_err();
         world.server.be_honest();
         assert_ne!(account_key(&world), before);
         account_key(&world)
@@ -322,9 +322,9 @@ async fn a_reset_whose_reply_is_lost_makes_one_key_and_the_next_reset_another() 
         let key = lose_reply().await;
         for _ in 0..syncs {
             bob.sync().await.unwrap();
-            assert!(bob.questions().await.unwrap().is_empty());
+            assert!(bob.trust_events().await.unwrap().is_empty());
         }
-        assert_eq!(bob.start_over().await.unwrap(), None);
+        assert_eq!(bob.reset_account_key().await.unwrap(), None);
         assert_eq!(account_key(&world), key);
     }
     // After a backup or a day, a call is no retry: the new key may have leaked, too.
@@ -344,13 +344,13 @@ async fn a_crash_at_any_point_of_a_reset_leaves_the_device_with_the_valid_accoun
         let bob = world.first("bob/1").await;
         world.server.approve_new_account_keys(true);
         bob.client.store.crash_after(spared, Some(CrashPoint::BeforeCommit));
-        if bob.start_over().await.is_ok() {
+        if bob.reset_account_key().await.is_ok() {
             assert!(spared > 3);
             break;
         }
         let bob = world.restart(bob).await;
         bob.sync().await.unwrap();
-        assert!(bob.questions().await.unwrap().is_empty(), "{spared}");
+        assert!(bob.trust_events().await.unwrap().is_empty(), "{spared}");
         world.pair(&bob, "bob/2").await;
     }
 }
@@ -361,10 +361,10 @@ async fn a_reset_can_be_repeated_on_a_cluster_that_has_lost_it() {
     let bob = world.first("bob/1").await;
     world.server.back_up();
     world.server.approve_new_account_keys(true);
-    bob.start_over().await.unwrap();
-    bob.start_over().await.unwrap();
+    bob.reset_account_key().await.unwrap();
+    bob.reset_account_key().await.unwrap();
     world.server.restore(Epoch(world.now().0));
-    assert_eq!(bob.start_over().await.unwrap(), None);
+    assert_eq!(bob.reset_account_key().await.unwrap(), None);
     bob.sync().await.unwrap();
     assert_reachable(&world, &bob).await;
 }
@@ -376,7 +376,7 @@ async fn a_removal_fails_if_the_device_stays_on_the_list() {
     let stolen = world.pair(&phone, "bob/2").await;
     let laptop = world.pair(&phone, "bob/3").await;
     world.server.approve_new_account_keys(true);
-    stolen.start_over().await.unwrap().unwrap();
+    stolen.reset_account_key().await.unwrap().unwrap();
     assert!(matches!(laptop.remove_device(2).await, Err(Error::NoAccountKey)));
     phone.sync().await.unwrap();
     assert!(!is_warned(&phone).await, "the objection counts");
@@ -412,7 +412,7 @@ async fn the_data_key_of_an_old_copy_opens_nothing_after_the_secret_has_changed(
     world.write(&alice, "bob", "unread").await;
     world.settle(&[&alice, &bob]).await;
     world.write(&bob, "alice", "unsent").await;
-    bob.start_over().await.unwrap_err();
+    bob.reset_account_key().await.unwrap_err();
     world.pass(8 * DAY);
     world.server.lie(fails("/signed-prekey", Code::Overloaded));
     bob.sync().await.unwrap_err();

@@ -1,10 +1,21 @@
-//! Sessions begin, converge, break and are repaired.
+//! Sessions begin, cross, break and are repaired.
 
 use super::world::{App, DAY, World, copy_of, read, receive_all, unlock};
 use crate::{
     messenger::{Error, Messenger, Received},
     protocol::Reason,
 };
+
+const REPLACED: &str = "Device 1 of bob has replaced its session. Ask bob whether it was restored.";
+
+/// Bob has lost his session. Alice's next message arrives all the same, and she is told.
+async fn repair(world: &World, alice: &App, bob: &App) {
+    world.write(alice, "bob", "again").await;
+    world.settle(&[alice, bob]).await;
+    assert_eq!(read(bob).await, ["alice: again"]);
+    assert_eq!(read(alice).await, [REPLACED]);
+    world.exchange(alice, bob).await;
+}
 
 async fn current(app: &App) -> Vec<([u8; 32], bool)> {
     let sessions = app.sessions().await.unwrap().into_iter();
@@ -18,7 +29,7 @@ async fn every_message_repeats_the_handshake_until_a_receipt_answers_it() {
     world.write(&alice, "bob", "one").await;
     world.write(&alice, "bob", "two").await;
     world.post(&alice).await;
-    assert_eq!(bob.receive(&world.take(&bob)[1]).await.unwrap(), Received::Read);
+    assert_eq!(bob.receive(&world.take(&bob)[1]).await.unwrap(), Received::Decrypted);
     let [(id, false)] = current(&alice).await[..] else { panic!("not one unanswered session") };
     world.settle(&[&alice, &bob]).await;
     assert_eq!([current(&alice).await, current(&bob).await], [[(id, true)]; 2]);
@@ -26,7 +37,7 @@ async fn every_message_repeats_the_handshake_until_a_receipt_answers_it() {
 }
 
 #[tokio::test]
-async fn crossed_sessions_converge_although_both_always_write_at_once() {
+async fn sessions_that_cross_are_no_replacement_and_each_side_sends_in_its_own() {
     let world = World::new();
     let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
     for _ in 0..2 {
@@ -34,7 +45,7 @@ async fn crossed_sessions_converge_although_both_always_write_at_once() {
         world.write(&bob, "alice", "hello").await;
         world.settle(&[&alice, &bob]).await;
         assert_eq!((read(&alice).await.len(), read(&bob).await.len()), (1, 1));
-        assert_eq!(current(&alice).await, current(&bob).await);
+        assert_ne!(current(&alice).await, current(&bob).await);
     }
     assert_eq!(alice.sessions().await.unwrap().len(), 2);
 }
@@ -47,16 +58,21 @@ async fn what_was_sent_in_an_ended_session_comes_again_in_one_new_session() {
     world.write(&alice, "bob", "one").await;
     world.write(&alice, "bob", "two").await;
     world.post(&alice).await;
-    assert_eq!(world.collect(&bob).await, [Received::AskedAgain; 2]);
+    assert_eq!(world.collect(&bob).await, [Received::ResendRequested; 2]);
     world.post(&bob).await;
     let request = world.take(&alice);
     for _ in 0..2 {
         receive_all(&alice, &request).await;
         world.post(&alice).await;
     }
-    assert_eq!(world.collect(&bob).await, [Received::Read; 2], "a replayed request does nothing");
+    assert_eq!(
+        world.collect(&bob).await,
+        [Received::Decrypted; 2],
+        "a replayed request does nothing"
+    );
     assert_eq!(read(&bob).await, ["alice: one", "alice: two"]);
     assert_eq!(bob.sessions().await.unwrap().len(), 1);
+    assert_eq!(read(&alice).await, [REPLACED]);
     world.exchange(&alice, &bob).await;
 }
 
@@ -86,9 +102,9 @@ async fn the_second_sender_of_a_key_that_was_handed_out_twice_sends_again() {
     world.write(&carol, "bob", "second").await;
     world.post(&alice).await;
     world.post(&carol).await;
-    assert_eq!(world.collect(&bob).await, [Received::Read, Received::AskedAgain]);
+    assert_eq!(world.collect(&bob).await, [Received::Decrypted, Received::ResendRequested]);
     world.settle(&[&alice, &bob, &carol]).await;
-    assert_eq!(read(&bob).await, ["alice: first", "carol: second"]);
+    assert_eq!(read(&bob).await, ["alice: first", "unreadable: Undecryptable", "carol: second"]);
     assert_eq!(bob.client.failures()[&oncekey_x3dh::Failure::OpkReused], 1);
 }
 
@@ -102,7 +118,9 @@ async fn a_restored_copy_that_nobody_notices_repeats_no_ciphertext_and_loses_no_
     }
     let bob = world.open_in(copy, "bob/1", world.config()).await;
     bob.sync().await.unwrap();
-    world.exchange(&bob, &alice).await;
+    world.write(&bob, "alice", "hello").await;
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&alice).await, [REPLACED, "bob: hello"]);
     assert_eq!(current(&alice).await, current(&bob).await);
 }
 
@@ -117,7 +135,7 @@ async fn a_copy_from_before_a_write_is_noticed_and_recovers() {
     assert!(matches!(bob.sync().await, Err(Error::RestoredCopy)));
     bob.recover().await.unwrap();
     bob.sync().await.unwrap();
-    world.exchange(&alice, &bob).await;
+    repair(&world, &alice, &bob).await;
 }
 
 #[tokio::test]
@@ -137,7 +155,7 @@ async fn a_device_from_a_backup_goes_on_with_its_contacts() {
     let bob = world.open_in(folder, "bob/1", world.config()).await;
     bob.sync().await.unwrap();
     assert_eq!(bob.contact_code().await.unwrap(), code);
-    world.exchange(&alice, &bob).await;
+    repair(&world, &alice, &bob).await;
 }
 
 #[tokio::test]
@@ -152,7 +170,7 @@ async fn a_text_that_comes_after_its_key_was_erased_is_asked_for_and_after_its_r
     bob.receive(&envelopes[1]).await.unwrap();
     world.pass(31 * DAY);
     bob.sync().await.unwrap();
-    assert_eq!(bob.receive(&envelopes[0]).await.unwrap(), Received::AskedAgain);
+    assert_eq!(bob.receive(&envelopes[0]).await.unwrap(), Received::ResendRequested);
 
     // The mailbox replays what Bob has shown and forgotten, and Alice has been away for too long to repeat anything.
     world.pass(60 * DAY);

@@ -1,10 +1,10 @@
 //! A device that is removed or refused gets nothing and is not believed.
 
-use super::world::{App, DAY, MINUTE, World, last_question, left_out, read};
+use super::world::{App, DAY, MINUTE, World, last_event, read, unsent};
 use crate::{
     fake_server::{Fault, shown},
     flows::Config,
-    messenger::{Error, QuestionKind, Received},
+    messenger::{Error, Received, TrustEventKind},
     protocol::{NewDevices, Reason, TrustDecision},
 };
 
@@ -80,10 +80,10 @@ async fn a_new_device_that_is_rejected_gets_nothing_and_is_not_believed() {
     let laptop = world.pair(&phone, "bob/2").await;
     world.write(&laptop, "alice", "hello").await;
     world.settle(&[&alice, &phone, &laptop]).await;
-    alice.answer(&last_question(&alice).await, TrustDecision::Reject).await.unwrap();
+    alice.resolve(&last_event(&alice).await, TrustDecision::Reject).await.unwrap();
     read(&alice).await;
 
-    assert_eq!(world.write(&alice, "bob", "secret").await, left_out("bob/2", Reason::Rejected));
+    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob/2", Reason::Rejected));
     world.post(&alice).await;
     assert_eq!(world.take(&laptop).len(), 0);
     world.write(&laptop, "alice", "send money").await;
@@ -102,17 +102,17 @@ async fn messages_to_and_from_a_new_device_wait_for_the_answer_which_done_does_n
     world.write(&laptop, "alice", "from the laptop").await;
     world.settle(&[&alice, &phone, &laptop]).await;
     assert_eq!(read(&alice).await, ["bob has added device 2. Ask bob whether that is right."]);
-    assert_eq!(world.write(&alice, "bob", "to both").await, left_out("bob/2", Reason::Question));
+    assert_eq!(world.write(&alice, "bob", "to both").await, unsent("bob/2", Reason::Undecided));
     assert_eq!(read(&alice).await, [""; 0]);
 
-    let question = last_question(&alice).await;
-    alice.answer(&question, TrustDecision::Accept).await.unwrap();
+    let question = last_event(&alice).await;
+    alice.resolve(&question, TrustDecision::Accept).await.unwrap();
     world.settle(&[&alice, &phone, &laptop]).await;
     assert_eq!(read(&alice).await, ["bob: from the laptop"]);
     assert_eq!(read(&laptop).await, ["alice: to both"]);
     assert!(matches!(
-        alice.answer(&question, TrustDecision::Reject).await,
-        Err(Error::QuestionClosed)
+        alice.resolve(&question, TrustDecision::Reject).await,
+        Err(Error::EventClosed)
     ));
 }
 
@@ -126,16 +126,13 @@ async fn a_device_registers_only_when_it_is_paired_and_replaces_an_earlier_insta
     assert!(matches!(laptop.sync().await, Err(Error::NotPaired)));
     assert_eq!(world.collect(&laptop).await, [Received::Refused(Reason::OtherInstallation)]);
 
-    phone.add_device(&laptop.pairing_code()).await.unwrap();
+    phone.add_device(&laptop.pairing_code().await.unwrap()).await.unwrap();
     world.settle(&[&alice, &phone]).await;
-    assert_eq!(
-        world.write(&alice, "bob", "to the new one").await,
-        left_out("bob/2", Reason::NoKeys)
-    );
+    assert_eq!(world.write(&alice, "bob", "to the new one").await, unsent("bob/2", Reason::NoKeys));
     laptop.sync().await.unwrap();
     assert_eq!(
         world.write(&laptop, "alice", "back").await[..1],
-        left_out("alice", Reason::AwaitingOwnDevice)
+        unsent("alice", Reason::AwaitingOwnDevice)
     );
     world.pass(60 * MINUTE);
     world.settle(&[&alice, &phone, &laptop]).await;
@@ -145,7 +142,7 @@ async fn a_device_registers_only_when_it_is_paired_and_replaces_an_earlier_insta
         ["bob has added device 2.", "undelivered to bob/2: NotListed", "bob: back"]
     );
     assert!(matches!(
-        laptop.add_device(&world.install("bob/3").await.pairing_code()).await,
+        laptop.add_device(&world.install("bob/3").await.pairing_code().await.unwrap()).await,
         Err(Error::NoAccountKey)
     ));
 }
@@ -155,23 +152,26 @@ async fn after_a_start_over_everything_waits_for_the_answer_and_the_numbers_matc
     let world = World::new();
     let (alice, phone, laptop) = three(&world).await;
     assert_eq!(
-        alice.safety_number("bob").await.unwrap().to_string(),
-        laptop.safety_number("alice").await.unwrap().to_string()
+        alice.safety_number("bob").await.unwrap().current.to_string(),
+        laptop.safety_number("alice").await.unwrap().current.to_string()
     );
     world.server.remove("bob", 1);
     world.server.approve_new_account_keys(true);
-    assert_eq!(laptop.start_over().await.unwrap(), None);
+    assert_eq!(laptop.reset_account_key().await.unwrap(), None);
     world.write(&laptop, "alice", "it is me").await;
     world.settle(&[&alice, &laptop]).await;
-    assert_eq!(world.write(&alice, "bob", "is it?").await, left_out("bob", Reason::Question));
+    assert_eq!(world.write(&alice, "bob", "is it?").await, unsent("bob", Reason::Undecided));
 
-    let question = last_question(&alice).await;
-    let QuestionKind::AccountChanged { safety_number: Some(number) } = &question.kind else {
+    let question = last_event(&alice).await;
+    let TrustEventKind::AccountChanged { safety_number: Some(number) } = &question.kind else {
         panic!("{question:?}")
     };
-    assert_eq!(number.to_string(), laptop.safety_number("alice").await.unwrap().to_string());
+    assert_eq!(
+        number.to_string(),
+        laptop.safety_number("alice").await.unwrap().current.to_string()
+    );
     assert_eq!(alice.inbox().await.unwrap().len(), 1);
-    alice.answer(&question, TrustDecision::Accept).await.unwrap();
+    alice.resolve(&question, TrustDecision::Accept).await.unwrap();
     world.settle(&[&alice, &laptop]).await;
     assert_eq!(read(&alice).await, ["bob: it is me"]);
     assert_eq!(read(&laptop).await, ["alice: is it?"]);
@@ -208,7 +208,7 @@ async fn servers_cannot_hide_a_removal_whose_notice_has_arrived() {
         }
     }));
     world.collect(&alice).await;
-    assert_eq!(world.write(&alice, "bob", "secret").await, left_out("bob", Reason::Unconfirmed));
+    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob", Reason::Unconfirmed));
     world.server.be_honest();
     world.pass(MINUTE);
     world.settle(&[&alice, &phone]).await;
@@ -223,7 +223,7 @@ async fn a_text_in_the_inbox_is_not_shown_once_its_sender_is_known_to_be_removed
     world.post(&laptop).await;
     phone.remove_device(2).await.unwrap();
     world.post(&phone).await;
-    assert_eq!(world.collect(&alice).await, [Received::Read; 2]);
+    assert_eq!(world.collect(&alice).await, [Received::Decrypted; 2]);
     assert_eq!(read(&alice).await, ["bob has removed device 2.", "unreadable: NotListed"]);
 }
 
@@ -232,7 +232,7 @@ async fn a_new_device_believes_no_list_of_somebody_who_has_not_seen_its_code() {
     let world = World::new();
     let (impostor, laptop) = (world.first("bob/1").await, world.install("bob/2").await);
     // The servers learn the device's public keys, but not the secret at the end of its code.
-    let mut code = laptop.pairing_code().to_string();
+    let mut code = laptop.pairing_code().await.unwrap().to_string();
     code.replace_range(code.len() - 12..code.len() - 4, "AAAAAAAA");
     impostor.add_device(&code.parse().unwrap()).await.unwrap();
     laptop.sync().await.unwrap();
@@ -240,7 +240,7 @@ async fn a_new_device_believes_no_list_of_somebody_who_has_not_seen_its_code() {
     world.settle(&[&impostor, &laptop]).await;
     assert_eq!(
         world.write(&laptop, "bob", "secret").await,
-        left_out("bob", Reason::AwaitingOwnDevice)
+        unsent("bob", Reason::AwaitingOwnDevice)
     );
     assert_eq!(world.post(&laptop).await, 0);
 }
@@ -249,8 +249,11 @@ async fn a_new_device_believes_no_list_of_somebody_who_has_not_seen_its_code() {
 async fn a_device_cannot_lock_its_user_out_and_a_wrong_number_is_no_success() {
     let world = World::new();
     let (phone, twin) = (world.first("bob/1").await, world.install("bob/1").await);
-    assert!(matches!(phone.add_device(&twin.pairing_code()).await, Err(Error::OwnNumber)));
-    assert!(matches!(phone.remove_device(1).await, Err(Error::OwnNumber)));
+    assert!(matches!(
+        phone.add_device(&twin.pairing_code().await.unwrap()).await,
+        Err(Error::OwnDevice)
+    ));
+    assert!(matches!(phone.remove_device(1).await, Err(Error::OwnDevice)));
     assert!(matches!(phone.remove_device(9).await, Err(Error::NoSuchDevice)));
     phone.sync().await.unwrap();
 }

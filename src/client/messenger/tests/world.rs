@@ -19,8 +19,8 @@ use tempfile::TempDir;
 use crate::{
     fake_server::{FakeServer, Fault},
     flows::Config,
-    keystore::{StoreKey, Unlock},
-    messenger::{Error, Item, LeftOut, Messenger, Question, Received},
+    keystore::{StoreKey, StoreSecret},
+    messenger::{Error, Item, Messenger, Received, TrustEvent, UnsentRecipient},
     protocol::{PoolPlan, Reason},
 };
 
@@ -109,7 +109,7 @@ impl World {
     /// Another device of the user of `first`, which has got its contacts.
     pub(super) async fn pair(&self, first: &App, address: &str) -> App {
         let app = self.install(address).await;
-        first.add_device(&app.pairing_code()).await.unwrap();
+        first.add_device(&app.pairing_code().await.unwrap()).await.unwrap();
         app.sync().await.unwrap();
         self.pass(first.sync().await.unwrap());
         self.settle(&[first, &app]).await;
@@ -137,7 +137,7 @@ impl World {
                 .entry(envelope.to.clone())
                 .or_default()
                 .push(envelope.bytes.clone());
-            app.sent(envelope).await.unwrap();
+            app.mark_sent(envelope).await.unwrap();
         }
         outbox.len()
     }
@@ -203,27 +203,27 @@ pub(super) async fn read(app: &App) -> Vec<String> {
             Item::Undelivered(it) => {
                 format!("undelivered to {}: {:?}", brief(&it.to).0, it.to.reason)
             }
-            Item::Message(_) | Item::Question(_) => item.to_string(),
+            Item::Message(_) | Item::TrustEvent(_) => item.to_string(),
         });
-        app.done(&item).await.unwrap();
+        app.acknowledge(&item).await.unwrap();
     }
     lines
 }
 
-pub(super) async fn last_question(app: &App) -> Question {
-    app.questions().await.unwrap().pop().unwrap()
+pub(super) async fn last_event(app: &App) -> TrustEvent {
+    app.trust_events().await.unwrap().pop().unwrap()
 }
 
-pub(super) fn left_out(whom: &str, reason: Reason) -> [(String, Reason); 1] {
+pub(super) fn unsent(whom: &str, reason: Reason) -> [(String, Reason); 1] {
     [(whom.to_owned(), reason)]
 }
 
-fn brief(it: &LeftOut) -> (String, Reason) {
+fn brief(it: &UnsentRecipient) -> (String, Reason) {
     (it.device.map_or(it.user.to_string(), |device| format!("{}/{device}", it.user)), it.reason)
 }
 
-pub(super) fn unlock() -> Unlock {
-    Unlock::Key(StoreKey::from_bytes(&[7; 32]))
+pub(super) fn unlock() -> StoreSecret {
+    StoreSecret::Key(StoreKey::from_bytes(&[7; 32]))
 }
 
 /// A copy of a folder, as a backup program makes one.

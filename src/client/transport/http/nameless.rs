@@ -113,8 +113,8 @@ mod tests {
         let user = UserId::new("bob").unwrap();
         let key = number.map(|number| AccessKey::from_bytes([number; 16]));
         let credentials = key.map_or(Credentials::Token, Credentials::AccessKey);
-        let call = Call::new(Method::Get, path::user(&user), Bytes::new(), &user);
-        transport.call::<()>(&Call { credentials, ..call }).await.unwrap();
+        let call = Call::new(Method::Get, path::user(&user), Bytes::new(), &user, credentials);
+        transport.call::<()>(&call).await.unwrap();
         sleep(Duration::from_millis(1)).await;
     }
 

@@ -8,7 +8,7 @@ import oncekey.*
 
 private suspend fun device(user: String, tokens: Tokens = { System.getenv("TOKEN_$user") }): Messenger {
     val options = Options(listOf(System.getenv("NODE")), tokens, caCertificate = System.getenv("CA"))
-    return Messenger.open(user, "$user/1", Unlock.Key(ByteArray(32)), options)
+    return Messenger.open(user, "$user/1", StoreSecret.Key(ByteArray(32)), options)
 }
 
 private inline fun <reified E> fails(call: () -> Unit) = runCatching(call).exceptionOrNull() as E
@@ -36,11 +36,16 @@ fun main() = runBlocking {
     val (ann, ben) = listOf(device("ann"), device("ben"))
     check(ben.sync() <= Duration.ofHours(1))
     ann.send("private", listOf("ben"), "private".toByteArray())
-    ann.outbox().forEach { check(ben.receive(it.bytes) == Received.Read) }
+    ann.outbox().forEach { check(ben.receive(it.bytes) == Received.Decrypted) }
     val item = ben.inbox().single()
     val message = (item.content as Content.Message).message
-    check(message.text.decodeToString() == "private")
+    check(message.body.decodeToString() == "private")
     check(Duration.between(message.sentAt, Instant.now()).abs() < Duration.ofMinutes(5))
-    check("private" !in "$item ${item.content} $message ${Unlock.Passphrase("private")}")
+    check("private" !in "$item ${item.content} $message ${StoreSecret.Passphrase("private")}")
+    check(message.verification == Verification.CONFIRMED)
+    ben.markVerified("ann", ann.safetyNumber("ben").current.digits)
+    ben.block("ann")
+    check(ben.contact("ann") == ContactInfo(Verification.VERIFIED, isBlocked = true))
+    ben.waitForSync(Duration.ofMillis(1))
     println("checked")
 }

@@ -10,15 +10,15 @@ suspend fun main(args: Array<String>) {
 
     suspend fun run(words: List<String>): List<String> {
         when (words[0]) {
-            "open" -> chat = Messenger.open(folder, address, Unlock.Passphrase(words[1]), options)
+            "open" -> chat = Messenger.open(folder, address, StoreSecret.Passphrase(words[1]), options)
             "sync" -> chat.sync()
             "receive" -> chat.receive(words[1].hexToByteArray())
             "add_device" -> chat.addDevice(words[1])
             "send" -> return chat.send(words[1], words.drop(3), words[2].toByteArray()).map { it.user }
-            "outbox" -> return chat.outbox().onEach { chat.sent(it) }.flatMap { listOf(it.to, it.bytes.toHexString()) }
-            "inbox" -> return chat.inbox().onEach { chat.done(it) }.map { it.line }
+            "outbox" -> return chat.outbox().onEach { chat.markSent(it) }.flatMap { listOf(it.to, it.bytes.toHexString()) }
+            "inbox" -> return chat.inbox().onEach { chat.acknowledge(it) }.map { it.line }
             "pairing_code" -> return listOf(chat.pairingCode())
-            "safety_number" -> return listOf(chat.safetyNumber(words[1]).digits)
+            "safety_number" -> return listOf(chat.safetyNumber(words[1]).current.digits)
             else -> error(words)
         }
         return emptyList()

@@ -7,10 +7,13 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, TypeVar, assert_type
 
-from oncekey import Content, Decision, Messenger, OncekeyError, Options, Preset, QuestionKind, Reason, Received, Unlock
+from oncekey import (
+    ContactInfo, Content, Decision, Messenger, OncekeyError, Options, Preset, Reason, Received, StoreSecret, TrustEventKind,
+    Verification,
+)
 
 E = TypeVar("E", bound=BaseException)
-KEY = Unlock.KEY(os.urandom(32))
+KEY = StoreSecret.KEY(os.urandom(32))
 
 
 def options(user: str, **changes: Any) -> Options:
@@ -21,8 +24,8 @@ def options(user: str, **changes: Any) -> Options:
     return Options(**usual | changes)
 
 
-async def start(me: str, unlock: Unlock = KEY, **changes: Any) -> Messenger:
-    return await Messenger.open(Path(me), me, unlock, options(me[:3], **changes))
+async def start(me: str, secret: StoreSecret = KEY, **changes: Any) -> Messenger:
+    return await Messenger.open(Path(me), me, secret, options(me[:3], **changes))
 
 
 async def fails(kind: type[E], call: Awaitable[object]) -> E:
@@ -37,7 +40,7 @@ async def carry(sender: Messenger, recipient: Messenger) -> None:
     for envelope in await sender.outbox():
         if envelope.to == recipient.address():
             await recipient.receive(envelope.bytes)
-            await sender.sent(envelope)
+            await sender.mark_sent(envelope)
 
 
 async def wrong_arguments_are_errors() -> None:
@@ -46,7 +49,7 @@ async def wrong_arguments_are_errors() -> None:
         await fails(OncekeyError.InvalidArgument, start("ann/1", **{name: value}))
     await fails(OncekeyError.InvalidArgument, start("ann"))
     await fails(TypeError, start("ann/1", tokens="a token"))
-    error = await fails(OncekeyError.InvalidArgument, start("ann/1", Unlock.KEY(b"short")))
+    error = await fails(OncekeyError.InvalidArgument, start("ann/1", StoreSecret.KEY(b"short")))
     assert str(error) == "the key is invalid: it must have 32 bytes" and not error.is_retryable()
     async with await start("ann/1") as ann:
         await fails(OncekeyError.InUse, start("ann/1"))
@@ -87,49 +90,73 @@ async def a_call_ends_when_its_token_fails_or_it_is_cancelled_or_closed() -> Non
 async def only_its_own_messenger_takes_an_item_back(ann: Messenger, ben: Messenger) -> None:
     assert await ann.add_contact(await ben.contact_code()) == "ben"
     assert await ann.send("1", ["ben"], b"private\xff") == []
-    await fails(OncekeyError.InvalidArgument, ben.sent((await ann.outbox())[0]))
+    await fails(OncekeyError.InvalidArgument, ben.mark_sent((await ann.outbox())[0]))
     await carry(ann, ben)
     [item] = await ben.inbox()
     match item.content:
         case Content.MESSAGE(message=message):
-            assert (message.id, message.sender, message.to, message.text) == ("1", "ann", ["ben"], b"private\xff")
+            assert (message.id, message.sender, message.to, message.body) == ("1", "ann", ["ben"], b"private\xff")
+            assert message.verification == Verification.CONFIRMED
             assert abs(datetime.now(UTC) - assert_type(message.sent_at, datetime)) < timedelta(minutes=5)
-    for value in [item, item.content, message, Unlock.PASSPHRASE("private")]:
+    for value in [item, item.content, message, StoreSecret.PASSPHRASE("private")]:
         assert "private" not in f"{value} {value!r}"
-    await fails(OncekeyError.InvalidArgument, ann.done(item))
-    await ben.done(item)
-    await ben.done(item)
+    await fails(OncekeyError.InvalidArgument, ann.acknowledge(item))
+    await ben.acknowledge(item)
+    await ben.acknowledge(item)
     assert await ben.inbox() == []
 
 
-async def a_new_device_waits_for_the_answer(ann: Messenger, ben: Messenger) -> None:
+async def a_new_device_waits_for_a_decision(ann: Messenger, ben: Messenger) -> None:
     async with await start("ann/2") as second:
-        await ann.add_device(second.pairing_code())
+        await ann.add_device(await second.pairing_code())
         await second.sync()
-    assert [it.left_out for it in await ben.devices("ann")] == [None, Reason.QUESTION]
-    [question] = await ben.questions()
-    assert question.needs_answer and question.kind == QuestionKind.DEVICES_CHANGED(added=[2], removed=[])
-    await fails(OncekeyError.InvalidArgument, ann.answer(question, Decision.ACCEPT))
-    await ben.answer(question, Decision.REJECT)
-    assert [it.left_out for it in await ben.devices("ann")] == [None, Reason.REJECTED]
+    assert [device.unusable for device in await ben.devices("ann")] == [None, Reason.UNDECIDED]
+    [event] = await ben.trust_events()
+    assert event.needs_decision and event.kind == TrustEventKind.DEVICES_CHANGED(added=[2], removed=[])
+    await fails(OncekeyError.InvalidArgument, ann.resolve(event, Decision.ACCEPT))
+    await ben.resolve(event, Decision.REJECT)
+    assert [device.unusable for device in await ben.devices("ann")] == [None, Reason.REJECTED]
+    [_, rejected] = await ben.devices("ann")
+    await ben.set_device_trust("ann", rejected.identity_key, Decision.ACCEPT)
+    assert [device.unusable for device in await ben.devices("ann")] == [None, None]
+    await fails(OncekeyError.NoSuchDevice, ben.set_device_trust("ann", b"short", Decision.ACCEPT))
     await ann.remove_device(2)
     await fails(OncekeyError.NoSuchDevice, ann.remove_device(2))
 
 
+async def decisions_can_be_revised(ann: Messenger, ben: Messenger) -> None:
+    assert await ben.contact("nobody") == ContactInfo(verification=None, is_blocked=False)
+    digits = (await ann.safety_number("ben")).current.digits
+    await ben.set_account_trust("ann", digits, Decision.REJECT)
+    assert [unsent.reason for unsent in await ben.send("2", ["ann"], b"waits")] == [Reason.ACCOUNT_REJECTED]
+    await fails(OncekeyError.SafetyNumberMismatch, ben.mark_verified("ann", "0" * 60))
+    await ben.mark_verified("ann", digits)
+    assert await ben.contact("ann") == ContactInfo(verification=Verification.VERIFIED, is_blocked=False)
+    await fails(OncekeyError.InvalidArgument, ben.block("ben"))
+    await ben.block("ann")
+    assert (await fails(OncekeyError.Keys, ben.add_contact(await ann.contact_code()))).reason == Reason.BLOCKED
+    await ben.unblock("ann")
+    assert not (await ben.contact("ann")).is_blocked
+
+
 async def the_other_calls_arrive(ann: Messenger, ben: Messenger) -> None:
     hers, his = await ann.safety_number("ben"), await ben.safety_number("ann")
-    assert hers.matches_code(his.code) and not hers.matches_code(hers.code)
+    assert hers.current.matches_code(his.current.code) and not hers.current.matches_code(hers.current.code)
     assert await ben.receive(b"") == Received.REFUSED(Reason.DAMAGED)
     assert [it.peer for it in await ben.sessions()] == ["ann/1"] and await ben.end_sessions("ann") == 1
     code = await ben.contact_code()
-    await ben.replace_access_key([])
+    await ben.rotate_access_key([])
     assert (await fails(OncekeyError.Keys, ann.add_contact(code))).reason == Reason.ACCESS_KEY_REFUSED
-    await ann.use_name("ben")
+    await ann.allow_identified_lookup("ben")
     await ben.recover()
+    await ben.wait_for_sync(timedelta(milliseconds=1))
 
-    other = Unlock.KEY(os.urandom(32))
+
+async def a_backup_keeps_the_contacts(ben: Messenger) -> None:
+    his = await ben.safety_number("ann")
+    other = StoreSecret.KEY(os.urandom(32))
     backup = await ben.backup(other)
-    await ben.change_lock(other)
+    await ben.change_secret(other)
     await ben.close()
     await fails(OncekeyError.Locked, start("ben/1"))
     async with await Messenger.restore("restored", backup, other, KEY, options("ben")) as restored:
@@ -144,8 +171,10 @@ async def main() -> None:
     ben = await start("ben/1", preset=Preset.SECURITY_FIRST)
     assert timedelta(0) < await ann.sync() <= timedelta(hours=1)
     await only_its_own_messenger_takes_an_item_back(ann, ben)
-    await a_new_device_waits_for_the_answer(ann, ben)
+    await a_new_device_waits_for_a_decision(ann, ben)
     await the_other_calls_arrive(ann, ben)
+    await decisions_can_be_revised(ann, ben)
+    await a_backup_keeps_the_contacts(ben)
     # Ann's messenger stays open, which must not keep the program from ending.
     print("checked")
 

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 
-from oncekey import Messenger, OncekeyError, Options, Unlock
+from oncekey import Messenger, OncekeyError, Options, StoreSecret
 
 folder, address, token, *nodes = sys.argv[1:]
 chat: Messenger
@@ -19,7 +19,7 @@ async def run(command: list[str]) -> list[str]:
     match command:
         case ["open", passphrase]:
             options = Options(nodes=nodes, tokens=get_token)
-            chat = await Messenger.open(folder, address, Unlock.PASSPHRASE(passphrase), options)
+            chat = await Messenger.open(folder, address, StoreSecret.PASSPHRASE(passphrase), options)
         case ["sync"]:
             await chat.sync()
         case ["receive", data]:
@@ -31,15 +31,15 @@ async def run(command: list[str]) -> list[str]:
         case ["outbox"]:
             for envelope in await chat.outbox():
                 results += [envelope.to, envelope.bytes.hex()]
-                await chat.sent(envelope)
+                await chat.mark_sent(envelope)
         case ["inbox"]:
             for item in await chat.inbox():
                 results.append(item.line)
-                await chat.done(item)
+                await chat.acknowledge(item)
         case ["pairing_code"]:
-            results = [chat.pairing_code()]
+            results = [await chat.pairing_code()]
         case ["safety_number", user]:
-            results = [(await chat.safety_number(user)).digits]
+            results = [(await chat.safety_number(user)).current.digits]
         case _:
             raise ValueError(command)
     return results

@@ -93,7 +93,7 @@ test("a folder has one process at a time, and survives a kill between its writes
   await ben.close();
   let [crashes, outcome] = [0];
   while ((outcome = await receive(5 + 11 * crashes)) === "SIGKILL") crashes++;
-  assert(crashes > 3 && ["Read", "Duplicate"].includes(outcome), `${outcome} after ${crashes} crashes`);
+  assert(crashes > 3 && ["Decrypted", "Duplicate"].includes(outcome), `${outcome} after ${crashes} crashes`);
   const again = await scenes.open(here, "ben/1");
   await again.sync();
   const inbox = await again.inbox();
@@ -139,7 +139,7 @@ test("a misspelled option is refused", async () => {
 
 // The call is tried again until its deadline, so it runs beside the tests above.
 const tokens = () => Promise.reject(new Error("logged out"));
-const withoutToken = scenes.open(place(), "ann/1", { tokens }).then((it) => it.startOver()).catch((it) => it);
+const withoutToken = scenes.open(place(), "ann/1", { tokens }).then((it) => it.resetAccountKey()).catch((it) => it);
 
 test("the error of the function for tokens reaches the caller", async () => {
   const { type, message } = await withoutToken;

@@ -15,16 +15,16 @@ export async function obey([folder, address, token, ...nodes], line) {
     send: async (id, text, ...to) => (await chat.send(id, to, text)).map((it) => it.user),
     async outbox() {
       const envelopes = await chat.outbox();
-      await Promise.all(envelopes.map((it) => chat.sent(it)));
+      await Promise.all(envelopes.map((it) => chat.markSent(it)));
       return envelopes.flatMap(({ to, bytes }) => [to, Array.from(bytes, (it) => it.toString(16).padStart(2, 0)).join("")]);
     },
     async inbox() {
       const items = await chat.inbox();
-      await Promise.all(items.map((it) => chat.done(it)));
+      await Promise.all(items.map((it) => chat.acknowledge(it)));
       return items.map((it) => it.line);
     },
-    pairing_code: () => [chat.pairingCode],
-    safety_number: async (user) => [(await chat.safetyNumber(user)).digits],
+    pairing_code: async () => [await chat.pairingCode()],
+    safety_number: async (user) => [(await chat.safetyNumber(user)).current.digits],
   };
   const [command, ...words] = line.split("\t");
   try {

@@ -2,10 +2,10 @@
 
 import { Messenger, OncekeyError } from "@oncekey/messenger";
 
-const UNLOCK = { key: new Uint8Array(32).fill(7) };
+const SECRET = { key: new Uint8Array(32).fill(7) };
 
-export function open({ folder, prefix, nodes }, address, options = {}, unlock = UNLOCK) {
-  return Messenger.open(`${folder}/${prefix}${address}`, prefix + address, unlock, { nodes, ...options });
+export function open({ folder, prefix, nodes }, address, options = {}, secret = SECRET) {
+  return Messenger.open(`${folder}/${prefix}${address}`, prefix + address, secret, { nodes, ...options });
 }
 
 /** Ann, who has Ben's contact code; Ben; and his name. */
@@ -18,7 +18,7 @@ export async function pair(place) {
 export async function carry(from, to) {
   for (const envelope of await from.outbox()) {
     if (envelope.to === to.address) await to.receive(envelope.bytes);
-    await from.sent(envelope);
+    await from.markSent(envelope);
   }
 }
 
@@ -37,33 +37,48 @@ export async function everyMethod(place) {
   same(await ann.send("1", [name], Uint8Array.of(0, 255)), []);
   await carry(ann, ben);
   const [{ content: { message } }] = await ben.inbox();
-  same([message.id, message.device, [...message.text], Math.abs(Date.now() - message.sentAt) < 600_000], ["1", 1, [0, 255], true]);
+  same([message.id, message.device, [...message.body], Math.abs(Date.now() - message.sentAt) < 600_000], ["1", 1, [0, 255], true]);
   const { type, reason } = await ben.receive(new Uint8Array());
   same([type, reason.type, reason.isFinal], ["Refused", "Damaged", true]);
-  for (const item of await ben.inbox()) await ben.done(item);
-  same(await ann.matchesCode(await ann.safetyNumber(name), (await ben.safetyNumber(message.sender)).code), true);
+  for (const item of await ben.inbox()) await ben.acknowledge(item);
+  const hers = (await ann.safetyNumber(name)).current;
+  const his = (await ben.safetyNumber(message.sender)).current;
+  same(await ann.matchesCode(hers, his.code), true);
+  same(message.verification, "Confirmed");
+  await fails(ben.markVerified(message.sender, "0".repeat(60)), "SafetyNumberMismatch");
+  await ben.markVerified(message.sender, hers.digits);
+  same(await ben.contact(message.sender), { verification: "Verified", isBlocked: false });
+  await ben.waitForSync(100);
+  await fails(ben.waitForSync(-1), "InvalidArgument");
   same((await fails(ann.devices("nobody"), "Keys")).reason.type, "UnknownUser");
 
   const second = await open(place, "ben/2");
-  await ben.addDevice(second.pairingCode);
+  await ben.addDevice(await second.pairingCode());
   same((await ann.devices(name)).map((it) => it.device), [1, 2]);
-  const [question] = await ann.questions();
-  same(question.kind, { type: "DevicesChanged", added: [2], removed: [] });
-  await ann.answer(question, "Accept");
+  const [event] = await ann.trustEvents();
+  same(event.kind, { type: "DevicesChanged", added: [2], removed: [] });
+  await ann.resolve(event, "Accept");
+  await ann.setDeviceTrust(name, (await ann.devices(name))[1].identityKey, "Reject");
+  same((await ann.devices(name))[1].unusable.type, "Rejected");
   await fails(ben.removeDevice(2.5), "InvalidArgument");
   await fails(ben.removeDevice(() => 2), "InvalidArgument");
   await ben.removeDevice(2);
-  await ben.replaceAccessKey();
-  await ann.useName(name);
+  await ben.rotateAccessKey();
+  await ann.allowIdentifiedLookup(name);
   same([(await ann.sessions())[0].peer, await ann.endSessions(name)], [ben.address, 1]);
   await ann.recover();
+  await ann.block(name);
+  same((await ann.send("2", [name], "refused"))[0].reason.type, "Blocked");
+  await ann.unblock(name);
+  await ann.setAccountTrust(name, hers.digits, "Reject");
+  same((await ann.send("3", [name], "waits"))[0].reason.type, "AccountRejected");
 
-  const [other, backup] = [{ key: new Uint8Array(32) }, await ann.backup(UNLOCK)];
-  await ann.changeLock(other);
+  const [other, backup] = [{ key: new Uint8Array(32) }, await ann.backup(SECRET)];
+  await ann.changeSecret(other);
   await fails(open(place, "ann/1", {}, other), "InUse");
   await Promise.all([ann.close(), ann.close(), fails(ann.inbox(), "Closed")]);
   await fails(open(place, "ann/1"), "Locked");
-  const restored = await Messenger.restore(`${place.folder}/restored`, backup, UNLOCK, other, { nodes: place.nodes });
+  const restored = await Messenger.restore(`${place.folder}/restored`, backup, SECRET, other, { nodes: place.nodes });
   same(restored.address, ann.address);
   await Promise.all([ben, second, restored].map((it) => it.close()));
 }
@@ -77,7 +92,7 @@ export async function erasure(place, read = readPrivateFiles) {
   await ann.send("1", [name], new Uint8Array(60_000));
   await carry(ann, ben);
   const stored = (await used()) - before;
-  await ben.done((await ben.inbox())[0]);
+  await ben.acknowledge((await ben.inbox())[0]);
   const left = (await used()) - before;
   await Promise.all([ann.close(), ben.close()]);
   return { stored, left };

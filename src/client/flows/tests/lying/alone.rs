@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use oncekey_api::{Code, Problem, problem::Extensions};
-use oncekey_tlog::FRESH_FOR;
 use oncekey_types::{
     CallerId, DeviceId, Epoch, OneTimePreKeyId, RegistrationId, Seq, SignedPreKeyId,
 };
@@ -232,12 +231,16 @@ async fn false_keys_from_the_only_node_that_answers_are_unverified_and_asked_abo
     three.lie(another_world("bob", elsewhere.server.clone()));
     three.nodes[1..].iter().for_each(|node| node.server.lie(refuses(Code::Overloaded)));
     let session = first_message(&alice, "bob").await.session;
-    assert_eq!(session.peer.verified(), None);
-    assert_eq!(alice.store.pinned_device_list(&user_id("bob")).unwrap(), None);
+    assert_eq!(session.peer.confirmed(), None);
+    assert_eq!(alice.verification(&user_id("bob")).unwrap(), Some(crate::Verification::Unverified));
 
     three.nodes[1..].iter().for_each(|node| node.server.be_honest());
-    assert!(first_message(&alice, "bob").await.session.peer.verified().is_some());
-    assert!(matches!(only_question(&alice).change, Change::Unlisted(_)));
+    fetch(&alice, "bob").await.unwrap_err();
+    let pending = only_change(&alice);
+    assert!(matches!(pending.change, Change::Account(_)));
+    alice.resolve(&pending, crate::TrustDecision::Accept).unwrap();
+    assert!(alice.session(session.id).unwrap().unwrap().is_ended);
+    assert!(first_message(&alice, "bob").await.session.peer.confirmed().is_some());
 }
 
 #[tokio::test]
@@ -254,7 +257,6 @@ async fn one_node_cannot_hide_a_list_that_the_log_proves_while_the_third_is_down
         three.nodes[2].server.lie(refuses(Code::Overloaded));
         let session = first_message(&alice, "bob").await.session;
         assert_eq!(session.peer_identity, *bob.identity(), "{before} nodes before");
-        assert!(session.peer.verified().is_some(), "{before} nodes before");
     }
 }
 
@@ -269,8 +271,9 @@ async fn nodes_without_a_quorum_do_not_make_the_last_node_the_only_one() {
     let forged = first_message(&mallory, "carol").await.message;
     three.world.server.cut_off(Some(TimestampMs(1)));
     three.lie(another_world("bob", elsewhere.server.clone()));
-    let session = new_session(carol.receive(&forged, b"ad").await.unwrap());
-    assert_eq!(session.peer.verified(), None);
+    // The two nodes without a quorum have shown Bob's list.
+    let error = carol.receive(&forged, b"ad").await.unwrap_err();
+    assert!(matches!(error, ReceiveError::IdentityNotListed), "{error}");
 }
 
 /// Two calls run at once, and the one to the first node goes on to the liar, which has the other.
@@ -282,21 +285,27 @@ async fn a_node_that_answers_twice_is_not_two_nodes() {
     three.lie(another_world("bob", elsewhere.server.clone()));
     three.nodes[1].server.lie(refuses(Code::Overloaded));
     let alice = three.device("alice");
-    alice.refresh_device_list(bob.user()).await.unwrap();
+    alice.refresh_device_list(bob.user()).await.unwrap_err();
     assert_eq!(alice.store.pinned_device_list(bob.user()).unwrap(), None);
 }
 
 /// The node answers as it did before Bob removed his laptop.
 #[tokio::test]
-async fn one_node_passes_off_a_removed_device_only_to_a_sender_and_while_its_proof_is_fresh() {
+async fn one_node_cannot_pass_off_a_removed_device_even_with_a_fresh_proof() {
     let three = Three::new().await;
-    let World { server, clock, .. } = &three.world;
+    let server = &three.world.server;
     let bob = User::new(&three.world, "bob").device(1).await;
     let laptop = three.world.published("bob", 2).await;
     bob.add_device(laptop.listed()).await.unwrap();
     server.publish_log();
     let old = server.user("bob");
-    let mut call = Call::new(Method::Post, "/v1/users/bob/bundles".into(), "{}".into(), bob.user());
+    let mut call = Call::new(
+        Method::Post,
+        "/v1/users/bob/bundles".into(),
+        "{}".into(),
+        bob.user(),
+        crate::transport::Credentials::Token,
+    );
     call.idempotency_key = Some("old".parse().unwrap());
     let old_bundles: oncekey_api::bundle::Fetched = server.call(&call).await.unwrap().reply;
     bob.remove_device(DeviceId(2)).await.unwrap();
@@ -317,7 +326,5 @@ async fn one_node_passes_off_a_removed_device_only_to_a_sender_and_while_its_pro
     let message = first_message(&laptop, "carol").await.message;
     let error = carol.receive(&message, b"ad").await.unwrap_err();
     assert!(matches!(error, ReceiveError::SenderNotRegistered), "{error}");
-    assert!(writes_to_laptop("alice").await);
-    clock.0.fetch_add((FRESH_FOR.as_secs() + 1) * 1000, Ordering::Relaxed);
     assert!(!writes_to_laptop("dave").await);
 }

@@ -66,13 +66,16 @@ async fn two_views_of_a_user_differ_in_the_safety_number_alone() {
         for _ in 0..2 {
             assert!(fetch(client, "bob").await.unwrap().bundles[0].bundle.is_ok());
         }
-        assert_eq!(questions(client), []);
+        assert_eq!(pending_changes(client), []);
     }
     open(&mallory, &first_message(&carol, "bob").await);
     for (client, same) in [(&alice, true), (&carol, false)] {
         bob.refresh_device_list(client.user()).await.unwrap();
         let (theirs, ours) = (bob.safety_number(client.user()), client.safety_number(bob.user()));
-        assert_eq!(ours.unwrap().matches_code(&theirs.unwrap().to_code()), Ok(same));
+        assert_eq!(
+            ours.unwrap().current.matches_code(&theirs.unwrap().current.to_code()),
+            Ok(same)
+        );
     }
 }
 
@@ -96,7 +99,7 @@ async fn an_old_list_is_a_contradiction_to_who_saw_the_new_one_and_not_noticed_b
     // What Carol cannot know: the account key has signed this list, and nobody showed her another.
     let fetched = fetch(&carol, "bob").await.unwrap();
     assert!(fetched.bundles[0].bundle.is_ok() && fetched.hidden.is_empty());
-    assert_eq!(questions(&carol), []);
+    assert_eq!(pending_changes(&carol), []);
     world.server.be_honest();
     // A freeze ends with the lie.
     assert_eq!(fetch(&carol, "bob").await.unwrap().bundles.len(), 2);
@@ -241,15 +244,15 @@ async fn safety_numbers_differ_until_the_session_with_false_keys_has_ended() {
     world.server.be_honest();
     alice.refresh_device_list(bob.user()).await.unwrap();
     bob.refresh_device_list(alice.user()).await.unwrap();
-    let his = bob.safety_number(alice.user()).unwrap().to_code();
-    let is_same = || alice.safety_number(bob.user()).unwrap().matches_code(&his).unwrap();
+    let his = bob.safety_number(alice.user()).unwrap().current.to_code();
+    let is_same = || alice.safety_number(bob.user()).unwrap().current.matches_code(&his).unwrap();
 
-    let question = only_question(&alice);
+    let question = only_change(&alice);
     let Change::Unlisted(unlisted) = &question.change else { panic!("{question:?}") };
     assert_eq!(unlisted.devices, [(DeviceId(1), *mallory.identity())]);
-    assert_eq!(alice.session(id).unwrap().unwrap().peer.verified(), None);
+    assert_eq!(alice.session(id).unwrap().unwrap().peer.confirmed(), None);
     assert!(!is_same());
-    alice.answer(&question, crate::TrustDecision::Reject).unwrap();
+    alice.resolve(&question, crate::TrustDecision::Reject).unwrap();
     let session = alice.session(id).unwrap().unwrap();
     assert!(session.is_ended && session.keys.is_none());
     assert_eq!(alice.first_message(id).unwrap(), None);
@@ -272,8 +275,8 @@ async fn safety_numbers_differ_if_both_sides_have_a_session_with_the_same_false_
         device.refresh_device_list(alice.user()).await.unwrap();
         device.refresh_device_list(phone.user()).await.unwrap();
     }
-    let hers = alice.safety_number(laptop.user()).unwrap();
-    assert_ne!(hers.to_string(), laptop.safety_number(alice.user()).unwrap().to_string());
+    let hers = alice.safety_number(laptop.user()).unwrap().current;
+    assert_ne!(hers.to_string(), laptop.safety_number(alice.user()).unwrap().current.to_string());
 }
 
 #[tokio::test]

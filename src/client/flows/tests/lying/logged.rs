@@ -5,8 +5,8 @@ use oncekey_types::Seq;
 
 use super::*;
 use crate::{
-    check::Unconfirmed,
     protocol::{DeviceListRefused::AccountChanged, LogContradiction},
+    trust::Unconfirmed,
 };
 
 /// A server with a log, in which Bob has an account key, and Alice, who checks it.
@@ -43,13 +43,13 @@ fn logged(world: &World, device: TestClient) -> TestClient {
 }
 
 fn log_contradiction(client: &TestClient) -> LogContradiction {
-    match only_question(client).change {
+    match only_change(client).change {
         Change::LogContradiction(contradiction) => contradiction,
         other => panic!("{other:?}"),
     }
 }
 
-fn is_unconfirmed(event: &TrustEvent) -> bool {
+fn is_unconfirmed(event: &PendingChange) -> bool {
     matches!(event.change, Change::Unconfirmed(_))
 }
 
@@ -90,7 +90,7 @@ async fn keys_swapped_before_the_first_use_contradict_the_log() {
     it.alice.publish(2).await.unwrap();
     let forged = first_message(&mallory.with_transport(it.world.server.node()), "alice").await;
     let session = new_session(it.alice.receive(&forged.message, b"ad").await.unwrap());
-    assert_eq!(session.peer.verified(), None, "nobody vouches for the sender");
+    assert_eq!(session.peer.confirmed(), None, "nobody vouches for the sender");
     it.world.server.be_honest();
     assert!(!is_refused(&it.alice).await);
 }
@@ -102,7 +102,7 @@ async fn keys_swapped_without_a_proof_are_refused_or_asked_about_after_a_day() {
     it.world.server.lie(another_world("bob", elsewhere.server.clone()));
     let config = Config {
         tlog_policy: Some(it.world.server.tlog_policy()),
-        require_tlog: true,
+        require_confirmation: true,
         ..it.world.config()
     };
     let strict = it.world.device("carol", 1).with_config(config);
@@ -115,14 +115,14 @@ async fn keys_swapped_without_a_proof_are_refused_or_asked_about_after_a_day() {
 
     let since = it.world.clock.now();
     assert_eq!(fetch(&it.alice, "bob").await.unwrap().unconfirmed_since, Some(since));
-    assert_eq!(first_message(&it.alice, "bob").await.session.peer.verified(), None);
+    assert_eq!(first_message(&it.alice, "bob").await.session.peer.confirmed(), None);
     it.world.clock.pass_hours(23);
     fetch(&it.alice, "bob").await.unwrap();
-    assert_eq!(questions(&it.alice), []);
+    assert_eq!(pending_changes(&it.alice), []);
     it.world.clock.pass_hours(1);
     for _ in 0..2 {
         fetch(&it.alice, "bob").await.unwrap();
-        assert!(is_unconfirmed(&only_question(&it.alice)));
+        assert!(is_unconfirmed(&only_change(&it.alice)));
     }
 }
 
@@ -158,7 +158,7 @@ async fn a_hidden_account_key_contradicts_the_log() {
     // Dave has none. Once that is proven and his key is pinned, fetches take no further request.
     for requests in [2, 1] {
         let before = it.world.server.calls().len();
-        assert!(first_message(&it.alice, "dave").await.session.peer.verified().is_some());
+        assert!(first_message(&it.alice, "dave").await.session.peer.confirmed().is_some());
         assert_eq!(it.world.server.calls().len() - before, requests);
     }
 }
@@ -171,7 +171,7 @@ async fn keys_that_were_swapped_for_a_while_are_noticed_by_their_owner() {
     world.server.publish_log();
     world.clock.pass_days(1);
     bob.maintain().await.unwrap();
-    assert_eq!(questions(&bob), [], "he has signed this list");
+    assert_eq!(pending_changes(&bob), [], "he has signed this list");
 
     User::new(&world, "mallory").device(1).await;
     world.server.publish_log_as("bob");
@@ -211,22 +211,24 @@ async fn a_day_without_witnesses_costs_no_message_and_raises_no_alarm() {
         it.bob.maintain().await.unwrap();
         for user in ["bob", "carol"] {
             let fetched = fetch(&it.alice, user).await.unwrap();
-            assert!(fetched.bundles[0].bundle.as_ref().unwrap().is_verified());
+            assert!(fetched.bundles[0].bundle.as_ref().unwrap().is_confirmed());
             assert!(fetched.unconfirmed_since.is_some());
         }
     }
-    assert!(questions(&it.alice).iter().all(|event| matches!(event.change, Change::Devices(_))));
+    assert!(
+        pending_changes(&it.alice).iter().all(|event| matches!(event.change, Change::Devices(_)))
+    );
     it.world.clock.pass_hours(2);
     fetch(&it.alice, "carol").await.unwrap();
-    assert!(questions(&it.alice).iter().any(is_unconfirmed));
+    assert!(pending_changes(&it.alice).iter().any(is_unconfirmed));
 
     it.world.server.publish_log();
     for user in ["bob", "carol"] {
         assert_eq!(fetch(&it.alice, user).await.unwrap().unconfirmed_since, None);
     }
-    assert!(!questions(&it.alice).iter().any(is_unconfirmed), "the log has answered it");
+    assert!(!pending_changes(&it.alice).iter().any(is_unconfirmed), "the log has answered it");
     it.bob.maintain().await.unwrap();
-    assert_eq!(questions(&it.bob), []);
+    assert_eq!(pending_changes(&it.bob), []);
 }
 
 #[tokio::test]
@@ -242,8 +244,9 @@ async fn a_log_that_is_withheld_is_asked_about_even_if_nobody_fetches_again() {
         it.alice.maintain().await.unwrap();
         it.bob.maintain().await.unwrap();
     }
-    let asked =
-        |client: &TestClient| questions(client).iter().filter(|it| is_unconfirmed(it)).count();
+    let asked = |client: &TestClient| {
+        pending_changes(client).iter().filter(|it| is_unconfirmed(it)).count()
+    };
     assert_eq!([asked(&it.alice), asked(&it.bob)], [2, 1], "Alice is asked about herself and Bob");
 }
 
@@ -274,12 +277,12 @@ async fn a_user_who_starts_over_raises_no_alarm_before_the_log_has_the_new_key()
     let phone = logged(&it.world, it.world.create(SqliteKeyStore::in_memory().unwrap(), new));
     assert_eq!(phone.reset_account_key(5).await.unwrap(), None);
     phone.maintain().await.unwrap();
-    assert_eq!(questions(&phone), []);
+    assert_eq!(pending_changes(&phone), []);
     assert!(!is_refused(&it.alice).await);
     it.world.server.publish_log();
     phone.maintain().await.unwrap();
     assert!(!is_refused(&it.alice).await);
-    assert_eq!((questions(&phone), questions(&it.alice)), (Vec::new(), Vec::new()));
+    assert_eq!((pending_changes(&phone), pending_changes(&it.alice)), (Vec::new(), Vec::new()));
 }
 
 #[tokio::test]
@@ -291,7 +294,7 @@ async fn an_expired_proof_verifies_known_contacts_only() {
     for (client, is_known) in [(&it.alice, true), (&carol, false)] {
         let fetched = fetch(client, "bob").await.unwrap();
         assert!(fetched.unconfirmed_since.is_some());
-        assert_eq!(fetched.bundles[0].bundle.as_ref().unwrap().is_verified(), is_known);
+        assert_eq!(fetched.bundles[0].bundle.as_ref().unwrap().is_confirmed(), is_known);
     }
 }
 
@@ -313,11 +316,11 @@ async fn keys_that_the_log_has_contradicted_stay_refused_when_servers_go_back_to
     lie(before.clone());
     let session = first_message(&alice, "bob").await.session;
     let late = fetch(&alice, "bob").await.unwrap().bundles.remove(0).bundle.unwrap();
-    assert!(session.peer.verified().is_some(), "Alice cannot know yet");
+    assert!(session.peer.confirmed().is_some(), "Alice cannot know yet");
 
     world.server.be_honest();
     assert_eq!(list_refusal(fetch(&alice, "bob").await.unwrap_err()), AccountChanged);
-    assert_eq!(alice.initiate(late, b"hello", b"ad").unwrap().session.peer.verified(), None);
+    assert_eq!(alice.initiate(late, b"hello", b"ad").unwrap().session.peer.confirmed(), None);
     for proof in [before, None] {
         lie(proof);
         let error = fetch(&alice, "bob").await.unwrap_err();
@@ -325,8 +328,8 @@ async fn keys_that_the_log_has_contradicted_stay_refused_when_servers_go_back_to
             panic!("{error}")
         };
         assert_eq!(why, Unconfirmed::Disputed);
-        assert_eq!(alice.verify_peer(session.id).await.unwrap().unwrap().peer.verified(), None);
-        assert!(matches!(only_question(&alice).change, Change::Account(_)));
+        assert_eq!(alice.confirm_peer(session.id).await.unwrap().unwrap().peer.confirmed(), None);
+        assert!(matches!(only_change(&alice).change, Change::Account(_)));
     }
 }
 
@@ -339,7 +342,7 @@ async fn false_keys_in_the_log_are_noticed_from_the_first_publication_of_a_devic
     bob.create_account_key().await.unwrap();
     bob.publish(1).await.unwrap();
     world.server.publish_log();
-    assert_eq!(questions(&bob), [], "the old account is no lie");
+    assert_eq!(pending_changes(&bob), [], "the old account is no lie");
 
     User::new(&world, "mallory").device(1).await;
     world.server.publish_log_as("bob");

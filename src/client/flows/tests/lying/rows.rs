@@ -79,7 +79,7 @@ async fn a_server_that_swaps_ik_and_spk_together_fails_at_the_pin() {
         panic!("another refusal");
     };
     assert_eq!(changed.offered, *mallory.identity());
-    assert_eq!(only_question(&alice).change, Change::Identity(*changed));
+    assert_eq!(only_change(&alice).change, Change::Identity(*changed));
 }
 
 #[tokio::test]
@@ -92,7 +92,7 @@ async fn a_server_that_swaps_ik_and_spk_together_before_the_first_use_is_not_not
     let mallory = elsewhere.published("bob", 1).await;
     world.server.lie(another_world("bob", elsewhere.server.clone()));
     open(&mallory, &first_message(&alice, "bob").await);
-    assert_eq!(questions(&alice), []);
+    assert_eq!(pending_changes(&alice), []);
     world.server.be_honest();
     let refused = refusal(&alice, "bob").await;
     assert!(matches!(refused, BundleRefused::IdentityChanged(_)), "the lie must go on: {refused}");

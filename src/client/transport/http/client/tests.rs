@@ -151,7 +151,10 @@ fn fetch() -> Call {
     let body = Bytes::from_static(b"{}");
     let idempotency_key = Some(IdempotencyKey::new("00ff").unwrap());
     let path = "/v1/users/bob/bundles".to_owned();
-    Call { idempotency_key, ..Call::new(Method::Post, path, body, &user) }
+    Call {
+        idempotency_key,
+        ..Call::new(Method::Post, path, body, &user, crate::transport::Credentials::Token)
+    }
 }
 
 async fn call(client: &HttpTransport) -> Result<Response<u32>, CallError> {

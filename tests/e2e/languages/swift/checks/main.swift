@@ -9,7 +9,7 @@ func device(_ user: String, tokens: Tokens? = nil) async throws -> Messenger {
     let environment = ProcessInfo.processInfo.environment
     let valid: Tokens = { environment["TOKEN_\(user)"]! }
     let options = Options(nodes: [environment["NODE"]!], tokens: tokens ?? valid, caCertificate: environment["CA"])
-    return try await Messenger.open(folder: user, address: "\(user)/1", unlock: .key(Data(count: 32)), options: options)
+    return try await Messenger.open(folder: user, address: "\(user)/1", secret: .key(Data(count: 32)), options: options)
 }
 
 let loggedOut = try await device("ann") { throw LoggedOut() }
@@ -47,10 +47,15 @@ try await call.value
 
 let (ann, ben) = try await (device("ann"), device("ben"))
 _ = try await ben.sync()
-_ = try await ann.send(id: "private", to: ["ben"], text: Data("private".utf8))
+_ = try await ann.send(id: "private", to: ["ben"], body: Data("private".utf8))
 for envelope in try await ann.outbox() { _ = try await ben.receive(envelope: envelope.bytes) }
 let item = try await ben.inbox()[0]
 guard case .message(let message) = item.content else { fatalError(item.line) }
-precondition(message.text == Data("private".utf8) && abs(message.sentAt.timeIntervalSinceNow) < 300)
-precondition(!"\(item) \([item.content]) \(message) \(Unlock.passphrase("private"))".contains("private"))
+precondition(message.body == Data("private".utf8) && abs(message.sentAt.timeIntervalSinceNow) < 300)
+precondition(!"\(item) \([item.content]) \(message) \(StoreSecret.passphrase("private"))".contains("private"))
+precondition(message.verification == .confirmed)
+try await ben.markVerified(user: "ann", digits: ann.safetyNumber(user: "ben").current.digits)
+try await ben.block(user: "ann")
+let contact = try await ben.contact(user: "ann")
+precondition(contact.verification == .verified && contact.isBlocked)
 print("checked")

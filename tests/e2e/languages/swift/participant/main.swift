@@ -17,23 +17,23 @@ func bytes(hex: String) -> Data {
     switch words[0] {
     case "open":
         chat = try await Messenger.open(
-            folder: arguments[1], address: arguments[2], unlock: .passphrase(words[1]), options: options)
+            folder: arguments[1], address: arguments[2], secret: .passphrase(words[1]), options: options)
     case "sync": _ = try await chat.sync()
     case "receive": _ = try await chat.receive(envelope: bytes(hex: words[1]))
     case "add_device": try await chat.addDevice(code: words[1])
-    case "send": results = try await chat.send(id: words[1], to: Array(words[3...]), text: Data(words[2].utf8)).map(\.user)
+    case "send": results = try await chat.send(id: words[1], to: Array(words[3...]), body: Data(words[2].utf8)).map(\.user)
     case "outbox":
         for envelope in try await chat.outbox() {
             results += [envelope.to, envelope.bytes.map { String(format: "%02x", $0) }.joined()]
-            try await chat.sent(envelope: envelope)
+            try await chat.markSent(envelope: envelope)
         }
     case "inbox":
         for item in try await chat.inbox() {
             results.append(item.line)
-            try await chat.done(item: item)
+            try await chat.acknowledge(item: item)
         }
-    case "pairing_code": results = [chat.pairingCode()]
-    case "safety_number": results = [try await chat.safetyNumber(user: words[1]).digits]
+    case "pairing_code": results = [try await chat.pairingCode()]
+    case "safety_number": results = [try await chat.safetyNumber(user: words[1]).current.digits]
     default: fatalError("there is no command \(words[0])")
     }
     return results

@@ -24,7 +24,13 @@ pub(super) struct Answers {
 impl Answers {
     pub(super) fn record(server: &FakeServer, user: &str) -> Self {
         let id = user_id(user);
-        let mut fetch = Call::new(Method::Post, path::user_bundles(&id), "{}".into(), &id);
+        let mut fetch = Call::new(
+            Method::Post,
+            path::user_bundles(&id),
+            "{}".into(),
+            &id,
+            crate::transport::Credentials::Token,
+        );
         fetch.idempotency_key = IdempotencyKey::new(rand::random::<u64>().to_string()).ok();
         Self {
             user: serde_json::to_value(server.user(user)).unwrap(),

@@ -30,7 +30,7 @@ struct Case {
     only_liar: Option<usize>,
     /// Each node lies only the first time that it shows Bob, which is beside or before a fetch.
     is_only_early: bool,
-    /// Whether a proof can take the place of a second node.
+    /// Even a fresh proof must not take the place of a second node.
     is_proof_fresh: bool,
     is_first_contact: bool,
     is_followed_by_truth: bool,
@@ -202,7 +202,7 @@ impl Run<'_> {
     async fn look_again(&self) {
         let _ = self.alice.refresh_device_list(self.scene.bob.user()).await;
         for session in &self.sessions {
-            let _ = self.alice.verify_peer(*session).await;
+            let _ = self.alice.confirm_peer(*session).await;
         }
     }
 
@@ -213,7 +213,7 @@ impl Run<'_> {
         let is_used = self.case.act != Act::Receive && self.has_false_session();
         if only_liar.is_some() {
             self.require("one node cannot pass off false keys", !is_verified && !is_used);
-            self.require("one node raises no question", questions(&self.alice).is_empty());
+            self.require("one node raises no question", pending_changes(&self.alice).is_empty());
             let is_bob = self.case.act != Act::Receive || self.case.forgery.is_none();
             let is_reached = self.verified().contains(self.scene.bob.identity());
             self.require("one node cannot keep Bob away", !is_bob || is_reached);
@@ -245,14 +245,15 @@ impl Run<'_> {
         let Some(list) = self.alice.store.pinned_device_list(self.scene.bob.user()).unwrap() else {
             return;
         };
-        let pins = self.alice.export().unwrap().identities;
-        let is_listed = |(peer, key): &(_, _)| list.list().lists(peer, key);
-        self.require("every pin is on the pinned list", pins.iter().all(is_listed));
+        let is_listed = (0..10)
+            .map(DeviceId)
+            .all(|device| self.pinned(device).is_none_or(|key| list.has(device, &key)));
+        self.require("every pin is on the pinned list", is_listed);
         let mut unlisted = self.run_on_store();
         unlisted.retain(|it| !list.list().lists(it.peer.claimed(), &it.peer_identity));
         self.require("no session off the pinned list is verified", !unlisted.iter().any(is_named));
         if unlisted.iter().any(|session| session.keys.is_some()) {
-            let is_asked = !questions(&self.alice).is_empty();
+            let is_asked = !pending_changes(&self.alice).is_empty();
             self.require("a session off the pinned list raises a question", is_asked);
         }
         if self.has_false_session() {
@@ -265,24 +266,19 @@ impl Run<'_> {
     async fn check_truth(&mut self) {
         // Without a list, a false device under another number looks like one that was removed, and a sender that was
         // never verified has left no pin.
-        let is_pinned = self
-            .alice
-            .export()
-            .unwrap()
-            .identities
-            .iter()
-            .any(|(peer, key)| peer == self.scene.bob.address() && self.is_false(key));
+        let is_pinned =
+            self.pinned(self.scene.bob.address().device()).is_some_and(|key| self.is_false(&key));
         // Bob's own list, or one that the servers have made up for him.
         let has_list = self.case.has_account_key
             || self.alice.store.pinned_device_list(self.scene.bob.user()).unwrap().is_some();
         if is_pinned || (has_list && self.has_false_session()) {
-            self.require("the truth raises a question", !questions(&self.alice).is_empty());
+            self.require("the truth raises a question", !pending_changes(&self.alice).is_empty());
         }
         if !has_list {
             return;
         }
-        while let Some(question) = questions(&self.alice).first() {
-            self.alice.answer(question, TrustDecision::Accept).unwrap();
+        while let Some(question) = pending_changes(&self.alice).first() {
+            self.alice.resolve(question, TrustDecision::Accept).unwrap();
         }
         self.check_key_store().await;
         self.meet(&self.scene.bob).await;
@@ -290,6 +286,10 @@ impl Run<'_> {
         let is_bob = verified.iter().all(|key| key == self.scene.bob.identity());
         self.require("after the answers, Bob alone is verified", is_bob && !verified.is_empty());
         self.require("after the answers, no false session is left", !self.has_false_session());
+    }
+
+    fn pinned(&self, device: DeviceId) -> Option<IdentityPublic> {
+        self.alice.store.trust(self.scene.bob.user()).unwrap().pinned_identity(device)
     }
 
     fn require(&mut self, invariant: &'static str, holds: bool) {
@@ -324,7 +324,8 @@ impl Run<'_> {
         bob.refresh_device_list(alice.user()).await.unwrap();
         match (alice.safety_number(bob.user()), bob.safety_number(alice.user())) {
             (Ok(hers), Ok(his)) => {
-                hers.to_string() == his.to_string() || hers.matches_code(&his.to_code()) == Ok(true)
+                hers.current.to_string() == his.current.to_string()
+                    || hers.current.matches_code(&his.current.to_code()) == Ok(true)
             }
             _ => false,
         }
@@ -332,5 +333,5 @@ impl Run<'_> {
 }
 
 fn is_named(session: &Session) -> bool {
-    session.peer.verified().is_some()
+    session.peer.confirmed().is_some()
 }

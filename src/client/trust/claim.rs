@@ -2,10 +2,36 @@
 
 use oncekey_api::{bundle::Fetched, user::User};
 use oncekey_tlog::{Agreement, Proof, ProofError, TlogPolicy};
-use oncekey_types::{DeviceId, TimestampMs, UserId, key::IdentityKey};
+use oncekey_types::{DeviceId, Epoch, TimestampMs, UserId, key::IdentityKey};
+use oncekey_x3dh::keys::AccountPublic;
 
-use super::{Unconfirmed, log};
-use crate::protocol::{DeviceListRefused, PinnedDeviceList, wire};
+use super::{
+    log::{self, Unconfirmed},
+    lookup::Lookup,
+};
+use crate::protocol::{DeviceListRefused, PinnedDeviceList};
+
+/// What the servers have answered to a lookup.
+#[derive(Clone)]
+pub(crate) struct ServersClaim {
+    pub(crate) lookup: Lookup,
+    /// When the lookup began.
+    pub(crate) began: TimestampMs,
+    /// The epoch that the cluster reports.
+    pub(crate) epoch: Option<Epoch>,
+    pub(crate) shown: Result<NodeClaim, DeviceListRefused>,
+    pub(crate) support: Support,
+}
+
+/// What the other nodes say to an answer.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Support {
+    /// A second node says the same, or the device knows only one.
+    Agreed,
+    OneNode,
+    /// No two nodes agree, and another one shows another account key or denies the user.
+    Contested,
+}
 
 /// A well-formed answer about a user. It may still be a lie.
 #[derive(Clone)]
@@ -15,16 +41,14 @@ pub(crate) struct NodeClaim {
     pub(super) list: Option<PinnedDeviceList>,
     /// A valid proof, or why there is none.
     pub(super) proof: Result<Proof, Unconfirmed>,
-    /// The proof is valid and [fresh](TlogPolicy::is_fresh).
-    pub(super) is_fresh: bool,
     /// The node has a quorum.
     pub(super) is_current: bool,
 }
 
 impl NodeClaim {
     /// The account key that has signed the list, if there is one. Nothing confirms that it is the user's.
-    pub(crate) fn account(&self) -> Option<[u8; 32]> {
-        self.list.as_ref().map(|list| *list.account().as_bytes())
+    pub(crate) fn account(&self) -> Option<AccountPublic> {
+        self.list.as_ref().map(|list| *list.account())
     }
 
     pub(crate) fn parse(
@@ -54,23 +78,25 @@ impl NodeClaim {
                 }
             },
         };
-        let devices = devices.into_iter().map(|it| (it.device, it.identity_key)).collect();
-        let is_fresh = (policy.zip(proof.as_ref().ok()))
-            .is_some_and(|(policy, proof)| proof.is_fresh(policy, now.to_seconds()));
-        Ok(Self { devices, list, proof, is_fresh, is_current: as_of.is_none() })
+        let devices = devices.into_iter().map(|shown| (shown.device, shown.identity_key)).collect();
+        Ok(Self { devices, list, proof, is_current: as_of.is_none() })
     }
 
     /// Whether the user is no older than the bundles of `reply` say, and has all their keys.
     pub(crate) fn covers(&self, reply: &Fetched) -> bool {
         let has = |device: DeviceId, key: &IdentityKey| match &self.list {
-            Some(list) => list
-                .devices()
-                .iter()
-                .any(|it| it.device == device && wire::identity(&it.identity) == *key),
+            Some(list) => list.has_on_wire(device, key),
             None => self.devices.iter().any(|(number, shown)| (*number, shown) == (device, key)),
         };
         self.list.as_ref().map(PinnedDeviceList::seq) >= reply.device_list_seq
             && reply.bundles.iter().all(|bundle| has(bundle.device, &bundle.identity_key))
+    }
+
+    /// The listed devices that are registered.
+    pub(super) fn registered(&self) -> Vec<DeviceId> {
+        let Some(list) = &self.list else { return Vec::new() };
+        let listed = self.devices.iter().filter(|(device, key)| list.has_on_wire(*device, key));
+        listed.map(|(device, _)| *device).collect()
     }
 
     /// Whether two nodes say the same. Their checkpoints may differ.

@@ -4,28 +4,22 @@ use oncekey_tlog::{Listed, Proof};
 use oncekey_types::{DeviceId, Seq, TimestampMs, UserId};
 use oncekey_x3dh::{
     Address,
-    device_list::{ListedDevice, SuccessionError},
+    device_list::ListedDevice,
     keys::{AccountPublic, IdentityPublic},
 };
 use serde::{Deserialize, Serialize};
 
-use super::{DeviceListRefused, PinnedDeviceList};
-
-/// Identifies a [`TrustEvent`] within one key store.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct TrustEventId(pub u64);
+use super::{PinnedDeviceList, SessionId, encoding};
 
 /// Something that the application must ask its user about, or at least show.
 ///
 /// A change is stored when it is noticed, and stays [pending](crate::handshake::Client::pending_trust_changes) until it
-/// is [answered](crate::handshake::Client::answer). What contradicts a pin takes no effect before the answer; see
+/// is [resolved](crate::handshake::Client::resolve). What contradicts a pin takes no effect before the decision; see
 /// [`Change`]. The same change is one event, however often it is noticed, and a rejected one is not asked
 /// about again.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[must_use = "a change of trust waits for an answer"]
-pub struct TrustEvent {
-    /// Errors name the event that blocks a device by this id.
-    pub id: TrustEventId,
+#[must_use = "a change of trust waits for a decision"]
+pub struct PendingChange {
     /// When it was noticed, or noticed last with other keys.
     pub noticed: TimestampMs,
     /// The change that the application should show to its user.
@@ -34,7 +28,7 @@ pub struct TrustEvent {
 
 /// Something about a user's keys that differs from what this device has trusted. `docs/client-guide.md` says what to
 /// tell the user about each.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Change {
     /// A device shows another identity key than the pinned one, and no signed list names
@@ -54,8 +48,8 @@ pub enum Change {
     /// and rejecting both mean that the user has seen it.
     ///
     /// [remove]: crate::handshake::Client::remove_device
-    StartOver(StartOver),
-    /// A server shows a list that contradicts the pinned one. No answer makes it true: accepting
+    AccountKeyReset(AccountKeyReset),
+    /// A server shows a list that contradicts the pinned one. No decision makes it true: accepting
     /// and rejecting both mean that the user has seen it.
     Contradiction(ListContradiction),
     /// The transparency log contradicts the servers. Until they agree, bundles of the user are refused, and no session
@@ -64,67 +58,104 @@ pub enum Change {
     /// For at least a day, the transparency log has not confirmed the user's device list. The event is deleted when it
     /// does. Accepting and rejecting both only close this notice.
     Unconfirmed(UnconfirmedList),
+    /// Only for a messenger; see [`TrustEventKind::SessionReplaced`](crate::TrustEventKind::SessionReplaced).
+    #[doc(hidden)]
+    Session(SessionReplaced),
+    /// Only for a messenger; see [`TrustEventKind::AccessKeyRefused`](crate::TrustEventKind::AccessKeyRefused).
+    #[doc(hidden)]
+    AccessKeyRefused(UserId),
+    /// Only for a messenger; see [`TrustEventKind::DecisionsRevoked`](crate::TrustEventKind::DecisionsRevoked).
+    #[doc(hidden)]
+    DecisionsRevoked(DecisionsRevoked),
+}
+
+/// A device has given up a working session.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SessionReplaced {
+    pub(crate) user: UserId,
+    pub(crate) device: DeviceId,
+    #[serde(with = "encoding")]
+    pub(crate) identity: IdentityPublic,
+    pub(crate) is_waiting: bool,
+    /// The session that the device has begun; none if it has asked this device to begin one.
+    pub(crate) session: Option<SessionId>,
+}
+
+/// Statements about a user have ended with the device that had made them.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DecisionsRevoked {
+    pub(crate) user: UserId,
+    pub(crate) was_verified: bool,
+    pub(crate) was_blocked: bool,
 }
 
 /// The identity key that a peer shows is not the one pinned.
 ///
 /// The peer has a new device or has reinstalled, or someone is intercepting.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[error("the identity key of a device has changed")]
 pub struct IdentityChanged {
     /// The device whose key has changed.
+    #[serde(with = "encoding")]
     pub peer: Address,
     /// The key that this device has trusted so far.
+    #[serde(with = "encoding")]
     pub pinned: IdentityPublic,
     /// The key that accepting would pin in its place.
+    #[serde(with = "encoding")]
     pub offered: IdentityPublic,
 }
 
 /// A user's account key has signed another list of devices.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DevicesChanged {
     /// The user; this device's own, perhaps.
     pub user: UserId,
     /// Position of the new list.
     pub seq: Seq,
     /// Devices that were not listed before.
+    #[serde(with = "encoding")]
     pub added: Vec<ListedDevice>,
     /// Devices that are listed with other keys than before: reinstalled.
+    #[serde(with = "encoding")]
     pub renewed: Vec<ListedDevice>,
     /// Devices that are no longer listed. Their sessions have ended, and no new ones start.
     pub removed: Vec<DeviceId>,
-    /// Whether added and renewed devices are trusted unless the answer is no
-    /// ([`NewDevices::Trusted`]), or not before the answer is yes ([`NewDevices::AskUser`]).
+    /// Whether added and renewed devices are trusted unless the decision is no
+    /// ([`NewDevices::Trusted`]), or not before the decision is yes ([`NewDevices::AskUser`]).
     pub trusted: bool,
 }
 
 /// Devices that are not on their user's device list: somebody has posed as the user, or the user has not added them
 /// yet.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct UnlistedDevices {
     /// The user under whose name the devices have appeared.
     pub user: UserId,
     /// Each with the identity key that it used.
+    #[serde(with = "encoding")]
     pub devices: Vec<(DeviceId, IdentityPublic)>,
 }
 
 /// The servers show a device list of another account key than the pinned one, or no list.
 ///
 /// The user has lost every device that had the account key, the pinned key was false, or someone is intercepting.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccountChanged {
     /// The user whose account key has changed; it may be this device's own.
     pub user: UserId,
     /// The account key pinned; for the own user, the one that this device has.
+    #[serde(with = "encoding")]
     pub pinned: AccountPublic,
     /// The list shown, with its account key. None if there is no list, as for a user whom the operator has reset and
     /// who has come back without an account key.
+    #[serde(with = "encoding")]
     pub offered: Option<PinnedDeviceList>,
 }
 
 /// The account system lets a device of this user replace the account key.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct StartOver {
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AccountKeyReset {
     /// This device's own user.
     pub user: UserId,
     /// The device to [remove](crate::handshake::Client::remove_device) in order to object.
@@ -135,7 +166,7 @@ pub struct StartOver {
 
 /// A server shows a list that contradicts the pinned one: proof that it lies, or that a device
 /// with the account key was restored from an old copy.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListContradiction {
     /// The user whose list it is.
     pub user: UserId,
@@ -148,7 +179,7 @@ pub struct ListContradiction {
 ///
 /// For this device's own user, it can also mean that the log had lists that the user has not signed, even if it is
 /// right again ([`is_over`](Self::is_over)).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LogContradiction {
     /// The user whose list it is.
     pub user: UserId,
@@ -176,7 +207,7 @@ impl PartialEq for LogContradiction {
 impl Eq for LogContradiction {}
 
 /// A device list that the transparency log does not confirm: its witnesses are down, or the servers hide something.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct UnconfirmedList {
     /// The user whose list it is.
     pub user: UserId,
@@ -200,29 +231,26 @@ pub enum Contradiction {
         /// The sequence number of the list that was shown.
         offered: Seq,
     },
+    /// The servers have shown another account key for a while.
+    Withdrawn,
+    /// Two nodes show different account keys.
+    BetweenNodes,
+    /// Another device of this user was shown another account key.
+    BetweenOwnDevices,
+    /// A contact code, or a decision on another device of this user, has replaced the account key that servers had shown.
+    Replaced,
 }
 
-/// The user's answer to a [`TrustEvent`]. The numbers are stable, never reuse.
+/// The user's decision about a [`PendingChange`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[repr(u8)]
 pub enum TrustDecision {
     /// The change is right: what is offered takes the place of what was pinned.
-    Accept = 1,
+    Accept,
     /// The change is wrong: what was pinned stays, and what is offered stays refused.
-    Reject = 2,
+    Reject,
 }
 
-impl TrustDecision {
-    pub(crate) fn from_number(number: u8) -> Option<Self> {
-        match number {
-            1 => Some(Self::Accept),
-            2 => Some(Self::Reject),
-            _ => None,
-        }
-    }
-}
-
-/// What to do with devices that a pinned account key adds to its list.
+/// What to do with devices that a pinned account key adds to its list, and with devices that replace a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum NewDevices {
     /// Trust them, because the account key has signed them, and show the change.
@@ -241,106 +269,70 @@ impl Change {
             Self::Devices(changed) => changed.user.as_bytes(),
             Self::Unlisted(unlisted) => unlisted.user.as_bytes(),
             Self::Account(changed) => changed.user.as_bytes(),
-            Self::StartOver(start_over) => start_over.user.as_bytes(),
+            Self::AccountKeyReset(reset) => reset.user.as_bytes(),
             Self::Contradiction(contradiction) => contradiction.user.as_bytes(),
             Self::LogContradiction(contradiction) => contradiction.user.as_bytes(),
             Self::Unconfirmed(unconfirmed) => unconfirmed.user.as_bytes(),
+            Self::Session(replaced) => replaced.user.as_bytes(),
+            Self::AccessKeyRefused(user) => user.as_bytes(),
+            Self::DecisionsRevoked(revoked) => revoked.user.as_bytes(),
         }
     }
 
-    /// The question to ask, if any, after the list that was `shown` has been refused. `account` is the account key that
-    /// this device knows for `user`.
-    pub(crate) fn of_refused_list(
-        user: &UserId,
-        refused: &DeviceListRefused,
-        account: Option<&AccountPublic>,
-        shown: Option<&PinnedDeviceList>,
-    ) -> Option<Self> {
-        let kind = match refused {
-            DeviceListRefused::AccountChanged | DeviceListRefused::Disappeared => {
-                return Some(Self::Account(AccountChanged {
-                    user: user.clone(),
-                    pinned: *account?,
-                    offered: shown.cloned(),
-                }));
-            }
-            DeviceListRefused::Succession(SuccessionError::Rollback { pinned, offered }) => {
-                Contradiction::RolledBack { pinned: *pinned, offered: *offered }
-            }
-            DeviceListRefused::Succession(SuccessionError::Fork { offered }) => {
-                Contradiction::Forked { offered: *offered }
-            }
-            _ => return None,
-        };
-        Some(Self::Contradiction(ListContradiction { user: user.clone(), kind }))
+    pub(crate) fn user_id(&self) -> Option<UserId> {
+        UserId::new(std::str::from_utf8(self.user()).ok()?).ok()
     }
 
-    /// Whether `later` is the same question with other keys: asked in its place, not beside it.
-    pub(crate) fn is_replaced_by(&self, later: &Self) -> bool {
-        match (self, later) {
-            (Self::Identity(old), Self::Identity(new)) => old.peer == new.peer,
-            (Self::Unlisted(old), Self::Unlisted(new)) => old.user == new.user,
-            (Self::Account(old), Self::Account(new)) => old.user == new.user,
-            (Self::StartOver(old), Self::StartOver(new)) => old.user == new.user,
-            (Self::Contradiction(old), Self::Contradiction(new)) => old.user == new.user,
-            (Self::LogContradiction(old), Self::LogContradiction(new)) => old.user == new.user,
-            (Self::Unconfirmed(old), Self::Unconfirmed(new)) => old.user == new.user,
-            _ => false,
+    /// Whether rejecting has an effect. Any other change only informs.
+    pub(crate) fn can_be_rejected(&self) -> bool {
+        match self {
+            Self::Devices(changed) => changed.new_devices().next().is_some(),
+            Self::Identity(_) | Self::Unlisted(_) | Self::Account(_) | Self::Session(_) => true,
+            Self::AccountKeyReset(_)
+            | Self::Contradiction(_)
+            | Self::LogContradiction(_)
+            | Self::Unconfirmed(_)
+            | Self::AccessKeyRefused(_)
+            | Self::DecisionsRevoked(_) => false,
         }
     }
 }
 
 impl DevicesChanged {
-    /// What changes for `user` from the list `old` to `new`; none when nothing does.
-    pub(crate) fn between(
-        user: &UserId,
-        old: &PinnedDeviceList,
-        new: &PinnedDeviceList,
-        policy: NewDevices,
-    ) -> Option<Self> {
-        let (before, after) = (old.devices(), new.devices());
-        let was = |device: DeviceId| before.iter().find(|listed| listed.device == device);
-        let is = |device: DeviceId| after.iter().any(|listed| listed.device == device);
-        let added: Vec<_> = after.iter().filter(|now| was(now.device).is_none()).copied().collect();
-        let renewed: Vec<_> = after
-            .iter()
-            .filter(|now| was(now.device).is_some_and(|then| then.identity != now.identity))
-            .copied()
-            .collect();
-        let removed: Vec<_> =
-            before.iter().map(|then| then.device).filter(|device| !is(*device)).collect();
-        let trusted = policy == NewDevices::Trusted;
-        let changed = Self { user: user.clone(), seq: new.seq(), added, renewed, removed, trusted };
-        (!changed.is_empty()).then_some(changed)
+    pub(crate) fn none(user: &UserId, list: &PinnedDeviceList) -> Self {
+        Self {
+            user: user.clone(),
+            seq: list.seq(),
+            added: Vec::new(),
+            renewed: Vec::new(),
+            removed: Vec::new(),
+            trusted: true,
+        }
+    }
+
+    /// What changes for `user` from the list `old` to `new`.
+    pub(crate) fn between(user: &UserId, old: &PinnedDeviceList, new: &PinnedDeviceList) -> Self {
+        let has_id =
+            |list: &PinnedDeviceList, id| list.devices().iter().any(|listed| listed.device == id);
+        let mut changed = Self::none(user, new);
+        for listed in new.devices() {
+            if !has_id(old, listed.device) {
+                changed.added.push(*listed);
+            } else if !old.has(listed.device, &listed.identity) {
+                changed.renewed.push(*listed);
+            }
+        }
+        let old_ids = old.devices().iter().map(|listed| listed.device);
+        changed.removed = old_ids.filter(|id| !has_id(new, *id)).collect();
+        changed
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.added.is_empty() && self.renewed.is_empty() && self.removed.is_empty()
     }
 
-    fn names(&self, device: DeviceId, identity: &IdentityPublic) -> bool {
-        let mut listed = self.added.iter().chain(&self.renewed);
-        listed.any(|listed| listed.device == device && listed.identity == *identity)
-    }
-}
-
-/// The event for which a listed device is not trusted, after all `events` of its user in the order in which
-/// they were noticed: it waits for its answer, or was rejected.
-pub(crate) fn questioned_by(
-    events: &[(TrustEvent, Option<TrustDecision>)],
-    device: DeviceId,
-    identity: &IdentityPublic,
-) -> Option<TrustEventId> {
-    let (event, changed, answer) =
-        events.iter().rev().find_map(|(event, answer)| match &event.change {
-            Change::Devices(changed) if changed.names(device, identity) => {
-                Some((event.id, changed, answer))
-            }
-            _ => None,
-        })?;
-    match answer {
-        Some(TrustDecision::Reject) => Some(event),
-        None if !changed.trusted => Some(event),
-        Some(TrustDecision::Accept) | None => None,
+    /// The devices that are added or renewed.
+    pub(crate) fn new_devices(&self) -> impl Iterator<Item = &ListedDevice> {
+        self.added.iter().chain(&self.renewed)
     }
 }

@@ -1,4 +1,5 @@
-//! A user who has passed the [check](super::check), and which keys are that user's.
+//! Which keys the bare handshake may use for a user. The key store confirms a session only for a [`Vouched`], only a
+//! [`CheckedUser`] gives one, and only a transition makes that.
 
 use oncekey_types::{DeviceId, TimestampMs, UserId, key::IdentityKey};
 use oncekey_x3dh::{Address, keys::IdentityPublic};
@@ -11,18 +12,16 @@ pub(crate) struct CheckedUser {
     pub(super) user: UserId,
     pub(super) list: Option<PinnedDeviceList>,
     pub(super) registered: RegisteredDevices,
-    /// The list does not rest on the word of one node: its account key was known, is in the log, or two nodes show it.
-    pub(super) is_list_backed: bool,
-    /// This device has the user's account key, so it knows that there is a list.
+    /// The user is more than [unverified](super::Verification::Unverified).
+    pub(super) is_confirmed: bool,
+    /// This device knows an account key of the user, and so that there is a list.
     pub(super) must_have_list: bool,
-    /// No log is configured, or a proof shows that it has no other account key of the user.
-    pub(super) is_allowed_by_log: bool,
     pub(super) unconfirmed_since: Option<TimestampMs>,
 }
 
 /// What is known about the user's registered devices.
 pub(super) enum RegisteredDevices {
-    /// No node has answered now. These keys were verified earlier.
+    /// No node has answered now. These keys were confirmed earlier.
     Earlier(Vec<(DeviceId, IdentityPublic)>),
     NodeClaim {
         devices: Vec<(DeviceId, IdentityKey)>,
@@ -41,7 +40,7 @@ pub(crate) enum KeyStatus {
     NotRegistered,
 }
 
-/// The permission to mark sessions with this key as verified.
+/// The permission to mark sessions with this key as confirmed.
 #[derive(Clone, Debug)]
 pub(crate) struct Vouched {
     peer: Address,
@@ -60,32 +59,36 @@ impl CheckedUser {
     /// Whether a device with this number is listed or registered.
     pub(crate) fn has(&self, device: DeviceId) -> bool {
         let is_registered = match &self.registered {
-            RegisteredDevices::Earlier(devices) => devices.iter().any(|it| it.0 == device),
-            RegisteredDevices::NodeClaim { devices, .. } => devices.iter().any(|it| it.0 == device),
+            RegisteredDevices::Earlier(devices) => devices.iter().any(|(id, _)| *id == device),
+            RegisteredDevices::NodeClaim { devices, .. } => {
+                devices.iter().any(|(id, _)| *id == device)
+            }
         };
         is_registered
-            || self.list.iter().flat_map(PinnedDeviceList::devices).any(|it| it.device == device)
+            || self
+                .list
+                .iter()
+                .flat_map(PinnedDeviceList::devices)
+                .any(|listed| listed.device == device)
     }
 
-    /// The listed devices that are registered, and whether a quorum stands behind that. None unless two nodes agree.
-    pub(crate) fn registered(&self) -> Option<(Vec<DeviceId>, bool)> {
-        let RegisteredDevices::NodeClaim { devices, is_agreed: true, is_current } =
-            &self.registered
-        else {
+    /// Whether a device is registered with the key that the list has for it. None unless two nodes agree.
+    pub(crate) fn is_registered(&self, device: DeviceId) -> Option<bool> {
+        let RegisteredDevices::NodeClaim { devices, is_agreed: true, .. } = &self.registered else {
             return None;
         };
-        let listed = self.list.iter().flat_map(PinnedDeviceList::devices);
-        let registered =
-            listed.filter(|it| devices.contains(&(it.device, wire::identity(&it.identity))));
-        Some((registered.map(|it| it.device).collect(), *is_current))
+        let shown = devices.iter().find(|(id, _)| *id == device);
+        Some(shown.zip(self.list()).is_some_and(|((_, key), list)| list.has_on_wire(device, key)))
     }
 
     /// The standing of the key in a bundle. The device list decides, and without one the servers.
     pub(crate) fn recipient(&self, device: DeviceId, identity: &IdentityPublic) -> KeyStatus {
         let is_backed = match (&self.list, &self.registered) {
-            (Some(_), _) => self.is_list_backed,
+            (Some(_), _) => true,
             (None, _) if self.must_have_list => return KeyStatus::NotRegistered,
-            (None, RegisteredDevices::Earlier(verified)) => verified.contains(&(device, *identity)),
+            (None, RegisteredDevices::Earlier(confirmed)) => {
+                confirmed.contains(&(device, *identity))
+            }
             (None, RegisteredDevices::NodeClaim { devices, is_agreed, .. }) => {
                 if !devices.contains(&(device, wire::identity(identity))) {
                     return KeyStatus::NotRegistered;
@@ -95,7 +98,7 @@ impl CheckedUser {
         };
         let peer = Address::new(&self.user, device);
         let is_listed = self.list.as_ref().is_none_or(|list| list.list().lists(&peer, identity));
-        match is_backed && is_listed && self.is_allowed_by_log {
+        match is_backed && is_listed && self.is_confirmed {
             true => KeyStatus::Vouched(Box::new(Vouched { peer, identity: *identity })),
             false => KeyStatus::Unknown,
         }
@@ -113,12 +116,6 @@ impl CheckedUser {
             true => self.recipient(device, identity),
             false => KeyStatus::NotRegistered,
         }
-    }
-}
-
-impl RegisteredDevices {
-    pub(super) fn is_agreed(&self) -> bool {
-        matches!(self, Self::NodeClaim { is_agreed: true, .. })
     }
 }
 

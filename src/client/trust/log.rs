@@ -10,10 +10,16 @@ use crate::protocol::PinnedDeviceList;
 /// Time after which a confirmed list is checked again, and after which the user is asked about an unconfirmed one.
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Why the transparency log does not confirm a device list. A later check may succeed.
+/// Why the nodes or the transparency log do not confirm a device list. A later check may succeed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unconfirmed {
+    /// No second node has shown the same.
+    #[error("only one node has shown the user's keys")]
+    OneNode,
+    /// One of two nodes lies, and no third has answered.
+    #[error("two nodes show different keys of the user")]
+    NodesDisagree,
     /// The user has a device list, and a valid proof shows that the log has none yet.
     #[error(
         "the user's account key is not in the transparency log yet; it should be within a minute"
@@ -35,14 +41,14 @@ pub enum Unconfirmed {
 
 /// What the log has said about a user; the default if it was never asked.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct LogCheck {
+pub(super) struct LogCheck {
     /// When the user was last checked against the log.
-    pub(crate) checked: TimestampMs,
+    pub(super) checked: TimestampMs,
     /// Since when the log does not confirm what the servers show.
-    pub(crate) unconfirmed_since: Option<TimestampMs>,
+    pub(super) unconfirmed_since: Option<TimestampMs>,
     /// The newest proof that agreed with a list that this device accepted.
     agreed: Option<Proven>,
-    /// A later proof that contradicts the pins. While there is one, no session with the user is verified.
+    /// A later proof that contradicts the pins. While there is one, no session with the user is confirmed.
     disputed_by: Option<Proven>,
 }
 
@@ -65,12 +71,18 @@ impl Proven {
 }
 
 impl LogCheck {
-    pub(crate) fn is_disputed(&self) -> bool {
+    pub(super) fn is_disputed(&self) -> bool {
         self.disputed_by.is_some()
     }
 
     pub(super) fn agree(&mut self, proof: &Proof, now: TimestampMs) {
-        (self.checked, self.agreed, self.disputed_by) = (now, Some(Proven::new(proof, now)), None);
+        self.checked = now;
+        self.agreed = Some(Proven::new(proof, now));
+        self.end_dispute();
+    }
+
+    pub(super) fn end_dispute(&mut self) {
+        self.disputed_by = None;
     }
 
     pub(super) fn dispute(&mut self, proof: &Proof, now: TimestampMs) {
@@ -103,7 +115,8 @@ impl LogCheck {
 
     /// Whether the log has proven in the last day that it has no list of the user.
     pub(super) fn has_no_list(&self, now: TimestampMs) -> bool {
-        self.undisputed().is_some_and(|it| it.list.is_none() && !is_day_over(it.at, now))
+        self.undisputed()
+            .is_some_and(|proven| proven.list.is_none() && !is_day_over(proven.at, now))
     }
 
     /// Whether the log has more new entries about the own user than the user has signed lists since the last proof. It
@@ -123,7 +136,7 @@ impl LogCheck {
     }
 
     /// Makes [`had_unsigned_lists`](Self::had_unsigned_lists) count from the next proof.
-    pub(crate) fn restart_count(&mut self) {
+    pub(super) fn restart_count(&mut self) {
         self.agreed = None;
     }
 

@@ -1,0 +1,97 @@
+//! `oncekey device trust`: shows the trust events, and stores the user's decisions.
+
+use anyhow::{Context, Result, bail};
+use oncekey_cli::{output::warn, progress::busy};
+use oncekey_client::{Item, Messenger, TrustDecision, TrustEvent, TrustEventKind};
+use oncekey_types::ByteString;
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+
+use super::{
+    args::Trust,
+    text::{Output, hex},
+};
+
+pub(super) async fn list(chat: &Messenger, output: Output) -> Result<()> {
+    let rows = chat.trust_events().await?.into_iter().map(|event| {
+        let json = json!({
+            "event": name(&event),
+            "about": event.user,
+            "what": event.to_string(),
+            "needs_decision": event.needs_decision(),
+        });
+        (line(&event), json)
+    });
+    output.list("events", rows)
+}
+
+/// Reports a routine event once, and every other until it is resolved.
+pub(super) async fn warn_of_events(chat: &Messenger) -> Result<()> {
+    for item in chat.inbox().await? {
+        if let Item::TrustEvent(event) = &item
+            && is_routine(event)
+        {
+            warn(event.to_string());
+            chat.acknowledge(&item).await?;
+        }
+    }
+    let mut events = chat.trust_events().await?;
+    events.retain(|event| !is_routine(event));
+    events.iter().map(line).for_each(warn);
+    if !events.is_empty() {
+        warn("decide with `oncekey device trust accept EVENT` or `reject EVENT`");
+    }
+    Ok(())
+}
+
+fn is_routine(event: &TrustEvent) -> bool {
+    let is_about_device = matches!(
+        event.kind,
+        TrustEventKind::DevicesChanged { .. } | TrustEventKind::SessionReplaced { .. }
+    );
+    is_about_device && !event.needs_decision()
+}
+
+pub(super) async fn decide(chat: &Messenger, command: &Trust, output: Output) -> Result<()> {
+    busy("asking a node", store(chat, command)).await?;
+    output.done("your decision is stored")
+}
+
+async fn store(chat: &Messenger, command: &Trust) -> Result<()> {
+    match command {
+        Trust::Accept { event } => resolve(chat, event, TrustDecision::Accept).await,
+        Trust::Reject { event } => resolve(chat, event, TrustDecision::Reject).await,
+        Trust::Account { decision, user, digits } => {
+            Ok(chat.set_account_trust(user, &digits.concat(), (*decision).into()).await?)
+        }
+        Trust::Device { decision, user, identity_key } => {
+            let key = ByteString::from_text(identity_key)
+                .context("the identity key is not base64url; see `oncekey device devices`")?;
+            Ok(chat.set_device_trust(user, &key.0, (*decision).into()).await?)
+        }
+    }
+}
+
+async fn resolve(chat: &Messenger, named: &str, decision: TrustDecision) -> Result<()> {
+    let event = chat.trust_events().await?.into_iter().find(|event| name(event) == named);
+    let event =
+        event.with_context(|| format!("no event {named} is open; see `oncekey device trust`"))?;
+    if let TrustEventKind::AccountKeyReset { device, .. } = &event.kind
+        && decision == TrustDecision::Reject
+    {
+        bail!(
+            "rejecting does not stop the device; to object, run `oncekey device remove {device}`"
+        );
+    }
+    Ok(chat.resolve(&event, decision).await?)
+}
+
+fn line(event: &TrustEvent) -> String {
+    format!("event {}: {event}", name(event))
+}
+
+/// An event is named by the hash of its text. If the keys change again between two commands, a decision about the old
+/// event cannot accept a safety number that the user has never seen.
+fn name(event: &TrustEvent) -> String {
+    hex(&Sha256::digest(event.to_string())[..8])
+}

@@ -1,0 +1,182 @@
+//! The options, results and errors of a fetch.
+
+use oncekey_api::{Problem, bundle::OneTimePreKeyStatus};
+use oncekey_types::{
+    DeviceId, IdempotencyKey, OneTimePreKeyId, RegistrationId, TimestampMs, UserId, limits,
+};
+use oncekey_x3dh::{Failure, bundle::BundleError};
+
+use super::CheckedBundle;
+use crate::{
+    flows::ListError,
+    keystore::KeyStoreError,
+    protocol::{BundleMalformed, IdentityChanged},
+    transport::{Attempts, CallError, Route},
+};
+
+/// Narrows or repeats a [fetch](crate::handshake::Client::fetch). The default is a new fetch for all devices of the user.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct FetchOptions {
+    /// Only these devices, in any order; all when absent.
+    pub devices: Option<Vec<DeviceId>>,
+    /// Refuses the bundle of each device that has no one-time prekey to give. If no device has one, the servers refuse
+    /// the whole fetch.
+    pub require_opk: bool,
+    /// The idempotency key of an earlier fetch of the same user whose outcome is unknown, to be
+    /// given its keys; a new one when absent. It need only be unique on this device, because the servers get a key that
+    /// is derived from it with a secret of the device.
+    pub idempotency_key: Option<IdempotencyKey>,
+}
+
+/// The bundles of one user's devices, each accepted or refused.
+#[derive(Debug)]
+pub struct Fetched {
+    /// A fetch of this device with this key gets the same one-time prekeys again, for ten minutes.
+    pub idempotency_key: IdempotencyKey,
+    /// One verdict for each device, in the order of their ids.
+    pub bundles: Vec<DeviceBundle>,
+    /// Devices that the fetch or the user's signed list names and of which the server gave no bundle: not
+    /// registered yet, expired, removed since the first attempt, or hidden.
+    pub hidden: Vec<DeviceId>,
+    /// Set while the [transparency log](crate::Config::tlog_policy) does not confirm the user's device list: the time
+    /// since when.
+    pub unconfirmed_since: Option<TimestampMs>,
+    /// Whether the server had given this very answer before.
+    pub repeated: bool,
+    /// Set if the node had no quorum: the time as of which its data is current. Then no bundle has a one-time prekey.
+    pub as_of: Option<TimestampMs>,
+    /// The shard and the log entry that served the fetch.
+    pub route: Route,
+    /// The nodes that were asked for the bundles, in order.
+    pub attempts: Attempts,
+}
+
+/// What was fetched for one user of several.
+#[derive(Debug)]
+pub struct UserFetched {
+    /// One of the users that the fetch has named.
+    pub user: UserId,
+    /// The user's bundles. An error here does not affect the other users.
+    pub outcome: Result<Fetched, FetchError>,
+}
+
+/// What was fetched for one device.
+#[derive(Debug)]
+pub struct DeviceBundle {
+    /// The number of the device among those of its user.
+    pub device: DeviceId,
+    /// Its registration; another one than before means that the device started again from nothing.
+    pub registration: RegistrationId,
+    /// Whether the server has handed out a one-time prekey, and if not, why.
+    pub one_time_prekey_status: OneTimePreKeyStatus,
+    /// The one-time prekey that the server handed out, if any.
+    pub one_time_prekey: Option<OneTimePreKeyId>,
+    /// The bundle, ready for a handshake, or why it must not be used.
+    pub bundle: Result<CheckedBundle, BundleRefused>,
+}
+
+/// Why the bundle of one device must not be used. Other nodes were asked for a better one, if there are any.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BundleRefused {
+    /// The bundle cannot be parsed.
+    #[error(transparent)]
+    Malformed(#[from] BundleMalformed),
+    /// The bundle has another identity key than the pinned one. [Resolve](crate::handshake::Client::resolve) the pending
+    /// [`Change::Identity`](crate::handshake::trust::Change::Identity) and fetch again.
+    #[error(transparent)]
+    IdentityChanged(Box<IdentityChanged>),
+    /// The user of this device has rejected the other one, or has yet to [resolve](crate::handshake::Client::resolve) the change that adds it.
+    #[error("the device is new, and the user has not accepted it")]
+    NotAccepted,
+    /// The user has no device list, and other nodes show another identity key for the device, or no such device.
+    #[error("the bundle's identity key is not registered for the device")]
+    NotRegistered,
+    /// [`FetchOptions::require_opk`] or [`Config::require_opk`](crate::Config::require_opk) is set.
+    #[error("the bundle has no one-time prekey, which is required")]
+    NoOneTimePreKey,
+    /// [`Config::require_post_quantum`](crate::Config::require_post_quantum) is set.
+    #[error("the bundle has no KEM prekey, so the handshake would not be post-quantum")]
+    NotPostQuantum,
+    /// A signature is invalid, the signed prekey has expired, or the device is not on its user's list.
+    #[error(transparent)]
+    Invalid(BundleError),
+}
+
+impl BundleRefused {
+    /// The reason, for telemetry.
+    pub(crate) fn failure(&self) -> Failure {
+        match self {
+            Self::Malformed(_) => Failure::Malformed,
+            Self::IdentityChanged(_) | Self::NotAccepted | Self::NotRegistered => {
+                Failure::IdentityChanged
+            }
+            // This counts only if no bundle has a one-time prekey. An honest server refuses such a fetch.
+            Self::NoOneTimePreKey => Failure::Malformed,
+            Self::NotPostQuantum => Failure::Downgrade,
+            Self::Invalid(error) => (*error).into(),
+        }
+    }
+}
+
+/// Why a fetch has brought no bundles of a user at all.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum FetchError {
+    /// The servers have refused the fetch or not answered. Fetch again with the same `idempotency_key` to get the
+    /// one-time prekeys that they may have handed out.
+    #[error("{error}")]
+    Call {
+        /// The key to put into [`FetchOptions::idempotency_key`] for the retry.
+        idempotency_key: IdempotencyKey,
+        /// Says whether the servers may have handed out one-time prekeys.
+        error: CallError,
+    },
+    /// The server has no bundles of this user; others of the same request may have theirs.
+    #[error("{problem}")]
+    Refused {
+        /// The key of the whole fetch.
+        idempotency_key: IdempotencyKey,
+        /// The server's reason, such as an unknown user or a rate limit.
+        problem: Problem,
+    },
+    /// [`fetch_many`](crate::handshake::Client::fetch_many) was given no users or too many. Nothing was sent.
+    #[error("{users} users in one fetch, allowed are 1 to {limit}",
+        limit = limits::USERS_PER_FETCH_MAX)]
+    Users {
+        /// How many different users were named.
+        users: usize,
+    },
+    /// This is a retry, and none of the devices that the first attempt got is left.
+    #[error(
+        "the user's devices were removed after the first attempt; fetch with a new idempotency key"
+    )]
+    DevicesRemoved,
+    /// The reply is about another user or other devices than asked for.
+    #[error("the reply does not answer the request")]
+    OtherAnswer,
+    /// The user's device list could not be read or was refused. If the error is retryable,
+    /// fetch again with the same `idempotency_key`.
+    #[error("{error}")]
+    DeviceList {
+        /// The key to put into [`FetchOptions::idempotency_key`] for the retry.
+        idempotency_key: IdempotencyKey,
+        /// Why the list could not be read or was refused.
+        error: ListError,
+    },
+    /// The pins could not be read or changed.
+    #[error(transparent)]
+    Store(#[from] KeyStoreError),
+}
+
+impl FetchError {
+    /// Whether the same fetch, with the same idempotency key, may succeed later.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Call { error, .. } => error.is_retryable(),
+            Self::DeviceList { error, .. } => error.is_retryable(),
+            Self::Refused { problem, .. } => problem.code.is_retryable(),
+            Self::Users { .. } | Self::DevicesRemoved | Self::OtherAnswer | Self::Store(_) => false,
+        }
+    }
+}

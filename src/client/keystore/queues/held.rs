@@ -1,0 +1,141 @@
+//! Envelopes whose sender can be neither trusted nor refused yet.
+//!
+//! Anybody can send them, so their size is bounded and the oldest make room; an honest sender has no receipt and sends them
+//! again. Envelopes from the devices of contacts have a budget of their own, which a forged name cannot use.
+
+use oncekey_types::{TimestampMs, UserId};
+use rusqlite::{Row, params};
+
+use super::{Result, Tx, reason, time, traffic};
+use crate::{
+    keystore::db::int,
+    protocol::{Reason, packet::encode},
+    trust::Traffic,
+};
+
+const CONTACTS_BYTES_MAX: i64 = 32 << 20;
+const OTHERS_BYTES_MAX: i64 = 3 << 20;
+/// All envelopes under a name are opened again when its record changes, so this bounds the work that one envelope can cause.
+const OTHERS_PER_NAME_MAX: i64 = 100;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct HeldId(i64);
+
+pub(crate) struct Held {
+    pub(crate) number: HeldId,
+    pub(crate) envelope: Vec<u8>,
+    pub(crate) traffic: Traffic,
+    pub(crate) reason: Reason,
+    pub(crate) arrived: TimestampMs,
+}
+
+pub(crate) struct NewHeld<'a> {
+    pub(crate) user: &'a UserId,
+    pub(crate) envelope: &'a [u8],
+    pub(crate) traffic: Traffic,
+    /// Its sender is a device of this user, or of one whom this user has written to.
+    pub(crate) is_from_contact: bool,
+    pub(crate) has_access_key: bool,
+    /// Whether the servers are asked about the user for its sake.
+    pub(crate) needs_lookup: bool,
+}
+
+impl Tx<'_> {
+    /// Holds an envelope, unless it is held already, and returns its number. It is due at once.
+    pub(crate) fn hold(self, new: &NewHeld<'_>, now: TimestampMs) -> Result<HeldId> {
+        let sql = "UPDATE held SET due_ms = ?3 WHERE user = ?1 AND envelope = ?2 RETURNING number";
+        let same = params![new.user.as_str(), new.envelope, int(now.0)];
+        if let Some(number) = self.0.row(sql, same, |row| Ok(HeldId(row.get(0)?)))? {
+            return Ok(number);
+        }
+        let sql = "INSERT INTO held
+                 (user, has_payload, is_from_contact, has_untried_key, needs_lookup, reason, arrived_ms, due_ms, envelope)
+             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?7, ?8)";
+        let values = params![
+            new.user.as_str(),
+            new.traffic == Traffic::Payload,
+            new.is_from_contact,
+            new.has_access_key,
+            new.needs_lookup,
+            *encode(&Reason::Unavailable),
+            int(now.0),
+            new.envelope
+        ];
+        self.run(sql, values)?;
+        Ok(HeldId(self.0.last_insert_rowid()))
+    }
+
+    /// The next envelope that has to make room for `new`, which is held under `number`.
+    pub(crate) fn held_in_excess(self, new: &NewHeld<'_>, number: HeldId) -> Result<Option<Held>> {
+        let sql = "SELECT * FROM held WHERE number = (
+             SELECT min(number) FROM held WHERE user = ?1 AND NOT is_from_contact HAVING count(*) > ?2)";
+        if let Some(oldest) =
+            self.0.row(sql, params![new.user.as_str(), OTHERS_PER_NAME_MAX], held)?
+        {
+            return Ok(Some(oldest));
+        }
+        let budget = if new.is_from_contact { CONTACTS_BYTES_MAX } else { OTHERS_BYTES_MAX };
+        let sql = "SELECT * FROM held WHERE number = (
+             SELECT number FROM held WHERE is_from_contact = ?1 AND number != ?2
+                 AND (SELECT sum(length(envelope)) FROM held WHERE is_from_contact = ?1) > ?3
+             ORDER BY needs_lookup, number LIMIT 1)";
+        self.0.row(sql, params![new.is_from_contact, number.0, budget], held)
+    }
+
+    pub(crate) fn hold_until(self, number: HeldId, why: Reason, time: TimestampMs) -> Result<()> {
+        let sql = "UPDATE held SET reason = ?2, due_ms = ?3 WHERE number = ?1";
+        self.run(sql, params![number.0, *encode(&why), int(time.0)]).map(drop)
+    }
+
+    /// False if another task has released the envelope already.
+    pub(crate) fn release(self, number: HeldId) -> Result<bool> {
+        Ok(self.run("DELETE FROM held WHERE number = ?1", [number.0])? > 0)
+    }
+
+    pub(crate) fn holds_payload(self, user: &UserId) -> Result<bool> {
+        let sql = "SELECT 1 FROM held WHERE user = ?1 AND has_payload LIMIT 1";
+        Ok(self.0.row(sql, [user.as_str()], |_| Ok(()))?.is_some())
+    }
+
+    /// The held envelopes that claim to be from `user` and are due, the oldest first.
+    pub(crate) fn held_due(self, user: &UserId, now: TimestampMs) -> Result<Vec<Held>> {
+        let sql = "SELECT * FROM held WHERE user = ?1 AND due_ms <= ?2 ORDER BY number";
+        self.0.rows(sql, params![user.as_str(), int(now.0)], held)
+    }
+
+    /// The newest envelopes of `user` whose access keys the servers have not refused.
+    pub(crate) fn held_with_untried_key(self, user: &UserId, limit: u32) -> Result<Vec<Held>> {
+        let sql =
+            "SELECT * FROM held WHERE user = ?1 AND has_untried_key ORDER BY number DESC LIMIT ?2";
+        self.0.rows(sql, params![user.as_str(), limit], held)
+    }
+
+    /// Notes that the servers have refused an envelope's access key. Only a contact is then looked up again for it.
+    pub(crate) fn mark_key_refused(self, number: HeldId) -> Result<()> {
+        let sql = "UPDATE held SET has_untried_key = 0, needs_lookup = needs_lookup AND is_from_contact WHERE number = ?1";
+        self.run(sql, [number.0]).map(drop)
+    }
+
+    /// The users who have a due envelope, contacts first.
+    pub(crate) fn users_with_held_due(self, now: TimestampMs, limit: u32) -> Result<Vec<UserId>> {
+        let sql = "SELECT user FROM held WHERE due_ms <= ?1 GROUP BY user
+             ORDER BY max(is_from_contact) DESC, min(due_ms) LIMIT ?2";
+        self.users(sql, params![int(now.0), limit])
+    }
+
+    /// Whether the servers are asked about `user` for the sake of a held envelope.
+    pub(crate) fn held_needs_lookup(self, user: &UserId) -> Result<bool> {
+        let sql = "SELECT 1 FROM held WHERE user = ?1 AND needs_lookup LIMIT 1";
+        Ok(self.0.row(sql, [user.as_str()], |_| Ok(()))?.is_some())
+    }
+}
+
+fn held(row: &Row<'_>) -> Result<Held> {
+    Ok(Held {
+        number: HeldId(row.get("number")?),
+        envelope: row.get("envelope")?,
+        traffic: traffic(row)?,
+        reason: reason(row)?,
+        arrived: time(row, "arrived_ms")?,
+    })
+}

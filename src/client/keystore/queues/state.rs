@@ -1,0 +1,150 @@
+//! What a messenger keeps about users and about itself.
+
+use std::collections::BTreeMap;
+
+use oncekey_types::{AccessKey, DeviceId, IdempotencyKey, Seq, TimestampMs, UserId};
+use rusqlite::{Row, params};
+use serde::{Deserialize, Serialize};
+
+use super::{QUEUE, Result, Tx};
+use crate::{
+    keystore::{
+        db::{blob, user_of},
+        seal::Record,
+        trust,
+    },
+    protocol::{Device, Fingerprint, PairingProof, packet::MessageId},
+    trust::{Evidence, Outcome, TrustRecord},
+};
+
+/// The state of delivery to and from one user. Nothing in it decides about trust.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Conversation {
+    /// A fetch whose bundles have not been used. Repeating it takes no further one-time prekeys.
+    pub(crate) fetch: Option<PlannedFetch>,
+    /// This device no longer remembers which of the messages that the user sent until then it has shown.
+    pub(crate) forgotten_until: Option<TimestampMs>,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PlannedFetch {
+    pub(crate) idempotency_key: IdempotencyKey,
+    /// None for all devices of the user.
+    pub(crate) devices: Option<Vec<DeviceId>>,
+}
+
+/// The access key of this device's user, and what the user's other devices have been told.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct OwnState {
+    pub(crate) access_key: Option<AccessKey>,
+    pub(crate) version: u64,
+    /// The servers had this key when they were last asked.
+    pub(crate) is_current: bool,
+    pub(crate) next: Option<NextAccessKey>,
+    /// The position of the newest device list that was announced.
+    pub(crate) announced: Option<Seq>,
+    /// The proofs of the account key for the devices that this one has paired.
+    pub(crate) pairing_proofs: BTreeMap<DeviceId, PairingProof>,
+    pub(crate) partial_snapshot: Option<PartialSnapshot>,
+    /// The devices that may have missed a sync message, and get a snapshot when they are next heard from.
+    pub(crate) lagging_devices: Vec<DeviceId>,
+}
+
+/// A key that becomes the user's when the servers show its hash.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct NextAccessKey {
+    pub(crate) key: AccessKey,
+    /// This device has made it, and so has to put it on the servers and to announce it.
+    pub(crate) is_made_here: bool,
+    /// The version that another device has given for it.
+    pub(crate) version: u64,
+}
+
+/// A snapshot whose access key has arrived before all of its contacts.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PartialSnapshot {
+    pub(crate) sender: Fingerprint,
+    pub(crate) missing: Vec<MessageId>,
+}
+
+impl Tx<'_> {
+    pub(crate) fn trust(self, user: &UserId) -> Result<TrustRecord> {
+        trust::read(self.0, user)
+    }
+
+    pub(crate) fn apply(
+        self,
+        me: &Device,
+        user: &UserId,
+        evidence: Evidence<'_>,
+        now: TimestampMs,
+    ) -> Result<Outcome> {
+        trust::apply(self.0, me, user, evidence, now)
+    }
+
+    pub(crate) fn known_users(self) -> Result<Vec<TrustRecord>> {
+        trust::select(self.0, "is_known", [])
+    }
+
+    pub(crate) fn unsynced_users(self) -> Result<Vec<TrustRecord>> {
+        trust::select(self.0, "is_unsynced", [])
+    }
+
+    /// Deletes the records of unknown senders of whom no envelope is held.
+    pub(crate) fn forget_unknown_senders(self) -> Result<()> {
+        let unused =
+            trust::select(self.0, "NOT is_known AND user NOT IN (SELECT user FROM held)", [])?;
+        // Unlike the column, the record is authenticated.
+        for record in unused.iter().filter(|record| !record.is_known()) {
+            self.run("DELETE FROM trust WHERE user = ?1", [record.user().as_str()])?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn conversation(self, user: &UserId) -> Result<Conversation> {
+        let sql = "SELECT sealed FROM conversation WHERE user = ?1";
+        let read =
+            |row: &Row<'_>| self.open(Record::Conversation(user.as_bytes()), blob(row, 0, QUEUE)?);
+        Ok(self.0.row(sql, [user.as_str()], read)?.unwrap_or_default())
+    }
+
+    pub(in crate::keystore) fn conversations(self) -> Result<Vec<(UserId, Conversation)>> {
+        self.0.rows("SELECT user FROM conversation", [], |row| {
+            let user = user_of(row, 0, QUEUE)?;
+            let conversation = self.conversation(&user)?;
+            Ok((user, conversation))
+        })
+    }
+
+    pub(crate) fn update_conversation(
+        self,
+        user: &UserId,
+        change: impl FnOnce(&mut Conversation),
+    ) -> Result<()> {
+        let before = self.conversation(user)?;
+        let mut conversation = before.clone();
+        change(&mut conversation);
+        if conversation != before {
+            let sealed = self.seal(Record::Conversation(user.as_bytes()), &conversation)?;
+            let sql = "INSERT OR REPLACE INTO conversation (user, sealed) VALUES (?1, ?2)";
+            self.run(sql, params![user.as_str(), sealed])?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn own_state(self) -> Result<OwnState> {
+        let read = |row: &Row<'_>| self.open(Record::OwnState, blob(row, 0, QUEUE)?);
+        Ok(self.0.row("SELECT sealed FROM own_state", [], read)?.unwrap_or_default())
+    }
+
+    pub(crate) fn update_own_state(self, change: impl FnOnce(&mut OwnState)) -> Result<()> {
+        let before = self.own_state()?;
+        let mut own = before.clone();
+        change(&mut own);
+        if own != before {
+            let sql = "INSERT OR REPLACE INTO own_state (only, sealed) VALUES (1, ?1)";
+            self.run(sql, [self.seal(Record::OwnState, &own)?])?;
+        }
+        Ok(())
+    }
+}

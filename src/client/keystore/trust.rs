@@ -1,0 +1,238 @@
+//! Stores the [trust records](crate::trust). [`apply`] is their only writer, and makes the sessions and the queues follow in
+//! the same transaction.
+
+use oncekey_types::{DeviceId, Epoch, TimestampMs, UserId};
+use oncekey_x3dh::keys::IdentityPublic;
+use rusqlite::{Params, params};
+
+use super::{
+    KeyStoreError, SqliteKeyStore,
+    db::{Db, blob, int, user_of},
+    device,
+    seal::Record,
+};
+use crate::{
+    protocol::{Device, PendingChange, PinnedDeviceList},
+    trust::{self, Context, DeviceKey, EventFilter, Evidence, Outcome, TrustRecord, Vouched},
+};
+
+type Result<T> = std::result::Result<T, KeyStoreError>;
+
+const TRUST: &str = "trust record";
+
+/// Erases all that a session could go on with. Its row stays, so that a replay of its handshake is recognized.
+pub(super) const END_SESSION: &str =
+    "UPDATE session SET ended = 1, peer_confirmed = 0, sealed = NULL,
+     ratchet_sealed = NULL, first_message = NULL, skipped_s = NULL";
+pub(super) const WITH_PEER: &str = "peer_user = ?1 AND peer_device = ?2 AND peer_identity = ?3";
+
+impl SqliteKeyStore {
+    pub(crate) fn trust(&self, user: &UserId) -> Result<TrustRecord> {
+        self.read(|db| read(db, user))
+    }
+
+    pub(crate) fn apply(
+        &self,
+        me: &Device,
+        user: &UserId,
+        evidence: Evidence<'_>,
+        now: TimestampMs,
+    ) -> Result<Outcome> {
+        let outcome = self.write(|db| apply(db, me, user, evidence, now))?;
+        if !outcome.ended_sessions.is_empty() {
+            self.truncate_wal();
+        }
+        Ok(outcome)
+    }
+
+    pub(crate) fn pinned_device_list(&self, user: &UserId) -> Result<Option<PinnedDeviceList>> {
+        Ok(self.trust(user)?.list().cloned())
+    }
+
+    /// Pins a list of the own user that this device has put. [`KeyStoreError::Stale`] when a later list is pinned.
+    pub(crate) fn pin_own_device_list(
+        &self,
+        user: &UserId,
+        list: &PinnedDeviceList,
+        epoch: Epoch,
+        now: TimestampMs,
+    ) -> Result<()> {
+        let evidence = Evidence::OwnListPublished(list, epoch);
+        let outcome = self.apply(&self.device()?, user, evidence, now)?;
+        outcome.verdict.map(drop).map_err(|_| KeyStoreError::Stale)
+    }
+
+    /// Pins the key and confirms its sessions. False if the record has changed since the check and forbids it.
+    pub(crate) fn confirm(&self, vouched: &Vouched, now: TimestampMs) -> Result<bool> {
+        self.write(|db| confirm(db, vouched, now))
+    }
+
+    /// The keys of the sessions with `user` that have not ended.
+    pub(crate) fn session_keys(&self, user: &UserId) -> Result<Vec<DeviceKey>> {
+        self.read(|db| session_keys(db, user, "NOT ended"))
+    }
+
+    pub(crate) fn confirmed_session_keys(&self, user: &UserId) -> Result<Vec<DeviceKey>> {
+        self.read(|db| session_keys(db, user, "peer_confirmed"))
+    }
+
+    /// The events of all users, in the order in which they were noticed.
+    pub(crate) fn trust_events(&self, filter: EventFilter) -> Result<Vec<PendingChange>> {
+        let condition = match filter {
+            EventFilter::New => "has_new_events",
+            EventFilter::Open => "has_open_events",
+        };
+        let records = self.read(|db| select(db, condition, []))?;
+        let mut events = Vec::from_iter(records.iter().flat_map(|record| record.events(filter)));
+        events.sort_by_key(|event| event.noticed);
+        Ok(events)
+    }
+
+    /// Users whose lists the log does not confirm, those first that were not checked for the longest time.
+    pub(crate) fn users_awaiting_log(&self, limit: u32) -> Result<Vec<UserId>> {
+        let sql =
+            "SELECT user FROM trust WHERE log_checked_ms NOT NULL ORDER BY log_checked_ms LIMIT ?1";
+        self.read(|db| db.rows(sql, [limit], |row| user_of(row, 0, TRUST)))
+    }
+}
+
+pub(super) fn read(db: Db<'_>, user: &UserId) -> Result<TrustRecord> {
+    let stored = select(db, "user = ?1", [user.as_str()])?.pop();
+    Ok(stored.unwrap_or_else(|| TrustRecord::new(user.clone())))
+}
+
+pub(super) fn select(
+    db: Db<'_>,
+    condition: &str,
+    parameters: impl Params,
+) -> Result<Vec<TrustRecord>> {
+    let sql = format!("SELECT user, sealed FROM trust WHERE {condition} ORDER BY user");
+    db.rows(&sql, parameters, |row| {
+        let user = user_of(row, 0, TRUST)?;
+        let json = db.sealer.open(Record::Trust(user.as_bytes()), blob(row, 1, TRUST)?)?;
+        serde_json::from_slice(&json).map_err(|_| KeyStoreError::Damaged { record: TRUST })
+    })
+}
+
+pub(super) fn apply(
+    db: Db<'_>,
+    me: &Device,
+    user: &UserId,
+    evidence: Evidence<'_>,
+    now: TimestampMs,
+) -> Result<Outcome> {
+    let before = read(db, user)?;
+    let sessions = &session_keys(db, user, "NOT ended")?;
+    let confirmed_sessions = &session_keys(db, user, "peer_confirmed")?;
+    let outcome =
+        trust::apply(before.clone(), evidence, &Context { now, me, sessions, confirmed_sessions });
+    let record = &outcome.record;
+
+    for key in &outcome.ended_sessions {
+        update_sessions(db, END_SESSION, user, key)?;
+    }
+    if *record == before {
+        return Ok(outcome);
+    }
+    put(db, record)?;
+    for key in confirmed_sessions {
+        if record.is_disputed() || record.pinned_identity(key.0) != Some(key.1) {
+            update_sessions(db, "UPDATE session SET peer_confirmed = 0", user, key)?;
+        }
+    }
+    if record.may_release(&before) {
+        wake_queues(db, user, now)?;
+    }
+    if user == me.user() && record.list().is_some() && record.list() != before.list() {
+        let listed = record.fingerprints();
+        for contact in db.rows("SELECT user FROM trust", [], |row| user_of(row, 0, TRUST))? {
+            apply(db, me, &contact, Evidence::OwnDevices(&listed), now)?;
+        }
+    }
+    Ok(outcome)
+}
+
+/// Stores a record from a backup.
+pub(super) fn import(
+    db: Db<'_>,
+    me: &Device,
+    record: &TrustRecord,
+    now: TimestampMs,
+) -> Result<()> {
+    let context = Context { now, me, sessions: &[], confirmed_sessions: &[] };
+    put(db, &trust::apply(record.clone(), Evidence::Restored, &context).record)
+}
+
+/// Pins an identity key for the bare handshake. False if the record is against it.
+pub(super) fn pin_identity(
+    db: Db<'_>,
+    user: &UserId,
+    key: &DeviceKey,
+    now: TimestampMs,
+) -> Result<bool> {
+    let evidence = Evidence::IdentityUsed(key.0, &key.1);
+    Ok(apply(db, &device::device(db)?, user, evidence, now)?.verdict.is_ok())
+}
+
+/// The only place that marks sessions as confirmed; see [`SqliteKeyStore::confirm`].
+pub(super) fn confirm(db: Db<'_>, vouched: &Vouched, now: TimestampMs) -> Result<bool> {
+    let Some(user) = vouched.peer().user_id() else { return Ok(false) };
+    let key = (vouched.peer().device(), *vouched.identity());
+    if read(db, &user)?.is_disputed() {
+        return Ok(false);
+    }
+    if !pin_identity(db, &user, &key, now)? {
+        return Ok(false);
+    }
+    update_sessions(db, "UPDATE session SET peer_confirmed = 1", &user, &key)?;
+    Ok(true)
+}
+
+fn put(db: Db<'_>, record: &TrustRecord) -> Result<()> {
+    let json = serde_json::to_vec(record).map_err(|_| KeyStoreError::Damaged { record: TRUST })?;
+    let sql = "INSERT OR REPLACE INTO trust
+             (user, is_known, is_unsynced, has_new_events, has_open_events, log_checked_ms, sealed)
+         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
+    db.prepare_cached(sql)?.execute(params![
+        record.user().as_str(),
+        record.is_known(),
+        record.is_unsynced(),
+        !record.events(EventFilter::New).is_empty(),
+        !record.events(EventFilter::Open).is_empty(),
+        record.awaits_log().then_some(int(record.log_checked().0)),
+        db.sealer.seal(Record::Trust(record.user().as_bytes()), &json)?
+    ])?;
+    Ok(())
+}
+
+/// Makes the deliveries and the held envelopes due that wait for `user`.
+fn wake_queues(db: Db<'_>, user: &UserId, now: TimestampMs) -> Result<()> {
+    let deliveries =
+        "UPDATE delivery SET due_ms = ?2 WHERE user = ?1 AND reason NOT NULL AND due_ms > ?2";
+    let held = "UPDATE held SET due_ms = ?2 WHERE user = ?1 AND due_ms > ?2";
+    for sql in [deliveries, held] {
+        db.prepare_cached(sql)?.execute(params![user.as_str(), int(now.0)])?;
+    }
+    Ok(())
+}
+
+fn session_keys(db: Db<'_>, user: &UserId, condition: &str) -> Result<Vec<DeviceKey>> {
+    let sql = format!(
+        "SELECT DISTINCT peer_device, peer_identity FROM session WHERE peer_user = ?1 AND {condition} ORDER BY 1, 2"
+    );
+    db.rows(&sql, [user.as_bytes()], |row| {
+        let key = IdentityPublic::from_tagged_bytes(blob(row, 1, "session")?);
+        Ok((DeviceId(row.get(0)?), key.map_err(|_| KeyStoreError::Damaged { record: "session" })?))
+    })
+}
+
+fn update_sessions(
+    db: Db<'_>,
+    update: &str,
+    user: &UserId,
+    (device, identity): &DeviceKey,
+) -> Result<()> {
+    let sql = format!("{update} WHERE {WITH_PEER} AND NOT ended");
+    db.execute(&sql, params![user.as_bytes(), device.0, identity.to_tagged_bytes()])?;
+    Ok(())
+}

@@ -1,0 +1,123 @@
+//! Who may reach this user: the access key, and blocks.
+
+use super::{Messenger, lookups::BRIEF_WAIT, messenger::users};
+use crate::{
+    messenger::{Error, steps::Action},
+    platform::timeout,
+    protocol::Reason,
+    transport::Transport,
+    trust::Decision,
+};
+
+impl<T: Transport> Messenger<T> {
+    /// Gives the user a new access key. The old contact codes stop working. Empty the outbox next: it gives the new key to
+    /// the user's other devices and to everybody whom this user has written to, except the users in `exclude`. Writing to
+    /// one of these again gives them the key.
+    ///
+    /// This stops anonymous requests, not messages; [`block`](Self::block) does both. After an error, the next
+    /// [`sync`](Self::sync) finishes it.
+    ///
+    /// On a new device, this also ends the wait for the contacts. It then makes identified lookups for those that it lacks. It
+    /// fails with [`Reason::AwaitingOwnDevice`] if nothing at all has come from the first device; pair it again then.
+    pub async fn rotate_access_key(&self, exclude: &[impl AsRef<str>]) -> Result<(), Error> {
+        let excluded = users(exclude)?;
+        self.ensure_paired().await?;
+        self.transaction(move |step| {
+            for user in &excluded {
+                step.decide(user, Decision::Exclude)?;
+            }
+            step.generate_access_key()
+        })
+        .await?;
+        self.agree_on_access_key().await
+    }
+
+    /// Blocks a user on all of this user's devices, until [`unblock`](Self::unblock). Empty the outbox next.
+    ///
+    /// The user's envelopes are dropped without a report, the user gets no messages and no receipts, and the access key is
+    /// [rotated](Self::rotate_access_key), which ends the old contact codes. Like anybody with an account, the user can still
+    /// fetch this user's public keys with a token.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::OwnUser`] and [`Reason::AwaitingOwnDevice`]. After [`Error::Servers`], the user is blocked, and the next
+    /// [`sync`](Self::sync) rotates the key.
+    pub async fn block(&self, user: &str) -> Result<(), Error> {
+        let user = self.other_user(user)?;
+        self.ensure_paired().await?;
+        if self.transaction(|step| step.awaits_contacts()).await? {
+            // The new key would go only to the contacts that this device knows so far.
+            return Err(Error::Keys(Reason::AwaitingOwnDevice));
+        }
+        self.transaction_for(&user, |step, user| {
+            if !step.tx.trust(user)?.is_blocked() {
+                step.generate_access_key()?;
+            }
+            step.decide(user, Decision::Block)
+        })
+        .await?;
+        self.process_held(&user).await?;
+        self.agree_on_access_key().await
+    }
+
+    /// Ends a [block](Self::block). Empty the outbox next: if this user has written to the other one before, it gives them
+    /// the access key again. Messages that their devices are still repeating then arrive. Asks no server.
+    pub async fn unblock(&self, user: &str) -> Result<(), Error> {
+        self.transaction_for(&self.other_user(user)?, |step, user| {
+            if step.decide(user, Decision::Unblock)?.record.has_access() {
+                step.notify(std::slice::from_ref(user))?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Asks the servers about the key that another device has just sent, if there is one.
+    pub(super) async fn adopt_next_access_key(&self) -> Result<(), Error> {
+        if self.transaction(|step| step.tx.own_state()).await?.next.is_some() {
+            self.try_to_agree_on_access_key().await?;
+        }
+        Ok(())
+    }
+
+    /// Like [`agree_on_access_key`](Self::agree_on_access_key), but an outage only postpones it.
+    pub(super) async fn try_to_agree_on_access_key(&self) -> Result<(), Error> {
+        match timeout(BRIEF_WAIT, Box::pin(self.agree_on_access_key())).await {
+            Ok(Err(Error::Store(error))) => return Err(error.into()),
+            Ok(Err(error)) => {
+                tracing::debug!(%error, "the access key was not compared with the servers'")
+            }
+            Ok(Ok(())) | Err(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Makes this device and the servers agree on the user's access key, as far as this device can.
+    pub(super) async fn agree_on_access_key(&self) -> Result<(), Error> {
+        let _agreeing = self.access_key_lock.lock().await;
+        let on_servers = self.client.access_key_on_servers().await.map_err(Error::of_write)?;
+        let (key, version) = loop {
+            match self.transaction(move |step| step.plan_access_key(on_servers)).await? {
+                Action::Generate => self.transaction(|step| step.generate_access_key()).await?,
+                Action::Upload(key, version) => break (key, version),
+                Action::Reupload(key, version) => {
+                    // It is announced like a new key, because a device that has missed it would wait for ever.
+                    self.transaction(move |step| step.stage_access_key(key)).await?;
+                    break (key, version);
+                }
+                Action::Confirm(key, version) => {
+                    return self
+                        .transaction(move |step| step.confirm_access_key(key, version))
+                        .await;
+                }
+                Action::Wait => {
+                    return self
+                        .transaction(|step| step.tx.update_own_state(|own| own.is_current = false))
+                        .await;
+                }
+            }
+        };
+        self.client.put_access_key(&key, version).await.map_err(Error::of_call)?;
+        self.transaction(move |step| step.confirm_access_key(key, version)).await
+    }
+}

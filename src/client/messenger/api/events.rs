@@ -1,0 +1,88 @@
+//! The changes of trust that the user is told or asked about.
+
+use oncekey_x3dh::SafetyNumber;
+
+use super::Messenger;
+use crate::{
+    messenger::{Error, TrustEvent, TrustEventKind},
+    protocol::{AccountChanged, Change, TrustDecision},
+    transport::Transport,
+    trust::{Decision, EventFilter},
+};
+
+impl<T: Transport> Messenger<T> {
+    /// All events that are open, also those that have left the inbox without a decision. Asks no server.
+    pub async fn trust_events(&self) -> Result<Vec<TrustEvent>, Error> {
+        self.list_events(EventFilter::Open).await
+    }
+
+    /// Stores the user's decision, and lets the messages go on that have waited for it. Read the inbox and empty the outbox
+    /// next. [`set_account_trust`](Self::set_account_trust) and [`set_device_trust`](Self::set_device_trust) revise it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::EventClosed`] if the keys have changed again since the event was shown.
+    pub async fn resolve(&self, event: &TrustEvent, decision: TrustDecision) -> Result<(), Error> {
+        let change = event.change.clone();
+        let outcome = self.transaction_for(&event.user, move |step, user| {
+            step.decide(user, Decision::Resolve(&change, decision))
+        });
+        outcome.await?.verdict.map_err(|_| Error::EventClosed)?;
+        self.resume(&event.user).await
+    }
+
+    pub(super) async fn list_events(&self, filter: EventFilter) -> Result<Vec<TrustEvent>, Error> {
+        let mut events = Vec::new();
+        for pending in self.with_store(move |_, store| store.trust_events(filter)).await? {
+            let Some(user) = pending.change.user_id() else { continue };
+            let kind = self.kind_of(&pending.change).await?;
+            events.push(TrustEvent { user, kind, change: Box::new(pending.change) });
+        }
+        Ok(events)
+    }
+
+    async fn kind_of(&self, change: &Change) -> Result<TrustEventKind, Error> {
+        Ok(match change {
+            Change::Devices(changed) => TrustEventKind::DevicesChanged {
+                added: changed.new_devices().map(|new| new.device).collect(),
+                removed: changed.removed.clone(),
+                are_waiting: !changed.trusted,
+            },
+            Change::Account(changed) => TrustEventKind::AccountChanged {
+                safety_number: self.offered_number(changed).await?,
+            },
+            Change::AccountKeyReset(reset) => {
+                TrustEventKind::AccountKeyReset { device: reset.device, at: reset.at }
+            }
+            Change::Session(replaced) => TrustEventKind::SessionReplaced {
+                device: replaced.device,
+                is_waiting: replaced.is_waiting,
+            },
+            Change::DecisionsRevoked(revoked) => TrustEventKind::DecisionsRevoked {
+                was_verified: revoked.was_verified,
+                was_blocked: revoked.was_blocked,
+            },
+            Change::AccessKeyRefused(_) => TrustEventKind::AccessKeyRefused,
+            Change::Unconfirmed(_) => TrustEventKind::Unconfirmed,
+            // Only the bare handshake uses keys that are on no list.
+            Change::Identity(_)
+            | Change::Unlisted(_)
+            | Change::Contradiction(_)
+            | Change::LogContradiction(_) => TrustEventKind::Contradiction,
+        })
+    }
+
+    async fn offered_number(
+        &self,
+        changed: &AccountChanged,
+    ) -> Result<Option<SafetyNumber>, Error> {
+        let Some(offered) = changed.offered.as_ref().filter(|_| changed.user != *self.me()) else {
+            return Ok(None);
+        };
+        match self.comparison(&changed.user).await {
+            Ok(comparison) => Ok(comparison.number_of(offered.account())),
+            Err(Error::Store(error)) => Err(error.into()),
+            Err(_) => Ok(None),
+        }
+    }
+}

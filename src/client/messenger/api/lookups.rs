@@ -1,0 +1,231 @@
+//! Refreshes the trust records from the servers.
+
+use std::{pin::pin, time::Duration};
+
+use futures_util::future::{Either, maybe_done, select};
+use oncekey_api::Code;
+use oncekey_types::UserId;
+
+use super::Messenger;
+use crate::{
+    flows::{ListError, READS_MAX, at_once},
+    keystore::queues::HeldId,
+    messenger::{
+        Error, Received,
+        steps::{HeldKeys, Processed},
+    },
+    platform::{Instant, timeout},
+    protocol::Reason,
+    transport::{CallError, Transport},
+    trust::{Decision, Evidence, Gate, Lookup, LookupFailure, Traffic},
+};
+
+/// How long a message waits for a lookup if it can go without, so that the key servers cannot hold up a running
+/// conversation. It is longer than one attempt of the transport, which thus learns to avoid a node that hangs.
+pub(super) const BRIEF_WAIT: Duration = Duration::from_secs(6);
+
+/// How long to wait for servers that hang.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Wait {
+    Briefly,
+    UntilDeadline,
+}
+
+/// What a refresh reads from the key store before it asks.
+struct Plan {
+    gate: Gate,
+    lookups: Vec<Lookup>,
+    held: Vec<HeldId>,
+}
+
+impl<T: Transport> Messenger<T> {
+    /// Refreshes users. If the servers hang for a whole batch during a brief wait, they are not asked about the other users,
+    /// because each batch would wait as long.
+    pub(super) async fn refresh_all(&self, users: &[UserId], wait: Wait) -> Result<(), Error> {
+        let (first, others) = users.split_at(users.len().min(READS_MAX));
+        let started = Instant::now();
+        self.refresh_each(first, wait).await?;
+        let is_slow =
+            wait == Wait::Briefly && !others.is_empty() && started.elapsed() >= BRIEF_WAIT;
+        if !is_slow || !self.are_unavailable(first).await? {
+            return self.refresh_each(others, wait).await;
+        }
+        for user in others {
+            let evidence = Evidence::LookupFailed(LookupFailure::Unavailable, self.client.now());
+            self.transaction_for(user, move |step, user| step.apply(user, evidence)).await?;
+            self.process_held(user).await?;
+        }
+        Ok(())
+    }
+
+    async fn refresh_each(&self, users: &[UserId], wait: Wait) -> Result<(), Error> {
+        let results = at_once(users.iter().map(|user| self.refresh(user, wait)).collect()).await;
+        results.into_iter().try_for_each(|result| result.map(drop))
+    }
+
+    async fn are_unavailable(&self, users: &[UserId]) -> Result<bool, Error> {
+        for user in users {
+            if self.client.trust(user).await?.failure() != Some(Reason::Unavailable) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    pub(super) async fn refresh_own_user(&self) -> Result<(), Error> {
+        self.refresh(self.me(), Wait::UntilDeadline).await.map(drop)
+    }
+
+    /// Looks a user up, and then processes the envelopes that are held for the user. It fails only if the key store does:
+    /// what is wrong with the servers is in the trust record, and is the reason that messages wait.
+    pub(super) async fn refresh(
+        &self,
+        user: &UserId,
+        wait: Wait,
+    ) -> Result<Vec<(HeldId, Received)>, Error> {
+        match self.plan_refresh(user).await? {
+            Some(plan) if user == self.me() => Box::pin(self.look_up_own_user(plan, wait)).await?,
+            Some(plan) => Box::pin(self.look_up(plan, wait)).await?,
+            None => {}
+        }
+        self.process_held(user).await
+    }
+
+    /// None if the servers must not be asked now.
+    async fn plan_refresh(&self, user: &UserId) -> Result<Option<Plan>, Error> {
+        self.transaction_for(user, |step, user| {
+            let mut held_keys = HeldKeys::default();
+            if user == step.me() {
+                step.decide(user, Decision::LookUp)?;
+            } else {
+                held_keys = step.held_keys(user)?;
+            }
+            let gate = step.gate(user)?;
+            let mut lookups = gate.lookups(&held_keys.keys);
+            let awaits_contacts = user != step.me() && step.awaits_contacts()?;
+            if awaits_contacts {
+                lookups.retain(|lookup| lookup.access_key().is_some());
+            }
+            let must_wait = gate.is_blocked() || awaits_contacts && lookups.is_empty();
+            Ok((!must_wait).then_some(Plan { gate, lookups, held: held_keys.envelopes }))
+        })
+        .await
+    }
+
+    async fn look_up(&self, Plan { gate, lookups, held }: Plan, wait: Wait) -> Result<(), Error> {
+        let began = self.client.now();
+        let mut failure = Some(LookupFailure::Unavailable);
+        let asking = self.ask_in_turn(lookups, &mut failure);
+        let is_complete = if wait == Wait::Briefly && gate.check_user(Traffic::Payload).is_ok() {
+            timeout(BRIEF_WAIT, asking).await.unwrap_or(Ok(false))?
+        } else {
+            asking.await?
+        };
+        self.transaction_for(gate.user(), move |step, user| {
+            if let Some(failure) = failure {
+                step.apply(user, Evidence::LookupFailed(failure, began))?;
+            }
+            let gate = step.gate(user)?;
+            if is_complete && gate.failure() == Some(Reason::AccessKeyRefused) {
+                held.into_iter().try_for_each(|number| step.tx.mark_key_refused(number))?;
+            }
+            if gate.check_user(Traffic::Payload).is_ok() {
+                step.tx.wake(Some(user), step.now)?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Tries the `lookups` until the servers do not refuse the access key, and returns whether they have answered them all.
+    /// `failure` is kept current, so that a refusal still counts if the caller stops waiting for the next attempt.
+    async fn ask_in_turn(
+        &self,
+        lookups: Vec<Lookup>,
+        failure: &mut Option<LookupFailure>,
+    ) -> Result<bool, Error> {
+        for lookup in lookups {
+            let latest = match Box::pin(self.client.look_up(lookup)).await {
+                Ok(_) => None,
+                Err(ListError::Store(error)) => return Err(error.into()),
+                Err(ListError::Call(error)) => Some(failure_of(&error)),
+                // The trust record has the refusal.
+                Err(error) => {
+                    tracing::warn!(%error, "the devices that the servers show for a user are refused");
+                    None
+                }
+            };
+            if latest == Some(LookupFailure::Unavailable) {
+                return Ok(false);
+            }
+            *failure = latest;
+            if latest != Some(LookupFailure::AccessKeyRefused) {
+                return Ok(true);
+            }
+        }
+        *failure = Some(LookupFailure::AccessKeyRefused);
+        Ok(true)
+    }
+
+    /// Looks up this device's own user, and compares the access key with the servers' in the same round trip.
+    async fn look_up_own_user(&self, plan: Plan, wait: Wait) -> Result<(), Error> {
+        let list_before = plan.gate.list().cloned();
+        let is_settled = plan.gate.failure().is_none() && list_before.is_some();
+        let mut looking_up = pin!(self.look_up(plan, wait));
+        let mut comparing = pin!(maybe_done(self.try_to_agree_on_access_key()));
+        if !is_settled {
+            looking_up.await?;
+        } else if let Either::Left((result, _)) =
+            select(looking_up.as_mut(), comparing.as_mut()).await
+        {
+            result?;
+        } else {
+            looking_up.await?;
+        }
+        let own = self.client.trust(self.me()).await?;
+        // Without a quorum, the comparison would only run into its timeout.
+        if own.failure().is_none() {
+            comparing.as_mut().await;
+            comparing.take_output().transpose()?;
+            // What a device may do about the key depends on the list.
+            if is_settled && own.list() != list_before.as_ref() {
+                self.try_to_agree_on_access_key().await?;
+            }
+        }
+        self.transaction(|step| step.announce_devices()).await
+    }
+
+    /// Reads, refuses or keeps the envelopes that are held for `user`.
+    pub(super) async fn process_held(
+        &self,
+        user: &UserId,
+    ) -> Result<Vec<(HeldId, Received)>, Error> {
+        let held_for = user.clone();
+        let all = self.with_store(move |local, store| local.process_held(store, &held_for)).await?;
+        if user == self.me() && !all.is_empty() {
+            self.adopt_next_access_key().await?;
+        }
+        Ok(all.iter().map(|(number, processed)| (*number, self.count_failure(processed))).collect())
+    }
+
+    /// Counts a failed handshake for the device's report, and returns the outcome for the application.
+    pub(super) fn count_failure(&self, processed: &Processed) -> Received {
+        if let Some(failure) = processed.failure {
+            self.client.count(failure);
+        }
+        processed.received
+    }
+}
+
+fn failure_of(error: &CallError) -> LookupFailure {
+    // Messages to an unknown user are given up, so one node's word is not enough for that.
+    let is_agreed = error.is_by_two() || error.attempts().nodes() == 1;
+    match error.refusal().map(|problem| problem.code) {
+        Some(Code::UnknownUser | Code::MalformedPath) if is_agreed => LookupFailure::UnknownUser,
+        Some(Code::AccessKeyInvalid) => LookupFailure::AccessKeyRefused,
+        _ => {
+            tracing::warn!(%error, "the devices of a user could not be read");
+            LookupFailure::Unavailable
+        }
+    }
+}

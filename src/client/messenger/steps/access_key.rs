@@ -1,0 +1,155 @@
+//! Makes the user's devices and the servers agree on the user's access key.
+//!
+//! The servers have only its hash and a version. Any device can rotate it: it stores the next key, uploads it, and then sends
+//! it to the others. The first row that applies says what a device does:
+//!
+//! | this device | the servers have | action |
+//! |---|---|---|
+//! | has made a next key | not that key | `Upload` it, above every version that either knows |
+//! | has a next or a current key | that key | `Confirm` it |
+//! | has a current key | a lower version, after a restore | `Reupload` it |
+//! | is the user's only one | anything | `Generate` a next key |
+//! | has the account key | no key | `Generate` a next key |
+//! | otherwise | a key of another device | `Wait` for its snapshot |
+
+use oncekey_types::{AccessKey, HashedAccessKey, UserId};
+use rand_core::Rng as _;
+
+use super::step::{Result, Step};
+use crate::{
+    flows::os_random,
+    keystore::queues::{NextAccessKey, OwnState},
+};
+
+/// The keys come with their versions.
+#[derive(PartialEq, Debug)]
+pub(in crate::messenger) enum Action {
+    Generate,
+    Upload(AccessKey, u64),
+    Confirm(AccessKey, u64),
+    Reupload(AccessKey, u64),
+    Wait,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Role {
+    OnlyDevice,
+    AccountHolder,
+    Paired,
+}
+
+fn plan(own: &OwnState, on_servers: Option<HashedAccessKey>, role: Role, user: &UserId) -> Action {
+    let version = on_servers.map_or(0, |shown| shown.version);
+    let is_on_servers =
+        |key: &AccessKey| on_servers.is_some_and(|shown| shown.hash == key.hash_for(user));
+    if let Some(next) = own.next.filter(|next| next.is_made_here && !is_on_servers(&next.key)) {
+        return Action::Upload(next.key, version.max(own.version).saturating_add(1));
+    }
+    if let Some(key) =
+        own.next.map(|next| next.key).into_iter().chain(own.access_key).find(is_on_servers)
+    {
+        return Action::Confirm(key, version);
+    }
+    if let Some(key) = own.access_key.filter(|_| version < own.version) {
+        return Action::Reupload(key, own.version);
+    }
+    match (role, on_servers) {
+        (Role::OnlyDevice, _) | (Role::AccountHolder, None) => Action::Generate,
+        (Role::AccountHolder, Some(_)) | (Role::Paired, _) => Action::Wait,
+    }
+}
+
+impl Step<'_> {
+    pub(in crate::messenger) fn plan_access_key(
+        &self,
+        on_servers: Option<HashedAccessKey>,
+    ) -> Result<Action> {
+        // A list that is not proved may be the servers' own, and have only this device.
+        let role = if !self.is_paired()? {
+            Role::Paired
+        } else if self.is_only_device()? {
+            Role::OnlyDevice
+        } else if self.device.account().is_some() {
+            Role::AccountHolder
+        } else {
+            Role::Paired
+        };
+        Ok(plan(&self.tx.own_state()?, on_servers, role, self.me()))
+    }
+
+    pub(in crate::messenger) fn generate_access_key(&self) -> Result<()> {
+        let mut key = [0; 16];
+        os_random().fill_bytes(&mut key);
+        self.tx.update_own_state(|own| own.partial_snapshot = None)?;
+        self.stage_access_key(AccessKey::from_bytes(key))
+    }
+
+    /// Makes `key` the one that this device uploads and then announces.
+    pub(in crate::messenger) fn stage_access_key(&self, key: AccessKey) -> Result<()> {
+        self.tx.update_own_state(|own| {
+            own.next = Some(NextAccessKey { key, is_made_here: true, version: own.version })
+        })
+    }
+
+    /// Notes that the servers have `key` under this version. If this device has just made it, it tells the others.
+    pub(in crate::messenger) fn confirm_access_key(
+        &self,
+        key: AccessKey,
+        version: u64,
+    ) -> Result<()> {
+        let before = self.tx.own_state()?;
+        self.tx.update_own_state(|own| {
+            own.access_key = Some(key);
+            own.version = version;
+            own.is_current = true;
+            own.next
+                .take_if(|next| next.key == key || !next.is_made_here && next.version <= version);
+        })?;
+        if !before.is_current {
+            self.tx.wake(None, self.now)?;
+        }
+        if before.next.is_some_and(|next| next.key == key && next.is_made_here) {
+            self.send_snapshot()?;
+            // Otherwise servers could make this device write to all its contacts, by pretending to have lost the key.
+            if before.access_key != Some(key) {
+                self.notify_contacts(|record| Ok(record.has_access()))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_row_of_the_table_gives_its_action() {
+        let user = UserId::new("bob").unwrap();
+        let [current, next, other] = [1, 2, 3].map(|byte| AccessKey::from_bytes([byte; 16]));
+        let shown =
+            |key: AccessKey, version| Some(HashedAccessKey { version, hash: key.hash_for(&user) });
+        let new = OwnState::default();
+        let settled = OwnState { access_key: Some(current), version: 5, ..new.clone() };
+        let with_next = |is_made_here| OwnState {
+            next: Some(NextAccessKey { key: next, is_made_here, version: 6 }),
+            ..settled.clone()
+        };
+        let rows = [
+            (&with_next(true), shown(current, 5), Role::Paired, Action::Upload(next, 6)),
+            (&with_next(true), shown(other, 8), Role::Paired, Action::Upload(next, 9)),
+            (&with_next(true), None, Role::Paired, Action::Upload(next, 6)),
+            (&with_next(true), shown(next, 6), Role::Paired, Action::Confirm(next, 6)),
+            (&with_next(false), shown(next, 6), Role::Paired, Action::Confirm(next, 6)),
+            (&with_next(false), shown(current, 5), Role::Paired, Action::Confirm(current, 5)),
+            (&settled, shown(other, 4), Role::OnlyDevice, Action::Reupload(current, 5)),
+            (&settled, shown(other, 5), Role::OnlyDevice, Action::Generate),
+            (&new, None, Role::AccountHolder, Action::Generate),
+            (&settled, shown(other, 6), Role::AccountHolder, Action::Wait),
+            (&new, None, Role::Paired, Action::Wait),
+        ];
+        for (row, (own, on_servers, role, action)) in rows.into_iter().enumerate() {
+            assert_eq!(plan(own, on_servers, role, &user), action, "row {row}");
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! Decides whether an envelope is read, held or refused.
+//!
+//! Anybody can make an envelope under any name. So one without a payload, which the application never sees, causes no request
+//! unless a listed device has sent it. Otherwise a node could send one in each name, and learn from the requests who this
+//! device's contacts are.
+
+use oncekey_types::UserId;
+use oncekey_x3dh::{
+    Failure,
+    envelope::{self, EnvelopeError},
+};
+
+use super::{
+    sessions::NewHandshake,
+    step::{DAY, Local, Result, Step, WAIT_MAX},
+};
+use crate::{
+    flows::{ReceiveError, open_handshake},
+    keystore::{
+        SqliteKeyStore,
+        queues::{Held, HeldId, NewHeld},
+    },
+    messenger::items::Received,
+    protocol::{
+        Device, PeerDevice, Reason,
+        packet::{Body, HANDSHAKE_AD, Packet, VERSION, decode},
+        retry_at,
+    },
+    trust::{Evidence, Gate, Header, OfferedKey, Traffic},
+};
+
+/// Most access keys from held envelopes that one lookup tries. The others have their turn when these are refused.
+const OFFERED_KEYS_MAX: u32 = 4;
+
+/// An envelope that is authentic: it is from the owner of an identity key, who may or may not be who it says.
+struct Arriving {
+    from: PeerDevice,
+    packet: Packet,
+    handshake: Option<NewHandshake>,
+    /// Why its handshake could not be opened.
+    failure: Option<Failure>,
+}
+
+pub(in crate::messenger) enum Admission {
+    Done(Processed),
+    /// The envelope is held until the servers have been asked about the user.
+    NeedsLookup(UserId, HeldId),
+}
+
+/// What has become of an envelope.
+pub(in crate::messenger) struct Processed {
+    pub(in crate::messenger) received: Received,
+    /// A failed handshake is counted for the device's report.
+    pub(in crate::messenger) failure: Option<Failure>,
+}
+
+/// Access keys from held envelopes, and these envelopes.
+#[derive(Default)]
+pub(in crate::messenger) struct HeldKeys {
+    pub(in crate::messenger) keys: Vec<OfferedKey>,
+    pub(in crate::messenger) envelopes: Vec<HeldId>,
+}
+
+impl From<Received> for Processed {
+    fn from(received: Received) -> Self {
+        Self { received, failure: None }
+    }
+}
+
+impl Local {
+    /// Reads an envelope that has just arrived, unless the servers must be asked first.
+    pub(in crate::messenger) fn receive(
+        &self,
+        store: &SqliteKeyStore,
+        bytes: &[u8],
+    ) -> Result<Admission> {
+        match unseal(&self.device, bytes) {
+            Ok(mut arriving) => {
+                self.open_handshake(store, &mut arriving)?;
+                self.transact(store, |step| step.admit(arriving, bytes))
+            }
+            Err(reason) => self.transact(store, |step| {
+                Ok(Admission::Done(step.refuse(Traffic::Payload, reason)?.into()))
+            }),
+        }
+    }
+
+    /// Reads, refuses or keeps each envelope that is held for `user` and is due.
+    pub(in crate::messenger) fn process_held(
+        &self,
+        store: &SqliteKeyStore,
+        user: &UserId,
+    ) -> Result<Vec<(HeldId, Processed)>> {
+        let mut all = Vec::new();
+        for held in self.transact(store, |step| step.tx.held_due(user, step.now))? {
+            let processed = match unseal(&self.device, &held.envelope) {
+                Ok(mut arriving) => {
+                    self.open_handshake(store, &mut arriving)?;
+                    self.transact(store, |step| step.process_held(arriving, &held))?
+                }
+                // It was damaged on disk. Its sender has no receipt, and sends it again.
+                Err(_) => {
+                    self.transact(store, |step| step.drop_held(&held, Reason::Damaged))?.into()
+                }
+            };
+            all.push((held.number, processed));
+        }
+        Ok(all)
+    }
+
+    /// Opens the envelope's handshake if that is new. Changes nothing in the key store.
+    fn open_handshake(&self, store: &SqliteKeyStore, arriving: &mut Arriving) -> Result<()> {
+        let Body::Message { ciphertext, .. } = &arriving.packet.body else { return Ok(()) };
+        let Some(first) = &ciphertext.handshake else { return Ok(()) };
+        match open_handshake(store, &self.device, self.lifetimes, first, HANDSHAKE_AD, self.now) {
+            Ok(Some((opened, signed_prekey))) => {
+                arriving.handshake = Some(NewHandshake { opened, signed_prekey })
+            }
+            Ok(None) => {}
+            Err(ReceiveError::Store(error)) => return Err(error),
+            Err(error) => arriving.failure = error.failure(),
+        }
+        Ok(())
+    }
+}
+
+impl Arriving {
+    fn traffic(&self) -> Traffic {
+        match self.packet.body {
+            Body::Message { .. } => Traffic::Payload,
+            Body::Notice { .. } | Body::Reply { .. } => Traffic::Control,
+        }
+    }
+}
+
+impl Step<'_> {
+    pub(in crate::messenger) fn held_keys(&self, user: &UserId) -> Result<HeldKeys> {
+        let mut held_keys = HeldKeys::default();
+        for held in self.tx.held_with_untried_key(user, OFFERED_KEYS_MAX)? {
+            held_keys.envelopes.push(held.number);
+            if let Ok(Arriving { from, packet: Packet { access_key: Some(key), .. }, .. }) =
+                unseal(self.device, &held.envelope)
+            {
+                held_keys.keys.push(OfferedKey { key, sender: from });
+            }
+        }
+        Ok(held_keys)
+    }
+
+    fn admit(&self, arriving: Arriving, bytes: &[u8]) -> Result<Admission> {
+        let before = self.tx.trust(&arriving.from.user)?;
+        let gate = self.apply_header(&arriving)?;
+        if gate.is_blocked() {
+            return Ok(Admission::Done(Received::Refused(Reason::Blocked).into()));
+        }
+        let has_news = *gate != before;
+        let is_fresh = !has_news && (!gate.is_stale() || gate.is_paused());
+        let is_trusted = gate.check_device(&arriving.from, arriving.traffic()).is_ok();
+        if is_fresh && is_trusted && self.admit_session(&arriving)? {
+            return self.read_arriving(arriving, &gate).map(Admission::Done);
+        }
+        self.hold(&arriving, bytes, &gate)
+    }
+
+    /// Applies what the packet says about its sender's user, and returns that user's gate.
+    fn apply_header(&self, Arriving { from, packet, .. }: &Arriving) -> Result<Gate> {
+        if let Some(proof) = packet.pairing_proof.as_ref().filter(|_| from.user == *self.me()) {
+            self.apply(self.me(), Evidence::PairingProof(proof))?;
+        }
+        let header = Header { sender: from, list: packet.list, access_key: packet.access_key };
+        Ok(self.gate_of(self.apply(&from.user, Evidence::Header(header))?.record))
+    }
+
+    /// Reports it if a trusted device replaces its session with this envelope. False if that waits for a decision.
+    fn admit_session(&self, Arriving { from, packet, handshake, .. }: &Arriving) -> Result<bool> {
+        let Body::Message { ciphertext, .. } = &packet.body else { return Ok(true) };
+        // Another task may have accepted the handshake since it was opened.
+        let is_new = handshake.is_some() && self.tx.session(ciphertext.session, from)?.is_none();
+        if !is_new || !self.is_replacement(from, ciphertext.session)? {
+            return Ok(true);
+        }
+        self.report_replacement(from, Some(ciphertext.session))?;
+        Ok(self.gate(&from.user)?.check_device(from, Traffic::Payload).is_ok())
+    }
+
+    fn hold(&self, arriving: &Arriving, envelope: &[u8], gate: &Gate) -> Result<Admission> {
+        let from = &arriving.from;
+        let user = &from.user;
+        let traffic = arriving.traffic();
+        // A notice may bring the access key that a held message lacks.
+        let is_for_message = traffic == Traffic::Payload || self.tx.holds_payload(user)?;
+        if !is_for_message && !gate.is_known() {
+            return Ok(Admission::Done(Received::Refused(Reason::UnknownSender).into()));
+        }
+        let is_listed = gate.check_listed(from.device, from.fingerprint()).is_ok();
+        let is_offered =
+            gate.offered_list().is_some_and(|list| list.has(from.device, &from.identity));
+        let has_access_key = arriving.packet.access_key.is_some();
+        let can_look_up = has_access_key || gate.lookup().is_some();
+        let new = NewHeld {
+            user,
+            envelope,
+            traffic,
+            is_from_contact: self.is_contact(gate) && (is_listed || is_offered),
+            has_access_key,
+            needs_lookup: user == self.me() || can_look_up && (is_for_message || is_listed),
+        };
+        let number = self.tx.hold(&new, self.now)?;
+        while let Some(oldest) = self.tx.held_in_excess(&new, number)? {
+            self.drop_held(&oldest, oldest.reason)?;
+            self.tx.forget_unknown_senders()?;
+        }
+        if new.needs_lookup {
+            return Ok(Admission::NeedsLookup(user.clone(), number));
+        }
+        self.tx.hold_until(number, Reason::Unconfirmed, self.now.plus(WAIT_MAX))?;
+        Ok(Admission::Done(Received::Held(Reason::Unconfirmed).into()))
+    }
+
+    fn process_held(&self, arriving: Arriving, held: &Held) -> Result<Processed> {
+        // The sender may be on the list only since the envelope has arrived.
+        let gate = self.apply_header(&arriving)?;
+        if gate.is_blocked() {
+            self.tx.release(held.number)?;
+            return Ok(Received::Refused(Reason::Blocked).into());
+        }
+        if let Err(reason) = gate.check_sender(&arriving.from, arriving.traffic(), held.arrived) {
+            return Ok(self.keep_or_drop(held, &gate, reason)?.into());
+        }
+        if !self.admit_session(&arriving)? {
+            return Ok(self.keep_or_drop(held, &gate, Reason::Undecided)?.into());
+        }
+        if !self.tx.release(held.number)? {
+            return Ok(Received::Duplicate.into());
+        }
+        self.read_arriving(arriving, &gate)
+    }
+
+    fn keep_or_drop(&self, held: &Held, gate: &Gate, reason: Reason) -> Result<Received> {
+        let expires = held.arrived.plus(WAIT_MAX);
+        let awaits_account_decision = gate.has_offer() && reason == Reason::Undecided;
+        if reason.is_final() || expires <= self.now && !awaits_account_decision {
+            return self.drop_held(held, reason);
+        }
+        // A change of the trust record wakes it in any case.
+        let retry = retry_at(held.arrived, self.now, DAY);
+        let due = if self.tx.held_needs_lookup(gate.user())? { retry } else { retry.max(expires) };
+        self.tx.hold_until(held.number, reason, due)?;
+        Ok(Received::Held(reason))
+    }
+
+    fn drop_held(&self, held: &Held, reason: Reason) -> Result<Received> {
+        if self.tx.release(held.number)? {
+            self.refuse(held.traffic, reason)
+        } else {
+            Ok(Received::Duplicate)
+        }
+    }
+
+    fn read_arriving(
+        &self,
+        Arriving { from, packet, handshake, failure }: Arriving,
+        gate: &Gate,
+    ) -> Result<Processed> {
+        let received = self.read(gate, &from, packet.body, handshake)?;
+        Ok(Processed {
+            received,
+            failure: failure.filter(|_| received == Received::ResendRequested),
+        })
+    }
+}
+
+fn unseal(device: &Device, bytes: &[u8]) -> std::result::Result<Arriving, Reason> {
+    let unsealed = envelope::open(device.local(), bytes).map_err(|error| match error {
+        EnvelopeError::OtherDevice => Reason::OtherDevice,
+        EnvelopeError::OtherInstallation => Reason::OtherInstallation,
+        EnvelopeError::Version { .. } => Reason::NewerVersion,
+        _ => Reason::Damaged,
+    })?;
+    let user = unsealed.sender.user_id().ok_or(Reason::Damaged)?;
+    let from = PeerDevice { user, device: unsealed.sender.device(), identity: unsealed.identity };
+    if from.identity == *device.identity().public() {
+        // No device writes to itself, and no removal could undo what a thief of its key has said that way.
+        return Err(Reason::Damaged);
+    }
+    if unsealed.body.first() > Some(&VERSION) {
+        return Err(Reason::NewerVersion);
+    }
+    let packet = decode(&unsealed.body).ok_or(Reason::Damaged)?;
+    Ok(Arriving { from, packet, handshake: None, failure: None })
+}

@@ -1,0 +1,58 @@
+//! What the devices of one user tell each other about a contact. [`crate::trust`] decides which statements hold.
+
+use oncekey_types::AccessKey;
+use oncekey_x3dh::keys::AccountPublic;
+use serde::{Deserialize, Serialize};
+
+use super::{Fingerprint, encoding};
+
+/// A decision or an observation about a contact, as it travels between the devices of a user.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Statement {
+    /// The device that has made it, if the sender only relays it.
+    pub(crate) author: Option<Fingerprint>,
+    /// A hybrid logical clock. Of two statements on one topic, the higher one holds.
+    pub(crate) clock: u64,
+    pub(crate) fact: Fact,
+}
+
+/// What a [`Statement`] says. The order of the variants is the format.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Fact {
+    /// This is the contact's account key.
+    Account(#[serde(with = "encoding")] AccountPublic, Basis),
+    /// This is not the contact's account key.
+    AccountRejected(#[serde(with = "encoding")] AccountPublic),
+    Device(Fingerprint, Approval),
+    /// A code has given this access key of the contact, or the servers have accepted it.
+    AccessKey(AccessKey),
+    /// The application has named the contact while no access key was known.
+    Identified,
+    /// The application allows identified lookups although an access key is known.
+    IdentifiedDespiteKey,
+    /// The user has written to the contact, who therefore gets the user's access key.
+    Granted,
+    /// The contact does not get the user's access key until the user writes again.
+    Excluded,
+    Blocked,
+    Unblocked,
+}
+
+/// Why a device takes an account key for its contact's.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Basis {
+    /// Trust on first use: it is the first key that servers have shown.
+    FirstUse,
+    /// The user has accepted it without a comparison.
+    Accepted,
+    /// A contact code, a safety number or a pairing has proved it, or the device has its secret.
+    Verified,
+}
+
+/// What the user has decided about a device.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Approval {
+    Pending,
+    Accepted,
+    Rejected,
+}

@@ -1,0 +1,87 @@
+//! The changes that the application is told about. A record has one of each kind, or one for each device, so that no
+//! contact and no server can make them pile up.
+
+use std::mem::discriminant;
+
+use oncekey_types::TimestampMs;
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::{Change, PendingChange};
+
+#[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
+pub(super) struct Events(Vec<Event>);
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Event {
+    change: Change,
+    noticed: TimestampMs,
+    state: EventState,
+}
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) enum EventState {
+    New,
+    /// It has left the inbox, and can still be decided.
+    Acknowledged,
+    /// It is kept only so that the same change is not reported again.
+    Closed,
+}
+
+/// Which events to list.
+#[derive(Clone, Copy)]
+pub(crate) enum EventFilter {
+    /// Those that the application has not acknowledged.
+    New,
+    /// All that are not closed.
+    Open,
+}
+
+impl Events {
+    /// Reports `change` in place of an earlier one with the same subject, unless it was reported already.
+    pub(super) fn raise(&mut self, change: Change, now: TimestampMs) {
+        if self.0.iter().all(|event| event.change != change) {
+            self.raise_again(change, now);
+        }
+    }
+
+    /// Reports `change` even if the application has seen the same before.
+    pub(super) fn raise_again(&mut self, change: Change, now: TimestampMs) {
+        self.delete(|earlier| has_same_subject(earlier, &change));
+        self.0.push(Event { change, noticed: now, state: EventState::New });
+    }
+
+    pub(super) fn set_state(&mut self, change: &Change, state: EventState) {
+        if let Some(event) = self.0.iter_mut().find(|event| event.change == *change) {
+            event.state = state;
+        }
+    }
+
+    pub(super) fn delete(&mut self, is_obsolete: impl Fn(&Change) -> bool) {
+        self.0.retain(|event| !is_obsolete(&event.change));
+    }
+
+    pub(super) fn changes(&self, filter: EventFilter) -> impl Iterator<Item = &Change> {
+        self.matching(filter).map(|event| &event.change)
+    }
+
+    pub(super) fn pending(&self, filter: EventFilter) -> Vec<PendingChange> {
+        let pending =
+            |event: &Event| PendingChange { noticed: event.noticed, change: event.change.clone() };
+        self.matching(filter).map(pending).collect()
+    }
+
+    fn matching(&self, filter: EventFilter) -> impl Iterator<Item = &Event> {
+        self.0.iter().filter(move |event| match filter {
+            EventFilter::New => event.state == EventState::New,
+            EventFilter::Open => event.state != EventState::Closed,
+        })
+    }
+}
+
+fn has_same_subject(one: &Change, two: &Change) -> bool {
+    match (one, two) {
+        (Change::Identity(one), Change::Identity(two)) => one.peer == two.peer,
+        (Change::Session(one), Change::Session(two)) => one.device == two.device,
+        _ => discriminant(one) == discriminant(two),
+    }
+}

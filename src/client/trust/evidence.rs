@@ -1,0 +1,130 @@
+//! The arguments and the result of [`apply`](super::apply).
+
+use oncekey_types::{AccessKey, DeviceId, Epoch, Seq, TimestampMs};
+use oncekey_x3dh::keys::{AccountPublic, IdentityPublic};
+
+use super::{
+    claim::ServersClaim,
+    log::Unconfirmed,
+    record::{DeviceKey, TrustRecord},
+    user::CheckedUser,
+};
+use crate::protocol::{
+    AccountKeyReset, Change, ContactCode, Device, DeviceListRefused, Fingerprint, NewDevices,
+    PairingProof, PairingSecret, PeerDevice, PinnedDeviceList, SessionId, Statement, TrustDecision,
+};
+
+/// Everything that can change what is trusted about a user.
+#[derive(Clone, Copy)]
+pub(crate) enum Evidence<'a> {
+    // From the servers.
+    Answer(&'a ServersClaim, Policy),
+    /// The user is to be judged by the pins, because no node was asked or none has answered.
+    NoAnswer(Policy),
+    /// A lookup that began at this time has failed.
+    LookupFailed(LookupFailure, TimestampMs),
+    /// Another device is about to replace the own account key, or none is any more.
+    PendingReset(Option<&'a AccountKeyReset>),
+
+    // From the application.
+    Decision(Decision<'a>),
+
+    // From the devices of the record's user.
+    Header(Header<'a>),
+    /// The inbox has an item that names the user as its sender.
+    MessageShown,
+    /// A device has begun this session in place of a working one. Without a session, it has asked this device to begin one.
+    SessionReplaced(&'a PeerDevice, Option<SessionId>, NewDevices),
+    /// The bare handshake has written to this key, or has had it confirmed.
+    IdentityUsed(DeviceId, &'a IdentityPublic),
+    /// The bare handshake has met this key in place of a pinned one.
+    IdentityOffered(DeviceId, &'a IdentityPublic),
+
+    // From this device and the other devices of its user.
+    /// `listed` are the devices on the own list.
+    Statements {
+        sender: Fingerprint,
+        statements: &'a [Statement],
+        listed: &'a [Fingerprint],
+    },
+    StatementsSent,
+    /// The own device list has changed, and has these devices now.
+    OwnDevices(&'a [Fingerprint]),
+    /// The servers have accepted this list from this device.
+    OwnListPublished(&'a PinnedDeviceList, Epoch),
+    PairingStarted(PairingSecret),
+    PairingProof(&'a PairingProof),
+    /// The record comes from a backup.
+    Restored,
+}
+
+/// What the application can do about a user.
+#[derive(Clone, Copy)]
+pub(crate) enum Decision<'a> {
+    /// It wants the user's keys.
+    LookUp,
+    AllowIdentifiedLookup,
+    Write,
+    Exclude,
+    Block,
+    Unblock,
+    ScanCode(&'a ContactCode),
+    /// The safety number of this key has matched.
+    Verify(&'a AccountPublic),
+    Account(&'a AccountPublic, TrustDecision),
+    Device(Fingerprint, TrustDecision),
+    Resolve(&'a Change, TrustDecision),
+    Acknowledge(&'a Change),
+}
+
+/// What every envelope says about its sender's user.
+#[derive(Clone, Copy)]
+pub(crate) struct Header<'a> {
+    pub(crate) sender: &'a PeerDevice,
+    pub(crate) list: Seq,
+    pub(crate) access_key: Option<AccessKey>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum LookupFailure {
+    Unavailable,
+    /// The servers have refused every access key, or there is no way to ask.
+    AccessKeyRefused,
+    /// Two nodes, or the only one, do not know the user.
+    UnknownUser,
+}
+
+/// The client's settings that decide about answers of servers.
+#[derive(Clone, Copy)]
+pub(crate) struct Policy {
+    pub(crate) has_log: bool,
+    pub(crate) require_confirmation: bool,
+    pub(crate) new_devices: NewDevices,
+}
+
+/// What a transition needs besides the record and the evidence.
+pub(crate) struct Context<'a> {
+    pub(crate) now: TimestampMs,
+    pub(crate) me: &'a Device,
+    /// The keys of the sessions with the user that have not ended.
+    pub(crate) sessions: &'a [DeviceKey],
+    /// Those of them that the bare handshake has confirmed.
+    pub(crate) confirmed_sessions: &'a [DeviceKey],
+}
+
+/// The result of a transition. The key store saves it also if the evidence was refused, since a lie raises an event.
+pub(crate) struct Outcome {
+    pub(crate) record: TrustRecord,
+    /// The sessions with these keys must end in the same transaction.
+    pub(crate) ended_sessions: Vec<DeviceKey>,
+    /// [`Evidence::Answer`] and [`Evidence::NoAnswer`] give a checked user.
+    pub(crate) verdict: Result<Option<CheckedUser>, Refusal>,
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) enum Refusal {
+    List(DeviceListRefused),
+    Unconfirmed(Unconfirmed),
+    /// The evidence is about an event, a key or a list that the record has left behind.
+    Stale,
+}

@@ -1,0 +1,199 @@
+//! Which devices a messenger may exchange envelopes with.
+//!
+//! [`Gate::check_device`] is asked for every envelope: before it is made, each time that the outbox shows it, and before it
+//! is decrypted. Sessions have no trust of their own that could outlive a change of the record.
+
+use std::{ops::Deref, time::Duration};
+
+use oncekey_types::{TimestampMs, UserId};
+
+use super::{
+    log::is_day_over,
+    record::{RETRY_MAX, TrustRecord},
+};
+use crate::protocol::{Approval, Change, PeerDevice, Reason};
+
+/// A user is looked up again before a message if the last lookup is this old.
+const REFRESH_AFTER: Duration = Duration::from_secs(10 * 60);
+
+/// What an envelope holds, which decides how much trust it needs.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Traffic {
+    Payload,
+    /// A reply or a notice. These pass even while the servers refuse the peer's access key. Otherwise two users who rotate
+    /// their keys at the same time could never tell each other.
+    Control,
+}
+
+/// A record at one moment.
+pub(crate) struct Gate {
+    record: TrustRecord,
+    is_own: bool,
+    max_list_age: Duration,
+    now: TimestampMs,
+}
+
+impl Deref for Gate {
+    type Target = TrustRecord;
+
+    fn deref(&self) -> &TrustRecord {
+        &self.record
+    }
+}
+
+impl Gate {
+    pub(crate) fn new(
+        record: TrustRecord,
+        me: &UserId,
+        max_list_age: Duration,
+        now: TimestampMs,
+    ) -> Self {
+        Self { is_own: record.user == *me, record, max_list_age, now }
+    }
+
+    /// Checks that `peer` may send and receive an envelope.
+    pub(crate) fn check_device(&self, peer: &PeerDevice, traffic: Traffic) -> Result<(), Reason> {
+        self.check_listed(peer.device, peer.fingerprint())?;
+        self.check_user(traffic)?;
+        if self.is_unapproved(&peer.identity) {
+            return Err(Reason::Undecided);
+        }
+        if traffic == Traffic::Payload && self.awaits_session_decision(peer) {
+            return Err(Reason::Undecided);
+        }
+        // A device that is being paired may need the proof in a notice before it can register.
+        let may_be_pairing = self.is_own && traffic == Traffic::Control;
+        if !self.pin.registered.contains(&peer.device) && !may_be_pairing {
+            return Err(Reason::NoKeys);
+        }
+        Ok(())
+    }
+
+    /// Checks that the pinned list may be taken for the user's devices.
+    pub(crate) fn check_user(&self, traffic: Traffic) -> Result<(), Reason> {
+        self.check_account()?;
+        let failure = self.failure();
+        if failure == Some(Reason::AccessKeyRefused) {
+            // The key may have been rotated because a device was stolen, and the new list cannot be read.
+            let may_pass = traffic == Traffic::Control && self.list().is_some();
+            return if may_pass { Ok(()) } else { Err(Reason::AccessKeyRefused) };
+        }
+        if self.age().is_none_or(|age| age > self.max_list_age) {
+            return Err(failure.unwrap_or(Reason::Unavailable));
+        }
+        if traffic == Traffic::Payload && self.is_behind() {
+            return Err(failure.unwrap_or(Reason::Unconfirmed));
+        }
+        if self.list().is_none() {
+            return Err(failure.unwrap_or(Reason::UnknownUser));
+        }
+        Ok(())
+    }
+
+    /// Checks that nothing speaks against the user or the account key in use.
+    pub(crate) fn check_account(&self) -> Result<(), Reason> {
+        if self.is_blocked() {
+            return Err(Reason::Blocked);
+        }
+        if self.has_open(|change| matches!(change, Change::Account(_))) {
+            return Err(Reason::Undecided);
+        }
+        // The user may have reset the key because it was stolen, so a rejection of the new one does not revive it.
+        if self.has_offer() {
+            return Err(Reason::AccountRejected);
+        }
+        if self.account().is_some_and(|key| self.statements.is_rejected(&key)) {
+            return Err(Reason::AccountRejected);
+        }
+        if self.is_own {
+            // A user's devices must be able to repair their own list whatever the log says.
+            return self.verified_account().map(drop).ok_or(Reason::AwaitingOwnDevice);
+        }
+        if self.is_disputed() {
+            return Err(Reason::Unconfirmed);
+        }
+        if self.is_unverified() && self.failure() == Some(Reason::Unconfirmed) {
+            return Err(Reason::Unconfirmed);
+        }
+        Ok(())
+    }
+
+    /// Like [`check_device`](Self::check_device), for an envelope that has `arrived` at that time. A sender that is not on
+    /// the pinned list may be on a newer one, so only a lookup that has begun since then refuses it for good.
+    pub(crate) fn check_sender(
+        &self,
+        peer: &PeerDevice,
+        traffic: Traffic,
+        arrived: TimestampMs,
+    ) -> Result<(), Reason> {
+        let verdict = self.check_device(peer, traffic);
+        let is_list_newer = self.failure.is_none() && self.pin.checked >= Some(arrived);
+        if verdict != Err(Reason::NotListed) || is_list_newer {
+            return verdict;
+        }
+        self.check_account()?;
+        Err(self.failure().unwrap_or(Reason::Unavailable))
+    }
+
+    /// Whether the user must be looked up before the next message.
+    pub(crate) fn is_stale(&self) -> bool {
+        let is_old = self.age().is_none_or(|age| age >= REFRESH_AFTER.min(self.max_list_age));
+        is_old || self.failure.is_some() || self.is_behind()
+    }
+
+    /// Whether the last lookup has failed so recently that another would only make the caller wait.
+    pub(crate) fn is_paused(&self) -> bool {
+        // A later time can only be from a clock that was ahead.
+        let latest = self.now.plus(RETRY_MAX);
+        self.failure
+            .is_some_and(|failure| self.now < failure.retry_at && failure.retry_at <= latest)
+    }
+
+    /// Whether `sync` looks the user up, so that changes reach the inbox even if nobody writes.
+    pub(crate) fn is_due_in_background(&self) -> bool {
+        if self.is_own || !self.is_known || self.is_blocked() || self.account().is_none() {
+            return false;
+        }
+        match (self.failure, self.pin.checked) {
+            (Some(failure), _) if failure.reason == Reason::Unavailable => true,
+            (Some(failure), _) => self.has_access() && is_day_over(failure.retry_at, self.now),
+            (None, None) => true,
+            (None, Some(checked)) => {
+                self.is_unverified() || self.has_access() && is_day_over(checked, self.now)
+            }
+        }
+    }
+
+    fn awaits_session_decision(&self, peer: &PeerDevice) -> bool {
+        self.has_open(|change| {
+            matches!(change, Change::Session(replaced) if replaced.is_waiting && replaced.device == peer.device)
+        })
+    }
+
+    /// The time since the last good lookup; none if there was none, or the clock has gone back since.
+    fn age(&self) -> Option<Duration> {
+        let checked = self.pin.checked.filter(|checked| *checked <= self.now)?;
+        Some(self.now.since(checked))
+    }
+}
+
+impl TrustRecord {
+    /// Whether a device that is still trusted has a newer list than the pinned one. That list may lack a stolen device,
+    /// and the servers may be hiding it.
+    pub(crate) fn is_behind(&self) -> bool {
+        let Some((list, announced)) = self.list().zip(self.pin.announced) else { return false };
+        let is_listed = self.fingerprints().contains(&announced.device);
+        let is_rejected = self.statements.approval(announced.device) == Some(Approval::Rejected);
+        list.seq() < announced.seq && is_listed && !is_rejected
+    }
+
+    /// Whether a gate may let something pass with this record that it has held back with `earlier`.
+    pub(crate) fn may_release(&self, earlier: &Self) -> bool {
+        !self.statements.facts().eq(earlier.statements.facts())
+            || self.list() != earlier.list()
+            || self.pin.registered != earlier.pin.registered
+            || self.is_disputed() != earlier.is_disputed()
+            || self.failure.is_none() && earlier.failure.is_some()
+            || earlier.has_open(|change| !self.has_open(|remaining| remaining == change))
+    }
+}

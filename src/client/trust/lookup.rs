@@ -1,0 +1,93 @@
+//! Whether a request about a user is anonymous or identified.
+//!
+//! A request with this device's token and another user's name shows the servers who talks to whom. Every request about
+//! another user takes its credentials from a [`Lookup`], and only the record makes one. So no retry, no check of the log and
+//! no refusal by a server can fall back to the token.
+
+use oncekey_types::{AccessKey, UserId};
+
+use super::{record::TrustRecord, statements::Topic};
+use crate::protocol::{Fact, PeerDevice};
+
+/// Most access keys from this user's devices that are tried. Each costs a request while the servers refuse them.
+const STATED_KEYS_MAX: usize = 3;
+
+/// The permission to ask the servers about a user in one way.
+#[derive(Clone)]
+pub(crate) struct Lookup {
+    user: UserId,
+    pub(super) via: Via,
+}
+
+#[derive(Clone)]
+pub(super) enum Via {
+    Token,
+    Key(AccessKey),
+    OfferedKey(Box<OfferedKey>),
+    /// The key that has come with another account key than the one in use.
+    KeyOfOffer(AccessKey),
+}
+
+/// The access key in an envelope whose sender may not be who it claims to be.
+#[derive(Clone)]
+pub(crate) struct OfferedKey {
+    pub(crate) key: AccessKey,
+    pub(crate) sender: PeerDevice,
+}
+
+impl Lookup {
+    pub(crate) fn user(&self) -> &UserId {
+        &self.user
+    }
+
+    /// None if the request is identified.
+    pub(crate) fn access_key(&self) -> Option<AccessKey> {
+        match &self.via {
+            Via::Token => None,
+            Via::Key(key) | Via::KeyOfOffer(key) => Some(*key),
+            Via::OfferedKey(offered) => Some(offered.key),
+        }
+    }
+}
+
+impl TrustRecord {
+    /// The best way to ask about the user, if there is any.
+    pub(crate) fn lookup(&self) -> Option<Lookup> {
+        if self.allows_identified_lookup() {
+            return Some(self.via(Via::Token));
+        }
+        self.statements.access_keys().first().map(|key| self.via(Via::Key(*key)))
+    }
+
+    /// All ways to ask about the user, to be tried in turn while the servers refuse the access key.
+    pub(crate) fn lookups(&self, offered: &[OfferedKey]) -> Vec<Lookup> {
+        let mut stated = self.statements.access_keys();
+        stated.dedup();
+        stated.truncate(STATED_KEYS_MAX);
+        let known = stated.iter().chain(&self.spare_access_keys).map(|key| Via::Key(*key));
+        let of_offer = self.offer.as_ref().and_then(|offer| offer.access_key).map(Via::KeyOfOffer);
+        let offered = offered.iter().map(|key| Via::OfferedKey(Box::new(key.clone())));
+        let token = self.allows_identified_lookup().then_some(Via::Token);
+
+        let mut lookups: Vec<Lookup> = Vec::new();
+        for via in known.chain(of_offer).chain(offered).chain(token) {
+            let lookup = self.via(via);
+            if lookups.iter().all(|earlier| earlier.access_key() != lookup.access_key()) {
+                lookups.push(lookup);
+            }
+        }
+        lookups
+    }
+
+    fn allows_identified_lookup(&self) -> bool {
+        match self.statements.latest(Topic::Lookup) {
+            Some(Fact::IdentifiedDespiteKey) => true,
+            Some(Fact::Identified) => self.statements.access_keys().is_empty(),
+            _ => false,
+        }
+    }
+
+    fn via(&self, via: Via) -> Lookup {
+        Lookup { user: self.user.clone(), via }
+    }
+}

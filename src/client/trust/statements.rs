@@ -1,0 +1,247 @@
+//! The decisions and observations of all of this user's devices about one contact.
+//!
+//! Each device's latest statement on a topic is kept with its source, also while another device's outranks it. So when a
+//! device is revoked, deleting its statements brings back exactly what the others had said.
+//!
+//! Devices agree without coordination, because the statement with the highest clock holds (a last-writer-wins register). A
+//! deliberate decision takes its clock from the time of day. Any other statement only counts one up from those that its
+//! device knows, so it outranks them, but not a deliberate decision that is still on its way. That is why writing to a
+//! contact does not undo an exclusion on another device, and accepting a key does not undo the scan of a code there.
+
+use std::cmp::{Ordering, Reverse};
+
+use oncekey_types::{AccessKey, TimestampMs};
+use oncekey_x3dh::keys::AccountPublic;
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::{Approval, Basis, Fact, Fingerprint, Statement, packet::encode};
+
+/// Most statements about one contact that are sent to a device, or kept from one.
+const STATEMENTS_MAX: usize = 256;
+/// How far a deliberate decision advances the clock at least, so that it wins even if its device's time is behind.
+const DECISION_STEP: u64 = 1024;
+/// No time of day gives a higher clock. Above it, a stolen device can advance the clock only step by step, and so cannot
+/// make it overflow.
+const CLOCK_PLAUSIBLE_MAX: u64 = 1 << 48;
+
+#[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
+pub(super) struct Statements {
+    entries: Vec<Entry>,
+    /// This device has stated something that it has not sent to the others.
+    pub(super) is_unsynced: bool,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Entry {
+    source: Source,
+    clock: u64,
+    fact: Fact,
+}
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+enum Source {
+    ThisDevice,
+    /// The sender could have made the statement up, so it ends with either of the two. Usually they are the same.
+    OtherDevice {
+        author: Fingerprint,
+        sender: Fingerprint,
+    },
+}
+
+/// Statements on the same topic compete.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Topic {
+    Account,
+    Device(Fingerprint),
+    Lookup,
+    Access,
+    Block,
+}
+
+impl Statements {
+    /// The account key in use. A decision outranks every first use, and this device's first use outranks those of others.
+    pub(super) fn account(&self) -> Option<(AccountPublic, Basis)> {
+        let accounts = self.entries.iter().filter(|entry| matches!(entry.fact, Fact::Account(..)));
+        let decided = accounts.clone().filter(|entry| !is_first_use(&entry.fact));
+        let first_used = accounts.min_by_key(|entry| entry.source != Source::ThisDevice);
+        match decided.max_by(|one, two| one.rank(two)).or(first_used)?.fact {
+            Fact::Account(key, basis) => Some((key, basis)),
+            _ => None,
+        }
+    }
+
+    /// Whether any device has stated an account key other than `key`.
+    pub(super) fn has_other_account(&self, key: &AccountPublic) -> bool {
+        self.facts().any(|fact| matches!(fact, Fact::Account(stated, _) if stated != *key))
+    }
+
+    pub(super) fn has_own_account(&self) -> bool {
+        self.own_facts().any(|fact| matches!(fact, Fact::Account(..)))
+    }
+
+    pub(super) fn is_rejected(&self, key: &AccountPublic) -> bool {
+        let about_key = self.entries.iter().filter(|entry| {
+            matches!(entry.fact, Fact::Account(stated, _) | Fact::AccountRejected(stated) if stated == *key)
+        });
+        let latest = about_key.max_by(|one, two| one.rank(two));
+        latest.is_some_and(|entry| matches!(entry.fact, Fact::AccountRejected(_)))
+    }
+
+    pub(super) fn approval(&self, device: Fingerprint) -> Option<Approval> {
+        match self.latest(Topic::Device(device))? {
+            Fact::Device(_, approval) => Some(approval),
+            _ => None,
+        }
+    }
+
+    /// The contact's access keys: this device's, and then those of the others, the newest first.
+    pub(super) fn access_keys(&self) -> Vec<AccessKey> {
+        let mut entries = Vec::from_iter(&self.entries);
+        entries.sort_by_key(|entry| (entry.source != Source::ThisDevice, Reverse(entry.clock)));
+        let keys = entries.into_iter().filter_map(|entry| match entry.fact {
+            Fact::AccessKey(key) => Some(key),
+            _ => None,
+        });
+        keys.collect()
+    }
+
+    pub(super) fn latest(&self, topic: Topic) -> Option<Fact> {
+        self.on(topic).max_by(|one, two| one.rank(two)).map(|entry| entry.fact)
+    }
+
+    pub(super) fn facts(&self) -> impl Iterator<Item = Fact> {
+        self.entries.iter().map(|entry| entry.fact)
+    }
+
+    pub(super) fn own_facts(&self) -> impl Iterator<Item = Fact> {
+        let own = self.entries.iter().filter(|entry| entry.source == Source::ThisDevice);
+        own.map(|entry| entry.fact)
+    }
+
+    /// States `fact` for this device.
+    pub(super) fn state(&mut self, fact: Fact, now: TimestampMs) {
+        let highest = self.highest_clock(topic_of(&fact));
+        let holds = self.latest(topic_of(&fact)) == Some(fact);
+        let clock = match fact {
+            Fact::Account(_, Basis::FirstUse)
+            | Fact::Device(_, Approval::Pending)
+            | Fact::Identified => 0,
+            Fact::AccessKey(_) | Fact::Granted if holds => highest,
+            Fact::Account(_, Basis::Accepted) | Fact::AccessKey(_) | Fact::Granted => highest + 1,
+            Fact::Account(_, Basis::Verified)
+            | Fact::AccountRejected(_)
+            | Fact::Device(_, Approval::Accepted | Approval::Rejected)
+            | Fact::IdentifiedDespiteKey
+            | Fact::Excluded
+            | Fact::Blocked
+            | Fact::Unblocked => now.0.min(CLOCK_PLAUSIBLE_MAX).max(highest + DECISION_STEP),
+        };
+        let is_news = !self.entries.iter().any(|entry| entry.fact == fact && entry.clock == clock);
+        self.is_unsynced |= is_news;
+        self.insert(Entry { source: Source::ThisDevice, clock, fact });
+    }
+
+    /// Adds a statement that another device of this user has sent.
+    pub(super) fn merge(&mut self, sender: Fingerprint, statement: &Statement) {
+        let Statement { author, clock, fact } = *statement;
+        let kept = self.entries.iter().filter(|entry| entry.source.sender() == Some(sender));
+        let is_full = kept.count() >= STATEMENTS_MAX;
+        if is_full && matches!(fact, Fact::Device(..)) {
+            return;
+        }
+        let limit = self.highest_clock(topic_of(&fact)).max(CLOCK_PLAUSIBLE_MAX) + DECISION_STEP;
+        let source = Source::OtherDevice { author: author.unwrap_or(sender), sender };
+        self.insert(Entry { source, clock: clock.min(limit), fact });
+    }
+
+    /// What to tell the other devices: this device's statements, and those that it has from their authors. A statement is
+    /// relayed only once, so that its source names every device that could have forged it.
+    pub(super) fn to_send(&self) -> Vec<Statement> {
+        let mut statements = Vec::new();
+        for &Entry { source, clock, fact } in &self.entries {
+            let author = match source {
+                Source::ThisDevice => None,
+                Source::OtherDevice { author, sender } if author == sender => Some(author),
+                Source::OtherDevice { .. } => continue,
+            };
+            let is_repetition = self.entries.iter().any(|own| {
+                own.source == Source::ThisDevice && own.fact == fact && own.clock >= clock
+            });
+            if author.is_none() || !is_repetition {
+                statements.push(Statement { author, clock, fact });
+            }
+        }
+        statements.sort_by_key(|statement| {
+            (
+                matches!(statement.fact, Fact::Device(..)),
+                statement.author.is_some(),
+                Reverse(statement.clock),
+            )
+        });
+        statements.truncate(STATEMENTS_MAX);
+        statements
+    }
+
+    /// Deletes what any other device than the `listed` ones has stated or relayed.
+    pub(super) fn retain_sources(&mut self, listed: &[Fingerprint]) {
+        self.entries.retain(|entry| match entry.source {
+            Source::ThisDevice => true,
+            Source::OtherDevice { author, sender } => {
+                listed.contains(&author) && listed.contains(&sender)
+            }
+        });
+    }
+
+    pub(super) fn delete(&mut self, is_obsolete: impl Fn(&Fact) -> bool) {
+        self.entries.retain(|entry| !is_obsolete(&entry.fact));
+    }
+
+    fn insert(&mut self, new: Entry) {
+        // A rejection is about another key than the one in use, so a device can stand by both.
+        let is_rejection = |entry: &Entry| matches!(entry.fact, Fact::AccountRejected(_));
+        let slot = |entry: &Entry| (entry.source, topic_of(&entry.fact), is_rejection(entry));
+        match self.entries.iter_mut().find(|entry| slot(entry) == slot(&new)) {
+            Some(entry) if entry.clock <= new.clock => *entry = new,
+            Some(_) => {}
+            None => self.entries.push(new),
+        }
+    }
+
+    fn highest_clock(&self, topic: Topic) -> u64 {
+        self.on(topic).map(|entry| entry.clock).max().unwrap_or(0)
+    }
+
+    fn on(&self, topic: Topic) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(move |entry| topic_of(&entry.fact) == topic)
+    }
+}
+
+impl Entry {
+    /// The encoding breaks a tie in the same way on every device.
+    fn rank(&self, other: &Self) -> Ordering {
+        self.clock.cmp(&other.clock).then_with(|| encode(&self.fact).cmp(&encode(&other.fact)))
+    }
+}
+
+impl Source {
+    fn sender(self) -> Option<Fingerprint> {
+        match self {
+            Self::ThisDevice => None,
+            Self::OtherDevice { sender, .. } => Some(sender),
+        }
+    }
+}
+
+fn topic_of(fact: &Fact) -> Topic {
+    match fact {
+        Fact::Account(..) | Fact::AccountRejected(_) => Topic::Account,
+        Fact::Device(device, _) => Topic::Device(*device),
+        Fact::AccessKey(_) | Fact::Identified | Fact::IdentifiedDespiteKey => Topic::Lookup,
+        Fact::Granted | Fact::Excluded => Topic::Access,
+        Fact::Blocked | Fact::Unblocked => Topic::Block,
+    }
+}
+
+fn is_first_use(fact: &Fact) -> bool {
+    matches!(fact, Fact::Account(_, Basis::FirstUse))
+}

@@ -1,0 +1,165 @@
+//! Evidence from the application. A later decision revises any earlier one.
+
+use oncekey_x3dh::keys::AccountPublic;
+
+use super::state::Transition;
+use crate::{
+    protocol::{
+        Approval, Basis, Change, ContactCode, Contradiction, Fact, Fingerprint, Reason,
+        SessionReplaced, TrustDecision,
+    },
+    trust::{
+        events::EventState,
+        evidence::{Decision, Refusal},
+        record::ListPosition,
+    },
+};
+
+impl Transition<'_> {
+    pub(super) fn on_decision(&mut self, decision: Decision<'_>) -> Result<(), Refusal> {
+        self.make_known();
+        match decision {
+            Decision::LookUp => self.allow_lookup(),
+            Decision::AllowIdentifiedLookup => self.state(Fact::IdentifiedDespiteKey),
+            Decision::Write => {
+                self.allow_lookup();
+                self.state(Fact::Granted);
+            }
+            Decision::Exclude => self.state(Fact::Excluded),
+            Decision::Block => self.state(Fact::Blocked),
+            Decision::Unblock => self.state(Fact::Unblocked),
+            Decision::ScanCode(code) => self.scan(code),
+            Decision::Verify(key) => self.verify(key),
+            Decision::Account(key, decision) => self.decide_account(key, decision),
+            Decision::Device(device, decision) => self.decide_device(device, decision),
+            Decision::Resolve(change, decision) => self.resolve(change, decision)?,
+            Decision::Acknowledge(change) => self.acknowledge(change)?,
+        }
+        Ok(())
+    }
+
+    fn allow_lookup(&mut self) {
+        if self.record.statements.access_keys().is_empty() {
+            self.state(Fact::Identified);
+        }
+    }
+
+    /// A code proves the account key and the device that shows it, and ends whatever has kept messages to that device waiting.
+    fn scan(&mut self, code: &ContactCode) {
+        let is_contradicted =
+            self.record.failure().is_some_and(|reason| reason != Reason::Unavailable);
+        self.verify(&code.account);
+        self.adopt_access_key(code.access_key);
+        self.decide_device(code.device, TrustDecision::Accept);
+        self.record.failure = None;
+        self.record.pin.scanned = is_contradicted.then_some(code.list);
+        self.record.pin.announced = Some(ListPosition { seq: code.list, device: code.device });
+        // A code needs no second node, so one node may renew the list again.
+        self.record.pin.is_agreed = false;
+    }
+
+    fn verify(&mut self, key: &AccountPublic) {
+        let former = self.record.account();
+        let is_offered = self.record.offered_list().is_some_and(|list| list.account() == key);
+        if !is_offered {
+            self.withdraw_offer();
+        }
+        self.state(Fact::Account(*key, Basis::Verified));
+        self.record.log.end_dispute();
+        if !is_offered && former.is_some_and(|former| former != *key) {
+            self.raise_again(self.contradiction(Contradiction::Replaced));
+        }
+    }
+
+    fn decide_account(&mut self, key: &AccountPublic, decision: TrustDecision) {
+        let basis =
+            if self.held_account() == Some(*key) { Basis::Verified } else { Basis::Accepted };
+        self.state(match decision {
+            TrustDecision::Accept => Fact::Account(*key, basis),
+            TrustDecision::Reject => Fact::AccountRejected(*key),
+        });
+    }
+
+    fn decide_device(&mut self, device: Fingerprint, decision: TrustDecision) {
+        self.state(match decision {
+            TrustDecision::Accept => Fact::Device(device, Approval::Accepted),
+            TrustDecision::Reject => Fact::Device(device, Approval::Rejected),
+        });
+        self.close_decided_devices();
+    }
+
+    fn acknowledge(&mut self, change: &Change) -> Result<(), Refusal> {
+        self.check_open(change)?;
+        let state =
+            if change.can_be_rejected() { EventState::Acknowledged } else { EventState::Closed };
+        self.record.events.set_state(change, state);
+        Ok(())
+    }
+
+    fn resolve(&mut self, change: &Change, decision: TrustDecision) -> Result<(), Refusal> {
+        self.check_open(change)?;
+        self.record.events.set_state(change, EventState::Closed);
+        match (change, decision) {
+            (Change::Account(changed), _) => match (&changed.offered, decision) {
+                (Some(list), _) => self.decide_account(list.account(), decision),
+                (None, TrustDecision::Accept) => self.accept_no_account(),
+                (None, TrustDecision::Reject) => {}
+            },
+            (Change::Devices(changed), _) => {
+                for new in changed.new_devices() {
+                    let device = Fingerprint::of(&new.identity);
+                    // Removing a rejected device and adding it again must not get it accepted along with others.
+                    if self.record.statements.approval(device) != Some(Approval::Rejected) {
+                        self.decide_device(device, decision);
+                    }
+                }
+            }
+            (Change::Session(replaced), TrustDecision::Accept) => self.accept_session(replaced),
+            (Change::Session(replaced), TrustDecision::Reject) => {
+                self.decide_device(Fingerprint::of(&replaced.identity), decision);
+            }
+            (Change::Identity(changed), TrustDecision::Accept) => {
+                self.revoke(&(changed.peer.device(), changed.pinned));
+                self.record.identities.push((changed.peer.device(), changed.offered));
+                self.record.events.delete(|event| event == change);
+            }
+            (Change::Unlisted(unlisted), _) => {
+                unlisted.devices.iter().for_each(|key| self.revoke(key));
+                self.record.events.delete(|event| event == change);
+            }
+            (Change::Identity(_), TrustDecision::Reject)
+            | (
+                Change::AccountKeyReset(_)
+                | Change::Contradiction(_)
+                | Change::LogContradiction(_)
+                | Change::Unconfirmed(_)
+                | Change::AccessKeyRefused(_)
+                | Change::DecisionsRevoked(_),
+                _,
+            ) => {}
+        }
+        Ok(())
+    }
+
+    /// The pinned list may have been false, so every session ends.
+    fn accept_no_account(&mut self) {
+        self.forget_account();
+        self.context.sessions.iter().for_each(|key| self.revoke(key));
+        self.record.events.delete(|_| true);
+        if self.is_own() {
+            self.record.log.restart_count();
+        }
+    }
+
+    fn accept_session(&mut self, replaced: &SessionReplaced) {
+        if let Some(session) = replaced.session {
+            self.record.accepted_sessions.retain(|(device, _)| *device != replaced.device);
+            self.record.accepted_sessions.push((replaced.device, session));
+        }
+    }
+
+    /// The user must have seen exactly the keys that the decision is about.
+    fn check_open(&self, change: &Change) -> Result<(), Refusal> {
+        if self.record.has_open(|open| open == change) { Ok(()) } else { Err(Refusal::Stale) }
+    }
+}

@@ -1,0 +1,195 @@
+//! Evidence from devices: from those of the record's user, and from those of this device's user.
+
+use oncekey_types::{DeviceId, Epoch};
+use oncekey_x3dh::keys::{AccountPublic, IdentityPublic};
+
+use super::state::Transition;
+use crate::{
+    protocol::{
+        Approval, Basis, Change, Contradiction, DecisionsRevoked, Fact, Fingerprint, NewDevices,
+        PairingProof, PairingSecret, PeerDevice, PinnedDeviceList, SessionId, SessionReplaced,
+        Statement,
+    },
+    trust::{
+        evidence::{Header, Refusal},
+        record::{ListPosition, TrustRecord},
+    },
+};
+
+impl Transition<'_> {
+    pub(super) fn on_header(&mut self, Header { sender, list, access_key }: Header<'_>) {
+        if self.record.check_listed(sender.device, sender.fingerprint()).is_err() {
+            return;
+        }
+        let pinned = self.record.list().map(PinnedDeviceList::seq);
+        let announced = self.record.pin.announced.filter(|_| self.record.is_behind());
+        if Some(list) > pinned.max(announced.map(|position| position.seq)) {
+            self.record.pin.announced =
+                Some(ListPosition { seq: list, device: sender.fingerprint() });
+        }
+        if let Some(key) = access_key.filter(|_| !self.is_own()) {
+            self.add_spare_access_key(key);
+        }
+    }
+
+    pub(super) fn on_session_replaced(
+        &mut self,
+        peer: &PeerDevice,
+        session: Option<SessionId>,
+        policy: NewDevices,
+    ) {
+        if session
+            .is_some_and(|session| self.record.accepted_sessions.contains(&(peer.device, session)))
+        {
+            return;
+        }
+        self.raise_again(Change::Session(SessionReplaced {
+            user: peer.user.clone(),
+            device: peer.device,
+            identity: peer.identity,
+            is_waiting: policy == NewDevices::AskUser,
+            session,
+        }));
+    }
+
+    pub(super) fn on_identity_used(
+        &mut self,
+        device: DeviceId,
+        identity: &IdentityPublic,
+    ) -> Result<(), Refusal> {
+        if !self.record.allows_session(device, identity) {
+            return Err(Refusal::Stale);
+        }
+        self.record.is_known = true;
+        if self.record.pinned_identity(device).is_none() {
+            self.record.identities.push((device, *identity));
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_statements(
+        &mut self,
+        sender: Fingerprint,
+        statements: &[Statement],
+        listed: &[Fingerprint],
+    ) {
+        self.make_known();
+        let former = self.record.account();
+        let was_in_conflict = self.has_conflicting_first_uses();
+        let me = Fingerprint::of(self.context.me.identity().public());
+        for statement in statements {
+            let is_about_me = matches!(statement.fact, Fact::Device(device, _) if device == me);
+            if self.is_shared(&statement.fact) && !is_about_me {
+                self.record.statements.merge(sender, statement);
+            }
+        }
+        self.record.statements.retain_sources(listed);
+        let account = self.record.account();
+        let is_offered = self.record.offered_list().map(|list| *list.account()) == account;
+        if former.is_some() && former != account && !is_offered {
+            self.raise_again(self.contradiction(Contradiction::Replaced));
+        } else if self.has_conflicting_first_uses() && !was_in_conflict {
+            self.raise_again(self.contradiction(Contradiction::BetweenOwnDevices));
+        }
+        self.close_decided_devices();
+    }
+
+    /// Whether servers have shown different account keys to this user's devices, and the user has chosen none.
+    fn has_conflicting_first_uses(&self) -> bool {
+        match self.record.statements.account() {
+            Some((key, Basis::FirstUse)) => self.record.statements.has_other_account(&key),
+            _ => false,
+        }
+    }
+
+    /// Nobody knows since when a removed device was stolen, so all of its statements end.
+    pub(super) fn on_own_devices(&mut self, listed: &[Fingerprint]) {
+        let before = Effects::of(&self.record);
+        self.record.statements.retain_sources(listed);
+        let after = Effects::of(&self.record);
+        if before == after {
+            return;
+        }
+        if !after.has_access_key {
+            self.record.failure = None;
+        }
+        self.raise_again(Change::DecisionsRevoked(DecisionsRevoked {
+            user: self.record.user.clone(),
+            was_verified: before.verified.is_some() && before.verified != after.verified,
+            was_blocked: before.is_blocked && !after.is_blocked,
+        }));
+    }
+
+    pub(super) fn on_own_list(
+        &mut self,
+        list: &PinnedDeviceList,
+        epoch: Epoch,
+    ) -> Result<(), Refusal> {
+        let account = *list.account();
+        if self
+            .record
+            .list()
+            .is_some_and(|pinned| *pinned.account() == account && pinned.seq() > list.seq())
+        {
+            return Err(Refusal::Stale);
+        }
+        self.record.offer = None;
+        if self.held_account() == Some(account) && self.record.verified_account() != Some(account) {
+            self.state(Fact::Account(account, Basis::Verified));
+        }
+        if self.record.account() != Some(account) {
+            return Err(Refusal::Stale);
+        }
+        self.pin_list(list, epoch);
+        Ok(())
+    }
+
+    /// A device shows the same code until a pairing has used it.
+    pub(super) fn on_pairing_started(&mut self, secret: PairingSecret) {
+        self.record.pairing_secret.get_or_insert(secret);
+    }
+
+    pub(super) fn on_pairing_proof(&mut self, proof: &PairingProof) {
+        let Some(secret) = self.record.pairing_secret else { return };
+        if !secret.verifies(proof) {
+            return;
+        }
+        self.record.pairing_secret = None;
+        self.state(Fact::Account(proof.account, Basis::Verified));
+    }
+
+    pub(super) fn on_restore(&mut self) {
+        self.record.pin.checked = None;
+        self.record.failure = None;
+        self.record.pairing_secret = None;
+    }
+}
+
+/// What the statements about a user amount to.
+#[derive(PartialEq)]
+struct Effects {
+    account: Option<AccountPublic>,
+    verified: Option<AccountPublic>,
+    is_account_rejected: bool,
+    rejected_devices: Vec<Fingerprint>,
+    has_access_key: bool,
+    has_access: bool,
+    is_blocked: bool,
+}
+
+impl Effects {
+    fn of(record: &TrustRecord) -> Self {
+        let statements = &record.statements;
+        let mut rejected_devices = record.fingerprints();
+        rejected_devices.retain(|device| statements.approval(*device) == Some(Approval::Rejected));
+        Self {
+            account: record.account(),
+            verified: record.verified_account(),
+            is_account_rejected: record.account().is_some_and(|key| statements.is_rejected(&key)),
+            rejected_devices,
+            has_access_key: !statements.access_keys().is_empty(),
+            has_access: record.has_access(),
+            is_blocked: record.is_blocked(),
+        }
+    }
+}

@@ -1,0 +1,466 @@
+//! Evidence from the servers. It never replaces an account key that the application has relied on.
+
+use oncekey_tlog::{Agreement, Listed, Proof};
+use oncekey_types::{Seq, TimestampMs};
+use oncekey_x3dh::device_list::{ListedDevice, SuccessionError};
+
+use super::state::Transition;
+use crate::{
+    protocol::{
+        AccountKeyReset, Approval, Basis, Change, Contradiction, DeviceListRefused, DevicesChanged,
+        Fact, Fingerprint, LogContradiction, NewDevices, PinnedDeviceList, Reason, UnconfirmedList,
+        retry_at, wire,
+    },
+    trust::{
+        claim::{NodeClaim, ServersClaim, Support},
+        evidence::{LookupFailure, Policy, Refusal},
+        log::{self, LogCheck, Unconfirmed, is_day_over},
+        lookup::Via,
+        record::{Failure, Offer, RETRY_MAX, Verification},
+        user::{CheckedUser, RegisteredDevices},
+    },
+};
+
+impl Transition<'_> {
+    pub(super) fn on_answer(
+        &mut self,
+        claim: &ServersClaim,
+        policy: Policy,
+    ) -> Result<CheckedUser, Refusal> {
+        self.drop_dispute_without_log(policy);
+        let verdict = match &claim.shown {
+            Ok(shown) => self.check_answer(shown, claim, policy),
+            Err(malformed) => {
+                self.note_unconfirmed(policy);
+                Err(Refusal::List(malformed.clone()))
+            }
+        };
+        let has_trusted_credentials = self.learn_access_key(&claim.lookup.via);
+        if self.is_overtaken(claim.began) {
+            return verdict;
+        }
+        match (&verdict, &claim.shown) {
+            _ if !has_trusted_credentials => self.note_failure(Reason::AccessKeyRefused),
+            (Ok(_), Ok(shown)) => self.renew(shown, claim),
+            (Err(Refusal::List(DeviceListRefused::Behind { .. })), Ok(shown))
+                if !shown.is_current =>
+            {
+                self.note_failure(Reason::Unavailable);
+            }
+            _ => self.note_failure(Reason::Unconfirmed),
+        }
+        verdict
+    }
+
+    pub(super) fn on_no_answer(&mut self, policy: Policy) -> Result<CheckedUser, Refusal> {
+        self.drop_dispute_without_log(policy);
+        if !self.record.is_in_log(self.context.now) {
+            self.note_unconfirmed(policy);
+        }
+        if self.record.has_offer() {
+            return Err(Refusal::List(DeviceListRefused::AccountChanged));
+        }
+        let is_agreed = self.record.pin.is_agreed || self.record.list().is_none();
+        let support = if is_agreed { Support::Agreed } else { Support::OneNode };
+        let backing = self.check_backing(self.record.list(), support, policy, None)?;
+        let registered = RegisteredDevices::Earlier(self.context.confirmed_sessions.to_vec());
+        Ok(self.checked_user(backing, registered, policy))
+    }
+
+    pub(super) fn on_failure(&mut self, failure: LookupFailure, began: TimestampMs) {
+        if self.is_overtaken(began) {
+            return;
+        }
+        match failure {
+            LookupFailure::UnknownUser => {
+                self.record.pin.checked = Some(began);
+                self.record.pin.registered.clear();
+                self.record.failure = None;
+            }
+            LookupFailure::AccessKeyRefused => self.note_failure(Reason::AccessKeyRefused),
+            // An outage does not take back an earlier refusal.
+            LookupFailure::Unavailable => {
+                self.note_failure(self.record.failure().unwrap_or(Reason::Unavailable))
+            }
+        }
+    }
+
+    pub(super) fn on_pending_reset(&mut self, reset: Option<&AccountKeyReset>) {
+        match reset {
+            Some(reset) => self.raise(Change::AccountKeyReset(reset.clone())),
+            None => {
+                self.record.events.delete(|change| matches!(change, Change::AccountKeyReset(_)))
+            }
+        }
+    }
+
+    /// Checks a well-formed answer against the other nodes, the log, the pins and the policy, and then pins it.
+    fn check_answer(
+        &mut self,
+        shown: &NodeClaim,
+        claim: &ServersClaim,
+        policy: Policy,
+    ) -> Result<CheckedUser, Refusal> {
+        self.compare_with_other_nodes(claim.support)?;
+        self.compare_with_log(shown)?;
+        self.compare_with_pin(shown, claim, policy)?;
+        let doubt = self.record_proof(shown, policy);
+        let is_agreed = claim.support == Support::Agreed;
+        let support = if self.record.pin.is_agreed { Support::Agreed } else { claim.support };
+        let backing = self.check_backing(shown.list.as_ref(), support, policy, doubt)?;
+
+        if is_agreed && shown.is_current {
+            self.withdraw_offer();
+        }
+        if self.record.has_offer() {
+            return Err(Refusal::List(DeviceListRefused::AccountChanged));
+        }
+        if let Some(list) = &shown.list {
+            self.accept_list(list, claim, policy);
+            self.record.pin.is_agreed |= is_agreed;
+            self.record.pin.backing = backing;
+        } else if is_agreed && shown.is_current {
+            self.compare_identities(shown);
+        }
+        let devices = shown.devices.clone();
+        let registered =
+            RegisteredDevices::NodeClaim { devices, is_agreed, is_current: shown.is_current };
+        Ok(self.checked_user(backing, registered, policy))
+    }
+
+    /// If two nodes contradict each other, only a key that has better support than one node can say which is right.
+    fn compare_with_other_nodes(&mut self, support: Support) -> Result<(), Refusal> {
+        if support == Support::Contested && !self.record.pin.is_agreed && !self.is_verified() {
+            self.raise(self.contradiction(Contradiction::BetweenNodes));
+            return Err(Refusal::Unconfirmed(Unconfirmed::NodesDisagree));
+        }
+        Ok(())
+    }
+
+    /// Refuses a list that its own proof contradicts: honest servers send no such proof, even if the log is behind.
+    fn compare_with_log(&mut self, shown: &NodeClaim) -> Result<(), Refusal> {
+        let Ok(proof) = &shown.proof else { return Ok(()) };
+        if shown.agreement() != Some(Agreement::Contradiction) {
+            return Ok(());
+        }
+        self.record.log.checked = self.context.now;
+        if log::agreement(proof.list(), self.record.list()) == Agreement::Contradiction {
+            self.record.log.dispute(proof, self.context.now);
+        }
+        self.accuse(shown.list.as_ref().map(PinnedDeviceList::as_logged), proof);
+        Err(Refusal::List(DeviceListRefused::ContradictsLog))
+    }
+
+    /// Refuses a list that may not replace the pinned one, and tells the application unless the node may only be behind.
+    fn compare_with_pin(
+        &mut self,
+        shown: &NodeClaim,
+        claim: &ServersClaim,
+        policy: Policy,
+    ) -> Result<(), Refusal> {
+        let Err(refused) = self.check_succession(shown.list.as_ref()) else { return Ok(()) };
+        if self.is_provisional() {
+            self.forget_account();
+            return Ok(());
+        }
+        if self.may_be_behind(&refused, shown, claim) {
+            self.note_unconfirmed(policy);
+            let pinned = self.record.list().map_or(Seq(0), PinnedDeviceList::seq);
+            return Err(Refusal::List(behind(shown.list.as_ref(), pinned)));
+        }
+        match (&shown.proof, shown.agreement()) {
+            // The log is on the side of the servers, so the pin is false or out of date.
+            (Ok(proof), Some(Agreement::Same)) if !self.record.log.has_newer_than(proof) => {
+                self.record.log.dispute(proof, self.context.now);
+                self.record.log.unconfirmed_since = None;
+            }
+            _ => self.note_unconfirmed(policy),
+        }
+        match refused {
+            DeviceListRefused::Succession(SuccessionError::Rollback { pinned, offered }) => {
+                self.raise(self.contradiction(Contradiction::RolledBack { pinned, offered }));
+            }
+            DeviceListRefused::Succession(SuccessionError::Fork { offered }) => {
+                self.raise(self.contradiction(Contradiction::Forked { offered }));
+            }
+            _ => self.record_offer(shown, claim),
+        }
+        Err(Refusal::List(refused))
+    }
+
+    fn check_succession(&self, shown: Option<&PinnedDeviceList>) -> Result<(), DeviceListRefused> {
+        let Some(shown) = shown else {
+            return self.record.account().map_or(Ok(()), |_| Err(DeviceListRefused::Disappeared));
+        };
+        if self.expected_account().is_some_and(|expected| expected != *shown.account()) {
+            return Err(DeviceListRefused::AccountChanged);
+        }
+        // The servers and the user's devices may both have lost the pinned list. Then only the user can say so.
+        if self.record.pin.scanned.is_some_and(|scanned| scanned == shown.seq()) {
+            return Ok(());
+        }
+        self.record.list().map_or(Ok(()), |pinned| shown.check_follows(pinned))
+    }
+
+    /// Whether nothing has relied on the account key in use: it is an unknown sender's, or a pairing has yet to prove it.
+    fn is_provisional(&self) -> bool {
+        let awaits_proof = self.record.pairing_secret.is_some() && !self.is_verified();
+        !self.record.is_known || awaits_proof
+    }
+
+    /// An honest node without a quorum may not have the newest list, and neither may a restored cluster.
+    fn may_be_behind(
+        &self,
+        refused: &DeviceListRefused,
+        shown: &NodeClaim,
+        claim: &ServersClaim,
+    ) -> bool {
+        let seq = |list: Option<&PinnedDeviceList>| list.map(PinnedDeviceList::seq);
+        if seq(shown.list.as_ref()) >= seq(self.record.list()) {
+            return false;
+        }
+        let is_restored = self.record.is_from_before(claim.epoch);
+        !shown.is_current || is_restored && *refused != DeviceListRefused::AccountChanged
+    }
+
+    fn record_offer(&mut self, shown: &NodeClaim, claim: &ServersClaim) {
+        let is_same_account =
+            self.record.offered_list().map(|list| *list.account()) == shown.account();
+        let earlier = self.record.offer.take().filter(|_| is_same_account);
+        self.record.offer = Some(Offer {
+            list: shown.list.clone(),
+            epoch: claim.epoch.unwrap_or_default(),
+            access_key: earlier.and_then(|offer| offer.access_key),
+        });
+    }
+
+    /// Stores the proof that came with a list that fits the pins. Returns why it does not confirm the list, if so.
+    fn record_proof(&mut self, shown: &NodeClaim, policy: Policy) -> Option<Unconfirmed> {
+        let doubt = match &shown.proof {
+            Ok(proof) if self.record.log.has_newer_than(proof) => Some(Unconfirmed::NoProof),
+            Ok(proof) => {
+                let list = shown.list.as_ref();
+                if self.is_own() && self.record.log.had_unsigned_lists(proof, list) {
+                    let own = proof.list().cloned().or(list.map(PinnedDeviceList::as_logged));
+                    self.accuse(own, proof);
+                }
+                self.record.log.agree(proof, self.context.now);
+                match (shown.agreement(), proof.list()) {
+                    (Some(Agreement::Same), _) => None,
+                    (_, Some(_)) => Some(Unconfirmed::LogBehind),
+                    (_, None) => Some(Unconfirmed::NotLogged),
+                }
+            }
+            Err(why) => Some(why.clone()),
+        };
+        match doubt {
+            Some(_) => self.note_unconfirmed(policy),
+            None => self.record.log.unconfirmed_since = None,
+        }
+        doubt
+    }
+
+    /// Returns how far the nodes and the log back `list`, unless that is too little for the policy. `doubt` is why the log
+    /// does not confirm it now.
+    fn check_backing(
+        &self,
+        list: Option<&PinnedDeviceList>,
+        support: Support,
+        policy: Policy,
+        doubt: Option<Unconfirmed>,
+    ) -> Result<Verification, Refusal> {
+        let log = &self.record.log;
+        // A proof of no list fits a user who has none, and a new user whose account key is not in the log yet.
+        let may_be_new =
+            log.has_no_list(self.context.now) && (list.is_none() || !policy.require_confirmation);
+        let backing = if support != Support::Agreed {
+            Err(Unconfirmed::OneNode)
+        } else if log.has_account_key_of(list) {
+            Ok(Verification::Logged)
+        } else if !policy.has_log || may_be_new {
+            Ok(Verification::Confirmed)
+        } else {
+            Err(doubt.unwrap_or(Unconfirmed::NoProof))
+        };
+        match backing {
+            // A device must be able to repair its own list whatever the log says.
+            _ if self.is_own() => Ok(backing.unwrap_or(Verification::Unverified)),
+            _ if log.is_disputed() => Err(Refusal::Unconfirmed(Unconfirmed::Disputed)),
+            Err(why) if policy.require_confirmation && !self.is_verified() => {
+                Err(Refusal::Unconfirmed(why))
+            }
+            _ => Ok(backing.unwrap_or(Verification::Unverified)),
+        }
+    }
+
+    fn accept_list(&mut self, list: &PinnedDeviceList, claim: &ServersClaim, policy: Policy) {
+        let account = *list.account();
+        let statements = &self.record.statements;
+        // If another device has replaced an earlier key by this one, this device must not keep it after that one's removal.
+        if !statements.has_own_account() && !statements.has_other_account(&account) {
+            let is_held = self.held_account() == Some(account);
+            self.state(Fact::Account(
+                account,
+                if is_held { Basis::Verified } else { Basis::FirstUse },
+            ));
+        }
+        self.record.pin.scanned = None;
+        // One node must not be able to say that a restored cluster has the pinned list.
+        if self.record.list() == Some(list) && claim.support != Support::Agreed {
+            return;
+        }
+        let changed = self.devices_changed(list);
+        self.pin_list(list, claim.epoch.unwrap_or_default());
+        let Some(changed) = changed else { return };
+        if policy.new_devices == NewDevices::AskUser {
+            for new in changed.new_devices() {
+                self.state(Fact::Device(Fingerprint::of(&new.identity), Approval::Pending));
+            }
+        }
+        self.report_devices(changed);
+    }
+
+    fn devices_changed(&self, list: &PinnedDeviceList) -> Option<DevicesChanged> {
+        let pinned = self.record.list().filter(|_| self.record.is_known)?;
+        let mut changed = DevicesChanged::between(&self.record.user, pinned, list);
+        // That this device was added is no news to its user.
+        let is_other = |new: &ListedDevice| {
+            !self.is_own() || new.identity != *self.context.me.identity().public()
+        };
+        changed.added.retain(is_other);
+        changed.renewed.retain(is_other);
+        (!changed.is_empty()).then_some(changed)
+    }
+
+    fn compare_identities(&mut self, shown: &NodeClaim) {
+        for (device, key) in &shown.devices {
+            if let Ok(offered) = wire::parse_identity(key) {
+                self.compare_identity(*device, &offered);
+            }
+        }
+    }
+
+    /// Keeps the access key that the servers have accepted. Returns false if they have refused the known keys, and accepted
+    /// one that no listed device has sent: they could forge an envelope with a key that they give to nobody else, and
+    /// recognize this device by it.
+    fn learn_access_key(&mut self, via: &Via) -> bool {
+        match via {
+            Via::Token => {}
+            Via::Key(key) => self.adopt_access_key(*key),
+            Via::KeyOfOffer(_) => return false,
+            Via::OfferedKey(offered) => {
+                let sender = &offered.sender;
+                let is_on_offer = self
+                    .record
+                    .offered_list()
+                    .is_some_and(|list| list.has(sender.device, &sender.identity));
+                if let Some(offer) = self.record.offer.as_mut().filter(|_| is_on_offer) {
+                    offer.access_key = Some(offered.key);
+                }
+                if self.record.check_listed(sender.device, sender.fingerprint()).is_err() {
+                    return self.record.statements.access_keys().is_empty();
+                }
+                self.adopt_access_key(offered.key);
+            }
+        }
+        true
+    }
+
+    /// Notes how current the pinned list is.
+    fn renew(&mut self, shown: &NodeClaim, claim: &ServersClaim) {
+        let registered = shown.registered();
+        let pin = &mut self.record.pin;
+        if claim.support == Support::Agreed && shown.is_current {
+            pin.checked = Some(claim.began);
+            pin.registered = registered;
+            self.record.failure = None;
+            return;
+        }
+        // One node, or replicas without a quorum, may hide a removal. They are good enough to begin a conversation, but do
+        // not extend what two nodes have said, and take no device away.
+        if pin.checked.is_none() || !pin.is_agreed {
+            pin.checked = Some(claim.began);
+        }
+        let listed =
+            shown.list.iter().flat_map(PinnedDeviceList::devices).map(|listed| listed.device);
+        pin.registered =
+            listed.filter(|id| registered.contains(id) || pin.registered.contains(id)).collect();
+        self.note_failure(Reason::Unavailable);
+    }
+
+    /// Whether a lookup that began later has succeeded already.
+    fn is_overtaken(&self, began: TimestampMs) -> bool {
+        self.record
+            .pin
+            .checked
+            .is_some_and(|checked| began < checked && checked <= self.context.now)
+    }
+
+    fn note_failure(&mut self, reason: Reason) {
+        let now = self.context.now;
+        let since = self.record.failure.map_or(now, |failure| failure.since);
+        self.record.failure =
+            Some(Failure { reason, since, retry_at: retry_at(since, now, RETRY_MAX) });
+    }
+
+    /// Notes that the log does not confirm what servers show, and raises an event when that has lasted a day.
+    fn note_unconfirmed(&mut self, policy: Policy) {
+        if !policy.has_log {
+            return;
+        }
+        let now = self.context.now;
+        let since = self.record.log.unconfirmed_since.map_or(now, |since| since.min(now));
+        self.record.log.checked = now;
+        self.record.log.unconfirmed_since = Some(since);
+        if is_day_over(since, now) {
+            self.raise(Change::Unconfirmed(UnconfirmedList {
+                user: self.record.user.clone(),
+                since,
+            }));
+        }
+    }
+
+    /// Reports that the log contradicts what was `shown`, and keeps the proof for others to verify.
+    fn accuse(&mut self, shown: Option<Listed>, proof: &Proof) {
+        let user = self.record.user.clone();
+        self.raise(Change::LogContradiction(LogContradiction {
+            user,
+            shown,
+            proof: proof.clone(),
+        }));
+    }
+
+    /// Without a log, no proof could ever end a dispute.
+    fn drop_dispute_without_log(&mut self, policy: Policy) {
+        if !policy.has_log && self.record.log.is_disputed() {
+            self.record.log = LogCheck::default();
+        }
+    }
+
+    fn is_verified(&self) -> bool {
+        let is_held =
+            self.held_account().is_some() && self.held_account() == self.expected_account();
+        is_held || self.record.verified_account().is_some()
+    }
+
+    fn checked_user(
+        &self,
+        backing: Verification,
+        registered: RegisteredDevices,
+        policy: Policy,
+    ) -> CheckedUser {
+        CheckedUser {
+            user: self.record.user.clone(),
+            list: self.record.list().cloned(),
+            registered,
+            is_confirmed: backing >= Verification::Confirmed || self.is_verified(),
+            must_have_list: self.expected_account().is_some(),
+            unconfirmed_since: self.record.log.unconfirmed_since.filter(|_| policy.has_log),
+        }
+    }
+}
+
+/// The error for a list that is older than it has to be.
+pub(crate) fn behind(shown: Option<&PinnedDeviceList>, bundles: Seq) -> DeviceListRefused {
+    DeviceListRefused::Behind { shown: shown.map_or(Seq(0), PinnedDeviceList::seq), bundles }
+}
