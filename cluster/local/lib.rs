@@ -1,5 +1,6 @@
 //! Clusters of real `oncekey serve` processes on this machine, for `oncekey dev`, `oncekey demo`, benchmarks and tests.
 
+pub mod app;
 pub mod binary;
 mod builder;
 mod certs;
@@ -7,6 +8,7 @@ mod cluster;
 pub mod continents;
 mod events;
 mod network;
+pub mod observed;
 mod plan;
 pub mod ports;
 mod process;

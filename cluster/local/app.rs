@@ -1,0 +1,97 @@
+//! The smallest application around a [`Messenger`], for the demo, the benchmark, the simulation and chaos.
+
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use anyhow::Result;
+use oncekey_client::{
+    Address, Config, Envelope, Item, Messenger, StoreKey, Unlock, UserId, http::HttpTransport,
+    internal::Transport,
+};
+
+use crate::wait::{self, Seen};
+
+/// A mailbox in memory for each device. Clones share them, and no fault of the key servers' network affects them.
+#[derive(Clone, Default)]
+pub struct Mailboxes(Arc<Mutex<BTreeMap<String, Vec<Envelope>>>>);
+
+impl Mailboxes {
+    pub fn put(&self, envelope: Envelope) {
+        self.lock().entry(envelope.to.to_string()).or_default().push(envelope);
+    }
+
+    fn take(&self, address: &Address) -> Vec<Envelope> {
+        self.lock().remove(&address.to_string()).unwrap_or_default()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Envelope>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The application on one device.
+pub struct App<T = HttpTransport> {
+    pub user: UserId,
+    pub messenger: Messenger<T>,
+    mailboxes: Mailboxes,
+}
+
+impl<T: Transport> App<T> {
+    /// Creates a device with its key store below `folder`. Asks no server.
+    pub async fn create(
+        folder: &Path,
+        mailboxes: &Mailboxes,
+        user: &str,
+        device: u32,
+        nodes: T,
+        config: Config,
+    ) -> Result<Self> {
+        let address = format!("{user}/{device}").parse()?;
+        let folder = folder.join(format!("{user}.{device}"));
+        let secret = Unlock::Key(StoreKey::generate());
+        let messenger = Messenger::open(folder, secret, nodes, address, config).await?;
+        Ok(Self { user: user.parse()?, messenger, mailboxes: mailboxes.clone() })
+    }
+
+    /// Publishes the device's keys, and retries for up to `limit`.
+    pub async fn register(&self, limit: Duration) -> Result<()> {
+        let what = format!("{} to publish its keys", self.messenger.address());
+        wait::until(limit, &what, async || match self.messenger.sync().await {
+            Ok(_) => Ok(Seen::Done(())),
+            Err(error) if error.is_retryable() => Ok(Seen::not_yet(error.to_string())),
+            Err(error) => Err(error.into()),
+        })
+        .await
+    }
+
+    /// Carries the envelopes of the outbox to their mailboxes, and returns them.
+    pub async fn flush_outbox(&self) -> Result<Vec<Envelope>> {
+        let envelopes = self.messenger.outbox().await?;
+        for envelope in &envelopes {
+            self.mailboxes.put(envelope.clone());
+            self.messenger.sent(envelope).await?;
+        }
+        Ok(envelopes)
+    }
+
+    /// Gives the messenger all envelopes in the device's mailbox.
+    pub async fn receive_mailbox(&self) -> Result<()> {
+        for envelope in self.mailboxes.take(self.messenger.address()) {
+            self.messenger.receive(&envelope.bytes).await?;
+        }
+        Ok(())
+    }
+
+    /// Acknowledges all items of the inbox, and returns them.
+    pub async fn take_inbox(&self) -> Result<Vec<Item>> {
+        let items = self.messenger.inbox().await?;
+        for item in &items {
+            self.messenger.done(item).await?;
+        }
+        Ok(items)
+    }
+}
