@@ -117,7 +117,7 @@ pub mod config {
 #[doc(hidden)]
 pub mod internal {
     #[cfg(not(target_family = "wasm"))]
-    pub use crate::transport::http::connect::Connector;
+    pub use crate::{platform::run_blocking_work_inline, transport::http::connect::Connector};
     pub use crate::{
         protocol::{
             Device, DeviceState, ListChange, Method, PreparedWrite, SignatureFields, Signer,

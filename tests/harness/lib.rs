@@ -5,6 +5,7 @@ pub mod bugs;
 #[cfg(target_os = "linux")]
 pub mod chaos;
 pub mod check;
+pub mod conversations;
 pub mod damage;
 pub mod history;
 pub mod large;

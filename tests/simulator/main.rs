@@ -101,10 +101,16 @@ fn simulate(arguments: Arguments) -> Result<bool> {
     let plan = Plan::draw(arguments.seed, Duration::from_secs(arguments.seconds));
     // Also a run that never ends should say what it is about.
     writeln!(io::stderr(), "seed {}: {plan}", plan.seed)?;
+    // The folder is created first, because a name that another run has taken would cost random numbers.
+    let folder = tempfile::tempdir()?;
+    let key_stores = folder.path().to_owned();
     mad_turmoil::rand::set_rng(StdRng::seed_from_u64(plan.seed));
     let _clocks = mad_turmoil::time::SimClocksGuard::init();
     // On a fresh thread: what hashes are keyed with is drawn once for each.
-    let running = std::thread::spawn(move || run::run(plan, &messages, &panics));
+    let running = std::thread::spawn(move || {
+        oncekey_client::internal::run_blocking_work_inline();
+        run::run(plan, key_stores, &messages, &panics)
+    });
     let (run, history) = running.join().map_err(|_| anyhow!("the simulation panicked"))??;
     if let Some(path) = arguments.history {
         fs::write(&path, history).with_context(|| format!("cannot write {}", path.display()))?;

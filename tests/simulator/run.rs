@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeMap,
+    path::PathBuf,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -38,14 +39,15 @@ const CONVERGE_MAX: Duration = Duration::from_secs(20);
 /// Time between two looks at the replicas.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Runs `plan`. Returns the result, and the history as in a file.
+/// Runs `plan`, with the messengers' files in `key_stores`. Returns the result, and the history as in a file.
 pub(crate) fn run(
     plan: Plan,
+    key_stores: PathBuf,
     messages: &Messages,
     panics: &Mutex<Vec<String>>,
 ) -> Result<(simulate::Run, Vec<u8>)> {
     let history = Arc::new(Mutex::new(Vec::new()));
-    let mut world = World::new(plan, Arc::clone(&history), messages.clone())?;
+    let mut world = World::new(plan, key_stores, Arc::clone(&history), messages.clone())?;
     let mut run = Run { faults: Faults::new(&world), violations: Vec::new() };
     if let Err(error) = run.live(&mut world) {
         run.violations.push(format!("{error:#}"));

@@ -4,6 +4,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -70,6 +71,7 @@ impl World {
     /// A cluster about to form, and its clients.
     pub(crate) fn new(
         plan: Plan,
+        key_stores: PathBuf,
         history: Arc<Mutex<Vec<u8>>>,
         messages: Messages,
     ) -> Result<Self> {
@@ -102,7 +104,8 @@ impl World {
                 (network.of(Host::Clients), Arc::clone(&shared), recorder.clone());
             let policy = witness.for_clients()?;
             sim.client(Host::Clients.to_string(), async move {
-                workload::run(plan, network, shared, recorder, policy).await.map_err(Into::into)
+                workload::run(plan, key_stores, network, shared, recorder, policy).await?;
+                Ok(())
             });
         }
         let mut world = Self {

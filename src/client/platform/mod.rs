@@ -8,6 +8,8 @@ mod native;
 mod web;
 
 #[cfg(not(target_family = "wasm"))]
+pub use native::run_blocking_work_inline;
+#[cfg(not(target_family = "wasm"))]
 pub(crate) use native::*;
 #[cfg(target_family = "wasm")]
 pub(crate) use web::*;

@@ -1,4 +1,4 @@
-//! The clients of a round: users who publish, and callers who fetch.
+//! The clients of a round: users who publish, callers who fetch, and messengers.
 
 use std::{
     sync::{
@@ -11,8 +11,9 @@ use std::{
 use anyhow::{Context, Result};
 use oncekey_client::{
     Config,
+    config::TlogPolicy,
     handshake::{Client, NewDevice, SqliteKeyStore},
-    http::HttpTransport,
+    http::{self, Endpoint, HttpTransport},
     internal::Device,
 };
 use oncekey_local::wait::{self, Seen};
@@ -23,6 +24,7 @@ use tokio::task::JoinSet;
 use crate::{
     Cluster,
     bob::{self, Bob},
+    conversations::{Conversations, Environment},
     large::{Connect, LargeUser},
     leaving,
     workload::{self, Fetcher, Load, Workload},
@@ -40,6 +42,8 @@ const SIGN_PAUSE: Duration = Duration::from_secs(3);
 const LARGE_PAUSE: Duration = Duration::from_secs(4);
 /// Time for undecided calls to get an outcome.
 const SETTLE_LIMIT: Duration = Duration::from_secs(600);
+/// Time for a step of a conversation after the last fault.
+const STEP_LIMIT: Duration = Duration::from_secs(240);
 
 pub(super) struct Clients {
     users: Vec<(Arc<Bob>, Fetcher)>,
@@ -75,6 +79,15 @@ impl Clients {
         };
         let is_stopped = Arc::clone(&clients.is_stopped);
         clients.writers.spawn(sign(carol, is_stopped));
+        let messengers = Messengers::new(cluster, Arc::clone(&clients.is_stopped))?;
+        let conversations = Conversations {
+            environment: Box::new(messengers),
+            folder: cluster.dir().join("messengers"),
+            recorder: cluster.recorder().clone(),
+            seed,
+        };
+        let conversations = tokio::time::timeout(STEP_LIMIT, conversations.start()).await;
+        let conversations = conversations.context("the messengers cannot register")??;
         let devices = limits::DEVICES_PER_USER_MAX.try_into()?;
         let large = LargeUser::register(devices, connect(cluster), clock, rng.random()).await?;
         for user in 0..users {
@@ -90,6 +103,7 @@ impl Clients {
             }
             clients.users.push((bob, fetcher));
         }
+        clients.writers.spawn(conversations);
         // Late, because the devices above give up if their first upload waits too long.
         clients.writers.spawn(send_large(large, Arc::clone(&clients.is_stopped)));
         let is_stopped = Arc::clone(&clients.is_stopped);
@@ -138,6 +152,41 @@ impl Clients {
         };
         let settled = tokio::time::timeout(SETTLE_LIMIT, all).await;
         settled.context("some calls got no outcome in time")?
+    }
+}
+
+struct Messengers {
+    endpoints: Vec<Endpoint>,
+    tlog_policy: Option<TlogPolicy>,
+    /// A round stops its clients only after it has repaired all faults.
+    is_stopped: Arc<AtomicBool>,
+}
+
+impl Messengers {
+    fn new(cluster: &Cluster, is_stopped: Arc<AtomicBool>) -> Result<Self> {
+        let endpoints = cluster.endpoints().into_iter().map(|endpoint| endpoint.parse());
+        let endpoints = endpoints.collect::<Result<_, _>>()?;
+        Ok(Self { endpoints, tlog_policy: cluster.tlog_policy()?, is_stopped })
+    }
+}
+
+impl Environment for Messengers {
+    fn nodes(&self, user: &str, rng: &mut StdRng) -> Result<HttpTransport> {
+        let mut endpoints = self.endpoints.clone();
+        endpoints.shuffle(rng);
+        Ok(HttpTransport::new(http::Config::new(endpoints, user.parse()?)?))
+    }
+
+    fn config(&self) -> Config {
+        Config { tlog_policy: self.tlog_policy.clone(), ..Config::default() }
+    }
+
+    fn is_ending(&self) -> bool {
+        self.is_stopped.load(Ordering::SeqCst)
+    }
+
+    fn step_limit(&self) -> Option<Duration> {
+        self.is_ending().then_some(STEP_LIMIT)
     }
 }
 

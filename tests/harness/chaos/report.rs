@@ -13,7 +13,11 @@ use oncekey_local::UnexpectedExit;
 use super::{Options, fault::Fault};
 use crate::{
     check,
-    history::Summary,
+    conversations::Violation,
+    history::{
+        Summary,
+        record::{CONVERSATION_FINISHED, MESSAGE_DEFERRED, MESSAGE_SENT, MESSAGE_SHOWN},
+    },
     report::{Conclusion, Verdict, table},
 };
 
@@ -104,7 +108,9 @@ impl<'a> Report<'a> {
                 self.summary.add(&summary);
             }
             Err(error) => {
-                let is_timeout = !error.is::<check::Report>() && !error.is::<UnexpectedExit>();
+                let is_timeout = !error.is::<check::Report>()
+                    && !error.is::<UnexpectedExit>()
+                    && !error.is::<Violation>();
                 if is_timeout && stall >= STALL_MIN {
                     self.void.push(format!("round {number} after a stall of {stall:?}: {error:#}"));
                 } else {
@@ -186,6 +192,8 @@ impl fmt::Display for Report<'_> {
         let Options { nodes, engine, seed, .. } = self.options;
         writeln!(f, "\n{nodes} nodes with {engine}, seed {seed}, {}", self.progress())?;
         table(f, "figure", self.summary.rows())?;
+        let events = [MESSAGE_SENT, MESSAGE_DEFERRED, MESSAGE_SHOWN, CONVERSATION_FINISHED];
+        table(f, "event", events.map(|kind| (kind, self.summary.count(kind))))?;
         table(f, "fault", &self.injected)
     }
 }

@@ -271,6 +271,14 @@ pub const START: &str = "start";
 /// A node was killed with SIGKILL.
 pub const KILL: &str = "kill";
 pub const POWER_CUT: &str = "power_cut";
+/// A messenger has accepted a message.
+pub const MESSAGE_SENT: &str = "message_sent";
+/// It could not encrypt that message for all recipients at once.
+pub const MESSAGE_DEFERRED: &str = "message_deferred";
+/// A message has reached the inbox of one device.
+pub const MESSAGE_SHOWN: &str = "message_shown";
+/// A group of users has got all its messages, and no false alarm.
+pub const CONVERSATION_FINISHED: &str = "conversation_finished";
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

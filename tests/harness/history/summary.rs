@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     History, Operation, Try,
-    record::{At, Event, KILL, Outcome, POWER_CUT, START},
+    record::{At, Event, KILL, MESSAGE_SHOWN, Outcome, POWER_CUT, START},
 };
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -36,11 +36,18 @@ impl Summary {
         }
     }
 
-    /// The two figures that a line of progress has room for.
+    /// How many events of this `kind` have happened.
+    pub fn count(&self, kind: &str) -> u64 {
+        self.events.get(kind).copied().unwrap_or_default()
+    }
+
+    /// The figures that a line of progress has room for.
     pub fn in_brief(&self) -> String {
         let Self { fetches_answered, leaders_killed_in_flight, .. } = self;
+        let messages = self.count(MESSAGE_SHOWN);
         format!(
-            "{fetches_answered} fetches, {leaders_killed_in_flight} leaders killed during fetches"
+            "{fetches_answered} fetches, {leaders_killed_in_flight} leaders killed during fetches, \
+             {messages} messages delivered"
         )
     }
 

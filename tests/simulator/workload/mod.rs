@@ -1,14 +1,16 @@
-//! The clients of a run: devices that publish and callers that fetch.
+//! The clients of a run: devices that publish, callers that fetch, and messengers.
 //!
 //! A call without an outcome is sent again, under the same idempotency key or number, until it has one. In
 //! the end, every pool is drained and read.
 
+mod messengers;
 mod operator;
 mod probed;
 mod probes;
 
 use std::{
     collections::BTreeMap,
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering},
@@ -33,6 +35,7 @@ use oncekey_client::{
 };
 use oncekey_harness::{
     Recorded,
+    conversations::Conversations,
     history::{History, Recorder, record},
     large::{Connect, LargeUser},
     leaving,
@@ -156,6 +159,7 @@ struct Clients {
 
 pub(crate) async fn run(
     plan: Plan,
+    key_stores: PathBuf,
     sockets: Sockets,
     shared: Arc<Shared>,
     recorder: Recorder,
@@ -173,6 +177,13 @@ pub(crate) async fn run(
     let probed = probed::users(plan.shards_max)?;
     *shared.probed_users.lock() = probed.iter().map(UserHash::of).collect();
 
+    let conversations = Conversations {
+        environment: Box::new(messengers::Messengers::new(clients.clone(), sockets)),
+        folder: key_stores,
+        recorder: clients.recorder.clone(),
+        seed: clients.rng("conversations").random(),
+    };
+
     clients.form().await?;
     let (owners, probed_owners, _, large) = tokio::try_join!(
         clients.register_all(&users, plan.devices),
@@ -180,6 +191,7 @@ pub(crate) async fn run(
         clients.register_all(&quiet, 1),
         clients.register_large(),
     )?;
+    let conversations = conversations.start().await?;
     shared.registered.store(true, Ordering::Relaxed);
 
     let mut tasks = JoinSet::new();
@@ -189,6 +201,7 @@ pub(crate) async fn run(
     for caller in 0..plan.callers {
         tasks.spawn(clients.clone().call_for_bundles(caller, users.clone(), quiet.clone()));
     }
+    tasks.spawn(conversations);
     tasks.spawn(clients.clone().send_large(large));
     tasks.spawn(clients.clone().erase_users());
     tasks.spawn(clients.clone().admit());
