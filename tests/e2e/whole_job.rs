@@ -30,12 +30,12 @@ async fn the_demo_succeeds() -> Result<()> {
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{}\n{text}\n{errors}", output.status);
     for row in [
-        "2 of the 3 users are in the new shard",
-        "fetches served in asia during the cut         6 of 6",
-        "keys handed out                           144 of 144",
+        "2 of the 4 users are in the new shard",
+        "first message from asia during the cut          sent",
+        "keys handed out                           610 of 610",
         "keys handed out twice                              0",
         "fetches repeated elsewhere, same keys       72 of 72",
-        "handshakes agreed, messages decrypted     156 of 156",
+        "first messages read once on each device     15 of 15",
     ] {
         ensure!(text.contains(row), "no row {row:?} in\n{text}");
     }

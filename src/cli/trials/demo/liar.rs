@@ -1,27 +1,25 @@
-//! Servers that lie to Alice about a new contact, Carol.
+//! Servers that lie to Carol about a new contact.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
-
-use anyhow::Result;
-use oncekey_api::path;
+use anyhow::{Context as _, Result};
+use oncekey_api::{path, user::User};
 use oncekey_client::{
-    Config,
-    handshake::{Client, FetchOptions, NewDevice, SqliteKeyStore, error::CallError, trust::Change},
+    Config, QuestionKind,
+    config::TlogPolicy,
+    handshake::error::CallError,
     http::HttpTransport,
-    internal::{Call, Method, Response, Transport, decode_reply},
+    internal::{Call, Method, Response, Transport},
 };
 use oncekey_local::{
     Cluster,
+    app::{App, Mailboxes},
+    observed,
     wait::{self, Seen},
 };
 use oncekey_types::UserId;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::people::{TIMEOUT, nodes, publish};
+use super::people::{TIMEOUT, nodes};
 
 const CAROL: &str = "carol";
 
@@ -31,8 +29,7 @@ struct Liar {
     honest: HttpTransport,
     other: HttpTransport,
     about: String,
-    /// Whether the last answer about the user had a proof of the log.
-    has_proof: Arc<AtomicBool>,
+    proof: Value,
 }
 
 impl Transport for Liar {
@@ -43,66 +40,52 @@ impl Transport for Liar {
         if !call.path.starts_with(&self.about) {
             return self.honest.call(call).await;
         }
+        let mut response = self.other.call::<Value>(call).await?;
         if call.method == Method::Get {
-            self.has_proof.store(false, Ordering::SeqCst);
+            response.reply["tlog"] = self.proof.clone();
         }
-        let Response { mut reply, route, attempts } = self.other.call::<Value>(call).await?;
-        if call.method == Method::Get {
-            reply["tlog"] = self.honest.call::<Value>(call).await?.reply["tlog"].take();
-            self.has_proof.store(!reply["tlog"].is_null(), Ordering::SeqCst);
-        }
-        match decode_reply(200, reply.to_string().as_bytes()) {
-            Ok(reply) => Ok(Response { reply, route, attempts }),
-            Err(failure) => Err(CallError::Unknown { failure, attempts }),
-        }
+        observed::parse(response)
     }
 }
 
-/// Publishes a device of Carol, with a new account key.
-pub(super) async fn publish_carol(cluster: &Cluster) -> Result<()> {
-    let new = NewDevice::new(CAROL.parse()?, 1).with_new_account();
-    publish(nodes(cluster, cluster.endpoints(), CAROL)?, new, 1).await.map(drop)
-}
-
-/// Whether Alice refuses keys that are not Carol's. Carol must have [published](publish_carol) hers.
-pub(super) async fn refuses_false_keys(cluster: &Cluster) -> Result<bool> {
-    let carol: UserId = CAROL.parse()?;
+/// Whether a messenger that checks the transparency log encrypts nothing for an impostor of `bob`, and raises an alarm.
+pub(super) async fn refuses_false_keys(cluster: &Cluster, bob: &UserId) -> Result<bool> {
+    let mailboxes = Mailboxes::default();
+    let name = bob.as_str();
     let other = Cluster::builder().program(std::env::current_exe()?).nodes(1).start().await?;
-    publish_carol(&other).await?;
-    let honest = || nodes(cluster, cluster.endpoints(), "alice");
-    let alice = new_alice(cluster, honest()?)?;
-    wait::until(TIMEOUT, "Carol's keys in the transparency log", async || {
-        Ok(match alice.fetch(&carol, &FetchOptions::default()).await {
-            Err(error) if error.is_retryable() => Seen::not_yet(error.to_string()),
-            fetched => Seen::when(fetched?.unconfirmed_since.is_none(), || "not yet".to_owned()),
-        })
-    })
-    .await?;
-    let is_refused = wait::until(TIMEOUT, "an answer with a proof of the log", async || {
-        let has_proof = Arc::new(AtomicBool::new(false));
-        let liar = Liar {
-            honest: honest()?,
-            other: nodes(&other, other.endpoints(), "alice")?,
-            about: path::user(&carol),
-            has_proof: Arc::clone(&has_proof),
-        };
-        let alice = new_alice(cluster, liar)?;
-        let is_refused = alice.fetch(&carol, &FetchOptions::default()).await.is_err();
-        // A shard has no proof while it changes its leader. Alice would then use the keys as unverified.
-        if !has_proof.load(Ordering::SeqCst) {
-            return Ok(Seen::not_yet("an answer without"));
-        }
-        let mut changes = alice.pending_trust_changes()?.into_iter().map(|it| it.change);
-        Ok(Seen::Done(is_refused && changes.any(|it| matches!(it, Change::LogContradiction(_)))))
-    })
-    .await?;
+    let other_nodes = nodes(&other, other.endpoints(), name)?;
+    let impostor = App::create(other.dir(), &mailboxes, name, 1, other_nodes, Config::default());
+    let impostor = impostor.await?;
+
+    let policy = cluster.tlog_policy()?.context("the cluster has no transparency log")?;
+    let honest = nodes(cluster, cluster.endpoints(), CAROL)?;
+    let liar = Liar {
+        proof: proof_of(bob, &honest, &policy).await?,
+        honest,
+        other: nodes(&other, other.endpoints(), CAROL)?,
+        about: path::user(bob),
+    };
+    let config = Config { tlog_policy: Some(policy), ..Config::default() };
+    let carol = App::create(cluster.dir(), &mailboxes, CAROL, 1, liar, config).await?;
+    tokio::try_join!(impostor.register(TIMEOUT), carol.register(TIMEOUT))?;
+    carol.messenger.send("secret", &[name], "This is only for Bob.").await?;
+    let envelopes = carol.messenger.outbox().await?;
+    let events = carol.messenger.questions().await?;
+    let has_alarm = events.iter().any(|event| matches!(event.kind, QuestionKind::Contradiction));
     other.finish().await?;
-    Ok(is_refused)
+    Ok(envelopes.is_empty() && has_alarm)
 }
 
-/// A device that checks the transparency log of `cluster`.
-fn new_alice<T: Transport>(cluster: &Cluster, transport: T) -> Result<Client<T>> {
-    let new = NewDevice::new("alice".parse()?, 1);
-    let config = Config { tlog_policy: cluster.tlog_policy()?, ..Config::default() };
-    Ok(Client::create(SqliteKeyStore::in_memory()?, transport, new)?.with_config(config))
+/// Waits for a proof that the log has the keys of `user`. Without one, Carol would use the false keys as unverified.
+async fn proof_of(user: &UserId, nodes: &HttpTransport, policy: &TlogPolicy) -> Result<Value> {
+    let read = Call::new(Method::Get, path::user(user), Default::default(), user);
+    let look = async || {
+        let proof = nodes.call::<User>(&read).await?.reply.tlog.context("no proof")?;
+        let now = nodes.server_time().context("a reply without a date")?;
+        let proven = proof.verify(user, policy, now.to_seconds())?;
+        proven.listed.context("a log without the user")?;
+        anyhow::Ok(serde_json::to_value(proof)?)
+    };
+    let what = "Bob's keys in the transparency log";
+    wait::until(TIMEOUT, what, async || Ok(Seen::from(look().await))).await
 }

@@ -1,186 +1,150 @@
-//! Alice and Bob, with real keys.
+//! Alice and Bob. Each of their devices is a `Messenger` with the default configuration.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
-use oncekey_api::bundle::OneTimePreKeyStatus;
+use anyhow::{Context as _, Result, ensure};
+use futures_util::future::try_join_all;
 use oncekey_client::{
-    handshake::{
-        Client, DeviceBundle, FetchOptions, NewDevice, Received, Session, SqliteKeyStore,
-        error::FetchError,
-    },
-    http::{Config, HttpTransport},
+    Config, Item,
+    http::{self, HttpTransport},
 };
 use oncekey_local::{
     Cluster,
+    app::{App, Mailboxes},
     continents::LEADING,
+    observed::Observed,
     wait::{self, Seen},
 };
-use oncekey_types::{DeviceId, IdempotencyKey, OneTimePreKeyId, UserId};
-use oncekey_x3dh::keys::AccountKeyPair;
+use oncekey_types::UserId;
 
-/// Devices of each Bob.
-pub(super) const DEVICES: u32 = 2;
 /// Time for anything that the demo waits for.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
-/// Bound to every handshake by both sides.
-const APP_AD: &[u8] = b"oncekey demo";
 
 pub(super) struct Bob {
     pub(super) user: UserId,
-    devices: Vec<Client<HttpTransport>>,
+    devices: Vec<App<Observed>>,
+    /// The transport of all his devices.
+    pub(super) observed: Observed,
 }
 
 impl Bob {
-    /// A user whose devices have published `keys` one-time prekeys each.
-    pub(super) async fn publish(cluster: &Cluster, user: UserId, keys: usize) -> Result<Self> {
-        let (account, mut devices) = (rand::random(), Vec::new());
-        // Each device adds itself to the device list of the one before.
-        for device in 1..=DEVICES {
-            let nodes = nodes(cluster, cluster.endpoints_from(LEADING)?, user.as_str())?;
-            let new = NewDevice::new(user.clone(), device);
-            let new = new.with_account(AccountKeyPair::from_seed(&account));
-            devices.push(publish(nodes, new, keys).await?);
-        }
-        Ok(Self { user, devices })
+    /// Creates so many devices of a user, and registers the first.
+    pub(super) async fn register(
+        cluster: &Cluster,
+        mailboxes: &Mailboxes,
+        user: UserId,
+        devices: u32,
+    ) -> Result<Self> {
+        let name = user.as_str();
+        let observed = Observed::new(nodes(cluster, cluster.endpoints_from(LEADING)?, name)?);
+        let create = async |device| {
+            let nodes = observed.clone();
+            App::create(cluster.dir(), mailboxes, name, device, nodes, Config::default()).await
+        };
+        let devices = try_join_all((1..=devices).map(create)).await?;
+        devices.first().context("Bob has no device")?.register(TIMEOUT).await?;
+        Ok(Self { user, devices, observed })
+    }
+
+    /// Pairs the second device, if there is one. The first one starts a session to give it the access key.
+    pub(super) async fn pair(&self) -> Result<()> {
+        let [first, second] = &self.devices[..] else { return Ok(()) };
+        let code = second.messenger.pairing_code();
+        wait::until(TIMEOUT, "a device to be paired", async || {
+            Ok(Seen::from(first.messenger.add_device(&code).await.map_err(anyhow::Error::from)))
+        })
+        .await?;
+        // A replica that is behind does not list the device yet, so even a refusal may pass.
+        wait::until(TIMEOUT, "the second device to publish its keys", async || {
+            Ok(Seen::from(second.messenger.sync().await.map_err(anyhow::Error::from)))
+        })
+        .await?;
+        wait::until(TIMEOUT, "the second device to hear from the first", async || {
+            first.flush_outbox().await?;
+            second.receive_mailbox().await?;
+            let code = second.messenger.contact_code().await;
+            Ok(Seen::from(code.map(drop).map_err(anyhow::Error::from)))
+        })
+        .await
+    }
+
+    /// Reads the mailboxes of all devices. Counts the greetings that a device shows exactly once.
+    pub(super) async fn read(&self, alices: &[Alice]) -> Result<usize> {
+        let counts = self.devices.iter().map(async |device| {
+            let items = read_at_least(device, alices.len()).await?;
+            let times_shown = |alice: &Alice| items.iter().filter(|item| alice.wrote(item)).count();
+            anyhow::Ok(alices.iter().filter(|alice| times_shown(alice) == 1).count())
+        });
+        Ok(try_join_all(counts).await?.into_iter().sum())
     }
 }
 
-/// A new device that has published `keys` one-time prekeys.
-pub(super) async fn publish(
-    nodes: HttpTransport,
-    new: NewDevice,
-    keys: usize,
-) -> Result<Client<HttpTransport>> {
-    let client = Client::create(SqliteKeyStore::in_memory()?, nodes, new)?;
-    wait::until(TIMEOUT, "a device to publish its keys", async || {
-        match client.publish(keys).await {
-            Err(error) if error.is_retryable() => Ok(Seen::not_yet(error.to_string())),
-            published => Ok(Seen::Done(published?)),
+/// Waits for so many messages or reports of unreadable ones. No sender is online to send a message again.
+async fn read_at_least(device: &App<Observed>, count: usize) -> Result<Vec<Item>> {
+    device.receive_mailbox().await?;
+    wait::until(TIMEOUT, "Bob's messages", async || {
+        let mut items = device.messenger.inbox().await?;
+        items.retain(|item| matches!(item, Item::Message(_) | Item::Unreadable(_)));
+        if items.len() >= count {
+            return Ok(Seen::Done(items));
         }
+        // This also looks again at envelopes that are held because the servers were slow.
+        device.flush_outbox().await?;
+        Ok(Seen::not_yet(format!("{} of {count}", items.len())))
     })
-    .await?;
-    Ok(client)
+    .await
 }
 
 pub(super) struct Alice {
-    pub(super) number: usize,
     pub(super) region: String,
-    client: Client<HttpTransport>,
+    pub(super) app: App<Observed>,
+    pub(super) observed: Observed,
 }
 
-/// Which answer ends a fetch.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Accept {
-    Quorum,
-    AnyAnswer,
-}
-
-/// A one-time prekey.
-pub(super) type Key = (UserId, DeviceId, OneTimePreKeyId);
-
-pub(super) struct Fetch {
-    pub(super) alice: Arc<Alice>,
-    pub(super) bob: Arc<Bob>,
-    idempotency_key: IdempotencyKey,
+/// A first message that is in its sender's outbox.
+pub(super) struct Sent {
+    pub(super) region: String,
     pub(super) took: Duration,
-    pub(super) keys: Vec<Key>,
-    /// Whether the server said that it gave this answer before.
-    pub(super) is_repeated: bool,
-    pub(super) bundles: Vec<DeviceBundle>,
-}
-
-impl Fetch {
-    /// Sends the same request through the nodes of `alice`, until a quorum answers.
-    pub(super) async fn repeat(&self, alice: &Arc<Alice>) -> Result<Self> {
-        alice.fetch(&self.bob, Some(self.idempotency_key.clone()), Accept::Quorum).await
-    }
-
-    /// Whether every device has a valid bundle with this `status`.
-    pub(super) fn all_are(&self, status: OneTimePreKeyStatus) -> bool {
-        let fits = |it: &&DeviceBundle| it.bundle.is_ok() && it.one_time_prekey_status == status;
-        self.bundles.iter().filter(fits).count() == DEVICES as usize
-    }
 }
 
 impl Alice {
-    pub(super) fn new(cluster: &Cluster, number: usize, region: &str) -> Result<Self> {
+    pub(super) async fn register(
+        cluster: &Cluster,
+        mailboxes: &Mailboxes,
+        number: usize,
+        region: &str,
+    ) -> Result<Self> {
         let name = format!("alice-{number}");
-        let nodes = nodes(cluster, cluster.endpoints_from(region)?, &name)?;
-        let new = NewDevice::new(name.parse()?, 1);
-        let client = Client::create(SqliteKeyStore::in_memory()?, nodes, new)?;
-        Ok(Self { number, region: region.to_owned(), client })
+        let observed = Observed::new(nodes(cluster, cluster.endpoints_from(region)?, &name)?);
+        let nodes = observed.clone();
+        let app = App::create(cluster.dir(), mailboxes, &name, 1, nodes, Config::default()).await?;
+        app.register(TIMEOUT).await?;
+        Ok(Self { region: region.to_owned(), app, observed })
     }
 
-    /// The same device in another `region`. Only the device that has made a fetch can repeat it.
-    pub(super) fn moved_to(&self, cluster: &Cluster, region: &str) -> Result<Self> {
-        let nodes = nodes(cluster, cluster.endpoints_from(region)?, self.client.user().as_str())?;
-        let client = Client::import(SqliteKeyStore::in_memory()?, nodes, &self.client.export()?)?;
-        Ok(Self { number: self.number, region: region.to_owned(), client })
-    }
-
-    /// Fetches the bundles of `bob`, again and again under one idempotency key until it can `accept` the answer.
-    pub(super) async fn fetch(
-        self: &Arc<Self>,
-        bob: &Arc<Bob>,
-        idempotency_key: Option<IdempotencyKey>,
-        accept: Accept,
-    ) -> Result<Fetch> {
-        let mut options = FetchOptions { idempotency_key, ..FetchOptions::default() };
+    /// Writes to `bob`, and waits until the outbox has an envelope for each of his devices.
+    pub(super) async fn greet(&self, bob: &Bob) -> Result<Sent> {
         let began = Instant::now();
-        let what = format!("a fetch in {}", self.region);
-        let fetched = wait::until(TIMEOUT, &what, async || {
-            let (idempotency_key, seen) = match self.client.fetch(&bob.user, &options).await {
-                Ok(fetched) if fetched.as_of.is_some() && accept == Accept::Quorum => {
-                    (fetched.idempotency_key, "an answer without a quorum".to_owned())
-                }
-                Err(
-                    ref error @ (FetchError::Call { ref idempotency_key, .. }
-                    | FetchError::DeviceList { ref idempotency_key, .. }),
-                ) if error.is_retryable() => (idempotency_key.clone(), error.to_string()),
-                fetched => return Ok(Seen::Done(fetched?)),
-            };
-            options.idempotency_key = Some(idempotency_key);
-            Ok(Seen::NotYet(seen))
+        let name = bob.user.as_str();
+        wait::until(TIMEOUT, &format!("a first message in {}", self.region), async || {
+            // A call with the same id sends nothing twice.
+            let unsent = self.app.messenger.send(name, &[name], self.greeting()).await?;
+            let Some(recipient) = unsent.first() else { return Ok(Seen::Done(())) };
+            ensure!(!recipient.reason.is_final(), "{recipient}");
+            Ok(Seen::not_yet(recipient.to_string()))
         })
         .await?;
-        let key = |it: &DeviceBundle| Some((bob.user.clone(), it.device, it.one_time_prekey?));
-        Ok(Fetch {
-            alice: Arc::clone(self),
-            bob: Arc::clone(bob),
-            idempotency_key: fetched.idempotency_key,
-            took: began.elapsed(),
-            keys: fetched.bundles.iter().filter_map(key).collect(),
-            is_repeated: fetched.repeated,
-            bundles: fetched.bundles,
-        })
+        Ok(Sent { region: self.region.clone(), took: began.elapsed() })
     }
 
-    /// Sends a message to one of Bob's devices. Fails unless that reads it and holds the same session keys.
-    pub(super) fn write(&self, bob: &Bob, bundle: DeviceBundle) -> Result<()> {
-        let device = bob.devices.iter().find(|it| it.address().device() == bundle.device);
-        let device = device.context("Bob has no such device")?;
-        let text = format!("Hello Bob, this is Alice {} in {}.", self.number, self.region);
-        let sent = self.client.initiate(bundle.bundle?, text.as_bytes(), APP_AD)?;
-        let Received::New { payload, session } = device.receive_offline(&sent.message, APP_AD)?
-        else {
-            bail!("a message came twice");
-        };
-        ensure!(agree(&sent.session, &session), "the two sides of a handshake have different keys");
-        ensure!(payload.as_bytes() == text.as_bytes(), "Bob read another text than Alice wrote");
-        Ok(())
+    fn greeting(&self) -> String {
+        format!("Hello Bob, this is {} in {}.", self.app.user, self.region)
     }
-}
 
-/// Whether both sides hold the same root key, chain key and transcript.
-fn agree(alice: &Session, bob: &Session) -> bool {
-    let (Some(alice), Some(bob)) = (alice.keys.as_ref(), bob.keys.as_ref()) else { return false };
-    alice.root().as_bytes() == bob.root().as_bytes()
-        && alice.chain().as_bytes() == bob.chain().as_bytes()
-        && alice.transcript() == bob.transcript()
+    fn wrote(&self, item: &Item) -> bool {
+        let Item::Message(message) = item else { return false };
+        message.from == self.app.user && message.text == self.greeting().as_bytes()
+    }
 }
 
 /// The nodes at `endpoints`, as `user` sees them.
@@ -190,6 +154,6 @@ pub(super) fn nodes(
     user: &str,
 ) -> Result<HttpTransport> {
     let endpoints = endpoints.into_iter().map(|endpoint| endpoint.parse());
-    let config = Config::new(endpoints.collect::<Result<_, _>>()?, user.parse()?)?;
+    let config = http::Config::new(endpoints.collect::<Result<_, _>>()?, user.parse()?)?;
     Ok(HttpTransport::new(cluster.as_user(config, user)))
 }

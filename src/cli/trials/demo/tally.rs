@@ -3,13 +3,10 @@
 use std::{collections::BTreeSet, fmt, iter};
 
 use anyhow::{Result, ensure};
-use oncekey_api::bundle::OneTimePreKeyStatus;
 use oncekey_cli::table::Table;
+use oncekey_local::observed::IssuedKey;
 
-use super::people::{Fetch, Key};
-
-/// Failures shown below the tables.
-const FAILURES_SHOWN: usize = 5;
+use super::people::Sent;
 
 pub(super) struct Tally {
     regions: Vec<String>,
@@ -17,7 +14,6 @@ pub(super) struct Tally {
     published: usize,
     times: Table,
     checks: Vec<Check>,
-    failures: Vec<String>,
 }
 
 struct Check {
@@ -26,65 +22,33 @@ struct Check {
     holds: bool,
 }
 
-/// What became of the first messages.
-#[derive(Default)]
-pub(super) struct Messages {
-    sent: usize,
-    failures: Vec<String>,
-}
-
-impl Messages {
-    pub(super) fn count(&mut self, outcome: Result<()>) {
-        self.sent += 1;
-        self.failures.extend(outcome.err().map(|error| format!("{error:#}")));
-    }
-}
-
 impl Tally {
     pub(super) fn new<'a>(regions: impl Iterator<Item = &'a str>, published: usize) -> Self {
         let regions: Vec<_> = regions.collect();
-        let times = Table::new(&[&["median time of a fetch"], &regions[..]].concat());
+        let times = Table::new(&[&["time to send a first message"], &regions[..]].concat());
         let regions = regions.into_iter().map(str::to_owned).collect();
-        Self { regions, published, times, checks: Vec::new(), failures: Vec::new() }
+        Self { regions, published, times, checks: Vec::new() }
     }
 
     /// Adds the times of one round.
-    pub(super) fn times(&mut self, round: impl Into<String>, fetches: &[Fetch]) {
-        let medians = self.regions.iter().map(|region| {
-            let own = fetches.iter().filter(|fetch| fetch.alice.region == *region);
-            let mut times: Vec<_> = own.map(|fetch| fetch.took).collect();
-            times.sort_unstable();
-            let median = times.get(times.len() / 2).copied().unwrap_or_default();
-            format!("{:5} ms", median.as_millis())
+    pub(super) fn times(&mut self, round: impl Into<String>, sent: &[Sent]) {
+        let times = self.regions.iter().map(|region| {
+            let message = sent.iter().find(|message| message.region == *region);
+            message.map_or_else(String::new, |message| format!("{:5} ms", message.took.as_millis()))
         });
-        self.times.row(iter::once(round.into()).chain(medians));
+        self.times.row(iter::once(round.into()).chain(times));
     }
 
-    /// Checks the `fetches` of a region that was cut off. It must serve bundles, and must not hand out keys.
-    pub(super) fn cut_off(&mut self, region: &str, fetches: &[Fetch]) {
-        let served = fetches.iter().filter(|it| it.all_are(OneTimePreKeyStatus::Unavailable));
-        let name = format!("fetches served in {region} during the cut");
-        self.all(&name, served.count(), fetches.len());
+    /// Checks the `keys` of the message that a region has sent while it was cut off. There must be none.
+    pub(super) fn cut_off(&mut self, region: &str, keys: &[IssuedKey]) {
+        let value = if keys.is_empty() { "sent" } else { "took a key" };
+        self.check(&format!("first message from {region} during the cut"), value, keys.is_empty());
     }
 
-    /// Checks the keys of all `fetches`, of which `same` got their keys again when they were repeated.
-    pub(super) fn keys(&mut self, fetches: &[Fetch], same: usize, is_exhausted: bool) {
-        self.handed_out(&fetches.iter().flat_map(|fetch| &fetch.keys).collect::<Vec<_>>());
-        let repeated = fetches.iter().filter(|fetch| !fetch.keys.is_empty()).count();
-        self.all("fetches repeated elsewhere, same keys", same, repeated);
-        let value = if is_exhausted { "exhausted" } else { "not exhausted" };
-        self.check("fetch after the last key", value, is_exhausted);
-    }
-
-    fn handed_out(&mut self, keys: &[&Key]) {
+    pub(super) fn handed_out(&mut self, keys: &[IssuedKey]) {
         let twice = keys.len() - keys.iter().collect::<BTreeSet<_>>().len();
         self.all("keys handed out", keys.len(), self.published);
         self.check("keys handed out twice", twice, twice == 0);
-    }
-
-    pub(super) fn messages(&mut self, Messages { sent, failures }: Messages) {
-        self.all("handshakes agreed, messages decrypted", sent - failures.len(), sent);
-        self.failures.extend(failures.into_iter().take(FAILURES_SHOWN));
     }
 
     pub(super) fn false_keys(&mut self, are_refused: bool) {
@@ -97,7 +61,7 @@ impl Tally {
     }
 
     /// `part` of `whole`, which must be all of it. Nothing of nothing would show nothing.
-    fn all(&mut self, name: &str, part: usize, whole: usize) {
+    pub(super) fn all(&mut self, name: &str, part: usize, whole: usize) {
         self.check(name, format_args!("{part} of {whole}"), part == whole && whole > 0);
     }
 
@@ -116,22 +80,27 @@ impl fmt::Display for Tally {
         for Check { name, value, holds } in &self.checks {
             write!(f, "\n{name:39}{value:>13}{}", if *holds { "" } else { "  <- wrong" })?;
         }
-        self.failures.iter().try_for_each(|failure| write!(f, "\n{failure}"))
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use oncekey_types::{DeviceId, OneTimePreKeyId};
+    use oncekey_types::{DeviceId, OneTimePreKeyId, PreKeyKind};
 
     use super::*;
 
     #[test]
     fn a_key_that_was_handed_out_twice_fails_the_demo() {
         let verdict = |ids: [u32; 2]| {
-            let keys = ids.map(|id| ("bob".parse().unwrap(), DeviceId(1), OneTimePreKeyId(id)));
+            let keys = ids.map(|id| IssuedKey {
+                user: "bob".parse().unwrap(),
+                device: DeviceId(1),
+                kind: PreKeyKind::X25519,
+                id: OneTimePreKeyId(id),
+            });
             let mut tally = Tally::new(iter::empty(), 2);
-            tally.handed_out(&keys.each_ref());
+            tally.handed_out(&keys);
             tally.verdict()
         };
         assert!(verdict([1, 2]).is_ok());
