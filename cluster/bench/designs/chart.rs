@@ -31,11 +31,11 @@ const BOLD: &str = r#"font-size="14" font-weight="600""#;
 type Part = (&'static str, &'static str, &'static str, fn(&Outcome) -> usize);
 
 const PARTS: [Part; 5] = [
-    ("delivered", "", "#a9dbbb", |it| it.with_key),
-    ("delivered without one-time prekey", "no one-time prekey", "#f2c744", |it| it.without_key),
-    ("key twice, sent again", "sent again", "#9a6fd8", |it| it.sent_again),
-    ("key twice, message lost", "messages lost", "#cf222e", |it| it.lost),
-    ("no bundle, not sent", "not sent", "#424a53", |it| it.no_bundle),
+    ("read at once", "", "#a9dbbb", |count| count.with_key),
+    ("read, no one-time prekey", "no one-time prekey", "#f2c744", |count| count.without_key),
+    ("read after the sender is back and resends", "need a resend", "#9a6fd8", |count| count.resent),
+    ("unreadable", "unreadable", "#cf222e", |count| count.unreadable),
+    ("waiting for servers", "waiting", "#424a53", |count| count.waiting),
 ];
 
 pub(super) fn svg(load: &Load, all: &[Measured]) -> Result<String, fmt::Error> {
@@ -70,7 +70,7 @@ pub(super) fn svg(load: &Load, all: &[Measured]) -> Result<String, fmt::Error> {
     for (name, _, colour, _) in PARTS {
         svg.rect((x, bottom + 16.0), (12.0, 12.0), colour)?;
         svg.text((x + 17.0, bottom + 26.0), INK, "", name)?;
-        x += 38.0 + 6.1 * number(name.len());
+        x += 40.0 + 5.9 * number(name.len());
     }
     Ok(svg.0 + "</svg>\n")
 }
@@ -78,8 +78,8 @@ pub(super) fn svg(load: &Load, all: &[Measured]) -> Result<String, fmt::Error> {
 fn servers(design: Design) -> &'static str {
     match design {
         Design::SingleRegion => "Oncekey in one region",
-        Design::Eventual => "a replica in each region",
-        Design::Detection => "the same, and send again",
+        Design::Eventual => "local replicas, no resends",
+        Design::Detection => "local replicas, with resends",
         Design::Raft => "Oncekey in three regions",
     }
 }
@@ -100,9 +100,13 @@ impl Svg {
     fn head(&mut self, load: &Load) -> fmt::Result {
         let title = "What it costs to hand out each one-time prekey at most once";
         self.text((MARGIN, 32.0), INK, r#"font-size="17" font-weight="600""#, title)?;
-        let measured = format!("Measured on one machine, with round trips of {}", load.regions);
+        let measured = format!(
+            "Messenger on one machine, in a {} build, with round trips of {}",
+            tables::BUILD,
+            load.regions
+        );
         self.text((MARGIN, 51.0), FAINT, "", &measured)?;
-        self.text((TIMES_X - 30.0, TOP - 28.0), INK, BOLD, "Time of a first contact")?;
+        self.text((TIMES_X - 30.0, TOP - 28.0), INK, BOLD, "Time to send a first message")?;
         self.text((TIMES_X - 30.0, TOP - 10.0), FAINT, "", "p50 / p99 in ms, while all is well")?;
         let fate = format!("What becomes of {} first messages when …", load.contacts());
         self.text((SITUATIONS_X, TOP - 28.0), INK, BOLD, &fate)?;
@@ -140,7 +144,7 @@ impl Svg {
             }
         }
         if outcome.with_key == load.contacts() {
-            self.text((left, below), FAINT, "", "all delivered")?;
+            self.text((left, below), FAINT, "", "all read at once")?;
         }
         Ok(())
     }

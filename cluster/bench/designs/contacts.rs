@@ -1,6 +1,6 @@
-//! First contacts with the client library, and what becomes of their messages.
+//! First messages between messengers with the default configuration, and what becomes of them.
 //!
-//! Only the fetch is timed. Recipients are offline meanwhile, and open their messages when the situation is over.
+//! Only `send` is timed. Recipients are offline meanwhile, and read their mailboxes when the situation is over.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,207 +8,216 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result};
-use futures_util::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
-use oncekey_client::{
-    handshake::{
-        Client, DeviceBundle, FetchOptions, NewDevice, Received, SqliteKeyStore,
-        error::ReceiveError,
-    },
-    http::HttpTransport,
-};
+use anyhow::Result;
+use futures_util::future::try_join_all;
+use oncekey_client::{Config, Item, http::HttpTransport};
 use oncekey_local::{
+    app::{App, Mailboxes},
     continents::LEADING,
-    wait::{self, Seen},
+    observed::Observed,
 };
-use oncekey_types::{OneTimePreKeyId, UserId};
+use oncekey_types::UserId;
 use rand::seq::SliceRandom as _;
+use tempfile::TempDir;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until, timeout},
 };
 
 use super::{
-    experiment::Load,
+    experiment::{Load, Situation},
     servers::{LIMIT, Servers},
 };
 
-type Device = Arc<Client<HttpTransport>>;
+/// The bundle for a resend may again have a key that another sender gets, too.
+const RESENDS_MAX: usize = 4;
 
-/// Requests at the same time, when keys are published and connections are opened.
-const CONCURRENT: usize = 16;
-const TEXT: &[u8] = b"hello";
-
-/// What became of the first contacts of one situation. Each is counted once from `no_bundle` to `with_key`.
+/// What became of the first messages of one situation. Each is counted once from `waiting` to `with_key`.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
-    /// For each region, how long its senders waited for a checked bundle, ascending; without those who got none.
+    /// For each region, how long `send` took, ascending; without the messages that are waiting.
     times: BTreeMap<String, Vec<Duration>>,
-    /// The sender got no bundle in time, so it knows that it has sent nothing.
-    pub(super) no_bundle: usize,
-    /// The recipient's client did not open the message.
-    pub(super) lost: usize,
-    /// The recipient refused the message and told the sender, whose next message was opened.
-    pub(super) sent_again: usize,
-    /// The message was opened, but has no one-time prekey.
+    /// The sender got no bundle in time. Its messenger keeps the message, and tries again later.
+    pub(super) waiting: usize,
+    /// The message was sent, but its recipient has not read it.
+    pub(super) unreadable: usize,
+    /// The recipient read the message only after its sender had come online and sent it again.
+    pub(super) resent: usize,
+    /// The message was read at once, but has no one-time prekey.
     pub(super) without_key: usize,
     pub(super) with_key: usize,
-    /// Bundles whose one-time prekey was in an earlier bundle.
+    /// Bundles of first transmissions with a one-time prekey that was in an earlier bundle.
     pub(super) twice: usize,
 }
 
 impl Outcome {
-    /// The time within which `percent` of the bundles in `region` came; none if there were none.
+    /// The time within which `percent` of the messages in `region` were sent; none if there were none.
     pub(super) fn percentile(&self, region: &str, percent: usize) -> Option<Duration> {
         let times = self.times.get(region)?;
         times.get((times.len() * percent).div_ceil(100).checked_sub(1)?).copied()
     }
 }
 
-pub(super) struct Recipients {
-    devices: Vec<Device>,
-    /// The one-time prekeys that senders have got.
-    seen: BTreeSet<(UserId, OneTimePreKeyId)>,
-    /// Senders so far. Each situation has new ones, so that every fetch is a first contact.
-    senders: usize,
-}
-
-/// For each region, who writes to whom, in order.
-pub(super) struct Senders(Vec<(String, Vec<(Device, Device)>)>);
-
-pub(super) struct Contact {
+struct Person {
     region: String,
-    sender: Device,
-    recipient: Device,
-    took: Duration,
-    bundle: Option<DeviceBundle>,
+    app: App<Observed>,
+    observed: Observed,
 }
 
-fn device(name: &str, nodes: HttpTransport) -> Result<Device> {
-    let new = NewDevice::new(name.parse()?, 1);
-    // The designs that are compared keep only prekeys for X25519.
-    let config = oncekey_client::Config { one_time_kem_prekeys: 0, ..Default::default() };
-    Ok(Arc::new(Client::create(SqliteKeyStore::in_memory()?, nodes, new)?.with_config(config)))
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Pair {
+    sender: UserId,
+    recipient: UserId,
 }
 
-impl Recipients {
-    pub(super) async fn publish(servers: &Servers, load: &Load) -> Result<Self> {
-        let devices = stream::iter(0..load.recipients).map(async |number| {
-            let name = format!("recipient-{number}");
-            let device = device(&name, HttpTransport::new(servers.config(LEADING, &name)?))?;
-            device.publish(load.pool).await.with_context(|| format!("{name} cannot publish"))?;
-            anyhow::Ok(device)
-        });
-        let devices = devices.buffered(CONCURRENT).try_collect().await?;
-        Ok(Self { devices, seen: BTreeSet::new(), senders: 0 })
+/// The users of one situation. They are all new, so every message is a first contact and every pool is full.
+pub(super) struct Contacts {
+    recipients: Vec<Arc<Person>>,
+    senders: Vec<Arc<Person>>,
+    /// The messages that were sent, and have not been read so far.
+    unread: BTreeSet<Pair>,
+    /// The messages whose first bundle had a one-time prekey.
+    with_key: BTreeSet<Pair>,
+    pub(super) outcome: Outcome,
+    _folder: TempDir,
+}
+
+impl Contacts {
+    /// Registers all users. The senders of a region share connections, which are open afterwards.
+    pub(super) async fn register(
+        servers: &Servers,
+        load: &Load,
+        situation: Situation,
+    ) -> Result<Self> {
+        let folder = tempfile::tempdir()?;
+        let mailboxes = Mailboxes::default();
+        let register = async |role: &str, region: &str, count: usize| {
+            let connections = HttpTransport::new(servers.config(region, role)?);
+            let people = (0..count).map(async |number| {
+                let name = format!("{role}-{situation:?}-{region}-{number}");
+                let nodes = Observed::new(connections.with_config(servers.config(region, &name)?));
+                let observed = nodes.clone();
+                let config = Config::default();
+                let app = App::create(folder.path(), &mailboxes, &name, 1, nodes, config).await?;
+                app.register(LIMIT).await?;
+                anyhow::Ok(Arc::new(Person { region: region.to_owned(), app, observed }))
+            });
+            try_join_all(people).await
+        };
+        let recipients = register("recipient", LEADING, load.recipients).await?;
+        let senders = load.regions.names().map(|region| register("sender", region, load.senders));
+        let senders = try_join_all(senders).await?.concat();
+        Ok(Self {
+            recipients,
+            senders,
+            unread: BTreeSet::new(),
+            with_key: BTreeSet::new(),
+            outcome: Outcome::default(),
+            _folder: folder,
+        })
     }
 
-    /// New senders. Those of a region share connections, which are open already.
-    pub(super) async fn senders(&mut self, servers: &Servers, load: &Load) -> Result<Senders> {
-        let someone = self.devices.first().context("there is no recipient")?.user();
-        let (mut regions, mut openers) = (Vec::new(), Vec::new());
-        for region in load.regions.names() {
-            let nodes = HttpTransport::new(servers.config(region, "opener")?);
-            let mut pairs = Vec::new();
-            for _ in 0..load.senders {
-                self.senders += 1;
-                let name = format!("sender-{}", self.senders);
-                let sender = device(&name, nodes.with_config(servers.config(region, &name)?))?;
-                pairs.extend(self.devices.iter().map(|to| (Arc::clone(&sender), Arc::clone(to))));
-            }
-            // In the same order, all regions would fetch the same user at the same time.
-            pairs.shuffle(&mut rand::rng());
-            regions.push((region.to_owned(), pairs));
-            openers.push(device("opener", nodes)?);
+    /// Starts each `send` at its time, however long the earlier ones take, and waits for all.
+    pub(super) async fn send(&mut self, load: &Load) -> Result<()> {
+        let mut order = Vec::new();
+        for sender in &self.senders {
+            order
+                .extend(self.recipients.iter().map(|to| (Arc::clone(sender), to.app.user.clone())));
         }
-        let reads = openers.iter().flat_map(|opener| {
-            let read = async || {
-                Ok(Seen::from(opener.refresh_device_list(someone).await.context("a read failed")))
-            };
-            (0..CONCURRENT).map(move |_| wait::until(LIMIT, "a connection", read))
-        });
-        try_join_all(reads).await?;
-        Ok(Senders(regions))
-    }
-
-    /// Sends a message for each contact that has a bundle, and lets its recipient open it. With `sends_again`, a recipient
-    /// who finds that the one-time prekey is used up has the sender start again with a new bundle.
-    pub(super) async fn deliver(
-        &mut self,
-        contacts: Vec<Contact>,
-        sends_again: bool,
-    ) -> Result<Outcome> {
-        let mut outcome = Outcome::default();
-        let mut refused = Vec::new();
-        for mut contact in contacts {
-            let Some(bundle) = contact.bundle.take() else {
-                outcome.no_bundle += 1;
+        order.shuffle(&mut rand::rng());
+        let interval = load.length / u32::try_from(order.len())?;
+        let patience = load.patience;
+        let mut due = Instant::now();
+        let mut sends = JoinSet::new();
+        for (sender, recipient) in order {
+            due += interval;
+            sends.spawn(async move {
+                sleep_until(due).await;
+                let took = sender.greet(&recipient, patience).await;
+                (sender, recipient, took)
+            });
+        }
+        for (sender, recipient, took) in sends.join_all().await {
+            let Some(took) = took? else {
+                self.outcome.waiting += 1;
                 continue;
             };
-            outcome.times.entry(contact.region.clone()).or_default().push(contact.took);
-            let has_key = bundle.one_time_prekey.is_some();
-            match self.send(&contact, bundle, &mut outcome)? {
-                Ok(Received::New { .. }) if has_key => outcome.with_key += 1,
-                Ok(Received::New { .. }) => outcome.without_key += 1,
-                Err(ReceiveError::OneTimePreKeyAlreadyUsed { .. }) if sends_again => {
-                    refused.push(contact)
-                }
-                Ok(Received::Duplicate { .. }) | Err(_) => outcome.lost += 1,
-            }
+            self.outcome.times.entry(sender.region.clone()).or_default().push(took);
+            self.unread.insert(Pair { sender: sender.app.user.clone(), recipient });
         }
-        // A replica hands out no key twice by itself, so this ends when the pools are empty, at the latest.
-        while let Some(contact) = refused.pop() {
-            let bundle = fetch(&contact.sender, contact.recipient.user(), LIMIT).await;
-            let bundle = bundle.context("a sender got no second bundle")?;
-            match self.send(&contact, bundle, &mut outcome)? {
-                Ok(Received::New { .. }) => outcome.sent_again += 1,
-                Err(ReceiveError::OneTimePreKeyAlreadyUsed { .. }) => refused.push(contact),
-                Ok(Received::Duplicate { .. }) | Err(_) => outcome.lost += 1,
-            }
-        }
-        outcome.times.values_mut().for_each(|times| times.sort_unstable());
-        Ok(outcome)
+        self.outcome.times.values_mut().for_each(|times| times.sort_unstable());
+        self.count_keys();
+        Ok(())
     }
 
-    /// Sends one message, and returns what the recipient's client makes of it.
-    fn send(
-        &mut self,
-        Contact { sender, recipient, .. }: &Contact,
-        bundle: DeviceBundle,
-        outcome: &mut Outcome,
-    ) -> Result<Result<Received, ReceiveError>> {
-        if let Some(id) = bundle.one_time_prekey {
-            outcome.twice += usize::from(!self.seen.insert((recipient.user().clone(), id)));
+    fn count_keys(&mut self) {
+        let mut seen = BTreeSet::new();
+        for sender in &self.senders {
+            for fetch in sender.observed.fetches() {
+                let Some(key) = fetch.keys.first() else { continue };
+                let recipient = key.user.clone();
+                self.with_key.insert(Pair { sender: sender.app.user.clone(), recipient });
+                self.outcome.twice += usize::from(fetch.keys.iter().any(|key| seen.contains(key)));
+                seen.extend(fetch.keys);
+            }
         }
-        let sent = sender.initiate(bundle.bundle?, TEXT, b"")?;
-        Ok(recipient.receive_offline(&sent.message, b""))
+    }
+
+    /// Lets the recipients come online and read what they can.
+    pub(super) async fn read(&mut self) -> Result<()> {
+        for pair in self.deliver().await? {
+            if self.with_key.contains(&pair) {
+                self.outcome.with_key += 1;
+            } else {
+                self.outcome.without_key += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Carries the recipients' resend requests to the senders, and their answers back.
+    pub(super) async fn resend(&mut self) -> Result<()> {
+        for _ in 0..RESENDS_MAX {
+            if self.unread.is_empty() {
+                break;
+            }
+            try_join_all(self.recipients.iter().map(|person| person.app.flush_outbox())).await?;
+            self.outcome.resent += self.deliver().await?.len();
+        }
+        Ok(())
+    }
+
+    /// The senders of unread messages come online, and then all recipients. Returns the messages that these read.
+    async fn deliver(&mut self) -> Result<Vec<Pair>> {
+        for sender in &self.senders {
+            if self.unread.iter().any(|pair| pair.sender == sender.app.user) {
+                sender.app.receive_mailbox().await?;
+                sender.app.flush_outbox().await?;
+            }
+        }
+        try_join_all(self.recipients.iter().map(|person| person.app.receive_mailbox())).await?;
+        let mut read = Vec::new();
+        for recipient in &self.recipients {
+            for item in recipient.app.take_inbox().await? {
+                let Item::Message(message) = item else { continue };
+                let pair = Pair { sender: message.from, recipient: recipient.app.user.clone() };
+                read.extend(self.unread.take(&pair));
+            }
+        }
+        self.outcome.unreadable = self.unread.len();
+        Ok(read)
     }
 }
 
-impl Senders {
-    /// Starts each fetch at its time, however long the earlier ones take, and waits for all.
-    pub(super) async fn fetch(self, load: &Load) -> Result<Vec<Contact>> {
-        let interval = load.length / u32::try_from(load.contacts())?;
-        let (start, patience, regions) = (Instant::now(), load.patience, self.0.len());
-        let mut fetches = JoinSet::new();
-        for (turn, (region, pairs)) in self.0.into_iter().enumerate() {
-            for (number, (sender, recipient)) in pairs.into_iter().enumerate() {
-                let due = start + interval * u32::try_from(number * regions + turn)?;
-                let region = region.clone();
-                fetches.spawn(async move {
-                    sleep_until(due).await;
-                    let began = Instant::now();
-                    let bundle = fetch(&sender, recipient.user(), patience).await;
-                    Contact { region, sender, recipient, took: began.elapsed(), bundle }
-                });
-            }
-        }
-        Ok(fetches.join_all().await)
+impl Person {
+    /// Returns the time until the message was in the outbox, or none if it still waits for a bundle.
+    async fn greet(&self, recipient: &UserId, patience: Duration) -> Result<Option<Duration>> {
+        let name = recipient.as_str();
+        let began = Instant::now();
+        let Ok(unsent) = timeout(patience, self.app.messenger.send(name, &[name], "hello")).await
+        else {
+            return Ok(None);
+        };
+        Ok(unsent?.is_empty().then(|| began.elapsed()))
     }
-}
-
-/// The bundle of `user`, if the library gets one in time and accepts it.
-async fn fetch(sender: &Device, user: &UserId, patience: Duration) -> Option<DeviceBundle> {
-    let fetched = timeout(patience, sender.fetch(user, &FetchOptions::default())).await;
-    fetched.ok()?.ok()?.bundles.pop().filter(|device| device.bundle.is_ok())
 }

@@ -1,4 +1,5 @@
-//! A prekey store with eventual consistency, as a rival. It speaks as much of the API as a first contact needs.
+//! A prekey store with eventual consistency, as a rival. It speaks as much of the API as a messenger needs to register
+//! and to make a first contact.
 //!
 //! Each region has a replica that answers from its own memory, and tells the others afterwards. It is given every
 //! advantage: it has no disk, checks nothing, and picks keys at random, so that two replicas rarely pick the same.
@@ -12,19 +13,24 @@ use std::{
 use anyhow::Result;
 use axum::{
     Json, Router,
-    extract::{Path, State},
+    extract::{Path, RawQuery, State},
     http::StatusCode,
+    response::{IntoResponse, Response},
     routing::{get, post, put},
     serve::ListenerExt as _,
 };
 use oncekey_api::{
+    Code, Problem,
     bundle::{Bundle, BundledPreKey, Fetched, OneTimePreKeyStatus},
-    device::{Pool, Register, Registered},
+    device::{AddOneTimePreKeys, Pool, PutAccessKey, Register, Registered, Status},
     path,
     user::{Device, User},
 };
-use oncekey_local::Network;
-use oncekey_types::{DeviceId, OneTimePreKeyId, PreKeyKind, RegistrationId, UnixSeconds, UserId};
+use oncekey_local::{Network, observed::IssuedKey};
+use oncekey_types::{
+    ByteString, DeviceId, HashedAccessKey, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq,
+    UnixSeconds, UserId, key::OneTimePreKey,
+};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
@@ -36,6 +42,8 @@ use tokio::{
 /// Each user has one device, which registers once.
 const DEVICE: DeviceId = DeviceId(1);
 const REGISTRATION: RegistrationId = RegistrationId(1);
+const DEVICE_LIST_SEQ: Option<Seq> = Some(Seq(1));
+const KINDS: [PreKeyKind; 2] = [PreKeyKind::X25519, PreKeyKind::MlKem1024];
 
 /// A replica, which runs until it is dropped.
 pub(super) struct Replica {
@@ -48,16 +56,31 @@ pub(super) struct Replica {
 }
 
 struct Store {
-    users: Mutex<BTreeMap<UserId, Register>>,
+    users: Mutex<BTreeMap<UserId, Record>>,
     /// The changes that wait for each other replica. The benchmark's load bounds them.
-    others: Vec<mpsc::UnboundedSender<Change>>,
+    others: Vec<mpsc::UnboundedSender<(UserId, Change)>>,
+}
+
+/// What a replica has of a user.
+struct Record {
+    device: Register,
+    pools: BTreeMap<PreKeyKind, KeyPool>,
+    access_key: Option<HashedAccessKey>,
+}
+
+#[derive(Default)]
+struct KeyPool {
+    keys: Vec<OneTimePreKey>,
+    highest_accepted: Option<OneTimePreKeyId>,
 }
 
 /// What a replica tells the others.
 #[derive(Clone, Serialize, Deserialize)]
 enum Change {
-    Registered(UserId, Box<Register>),
-    HandedOut(UserId, OneTimePreKeyId),
+    Registered(Box<Register>),
+    Added(Box<AddOneTimePreKeys>),
+    AccessKey(HashedAccessKey),
+    HandedOut(PreKeyKind, OneTimePreKeyId),
 }
 
 impl Replica {
@@ -90,12 +113,20 @@ impl Replica {
     }
 
     /// The one-time prekeys that it would still hand out.
-    pub(super) fn keys(&self) -> Vec<(UserId, OneTimePreKeyId)> {
-        let users = self.store.users();
-        let keys = users.iter().flat_map(|(user, device)| {
-            device.one_time_prekeys.iter().map(|key| (user.clone(), key.id))
-        });
-        keys.collect()
+    pub(super) fn keys(&self) -> Vec<IssuedKey> {
+        let mut keys = Vec::new();
+        for (user, record) in self.store.users().iter() {
+            for (&kind, pool) in &record.pools {
+                let ids = pool.keys.iter().map(|key| key.id);
+                keys.extend(ids.map(|id| IssuedKey {
+                    user: user.clone(),
+                    device: DEVICE,
+                    kind,
+                    id,
+                }));
+            }
+        }
+        keys
     }
 }
 
@@ -108,26 +139,95 @@ impl Drop for Replica {
 }
 
 impl Store {
-    fn users(&self) -> MutexGuard<'_, BTreeMap<UserId, Register>> {
+    fn users(&self) -> MutexGuard<'_, BTreeMap<UserId, Record>> {
         self.users.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn apply(&self, change: Change) {
-        match change {
-            Change::Registered(user, device) => drop(self.users().insert(user, *device)),
-            Change::HandedOut(user, id) => {
-                if let Some(device) = self.users().get_mut(&user) {
-                    device.one_time_prekeys.retain(|key| key.id != id);
-                }
+    fn apply(&self, user: UserId, change: Change) {
+        let mut users = self.users();
+        match (change, users.get_mut(&user)) {
+            (Change::Registered(device), None) => drop(users.insert(user, Record::new(*device))),
+            (Change::Added(added), Some(record)) if added.seq > record.device.seq => {
+                record.device.seq = added.seq;
+                record.add(added.kind, added.one_time_prekeys);
             }
+            (Change::AccessKey(key), Some(record)) => record.access_key = Some(key),
+            (Change::HandedOut(kind, id), Some(record)) => {
+                record.pool(kind).keys.retain(|key| key.id != id);
+            }
+            // The change is a retry, or its user is unknown.
+            _ => {}
         }
     }
 
-    fn announce(&self, change: &Change) {
+    fn announce(&self, user: &UserId, change: &Change) {
         for other in &self.others {
             // Fails only if the other replica is lost.
-            let _ = other.send(change.clone());
+            let _ = other.send((user.clone(), change.clone()));
         }
+    }
+
+    fn write(&self, user: &UserId, change: Change) {
+        self.announce(user, &change);
+        self.apply(user.clone(), change);
+    }
+
+    fn reply<R>(&self, user: &UserId, reply: impl FnOnce(&mut Record) -> R) -> Reply<R> {
+        let mut users = self.users();
+        let record = users.get_mut(user).ok_or(UnknownUser)?;
+        Ok(Json(reply(record)))
+    }
+}
+
+impl Record {
+    fn new(mut device: Register) -> Self {
+        let keys = std::mem::take(&mut device.one_time_prekeys);
+        let mut record = Self { device, pools: BTreeMap::new(), access_key: None };
+        record.add(PreKeyKind::X25519, keys);
+        record
+    }
+
+    fn pool(&mut self, kind: PreKeyKind) -> &mut KeyPool {
+        self.pools.entry(kind).or_default()
+    }
+
+    fn add(&mut self, kind: PreKeyKind, keys: Vec<OneTimePreKey>) {
+        let pool = self.pool(kind);
+        pool.highest_accepted = keys.last().map(|key| key.id).or(pool.highest_accepted);
+        pool.keys.extend(keys);
+    }
+
+    fn describe(&mut self, kind: PreKeyKind) -> Pool {
+        let signed_prekey = self.device.signed_prekey.as_ref().map(|key| key.id);
+        let pool = self.pool(kind);
+        let count = u32::try_from(pool.keys.len()).unwrap_or(u32::MAX);
+        Pool {
+            kind,
+            count,
+            low_watermark: 0,
+            signed_prekey,
+            highest_accepted: pool.highest_accepted,
+        }
+    }
+
+    fn take_any(&mut self, kind: PreKeyKind) -> BundledPreKey {
+        let keys = &mut self.pool(kind).keys;
+        if keys.is_empty() {
+            return BundledPreKey { kind, status: OneTimePreKeyStatus::Exhausted, prekey: None };
+        }
+        let key = keys.remove(rand::random_range(0..keys.len()));
+        BundledPreKey { kind, status: OneTimePreKeyStatus::Issued, prekey: Some(key) }
+    }
+}
+
+type Reply<R> = Result<Json<R>, UnknownUser>;
+
+struct UnknownUser;
+
+impl IntoResponse for UnknownUser {
+    fn into_response(self) -> Response {
+        let problem = Problem::new(Code::UnknownUser, "the user has no device");
+        (StatusCode::NOT_FOUND, Json(problem)).into_response()
     }
 }
 
@@ -138,7 +238,10 @@ fn listen() -> Result<std::net::TcpListener> {
 }
 
 /// Sends each change at once. During a cut, the changes wait in the connection.
-async fn tell(other: SocketAddr, mut changes: mpsc::UnboundedReceiver<Change>) -> Result<()> {
+async fn tell(
+    other: SocketAddr,
+    mut changes: mpsc::UnboundedReceiver<(UserId, Change)>,
+) -> Result<()> {
     let mut stream = TcpStream::connect(other).await?;
     stream.set_nodelay(true)?;
     while let Some(change) = changes.recv().await {
@@ -154,7 +257,8 @@ async fn hear(store: Arc<Store>, listener: std::net::TcpListener) -> Result<()> 
         let store = Arc::clone(&store);
         tokio::spawn(async move {
             while let Some(line) = lines.next_line().await? {
-                store.apply(serde_json::from_str(&line)?);
+                let (user, change) = serde_json::from_str(&line)?;
+                store.apply(user, change);
             }
             anyhow::Ok(())
         });
@@ -164,6 +268,9 @@ async fn hear(store: Arc<Store>, listener: std::net::TcpListener) -> Result<()> 
 async fn serve(store: Arc<Store>, listener: std::net::TcpListener) -> Result<()> {
     let router = Router::new()
         .route(path::DEVICE, put(register))
+        .route(path::ONE_TIME_PREKEYS, post(add_keys))
+        .route(path::ACCESS_KEY, put(put_access_key))
+        .route(path::PREKEYS, get(status))
         .route(path::USER, get(user))
         .route(path::USER_BUNDLES, post(fetch));
     let listener = TcpListener::from_std(listener)?.tap_io(|stream| {
@@ -177,37 +284,69 @@ async fn register(
     State(store): State<Arc<Store>>,
     Path((user, _)): Path<(UserId, DeviceId)>,
     Json(device): Json<Register>,
-) -> Json<Registered> {
-    let pool = Pool {
-        kind: PreKeyKind::X25519,
-        count: u32::try_from(device.one_time_prekeys.len()).unwrap_or(u32::MAX),
-        low_watermark: 0,
-        signed_prekey: device.signed_prekey.as_ref().map(|key| key.id),
-        highest_accepted: device.one_time_prekeys.last().map(|key| key.id),
-    };
-    let change = Change::Registered(user, Box::new(device));
-    store.announce(&change);
-    store.apply(change);
-    Json(Registered { registration: REGISTRATION, pool })
+) -> Reply<Registered> {
+    store.write(&user, Change::Registered(Box::new(device)));
+    store.reply(&user, |record| Registered {
+        registration: REGISTRATION,
+        pool: record.describe(PreKeyKind::X25519),
+    })
 }
 
-async fn user(
+async fn add_keys(
     State(store): State<Arc<Store>>,
-    Path(user): Path<UserId>,
-) -> Result<Json<User>, StatusCode> {
-    let users = store.users();
-    let device = users.get(&user).ok_or(StatusCode::NOT_FOUND)?;
-    let devices = vec![Device {
-        device: DEVICE,
+    Path((user, _)): Path<(UserId, DeviceId)>,
+    Json(added): Json<AddOneTimePreKeys>,
+) -> Reply<Pool> {
+    let kind = added.kind;
+    store.write(&user, Change::Added(Box::new(added)));
+    store.reply(&user, |record| record.describe(kind))
+}
+
+async fn put_access_key(
+    State(store): State<Arc<Store>>,
+    Path((user, _)): Path<(UserId, DeviceId)>,
+    Json(PutAccessKey { version, hash, .. }): Json<PutAccessKey>,
+) {
+    store.write(&user, Change::AccessKey(HashedAccessKey { version, hash }));
+}
+
+async fn status(
+    State(store): State<Arc<Store>>,
+    Path((user, _)): Path<(UserId, DeviceId)>,
+    RawQuery(query): RawQuery,
+) -> Reply<Status> {
+    let query = query.unwrap_or_default();
+    let kind = KINDS.into_iter().find(|kind| query.contains(&format!("kind={kind}")));
+    let kind = kind.unwrap_or_default();
+    store.reply(&user, |record| Status {
         registration: REGISTRATION,
-        registration_id: None,
-        last_active: UnixSeconds(0),
-        expires: None,
-        identity_key: device.identity_key.clone(),
-        authentication_key: device.authentication_key.clone(),
-        authentication_signature: device.authentication_signature.clone(),
-    }];
-    Ok(Json(User { user, devices, device_list: None, as_of: None, tlog: None }))
+        seq: record.device.seq,
+        epoch: record.device.epoch,
+        pool: record.describe(kind),
+        signed_prekey_age_ms: 0,
+        ids: record.pool(kind).keys.iter().map(|key| (key.id, key.id)).collect(),
+        digest: ByteString::default(),
+        start_over: None,
+        access_key: record.access_key,
+        device_list_seq: DEVICE_LIST_SEQ,
+    })
+}
+
+async fn user(State(store): State<Arc<Store>>, Path(user): Path<UserId>) -> Reply<User> {
+    store.reply(&user, |Record { device, .. }| {
+        let devices = vec![Device {
+            device: DEVICE,
+            registration: REGISTRATION,
+            registration_id: None,
+            last_active: UnixSeconds(0),
+            expires: None,
+            identity_key: device.identity_key.clone(),
+            authentication_key: device.authentication_key.clone(),
+            authentication_signature: device.authentication_signature.clone(),
+        }];
+        let device_list = device.device_list.clone();
+        User { user: user.clone(), devices, device_list, as_of: None, tlog: None }
+    })
 }
 
 async fn fetch(
@@ -215,25 +354,28 @@ async fn fetch(
     Path(user): Path<UserId>,
     // An unread body would close the connection.
     _: axum::body::Bytes,
-) -> Result<Json<Fetched>, StatusCode> {
-    let mut users = store.users();
-    let device = users.get_mut(&user).ok_or(StatusCode::NOT_FOUND)?;
-    let keys = &mut device.one_time_prekeys;
-    let prekey = (!keys.is_empty()).then(|| keys.remove(rand::random_range(0..keys.len())));
-    let status = match &prekey {
-        Some(key) => {
-            store.announce(&Change::HandedOut(user.clone(), key.id));
-            OneTimePreKeyStatus::Issued
+) -> Reply<Fetched> {
+    store.reply(&user, |record| {
+        let one_time_prekeys = Vec::from(KINDS.map(|kind| record.take_any(kind)));
+        for BundledPreKey { kind, prekey, .. } in &one_time_prekeys {
+            if let Some(key) = prekey {
+                store.announce(&user, &Change::HandedOut(*kind, key.id));
+            }
         }
-        None => OneTimePreKeyStatus::Exhausted,
-    };
-    let bundles = vec![Bundle {
-        device: DEVICE,
-        registration: REGISTRATION,
-        registration_id: None,
-        identity_key: device.identity_key.clone(),
-        signed_prekey: device.signed_prekey.clone(),
-        one_time_prekeys: vec![BundledPreKey { kind: PreKeyKind::X25519, status, prekey }],
-    }];
-    Ok(Json(Fetched { user, device_list_seq: None, bundles, repeated: false, as_of: None }))
+        let bundles = vec![Bundle {
+            device: DEVICE,
+            registration: REGISTRATION,
+            registration_id: None,
+            identity_key: record.device.identity_key.clone(),
+            signed_prekey: record.device.signed_prekey.clone(),
+            one_time_prekeys,
+        }];
+        Fetched {
+            user: user.clone(),
+            device_list_seq: DEVICE_LIST_SEQ,
+            bundles,
+            repeated: false,
+            as_of: None,
+        }
+    })
 }

@@ -60,12 +60,11 @@ impl Situation {
 pub(super) struct Load {
     pub(super) regions: Regions,
     pub(super) recipients: usize,
-    pub(super) pool: usize,
     /// In each region.
     pub(super) senders: usize,
     /// The first contacts are spread evenly over this time.
     pub(super) length: Duration,
-    /// A sender gives up after this time.
+    /// A message that is not in the outbox after this time counts as waiting.
     pub(super) patience: Duration,
 }
 

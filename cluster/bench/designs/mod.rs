@@ -1,6 +1,6 @@
 //! `oncekey-bench designs`: what it costs to hand out each key at most once, and what it costs not to.
 //!
-//! Four designs of a prekey server get the same first contacts from three continents, through the client library.
+//! Four designs of a prekey server get the same first contacts from three continents, through `Messenger`.
 //! `docs/designs.md` describes them, and has the results.
 
 mod chart;
@@ -21,35 +21,34 @@ use oncekey_local::{
 };
 
 use self::{
-    contacts::{Outcome, Recipients},
+    contacts::{Contacts, Outcome},
     experiment::{Design, Load, Situation},
     servers::Servers,
     tables::Measured,
 };
 
-/// One-time prekeys of each recipient.
-const POOL: usize = 100;
 /// Senders that each recipient gets from each region in each situation. No pool runs dry, in any design.
-const SENDERS: usize = 8;
+const SENDERS: usize = 4;
 
 /// Compare four designs of a prekey server across three regions.
 ///
 /// The designs are a single region, eventual consistency, Raft for each shard, and eventual
 /// consistency with detection by clients. Each gets the same first contacts while all is well, while
-/// a region is cut off and after a region is lost. Takes under three minutes. Exits with 0 only if
-/// the two designs that Oncekey runs handed out no key twice and lost no message.
+/// a region is cut off and after a region is lost. Takes about five minutes. Exits with 0 only if
+/// the two designs that Oncekey runs handed out no key twice and every message
+/// that they sent was read at once.
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     /// Write the chart to designs.svg in this directory, and the tables to designs.md, where they
     /// replace everything from the heading "Results" on.
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     out: Option<PathBuf>,
-    /// Length of each situation. A sender gives up after one and a half times as long.
-    #[arg(long, value_name = "N", default_value = "8",
+    /// Length of each situation. A message counts as waiting after one and a half times as long.
+    #[arg(long, value_name = "N", default_value = "12",
           value_parser = clap::value_parser!(u16).range(1..=600))]
     seconds: u16,
     /// First contacts per second in each region.
-    #[arg(long, value_name = "N", default_value = "25",
+    #[arg(long, value_name = "N", default_value = "4",
           value_parser = clap::value_parser!(u16).range(1..=200))]
     rate: u16,
 }
@@ -63,14 +62,13 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
     let load = Load {
         regions: Regions::continents()?,
         recipients: contacts.div_ceil(SENDERS),
-        pool: POOL,
         senders: SENDERS,
         length,
         patience: length * 3 / 2,
     };
     let mut all = Vec::new();
     for design in Design::ALL {
-        let outcomes = measure(design, &load, &Situation::ALL).await;
+        let outcomes = measure(design, &load).await;
         all.push(Measured { design, outcomes: outcomes.context(design.name())? });
     }
     let tables = tables::markdown(&load, &all)?;
@@ -88,61 +86,75 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
         }
     }
     for Measured { design, outcomes } in all.iter().filter(|it| it.design.is_oncekey()) {
-        let is_clean = outcomes.iter().all(|outcome| outcome.twice + outcome.lost == 0);
-        ensure!(is_clean, "{}: a key was handed out twice, or a message was lost", design.name());
+        for Outcome { twice, resent, unreadable, .. } in outcomes {
+            ensure!(*twice == 0, "{}: a key was handed out twice", design.name());
+            ensure!(resent + unreadable == 0, "{}: a message was not read at once", design.name());
+        }
     }
     Ok(())
 }
 
-async fn measure(design: Design, load: &Load, situations: &[Situation]) -> Result<Vec<Outcome>> {
-    output::line(format_args!("{}: starting the servers and publishing keys", design.name()));
+async fn measure(design: Design, load: &Load) -> Result<Vec<Outcome>> {
+    output::line(format_args!("{}: starting the servers", design.name()));
     let mut servers = Servers::start(design, &load.regions).await?;
-    let mut recipients = Recipients::publish(&servers, load).await?;
     let mut outcomes = Vec::new();
-    for &situation in situations {
+    for situation in Situation::ALL {
         output::line(format_args!("{}: {}", design.name(), situation.name()));
-        servers.settle().await?;
-        let senders = recipients.senders(&servers, load).await?;
-        match situation {
-            Situation::Healthy => {}
-            Situation::Cut => servers.network()?.cut_off(FARTHEST)?,
-            Situation::Lost => servers.lose(LEADING)?,
+        let mut contacts = send_and_read(&mut servers, load, situation).await?;
+        // A messenger always asks for a resend. The design without detection is measured by not carrying its request.
+        if design != Design::Eventual {
+            contacts.resend().await?;
         }
-        let contacts = senders.fetch(load).await?;
-        if situation == Situation::Cut {
-            servers.network()?.reconnect(FARTHEST);
-            servers.settle().await?;
-        }
-        let sends_again = design == Design::Detection;
-        outcomes.push(recipients.deliver(contacts, sends_again).await?);
+        outcomes.push(contacts.outcome);
     }
     servers.finish().await?;
     Ok(outcomes)
+}
+
+async fn send_and_read(
+    servers: &mut Servers,
+    load: &Load,
+    situation: Situation,
+) -> Result<Contacts> {
+    let mut contacts = Contacts::register(servers, load, situation).await?;
+    servers.settle().await?;
+    match situation {
+        Situation::Healthy => {}
+        Situation::Cut => servers.network()?.cut_off(FARTHEST)?,
+        Situation::Lost => servers.lose(LEADING)?,
+    }
+    contacts.send(load).await?;
+    if situation == Situation::Cut {
+        servers.network()?.reconnect(FARTHEST);
+        servers.settle().await?;
+    }
+    contacts.read().await?;
+    Ok(contacts)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The region that is cut off hands out six keys of sixteen, and the two others up to twelve. So some are the same.
-    async fn cut(design: Design) -> Outcome {
+    /// The region that is cut off hands out 14 of the 40 KEM prekeys, and the two others 28. So some are the same.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "slow: registers 43 messengers"]
+    async fn a_key_that_comes_twice_makes_a_message_unreadable_until_it_is_resent() {
         let load = Load {
             regions: Regions::continents().unwrap(),
             recipients: 1,
-            pool: 16,
-            senders: 6,
+            senders: 14,
             length: Duration::from_millis(600),
             patience: Duration::from_secs(60),
         };
-        measure(design, &load, &[Situation::Cut]).await.unwrap().remove(0)
-    }
+        let mut servers = Servers::start(Design::Detection, &load.regions).await.unwrap();
+        let mut contacts = send_and_read(&mut servers, &load, Situation::Cut).await.unwrap();
+        let Outcome { twice, unreadable, with_key, .. } = contacts.outcome;
+        assert!((2..=twice).contains(&unreadable), "{:?}", contacts.outcome);
+        assert_eq!(with_key + unreadable, load.contacts());
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_key_that_comes_twice_costs_a_message_unless_that_is_sent_again() {
-        let (eventual, detection) = tokio::join!(cut(Design::Eventual), cut(Design::Detection));
-        assert!(eventual.twice >= 2, "{eventual:?}");
-        assert_eq!((eventual.lost, eventual.sent_again), (eventual.twice, 0), "{eventual:?}");
-        assert!(detection.twice >= 2, "{detection:?}");
-        assert!(detection.lost == 0 && detection.sent_again >= 2, "{detection:?}");
+        contacts.resend().await.unwrap();
+        assert_eq!(contacts.outcome.resent, unreadable);
+        assert_eq!(contacts.outcome.unreadable, 0);
     }
 }

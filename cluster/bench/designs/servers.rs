@@ -59,9 +59,11 @@ impl Servers {
         };
         let endpoints = endpoints.iter().map(|endpoint| endpoint.parse());
         let mut config = Config::new(endpoints.collect::<Result<_, _>>()?, caller.parse()?)?;
-        // A second opinion protects against a server that lies, which is not compared here. It would make the
+        // Oncekey's clients keep the default, and ask a second node whether the first one lies. That would make the
         // eventual store wait for another continent, and so take away its advantage.
-        config.ask_others = false;
+        if let Self::Eventual(..) = self {
+            config.ask_others = false;
+        }
         Ok(config)
     }
 

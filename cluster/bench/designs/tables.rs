@@ -15,22 +15,28 @@ pub(super) struct Measured {
 
 /// The results replace everything from this heading to the end of the page.
 pub(super) const HEADING: &str = "## Results";
+pub(super) const BUILD: &str = if cfg!(debug_assertions) { "debug" } else { "release" };
 
 pub(super) fn markdown(load: &Load, all: &[Measured]) -> Result<String, fmt::Error> {
-    let Load { regions, recipients, pool, length, patience, .. } = load;
+    let Load { regions, recipients, length, patience, .. } = load;
     let mut text = format!(
-        "{HEADING}\n\n`oncekey-bench designs` wrote this section, with a {} build on {} cores.\n\
+        "{HEADING}\n\n`oncekey-bench designs` wrote this section, with a {BUILD} build on {} cores.\n\
          Round trips: {regions}.\n\
-         Each row has {} first contacts in {} s, a third from each region, to {recipients} recipients who began with \
-         {pool} one-time prekeys.\nA sender gives up after {} s. The times are p50 / p99 in ms of the senders who got \
-         a bundle.\n",
-        if cfg!(debug_assertions) { "debug" } else { "release" },
+         Each row has {} first contacts in {} s, a third from each region, to {recipients} recipients.\n\
+         A message counts as waiting after {} s. The times are p50 / p99 in ms of `send`, for the other messages.\n",
         std::thread::available_parallelism().map_or(1, usize::from),
         load.contacts(),
         length.as_secs(),
         patience.as_secs_f64(),
     );
-    let counts = ["no bundle", "no one-time prekey", "keys twice", "sent again", "messages lost"];
+    let counts = [
+        "read at once",
+        "read at once, no one-time prekey",
+        "read after a resend",
+        "unreadable",
+        "waiting",
+        "keys twice",
+    ];
     let columns: Vec<_> = regions.names().chain(counts).collect();
     for (position, situation) in Situation::ALL.into_iter().enumerate() {
         writeln!(text, "\n| {} | {} |", situation.name(), columns.join(" | "))?;
@@ -38,8 +44,9 @@ pub(super) fn markdown(load: &Load, all: &[Measured]) -> Result<String, fmt::Err
         for Measured { design, outcomes } in all {
             let outcome = &outcomes[position];
             let times = regions.names().map(|region| times(outcome, region));
-            let Outcome { no_bundle, without_key, twice, sent_again, lost, .. } = outcome;
-            let counts = [no_bundle, without_key, twice, sent_again, lost].map(usize::to_string);
+            let Outcome { with_key, without_key, resent, unreadable, waiting, twice, .. } = outcome;
+            let counts =
+                [with_key, without_key, resent, unreadable, waiting, twice].map(usize::to_string);
             let cells: Vec<_> = times.chain(counts).collect();
             writeln!(text, "| {} | {} |", design.name(), cells.join(" | "))?;
         }

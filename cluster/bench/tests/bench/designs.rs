@@ -9,7 +9,7 @@ fn four_designs_are_measured_and_replace_the_results_of_the_page() {
     let page = dir.path().join("designs.md");
     fs::write(&page, "# Mine\n\n## Results\n\nstale\n").unwrap();
     let mut bench = crate::program();
-    bench.args(["designs", "--seconds", "1", "--rate", "8", "--out"]).arg(dir.path());
+    bench.args(["designs", "--seconds", "1", "--rate", "4", "--out"]).arg(dir.path());
     let output = bench.output().unwrap();
     assert!(output.status.success(), "{output:?}");
 
@@ -22,7 +22,7 @@ fn four_designs_are_measured_and_replace_the_results_of_the_page() {
         assert_eq!(page.matches(&format!("\n| {design} |")).count(), 3, "{page}");
         assert!(chart.contains(design), "{chart}");
     }
-    // Without its servers, the single region gives none of the 24 senders a bundle.
-    assert!(page.contains("| single region | – | – | – | 24 | 0 | 0 | 0 | 0 |"), "{page}");
-    assert!(chart.contains("not sent: 24"), "{chart}");
+    // Without its servers, the single region gives none of the 12 senders a bundle.
+    assert!(page.contains("| single region | – | – | – | 0 | 0 | 0 | 0 | 12 | 0 |"), "{page}");
+    assert!(chart.contains("waiting: 12"), "{chart}");
 }
