@@ -55,11 +55,23 @@ pub(crate) struct Regions {
     from: Region,
     nodes: [FakeServer; 3],
     is_cut_off: Arc<AtomicBool>,
+    /// The round trips that a new connection takes.
+    handshakes: usize,
 }
 
 impl Regions {
     pub(crate) fn new(server: &FakeServer, from: Region) -> Self {
-        Self { from, nodes: Region::ALL.map(|_| server.node()), is_cut_off: Arc::default() }
+        Self {
+            from,
+            nodes: Region::ALL.map(|_| server.node()),
+            is_cut_off: Arc::default(),
+            handshakes: 2,
+        }
+    }
+
+    /// Makes new connections free, so that time counts only the round trips of requests.
+    pub(crate) fn without_handshakes(self) -> Self {
+        Self { handshakes: 0, ..self }
     }
 
     pub(crate) fn node(&self, region: Region) -> &FakeServer {
@@ -109,8 +121,9 @@ impl Dial for Regions {
         let regions = self.clone();
         Box::pin(async move {
             // The handshakes of TCP and TLS.
-            regions.travel(to).await;
-            regions.travel(to).await;
+            for _ in 0..regions.handshakes {
+                regions.travel(to).await;
+            }
             let service = service_fn(move |request| {
                 let regions = regions.clone();
                 async move {

@@ -82,11 +82,11 @@ async fn a_new_key_goes_to_contacts_and_own_devices_but_not_to_who_is_shut_out()
         laptop.contact_code().await.unwrap().access_key,
         bob.contact_code().await.unwrap().access_key
     );
-    assert!(matches!(eve.add_contact(&old).await, Err(Error::Keys(Reason::AccessKeyRefused))));
 
     // Eve has sessions for ten more minutes, and the receipts must not give her the key.
     world.write(&eve, "bob", "hello").await;
     world.settle(&all).await;
+    assert!(matches!(eve.add_contact(&old).await, Err(Error::Keys(Reason::AccessKeyRefused))));
     world.pass(HOUR);
     let both = async {
         assert_eq!(world.write(&alice, "bob", "hello").await, []);

@@ -3,7 +3,9 @@
 mod access_keys;
 mod bad_input;
 mod conversations;
+mod hostile;
 mod later_version;
+mod rounds;
 mod secrets;
 mod sessions;
 mod trust;

@@ -20,7 +20,7 @@ impl Transition<'_> {
         self.make_known();
         match decision {
             Decision::LookUp => self.allow_lookup(),
-            Decision::AllowIdentifiedLookup => self.state(Fact::IdentifiedDespiteKey),
+            Decision::AllowIdentifiedLookup => self.allow_identified_lookup(),
             Decision::Write => {
                 self.allow_lookup();
                 self.state(Fact::Granted);
@@ -41,6 +41,15 @@ impl Transition<'_> {
     fn allow_lookup(&mut self) {
         if self.record.statements.access_keys().is_empty() {
             self.state(Fact::Identified);
+        }
+    }
+
+    /// The access key is still tried first, because the servers may only have lost it for a while.
+    fn allow_identified_lookup(&mut self) {
+        let former = self.record.statements.access_keys().first().copied();
+        self.state(Fact::IdentifiedDespiteKey);
+        if let Some(former) = former {
+            self.add_spare_access_key(former);
         }
     }
 

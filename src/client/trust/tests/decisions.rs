@@ -1,0 +1,200 @@
+//! Evidence from the application.
+
+use oncekey_types::DeviceId;
+
+use super::scene::*;
+use crate::{
+    protocol::{ListChange, Reason, TrustDecision::*},
+    trust::{Support::*, Verification::*, *},
+};
+
+#[test]
+fn identified_lookup() {
+    let bob = Account::new("bob");
+    let mut alice = Scene::named("bob");
+    assert_eq!(alice.lookups(), [None]);
+    alice.decide(Decision::ScanCode(&bob.code()));
+    alice.decide(Decision::Write);
+    alice.fail(LookupFailure::AccessKeyRefused);
+    assert_eq!(alice.lookups(), [Some(access_key(1))]);
+}
+
+#[test]
+fn identified_despite_key() {
+    let bob = Account::new("bob");
+    let mut alice = Scene::named("bob");
+    alice.decide(Decision::ScanCode(&bob.code()));
+    alice.decide(Decision::AllowIdentifiedLookup);
+    assert_eq!(alice.lookups(), [Some(access_key(1)), None]);
+    alice.agree_via(bob.peer(1), access_key(1), bob.shown()).unwrap();
+    assert_eq!(alice.lookups(), [Some(access_key(1))]);
+}
+
+#[test]
+fn scan() {
+    let mut bob = Account::new("bob");
+    let mut alice = Scene::named("bob");
+    alice.policy.require_confirmation = true;
+    alice.policy.has_log = true;
+    let older = bob.shown();
+    bob.add(2);
+    alice.decide(Decision::ScanCode(&bob.code()));
+    assert_eq!(alice.level(), Verified);
+    assert_eq!(alice.events(), NO_EVENTS);
+    alice.answer(older, OneNode).unwrap();
+    assert!(alice.check(&bob.peer(1)).is_err());
+    assert_eq!(alice.answer(bob.shown(), Contested), Ok(true));
+    assert_eq!(alice.check(&bob.peer(1)), Ok(()));
+}
+
+#[test]
+fn scan_other_key() {
+    let bob = Account::new("bob");
+    let other = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    alice.decide(Decision::ScanCode(&other.code()));
+    assert_eq!(alice.record.verified_account(), Some(other.key()));
+    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::NotListed));
+    assert_eq!(alice.sessions, []);
+    assert_eq!(alice.events(), ["Replaced"]);
+}
+
+#[test]
+fn scan_after_rejection() {
+    let bob = Account::new("bob");
+    let mut other = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    let stolen = other.add(2);
+    alice.agree(other.shown()).unwrap_err();
+    alice.resolve(Reject);
+    alice.decide(Decision::Device(other.peer(1).fingerprint(), Reject));
+    alice.decide(Decision::Device(stolen.fingerprint(), Reject));
+    alice.decide(Decision::ScanCode(&other.code()));
+    alice.agree(other.shown()).unwrap();
+    assert_eq!(alice.check(&other.peer(1)), Ok(()));
+    assert_eq!(alice.check(&stolen), Err(Reason::Rejected));
+    assert_eq!(alice.events(), NO_EVENTS);
+}
+
+#[test]
+fn scan_after_rollback() {
+    let mut bob = Account::new("bob");
+    let code = bob.code();
+    let first = bob.shown();
+    bob.add(2);
+    let mut alice = Scene::confirmed(&bob);
+    alice.fail(LookupFailure::Unavailable);
+    alice.decide(Decision::ScanCode(&code));
+    alice.agree(first.clone()).unwrap_err();
+    alice.decide(Decision::ScanCode(&code));
+    alice.agree(first).unwrap();
+    assert_eq!(alice.events(), ["RolledBack", "-2"]);
+}
+
+#[test]
+fn verify() {
+    let bob = Account::new("bob");
+    let other = Account::new("bob");
+    for (account, events) in [(&bob, &["Withdrawn"][..]), (&other, &[])] {
+        let mut alice = Scene::confirmed(&bob);
+        alice.agree(other.shown()).unwrap_err();
+        alice.decide(Decision::Verify(&account.key()));
+        assert_eq!(alice.record.verified_account(), Some(account.key()));
+        assert_eq!(alice.events(), events);
+    }
+}
+
+#[test]
+fn accept_account() {
+    let bob = Account::new("bob");
+    let other = Account::new("bob");
+    for (shown, account) in [(other.shown(), Some(other.key())), (other.without_list(), None)] {
+        let mut alice = Scene::confirmed(&bob);
+        alice.decide(Decision::Verify(&bob.key()));
+        alice.decide(Decision::Account(&bob.key(), Accept));
+        assert_eq!(alice.level(), Confirmed);
+        alice.agree(shown.clone()).unwrap_err();
+        alice.resolve(Accept);
+        assert_eq!(alice.record.account(), account);
+        assert_eq!(alice.sessions, []);
+        assert_eq!(alice.agree(shown), Ok(true));
+        assert_eq!(alice.events(), NO_EVENTS);
+    }
+}
+
+#[test]
+fn reject_account() {
+    let bob = Account::new("bob");
+    let other = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    alice.agree(other.shown()).unwrap_err();
+    alice.resolve(Reject);
+    alice.agree(other.shown()).unwrap_err();
+    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::AccountRejected));
+    assert_eq!(alice.events(), NO_EVENTS);
+    alice.decide(Decision::Account(&other.key(), Accept));
+    alice.agree(other.shown()).unwrap();
+    assert_eq!(alice.check(&other.peer(1)), Ok(()));
+    alice.decide(Decision::Account(&other.key(), Reject));
+    assert_eq!(alice.check(&other.peer(1)), Err(Reason::AccountRejected));
+    assert_eq!(alice.level(), Unverified);
+}
+
+#[test]
+fn reject_device() {
+    let mut bob = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    let laptop = bob.add(2);
+    let listed = bob.list.devices()[1];
+    alice.agree(bob.shown()).unwrap();
+    alice.begin_sessions();
+    alice.resolve(Reject);
+    assert_eq!(alice.sessions, [(DeviceId(1), bob.peer(1).identity)]);
+    bob.remove(2);
+    alice.agree(bob.shown()).unwrap();
+    bob.change(&ListChange::Add(Box::new(listed)));
+    alice.agree(bob.shown()).unwrap();
+    alice.resolve(Accept);
+    assert_eq!(alice.check(&laptop), Err(Reason::Rejected));
+    alice.decide(Decision::Device(laptop.fingerprint(), Accept));
+    assert!(alice.has_woken);
+    assert_eq!(alice.check(&laptop), Ok(()));
+}
+
+#[test]
+fn stale_event() {
+    let bob = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    alice.agree(Account::new("bob").shown()).unwrap_err();
+    let shown = alice.last_change();
+    alice.agree(Account::new("bob").shown()).unwrap_err();
+    for decision in [Decision::Resolve(&shown, Accept), Decision::Acknowledge(&shown)] {
+        assert_eq!(alice.apply(Evidence::Decision(decision)), Err(Refusal::Stale));
+    }
+    assert_eq!(alice.record.account(), Some(bob.key()));
+}
+
+#[test]
+fn access() {
+    let mut bob = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    let steps = [
+        (Decision::Write, true),
+        (Decision::Exclude, false),
+        (Decision::Write, true),
+        (Decision::Block, false),
+        (Decision::Write, false),
+    ];
+    for (decision, has_access) in steps {
+        alice.decide(decision);
+        assert_eq!(alice.record.has_access(), has_access);
+    }
+    bob.add(2);
+    alice.answer(bob.shown(), OneNode).unwrap();
+    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Blocked));
+    assert_eq!(alice.events(), NO_EVENTS);
+    assert!(!alice.gate().is_due_in_background());
+    alice.decide(Decision::Unblock);
+    assert!(alice.record.has_access());
+    assert_eq!(alice.events(), ["+2"]);
+}

@@ -1,0 +1,285 @@
+//! Evidence from devices.
+
+use oncekey_types::{DeviceId, Epoch, Seq};
+
+use super::scene::*;
+use crate::{
+    protocol::{
+        Approval, Change, Fact, Fingerprint, NewDevices, PairingSecret, Reason, SessionId,
+        Statement, TrustDecision::*,
+    },
+    trust::{Support::*, Verification::*, *},
+};
+
+#[test]
+fn announced_list() {
+    let mut bob = Account::new("bob");
+    let laptop = bob.add(2);
+    let mut alice = Scene::confirmed(&bob);
+    let phone = bob.peer(1);
+    let announce = |alice: &mut Scene, sender, seq| {
+        alice.apply(Evidence::Header(Header { sender, list: Seq(seq), access_key: None })).unwrap();
+        alice.check(&phone)
+    };
+    let impostor = Account::new("bob").peer(1);
+    assert_eq!(announce(&mut alice, &impostor, 99), Ok(()));
+    assert_eq!(announce(&mut alice, &laptop, 2), Ok(()));
+    assert_eq!(announce(&mut alice, &laptop, 99), Err(Reason::Unconfirmed));
+    assert!(alice.gate().is_stale());
+    assert_eq!(alice.gate().check_device(&phone, Traffic::Control), Ok(()));
+    bob.remove(2);
+    alice.agree(bob.shown()).unwrap();
+    assert_eq!(announce(&mut alice, &phone, 3), Ok(()));
+    assert_eq!(announce(&mut alice, &phone, 4), Err(Reason::Unconfirmed));
+}
+
+#[test]
+fn spare_access_keys() {
+    let bob = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    alice.decide(Decision::ScanCode(&bob.code()));
+    for byte in [2, 3, 4, 5, 5, 1] {
+        let header =
+            Header { sender: &bob.peer(1), list: Seq(1), access_key: Some(access_key(byte)) };
+        alice.apply(Evidence::Header(header)).unwrap();
+    }
+    assert_eq!(alice.lookups(), [1, 5, 4, 3].map(|byte| Some(access_key(byte))));
+    alice.agree_via(bob.peer(1), access_key(4), bob.shown()).unwrap();
+    assert_eq!(alice.lookups(), [4, 1, 5, 3].map(|byte| Some(access_key(byte))));
+}
+
+#[test]
+fn session_replaced() {
+    let mut bob = Account::new("bob");
+    let laptop = bob.add(2);
+    let phone = bob.peer(1);
+    let mut alice = Scene::confirmed(&bob);
+    let replace = |alice: &mut Scene, peer, session, policy| {
+        alice
+            .apply(Evidence::SessionReplaced(peer, Some(SessionId([session; 32])), policy))
+            .unwrap();
+        alice.check(peer)
+    };
+    assert_eq!(replace(&mut alice, &phone, 1, NewDevices::Trusted), Ok(()));
+    assert_eq!(replace(&mut alice, &laptop, 2, NewDevices::AskUser), Err(Reason::Undecided));
+    assert_eq!(alice.check(&phone), Ok(()));
+    assert_eq!(alice.events(), ["Session"; 2]);
+    alice.resolve(Accept);
+    assert!(alice.has_woken);
+    alice.resolve(Accept);
+    assert_eq!(replace(&mut alice, &laptop, 2, NewDevices::AskUser), Ok(()));
+    assert_eq!(replace(&mut alice, &laptop, 3, NewDevices::AskUser), Err(Reason::Undecided));
+    alice.resolve(Reject);
+    assert_eq!(alice.check(&laptop), Err(Reason::Rejected));
+    assert_eq!(replace(&mut alice, &phone, 1, NewDevices::AskUser), Ok(()));
+}
+
+#[test]
+fn synced_decisions() {
+    let mut bob = Account::new("bob");
+    let mut phone = Scene::confirmed(&bob);
+    phone.policy.new_devices = NewDevices::AskUser;
+    let new = bob.add(2);
+    phone.decide(Decision::ScanCode(&bob.code()));
+    phone.agree(bob.shown()).unwrap();
+    assert!(phone.record.is_unsynced());
+    let mut laptop = Scene::unknown("bob");
+    laptop.hear(&phone);
+    assert_eq!(laptop.level(), Verified);
+    assert_eq!(laptop.lookups(), [Some(access_key(1))]);
+    assert!(laptop.gate().is_due_in_background() && !laptop.record.is_unsynced());
+    laptop.agree(bob.shown()).unwrap();
+    assert_eq!(laptop.events(), ["+2?"]);
+    phone.resolve(Reject);
+    laptop.hear(&phone);
+    assert_eq!(laptop.check(&new), Err(Reason::Rejected));
+    assert_eq!(laptop.events(), NO_EVENTS);
+
+    phone.decide(Decision::Write);
+    phone.apply(Evidence::StatementsSent).unwrap();
+    phone.decide(Decision::Write);
+    assert!(!phone.record.is_unsynced());
+}
+
+#[test]
+fn concurrent_decisions() {
+    let bob = Account::new("bob");
+    let other = Account::new("bob");
+    let mut phone = Scene::confirmed(&bob);
+    let mut laptop = Scene::confirmed(&bob);
+    phone.decide(Decision::ScanCode(&bob.code()));
+    phone.decide(Decision::Exclude);
+    phone.decide(Decision::Block);
+    phone.decide(Decision::Block);
+    laptop.pass(MINUTE);
+    laptop.agree(other.shown()).unwrap_err();
+    laptop.resolve(Accept);
+    laptop.decide(Decision::Write);
+    laptop.decide(Decision::Unblock);
+    phone.hear(&laptop);
+    laptop.hear(&phone);
+    for device in [&phone, &laptop] {
+        assert_eq!(device.record.verified_account(), Some(bob.key()));
+        assert!(device.record.is_excluded() && !device.record.is_blocked());
+    }
+    assert_eq!(phone.events(), NO_EVENTS);
+    assert_eq!(laptop.events(), ["Replaced"]);
+
+    // A later decision holds even if its device's time is behind.
+    phone.decide(Decision::Block);
+    assert!(phone.record.is_blocked());
+    laptop.decide(Decision::Write);
+    assert!(laptop.record.has_access());
+}
+
+#[test]
+fn conflicting_first_uses() {
+    let bob = Account::new("bob");
+    let mut phone = Scene::confirmed(&bob);
+    phone.hear(&Scene::confirmed(&bob));
+    assert_eq!(phone.events(), NO_EVENTS);
+    let laptop = Scene::confirmed(&Account::new("bob"));
+    phone.hear(&laptop);
+    assert_eq!(phone.record.account(), Some(bob.key()));
+    assert_eq!(phone.events(), ["BetweenOwnDevices"]);
+    phone.acknowledge();
+    phone.hear(&laptop);
+    assert_eq!(phone.events(), NO_EVENTS);
+}
+
+#[test]
+fn own_device_removed() {
+    let bob = Account::new("bob");
+    let other = Account::new("bob");
+    let mut phone = Scene::confirmed(&bob);
+    let mut thief = Scene::unknown("bob");
+    for decision in [Decision::ScanCode(&other.code()), Decision::Write, Decision::Block] {
+        thief.decide(decision);
+    }
+    phone.hear(&thief);
+    let mut tablet = Scene::unknown("bob");
+    tablet.hear(&phone);
+    assert_eq!(tablet.record.verified_account(), Some(other.key()));
+    let listed = [phone.fingerprint(), tablet.fingerprint()];
+    for device in [&mut phone, &mut tablet] {
+        device.apply(Evidence::OwnDevices(&listed)).unwrap();
+        let Change::DecisionsRevoked(revoked) = device.last_change() else { panic!() };
+        assert!(revoked.was_verified && revoked.was_blocked);
+        assert_eq!(device.lookups(), [None]);
+        assert!(!device.record.has_access());
+        device.agree(bob.shown()).unwrap();
+        assert_eq!(device.check(&bob.peer(1)), Ok(()));
+    }
+    tablet.acknowledge();
+    tablet.apply(Evidence::OwnDevices(&[])).unwrap();
+    assert_eq!(tablet.events(), NO_EVENTS);
+}
+
+#[test]
+fn hostile_statements() {
+    let mut alice = Scene::unknown("bob");
+    let sender = Fingerprint([7; 32]);
+    let devices = (0..=u8::MAX).flat_map(|high| {
+        [0, 1].map(|low| Fingerprint(std::array::from_fn(|at| [high, low][at % 2])))
+    });
+    let facts =
+        devices.map(|device| Fact::Device(device, Approval::Rejected)).chain([Fact::Blocked]);
+    let statements =
+        &Vec::from_iter(facts.map(|fact| Statement { author: None, clock: u64::MAX, fact }));
+    alice.apply(Evidence::Statements { sender, statements, listed: &[sender] }).unwrap();
+    assert_eq!(alice.record.statements.facts().count(), 257);
+    assert!(alice.record.is_blocked());
+    alice.decide(Decision::Unblock);
+    assert!(!alice.record.is_blocked());
+}
+
+#[test]
+fn pairing() {
+    let account = Account::new("alice");
+    let other = Account::new("alice");
+    let rng = &mut rand_core::UnwrapErr(getrandom::SysRng);
+    let secret = PairingSecret::generate(rng);
+    let wrong = PairingSecret::generate(rng);
+    let mut laptop = Scene::confirmed(&other);
+    laptop.apply(Evidence::PairingStarted(secret)).unwrap();
+    laptop.apply(Evidence::PairingStarted(wrong)).unwrap();
+    laptop.agree(account.shown()).unwrap();
+    laptop.apply(Evidence::PairingProof(&wrong.prove(&account.key()))).unwrap();
+    assert_eq!(laptop.check(&account.peer(1)), Err(Reason::AwaitingOwnDevice));
+    laptop.apply(Evidence::PairingProof(&secret.prove(&account.key()))).unwrap();
+    laptop.apply(Evidence::PairingProof(&secret.prove(&other.key()))).unwrap();
+    assert_eq!(laptop.check(&account.peer(1)), Ok(()));
+    assert!(!laptop.record.is_unsynced());
+
+    // After a reset, neither the user's consent nor another device stands in for a new proof.
+    laptop.apply(Evidence::PairingStarted(wrong)).unwrap();
+    laptop.agree(other.shown()).unwrap_err();
+    laptop.resolve(Accept);
+    let mut thief = Scene::unknown("alice");
+    thief.pass(DAY);
+    thief.decide(Decision::Verify(&other.key()));
+    laptop.hear(&thief);
+    assert_eq!(laptop.check(&other.peer(1)), Err(Reason::AwaitingOwnDevice));
+}
+
+#[test]
+fn own_list() {
+    let mut account = Account::new("alice");
+    let first = account.list.clone();
+    account.add(2);
+    let mut earlier = Account::new("alice");
+    earlier.add(2);
+    let mut phone = Scene::confirmed(&earlier);
+    let publish =
+        |phone: &mut Scene, list| phone.apply(Evidence::OwnListPublished(list, Epoch::FIRST));
+    assert_eq!(publish(&mut phone, &first), Err(Refusal::Stale));
+    phone.me = account.phone;
+    for list in [&first, &account.list, &account.list] {
+        publish(&mut phone, list).unwrap();
+    }
+    assert_eq!(publish(&mut phone, &first), Err(Refusal::Stale));
+    assert_eq!(phone.record.verified_account(), Some(*first.account()));
+    assert_eq!(phone.events(), NO_EVENTS);
+}
+
+#[test]
+fn restored() {
+    let bob = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    alice.apply(Evidence::Restored).unwrap();
+    assert_eq!(alice.level(), Confirmed);
+    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Unavailable));
+}
+
+#[test]
+fn identity_changed() {
+    let bob = Account::new("bob");
+    let other = Account::new("bob");
+    let mut alice = Scene::named("bob");
+    let [old, new] = [&bob, &other].map(|account| account.peer(1).identity);
+    alice.apply(Evidence::IdentityUsed(DeviceId(1), &old)).unwrap();
+    alice.agree(bob.without_list()).unwrap();
+    alice.answer(other.without_list(), OneNode).unwrap();
+    assert_eq!(alice.events(), NO_EVENTS);
+    alice.agree(other.without_list()).unwrap();
+    assert_eq!(alice.events(), ["Identity"]);
+    assert_eq!(alice.apply(Evidence::IdentityUsed(DeviceId(1), &new)), Err(Refusal::Stale));
+    alice.resolve(Accept);
+    assert_eq!(alice.record.pinned_identity(DeviceId(1)), Some(new));
+}
+
+#[test]
+fn unlisted_sessions() {
+    let bob = Account::new("bob");
+    let mut alice = Scene::named("bob");
+    let impostor = Account::new("bob").peer(1).identity;
+    alice.apply(Evidence::IdentityUsed(DeviceId(1), &impostor)).unwrap();
+    for _ in 0..2 {
+        alice.agree(bob.shown()).unwrap();
+        assert_eq!(alice.events(), ["Unlisted"]);
+    }
+    assert_eq!(alice.record.pinned_identity(DeviceId(1)), None);
+    alice.sessions.push((DeviceId(1), impostor));
+    alice.resolve(Reject);
+    assert_eq!(alice.sessions, []);
+}
