@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Result;
 use oncekey_client::{
-    Address, Config, Envelope, Item, Messenger, StoreKey, Unlock, UserId, http::HttpTransport,
+    Address, Config, Envelope, Item, Messenger, StoreKey, StoreSecret, UserId, http::HttpTransport,
     internal::Transport,
 };
 
@@ -52,7 +52,7 @@ impl<T: Transport> App<T> {
     ) -> Result<Self> {
         let address = format!("{user}/{device}").parse()?;
         let folder = folder.join(format!("{user}.{device}"));
-        let secret = Unlock::Key(StoreKey::generate());
+        let secret = StoreSecret::Key(StoreKey::generate());
         let messenger = Messenger::open(folder, secret, nodes, address, config).await?;
         Ok(Self { user: user.parse()?, messenger, mailboxes: mailboxes.clone() })
     }
@@ -73,7 +73,7 @@ impl<T: Transport> App<T> {
         let envelopes = self.messenger.outbox().await?;
         for envelope in &envelopes {
             self.mailboxes.put(envelope.clone());
-            self.messenger.sent(envelope).await?;
+            self.messenger.mark_sent(envelope).await?;
         }
         Ok(envelopes)
     }
@@ -90,7 +90,7 @@ impl<T: Transport> App<T> {
     pub async fn take_inbox(&self) -> Result<Vec<Item>> {
         let items = self.messenger.inbox().await?;
         for item in &items {
-            self.messenger.done(item).await?;
+            self.messenger.acknowledge(item).await?;
         }
         Ok(items)
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use oncekey_client::{DeviceId, Item, QuestionKind};
+use oncekey_client::{DeviceId, Item, TrustEventKind};
 
 /// The number of the device that a user pairs.
 pub(super) const SECOND_DEVICE: DeviceId = DeviceId(2);
@@ -51,10 +51,10 @@ impl Ledger {
             Item::Message(message) => self.count(&Delivery {
                 from: format!("{}/{}", message.from, message.device),
                 to: device.to_owned(),
-                body: String::from_utf8_lossy(&message.text).into_owned(),
+                body: String::from_utf8_lossy(&message.body).into_owned(),
             }),
-            Item::Question(event) if self.is_true(event.user.as_str(), &event.kind) => Ok(()),
-            Item::Question(_) => Err(Violation(format!("{device} raises a false alarm: {item}"))),
+            Item::TrustEvent(event) if self.is_true(event.user.as_str(), &event.kind) => Ok(()),
+            Item::TrustEvent(_) => Err(Violation(format!("{device} raises a false alarm: {item}"))),
             Item::Unreadable(_) | Item::Undelivered(_) => {
                 Err(Violation(format!("{device} has given up on a message: {item}")))
             }
@@ -72,8 +72,8 @@ impl Ledger {
         Ok(())
     }
 
-    fn is_true(&self, user: &str, event: &QuestionKind) -> bool {
-        let QuestionKind::DevicesChanged { added, removed, .. } = event else { return false };
+    fn is_true(&self, user: &str, event: &TrustEventKind) -> bool {
+        let TrustEventKind::DevicesChanged { added, removed, .. } = event else { return false };
         self.paired_user.as_deref() == Some(user) && *added == [SECOND_DEVICE] && removed.is_empty()
     }
 }
@@ -98,9 +98,9 @@ mod tests {
     fn every_trust_event_but_the_paired_device_is_a_false_alarm() {
         let ledger = Ledger { paired_user: Some("bob".into()), ..Ledger::default() };
         let added = vec![SECOND_DEVICE];
-        let paired = QuestionKind::DevicesChanged { added, removed: vec![], are_waiting: false };
+        let paired = TrustEventKind::DevicesChanged { added, removed: vec![], are_waiting: false };
         assert!(ledger.is_true("bob", &paired));
         assert!(!ledger.is_true("alice", &paired));
-        assert!(!ledger.is_true("bob", &QuestionKind::Contradiction));
+        assert!(!ledger.is_true("bob", &TrustEventKind::Contradiction));
     }
 }

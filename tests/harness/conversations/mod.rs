@@ -133,7 +133,7 @@ impl Group {
         self.install(&user, SECOND_DEVICE.0).await?;
         self.ledger.paired_user = Some(user);
         let second = &self.devices[BOBS_SECOND].messenger;
-        let code = second.pairing_code();
+        let code = second.pairing_code().await?;
         self.retry(|| self.devices[BOB].messenger.add_device(&code)).await?;
         let mut retries = Retries::default();
         while let Err(error) = second.sync().await {

@@ -3,11 +3,11 @@
 use anyhow::{Context as _, Result};
 use oncekey_api::{path, user::User};
 use oncekey_client::{
-    Config, QuestionKind,
+    Config, TrustEventKind,
     config::TlogPolicy,
     handshake::error::CallError,
     http::HttpTransport,
-    internal::{Call, Method, Response, Transport},
+    internal::{Call, Credentials, Method, Response, Transport},
 };
 use oncekey_local::{
     Cluster,
@@ -70,15 +70,16 @@ pub(super) async fn refuses_false_keys(cluster: &Cluster, bob: &UserId) -> Resul
     tokio::try_join!(impostor.register(TIMEOUT), carol.register(TIMEOUT))?;
     carol.messenger.send("secret", &[name], "This is only for Bob.").await?;
     let envelopes = carol.messenger.outbox().await?;
-    let events = carol.messenger.questions().await?;
-    let has_alarm = events.iter().any(|event| matches!(event.kind, QuestionKind::Contradiction));
+    let events = carol.messenger.trust_events().await?;
+    let has_alarm = events.iter().any(|event| matches!(event.kind, TrustEventKind::Contradiction));
     other.finish().await?;
     Ok(envelopes.is_empty() && has_alarm)
 }
 
 /// Waits for a proof that the log has the keys of `user`. Without one, Carol would use the false keys as unverified.
 async fn proof_of(user: &UserId, nodes: &HttpTransport, policy: &TlogPolicy) -> Result<Value> {
-    let read = Call::new(Method::Get, path::user(user), Default::default(), user);
+    let read =
+        Call::new(Method::Get, path::user(user), Default::default(), user, Credentials::Token);
     let look = async || {
         let proof = nodes.call::<User>(&read).await?.reply.tlog.context("no proof")?;
         let now = nodes.server_time().context("a reply without a date")?;

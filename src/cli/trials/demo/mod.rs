@@ -153,8 +153,6 @@ async fn cut_off(cluster: &Cluster, people: &People, tally: &mut Tally) -> Resul
     let inside = people.alices.iter().find(|alice| alice.region == FARTHEST);
     let inside = inside.context("nobody is cut off")?;
     let outside = people.alices.iter().filter(|alice| alice.region != FARTHEST);
-    // A messenger needs two nodes for its first look at a user.
-    inside.app.messenger.devices(people.bob(Round::Cut).user.as_str()).await?;
     clock.say(format_args!("cutting {FARTHEST} off, with its user; the others go on writing"));
     network.cut_off(FARTHEST)?;
     let mut sent: Vec<_> = people.greet(outside, Round::Cut).try_collect().await?;

@@ -49,7 +49,7 @@ impl Bob {
     /// Pairs the second device, if there is one. The first one starts a session to give it the access key.
     pub(super) async fn pair(&self) -> Result<()> {
         let [first, second] = &self.devices[..] else { return Ok(()) };
-        let code = second.messenger.pairing_code();
+        let code = second.messenger.pairing_code().await?;
         wait::until(TIMEOUT, "a device to be paired", async || {
             Ok(Seen::from(first.messenger.add_device(&code).await.map_err(anyhow::Error::from)))
         })
@@ -143,7 +143,7 @@ impl Alice {
 
     fn wrote(&self, item: &Item) -> bool {
         let Item::Message(message) = item else { return false };
-        message.from == self.app.user && message.text == self.greeting().as_bytes()
+        message.from == self.app.user && message.body == self.greeting().as_bytes()
     }
 }
 
