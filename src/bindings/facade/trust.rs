@@ -89,7 +89,9 @@ pub enum TrustEventKind {
     /// The servers refuse the access key of an unverified contact, whose messages may be forged. Compare safety
     /// numbers.
     AccessKeyRefused,
-    /// An own device was removed, so its decisions about the user no longer hold.
+    /// A contact code, a pairing or a decision on another of your devices has replaced the user's account key.
+    AccountReplaced,
+    /// One of your devices was removed, so its decisions about the user no longer hold.
     DecisionsRevoked {
         /// Whether that device had verified the user.
         was_verified: bool,
@@ -146,6 +148,7 @@ impl TrustEvent {
             Kind::SessionReplaced { device, .. } => {
                 TrustEventKind::SessionReplaced { device: device.0 }
             }
+            Kind::AccountReplaced => TrustEventKind::AccountReplaced,
             Kind::AccessKeyRefused => TrustEventKind::AccessKeyRefused,
             &Kind::DecisionsRevoked { was_verified, was_blocked } => {
                 TrustEventKind::DecisionsRevoked { was_verified, was_blocked }

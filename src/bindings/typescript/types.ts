@@ -178,7 +178,9 @@ export type TrustEventKind =
     }
   /** The servers refuse the access key of an unverified contact, whose messages may be forged. Compare safety numbers. */
   | { type: "AccessKeyRefused" }
-  /** An own device was removed, so its decisions about the user no longer hold. */
+  /** A contact code, a pairing or a decision on another of your devices has replaced the user's account key. */
+  | { type: "AccountReplaced" }
+  /** One of your devices was removed, so its decisions about the user no longer hold. */
   | {
       type: "DecisionsRevoked";
       /** Whether that device had verified the user. */

@@ -149,6 +149,9 @@ pub enum TrustEventKind {
         /// The safety number after accepting. Accept only if the other user sees the same.
         safety_number: Option<SafetyNumber>,
     },
+    /// A contact code, a pairing or a decision on another device of this user has replaced the user's account key. Unless
+    /// the user has reset it, the earlier key was false. A decision changes nothing.
+    AccountReplaced,
     /// Another device is about to take over this user's account. To object,
     /// [remove](crate::Messenger::remove_device) it; a decision changes nothing.
     AccountKeyReset {
@@ -157,7 +160,7 @@ pub enum TrustEventKind {
         /// The time from which it may do so.
         at: TimestampMs,
     },
-    /// The servers have shown keys that contradict the pinned ones, another node, the transparency log, a contact code or
+    /// The servers have shown keys that contradict the pinned ones, another node, the transparency log or
     /// another device of this user. A decision changes nothing.
     Contradiction,
     /// The transparency log has not confirmed the user's keys for a day. A decision changes nothing.
@@ -192,6 +195,7 @@ impl TrustEvent {
             }
             TrustEventKind::AccountChanged { .. } => true,
             TrustEventKind::AccountKeyReset { .. }
+            | TrustEventKind::AccountReplaced
             | TrustEventKind::Contradiction
             | TrustEventKind::Unconfirmed
             | TrustEventKind::AccessKeyRefused
@@ -324,6 +328,9 @@ impl fmt::Display for TrustEvent {
                 f,
                 "Device {device} is about to take over your account. If it is not yours, remove it."
             ),
+            TrustEventKind::AccountReplaced => {
+                write!(f, "A code or another of your devices has replaced the keys of {user}.")
+            }
             TrustEventKind::Contradiction => write!(
                 f,
                 "The service has shown contradictory keys for {user}. Compare your safety numbers."

@@ -1,6 +1,6 @@
 //! What the devices of one user tell each other about a contact. [`crate::trust`] decides which statements hold.
 
-use oncekey_types::AccessKey;
+use oncekey_types::{AccessKey, Seq};
 use oncekey_x3dh::keys::AccountPublic;
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +36,10 @@ pub(crate) enum Fact {
     Excluded,
     Blocked,
     Unblocked,
+    /// This account key has signed a list at this position, so older ones may have devices that were removed.
+    List(#[serde(with = "encoding")] AccountPublic, Seq),
+    /// A contact code has named this position while the servers lacked a later list, which therefore no longer counts.
+    ListRewound(#[serde(with = "encoding")] AccountPublic, Seq),
 }
 
 /// Why a device takes an account key for its contact's.

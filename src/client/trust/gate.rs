@@ -5,7 +5,7 @@
 
 use std::{ops::Deref, time::Duration};
 
-use oncekey_types::{TimestampMs, UserId};
+use oncekey_types::{Seq, TimestampMs, UserId};
 
 use super::{
     log::is_day_over,
@@ -53,8 +53,12 @@ impl Gate {
 
     /// Checks that `peer` may send and receive an envelope.
     pub(crate) fn check_device(&self, peer: &PeerDevice, traffic: Traffic) -> Result<(), Reason> {
-        self.check_listed(peer.device, peer.fingerprint())?;
+        let listed = self.check_listed(peer.device, peer.fingerprint());
+        if listed.is_err_and(Reason::is_final) {
+            return listed;
+        }
         self.check_user(traffic)?;
+        listed?;
         if self.is_unapproved(&peer.identity) {
             return Err(Reason::Undecided);
         }
@@ -127,7 +131,8 @@ impl Gate {
         arrived: TimestampMs,
     ) -> Result<(), Reason> {
         let verdict = self.check_device(peer, traffic);
-        let is_list_newer = self.failure.is_none() && self.pin.checked >= Some(arrived);
+        let is_list_newer =
+            self.failure.is_none() && self.pin.checked >= Some(arrived) && !self.is_behind();
         if verdict != Err(Reason::NotListed) || is_list_newer {
             return verdict;
         }
@@ -178,9 +183,19 @@ impl Gate {
 }
 
 impl TrustRecord {
-    /// Whether a device that is still trusted has a newer list than the pinned one. That list may lack a stolen device,
-    /// and the servers may be hiding it.
+    /// Whether there is a newer list than the pinned one. It may lack a stolen device, and the servers may be hiding it.
     pub(crate) fn is_behind(&self) -> bool {
+        self.missed_list().is_some() || self.has_announced_list()
+    }
+
+    /// The position of such a list, if a contact code or a device of this device's user has named it.
+    pub(super) fn missed_list(&self) -> Option<Seq> {
+        let pinned = self.list()?;
+        self.statements.newest_list(pinned.account()).filter(|newest| *newest > pinned.seq())
+    }
+
+    /// Whether a device of the record's user has named such a list, and is still trusted.
+    pub(super) fn has_announced_list(&self) -> bool {
         let Some((list, announced)) = self.list().zip(self.pin.announced) else { return false };
         let is_listed = self.fingerprints().contains(&announced.device);
         let is_rejected = self.statements.approval(announced.device) == Some(Approval::Rejected);

@@ -88,8 +88,6 @@ pub(super) struct Pin {
     pub(super) registered: Vec<DeviceId>,
     /// The newest list that a device of the user has named in an envelope.
     pub(super) announced: Option<ListPosition>,
-    /// The list that a contact code has named, if it was scanned while the servers contradicted the pinned one.
-    pub(super) scanned: Option<Seq>,
 }
 
 /// A device's word about which list is its user's current one.
@@ -204,6 +202,10 @@ impl TrustRecord {
 
     /// Checks that a device is on the pinned list and is not rejected.
     pub(crate) fn check_listed(&self, device: DeviceId, key: Fingerprint) -> Result<(), Reason> {
+        if self.list().is_none() && self.account().is_some() {
+            // The account key has just changed, and its list may have the device.
+            return Err(Reason::Unconfirmed);
+        }
         let listed = self.listed().iter().find(|listed| listed.device == device);
         if listed.map(|listed| Fingerprint::of(&listed.identity)) != Some(key) {
             return Err(Reason::NotListed);

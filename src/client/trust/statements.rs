@@ -10,7 +10,7 @@
 
 use std::cmp::{Ordering, Reverse};
 
-use oncekey_types::{AccessKey, TimestampMs};
+use oncekey_types::{AccessKey, Seq, TimestampMs};
 use oncekey_x3dh::keys::AccountPublic;
 use serde::{Deserialize, Serialize};
 
@@ -20,8 +20,7 @@ use crate::protocol::{Approval, Basis, Fact, Fingerprint, Statement, packet::enc
 const STATEMENTS_MAX: usize = 256;
 /// How far a deliberate decision advances the clock at least, so that it wins even if its device's time is behind.
 const DECISION_STEP: u64 = 1024;
-/// No time of day gives a higher clock. Above it, a stolen device can advance the clock only step by step, and so cannot
-/// make it overflow.
+/// No time of day gives a higher clock.
 const CLOCK_PLAUSIBLE_MAX: u64 = 1 << 48;
 
 #[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
@@ -56,6 +55,7 @@ pub(super) enum Topic {
     Lookup,
     Access,
     Block,
+    List,
 }
 
 impl Statements {
@@ -85,6 +85,33 @@ impl Statements {
         });
         let latest = about_key.max_by(|one, two| one.rank(two));
         latest.is_some_and(|entry| matches!(entry.fact, Fact::AccountRejected(_)))
+    }
+
+    /// The position of the newest list of `account` that any device knows of, since the last rewind.
+    pub(super) fn newest_list(&self, account: &AccountPublic) -> Option<Seq> {
+        self.current_lists().filter_map(|entry| position(&entry.fact, account)).max()
+    }
+
+    /// The same as far as this device has stated it.
+    pub(super) fn own_newest_list(&self, account: &AccountPublic) -> Option<Seq> {
+        position(&self.own_current_list()?, account)
+    }
+
+    /// Whether the user has rewound the list, on any device, since this one has pinned it.
+    pub(super) fn is_list_rewound(&self) -> bool {
+        !matches!(self.own_current_list(), Some(Fact::List(..)))
+    }
+
+    fn own_current_list(&self) -> Option<Fact> {
+        self.current_lists()
+            .find(|entry| entry.source == Source::ThisDevice)
+            .map(|entry| entry.fact)
+    }
+
+    /// Only a rewind advances the clock of this topic.
+    fn current_lists(&self) -> impl Iterator<Item = &Entry> {
+        let highest = self.highest_clock(Topic::List);
+        self.on(Topic::List).filter(move |entry| entry.clock == highest)
     }
 
     pub(super) fn approval(&self, device: Fingerprint) -> Option<Approval> {
@@ -127,11 +154,13 @@ impl Statements {
             | Fact::Device(_, Approval::Pending)
             | Fact::Identified => 0,
             Fact::AccessKey(_) | Fact::Granted if holds => highest,
+            Fact::List(..) => highest,
             Fact::Account(_, Basis::Accepted) | Fact::AccessKey(_) | Fact::Granted => highest + 1,
             Fact::Account(_, Basis::Verified)
             | Fact::AccountRejected(_)
             | Fact::Device(_, Approval::Accepted | Approval::Rejected)
             | Fact::IdentifiedDespiteKey
+            | Fact::ListRewound(..)
             | Fact::Excluded
             | Fact::Blocked
             | Fact::Unblocked => now.0.min(CLOCK_PLAUSIBLE_MAX).max(highest + DECISION_STEP),
@@ -142,16 +171,18 @@ impl Statements {
     }
 
     /// Adds a statement that another device of this user has sent.
-    pub(super) fn merge(&mut self, sender: Fingerprint, statement: &Statement) {
+    pub(super) fn merge(&mut self, sender: Fingerprint, statement: &Statement, now: TimestampMs) {
         let Statement { author, clock, fact } = *statement;
         let kept = self.entries.iter().filter(|entry| entry.source.sender() == Some(sender));
         let is_full = kept.count() >= STATEMENTS_MAX;
-        if is_full && matches!(fact, Fact::Device(..)) {
+        if is_full && is_one_of_many(&fact) {
             return;
         }
-        let limit = self.highest_clock(topic_of(&fact)).max(CLOCK_PLAUSIBLE_MAX) + DECISION_STEP;
+        if clock > clock_limit(now) {
+            return;
+        }
         let source = Source::OtherDevice { author: author.unwrap_or(sender), sender };
-        self.insert(Entry { source, clock: clock.min(limit), fact });
+        self.insert(Entry { source, clock, fact });
     }
 
     /// What to tell the other devices: this device's statements, and those that it has from their authors. A statement is
@@ -172,11 +203,7 @@ impl Statements {
             }
         }
         statements.sort_by_key(|statement| {
-            (
-                matches!(statement.fact, Fact::Device(..)),
-                statement.author.is_some(),
-                Reverse(statement.clock),
-            )
+            (is_one_of_many(&statement.fact), statement.author.is_some(), Reverse(statement.clock))
         });
         statements.truncate(STATEMENTS_MAX);
         statements
@@ -197,9 +224,12 @@ impl Statements {
     }
 
     fn insert(&mut self, new: Entry) {
-        // A rejection is about another key than the one in use, so a device can stand by both.
-        let is_rejection = |entry: &Entry| matches!(entry.fact, Fact::AccountRejected(_));
-        let slot = |entry: &Entry| (entry.source, topic_of(&entry.fact), is_rejection(entry));
+        // A device can stand by one account key, and by the rejection of any number of others.
+        let rejected = |entry: &Entry| match entry.fact {
+            Fact::AccountRejected(key) => Some(key),
+            _ => None,
+        };
+        let slot = |entry: &Entry| (entry.source, topic_of(&entry.fact), rejected(entry));
         match self.entries.iter_mut().find(|entry| slot(entry) == slot(&new)) {
             Some(entry) if entry.clock <= new.clock => *entry = new,
             Some(_) => {}
@@ -239,9 +269,28 @@ fn topic_of(fact: &Fact) -> Topic {
         Fact::AccessKey(_) | Fact::Identified | Fact::IdentifiedDespiteKey => Topic::Lookup,
         Fact::Granted | Fact::Excluded => Topic::Access,
         Fact::Blocked | Fact::Unblocked => Topic::Block,
+        Fact::List(..) | Fact::ListRewound(..) => Topic::List,
     }
 }
 
 fn is_first_use(fact: &Fact) -> bool {
     matches!(fact, Fact::Account(_, Basis::FirstUse))
+}
+
+/// Whether one device can state this for any number of keys.
+fn is_one_of_many(fact: &Fact) -> bool {
+    matches!(fact, Fact::Device(..) | Fact::AccountRejected(_))
+}
+
+fn position(fact: &Fact, account: &AccountPublic) -> Option<Seq> {
+    match fact {
+        Fact::List(signer, seq) | Fact::ListRewound(signer, seq) if signer == account => Some(*seq),
+        _ => None,
+    }
+}
+
+/// The highest clock that is accepted from another device. A stolen one could state any fixed limit, and no decision could
+/// outrank that. So the limit grows with time, much faster than decisions advance a clock.
+fn clock_limit(now: TimestampMs) -> u64 {
+    now.0.saturating_mul(DECISION_STEP).clamp(CLOCK_PLAUSIBLE_MAX, 1 << 63)
 }

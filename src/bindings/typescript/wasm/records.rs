@@ -82,7 +82,7 @@ unions! {
     }
     TrustEventKind [] {
         DevicesChanged { added, removed }, AccountChanged { safety_number }, AccountKeyReset { device, at },
-        Contradiction, Unconfirmed, SessionReplaced { device }, AccessKeyRefused,
+        Contradiction, Unconfirmed, SessionReplaced { device }, AccessKeyRefused, AccountReplaced,
         DecisionsRevoked { was_verified, was_blocked }
     }
     Reason [is_final: is_final(), description: describe()] {

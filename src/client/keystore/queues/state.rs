@@ -40,6 +40,8 @@ pub(crate) struct OwnState {
     pub(crate) version: u64,
     /// The servers had this key when they were last asked.
     pub(crate) is_current: bool,
+    /// This device has made the key, and has chosen who gets it.
+    pub(crate) is_made_here: bool,
     pub(crate) next: Option<NextAccessKey>,
     /// The position of the newest device list that was announced.
     pub(crate) announced: Option<Seq>,
@@ -54,10 +56,16 @@ pub(crate) struct OwnState {
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) struct NextAccessKey {
     pub(crate) key: AccessKey,
-    /// This device has made it, and so has to put it on the servers and to announce it.
-    pub(crate) is_made_here: bool,
+    /// None if this device has made it, and so has to put it on the servers and to announce it.
+    pub(crate) sender: Option<Fingerprint>,
     /// The version that another device has given for it.
     pub(crate) version: u64,
+}
+
+impl NextAccessKey {
+    pub(crate) fn is_made_here(&self) -> bool {
+        self.sender.is_none()
+    }
 }
 
 /// A snapshot whose access key has arrived before all of its contacts.

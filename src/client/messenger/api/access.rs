@@ -26,6 +26,7 @@ impl<T: Transport> Messenger<T> {
             for user in &excluded {
                 step.decide(user, Decision::Exclude)?;
             }
+            step.tx.update_own_state(|own| own.partial_snapshot = None)?;
             step.generate_access_key()
         })
         .await?;

@@ -15,7 +15,8 @@ impl<T: Transport> Messenger<T> {
     /// What a new device shows, as text or QR code, to its user's first device, which gives it to
     /// [`add_device`](Self::add_device). It must not travel through a server, which could replace it.
     ///
-    /// Its secret stays the same until a pairing has used it. Asks no server.
+    /// Call it only after [`Error::NotPaired`]: a device that has shown a code does not create an account in `sync`, and
+    /// whoever sees the code can pair the device until one pairing has used it. Asks no server.
     pub async fn pairing_code(&self) -> Result<PairingCode, Error> {
         let fresh = PairingSecret::generate(&mut os_random());
         let outcome = self
@@ -84,11 +85,11 @@ impl<T: Transport> Messenger<T> {
         }
     }
 
-    /// Gives the user a new account key with this device as the only one, because the first device is lost. The token
+    /// Gives the user a new account key with this device as the only one, because the old key is lost or has leaked. The token
     /// needs the scope for that (`docs/authentication.md`). Every contact is asked whether to trust the new key.
     ///
     /// While other devices of the user are registered, they may object. Then this returns the time until which they may;
-    /// call it again at that time.
+    /// call it again at that time. Once it has returned `None`, the next call begins another reset.
     pub async fn reset_account_key(&self) -> Result<Option<TimestampMs>, Error> {
         let waits_until =
             self.client.reset_account_key(self.pool_target()).await.map_err(Error::of_write)?;

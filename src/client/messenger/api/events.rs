@@ -5,7 +5,7 @@ use oncekey_x3dh::SafetyNumber;
 use super::Messenger;
 use crate::{
     messenger::{Error, TrustEvent, TrustEventKind},
-    protocol::{AccountChanged, Change, TrustDecision},
+    protocol::{AccountChanged, Change, Contradiction, ListContradiction, TrustDecision},
     transport::Transport,
     trust::{Decision, EventFilter},
 };
@@ -64,6 +64,9 @@ impl<T: Transport> Messenger<T> {
             },
             Change::AccessKeyRefused(_) => TrustEventKind::AccessKeyRefused,
             Change::Unconfirmed(_) => TrustEventKind::Unconfirmed,
+            Change::Contradiction(ListContradiction { kind: Contradiction::Replaced, .. }) => {
+                TrustEventKind::AccountReplaced
+            }
             // Only the bare handshake uses keys that are on no list.
             Change::Identity(_)
             | Change::Unlisted(_)

@@ -99,7 +99,11 @@ impl<T: Transport> Messenger<T> {
     /// Registers a device that is on its user's list, or is its user's first. Any other would only hand out prekeys that
     /// every sender refuses, and a removed one must not come back by itself.
     async fn register(&self) -> Result<Duration, Error> {
+        let own = self.client.trust(self.me()).await?;
+        let is_being_paired = own.pairing_secret().is_some() || own.verified_account().is_some();
         match self.client.own_device_list().await {
+            // Servers must not be able to turn it into a first device, which would know none of its user's contacts.
+            Ok(None) if is_being_paired => return Err(Error::NotPaired),
             Ok(None) => self.client.create_account_key().await?,
             Ok(Some(list)) if list.list().lists(self.address(), self.client.identity()) => {}
             Ok(Some(_)) | Err(ListError::Refused(DeviceListRefused::AccountChanged)) => {

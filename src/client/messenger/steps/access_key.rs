@@ -12,7 +12,7 @@
 //! | has the account key | no key | `Generate` a next key |
 //! | otherwise | a key of another device | `Wait` for its snapshot |
 
-use oncekey_types::{AccessKey, HashedAccessKey, UserId};
+use oncekey_types::{AccessKey, HashedAccessKey, UserId, limits};
 use rand_core::Rng as _;
 
 use super::step::{Result, Step};
@@ -42,16 +42,19 @@ fn plan(own: &OwnState, on_servers: Option<HashedAccessKey>, role: Role, user: &
     let version = on_servers.map_or(0, |shown| shown.version);
     let is_on_servers =
         |key: &AccessKey| on_servers.is_some_and(|shown| shown.hash == key.hash_for(user));
-    if let Some(next) = own.next.filter(|next| next.is_made_here && !is_on_servers(&next.key)) {
-        return Action::Upload(next.key, version.max(own.version).saturating_add(1));
+    // Servers that once showed a huge version must not make every later upload invalid.
+    let highest = version.saturating_add(limits::ACCESS_KEY_JUMP_MAX);
+    if let Some(next) = own.next.filter(|next| next.is_made_here() && !is_on_servers(&next.key)) {
+        return Action::Upload(next.key, version.max(own.version).saturating_add(1).min(highest));
     }
-    if let Some(key) =
-        own.next.map(|next| next.key).into_iter().chain(own.access_key).find(is_on_servers)
-    {
-        return Action::Confirm(key, version);
+    if let Some(next) = own.next.filter(|next| is_on_servers(&next.key)) {
+        return Action::Confirm(next.key, version);
+    }
+    if let Some(key) = own.access_key.filter(is_on_servers) {
+        return Action::Confirm(key, version.min(own.version));
     }
     if let Some(key) = own.access_key.filter(|_| version < own.version) {
-        return Action::Reupload(key, own.version);
+        return Action::Reupload(key, own.version.min(highest));
     }
     match (role, on_servers) {
         (Role::OnlyDevice, _) | (Role::AccountHolder, None) => Action::Generate,
@@ -80,14 +83,13 @@ impl Step<'_> {
     pub(in crate::messenger) fn generate_access_key(&self) -> Result<()> {
         let mut key = [0; 16];
         os_random().fill_bytes(&mut key);
-        self.tx.update_own_state(|own| own.partial_snapshot = None)?;
         self.stage_access_key(AccessKey::from_bytes(key))
     }
 
     /// Makes `key` the one that this device uploads and then announces.
     pub(in crate::messenger) fn stage_access_key(&self, key: AccessKey) -> Result<()> {
         self.tx.update_own_state(|own| {
-            own.next = Some(NextAccessKey { key, is_made_here: true, version: own.version })
+            own.next = Some(NextAccessKey { key, sender: None, version: own.version })
         })
     }
 
@@ -99,16 +101,19 @@ impl Step<'_> {
     ) -> Result<()> {
         let before = self.tx.own_state()?;
         self.tx.update_own_state(|own| {
+            if let Some(next) = own.next.filter(|next| next.key == key) {
+                own.is_made_here = next.is_made_here();
+            }
             own.access_key = Some(key);
             own.version = version;
             own.is_current = true;
             own.next
-                .take_if(|next| next.key == key || !next.is_made_here && next.version <= version);
+                .take_if(|next| next.key == key || !next.is_made_here() && next.version <= version);
         })?;
         if !before.is_current {
             self.tx.wake(None, self.now)?;
         }
-        if before.next.is_some_and(|next| next.key == key && next.is_made_here) {
+        if before.next.is_some_and(|next| next.key == key && next.is_made_here()) {
             self.send_snapshot()?;
             // Otherwise servers could make this device write to all its contacts, by pretending to have lost the key.
             if before.access_key != Some(key) {
@@ -129,23 +134,31 @@ mod tests {
         let [current, next, other] = [1, 2, 3].map(|byte| AccessKey::from_bytes([byte; 16]));
         let shown =
             |key: AccessKey, version| Some(HashedAccessKey { version, hash: key.hash_for(&user) });
+        let laptop = Some(crate::protocol::Fingerprint([2; 32]));
         let new = OwnState::default();
         let settled = OwnState { access_key: Some(current), version: 5, ..new.clone() };
-        let with_next = |is_made_here| OwnState {
-            next: Some(NextAccessKey { key: next, is_made_here, version: 6 }),
+        let with_next = |sender| OwnState {
+            next: Some(NextAccessKey { key: next, sender, version: 6 }),
             ..settled.clone()
         };
         let rows = [
-            (&with_next(true), shown(current, 5), Role::Paired, Action::Upload(next, 6)),
-            (&with_next(true), shown(other, 8), Role::Paired, Action::Upload(next, 9)),
-            (&with_next(true), None, Role::Paired, Action::Upload(next, 6)),
-            (&with_next(true), shown(next, 6), Role::Paired, Action::Confirm(next, 6)),
-            (&with_next(false), shown(next, 6), Role::Paired, Action::Confirm(next, 6)),
-            (&with_next(false), shown(current, 5), Role::Paired, Action::Confirm(current, 5)),
+            (&with_next(None), shown(current, 5), Role::Paired, Action::Upload(next, 6)),
+            (&with_next(None), shown(other, 8), Role::Paired, Action::Upload(next, 9)),
+            (&with_next(None), None, Role::Paired, Action::Upload(next, 6)),
+            (&with_next(None), shown(next, 6), Role::Paired, Action::Confirm(next, 6)),
+            (&with_next(laptop), shown(next, 6), Role::Paired, Action::Confirm(next, 6)),
+            (&with_next(laptop), shown(current, 5), Role::Paired, Action::Confirm(current, 5)),
             (&settled, shown(other, 4), Role::OnlyDevice, Action::Reupload(current, 5)),
             (&settled, shown(other, 5), Role::OnlyDevice, Action::Generate),
             (&new, None, Role::AccountHolder, Action::Generate),
             (&settled, shown(other, 6), Role::AccountHolder, Action::Wait),
+            (&settled, shown(current, 1 << 50), Role::Paired, Action::Confirm(current, 5)),
+            (
+                &OwnState { version: 1 << 50, ..with_next(None) },
+                None,
+                Role::Paired,
+                Action::Upload(next, limits::ACCESS_KEY_JUMP_MAX),
+            ),
             (&new, None, Role::Paired, Action::Wait),
         ];
         for (row, (own, on_servers, role, action)) in rows.into_iter().enumerate() {

@@ -197,13 +197,14 @@ impl Step<'_> {
             gate.offered_list().is_some_and(|list| list.has(from.device, &from.identity));
         let has_access_key = arriving.packet.access_key.is_some();
         let can_look_up = has_access_key || gate.lookup().is_some();
+        let is_pairing = user == self.me() && !self.is_listed()?;
         let new = NewHeld {
             user,
             envelope,
             traffic,
             is_from_contact: self.is_contact(gate) && (is_listed || is_offered),
             has_access_key,
-            needs_lookup: user == self.me() || can_look_up && (is_for_message || is_listed),
+            needs_lookup: is_pairing || can_look_up && (is_for_message || is_listed),
         };
         let number = self.tx.hold(&new, self.now)?;
         while let Some(oldest) = self.tx.held_in_excess(&new, number)? {

@@ -74,10 +74,6 @@ impl Step<'_> {
             return Ok(());
         };
         if own.announced.is_some_and(|announced| announced != seq) && self.is_listed()? {
-            // A removed device may have given a key of a version that no honest one will reach.
-            if own.next.is_some_and(|next| !next.is_made_here) && own.is_current {
-                self.tx.update_own_state(|own| own.next = None)?;
-            }
             if self.device.account().is_some() {
                 self.notify(std::slice::from_ref(self.me()))?;
                 self.notify_contacts(|record| {
@@ -159,8 +155,12 @@ impl Step<'_> {
         let sender = from.fingerprint();
         let listed = &self.tx.trust(self.me())?.fingerprints();
         let was_waiting = self.awaits_contacts()?;
+        let is_denied = |record: &TrustRecord| record.is_blocked() || record.is_excluded();
+        let mut has_denied_access = false;
         for ContactUpdate { user, statements } in &sync.contacts {
-            self.apply(user, Evidence::Statements { sender, statements, listed })?;
+            let was_denied = is_denied(&self.tx.trust(user)?);
+            let outcome = self.apply(user, Evidence::Statements { sender, statements, listed })?;
+            has_denied_access |= !was_denied && is_denied(&outcome.record);
         }
         self.tx.update_own_state(|own| {
             if let Some(partial) = &mut own.partial_snapshot {
@@ -170,6 +170,11 @@ impl Step<'_> {
         })?;
         if let Some(snapshot) = &sync.snapshot {
             self.apply_snapshot(from, snapshot)?;
+        }
+        // If both devices have rotated the key at the same time, this one's may have won and gone to that user.
+        let own = self.tx.own_state()?;
+        if has_denied_access && own.is_made_here && own.is_current && own.next.is_none() {
+            self.generate_access_key()?;
         }
         if was_waiting {
             self.tx.wake(None, self.now)?;
@@ -186,16 +191,19 @@ impl Step<'_> {
                 missing.push(*part);
             }
         }
+        let listed = self.tx.trust(self.me())?.fingerprints();
         self.tx.update_own_state(|own| {
+            // A removed device may have given a key of a version that no honest one will reach.
+            own.next.take_if(|next| next.sender.is_some_and(|sender| !listed.contains(&sender)));
             let is_overtaken =
-                own.next.is_some_and(|next| next.is_made_here || next.version > version);
+                own.next.is_some_and(|next| next.is_made_here() || next.version > version);
             let is_outdated = own.is_current && version < own.version;
             if is_overtaken || is_outdated {
                 return;
             }
             let is_new_key = own.access_key != Some(key);
             if is_new_key {
-                own.next = Some(NextAccessKey { key, is_made_here: false, version });
+                own.next = Some(NextAccessKey { key, sender: Some(from.fingerprint()), version });
             }
             if missing.is_empty() {
                 own.partial_snapshot = None;

@@ -57,6 +57,8 @@ impl Step<'_> {
                             body,
                             number,
                         }),
+                        // It is shown when the list is known.
+                        Err(reason) if !reason.is_final() => continue,
                         Err(reason) => Item::Unreadable(Unreadable { from: None, reason, number }),
                     }
                 }

@@ -156,7 +156,7 @@ async fn a_forged_notice_causes_no_request_whether_its_name_is_a_contact_or_not(
     let world = World::new();
     let (alice, _bob) = world.conversation().await;
     world.server.take_calls();
-    for name in ["bob", "carol"] {
+    for name in ["bob", "carol", "alice"] {
         let notice = Body::Notice { transmission: transmission(&world) };
         alice
             .receive(&seal(&impostor(name), &alice, Some(AccessKey::from_bytes([1; 16])), notice))
@@ -245,4 +245,27 @@ async fn a_block_stops_messages_receipts_and_access_on_all_devices_until_it_ends
     world.pass(HOUR);
     world.settle(&all).await;
     assert_eq!(read(&phone).await.last().unwrap(), "alice: hello");
+}
+
+#[tokio::test]
+async fn a_key_that_another_device_has_given_to_a_user_who_was_just_blocked_is_rotated_again() {
+    let world = World::new();
+    let (eve, phone) = world.conversation().await;
+    let laptop = world.pair(&phone, "bob/2").await;
+    phone.block("alice").await.unwrap();
+    laptop.rotate_access_key(&[""; 0]).await.unwrap();
+    world.settle(&[&eve, &laptop]).await;
+    world.settle(&[&eve, &phone, &laptop]).await;
+    world.pass(HOUR);
+    assert_eq!(world.write(&eve, "bob", "hello").await, unsent("bob", Reason::AccessKeyRefused));
+}
+
+#[tokio::test]
+async fn servers_that_deny_the_user_do_not_make_a_first_device_of_one_that_is_being_paired() {
+    let world = World::new();
+    let laptop = world.install("bob/2").await;
+    laptop.pairing_code().await.unwrap();
+    assert!(matches!(laptop.sync().await, Err(crate::Error::NotPaired)));
+    assert_eq!(laptop.reset_account_key().await.unwrap(), None);
+    laptop.sync().await.unwrap();
 }

@@ -54,7 +54,7 @@ fn scan_other_key() {
     let mut alice = Scene::confirmed(&bob);
     alice.decide(Decision::ScanCode(&other.code()));
     assert_eq!(alice.record.verified_account(), Some(other.key()));
-    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::NotListed));
+    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Unavailable));
     assert_eq!(alice.sessions, []);
     assert_eq!(alice.events(), ["Replaced"]);
 }
@@ -83,12 +83,17 @@ fn scan_after_rollback() {
     let first = bob.shown();
     bob.add(2);
     let mut alice = Scene::confirmed(&bob);
+    let mut laptop = Scene::confirmed(&bob);
+    laptop.hear(&alice);
     alice.fail(LookupFailure::Unavailable);
     alice.decide(Decision::ScanCode(&code));
     alice.agree(first.clone()).unwrap_err();
     alice.decide(Decision::ScanCode(&code));
-    alice.agree(first).unwrap();
+    alice.agree(first.clone()).unwrap();
     assert_eq!(alice.events(), ["RolledBack", "-2"]);
+    laptop.hear(&alice);
+    laptop.agree(first).unwrap();
+    assert_eq!(laptop.check(&bob.peer(1)), Ok(()));
 }
 
 #[test]
@@ -136,6 +141,7 @@ fn reject_account() {
     alice.agree(other.shown()).unwrap();
     assert_eq!(alice.check(&other.peer(1)), Ok(()));
     alice.decide(Decision::Account(&other.key(), Reject));
+    alice.decide(Decision::Account(&bob.key(), Reject));
     assert_eq!(alice.check(&other.peer(1)), Err(Reason::AccountRejected));
     assert_eq!(alice.level(), Unverified);
 }

@@ -184,13 +184,26 @@ fn hostile_statements() {
     });
     let facts =
         devices.map(|device| Fact::Device(device, Approval::Rejected)).chain([Fact::Blocked]);
-    let statements =
-        &Vec::from_iter(facts.map(|fact| Statement { author: None, clock: u64::MAX, fact }));
+    let statements = &Vec::from_iter(facts.map(|fact| Statement {
+        author: None,
+        clock: alice.now.0 * 1024,
+        fact,
+    }));
     alice.apply(Evidence::Statements { sender, statements, listed: &[sender] }).unwrap();
     assert_eq!(alice.record.statements.facts().count(), 257);
     assert!(alice.record.is_blocked());
     alice.decide(Decision::Unblock);
+    let statements = &[Statement { author: None, clock: u64::MAX, fact: Fact::Blocked }];
+    alice.apply(Evidence::Statements { sender, statements, listed: &[sender] }).unwrap();
     assert!(!alice.record.is_blocked());
+    let mut tablet = Scene::unknown("bob");
+    tablet.pass(MINUTE);
+    tablet.hear(&alice);
+    assert!(!tablet.record.is_blocked());
+    tablet.decide(Decision::Block);
+    alice.pass(MINUTE);
+    alice.hear(&tablet);
+    assert!(alice.record.is_blocked());
 }
 
 #[test]

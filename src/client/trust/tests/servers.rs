@@ -4,7 +4,7 @@ use oncekey_types::{DeviceId, Epoch};
 
 use super::scene::*;
 use crate::{
-    protocol::{AccountKeyReset, NewDevices, Reason, TrustDecision::Accept},
+    protocol::{AccountKeyReset, ContactCode, NewDevices, Reason, TrustDecision::Accept},
     trust::{Support::*, Verification::*, *},
 };
 
@@ -146,6 +146,26 @@ fn rollback_or_fork() {
     alice.agree(bob.without_quorum()).unwrap_err();
     assert_eq!(alice.events(), ["Forked"]);
     assert_eq!(alice.check(&laptop), Ok(()));
+}
+
+#[test]
+fn missed_list() {
+    let mut bob = Account::new("bob");
+    let stolen = bob.add(2);
+    let older = bob.shown();
+    bob.remove(2);
+    let code = ContactCode { device: bob.add(3).fingerprint(), ..bob.code() };
+    let mut phone = Scene::unknown("bob");
+    phone.decide(Decision::ScanCode(&code));
+    let mut laptop = Scene::unknown("bob");
+    laptop.hear(&Scene::confirmed(&bob));
+    for alice in [&mut phone, &mut laptop] {
+        alice.agree(older.clone()).unwrap();
+        assert_eq!(alice.check(&stolen), Err(Reason::Unconfirmed));
+        assert_eq!(alice.events(), ["RolledBack"]);
+        alice.agree(bob.shown()).unwrap();
+        assert_eq!(alice.check(&bob.peer(3)), Ok(()));
+    }
 }
 
 #[test]
@@ -292,6 +312,9 @@ fn unknown_user() {
     let mut alice = Scene::named("bob");
     alice.fail(LookupFailure::UnknownUser);
     assert_eq!(alice.gate().check_user(Traffic::Payload), Err(Reason::UnknownUser));
+    alice.answer(bob.shown(), OneNode).unwrap();
+    alice.fail(LookupFailure::UnknownUser);
+    assert_eq!(alice.events(), ["Withdrawn"]);
 }
 
 #[test]

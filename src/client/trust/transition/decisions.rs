@@ -11,7 +11,6 @@ use crate::{
     trust::{
         events::EventState,
         evidence::{Decision, Refusal},
-        record::ListPosition,
     },
 };
 
@@ -53,16 +52,20 @@ impl Transition<'_> {
         }
     }
 
-    /// A code proves the account key and the device that shows it, and ends whatever has kept messages to that device waiting.
+    /// A code proves the account key and the device that shows it, and names the current list.
     fn scan(&mut self, code: &ContactCode) {
         let is_contradicted =
-            self.record.failure().is_some_and(|reason| reason != Reason::Unavailable);
+            self.record.failure() == Some(Reason::Unconfirmed) || self.record.is_behind();
         self.verify(&code.account);
         self.adopt_access_key(code.access_key);
         self.decide_device(code.device, TrustDecision::Accept);
         self.record.failure = None;
-        self.record.pin.scanned = is_contradicted.then_some(code.list);
-        self.record.pin.announced = Some(ListPosition { seq: code.list, device: code.device });
+        if is_contradicted {
+            self.state(Fact::ListRewound(code.account, code.list));
+            self.record.pin.announced = None;
+        } else {
+            self.note_list(&code.account, code.list);
+        }
         // A code needs no second node, so one node may renew the list again.
         self.record.pin.is_agreed = false;
     }
@@ -102,6 +105,12 @@ impl Transition<'_> {
         let state =
             if change.can_be_rejected() { EventState::Acknowledged } else { EventState::Closed };
         self.record.events.set_state(change, state);
+        // A name that only a removed device has brought is left to cleanup.
+        if matches!(change, Change::DecisionsRevoked(_))
+            && self.record.statements.facts().next().is_none()
+        {
+            self.record.is_known = self.is_own();
+        }
         Ok(())
     }
 

@@ -22,7 +22,7 @@ impl Transition<'_> {
             return;
         }
         let pinned = self.record.list().map(PinnedDeviceList::seq);
-        let announced = self.record.pin.announced.filter(|_| self.record.is_behind());
+        let announced = self.record.pin.announced.filter(|_| self.record.has_announced_list());
         if Some(list) > pinned.max(announced.map(|position| position.seq)) {
             self.record.pin.announced =
                 Some(ListPosition { seq: list, device: sender.fingerprint() });
@@ -73,6 +73,9 @@ impl Transition<'_> {
         statements: &[Statement],
         listed: &[Fingerprint],
     ) {
+        if statements.is_empty() {
+            return;
+        }
         self.make_known();
         let former = self.record.account();
         let was_in_conflict = self.has_conflicting_first_uses();
@@ -80,7 +83,7 @@ impl Transition<'_> {
         for statement in statements {
             let is_about_me = matches!(statement.fact, Fact::Device(device, _) if device == me);
             if self.is_shared(&statement.fact) && !is_about_me {
-                self.record.statements.merge(sender, statement);
+                self.record.statements.merge(sender, statement, self.context.now);
             }
         }
         self.record.statements.retain_sources(listed);
@@ -136,6 +139,7 @@ impl Transition<'_> {
         self.record.offer = None;
         if self.held_account() == Some(account) && self.record.verified_account() != Some(account) {
             self.state(Fact::Account(account, Basis::Verified));
+            self.record.pairing_secret = None;
         }
         if self.record.account() != Some(account) {
             return Err(Refusal::Stale);
@@ -155,6 +159,9 @@ impl Transition<'_> {
             return;
         }
         self.record.pairing_secret = None;
+        if self.record.verified_account().is_some_and(|former| former != proof.account) {
+            self.raise_again(self.contradiction(Contradiction::Replaced));
+        }
         self.state(Fact::Account(proof.account, Basis::Verified));
     }
 

@@ -73,6 +73,9 @@ impl Transition<'_> {
         }
         match failure {
             LookupFailure::UnknownUser => {
+                if self.record.is_unverified() {
+                    self.raise(self.contradiction(Contradiction::Withdrawn));
+                }
                 self.record.pin.checked = Some(began);
                 self.record.pin.registered.clear();
                 self.record.failure = None;
@@ -196,7 +199,10 @@ impl Transition<'_> {
             return Err(DeviceListRefused::AccountChanged);
         }
         // The servers and the user's devices may both have lost the pinned list. Then only the user can say so.
-        if self.record.pin.scanned.is_some_and(|scanned| scanned == shown.seq()) {
+        let newest = self.record.statements.newest_list(shown.account());
+        if self.record.statements.is_list_rewound()
+            && newest.is_some_and(|newest| shown.seq() >= newest)
+        {
             return Ok(());
         }
         self.record.list().map_or(Ok(()), |pinned| shown.check_follows(pinned))
@@ -304,7 +310,6 @@ impl Transition<'_> {
                 if is_held { Basis::Verified } else { Basis::FirstUse },
             ));
         }
-        self.record.pin.scanned = None;
         // One node must not be able to say that a restored cluster has the pinned list.
         if self.record.list() == Some(list) && claim.support != Support::Agreed {
             return;
@@ -374,7 +379,7 @@ impl Transition<'_> {
             pin.checked = Some(claim.began);
             pin.registered = registered;
             self.record.failure = None;
-            return;
+            return self.report_missed_list();
         }
         // One node, or replicas without a quorum, may hide a removal. They are good enough to begin a conversation, but do
         // not extend what two nodes have said, and take no device away.
@@ -386,6 +391,14 @@ impl Transition<'_> {
         pin.registered =
             listed.filter(|id| registered.contains(id) || pin.registered.contains(id)).collect();
         self.note_failure(Reason::Unavailable);
+    }
+
+    /// Messages wait while the servers lack a list that this device knows of, so the user must learn why.
+    fn report_missed_list(&mut self) {
+        let shown = self.record.list().map(PinnedDeviceList::seq);
+        if let Some((pinned, offered)) = self.record.missed_list().zip(shown) {
+            self.raise(self.contradiction(Contradiction::RolledBack { pinned, offered }));
+        }
     }
 
     /// Whether a lookup that began later has succeeded already.

@@ -5,7 +5,7 @@
 //!   names it. A rejected device has no session.
 //! * Whatever waits for a decision has an open event.
 
-use oncekey_types::{AccessKey, DeviceId, Epoch, limits};
+use oncekey_types::{AccessKey, DeviceId, Epoch, Seq, limits};
 use oncekey_x3dh::{
     Address,
     device_list::ListedDevice,
@@ -152,8 +152,15 @@ impl<'a> Transition<'a> {
         self.revoke_all_but(Some(list));
         self.record.pin.list = Some(list.clone());
         self.record.pin.epoch = epoch;
+        self.note_list(list.account(), list.seq());
         self.record.events.delete(|change| matches!(change, Change::Identity(_)));
         self.report_unlisted(list);
+    }
+
+    /// States that `account` has signed a list at this position.
+    pub(super) fn note_list(&mut self, account: &AccountPublic, seq: Seq) {
+        let earlier = self.record.statements.own_newest_list(account).unwrap_or(seq);
+        self.state(Fact::List(*account, seq.max(earlier)));
     }
 
     /// Revokes the devices of the pinned list that are not on the `next` one.
