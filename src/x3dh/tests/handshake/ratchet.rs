@@ -209,6 +209,24 @@ fn a_stored_ratchet_of_another_length_or_version_is_refused() {
     }
 }
 
+#[test]
+fn a_stored_ratchet_over_a_limit_or_with_part_of_a_chain_id_is_refused() {
+    let new = handshake().0.to_bytes();
+    let is_accepted = |ended_bytes: usize, skipped: usize| {
+        // A new ratchet ends with the lengths of its two empty lists.
+        let mut stored = new[..new.len() - 4].to_vec();
+        stored.extend(u16::try_from(ended_bytes).unwrap().to_be_bytes());
+        stored.extend(vec![0; ended_bytes]);
+        stored.extend(u16::try_from(skipped).unwrap().to_be_bytes());
+        stored.extend(vec![0; 52 * skipped]);
+        Ratchet::from_bytes(&stored).is_some()
+    };
+    assert!(is_accepted(8 * 100, SKIPPED_MAX));
+    assert!(!is_accepted(8 * 101, 0));
+    assert!(!is_accepted(7, 0));
+    assert!(!is_accepted(0, SKIPPED_MAX + 1));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
