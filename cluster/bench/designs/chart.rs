@@ -106,7 +106,7 @@ impl Svg {
             load.regions
         );
         self.text((MARGIN, 51.0), FAINT, "", &measured)?;
-        self.text((TIMES_X - 30.0, TOP - 28.0), INK, BOLD, "Time to send a first message")?;
+        self.text((TIMES_X - 30.0, TOP - 28.0), INK, BOLD, "Time of a first contact")?;
         self.text((TIMES_X - 30.0, TOP - 10.0), FAINT, "", "p50 / p99 in ms, while all is well")?;
         let fate = format!("What becomes of {} first messages when …", load.contacts());
         self.text((SITUATIONS_X, TOP - 28.0), INK, BOLD, &fate)?;
