@@ -21,7 +21,6 @@ use oncekey_local::{
     Cluster, Engine,
     app::Mailboxes,
     continents::{self, FARTHEST, LEADING},
-    wait::{self, Seen},
 };
 use oncekey_server::config::LogFormat;
 use oncekey_types::{ShardId, ShardMap, UserId};
@@ -98,7 +97,7 @@ async fn play(arguments: &Arguments) -> Result<Tally> {
     clock.say(format_args!(
         "{LEADING} leads the only shard; users in all regions write to new contacts"
     ));
-    let sent: Vec<_> = people.greet(&people.alices, Round::Healthy).try_collect().await?;
+    let sent: Vec<_> = people.greet(Round::Healthy).try_collect().await?;
     tally.times("all is well", &sent);
     let audit = Audit::new(&cluster, &people.alices, &people.bobs)?;
     let exhaust = |round| audit.exhaust(people.bob(round));
@@ -152,35 +151,16 @@ async fn cut_off(cluster: &Cluster, people: &People, tally: &mut Tally) -> Resul
     let network = cluster.network()?;
     let inside = people.alices.iter().find(|alice| alice.region == FARTHEST);
     let inside = inside.context("nobody is cut off")?;
-    let outside = people.alices.iter().filter(|alice| alice.region != FARTHEST);
-    clock.say(format_args!("cutting {FARTHEST} off, with its user; the others go on writing"));
+    clock.say(format_args!("cutting {FARTHEST} off, with its user; all regions go on writing"));
     network.cut_off(FARTHEST)?;
-    let mut sent: Vec<_> = people.greet(outside, Round::Cut).try_collect().await?;
-    wait_for_trouble(cluster, FARTHEST).await?;
-    clock.say(format_args!("{FARTHEST} has noticed, and serves bundles without one-time prekeys"));
-    sent.push(inside.greet(people.bob(Round::Cut)).await?);
+    let sent: Vec<_> = people.greet(Round::Cut).try_collect().await?;
     tally.times(format!("{FARTHEST} cut off"), &sent);
     let fetch = inside.observed.fetches().pop().context("a message was sent without a fetch")?;
     tally.cut_off(FARTHEST, &fetch.keys);
 
+    clock.say(format_args!("{FARTHEST} has served a bundle alone; reconnecting it"));
     network.reconnect(FARTHEST);
-    continents::settle(cluster).await?;
-    clock.say(format_args!("{FARTHEST} is back"));
-    Ok(())
-}
-
-/// Waits until the node in `region` reports trouble with the shard. Before that, it lets each fetch wait for a leader.
-async fn wait_for_trouble(cluster: &Cluster, region: &str) -> Result<()> {
-    let regions = cluster.network()?.regions();
-    let node = cluster.nodes().into_iter().find(|node| regions.of(*node) == region);
-    let node = node.context("the region has no node")?;
-    wait::until(TIMEOUT, &format!("{region} to notice the cut"), async || {
-        let own = cluster.status(node).await?.nodes.into_iter().find(|it| it.id == node);
-        let troubles = own.and_then(|own| own.report).map(|it| it.troubles).unwrap_or_default();
-        let has_noticed = troubles.iter().any(|trouble| !trouble.shards.is_empty());
-        Ok(Seen::when(has_noticed, || format!("{troubles:?}")))
-    })
-    .await
+    continents::settle(cluster).await
 }
 
 /// A round in which the leader is killed as soon as one message is sent. Restarts it afterwards.
@@ -189,7 +169,7 @@ async fn kill_leader(cluster: &mut Cluster, people: &People, tally: &mut Tally) 
     let user = &people.bob(Round::Kill).user;
     let node = cluster.leader_of(user).await?;
     let regions = cluster.network()?.regions().clone();
-    let mut round = people.greet(&people.alices, Round::Kill);
+    let mut round = people.greet(Round::Kill);
     let first = round.next().await.context("the round has no message")??;
     cluster.kill(node)?;
     let region = regions.of(node);
@@ -211,7 +191,7 @@ async fn split(cluster: &Cluster, people: &People, tally: &mut Tally) -> Result<
     let clock = people.clock;
     clock.say("splitting the shard in two, as a growing cluster does; the users go on writing");
     cluster.split(Some(SHARDS_AFTER_SPLIT)).await?;
-    let round = people.greet(&people.alices, Round::Split).try_collect::<Vec<_>>();
+    let round = people.greet(Round::Split).try_collect::<Vec<_>>();
     let (sent, ()) = try_join!(round, cluster.wait_split(TIMEOUT))?;
     tally.times("shard splits", &sent);
     let mut moved = 0;
@@ -261,15 +241,11 @@ impl People {
         &self.bobs[round as usize]
     }
 
-    /// Each of the `alices` writes to the Bob of this `round`.
-    fn greet<'a>(
-        &'a self,
-        alices: impl IntoIterator<Item = &'a Alice>,
-        round: Round,
-    ) -> FuturesUnordered<impl Future<Output = Result<Sent>>> {
+    /// Each Alice writes to the Bob of this `round`.
+    fn greet(&self, round: Round) -> FuturesUnordered<impl Future<Output = Result<Sent>>> {
         let messages = FuturesUnordered::new();
         let mut due = Instant::now();
-        for alice in alices {
+        for alice in &self.alices {
             messages.push(async move {
                 sleep_until(due).await;
                 alice.greet(self.bob(round)).await
