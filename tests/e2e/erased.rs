@@ -53,9 +53,9 @@ async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_own
     // The old contact must not mistake the next owner for the erased user.
     ensure!(contact.fetch(&name, &Default::default()).await.is_err());
     let questions = contact.pending_trust_changes()?;
-    let [question] = &questions[..] else { bail!("{questions:?}") };
-    ensure!(matches!(question.change, Change::Account(_)), "{question:?}");
-    contact.answer(question, TrustDecision::Accept)?;
+    let [event] = &questions[..] else { bail!("{questions:?}") };
+    ensure!(matches!(event.change, Change::Account(_)), "{event:?}");
+    contact.resolve(event, TrustDecision::Accept)?;
     expect_confirmed(&contact, &name).await?;
     next.maintain().await?;
     for device in [&next, &stranger, &contact] {

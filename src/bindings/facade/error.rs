@@ -117,7 +117,7 @@ impl From<KeyStoreError> for OncekeyError {
             None => error.to_string(),
         };
         match error {
-            KeyStoreError::Locked => Self::Locked { detail },
+            KeyStoreError::Locked | KeyStoreError::SecretChanged => Self::Locked { detail },
             KeyStoreError::Passphrase { .. } | KeyStoreError::OtherPlatform => {
                 Self::InvalidArgument { detail }
             }

@@ -271,8 +271,9 @@ impl Messenger {
         self.worker.run(async move |own| Ok(own.chat.remove_device(device).await?)).await
     }
 
-    /// Gives the user a new account key with this device as the only one, because the first device is lost. The token
-    /// needs the scope for that. While other devices may object, this returns a time; call it again then.
+    /// Gives the user a new account key with this device as the only one, because the old key is lost or has leaked.
+    /// The token needs the scope for that. While other devices may object, this returns a time; call it again then.
+    /// Once it has returned no time, another call is another reset.
     pub async fn reset_account_key(&self) -> Result<Option<SystemTime>, OncekeyError> {
         self.worker.run(async |own| Ok(own.chat.reset_account_key().await?.map(time))).await
     }

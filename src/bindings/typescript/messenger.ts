@@ -226,8 +226,9 @@ export class Messenger {
   }
 
   /**
-   * Gives the user a new account key with this device as the only one, because the first device is lost. The token needs the
-   * scope for that. While other devices may object, this returns a time; call it again then.
+   * Gives the user a new account key with this device as the only one, because the old key is lost or has leaked.
+   * The token needs the scope for that. While other devices may object, this returns a time; call it again then.
+   * Once it has returned no time, another call is another reset.
    */
   resetAccountKey(): Promise<Date | undefined> {
     return this.#worker.call("resetAccountKey");

@@ -192,7 +192,7 @@ A second device of Carol's, at a third terminal:
         /// Number of the device, such as a lost one.
         device: u32,
     },
-    /// Replace your account key, because the device that has it is lost.
+    /// Replace your account key, because it has leaked or the device that has it is lost.
     ///
     /// The token must have the scope oncekey:start-over. Your other devices may object for some days;
     /// then repeat the command. Every contact is asked whether to trust the new key.
