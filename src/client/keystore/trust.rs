@@ -1,4 +1,4 @@
-//! Stores the [trust records](crate::trust). [`apply`] is their only writer, and makes the sessions and the queues follow in
+//! Stores the [trust records](crate::trust). Only results of a transition are stored, and [`apply`] makes the sessions and the queues follow in
 //! the same transaction.
 
 use oncekey_types::{DeviceId, Epoch, TimestampMs, UserId};

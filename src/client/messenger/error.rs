@@ -10,7 +10,7 @@ use crate::{
     transport::{AttemptFailure, CallError},
 };
 
-/// Why a call of a [`Messenger`](crate::Messenger) has failed. Nothing is lost, and every call can be repeated.
+/// Why a call of a [`Messenger`](crate::Messenger) has failed. Nothing is lost, and the call can be repeated.
 ///
 /// What goes wrong with one message or one device is no error, but a [`Reason`] in a result or in the inbox.
 #[derive(Debug, thiserror::Error)]
@@ -111,7 +111,9 @@ impl Error {
         match self {
             Self::Servers { is_retryable, .. } => *is_retryable,
             // A message can wait for the next access key, but an old contact code never works again.
-            Self::Keys(Reason::AccessKeyRefused | Reason::AccountRejected) => false,
+            Self::Keys(Reason::AccessKeyRefused | Reason::AccountRejected | Reason::Undecided) => {
+                false
+            }
             Self::Keys(reason) => !reason.is_final(),
             Self::Store(error) => matches!(error, KeyStoreError::Stale | KeyStoreError::Backend(_)),
             _ => false,

@@ -105,7 +105,7 @@ pub struct Undelivered {
 
 debug_only!(Undelivered { to });
 
-/// A user, or one of its devices, for whom a text is not in the outbox.
+/// A user, or one of its devices, for whom a message is not in the outbox.
 #[derive(Clone, PartialEq, Eq)]
 pub struct UnsentRecipient {
     /// A recipient, or this device's own user.

@@ -86,7 +86,7 @@ impl NodeClaim {
     pub(crate) fn covers(&self, reply: &Fetched) -> bool {
         let has = |device: DeviceId, key: &IdentityKey| match &self.list {
             Some(list) => list.has_on_wire(device, key),
-            None => self.devices.iter().any(|(number, shown)| (*number, shown) == (device, key)),
+            None => self.devices.iter().any(|(id, shown)| (*id, shown) == (device, key)),
         };
         self.list.as_ref().map(PinnedDeviceList::seq) >= reply.device_list_seq
             && reply.bundles.iter().all(|bundle| has(bundle.device, &bundle.identity_key))

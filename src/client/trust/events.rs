@@ -60,6 +60,11 @@ impl Events {
         self.0.retain(|event| !is_obsolete(&event.change));
     }
 
+    /// All changes that were reported, also the closed ones.
+    pub(super) fn history(&self) -> impl Iterator<Item = &Change> {
+        self.0.iter().map(|event| &event.change)
+    }
+
     pub(super) fn changes(&self, filter: EventFilter) -> impl Iterator<Item = &Change> {
         self.matching(filter).map(|event| &event.change)
     }
@@ -82,6 +87,9 @@ fn has_same_subject(one: &Change, two: &Change) -> bool {
     match (one, two) {
         (Change::Identity(one), Change::Identity(two)) => one.peer == two.peer,
         (Change::Session(one), Change::Session(two)) => one.device == two.device,
+        (Change::Contradiction(one), Change::Contradiction(two)) => {
+            discriminant(&one.kind) == discriminant(&two.kind)
+        }
         _ => discriminant(one) == discriminant(two),
     }
 }

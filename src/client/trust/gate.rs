@@ -1,7 +1,7 @@
 //! Which devices a messenger may exchange envelopes with.
 //!
-//! [`Gate::check_device`] is asked for every envelope: before it is made, each time that the outbox shows it, and before it
-//! is decrypted. Sessions have no trust of their own that could outlive a change of the record.
+//! [`Gate::check_device`] is asked before a message or a notice is made, each time that the outbox shows an envelope, and
+//! before one is decrypted. Sessions have no trust of their own that could outlive a change of the record.
 
 use std::{ops::Deref, time::Duration};
 
@@ -106,7 +106,7 @@ impl Gate {
         if self.has_offer() {
             return Err(Reason::AccountRejected);
         }
-        if self.account().is_some_and(|key| self.statements.is_rejected(&key)) {
+        if self.is_account_rejected() {
             return Err(Reason::AccountRejected);
         }
         if self.is_own {
@@ -160,12 +160,11 @@ impl Gate {
             return false;
         }
         match (self.failure, self.pin.checked) {
+            _ if self.is_unverified() => true,
             (Some(failure), _) if failure.reason == Reason::Unavailable => true,
             (Some(failure), _) => self.has_access() && is_day_over(failure.retry_at, self.now),
             (None, None) => true,
-            (None, Some(checked)) => {
-                self.is_unverified() || self.has_access() && is_day_over(checked, self.now)
-            }
+            (None, Some(checked)) => self.has_access() && is_day_over(checked, self.now),
         }
     }
 
@@ -185,7 +184,7 @@ impl Gate {
 impl TrustRecord {
     /// Whether there is a newer list than the pinned one. It may lack a stolen device, and the servers may be hiding it.
     pub(crate) fn is_behind(&self) -> bool {
-        self.missed_list().is_some() || self.has_announced_list()
+        self.missed_list().is_some() || self.has_announced_list() || self.is_list_rewound()
     }
 
     /// The position of such a list, if a contact code or a device of this device's user has named it.

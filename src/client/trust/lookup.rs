@@ -23,14 +23,14 @@ pub(crate) struct Lookup {
 pub(super) enum Via {
     Token,
     Key(AccessKey),
-    OfferedKey(Box<OfferedKey>),
+    EnvelopeKey(Box<EnvelopeKey>),
     /// The key that has come with another account key than the one in use.
-    KeyOfOffer(AccessKey),
+    KeyOfOfferedAccount(AccessKey),
 }
 
 /// The access key in an envelope whose sender may not be who it claims to be.
 #[derive(Clone)]
-pub(crate) struct OfferedKey {
+pub(crate) struct EnvelopeKey {
     pub(crate) key: AccessKey,
     pub(crate) sender: PeerDevice,
 }
@@ -44,14 +44,14 @@ impl Lookup {
     pub(crate) fn access_key(&self) -> Option<AccessKey> {
         match &self.via {
             Via::Token => None,
-            Via::Key(key) | Via::KeyOfOffer(key) => Some(*key),
-            Via::OfferedKey(offered) => Some(offered.key),
+            Via::Key(key) | Via::KeyOfOfferedAccount(key) => Some(*key),
+            Via::EnvelopeKey(offered) => Some(offered.key),
         }
     }
 }
 
 impl TrustRecord {
-    /// The best way to ask about the user, if there is any.
+    /// The way to make a single request: with the token while identified lookups are allowed, otherwise with the access key.
     pub(crate) fn lookup(&self) -> Option<Lookup> {
         if self.allows_identified_lookup() {
             return Some(self.via(Via::Token));
@@ -60,13 +60,14 @@ impl TrustRecord {
     }
 
     /// All ways to ask about the user, to be tried in turn while the servers refuse the access key.
-    pub(crate) fn lookups(&self, offered: &[OfferedKey]) -> Vec<Lookup> {
+    pub(crate) fn lookups(&self, offered: &[EnvelopeKey]) -> Vec<Lookup> {
         let mut stated = self.statements.access_keys();
         stated.dedup();
         stated.truncate(STATED_KEYS_MAX);
         let known = stated.iter().chain(&self.spare_access_keys).map(|key| Via::Key(*key));
-        let of_offer = self.offer.as_ref().and_then(|offer| offer.access_key).map(Via::KeyOfOffer);
-        let offered = offered.iter().map(|key| Via::OfferedKey(Box::new(key.clone())));
+        let of_offer =
+            self.offer.as_ref().and_then(|offer| offer.access_key).map(Via::KeyOfOfferedAccount);
+        let offered = offered.iter().map(|key| Via::EnvelopeKey(Box::new(key.clone())));
         let token = self.allows_identified_lookup().then_some(Via::Token);
 
         let mut lookups: Vec<Lookup> = Vec::new();

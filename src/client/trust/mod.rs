@@ -29,7 +29,7 @@ pub(crate) use evidence::{
 pub(crate) use gate::{Gate, Traffic};
 pub use log::Unconfirmed;
 pub(crate) use log::is_day_over;
-pub(crate) use lookup::{Lookup, OfferedKey};
+pub(crate) use lookup::{EnvelopeKey, Lookup};
 pub use record::Verification;
 pub(crate) use record::{DeviceKey, TrustRecord};
 pub(crate) use transition::{apply, behind};

@@ -165,6 +165,15 @@ impl TrustRecord {
         })
     }
 
+    pub(crate) fn is_account_rejected(&self) -> bool {
+        self.account().is_some_and(|key| self.statements.is_rejected(&key))
+    }
+
+    /// Whether the pinned list is void, because a contact code has named an earlier one.
+    pub(super) fn is_list_rewound(&self) -> bool {
+        self.list().is_some() && self.statements.is_list_rewound()
+    }
+
     pub(crate) fn is_unverified(&self) -> bool {
         self.verification() == Some(Verification::Unverified)
     }

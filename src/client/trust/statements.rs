@@ -231,7 +231,7 @@ impl Statements {
         };
         let slot = |entry: &Entry| (entry.source, topic_of(&entry.fact), rejected(entry));
         match self.entries.iter_mut().find(|entry| slot(entry) == slot(&new)) {
-            Some(entry) if entry.clock <= new.clock => *entry = new,
+            Some(entry) if entry.version() <= new.version() => *entry = new,
             Some(_) => {}
             None => self.entries.push(new),
         }
@@ -247,6 +247,14 @@ impl Statements {
 }
 
 impl Entry {
+    /// Orders the statements of one source, which can overtake each other. Positions of lists share a clock.
+    fn version(&self) -> (u64, Option<Seq>) {
+        match (self.source, self.fact) {
+            (Source::OtherDevice { .. }, Fact::List(_, seq)) => (self.clock, Some(seq)),
+            _ => (self.clock, None),
+        }
+    }
+
     /// The encoding breaks a tie in the same way on every device.
     fn rank(&self, other: &Self) -> Ordering {
         self.clock.cmp(&other.clock).then_with(|| encode(&self.fact).cmp(&encode(&other.fact)))

@@ -56,7 +56,7 @@ impl CheckedUser {
         self.unconfirmed_since
     }
 
-    /// Whether a device with this number is listed or registered.
+    /// Whether a device with this id is listed or registered.
     pub(crate) fn has(&self, device: DeviceId) -> bool {
         let is_registered = match &self.registered {
             RegisteredDevices::Earlier(devices) => devices.iter().any(|(id, _)| *id == device),

@@ -42,6 +42,8 @@ pub(crate) struct OwnState {
     pub(crate) is_current: bool,
     /// This device has made the key, and has chosen who gets it.
     pub(crate) is_made_here: bool,
+    /// This device has removed another one, which may have rotated the key and kept the new one to itself.
+    pub(crate) has_removed_device: bool,
     pub(crate) next: Option<NextAccessKey>,
     /// The position of the newest device list that was announced.
     pub(crate) announced: Option<Seq>,

@@ -41,8 +41,8 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// [`Error::OwnUser`] and [`Reason::AwaitingOwnDevice`]. After [`Error::Servers`], the user is blocked, and the next
-    /// [`sync`](Self::sync) rotates the key.
+    /// [`Error::OwnUser`] and [`Reason::AwaitingOwnDevice`]. After [`Error::Servers`] on a device that is registered, the user
+    /// is blocked, and the next [`sync`](Self::sync) rotates the key.
     pub async fn block(&self, user: &str) -> Result<(), Error> {
         let user = self.other_user(user)?;
         self.ensure_paired().await?;

@@ -72,17 +72,13 @@ impl<T: Transport> Messenger<T> {
         if self.client.has_device(device).await.is_ok_and(|has| !has) {
             return Err(Error::NoSuchDevice);
         }
+        // No comparison of the access key may come between the two, or it would take the removal for settled.
+        let agreeing = self.access_key_lock.lock().await;
+        self.transaction(|step| step.tx.update_own_state(|own| own.has_removed_device = true))
+            .await?;
         self.client.remove_device(device).await.map_err(Error::of_write)?;
-        self.refresh_own_user().await?;
-        // The device may have replaced the access key, and kept the new one to itself. A device that still waits for the
-        // proof of its pairing can object to a reset of the account key, but cannot replace the key.
-        let lacks_key = self.transaction(|step| {
-            Ok(step.is_listed()? && step.is_paired()? && !step.tx.own_state()?.is_current)
-        });
-        match lacks_key.await? {
-            true => self.rotate_access_key(&[""; 0]).await,
-            false => Ok(()),
-        }
+        drop(agreeing);
+        self.refresh_own_user().await
     }
 
     /// Gives the user a new account key with this device as the only one, because the old key is lost or has leaked. The token

@@ -29,7 +29,7 @@ const LOCK: &str = "messenger.lock";
 /// [`inbox`](Self::inbox). An item stays in its queue until the application confirms it, so a crash loses nothing. The
 /// [crate's page](crate) has a whole conversation.
 ///
-/// Every call can be repeated, and its future can be dropped at any time. No call blocks its thread: the key store runs on
+/// A call that has failed can be repeated, and its future can be dropped at any time. No call blocks its thread: the key store runs on
 /// the blocking threads of tokio. Tasks may share a messenger, and it needs no background task.
 pub struct Messenger<T = HttpTransport> {
     pub(in crate::messenger) client: Client<T>,
@@ -43,14 +43,14 @@ impl<T: Transport> Messenger<T> {
     /// next.
     ///
     /// The application chooses the device's id in `address`, which must differ from those of the user's other
-    /// devices. `unlock` encrypts the folder; a passphrase takes a good part of a second.
+    /// devices. `secret` encrypts the folder; a passphrase takes a good part of a second.
     ///
     /// # Errors
     ///
     /// [`KeyStoreError::Locked`] for a wrong passphrase, [`Error::InUse`] and [`Error::DeviceMismatch`].
     pub async fn open(
         folder: impl AsRef<Path>,
-        unlock: StoreSecret,
+        secret: StoreSecret,
         nodes: T,
         address: Address,
         config: Config,
@@ -58,7 +58,7 @@ impl<T: Transport> Messenger<T> {
         let user = address.user_id().ok_or(TextError::Empty)?;
         let new = NewDevice::new(user, address.device().0);
         let messenger =
-            Self::open_with(folder.as_ref(), unlock, config, move |store| match store.device() {
+            Self::open_with(folder.as_ref(), secret, config, move |store| match store.device() {
                 Err(KeyStoreError::NoDevice) => Client::create(store, nodes, new),
                 _ => Client::open(store, nodes),
             });
@@ -74,17 +74,17 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// [`KeyStoreError::Locked`] if `backup_unlock` is wrong. [`KeyStoreError::DeviceExists`] also follows a restore whose
+    /// [`KeyStoreError::Locked`] if `backup_secret` is wrong. [`KeyStoreError::DeviceExists`] also follows a restore whose
     /// future was dropped; [`open`](Self::open) the folder then.
     pub async fn restore(
         folder: impl AsRef<Path>,
-        unlock: StoreSecret,
+        secret: StoreSecret,
         nodes: T,
-        (backup, backup_unlock): (Vec<u8>, StoreSecret),
+        (backup, backup_secret): (Vec<u8>, StoreSecret),
         config: Config,
     ) -> Result<Self, Error> {
-        let export = blocking(move || Export::from_bytes(&backup, &backup_unlock)).await?;
-        Self::open_with(folder.as_ref(), unlock, config, move |store| {
+        let export = blocking(move || Export::from_bytes(&backup, &backup_secret)).await?;
+        Self::open_with(folder.as_ref(), secret, config, move |store| {
             Client::import(store, nodes, &export)
         })
         .await
@@ -92,13 +92,13 @@ impl<T: Transport> Messenger<T> {
 
     async fn open_with(
         folder: &Path,
-        unlock: StoreSecret,
+        secret: StoreSecret,
         config: Config,
         client: impl FnOnce(SqliteKeyStore) -> Result<Client<T>, KeyStoreError> + Send + 'static,
     ) -> Result<Self, Error> {
         let folder = PathBuf::from(folder);
         let opened = blocking(move || {
-            let store = SqliteKeyStore::open(&folder, &unlock)?;
+            let store = SqliteKeyStore::open(&folder, &secret)?;
             match FolderLock::take(&folder.join(LOCK)) {
                 Ok(Some(lock)) => Ok(Some((lock, client(store)?))),
                 Ok(None) => Ok(None),
@@ -118,18 +118,18 @@ impl<T: Transport> Messenger<T> {
         self.client.address()
     }
 
-    /// The device's identity, account key and contacts, encrypted under `unlock`, for [`restore`](Self::restore). It has
+    /// The device's identity, account key and contacts, encrypted under `secret`, for [`restore`](Self::restore). It has
     /// no messages and no sessions, so unlike a copy of the folder it repeats no key. Make a new one after
     /// a decision about a contact, such as a block: a restored device knows later ones only if another device tells it.
     /// Whoever can open it can act as the device.
-    pub async fn backup(&self, unlock: StoreSecret) -> Result<Vec<u8>, Error> {
-        Ok(self.client.run_on_store(move |store| store.export()?.to_bytes(&unlock)).await?)
+    pub async fn backup(&self, secret: StoreSecret) -> Result<Vec<u8>, Error> {
+        Ok(self.client.run_on_store(move |store| store.export()?.to_bytes(&secret)).await?)
     }
 
     /// Locks the folder under another passphrase or key, and encrypts it under a new data key. Whoever can open an earlier
     /// copy cannot open later ones, but has the keys of the device; so remove a device whose folder was stolen.
-    pub async fn change_secret(&self, unlock: StoreSecret) -> Result<(), Error> {
-        Ok(self.client.run_on_store(move |store| store.change_secret(&unlock)).await?)
+    pub async fn change_secret(&self, secret: StoreSecret) -> Result<(), Error> {
+        Ok(self.client.run_on_store(move |store| store.change_secret(&secret)).await?)
     }
 
     pub(super) fn me(&self) -> &UserId {

@@ -52,9 +52,9 @@ impl<T: Transport> Messenger<T> {
         let mut to = users(to)?;
         let content = Content { id: id.to_owned(), body: body.as_ref().to_vec() };
         let names = to.iter().map(|user| user.as_bytes().len() + BYTES_PER_RECIPIENT).sum();
-        measure("the id", id.len(), &(1..=ID_MAX_BYTES))?;
-        measure("the body", content.body.len(), &(0..=BODY_MAX_BYTES))?;
-        measure("the list of recipients", names, &RECIPIENTS_BYTES)?;
+        check_size("the id", id.len(), &(1..=ID_MAX_BYTES))?;
+        check_size("the body", content.body.len(), &(0..=BODY_MAX_BYTES))?;
+        check_size("the list of recipients", names, &RECIPIENTS_BYTES)?;
         self.ensure_published().await?;
         let recipients = to.clone();
         if !self.transaction(move |step| step.store_message(content, &recipients)).await? {
@@ -160,7 +160,11 @@ impl<T: Transport> Messenger<T> {
     }
 }
 
-fn measure(what: &'static str, bytes: usize, allowed: &RangeInclusive<usize>) -> Result<(), Error> {
+fn check_size(
+    what: &'static str,
+    bytes: usize,
+    allowed: &RangeInclusive<usize>,
+) -> Result<(), Error> {
     match allowed.contains(&bytes) {
         true => Ok(()),
         false => Err(Error::Size { what, bytes, least: *allowed.start(), most: *allowed.end() }),

@@ -10,6 +10,7 @@
 //! | has a current key | a lower version, after a restore | `Reupload` it |
 //! | is the user's only one | anything | `Generate` a next key |
 //! | has the account key | no key | `Generate` a next key |
+//! | has the account key, and has just removed a device | a key that it does not know | `Generate` a next key |
 //! | otherwise | a key of another device | `Wait` for its snapshot |
 
 use oncekey_types::{AccessKey, HashedAccessKey, UserId, limits};
@@ -35,7 +36,7 @@ pub(in crate::messenger) enum Action {
 enum Role {
     OnlyDevice,
     AccountHolder,
-    Paired,
+    Secondary,
 }
 
 fn plan(own: &OwnState, on_servers: Option<HashedAccessKey>, role: Role, user: &UserId) -> Action {
@@ -58,7 +59,8 @@ fn plan(own: &OwnState, on_servers: Option<HashedAccessKey>, role: Role, user: &
     }
     match (role, on_servers) {
         (Role::OnlyDevice, _) | (Role::AccountHolder, None) => Action::Generate,
-        (Role::AccountHolder, Some(_)) | (Role::Paired, _) => Action::Wait,
+        (Role::AccountHolder, Some(_)) if own.has_removed_device => Action::Generate,
+        (Role::AccountHolder, Some(_)) | (Role::Secondary, _) => Action::Wait,
     }
 }
 
@@ -69,13 +71,13 @@ impl Step<'_> {
     ) -> Result<Action> {
         // A list that is not proved may be the servers' own, and have only this device.
         let role = if !self.is_paired()? {
-            Role::Paired
+            Role::Secondary
         } else if self.is_only_device()? {
             Role::OnlyDevice
         } else if self.device.account().is_some() {
             Role::AccountHolder
         } else {
-            Role::Paired
+            Role::Secondary
         };
         Ok(plan(&self.tx.own_state()?, on_servers, role, self.me()))
     }
@@ -107,6 +109,7 @@ impl Step<'_> {
             own.access_key = Some(key);
             own.version = version;
             own.is_current = true;
+            own.has_removed_device = false;
             own.next
                 .take_if(|next| next.key == key || !next.is_made_here() && next.version <= version);
         })?;
@@ -142,24 +145,30 @@ mod tests {
             ..settled.clone()
         };
         let rows = [
-            (&with_next(None), shown(current, 5), Role::Paired, Action::Upload(next, 6)),
-            (&with_next(None), shown(other, 8), Role::Paired, Action::Upload(next, 9)),
-            (&with_next(None), None, Role::Paired, Action::Upload(next, 6)),
-            (&with_next(None), shown(next, 6), Role::Paired, Action::Confirm(next, 6)),
-            (&with_next(laptop), shown(next, 6), Role::Paired, Action::Confirm(next, 6)),
-            (&with_next(laptop), shown(current, 5), Role::Paired, Action::Confirm(current, 5)),
+            (&with_next(None), shown(current, 5), Role::Secondary, Action::Upload(next, 6)),
+            (&with_next(None), shown(other, 8), Role::Secondary, Action::Upload(next, 9)),
+            (&with_next(None), None, Role::Secondary, Action::Upload(next, 6)),
+            (&with_next(None), shown(next, 6), Role::Secondary, Action::Confirm(next, 6)),
+            (&with_next(laptop), shown(next, 6), Role::Secondary, Action::Confirm(next, 6)),
+            (&with_next(laptop), shown(current, 5), Role::Secondary, Action::Confirm(current, 5)),
             (&settled, shown(other, 4), Role::OnlyDevice, Action::Reupload(current, 5)),
             (&settled, shown(other, 5), Role::OnlyDevice, Action::Generate),
             (&new, None, Role::AccountHolder, Action::Generate),
             (&settled, shown(other, 6), Role::AccountHolder, Action::Wait),
-            (&settled, shown(current, 1 << 50), Role::Paired, Action::Confirm(current, 5)),
+            (&settled, shown(current, 1 << 50), Role::Secondary, Action::Confirm(current, 5)),
             (
                 &OwnState { version: 1 << 50, ..with_next(None) },
                 None,
-                Role::Paired,
+                Role::Secondary,
                 Action::Upload(next, limits::ACCESS_KEY_JUMP_MAX),
             ),
-            (&new, None, Role::Paired, Action::Wait),
+            (
+                &OwnState { has_removed_device: true, ..settled.clone() },
+                shown(other, 6),
+                Role::AccountHolder,
+                Action::Generate,
+            ),
+            (&new, None, Role::Secondary, Action::Wait),
         ];
         for (row, (own, on_servers, role, action)) in rows.into_iter().enumerate() {
             assert_eq!(plan(own, on_servers, role, &user), action, "row {row}");

@@ -26,11 +26,11 @@ use crate::{
         packet::{Body, HANDSHAKE_AD, Packet, VERSION, decode},
         retry_at,
     },
-    trust::{Evidence, Gate, Header, OfferedKey, Traffic},
+    trust::{EnvelopeKey, Evidence, Gate, Header, Traffic},
 };
 
 /// Most access keys from held envelopes that one lookup tries. The others have their turn when these are refused.
-const OFFERED_KEYS_MAX: u32 = 4;
+const ENVELOPE_KEYS_MAX: u32 = 4;
 
 /// An envelope that is authentic: it is from the owner of an identity key, who may or may not be who it says.
 struct Arriving {
@@ -57,7 +57,7 @@ pub(in crate::messenger) struct Processed {
 /// Access keys from held envelopes, and these envelopes.
 #[derive(Default)]
 pub(in crate::messenger) struct HeldKeys {
-    pub(in crate::messenger) keys: Vec<OfferedKey>,
+    pub(in crate::messenger) keys: Vec<EnvelopeKey>,
     pub(in crate::messenger) envelopes: Vec<HeldId>,
 }
 
@@ -136,12 +136,12 @@ impl Arriving {
 impl Step<'_> {
     pub(in crate::messenger) fn held_keys(&self, user: &UserId) -> Result<HeldKeys> {
         let mut held_keys = HeldKeys::default();
-        for held in self.tx.held_with_untried_key(user, OFFERED_KEYS_MAX)? {
+        for held in self.tx.held_with_untried_key(user, ENVELOPE_KEYS_MAX)? {
             held_keys.envelopes.push(held.number);
             if let Ok(Arriving { from, packet: Packet { access_key: Some(key), .. }, .. }) =
                 unseal(self.device, &held.envelope)
             {
-                held_keys.keys.push(OfferedKey { key, sender: from });
+                held_keys.keys.push(EnvelopeKey { key, sender: from });
             }
         }
         Ok(held_keys)
@@ -156,10 +156,13 @@ impl Step<'_> {
         let has_news = *gate != before;
         let is_fresh = !has_news && (!gate.is_stale() || gate.is_paused());
         let is_trusted = gate.check_device(&arriving.from, arriving.traffic()).is_ok();
-        if is_fresh && is_trusted && self.admit_session(&arriving)? {
-            return self.read_arriving(arriving, &gate).map(Admission::Done);
+        if !is_fresh || !is_trusted {
+            return self.hold(&arriving, bytes, &gate);
         }
-        self.hold(&arriving, bytes, &gate)
+        if !self.admit_session(&arriving)? {
+            return self.hold(&arriving, bytes, &gate);
+        }
+        self.read_arriving(arriving, &gate).map(Admission::Done)
     }
 
     /// Applies what the packet says about its sender's user, and returns that user's gate.

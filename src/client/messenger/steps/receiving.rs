@@ -46,6 +46,8 @@ impl Step<'_> {
                     let verification = gate.verification().unwrap_or_default();
                     let Transmission { id: unique_id, sent_at, .. } = transmission;
                     match gate.check_listed(device, identity) {
+                        // The user may still revise that.
+                        Ok(()) if gate.is_account_rejected() => continue,
                         Ok(()) => Item::Message(Message {
                             id,
                             unique_id: unique_id.0,
@@ -100,9 +102,9 @@ impl Step<'_> {
             Body::Notice { .. } if !self.is_contact(gate) => Ok(Received::Decrypted),
             Body::Notice { transmission } => match self.tx.arrival(from, transmission.id)? {
                 Some(earlier) if earlier.state == ArrivalState::Decrypted => {
-                    self.confirm_again(gate, earlier, transmission)
+                    self.repeat_receipt(gate, earlier, transmission)
                 }
-                _ => self.confirm(from, transmission, None),
+                _ => self.owe_receipt(from, transmission, None),
             },
             Body::Reply { receipts, unreadable, answers } => {
                 self.apply_answers(from, &answers)?;
@@ -124,59 +126,57 @@ impl Step<'_> {
         ciphertext: &Ciphertext,
         handshake: Option<NewHandshake>,
     ) -> Result<Received> {
-        if !gate.is_known() {
-            // Each way from here on puts an item into the inbox that names the sender.
-            self.apply(&from.user, Evidence::MessageShown)?;
-        }
         let earlier = self.tx.arrival(from, transmission.id)?;
         let may_be_forgotten =
             Some(transmission.sent_at) <= self.tx.conversation(&from.user)?.forgotten_until;
         if earlier.is_none() && may_be_forgotten {
-            self.report_unreadable(from, Reason::TooLate)?;
+            self.report_unreadable(gate, from, Reason::TooLate)?;
             return Ok(Received::Refused(Reason::TooLate));
         }
         let Some(plaintext) = self.decrypt(from, ciphertext, handshake)? else {
             return self.request_resend(gate, from, transmission, earlier);
         };
-        let Some(payload) =
-            decode(&plaintext).filter(|payload| self.is_well_formed(from, payload, transmission))
-        else {
-            self.report_unreadable(from, Reason::Damaged)?;
+        let Some(payload) = self.parse_payload(from, &plaintext, transmission) else {
+            self.report_unreadable(gate, from, Reason::Damaged)?;
             return Ok(Received::Refused(Reason::Damaged));
         };
         self.apply_acks(from, ciphertext.session, &payload.acks)?;
         self.catch_up(from)?;
         let session = Some(ciphertext.session);
         if let Some(earlier) = earlier.filter(|earlier| earlier.state == ArrivalState::Decrypted) {
-            return self.confirm_again(gate, Arrival { session, ..earlier }, transmission);
+            return self.repeat_receipt(gate, Arrival { session, ..earlier }, transmission);
         }
-        self.deliver(from, transmission, payload)?;
-        self.confirm(from, transmission, session)
+        self.deliver(gate, from, transmission, payload)?;
+        self.owe_receipt(from, transmission, session)
     }
 
-    fn is_well_formed(
+    /// None if no honest device would have sent it.
+    fn parse_payload(
         &self,
         from: &PeerDevice,
-        payload: &Payload,
+        plaintext: &[u8],
         transmission: Transmission,
-    ) -> bool {
+    ) -> Option<Payload> {
+        let payload: Payload = decode(plaintext)?;
         if payload.id != transmission.id || payload.sent_at != transmission.sent_at {
-            return false;
+            return None;
         }
         let is_own = from.user == *self.me();
         if payload.sync.is_some() != is_own {
-            return false;
+            return None;
         }
-        match &payload.content {
+        let is_valid = match &payload.content {
             Some(Content { id, body }) => {
                 (1..=ID_MAX_BYTES).contains(&id.len()) && body.len() <= BODY_MAX_BYTES
             }
             None => is_own,
-        }
+        };
+        is_valid.then_some(payload)
     }
 
     fn deliver(
         &self,
+        gate: &Gate,
         from: &PeerDevice,
         transmission: Transmission,
         payload: Payload,
@@ -185,6 +185,7 @@ impl Step<'_> {
             self.apply_sync_message(from, payload.id, sync)?;
         }
         let Some(content) = payload.content else { return Ok(()) };
+        self.mark_known(gate)?;
         self.tx.add_to_inbox(&Entry::Message {
             from: from.user.clone(),
             device: from.device,
@@ -195,7 +196,7 @@ impl Step<'_> {
         })
     }
 
-    fn confirm(
+    fn owe_receipt(
         &self,
         from: &PeerDevice,
         transmission: Transmission,
@@ -214,7 +215,7 @@ impl Step<'_> {
 
     /// Repeats a receipt for a sender who still waits. The application does not see that, so anybody but a contact gets it
     /// only as often as an honest sender could need it.
-    fn confirm_again(
+    fn repeat_receipt(
         &self,
         gate: &Gate,
         earlier: Arrival,
@@ -245,7 +246,7 @@ impl Step<'_> {
         let owed = Some(Owed::ResendRequest);
         let mut arrival = match earlier {
             Some(earlier) if earlier.state == ArrivalState::Decrypted => {
-                return self.confirm_again(gate, earlier, transmission);
+                return self.repeat_receipt(gate, earlier, transmission);
             }
             Some(earlier) if transmission.number <= earlier.transmission.number => {
                 return Ok(Received::Duplicate);
@@ -264,7 +265,7 @@ impl Step<'_> {
             }
         };
         if !self.is_contact(gate) {
-            let is_reported = self.report_unreadable(from, Reason::Undecryptable)?;
+            let is_reported = self.report_unreadable(gate, from, Reason::Undecryptable)?;
             if !is_reported {
                 return Ok(Received::Refused(Reason::Undecryptable));
             }
@@ -275,10 +276,20 @@ impl Step<'_> {
     }
 
     /// False if the inbox has no room for the report.
-    fn report_unreadable(&self, from: &PeerDevice, reason: Reason) -> Result<bool> {
-        self.tx.add_capped_to_inbox(&Entry::Unreadable {
-            from: Some((from.user.clone(), from.device)),
-            reason,
-        })
+    fn report_unreadable(&self, gate: &Gate, from: &PeerDevice, reason: Reason) -> Result<bool> {
+        let from = Some((from.user.clone(), from.device));
+        let is_reported = self.tx.add_capped_to_inbox(&Entry::Unreadable { from, reason })?;
+        if is_reported {
+            self.mark_known(gate)?;
+        }
+        Ok(is_reported)
+    }
+
+    /// Notes that the inbox has an item that names the gate's user.
+    fn mark_known(&self, gate: &Gate) -> Result<()> {
+        if !gate.is_known() {
+            self.apply(gate.user(), Evidence::MessageShown)?;
+        }
+        Ok(())
     }
 }

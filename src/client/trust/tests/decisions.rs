@@ -79,9 +79,10 @@ fn scan_after_rejection() {
 #[test]
 fn scan_after_rollback() {
     let mut bob = Account::new("bob");
+    let stolen = bob.add(5);
     let code = bob.code();
     let first = bob.shown();
-    bob.add(2);
+    bob.remove(5);
     let mut alice = Scene::confirmed(&bob);
     let mut laptop = Scene::confirmed(&bob);
     laptop.hear(&alice);
@@ -90,7 +91,8 @@ fn scan_after_rollback() {
     alice.agree(first.clone()).unwrap_err();
     alice.decide(Decision::ScanCode(&code));
     alice.agree(first.clone()).unwrap();
-    assert_eq!(alice.events(), ["RolledBack", "-2"]);
+    assert_eq!(alice.events(), ["RolledBack", "+5?"]);
+    assert_eq!(alice.check(&stolen), Err(Reason::Undecided));
     laptop.hear(&alice);
     laptop.agree(first).unwrap();
     assert_eq!(laptop.check(&bob.peer(1)), Ok(()));

@@ -205,7 +205,7 @@ impl Scene {
         key: AccessKey,
         shown: NodeClaim,
     ) -> Result<bool, Refusal> {
-        let lookups = self.record.lookups(&[OfferedKey { key, sender }]);
+        let lookups = self.record.lookups(&[EnvelopeKey { key, sender }]);
         let lookup = lookups.into_iter().find(|lookup| lookup.access_key() == Some(key)).unwrap();
         let claim = ServersClaim {
             lookup,

@@ -189,6 +189,7 @@ fn node_behind() {
     restored(&mut alice, other.shown(), Agreed).unwrap_err();
     assert_eq!(alice.events(), ["Account"]);
     restored(&mut alice, bob.shown(), Agreed).unwrap();
+    alice.acknowledge();
     restored(&mut alice, first, Agreed).unwrap_err();
     assert_eq!(alice.events(), ["RolledBack"]);
 }

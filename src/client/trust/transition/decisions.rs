@@ -5,8 +5,8 @@ use oncekey_x3dh::keys::AccountPublic;
 use super::state::Transition;
 use crate::{
     protocol::{
-        Approval, Basis, Change, ContactCode, Contradiction, Fact, Fingerprint, Reason,
-        SessionReplaced, TrustDecision,
+        Approval, Basis, Change, ContactCode, Contradiction, Fact, Fingerprint, ListContradiction,
+        Reason, SessionReplaced, TrustDecision,
     },
     trust::{
         events::EventState,
@@ -22,11 +22,11 @@ impl Transition<'_> {
             Decision::AllowIdentifiedLookup => self.allow_identified_lookup(),
             Decision::Write => {
                 self.allow_lookup();
-                self.state(Fact::Granted);
+                self.add_statement(Fact::Granted);
             }
-            Decision::Exclude => self.state(Fact::Excluded),
-            Decision::Block => self.state(Fact::Blocked),
-            Decision::Unblock => self.state(Fact::Unblocked),
+            Decision::Exclude => self.add_statement(Fact::Excluded),
+            Decision::Block => self.add_statement(Fact::Blocked),
+            Decision::Unblock => self.add_statement(Fact::Unblocked),
             Decision::ScanCode(code) => self.scan(code),
             Decision::Verify(key) => self.verify(key),
             Decision::Account(key, decision) => self.decide_account(key, decision),
@@ -39,14 +39,14 @@ impl Transition<'_> {
 
     fn allow_lookup(&mut self) {
         if self.record.statements.access_keys().is_empty() {
-            self.state(Fact::Identified);
+            self.add_statement(Fact::Identified);
         }
     }
 
-    /// The access key is still tried first, because the servers may only have lost it for a while.
+    /// A refresh still tries the access key first, because the servers may only have lost it for a while.
     fn allow_identified_lookup(&mut self) {
         let former = self.record.statements.access_keys().first().copied();
-        self.state(Fact::IdentifiedDespiteKey);
+        self.add_statement(Fact::IdentifiedDespiteKey);
         if let Some(former) = former {
             self.add_spare_access_key(former);
         }
@@ -54,14 +54,13 @@ impl Transition<'_> {
 
     /// A code proves the account key and the device that shows it, and names the current list.
     fn scan(&mut self, code: &ContactCode) {
-        let is_contradicted =
-            self.record.failure() == Some(Reason::Unconfirmed) || self.record.is_behind();
+        let is_rewind = self.is_rewind(code);
         self.verify(&code.account);
         self.adopt_access_key(code.access_key);
         self.decide_device(code.device, TrustDecision::Accept);
         self.record.failure = None;
-        if is_contradicted {
-            self.state(Fact::ListRewound(code.account, code.list));
+        if is_rewind {
+            self.add_statement(Fact::ListRewound(code.account, code.list));
             self.record.pin.announced = None;
         } else {
             self.note_list(&code.account, code.list);
@@ -70,13 +69,35 @@ impl Transition<'_> {
         self.record.pin.is_agreed = false;
     }
 
+    /// Whether `code` sides with the servers against a list that this device knows of. The servers and the user's devices may
+    /// both have lost that list, and then only the user can say so.
+    fn is_rewind(&self, code: &ContactCode) -> bool {
+        let record = &self.record;
+        let is_contradicted = record.failure() == Some(Reason::Unconfirmed) || record.is_behind();
+        if record.account() != Some(code.account) || !is_contradicted {
+            return false;
+        }
+        let announced = record.pin.announced.filter(|_| record.has_announced_list());
+        let newest = record
+            .statements
+            .newest_list(&code.account)
+            .max(announced.map(|position| position.seq));
+        let is_forked = record.events.history().any(|change| {
+            matches!(
+                change,
+                Change::Contradiction(ListContradiction { kind: Contradiction::Forked { .. }, .. })
+            )
+        });
+        Some(code.list) < newest || is_forked
+    }
+
     fn verify(&mut self, key: &AccountPublic) {
         let former = self.record.account();
         let is_offered = self.record.offered_list().is_some_and(|list| list.account() == key);
         if !is_offered {
             self.withdraw_offer();
         }
-        self.state(Fact::Account(*key, Basis::Verified));
+        self.add_statement(Fact::Account(*key, Basis::Verified));
         self.record.log.end_dispute();
         if !is_offered && former.is_some_and(|former| former != *key) {
             self.raise_again(self.contradiction(Contradiction::Replaced));
@@ -86,14 +107,14 @@ impl Transition<'_> {
     fn decide_account(&mut self, key: &AccountPublic, decision: TrustDecision) {
         let basis =
             if self.held_account() == Some(*key) { Basis::Verified } else { Basis::Accepted };
-        self.state(match decision {
+        self.add_statement(match decision {
             TrustDecision::Accept => Fact::Account(*key, basis),
             TrustDecision::Reject => Fact::AccountRejected(*key),
         });
     }
 
     fn decide_device(&mut self, device: Fingerprint, decision: TrustDecision) {
-        self.state(match decision {
+        self.add_statement(match decision {
             TrustDecision::Accept => Fact::Device(device, Approval::Accepted),
             TrustDecision::Reject => Fact::Device(device, Approval::Rejected),
         });
@@ -121,7 +142,10 @@ impl Transition<'_> {
             (Change::Account(changed), _) => match (&changed.offered, decision) {
                 (Some(list), _) => self.decide_account(list.account(), decision),
                 (None, TrustDecision::Accept) => self.accept_no_account(),
-                (None, TrustDecision::Reject) => {}
+                // There is no safety number with which to revise this, so the event stays open.
+                (None, TrustDecision::Reject) => {
+                    self.record.events.set_state(change, EventState::Acknowledged)
+                }
             },
             (Change::Devices(changed), _) => {
                 for new in changed.new_devices() {

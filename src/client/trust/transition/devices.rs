@@ -11,6 +11,7 @@ use crate::{
         Statement,
     },
     trust::{
+        events::EventFilter,
         evidence::{Header, Refusal},
         record::{ListPosition, TrustRecord},
     },
@@ -116,11 +117,18 @@ impl Transition<'_> {
         if !after.has_access_key {
             self.record.failure = None;
         }
-        self.raise_again(Change::DecisionsRevoked(DecisionsRevoked {
+        let mut revoked = DecisionsRevoked {
             user: self.record.user.clone(),
             was_verified: before.verified.is_some() && before.verified != after.verified,
             was_blocked: before.is_blocked && !after.is_blocked,
-        }));
+        };
+        for unseen in self.record.events.changes(EventFilter::New) {
+            if let Change::DecisionsRevoked(unseen) = unseen {
+                revoked.was_verified |= unseen.was_verified;
+                revoked.was_blocked |= unseen.was_blocked;
+            }
+        }
+        self.raise_again(Change::DecisionsRevoked(revoked));
     }
 
     pub(super) fn on_own_list(
@@ -138,7 +146,7 @@ impl Transition<'_> {
         }
         self.record.offer = None;
         if self.held_account() == Some(account) && self.record.verified_account() != Some(account) {
-            self.state(Fact::Account(account, Basis::Verified));
+            self.add_statement(Fact::Account(account, Basis::Verified));
             self.record.pairing_secret = None;
         }
         if self.record.account() != Some(account) {
@@ -162,7 +170,7 @@ impl Transition<'_> {
         if self.record.verified_account().is_some_and(|former| former != proof.account) {
             self.raise_again(self.contradiction(Contradiction::Replaced));
         }
-        self.state(Fact::Account(proof.account, Basis::Verified));
+        self.add_statement(Fact::Account(proof.account, Basis::Verified));
     }
 
     pub(super) fn on_restore(&mut self) {
@@ -192,7 +200,7 @@ impl Effects {
         Self {
             account: record.account(),
             verified: record.verified_account(),
-            is_account_rejected: record.account().is_some_and(|key| statements.is_rejected(&key)),
+            is_account_rejected: record.is_account_rejected(),
             rejected_devices,
             has_access_key: !statements.access_keys().is_empty(),
             has_access: record.has_access(),

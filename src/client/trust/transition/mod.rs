@@ -1,7 +1,7 @@
 //! The one function that changes a record.
 //!
-//! `servers`, `decisions` and `devices` have a method for each kind of evidence, by its origin. These only record what they
-//! have learned. `state` then derives all that follows from it, so that no kind of evidence can forget a consequence.
+//! `servers`, `decisions` and `devices` have a method for each kind of evidence, by its origin. After each, `state` restores the
+//! invariants of the record, so that no kind of evidence can forget a consequence.
 
 mod decisions;
 mod devices;

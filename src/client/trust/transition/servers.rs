@@ -150,7 +150,7 @@ impl Transition<'_> {
         if log::agreement(proof.list(), self.record.list()) == Agreement::Contradiction {
             self.record.log.dispute(proof, self.context.now);
         }
-        self.accuse(shown.list.as_ref().map(PinnedDeviceList::as_logged), proof);
+        self.report_log_contradiction(shown.list.as_ref().map(PinnedDeviceList::as_logged), proof);
         Err(Refusal::List(DeviceListRefused::ContradictsLog))
     }
 
@@ -198,11 +198,8 @@ impl Transition<'_> {
         if self.expected_account().is_some_and(|expected| expected != *shown.account()) {
             return Err(DeviceListRefused::AccountChanged);
         }
-        // The servers and the user's devices may both have lost the pinned list. Then only the user can say so.
         let newest = self.record.statements.newest_list(shown.account());
-        if self.record.statements.is_list_rewound()
-            && newest.is_some_and(|newest| shown.seq() >= newest)
-        {
+        if self.record.is_list_rewound() && newest.is_some_and(|newest| shown.seq() >= newest) {
             return Ok(());
         }
         self.record.list().map_or(Ok(()), |pinned| shown.check_follows(pinned))
@@ -214,7 +211,7 @@ impl Transition<'_> {
         !self.record.is_known || awaits_proof
     }
 
-    /// An honest node without a quorum may not have the newest list, and neither may a restored cluster.
+    /// An honest node without a quorum may not have the newest list, and neither may a slow answer or a restored cluster.
     fn may_be_behind(
         &self,
         refused: &DeviceListRefused,
@@ -226,7 +223,9 @@ impl Transition<'_> {
             return false;
         }
         let is_restored = self.record.is_from_before(claim.epoch);
-        !shown.is_current || is_restored && *refused != DeviceListRefused::AccountChanged
+        !shown.is_current
+            || self.is_overtaken(claim.began)
+            || is_restored && *refused != DeviceListRefused::AccountChanged
     }
 
     fn record_offer(&mut self, shown: &NodeClaim, claim: &ServersClaim) {
@@ -248,7 +247,7 @@ impl Transition<'_> {
                 let list = shown.list.as_ref();
                 if self.is_own() && self.record.log.had_unsigned_lists(proof, list) {
                     let own = proof.list().cloned().or(list.map(PinnedDeviceList::as_logged));
-                    self.accuse(own, proof);
+                    self.report_log_contradiction(own, proof);
                 }
                 self.record.log.agree(proof, self.context.now);
                 match (shown.agreement(), proof.list()) {
@@ -305,10 +304,20 @@ impl Transition<'_> {
         // If another device has replaced an earlier key by this one, this device must not keep it after that one's removal.
         if !statements.has_own_account() && !statements.has_other_account(&account) {
             let is_held = self.held_account() == Some(account);
-            self.state(Fact::Account(
+            self.add_statement(Fact::Account(
                 account,
                 if is_held { Basis::Verified } else { Basis::FirstUse },
             ));
+        }
+        if self.record.is_list_rewound() {
+            // The code may have been an old one, so any device that the user has not accepted may be one that was removed.
+            for listed in list.devices() {
+                self.add_statement(Fact::Device(
+                    Fingerprint::of(&listed.identity),
+                    Approval::Pending,
+                ));
+            }
+            self.note_list(&account, list.seq());
         }
         // One node must not be able to say that a restored cluster has the pinned list.
         if self.record.list() == Some(list) && claim.support != Support::Agreed {
@@ -319,7 +328,7 @@ impl Transition<'_> {
         let Some(changed) = changed else { return };
         if policy.new_devices == NewDevices::AskUser {
             for new in changed.new_devices() {
-                self.state(Fact::Device(Fingerprint::of(&new.identity), Approval::Pending));
+                self.add_statement(Fact::Device(Fingerprint::of(&new.identity), Approval::Pending));
             }
         }
         self.report_devices(changed);
@@ -352,8 +361,8 @@ impl Transition<'_> {
         match via {
             Via::Token => {}
             Via::Key(key) => self.adopt_access_key(*key),
-            Via::KeyOfOffer(_) => return false,
-            Via::OfferedKey(offered) => {
+            Via::KeyOfOfferedAccount(_) => return false,
+            Via::EnvelopeKey(offered) => {
                 let sender = &offered.sender;
                 let is_on_offer = self
                     .record
@@ -434,7 +443,7 @@ impl Transition<'_> {
     }
 
     /// Reports that the log contradicts what was `shown`, and keeps the proof for others to verify.
-    fn accuse(&mut self, shown: Option<Listed>, proof: &Proof) {
+    fn report_log_contradiction(&mut self, shown: Option<Listed>, proof: &Proof) {
         let user = self.record.user.clone();
         self.raise(Change::LogContradiction(LogContradiction {
             user,
@@ -474,6 +483,9 @@ impl Transition<'_> {
 }
 
 /// The error for a list that is older than it has to be.
-pub(crate) fn behind(shown: Option<&PinnedDeviceList>, bundles: Seq) -> DeviceListRefused {
-    DeviceListRefused::Behind { shown: shown.map_or(Seq(0), PinnedDeviceList::seq), bundles }
+pub(crate) fn behind(shown: Option<&PinnedDeviceList>, required: Seq) -> DeviceListRefused {
+    DeviceListRefused::Behind {
+        shown: shown.map_or(Seq(0), PinnedDeviceList::seq),
+        bundles: required,
+    }
 }

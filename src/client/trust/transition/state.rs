@@ -57,7 +57,7 @@ impl<'a> Transition<'a> {
         self.record.account().or(self.held_account())
     }
 
-    pub(super) fn state(&mut self, fact: Fact) {
+    pub(super) fn add_statement(&mut self, fact: Fact) {
         let was_unsynced = self.record.statements.is_unsynced;
         self.record.statements.state(fact, self.context.now);
         if !self.is_shared(&fact) {
@@ -112,7 +112,7 @@ impl<'a> Transition<'a> {
         if former == Some(key) && is_own_word {
             return;
         }
-        self.state(Fact::AccessKey(key));
+        self.add_statement(Fact::AccessKey(key));
         self.record.spare_access_keys.retain(|spare| *spare != key);
         if let Some(former) = former {
             self.add_spare_access_key(former);
@@ -160,7 +160,7 @@ impl<'a> Transition<'a> {
     /// States that `account` has signed a list at this position.
     pub(super) fn note_list(&mut self, account: &AccountPublic, seq: Seq) {
         let earlier = self.record.statements.own_newest_list(account).unwrap_or(seq);
-        self.state(Fact::List(*account, seq.max(earlier)));
+        self.add_statement(Fact::List(*account, seq.max(earlier)));
     }
 
     /// Revokes the devices of the pinned list that are not on the `next` one.
@@ -168,8 +168,10 @@ impl<'a> Transition<'a> {
         for peer in self.record.devices() {
             if !next.is_some_and(|list| list.has(peer.device, &peer.identity)) {
                 self.revoke(&(peer.device, peer.identity));
-                let pending = Fact::Device(peer.fingerprint(), Approval::Pending);
-                self.record.statements.delete(|fact| *fact == pending);
+                // Only a rejection outlasts the removal.
+                let ended = [Approval::Pending, Approval::Accepted]
+                    .map(|approval| Fact::Device(peer.fingerprint(), approval));
+                self.record.statements.delete(|fact| ended.contains(fact));
             }
         }
     }
