@@ -85,8 +85,14 @@ impl<T: Transport> Client<T> {
         let list = self.pinned_list(self.user()).await?;
         let is_listed = list.as_ref().is_some_and(|list| !change.is_done(list));
         if !has_objected {
-            // The list may have the number with the keys of a device that is gone.
-            match self.remove_other(device).await {
+            // The list may have the id with the keys of a device that is gone. A device that has the listed keys must stay
+            // registered, also where servers without authentication would remove it.
+            let removed = if is_listed {
+                self.remove_replaced(device).await
+            } else {
+                self.remove_other(device).await
+            };
+            match removed {
                 Err(WriteError::Call(error))
                     if is_listed && is_refused_with(&error, &[Code::RemovalNotAllowed]) => {}
                 removed => removed?,
