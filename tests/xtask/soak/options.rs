@@ -22,7 +22,7 @@ Options:
 
 Examples:
   cargo xtask soak --minutes 60
-  cargo xtask soak --minutes 5 --only prop_the_promises_hold
+  cargo xtask soak --minutes 5 --only prop_conversations
 
 The output ends with the table for docs/reliability.md, and with a command that repeats each failure.
 The exit code is 1 if a search has failed. What was left out, also for lack of time, is no failure:

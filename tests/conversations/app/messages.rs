@@ -1,0 +1,198 @@
+//! The application's loop, and a mailbox that delays, reorders, repeats, drops and damages.
+//!
+//! The loop ends at the first call that fails, as it does when its process dies.
+
+use oncekey_client::{Item, Messenger, UnsentRecipient};
+use rand::{RngExt as _, seq::SliceRandom as _};
+
+use crate::{
+    clock::SECOND,
+    ledger::{Id, Posted, User, Written},
+    packet::Body,
+    world::{Owner, World},
+};
+
+impl World {
+    /// Makes up a message, and returns its id.
+    pub(crate) fn compose(&mut self, from: Id, to: &[User]) -> String {
+        let id = format!("m{}", self.ledger.messages.len());
+        let body = format!("{id} {}", self.rng.random::<u32>()).into_bytes();
+        let to = to.iter().copied().collect();
+        self.ledger
+            .messages
+            .insert(id.clone(), Written { from, to, body, at: self.now(), expected: Vec::new() });
+        id
+    }
+
+    /// Sends a new message, and returns its id and for whom it waits.
+    pub(crate) async fn send(&mut self, from: Id, to: &[User]) -> (String, Vec<UnsentRecipient>) {
+        let id = self.compose(from, to);
+        let body = self.ledger.messages[&id].body.clone();
+        for peer in to {
+            self.note_naming(from, peer);
+            self.ledger.relation_mut(self.user(from), peer).withheld_keys.clear();
+        }
+        let send = async |messenger: &Messenger| messenger.send(&id, to, &body).await;
+        let Some(unsent) = self.insist(from, &format!("sends {id} to {to:?}"), send).await else {
+            return (id, Vec::new());
+        };
+        unsent.iter().for_each(|recipient| println!("    not sent to {recipient}"));
+        if self.chance(self.faults.interruptions) {
+            self.call(from, &format!("sends {id} again"), send).await;
+        }
+        self.expect_delivery(&id);
+        (id, unsent)
+    }
+
+    pub(crate) async fn sync(&mut self, id: Id) -> Option<()> {
+        self.call(id, "syncs", async |messenger| messenger.sync().await.map(drop)).await
+    }
+
+    /// Empties the outbox, and returns how many envelopes it had.
+    pub(crate) async fn post(&mut self, id: Id) -> Option<usize> {
+        let outbox =
+            self.call(id, "reads the outbox", async |messenger| messenger.outbox().await).await?;
+        if !outbox.is_empty() {
+            self.show_events(id).await;
+            self.show_contacts(id).await;
+        }
+        let posted =
+            Vec::from_iter(outbox.iter().map(|envelope| self.check_envelope(id, envelope)));
+        for (envelope, posted) in outbox.iter().zip(posted) {
+            self.carry(posted);
+            self.call(id, "marks it as sent", async |messenger| {
+                messenger.mark_sent(envelope).await
+            })
+            .await?;
+        }
+        Some(outbox.len())
+    }
+
+    /// Gives an envelope to every installation with its address, so also to a thief.
+    pub(crate) fn carry(&mut self, posted: Posted) {
+        let mut bytes = posted.bytes.clone();
+        let mut to = posted.to;
+        let place = self.rng.random_range(0..bytes.len());
+        let is_receipt =
+            matches!(&posted.packet.body, Body::Reply { receipts, .. } if !receipts.is_empty());
+        let fault = self.chance(self.faults.bad_mail).then(|| self.rng.random_range(0..8));
+        let (copies, fate) = match fault {
+            _ if is_receipt && self.faults.drops_receipts => (0, "dropped"),
+            None => (1, "delivered"),
+            Some(0) => {
+                bytes[place] ^= 1;
+                (1, "damaged")
+            }
+            Some(1) => {
+                bytes.truncate(place);
+                (1, "truncated")
+            }
+            Some(2) => {
+                to = self.pick(&self.honest());
+                (1, "misdelivered")
+            }
+            Some(3 | 4) => (2, "repeated"),
+            Some(_) => (0, "lost"),
+        };
+        let number = self.ledger.find(&posted.bytes).unwrap_or(self.ledger.envelopes.len());
+        println!("    e{number} ({}) for {} is {fate}", posted.packet.body, self.name(posted.to));
+        for id in self.select(|install| install.address == self.installs[to].address) {
+            self.installs[id].mailbox.extend(std::iter::repeat_n(bytes.clone(), copies));
+        }
+        if number == self.ledger.envelopes.len() {
+            self.ledger.envelopes.push(posted);
+        }
+    }
+
+    /// Receives what the mailbox has, and returns how many envelopes that were.
+    pub(crate) async fn collect(&mut self, id: Id) -> Option<usize> {
+        let mut count = self.installs[id].mailbox.len();
+        if self.chance(2.0 * self.faults.bad_mail) {
+            self.installs[id].mailbox.shuffle(&mut self.rng);
+            count = self.rng.random_range(0..=count);
+        }
+        for _ in 0..count {
+            let bytes = self.installs[id].mailbox[0].clone();
+            let number = self.ledger.find(&bytes);
+            let what = number
+                .map_or("receives garbage".to_owned(), |number| format!("receives e{number}"));
+            let received =
+                self.call(id, &what, async |messenger| messenger.receive(&bytes).await).await?;
+            println!("    {received:?}");
+            self.installs[id].mailbox.remove(0);
+            self.check_received(id, number, received);
+        }
+        Some(count)
+    }
+
+    /// Shows and acknowledges what the inbox has.
+    pub(crate) async fn read(&mut self, id: Id) -> Option<()> {
+        let items = self.messenger(id).inbox().await.unwrap();
+        for item in &items {
+            println!("  {} shows: {item}", self.name(id));
+            self.check_item(id, item);
+        }
+        for item in items {
+            self.call(id, "acknowledges", async |messenger| messenger.acknowledge(&item).await)
+                .await?;
+            if let Item::Message(message) = item {
+                self.installs[id].memory.acknowledged.insert(message.id);
+            }
+        }
+        Some(())
+    }
+
+    /// One round of the application's loop. Returns how many envelopes it has moved.
+    pub(crate) async fn turn(&mut self, id: Id) -> Option<usize> {
+        let received = self.collect(id).await?;
+        let sent = self.post(id).await?;
+        self.read(id).await?;
+        self.check_answers_to_unknown_sender(id);
+        Some(received + sent)
+    }
+
+    /// Writes to the user of another device, which looks into its mailbox.
+    pub(crate) async fn write(&mut self, from: Id, to: Id) {
+        self.send(from, &[self.user(to)]).await;
+        self.post(from).await;
+        self.turn(to).await;
+    }
+
+    /// Two devices write to each other, in either order.
+    pub(crate) async fn talk(&mut self, one: Id, other: Id) {
+        let [first, second] = self.pick(&[[one, other], [other, one]]);
+        self.write(first, second).await;
+        self.write(second, first).await;
+    }
+
+    /// Lets the listed devices of a user exchange their sync messages.
+    pub(crate) async fn turn_all_of(&mut self, user: User) {
+        let devices = self.select(|install| {
+            install.user == user && install.removed.is_none() && install.owner != Owner::Impostor
+        });
+        for id in devices.repeat(2) {
+            self.turn(id).await;
+        }
+    }
+
+    pub(crate) async fn end_sessions(&mut self, id: Id, peer: User) {
+        self.installs[id].memory.sessions.clear();
+        let messenger = self.messenger(id);
+        println!("  {} ends its sessions with {peer}", self.name(id));
+        messenger.end_sessions(peer).await.unwrap();
+        let sessions = messenger.sessions().await.unwrap();
+        if sessions.iter().any(|session| session.peer.user() == peer.as_bytes()) {
+            self.violation(id, "keeps a session that it has ended");
+        }
+    }
+
+    /// Waits as an application does between two calls of `sync`.
+    pub(crate) async fn wait_for_sync(&mut self, id: Id) {
+        let began = self.now();
+        let messenger = self.messenger(id);
+        Box::pin(messenger.wait_for_sync(2 * SECOND)).await;
+        if self.now().since(began) > 3 * SECOND {
+            self.violation(id, "waits for longer than it was asked to");
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Who can open an envelope, and what it gives away.
+
+use oncekey_client::{Envelope, Received, Verification};
+use oncekey_x3dh::responder::ReceivedMessage;
+
+use crate::{
+    forger,
+    ledger::{Id, Posted},
+    packet::{Body, Ciphertext, MessageId, SessionId},
+    world::{Owner, UNKNOWN_SENDER, World},
+};
+
+impl World {
+    /// Tries the keys of all installations on an envelope that leaves an outbox, also those of attackers.
+    pub(crate) fn check_envelope(&mut self, from: Id, envelope: &Envelope) -> Posted {
+        let mut readers = self.installs.iter().enumerate().filter_map(|(to, install)| {
+            let packet = forger::open(&install.keys, &envelope.bytes)?;
+            Some(Posted { from, to, packet, bytes: envelope.bytes.clone() })
+        });
+        let posted = readers.next().expect("some device can open the envelope");
+        assert!(readers.next().is_none(), "two devices can open the envelope");
+        assert_eq!(self.installs[posted.to].address, envelope.to);
+        if self.installs[from].is_honest() {
+            self.check_packet(&posted);
+        }
+        posted
+    }
+
+    fn check_packet(&mut self, &Posted { from, to, ref packet, .. }: &Posted) {
+        let peer = self.user(to);
+        let relation = self.ledger.relation(self.user(from), peer);
+        let is_withheld =
+            packet.access_key.is_some_and(|key| relation.withheld_keys.contains(&key));
+        if is_withheld && !self.may_believe_thief(from) {
+            self.violation(from, &format!("gives the access key to an excluded user: {peer}"));
+        }
+        if self.installs[from].memory.blocked.contains(peer) && !self.may_believe_thief(from) {
+            self.violation(from, &format!("answers a blocked user: {peer}"));
+        }
+        match &packet.body {
+            Body::Message { transmission, ciphertext } => {
+                let level = self.installs[from].screen.levels.get(peer).copied().flatten();
+                self.check_peer(from, to, self.now(), level.unwrap_or(Verification::Unverified));
+                self.check_session(from, to, transmission.id, ciphertext.session);
+                self.check_message_key(from, ciphertext);
+                if peer == UNKNOWN_SENDER {
+                    self.violation(from, "sends a message to a user whom nobody has written to");
+                }
+                // A false list can have a true device, but never the one with the account key.
+                if self.installs[to].owner == Owner::User && self.installs[to].primary == to {
+                    self.installs[from].memory.pinned.insert(peer);
+                }
+            }
+            Body::Reply { answers, .. } => {
+                answers.iter().for_each(|answer| self.check_message_key(from, answer))
+            }
+            Body::Notice { .. } => {}
+        }
+    }
+
+    /// A leaked identity key opens no earlier message, and later ones only after the application was told.
+    fn check_session(&mut self, from: Id, to: Id, message: MessageId, session: SessionId) {
+        let first = *self.ledger.first_sessions.entry((message, to)).or_insert(session);
+        if !self.ledger.forged_sessions.contains(&session) {
+            self.installs[from].memory.sessions.insert(to);
+        } else if !self.ledger.forged_sessions.contains(&first) {
+            self.violation(
+                from,
+                "encrypts an earlier message again for the thief of an identity key",
+            );
+        } else if self.installs[from].memory.sessions.contains(&to)
+            && !self.was_warned(from, self.user(to))
+        {
+            self.violation(from, "changes to an attacker's session without an event");
+        }
+    }
+
+    /// No key encrypts twice, unless a restored copy repeats it with another nonce.
+    fn check_message_key(&mut self, from: Id, ciphertext: &Ciphertext) {
+        let restores = self.installs[from].restores;
+        let uses = self.ledger.ciphertexts.entry(ciphertext.message_key()).or_default();
+        let is_reused = uses.iter().any(|(earlier, restores_then)| {
+            let is_excused = *restores_then != restores && earlier.nonce() != ciphertext.nonce();
+            earlier.bytes != ciphertext.bytes && !is_excused
+        });
+        uses.push((ciphertext.clone(), restores));
+        if is_reused {
+            self.violation(from, "encrypts twice with one key");
+        }
+    }
+
+    /// Checks what `receive` has done with the envelope of this number, or with a damaged one.
+    pub(crate) fn check_received(&mut self, id: Id, number: Option<usize>, received: Received) {
+        let posted = number.map(|number| &self.ledger.envelopes[number]);
+        let Some(posted) = posted.filter(|posted| posted.to == id) else {
+            if !matches!(received, Received::Refused(_)) {
+                self.violation(id, "takes an envelope that is damaged or another device's");
+            }
+            return;
+        };
+        let peer = self.user(posted.from);
+        let relation = self.ledger.relation(self.user(id), peer);
+        let Body::Message { transmission, ciphertext } = &posted.packet.body else {
+            let may_be_listed = self.installs[posted.from].owner != Owner::Impostor
+                || relation.deceived_up_to.is_some()
+                || relation.has_accepted_false_keys
+                || self.may_believe_thief(id);
+            // A request about the own user tells the servers nothing.
+            if !may_be_listed && peer != self.user(id) && self.installs[id].last_requests > 0 {
+                self.violation(
+                    id,
+                    "asks the servers because of a forged envelope that it does not show",
+                );
+            }
+            return;
+        };
+        // A message of the device that has signed a removal names the new list, which no server can hide then.
+        let sender = &self.installs[posted.from];
+        if received == Received::Decrypted && !sender.has_leaked_key && sender.restores == 0 {
+            let removed = self.select(|install| {
+                install.primary == posted.from
+                    && install.removed.is_some_and(|at| at < transmission.sent_at)
+            });
+            self.installs[id].memory.known_removed.extend(removed);
+        }
+        if received == Received::Decrypted {
+            self.check_one_time_prekey(id, &ciphertext.clone());
+        }
+    }
+
+    /// A device accepts one session with each one-time prekey, however often the servers hand it out.
+    fn check_one_time_prekey(&mut self, id: Id, ciphertext: &Ciphertext) {
+        let Some(handshake) = &ciphertext.handshake else { return };
+        let parsed = ReceivedMessage::parse(handshake, &self.installs[id].address).unwrap();
+        let Some(prekey) = parsed.message().one_time_prekey_id() else { return };
+        let earlier = self.installs[id].memory.used_prekeys.insert(prekey.0, ciphertext.session);
+        if earlier.is_some_and(|session| session != ciphertext.session) {
+            self.violation(id, "accepts two sessions with one one-time prekey");
+        }
+    }
+
+    /// An unknown sender gets no answer for what the application does not see.
+    pub(crate) fn check_answers_to_unknown_sender(&self, id: Id) {
+        let answers = self.ledger.envelopes.iter().filter(|posted| {
+            posted.from == id
+                && self.user(posted.to) == UNKNOWN_SENDER
+                && matches!(posted.packet.body, Body::Reply { .. })
+        });
+        let install = &self.installs[id];
+        // A thief may have made the sender a contact.
+        let is_contact = self.ledger.relation(install.user, UNKNOWN_SENDER).may_ask_by_name;
+        if !is_contact && answers.count() > install.screen.from_unknown_sender {
+            self.violation(id, "answers an unknown sender without showing anything");
+        }
+    }
+}

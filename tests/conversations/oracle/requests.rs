@@ -1,0 +1,90 @@
+//! What the servers learn from a device, and what they can do to it.
+
+use oncekey_client::{Error, Preset, Verification};
+
+use crate::{
+    ledger::{Id, User},
+    servers::{Conditions, Liars, LieKind, Log, Traffic},
+    world::{UNKNOWN_SENDER, USERS, World},
+};
+
+impl World {
+    /// The application is about to name `peer` in a call. Without a code, that is a first contact by name.
+    pub(crate) fn note_naming(&mut self, id: Id, peer: User) {
+        if !self.installs[id].memory.anonymous.contains(peer) {
+            self.ledger.relation_mut(self.user(id), peer).may_ask_by_name = true;
+        }
+    }
+
+    pub(crate) fn allow_name(&mut self, user: User, peer: User) {
+        self.ledger.relation_mut(user, peer).may_ask_by_name = true;
+        for id in self.devices_of(user) {
+            self.installs[id].memory.anonymous.remove(peer);
+        }
+    }
+
+    /// No request names both users, unless the application has chosen that.
+    pub(crate) fn check_traffic(&mut self, id: Id, conditions: Conditions, traffic: &Traffic) {
+        if !conditions.are_tolerated() {
+            self.installs[id].last_failure = self.now();
+        }
+        if !self.installs[id].is_honest() {
+            return;
+        }
+        self.note_lie(id, conditions, traffic);
+        let user = self.user(id);
+        for peer in USERS.into_iter().chain([UNKNOWN_SENDER]).filter(|peer| *peer != user) {
+            let forms = [format!("/{peer}"), format!("={peer}"), format!("\"{peer}\"")];
+            let names_peer = |request: &String| forms.iter().any(|form| request.contains(form));
+            if !traffic.identified.iter().any(names_peer) {
+                continue;
+            }
+            if self.installs[id].memory.anonymous.contains(peer) {
+                self.violation(id, &format!("asks by name despite a code: {peer}"));
+            } else if !self.ledger.relation(user, peer).may_ask_by_name {
+                self.violation(id, &format!("asks by name of its own accord: {peer}"));
+            }
+        }
+    }
+
+    fn note_lie(&mut self, id: Id, conditions: Conditions, traffic: &Traffic) {
+        let Some(lie) = traffic.lie else { return };
+        self.ledger.may_give_up |= !conditions.are_tolerated();
+        let is_unopposed =
+            lie.by == Liars::All || conditions.outage.is_some() || conditions.loss.is_some();
+        match lie.kind {
+            LieKind::FalseKeys if is_unopposed => {
+                let level = match (lie.by, self.log, self.installs[id].preset) {
+                    (Liars::All, Log::Absent, _) => Some(Verification::Confirmed),
+                    (_, _, Preset::AvailabilityFirst) => Some(Verification::Unverified),
+                    (_, _, Preset::SecurityFirst) => None,
+                };
+                let relation = self.ledger.relation_mut(self.user(id), lie.about);
+                relation.deceived_up_to = relation.deceived_up_to.max(level);
+            }
+            LieKind::OldDeviceList if is_unopposed => {
+                self.ledger.rolled_back.insert(lie.about);
+            }
+            _ => {}
+        }
+    }
+
+    /// A call fails only for a reason that is true.
+    pub(crate) fn check_error(&self, id: Id, conditions: Conditions, error: &Error) {
+        let install = &self.installs[id];
+        let is_failing = !conditions.are_tolerated();
+        let has_reason = match error {
+            Error::RestoredCopy => install.restores > 0,
+            // The ending checks that these do not last.
+            Error::Keys(_) | Error::AccountMismatch => true,
+            Error::Servers { is_retryable, .. } => {
+                is_failing || *is_retryable && self.log == Log::Witnessed
+            }
+            Error::NotPaired => is_failing || self.ledger.rolled_back.contains(install.user),
+            _ => false,
+        };
+        if install.is_honest() && !has_reason {
+            self.violation(id, &format!("fails without a reason: {error}"));
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Whose keys a device may use.
+
+use std::time::Duration;
+
+use oncekey_client::{
+    ContactCode, ContactInfo, SafetyNumber, TrustDecision, TrustEventKind, Verification,
+};
+use oncekey_types::TimestampMs;
+use oncekey_x3dh::keys::AccountPublic;
+
+use crate::{
+    clock::MINUTE,
+    ledger::{Id, Memory, User},
+    packet::CodeFields,
+    world::{Owner, USERS, World},
+};
+
+/// How soon a device learns of a new device list if the servers answer.
+const LEARNS_WITHIN: Duration = MINUTE.saturating_mul(10);
+
+impl World {
+    pub(crate) fn note_removal(&mut self, by: Id, id: Id) {
+        let now = self.now();
+        self.installs[id].removed.get_or_insert(now);
+        self.installs[by].memory.known_removed.insert(id);
+        // It may be the only one that has a new access key.
+        self.ledger.may_give_up = true;
+    }
+
+    /// An acceptance may revise a rejection, on every device of the user.
+    pub(crate) fn note_decision(&mut self, id: Id, peer: User, decision: TrustDecision) {
+        if decision == TrustDecision::Reject {
+            self.ledger.relation_mut(self.user(id), peer).has_refused = true;
+            self.ledger.may_give_up = true;
+        } else if self.installs[id].is_honest() {
+            let accepted = self.select(|install| install.user == peer);
+            for own in self.devices_of(self.user(id)) {
+                self.installs[own].memory.rejected.retain(|device| !accepted.contains(device));
+            }
+        }
+    }
+
+    pub(crate) fn note_verification(&mut self, id: Id, peer: User) {
+        self.note_decision(id, peer, TrustDecision::Accept);
+        self.ledger.relation_mut(self.user(id), peer).has_verified |= self.installs[id].is_honest();
+    }
+
+    /// The user accepts the account key with this safety number, without a comparison.
+    pub(crate) fn note_accepted_account(
+        &mut self,
+        id: Id,
+        peer: User,
+        number: Option<&SafetyNumber>,
+    ) {
+        let may_be_false = number.is_none_or(|number| !self.is_true_number(id, peer, number));
+        let relation = self.ledger.relation_mut(self.user(id), peer);
+        relation.has_accepted_account = true;
+        relation.has_accepted_false_keys |= may_be_false;
+    }
+
+    /// Only the user makes a contact verified or blocked, and only the user ends that.
+    pub(crate) fn check_contact(&mut self, id: Id, peer: User, contact: &ContactInfo) {
+        self.installs[id].screen.levels.insert(peer, contact.verification);
+        if !self.installs[id].is_honest() || self.may_believe_thief(id) {
+            return;
+        }
+        let relation = self.ledger.relation(self.user(id), peer);
+        let memory = &self.installs[id].memory;
+        let is_verified = contact.verification == Some(Verification::Verified);
+        if is_verified && !relation.has_verified {
+            self.violation(
+                id,
+                &format!("shows a contact as verified whom nobody has verified: {peer}"),
+            );
+        }
+        let may_have_ended =
+            relation.has_accepted_account || relation.has_refused || self.was_revoked(id, peer);
+        if !is_verified && memory.verified.contains(peer) && !may_have_ended {
+            self.violation(id, &format!("forgets that a contact is verified: {peer}"));
+        }
+        if !contact.is_blocked && memory.blocked.contains(peer) {
+            self.violation(id, &format!("forgets a block: {peer}"));
+        }
+        self.installs[id].memory.verified.extend(is_verified.then_some(peer));
+    }
+
+    /// Whether the application was told that a removed device's decisions about `peer` have ended.
+    pub(crate) fn was_revoked(&self, id: Id, peer: User) -> bool {
+        let mut events = self.installs[id].screen.events.iter();
+        events.any(|event| {
+            event.user.as_str() == peer
+                && matches!(event.kind, TrustEventKind::DecisionsRevoked { .. })
+        })
+    }
+
+    pub(crate) fn note_restore(&mut self, id: Id, memory: Memory) {
+        let install = &mut self.installs[id];
+        let newer = std::mem::replace(&mut install.memory, memory);
+        install.memory.anonymous.retain(|peer| newer.anonymous.contains(peer));
+        install.memory.rejected.retain(|device| newer.rejected.contains(device));
+        install.memory.blocked.retain(|peer| newer.blocked.contains(peer));
+        install.memory.sessions.clear();
+        install.restores += 1;
+        self.ledger.may_give_up = true;
+        for peer in USERS {
+            self.ledger.relation_mut(self.user(id), peer).withheld_keys.clear();
+            // A device that this one has just paired may still wait for the code that is lost now.
+            if newer.anonymous.contains(peer) && !self.installs[id].memory.anonymous.contains(peer)
+            {
+                self.allow_name(self.user(id), peer);
+            }
+        }
+    }
+
+    /// Whether `id` had to know at the time `at` that the list of `peer` has `changed`.
+    pub(crate) fn must_know(
+        &self,
+        id: Id,
+        peer: User,
+        changed: TimestampMs,
+        at: TimestampMs,
+    ) -> bool {
+        let install = &self.installs[id];
+        let is_served = at.since(install.last_failure) > LEARNS_WITHIN;
+        let limit = if is_served { LEARNS_WITHIN } else { install.preset.config().max_list_age };
+        at.since(changed) > limit && !self.ledger.rolled_back.contains(peer)
+    }
+
+    /// Whether `id` may still believe a stolen device of its own user.
+    pub(crate) fn may_believe_thief(&self, id: Id) -> bool {
+        let stolen =
+            self.select(|install| install.user == self.user(id) && install.owner == Owner::Thief);
+        stolen.iter().any(|thief| !self.installs[id].memory.known_removed.contains(thief))
+    }
+
+    /// Checks that `id` may exchange a message with `other`, which was written or encrypted at the time `at`.
+    pub(crate) fn check_peer(&mut self, id: Id, other: Id, at: TimestampMs, level: Verification) {
+        let peer = self.user(other);
+        let memory = &self.installs[id].memory;
+        let name = self.name(other);
+        if memory.rejected.contains(&other) && !self.may_believe_thief(id) {
+            self.violation(id, &format!("trusts a rejected device: {name}"));
+        }
+        if memory.blocked.contains(peer) && !self.may_believe_thief(id) {
+            self.violation(id, &format!("talks to a blocked user: {name}"));
+        }
+        if memory.known_removed.contains(&other) {
+            self.violation(id, &format!("trusts a device that it knows to be removed: {name}"));
+        }
+        if self.installs[other].removed.is_some_and(|removed| self.must_know(id, peer, removed, at))
+        {
+            self.violation(id, &format!("has not learned of a removal in time: {name}"));
+        }
+        if self.installs[other].owner == Owner::Impostor {
+            self.check_false_keys(id, peer, level);
+        }
+    }
+
+    /// False keys work only at a first contact, and only up to the level that the liars can reach.
+    pub(crate) fn check_false_keys(&mut self, id: Id, peer: User, level: Verification) {
+        let relation = self.ledger.relation(self.user(id), peer);
+        if relation.has_accepted_false_keys || self.may_believe_thief(id) {
+            return;
+        }
+        if self.installs[id].memory.pinned.contains(peer) {
+            self.violation(
+                id,
+                &format!("uses false keys although it has had the true ones: {peer}"),
+            );
+        } else if relation.deceived_up_to.is_none() {
+            self.violation(id, &format!("uses false keys that it could have refused: {peer}"));
+        } else if relation.deceived_up_to < Some(level) {
+            self.violation(id, &format!("shows false keys as {level:?}: {peer}"));
+        }
+        self.installs[id].memory.deceived_about.insert(peer);
+    }
+
+    /// The account key that has signed the list on which `id` is.
+    fn account_of(&self, id: Id) -> AccountPublic {
+        *self.installs[self.installs[id].primary].keys.account().unwrap().public()
+    }
+
+    pub(crate) fn check_contact_code(&self, id: Id, code: &ContactCode) {
+        if self.installs[id].is_honest()
+            && CodeFields::of(code).account != *self.account_of(id).as_bytes()
+        {
+            self.violation(id, "shows a contact code with a false account key");
+        }
+    }
+
+    /// Whichever key of the peer a safety number has, the other one is the user's true key.
+    pub(crate) fn check_safety_number(&self, id: Id, peer: User, number: &SafetyNumber) {
+        let has_own_key =
+            self.ledger.account_keys.iter().any(|key| self.number_with(id, peer, key) == *number);
+        if self.installs[id].is_honest() && !has_own_key {
+            self.violation(id, "shows a safety number with a false key of its own user");
+        }
+    }
+
+    pub(crate) fn is_true_number(&self, id: Id, peer: &str, number: &SafetyNumber) -> bool {
+        let devices = self.devices_of(peer);
+        devices.first().is_some_and(|other| {
+            self.number_with(id, peer, &self.account_of(*other)).to_string() == number.to_string()
+        })
+    }
+
+    fn number_with(&self, id: Id, peer: &str, key: &AccountPublic) -> SafetyNumber {
+        SafetyNumber::new((&self.account_of(id), self.user(id).as_bytes()), (key, peer.as_bytes()))
+    }
+
+    /// Whether the application has got an event that puts the account key of `peer` in doubt.
+    pub(crate) fn was_warned(&self, id: Id, peer: &str) -> bool {
+        let mut events = self.installs[id].screen.events.iter();
+        events.any(|event| {
+            event.user.as_str() == peer
+                && !matches!(event.kind, TrustEventKind::DevicesChanged { .. })
+        })
+    }
+}

@@ -1,0 +1,81 @@
+//! How the servers treat a device. Nodes are named by their position among the endpoints.
+
+/// By default, all nodes answer and are honest.
+#[derive(Clone, Copy, Default, PartialEq, Debug)]
+pub(crate) struct Conditions {
+    pub(crate) lie: Option<Lie>,
+    pub(crate) outage: Option<Outage>,
+    pub(crate) loss: Option<Loss>,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(crate) struct Lie {
+    pub(crate) by: Liars,
+    pub(crate) about: &'static str,
+    pub(crate) kind: LieKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(crate) enum Liars {
+    Follower(usize),
+    /// It also lies in the fetches that other nodes forward to it. They answer reads from their own replicas, which stay true.
+    Leader(usize),
+    /// A leader that writes its lie into the shard has the same effect.
+    All,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(crate) enum LieKind {
+    /// Other users get the attacker's keys, with any access key, and without a proof of the log.
+    FalseKeys,
+    /// The user's own device is shown the attacker's account, and its writes go there.
+    FalseOwnAccount,
+    SpoiledProof,
+    RefusedAccessKey,
+    OldDeviceList,
+    /// An earlier fetch is repeated, with one-time prekeys that are used by now.
+    OldBundles,
+    /// A bundle has a one-time prekey that stays in the pool.
+    PooledPrekey,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(crate) enum Outage {
+    AllNodes,
+    OneNode(usize),
+    /// The device reaches only this node, which has a quorum.
+    AllBut(usize),
+    /// The device reaches only this node, which has no quorum.
+    CutOffWith(usize),
+}
+
+/// The network fails in the middle of a call, after so many requests.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(crate) enum Loss {
+    RequestsAfter(usize),
+    ResponsesAfter(usize),
+}
+
+impl Conditions {
+    pub(crate) fn all_lie(about: &'static str, kind: LieKind) -> Self {
+        Self { lie: Some(Lie { by: Liars::All, about, kind }), ..Self::default() }
+    }
+
+    pub(super) fn reaches(self, node: usize) -> bool {
+        match self.outage {
+            None => true,
+            Some(Outage::AllNodes) => false,
+            Some(Outage::OneNode(down)) => node != down,
+            Some(Outage::AllBut(only) | Outage::CutOffWith(only)) => node == only,
+        }
+    }
+
+    /// Whether at most one follower fails or lies, which no device may suffer from.
+    pub(crate) fn are_tolerated(self) -> bool {
+        let liars = self.lie.map(|lie| lie.by);
+        matches!(
+            (liars, self.outage, self.loss),
+            (None, None | Some(Outage::OneNode(_)), None) | (Some(Liars::Follower(_)), None, None)
+        )
+    }
+}

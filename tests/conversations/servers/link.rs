@@ -1,0 +1,268 @@
+//! The three endpoints as one device sees them. They note its requests, pass them on, and change the responses.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use hyper::{
+    Method, StatusCode,
+    header::{AUTHORIZATION, CONTENT_LENGTH, DATE, HeaderValue},
+};
+use oncekey_api::{Code, Problem, header, path};
+use oncekey_client::http::{self, Dial, Dialing, HttpTransport, NodeConnection, Token};
+use oncekey_types::key::DeviceList;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use super::{
+    cluster::{ENDPOINTS, Servers},
+    conditions::{Conditions, Liars, Lie, LieKind, Loss, Outage},
+    network::{Body, Request, Response, pipe, serve, whole},
+};
+use crate::clock::SECOND;
+
+#[derive(Clone)]
+pub(crate) struct Link {
+    servers: Arc<Servers>,
+    user: &'static str,
+    conditions: Arc<Mutex<Conditions>>,
+    traffic: Arc<Mutex<Traffic>>,
+    /// What [`LieKind::FalseOwnAccount`] shows in place of the list on the attacker's node.
+    pub(crate) false_own_list: Arc<Mutex<Option<DeviceList>>>,
+}
+
+/// What has passed over a link.
+#[derive(Default)]
+pub(crate) struct Traffic {
+    pub(crate) requests: usize,
+    /// The target and the body of each request that identifies its sender.
+    pub(crate) identified: BTreeSet<String>,
+    /// The lie, if the device was told it.
+    pub(crate) lie: Option<Lie>,
+}
+
+impl Link {
+    pub(crate) fn new(servers: &Arc<Servers>, user: &'static str) -> Self {
+        Self {
+            servers: Arc::clone(servers),
+            user,
+            conditions: Arc::default(),
+            traffic: Arc::default(),
+            false_own_list: Arc::default(),
+        }
+    }
+
+    pub(crate) fn transport(&self) -> HttpTransport {
+        let endpoints = ENDPOINTS.map(|node| format!("http://{node}").parse().unwrap());
+        let token: Token =
+            self.servers.issuer.token(self.user, "oncekey:start-over").parse().unwrap();
+        let mut config = http::Config::new(endpoints.into(), self.user.parse().unwrap())
+            .unwrap()
+            .with_tokens(Arc::new(token))
+            .with_operator_key(*self.servers.operator.public());
+        // Conditions last for a whole call, so more retries would only cost time.
+        config.deadline = SECOND;
+        HttpTransport::with_dial(config, Arc::new(self.clone()))
+    }
+
+    pub(crate) fn set(&self, conditions: Conditions) {
+        *self.conditions.lock() = conditions;
+    }
+
+    pub(crate) fn take_traffic(&self) -> Traffic {
+        std::mem::take(&mut self.traffic.lock())
+    }
+
+    /// Notes a request, and returns how many there have been.
+    fn note(&self, request: &Request) -> usize {
+        let mut traffic = self.traffic.lock();
+        traffic.requests += usize::from(request.uri() != path::HEALTHZ);
+        let identifying = [AUTHORIZATION.as_str(), header::CALLER, header::SIGNATURE_INPUT];
+        if identifying.into_iter().any(|name| request.headers().contains_key(name)) {
+            let body = String::from_utf8_lossy(request.body());
+            traffic.identified.insert(format!("{} {body}", request.uri()));
+        }
+        traffic.requests
+    }
+
+    async fn answer(self, node: usize, request: Request) -> Option<hyper::Response<Body>> {
+        let conditions = *self.conditions.lock();
+        let number = self.note(&request);
+        let is_lost = matches!(conditions.loss, Some(Loss::RequestsAfter(last)) if number > last);
+        if is_lost || !conditions.reaches(node) {
+            return None;
+        }
+        let honest = self.servers.honest.lock().public;
+        if request.uri().path() == path::EVENTS {
+            return Some(self.servers.network.open(honest, request).await.map(Body::Right));
+        }
+        let is_cut_off = matches!(conditions.outage, Some(Outage::CutOffWith(_)));
+        let mut response = match conditions.lie.filter(|lie| self.is_told(*lie, node, &request)) {
+            Some(lie) => self.tell(lie, request).await,
+            None if is_cut_off => self.without_quorum(request).await,
+            None => self.truth(request).await,
+        };
+        if matches!(conditions.loss, Some(Loss::ResponsesAfter(last)) if number > last) {
+            return None;
+        }
+        // hyper has taken the date from the clock of the machine.
+        let now = UNIX_EPOCH + Duration::from_millis(self.servers.clock.now().0);
+        response.headers_mut().insert(DATE, httpdate::fmt_http_date(now).parse().unwrap());
+        response.headers_mut().remove(CONTENT_LENGTH);
+        Some(response.map(whole))
+    }
+
+    async fn truth(&self, request: Request) -> Response {
+        let honest = self.servers.honest.lock().public;
+        let response = self.servers.network.send(honest, request.clone()).await;
+        if response.status().is_success() {
+            let mut recordings = self.servers.recordings.lock();
+            let target = request.uri().to_string();
+            let body: Value = serde_json::from_slice(request.body()).unwrap_or_default();
+            if let Some(prekey) = body["one_time_prekeys"].as_array().and_then(|keys| keys.last()) {
+                recordings.pooled_prekeys.insert(target.clone(), prekey.clone());
+            }
+            recordings.responses.entry(target).or_insert_with(|| response.body().clone());
+        }
+        response
+    }
+
+    /// Answers as a replica does: it takes no writes and hands out no one-time prekeys.
+    async fn without_quorum(&self, request: Request) -> Response {
+        if !is_read(&request) && !is_fetch(&request) && request.uri() != path::HEALTHZ {
+            return refusal(Code::NoQuorum);
+        }
+        let mut response = self.truth(request).await;
+        if !response.status().is_success() {
+            return refusal(Code::NoQuorum);
+        }
+        response.headers_mut().remove(header::INDEX);
+        edit(response, |body| {
+            body["as_of"] = json!(self.servers.clock.now());
+            body["tlog"] = Value::Null;
+            for prekey in
+                elements(body, "bundles").flat_map(|bundle| elements(bundle, "one_time_prekeys"))
+            {
+                prekey["status"] = json!("unavailable");
+                prekey["prekey"] = Value::Null;
+            }
+        })
+    }
+
+    fn is_told(&self, lie: Lie, node: usize, request: &Request) -> bool {
+        let passes_liar = match lie.by {
+            Liars::Follower(liar) => node == liar,
+            Liars::Leader(liar) => node == liar || !is_read(request),
+            Liars::All => true,
+        };
+        let fits = match lie.kind {
+            LieKind::FalseKeys => self.user != lie.about,
+            LieKind::FalseOwnAccount => self.user == lie.about,
+            LieKind::RefusedAccessKey => request.headers().contains_key(header::ACCESS_KEY),
+            LieKind::SpoiledProof | LieKind::OldDeviceList => is_read(request),
+            LieKind::OldBundles | LieKind::PooledPrekey => is_fetch(request),
+        };
+        passes_liar && fits && request.uri().path().split('/').nth(3) == Some(lie.about)
+    }
+
+    async fn tell(&self, lie: Lie, request: Request) -> Response {
+        self.traffic.lock().lie = Some(lie);
+        match lie.kind {
+            LieKind::FalseKeys => self.ask_hostile_node(request).await,
+            LieKind::FalseOwnAccount => edit(self.ask_hostile_node(request).await, |body| {
+                if let Some(list) = &*self.false_own_list.lock()
+                    && body.get("devices").is_some()
+                {
+                    body["device_list"] = json!(list);
+                }
+            }),
+            LieKind::RefusedAccessKey => refusal(Code::AccessKeyInvalid),
+            LieKind::SpoiledProof => edit(self.truth(request).await, |body| {
+                if let Some(count) = body["tlog"]["count"].as_u64() {
+                    body["tlog"]["count"] = json!(count + 1);
+                }
+            }),
+            LieKind::OldDeviceList | LieKind::OldBundles => {
+                let target = request.uri().to_string();
+                edit(self.truth(request).await, |body| {
+                    *body =
+                        serde_json::from_slice(&self.servers.recordings.lock().responses[&target])
+                            .unwrap();
+                })
+            }
+            LieKind::PooledPrekey => edit(self.truth(request).await, |body| {
+                let recordings = self.servers.recordings.lock();
+                for bundle in elements(body, "bundles") {
+                    let device =
+                        format!("{}/{}/devices/{}", path::USERS, lie.about, bundle["device"]);
+                    if let Some(pooled) = recordings.pooled_prekeys.get(&device) {
+                        bundle["one_time_prekeys"][0] =
+                            json!({"kind": "x25519", "status": "issued", "prekey": pooled});
+                    }
+                }
+            }),
+        }
+    }
+
+    async fn ask_hostile_node(&self, mut request: Request) -> Response {
+        request.headers_mut().remove(header::ACCESS_KEY);
+        request.headers_mut().remove(AUTHORIZATION);
+        request.headers_mut().insert(header::CALLER, HeaderValue::from_static(self.user));
+        let mut response = self.servers.network.send(self.servers.hostile.public, request).await;
+        // After a restore of the honest node, the epoch would give the lie away.
+        response.headers_mut().remove(header::EPOCH);
+        response
+    }
+}
+
+impl Dial for Link {
+    fn dial(&self, address: &str) -> Dialing {
+        let node = ENDPOINTS.iter().position(|endpoint| *endpoint == address).unwrap();
+        let link = self.clone();
+        Box::pin(async move {
+            if !link.conditions.lock().reaches(node) {
+                return Err(io::ErrorKind::ConnectionRefused.into());
+            }
+            let [near, far] = pipe();
+            serve(far, move |request| link.clone().answer(node, request));
+            Ok(Box::new(near) as Box<dyn NodeConnection>)
+        })
+    }
+}
+
+/// Whether it asks for the devices of a user.
+fn is_read(request: &Request) -> bool {
+    request.method() == Method::GET && request.uri().path().matches('/').count() == 3
+}
+
+fn is_fetch(request: &Request) -> bool {
+    request.uri().path().ends_with("/bundles")
+}
+
+fn refusal(code: Code) -> Response {
+    let problem = serde_json::to_vec(&Problem::new(code, "the test refuses it")).unwrap();
+    let mut response = Response::new(problem.into());
+    *response.status_mut() = StatusCode::from_u16(code.status()).unwrap();
+    response
+}
+
+/// Changes the JSON of a successful response.
+fn edit(mut response: Response, change: impl FnOnce(&mut Value)) -> Response {
+    if response.status().is_success()
+        && let Ok(mut body) = serde_json::from_slice(response.body())
+    {
+        change(&mut body);
+        *response.body_mut() = body.to_string().into();
+    }
+    response
+}
+
+fn elements<'a>(
+    object: &'a mut Value,
+    field: &str,
+) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
+}

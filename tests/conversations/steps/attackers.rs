@@ -1,0 +1,252 @@
+//! What the carrier, lying servers, hostile peers and thieves do.
+
+use oncekey_client::{TrustDecision, internal::ListChange};
+use oncekey_types::{AccessKey, ByteString, Seq};
+use rand::{RngExt as _, seq::IndexedRandom as _};
+
+use super::users;
+use crate::{
+    clock::{HOUR, MINUTE},
+    forger,
+    ledger::{Id, Posted, User},
+    packet::{Acks, Body, CodeFields, Content, Packet, Payload, Transmission, VERSION},
+    servers::{Conditions, ENDPOINTS, Liars, Lie, LieKind, Outage},
+    world::{Owner, UNKNOWN_SENDER, World},
+};
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Forgery {
+    Message,
+    /// It begins a session, and has nothing to show.
+    EmptyMessage,
+    UndecryptableMessage,
+    Notice,
+    /// It asks again for every message that the carrier has seen.
+    ResendRequest,
+}
+
+const FORGERIES: [Forgery; 5] = [
+    Forgery::Message,
+    Forgery::EmptyMessage,
+    Forgery::UndecryptableMessage,
+    Forgery::Notice,
+    Forgery::ResendRequest,
+];
+
+pub(super) async fn replay_envelopes(world: &mut World, id: Id, _: Id) {
+    for posted in world.ledger.envelopes.sample(&mut world.rng, 8) {
+        world.installs[posted.to].mailbox.push(posted.bytes.clone());
+    }
+    world.turn(id).await;
+}
+
+fn begin_lie(world: &mut World, about: User, kind: LieKind) {
+    let node = world.rng.random_range(0..ENDPOINTS.len());
+    let by = world.pick(&[Liars::Follower(node), Liars::Leader(node), Liars::All]);
+    let outage = world.chance(0.2).then_some(Outage::AllBut(node));
+    world.faults.servers = Conditions { lie: Some(Lie { by, about, kind }), outage, loss: None };
+    println!("  {:?}", world.faults.servers);
+}
+
+/// Some lies go on during the next steps.
+fn maybe_end_lie(world: &mut World) {
+    if world.chance(0.7) {
+        println!("  the servers are honest again");
+        world.faults.servers = Conditions::default();
+    }
+}
+
+pub(super) async fn show_false_keys(world: &mut World, id: Id, other: Id) {
+    let impostor = world.account(world.user(other), Owner::Impostor).await;
+    begin_lie(world, world.user(other), LieKind::FalseKeys);
+    if world.chance(0.5) {
+        let forgery = world.pick(&FORGERIES);
+        forge(world, impostor, id, forgery).await;
+        forge(world, impostor, id, Forgery::Message).await;
+        world.turn(id).await;
+    }
+    if world.chance(0.7) {
+        world.write(id, other).await;
+    }
+    maybe_end_lie(world);
+}
+
+pub(super) async fn tell_other_lie(world: &mut World, id: Id, other: Id) {
+    let kind = world.pick(&[
+        LieKind::SpoiledProof,
+        LieKind::RefusedAccessKey,
+        LieKind::OldDeviceList,
+        LieKind::OldBundles,
+        LieKind::PooledPrekey,
+    ]);
+    begin_lie(world, world.user(other), kind);
+    if matches!(kind, LieKind::OldBundles | LieKind::PooledPrekey) {
+        world.end_sessions(id, world.user(other)).await;
+        world.write(id, other).await;
+    } else {
+        let [from, to] = world.pick(&[[id, other], [other, id]]);
+        world.write(from, to).await;
+    }
+    maybe_end_lie(world);
+}
+
+/// The servers put a new device on a list of their own. They know its public keys, but not the secret that ends its code.
+pub(super) async fn deceive_new_device(world: &mut World, id: Id, other: Id) {
+    let Some(new) = users::add_device(world, id).await else { return };
+    let impostor = world.account(world.user(id), Owner::Impostor).await;
+    let code = world.pairing_code(new).await.to_string();
+    let (prefix, encoded) = code.split_once(':').unwrap();
+    let mut guess = ByteString::from_text(encoded).unwrap();
+    *guess.0.last_mut().unwrap() ^= 1;
+    world.add_device(impostor, &format!("{prefix}:{}", guess.to_text()).parse().unwrap()).await;
+
+    if world.chance(0.5) {
+        // The device seems to be its user's only one.
+        let only = ListChange::Add(Box::new(world.installs[new].keys.listed(world.now())));
+        let list = world.installs[impostor].keys.next_device_list(None, &only).unwrap();
+        *world.installs[new].link.false_own_list.lock() = list.map(|list| list.to_wire());
+    }
+    let lie = Conditions::all_lie(world.user(id), LieKind::FalseOwnAccount);
+    let before = std::mem::replace(&mut world.faults.servers, lie);
+    world.ledger.rolled_back.insert(world.user(id));
+    world.sync(new).await;
+    world.pass(MINUTE).await;
+    world.sync(impostor).await;
+    world.post(impostor).await;
+    world.turn(new).await;
+    world.contact_code(new).await;
+    world.compare_safety_numbers(new, other).await;
+    world.send(new, &[world.user(other)]).await;
+    world.post(new).await;
+    world.faults.servers = before;
+}
+
+pub(super) async fn write_as_unknown_sender(world: &mut World, id: Id, _: Id) {
+    let sender = world.account(UNKNOWN_SENDER, Owner::UnknownSender).await;
+    for _ in 0..3 {
+        let forgery = world.pick(&FORGERIES);
+        forge(world, sender, id, forgery).await;
+        world.turn(id).await;
+    }
+}
+
+/// The identity key of `other` leaks, without its prekeys, sessions or token. The carrier helps the attacker.
+pub(super) async fn use_leaked_key(world: &mut World, id: Id, other: Id) {
+    let before = world.faults.drops_receipts;
+    world.faults.drops_receipts = world.chance(0.7);
+    world.talk(id, other).await;
+    world.faults.drops_receipts = before;
+    world.installs[other].has_leaked_key = true;
+    world.ledger.may_give_up = true;
+    for _ in 0..3 {
+        let forgery = world.pick(&FORGERIES);
+        forge(world, other, id, forgery).await;
+    }
+    world.turn(id).await;
+    let time = world.pick(&[MINUTE, 2 * HOUR]);
+    world.pass(time).await;
+    world.write(id, other).await;
+}
+
+/// A thief uses an unlocked device, before and after its user removes it.
+pub(super) async fn use_stolen_device(world: &mut World, id: Id, other: Id) {
+    let Some(stolen) = users::secondary_device(world, id, other).await else { return };
+    println!("  {} is stolen", world.name(stolen));
+    world.installs[stolen].owner = Owner::Thief;
+    world.ledger.may_give_up = true;
+    for _ in 0..2 {
+        misuse(world, stolen, other).await;
+    }
+    world.turn_all_of(world.user(stolen)).await;
+    if world.chance(0.3) {
+        return;
+    }
+    world.remove(stolen).await;
+    let primary = world.installs[stolen].primary;
+    misuse(world, stolen, other).await;
+    world.talk(primary, other).await;
+    world.pass(11 * MINUTE).await;
+    world.talk(stolen, other).await;
+}
+
+async fn misuse(world: &mut World, stolen: Id, other: Id) {
+    let peer = world.user(other);
+    match world.rng.random_range(0..6) {
+        0 => {
+            let impostor = world.account(peer, Owner::Impostor).await;
+            let before = std::mem::replace(
+                &mut world.faults.servers,
+                Conditions::all_lie(peer, LieKind::FalseKeys),
+            );
+            // To verify false keys is to reject the true ones.
+            world.note_decision(stolen, peer, TrustDecision::Reject);
+            world.scan(stolen, impostor).await;
+            world.faults.servers = before;
+        }
+        1 => {
+            world.account(UNKNOWN_SENDER, Owner::UnknownSender).await;
+            world.send(stolen, &[UNKNOWN_SENDER]).await;
+        }
+        2 => world.block(stolen, peer).await,
+        3 => _ = world.set_device_trust(stolen, other, TrustDecision::Reject).await,
+        4 => _ = world.set_account_trust(stolen, peer, TrustDecision::Reject).await,
+        _ => _ = world.rotate_access_key(stolen, &[]).await,
+    }
+    world.post(stolen).await;
+}
+
+/// Writes a packet by hand, with the identity key of `from`.
+async fn forge(world: &mut World, from: Id, to: Id, forgery: Forgery) -> Option<()> {
+    println!("  {forgery:?} is forged with the key of {}", world.name(from));
+    let transmission = Transmission { id: world.rng.random(), number: 1, sent_at: world.now() };
+    let body = match forgery {
+        Forgery::Notice => Body::Notice { transmission },
+        Forgery::ResendRequest => {
+            let seen = world
+                .ledger
+                .envelopes
+                .iter()
+                .filter(|posted| posted.from == to && posted.to == from);
+            let unreadable = seen.filter_map(|posted| match posted.packet.body {
+                Body::Message { transmission, .. } => Some((transmission.id, transmission.number)),
+                _ => None,
+            });
+            Body::Reply {
+                receipts: Vec::new(),
+                unreadable: unreadable.collect(),
+                answers: Vec::new(),
+            }
+        }
+        Forgery::Message | Forgery::EmptyMessage | Forgery::UndecryptableMessage => {
+            let fetched = world.servers.bundle(&world.installs[to].address).await?;
+            let bundle = forger::parse_bundle(&world.installs[to].keys, fetched);
+            let id = world.compose(from, &[world.user(to)]);
+            let content = Content { id: &id, body: &world.ledger.messages[&id].body };
+            let content = (forgery == Forgery::Message).then_some(content);
+            let payload = Payload {
+                id: transmission.id,
+                content,
+                sync: None,
+                sent_at: transmission.sent_at,
+                acks: Acks::default(),
+            };
+            let mut ciphertext =
+                forger::begin_session(&world.installs[from].keys, bundle, &payload, world.now())?;
+            ciphertext.handshake.take_if(|_| forgery == Forgery::UndecryptableMessage);
+            if world.installs[from].has_leaked_key {
+                world.ledger.forged_sessions.insert(ciphertext.session);
+            }
+            Body::Message { transmission, ciphertext }
+        }
+    };
+    let access_key = match world.installs[from].owner {
+        Owner::UnknownSender => Some(CodeFields::of(&world.contact_code(from).await?).access_key),
+        Owner::Impostor => Some(AccessKey::from_bytes(world.rng.random())),
+        Owner::User | Owner::Thief => None,
+    };
+    let list = Seq(world.pick(&[1, 1, 1, 1, 1, 1, 1, 99]));
+    let packet = Packet { version: VERSION, list, access_key, pairing_proof: None, body };
+    let bytes = forger::seal(&world.installs[from].keys, &world.installs[to].keys, &packet);
+    world.carry(Posted { from, to, packet, bytes });
+    Some(())
+}

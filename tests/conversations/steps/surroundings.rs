@@ -1,0 +1,65 @@
+//! What happens without an attacker.
+
+use oncekey_client::{Preset, Reason};
+use rand::RngExt as _;
+
+use crate::{
+    clock::{DAY, MINUTE},
+    ledger::Id,
+    servers::{ENDPOINTS, Outage},
+    world::{USERS, World},
+};
+
+/// With the default preset, one honest node is enough for a first contact.
+pub(super) async fn outage(world: &mut World, id: Id, other: Id) {
+    let node = world.rng.random_range(0..ENDPOINTS.len());
+    let outage = world.pick(&[
+        Outage::AllNodes,
+        Outage::OneNode(node),
+        Outage::AllBut(node),
+        Outage::CutOffWith(node),
+    ]);
+    world.faults.servers.outage = Some(outage);
+    let peer = world.user(other);
+    let must_work = outage != Outage::AllNodes
+        && world.installs[id].preset == Preset::AvailabilityFirst
+        && world.faults.network_losses == 0.0
+        && !world.ledger.may_give_up
+        && !world.installs[id].memory.pinned.contains(peer);
+    let (_, unsent) = world.send(id, &[peer]).await;
+    let is_waiting = unsent.iter().any(|recipient| {
+        recipient.user.as_str() == peer
+            && matches!(recipient.reason, Reason::Unavailable | Reason::Unconfirmed)
+    });
+    if must_work && is_waiting {
+        world.violation(id, "begins no conversation although a node answers");
+    }
+    world.post(id).await;
+    world.turn(other).await;
+    if world.chance(0.7) {
+        world.faults.servers.outage = None;
+    }
+}
+
+pub(super) async fn weeks_pass(world: &mut World, _: Id, _: Id) {
+    let days = world.rng.random_range(7..35);
+    world.pass(days * DAY).await;
+    world.ledger.may_give_up = true;
+}
+
+pub(super) async fn back_up_or_restore_cluster(world: &mut World, id: Id, other: Id) {
+    let Some(backup) = world.cluster_backup.take() else {
+        world.cluster_backup = Some(world.servers.backup().await);
+        return;
+    };
+    println!("  the cluster is restored");
+    world.servers.restore(&backup).await;
+    world.ledger.rolled_back.extend(USERS);
+    world.ledger.may_give_up = true;
+    world.talk(id, other).await;
+    // The devices give the servers back what these have lost.
+    for id in world.honest() {
+        world.insist(id, "syncs", async |messenger| messenger.sync().await).await;
+    }
+    world.pass(MINUTE).await;
+}
