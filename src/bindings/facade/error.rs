@@ -62,7 +62,10 @@ impl OncekeyError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Store { .. } | Self::Unavailable { .. } => true,
-            Self::Keys { reason: Reason::AccessKeyRefused | Reason::AccountRejected, .. } => false,
+            Self::Keys {
+                reason: Reason::AccessKeyRefused | Reason::AccountRejected | Reason::Undecided,
+                ..
+            } => false,
             Self::Keys { reason, .. } => !reason.is_final(),
             _ => false,
         }
