@@ -52,15 +52,15 @@ async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_own
     expect_confirmed(&stranger, &name).await?;
     // The old contact must not mistake the next owner for the erased user.
     ensure!(contact.fetch(&name, &Default::default()).await.is_err());
-    let questions = contact.pending_trust_changes()?;
-    let [event] = &questions[..] else { bail!("{questions:?}") };
+    let events = contact.pending_trust_changes()?;
+    let [event] = &events[..] else { bail!("{events:?}") };
     ensure!(matches!(event.change, Change::Account(_)), "{event:?}");
     contact.resolve(event, TrustDecision::Accept)?;
     expect_confirmed(&contact, &name).await?;
     next.maintain().await?;
     for device in [&next, &stranger, &contact] {
-        let questions = device.pending_trust_changes()?;
-        ensure!(questions.is_empty(), "{}: {questions:?}", device.user());
+        let events = device.pending_trust_changes()?;
+        ensure!(events.is_empty(), "{}: {events:?}", device.user());
     }
     ensure!(cluster.witness_refusals()?.is_empty());
     cluster.finish().await?;

@@ -158,6 +158,7 @@ async fn two_people_write_to_each_other_and_compare_their_number() -> Result<()>
     fs::write(bob.mailbox().join("bob/1/junk"), "no envelope")?;
     bob.run(&["inbox"]).await?.ending(1)?.saying("A message was not read")?;
     alice.run(&["send", "nobody", "hello"]).await?.ending(1)?.saying("no such user")?;
+    alice.run(&["inbox"]).await?.ending(1)?.saying("was not delivered to nobody")?;
 
     let ours = alice.json(&["safety-number", "bob"]).await?;
     let theirs = bob.json(&["safety-number", "alice"]).await?;

@@ -87,7 +87,11 @@ pub(super) async fn check(cluster: &Cluster, dir: &Path) -> Result<()> {
         Messenger::restore(file(dir, "restored"), key(), nodes, backup, config(cluster)?).await?;
     ben.sync().await?;
     ensure!(ben.safety_number("ann").await?.current.to_string() == text("safety-number")?);
-    exchange(&ben, &ann, "after the restore").await?;
+    send(&ben, &ann, "after the restore").await?;
+    settle(&ben, &ann).await?;
+    let replaced = "Device 1 of ben has replaced its session. Ask ben whether it was restored.";
+    expect_inbox(&ann, &[replaced, "ben: after the restore"]).await?;
+    exchange(&ann, &ben, "in the new session").await?;
 
     ann.add_device(&text("pairing-code")?.parse()?).await?;
     let paired = open(cluster, dir, "ann", 2).await?;
