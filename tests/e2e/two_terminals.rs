@@ -246,6 +246,8 @@ async fn a_home_comes_back_from_its_backup_and_the_old_one_notices() -> Result<(
     let restored = Terminal::new(&cluster, homes.path().join("restored"));
     restored.good(&["restore", &file]).await?;
     restored.run(&["sync"]).await?.ending(0)?.saying("asked again")?;
+    // Bob has never written to Alice, so she gets no resend request that he does not see.
+    restored.run(&["inbox"]).await?.ending(1)?.saying("could not be decrypted")?;
     alice.shows("no messages").await?;
     restored.shows("alice: to the old prekeys").await?;
 
