@@ -24,8 +24,14 @@ pub(crate) struct Ledger {
     pub(crate) first_sessions: BTreeMap<(MessageId, Id), SessionId>,
     /// The sessions that an attacker has begun with a leaked identity key.
     pub(crate) forged_sessions: BTreeSet<SessionId>,
+    /// The devices that may hold a message in the name of a user. They look that user up for the message's sake.
+    pub(crate) held: BTreeSet<(Id, User)>,
     /// The users whose device list the servers may have shown in an old version.
     pub(crate) rolled_back: BTreeSet<User>,
+    /// The users who have reset their account key since the last backup of the cluster.
+    pub(crate) reset_since_backup: BTreeSet<User>,
+    /// Those of them whose old key a restore has brought back.
+    pub(crate) lost_resets: BTreeSet<User>,
     /// Something has happened after which a message may be reported instead of delivered.
     pub(crate) may_give_up: bool,
     relations: BTreeMap<(User, User), Relation>,

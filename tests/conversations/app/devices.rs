@@ -96,7 +96,11 @@ impl World {
             .select(|install| install.user == self.user(new) && install.owner != Owner::Impostor);
         old.retain(|id| *id != new);
         let primary = self.installs[self.devices_of(self.user(new))[0]].primary;
-        // The guide asks for a new backup, because an older one lacks the new key.
+        if primary != new {
+            // It may never get the codes that the other devices have scanned, and what it has from them ends.
+            self.installs[new].memory.anonymous.clear();
+        }
+        // An older backup lacks the new key.
         self.installs[new].saved = None;
         self.ledger.may_give_up = true;
         let reset = async |messenger: &Messenger| messenger.reset_account_key().await;
@@ -112,6 +116,7 @@ impl World {
             self.violation(new, "cannot reset the account key");
         }
         self.note_account_key(new).await;
+        self.ledger.reset_since_backup.insert(self.user(new));
         self.installs[new].added = self.now();
         old.into_iter().for_each(|id| self.note_removal(new, id));
         self.sync(new).await;

@@ -2,7 +2,7 @@
 //!
 //! The loop ends at the first call that fails, as it does when its process dies.
 
-use oncekey_client::{Item, Messenger, UnsentRecipient};
+use oncekey_client::{Item, Messenger, Received, UnsentRecipient};
 use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::{
@@ -117,7 +117,11 @@ impl World {
             let what = number
                 .map_or("receives garbage".to_owned(), |number| format!("receives e{number}"));
             let received =
-                self.call(id, &what, async |messenger| messenger.receive(&bytes).await).await?;
+                self.call(id, &what, async |messenger| messenger.receive(&bytes).await).await;
+            if let (Some(number), None | Some(Received::Held(_))) = (number, received) {
+                self.note_held(id, number);
+            }
+            let received = received?;
             println!("    {received:?}");
             self.installs[id].mailbox.remove(0);
             self.check_received(id, number, received);

@@ -5,7 +5,7 @@ use oncekey_x3dh::responder::ReceivedMessage;
 
 use crate::{
     forger,
-    ledger::{Id, Posted},
+    ledger::{Id, Posted, User},
     packet::{Body, Ciphertext, MessageId, SessionId},
     world::{Owner, UNKNOWN_SENDER, World},
 };
@@ -34,8 +34,8 @@ impl World {
         if is_withheld && !self.may_believe_thief(from) {
             self.violation(from, &format!("gives the access key to an excluded user: {peer}"));
         }
-        if self.installs[from].memory.blocked.contains(peer) && !self.may_believe_thief(from) {
-            self.violation(from, &format!("answers a blocked user: {peer}"));
+        if self.is_blocking(from, peer) {
+            self.violation(from, &format!("sends an envelope to a blocked user: {peer}"));
         }
         match &packet.body {
             Body::Message { transmission, ciphertext } => {
@@ -56,6 +56,11 @@ impl World {
             }
             Body::Notice { .. } => {}
         }
+    }
+
+    fn is_blocking(&self, id: Id, peer: User) -> bool {
+        let install = &self.installs[id];
+        install.is_honest() && install.memory.blocked.contains(peer) && !self.may_believe_thief(id)
     }
 
     /// A leaked identity key opens no earlier message, and later ones only after the application was told.
@@ -89,6 +94,13 @@ impl World {
         }
     }
 
+    pub(crate) fn note_held(&mut self, id: Id, number: usize) {
+        let posted = &self.ledger.envelopes[number];
+        if matches!(posted.packet.body, Body::Message { .. }) {
+            self.ledger.held.insert((id, self.user(posted.from)));
+        }
+    }
+
     /// Checks what `receive` has done with the envelope of this number, or with a damaged one.
     pub(crate) fn check_received(&mut self, id: Id, number: Option<usize>, received: Received) {
         let posted = number.map(|number| &self.ledger.envelopes[number]);
@@ -99,6 +111,9 @@ impl World {
             return;
         };
         let peer = self.user(posted.from);
+        if self.is_blocking(id, peer) && !matches!(received, Received::Refused(_)) {
+            self.violation(id, &format!("takes an envelope of a blocked user: {peer}"));
+        }
         let relation = self.ledger.relation(self.user(id), peer);
         let Body::Message { transmission, ciphertext } = &posted.packet.body else {
             let may_be_listed = self.installs[posted.from].owner != Owner::Impostor
@@ -106,7 +121,9 @@ impl World {
                 || relation.has_accepted_false_keys
                 || self.may_believe_thief(id);
             // A request about the own user tells the servers nothing.
-            if !may_be_listed && peer != self.user(id) && self.installs[id].last_requests > 0 {
+            let may_ask =
+                may_be_listed || peer == self.user(id) || self.ledger.held.contains(&(id, peer));
+            if !may_ask && self.installs[id].last_requests > 0 {
                 self.violation(
                     id,
                     "asks the servers because of a forged envelope that it does not show",

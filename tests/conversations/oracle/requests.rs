@@ -77,9 +77,11 @@ impl World {
             Error::RestoredCopy => install.restores > 0,
             // The ending checks that these do not last.
             Error::Keys(_) | Error::AccountMismatch => true,
+            Error::Servers { .. } if self.ledger.lost_resets.contains(install.user) => true,
             Error::Servers { is_retryable, .. } => {
                 is_failing || *is_retryable && self.log == Log::Witnessed
             }
+            Error::DeviceIdTaken => self.ledger.rolled_back.contains(install.user),
             Error::NotPaired => is_failing || self.ledger.rolled_back.contains(install.user),
             _ => false,
         };

@@ -141,9 +141,6 @@ impl World {
         if memory.rejected.contains(&other) && !self.may_believe_thief(id) {
             self.violation(id, &format!("trusts a rejected device: {name}"));
         }
-        if memory.blocked.contains(peer) && !self.may_believe_thief(id) {
-            self.violation(id, &format!("talks to a blocked user: {name}"));
-        }
         if memory.known_removed.contains(&other) {
             self.violation(id, &format!("trusts a device that it knows to be removed: {name}"));
         }

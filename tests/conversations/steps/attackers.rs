@@ -151,13 +151,19 @@ pub(super) async fn use_leaked_key(world: &mut World, id: Id, other: Id) {
 /// A thief uses an unlocked device, before and after its user removes it.
 pub(super) async fn use_stolen_device(world: &mut World, id: Id, other: Id) {
     let Some(stolen) = users::secondary_device(world, id, other).await else { return };
+    // A device that still waits for its contacts, or whose envelopes get lost, can do little harm.
+    let faults = std::mem::take(&mut world.faults);
+    world.sync(stolen).await;
+    world.pass(2 * HOUR).await;
+    world.turn_all_of(world.user(stolen)).await;
     println!("  {} is stolen", world.name(stolen));
     world.installs[stolen].owner = Owner::Thief;
     world.ledger.may_give_up = true;
-    for _ in 0..2 {
+    for _ in 0..3 {
         misuse(world, stolen, other).await;
     }
     world.turn_all_of(world.user(stolen)).await;
+    world.faults = faults;
     if world.chance(0.3) {
         return;
     }

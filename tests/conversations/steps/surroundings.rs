@@ -5,7 +5,7 @@ use rand::RngExt as _;
 
 use crate::{
     clock::{DAY, MINUTE},
-    ledger::Id,
+    ledger::{Id, User},
     servers::{ENDPOINTS, Outage},
     world::{USERS, World},
 };
@@ -50,16 +50,40 @@ pub(super) async fn weeks_pass(world: &mut World, _: Id, _: Id) {
 pub(super) async fn back_up_or_restore_cluster(world: &mut World, id: Id, other: Id) {
     let Some(backup) = world.cluster_backup.take() else {
         world.cluster_backup = Some(world.servers.backup().await);
+        world.ledger.reset_since_backup.clear();
         return;
     };
     println!("  the cluster is restored");
     world.servers.restore(&backup).await;
     world.ledger.rolled_back.extend(USERS);
+    world.ledger.lost_resets = std::mem::take(&mut world.ledger.reset_since_backup);
     world.ledger.may_give_up = true;
     world.talk(id, other).await;
+    for user in world.ledger.lost_resets.clone() {
+        repeat_reset(world, user).await;
+    }
     // The devices give the servers back what these have lost.
     for id in world.honest() {
-        world.insist(id, "syncs", async |messenger| messenger.sync().await).await;
+        let synced = world.insist(id, "syncs", async |messenger| messenger.sync().await).await;
+        if synced.is_none() {
+            // The backup has an earlier installation under its number, so the error asks for another pairing.
+            let code = world.pairing_code(id).await;
+            world.add_device(world.installs[id].primary, &code).await;
+        }
     }
     world.pass(MINUTE).await;
+}
+
+/// A restore has brought back the old account key. The user must be told, because only another reset ends that.
+async fn repeat_reset(world: &mut World, user: User) {
+    let primary = world.installs[world.devices_of(user)[0]].primary;
+    let faults = std::mem::take(&mut world.faults);
+    world.insist(primary, "syncs", async |messenger| messenger.sync().await).await;
+    world.faults = faults;
+    world.show_events(primary).await;
+    if !world.was_warned(primary, user) {
+        world.violation(primary, "is not told that the servers have lost its account key");
+    }
+    world.ledger.lost_resets.remove(user);
+    world.reset_account_key(primary).await;
 }

@@ -47,6 +47,7 @@ pub(super) async fn add_device(world: &mut World, id: Id) -> Option<Id> {
 pub(super) async fn pair(world: &mut World, id: Id, _: Id) {
     let Some(new) = add_device(world, id).await else { return };
     if world.chance(0.8) {
+        world.post(world.installs[new].primary).await;
         world.sync(new).await;
         world.pass(MINUTE).await;
         world.turn_all_of(world.user(id)).await;
