@@ -15,7 +15,13 @@
 //! A seed chooses the steps and faults. It does not choose the keys, or how far the key store's thread has come when a
 //! future is dropped, so a failure may take a few tries to repeat. Its output has the whole history.
 
-#![cfg(test)]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "helpers of tests fail like tests"
+)]
+#![allow(clippy::print_stdout, reason = "the test runner shows the history of a run that fails")]
 // The futures of a node nest those of Raft, and computing their size goes deeper than the default limit.
 #![recursion_limit = "256"]
 
