@@ -80,6 +80,10 @@ impl<T: Transport> Messenger<T> {
     }
 
     pub(super) async fn deliver(&self, users: Vec<UserId>, urgency: Urgency) -> Result<(), Error> {
+        if !self.transaction(|step| step.tx.own_state()).await?.is_current {
+            // The servers may have been down when the key arrived, and no message can go without it.
+            self.adopt_next_access_key().await?;
+        }
         let FirstRound { stale, fetches } = self.plan_first_round(users.clone(), urgency).await?;
         let requesting =
             at_once(fetches.iter().map(|request| self.request_bundles(request)).collect());

@@ -317,3 +317,19 @@ async fn the_access_key_of_a_new_account_is_kept_only_if_the_user_accepts_the_ac
         }
     }
 }
+
+#[tokio::test]
+async fn a_new_device_that_has_got_the_access_key_during_an_outage_sends_right_after_it() {
+    let world = World::new();
+    let (_alice, bob) = world.conversation().await;
+    let laptop = world.install("bob/2").await;
+    bob.add_device(&laptop.pairing_code().await.unwrap()).await.unwrap();
+    laptop.sync().await.unwrap();
+    world.settle(&[&bob, &laptop]).await;
+    world.pass(MINUTE);
+    world.post(&bob).await;
+    world.go_offline();
+    assert_eq!(world.collect(&laptop).await, [Received::Decrypted]);
+    world.server.clear_up();
+    assert_eq!(world.write(&laptop, "alice", "hello").await, []);
+}
