@@ -141,7 +141,7 @@ async fn a_region_that_is_cut_off_waits_for_the_others_only_once() {
     connect(&alice).await;
     regions.cut_off(true);
     let (is_verified, took) = send(&alice, "bob").await;
-    assert!(!is_verified && took > Duration::from_secs(3), "{took:?}");
+    assert!(!is_verified && (3..5).contains(&took.as_secs()), "{took:?}");
     for pause_s in [0, 0, 1, 20, 200] {
         sleep(Duration::from_secs(pause_s)).await;
         let (is_verified, took) = send(&alice, "bob").await;

@@ -145,6 +145,16 @@ impl HttpTransport {
         }
     }
 
+    /// Probes all nodes but one, which has answered without a quorum. If its region is cut off, a second opinion then waits
+    /// for one timeout, and not for one after the other.
+    fn probe_all_but(&self, answered: &Endpoint, call: &Call) {
+        let pool = self.pool(call);
+        for endpoint in self.config.endpoints.iter().filter(|endpoint| *endpoint != answered) {
+            self.shared.nodes.expire_measurement(endpoint);
+            self.shared.nodes.probe(&pool, endpoint, true, OTHERS_LIMIT);
+        }
+    }
+
     async fn attempt<R: DeserializeOwned>(
         &self,
         endpoint: &Endpoint,
@@ -318,6 +328,7 @@ impl HttpTransport {
                     deadline = deadline.min(Instant::now() + OTHERS_LIMIT);
                     // The request may have reached a leader all the same.
                     may_be_done = true;
+                    self.probe_all_but(endpoint, call);
                     alone = Some(answer);
                     purpose = purpose.max(Purpose::BetterAnswer);
                     continue;

@@ -104,6 +104,11 @@ impl Nodes {
         });
     }
 
+    /// Makes the distance of the node due, so that it can be probed now.
+    pub(super) fn expire_measurement(&self, endpoint: &Endpoint) {
+        self.with(endpoint, |node| node.measured_until = None);
+    }
+
     /// Whether the node is silent, and stays so while its probe has time.
     pub(super) async fn stays_silent(&self, endpoint: &Endpoint) -> bool {
         let probe =
