@@ -8,17 +8,18 @@ use oncekey_x3dh::{
     keys::{AccountKeyPair, AuthenticationKeyPair, IdentityKeyPair, Signature},
 };
 use rusqlite::params;
+use zeroize::Zeroizing;
 
 use super::{
     KeyStoreError, SqliteKeyStore,
     db::{Db, blob, blob_or_null, int, number, user_of},
-    handshake::seal_signed_prekey,
     prekeys::insert_kem_prekeys,
     seal::Record,
 };
 use crate::{
     protocol::{
-        Device, DeviceState, PendingWrite, PreparedWrite, Progress, Resync, WriteKind, WriteOutcome,
+        Device, DeviceState, HeldSignedPreKey, PendingWrite, PreparedWrite, Progress, Resync,
+        WriteKind, WriteOutcome,
     },
     transport::SignedEpoch,
 };
@@ -368,4 +369,12 @@ pub(super) fn discard_prekeys(db: Db<'_>) -> Result<(), KeyStoreError> {
         return Err(KeyStoreError::NoDevice);
     }
     Ok(())
+}
+
+/// The record is the 32 bytes of the curve secret, then the 64 bytes of the KEM seed.
+fn seal_signed_prekey(db: Db<'_>, spk: &HeldSignedPreKey) -> Result<Vec<u8>, KeyStoreError> {
+    let mut secrets = Zeroizing::new([0; 96]);
+    secrets[..32].copy_from_slice(&*spk.pair.to_secret());
+    secrets[32..].copy_from_slice(&*spk.kem.to_seed());
+    db.sealer.seal(Record::SignedPreKey(spk.pair.id()), &*secrets)
 }

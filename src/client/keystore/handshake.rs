@@ -127,16 +127,6 @@ impl SqliteKeyStore {
     }
 }
 
-pub(super) fn seal_signed_prekey(
-    db: Db<'_>,
-    spk: &HeldSignedPreKey,
-) -> Result<Vec<u8>, KeyStoreError> {
-    let mut secrets = Zeroizing::new([0; 96]);
-    secrets[..32].copy_from_slice(&*spk.pair.to_secret());
-    secrets[32..].copy_from_slice(&*spk.kem.to_seed());
-    db.sealer.seal(Record::SignedPreKey(spk.pair.id()), &*secrets)
-}
-
 fn signed_prekey(
     db: Db<'_>,
     id: SignedPreKeyId,

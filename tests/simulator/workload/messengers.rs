@@ -22,17 +22,17 @@ use crate::{
 /// A messenger pauses for half as long as a message has waited, so this covers an outage of over two minutes.
 const STEP_LIMIT: Duration = Duration::from_secs(75);
 
-pub(super) struct Messengers {
+struct Messengers {
     clients: Clients,
     names: Arc<StableNames>,
 }
 
-impl Messengers {
-    pub(super) fn new(clients: Clients, sockets: Sockets) -> Self {
-        let endpoints = (0..clients.plan.nodes).map(|place| format!("keys-{place}:{PUBLIC}"));
-        let shared = Arc::clone(&clients.shared);
+impl Clients {
+    pub(super) fn messengers(&self, sockets: Sockets) -> Box<dyn Environment> {
+        let endpoints = (0..self.plan.nodes).map(|place| format!("keys-{place}:{PUBLIC}"));
+        let shared = Arc::clone(&self.shared);
         let names = Arc::new(StableNames { endpoints: endpoints.collect(), shared, sockets });
-        Self { clients, names }
+        Box::new(Messengers { clients: self.clone(), names })
     }
 }
 

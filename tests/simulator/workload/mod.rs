@@ -178,7 +178,7 @@ pub(crate) async fn run(
     *shared.probed_users.lock() = probed.iter().map(UserHash::of).collect();
 
     let conversations = Conversations {
-        environment: Box::new(messengers::Messengers::new(clients.clone(), sockets)),
+        environment: clients.messengers(sockets),
         folder: key_stores,
         recorder: clients.recorder.clone(),
         seed: clients.rng("conversations").random(),
