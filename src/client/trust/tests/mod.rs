@@ -1,7 +1,8 @@
-//! One test for each row of the table of transitions in `docs/trust.md`.
+//! One test for each row of the table of transitions in `docs/trust.md`, and the edge cases of those rows.
 
 mod decisions;
 mod devices;
+mod edges;
 mod scene;
 mod servers;
 

@@ -1,0 +1,250 @@
+//! Edge cases that have no row in the table.
+
+use oncekey_types::{DeviceId, Seq, limits};
+
+use super::scene::*;
+use crate::{
+    protocol::{
+        Change, ContactCode, Fact, Fingerprint, NewDevices, PairingSecret, Reason, Statement,
+        TrustDecision::*,
+    },
+    trust::{Support::*, *},
+};
+
+#[test]
+fn a_refused_lookup_is_repeated_daily_and_only_for_a_contact_with_access() {
+    let mut alice = Scene::confirmed(&Account::new("bob"));
+    alice.fail(LookupFailure::Unavailable);
+    assert!(alice.gate().is_due_in_background());
+    alice.fail(LookupFailure::AccessKeyRefused);
+    alice.now = alice.record.failure.unwrap().retry_at;
+    assert!(!alice.gate().is_paused());
+    alice.pass(DAY);
+    assert!(!alice.gate().is_due_in_background());
+    alice.decide(Decision::Write);
+    assert!(alice.gate().is_due_in_background());
+
+    let mut own = Scene::confirmed(&Account::new("alice"));
+    own.fail(LookupFailure::Unavailable);
+    assert!(!own.gate().is_due_in_background());
+}
+
+#[test]
+fn an_unregistered_own_device_gets_notices_but_no_messages() {
+    let account = Account::new("alice");
+    let mut laptop = Scene::confirmed(&account);
+    laptop.decide(Decision::Verify(&account.key()));
+    laptop.agree(NodeClaim { devices: Vec::new(), ..account.shown() }).unwrap();
+    assert_eq!(laptop.gate().check_device(&account.peer(1), Traffic::Control), Ok(()));
+    assert_eq!(laptop.check(&account.peer(1)), Err(Reason::NoKeys));
+    laptop.agree(account.shown()).unwrap();
+    assert!(laptop.has_woken);
+}
+
+#[test]
+fn an_event_that_stays_open_wakes_nothing() {
+    let mut bob = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    bob.add(2);
+    alice.agree(bob.shown()).unwrap();
+    alice.agree(bob.shown()).unwrap();
+    assert_eq!(alice.events(), ["+2"]);
+    assert!(!alice.has_woken);
+}
+
+#[test]
+fn an_announced_list_is_awaited_until_it_is_pinned_or_its_first_announcer_is_rejected() {
+    let mut bob = Account::new("bob");
+    let laptop = bob.add(2);
+    let phone = bob.peer(1);
+    let mut alice = Scene::confirmed(&bob);
+    for sender in [&phone, &laptop] {
+        alice.apply(Evidence::Header(Header { sender, list: Seq(3), access_key: None })).unwrap();
+    }
+    alice.apply(Evidence::SessionReplaced(&laptop, None, NewDevices::AskUser)).unwrap();
+    alice.resolve(Reject);
+    assert_eq!(alice.check(&phone), Err(Reason::Unconfirmed));
+    bob.add(3);
+    alice.agree(bob.shown()).unwrap();
+    assert_eq!(alice.check(&phone), Ok(()));
+}
+
+#[test]
+fn a_statement_is_relayed_once_and_only_if_it_adds_something() {
+    let bob = Account::new("bob");
+    let relayed = |device: &Scene| {
+        let statements = device.record.statements().into_iter();
+        Vec::from_iter(
+            statements.filter_map(|statement| statement.author.and(Some(statement.fact))),
+        )
+    };
+    let [mut phone, mut laptop] = [(); 2].map(|()| Scene::confirmed(&bob));
+    phone.decide(Decision::Block);
+    laptop.hear(&phone);
+    assert!(relayed(&laptop) == [Fact::Blocked]);
+    let mut tablet = Scene::confirmed(&bob);
+    tablet.hear(&laptop);
+    assert!(relayed(&tablet).is_empty());
+}
+
+#[test]
+fn an_overtaken_statement_is_ignored() {
+    let mut alice = Scene::unknown("bob");
+    let sender = Fingerprint([7; 32]);
+    let statements = &[(2, Fact::Blocked), (1, Fact::Unblocked)].map(|(clock, fact)| Statement {
+        author: None,
+        clock,
+        fact,
+    });
+    alice.apply(Evidence::Statements { sender, statements, listed: &[sender] }).unwrap();
+    assert!(alice.record.is_blocked());
+}
+
+#[test]
+fn a_repeated_decision_is_synced_again() {
+    let mut alice = Scene::confirmed(&Account::new("bob"));
+    for _ in 0..2 {
+        alice.apply(Evidence::StatementsSent).unwrap();
+        alice.decide(Decision::Block);
+        assert!(alice.record.is_unsynced());
+    }
+}
+
+#[test]
+fn a_device_prefers_its_own_access_key_and_keeps_one_that_it_has_seen_itself() {
+    let bob = Account::new("bob");
+    let code = |byte| ContactCode { access_key: access_key(byte), ..bob.code() };
+    let [mut phone, mut laptop] = [(); 2].map(|()| Scene::confirmed(&bob));
+    laptop.decide(Decision::ScanCode(&code(1)));
+    phone.hear(&laptop);
+    phone.decide(Decision::ScanCode(&code(1)));
+    laptop.decide(Decision::ScanCode(&code(2)));
+    phone.hear(&laptop);
+    assert_eq!(phone.lookups(), [1, 2].map(|byte| Some(access_key(byte))));
+}
+
+#[test]
+fn a_lookup_keeps_a_verification() {
+    let bob = Account::new("bob");
+    let mut alice = Scene::named("bob");
+    alice.decide(Decision::ScanCode(&bob.code()));
+    alice.apply(Evidence::StatementsSent).unwrap();
+    alice.agree(bob.shown()).unwrap();
+    assert_eq!(alice.level(), Verification::Verified);
+    assert!(!alice.record.is_unsynced());
+}
+
+#[test]
+fn a_list_of_another_account_key_is_not_awaited() {
+    let bob = Account::new("bob");
+    let mut other = Account::new("bob");
+    other.add(2);
+    let mut alice = Scene::confirmed(&bob);
+    alice.hear(&Scene::confirmed(&other));
+    assert!(!alice.record.is_behind());
+}
+
+#[test]
+fn a_removal_reports_only_what_it_has_undone() {
+    let bob = Account::new("bob");
+    let mut laptop = Scene::confirmed(&bob);
+    laptop.apply(Evidence::SessionReplaced(&bob.peer(1), None, NewDevices::AskUser)).unwrap();
+    laptop.resolve(Reject);
+    let mut phone = Scene::confirmed(&bob);
+    phone.decide(Decision::ScanCode(&bob.code()));
+    phone.hear(&laptop);
+    phone.fail(LookupFailure::AccessKeyRefused);
+    phone.apply(Evidence::OwnDevices(&[])).unwrap();
+    let Change::DecisionsRevoked(revoked) = phone.last_change() else { panic!() };
+    assert!(!revoked.was_verified && !revoked.was_blocked);
+    assert_eq!(phone.record.failure(), Some(Reason::AccessKeyRefused));
+    phone.acknowledge();
+    assert!(phone.record.is_known());
+}
+
+#[test]
+fn a_second_pairing_is_reported_if_it_changes_the_account_key() {
+    let account = Account::new("alice");
+    let other = Account::new("alice");
+    let secret = PairingSecret::generate(&mut rand_core::UnwrapErr(getrandom::SysRng));
+    let mut laptop = Scene::confirmed(&account);
+    for (paired, events) in [(&account, 0), (&account, 0), (&other, 1)] {
+        laptop.apply(Evidence::PairingStarted(secret)).unwrap();
+        laptop.apply(Evidence::PairingProof(&secret.prove(&paired.key()))).unwrap();
+        assert_eq!(laptop.events().len(), events);
+    }
+}
+
+#[test]
+fn each_device_has_its_own_event_about_its_identity_key() {
+    let [mut bob, mut other] = ["bob"; 2].map(Account::new);
+    other.add(2);
+    let mut alice = Scene::named("bob");
+    for peer in [bob.add(2), bob.peer(1)] {
+        alice.apply(Evidence::IdentityUsed(peer.device, &peer.identity)).unwrap();
+    }
+    alice.agree(other.without_list()).unwrap();
+    assert_eq!(alice.events(), ["Identity"; 2]);
+    let accepted = alice.last_change();
+    alice.resolve(Accept);
+    assert_ne!(alice.last_change(), accepted);
+}
+
+#[test]
+fn a_decision_ends_the_event_about_unlisted_sessions() {
+    let [bob, other] = ["bob"; 2].map(Account::new);
+    let mut alice = Scene::named("bob");
+    alice.apply(Evidence::IdentityUsed(DeviceId(1), &other.peer(1).identity)).unwrap();
+    alice.agree(bob.shown()).unwrap();
+    alice.resolve(Reject);
+    assert_eq!(alice.events(), NO_EVENTS);
+}
+
+#[test]
+fn a_new_own_device_is_reported() {
+    let mut account = Account::new("alice");
+    let mut laptop = Scene::confirmed(&account);
+    account.add(3);
+    laptop.agree(account.shown()).unwrap();
+    assert_eq!(laptop.events(), ["+3"]);
+}
+
+#[test]
+fn the_holder_of_the_account_key_needs_no_second_node() {
+    let account = Account::new("alice");
+    let shown = account.shown();
+    let mut phone = Scene::named("alice");
+    phone.me = account.phone;
+    assert_eq!(phone.answer(shown, Contested), Ok(true));
+}
+
+#[test]
+fn a_device_that_waits_on_another_own_device_joins_the_open_event() {
+    let mut bob = Account::new("bob");
+    let [mut phone, mut laptop] = [(); 2].map(|()| Scene::confirmed(&bob));
+    laptop.policy.new_devices = NewDevices::AskUser;
+    bob.add(2);
+    for device in [&mut phone, &mut laptop] {
+        device.agree(bob.shown()).unwrap();
+    }
+    for _ in 0..2 {
+        phone.hear(&laptop);
+        assert_eq!(phone.events(), ["+2?"]);
+        phone.acknowledge();
+    }
+    phone.hear(&laptop);
+    assert_eq!(phone.record.events(EventFilter::New), []);
+}
+
+#[test]
+fn an_event_about_devices_is_no_longer_than_a_list() {
+    let mut bob = Account::new("bob");
+    let mut alice = Scene::confirmed(&bob);
+    for id in (2..).take(limits::DEVICES_PER_USER_MAX + 1) {
+        bob.add(id);
+        alice.agree(bob.shown()).unwrap();
+        bob.remove(id);
+    }
+    let Change::Devices(changed) = alice.last_change() else { panic!() };
+    assert_eq!(changed.added.len(), limits::DEVICES_PER_USER_MAX);
+}
