@@ -1,6 +1,6 @@
 //! Conversations of messengers while the key servers have faults. The simulation and chaos share this workload.
 //!
-//! One group of three new users after the other goes through [the same steps](Group::converse). Each message must be
+//! One group of three new users after the other goes through the same steps. Each message must be
 //! shown exactly once on each device that it is for, at the latest soon after the faults have ended. No device may raise
 //! an alarm, since the servers are honest.
 

@@ -43,7 +43,7 @@ async fn after_a_contact_code_no_device_of_either_user_asks_by_name() {
         world.pass(2 * DAY);
         assert_eq!(world.write(&laptop, "alice", "hi").await, []);
         laptop.sync().await.unwrap();
-        laptop.safety_number("alice").await.unwrap().current;
+        laptop.safety_number("alice").await.unwrap();
         world.post(&laptop).await
     };
     assert_eq!(by_name(&world, "alice", later).await, 0);

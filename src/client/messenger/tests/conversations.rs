@@ -190,7 +190,7 @@ async fn no_call_uses_the_key_store_on_the_thread_of_its_caller() {
     world.exchange(&alice, &bob).await;
     world.pair(&alice, "alice/2").await;
     alice.remove_device(2).await.unwrap();
-    alice.safety_number("bob").await.unwrap().current;
+    alice.safety_number("bob").await.unwrap();
     let threads = Vec::from_iter(seen.try_iter());
     assert!(!threads.is_empty() && !threads.contains(&caller));
 }

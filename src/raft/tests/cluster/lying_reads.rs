@@ -26,6 +26,7 @@ const READ_APPLIED: u8 = 29;
 type Head = (u64, (u64, u64));
 
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a test has only a few")]
 enum Behaviour {
     Answers {
         answer: QueryResult,
