@@ -78,7 +78,7 @@ pub(crate) fn run_slice() -> Result<NotRun> {
 }
 
 fn chaos_slice(build: &Build) -> Result<Conclusion> {
-    let arguments = format!("--seed {SLICE_FIRST_SEED} --minutes 0.2 --faults {SLICE_FAULTS}");
+    let arguments = format!("--seed {SLICE_FIRST_SEED} --minutes 0.3 --faults {SLICE_FAULTS}");
     for _ in 0..SLICE_CHAOS_ATTEMPTS {
         let conclusion = harness::chaos(build, &arguments)?;
         match conclusion.verdict {
