@@ -27,11 +27,17 @@ pub(super) async fn send(chat: &Messenger, send: &Send, output: Output) -> Resul
     }
     let id = send.id.clone().unwrap_or_else(|| hex(&rand::random::<[u8; 8]>()));
     let unsent = busy("sending", chat.send(&id, &[&send.user], text)).await?;
-    unsent.iter().for_each(|it| warn(format_args!("not sent to {it}")));
+    unsent.iter().for_each(|recipient| warn(format_args!("not sent to {recipient}")));
     let json = json!({ "id": id, "unsent": Value::from_iter(unsent.iter().map(describe)) });
     output.show(format_args!("message {id}"), &json)?;
-    ensure!(unsent.iter().all(|it| it.reason != Reason::Undecided), Undecided("the message"));
-    ensure!(!unsent.iter().any(|it| it.reason.is_final()), "some will never get the message");
+    ensure!(
+        unsent.iter().all(|recipient| recipient.reason != Reason::Undecided),
+        Undecided("the message")
+    );
+    ensure!(
+        !unsent.iter().any(|recipient| recipient.reason.is_final()),
+        "some will never get the message"
+    );
     ensure!(unsent.is_empty(), MessageWaits);
     Ok(())
 }

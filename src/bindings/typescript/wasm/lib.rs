@@ -76,13 +76,16 @@ pub struct Messenger(facade::Messenger);
 #[wasm_bindgen]
 impl Messenger {
     pub async fn open(options: JsValue, values: Array) -> Result<Self, Thrown> {
-        let (address, secret) = (next(&values, "address")?, next(&values, "secret")?);
+        let address = next(&values, "address")?;
+        let secret = next(&values, "secret")?;
         Ok(Self(facade::Messenger::open(ROOT, address, secret, named("options", options)?).await?))
     }
 
     pub async fn restore(options: JsValue, values: Array) -> Result<Self, Thrown> {
-        let (backup, backup_secret) = (next(&values, "backup")?, next(&values, "backupSecret")?);
-        let (secret, options) = (next(&values, "secret")?, named("options", options)?);
+        let backup = next(&values, "backup")?;
+        let backup_secret = next(&values, "backupSecret")?;
+        let secret = next(&values, "secret")?;
+        let options = named("options", options)?;
         Ok(Self(facade::Messenger::restore(ROOT, backup, backup_secret, secret, options).await?))
     }
 
