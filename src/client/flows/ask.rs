@@ -108,7 +108,7 @@ impl<T: Transport> Client<T> {
         let mut values: Vec<V> = Vec::new();
         let mut refusal = None;
         let is_only_node = loop {
-            asked.extend(answer.attempts.answered().map(str::to_owned));
+            asked.extend(answer.attempts.responder().map(str::to_owned));
             let value = view(Ok(answer.reply)).await?;
             if values.iter().any(|other| is_same(other, &value)) {
                 return Ok(confirmed(value));
@@ -120,7 +120,6 @@ impl<T: Transport> Client<T> {
             };
             answer = match next {
                 Ok(Some(next)) => next,
-                // Nodes that answered without a quorum count, too: they did not agree.
                 Ok(None) => break asked.len() == 1,
                 Err(error) if error.is_by_two() => return view(Err(error)).await.map(confirmed),
                 // The node may have kept the write to itself. Of two nodes, one may be down for long.
@@ -171,7 +170,7 @@ async fn take_second<R, F: Future<Output = Result<Option<Response<R>>, CallError
 
 /// Whether `answer` is from none of the nodes that were `asked`. After a failure, two calls may end at the same node.
 fn is_of_another<R>(answer: &Response<R>, asked: &[String]) -> bool {
-    answer.attempts.answered().last().is_some_and(|node| asked.iter().all(|other| other != node))
+    answer.attempts.responder().is_some_and(|node| asked.iter().all(|other| other != node))
 }
 
 /// Runs `reads`, [`READS_MAX`] at a time, and returns their results in order.

@@ -211,9 +211,10 @@ impl Attempts {
         followed.iter().filter(failed).count()
     }
 
-    /// The nodes that gave an answer.
-    pub(crate) fn answered(&self) -> impl Iterator<Item = &str> {
-        let answered = self.0.iter().filter(|attempt| attempt.failure.is_none());
+    /// The node whose answer the call has returned. Earlier answers had no quorum and were discarded, so their nodes can still
+    /// give a second opinion.
+    pub(crate) fn responder(&self) -> Option<&str> {
+        let answered = self.0.iter().rfind(|attempt| attempt.failure.is_none());
         answered.map(|attempt| attempt.endpoint.as_str())
     }
 }

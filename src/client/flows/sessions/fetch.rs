@@ -211,7 +211,7 @@ impl<T: Transport> Client<T> {
         let mut asked = Vec::new();
         let mut replies: Vec<Replies> = parts.iter().map(|_| Replies::default()).collect();
         loop {
-            asked.extend(answer.attempts.answered().map(str::to_owned));
+            asked.extend(answer.attempts.responder().map(str::to_owned));
             attempts.0.append(&mut answer.attempts.0);
             let mut split = split(answer).into_iter();
             let mut judging = Vec::new();

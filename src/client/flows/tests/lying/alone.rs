@@ -260,20 +260,26 @@ async fn one_node_cannot_hide_a_list_that_the_log_proves_while_the_third_is_down
     }
 }
 
-/// The transport asks them first, and goes on to the last node because they have no quorum.
+/// The transport passes over the honest nodes, because only the liar claims to have a quorum.
 #[tokio::test]
-async fn nodes_without_a_quorum_do_not_make_the_last_node_the_only_one() {
-    let (three, elsewhere) = (Three { before: 2, ..Three::new().await }, World::new());
-    User::new(&three.world, "bob").device(1).await;
-    let carol = three.device("carol");
-    carol.publish(1).await.unwrap();
-    let mallory = elsewhere.published("bob", 1).await.with_transport(three.world.server.clone());
-    let forged = first_message(&mallory, "carol").await.message;
-    three.world.server.cut_off(Some(TimestampMs(1)));
-    three.lie(another_world("bob", elsewhere.server.clone()));
-    // The two nodes without a quorum have shown Bob's list.
-    let error = carol.receive(&forged, b"ad").await.unwrap_err();
-    assert!(matches!(error, ReceiveError::IdentityNotListed), "{error}");
+async fn two_nodes_without_a_quorum_outvote_one_that_claims_it() {
+    for before in 0..3 {
+        let three = Three { before, ..Three::new().await };
+        let server = &three.world.server;
+        let elsewhere = World::new();
+        User::new(&three.world, "bob").device(1).await;
+        let carol = three.world.published("carol", 1).await;
+        let mallory = elsewhere.published("bob", 1).await.with_transport(server.clone());
+        let forged = first_message(&mallory, "carol").await.message;
+        server.cut_off(Some(TimestampMs(1)));
+        three.lie(another_world("bob", elsewhere.server.clone()));
+        // A new transport has measured no distances, so it asks the nodes in the given order.
+        let carol = carol.with_transport(three.transport("carol"));
+        let error = carol.receive(&forged, b"ad").await.unwrap_err();
+        assert!(matches!(error, ReceiveError::IdentityNotListed), "{before}: {error}");
+        let level = carol.verification(&user_id("bob")).unwrap();
+        assert_eq!(level, Some(crate::Verification::Confirmed), "{before} nodes before");
+    }
 }
 
 /// Two calls run at once, and the one to the first node goes on to the liar, which has the other.
