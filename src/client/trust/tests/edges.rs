@@ -5,8 +5,8 @@ use oncekey_types::{DeviceId, Seq, limits};
 use super::scene::*;
 use crate::{
     protocol::{
-        Change, ContactCode, Fact, Fingerprint, NewDevices, PairingSecret, Reason, Statement,
-        TrustDecision::*,
+        Change, ContactCode, Fact, Fingerprint, ListChange, NewDevices, PairingSecret, Reason,
+        Statement, TrustDecision::*,
     },
     trust::{Support::*, *},
 };
@@ -85,6 +85,9 @@ fn a_statement_is_relayed_once_and_only_if_it_adds_something() {
     let mut tablet = Scene::confirmed(&bob);
     tablet.hear(&laptop);
     assert!(relayed(&tablet).is_empty());
+    laptop.pass(MINUTE);
+    laptop.decide(Decision::Verify(&bob.key()));
+    assert!(relayed(&laptop).contains(&Fact::Blocked));
 }
 
 #[test]
@@ -196,15 +199,20 @@ fn a_decision_ends_the_event_about_unlisted_sessions() {
     let mut alice = Scene::named("bob");
     alice.apply(Evidence::IdentityUsed(DeviceId(1), &other.peer(1).identity)).unwrap();
     alice.agree(bob.shown()).unwrap();
-    alice.resolve(Reject);
-    assert_eq!(alice.events(), NO_EVENTS);
+    let unlisted = alice.last_change();
+    alice.apply(Evidence::SessionReplaced(&bob.peer(1), None, NewDevices::Trusted)).unwrap();
+    alice.decide(Decision::Resolve(&unlisted, Reject));
+    assert_eq!(alice.events(), ["Session"]);
 }
 
 #[test]
-fn a_new_own_device_is_reported() {
+fn a_new_own_device_is_reported_unless_it_is_this_one() {
     let mut account = Account::new("alice");
     let mut laptop = Scene::confirmed(&account);
     account.add(3);
+    laptop.agree(account.shown()).unwrap();
+    assert_eq!(laptop.events(), ["+3"]);
+    account.change(&ListChange::Add(Box::new(laptop.me.listed(laptop.now))));
     laptop.agree(account.shown()).unwrap();
     assert_eq!(laptop.events(), ["+3"]);
 }
@@ -247,4 +255,47 @@ fn an_event_about_devices_is_no_longer_than_a_list() {
     }
     let Change::Devices(changed) = alice.last_change() else { panic!() };
     assert_eq!(changed.added.len(), limits::DEVICES_PER_USER_MAX);
+}
+
+#[test]
+fn a_contradiction_replaces_only_an_earlier_one_of_its_kind() {
+    let mut bob = Account::new("bob");
+    let first = bob.shown();
+    bob.add(2);
+    let second = bob.shown();
+    bob.add(3);
+    let mut alice = Scene::confirmed(&bob);
+    for old in [first, second] {
+        alice.pass(MINUTE);
+        alice.agree(old).unwrap_err();
+        assert_eq!(alice.events(), ["RolledBack"]);
+    }
+}
+
+#[test]
+fn a_replayed_proof_of_an_old_list_leaves_the_user_unconfirmed() {
+    let mut bob = Account::new("bob");
+    let old = bob.with_proof(Some(&bob), 1);
+    bob.add(2);
+    let mut alice = Scene::named("bob");
+    alice.policy.has_log = true;
+    alice.agree(bob.with_proof(Some(&bob), 2)).unwrap();
+    alice.pass(MINUTE);
+    alice.agree(old).unwrap_err();
+    assert!(!alice.record.is_in_log(alice.now));
+}
+
+#[test]
+fn the_access_key_in_use_is_not_stated_again() {
+    let bob = Account::new("bob");
+    let mut alice = Scene::named("bob");
+    alice.decide(Decision::ScanCode(&bob.code()));
+    let access_statement = |alice: &Scene| {
+        let mut statements = alice.record.statements().into_iter();
+        statements.find(|statement| matches!(statement.fact, Fact::AccessKey(_))).unwrap().clock
+    };
+    let before = access_statement(&alice);
+    alice.pass(MINUTE);
+    alice.decide(Decision::ScanCode(&bob.code()));
+    assert_eq!(access_statement(&alice), before);
 }
