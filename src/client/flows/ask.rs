@@ -42,7 +42,8 @@ pub(super) struct BestAnswer<V> {
 impl<T: Transport> Client<T> {
     /// A request that this device signs.
     pub(super) fn signed_call(&self, method: Method, path: String, body: Bytes) -> Call {
-        let credentials = Credentials::Signature(self.device.signer(self.now()));
+        // The servers see the clock as it is, so that their refusal tells the user of a wrong date.
+        let credentials = Credentials::Signature(self.device.signer((self.config.clock)()));
         Call::new(method, path, body, self.user(), credentials)
     }
 

@@ -170,8 +170,9 @@ impl<T: Transport> Client<T> {
         self.tally.lock().failures.clone()
     }
 
+    /// Reads the clocks, and returns the estimate of the time. The confirmed time is in [`SqliteKeyStore::time`].
     pub(crate) fn now(&self) -> TimestampMs {
-        (self.config.clock)()
+        self.store.read_clock(&self.config.clock, self.transport.server_time()).now
     }
 
     /// Stores the newest epoch that the operator has signed, if the transport knows one.
@@ -185,11 +186,12 @@ impl<T: Transport> Client<T> {
     }
 
     /// Runs `run` on a blocking thread, because the key store waits for the disk and for other processes. If the future
-    /// is dropped, `run` still runs to its end.
+    /// is dropped, `run` still runs to its end. The store's [time](SqliteKeyStore::time) is current in it.
     pub(crate) async fn run_on_store<R: Send + 'static>(
         &self,
         run: impl FnOnce(&SqliteKeyStore) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, KeyStoreError> {
+        self.store.read_clock(&self.config.clock, self.transport.server_time());
         let store = Arc::clone(&self.store);
         blocking(move || run(&store)).await
     }

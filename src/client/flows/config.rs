@@ -44,8 +44,8 @@ pub struct Config {
     /// device within 10 minutes, or within this time if the servers are down or hide the list; after that, messages wait.
     /// The default is 7 days.
     pub max_list_age: Duration,
-    /// The clock. A device with a wrong clock refuses good bundles, and erases secrets too early if the clock
-    /// stays ahead for more than a day.
+    /// The device's wall clock. While it is wrong, messages may wait and [`Error::WrongDate`](crate::Error::WrongDate) says
+    /// so. Nothing is erased or given up on its word alone, unless it has run on for two weeks.
     pub clock: Box<dyn Fn() -> TimestampMs + Send + Sync>,
 }
 

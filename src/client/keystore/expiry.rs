@@ -4,49 +4,28 @@
 //!   the device notices that, so a device that was away can still read its mailbox.
 //! * A one-time prekey is retired when it has left the pool, and at the latest when the signed prekey of its time
 //!   expires. It is erased with the last signed prekey that can be in the same bundle.
-//!
-//! A clock that is ahead would destroy keys that are still needed. So a reading of it is trusted only if a server
-//! confirms it, or once the clock has gone on for a day without falling behind that reading.
 
 use std::time::Duration;
 
-use oncekey_types::{OneTimePreKeyId, TimestampMs, limits};
+use oncekey_types::{OneTimePreKeyId, limits};
 
 use super::{
-    KeyStoreError, SqliteKeyStore,
-    db::{Db, int, number},
+    KeyStoreError, SqliteKeyStore, clock,
+    db::{Db, int},
 };
-use crate::protocol::Lifetimes;
+use crate::protocol::{ConfirmedTime, Lifetimes, Time};
 
-const CLOCK_TRUSTED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
-/// How far apart the clocks of the device and of a server may be if one is to confirm the other.
-const CLOCK_TOLERANCE: Duration = Duration::from_secs(10 * 60);
 const POOLS: [&str; 2] = ["one_time_prekey", "one_time_kem_prekey"];
-
-/// What time it is according to the device and to the last server that has named one.
-#[derive(Clone, Copy)]
-pub(crate) struct Clock {
-    pub(crate) now: TimestampMs,
-    pub(crate) server: Option<TimestampMs>,
-}
-
-impl Clock {
-    fn is_confirmed(self) -> bool {
-        self.server.is_some_and(|server| {
-            self.now.since(server).max(server.since(self.now)) <= CLOCK_TOLERANCE
-        })
-    }
-}
 
 impl SqliteKeyStore {
     /// Erases the prekeys that are too old or over the limits, with the handshakes that are remembered under them.
-    pub(crate) fn purge(&self, clock: Clock, lifetimes: &Lifetimes) -> Result<(), KeyStoreError> {
+    pub(crate) fn purge(&self, lifetimes: &Lifetimes) -> Result<(), KeyStoreError> {
         let erased = self.write(|db| {
-            let mut erased = 0;
-            if let Some(trusted) = trusted_time(db, clock)? {
-                retire(db, trusted, clock.now)?;
-                erased += erase_retired(db, lifetimes.replaced_until(trusted))?;
-            }
+            let clock = self.clock.lock().state;
+            clock::save_probation(db, &clock)?;
+            let time = clock.time();
+            retire(db, time, lifetimes)?;
+            let erased = erase_retired(db, lifetimes.replaced_until(time.confirmed))?;
             Ok(erased + enforce_limits(db)?)
         })?;
         if erased > 0 {
@@ -62,32 +41,22 @@ impl SqliteKeyStore {
     }
 }
 
-/// A time that has certainly come, if this reading of the clock establishes one.
-fn trusted_time(db: Db<'_>, clock: Clock) -> Result<Option<TimestampMs>, KeyStoreError> {
-    let earlier = db.query_row("SELECT clock_ms FROM device", [], |row| row.get(0))?;
-    let earlier = TimestampMs(number("device", earlier)?);
-    let has_lasted = clock.now.since(earlier) >= CLOCK_TRUSTED_AFTER;
-    if has_lasted || clock.now < earlier {
-        db.execute("UPDATE device SET clock_ms = ?1", [int(clock.now.0)])?;
-    }
-    if clock.is_confirmed() {
-        return Ok(Some(clock.now));
-    }
-    Ok(has_lasted.then_some(earlier))
-}
-
 /// Starts the retention of the prekeys that senders should no longer get.
-fn retire(db: Db<'_>, trusted: TimestampMs, now: TimestampMs) -> Result<(), KeyStoreError> {
-    let trusted_s = int(trusted.to_seconds().0);
-    // A replacement that lies in the future was stored while some clock was ahead.
+fn retire(db: Db<'_>, time: Time, lifetimes: &Lifetimes) -> Result<(), KeyStoreError> {
+    let confirmed_s = int(time.confirmed.timestamp().to_seconds().0);
+    // A key that expires later than a new one was made while the clock was ahead.
+    let latest = time.now.plus(Duration::from_secs(lifetimes.valid_for_s));
+    for table in POOLS.into_iter().chain(["signed_prekey"]) {
+        let sql = format!("UPDATE {table} SET expires_s = ?1 WHERE expires_s > ?1");
+        db.execute(&sql, [int(latest.to_seconds().0)])?;
+    }
     db.execute(
-        "UPDATE signed_prekey SET replaced_ms = ?1
-         WHERE replaced_ms > ?1 OR (replaced_ms IS NULL AND expires_s <= ?2)",
-        [int(now.0), trusted_s],
+        "UPDATE signed_prekey SET replaced_ms = ?1 WHERE replaced_ms IS NULL AND expires_s <= ?2",
+        [int(time.now.0), confirmed_s],
     )?;
     for table in POOLS {
         let sql = format!("SELECT max(id) FROM {table} WHERE sealed NOT NULL AND expires_s <= ?1");
-        note_expired(db, db.query_row(&sql, [trusted_s], |row| row.get(0))?)?;
+        note_expired(db, db.query_row(&sql, [confirmed_s], |row| row.get(0))?)?;
     }
     // The servers do not say which KEM prekeys they have handed out.
     for (table, newest) in [
@@ -110,7 +79,8 @@ fn note_expired(db: Db<'_>, newest: Option<u32>) -> Result<(), KeyStoreError> {
 }
 
 /// Returns how many secrets it has erased.
-fn erase_retired(db: Db<'_>, replaced_until: TimestampMs) -> Result<usize, KeyStoreError> {
+fn erase_retired(db: Db<'_>, replaced_until: ConfirmedTime) -> Result<usize, KeyStoreError> {
+    let replaced_until = replaced_until.timestamp();
     // A handshake is remembered for as long as it could be replayed.
     db.execute(
         "DELETE FROM handshake WHERE spk IN (SELECT id FROM signed_prekey WHERE replaced_ms <= ?1)",

@@ -175,7 +175,7 @@ impl SqliteKeyStore {
             Tx(db).update_own_state(|stored| *stored = own)?;
             for (user, conversation) in &export.conversations {
                 Tx(db).update_conversation(user, |stored| {
-                    stored.forgotten_until = conversation.forgotten_until
+                    stored.forgotten_until.clone_from(&conversation.forgotten_until);
                 })?;
             }
             device::discard_prekeys(db)

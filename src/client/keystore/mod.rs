@@ -6,12 +6,14 @@
 //!   `reseal` encrypts them all again, under a new data key.
 //! * `account` has the account key and its successor, and `expiry` erases old prekeys.
 //! * `device` has the device's own keys and writes, and `handshake` its sessions, whose types are in `record`.
-//!   `prekeys` has its one-time KEM prekeys.
+//!   `prekeys` has its one-time KEM prekeys, and `ratchet` seals a ratchet with its peer.
+//! * `clock` keeps the confirmed time, and corrects what a wrong clock has written.
 //! * `trust` has the trust record of each user.
 //! * `queues/` has the tables of a messenger, which combines their changes into transactions itself.
 //! * `export` makes a backup of the identity, and `export_file` locks it.
 
 mod account;
+mod clock;
 mod db;
 mod device;
 mod error;
@@ -22,6 +24,7 @@ mod handshake;
 mod lock;
 mod prekeys;
 pub(crate) mod queues;
+mod ratchet;
 mod record;
 mod reseal;
 mod schema;
@@ -31,7 +34,6 @@ mod trust;
 
 pub use crate::protocol::SessionId;
 pub use error::KeyStoreError;
-pub(crate) use expiry::Clock;
 pub use export::Export;
 pub use lock::{Passphrase, StoreKey, StoreSecret};
 pub(crate) use prekeys::KemPreKeyRecord;

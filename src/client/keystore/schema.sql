@@ -28,8 +28,6 @@ CREATE TABLE device (
     issued_opk      INTEGER NOT NULL DEFAULT 0,
     -- The one-time prekeys up to this id are erased or will be, so they must leave the pools.
     expired_opk     INTEGER NOT NULL DEFAULT 0,
-    -- An earlier reading of the clock; expiry.rs says when it is trusted.
-    clock_ms        INTEGER NOT NULL DEFAULT 0,
     current_spk     INTEGER,
     highest_spk     INTEGER NOT NULL DEFAULT 0,
     highest_opk     INTEGER NOT NULL DEFAULT 0,
@@ -40,6 +38,12 @@ CREATE TABLE device (
     epoch           INTEGER NOT NULL DEFAULT 0,
     -- The newest epoch that the operator has signed, as eight big-endian bytes, and then that signature.
     epoch_signature BLOB
+) STRICT;
+
+-- What is known about the time. clock.rs lists the columns that it corrects when the clock was wrong.
+CREATE TABLE clock (
+    only  INTEGER PRIMARY KEY CHECK (only = 1),
+    state BLOB    NOT NULL
 ) STRICT;
 
 -- The write whose answer is not known.
@@ -154,6 +158,8 @@ CREATE TABLE message (
     -- Of a message with content: the application's id, and a hash by which a repeated call is recognized.
     app_id         TEXT    UNIQUE,
     digest_sealed  BLOB,
+    -- The time that its recipients are told. Unlike created_ms, it is never corrected.
+    sent_ms        INTEGER NOT NULL,
     created_ms     INTEGER NOT NULL
 ) STRICT;
 

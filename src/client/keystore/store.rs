@@ -2,18 +2,19 @@
 
 use std::{path::Path, time::Duration};
 
-use oncekey_types::debug_only;
+use oncekey_types::{TimestampMs, debug_only};
 use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
 use super::{
     KeyStoreError, StoreSecret,
+    clock::{self, StoredClock},
     db::Db,
     reseal::SEALED_COLUMNS,
     schema::{self, MIGRATIONS, Migrations, Unlocked},
     seal::Sealer,
 };
-use crate::platform::create_private;
+use crate::{platform::create_private, protocol::Time};
 
 pub(super) const FILE_NAME: &str = "keystore.sqlite3";
 /// The package for Node.js keeps its keys in this subfolder. A store beside it would give the device a second identity.
@@ -39,6 +40,7 @@ pub struct SqliteKeyStore {
     pub(super) connection: Mutex<Connection>,
     /// It is locked only while `connection` is.
     unlocked: Mutex<Unlocked>,
+    pub(super) clock: Mutex<StoredClock>,
     #[cfg(test)]
     pub(crate) crash_at: Mutex<Option<CrashPoint>>,
     /// How many transactions pass that point before one fails.
@@ -111,14 +113,32 @@ impl SqliteKeyStore {
         let store = Self {
             connection: Mutex::new(connection),
             unlocked: Mutex::new(unlocked),
+            clock: Mutex::default(),
             #[cfg(test)]
             crash_at: Mutex::new(None),
             #[cfg(test)]
             spared: Mutex::new(0),
         };
+        *store.clock.lock() = store.read(StoredClock::load)?;
         // After a crash, the write-ahead log may still hold erased secrets.
         store.truncate_wal();
         Ok(store)
+    }
+
+    /// Reads the device's clock, and compares it with the time of the `servers`. It does not wait for the disk.
+    pub(crate) fn read_clock(
+        &self,
+        device: impl FnOnce() -> TimestampMs,
+        servers: Option<TimestampMs>,
+    ) -> Time {
+        // The lock comes first, so that the readings of concurrent tasks stay in order.
+        let mut clock = self.clock.lock();
+        clock.advance(device(), servers)
+    }
+
+    /// The time as of the last [reading](Self::read_clock).
+    pub(crate) fn time(&self) -> Time {
+        self.clock.lock().state.time()
     }
 
     /// Runs `read` in a transaction, so that all it reads is of the same moment.
@@ -138,10 +158,23 @@ impl SqliteKeyStore {
     ) -> Result<R, KeyStoreError> {
         let mut connection = self.connection.lock();
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let result = write(self.unlocked.lock().db(&transaction)?)?;
+        let unlocked = self.unlocked.lock();
+        let db = unlocked.db(&transaction)?;
+        let changes_before = db.total_changes();
+        let correction = self.clock.lock().state.pending_correction();
+        if let Some(correction) = correction {
+            clock::correct(db, correction)?;
+        }
+        let result = write(db)?;
+        if db.total_changes() != changes_before {
+            let mut state = self.clock.lock().state;
+            state.finish_correction(correction);
+            clock::save(db, &state)?;
+        }
         #[cfg(test)]
         self.crash(CrashPoint::BeforeCommit)?;
         transaction.commit()?;
+        self.clock.lock().state.finish_correction(correction);
         #[cfg(test)]
         self.crash(CrashPoint::AfterCommit)?;
         Ok(result)

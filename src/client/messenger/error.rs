@@ -78,6 +78,9 @@ pub enum Error {
     /// The application's source gives no token, or the servers refuse it. Log the user in again.
     #[error("{0}")]
     Token(Box<dyn std::error::Error + Send + Sync>),
+    /// The servers refuse the device's requests, because its clock differs from theirs. No message is lost meanwhile.
+    #[error("this device's date or time differs from that of the servers; set its clock right")]
+    WrongDate,
     /// The user has reset the account key since the code was made, or the servers lie.
     #[error("the servers show another account key than the contact code; ask for a new code")]
     AccountMismatch,
@@ -148,6 +151,7 @@ impl Error {
                 Code::TokenMissing | Code::TokenInvalid | Code::TokenExpired | Code::OtherUser,
             ) => Self::Token(error.into()),
             None if matches!(last, Some(AttemptFailure::NoToken(_))) => Self::Token(error.into()),
+            Some(Code::SignatureExpired) => Self::WrongDate,
             Some(Code::AccessKeyInvalid) => Self::Keys(Reason::AccessKeyRefused),
             _ => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },
         }

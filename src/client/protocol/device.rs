@@ -28,7 +28,7 @@ use rand_core::CryptoRng;
 
 use super::{DeviceState, HeldSignedPreKey, PendingWrite, PreparedWrite, WriteKind};
 
-use super::{Signer, wire};
+use super::{CLOCK_TOLERANCE, ConfirmedTime, Signer, wire};
 
 /// How long keys live, in seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,17 +52,21 @@ impl Default for Lifetimes {
 
 impl Lifetimes {
     /// Signed prekeys that were replaced at or before this time are no longer accepted at `now`.
-    pub(crate) fn replaced_until(&self, now: TimestampMs) -> TimestampMs {
-        TimestampMs(now.0.saturating_sub(self.retain_for_s.saturating_mul(1000)))
+    pub(crate) fn replaced_until(&self, now: ConfirmedTime) -> ConfirmedTime {
+        now.minus(Duration::from_secs(self.retain_for_s))
     }
 
     /// Whether the secret of `spk` may still be used at `now`.
-    pub(crate) fn is_retained(&self, spk: &HeldSignedPreKey, now: TimestampMs) -> bool {
-        spk.replaced.is_none_or(|replaced| replaced > self.replaced_until(now))
+    pub(crate) fn is_retained(&self, spk: &HeldSignedPreKey, now: ConfirmedTime) -> bool {
+        spk.replaced.is_none_or(|replaced| !self.replaced_until(now).has_reached(replaced))
     }
 
     /// Time until a device that is online should replace `spk`.
     pub(crate) fn due_in(&self, spk: &HeldSignedPreKey, now: TimestampMs) -> Duration {
+        if spk.created > now.plus(CLOCK_TOLERANCE).to_seconds() {
+            // It was made while the clock was ahead, and is signed as valid for too long.
+            return Duration::ZERO;
+        }
         let due = spk.created.0.saturating_add(self.rotate_after_s);
         Duration::from_secs(due.saturating_sub(now.to_seconds().0))
     }

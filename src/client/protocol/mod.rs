@@ -2,6 +2,7 @@
 //!
 //! * `device` makes the writes of a device, and `write` says what their refusals mean. `pool_plan` says how many
 //!   one-time prekeys to keep on the servers, and `signer` signs requests. `progress` detects a rollback of the servers.
+//! * `clock` decides which time has certainly come.
 //! * `wire` parses bundles, and `device_list` parses, compares and makes signed device lists.
 //! * `change` defines the changes of trust that a user is told about, and `statement` what a user's devices tell each other.
 //!   `encoding` serializes the keys in both.
@@ -12,6 +13,7 @@
 
 mod backoff;
 mod change;
+mod clock;
 mod contact_code;
 mod device;
 mod device_list;
@@ -36,6 +38,7 @@ pub use change::{
     UnlistedDevices,
 };
 pub(crate) use change::{DecisionsRevoked, SessionReplaced};
+pub(crate) use clock::{CLOCK_TOLERANCE, Clock, ConfirmedTime, Correction, Expiry, Reading, Time};
 pub use contact_code::{ContactCode, ContactCodeError};
 pub use device::{Device, Lifetimes, Signing};
 pub(crate) use device::{PlanError, Upload};

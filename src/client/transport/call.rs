@@ -49,7 +49,8 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// The time by the clock of the node that replied last.
+    /// The latest time that the clocks of two nodes have reached, or that of the only node. Without it, old secrets can be
+    /// erased weeks late.
     fn server_time(&self) -> Option<TimestampMs> {
         None
     }

@@ -31,6 +31,7 @@ pub(crate) struct Gate {
     is_own: bool,
     max_list_age: Duration,
     now: TimestampMs,
+    clock_set_back: Option<TimestampMs>,
 }
 
 impl Deref for Gate {
@@ -48,7 +49,12 @@ impl Gate {
         max_list_age: Duration,
         now: TimestampMs,
     ) -> Self {
-        Self { is_own: record.user == *me, record, max_list_age, now }
+        Self { is_own: record.user == *me, record, max_list_age, now, clock_set_back: None }
+    }
+
+    /// Disregards the lookups from before the clock was set back, because their age is unknown.
+    pub(crate) fn with_clock_set_back(self, clock_set_back: Option<TimestampMs>) -> Self {
+        Self { clock_set_back, ..self }
     }
 
     /// Checks that `peer` may send and receive an envelope.
@@ -132,7 +138,7 @@ impl Gate {
     ) -> Result<(), Reason> {
         let verdict = self.check_device(peer, traffic);
         let is_list_newer =
-            self.failure.is_none() && self.pin.checked >= Some(arrived) && !self.is_behind();
+            self.failure.is_none() && self.last_lookup() >= Some(arrived) && !self.is_behind();
         if verdict != Err(Reason::NotListed) || is_list_newer {
             return verdict;
         }
@@ -174,10 +180,14 @@ impl Gate {
         })
     }
 
-    /// The time since the last good lookup; none if there was none, or the clock has gone back since.
+    /// When the last good lookup began; none if there was none, or the clock has gone back since.
+    fn last_lookup(&self) -> Option<TimestampMs> {
+        let measurable = self.clock_set_back.unwrap_or_default()..=self.now;
+        self.pin.checked.filter(|checked| measurable.contains(checked))
+    }
+
     fn age(&self) -> Option<Duration> {
-        let checked = self.pin.checked.filter(|checked| *checked <= self.now)?;
-        Some(self.now.since(checked))
+        Some(self.now.since(self.last_lookup()?))
     }
 }
 

@@ -150,5 +150,6 @@ pub(super) fn agreement(logged: Option<&Listed>, list: Option<&PinnedDeviceList>
 }
 
 pub(crate) fn is_day_over(since: TimestampMs, now: TimestampMs) -> bool {
-    now.0.saturating_sub(since.0) >= DAY_MS
+    // A time that is far in the future was written while the clock was ahead.
+    now.0.abs_diff(since.0) >= DAY_MS
 }

@@ -275,6 +275,14 @@ impl Ratchet {
         self.skipped.len() < before
     }
 
+    /// Treats the messages that were overtaken later than `after` as overtaken `now`. Call it when a wrong clock was put
+    /// right, so that their keys are erased neither too early nor too late.
+    pub fn correct_skipped(&mut self, after: UnixSeconds, now: UnixSeconds) {
+        for key in self.skipped.iter_mut().filter(|key| key.since > after) {
+            key.since = now;
+        }
+    }
+
     /// The earliest time at which a message was overtaken whose key is still kept.
     pub fn oldest_skipped(&self) -> Option<UnixSeconds> {
         self.skipped.iter().map(|key| key.since).min()

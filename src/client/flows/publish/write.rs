@@ -21,7 +21,7 @@ use crate::{
         ask::{is_of_another_key, is_refused_with, is_unregistered},
         client::{blocking, os_random},
     },
-    keystore::{Clock, KeyStoreError},
+    keystore::KeyStoreError,
     protocol::{
         DeviceListRefused, DeviceState, ListChange, Method, PendingWrite, PinnedDeviceList,
         PreparedWrite, Resync, Signing, Upload, WriteKind, WriteOutcome, refused,
@@ -192,9 +192,8 @@ impl<T: Transport> Client<T> {
 
     /// Deletes the secrets that are over the limits or too old. It asks no server.
     pub(crate) async fn drop_expired_secrets(&self) -> Result<(), KeyStoreError> {
-        let clock = Clock { now: self.now(), server: self.transport.server_time() };
         let lifetimes = self.config.lifetimes;
-        self.run_on_store(move |store| store.purge(clock, &lifetimes)).await
+        self.run_on_store(move |store| store.purge(&lifetimes)).await
     }
 
     /// Adds one-time prekeys until the pool has `target`, or stops when others keep taking them.
@@ -416,8 +415,7 @@ impl<T: Transport> Client<T> {
         write: &PendingWrite,
         outcome: WriteOutcome,
     ) -> Result<(), KeyStoreError> {
-        // A secret must not seem old because the clock was behind when its key was replaced.
-        let now = self.now().max(self.transport.server_time().unwrap_or_default());
+        let now = self.now();
         let write = write.clone();
         self.run_on_store(move |store| store.settle(&write, &outcome, now)).await
     }

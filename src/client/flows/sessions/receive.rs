@@ -239,7 +239,7 @@ impl Incoming {
     ) -> Result<HeldSignedPreKey, ReceiveError> {
         let why = match store.signed_prekey(id)? {
             Ok(spk) => match spk.replaced {
-                Some(replaced) if !self.lifetimes.is_retained(&spk, self.now) => {
+                Some(replaced) if !self.lifetimes.is_retained(&spk, store.time().confirmed) => {
                     MissingPreKey::Expired { replaced }
                 }
                 Some(_) | None => return Ok(spk),

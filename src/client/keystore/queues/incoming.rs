@@ -8,17 +8,19 @@ use super::{QUEUE, Result, Tx, peer, time};
 use crate::{
     keystore::{
         SessionId,
-        db::{blob, int, user_of},
+        db::{blob, int},
         seal::Record,
     },
     protocol::{
-        Fingerprint, PeerDevice, Reason,
+        ConfirmedTime, Fingerprint, PeerDevice, Reason,
         packet::{Content, MessageId, Transmission},
     },
 };
 
 /// Most reports in the inbox that anybody can cause, by forging an envelope or replaying an old one.
 const CAPPED_REPORTS_MAX: u32 = 100;
+/// Most old records that are kept because their senders have dated them in the future.
+const POSTDATED_MAX: u32 = 10_000;
 
 /// A message from a trusted device.
 pub(crate) struct Arrival {
@@ -92,8 +94,7 @@ impl Tx<'_> {
             arrival.state as u8,
             arrival.owed.map(|owed| owed as u8),
             arrival.session.map(|id| id.0),
-            // A sender must not be able to keep its records here for ever.
-            int(arrival.transmission.sent_at.min(arrival.arrived).0),
+            int(arrival.transmission.sent_at.0),
             int(arrival.arrived.0),
             (arrival.state == ArrivalState::Decrypted)
                 .then_some(int(arrival.transmission.sent_at.0))
@@ -132,23 +133,30 @@ impl Tx<'_> {
     }
 
     /// The messages that were asked for again before `time`, and are still missing.
-    pub(crate) fn missing_since(self, time: TimestampMs) -> Result<Vec<Arrival>> {
+    pub(crate) fn missing_since(self, time: ConfirmedTime) -> Result<Vec<Arrival>> {
         let sql = "SELECT * FROM arrival WHERE state = 1 AND arrived_ms < ?1";
-        self.0.rows(sql, [int(time.0)], arrival)
+        self.0.rows(sql, [int(time.timestamp().0)], arrival)
     }
 
-    /// Deletes the records of messages from before `time`. Each contact remembers up to when they were sent, so that
+    /// Deletes the records of messages from before `time`. For each device, it remembers up to when they were sent, so that
     /// a late copy is refused instead of shown again.
-    pub(crate) fn forget_arrivals(self, time: TimestampMs) -> Result<()> {
+    ///
+    /// A message from a clock that was ahead is kept until its date is that old, too. Remembering its date instead would
+    /// refuse all that the device sends with the right one.
+    pub(crate) fn forget_arrivals(self, time: ConfirmedTime) -> Result<()> {
+        let time = int(time.timestamp().0);
         let old = "FROM arrival WHERE state IN (0, 2) AND arrived_ms < ?1";
-        let sql = format!("SELECT user, max(sent_ms) AS sent_ms {old} GROUP BY user");
-        let read = |row: &Row<'_>| Ok((user_of(row, 0, QUEUE)?, super::time(row, "sent_ms")?));
-        for (user, sent) in self.0.rows(&sql, [int(time.0)], read)? {
-            self.update_conversation(&user, |conversation| {
-                conversation.forgotten_until = conversation.forgotten_until.max(Some(sent));
+        let sql = format!("SELECT *, max(sent_ms) {old} AND sent_ms < ?1 GROUP BY user, device");
+        for Arrival { from, transmission, .. } in self.0.rows(&sql, [time], arrival)? {
+            self.update_conversation(&from.user, |conversation| {
+                let until = conversation.forgotten_until.entry(from.device).or_default();
+                *until = transmission.sent_at.max(*until);
             })?;
         }
-        self.run(&format!("DELETE {old}"), [int(time.0)]).map(drop)
+        self.run(&format!("DELETE {old} AND sent_ms < ?1"), [time])?;
+        let newest_in_excess = format!("SELECT arrived_ms {old} ORDER BY 1 DESC LIMIT 1 OFFSET ?2");
+        let sql = format!("DELETE {old} AND arrived_ms <= ({newest_in_excess})");
+        self.run(&sql, params![time, POSTDATED_MAX]).map(drop)
     }
 
     pub(crate) fn add_to_inbox(self, entry: &Entry) -> Result<()> {

@@ -11,13 +11,14 @@ use crate::{
         seal::Record,
     },
     protocol::{
-        PeerDevice, Reason,
+        ConfirmedTime, PeerDevice, Reason,
         packet::{MessageId, Payload, encode},
     },
     trust::Traffic,
 };
 
-const SELECT: &str = "SELECT delivery.*, id, NOT is_notice AS has_payload, app_id, created_ms
+const SELECT: &str =
+    "SELECT delivery.*, id, NOT is_notice AS has_payload, app_id, sent_ms, created_ms
      FROM delivery JOIN message ON message = message.number";
 
 /// A message to store.
@@ -45,6 +46,8 @@ pub(crate) struct Delivery {
     pub(crate) id: MessageId,
     pub(crate) traffic: Traffic,
     pub(crate) app_id: Option<String>,
+    /// The time that the recipient is told. It may be wrong, so no age is measured from it.
+    pub(crate) sent_at: TimestampMs,
     pub(crate) created: TimestampMs,
     pub(crate) target: Target,
     pub(crate) transmissions: u32,
@@ -93,8 +96,8 @@ impl Tx<'_> {
         let digest =
             app_id.zip(new.digest).map(|(id, digest)| self.seal(Record::Digest(id), &digest));
         self.run(
-            "INSERT INTO message (id, is_notice, payload_sealed, app_id, digest_sealed, created_ms)
-             VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
+            "INSERT INTO message (id, is_notice, payload_sealed, app_id, digest_sealed, sent_ms, created_ms)
+             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?6)",
             params![new.id.0, payload.is_none(), payload, app_id, digest.transpose()?, int(now.0)],
         )?;
         let message = self.0.last_insert_rowid();
@@ -155,10 +158,10 @@ impl Tx<'_> {
 
     /// When the oldest message was written for which a receipt of `peer` is due.
     pub(crate) fn oldest_unconfirmed(self, peer: &PeerDevice) -> Result<Option<TimestampMs>> {
-        let sql = "SELECT created_ms FROM message WHERE number = (
+        let sql = "SELECT sent_ms FROM message WHERE number = (
              SELECT min(message) FROM delivery WHERE user = ?1 AND identity = ?2 AND NOT failed)";
         self.0.row(sql, params![peer.user.as_str(), peer.identity.to_tagged_bytes()], |row| {
-            time(row, "created_ms")
+            time(row, "sent_ms")
         })
     }
 
@@ -280,20 +283,11 @@ impl Tx<'_> {
         self.0.row(sql, [], |row| time(row, "due_ms"))
     }
 
-    /// Makes everything due that is planned for after `latest`, which only a clock that was ahead can have done.
-    pub(crate) fn correct_times(self, latest: TimestampMs, now: TimestampMs) -> Result<()> {
-        for table in ["delivery", "held"] {
-            let sql = format!("UPDATE {table} SET due_ms = ?2 WHERE due_ms > ?1");
-            self.run(&sql, [int(latest.0), int(now.0)])?;
-        }
-        Ok(())
-    }
-
     /// Deletes the messages from before `time` that have no open delivery.
-    pub(crate) fn forget_messages(self, time: TimestampMs) -> Result<()> {
+    pub(crate) fn forget_messages(self, time: ConfirmedTime) -> Result<()> {
         let sql = "DELETE FROM message WHERE created_ms < ?1
              AND NOT EXISTS (SELECT 1 FROM delivery WHERE message = message.number AND NOT failed)";
-        self.run(sql, [int(time.0)]).map(drop)
+        self.run(sql, [int(time.timestamp().0)]).map(drop)
     }
 }
 
@@ -311,6 +305,7 @@ fn delivery(row: &Row<'_>) -> Result<Delivery> {
         id: MessageId(row.get("id")?),
         traffic: traffic(row)?,
         app_id: row.get("app_id")?,
+        sent_at: time(row, "sent_ms")?,
         created: time(row, "created_ms")?,
         target: target(row)?,
         transmissions: row.get("transmissions")?,

@@ -3,10 +3,9 @@
 //! A device has one *active* session with a peer, or two if both have begun one at the same time. A session that has been
 //! replaced is *retired*: it only decrypts messages that are late, and repeats those that were first sent in it.
 
-use oncekey_types::{TimestampMs, UnixSeconds, UserId};
+use oncekey_types::{TimestampMs, UserId};
 use oncekey_x3dh::{ratchet::Ratchet, responder::Commit};
 use rusqlite::{Row, params};
-use zeroize::Zeroizing;
 
 use super::{QUEUE, Result, Tx, peer, time, time_or_null};
 use crate::{
@@ -14,10 +13,11 @@ use crate::{
         KeyStoreError, Role, Session,
         db::{blob, int},
         handshake,
+        ratchet::{self, Binding},
         seal::Record,
         trust::{END_SESSION, WITH_PEER},
     },
-    protocol::{PeerDevice, SessionId, packet::encode},
+    protocol::{ConfirmedTime, PeerDevice, SessionId},
 };
 
 /// Most sessions with one device.
@@ -69,14 +69,13 @@ impl Tx<'_> {
     }
 
     pub(crate) fn save_session(self, session: &RatchetSession) -> Result<()> {
-        let binding = binding(&session.peer, session.role);
-        let secret = Zeroizing::new([&binding[..], &session.ratchet.to_bytes()].concat());
+        let binding = Binding::new(&session.peer, session.role);
         let sql = "UPDATE session SET sealed = NULL, ratchet_sealed = ?2, skipped_s = ?3, first_message = ?4,
                  crossed = ?5, retired_ms = ?6
              WHERE id = ?1";
         let values = params![
             session.id.0,
-            self.0.sealer.seal(Record::Ratchet(session.id), &secret)?,
+            ratchet::seal(self.0, session.id, &binding, &session.ratchet)?,
             session.ratchet.oldest_skipped().map(|time| int(time.0)),
             session.handshake,
             session.crossed.map(|id| id.0),
@@ -128,13 +127,17 @@ impl Tx<'_> {
     }
 
     /// Ends the retired sessions that have been unused since before `time`.
-    pub(crate) fn end_retired_sessions(self, time: TimestampMs) -> Result<()> {
-        self.run(&format!("{END_SESSION} WHERE retired_ms < ?1 AND NOT ended"), [int(time.0)])
-            .map(drop)
+    pub(crate) fn end_retired_sessions(self, time: ConfirmedTime) -> Result<()> {
+        self.run(
+            &format!("{END_SESSION} WHERE retired_ms < ?1 AND NOT ended"),
+            [int(time.timestamp().0)],
+        )
+        .map(drop)
     }
 
     /// Erases the keys of the messages that have been missing since before `time`.
-    pub(crate) fn erase_skipped_keys(self, time: UnixSeconds) -> Result<()> {
+    pub(crate) fn erase_skipped_keys(self, time: ConfirmedTime) -> Result<()> {
+        let time = time.timestamp().to_seconds();
         let sql = format!("{SELECT} AND skipped_s < ?1");
         for mut session in self.0.rows(&sql, [int(time.0)], |row| self.session_of(row))? {
             session.ratchet.erase_skipped_before(time);
@@ -144,10 +147,10 @@ impl Tx<'_> {
     }
 
     /// Deletes the ended sessions that began before `time`, unless their handshake could still be replayed.
-    pub(crate) fn forget_sessions(self, time: TimestampMs) -> Result<()> {
+    pub(crate) fn forget_sessions(self, time: ConfirmedTime) -> Result<()> {
         let sql = "DELETE FROM session
              WHERE ended AND created_ms < ?1 AND id NOT IN (SELECT session FROM handshake)";
-        self.run(sql, [int(time.0)]).map(drop)
+        self.run(sql, [int(time.timestamp().0)]).map(drop)
     }
 
     fn select_sessions(self, peer: &PeerDevice, clause: &str) -> Result<Vec<RatchetSession>> {
@@ -162,22 +165,19 @@ impl Tx<'_> {
         let damaged = || KeyStoreError::Damaged { record: record.name() };
         let peer = peer(row)?;
         let role = Role::from_number(row.get("role")?).ok_or_else(damaged)?;
-        let secret = self.0.sealer.open(record, blob(row, 0, QUEUE)?)?;
-        let ratchet = secret.strip_prefix(&binding(&peer, role)[..]).ok_or_else(damaged)?;
+        let (binding, ratchet) = ratchet::open(self.0, id, blob(row, 0, QUEUE)?)?;
+        if binding != Binding::new(&peer, role) {
+            return Err(damaged());
+        }
         Ok(RatchetSession {
             id,
             peer,
             role,
-            ratchet: Ratchet::from_bytes(ratchet).ok_or_else(damaged)?,
+            ratchet,
             handshake: row.get("first_message")?,
             crossed: row.get::<_, Option<[u8; 32]>>("crossed")?.map(SessionId),
             retired: time_or_null(row, "retired_ms")?,
             began: time(row, "created_ms")?,
         })
     }
-}
-
-/// What is sealed with a ratchet, so that an attacker who can write to the file cannot move it to another peer.
-fn binding(peer: &PeerDevice, role: Role) -> Zeroizing<Vec<u8>> {
-    encode(&(&peer.user, peer.device, peer.fingerprint(), role as u8))
 }

@@ -22,8 +22,9 @@ use crate::{
 pub(crate) struct Conversation {
     /// A fetch whose bundles have not been used. Repeating it takes no further one-time prekeys.
     pub(crate) fetch: Option<PlannedFetch>,
-    /// This device no longer remembers which of the messages that the user sent until then it has shown.
-    pub(crate) forgotten_until: Option<TimestampMs>,
+    /// This device no longer remembers which of the messages it has shown that a device sent until then. The devices
+    /// of a user are kept apart, because their clocks can differ.
+    pub(crate) forgotten_until: BTreeMap<DeviceId, TimestampMs>,
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]

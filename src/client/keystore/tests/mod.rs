@@ -281,7 +281,7 @@ fn over_the_limits_the_oldest_go_first() {
         INSERT INTO one_time_prekey (id, sealed, public)
         SELECT id, CASE WHEN id > ?1 THEN x'00' END, x'00' FROM ids";
     store.connection.lock().execute(insert, [used + 3, used + 3 + held + 4]).unwrap();
-    store.purge(Clock { now: TimestampMs(0), server: None }, &Default::default()).unwrap();
+    store.purge(&Default::default()).unwrap();
     let kept = "SELECT min(id), max(id) FROM one_time_prekey GROUP BY sealed IS NULL ORDER BY 1";
     let kept: Vec<(u32, u32)> =
         store.read(|db| db.rows(kept, [], |row| Ok((row.get(0)?, row.get(1)?)))).unwrap();

@@ -166,13 +166,8 @@ impl<T: Transport> Messenger<T> {
         steps: impl FnOnce(&Local, &SqliteKeyStore) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, Error> {
         let Config { lifetimes, max_list_age, new_devices, .. } = self.client.config;
-        let local = Local {
-            device: Arc::clone(&self.client.device),
-            lifetimes,
-            max_list_age,
-            new_devices,
-            now: self.client.now(),
-        };
+        let local =
+            Local { device: Arc::clone(&self.client.device), lifetimes, max_list_age, new_devices };
         Ok(self.client.run_on_store(move |store| steps(&local, store)).await?)
     }
 }

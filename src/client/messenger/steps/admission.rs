@@ -112,7 +112,8 @@ impl Local {
     fn open_handshake(&self, store: &SqliteKeyStore, arriving: &mut Arriving) -> Result<()> {
         let Body::Message { ciphertext, .. } = &arriving.packet.body else { return Ok(()) };
         let Some(first) = &ciphertext.handshake else { return Ok(()) };
-        match open_handshake(store, &self.device, self.lifetimes, first, HANDSHAKE_AD, self.now) {
+        let now = store.time().now;
+        match open_handshake(store, &self.device, self.lifetimes, first, HANDSHAKE_AD, now) {
             Ok(Some((opened, signed_prekey))) => {
                 arriving.handshake = Some(NewHandshake { opened, signed_prekey })
             }
@@ -243,7 +244,7 @@ impl Step<'_> {
     fn keep_or_drop(&self, held: &Held, gate: &Gate, reason: Reason) -> Result<Received> {
         let expires = held.arrived.plus(WAIT_MAX);
         let awaits_account_decision = gate.has_offer() && reason == Reason::Undecided;
-        if reason.is_final() || expires <= self.now && !awaits_account_decision {
+        if reason.is_final() || self.confirmed.has_reached(expires) && !awaits_account_decision {
             return self.drop_held(held, reason);
         }
         // A change of the trust record wakes it in any case.

@@ -127,8 +127,8 @@ impl Step<'_> {
         handshake: Option<NewHandshake>,
     ) -> Result<Received> {
         let earlier = self.tx.arrival(from, transmission.id)?;
-        let may_be_forgotten =
-            Some(transmission.sent_at) <= self.tx.conversation(&from.user)?.forgotten_until;
+        let forgotten_until = self.tx.conversation(&from.user)?.forgotten_until;
+        let may_be_forgotten = Some(&transmission.sent_at) <= forgotten_until.get(&from.device);
         if earlier.is_none() && may_be_forgotten {
             self.report_unreadable(gate, from, Reason::TooLate)?;
             return Ok(Received::Refused(Reason::TooLate));

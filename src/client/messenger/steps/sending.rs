@@ -22,7 +22,7 @@ use crate::{
     },
     messenger::items::{Envelope, UnsentRecipient},
     protocol::{
-        PairingProof, PeerDevice, PinnedDeviceList, Reason,
+        Expiry, PairingProof, PeerDevice, PinnedDeviceList, Reason,
         packet::{
             Acks, Body, Content, MessageId, Packet, Payload, SyncMessage, Transmission, VERSION,
             encode,
@@ -169,11 +169,20 @@ impl Step<'_> {
         if delivery.repairs > REPAIRS_MAX {
             return Err(Reason::Undecryptable);
         }
-        if unanswered(delivery) >= RECEIPT_WAITS.len() || self.now.since(delivery.created) > AGE_MAX
-        {
+        match self.expiry(delivery.created.plus(AGE_MAX)) {
+            Expiry::Passed => return Err(Reason::NoReceipt),
+            Expiry::Unconfirmed => return Err(Reason::Unavailable),
+            Expiry::Pending => {}
+        }
+        // A clock that jumps uses up the attempts early.
+        if unanswered(delivery) >= RECEIPT_WAITS.len() && self.has_waited_too_long(delivery) {
             return Err(Reason::NoReceipt);
         }
         Ok(())
+    }
+
+    fn has_waited_too_long(&self, delivery: &Delivery) -> bool {
+        self.confirmed.has_reached(delivery.created.plus(WAIT_MAX))
     }
 
     /// Whether a message is due for a user with whom there is no session, and nothing says yet that it cannot go. Then all
@@ -250,7 +259,7 @@ impl Step<'_> {
         let transmission = Transmission {
             id: delivery.id,
             number: delivery.transmissions + 1,
-            sent_at: delivery.created,
+            sent_at: delivery.sent_at,
         };
         if delivery.traffic == Traffic::Control {
             let envelope = self.seal(peer, header, Body::Notice { transmission })?;
@@ -260,6 +269,10 @@ impl Step<'_> {
         let session = match self.choose_session(delivery, peer)? {
             SessionChoice::Existing(session) => *session,
             SessionChoice::New => return Ok(false),
+            SessionChoice::MaybeTooLate => {
+                self.defer(delivery, Reason::Unavailable)?;
+                return Ok(true);
+            }
             SessionChoice::TooLate => {
                 let reason = if delivery.session.is_some() {
                     Reason::NoReceipt
@@ -328,7 +341,7 @@ impl Step<'_> {
 
     /// Postpones a delivery, or gives it up and reports that.
     fn defer(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
-        if !reason.is_final() && self.now.since(delivery.created) < WAIT_MAX {
+        if !reason.is_final() && !self.has_waited_too_long(delivery) {
             return self.tx.postpone(delivery, reason, retry_at(delivery.created, self.now, HOUR));
         }
         let user = delivery.target.user();
@@ -370,7 +383,7 @@ impl Step<'_> {
     /// Takes an envelope out of the outbox, and begins to wait for its receipt.
     pub(in crate::messenger) fn mark_sent(&self, number: OutboxId) -> Result<()> {
         let Some(delivery) = self.tx.dequeue(number)? else { return Ok(()) };
-        let wait = RECEIPT_WAITS.get(unanswered(&delivery).saturating_sub(1)).unwrap_or(&HOUR);
+        let wait = RECEIPT_WAITS.get(unanswered(&delivery).saturating_sub(1)).unwrap_or(&DAY);
         self.tx.await_receipt(&delivery, self.now.plus(*wait))
     }
 }

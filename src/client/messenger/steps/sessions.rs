@@ -17,7 +17,7 @@ use crate::{
         queues::{Delivery, RatchetSession},
     },
     protocol::{
-        PeerDevice, SessionId,
+        Expiry, PeerDevice, SessionId,
         packet::{Ciphertext, HANDSHAKE_AD},
     },
     trust::Evidence,
@@ -39,6 +39,8 @@ pub(super) enum SessionChoice {
     New,
     /// The message's session is gone, and the message is too old for another.
     TooLate,
+    /// The same, but only by this device's clock.
+    MaybeTooLate,
 }
 
 impl Step<'_> {
@@ -52,8 +54,10 @@ impl Step<'_> {
         {
             return Ok(SessionChoice::Existing(Box::new(same)));
         }
-        if delivery.first_sent.is_some_and(|first| self.now.since(first) > REPAIR_WINDOW) {
-            return Ok(SessionChoice::TooLate);
+        match delivery.first_sent.map(|first| self.expiry(first.plus(REPAIR_WINDOW))) {
+            Some(Expiry::Passed) => return Ok(SessionChoice::TooLate),
+            Some(Expiry::Unconfirmed) => return Ok(SessionChoice::MaybeTooLate),
+            Some(Expiry::Pending) | None => {}
         }
         let Some(current) = self.tx.current_session(peer)? else { return Ok(SessionChoice::New) };
         if delivery.first_sent.is_some() && current.role != Role::Initiator {

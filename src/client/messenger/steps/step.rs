@@ -7,7 +7,7 @@ use oncekey_x3dh::envelope;
 
 use crate::{
     keystore::{KeyStoreError, SqliteKeyStore, queues::Tx},
-    protocol::{Device, Lifetimes, NewDevices},
+    protocol::{ConfirmedTime, Device, Expiry, Lifetimes, NewDevices, Time},
     trust::{Decision, Evidence, Gate, Outcome, TrustRecord},
 };
 
@@ -25,20 +25,22 @@ pub(super) const REPAIRS_MAX: u32 = 8;
 /// The longest payload that fits an envelope beside the longest handshake and all headers.
 pub(super) const PAYLOAD_MAX_BYTES: usize = envelope::BODY_MAX_BYTES - 3 * 1024;
 
-/// The device, its settings and the time. It owns these, so that a blocking thread can have it.
+/// The device and its settings. It owns these, so that a blocking thread can have it.
 #[derive(Clone)]
 pub(in crate::messenger) struct Local {
     pub(in crate::messenger) device: Arc<Device>,
     pub(in crate::messenger) lifetimes: Lifetimes,
     pub(in crate::messenger) max_list_age: Duration,
     pub(in crate::messenger) new_devices: NewDevices,
-    pub(in crate::messenger) now: TimestampMs,
 }
 
 /// An open transaction of a messenger.
 pub(in crate::messenger) struct Step<'a> {
     pub(in crate::messenger) tx: Tx<'a>,
+    /// The estimate of the time, for timestamps and schedules. Nothing irreversible may rest on it.
     pub(in crate::messenger) now: TimestampMs,
+    pub(in crate::messenger) confirmed: ConfirmedTime,
+    clock_set_back: Option<TimestampMs>,
     pub(super) device: &'a Device,
     pub(super) new_devices: NewDevices,
     max_list_age: Duration,
@@ -50,8 +52,11 @@ impl Local {
         store: &SqliteKeyStore,
         step: impl FnOnce(&Step<'_>) -> Result<R>,
     ) -> Result<R> {
-        let Self { ref device, max_list_age, new_devices, now, .. } = *self;
-        store.transact(|tx| step(&Step { tx, now, device, new_devices, max_list_age }))
+        let Self { ref device, max_list_age, new_devices, .. } = *self;
+        store.transact(|tx| {
+            let Time { now, confirmed, set_back: clock_set_back } = store.time();
+            step(&Step { tx, now, confirmed, clock_set_back, device, new_devices, max_list_age })
+        })
     }
 }
 
@@ -66,6 +71,7 @@ impl Step<'_> {
 
     pub(super) fn gate_of(&self, record: TrustRecord) -> Gate {
         Gate::new(record, self.me(), self.max_list_age, self.now)
+            .with_clock_set_back(self.clock_set_back)
     }
 
     pub(super) fn cached_gate<'a>(
@@ -101,7 +107,17 @@ impl Step<'_> {
         record.user() == self.me() || record.has_access()
     }
 
-    pub(super) fn ago(&self, time: Duration) -> TimestampMs {
-        TimestampMs(self.now.0.saturating_sub(TimestampMs(0).plus(time).0))
+    pub(super) fn ago(&self, time: Duration) -> ConfirmedTime {
+        self.confirmed.minus(time)
+    }
+
+    pub(super) fn expiry(&self, deadline: TimestampMs) -> Expiry {
+        if self.confirmed.has_reached(deadline) {
+            Expiry::Passed
+        } else if deadline <= self.now {
+            Expiry::Unconfirmed
+        } else {
+            Expiry::Pending
+        }
     }
 }

@@ -25,9 +25,8 @@ impl Step<'_> {
             self.tx.add_to_inbox(&Entry::Unreadable { from, reason: Reason::Undecryptable })?;
             self.tx.put_arrival(&Arrival { state: ArrivalState::Reported, ..missing })?;
         }
-        self.tx.erase_skipped_keys(self.ago(WAIT_MAX).to_seconds())?;
+        self.tx.erase_skipped_keys(self.ago(WAIT_MAX))?;
         self.tx.end_retired_sessions(self.ago(WAIT_MAX))?;
-        self.tx.correct_times(self.now.plus(WAIT_MAX), self.now)?;
         self.tx.forget_arrivals(self.ago(IDS_KEPT))?;
         self.tx.forget_messages(self.ago(IDS_KEPT))?;
         self.tx.forget_sessions(self.ago(IDS_KEPT))?;

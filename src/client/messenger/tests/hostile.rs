@@ -70,7 +70,7 @@ async fn receipts_travel_in_later_messages_so_that_dropping_replies_keeps_no_mes
 
 #[tokio::test]
 async fn an_old_message_goes_into_no_session_that_the_peer_has_begun_and_after_a_week_into_none() {
-    for days in [7, 8] {
+    for days in [6, 7] {
         let world = World::new();
         let (alice, bob) = world.conversation().await;
         world.write(&alice, "bob", "secret").await;
@@ -92,11 +92,11 @@ async fn an_old_message_goes_into_no_session_that_the_peer_has_begun_and_after_a
                     Body::Notice { .. } | Body::Reply { .. } => None,
                 }
             }));
-        assert_eq!(sessions.len(), usize::from(days == 7));
+        assert_eq!(sessions.len(), usize::from(days == 6));
         assert!(!sessions.contains(&offered));
         let lines = read(&alice).await;
         assert!(lines[0].contains("has replaced its session"));
-        assert_eq!(lines.contains(&"undelivered to bob/1: Undecryptable".to_owned()), days == 8);
+        assert_eq!(lines.contains(&"undelivered to bob/1: Undecryptable".to_owned()), days == 7);
 
         world.pass(31 * DAY);
         alice.sync().await.unwrap();

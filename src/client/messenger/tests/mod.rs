@@ -2,6 +2,7 @@
 
 mod access_keys;
 mod bad_input;
+mod clocks;
 mod conversations;
 mod hostile;
 mod later_version;

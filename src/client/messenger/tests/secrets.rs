@@ -1,6 +1,6 @@
 //! Secrets end, and servers can neither prevent that nor stop a device for good.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use oncekey_api::{Code, Problem, device::Register, event::Event, problem::Extensions};
@@ -212,14 +212,11 @@ async fn one_of_two_nodes_neither_hides_a_reset_nor_blames_a_listed_device() {
 
 #[tokio::test]
 async fn no_server_keeps_a_device_from_erasing_its_prekeys() {
-    fn false_date(world: &World, date: TimestampMs) {
-        drop(world.server.clone().with_clock(&Arc::new(date.0.into())));
-    }
     let attacks: [fn(&World); 5] = [
-        |world| false_date(world, world.now()),
-        |world| false_date(world, world.now().plus(1000 * DAY)),
+        |world| world.stop_server_clock_at(world.now()),
+        |world| world.stop_server_clock_at(world.now().plus(1000 * DAY)),
         |world| {
-            false_date(world, TimestampMs(0));
+            world.stop_server_clock_at(TimestampMs(0));
             world.go_offline();
         },
         |world| world.server.lie(fails("/signed-prekey", Code::InvalidSignature)),
@@ -237,7 +234,7 @@ async fn no_server_keeps_a_device_from_erasing_its_prekeys() {
         assert_eq!(on_disk(&bob, &secrets), 0, "attack {number}");
         world.server.clear_up();
         world.server.be_honest();
-        false_date(&world, world.now());
+        world.restore_server_clock();
         bob.sync().await.unwrap();
         assert_reachable(&world, &bob).await;
     }

@@ -65,6 +65,14 @@ impl World {
         self.clock.fetch_add(TimestampMs(0).plus(time).0, Ordering::Relaxed);
     }
 
+    pub(super) fn stop_server_clock_at(&self, date: TimestampMs) {
+        drop(self.server.clone().with_clock(&Arc::new(date.0.into())));
+    }
+
+    pub(super) fn restore_server_clock(&self) {
+        drop(self.server.clone().with_clock(&self.clock));
+    }
+
     /// No request arrives until the server is [cleared up](FakeServer::clear_up).
     pub(super) fn go_offline(&self) {
         (0..1000).for_each(|_| self.server.next(Fault::LoseRequest));

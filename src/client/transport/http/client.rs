@@ -11,7 +11,6 @@ use std::{
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use oncekey_api::header;
 use oncekey_types::{Epoch, TimestampMs, limits};
-use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 #[cfg(not(target_family = "wasm"))]
@@ -20,6 +19,7 @@ use super::Dial;
 use super::Tls;
 use super::{
     Config, Connector, Endpoint, Measurements,
+    dates::Dates,
     epochs::Epochs,
     nameless::NamelessPools,
     nodes::Nodes,
@@ -54,8 +54,7 @@ struct Shared {
     nodes: Arc<Nodes>,
     calls: AtomicUsize,
     epochs: Epochs,
-    /// The date of the last reply, and when it came.
-    date: Mutex<Option<(TimestampMs, Instant)>>,
+    dates: Dates,
 }
 
 impl HttpTransport {
@@ -84,7 +83,7 @@ impl HttpTransport {
             nodes: Arc::default(),
             calls: AtomicUsize::default(),
             epochs: Epochs::default(),
-            date: Mutex::default(),
+            dates: Dates::default(),
         };
         Self { config: Arc::new(config), shared: Arc::new(shared) }
     }
@@ -193,7 +192,7 @@ impl HttpTransport {
             Purpose::FirstAnswer | Purpose::BetterAnswer => sent.await?,
         };
         if let Some(date) = route.date {
-            *self.shared.date.lock() = Some((date, Instant::now()));
+            self.shared.dates.note(endpoint, date);
         }
         self.shared.epochs.check(self.config.operator.as_ref(), &route)?;
         Ok(Response { reply: decode_reply(status, &body)?, route, attempts: Attempts::default() })
@@ -236,7 +235,7 @@ impl Transport for HttpTransport {
     }
 
     fn server_time(&self) -> Option<TimestampMs> {
-        self.shared.date.lock().map(|(date, at)| date.plus(at.elapsed()))
+        self.shared.dates.agreed(&self.config.endpoints)
     }
 
     fn signed_epoch(&self) -> Option<SignedEpoch> {

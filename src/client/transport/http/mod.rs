@@ -19,6 +19,7 @@ mod client;
 mod config;
 #[cfg(not(target_family = "wasm"))]
 pub(crate) mod connect;
+mod dates;
 mod endpoint;
 mod epochs;
 pub(crate) mod events;

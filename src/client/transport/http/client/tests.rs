@@ -10,6 +10,7 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use oncekey_api::{Code, Problem, event::Event, header};
 use oncekey_types::{CallerId, IdempotencyKey, PreKeyKind, UserId};
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
     net::TcpListener,

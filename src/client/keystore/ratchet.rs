@@ -1,0 +1,51 @@
+//! How a ratchet is stored.
+
+use oncekey_types::{DeviceId, UserId};
+use oncekey_x3dh::ratchet::Ratchet;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::{KeyStoreError, Role, db::Db, seal::Record};
+use crate::protocol::{Fingerprint, PeerDevice, SessionId, packet::encode};
+
+/// What is sealed with a ratchet, so that an attacker who can write to the file cannot move it to another peer.
+#[derive(PartialEq, Serialize, Deserialize)]
+pub(super) struct Binding {
+    user: UserId,
+    device: DeviceId,
+    identity: Fingerprint,
+    role: u8,
+}
+
+impl Binding {
+    pub(super) fn new(peer: &PeerDevice, role: Role) -> Self {
+        Self {
+            user: peer.user.clone(),
+            device: peer.device,
+            identity: peer.fingerprint(),
+            role: role as u8,
+        }
+    }
+}
+
+pub(super) fn seal(
+    db: Db<'_>,
+    id: SessionId,
+    binding: &Binding,
+    ratchet: &Ratchet,
+) -> Result<Vec<u8>, KeyStoreError> {
+    let secret = Zeroizing::new([&encode(binding)[..], &ratchet.to_bytes()].concat());
+    db.sealer.seal(Record::Ratchet(id), &secret)
+}
+
+pub(super) fn open(
+    db: Db<'_>,
+    id: SessionId,
+    sealed: &[u8],
+) -> Result<(Binding, Ratchet), KeyStoreError> {
+    let record = Record::Ratchet(id);
+    let damaged = || KeyStoreError::Damaged { record: record.name() };
+    let secret = db.sealer.open(record, sealed)?;
+    let (binding, ratchet) = postcard::take_from_bytes(&secret).map_err(|_| damaged())?;
+    Ok((binding, Ratchet::from_bytes(ratchet).ok_or_else(damaged)?))
+}
