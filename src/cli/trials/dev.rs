@@ -22,6 +22,8 @@ use oncekey_types::{NodeId, UserId, plural};
 use crate::exit::Usage;
 
 const BASE_PORT: u16 = 8700;
+/// The user of the sample device. Nobody else can register under this name, so it is none that a newcomer would try.
+const SAMPLE_USER: &str = "oncekey-sample";
 /// One-time prekeys that the sample device keeps on the servers.
 const POOL: usize = 100;
 /// Encrypts the sample device's key store, which has no real secrets.
@@ -30,7 +32,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Run a cluster on this machine, for development.
 ///
-/// Starts the nodes as child processes, publishes a device of the user `bob`, prints where the
+/// Starts the nodes as child processes, publishes a device of the user `oncekey-sample`, prints where the
 /// nodes listen and a line to try, and runs until Ctrl-C. The data is kept in --dir: the next
 /// `oncekey dev` there continues with it. A node that ends is not restarted.
 #[derive(Debug, Args)]
@@ -84,8 +86,8 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
         if arguments.regions {
             continents::set_regions(&cluster).await?;
         }
-        let bob = publish(&cluster).await?;
-        print_usage(&cluster, &bob);
+        let user = publish(&cluster).await?;
+        print_usage(&cluster, &user);
         watch(&mut cluster).await
     };
     tokio::select! {
@@ -126,17 +128,17 @@ fn prepare(arguments: &Arguments) -> Result<Cluster> {
     builder.prepare()
 }
 
-/// Publishes a device of Bob, or fills its pool again.
+/// Publishes the sample device, or fills its pool again.
 async fn publish(cluster: &Cluster) -> Result<UserId> {
-    let bob: UserId = "bob".parse()?;
+    let user: UserId = SAMPLE_USER.parse()?;
     let endpoints =
         cluster.endpoints().iter().map(|endpoint| endpoint.parse()).collect::<Result<_, _>>()?;
-    let config = Config::new(endpoints, "bob/1".parse()?)?;
-    let nodes = HttpTransport::new(cluster.as_user(config, bob.as_str()));
-    let device = open_or_create(&cluster.dir().join("bob"), &nodes, &bob)?;
-    device.publish(POOL).await.context("the device of bob cannot be published")?;
-    device.maintain().await.context("the keys of bob cannot be maintained")?;
-    Ok(bob)
+    let config = Config::new(endpoints, format!("{user}/1").parse()?)?;
+    let nodes = HttpTransport::new(cluster.as_user(config, user.as_str()));
+    let device = open_or_create(&cluster.dir().join(SAMPLE_USER), &nodes, &user)?;
+    device.publish(POOL).await.context("the sample device cannot be published")?;
+    device.maintain().await.context("the keys of the sample device cannot be maintained")?;
+    Ok(user)
 }
 
 fn open_or_create(
