@@ -58,7 +58,7 @@ pub struct Client<T> {
     pub(super) transport: T,
     pub(crate) config: Config,
     /// Held until a write is answered, because the key store keeps only one pending write.
-    pub(super) write_lock: tokio::sync::Mutex<()>,
+    write_lock: tokio::sync::Mutex<()>,
     pub(super) tally: Mutex<Tally>,
     pub(super) wakeups: Mutex<Wakeups>,
 }
@@ -185,12 +185,21 @@ impl<T: Transport> Client<T> {
         self.tally.lock().count(failure);
     }
 
+    /// Waits until no other task of this client writes to the servers.
+    pub(super) async fn lock_writes(
+        &self,
+    ) -> Result<tokio::sync::MutexGuard<'_, ()>, KeyStoreError> {
+        self.store.check_process()?;
+        Ok(self.write_lock.lock().await)
+    }
+
     /// Runs `run` on a blocking thread, because the key store waits for the disk and for other processes. If the future
     /// is dropped, `run` still runs to its end. The store's [time](SqliteKeyStore::time) is current in it.
     pub(crate) async fn run_on_store<R: Send + 'static>(
         &self,
         run: impl FnOnce(&SqliteKeyStore) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, KeyStoreError> {
+        self.store.check_process()?;
         self.store.read_clock(&self.config.clock, self.transport.server_time());
         let store = Arc::clone(&self.store);
         blocking(move || run(&store)).await

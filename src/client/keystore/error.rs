@@ -50,6 +50,11 @@ pub enum KeyStoreError {
     /// SQLite or the file system failed.
     #[error("the key store failed")]
     Backend(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The store was open when this process was forked. It stays with the parent.
+    #[error(
+        "the key store was opened before this process was forked; fork first, and then open it"
+    )]
+    Forked,
     /// The async runtime has stopped before the transaction could start.
     #[error("the runtime shuts down")]
     ShuttingDown,

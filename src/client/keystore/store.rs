@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use oncekey_types::{TimestampMs, debug_only};
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
 use super::{
@@ -14,7 +14,10 @@ use super::{
     schema::{self, MIGRATIONS, Migrations, Unlocked},
     seal::Sealer,
 };
-use crate::{platform::create_private, protocol::Time};
+use crate::{
+    platform::{Process, create_private},
+    protocol::Time,
+};
 
 pub(super) const FILE_NAME: &str = "keystore.sqlite3";
 /// The package for Node.js keeps its keys in this subfolder. A store beside it would give the device a second identity.
@@ -37,7 +40,9 @@ const BUSY_PAUSE: Duration = Duration::from_millis(5);
 /// secrets. A file that is replaced by an older copy of itself opens; see
 /// [`Client::discard_prekeys`](crate::handshake::Client::discard_prekeys).
 pub struct SqliteKeyStore {
-    pub(super) connection: Mutex<Connection>,
+    /// None once the store is closed.
+    connection: Mutex<Option<Connection>>,
+    opener: Process,
     /// It is locked only while `connection` is.
     unlocked: Mutex<Unlocked>,
     pub(super) clock: Mutex<StoredClock>,
@@ -77,8 +82,24 @@ impl SqliteKeyStore {
         Ok(())
     }
 
+    /// Fails in the child of a `fork`. Call it before waiting for a lock or a thread, which the child would do for ever.
+    pub(crate) fn check_process(&self) -> Result<(), KeyStoreError> {
+        if self.opener.is_current() { Ok(()) } else { Err(KeyStoreError::Forked) }
+    }
+
+    /// Waits for a running transaction, and releases all locks on the files, even if other tasks still have the store.
+    pub(crate) fn close(&self) {
+        *self.connection.lock() = None;
+    }
+
+    pub(super) fn connection(&self) -> Result<MappedMutexGuard<'_, Connection>, KeyStoreError> {
+        self.check_process()?;
+        MutexGuard::try_map(self.connection.lock(), Option::as_mut)
+            .map_err(|_| KeyStoreError::ShuttingDown)
+    }
+
     fn replace_data_key(&self, sealer: Sealer, locked: Vec<u8>) -> Result<(), KeyStoreError> {
-        let mut connection = self.connection.lock();
+        let mut connection = self.connection()?;
         let mut unlocked = self.unlocked.lock();
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let db = unlocked.db(&transaction)?;
@@ -100,6 +121,8 @@ impl SqliteKeyStore {
         migrations: Migrations<'_>,
     ) -> Result<Self, KeyStoreError> {
         connection.busy_timeout(BUSY_TIMEOUT)?;
+        // On Apple's systems, a plain fsync leaves the data in the cache of the drive. Other systems ignore this.
+        connection.execute_batch("PRAGMA fullfsync = ON")?;
         use_write_ahead_log(&connection)?;
         connection.execute_batch(
             "PRAGMA synchronous = FULL;
@@ -111,7 +134,8 @@ impl SqliteKeyStore {
         let unlocked = schema::prepare(&mut connection, unlock, migrations)?;
         connection.execute_batch("PRAGMA foreign_keys = ON")?;
         let store = Self {
-            connection: Mutex::new(connection),
+            connection: Mutex::new(Some(connection)),
+            opener: Process::current(),
             unlocked: Mutex::new(unlocked),
             clock: Mutex::default(),
             #[cfg(test)]
@@ -146,7 +170,7 @@ impl SqliteKeyStore {
         &self,
         read: impl FnOnce(Db<'_>) -> Result<R, KeyStoreError>,
     ) -> Result<R, KeyStoreError> {
-        let connection = self.connection.lock();
+        let connection = self.connection()?;
         let transaction = connection.unchecked_transaction()?;
         read(self.unlocked.lock().db(&transaction)?)
     }
@@ -156,7 +180,7 @@ impl SqliteKeyStore {
         &self,
         write: impl FnOnce(Db<'_>) -> Result<R, KeyStoreError>,
     ) -> Result<R, KeyStoreError> {
-        let mut connection = self.connection.lock();
+        let mut connection = self.connection()?;
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let unlocked = self.unlocked.lock();
         let db = unlocked.db(&transaction)?;
@@ -187,23 +211,32 @@ impl SqliteKeyStore {
             seen();
             false
         };
-        self.connection.lock().progress_handler(1, Some(handler)).unwrap();
+        self.connection().unwrap().progress_handler(1, Some(handler)).unwrap();
     }
 
     /// Makes the disk seem full when the file has this many pages.
     #[cfg(test)]
     pub(crate) fn limit_pages(&self, pages: u32) {
-        self.connection.lock().pragma_update(None, "max_page_count", pages).unwrap();
+        self.connection().unwrap().pragma_update(None, "max_page_count", pages).unwrap();
     }
 
     /// Empties the write-ahead log, which may hold older versions of erased secrets. The transaction that
     /// erased them is not undone if this fails; the next checkpoint or start tries again.
     pub(super) fn truncate_wal(&self) {
+        let Ok(connection) = self.connection() else { return };
         // The row says whether another process kept the log busy; its next checkpoint will do.
-        let emptied =
-            self.connection.lock().query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()));
+        let emptied = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()));
         if let Err(error) = emptied {
             tracing::warn!(%error, "the write-ahead log of the key store was not emptied");
+        }
+    }
+}
+
+impl Drop for SqliteKeyStore {
+    fn drop(&mut self) {
+        // In the child of a fork, closing could delete the write-ahead log (sqlite.org/howtocorrupt.html).
+        if !self.opener.is_current() {
+            std::mem::forget(self.connection.get_mut().take());
         }
     }
 }

@@ -18,10 +18,15 @@ use crate::{
 pub enum Error {
     /// The key store cannot be opened or written: the passphrase is wrong, or the disk is full.
     #[error(transparent)]
-    Store(#[from] KeyStoreError),
+    Store(KeyStoreError),
     /// Two messengers on one folder would each show and send every message.
     #[error("another messenger has the folder open; close it first")]
     InUse,
+    /// The folder was open when this process was forked. The parent can go on using it, but this process never can.
+    #[error(
+        "the messenger was opened before this process was forked; fork first, and then open it"
+    )]
+    Forked,
     /// The folder was created for another user or device id.
     #[error("the folder belongs to another device; give its address or another folder")]
     DeviceMismatch,
@@ -108,6 +113,15 @@ pub enum Error {
     },
 }
 
+impl From<KeyStoreError> for Error {
+    fn from(error: KeyStoreError) -> Self {
+        match error {
+            KeyStoreError::Forked => Self::Forked,
+            error => Self::Store(error),
+        }
+    }
+}
+
 impl Error {
     /// Whether the same call may succeed later, without a change by the application or its user.
     pub fn is_retryable(&self) -> bool {
@@ -125,7 +139,7 @@ impl Error {
 
     pub(super) fn of_write(error: WriteError) -> Self {
         match error {
-            WriteError::Store(error) => Self::Store(error),
+            WriteError::Store(error) => error.into(),
             WriteError::DeviceList(error) => Self::of_list(error),
             WriteError::Call(error) => Self::of_call(error),
             WriteError::NoAccountKey => Self::NoAccountKey,
@@ -138,7 +152,7 @@ impl Error {
 
     pub(super) fn of_list(error: ListError) -> Self {
         match error {
-            ListError::Store(error) => Self::Store(error),
+            ListError::Store(error) => error.into(),
             ListError::Call(error) => Self::of_call(error),
             error => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },
         }
@@ -161,7 +175,7 @@ impl Error {
         match error {
             SafetyNumberError::OwnAccount => Self::NotPaired,
             SafetyNumberError::OtherAccount => Self::Keys(Reason::UnknownUser),
-            SafetyNumberError::Store(error) => Self::Store(error),
+            SafetyNumberError::Store(error) => error.into(),
         }
     }
 }

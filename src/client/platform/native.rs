@@ -1,13 +1,7 @@
 //! An operating system, with tokio.
 
 pub(crate) use std::time::SystemTime;
-use std::{
-    cell::Cell,
-    fs::{File, TryLockError},
-    io,
-    path::Path,
-    sync::Arc,
-};
+use std::{cell::Cell, fs::File, io, path::Path, sync::Arc};
 
 use parking_lot::Mutex;
 pub(crate) use tokio::{
@@ -79,40 +73,17 @@ pub(crate) fn create_private(folder: &Path, file: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Unlocks the file when it is dropped. Closing it is not enough: a child process that another thread is starting has
-/// the file open for a moment, and the folder would seem in use.
-pub(crate) struct FolderLock(File);
+/// The process that has opened something. The child of a `fork` has a copy of its memory, but neither its threads nor its
+/// locks on the files of SQLite.
+#[derive(Clone, Copy)]
+pub(crate) struct Process(u32);
 
-impl FolderLock {
-    /// Locks the file at `path`. Returns `None` if somebody else has locked it.
-    pub(crate) fn take(path: &Path) -> io::Result<Option<Self>> {
-        let file = File::create(path)?;
-        match file.try_lock() {
-            Ok(()) => Ok(Some(Self(file))),
-            Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(error)) => Err(error),
-        }
+impl Process {
+    pub(crate) fn current() -> Self {
+        Self(std::process::id())
     }
-}
 
-impl Drop for FolderLock {
-    fn drop(&mut self) {
-        // If this fails, closing the file unlocks it.
-        self.0.unlock().ok();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_folder_is_free_again_although_a_child_process_has_inherited_its_lock() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let lock = FolderLock(file.reopen().unwrap());
-        lock.0.try_lock().unwrap();
-        let _inherited = lock.0.try_clone().unwrap();
-        drop(lock);
-        file.as_file().try_lock().unwrap();
+    pub(crate) fn is_current(self) -> bool {
+        self.0 == std::process::id()
     }
 }

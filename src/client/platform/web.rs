@@ -32,7 +32,25 @@ pub(crate) fn create_private(_folder: &Path, _file: &Path) -> io::Result<()> {
 pub(crate) struct FolderLock;
 
 impl FolderLock {
-    pub(crate) fn take(_path: &Path) -> io::Result<Option<Self>> {
+    pub(crate) fn take(_folder: &Path) -> io::Result<Option<Self>> {
         Ok(Some(Self))
+    }
+
+    pub(crate) fn is_inherited(&self) -> bool {
+        false
+    }
+}
+
+/// A worker cannot fork, so there is only one process.
+#[derive(Clone, Copy)]
+pub(crate) struct Process;
+
+impl Process {
+    pub(crate) fn current() -> Self {
+        Self
+    }
+
+    pub(crate) fn is_current(self) -> bool {
+        true
     }
 }

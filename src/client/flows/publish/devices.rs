@@ -259,7 +259,7 @@ impl<T: Transport> Client<T> {
 
     async fn change_devices(&self, change: &ListChange) -> Result<PinnedDeviceList, WriteError> {
         // A list of the old account key must not be pinned after a reset.
-        let _writing = self.write_lock.lock().await;
+        let _writing = self.lock_writes().await?;
         for _ in 0..limits::RESYNCS_MAX {
             let current = match self.own_device_list().await? {
                 Some(current) if change.is_done(&current) => {

@@ -50,7 +50,7 @@ impl<T: Transport> Client<T> {
     /// old copy, it fails with [`KeyStoreRolledBack`](WriteError::KeyStoreRolledBack) before it uploads
     /// anything.
     pub async fn maintain(&self) -> Result<Option<MaintenanceResult>, WriteError> {
-        let _writing = self.write_lock.lock().await;
+        let _writing = self.lock_writes().await?;
         // This comes first, so that no error of a server prevents it.
         self.drop_expired_secrets().await?;
         let before = self.state().await?;
@@ -104,7 +104,7 @@ impl<T: Transport> Client<T> {
     /// [Publish](Self::publish) next. Messages to the old prekeys cannot be opened any more: the copy has
     /// forgotten which of them were opened before.
     pub async fn discard_prekeys(&self) -> Result<(), KeyStoreError> {
-        let _writing = self.write_lock.lock().await;
+        let _writing = self.lock_writes().await?;
         self.run_on_store(|store| store.discard_prekeys()).await
     }
 

@@ -32,7 +32,7 @@ impl<T: Transport> Client<T> {
         &self,
         one_time_prekeys: usize,
     ) -> Result<Option<TimestampMs>, WriteError> {
-        let _writing = self.write_lock.lock().await;
+        let _writing = self.lock_writes().await?;
         self.publish_as(one_time_prekeys, false).await?;
         // Of a list of another key, only the position and the hash are used.
         let shown = self.unchecked_own_list().await?;

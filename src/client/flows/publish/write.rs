@@ -65,7 +65,7 @@ impl<T: Transport> Client<T> {
     /// `one_time_prekeys`, at most [`POOL_MAX`](limits::POOL_MAX). It publishes as many one-time KEM prekeys, but no
     /// more than [configured](crate::Config::one_time_kem_prekeys). May be repeated at will.
     pub async fn publish(&self, one_time_prekeys: usize) -> Result<Registered, WriteError> {
-        let _writing = self.write_lock.lock().await;
+        let _writing = self.lock_writes().await?;
         let registered = self.publish_as(one_time_prekeys, true).await?;
         // From its first proof on, the device notices false lists of its user in the transparency log.
         self.check_lists().await?;
@@ -158,7 +158,7 @@ impl<T: Transport> Client<T> {
     /// Replaces the signed prekey and the last-resort KEM prekey now, as [`maintain`](Self::maintain) does when they are
     /// due. Their secrets are [kept for a while](crate::config::Lifetimes::retain_for_s), for messages that are on their way.
     pub async fn rotate(&self) -> Result<Pool, WriteError> {
-        let _writing = self.write_lock.lock().await;
+        let _writing = self.lock_writes().await?;
         self.resend_pending().await?;
         let pool = self.write_pool(Intent::Rotate).await?;
         self.drop_expired_secrets().await?;
@@ -168,7 +168,7 @@ impl<T: Transport> Client<T> {
     /// Fills the pools up to `target` one-time prekeys, within the same limits as [`publish`](Self::publish).
     #[doc(hidden)]
     pub async fn replenish(&self, target: usize) -> Result<Pool, WriteError> {
-        let _writing = self.write_lock.lock().await;
+        let _writing = self.lock_writes().await?;
         self.resend_pending().await?;
         let shown = self.own_status().await?;
         let mut pool = shown.server.pool;
@@ -181,7 +181,7 @@ impl<T: Transport> Client<T> {
     /// device was not registered.
     #[doc(hidden)]
     pub async fn remove(&self) -> Result<(), WriteError> {
-        let _writing = self.write_lock.lock().await;
+        let _writing = self.lock_writes().await?;
         self.resend_pending().await?;
         self.write(Intent::Remove).await.map(drop)
     }

@@ -1,12 +1,7 @@
 //! What opens a store, who shares it, and what in it cannot be exchanged.
 
-use std::{
-    io::{BufRead as _, BufReader, Lines, Write as _},
-    path::Path,
-    process::{Child, ChildStderr, Command, Stdio},
-};
-
 use super::*;
+use crate::platform::OtherProcess;
 
 fn passphrase(text: &str) -> StoreSecret {
     StoreSecret::passphrase(text).unwrap()
@@ -67,7 +62,7 @@ fn secrets_that_are_exchanged_in_the_file_are_damage() {
                  SELECT other.{column} FROM {table} AS other
                  WHERE other.{key} = 3 - {table}.{key})"
         );
-        assert_eq!(store.connection.lock().execute(&swap, []).unwrap(), 2, "{table}");
+        assert_eq!(store.connection().unwrap().execute(&swap, []).unwrap(), 2, "{table}");
     };
     swap("one_time_prekey", "sealed", "id");
     assert!(matches!(
@@ -77,8 +72,8 @@ fn secrets_that_are_exchanged_in_the_file_are_damage() {
     swap("trust", "sealed", "rowid");
     assert!(matches!(store.trust(&peer(1)), Err(KeyStoreError::Damaged { .. })));
     store
-        .connection
-        .lock()
+        .connection()
+        .unwrap()
         .execute("UPDATE device SET identity_sealed = authentication_sealed", [])
         .unwrap();
     assert!(matches!(store.device(), Err(KeyStoreError::Damaged { .. })));
@@ -132,51 +127,10 @@ fn a_process_that_opens_a_store_twice_keeps_its_locks() {
     assert_eq!(is_unlocked(), "true");
 }
 
-/// The current test in another process, which answers questions about folders.
-struct OtherProcess {
-    child: Child,
-    results: Lines<BufReader<ChildStderr>>,
-}
-
-impl OtherProcess {
-    const VARIABLE: &str = "ONCEKEY_TEST_OTHER_PROCESS";
-
-    fn start() -> Self {
-        let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "--nocapture", std::thread::current().name().unwrap()])
-            .env(Self::VARIABLE, "1")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let results = BufReader::new(child.stderr.take().unwrap()).lines();
-        Self { child, results }
-    }
-
-    /// Does not return in the other process.
-    fn serve_if_asked<T: std::fmt::Debug>(answer: impl Fn(&Path) -> T) {
-        if std::env::var_os(Self::VARIABLE).is_none() {
-            return;
-        }
-        for folder in std::io::stdin().lines() {
-            eprintln!("{:?}", answer(Path::new(&folder.unwrap())));
-        }
-        std::process::exit(0);
-    }
-
-    fn ask(&mut self, folder: &Path) {
-        writeln!(self.child.stdin.as_ref().unwrap(), "{}", folder.display()).unwrap();
-    }
-
-    fn result(&mut self) -> String {
-        self.results.next().unwrap().unwrap()
-    }
-}
-
-impl Drop for OtherProcess {
-    fn drop(&mut self) {
-        // This closes its input, which ends it.
-        self.child.wait().unwrap();
-    }
+#[test]
+fn commits_flush_the_drive_on_apples_systems() {
+    let (store, _) = store();
+    let connection = store.connection().unwrap();
+    let is_set: bool = connection.pragma_query_value(None, "fullfsync", |row| row.get(0)).unwrap();
+    assert!(is_set);
 }

@@ -25,12 +25,12 @@ impl SqliteKeyStore {
     /// The blob of a secret, as it is in the file.
     pub(crate) fn sealed(&self, table: &str, id: impl rusqlite::ToSql) -> Vec<u8> {
         let sql = format!("SELECT sealed FROM {table} WHERE id = ?1");
-        self.connection.lock().query_row(&sql, [id], |row| row.get(0)).unwrap()
+        self.connection().unwrap().query_row(&sql, [id], |row| row.get(0)).unwrap()
     }
 
     /// Handshakes that are remembered, by signed prekey.
     pub(crate) fn remembered(&self) -> Vec<(u32, u32)> {
-        let connection = self.connection.lock();
+        let connection = self.connection().unwrap();
         let sql = "SELECT spk, count(*) FROM handshake GROUP BY spk ORDER BY spk";
         let mut statement = connection.prepare(sql).unwrap();
         let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap();
@@ -62,7 +62,7 @@ impl SqliteKeyStore {
     pub(crate) fn keeps_a_finished_message(&self) -> bool {
         let sql = "SELECT 1 FROM message WHERE payload_sealed NOT NULL
              AND number NOT IN (SELECT message FROM delivery WHERE NOT failed)";
-        self.connection.lock().prepare_cached(sql).unwrap().exists([]).unwrap()
+        self.connection().unwrap().prepare_cached(sql).unwrap().exists([]).unwrap()
     }
 
     /// The queues of a messenger that are not empty.
@@ -74,7 +74,7 @@ impl SqliteKeyStore {
             "delivery WHERE NOT failed",
             "arrival WHERE owed NOT NULL",
         ];
-        let connection = self.connection.lock();
+        let connection = self.connection().unwrap();
         unfinished.retain(|rows| {
             connection.prepare_cached(&format!("SELECT 1 FROM {rows}")).unwrap().exists([]).unwrap()
         });
@@ -92,12 +92,12 @@ impl SqliteKeyStore {
                 left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_err()
             }
         });
-        self.connection.lock().progress_handler(STRIDE, handler).unwrap();
+        self.connection().unwrap().progress_handler(STRIDE, handler).unwrap();
     }
 
     /// Every row of every table.
     pub(crate) fn rows(&self) -> Vec<Vec<Value>> {
-        let connection = self.connection.lock();
+        let connection = self.connection().unwrap();
         let sql = "SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name";
         let mut tables = connection.prepare(sql).unwrap();
         let tables = tables.query_map([], |row| row.get::<_, String>(0)).unwrap();
@@ -200,7 +200,7 @@ fn a_store_of_another_version_or_program_is_refused() {
 fn the_settings_that_durability_rests_on_are_in_force() {
     let folder = tempfile::tempdir().unwrap();
     let store = SqliteKeyStore::open(folder.path(), &key()).unwrap();
-    let connection = store.connection.lock();
+    let connection = store.connection().unwrap();
     let pragma = |name: &str| -> String {
         connection
             .query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, rusqlite::types::Value>(0))
@@ -280,7 +280,7 @@ fn over_the_limits_the_oldest_go_first() {
         WITH RECURSIVE ids (id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids WHERE id < ?2)
         INSERT INTO one_time_prekey (id, sealed, public)
         SELECT id, CASE WHEN id > ?1 THEN x'00' END, x'00' FROM ids";
-    store.connection.lock().execute(insert, [used + 3, used + 3 + held + 4]).unwrap();
+    store.connection().unwrap().execute(insert, [used + 3, used + 3 + held + 4]).unwrap();
     store.purge(&Default::default()).unwrap();
     let kept = "SELECT min(id), max(id) FROM one_time_prekey GROUP BY sealed IS NULL ORDER BY 1";
     let kept: Vec<(u32, u32)> =

@@ -68,6 +68,7 @@ impl<T: Transport> Messenger<T> {
         if device == self.address().device() {
             return Err(Error::OwnDevice);
         }
+        self.client.store.check_process()?;
         // An objection to a reset of the account key must go on even if this cannot be read.
         if self.client.has_device(device).await.is_ok_and(|has| !has) {
             return Err(Error::NoSuchDevice);

@@ -19,9 +19,6 @@ use crate::{
     transport::{Transport, http::HttpTransport},
 };
 
-/// The file whose lock shows that a messenger has the folder open.
-const LOCK: &str = "messenger.lock";
-
 /// One device of a user, in conversation with all devices of other users and with its user's other devices.
 ///
 /// It has two queues. [`send`](Self::send) fills the [`outbox`](Self::outbox), whose envelopes the application carries to
@@ -30,9 +27,11 @@ const LOCK: &str = "messenger.lock";
 /// [crate's page](crate) has a whole conversation.
 ///
 /// A call that has failed can be repeated, and its future can be dropped at any time. No call blocks its thread: the key store runs on
-/// the blocking threads of tokio. Tasks may share a messenger, and it needs no background task.
+/// the blocking threads of tokio. Tasks may share a messenger.
+///
+/// Dropping a messenger closes it. That waits for a transaction that is still running, and releases all locks on the folder.
 pub struct Messenger<T = HttpTransport> {
-    pub(in crate::messenger) client: Client<T>,
+    pub(in crate::messenger) client: Arc<Client<T>>,
     /// Held while the own access key is compared with the servers' or replaced.
     pub(super) access_key_lock: tokio::sync::Mutex<()>,
     _folder_lock: FolderLock,
@@ -47,7 +46,7 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// [`KeyStoreError::Locked`] for a wrong passphrase, [`Error::InUse`] and [`Error::DeviceMismatch`].
+    /// [`KeyStoreError::Locked`] for a wrong passphrase, [`Error::InUse`], [`Error::Forked`] and [`Error::DeviceMismatch`].
     pub async fn open(
         folder: impl AsRef<Path>,
         secret: StoreSecret,
@@ -98,16 +97,19 @@ impl<T: Transport> Messenger<T> {
     ) -> Result<Self, Error> {
         let folder = PathBuf::from(folder);
         let opened = blocking(move || {
-            let store = SqliteKeyStore::open(&folder, &secret)?;
-            match FolderLock::take(&folder.join(LOCK)) {
-                Ok(Some(lock)) => Ok(Some((lock, client(store)?))),
-                Ok(None) => Ok(None),
-                Err(error) => Err(KeyStoreError::Backend(error.into())),
+            // The lock comes first, so that a second process neither touches the store nor derives a key in vain.
+            let lock =
+                FolderLock::take(&folder).map_err(|error| KeyStoreError::Backend(error.into()))?;
+            let Some(lock) = lock else { return Ok(None) };
+            if lock.is_inherited() {
+                return Err(KeyStoreError::Forked);
             }
+            let store = SqliteKeyStore::open(&folder, &secret)?;
+            Ok(Some((client(store)?, lock)))
         });
-        let (lock, client) = opened.await?.ok_or(Error::InUse)?;
+        let (client, lock) = opened.await?.ok_or(Error::InUse)?;
         Ok(Self {
-            client: client.with_config(config),
+            client: Arc::new(client.with_config(config)),
             access_key_lock: tokio::sync::Mutex::default(),
             _folder_lock: lock,
         })
@@ -169,6 +171,16 @@ impl<T: Transport> Messenger<T> {
         let local =
             Local { device: Arc::clone(&self.client.device), lifetimes, max_list_age, new_devices };
         Ok(self.client.run_on_store(move |store| steps(&local, store)).await?)
+    }
+}
+
+impl<T> Drop for Messenger<T> {
+    fn drop(&mut self) {
+        match self.client.store.check_process() {
+            Ok(()) => self.client.store.close(),
+            // The child of a fork shares the connections to the nodes with its parent, and must not close them.
+            Err(_) => std::mem::forget(Arc::clone(&self.client)),
+        }
     }
 }
 

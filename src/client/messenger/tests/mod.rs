@@ -6,6 +6,8 @@ mod clocks;
 mod conversations;
 mod hostile;
 mod later_version;
+#[cfg(target_os = "linux")]
+mod processes;
 mod rounds;
 mod secrets;
 mod sessions;

@@ -50,6 +50,12 @@ impl Deref for App {
     }
 }
 
+impl App {
+    pub(super) fn close(self) -> TempDir {
+        self.folder
+    }
+}
+
 impl World {
     pub(super) fn new() -> Self {
         let clock = Arc::new(AtomicU64::new(1_790_000_000_000));
@@ -125,9 +131,8 @@ impl World {
     }
 
     pub(super) async fn restart(&self, app: App) -> App {
-        let (address, App { chat, folder }) = (app.address().to_string(), app);
-        drop(chat);
-        self.open_in(folder, &address, self.config()).await
+        let address = app.address().to_string();
+        self.open_in(app.close(), &address, self.config()).await
     }
 
     /// Sends a text under a new id, and returns who is left out.

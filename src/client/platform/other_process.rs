@@ -1,0 +1,56 @@
+//! A second process for tests of locks.
+
+use std::{
+    io::{BufRead as _, BufReader, Lines, Write as _},
+    path::Path,
+    process::{Child, ChildStderr, Command, Stdio},
+};
+
+/// The current test in another process, which answers questions about folders.
+pub(crate) struct OtherProcess {
+    child: Child,
+    results: Lines<BufReader<ChildStderr>>,
+}
+
+impl OtherProcess {
+    const VARIABLE: &str = "ONCEKEY_TEST_OTHER_PROCESS";
+
+    pub(crate) fn start() -> Self {
+        let mut child = Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", "--nocapture", std::thread::current().name().unwrap()])
+            .env(Self::VARIABLE, "1")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let results = BufReader::new(child.stderr.take().unwrap()).lines();
+        Self { child, results }
+    }
+
+    /// Does not return in the other process.
+    pub(crate) fn serve_if_asked<T: std::fmt::Debug>(answer: impl Fn(&Path) -> T) {
+        if std::env::var_os(Self::VARIABLE).is_none() {
+            return;
+        }
+        for folder in std::io::stdin().lines() {
+            eprintln!("{:?}", answer(Path::new(&folder.unwrap())));
+        }
+        std::process::exit(0);
+    }
+
+    pub(crate) fn ask(&mut self, folder: &Path) {
+        writeln!(self.child.stdin.as_ref().unwrap(), "{}", folder.display()).unwrap();
+    }
+
+    pub(crate) fn result(&mut self) -> String {
+        self.results.next().unwrap().unwrap()
+    }
+}
+
+impl Drop for OtherProcess {
+    fn drop(&mut self) {
+        // This closes its input, which ends it.
+        self.child.wait().unwrap();
+    }
+}
