@@ -30,6 +30,7 @@ pub(crate) use contacts::Comparison;
 pub use contacts::{ListError, SafetyNumberError, SafetyNumbers};
 pub use preset::Preset;
 pub use publish::{MaintenanceResult, WriteError};
+pub(crate) use publish::{Refiller, Rotation};
 pub use sessions::{
     BundleRefused, CheckedBundle, DeviceBundle, FetchError, FetchOptions, Fetched, InitiateError,
     Outgoing, ReceiveError, Received, UserFetched,

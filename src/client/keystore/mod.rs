@@ -36,7 +36,7 @@ pub use crate::protocol::SessionId;
 pub use error::KeyStoreError;
 pub use export::Export;
 pub use lock::{Passphrase, StoreKey, StoreSecret};
-pub(crate) use prekeys::KemPreKeyRecord;
+pub(crate) use prekeys::{KemPreKeyRecord, PreKeysLeft};
 pub use record::{MissingPreKey, Peer, Role, Session};
 pub(crate) use record::{OneTimePreKeyRecord, Started};
 #[cfg(test)]

@@ -1,10 +1,11 @@
-//! One-time KEM prekeys, and why a prekey of any kind is missing.
+//! One-time KEM prekeys, how many prekeys are left, and why a prekey of any kind is missing.
 //!
 //! A one-time KEM prekey serves one handshake, which erases its secret and leaves a tombstone.
 
 use oncekey_types::OneTimePreKeyId;
 use oncekey_x3dh::{
     keys::{KemPreKeyId, KemPreKeyKind, KemPreKeyPair},
+    message::InitialMessage,
     responder::Commit,
 };
 use rusqlite::{Row, params};
@@ -24,7 +25,28 @@ pub(crate) enum KemPreKeyRecord {
     Gone(MissingPreKey),
 }
 
+/// How many one-time prekeys the pools on the servers have at most, as a first message shows.
+#[derive(Clone, Copy)]
+pub(crate) struct PreKeysLeft {
+    pub(crate) x25519: u32,
+    pub(crate) kem: u32,
+}
+
 impl SqliteKeyStore {
+    /// The servers hand out the oldest key first, so only those after the keys of `message` can be left. If it lacks a key of
+    /// one kind, that pool counts as empty.
+    pub(crate) fn prekeys_left_after(
+        &self,
+        message: &InitialMessage,
+    ) -> Result<PreKeysLeft, KeyStoreError> {
+        let x25519 = message.one_time_prekey_id().map(|id| id.0);
+        let kem = message.kem_prekey_id().and_then(wire::one_time_kem_id).map(|id| id.0);
+        let sql = "SELECT (SELECT count(sealed) FROM one_time_prekey WHERE id > ?1),
+                          (SELECT count(sealed) FROM one_time_kem_prekey WHERE id > ?2)";
+        let left = |row: &Row<'_>| Ok(PreKeysLeft { x25519: row.get(0)?, kem: row.get(1)? });
+        self.read(|db| Ok(db.query_row(sql, [x25519, kem], left)?))
+    }
+
     /// The one-time KEM prekey that has this `id` on the servers.
     pub(crate) fn one_time_kem_prekey(
         &self,

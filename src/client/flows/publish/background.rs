@@ -20,7 +20,7 @@ const RECONNECT: Backoff =
 /// A stream that lasted this long resets the pauses.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Pauses before a maintenance that has failed is tried again.
-const AFTER_FAILURE: Backoff =
+pub(super) const AFTER_FAILURE: Backoff =
     Backoff { first: Duration::from_secs(5), cap: Duration::from_secs(10 * 60) };
 /// Shortest time from one run to the next.
 const RUN_EVERY: Duration = Duration::from_secs(1);

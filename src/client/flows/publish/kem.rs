@@ -1,11 +1,9 @@
 //! The pool of one-time KEM prekeys. It is smaller than the pool for X25519, because a key has 1,568 bytes instead of
 //! 32, and because the last-resort KEM prekey stands in when it is empty.
 
-use bytes::Bytes;
 use oncekey_api::{
     Code,
     device::{Pool, Status},
-    path,
 };
 use oncekey_types::{OneTimePreKeyId, PreKeyKind, limits};
 
@@ -16,7 +14,7 @@ use crate::{
         ask::{BestAnswer, is_refused_with},
     },
     keystore::{KemPreKeyRecord, KeyStoreError},
-    protocol::{Method, Progress, Upload},
+    protocol::{Progress, Upload},
     transport::{CallError, Transport},
 };
 
@@ -33,9 +31,7 @@ impl<T: Transport> Client<T> {
         if self.config.one_time_kem_prekeys == 0 {
             return Ok(None);
         }
-        let path = path::prekeys(self.user(), self.address().device());
-        let path = format!("{path}?kind={}", PreKeyKind::MlKem1024);
-        let call = self.signed_call(Method::Get, path, Bytes::new());
+        let call = self.status_call(PreKeyKind::MlKem1024);
         let view = |answer: Result<Status, CallError>| async move {
             let pool = answer?.pool;
             Ok((pool, self.lacks_kem_secret(&pool, progress).await))
@@ -88,9 +84,14 @@ impl<T: Transport> Client<T> {
         Ok(())
     }
 
-    /// Whether half of the keys are gone, or the pool is at the servers' watermark.
+    /// Whether the pool is at this device's watermark or at the servers'.
     pub(super) fn is_kem_pool_low(&self, pool: &Pool) -> bool {
-        pool.count <= pool.low_watermark.max(self.config.one_time_kem_prekeys / 2)
+        pool.count <= pool.low_watermark.max(self.kem_watermark())
+    }
+
+    /// Three quarters of the pool, because holders of the access key get only its upper half.
+    pub(super) fn kem_watermark(&self) -> u32 {
+        self.config.one_time_kem_prekeys.saturating_mul(3) / 4
     }
 
     /// Adds keys to a pool that has `count`, up to the configured number but not above `most`. Keys that senders take

@@ -5,7 +5,11 @@ use std::time::Duration;
 use oncekey_api::device::{Pool, Status};
 use oncekey_types::{Epoch, SignedPreKeyId, limits};
 
-use super::{WriteError, status::PendingReset, write::Intent};
+use super::{
+    WriteError,
+    status::PendingReset,
+    write::{Intent, Listing},
+};
 use crate::{
     flows::{Client, ListError},
     keystore::KeyStoreError,
@@ -15,6 +19,13 @@ use crate::{
 
 /// Longest time between two polls.
 const POLL_EVERY: Duration = Duration::from_secs(6 * 60 * 60);
+
+/// When the signed prekey is replaced.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Rotation {
+    WhenDue,
+    Now,
+}
 
 /// What one run of [`Client::maintain`] has done, and when the next one is due.
 #[derive(Debug)]
@@ -50,6 +61,19 @@ impl<T: Transport> Client<T> {
     /// old copy, it fails with [`KeyStoreRolledBack`](WriteError::KeyStoreRolledBack) before it uploads
     /// anything.
     pub async fn maintain(&self) -> Result<Option<MaintenanceResult>, WriteError> {
+        let Some(result) = Box::pin(self.maintain_keys(Rotation::WhenDue)).await? else {
+            return Ok(None);
+        };
+        self.check_lists().await?;
+        self.report_if_due().await;
+        Ok(Some(result))
+    }
+
+    /// The part of [`maintain`](Self::maintain) that asks about no other user.
+    pub(crate) async fn maintain_keys(
+        &self,
+        rotation: Rotation,
+    ) -> Result<Option<MaintenanceResult>, WriteError> {
         let _writing = self.lock_writes().await?;
         // This comes first, so that no error of a server prevents it.
         self.drop_expired_secrets().await?;
@@ -69,7 +93,8 @@ impl<T: Transport> Client<T> {
         let mut pool = status.pool;
         let mut rotated = None;
         let is_lost = pool.signed_prekey < self.state().await?.current;
-        if is_lost || self.due_in(pool.signed_prekey).await?.is_zero() {
+        if rotation == Rotation::Now || is_lost || self.due_in(pool.signed_prekey).await?.is_zero()
+        {
             pool = self.write_pool(Intent::Rotate).await?;
             rotated = pool.signed_prekey;
         }
@@ -89,8 +114,6 @@ impl<T: Transport> Client<T> {
             Box::pin(self.maintain_kem(kem_pool)).await?;
         }
         let due = self.due_in(pool.signed_prekey).await?;
-        self.check_lists().await?;
-        self.report_if_due().await;
         Ok(Some(MaintenanceResult {
             rotated,
             added: pool.count.saturating_sub(count),
@@ -119,8 +142,7 @@ impl<T: Transport> Client<T> {
                 self.check_and_repair(before.epoch).await?
             }
             Err(WriteError::Forgotten) => {
-                let target = usize::try_from(self.config.pool.target).unwrap_or(limits::POOL_MAX);
-                self.publish_as(target, true).await?;
+                self.publish_as(self.pool_target(), Listing::AddToNewest).await?;
                 self.registered(before.epoch).await?
             }
             registered => registered?,

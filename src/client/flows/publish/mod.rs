@@ -3,7 +3,8 @@
 //! `status` reads what the servers have, `write` changes the device's keys, and `devices` changes the list. `maintain`
 //! refills and rotates keys when that is due, `background` runs it regularly, and `report` reports failed handshakes.
 //! `access_key` sets the key with which contacts ask about the user without a name. `rollback` repairs what the servers
-//! have lost if all of them were started on old disks. `reset` replaces the account key.
+//! have lost if all of them were started on old disks. `reset` replaces the account key. `upload` sends one-time
+//! prekeys, and `refill` does that in the background when first messages have used them.
 
 mod access_key;
 mod background;
@@ -11,12 +12,16 @@ mod devices;
 mod error;
 mod kem;
 mod maintain;
+mod refill;
 mod report;
 mod reset;
 mod rollback;
 mod status;
+mod upload;
 mod write;
 
 pub use error::WriteError;
 pub use maintain::MaintenanceResult;
+pub(crate) use maintain::Rotation;
+pub(crate) use refill::Refiller;
 use status::StatusReport;

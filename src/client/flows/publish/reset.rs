@@ -9,7 +9,7 @@ use oncekey_api::device::Status;
 use oncekey_types::TimestampMs;
 use oncekey_x3dh::keys::AccountKeyPair;
 
-use super::WriteError;
+use super::{WriteError, write::Listing};
 use crate::{
     flows::{Client, ListError, client::os_random},
     keystore::KeyStoreError,
@@ -33,7 +33,7 @@ impl<T: Transport> Client<T> {
         one_time_prekeys: usize,
     ) -> Result<Option<TimestampMs>, WriteError> {
         let _writing = self.lock_writes().await?;
-        self.publish_as(one_time_prekeys, false).await?;
+        self.publish_as(one_time_prekeys, Listing::Unchanged).await?;
         // Of a list of another key, only the position and the hash are used.
         let shown = self.unchecked_own_list().await?;
         if !self.is_retry_of_finished_reset(shown.as_ref()).await? {

@@ -2,15 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use futures_util::future::join;
 use oncekey_api::{
     device::{Pool, StartOver, Status},
-    path,
     user::User,
 };
 use oncekey_types::{
-    DeviceId, Epoch, HashedAccessKey, OneTimePreKeyId, RegistrationId, TimestampMs,
+    DeviceId, Epoch, HashedAccessKey, OneTimePreKeyId, PreKeyKind, RegistrationId, TimestampMs,
 };
 use parking_lot::Mutex;
 
@@ -21,7 +19,7 @@ use crate::{
         ask::{is_of_another_key, is_unregistered, registered_user},
     },
     keystore::KeyStoreError,
-    protocol::{DeviceState, Method, PinnedDeviceList, issued_up_to, wire},
+    protocol::{DeviceState, PinnedDeviceList, issued_up_to, wire},
     transport::{CallError, Transport},
 };
 
@@ -155,8 +153,7 @@ impl<T: Transport> Client<T> {
             is_older && !known.is_from_before(Some(status.epoch))
         };
         let statuses = &Mutex::new(Vec::new());
-        let path = path::prekeys(self.user(), self.address().device());
-        let call = self.signed_call(Method::Get, path, Bytes::new());
+        let call = self.status_call(PreKeyKind::X25519);
         let view = |answer: Result<Status, CallError>| async move {
             let status = answer?;
             statuses.lock().push(status.clone());

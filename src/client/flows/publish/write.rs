@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use oncekey_api::{
     Code,
-    device::{Pool, Register, Registered},
+    device::{Pool, Register, Registered, Status},
     path,
 };
 use oncekey_types::{RegistrationId, Seq, key::DeviceList, limits};
+use serde::de::DeserializeOwned;
 
 use super::WriteError;
 use crate::{
@@ -28,6 +29,10 @@ use crate::{
     },
     transport::{Call, CallError, Transport},
 };
+
+/// One-time prekeys in the registration of a messenger. It has 6 kB then, which take seconds even on the slowest link.
+const FIRST_PREKEYS: usize = 16;
+const DAMAGED: KeyStoreError = KeyStoreError::Damaged { record: "pending write" };
 
 /// What a write should achieve. If the servers refuse the write as out of date, a new one is built from this.
 #[derive(Clone, Copy)]
@@ -46,8 +51,16 @@ pub(super) struct Registration {
     known: Option<RegistrationId>,
     /// The registration that the servers are expected to have under this number.
     follows: Option<RegistrationId>,
-    /// Whether a device with the account key adds itself to the device list.
-    is_listed: bool,
+    listing: Listing,
+}
+
+/// Whether a device with the account key adds itself to the device list when it registers, and to which.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Listing {
+    Unchanged,
+    AddToNewest,
+    /// The caller has just read the list.
+    AddToPinned,
 }
 
 /// What became of a write that was delivered.
@@ -66,45 +79,64 @@ impl<T: Transport> Client<T> {
     /// more than [configured](crate::Config::one_time_kem_prekeys). May be repeated at will.
     pub async fn publish(&self, one_time_prekeys: usize) -> Result<Registered, WriteError> {
         let _writing = self.lock_writes().await?;
-        let registered = self.publish_as(one_time_prekeys, true).await?;
+        let registered = self.publish_as(one_time_prekeys, Listing::AddToNewest).await?;
         // From its first proof on, the device notices false lists of its user in the transparency log.
         self.check_lists().await?;
         Ok(registered)
     }
 
-    /// Publishes while the caller holds the write lock. If the device has the account key and `is_listed` is set, a
-    /// registration also adds it to its user's device list.
+    /// Registers the device with a few one-time prekeys, unless it is registered. The caller has just read the own user's
+    /// device list, and [maintains](Self::maintain) the device next.
+    pub(crate) async fn register(&self) -> Result<(), WriteError> {
+        let _writing = self.lock_writes().await?;
+        let one_time_prekeys = self.pool_target().min(FIRST_PREKEYS);
+        self.ensure_registered(one_time_prekeys, Listing::AddToPinned).await.map(drop)
+    }
+
+    pub(crate) fn pool_target(&self) -> usize {
+        usize::try_from(self.config.pool.target).unwrap_or(limits::POOL_MAX)
+    }
+
+    /// Publishes while the caller holds the write lock.
     pub(super) async fn publish_as(
         &self,
         one_time_prekeys: usize,
-        is_listed: bool,
+        listing: Listing,
     ) -> Result<Registered, WriteError> {
-        let before = self.state().await?;
-        self.resend_pending().await?;
         let target = one_time_prekeys.min(limits::POOL_MAX);
-        let known = self.state().await?.registration;
-        let (mut pool, kem_count, existing) = match self.check_and_repair(before.epoch).await {
-            Ok(Some(shown)) => {
-                (shown.server.pool, shown.kem_count(), Some(shown.server.registration))
-            }
-            Ok(None) | Err(WriteError::Forgotten) => {
-                // In a restored cluster, a new device would otherwise make and upload all its keys twice.
-                if let (None, Some(epoch)) = (known, self.transport.epoch()) {
-                    self.enter_epoch(epoch).await?;
-                }
-                let one_time_prekeys = target.min(limits::UPLOAD_MAX);
-                let register = Registration { one_time_prekeys, known, follows: None, is_listed };
-                (self.write_pool(Intent::Register(register)).await?, 0, None)
-            }
-            Err(error) => return Err(error),
-        };
-        self.fill(target, &mut pool).await?;
+        let (mut registered, kem_count) =
+            self.ensure_registered(target.min(limits::UPLOAD_MAX), listing).await?;
+        self.fill(target, &mut registered.pool).await?;
         self.fill_kem(kem_count, target).await?;
         self.drop_expired_secrets().await?;
-        match existing.or(self.state().await?.registration) {
-            Some(registration) => Ok(Registered { registration, pool }),
-            None => Err(KeyStoreError::Stale.into()),
+        Ok(registered)
+    }
+
+    /// Returns the registration, and how many one-time KEM prekeys it has.
+    async fn ensure_registered(
+        &self,
+        one_time_prekeys: usize,
+        listing: Listing,
+    ) -> Result<(Registered, u32), WriteError> {
+        let before = self.state().await?;
+        self.resend_pending().await?;
+        let known = self.state().await?.registration;
+        match self.check_and_repair(before.epoch).await {
+            Ok(Some(shown)) => {
+                let Status { registration, pool, .. } = shown.server;
+                return Ok((Registered { registration, pool }, shown.kem_count()));
+            }
+            Ok(None) | Err(WriteError::Forgotten) => {}
+            Err(error) => return Err(error),
         }
+        // In a restored cluster, a new device would otherwise make and upload all its keys twice.
+        if let (None, Some(epoch)) = (known, self.transport.epoch()) {
+            self.enter_epoch(epoch).await?;
+        }
+        let register = Registration { one_time_prekeys, known, follows: None, listing };
+        let pool = self.write_pool(Intent::Register(register)).await?;
+        let registration = self.state().await?.registration.ok_or(KeyStoreError::Stale)?;
+        Ok((Registered { registration, pool }, 0))
     }
 
     /// Registers in place of the device's `current` registration, which replaces its signed prekey and empties its pools.
@@ -113,8 +145,12 @@ impl<T: Transport> Client<T> {
         current: RegistrationId,
     ) -> Result<(), WriteError> {
         let known = self.state().await?.registration;
-        let register =
-            Registration { one_time_prekeys: 0, known, follows: Some(current), is_listed: false };
+        let register = Registration {
+            one_time_prekeys: 0,
+            known,
+            follows: Some(current),
+            listing: Listing::Unchanged,
+        };
         self.write(Intent::Register(register)).await.map(drop)
     }
 
@@ -231,11 +267,7 @@ impl<T: Transport> Client<T> {
 
     /// Makes a write, stores it, sends it and settles it; again when it was out of date, or when another
     /// process was faster.
-    async fn write(&self, intent: Intent) -> Result<Option<Pool>, WriteError> {
-        let mut follows = match intent {
-            Intent::Register(register) => register.follows,
-            _ => None,
-        };
+    async fn write(&self, mut intent: Intent) -> Result<Option<Pool>, WriteError> {
         let mut attempts = 0;
         while attempts < limits::RESYNCS_MAX {
             let state = self.state().await?;
@@ -245,7 +277,7 @@ impl<T: Transport> Client<T> {
                 // Another process has registered the device.
                 return Ok(Some(self.own_status().await?.server.pool));
             }
-            let prepared = self.prepare(intent, &state, follows).await?;
+            let prepared = self.prepare(intent, &state).await?;
             let write = prepared.write.clone();
             match self.run_on_store(move |store| store.stage(&prepared)).await {
                 Err(KeyStoreError::Stale) => {
@@ -269,7 +301,14 @@ impl<T: Transport> Client<T> {
             }
             match self.deliver(&state, &write).await? {
                 Delivery::Done(pool) => return Ok(pool),
-                Delivery::OutOfDate { current, .. } => follows = current,
+                Delivery::OutOfDate { current, .. } => {
+                    if let Intent::Register(register) = &mut intent {
+                        register.follows = current;
+                        if register.listing == Listing::AddToPinned {
+                            register.listing = Listing::AddToNewest;
+                        }
+                    }
+                }
             }
             attempts += 1;
         }
@@ -280,10 +319,9 @@ impl<T: Transport> Client<T> {
         &self,
         intent: Intent,
         state: &DeviceState,
-        follows: Option<RegistrationId>,
     ) -> Result<PreparedWrite, WriteError> {
         let device_list = match intent {
-            Intent::Register(register) if register.is_listed => self.next_device_list().await?,
+            Intent::Register(register) => self.next_device_list(register.listing).await?,
             _ => None,
         };
         let (device, state) = (Arc::clone(&self.device), state.clone());
@@ -292,9 +330,13 @@ impl<T: Transport> Client<T> {
         let prepared = blocking(move || {
             let at = Signing { now, lifetimes: &lifetimes, rng: &mut os_random() };
             Ok(match intent {
-                Intent::Register(register) => {
-                    device.register(&state, follows, register.one_time_prekeys, device_list, at)
-                }
+                Intent::Register(register) => device.register(
+                    &state,
+                    register.follows,
+                    register.one_time_prekeys,
+                    device_list,
+                    at,
+                ),
                 Intent::Rotate => device.rotate(&state, at),
                 Intent::Replenish(upload) => device.upload(&state, upload, at.rng),
                 Intent::ReplenishKem(upload) => device.upload_kem(&state, upload, at.rng),
@@ -305,11 +347,15 @@ impl<T: Transport> Client<T> {
     }
 
     /// The user's next device list, when this device has the account key and is not in it.
-    async fn next_device_list(&self) -> Result<Option<DeviceList>, WriteError> {
+    async fn next_device_list(&self, listing: Listing) -> Result<Option<DeviceList>, WriteError> {
         if self.device.account().is_none() {
             return Ok(None);
         }
-        let current = self.own_device_list().await?;
+        let current = match listing {
+            Listing::Unchanged => return Ok(None),
+            Listing::AddToNewest => self.own_device_list().await?,
+            Listing::AddToPinned => self.pinned_list(self.user()).await?,
+        };
         let change = ListChange::Add(Box::new(self.listed()));
         match self.device.next_device_list(current.as_ref(), &change) {
             // Its user has accepted another account key, so another device has to add this one.
@@ -330,7 +376,11 @@ impl<T: Transport> Client<T> {
                 .send::<Registered>(&call)
                 .await
                 .map(|reply| (WriteOutcome::Registered(reply.registration), Some(reply.pool))),
-            WriteKind::Rotate | WriteKind::Replenish => {
+            WriteKind::Replenish => {
+                let upload = body_of(write)?;
+                self.upload(&call, &upload).await.map(|pool| (WriteOutcome::Accepted, Some(pool)))
+            }
+            WriteKind::Rotate => {
                 self.send::<Pool>(&call).await.map(|pool| (WriteOutcome::Accepted, Some(pool)))
             }
             WriteKind::Remove => match self.send::<()>(&call).await {
@@ -353,11 +403,9 @@ impl<T: Transport> Client<T> {
 
     /// Pins the device list of an accepted registration, so that the device can put back the very list that peers know.
     async fn pin_registered_list(&self, write: &PendingWrite) -> Result<(), KeyStoreError> {
-        let damaged = || KeyStoreError::Damaged { record: "pending write" };
-        let Register { device_list, epoch, .. } =
-            serde_json::from_slice(&write.body).map_err(|_| damaged())?;
+        let Register { device_list, epoch, .. } = body_of(write)?;
         let Some(list) = device_list else { return Ok(()) };
-        let list = PinnedDeviceList::from_wire(&list, self.user()).map_err(|_| damaged())?;
+        let list = PinnedDeviceList::from_wire(&list, self.user()).map_err(|_| DAMAGED)?;
         let user = self.user().clone();
         let now = self.now();
         match self
@@ -430,4 +478,8 @@ impl<T: Transport> Client<T> {
         };
         self.signed_call(method, path, write.body.clone().into())
     }
+}
+
+fn body_of<B: DeserializeOwned>(write: &PendingWrite) -> Result<B, KeyStoreError> {
+    serde_json::from_slice(&write.body).map_err(|_| DAMAGED)
 }

@@ -98,7 +98,9 @@ impl<T: Transport> Messenger<T> {
         for request in &requests {
             fetching.push(self.start_sessions(request, early.remove(request.lookup.user())));
         }
-        at_once(fetching).await.into_iter().collect()
+        let started = at_once(fetching).await;
+        self.rescheduled.notify_waiters();
+        started.into_iter().collect()
     }
 
     async fn plan_first_round(

@@ -88,8 +88,11 @@ impl<T: Transport> Messenger<T> {
     /// While other devices of the user are registered, they may object. Then this returns the time until which they may;
     /// call it again at that time. Once it has returned `None`, the next call begins another reset.
     pub async fn reset_account_key(&self) -> Result<Option<TimestampMs>, Error> {
-        let waits_until =
-            self.client.reset_account_key(self.pool_target()).await.map_err(Error::of_write)?;
+        let waits_until = self
+            .client
+            .reset_account_key(self.client.pool_target())
+            .await
+            .map_err(Error::of_write)?;
         self.refresh_own_user().await?;
         Ok(waits_until)
     }

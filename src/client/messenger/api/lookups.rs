@@ -205,13 +205,19 @@ impl<T: Transport> Messenger<T> {
         if user == self.me() && !all.is_empty() {
             self.adopt_next_access_key().await?;
         }
-        Ok(all.iter().map(|(number, processed)| (*number, self.count_failure(processed))).collect())
+        Ok(all.iter().map(|(number, processed)| (*number, self.note_outcome(processed))).collect())
     }
 
-    /// Counts a failed handshake for the device's report, and returns the outcome for the application.
-    pub(super) fn count_failure(&self, processed: &Processed) -> Received {
+    /// Counts a failed handshake for the device's report, schedules what the envelope has made due, and returns the outcome for the application.
+    pub(super) fn note_outcome(&self, processed: &Processed) -> Received {
         if let Some(failure) = processed.failure {
             self.client.count(failure);
+        }
+        if let Some(left) = processed.prekeys_left {
+            self.refiller.note(&self.client, left);
+        }
+        if matches!(processed.received, Received::Held(_)) {
+            self.rescheduled.notify_waiters();
         }
         processed.received
     }

@@ -9,7 +9,7 @@ use oncekey_types::{TextError, UserId};
 use oncekey_x3dh::Address;
 
 use crate::{
-    flows::{Client, Config, NewDevice, blocking},
+    flows::{Client, Config, NewDevice, Refiller, blocking},
     keystore::{Export, KeyStoreError, SqliteKeyStore, StoreSecret},
     messenger::{
         Error,
@@ -27,13 +27,19 @@ use crate::{
 /// [crate's page](crate) has a whole conversation.
 ///
 /// A call that has failed can be repeated, and its future can be dropped at any time. No call blocks its thread: the key store runs on
-/// the blocking threads of tokio. Tasks may share a messenger.
+/// the blocking threads of tokio. Tasks may share a messenger. When first messages have used its prekeys, it refills them in a
+/// task of its own.
 ///
 /// Dropping a messenger closes it. That waits for a transaction that is still running, and releases all locks on the folder.
 pub struct Messenger<T = HttpTransport> {
     pub(in crate::messenger) client: Arc<Client<T>>,
     /// Held while the own access key is compared with the servers' or replaced.
     pub(super) access_key_lock: tokio::sync::Mutex<()>,
+    /// Held while the device registers. Unlike the client's write lock, it is free while the pools are filled.
+    pub(super) registration_lock: tokio::sync::Mutex<()>,
+    pub(super) refiller: Refiller,
+    /// Says that a message or a held envelope has got a new time for its next attempt.
+    pub(super) rescheduled: tokio::sync::Notify,
     _folder_lock: FolderLock,
 }
 
@@ -111,6 +117,9 @@ impl<T: Transport> Messenger<T> {
         Ok(Self {
             client: Arc::new(client.with_config(config)),
             access_key_lock: tokio::sync::Mutex::default(),
+            registration_lock: tokio::sync::Mutex::default(),
+            refiller: Refiller::default(),
+            rescheduled: tokio::sync::Notify::new(),
             _folder_lock: lock,
         })
     }

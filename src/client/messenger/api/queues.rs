@@ -99,7 +99,7 @@ impl<T: Transport> Messenger<T> {
                 if next_key().await? != next_before {
                     self.adopt_next_access_key().await?;
                 }
-                Ok(self.count_failure(&processed))
+                Ok(self.note_outcome(&processed))
             }
         }
     }

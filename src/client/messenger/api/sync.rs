@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use oncekey_types::limits;
+use futures_util::future::join;
+use oncekey_types::RegistrationId;
 
 use super::{Messenger, lookups::Wait};
 use crate::{
-    flows::{ListError, WriteError},
+    flows::{ListError, Rotation, WriteError},
     messenger::Error,
     protocol::{DeviceListRefused, Reason},
     transport::Transport,
@@ -19,6 +20,9 @@ impl<T: Transport> Messenger<T> {
     /// It registers the device, refills and rotates its prekeys, and erases old secrets. It checks each contact once a
     /// day and an unverified one each time, reads envelopes that were held, and sends again what has no receipt. The first device of a user creates the
     /// account key.
+    ///
+    /// The first call uploads about 110 kB. After the first 12 kB, the device can be written to, and other calls work beside
+    /// this one, or after it has failed or was dropped.
     ///
     /// # Errors
     ///
@@ -51,11 +55,38 @@ impl<T: Transport> Messenger<T> {
         self.publish().await.map(drop)
     }
 
-    /// Publishes if the device has never been in a state to send.
+    /// Replaces the signed prekey and the last-resort KEM prekey now, as [`sync`](Self::sync) does when they are
+    /// [due](crate::config::Lifetimes::rotate_after_s). Sessions go on, and the old secrets are
+    /// [kept for a while](crate::config::Lifetimes::retain_for_s) for first messages that are on their way.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`sync`](Self::sync). The keys may have been replaced nevertheless; it does no harm to repeat the call.
+    pub async fn rotate_signed_prekey(&self) -> Result<(), Error> {
+        self.ensure_published().await?;
+        match Box::pin(self.client.maintain_keys(Rotation::Now)).await {
+            Ok(Some(_)) => Ok(()),
+            // A new registration has a new signed prekey.
+            Ok(None) => Box::pin(self.register_and_fill()).await.map(drop),
+            Err(error) => self.fail_maintenance(error).await,
+        }
+    }
+
+    /// Makes a new device able to send. It neither fills the pools nor waits for a task that does.
     pub(super) async fn ensure_published(&self) -> Result<(), Error> {
-        let is_listed = self.transaction(|step| step.is_listed()).await?;
-        if !is_listed || self.client.state().await?.registration.is_none() {
-            Box::pin(self.publish()).await?;
+        if self.registration().await?.is_none() {
+            Box::pin(self.register(None)).await?;
+            self.refiller.request(&self.client);
+            return Box::pin(self.check_own_user()).await;
+        }
+        if !self.transaction(|step| step.is_listed()).await? {
+            return Box::pin(self.publish()).await.map(drop);
+        }
+        // The call that has registered a first device may still be running, or was dropped.
+        if self.client.device.account().is_some()
+            && self.transaction(|step| step.tx.own_state()).await?.access_key.is_none()
+        {
+            self.try_to_agree_on_access_key().await?;
         }
         Ok(())
     }
@@ -69,17 +100,45 @@ impl<T: Transport> Messenger<T> {
 
     /// Registers or maintains the device, and returns the time until that is due again.
     async fn publish(&self) -> Result<Duration, Error> {
-        let next_run_after = match Box::pin(self.client.maintain()).await {
-            Ok(Some(maintained)) => maintained.next_run_after,
-            Ok(None) => Box::pin(self.register()).await?,
-            Err(error) if error.is_retryable() => return Err(Error::of_write(error)),
-            // The servers refuse a device that was removed in several ways. Its list says what has happened.
-            Err(error) => {
-                self.refresh_own_user().await?;
-                let is_listed = self.transaction(|step| step.is_listed()).await?;
-                return Err(if is_listed { Error::of_write(error) } else { Error::NotPaired });
+        if self.registration().await?.is_none() {
+            // A device that cannot register must still erase the secrets of an earlier registration.
+            self.client.drop_expired_secrets().await?;
+            return Box::pin(self.register_and_fill()).await;
+        }
+        match Box::pin(self.client.maintain()).await {
+            Ok(Some(maintained)) => {
+                self.check_own_user().await?;
+                Ok(maintained.next_run_after)
             }
-        };
+            Ok(None) => Box::pin(self.register_and_fill()).await,
+            Err(error) => self.fail_maintenance(error).await,
+        }
+    }
+
+    /// The servers refuse a device that was removed in several ways. Its list says what has happened.
+    async fn fail_maintenance<R>(&self, error: WriteError) -> Result<R, Error> {
+        if !error.is_retryable() {
+            self.refresh_own_user().await?;
+            if !self.transaction(|step| step.is_listed()).await? {
+                return Err(Error::NotPaired);
+            }
+        }
+        Err(Error::of_write(error))
+    }
+
+    async fn register_and_fill(&self) -> Result<Duration, Error> {
+        self.register(self.registration().await?).await?;
+        // Messages need only the check, so it does not wait for the uploads.
+        let checking = Box::pin(self.check_own_user());
+        let (checked, maintained) = join(checking, Box::pin(self.client.maintain())).await;
+        let maintained =
+            maintained.and_then(|maintained| maintained.ok_or(WriteError::Contradicted));
+        let next_run_after = maintained.map_err(Error::of_write)?.next_run_after;
+        checked.map(|()| next_run_after)
+    }
+
+    /// Checks that this device is on its user's list, and agrees with the servers on the access key.
+    async fn check_own_user(&self) -> Result<(), Error> {
         self.refresh_own_user().await?;
         if self.client.trust(self.me()).await?.failure().is_some()
             && let Err(ListError::Call(error)) = self.client.read_own_user().await
@@ -94,12 +153,19 @@ impl<T: Transport> Messenger<T> {
             // The check has tried this, but has kept quiet about a failure.
             self.agree_on_access_key().await?;
         }
-        Ok(next_run_after)
+        Ok(())
     }
 
     /// Registers a device that is on its user's list, or is its user's first. Any other would only hand out prekeys that
-    /// every sender refuses, and a removed one must not come back by itself.
-    async fn register(&self) -> Result<Duration, Error> {
+    /// every sender refuses, and a removed one must not come back by itself. The caller has found that the servers lack the
+    /// `known` registration.
+    async fn register(&self, known: Option<RegistrationId>) -> Result<(), Error> {
+        let _registering = self.registration_lock.lock().await;
+        let current = self.registration().await?;
+        if current.is_some() && current != known {
+            // Another task has registered the device, and may be filling its pools.
+            return Ok(());
+        }
         let own = self.client.trust(self.me()).await?;
         let is_being_paired = own.pairing_secret().is_some() || own.verified_account().is_some();
         match self.client.own_device_list().await {
@@ -112,14 +178,10 @@ impl<T: Transport> Messenger<T> {
             }
             Err(error) => return Err(Error::of_list(error)),
         }
-        self.client.publish(self.pool_target()).await.map_err(Error::of_write)?;
-        let maintained = Box::pin(self.client.maintain())
-            .await
-            .and_then(|maintained| maintained.ok_or(WriteError::Contradicted));
-        Ok(maintained.map_err(Error::of_write)?.next_run_after)
+        self.client.register().await.map_err(Error::of_write)
     }
 
-    pub(super) fn pool_target(&self) -> usize {
-        usize::try_from(self.client.config.pool.target).unwrap_or(limits::POOL_MAX)
+    async fn registration(&self) -> Result<Option<RegistrationId>, Error> {
+        Ok(self.client.state().await?.registration)
     }
 }

@@ -1,19 +1,45 @@
 //! Waits until the next sync is due.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
+
+use futures_util::future::select;
 
 use super::Messenger;
 use crate::{platform::timeout, transport::Subscribe};
 
 impl<T: Subscribe> Messenger<T> {
-    /// Waits for the time that [`sync`](Self::sync) has returned. Returns earlier if the servers report that prekeys run
-    /// low, that the signed prekey is due, or that the user's devices have changed. Call `sync` next.
+    /// Waits for the time that [`sync`](Self::sync) has returned. Call `sync` next.
+    ///
+    /// It returns earlier when an unsent message or a held envelope is due for another attempt, even if it came after that
+    /// `sync`. It also does if the servers report that prekeys run low, that the signed prekey is due, or that the user's
+    /// devices have changed.
     ///
     /// If events keep coming, the time between two early returns doubles from a second up to five minutes. While the
     /// servers cannot be reached, it only waits. Dropping the future loses no event, but each call opens an event
     /// stream, so keep the future across the turns of a `select!` loop.
     pub async fn wait_for_sync(&self, after: Duration) {
-        // A sync is due whether an event or the timeout ends the wait.
-        let _ = timeout(after, Box::pin(self.client.wait_until_woken())).await;
+        // The child of a fork has no timer that works, and `sync` reports that.
+        if self.client.store.check_process().is_err() {
+            return;
+        }
+        let due = pin!(self.wait_until_due());
+        let event = Box::pin(self.client.wait_until_woken());
+        // A sync is due whatever ends the wait.
+        let _ = timeout(after, select(due, event)).await;
+    }
+
+    async fn wait_until_due(&self) {
+        loop {
+            let rescheduled = self.rescheduled.notified();
+            match self.transaction(|step| step.next_sync(&[])).await {
+                Ok(due_in) => {
+                    if timeout(due_in, rescheduled).await.is_err() {
+                        return;
+                    }
+                }
+                // An early sync would only meet the same error, and the application's loop would spin.
+                Err(_) => rescheduled.await,
+            }
+        }
     }
 }

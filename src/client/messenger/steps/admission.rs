@@ -8,6 +8,7 @@ use oncekey_types::UserId;
 use oncekey_x3dh::{
     Failure,
     envelope::{self, EnvelopeError},
+    message::InitialMessage,
 };
 
 use super::{
@@ -17,7 +18,7 @@ use super::{
 use crate::{
     flows::{ReceiveError, open_handshake},
     keystore::{
-        SqliteKeyStore,
+        PreKeysLeft, SqliteKeyStore,
         queues::{Held, HeldId, NewHeld},
     },
     messenger::items::Received,
@@ -52,6 +53,8 @@ pub(in crate::messenger) struct Processed {
     pub(in crate::messenger) received: Received,
     /// A failed handshake is counted for the device's report.
     pub(in crate::messenger) failure: Option<Failure>,
+    /// What a first message has left in the pools.
+    pub(in crate::messenger) prekeys_left: Option<PreKeysLeft>,
 }
 
 /// Access keys from held envelopes, and these envelopes.
@@ -63,7 +66,7 @@ pub(in crate::messenger) struct HeldKeys {
 
 impl From<Received> for Processed {
     fn from(received: Received) -> Self {
-        Self { received, failure: None }
+        Self { received, failure: None, prekeys_left: None }
     }
 }
 
@@ -115,7 +118,9 @@ impl Local {
         let now = store.time().now;
         match open_handshake(store, &self.device, self.lifetimes, first, HANDSHAKE_AD, now) {
             Ok(Some((opened, signed_prekey))) => {
-                arriving.handshake = Some(NewHandshake { opened, signed_prekey })
+                let Ok(message) = InitialMessage::from_bytes(first) else { return Ok(()) };
+                let prekeys_left = store.prekeys_left_after(&message)?;
+                arriving.handshake = Some(NewHandshake { opened, signed_prekey, prekeys_left });
             }
             Ok(None) => {}
             Err(ReceiveError::Store(error)) => return Err(error),
@@ -267,10 +272,12 @@ impl Step<'_> {
         Arriving { from, packet, handshake, failure }: Arriving,
         gate: &Gate,
     ) -> Result<Processed> {
+        let prekeys_left = handshake.as_ref().map(|handshake| handshake.prekeys_left);
         let received = self.read(gate, &from, packet.body, handshake)?;
         Ok(Processed {
             received,
             failure: failure.filter(|_| received == Received::ResendRequested),
+            prekeys_left: prekeys_left.filter(|_| received == Received::Decrypted),
         })
     }
 }

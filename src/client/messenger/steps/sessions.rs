@@ -13,7 +13,7 @@ use super::step::{DAY, Result, Step};
 use crate::{
     flows::{CheckedBundle, os_random},
     keystore::{
-        KeyStoreError, Role,
+        KeyStoreError, PreKeysLeft, Role,
         queues::{Delivery, RatchetSession},
     },
     protocol::{
@@ -30,6 +30,7 @@ const REPAIR_WINDOW: Duration = DAY.saturating_mul(7);
 pub(super) struct NewHandshake {
     pub(super) opened: Opened,
     pub(super) signed_prekey: SignedPreKeyPair,
+    pub(super) prekeys_left: PreKeysLeft,
 }
 
 /// The session for the next transmission of a message.
@@ -138,7 +139,7 @@ impl Step<'_> {
         &self,
         from: &PeerDevice,
         ciphertext: &Ciphertext,
-        NewHandshake { opened, signed_prekey }: NewHandshake,
+        NewHandshake { opened, signed_prekey, .. }: NewHandshake,
     ) -> Result<Option<Zeroizing<Vec<u8>>>> {
         if *opened.sender() != from.address() {
             return Ok(None);

@@ -6,6 +6,7 @@ mod clocks;
 mod conversations;
 mod hostile;
 mod later_version;
+mod prekeys;
 #[cfg(target_os = "linux")]
 mod processes;
 mod rounds;

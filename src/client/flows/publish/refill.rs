@@ -1,0 +1,82 @@
+//! Refills the pools when first messages show that they run low.
+//!
+//! A task does that, so that no call waits for an upload. A refill names its device, and the first message before it has
+//! caused an anonymous lookup of its sender. So the task waits for a random time, or a node could pair the two. It stops
+//! waiting in a burst of first messages, which would empty the pools, and in which several senders are looked up.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use futures_util::future::select;
+use tokio::sync::watch;
+
+use super::{Rotation, background::AFTER_FAILURE};
+use crate::{
+    flows::Client,
+    keystore::PreKeysLeft,
+    platform::{spawn, timeout},
+    transport::{Transport, http::Backoff},
+};
+
+const DELAY_MIN: Duration = Duration::from_secs(5);
+/// The random part of the delay. It grows while refills fail.
+const DELAY: Backoff = Backoff { first: Duration::from_secs(25), ..AFTER_FAILURE };
+/// So many first messages end the delay. Fewer missing keys than this are left to the regular maintenance.
+const BURST: u32 = 4;
+
+/// Starts its task when that is first needed, and ends it when it is dropped.
+#[derive(Default)]
+pub(crate) struct Refiller {
+    /// How often a refill has been requested.
+    requests: watch::Sender<u64>,
+}
+
+impl Refiller {
+    /// Requests a refill if a first message has left a pool at its watermark.
+    pub(crate) fn note<T: Transport>(&self, client: &Arc<Client<T>>, left: PreKeysLeft) {
+        let is_low = |count: u32, watermark: u32, target: u32| {
+            count <= watermark && target.saturating_sub(count) >= BURST
+        };
+        let config = &client.config;
+        if is_low(left.x25519, config.pool.watermark, config.pool.target)
+            || is_low(left.kem, client.kem_watermark(), config.one_time_kem_prekeys)
+        {
+            self.request(client);
+        }
+    }
+
+    pub(crate) fn request<T: Transport>(&self, client: &Arc<Client<T>>) {
+        // The closure holds the lock of the channel, so two callers cannot both start a task.
+        self.requests.send_modify(|requests| {
+            if self.requests.is_closed() {
+                drop(spawn(run(Arc::clone(client), self.requests.subscribe(), *requests)));
+            }
+            *requests += 1;
+        });
+    }
+}
+
+async fn run<T: Transport>(client: Arc<Client<T>>, requests: watch::Receiver<u64>, served: u64) {
+    let mut owner = requests.clone();
+    let dropped = pin!(async { while owner.changed().await.is_ok() {} });
+    select(dropped, Box::pin(serve(&client, requests, served))).await;
+}
+
+async fn serve<T: Transport>(
+    client: &Client<T>,
+    mut requests: watch::Receiver<u64>,
+    mut served: u64,
+) {
+    while requests.wait_for(|count| *count > served).await.is_ok() {
+        for failures in 0.. {
+            let burst = requests.wait_for(|count| *count >= served + u64::from(BURST));
+            drop(timeout(DELAY_MIN + DELAY.jittered(failures), burst).await);
+            served = *requests.borrow();
+            let Err(error) = client.maintain_keys(Rotation::WhenDue).await else { break };
+            tracing::debug!(%error, "the prekeys were not refilled");
+            // The next sync meets such an error again, and reports it.
+            if !error.is_retryable() {
+                break;
+            }
+        }
+    }
+}
