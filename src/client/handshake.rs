@@ -62,7 +62,8 @@
 //!    which the servers recognize it if it arrives twice.
 //! 3. `keystore/device.rs` stores the write with the new secrets, so the servers never have a key whose secret is lost.
 //! 4. `flows/ask.rs` sends it until two nodes acknowledge it, because one could acknowledge it and drop it. If the
-//!    outcome is unknown, the write stays stored for step 1.
+//!    outcome is unknown, the write stays stored for step 1. For one-time prekeys, `flows/publish/upload.rs` asks the second
+//!    node only whether it has them.
 //!
 //! # How a fetch works
 //!

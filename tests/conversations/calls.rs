@@ -174,7 +174,8 @@ impl World {
 
     fn choose_conditions(&mut self, id: Id) -> Conditions {
         let after = self.rng.random_range(0..8);
-        let loss = self.pick(&[Loss::RequestsAfter(after), Loss::ResponsesAfter(after)]);
+        let loss =
+            self.pick(&[Loss::RequestsAfter(after), Loss::ResponsesAfter(after), Loss::Uploads]);
         let loss = self.chance(self.faults.network_losses).then_some(loss);
         let install = &self.installs[id];
         match install.owner {

@@ -54,6 +54,8 @@ pub(crate) enum Outage {
 pub(crate) enum Loss {
     RequestsAfter(usize),
     ResponsesAfter(usize),
+    /// It carries all but the uploads that fill the pools.
+    Uploads,
 }
 
 impl Conditions {

@@ -70,6 +70,8 @@ impl Link {
 
     pub(crate) fn set(&self, conditions: Conditions) {
         *self.conditions.lock() = conditions;
+        // The requests of a refill since the last call do not count for the next one.
+        self.traffic.lock().requests = 0;
     }
 
     pub(crate) fn take_traffic(&self) -> Traffic {
@@ -92,6 +94,10 @@ impl Link {
         let conditions = *self.conditions.lock();
         let number = self.note(&request);
         let is_lost = matches!(conditions.loss, Some(Loss::RequestsAfter(last)) if number > last);
+        let is_upload = request.uri().path().ends_with("/one-time-prekeys");
+        if is_upload && conditions.loss == Some(Loss::Uploads) {
+            return None;
+        }
         if is_lost || !conditions.reaches(node) {
             return None;
         }

@@ -4,6 +4,7 @@
 //! or false keys, so they would hide bugs if they were in every run.
 
 mod attackers;
+mod prekeys;
 mod surroundings;
 mod users;
 
@@ -57,6 +58,8 @@ const OPTIONAL: &[Kind] = kinds![
     users::end_sessions: 1,
     users::change_secret: 1,
     users::save_or_restore: 2,
+    prekeys::rotate_signed_prekey: 1,
+    prekeys::drain_pool: 2,
     surroundings::outage: 3,
     surroundings::weeks_pass: 1,
     surroundings::back_up_or_restore_cluster: 2,
@@ -93,6 +96,9 @@ impl World {
     /// Nobody knows anybody yet, and Alice may have a second device.
     async fn begin(&mut self) {
         for user in USERS {
+            if self.chance(0.2) {
+                Box::pin(prekeys::install_on_bad_link(self, user)).await;
+            }
             self.account(user, Owner::User).await;
         }
         self.pass(SECOND).await;
