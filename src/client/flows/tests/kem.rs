@@ -52,11 +52,11 @@ async fn each_handshake_has_its_own_kem_prekey_until_the_last_resort_stands_in()
 }
 
 #[tokio::test]
-async fn the_pool_is_refilled_when_half_is_gone_and_every_upload_fits_into_a_request() {
+async fn the_pool_is_refilled_when_a_quarter_is_gone_and_every_upload_fits_into_a_request() {
     let world = world(Config::default().one_time_kem_prekeys);
     let (alice, bob) = (world.device("alice", 1), world.device("bob", 1));
-    bob.publish(22).await.unwrap();
-    for (before, after) in [(21, 21), (20, 40)] {
+    bob.publish(32).await.unwrap();
+    for (before, after) in [(31, 31), (30, 40)] {
         fetch(&alice, "bob").await.unwrap();
         assert_eq!(kem_count(&bob).await, before);
         bob.maintain().await.unwrap().unwrap();

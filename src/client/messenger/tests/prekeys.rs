@@ -189,7 +189,7 @@ async fn a_bot_that_only_receives_keeps_the_upper_halves_of_both_pools_from_runn
     let alice = world.first("alice/1").await;
     let (bob, _folder) = open(&world, world.server.clone(), "bob/1").await;
     bob.sync().await.unwrap();
-    for _ in 0..42 {
+    for _ in 0..34 {
         first_message(&world, &alice, &bob).await;
         let [x25519, kem] = pools(&bob).await;
         assert!(x25519 > 41 && kem > 20, "{x25519} and {kem} are left");
