@@ -11,6 +11,7 @@ use oncekey_types::TimestampMs;
 use rand::RngExt as _;
 
 use crate::{
+    clock::SharedSkew,
     ledger::{Id, Memory, Screen, User},
     servers::{Conditions, LieKind, Link, Loss, Outage},
     world::{Install, Owner, World, folder},
@@ -38,14 +39,15 @@ pub(crate) async fn keys_of(messenger: &Messenger) -> Device {
 
 impl World {
     /// The preset with smaller pools, because making and checking prekeys would take most of the time.
-    pub(crate) fn config(&self, preset: Preset) -> Config {
+    pub(crate) fn config(&self, preset: Preset, skew: &SharedSkew) -> Config {
+        let skew = Arc::clone(skew);
         let clock = self.servers.clock;
         let config = preset.config();
         Config {
             pool: PoolPlan { watermark: 12, batch: 4, target: 16, ..config.pool },
             one_time_kem_prekeys: 2,
             tlog_policy: self.servers.tlog_policy(),
-            clock: Box::new(move || clock.now()),
+            clock: Box::new(move || skew.lock().apply(clock.now())),
             ..config
         }
     }
@@ -58,7 +60,8 @@ impl World {
         println!("  {address}#{id} is installed by {owner:?} with {preset}");
         let folder = folder();
         let link = Link::new(&self.servers, user);
-        let mut config = self.config(preset);
+        let skew = SharedSkew::default();
+        let mut config = self.config(preset, &skew);
         config.tlog_policy.take_if(|_| owner == Owner::Impostor);
         let messenger = open(folder.path(), &FIRST_SECRET, &link, &address, config).await;
         self.installs.push(Install {
@@ -72,6 +75,8 @@ impl World {
             folder,
             secret: FIRST_SECRET,
             link,
+            skew,
+            had_wrong_clock: false,
             mailbox: Vec::new(),
             added: self.now(),
             removed: None,
@@ -92,7 +97,7 @@ impl World {
 
     pub(crate) async fn restart(&mut self, id: Id) {
         println!("  {} restarts", self.name(id));
-        let config = self.config(self.installs[id].preset);
+        let config = self.config(self.installs[id].preset, &self.installs[id].skew);
         let Install { messenger, folder, secret, link, address, .. } = &mut self.installs[id];
         *messenger = None;
         *messenger = Some(open(folder.path(), secret, link, address, config).await);

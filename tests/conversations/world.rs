@@ -8,6 +8,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _}
 use tempfile::TempDir;
 
 use crate::{
+    clock::{SharedSkew, Skew},
     ledger::{Id, Ledger, Memory, Screen, User},
     servers::{Conditions, Link, Log, Servers},
 };
@@ -51,6 +52,9 @@ pub(crate) struct Install {
     pub(crate) folder: TempDir,
     pub(crate) secret: [u8; 32],
     pub(crate) link: Link,
+    pub(crate) skew: SharedSkew,
+    /// The dates of its messages may be wrong.
+    pub(crate) had_wrong_clock: bool,
     pub(crate) mailbox: Vec<Vec<u8>>,
     pub(crate) added: TimestampMs,
     pub(crate) removed: Option<TimestampMs>,
@@ -86,6 +90,10 @@ impl Install {
     /// Whether it is on its user's list and in its user's hands. The promises are made to these.
     pub(crate) fn is_honest(&self) -> bool {
         self.owner == Owner::User && self.removed.is_none()
+    }
+
+    pub(crate) fn has_wrong_clock(&self) -> bool {
+        *self.skew.lock() != Skew::None
     }
 
     pub(crate) fn is_compromised(&self) -> bool {

@@ -163,7 +163,7 @@ impl World {
         while self.read(id).await.is_none() {}
         self.note_restore(id, saved.memory);
         let is_from_copy = self.chance(0.5);
-        let config = self.config(self.installs[id].preset);
+        let config = self.config(self.installs[id].preset, &self.installs[id].skew);
         let install = &mut self.installs[id];
         install.messenger = None;
         install.secret = saved.secret;

@@ -133,7 +133,8 @@ impl World {
         };
         // A message of the device that has signed a removal names the new list, which no server can hide then.
         let sender = &self.installs[posted.from];
-        if received == Received::Decrypted && !sender.has_leaked_key && sender.restores == 0 {
+        let is_reliable = !sender.has_leaked_key && sender.restores == 0 && !sender.had_wrong_clock;
+        if received == Received::Decrypted && is_reliable {
             let removed = self.select(|install| {
                 install.primary == posted.from
                     && install.removed.is_some_and(|at| at < transmission.sent_at)

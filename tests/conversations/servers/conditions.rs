@@ -1,11 +1,15 @@
 //! How the servers treat a device. Nodes are named by their position among the endpoints.
 
+use crate::clock::Skew;
+
 /// By default, all nodes answer and are honest.
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
 pub(crate) struct Conditions {
     pub(crate) lie: Option<Lie>,
     pub(crate) outage: Option<Outage>,
     pub(crate) loss: Option<Loss>,
+    /// How the dates in the replies of each node are false.
+    pub(crate) dates: [Skew; 3],
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]

@@ -115,7 +115,8 @@ impl Link {
             return None;
         }
         // hyper has taken the date from the clock of the machine.
-        let now = UNIX_EPOCH + Duration::from_millis(self.servers.clock.now().0);
+        let date = conditions.dates[node].apply(self.servers.clock.now());
+        let now = UNIX_EPOCH + Duration::from_millis(date.0);
         response.headers_mut().insert(DATE, httpdate::fmt_http_date(now).parse().unwrap());
         response.headers_mut().remove(CONTENT_LENGTH);
         Some(response.map(whole))

@@ -44,7 +44,8 @@ fn begin_lie(world: &mut World, about: User, kind: LieKind) {
     let node = world.rng.random_range(0..ENDPOINTS.len());
     let by = world.pick(&[Liars::Follower(node), Liars::Leader(node), Liars::All]);
     let outage = world.chance(0.2).then_some(Outage::AllBut(node));
-    world.faults.servers = Conditions { lie: Some(Lie { by, about, kind }), outage, loss: None };
+    world.faults.servers =
+        Conditions { lie: Some(Lie { by, about, kind }), outage, ..Conditions::default() };
     println!("  {:?}", world.faults.servers);
 }
 

@@ -4,6 +4,7 @@
 //! or false keys, so they would hide bugs if they were in every run.
 
 mod attackers;
+mod clocks;
 mod prekeys;
 mod surroundings;
 mod users;
@@ -63,6 +64,8 @@ const OPTIONAL: &[Kind] = kinds![
     surroundings::outage: 3,
     surroundings::weeks_pass: 1,
     surroundings::back_up_or_restore_cluster: 2,
+    clocks::set_wrong_date: 4,
+    clocks::send_false_dates: 2,
     attackers::replay_envelopes: 1,
     attackers::show_false_keys: 8,
     attackers::tell_other_lie: 5,
