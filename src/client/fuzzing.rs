@@ -23,6 +23,7 @@ pub fn export_of(device: Device, list: &PinnedDeviceList) -> Export {
         highest_one_time_prekey: OneTimePreKeyId(341),
         trust: vec![own_record(&device, list)],
         own: OwnState::default(),
+        tombstones: Vec::new(),
         conversations: Vec::new(),
         device,
     }

@@ -25,6 +25,7 @@ pub(crate) enum Body {
     Message { transmission: Transmission, ciphertext: Ciphertext },
     Notice { transmission: Transmission },
     Reply { receipts: Vec<MessageId>, unreadable: Vec<(MessageId, u32)>, answers: Vec<Ciphertext> },
+    Logout,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -88,6 +89,7 @@ impl std::fmt::Display for Body {
                 write!(f, "message {:02x?}/{number} in {:02x?}", &id[..2], &ciphertext.session[..2])
             }
             Self::Notice { .. } => write!(f, "notice"),
+            Self::Logout => write!(f, "logout"),
             Self::Reply { receipts, unreadable, .. } => {
                 write!(f, "{} receipts, {} resend requests", receipts.len(), unreadable.len())
             }

@@ -1,19 +1,27 @@
-//! Access keys: setting one, and calls that carry one.
+//! Access keys: setting one, calls that carry one, and the erasure that ends one.
 
 use oncekey_api::{Problem, device};
 use oncekey_state_machine::{
-    command::{Caller, Command, PutAccessKey},
+    command::{Caller, Command, Erase, PutAccessKey},
     outcome::Refusal,
     query::{Query, QueryResult},
 };
-use oncekey_types::{CallerId, HashedAccessKey, UserId};
+use oncekey_types::{CallerId, HashedAccessKey, IdempotencyKey, UserId};
 
-use super::{Body, Inner, Owner, parse};
+use super::{Body, FakeServer, Inner, Owner, parse, user_id};
 use crate::transport::{Call, Credentials};
 
 /// The caller of all fetches with a name.
 pub(super) fn anyone() -> Caller {
     Caller::Named(CallerId::new("anyone").unwrap())
+}
+
+impl FakeServer {
+    pub(crate) fn erase(&self, user: &str) {
+        let erase =
+            Erase { user: user_id(user), idempotency_key: IdempotencyKey::new("erasure").unwrap() };
+        self.0.lock().commit(Command::Erase(erase)).unwrap();
+    }
 }
 
 impl Inner {

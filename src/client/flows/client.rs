@@ -12,7 +12,7 @@ use oncekey_x3dh::{
 use parking_lot::Mutex;
 use rand_core::UnwrapErr;
 
-use super::{Config, config::system_time, tally::Tally, wakeups::Wakeups};
+use super::{Config, config::system_time, polls::Polls, tally::Tally, wakeups::Wakeups};
 use crate::{
     keystore::{Export, KeyStoreError, SqliteKeyStore},
     platform::run_blocking,
@@ -59,6 +59,7 @@ pub struct Client<T> {
     pub(crate) config: Config,
     /// Held until a write is answered, because the key store keeps only one pending write.
     write_lock: tokio::sync::Mutex<()>,
+    pub(super) polls: Mutex<Polls>,
     pub(super) tally: Mutex<Tally>,
     pub(super) wakeups: Mutex<Wakeups>,
 }
@@ -99,6 +100,7 @@ impl<T: Transport> Client<T> {
             transport,
             config: Config::default(),
             write_lock: tokio::sync::Mutex::new(()),
+            polls: Mutex::default(),
             tally: Mutex::default(),
             wakeups: Mutex::default(),
         })
@@ -134,7 +136,16 @@ impl<T: Transport> Client<T> {
             transport.expect_epoch(&signed);
         }
         let Self { device, store, config, write_lock, tally, wakeups, .. } = self;
-        Client { device, store, transport, config, write_lock, tally, wakeups }
+        Client {
+            device,
+            store,
+            transport,
+            config,
+            write_lock,
+            polls: Mutex::default(),
+            tally,
+            wakeups,
+        }
     }
 
     /// The user who owns this device.

@@ -16,6 +16,7 @@ mod ask;
 mod client;
 mod config;
 mod contacts;
+mod polls;
 mod preset;
 mod publish;
 mod sessions;

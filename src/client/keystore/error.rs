@@ -41,6 +41,9 @@ pub enum KeyStoreError {
     /// The data key was replaced through another handle on the same file.
     #[error("the passphrase or key of the key store has changed; open it again with the new one")]
     SecretChanged,
+    /// The device has [logged out](crate::Messenger::log_out).
+    #[error("the key store was erased; open it again for a new device")]
+    Erased,
     /// A passphrase must have 1 to 1,024 bytes.
     #[error("a passphrase of {bytes} bytes is outside the limits")]
     Passphrase {

@@ -19,6 +19,7 @@ use super::{
     lock::StoreSecret,
     queues::{Conversation, OwnState, Tx},
     schema::MIGRATIONS,
+    tombstone::{self, Tombstone},
     trust,
 };
 use crate::{protocol::Device, trust::TrustRecord};
@@ -54,6 +55,7 @@ pub struct Export {
     pub(crate) highest_one_time_prekey: OneTimePreKeyId,
     pub(crate) trust: Vec<TrustRecord>,
     pub(crate) own: OwnState,
+    pub(crate) tombstones: Vec<Tombstone>,
     pub(crate) conversations: Vec<(UserId, Conversation)>,
 }
 
@@ -81,6 +83,7 @@ impl Export {
             highest_one_time_prekey: self.highest_one_time_prekey,
             trust: self.trust.clone(),
             own: self.own.clone(),
+            tombstones: self.tombstones.clone(),
             conversations: self.conversations.clone(),
         });
         let contents = contents.map_err(|_| damaged())?;
@@ -107,6 +110,7 @@ struct Contents {
     highest_one_time_prekey: OneTimePreKeyId,
     trust: Vec<TrustRecord>,
     own: OwnState,
+    tombstones: Vec<Tombstone>,
     conversations: Vec<(UserId, Conversation)>,
 }
 
@@ -139,6 +143,7 @@ fn parse(secret: &[u8]) -> Option<Export> {
         highest_one_time_prekey: contents.highest_one_time_prekey,
         trust: contents.trust,
         own: contents.own,
+        tombstones: contents.tombstones,
         conversations: contents.conversations,
     })
 }
@@ -166,6 +171,9 @@ impl SqliteKeyStore {
             for record in &export.trust {
                 trust::import(db, &export.device, record, now)?;
             }
+            for tombstone in &export.tombstones {
+                tombstone::put(db, tombstone)?;
+            }
             let own = OwnState {
                 is_current: false,
                 next: None,
@@ -192,6 +200,7 @@ fn read(db: Db<'_>) -> Result<Export, KeyStoreError> {
         highest_one_time_prekey: state.highest_one_time_prekey,
         trust: Tx(db).known_users()?,
         own: Tx(db).own_state()?,
+        tombstones: tombstone::all(db)?,
         conversations: Tx(db).conversations()?,
     })
 }

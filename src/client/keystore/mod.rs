@@ -8,7 +8,7 @@
 //! * `device` has the device's own keys and writes, and `handshake` its sessions, whose types are in `record`.
 //!   `prekeys` has its one-time KEM prekeys, and `ratchet` seals a ratchet with its peer.
 //! * `clock` keeps the confirmed time, and corrects what a wrong clock has written.
-//! * `trust` has the trust record of each user.
+//! * `trust` has the trust record of each user, and `tombstone` what stays of a forgotten one. `erase` empties the file.
 //! * `queues/` has the tables of a messenger, which combines their changes into transactions itself.
 //! * `export` makes a backup of the identity, and `export_file` locks it.
 
@@ -16,6 +16,7 @@ mod account;
 mod clock;
 mod db;
 mod device;
+mod erase;
 mod error;
 mod expiry;
 pub(crate) mod export;
@@ -30,6 +31,7 @@ mod reseal;
 mod schema;
 mod seal;
 mod store;
+mod tombstone;
 mod trust;
 
 pub use crate::protocol::SessionId;

@@ -39,6 +39,7 @@ pub(super) const SEALED_COLUMNS: &[SealedColumn] = &[
         reseal(Record::Ratchet(SessionId(row.get("id")?)))
     }),
     column("trust", "sealed", |row, reseal| reseal(Record::Trust(user(row)?))),
+    column("tombstone", "sealed", |row, reseal| reseal(Record::Tombstone(row.get("name_hash")?))),
     column("conversation", "sealed", |row, reseal| reseal(Record::Conversation(user(row)?))),
     column("own_state", "sealed", |_, reseal| reseal(Record::OwnState)),
     column("message", "payload_sealed", |row, reseal| {

@@ -60,6 +60,9 @@ impl Unlocked {
     /// because nobody could read what this one would write.
     pub(super) fn db<'a>(&'a self, connection: &'a Connection) -> Result<Db<'a>, KeyStoreError> {
         let found = pragma(connection, "user_version")?;
+        if found == 0 {
+            return Err(KeyStoreError::Erased);
+        }
         let supported = i64::from(self.version);
         if found != supported {
             return Err(KeyStoreError::Version { found, supported });

@@ -116,10 +116,15 @@ CREATE TABLE session (
     -- The session that the peer has begun at the same time, and since when a replaced session is unused.
     crossed       BLOB,
     retired_ms    INTEGER,
+    -- This device was paired again since the peer has last used the session.
+    predates_pairing INTEGER NOT NULL DEFAULT 0,
     created_ms    INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX session_opk ON session (peer_user, peer_device, opk);
+CREATE INDEX session_skipped ON session (skipped_s) WHERE skipped_s NOT NULL;
+CREATE INDEX session_retired ON session (retired_ms) WHERE retired_ms NOT NULL AND NOT ended;
+CREATE INDEX session_ended ON session (created_ms) WHERE ended;
 
 -- The trust record of each user, in JSON. The other columns only repeat what queries search for.
 CREATE TABLE trust (
@@ -130,12 +135,23 @@ CREATE TABLE trust (
     has_open_events INTEGER NOT NULL,
     -- Null while the transparency log confirms the user.
     log_checked_ms  INTEGER,
+    -- The last lookup of a user whom syncs check in turn; 0 if each sync checks the user, and null if none does.
+    looked_up_ms    INTEGER,
     sealed          BLOB    NOT NULL
 ) STRICT;
 
 CREATE INDEX trust_unknown ON trust (user) WHERE NOT is_known;
 CREATE INDEX trust_unsynced ON trust (user) WHERE is_unsynced;
 CREATE INDEX trust_new_events ON trust (user) WHERE has_new_events;
+CREATE INDEX trust_open_events ON trust (user) WHERE has_open_events;
+CREATE INDEX trust_log_checked ON trust (log_checked_ms) WHERE log_checked_ms NOT NULL;
+CREATE INDEX trust_looked_up ON trust (looked_up_ms) WHERE looked_up_ms NOT NULL;
+
+-- What stays of a forgotten user, under a keyed hash of the name.
+CREATE TABLE tombstone (
+    name_hash BLOB PRIMARY KEY,
+    sealed    BLOB NOT NULL
+) STRICT;
 
 -- The tables below are those of a messenger. queues/ has their queries, and says what the sealed records hold.
 

@@ -36,6 +36,7 @@ pub(super) enum Record<'a> {
     OneTimeKemPreKey(OneTimePreKeyId),
     Session(SessionId),
     Trust(&'a [u8]),
+    Tombstone([u8; 32]),
     Ratchet(SessionId),
     OwnState,
     Conversation(&'a [u8]),
@@ -62,6 +63,7 @@ impl Record<'_> {
             Self::OneTimePreKey(_) => (5, "one-time prekey"),
             Self::Session(_) => (6, "session"),
             Self::Trust(_) => (7, "trust record"),
+            Self::Tombstone(_) => (40, "tombstone"),
             Self::Ratchet(_) => (10, "ratchet"),
             Self::OneTimeKemPreKey(_) => (12, "one-time KEM prekey"),
             Self::OwnState => (13, "access key"),
@@ -90,6 +92,7 @@ impl Record<'_> {
             Self::Session(id) => aad.extend_from_slice(&id.0),
             Self::Ratchet(id) => aad.extend_from_slice(&id.0),
             Self::Trust(user) | Self::Conversation(user) => aad.extend_from_slice(user),
+            Self::Tombstone(name_hash) => aad.extend_from_slice(&name_hash),
             Self::OwnState => {}
             Self::Payload(id) => aad.extend_from_slice(&id.0),
             Self::Digest(id) => aad.extend_from_slice(id.as_bytes()),

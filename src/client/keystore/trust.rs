@@ -10,10 +10,14 @@ use super::{
     db::{Db, blob, int, user_of},
     device,
     seal::Record,
+    tombstone,
 };
 use crate::{
     protocol::{Device, PendingChange, PinnedDeviceList},
-    trust::{self, Context, DeviceKey, EventFilter, Evidence, Outcome, TrustRecord, Vouched},
+    trust::{
+        self, BackgroundCheck, Context, DeviceKey, EventFilter, Evidence, Outcome, TrustRecord,
+        Vouched,
+    },
 };
 
 type Result<T> = std::result::Result<T, KeyStoreError>;
@@ -97,8 +101,13 @@ impl SqliteKeyStore {
 }
 
 pub(super) fn read(db: Db<'_>, user: &UserId) -> Result<TrustRecord> {
-    let stored = select(db, "user = ?1", [user.as_str()])?.pop();
-    Ok(stored.unwrap_or_else(|| TrustRecord::new(user.clone())))
+    if let Some(stored) = select(db, "user = ?1", [user.as_str()])?.pop() {
+        return Ok(stored);
+    }
+    Ok(match tombstone::read(db, user)?.and_then(|tombstone| tombstone.blocked) {
+        Some(forgotten) => TrustRecord::blocked(user.clone(), forgotten),
+        None => TrustRecord::new(user.clone()),
+    })
 }
 
 pub(super) fn select(
@@ -139,6 +148,11 @@ pub(super) fn apply(
         if record.is_disputed() || record.pinned_identity(key.0) != Some(key.1) {
             update_sessions(db, "UPDATE session SET peer_confirmed = 0", user, key)?;
         }
+    }
+    if matches!(evidence, Evidence::PairingProof(_))
+        && record.pairing_secret() != before.pairing_secret()
+    {
+        db.execute("UPDATE session SET predates_pairing = 1 WHERE NOT ended", [])?;
     }
     if record.may_release(&before) {
         wake_queues(db, user, now)?;
@@ -191,8 +205,13 @@ pub(super) fn confirm(db: Db<'_>, vouched: &Vouched, now: TimestampMs) -> Result
 fn put(db: Db<'_>, record: &TrustRecord) -> Result<()> {
     let json = serde_json::to_vec(record).map_err(|_| KeyStoreError::Damaged { record: TRUST })?;
     let sql = "INSERT OR REPLACE INTO trust
-             (user, is_known, is_unsynced, has_new_events, has_open_events, log_checked_ms, sealed)
-         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
+             (user, is_known, is_unsynced, has_new_events, has_open_events, log_checked_ms, looked_up_ms, sealed)
+         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
+    let looked_up = match record.background_check() {
+        BackgroundCheck::Never => None,
+        BackgroundCheck::EachSync => Some(0),
+        BackgroundCheck::InTurn { last } => Some(int(last.0)),
+    };
     db.prepare_cached(sql)?.execute(params![
         record.user().as_str(),
         record.is_known(),
@@ -200,6 +219,7 @@ fn put(db: Db<'_>, record: &TrustRecord) -> Result<()> {
         !record.events(EventFilter::New).is_empty(),
         !record.events(EventFilter::Open).is_empty(),
         record.awaits_log().then_some(int(record.log_checked().0)),
+        looked_up,
         db.sealer.seal(Record::Trust(record.user().as_bytes()), &json)?
     ])?;
     Ok(())

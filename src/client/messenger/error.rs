@@ -19,6 +19,11 @@ pub enum Error {
     /// The key store cannot be opened or written: the passphrase is wrong, or the disk is full.
     #[error(transparent)]
     Store(KeyStoreError),
+    /// The device has [logged out](crate::Messenger::log_out), and its keys are erased.
+    #[error(
+        "this device has logged out; close the messenger, and open the folder again for a new device"
+    )]
+    LoggedOut,
     /// Two messengers on one folder would each show and send every message.
     #[error("another messenger has the folder open; close it first")]
     InUse,
@@ -75,7 +80,9 @@ pub enum Error {
     #[error("the pairing code is of another user's device")]
     UserMismatch,
     /// A device can neither remove nor replace itself, because its user would lose the account key.
-    #[error("that is this device, which cannot remove, replace or reject itself")]
+    #[error(
+        "that is this device, which cannot remove, replace or reject itself; log out to end it"
+    )]
     OwnDevice,
     /// The device is neither listed nor registered: its id is wrong, or it was removed before.
     #[error("the user has no such device; list the devices again")]
@@ -117,6 +124,7 @@ impl From<KeyStoreError> for Error {
     fn from(error: KeyStoreError) -> Self {
         match error {
             KeyStoreError::Forked => Self::Forked,
+            KeyStoreError::Erased => Self::LoggedOut,
             error => Self::Store(error),
         }
     }

@@ -8,7 +8,7 @@ use oncekey_x3dh::{Address, SafetyNumber};
 use crate::{
     keystore::queues::{InboxId, OutboxId},
     protocol::{Change, Reason},
-    trust::Verification,
+    trust::{TrustRecord, Verification},
 };
 
 /// Bytes that the application has to put into the mailbox of a device.
@@ -126,6 +126,7 @@ pub struct TrustEvent {
     /// What has changed.
     pub kind: TrustEventKind,
     pub(super) change: Box<Change>,
+    pub(super) is_own: bool,
 }
 
 debug_only!(TrustEvent { kind });
@@ -138,13 +139,15 @@ pub enum TrustEventKind {
     DevicesChanged {
         /// Devices that are new or reinstalled.
         added: Vec<DeviceId>,
-        /// Devices that can no longer send or receive.
+        /// Devices that can no longer send or receive, because they were removed or have logged out.
         removed: Vec<DeviceId>,
         /// Whether the added devices wait until they are accepted, as with [`Preset::SecurityFirst`](crate::Preset).
         are_waiting: bool,
     },
     /// The user has reset the account key, or somebody is intercepting. Messages to and from the user
     /// wait until it is accepted, which replaces all devices of the user, or until the servers show the old key again.
+    ///
+    /// For this device's own user it needs no decision, and lasts until this device is paired again.
     AccountChanged {
         /// The safety number after accepting. Accept only if the other user sees the same.
         safety_number: Option<SafetyNumber>,
@@ -176,6 +179,10 @@ pub enum TrustEventKind {
     /// The servers refuse the access key of an [unverified](Verification::Unverified) user, as honest ones do with a forger's.
     /// The user's messages so far may be forged. A decision changes nothing; get the user's contact code.
     AccessKeyRefused,
+    /// The user's account was erased, all its devices have logged out, or the servers have refused its access key for a day.
+    /// Messages wait, and `sync` no longer asks about the user. A decision changes nothing: get a new contact code, or
+    /// [forget](crate::Messenger::forget) the user.
+    Unreachable,
     /// One of this user's devices was removed, and what only it had decided about the user no longer holds. Verify, block or
     /// write to the user again if that was right. A decision changes nothing.
     DecisionsRevoked {
@@ -193,12 +200,13 @@ impl TrustEvent {
             TrustEventKind::DevicesChanged { added, are_waiting, .. } => {
                 *are_waiting && !added.is_empty()
             }
-            TrustEventKind::AccountChanged { .. } => true,
+            TrustEventKind::AccountChanged { .. } => !self.is_own,
             TrustEventKind::AccountKeyReset { .. }
             | TrustEventKind::AccountReplaced
             | TrustEventKind::Contradiction
             | TrustEventKind::Unconfirmed
             | TrustEventKind::AccessKeyRefused
+            | TrustEventKind::Unreachable
             | TrustEventKind::DecisionsRevoked { .. } => false,
             TrustEventKind::SessionReplaced { is_waiting, .. } => *is_waiting,
         }
@@ -206,12 +214,26 @@ impl TrustEvent {
 }
 
 /// What a device knows about a user.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct ContactInfo {
+    /// The name under which the user is written to.
+    pub user: UserId,
     /// Why the user's account key is trusted; none if no key of the user is known.
     pub verification: Option<Verification>,
     /// Whether the user is [blocked](crate::Messenger::block).
     pub is_blocked: bool,
+}
+
+debug_only!(ContactInfo { verification, is_blocked });
+
+impl ContactInfo {
+    pub(super) fn of(record: &TrustRecord) -> Self {
+        Self {
+            user: record.user().clone(),
+            verification: record.verification().filter(|_| record.is_known()),
+            is_blocked: record.is_blocked(),
+        }
+    }
 }
 
 /// A device on a user's signed list.
@@ -304,12 +326,48 @@ impl fmt::Display for UnsentRecipient {
 
 impl fmt::Display for TrustEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_own { self.describe_own(f) } else { self.describe(f) }
+    }
+}
+
+fn device_changes(added: &[DeviceId], removed: &[DeviceId]) -> String {
+    let added = added.iter().map(|device| format!("added device {device}"));
+    let removed = removed.iter().map(|device| format!("removed device {device}"));
+    Vec::from_iter(added.chain(removed)).join(" and ")
+}
+
+impl TrustEvent {
+    fn describe_own(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.kind {
+            TrustEventKind::DevicesChanged { added, removed, .. } => {
+                write!(f, "You have {}.", device_changes(added, removed))?;
+                if !added.is_empty() {
+                    f.write_str(" If that was not you, reset your account key.")?;
+                }
+                Ok(())
+            }
+            TrustEventKind::AccountChanged { .. } => f.write_str(
+                "Your account has another key. If you have reset it, pair this device again. If not, tell the service.",
+            ),
+            TrustEventKind::AccountReplaced => f.write_str("A pairing has given this device your new account key."),
+            TrustEventKind::Contradiction => f.write_str("The service has shown contradictory keys for your account."),
+            TrustEventKind::Unconfirmed => f.write_str("Your keys could not be confirmed for a day."),
+            TrustEventKind::SessionReplaced { device, .. } => write!(
+                f,
+                "Your device {device} has replaced its session. If you have not restored it, remove it."
+            ),
+            TrustEventKind::DecisionsRevoked { .. } => f.write_str(
+                "What your removed device had decided about your other devices no longer holds.",
+            ),
+            TrustEventKind::AccountKeyReset { .. } | TrustEventKind::AccessKeyRefused | TrustEventKind::Unreachable => self.describe(f),
+        }
+    }
+
+    fn describe(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let user = Escaped(self.user.as_str());
         match &self.kind {
             TrustEventKind::DevicesChanged { added, removed, .. } => {
-                let added = added.iter().map(|device| format!("added device {device}"));
-                let removed = removed.iter().map(|device| format!("removed device {device}"));
-                write!(f, "{user} has {}.", Vec::from_iter(added.chain(removed)).join(" and "))?;
+                write!(f, "{user} has {}.", device_changes(added, removed))?;
                 match self.needs_decision() {
                     true => write!(f, " Ask {user} whether that is right."),
                     false => Ok(()),
@@ -347,6 +405,9 @@ impl fmt::Display for TrustEvent {
                 f,
                 "Messages from {user} may have been forged. Ask {user} for a contact code."
             ),
+            TrustEventKind::Unreachable => {
+                write!(f, "{user} can no longer be reached. The account may have been erased.")
+            }
             TrustEventKind::DecisionsRevoked { was_verified, was_blocked } => {
                 write!(f, "What your removed device had decided about {user} no longer holds.")?;
                 if *was_verified {

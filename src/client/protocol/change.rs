@@ -67,6 +67,9 @@ pub enum Change {
     /// Only for a messenger; see [`TrustEventKind::DecisionsRevoked`](crate::TrustEventKind::DecisionsRevoked).
     #[doc(hidden)]
     DecisionsRevoked(DecisionsRevoked),
+    /// Only for a messenger; see [`TrustEventKind::Unreachable`](crate::TrustEventKind::Unreachable).
+    #[doc(hidden)]
+    Unreachable(UserId),
 }
 
 /// A device has given up a working session.
@@ -274,7 +277,7 @@ impl Change {
             Self::LogContradiction(contradiction) => contradiction.user.as_bytes(),
             Self::Unconfirmed(unconfirmed) => unconfirmed.user.as_bytes(),
             Self::Session(replaced) => replaced.user.as_bytes(),
-            Self::AccessKeyRefused(user) => user.as_bytes(),
+            Self::AccessKeyRefused(user) | Self::Unreachable(user) => user.as_bytes(),
             Self::DecisionsRevoked(revoked) => revoked.user.as_bytes(),
         }
     }
@@ -293,6 +296,7 @@ impl Change {
             | Self::LogContradiction(_)
             | Self::Unconfirmed(_)
             | Self::AccessKeyRefused(_)
+            | Self::Unreachable(_)
             | Self::DecisionsRevoked(_) => false,
         }
     }

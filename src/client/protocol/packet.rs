@@ -67,6 +67,8 @@ pub(crate) enum Body {
         /// only one side writes.
         answers: Vec<Ciphertext>,
     },
+    /// The sender has logged out. It gets no answer, and counts only while the servers do not have the sender.
+    Logout,
 }
 
 /// A message of the Double Ratchet.

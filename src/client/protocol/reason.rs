@@ -1,6 +1,11 @@
 //! Why a message has not gone from one device to another.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
+
+const HOUR: Duration = Duration::from_secs(60 * 60);
+const DAY: Duration = HOUR.saturating_mul(24);
 
 /// Why a message waits, was not delivered, or cannot be read. `Display` gives a sentence for the user.
 // The key store keeps the positions of the variants, so add new ones at the end.
@@ -17,7 +22,7 @@ pub enum Reason {
     /// A [`TrustEvent`](crate::TrustEvent) about the user waits for a decision.
     #[error("a change of the user's keys waits for your decision")]
     Undecided,
-    /// The device is on its user's list but has no usable prekeys: it was just paired, has been silent for months, or
+    /// The device is on its user's list but has no usable prekeys: it has been silent for months, or
     /// has none of the one-time prekeys that [`Config::require_opk`](crate::Config::require_opk) demands.
     #[error("the device has no usable keys on the servers")]
     NoKeys,
@@ -69,9 +74,33 @@ pub enum Reason {
     /// The envelope has no message, and its sender is not a contact.
     #[error("the sender is not a contact")]
     UnknownSender,
+    /// The device has [logged out](crate::Messenger::log_out). It stays on the list until its user removes it.
+    #[error("the device has logged out")]
+    LoggedOut,
+    /// The device is on its user's list, but unlike the user's other devices it is not registered. It was just paired, or
+    /// has logged out without telling this one.
+    #[error("the device is not registered: it is new, or has logged out")]
+    NotRegistered,
+    /// The user was known, and no device of the user is registered any more.
+    #[error("the user has logged out of all devices, or the account was erased")]
+    NoDevices,
 }
 
 impl Reason {
+    /// Whether the application hears of each message that a device misses for this reason. A logout is no failure of a
+    /// message, because the user reads it on another device.
+    pub(crate) fn is_reported(self) -> bool {
+        !matches!(self, Self::LoggedOut | Self::NotRegistered)
+    }
+
+    /// The longest pause between the attempts of a message that has `waited` for this reason. Each costs a lookup, and
+    /// whoever has been gone for a day is unlikely to come back.
+    pub(crate) fn longest_pause(self, waited: Duration) -> Duration {
+        let is_gone =
+            matches!(self, Self::NotRegistered | Self::NoDevices | Self::AccessKeyRefused);
+        if is_gone && waited >= DAY { DAY } else { HOUR }
+    }
+
     /// Whether trying again cannot help. Otherwise a messenger keeps trying for 30 days.
     pub fn is_final(self) -> bool {
         !matches!(
@@ -81,6 +110,8 @@ impl Reason {
                 | Self::Undecided
                 | Self::AccountRejected
                 | Self::NoKeys
+                | Self::NotRegistered
+                | Self::NoDevices
                 | Self::AccessKeyRefused
                 | Self::AwaitingOwnDevice
         )

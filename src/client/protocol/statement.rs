@@ -42,6 +42,28 @@ pub(crate) enum Fact {
     ListRewound(#[serde(with = "encoding")] AccountPublic, Seq),
 }
 
+impl Fact {
+    /// Whether only a deliberate decision of the user states this.
+    pub(crate) fn is_deliberate(&self) -> bool {
+        match self {
+            Self::Account(_, Basis::FirstUse | Basis::Accepted)
+            | Self::Device(_, Approval::Pending)
+            | Self::AccessKey(_)
+            | Self::Identified
+            | Self::Granted
+            | Self::List(..) => false,
+            Self::Account(_, Basis::Verified)
+            | Self::AccountRejected(_)
+            | Self::Device(_, Approval::Accepted | Approval::Rejected)
+            | Self::IdentifiedDespiteKey
+            | Self::ListRewound(..)
+            | Self::Excluded
+            | Self::Blocked
+            | Self::Unblocked => true,
+        }
+    }
+}
+
 /// Why a device takes an account key for its contact's.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Basis {

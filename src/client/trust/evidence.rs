@@ -31,6 +31,8 @@ pub(crate) enum Evidence<'a> {
 
     // From the devices of the record's user.
     Header(Header<'a>),
+    /// The device says that it has logged out.
+    Logout(&'a PeerDevice),
     /// The inbox has an item that names the user as its sender.
     MessageShown,
     /// A device has begun this session in place of a working one. Without a session, it has asked this device to begin one.

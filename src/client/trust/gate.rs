@@ -7,14 +7,25 @@ use std::{ops::Deref, time::Duration};
 
 use oncekey_types::{Seq, TimestampMs, UserId};
 
-use super::{
-    log::is_day_over,
-    record::{RETRY_MAX, TrustRecord},
-};
+use super::record::{RETRY_MAX, TrustRecord};
 use crate::protocol::{Approval, Change, PeerDevice, Reason};
 
 /// A user is looked up again before a message if the last lookup is this old.
 const REFRESH_AFTER: Duration = Duration::from_secs(10 * 60);
+/// For how long after its logout the last envelopes of a device may still arrive.
+const LOGOUT_GRACE: Duration = Duration::from_secs(60 * 60);
+
+/// When `sync` looks a user up although nobody writes. That only brings changes into the inbox sooner, because every
+/// message waits for a fresh list.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(crate) enum BackgroundCheck {
+    Never,
+    EachSync,
+    /// Such users take turns, and the one with the oldest last lookup is next.
+    InTurn {
+        last: TimestampMs,
+    },
+}
 
 /// What an envelope holds, which decides how much trust it needs.
 #[derive(Clone, Copy, PartialEq)]
@@ -59,11 +70,28 @@ impl Gate {
 
     /// Checks that `peer` may send and receive an envelope.
     pub(crate) fn check_device(&self, peer: &PeerDevice, traffic: Traffic) -> Result<(), Reason> {
+        self.check_trusted(peer, traffic)?;
+        // A device that is being paired may need the proof in a notice before it can register.
+        let may_be_pairing = self.is_own && traffic == Traffic::Control;
+        if self.has_no_devices() && !self.is_own {
+            return Err(Reason::NoDevices);
+        }
+        if self.is_logged_out(peer.device) {
+            return Err(Reason::LoggedOut);
+        }
+        if self.pin.registered.contains(&peer.device) || may_be_pairing {
+            return Ok(());
+        }
+        // The application is not told of an unregistered device, so the word of one node is not enough for that.
+        Err(if self.failure.is_none() { Reason::NotRegistered } else { Reason::NoKeys })
+    }
+
+    fn check_trusted(&self, peer: &PeerDevice, traffic: Traffic) -> Result<(), Reason> {
         let listed = self.check_listed(peer.device, peer.fingerprint());
         if listed.is_err_and(Reason::is_final) {
             return listed;
         }
-        self.check_user(traffic)?;
+        self.check_list(traffic)?;
         listed?;
         if self.is_unapproved(&peer.identity) {
             return Err(Reason::Undecided);
@@ -71,16 +99,20 @@ impl Gate {
         if traffic == Traffic::Payload && self.awaits_session_decision(peer) {
             return Err(Reason::Undecided);
         }
-        // A device that is being paired may need the proof in a notice before it can register.
-        let may_be_pairing = self.is_own && traffic == Traffic::Control;
-        if !self.pin.registered.contains(&peer.device) && !may_be_pairing {
-            return Err(Reason::NoKeys);
+        Ok(())
+    }
+
+    /// Checks that the user can be written to.
+    pub(crate) fn check_user(&self, traffic: Traffic) -> Result<(), Reason> {
+        self.check_list(traffic)?;
+        if self.has_no_devices() && !self.is_own {
+            return Err(Reason::NoDevices);
         }
         Ok(())
     }
 
     /// Checks that the pinned list may be taken for the user's devices.
-    pub(crate) fn check_user(&self, traffic: Traffic) -> Result<(), Reason> {
+    fn check_list(&self, traffic: Traffic) -> Result<(), Reason> {
         self.check_account()?;
         let failure = self.failure();
         if failure == Some(Reason::AccessKeyRefused) {
@@ -136,7 +168,12 @@ impl Gate {
         traffic: Traffic,
         arrived: TimestampMs,
     ) -> Result<(), Reason> {
-        let verdict = self.check_device(peer, traffic);
+        let verdict = match self.pin.logouts.get(&peer.device) {
+            Some(logout) if arrived <= logout.plus(LOGOUT_GRACE) => {
+                self.check_trusted(peer, traffic)
+            }
+            Some(_) | None => self.check_device(peer, traffic),
+        };
         let is_list_newer =
             self.failure.is_none() && self.last_lookup() >= Some(arrived) && !self.is_behind();
         if verdict != Err(Reason::NotListed) || is_list_newer {
@@ -160,20 +197,6 @@ impl Gate {
             .is_some_and(|failure| self.now < failure.retry_at && failure.retry_at <= latest)
     }
 
-    /// Whether `sync` looks the user up, so that changes reach the inbox even if nobody writes.
-    pub(crate) fn is_due_in_background(&self) -> bool {
-        if self.is_own || !self.is_known || self.is_blocked() || self.account().is_none() {
-            return false;
-        }
-        match (self.failure, self.pin.checked) {
-            _ if self.is_unverified() => true,
-            (Some(failure), _) if failure.reason == Reason::Unavailable => true,
-            (Some(failure), _) => self.has_access() && is_day_over(failure.retry_at, self.now),
-            (None, None) => true,
-            (None, Some(checked)) => self.has_access() && is_day_over(checked, self.now),
-        }
-    }
-
     fn awaits_session_decision(&self, peer: &PeerDevice) -> bool {
         self.has_open(|change| {
             matches!(change, Change::Session(replaced) if replaced.is_waiting && replaced.device == peer.device)
@@ -192,6 +215,24 @@ impl Gate {
 }
 
 impl TrustRecord {
+    pub(crate) fn background_check(&self) -> BackgroundCheck {
+        if !self.is_known || self.is_blocked() || self.account().is_none() || self.is_unreachable()
+        {
+            return BackgroundCheck::Never;
+        }
+        let last = self.failure.map(|failure| failure.retry_at).or(self.pin.checked);
+        let Some(last) = last else { return BackgroundCheck::EachSync };
+        let needs_user = self.has_offer() || self.is_account_rejected();
+        let awaits_confirmation = self.is_unverified() && !needs_user;
+        if awaits_confirmation || self.failure() == Some(Reason::Unavailable) {
+            BackgroundCheck::EachSync
+        } else if self.has_access() || self.is_unverified() {
+            BackgroundCheck::InTurn { last }
+        } else {
+            BackgroundCheck::Never
+        }
+    }
+
     /// Whether there is a newer list than the pinned one. It may lack a stolen device, and the servers may be hiding it.
     pub(crate) fn is_behind(&self) -> bool {
         self.missed_list().is_some() || self.has_announced_list() || self.is_list_rewound()
@@ -216,6 +257,7 @@ impl TrustRecord {
         !self.statements.facts().eq(earlier.statements.facts())
             || self.list() != earlier.list()
             || self.pin.registered != earlier.pin.registered
+            || self.pin.logouts != earlier.pin.logouts
             || self.is_disputed() != earlier.is_disputed()
             || self.failure.is_none() && earlier.failure.is_some()
             || earlier.has_open(|change| !self.has_open(|remaining| remaining == change))

@@ -26,7 +26,7 @@ pub(crate) use events::EventFilter;
 pub(crate) use evidence::{
     Context, Decision, Evidence, Header, LookupFailure, Outcome, Policy, Refusal,
 };
-pub(crate) use gate::{Gate, Traffic};
+pub(crate) use gate::{BackgroundCheck, Gate, Traffic};
 pub use log::Unconfirmed;
 pub(crate) use log::is_day_over;
 pub(crate) use lookup::{EnvelopeKey, Lookup};

@@ -1,6 +1,6 @@
 //! The record, and what can be read from it without knowing the time.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use oncekey_types::{AccessKey, DeviceId, Epoch, Seq, TimestampMs, UserId};
 use oncekey_x3dh::{
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     events::{EventFilter, Events},
-    log::LogCheck,
+    log::{LogCheck, is_day_over},
     statements::{Statements, Topic},
 };
 use crate::protocol::{
@@ -88,6 +88,8 @@ pub(super) struct Pin {
     pub(super) registered: Vec<DeviceId>,
     /// The newest list that a device of the user has named in an envelope.
     pub(super) announced: Option<ListPosition>,
+    /// The listed devices that have said that they log out, and when that has arrived.
+    pub(super) logouts: BTreeMap<DeviceId, TimestampMs>,
 }
 
 /// A device's word about which list is its user's current one.
@@ -131,6 +133,13 @@ impl TrustRecord {
             pairing_secret: None,
             events: Events::default(),
         }
+    }
+
+    /// The record of a user who was blocked and then forgotten at that time.
+    pub(crate) fn blocked(user: UserId, forgotten: TimestampMs) -> Self {
+        let mut record = Self::new(user);
+        record.statements.state(Fact::Blocked, forgotten);
+        record
     }
 
     pub(crate) fn user(&self) -> &UserId {
@@ -225,6 +234,27 @@ impl TrustRecord {
         Ok(())
     }
 
+    /// Whether a device has said that it logs out, and the servers confirm it. Neither can silence the device alone.
+    pub(crate) fn is_logged_out(&self, device: DeviceId) -> bool {
+        let is_unregistered = self.pin.checked.is_some() && !self.pin.registered.contains(&device);
+        self.pin.logouts.contains_key(&device) && is_unregistered
+    }
+
+    /// Whether the servers have none of the listed devices.
+    pub(crate) fn has_no_devices(&self) -> bool {
+        self.list().is_some() && self.pin.checked.is_some() && self.pin.registered.is_empty()
+    }
+
+    /// Whether the user seems to be gone. Servers refuse the access key of an erased user like one that was rotated, so a
+    /// refusal counts only after a day in which the new key could arrive.
+    pub(super) fn is_unreachable(&self) -> bool {
+        let is_refused = self.failure.is_some_and(|failure| {
+            failure.reason == Reason::AccessKeyRefused
+                && is_day_over(failure.since, failure.retry_at)
+        });
+        is_refused || self.has_no_devices()
+    }
+
     /// Whether the user has rejected this key, or has yet to accept it.
     pub(crate) fn is_unapproved(&self, identity: &IdentityPublic) -> bool {
         let approval = self.statements.approval(Fingerprint::of(identity));
@@ -277,7 +307,8 @@ impl TrustRecord {
 
     pub(crate) fn awaits_log(&self) -> bool {
         let is_open = self.log.unconfirmed_since.is_some() || self.log.is_disputed();
-        is_open && self.is_known && !self.is_blocked()
+        let is_gone = self.has_access() && self.is_unreachable();
+        is_open && self.is_known && !self.is_blocked() && !is_gone
     }
 
     /// Whether the cluster, which is in `epoch`, was restored from a backup since it showed the pinned list. Then an
@@ -302,6 +333,11 @@ impl TrustRecord {
     /// Whether the user's other devices have yet to be sent the [statements](Self::statements).
     pub(crate) fn is_unsynced(&self) -> bool {
         self.is_known && self.statements.is_unsynced
+    }
+
+    /// The clocks of the user's deliberate decisions, by which these are recognized when they come again.
+    pub(crate) fn decision_clocks(&self) -> Vec<u64> {
+        self.statements.decision_clocks()
     }
 
     pub(crate) fn statements(&self) -> Vec<Statement> {

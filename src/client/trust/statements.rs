@@ -140,6 +140,11 @@ impl Statements {
         self.entries.iter().map(|entry| entry.fact)
     }
 
+    pub(super) fn decision_clocks(&self) -> Vec<u64> {
+        let decisions = self.entries.iter().filter(|entry| entry.fact.is_deliberate());
+        decisions.map(|entry| entry.clock).collect()
+    }
+
     pub(super) fn own_facts(&self) -> impl Iterator<Item = Fact> {
         let own = self.entries.iter().filter(|entry| entry.source == Source::ThisDevice);
         own.map(|entry| entry.fact)
@@ -150,20 +155,15 @@ impl Statements {
         let highest = self.highest_clock(topic_of(&fact));
         let holds = self.latest(topic_of(&fact)) == Some(fact);
         let clock = match fact {
+            _ if fact.is_deliberate() => {
+                now.0.min(CLOCK_PLAUSIBLE_MAX).max(highest + DECISION_STEP)
+            }
             Fact::Account(_, Basis::FirstUse)
             | Fact::Device(_, Approval::Pending)
             | Fact::Identified => 0,
             Fact::AccessKey(_) | Fact::Granted if holds => highest,
             Fact::List(..) => highest,
-            Fact::Account(_, Basis::Accepted) | Fact::AccessKey(_) | Fact::Granted => highest + 1,
-            Fact::Account(_, Basis::Verified)
-            | Fact::AccountRejected(_)
-            | Fact::Device(_, Approval::Accepted | Approval::Rejected)
-            | Fact::IdentifiedDespiteKey
-            | Fact::ListRewound(..)
-            | Fact::Excluded
-            | Fact::Blocked
-            | Fact::Unblocked => now.0.min(CLOCK_PLAUSIBLE_MAX).max(highest + DECISION_STEP),
+            _ => highest + 1,
         };
         let is_news = !self.entries.iter().any(|entry| entry.fact == fact && entry.clock == clock);
         self.is_unsynced |= is_news;

@@ -54,7 +54,7 @@ impl World {
             Body::Reply { answers, .. } => {
                 answers.iter().for_each(|answer| self.check_message_key(from, answer))
             }
-            Body::Notice { .. } => {}
+            Body::Notice { .. } | Body::Logout => {}
         }
     }
 

@@ -72,6 +72,9 @@ impl<T: Transport> Client<T> {
             return Ok(Some(list));
         }
         let has_objected = self.object_to(device).await;
+        if has_objected {
+            self.notice_start_over(None).await?;
+        }
         if !has_objected || self.device.account().is_some() {
             match self.change_devices(&change).await {
                 Ok(list) => {

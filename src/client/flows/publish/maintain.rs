@@ -165,6 +165,7 @@ impl<T: Transport> Client<T> {
         if shown.is_agreed {
             self.run_on_store(move |store| store.note_issued(shown.issued)).await?;
         }
+        self.polls.lock().maintained = shown.is_agreed.then(|| shown.server.clone());
         if shown.reset == PendingReset::Absent {
             self.notice_start_over(None).await?;
         }

@@ -5,13 +5,16 @@
 //! `access_key` sets the key with which contacts ask about the user without a name. `rollback` repairs what the servers
 //! have lost if all of them were started on old disks. `reset` replaces the account key. `upload` sends one-time
 //! prekeys, and `refill` does that in the background when first messages have used them.
+//! `poll` spares an idle device most of its maintenance, and `logout` ends the device.
 
 mod access_key;
 mod background;
 mod devices;
 mod error;
 mod kem;
+mod logout;
 mod maintain;
+mod poll;
 mod refill;
 mod report;
 mod reset;

@@ -267,7 +267,7 @@ impl<T: Transport> Client<T> {
 
     /// Makes a write, stores it, sends it and settles it; again when it was out of date, or when another
     /// process was faster.
-    async fn write(&self, mut intent: Intent) -> Result<Option<Pool>, WriteError> {
+    pub(super) async fn write(&self, mut intent: Intent) -> Result<Option<Pool>, WriteError> {
         let mut attempts = 0;
         while attempts < limits::RESYNCS_MAX {
             let state = self.state().await?;

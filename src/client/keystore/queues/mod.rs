@@ -2,8 +2,9 @@
 //! reached through an open transaction, a [`Tx`], and the messenger decides what belongs into one.
 //!
 //! `state` has what is known about users, `sessions` the ratchets, `outgoing` the messages that wait for a receipt,
-//! `incoming` those that have arrived, and `held` the envelopes that wait for trust.
+//! `incoming` those that have arrived, and `held` the envelopes that wait for trust. `forget` takes a user out of all.
 
+mod forget;
 mod held;
 mod incoming;
 mod outgoing;

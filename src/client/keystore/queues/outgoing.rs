@@ -141,8 +141,14 @@ impl Tx<'_> {
 
     /// Whether a delivery to `user` is due that has waited for the keys of a device.
     pub(crate) fn awaits_keys(self, user: &UserId, now: TimestampMs) -> Result<bool> {
-        let sql = "SELECT 1 FROM delivery WHERE user = ?1 AND due_ms <= ?2 AND reason = ?3 LIMIT 1";
-        let with = params![user.as_str(), int(now.0), *encode(&Reason::NoKeys)];
+        let sql = "SELECT 1 FROM delivery WHERE user = ?1 AND due_ms <= ?2 AND reason IN (?3, ?4, ?5) LIMIT 1";
+        let with = params![
+            user.as_str(),
+            int(now.0),
+            *encode(&Reason::NoKeys),
+            *encode(&Reason::NotRegistered),
+            *encode(&Reason::NoDevices)
+        ];
         Ok(self.0.row(sql, with, |_| Ok(()))?.is_some())
     }
 
@@ -217,7 +223,7 @@ impl Tx<'_> {
         self.erase_if_done(delivery.message)
     }
 
-    fn erase_if_done(self, message: i64) -> Result<()> {
+    pub(super) fn erase_if_done(self, message: i64) -> Result<()> {
         let sql = "UPDATE message SET payload_sealed = NULL WHERE number = ?1
              AND NOT EXISTS (SELECT 1 FROM delivery WHERE message = ?1 AND NOT failed)";
         self.run(sql, [message]).map(drop)

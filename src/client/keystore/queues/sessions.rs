@@ -117,6 +117,23 @@ impl Tx<'_> {
         self.0.rows(&sql, [], |row| self.session_of(row))
     }
 
+    /// Whether this device was paired again since `peer` has last used any session with it.
+    pub(crate) fn sessions_predate_pairing(self, peer: &PeerDevice) -> Result<bool> {
+        let sql = format!(
+            "SELECT min(predates_pairing) IS 1 FROM session WHERE {WITH_PEER} AND NOT ended"
+        );
+        let with = params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes()];
+        Ok(self.0.query_row(&sql, with, |row| row.get(0))?)
+    }
+
+    pub(crate) fn mark_used_by_peer(self, id: SessionId) -> Result<()> {
+        self.run(
+            "UPDATE session SET predates_pairing = 0 WHERE id = ?1 AND predates_pairing",
+            [id.0],
+        )
+        .map(drop)
+    }
+
     pub(crate) fn has_sessions(self, user: &UserId) -> Result<bool> {
         let sql = "SELECT 1 FROM session WHERE peer_user = ?1 AND NOT ended LIMIT 1";
         Ok(self.0.row(sql, [user.as_bytes()], |_| Ok(()))?.is_some())

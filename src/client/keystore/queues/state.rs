@@ -1,6 +1,6 @@
 //! What a messenger keeps about users and about itself.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use oncekey_types::{AccessKey, DeviceId, IdempotencyKey, Seq, TimestampMs, UserId};
 use rusqlite::{Row, params};
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{QUEUE, Result, Tx};
 use crate::{
     keystore::{
-        db::{blob, user_of},
+        db::{blob, int, user_of},
         seal::Record,
         trust,
     },
@@ -53,6 +53,8 @@ pub(crate) struct OwnState {
     pub(crate) partial_snapshot: Option<PartialSnapshot>,
     /// The devices that may have missed a sync message, and get a snapshot when they are next heard from.
     pub(crate) lagging_devices: Vec<DeviceId>,
+    /// When idle contacts were looked up in the last day.
+    pub(crate) idle_checks: Vec<TimestampMs>,
 }
 
 /// A key that becomes the user's when the servers show its hash.
@@ -95,6 +97,27 @@ impl Tx<'_> {
 
     pub(crate) fn known_users(self) -> Result<Vec<TrustRecord>> {
         trust::select(self.0, "is_known", [])
+    }
+
+    /// The users besides `me` whom each sync looks up.
+    pub(crate) fn unchecked_users(self, me: &UserId) -> Result<Vec<UserId>> {
+        self.users("SELECT user FROM trust WHERE looked_up_ms = 0 AND user != ?1", [me.as_str()])
+    }
+
+    /// The users besides `me` whose last lookup was not in `recent`, the oldest first. A later one is from a wrong clock.
+    pub(crate) fn idle_users(
+        self,
+        me: &UserId,
+        recent: Range<TimestampMs>,
+        limit: usize,
+    ) -> Result<Vec<UserId>> {
+        let sql = "SELECT user, looked_up_ms FROM trust WHERE looked_up_ms BETWEEN 1 AND ?2 AND user != ?1
+             UNION ALL SELECT user, looked_up_ms FROM trust WHERE looked_up_ms > ?3 AND user != ?1
+             ORDER BY 2 LIMIT ?4";
+        self.users(
+            sql,
+            params![me.as_str(), int(recent.start.0), int(recent.end.0), int(limit as u64)],
+        )
     }
 
     pub(crate) fn unsynced_users(self) -> Result<Vec<TrustRecord>> {

@@ -16,9 +16,34 @@ use crate::{
 impl<T: Transport> Messenger<T> {
     /// What this device knows about a user. Asks no server.
     pub async fn contact(&self, user: &str) -> Result<ContactInfo, Error> {
-        let record = self.client.trust(&UserId::new(user)?).await?;
-        let verification = record.verification().filter(|_| record.is_known());
-        Ok(ContactInfo { verification, is_blocked: record.is_blocked() })
+        Ok(ContactInfo::of(&self.client.trust(&UserId::new(user)?).await?))
+    }
+
+    /// The other users whose keys this device knows or who are blocked, sorted by name. Asks no server.
+    pub async fn contacts(&self) -> Result<Vec<ContactInfo>, Error> {
+        let mut records = self.transaction(|step| step.tx.known_users()).await?;
+        records.retain(|record| record.user() != self.me());
+        records.retain(|record| record.account().is_some() || record.is_blocked());
+        Ok(records.iter().map(ContactInfo::of).collect())
+    }
+
+    /// Erases a user from this device: the name, the keys and all decisions about them, the sessions, and what is in the inbox
+    /// or waits to be sent. A [block](Self::block) stays until `unblock`. Asks no server, and rewrites the key store's file.
+    ///
+    /// The user's other devices are not told, because a stolen one must not be able to erase what they have verified. A new
+    /// message from or to the user, or a new decision on one of them, makes the user a new contact here. The user is then
+    /// told that the sessions were replaced.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::OwnUser`].
+    pub async fn forget(&self, user: &str) -> Result<(), Error> {
+        let user = self.other_user(user)?;
+        self.with_store(move |local, store| {
+            local.transact(store, |step| step.tx.forget_user(&local.device, &user, step.now))?;
+            store.vacuum()
+        })
+        .await
     }
 
     /// The code with which others verify this user, and begin a conversation without telling the servers who they are.

@@ -1,5 +1,7 @@
 //! The user's own devices, and the sessions of this one.
 
+use std::sync::Arc;
+
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 
 use super::Messenger;
@@ -80,6 +82,35 @@ impl<T: Transport> Messenger<T> {
         self.client.remove_device(device).await.map_err(Error::of_write)?;
         drop(agreeing);
         self.refresh_own_user().await
+    }
+
+    /// Ends this device, with no other one at hand: takes it off the servers, and erases all that is in its folder. Read the
+    /// inbox before. **Empty the outbox next:** it tells the contacts and the user's other devices, and is only in memory.
+    /// Other calls fail with [`Error::LoggedOut`] from then on. Drop the messenger to wipe its keys from memory; then
+    /// [`open`](Self::open) creates a new device in the folder.
+    ///
+    /// The device's decisions hold, and it stays on the signed list, until the first device [removes](Self::remove_device) it.
+    /// **If this is the first device, the account key is erased,** and adding or removing a device takes a
+    /// [`backup`](Self::backup) or a [reset](Self::reset_account_key).
+    ///
+    /// # Errors
+    ///
+    /// After [`Error::Servers`], nothing is erased. Repeat the call, or delete the folder and remove the device from the first one.
+    pub async fn log_out(&self) -> Result<(), Error> {
+        let is_logged_in = self.last_envelopes.lock().is_none();
+        if is_logged_in {
+            let _unregistered =
+                Box::pin(self.client.unregister()).await.map_err(Error::of_write)?;
+            let last_envelopes = Arc::clone(&self.last_envelopes);
+            self.with_store(move |local, store| {
+                let envelopes = local.transact(store, |step| step.announce_logout())?;
+                store.erase()?;
+                *last_envelopes.lock() = Some(envelopes);
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(self.client.run_on_store(|store| store.vacuum()).await?)
     }
 
     /// Gives the user a new account key with this device as the only one, because the old key is lost or has leaked. The token

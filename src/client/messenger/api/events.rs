@@ -35,10 +35,23 @@ impl<T: Transport> Messenger<T> {
         let mut events = Vec::new();
         for pending in self.with_store(move |_, store| store.trust_events(filter)).await? {
             let Some(user) = pending.change.user_id() else { continue };
+            let is_own = user == *self.me();
+            if is_own && self.is_own_reset(&pending.change).await? {
+                continue;
+            }
             let kind = self.kind_of(&pending.change).await?;
-            events.push(TrustEvent { user, kind, change: Box::new(pending.change) });
+            events.push(TrustEvent { user, kind, change: Box::new(pending.change), is_own });
         }
         Ok(events)
+    }
+
+    /// Whether the servers show the key of an interrupted reset of this device, which the next sync finishes.
+    async fn is_own_reset(&self, change: &Change) -> Result<bool, Error> {
+        let Change::Account(AccountChanged { offered: Some(offered), .. }) = change else {
+            return Ok(false);
+        };
+        let next = self.client.run_on_store(|store| store.next_account()).await?;
+        Ok(next.is_some_and(|next| next.public() == offered.account()))
     }
 
     async fn kind_of(&self, change: &Change) -> Result<TrustEventKind, Error> {
@@ -63,6 +76,7 @@ impl<T: Transport> Messenger<T> {
                 was_blocked: revoked.was_blocked,
             },
             Change::AccessKeyRefused(_) => TrustEventKind::AccessKeyRefused,
+            Change::Unreachable(_) => TrustEventKind::Unreachable,
             Change::Unconfirmed(_) => TrustEventKind::Unconfirmed,
             Change::Contradiction(ListContradiction { kind: Contradiction::Replaced, .. }) => {
                 TrustEventKind::AccountReplaced

@@ -7,12 +7,13 @@ use std::{
 
 use oncekey_types::{TextError, UserId};
 use oncekey_x3dh::Address;
+use parking_lot::Mutex;
 
 use crate::{
     flows::{Client, Config, NewDevice, Refiller, blocking},
     keystore::{Export, KeyStoreError, SqliteKeyStore, StoreSecret},
     messenger::{
-        Error,
+        Envelope, Error,
         steps::{Local, Step},
     },
     platform::FolderLock,
@@ -33,6 +34,8 @@ use crate::{
 /// Dropping a messenger closes it. That waits for a transaction that is still running, and releases all locks on the folder.
 pub struct Messenger<T = HttpTransport> {
     pub(in crate::messenger) client: Arc<Client<T>>,
+    /// The outbox of a device that has logged out.
+    pub(super) last_envelopes: Arc<Mutex<Option<Vec<Envelope>>>>,
     /// Held while the own access key is compared with the servers' or replaced.
     pub(super) access_key_lock: tokio::sync::Mutex<()>,
     /// Held while the device registers. Unlike the client's write lock, it is free while the pools are filled.
@@ -116,6 +119,7 @@ impl<T: Transport> Messenger<T> {
         let (client, lock) = opened.await?.ok_or(Error::InUse)?;
         Ok(Self {
             client: Arc::new(client.with_config(config)),
+            last_envelopes: Arc::default(),
             access_key_lock: tokio::sync::Mutex::default(),
             registration_lock: tokio::sync::Mutex::default(),
             refiller: Refiller::default(),

@@ -75,6 +75,9 @@ impl<T: Transport> Messenger<T> {
     /// later: each call leaves out the devices that are no longer trusted. It may ask the key servers, but does not fail
     /// if they are down.
     pub async fn outbox(&self) -> Result<Vec<Envelope>, Error> {
+        if let Some(envelopes) = &*self.last_envelopes.lock() {
+            return Ok(envelopes.clone());
+        }
         self.deliver_due().await?;
         self.transaction(|step| step.outbox()).await
     }
@@ -119,6 +122,9 @@ impl<T: Transport> Messenger<T> {
     /// What there is to show: first the trust events, then the rest in the order in which it has arrived. Store or show each
     /// item, then call [`acknowledge`](Self::acknowledge). Asks no server.
     pub async fn inbox(&self) -> Result<Vec<Item>, Error> {
+        if self.last_envelopes.lock().is_some() {
+            return Ok(Vec::new());
+        }
         let mut items = Vec::from_iter(
             self.list_events(EventFilter::New).await?.into_iter().map(Item::TrustEvent),
         );
@@ -150,6 +156,10 @@ impl<T: Transport> Messenger<T> {
     /// [`mark_sent`](Self::mark_sent) for the bindings, whose applications cannot hold a value of Rust.
     #[doc(hidden)]
     pub async fn mark_sent_by_number(&self, number: i64) -> Result<(), Error> {
+        if let Some(envelopes) = &mut *self.last_envelopes.lock() {
+            envelopes.retain(|envelope| envelope.number.0 != number);
+            return Ok(());
+        }
         self.transaction(move |step| step.mark_sent(OutboxId(number))).await
     }
 

@@ -17,7 +17,7 @@ impl<T: Transport> Messenger<T> {
     /// Does all that is due, and returns the time after which to call it again: at most an hour. Call it also at every
     /// start, best after the waiting envelopes are received. Then read the inbox and empty the outbox.
     ///
-    /// It registers the device, refills and rotates its prekeys, and erases old secrets. It checks each contact once a
+    /// It registers the device, refills and rotates its prekeys, and erases old secrets. It checks five idle contacts a
     /// day and an unverified one each time, reads envelopes that were held, and sends again what has no receipt. The first device of a user creates the
     /// account key.
     ///
@@ -32,7 +32,7 @@ impl<T: Transport> Messenger<T> {
     /// * [`Error::Token`]: log the user in again.
     /// * [`Error::Servers`]: call it again in a minute. Conversations go on meanwhile.
     pub async fn sync(&self) -> Result<Duration, Error> {
-        let published = Box::pin(self.publish()).await;
+        let published = Box::pin(self.poll_or_publish()).await;
         self.transaction(|step| step.clean_up()).await?;
         let wait = match published {
             Ok(_) => Wait::UntilDeadline,
@@ -46,6 +46,18 @@ impl<T: Transport> Messenger<T> {
         self.deliver_due().await?;
         let next_sync = self.transaction(move |step| step.next_sync(&users)).await?;
         Ok(next_sync.min(maintain_after.max(Duration::from_secs(1))))
+    }
+
+    /// Like [`publish`](Self::publish), but with one request if nothing has changed in the last hour.
+    async fn poll_or_publish(&self) -> Result<Duration, Error> {
+        if self.transaction(|step| step.is_account_settled()).await?
+            && let Some(due_in) = Box::pin(self.client.poll()).await?
+        {
+            return Ok(due_in);
+        }
+        let due_in = Box::pin(self.publish()).await?;
+        self.client.begin_polling();
+        Ok(due_in)
     }
 
     /// Makes a folder usable again that is an old copy: discards its prekeys and sessions, and publishes new keys.

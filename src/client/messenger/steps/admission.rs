@@ -134,7 +134,7 @@ impl Arriving {
     fn traffic(&self) -> Traffic {
         match self.packet.body {
             Body::Message { .. } => Traffic::Payload,
-            Body::Notice { .. } | Body::Reply { .. } => Traffic::Control,
+            Body::Notice { .. } | Body::Reply { .. } | Body::Logout => Traffic::Control,
         }
     }
 }
@@ -154,6 +154,9 @@ impl Step<'_> {
     }
 
     fn admit(&self, arriving: Arriving, bytes: &[u8]) -> Result<Admission> {
+        if self.was_forgotten(&arriving)? {
+            return Ok(Admission::Done(Received::Duplicate.into()));
+        }
         let before = self.tx.trust(&arriving.from.user)?;
         let gate = self.apply_header(&arriving)?;
         if gate.is_blocked() {
@@ -171,10 +174,20 @@ impl Step<'_> {
         self.read_arriving(arriving, &gate).map(Admission::Done)
     }
 
+    /// Whether the envelope has a message that was read before its sender was forgotten.
+    fn was_forgotten(&self, Arriving { from, packet, .. }: &Arriving) -> Result<bool> {
+        let Body::Message { transmission, .. } = &packet.body else { return Ok(false) };
+        let tombstone = self.tx.tombstone(&from.user)?;
+        Ok(tombstone.is_some_and(|tombstone| tombstone.has_message(from.device, transmission)))
+    }
+
     /// Applies what the packet says about its sender's user, and returns that user's gate.
     fn apply_header(&self, Arriving { from, packet, .. }: &Arriving) -> Result<Gate> {
         if let Some(proof) = packet.pairing_proof.as_ref().filter(|_| from.user == *self.me()) {
             self.apply(self.me(), Evidence::PairingProof(proof))?;
+        }
+        if matches!(packet.body, Body::Logout) {
+            self.apply(&from.user, Evidence::Logout(from))?;
         }
         let header = Header { sender: from, list: packet.list, access_key: packet.access_key };
         Ok(self.gate_of(self.apply(&from.user, Evidence::Header(header))?.record))

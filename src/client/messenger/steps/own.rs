@@ -8,9 +8,10 @@ use oncekey_types::Seq;
 use super::step::{PAYLOAD_MAX_BYTES, Result, Step};
 use crate::{
     keystore::queues::{ArrivalState, NextAccessKey, PartialSnapshot},
+    messenger::items::Envelope,
     protocol::{
         PairingCode, PeerDevice,
-        packet::{ContactUpdate, MessageId, Snapshot, SyncMessage, encode},
+        packet::{Body, ContactUpdate, MessageId, Snapshot, SyncMessage, encode},
     },
     trust::{Evidence, TrustRecord},
 };
@@ -32,15 +33,24 @@ impl Step<'_> {
         Ok(self.tx.trust(self.me())?.verified_account().is_some())
     }
 
+    /// Whether nothing about this device's own user waits for an answer of the servers.
+    pub(in crate::messenger) fn is_account_settled(&self) -> Result<bool> {
+        let own = self.tx.own_state()?;
+        let record = self.tx.trust(self.me())?;
+        let is_list_current = record.failure().is_none() && !record.is_behind();
+        Ok(own.is_current && own.next.is_none() && is_list_current && self.is_listed()?)
+    }
+
     pub(super) fn is_only_device(&self) -> Result<bool> {
         let own = self.tx.trust(self.me())?;
         Ok(own.list().is_some() && self.other_devices(&own).is_empty())
     }
 
-    /// The devices of the record's user, without this one.
+    /// The devices of the record's user, without this one and those that have logged out.
     pub(super) fn other_devices(&self, record: &TrustRecord) -> Vec<PeerDevice> {
         let mut devices = record.devices();
         devices.retain(|peer| peer.address() != *self.device.address());
+        devices.retain(|peer| !record.is_logged_out(peer.device));
         devices
     }
 
@@ -83,6 +93,30 @@ impl Step<'_> {
             self.send_snapshot()?;
         }
         self.tx.update_own_state(|own| own.announced = Some(seq))
+    }
+
+    /// Tells the user's other devices and all who may write to this one that it has logged out. Returns the whole outbox.
+    pub(in crate::messenger) fn announce_logout(&self) -> Result<Vec<Envelope>> {
+        for record in self.tx.known_users()? {
+            let user = record.user();
+            if !self.is_contact(&record) && !self.tx.has_sessions(user)? {
+                continue;
+            }
+            self.reply(user)?;
+            let header = self.header_for(user)?;
+            for peer in self.other_devices(&record) {
+                self.tx.queue_reply(&peer, &self.seal(&peer, &header, Body::Logout)?)?;
+            }
+        }
+        self.outbox()
+    }
+
+    /// Whether `update` would only bring back a user whom this device has forgotten.
+    fn is_forgotten(&self, update: &ContactUpdate) -> Result<bool> {
+        let Some(tombstone) = self.tx.tombstone(&update.user)? else { return Ok(false) };
+        let has_news =
+            update.statements.iter().any(|statement| tombstone.is_new_decision(statement));
+        Ok(!has_news && !self.tx.trust(&update.user)?.is_known())
     }
 
     pub(super) fn notify_contacts(
@@ -157,7 +191,10 @@ impl Step<'_> {
         let was_waiting = self.awaits_contacts()?;
         let is_denied = |record: &TrustRecord| record.is_blocked() || record.is_excluded();
         let mut has_denied_access = false;
-        for ContactUpdate { user, statements } in &sync.contacts {
+        for update @ ContactUpdate { user, statements } in &sync.contacts {
+            if !sync.recipients.contains(user) && self.is_forgotten(update)? {
+                continue;
+            }
             let was_denied = is_denied(&self.tx.trust(user)?);
             let outcome = self.apply(user, Evidence::Statements { sender, statements, listed })?;
             has_denied_access |= !was_denied && is_denied(&outcome.record);

@@ -98,6 +98,8 @@ impl Step<'_> {
             Body::Message { transmission, ciphertext } => {
                 self.read_message(gate, from, transmission, &ciphertext, handshake)
             }
+            // The trust record has it already.
+            Body::Logout => Ok(Received::Decrypted),
             // The header of a notice is all that it says.
             Body::Notice { .. } if !self.is_contact(gate) => Ok(Received::Decrypted),
             Body::Notice { transmission } => match self.tx.arrival(from, transmission.id)? {

@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     sessions::SessionChoice,
-    step::{DAY, HOUR, PAYLOAD_MAX_BYTES, RECEIPT_WAITS, REPAIRS_MAX, Result, Step, WAIT_MAX},
+    step::{DAY, PAYLOAD_MAX_BYTES, RECEIPT_WAITS, REPAIRS_MAX, Result, Step, WAIT_MAX},
 };
 use crate::{
     flows::{CheckedBundle, new_idempotency_key, os_random},
@@ -116,7 +116,13 @@ impl Step<'_> {
             device: to.device(),
             reason,
         };
-        Ok(self.tx.unsent(app_id)?.into_iter().map(recipient).collect())
+        Ok(self
+            .tx
+            .unsent(app_id)?
+            .into_iter()
+            .filter(|(_, reason)| reason.is_reported())
+            .map(recipient)
+            .collect())
     }
 
     /// Puts into the outbox what is due for `user`, and postpones or gives up what cannot go. Returns the devices that need a
@@ -189,7 +195,11 @@ impl Step<'_> {
     /// of the user's bundles will be needed.
     pub(in crate::messenger) fn is_first_contact(&self, gate: &Gate) -> Result<bool> {
         let user = gate.user();
-        if user == self.me() || gate.failure().is_some() || gate.check_account().is_err() {
+        if user == self.me()
+            || gate.failure().is_some()
+            || gate.check_account().is_err()
+            || gate.has_no_devices()
+        {
             return Ok(false);
         }
         if self.tx.has_sessions(user)? || self.access_key_to_share()?.is_none() {
@@ -342,10 +352,15 @@ impl Step<'_> {
     /// Postpones a delivery, or gives it up and reports that.
     fn defer(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
         if !reason.is_final() && !self.has_waited_too_long(delivery) {
-            return self.tx.postpone(delivery, reason, retry_at(delivery.created, self.now, HOUR));
+            let longest = reason.longest_pause(self.now.since(delivery.created));
+            return self.tx.postpone(
+                delivery,
+                reason,
+                retry_at(delivery.created, self.now, longest),
+            );
         }
         let user = delivery.target.user();
-        if let Some(id) = delivery.app_id.clone() {
+        if let Some(id) = delivery.app_id.clone().filter(|_| reason.is_reported()) {
             let device = delivery.target.device();
             self.tx.add_to_inbox(&Entry::Undelivered { id, user: user.clone(), device, reason })?;
         }

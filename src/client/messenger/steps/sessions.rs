@@ -98,6 +98,10 @@ impl Step<'_> {
         peer: &PeerDevice,
         new: Option<SessionId>,
     ) -> Result<()> {
+        // Peers end their sessions with a device while it is off its user's list.
+        if self.tx.sessions_predate_pairing(peer)? {
+            return Ok(());
+        }
         self.apply(&peer.user, Evidence::SessionReplaced(peer, new, self.new_devices))?;
         // The device may have been restored from a backup.
         self.mark_lagging(peer)
@@ -128,6 +132,7 @@ impl Step<'_> {
         let decrypted =
             session.ratchet.decrypt(&ciphertext.bytes, self.now.to_seconds(), &mut os_random());
         let Ok(plaintext) = decrypted else { return Ok(None) };
+        self.tx.mark_used_by_peer(session.id)?;
         session.handshake = None;
         session.retired = session.retired.map(|_| self.now);
         self.tx.save_session(&session)?;

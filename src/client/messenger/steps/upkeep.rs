@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oncekey_types::UserId;
+use oncekey_types::{TimestampMs, UserId};
 
 use super::step::{DAY, HOUR, Result, Step, WAIT_MAX};
 use crate::{
@@ -12,6 +12,8 @@ use crate::{
 
 /// How long the ids of messages are kept, which is longer than any sender repeats them.
 const IDS_KEPT: Duration = DAY.saturating_mul(90);
+/// How many contacts are looked up in a day without a message from or to them, however many there are.
+const IDLE_CHECKS_PER_DAY: usize = 5;
 /// The shortest time until the next sync, so that no loop of an application spins.
 const SYNC_AFTER_MIN: Duration = Duration::from_secs(1);
 /// The longest time until the next sync while a contact waits for a second node.
@@ -33,12 +35,17 @@ impl Step<'_> {
         self.tx.forget_unknown_senders()
     }
 
+    /// The contacts that this sync looks up: those that wait for an answer, and the idle ones whose turn it is.
     pub(in crate::messenger) fn users_to_refresh(&self) -> Result<Vec<UserId>> {
-        let gates = self.tx.known_users()?.into_iter().map(|record| self.gate_of(record));
-        Ok(gates
-            .filter(|gate| gate.is_due_in_background())
-            .map(|gate| gate.user().clone())
-            .collect())
+        let yesterday = TimestampMs(self.now.0.saturating_sub(TimestampMs(0).plus(DAY).0));
+        let mut checks = self.tx.own_state()?.idle_checks;
+        checks.retain(|check| yesterday < *check && *check <= self.now);
+        let left = IDLE_CHECKS_PER_DAY.saturating_sub(checks.len());
+        let mut users = self.tx.idle_users(self.me(), yesterday..self.now.plus(DAY), left)?;
+        checks.resize(checks.len() + users.len(), self.now);
+        self.tx.update_own_state(|own| own.idle_checks = checks)?;
+        users.extend(self.tx.unchecked_users(self.me())?);
+        Ok(users)
     }
 
     /// The time until something is due, and at most an hour. This sync has tried to refresh the users in `refreshed`.

@@ -4,8 +4,12 @@ mod access_keys;
 mod bad_input;
 mod clocks;
 mod conversations;
+mod forget;
 mod hostile;
+mod idle;
 mod later_version;
+mod logout;
+mod new_phone;
 mod prekeys;
 #[cfg(target_os = "linux")]
 mod processes;

@@ -128,7 +128,7 @@ async fn a_device_registers_only_when_it_is_paired_and_replaces_an_earlier_insta
 
     phone.add_device(&laptop.pairing_code().await.unwrap()).await.unwrap();
     world.settle(&[&alice, &phone]).await;
-    assert_eq!(world.write(&alice, "bob", "to the new one").await, unsent("bob/2", Reason::NoKeys));
+    assert_eq!(world.write(&alice, "bob", "to the new one").await, []);
     laptop.sync().await.unwrap();
     assert_eq!(
         world.write(&laptop, "alice", "back").await[..1],

@@ -251,3 +251,29 @@ pub(super) fn copy_into(copy: TempDir, folder: &Path) -> TempDir {
     }
     copy
 }
+
+pub(super) fn files_contain(app: &App, text: &str) -> bool {
+    std::fs::read_dir(&app.folder).unwrap().any(|entry| {
+        let bytes = std::fs::read(entry.unwrap().path()).unwrap();
+        String::from_utf8_lossy(&bytes).contains(text)
+    })
+}
+
+pub(super) async fn contact_names(app: &App) -> Vec<String> {
+    app.contacts().await.unwrap().iter().map(|contact| contact.user.to_string()).collect()
+}
+
+/// The device of `backup`, in a new folder and after its first sync.
+pub(super) async fn restore_backup(world: &World, backup: Vec<u8>) -> App {
+    let folder = tempfile::tempdir().unwrap();
+    let chat = Messenger::restore(
+        &folder,
+        unlock(),
+        world.server.clone(),
+        (backup, unlock()),
+        world.config(),
+    );
+    let chat = chat.await.unwrap();
+    chat.sync().await.unwrap();
+    App { chat, folder }
+}

@@ -91,7 +91,7 @@ fn scan_after_rollback() {
     alice.agree(first.clone()).unwrap_err();
     alice.decide(Decision::ScanCode(&code));
     alice.agree(first.clone()).unwrap();
-    assert_eq!(alice.events(), ["RolledBack", "+5?"]);
+    assert_eq!(alice.events(), ["+5?"]);
     assert_eq!(alice.check(&stolen), Err(Reason::Undecided));
     laptop.hear(&alice);
     laptop.agree(first).unwrap();
@@ -201,7 +201,7 @@ fn access() {
     alice.answer(bob.shown(), OneNode).unwrap();
     assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Blocked));
     assert_eq!(alice.events(), NO_EVENTS);
-    assert!(!alice.gate().is_due_in_background());
+    assert!(!alice.is_due_in_background());
     alice.decide(Decision::Unblock);
     assert!(alice.record.has_access());
     assert_eq!(alice.events(), ["+2"]);

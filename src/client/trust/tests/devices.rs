@@ -49,6 +49,32 @@ fn spare_access_keys() {
 }
 
 #[test]
+fn logout() {
+    let mut bob = Account::new("bob");
+    let laptop = bob.add(2);
+    let mut without_laptop = bob.shown();
+    without_laptop.devices.pop();
+    let mut scene = Scene::confirmed(&bob);
+    scene.apply(Evidence::Logout(&laptop)).unwrap();
+    scene.agree(bob.shown()).unwrap();
+    assert_eq!(scene.check(&laptop), Ok(()));
+    scene.agree(without_laptop).unwrap();
+    assert_eq!(scene.check(&laptop), Err(Reason::NotRegistered));
+    assert_eq!(scene.events(), NO_EVENTS);
+
+    scene.apply(Evidence::Logout(&laptop)).unwrap();
+    assert_eq!(scene.check(&laptop), Err(Reason::LoggedOut));
+    assert_eq!(scene.events(), ["-2"]);
+    assert_eq!(scene.gate().check_sender(&laptop, Traffic::Payload, scene.now), Ok(()));
+    scene.pass(DAY);
+    scene.apply(Evidence::Logout(&laptop)).unwrap();
+    assert_eq!(
+        scene.gate().check_sender(&laptop, Traffic::Payload, scene.now),
+        Err(Reason::LoggedOut)
+    );
+}
+
+#[test]
 fn session_replaced() {
     let mut bob = Account::new("bob");
     let laptop = bob.add(2);
@@ -87,7 +113,7 @@ fn synced_decisions() {
     laptop.hear(&phone);
     assert_eq!(laptop.level(), Verified);
     assert_eq!(laptop.lookups(), [Some(access_key(1))]);
-    assert!(laptop.gate().is_due_in_background() && !laptop.record.is_unsynced());
+    assert!(laptop.is_due_in_background() && !laptop.record.is_unsynced());
     laptop.agree(bob.shown()).unwrap();
     assert_eq!(laptop.events(), ["+2?"]);
     phone.resolve(Reject);

@@ -15,18 +15,14 @@ use crate::{
 fn a_refused_lookup_is_repeated_daily_and_only_for_a_contact_with_access() {
     let mut alice = Scene::confirmed(&Account::new("bob"));
     alice.fail(LookupFailure::Unavailable);
-    assert!(alice.gate().is_due_in_background());
+    assert!(alice.is_due_in_background());
     alice.fail(LookupFailure::AccessKeyRefused);
     alice.now = alice.record.failure.unwrap().retry_at;
     assert!(!alice.gate().is_paused());
     alice.pass(DAY);
-    assert!(!alice.gate().is_due_in_background());
+    assert!(!alice.is_due_in_background());
     alice.decide(Decision::Write);
-    assert!(alice.gate().is_due_in_background());
-
-    let mut own = Scene::confirmed(&Account::new("alice"));
-    own.fail(LookupFailure::Unavailable);
-    assert!(!own.gate().is_due_in_background());
+    assert!(alice.is_due_in_background());
 }
 
 #[test]
@@ -36,7 +32,7 @@ fn an_unregistered_own_device_gets_notices_but_no_messages() {
     laptop.decide(Decision::Verify(&account.key()));
     laptop.agree(NodeClaim { devices: Vec::new(), ..account.shown() }).unwrap();
     assert_eq!(laptop.gate().check_device(&account.peer(1), Traffic::Control), Ok(()));
-    assert_eq!(laptop.check(&account.peer(1)), Err(Reason::NoKeys));
+    assert_eq!(laptop.check(&account.peer(1)), Err(Reason::NotRegistered));
     laptop.agree(account.shown()).unwrap();
     assert!(laptop.has_woken);
 }

@@ -3,6 +3,7 @@
 mod decisions;
 mod devices;
 mod edges;
+mod events;
 mod scene;
 mod servers;
 

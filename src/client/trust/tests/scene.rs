@@ -255,6 +255,14 @@ impl Scene {
         Gate::new(self.record.clone(), self.me.user(), 7 * DAY, self.now)
     }
 
+    pub(super) fn is_due_in_background(&self) -> bool {
+        match self.record.background_check() {
+            BackgroundCheck::Never => false,
+            BackgroundCheck::EachSync => true,
+            BackgroundCheck::InTurn { last } => is_day_over(last, self.now),
+        }
+    }
+
     pub(super) fn check(&self, peer: &PeerDevice) -> Result<(), Reason> {
         self.gate().check_device(peer, Traffic::Payload)
     }

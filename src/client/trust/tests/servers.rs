@@ -14,17 +14,17 @@ fn first_use() {
     let mut alice = Scene::named("bob");
 
     assert_eq!(alice.gate().check_user(Traffic::Payload), Err(Reason::Unavailable));
-    assert!(!alice.gate().is_due_in_background());
+    assert!(!alice.is_due_in_background());
     for _ in 0..2 {
         alice.pass(8 * DAY);
         assert_eq!(alice.answer(bob.shown(), OneNode), Ok(false));
         assert_eq!(alice.level(), Unverified);
         assert_eq!(alice.check(&bob.peer(1)), Ok(()));
-        assert!(alice.gate().is_stale() && alice.gate().is_due_in_background());
+        assert!(alice.gate().is_stale() && alice.is_due_in_background());
         assert_eq!(alice.apply(Evidence::NoAnswer(alice.policy)), Ok(false));
     }
     assert_eq!(alice.agree(bob.shown()), Ok(true));
-    assert!(alice.has_woken && !alice.gate().is_stale() && !alice.gate().is_due_in_background());
+    assert!(alice.has_woken && !alice.gate().is_stale() && !alice.is_due_in_background());
     assert_eq!(alice.apply(Evidence::NoAnswer(alice.policy)), Ok(true));
     assert!(!alice.has_woken);
     alice.answer(bob.shown(), OneNode).unwrap();
@@ -39,7 +39,7 @@ fn log_levels() {
     alice.policy.has_log = true;
     alice.agree(bob.shown()).unwrap();
     assert_eq!(alice.level(), Unverified);
-    assert!(alice.gate().is_due_in_background() && alice.record.awaits_log());
+    assert!(alice.is_due_in_background() && alice.record.awaits_log());
     alice.pass(DAY);
     alice.apply(Evidence::NoAnswer(alice.policy)).unwrap();
     assert_eq!(alice.events(), ["Unconfirmed"]);
@@ -272,11 +272,11 @@ fn outage() {
     let mut alice = Scene::confirmed(&bob);
     alice.decide(Decision::Write);
     alice.pass(9 * MINUTE);
-    assert!(!alice.gate().is_stale() && !alice.gate().is_due_in_background());
+    assert!(!alice.gate().is_stale() && !alice.is_due_in_background());
     alice.pass(MINUTE);
     assert!(alice.gate().is_stale() && !alice.gate().is_paused());
     alice.pass(DAY - 10 * MINUTE);
-    assert!(alice.gate().is_due_in_background());
+    assert!(alice.is_due_in_background());
     alice.fail(LookupFailure::Unavailable);
     assert!(alice.gate().is_paused());
     alice.pass(6 * DAY);
@@ -308,7 +308,7 @@ fn unknown_user() {
     let bob = Account::new("bob");
     let mut alice = Scene::confirmed(&bob);
     alice.fail(LookupFailure::UnknownUser);
-    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::NoKeys));
+    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::NoDevices));
     assert_eq!(alice.gate().check_device(&bob.peer(1), Traffic::Control), Err(Reason::NoKeys));
     let mut alice = Scene::named("bob");
     alice.fail(LookupFailure::UnknownUser);

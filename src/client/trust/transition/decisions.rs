@@ -25,7 +25,10 @@ impl Transition<'_> {
                 self.add_statement(Fact::Granted);
             }
             Decision::Exclude => self.add_statement(Fact::Excluded),
-            Decision::Block => self.add_statement(Fact::Blocked),
+            Decision::Block => {
+                self.add_statement(Fact::Blocked);
+                self.close_answered_events();
+            }
             Decision::Unblock => self.add_statement(Fact::Unblocked),
             Decision::ScanCode(code) => self.scan(code),
             Decision::Verify(key) => self.verify(key),
@@ -99,6 +102,7 @@ impl Transition<'_> {
         }
         self.add_statement(Fact::Account(*key, Basis::Verified));
         self.record.log.end_dispute();
+        self.close_answered_events();
         if !is_offered && former.is_some_and(|former| former != *key) {
             self.raise_again(self.contradiction(Contradiction::Replaced));
         }
@@ -176,6 +180,7 @@ impl Transition<'_> {
                 | Change::LogContradiction(_)
                 | Change::Unconfirmed(_)
                 | Change::AccessKeyRefused(_)
+                | Change::Unreachable(_)
                 | Change::DecisionsRevoked(_),
                 _,
             ) => {}

@@ -33,6 +33,12 @@ impl Transition<'_> {
         }
     }
 
+    pub(super) fn on_logout(&mut self, peer: &PeerDevice) {
+        if self.record.check_listed(peer.device, peer.fingerprint()).is_ok() {
+            self.record.pin.logouts.entry(peer.device).or_insert(self.context.now);
+        }
+    }
+
     pub(super) fn on_session_replaced(
         &mut self,
         peer: &PeerDevice,
@@ -99,7 +105,7 @@ impl Transition<'_> {
     }
 
     /// Whether servers have shown different account keys to this user's devices, and the user has chosen none.
-    fn has_conflicting_first_uses(&self) -> bool {
+    pub(super) fn has_conflicting_first_uses(&self) -> bool {
         match self.record.statements.account() {
             Some((key, Basis::FirstUse)) => self.record.statements.has_other_account(&key),
             _ => false,
@@ -167,7 +173,12 @@ impl Transition<'_> {
             return;
         }
         self.record.pairing_secret = None;
-        if self.record.verified_account().is_some_and(|former| former != proof.account) {
+        // The offer has had its event, which tells a user who has reset the key to pair this device again.
+        let is_offered =
+            self.record.offered_list().is_some_and(|list| *list.account() == proof.account);
+        if !is_offered
+            && self.record.verified_account().is_some_and(|former| former != proof.account)
+        {
             self.raise_again(self.contradiction(Contradiction::Replaced));
         }
         self.add_statement(Fact::Account(proof.account, Basis::Verified));

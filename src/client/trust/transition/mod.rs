@@ -1,10 +1,11 @@
 //! The one function that changes a record.
 //!
 //! `servers`, `decisions` and `devices` have a method for each kind of evidence, by its origin. After each, `state` restores the
-//! invariants of the record, so that no kind of evidence can forget a consequence.
+//! invariants of the record and `events` closes what has lost its reason, so that no kind of evidence can forget a consequence.
 
 mod decisions;
 mod devices;
+mod events;
 mod servers;
 mod state;
 
@@ -20,8 +21,11 @@ use super::{
 /// Returns what `record` becomes with `evidence`. It does no I/O, and reads neither a clock nor random numbers.
 pub(crate) fn apply(record: TrustRecord, evidence: Evidence<'_>, context: &Context<'_>) -> Outcome {
     let mut transition = Transition::new(record, context);
+    let logged_out = transition.logged_out_devices();
     let verdict = dispatch(&mut transition, evidence);
     transition.reconcile();
+    transition.report_logouts(&logged_out);
+    transition.reconcile_events();
     Outcome { record: transition.record, ended_sessions: transition.ended_sessions, verdict }
 }
 
@@ -36,6 +40,7 @@ fn dispatch(
         Evidence::PendingReset(reset) => transition.on_pending_reset(reset),
         Evidence::Decision(decision) => transition.on_decision(decision)?,
         Evidence::Header(header) => transition.on_header(header),
+        Evidence::Logout(peer) => transition.on_logout(peer),
         Evidence::MessageShown => transition.record.is_known = true,
         Evidence::SessionReplaced(peer, session, policy) => {
             transition.on_session_replaced(peer, session, policy)

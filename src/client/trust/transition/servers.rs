@@ -343,6 +343,7 @@ impl Transition<'_> {
         };
         changed.added.retain(is_other);
         changed.renewed.retain(is_other);
+        changed.removed.retain(|device| !self.record.is_logged_out(*device));
         (!changed.is_empty()).then_some(changed)
     }
 
@@ -386,6 +387,9 @@ impl Transition<'_> {
         let pin = &mut self.record.pin;
         if claim.support == Support::Agreed && shown.is_current {
             pin.checked = Some(claim.began);
+            // Such a device was restored from a backup, or its logout was forged.
+            pin.logouts
+                .retain(|device, arrived| *arrived > claim.began || !registered.contains(device));
             pin.registered = registered;
             self.record.failure = None;
             return self.report_missed_list();
@@ -420,7 +424,8 @@ impl Transition<'_> {
 
     fn note_failure(&mut self, reason: Reason) {
         let now = self.context.now;
-        let since = self.record.failure.map_or(now, |failure| failure.since);
+        let earlier = self.record.failure.filter(|failure| failure.reason == reason);
+        let since = earlier.map_or(now, |failure| failure.since);
         self.record.failure =
             Some(Failure { reason, since, retry_at: retry_at(since, now, RETRY_MAX) });
     }
@@ -452,9 +457,13 @@ impl Transition<'_> {
         }));
     }
 
-    /// Without a log, no proof could ever end a dispute.
+    /// Without a log, no proof could ever end a dispute or confirm a list.
     fn drop_dispute_without_log(&mut self, policy: Policy) {
-        if !policy.has_log && self.record.log.is_disputed() {
+        if policy.has_log {
+            return;
+        }
+        self.record.log.unconfirmed_since = None;
+        if self.record.log.is_disputed() {
             self.record.log = LogCheck::default();
         }
     }

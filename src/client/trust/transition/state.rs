@@ -15,7 +15,7 @@ use oncekey_x3dh::{
 use crate::{
     protocol::{
         AccountChanged, Approval, Change, Contradiction, DevicesChanged, Fact, Fingerprint,
-        IdentityChanged, ListContradiction, PinnedDeviceList, Reason, UnlistedDevices,
+        IdentityChanged, ListContradiction, PinnedDeviceList, UnlistedDevices,
     },
     trust::{
         events::EventFilter,
@@ -168,6 +168,7 @@ impl<'a> Transition<'a> {
         for peer in self.record.devices() {
             if !next.is_some_and(|list| list.has(peer.device, &peer.identity)) {
                 self.revoke(&(peer.device, peer.identity));
+                self.record.pin.logouts.remove(&peer.device);
                 // Only a rejection outlasts the removal.
                 let ended = [Approval::Pending, Approval::Accepted]
                     .map(|approval| Fact::Device(peer.fingerprint(), approval));
@@ -253,23 +254,11 @@ impl<'a> Transition<'a> {
         }
     }
 
-    /// Establishes the [invariants](self), and deletes the events whose reason is gone.
+    /// Establishes the [invariants](self).
     pub(super) fn reconcile(&mut self) {
         self.follow_account();
         self.reconcile_offer();
         self.reconcile_devices();
-        if self.record.log.unconfirmed_since.is_none() {
-            self.record.events.delete(|change| matches!(change, Change::Unconfirmed(_)));
-        }
-        // Honest servers refuse the access key of a forger.
-        if self.record.is_unverified() && self.record.failure() == Some(Reason::AccessKeyRefused) {
-            self.raise(Change::AccessKeyRefused(self.record.user.clone()));
-        } else if !self.record.is_unverified() || self.record.has_offer() {
-            self.record.events.delete(|change| matches!(change, Change::AccessKeyRefused(_)));
-        }
-        if !self.record.is_known {
-            self.record.events.delete(|_| true);
-        }
     }
 
     fn reconcile_offer(&mut self) {
@@ -327,7 +316,8 @@ impl<'a> Transition<'a> {
         let approval = |listed: &ListedDevice| {
             self.record.statements.approval(Fingerprint::of(&listed.identity))
         };
-        let listed = self.record.listed().iter();
+        let listed =
+            self.record.listed().iter().filter(|listed| !self.record.is_logged_out(listed.device));
         listed.filter(|listed| approval(listed) == Some(Approval::Pending)).copied().collect()
     }
 }

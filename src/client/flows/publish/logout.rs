@@ -1,0 +1,46 @@
+//! Takes this device off the servers for good.
+
+use tokio::sync::MutexGuard;
+
+use super::{WriteError, write::Intent};
+use crate::{
+    flows::{
+        Client,
+        ask::{is_of_another_key, is_unregistered},
+    },
+    transport::Transport,
+};
+
+impl<T: Transport> Client<T> {
+    /// Removes the registration that belongs to this key store, if there is one. No other task can register the device again
+    /// while the caller holds the returned lock.
+    pub(crate) async fn unregister(&self) -> Result<MutexGuard<'_, ()>, WriteError> {
+        let writing = self.lock_writes().await?;
+        self.resend_pending().await?;
+        if self.has_registration().await? {
+            self.write(Intent::Remove).await?;
+        }
+        Ok(writing)
+    }
+
+    async fn has_registration(&self) -> Result<bool, WriteError> {
+        if self.state().await?.registration.is_none() {
+            return Ok(false);
+        }
+        let shown = match self.own_status().await {
+            Err(WriteError::Replaced) => return Ok(false),
+            Err(WriteError::Call(error))
+                if is_unregistered(&error) || is_of_another_key(&error) =>
+            {
+                return Ok(false);
+            }
+            shown => shown?,
+        };
+        // A copy that has written since is the user's new phone, and must stay.
+        let has_moved = shown.server.seq > self.run_on_store(|store| store.written()).await?;
+        if has_moved && !shown.is_agreed {
+            return Err(WriteError::Contradicted);
+        }
+        Ok(!has_moved)
+    }
+}

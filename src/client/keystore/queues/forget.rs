@@ -1,0 +1,76 @@
+//! Takes a user out of all tables.
+
+use oncekey_types::{DeviceId, TimestampMs, UserId};
+use rusqlite::params;
+
+use super::{Entry, Result, Tx, time};
+use crate::{
+    keystore::{
+        tombstone::{self, Tombstone},
+        trust::END_SESSION,
+    },
+    protocol::{Device, packet::MessageId},
+};
+
+/// Most ids of messages that forgetting a user keeps. The time of writing stands in for older ones.
+const MESSAGES_KEPT_MAX: usize = 1000;
+
+impl Tx<'_> {
+    pub(crate) fn tombstone(self, user: &UserId) -> Result<Option<Tombstone>> {
+        tombstone::read(self.0, user)
+    }
+
+    pub(crate) fn forget_user(self, me: &Device, user: &UserId, now: TimestampMs) -> Result<()> {
+        self.leave_tombstone(user, now)?;
+        // The rows stay, because a replayed handshake is recognized by them. No name has this byte.
+        let sql = format!(
+            "{END_SESSION}, peer_user = x'ff', peer_device = 0, peer_identity = ?2 WHERE peer_user = ?1"
+        );
+        self.run(&sql, params![user.as_bytes(), me.identity().public().to_tagged_bytes()])?;
+        for (number, entry) in self.inbox()? {
+            if is_about(&entry, user) {
+                self.remove_from_inbox(number)?;
+            }
+        }
+        let sql = "SELECT DISTINCT message FROM delivery WHERE user = ?1";
+        let messages = self.0.rows(sql, [user.as_str()], |row| Ok(row.get(0)?))?;
+        // The schema names the tables, so that a new one cannot be overlooked.
+        let sql = "SELECT tables.name FROM sqlite_schema AS tables, pragma_table_info(tables.name) AS columns
+             WHERE tables.type = 'table' AND tables.name != 'device' AND columns.name = 'user'";
+        for table in self.0.rows(sql, [], |row| Ok(row.get::<_, String>(0)?))? {
+            self.run(&format!("DELETE FROM {table} WHERE user = ?1"), [user.as_str()])?;
+        }
+        messages.into_iter().try_for_each(|message| self.erase_if_done(message))
+    }
+
+    fn leave_tombstone(self, user: &UserId, now: TimestampMs) -> Result<()> {
+        let record = self.trust(user)?;
+        let mut tombstone = tombstone::read_or_new(self.0, user)?;
+        tombstone.blocked = record.is_blocked().then_some(now);
+        tombstone.decisions.extend(record.decision_clocks());
+        for (device, sent) in self.conversation(user)?.forgotten_until {
+            tombstone.note_read_until(device, sent);
+        }
+        let read = "FROM arrival WHERE user = ?1 AND state = 0 ORDER BY sent_ms DESC, id";
+        let sql = format!("SELECT id {read} LIMIT {MESSAGES_KEPT_MAX}");
+        tombstone
+            .messages
+            .extend(self.0.rows(&sql, [user.as_str()], |row| Ok(MessageId(row.get(0)?)))?);
+        let sql = format!("SELECT device, sent_ms {read} LIMIT -1 OFFSET {MESSAGES_KEPT_MAX}");
+        self.0.rows(&sql, [user.as_str()], |row| {
+            tombstone.note_read_until(DeviceId(row.get("device")?), time(row, "sent_ms")?);
+            Ok(())
+        })?;
+        tombstone::put(self.0, &tombstone)
+    }
+}
+
+fn is_about(entry: &Entry, forgotten: &UserId) -> bool {
+    match entry {
+        Entry::Message { from, to, .. } => {
+            from == forgotten || to == std::slice::from_ref(forgotten)
+        }
+        Entry::Unreadable { from, .. } => from.as_ref().is_some_and(|(user, _)| user == forgotten),
+        Entry::Undelivered { user, .. } => user == forgotten,
+    }
+}

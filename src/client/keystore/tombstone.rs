@@ -1,0 +1,93 @@
+//! What stays of a forgotten user, so that neither an old envelope nor another device brings the name back.
+//!
+//! It is stored under a hash of the name whose key is a secret of the device. So only somebody who has unlocked the store
+//! can test a guess at the name.
+
+use std::collections::BTreeMap;
+
+use hkdf::HkdfExtract;
+use oncekey_types::{DeviceId, TimestampMs, UserId};
+use rusqlite::{Row, params};
+use serde::{Deserialize, Serialize};
+use sha2::Sha256;
+
+use super::{
+    KeyStoreError,
+    db::{Db, blob},
+    device::device,
+    seal::Record,
+};
+use crate::protocol::{
+    Statement,
+    packet::{MessageId, Transmission, decode, encode},
+};
+
+type Result<T> = std::result::Result<T, KeyStoreError>;
+
+const TOMBSTONE: &str = "tombstone";
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Tombstone {
+    name_hash: [u8; 32],
+    /// When the user was forgotten, if the user was blocked then.
+    pub(super) blocked: Option<TimestampMs>,
+    /// The clocks of the decisions that were forgotten.
+    pub(super) decisions: Vec<u64>,
+    /// The last messages of the user that were read.
+    pub(super) messages: Vec<MessageId>,
+    /// The other messages that were read had been sent by these times, each on the clock of its device.
+    read_until: BTreeMap<DeviceId, TimestampMs>,
+}
+
+impl Tombstone {
+    pub(crate) fn has_message(&self, device: DeviceId, transmission: &Transmission) -> bool {
+        self.messages.contains(&transmission.id)
+            || Some(&transmission.sent_at) <= self.read_until.get(&device)
+    }
+
+    pub(super) fn note_read_until(&mut self, device: DeviceId, sent: TimestampMs) {
+        let until = self.read_until.entry(device).or_default();
+        *until = sent.max(*until);
+    }
+
+    pub(crate) fn is_new_decision(&self, statement: &Statement) -> bool {
+        statement.fact.is_deliberate() && !self.decisions.contains(&statement.clock)
+    }
+}
+
+pub(super) fn read(db: Db<'_>, user: &UserId) -> Result<Option<Tombstone>> {
+    // Most stores have none, and need not load the key of the hash.
+    if db.row("SELECT 1 FROM tombstone LIMIT 1", [], |_| Ok(()))?.is_none() {
+        return Ok(None);
+    }
+    let sql = "SELECT name_hash, sealed FROM tombstone WHERE name_hash = ?1";
+    db.row(sql, [name_hash(db, user)?], |row| open(db, row))
+}
+
+pub(super) fn read_or_new(db: Db<'_>, user: &UserId) -> Result<Tombstone> {
+    let new = Tombstone { name_hash: name_hash(db, user)?, ..Tombstone::default() };
+    Ok(read(db, user)?.unwrap_or(new))
+}
+
+pub(super) fn all(db: Db<'_>) -> Result<Vec<Tombstone>> {
+    db.rows("SELECT name_hash, sealed FROM tombstone", [], |row| open(db, row))
+}
+
+pub(super) fn put(db: Db<'_>, tombstone: &Tombstone) -> Result<()> {
+    let sealed = db.sealer.seal(Record::Tombstone(tombstone.name_hash), &encode(tombstone))?;
+    let sql = "INSERT OR REPLACE INTO tombstone (name_hash, sealed) VALUES (?1, ?2)";
+    db.execute(sql, params![tombstone.name_hash, sealed])?;
+    Ok(())
+}
+
+fn open(db: Db<'_>, row: &Row<'_>) -> Result<Tombstone> {
+    let bytes = db.sealer.open(Record::Tombstone(row.get(0)?), blob(row, 1, TOMBSTONE)?)?;
+    decode(&bytes).ok_or(KeyStoreError::Damaged { record: TOMBSTONE })
+}
+
+fn name_hash(db: Db<'_>, user: &UserId) -> Result<[u8; 32]> {
+    let mut kdf = HkdfExtract::<Sha256>::new(Some(b"Oncekey v1 forgotten name"));
+    kdf.input_ikm(&*device(db)?.authentication().to_seed());
+    kdf.input_ikm(user.as_bytes());
+    Ok(kdf.finalize().0.into())
+}

@@ -1,0 +1,137 @@
+//! Contacts that are listed and forgotten, and contacts whose account is erased.
+
+use super::world::{
+    App, DAY, HOUR, World, contact_names, files_contain, last_event, read, receive_all,
+    restore_backup, unlock, unsent,
+};
+use crate::{Error, Reason, Received, TrustDecision, Verification, keystore::Export};
+
+/// Random bytes do not contain a name of this length.
+const NAME: &str = "bartholomew";
+
+async fn conversation(world: &World) -> (App, App) {
+    let alice = world.first("alice/1").await;
+    let contact = world.first(&format!("{NAME}/1")).await;
+    world.exchange(&alice, &contact).await;
+    (alice, contact)
+}
+
+#[tokio::test]
+async fn a_forgotten_name_is_in_no_file_and_no_backup_and_no_replay_brings_it_back() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    let contact = world.first(&format!("{NAME}/1")).await;
+    world.write(&contact, "alice", "unread").await;
+    world.post(&contact).await;
+    let recorded = world.take(&alice);
+    receive_all(&alice, &recorded).await;
+    world.write(&alice, NAME, "unsent").await;
+    assert!(files_contain(&alice, NAME));
+
+    alice.forget(NAME).await.unwrap();
+    assert_eq!(receive_all(&alice, &recorded).await, [Received::Duplicate]);
+    assert_eq!(world.post(&alice).await, 0);
+    assert!(read(&alice).await.is_empty());
+    assert!(!files_contain(&alice, NAME));
+    let backup = alice.backup(unlock()).await.unwrap();
+    let plaintext = Export::from_bytes(&backup, &unlock()).unwrap().encode().unwrap();
+    assert!(!String::from_utf8_lossy(&plaintext).contains(NAME));
+    assert!(matches!(alice.forget("alice").await, Err(Error::OwnUser)));
+
+    // This message repeats the handshake of the forgotten session.
+    world.write(&contact, "alice", "new").await;
+    world.settle(&[&contact, &alice]).await;
+    assert_eq!(read(&alice).await, ["unreadable: Undecryptable", &format!("{NAME}: new")]);
+    read(&contact).await;
+    world.exchange(&alice, &contact).await;
+}
+
+#[tokio::test]
+async fn contacts_include_blocked_users_and_a_block_outlasts_the_name() {
+    let world = World::new();
+    let (alice, contact) = conversation(&world).await;
+    world.write(&contact, "alice", "unwanted").await;
+    world.post(&contact).await;
+    world.write(&alice, "mistyped", "hello").await;
+    alice.block("zoe").await.unwrap();
+    alice.block(NAME).await.unwrap();
+    assert_eq!(contact_names(&alice).await, [NAME, "zoe"]);
+
+    alice.forget(NAME).await.unwrap();
+    alice.change_secret(unlock()).await.unwrap();
+    let alice = restore_backup(&world, alice.backup(unlock()).await.unwrap()).await;
+    assert_eq!(world.collect(&alice).await, [Received::Refused(Reason::Blocked)]);
+    assert_eq!(contact_names(&alice).await, ["zoe"]);
+    assert!(!files_contain(&alice, NAME));
+    alice.unblock(NAME).await.unwrap();
+    assert_eq!(world.write(&alice, NAME, "sorry").await, []);
+}
+
+#[tokio::test]
+async fn another_device_brings_a_forgotten_contact_back_only_with_a_new_decision() {
+    let world = World::new();
+    let (phone, contact) = conversation(&world).await;
+    let code = contact.contact_code().await.unwrap();
+    phone.add_contact(&code).await.unwrap();
+    let laptop = world.pair(&phone, "alice/2").await;
+    phone.forget(NAME).await.unwrap();
+    // A new access key travels with all contacts.
+    laptop.rotate_access_key(&[""; 0]).await.unwrap();
+    world.settle(&[&laptop, &phone, &contact]).await;
+    assert!(!files_contain(&phone, NAME));
+    assert_eq!(contact_names(&laptop).await, [NAME]);
+
+    laptop.add_contact(&code).await.unwrap();
+    world.settle(&[&laptop, &phone]).await;
+    assert_eq!(phone.contact(NAME).await.unwrap().verification, Some(Verification::Verified));
+}
+
+#[tokio::test]
+async fn an_erased_contact_is_reported_once_costs_no_requests_and_its_next_owner_needs_a_decision()
+{
+    let world = World::new();
+    let (alice, _bob) = world.conversation().await;
+    world.server.erase("bob");
+    let mut shown = Vec::new();
+    for _ in 0..4 {
+        world.server.take_calls();
+        world.pass(DAY + HOUR);
+        alice.sync().await.unwrap();
+        shown.extend(read(&alice).await);
+    }
+    assert_eq!(shown, ["bob can no longer be reached. The account may have been erased."]);
+    assert!(world.server.take_calls().iter().all(|call| !call.path.contains("bob")));
+
+    let next_owner = world.first("bob/1").await;
+    world.write(&next_owner, "alice", "I am new").await;
+    world.settle(&[&next_owner, &alice]).await;
+    let event = last_event(&alice).await;
+    assert!(event.needs_decision());
+    alice.resolve(&event, TrustDecision::Accept).await.unwrap();
+    assert_eq!(read(&alice).await, ["bob: I am new"]);
+    world.exchange(&alice, &next_owner).await;
+}
+
+#[tokio::test]
+async fn a_message_to_an_erased_user_is_tried_daily_and_forgetting_keeps_it_from_the_next_owner() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    world.first("bob/1").await;
+    alice.devices("bob").await.unwrap();
+    world.server.erase("bob");
+    world.pass(HOUR);
+    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob", Reason::NoDevices));
+    assert_eq!(read(&alice).await.len(), 1);
+    world.pass(2 * DAY);
+    world.server.take_calls();
+    for _ in 0..5 {
+        alice.sync().await.unwrap();
+        world.pass(HOUR);
+    }
+    let calls = world.server.take_calls();
+    assert_eq!(calls.iter().filter(|call| call.path.contains("bob")).count(), 1);
+
+    let next_owner = world.first("bob/1").await;
+    alice.forget("bob").await.unwrap();
+    world.exchange(&alice, &next_owner).await;
+}

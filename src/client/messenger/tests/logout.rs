@@ -1,0 +1,88 @@
+//! A device ends itself.
+
+use super::world::{DAY, HOUR, World, files_contain, read, restore_backup, unlock, unsent};
+use crate::{Error, Reason};
+
+#[tokio::test]
+async fn after_a_logout_its_last_message_is_read_and_nobody_writes_to_it_or_is_warned_again() {
+    let world = World::new();
+    let (alice, phone) = world.conversation().await;
+    let laptop = world.pair(&phone, "bob/2").await;
+    world.settle(&[&alice, &phone, &laptop]).await;
+    read(&alice).await;
+    world.write(&laptop, "alice", "bye").await;
+    laptop.log_out().await.unwrap();
+    world.post(&laptop).await;
+    world.pass(HOUR);
+    world.settle(&[&alice, &phone]).await;
+    assert_eq!(read(&alice).await, ["bob has removed device 2.", "bob: bye"]);
+    assert_eq!(read(&phone).await, ["You have removed device 2.", "bob: bye"]);
+    assert_eq!(phone.devices("bob").await.unwrap()[1].unusable, Some(Reason::LoggedOut));
+
+    let carol = world.first("carol/1").await;
+    for (from, to) in [(&alice, "bob"), (&carol, "bob"), (&phone, "alice")] {
+        assert_eq!(world.write(from, to, "hello").await, []);
+    }
+    world.settle(&[&alice, &phone, &carol]).await;
+    world.pass(31 * DAY);
+    for app in [&alice, &phone, &carol] {
+        app.sync().await.unwrap();
+        assert_eq!(world.post(app).await, 0);
+        assert!(read(app).await.iter().all(|line| line.ends_with(": hello")));
+    }
+    assert!(world.take(&laptop).is_empty());
+    phone.remove_device(2).await.unwrap();
+    world.settle(&[&phone, &alice]).await;
+    assert!(read(&alice).await.is_empty());
+}
+
+#[tokio::test]
+async fn a_logout_waits_for_the_servers_empties_the_folder_and_allows_a_new_login() {
+    let world = World::new();
+    let phone = world.first("bartholomew/1").await;
+    let laptop = world.pair(&phone, "bartholomew/2").await;
+    world.go_offline();
+    assert!(laptop.log_out().await.unwrap_err().is_retryable());
+    assert!(files_contain(&laptop, "bartholomew"));
+    world.server.clear_up();
+    for _ in 0..2 {
+        laptop.log_out().await.unwrap();
+    }
+    assert_eq!(world.server.user("bartholomew").devices.len(), 1);
+    assert!(!files_contain(&laptop, "bartholomew"));
+    assert!(matches!(laptop.sync().await, Err(Error::LoggedOut)));
+    assert!(matches!(laptop.send("1", &["bob"], "hello").await, Err(Error::LoggedOut)));
+    assert!(matches!(laptop.backup(unlock()).await, Err(Error::LoggedOut)));
+    world.settle(&[&laptop, &phone]).await;
+    assert!(read(&laptop).await.is_empty());
+
+    let laptop = world.restart(laptop).await;
+    assert!(matches!(laptop.sync().await, Err(Error::NotPaired)));
+    phone.add_device(&laptop.pairing_code().await.unwrap()).await.unwrap();
+    laptop.sync().await.unwrap();
+    phone.sync().await.unwrap();
+    world.settle(&[&phone, &laptop]).await;
+    read(&phone).await;
+    world.exchange(&phone, &laptop).await;
+
+    phone.remove_device(2).await.unwrap();
+    laptop.log_out().await.unwrap();
+}
+
+#[tokio::test]
+async fn messages_wait_for_a_user_whose_only_device_has_logged_out_until_its_backup_is_restored() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let backup = bob.backup(unlock()).await.unwrap();
+    bob.log_out().await.unwrap();
+    world.settle(&[&bob, &alice]).await;
+    assert_eq!(world.write(&alice, "bob", "there?").await, unsent("bob", Reason::NoDevices));
+    assert!(alice.inbox().await.unwrap()[0].to_string().contains("no longer be reached"));
+
+    let bob = restore_backup(&world, backup).await;
+    world.pass(HOUR);
+    alice.sync().await.unwrap();
+    assert!(alice.trust_events().await.unwrap().is_empty());
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&bob).await, ["alice: there?"]);
+}
