@@ -65,7 +65,7 @@ impl Target {
 
     /// One server, without TLS and tokens.
     pub(crate) fn for_server(address: SocketAddr) -> Result<Self> {
-        Self::new(&[address.to_string()], Tls::public(), None)
+        Self::new(&[address.to_string()], Tls::system(), None)
     }
 
     fn new(endpoints: &[String], tls: Tls, issuer: Option<(Issuer, Claims)>) -> Result<Self> {

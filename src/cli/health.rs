@@ -45,6 +45,8 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
         }
     };
     let url = format!("{scheme}://{}{path}", config.admin);
-    let reply = Http::with_limit(LIMIT).through(connector).bare(Method::GET, &url).await;
+    // The node runs on this machine, whatever its address is.
+    let reply =
+        Http::with_limit(LIMIT).through(connector.without_proxy()).bare(Method::GET, &url).await;
     reply.and_then(|reply| reply.expect_success()).context("the node is not healthy")
 }

@@ -99,7 +99,7 @@ pub use protocol::qr;
 pub use protocol::{
     ContactCode, ContactCodeError, PairingCode, PairingCodeError, Reason, TrustDecision,
 };
-pub use transport::http;
+pub use transport::{NetworkError, http};
 pub use trust::Verification;
 
 /// The types of the fields of [`Config`]. Most applications take a [`Preset`] and need none of them.
@@ -124,8 +124,9 @@ pub mod internal {
             Signing,
         },
         transport::{
-            Attempt, AttemptFailure, Attempts, Call, Credentials, EventSource, Response, Route,
-            SignedEpoch, Subscribe, Transport, Verdict, decode_reply, http::events::EventStream,
+            Attempt, AttemptFailure, Attempts, Call, Credentials, EventSource, Patience, Response,
+            Route, SignedEpoch, Subscribe, Transport, Verdict, decode_reply,
+            http::events::EventStream,
         },
     };
 }

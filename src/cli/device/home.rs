@@ -185,7 +185,7 @@ impl<'a> Home<'a> {
         }
         let tls = match &settings.ca {
             Some(ca) => Tls::from_pem(ca.as_bytes()).context("--ca")?,
-            None => Tls::public(),
+            None => Tls::system(),
         };
         Ok(HttpTransport::with_tls(config, tls))
     }

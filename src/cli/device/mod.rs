@@ -120,7 +120,10 @@ fn advise(error: anyhow::Error) -> anyhow::Error {
             "see `oncekey device pair` and `oncekey device reset-account-key`"
         }
         Some(Error::RestoredCopy) => "if no other copy is in use, run `oncekey device recover`",
-        Some(Error::Servers { is_retryable: true, .. }) => {
+        // A known cause has its own advice.
+        Some(failed @ Error::Servers { is_retryable: true, .. })
+            if failed.network_error().is_none() =>
+        {
             "check that the nodes are running, then repeat the command"
         }
         _ => return error,

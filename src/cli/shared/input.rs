@@ -9,15 +9,15 @@ use oncekey_client::http::Tls;
 /// Whom a command trusts to certify nodes.
 #[derive(Debug, Args)]
 pub struct CaArgument {
-    /// CA certificates for https, in PEM, instead of the public CAs.
+    /// CA certificates for https, in PEM, instead of the system's.
     #[arg(long = "ca", id = "ca", global = true, value_name = "FILE", env = "ONCEKEY_CA",
           value_hint = ValueHint::FilePath)]
     pub file: Option<PathBuf>,
 }
 
-/// Trusts the CA certificates in the file `ca`, or the public CAs.
+/// Trusts the CA certificates in the file `ca`, or the system's.
 pub fn tls(ca: Option<&Path>) -> Result<Tls> {
-    let Some(ca) = ca else { return Ok(Tls::public()) };
+    let Some(ca) = ca else { return Ok(Tls::system()) };
     Tls::from_pem(read(ca)?.as_bytes()).with_context(|| ca.display().to_string())
 }
 

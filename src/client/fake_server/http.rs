@@ -20,7 +20,10 @@ use tokio::{net::TcpListener, task::JoinSet};
 use super::{FakeServer, Reply, json, user_id};
 use crate::{
     protocol::Method,
-    transport::{Call, Credentials, Transport as _, http::Endpoint},
+    transport::{
+        Call, Credentials, Transport as _,
+        http::{Endpoint, NodeConnection},
+    },
 };
 
 /// A node of a fake server, until it is dropped.
@@ -36,6 +39,18 @@ impl Node {
         let (address, tasks) = serve(move |request| answer(request, served.clone())).await;
         Self { server, endpoint: address.parse().unwrap(), _tasks: tasks }
     }
+}
+
+/// Answers the requests of one connection.
+pub(crate) async fn serve_connection(
+    stream: impl NodeConnection,
+    server: FakeServer,
+) -> hyper::Result<()> {
+    let service = service_fn(move |request| {
+        let response = answer(request, server.clone());
+        async { Ok::<_, Infallible>(response.await) }
+    });
+    http1::Builder::new().serve_connection(TokioIo::new(stream), service).await
 }
 
 pub(super) async fn answer(

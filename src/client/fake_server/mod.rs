@@ -8,6 +8,7 @@ mod access_key;
 mod events;
 mod http;
 mod lies;
+mod link;
 mod regions;
 mod tlog;
 mod transport;
@@ -53,8 +54,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
 
 use access_key::anyone;
-pub(crate) use http::{Node, serve};
+pub(crate) use http::{Node, serve, serve_connection};
 pub(crate) use lies::{Lie, Reply, another_world, fetched, shown, status};
+pub(crate) use link::{Link, Shape};
 pub(crate) use regions::{Region, Regions};
 
 use crate::{
@@ -67,8 +69,6 @@ use crate::{
 pub(crate) enum Fault {
     /// It does not arrive.
     LoseRequest,
-    /// It does not arrive, and its caller waits so long for a reply.
-    Hang(std::time::Duration),
     /// It is carried out and the reply is lost.
     LoseReply,
     /// It is refused.

@@ -31,10 +31,6 @@ impl Transport for FakeServer {
         let fault = self.0.lock().receive(call);
         let reply = match fault {
             Some(Fault::LoseRequest) => Err(AttemptFailure::Connect),
-            Some(Fault::Hang(time)) => {
-                tokio::time::sleep(time).await;
-                Err(AttemptFailure::Timeout)
-            }
             Some(Fault::Refuse(problem)) => Err(AttemptFailure::Problem(problem)),
             Some(Fault::LoseReply) => {
                 self.answer(call);

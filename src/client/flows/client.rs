@@ -55,7 +55,7 @@ impl NewDevice {
 pub struct Client<T> {
     pub(crate) device: Arc<Device>,
     pub(crate) store: Arc<SqliteKeyStore>,
-    pub(super) transport: T,
+    pub(crate) transport: T,
     pub(crate) config: Config,
     /// Held until a write is answered, because the key store keeps only one pending write.
     write_lock: tokio::sync::Mutex<()>,

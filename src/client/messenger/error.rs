@@ -7,7 +7,7 @@ use crate::{
     flows::{ListError, SafetyNumberError, WriteError},
     keystore::KeyStoreError,
     protocol::{ContactCodeError, PairingCodeError, Reason},
-    transport::{AttemptFailure, CallError},
+    transport::{AttemptFailure, CallError, NetworkError},
 };
 
 /// Why a call of a [`Messenger`](crate::Messenger) has failed. Nothing is lost, and the call can be repeated.
@@ -110,7 +110,8 @@ pub enum Error {
     /// The call needs a user's keys, and cannot have them.
     #[error(transparent)]
     Keys(Reason),
-    /// The servers have not answered, have refused the request, or contradict each other.
+    /// The servers have not answered, have refused the request, or contradict each other. If they cannot be reached,
+    /// [`network_error`](Self::network_error) says why.
     #[error("{error}")]
     Servers {
         /// Whether the same call may succeed later.
@@ -143,6 +144,13 @@ impl Error {
             Self::Store(error) => matches!(error, KeyStoreError::Stale | KeyStoreError::Backend(_)),
             _ => false,
         }
+    }
+
+    /// What keeps the device from reaching the servers, such as a certificate or a captive portal. None for a timeout, and for
+    /// all errors but [`Servers`](Self::Servers).
+    pub fn network_error(&self) -> Option<&NetworkError> {
+        let Self::Servers { error, .. } = self else { return None };
+        error.downcast_ref::<CallError>()?.network_error()
     }
 
     pub(super) fn of_write(error: WriteError) -> Self {

@@ -14,8 +14,21 @@ use oncekey_types::{
 use oncekey_x3dh::keys::Signature;
 use serde::de::DeserializeOwned;
 
-use super::token::TokenError;
+use super::{NetworkError, token::TokenError};
 use crate::protocol::{Method, Signer};
+
+/// The silence that ends a [brief](Patience::Brief) wait. It is longer than one attempt, so that a node that hangs is
+/// passed over and cannot keep a device from reading a list.
+pub(super) const BRIEF_WAIT: Duration = Duration::from_secs(6);
+
+/// How long a caller waits for servers that do not answer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Patience {
+    /// For a few seconds of silence, and hardly at all during an outage.
+    Brief,
+    /// Until its calls fail, or the servers are known to be down.
+    UntilOutage,
+}
 
 /// Carries calls to the servers. Applications use [`HttpTransport`](crate::http::HttpTransport); implement this to
 /// record calls or to tunnel them. Only [`call`](Self::call) is required, but without
@@ -42,6 +55,21 @@ pub trait Transport: Send + Sync + 'static {
         _asked: &[String],
     ) -> impl Future<Output = Result<Option<Response<R>>, CallError>> + Send {
         std::future::ready(Ok(None))
+    }
+
+    /// Completes when a caller with this `patience` should drop its calls. Poll it before them.
+    fn give_up(&self, patience: Patience) -> impl Future<Output = ()> + Send {
+        async move {
+            match patience {
+                Patience::Brief => crate::platform::sleep(BRIEF_WAIT).await,
+                Patience::UntilOutage => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Why the servers count as down, if they do.
+    fn outage(&self) -> Option<CallError> {
+        None
     }
 
     /// The epoch of the cluster that the last reply reported.
@@ -205,6 +233,12 @@ impl Attempts {
         self.0.iter().map(|attempt| &attempt.endpoint).collect::<BTreeSet<_>>().len()
     }
 
+    /// The last failure that has a known cause in the network.
+    pub(super) fn network_failure(&self) -> Option<&AttemptFailure> {
+        let mut failures = self.0.iter().filter_map(|attempt| attempt.failure.as_ref());
+        failures.rfind(|failure| matches!(failure, AttemptFailure::Network(_)))
+    }
+
     /// Attempts that failed and were followed by another.
     pub fn retries(&self) -> usize {
         let followed = self.0.split_last().map_or(&[][..], |(_, followed)| followed);
@@ -232,7 +266,10 @@ impl std::ops::Deref for Attempts {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AttemptFailure {
-    /// No connection could be made, so nothing was sent.
+    /// The request has not reached the node, for a known reason.
+    #[error(transparent)]
+    Network(NetworkError),
+    /// Nothing was sent, as to a node that has just failed.
     #[error("no connection to the node")]
     Connect,
     /// The [`TokenSource`](crate::http::TokenSource) has failed, so nothing was sent.
@@ -294,7 +331,9 @@ impl AttemptFailure {
     /// Whether the request may have been carried out, and whether another attempt can help.
     pub fn verdict(&self) -> Verdict {
         match self {
-            Self::Connect | Self::NoToken(_) => Verdict::NotDone,
+            // A node may have carried the request out, and only pose as a portal.
+            Self::Network(NetworkError::CaptivePortal) => Verdict::Unknown,
+            Self::Network(_) | Self::Connect | Self::NoToken(_) => Verdict::NotDone,
             Self::Lost | Self::Timeout | Self::ReplyTooLarge | Self::ReplyMalformed => {
                 Verdict::Unknown
             }
@@ -313,6 +352,7 @@ impl AttemptFailure {
     /// The kind of failure, without anything that a node may have quoted: for logs and metrics.
     pub fn kind(&self) -> &'static str {
         match self {
+            Self::Network(error) => error.kind(),
             Self::Connect => "connect",
             Self::NoToken(_) => "no_token",
             Self::Lost => "lost",
@@ -398,6 +438,15 @@ impl CallError {
             Self::Refused { attempts, .. }
             | Self::Unavailable { attempts, .. }
             | Self::Unknown { attempts, .. } => attempts,
+        }
+    }
+
+    /// What has kept the request from the nodes, if that is known.
+    pub fn network_error(&self) -> Option<&NetworkError> {
+        match self {
+            Self::Unavailable { failure: AttemptFailure::Network(error), .. }
+            | Self::Unknown { failure: AttemptFailure::Network(error), .. } => Some(error),
+            _ => None,
         }
     }
 

@@ -6,9 +6,12 @@
 
 mod call;
 pub mod http;
+mod network_error;
 mod token;
 
+use call::BRIEF_WAIT;
 pub use call::{
-    Attempt, AttemptFailure, Attempts, Call, CallError, Credentials, EventSource, Response, Route,
-    SignedEpoch, Subscribe, Transport, Verdict, decode_reply,
+    Attempt, AttemptFailure, Attempts, Call, CallError, Credentials, EventSource, Patience,
+    Response, Route, SignedEpoch, Subscribe, Transport, Verdict, decode_reply,
 };
+pub use network_error::NetworkError;

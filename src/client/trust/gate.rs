@@ -216,8 +216,9 @@ impl Gate {
 
 impl TrustRecord {
     pub(crate) fn background_check(&self) -> BackgroundCheck {
-        if !self.is_known || self.is_blocked() || self.account().is_none() || self.is_unreachable()
-        {
+        // A first message may be waiting for the end of an outage.
+        let may_have_keys = self.account().is_some() || self.failure() == Some(Reason::Unavailable);
+        if !self.is_known || self.is_blocked() || !may_have_keys || self.is_unreachable() {
             return BackgroundCheck::Never;
         }
         let last = self.failure.map(|failure| failure.retry_at).or(self.pin.checked);

@@ -25,7 +25,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 use crate::{
     app::{App, TlogBacklog},
     config::Tlog,
-    http::{client::HttpsClient, reply::add_epoch},
+    http::{
+        client::{HttpsClient, cause},
+        reply::add_epoch,
+    },
 };
 
 /// The age at which an unchanged checkpoint is cosigned again, so that an idle cluster soon notices a witness that is down.
@@ -346,7 +349,7 @@ impl Publisher<'_> {
                 .client
                 .request(request)
                 .await
-                .map_err(|_| format!("{url} cannot be reached"))?;
+                .map_err(|error| format!("{url} cannot be reached: {}", cause(&error)))?;
             let status = response.status();
             let body = Limited::new(response.into_body(), RESPONSE_MAX_BYTES).collect().await;
             let body = body.map_err(|_| "its response is incomplete or too long")?.to_bytes();

@@ -78,7 +78,7 @@ settings! {
         /// Certificate revocation lists (CRL) of these CAs, in PEM.
         peer_crl: PathBuf,
         /// Timeout of a TLS handshake.
-        handshake_timeout_ms: u64 = 5000,
+        handshake_timeout_ms: u64 = 30_000,
         /// How often the files of this section are checked for changes.
         poll_ms: u64 = 10_000,
         /// Warn in the log, once a day, this many days before a certificate expires.
@@ -211,13 +211,13 @@ settings! {
         /// Largest body of a request, up to 65536.
         body_max_bytes: usize = 65_536,
         /// Timeout of a request header.
-        header_timeout_ms: u64 = 15_000,
+        header_timeout_ms: u64 = 30_000,
         /// Time after which a connection without a request is closed. Longer than proxies and clients keep
         /// idle connections, or they send requests on connections that are being closed.
         idle_timeout_ms: u64 = 130_000,
-        /// Timeout of a request body.
-        body_timeout_ms: u64 = 10_000,
-        /// Timeout for a client that does not read its response.
+        /// Time for a client to send each 8 KiB of a request body.
+        body_timeout_ms: u64 = 30_000,
+        /// Time for a client to read each 8 KiB of a response.
         send_timeout_ms: u64 = 30_000,
         /// Time for a fetch to commit before it is answered from this node without one-time prekeys.
         /// Six round trips to the farthest node are added to this and to the next timeout.

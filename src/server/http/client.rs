@@ -1,7 +1,8 @@
 //! A client for other servers: those with the keys of tokens, and witnesses.
 
 use std::{
-    io,
+    error::Error,
+    io, iter,
     path::Path,
     pin::Pin,
     sync::Arc,
@@ -14,9 +15,12 @@ use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{
-    client::legacy::{
-        Client,
-        connect::{Connected, Connection},
+    client::{
+        legacy::{
+            Client,
+            connect::{Connected, Connection, proxy::Tunnel},
+        },
+        proxy::matcher::{Intercept, Matcher},
     },
     rt::{TokioExecutor, TokioIo},
 };
@@ -27,6 +31,9 @@ use tower_service::Service;
 
 use crate::tls::{self, LoadError};
 
+/// A proxy would take these hosts for itself.
+const THIS_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
+
 pub(crate) type HttpsClient = Client<HttpsConnector<Connector>, Full<Bytes>>;
 
 /// Makes a client that trusts the CA certificates in the file `authorities`, or else those of the machine. Returns
@@ -35,20 +42,63 @@ pub(crate) fn new(
     network: Arc<dyn Network>,
     authorities: Option<&Path>,
 ) -> Result<Option<HttpsClient>, LoadError> {
+    build(Connector { network, proxies: None }, authorities)
+}
+
+/// Like [`new`], through the HTTP proxies that the environment names. A witness runs in somebody else's network.
+pub(crate) fn with_proxies(
+    network: Arc<dyn Network>,
+    authorities: Option<&Path>,
+) -> Result<Option<HttpsClient>, LoadError> {
+    build(Connector { network, proxies: Some(Arc::new(Matcher::from_env())) }, authorities)
+}
+
+/// The innermost error, since hyper's own says only that it could not connect.
+pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
+    let root = iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
+    // rustls describes the other common faults of a certificate in words.
+    root.to_string().replace("UnknownIssuer", "it is from an unknown authority (UnknownIssuer)")
+}
+
+fn build(
+    connector: Connector,
+    authorities: Option<&Path>,
+) -> Result<Option<HttpsClient>, LoadError> {
     let builder = HttpsConnectorBuilder::new();
     let builder = match authorities {
         Some(path) => Some(builder.with_tls_config(tls::client(path)?)),
         None => builder.with_provider_and_native_roots(ring::default_provider()).ok(),
     };
     Ok(builder.map(|builder| {
-        let connector = builder.https_or_http().enable_http1().wrap_connector(Connector(network));
+        let connector = builder.https_or_http().enable_http1().wrap_connector(connector);
         Client::builder(TokioExecutor::new()).build(connector)
     }))
 }
 
 /// Connects through the node's [`Network`], so that the simulator can replace it.
 #[derive(Clone)]
-pub(crate) struct Connector(Arc<dyn Network>);
+pub(crate) struct Connector {
+    network: Arc<dyn Network>,
+    proxies: Option<Arc<Matcher>>,
+}
+
+async fn tunnel(
+    network: Arc<dyn Network>,
+    proxy: &Intercept,
+    address: &str,
+) -> io::Result<TokioIo<Opened>> {
+    let failed =
+        |why: &str| io::Error::other(format!("the proxy {} has failed: {why}", proxy.uri()));
+    if proxy.uri().scheme_str() != Some("http") {
+        return Err(failed("only the scheme http is supported"));
+    }
+    let mut tunnel = Tunnel::new(proxy.uri().clone(), Connector { network, proxies: None });
+    if let Some(credentials) = proxy.basic_auth() {
+        tunnel = tunnel.with_auth(credentials.clone());
+    }
+    let target = address.parse().map_err(io::Error::other)?;
+    tunnel.call(target).await.map_err(|error| failed(&cause(&error)))
+}
 
 impl Service<Uri> for Connector {
     type Response = TokioIo<Opened>;
@@ -60,12 +110,17 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, url: Uri) -> Self::Future {
-        let network = Arc::clone(&self.0);
+        let Self { network, proxies } = self.clone();
         Box::pin(async move {
             let port = if url.scheme_str() == Some("https") { 443 } else { 80 };
             let port = url.port_u16().unwrap_or(port);
-            let address = format!("{}:{port}", url.host().unwrap_or_default());
-            Ok(TokioIo::new(Opened(network.connect(&address).await?)))
+            let host = url.host().unwrap_or_default();
+            let address = format!("{host}:{port}");
+            let proxies = proxies.filter(|_| !THIS_MACHINE.contains(&host));
+            match proxies.and_then(|proxies| proxies.intercept(&url)) {
+                Some(proxy) => tunnel(network, &proxy, &address).await,
+                None => Ok(TokioIo::new(Opened(network.connect(&address).await?))),
+            }
         })
     }
 }

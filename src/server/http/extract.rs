@@ -11,10 +11,14 @@ use http_body_util::BodyExt as _;
 use oncekey_api::{Code, Problem, header as names, path, user::REFUSE_UNKNOWN};
 use oncekey_types::{IdempotencyKey, PreKeyKind, RegistrationId, Seq, UnknownPreKeyKind, UserId};
 use serde::de::DeserializeOwned;
+use tokio::time::{Instant, timeout_at};
 use unicode_normalization::is_nfc;
 
 use crate::{
-    http::reply::{Rejection, internal},
+    http::{
+        reply::{Rejection, internal},
+        timeouts::PROGRESS_BYTES,
+    },
     limits::rate_limit::{BODY_UNIT_BYTES, RequestBudgets},
 };
 
@@ -207,7 +211,8 @@ pub(crate) async fn buffered(body: Body) -> Result<Bytes, Problem> {
     to_bytes(body, usize::MAX).await.map_err(|_| internal())
 }
 
-/// Reads a body of at most `limit` bytes within `timeout`, and charges a unit for each KiB as it comes.
+/// Reads a body of at most `limit` bytes, and charges a unit for each KiB as it comes. Each [`PROGRESS_BYTES`] must
+/// arrive within `timeout`.
 pub(crate) async fn read(
     body: &mut Body,
     limit: usize,
@@ -219,35 +224,40 @@ pub(crate) async fn read(
         // `Content-Length` says that it is too large, so there is no need to wait for it.
         return Err(too_large());
     }
-    let read = async {
-        // Most bodies come in one piece, which is not copied.
-        let (mut first, mut all) = (Bytes::new(), Vec::new());
-        let (mut length, mut charged) = (0, 0);
-        while let Some(frame) = body.frame().await {
-            let broken = |_| Problem::new(Code::MalformedJson, "the body is incomplete");
-            let Ok(data) = frame.map_err(broken)?.into_data() else { continue };
-            length += data.len();
-            if length > limit {
-                return Err(too_large());
-            }
-            let units = length / BODY_UNIT_BYTES;
-            budgets.spend(units - charged)?;
-            charged = units;
-            if first.is_empty() {
-                first = data;
-            } else {
-                if all.is_empty() {
-                    all.extend_from_slice(&first);
-                }
-                all.extend_from_slice(&data);
-            }
-        }
-        Ok(if all.is_empty() { first } else { all.into() })
+    let late = |_| {
+        let detail = format!(
+            "each {PROGRESS_BYTES} bytes of the body must arrive within {} ms",
+            timeout.as_millis()
+        );
+        Problem::new(Code::RequestTimeout, detail)
     };
-    tokio::time::timeout(timeout, read).await.unwrap_or_else(|_| {
-        let detail = format!("the body must arrive within {} ms", timeout.as_millis());
-        Err(Problem::new(Code::RequestTimeout, detail))
-    })
+    let mut deadline = Instant::now() + timeout;
+    // Most bodies come in one piece, which is not copied.
+    let (mut first, mut all) = (Bytes::new(), Vec::new());
+    let (mut length, mut charged) = (0, 0);
+    while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(late)? {
+        let broken = |_| Problem::new(Code::MalformedJson, "the body is incomplete");
+        let Ok(data) = frame.map_err(broken)?.into_data() else { continue };
+        if length % PROGRESS_BYTES + data.len() >= PROGRESS_BYTES {
+            deadline = Instant::now() + timeout;
+        }
+        length += data.len();
+        if length > limit {
+            return Err(too_large());
+        }
+        let units = length / BODY_UNIT_BYTES;
+        budgets.spend(units - charged)?;
+        charged = units;
+        if first.is_empty() {
+            first = data;
+        } else {
+            if all.is_empty() {
+                all.extend_from_slice(&first);
+            }
+            all.extend_from_slice(&data);
+        }
+    }
+    Ok(if all.is_empty() { first } else { all.into() })
 }
 
 /// Fails unless the header `Content-Type` says that the body is JSON.
@@ -290,6 +300,21 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_may_take_long_but_must_not_drip() {
+        use futures_util::{StreamExt as _, stream};
+
+        let timeout = Duration::from_secs(30);
+        for (chunk, expected) in [(1024, Ok(65_536)), (512, Err(Code::RequestTimeout))] {
+            let mut body = Body::from_stream(stream::iter(0..64).then(move |_| async move {
+                tokio::time::sleep(timeout / 10).await;
+                std::io::Result::Ok(vec![7; chunk])
+            }));
+            let read = read(&mut body, 65_536, timeout, &RequestBudgets::default()).await;
+            assert_eq!(read.map(|bytes| bytes.len()).map_err(|problem| problem.code), expected);
+        }
+    }
 
     #[test]
     fn what_a_client_ignores_in_a_key_is_refused_in_a_request() {

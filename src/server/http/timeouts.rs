@@ -20,6 +20,10 @@ use tokio::{
     time::{Instant, Sleep, sleep, sleep_until},
 };
 
+/// The timeout of a body or a response starts again after so many bytes. So a slow link works whatever the size is, and a
+/// client that drips bytes does not keep its connection.
+pub(crate) const PROGRESS_BYTES: usize = 8 * 1024;
+
 /// How long a client is still read after the last response.
 const LINGER: Duration = Duration::from_secs(2);
 
@@ -43,7 +47,7 @@ pub(crate) struct Timeouts {
     pub(crate) body: Duration,
     /// The time between a response and the next request.
     pub(crate) idle: Duration,
-    /// The time to read a response.
+    /// The time to read [`PROGRESS_BYTES`] of a response.
     pub(crate) send: Duration,
 }
 
@@ -54,8 +58,10 @@ pub(crate) struct TimedStream<S> {
     requests: RequestCount,
     timeouts: Timeouts,
     header: Option<Header>,
-    /// Runs from the first write that had to wait until everything is sent.
+    /// Runs from the first write that had to wait until everything, or [`PROGRESS_BYTES`], is sent.
     timeout: Option<Pin<Box<Sleep>>>,
+    /// The bytes written since the last [`PROGRESS_BYTES`].
+    written: usize,
     /// Runs once everything is sent and this side is closed.
     lingering: Option<Pin<Box<Sleep>>>,
 }
@@ -72,7 +78,7 @@ impl<S> TimedStream<S> {
     /// The time for the first header begins now.
     pub(crate) fn new(stream: S, requests: RequestCount, timeouts: Timeouts) -> Self {
         let header = Some(Header { after: 0, began: Instant::now(), timeout: None });
-        Self { stream, requests, timeouts, header, timeout: None, lingering: None }
+        Self { stream, requests, timeouts, header, timeout: None, written: 0, lingering: None }
     }
 
     /// Whether the client is too slow with a header, after a read that got `bytes`.
@@ -87,6 +93,16 @@ impl<S> TimedStream<S> {
         let ends = header.began + self.timeouts.header;
         let timeout = header.timeout.get_or_insert_with(|| Box::pin(sleep_until(ends)));
         timeout.as_mut().poll(cx).is_ready()
+    }
+
+    fn note_progress(&mut self, written: &Poll<io::Result<usize>>) {
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.written += bytes;
+        }
+        if self.written >= PROGRESS_BYTES {
+            self.written = 0;
+            self.timeout = None;
+        }
     }
 
     /// Passes `polled` on, or fails if the write has been waiting for longer than the timeout for sending.
@@ -146,6 +162,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.note_progress(&written);
         self.or_timeout(written, cx)
     }
 
@@ -155,6 +172,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.note_progress(&written);
         self.or_timeout(written, cx)
     }
 
@@ -237,6 +255,17 @@ mod tests {
         let began = tokio::time::Instant::now();
         let error = stream.write_all(&[7; 64]).await.unwrap_err();
         assert_eq!((error.kind(), began.elapsed()), (io::ErrorKind::TimedOut, LIMIT));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_reader_gets_a_response_of_any_size() {
+        let (ours, mut theirs) = duplex(1024);
+        tokio::spawn(async move {
+            while theirs.read_exact(&mut [0; 1024]).await.is_ok() {
+                sleep(LIMIT / 10).await;
+            }
+        });
+        timeouts(ours).write_all(&vec![7; 10 * PROGRESS_BYTES]).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]

@@ -98,6 +98,8 @@ pub(super) fn server(
         .with_no_client_auth()
         .with_single_cert(chain, key)
         .map_err(mismatch)?;
+    // A browser shows nothing of a record until all of it is there, so large ones look like silence on a slow link.
+    config.max_fragment_size = Some(4096);
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Loaded { value: config, digest: digest.finalize().into(), expires })
 }

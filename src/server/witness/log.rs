@@ -26,7 +26,7 @@ use tokio::{
 };
 
 use super::error::StartError;
-use crate::http::client::HttpsClient;
+use crate::http::client::{HttpsClient, cause};
 
 /// Entries in a full bundle (c2sp.org/tlog-tiles).
 const BUNDLE: u64 = 256;
@@ -262,7 +262,17 @@ impl Log {
             let request = Request::get(url).body(Default::default());
             let exchange = async {
                 let response = self.client.request(request.map_err(|it| it.to_string())?).await;
-                let (head, body) = response.map_err(|_| "the node cannot be reached")?.into_parts();
+                let response = response
+                    .map_err(|error| format!("the node cannot be reached: {}", cause(&error)))?;
+                let (head, body) = response.into_parts();
+                let kind = head.headers.get("content-type").map(|kind| kind.as_bytes());
+                let is_page = kind.is_some_and(|kind| kind.starts_with(b"text/html"));
+                if head.status.is_redirection() || head.status.is_success() && is_page {
+                    return Err(
+                        "a captive portal or another web server has answered in place of the node"
+                            .into(),
+                    );
+                }
                 let body = Limited::new(body, BUNDLE_MAX_BYTES).collect().await;
                 let body = body.map_err(|_| "the response is incomplete or too long")?;
                 Ok::<_, String>((head.status, body.to_bytes()))

@@ -91,7 +91,7 @@ impl Witness {
         address: SocketAddr,
         authorities: Option<&Path>,
     ) -> Result<Self, StartError> {
-        let client = client::new(Arc::new(Tcp), authorities)?;
+        let client = client::with_proxies(Arc::new(Tcp), authorities)?;
         let client = client.ok_or(StartError::NoAuthorities)?;
         let shared = Arc::new(Shared {
             logs: Logs::open(dir, logs, operator, cosigner, client)?,

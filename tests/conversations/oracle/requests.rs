@@ -1,6 +1,6 @@
 //! What the servers learn from a device, and what they can do to it.
 
-use oncekey_client::{Error, Preset, Verification};
+use oncekey_client::{Error, NetworkError, Preset, Verification};
 
 use crate::{
     ledger::{Id, User},
@@ -86,6 +86,9 @@ impl World {
             Error::NotPaired => is_failing || self.ledger.rolled_back.contains(install.user),
             _ => false,
         };
+        if error.network_error().is_some_and(|cause| *cause != NetworkError::ConnectionRefused) {
+            self.violation(id, &format!("names a false cause: {error}"));
+        }
         if install.is_honest() && !has_reason {
             self.violation(id, &format!("fails without a reason: {error}"));
         }

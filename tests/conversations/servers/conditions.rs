@@ -10,6 +10,8 @@ pub(crate) struct Conditions {
     pub(crate) loss: Option<Loss>,
     /// How the dates in the replies of each node are false.
     pub(crate) dates: [Skew; 3],
+    /// Each connection moves 32 kbit/s, which excuses nothing.
+    pub(crate) is_slow: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -46,6 +48,8 @@ pub(crate) enum LieKind {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) enum Outage {
     AllNodes,
+    /// All nodes take requests and never answer.
+    Silence,
     OneNode(usize),
     /// The device reaches only this node, which has a quorum.
     AllBut(usize),
@@ -69,7 +73,7 @@ impl Conditions {
 
     pub(super) fn reaches(self, node: usize) -> bool {
         match self.outage {
-            None => true,
+            None | Some(Outage::Silence) => true,
             Some(Outage::AllNodes) => false,
             Some(Outage::OneNode(down)) => node != down,
             Some(Outage::AllBut(only) | Outage::CutOffWith(only)) => node == only,

@@ -16,6 +16,7 @@ use oncekey_client::http::{self, Dial, Dialing, HttpTransport, NodeConnection, T
 use oncekey_types::key::DeviceList;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 
 use super::{
     cluster::{ENDPOINTS, Servers},
@@ -101,6 +102,9 @@ impl Link {
         if is_lost || !conditions.reaches(node) {
             return None;
         }
+        if conditions.outage == Some(Outage::Silence) {
+            return std::future::pending().await;
+        }
         let honest = self.servers.honest.lock().public;
         if request.uri().path() == path::EVENTS {
             return Some(self.servers.network.open(honest, request).await.map(Body::Right));
@@ -120,6 +124,22 @@ impl Link {
         response.headers_mut().insert(DATE, httpdate::fmt_http_date(now).parse().unwrap());
         response.headers_mut().remove(CONTENT_LENGTH);
         Some(response.map(whole))
+    }
+
+    /// Passes on one direction of a connection, as fast as the conditions allow.
+    async fn relay(
+        self,
+        mut from: impl AsyncRead + Unpin,
+        mut to: impl AsyncWrite + Unpin,
+    ) -> io::Result<()> {
+        let mut packet = [0; 1000];
+        while let bytes @ 1.. = from.read(&mut packet).await? {
+            if self.conditions.lock().is_slow {
+                tokio::time::sleep(SECOND * u32::try_from(bytes).unwrap() / 4000).await;
+            }
+            to.write_all(&packet[..bytes]).await?;
+        }
+        to.shutdown().await
     }
 
     async fn truth(&self, request: Request) -> Response {
@@ -233,7 +253,12 @@ impl Dial for Link {
             if !link.conditions.lock().reaches(node) {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
-            let [near, far] = pipe();
+            let [near, device_side] = pipe();
+            let [node_side, far] = pipe();
+            let (from_device, to_device) = split(device_side);
+            let (from_node, to_node) = split(node_side);
+            tokio::spawn(link.clone().relay(from_device, to_node));
+            tokio::spawn(link.clone().relay(from_node, to_device));
             serve(far, move |request| link.clone().answer(node, request));
             Ok(Box::new(near) as Box<dyn NodeConnection>)
         })

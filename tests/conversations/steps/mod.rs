@@ -62,6 +62,8 @@ const OPTIONAL: &[Kind] = kinds![
     prekeys::rotate_signed_prekey: 1,
     prekeys::drain_pool: 2,
     surroundings::outage: 3,
+    surroundings::servers_hang: 2,
+    surroundings::slow_link: 2,
     surroundings::weeks_pass: 1,
     surroundings::back_up_or_restore_cluster: 2,
     clocks::set_wrong_date: 4,

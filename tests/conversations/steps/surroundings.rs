@@ -4,7 +4,7 @@ use oncekey_client::{Preset, Reason};
 use rand::RngExt as _;
 
 use crate::{
-    clock::{DAY, MINUTE},
+    clock::{DAY, MINUTE, SECOND},
     ledger::{Id, User},
     servers::{ENDPOINTS, Outage},
     world::{USERS, World},
@@ -39,6 +39,36 @@ pub(super) async fn outage(world: &mut World, id: Id, other: Id) {
     if world.chance(0.7) {
         world.faults.servers.outage = None;
     }
+}
+
+/// A device that has noticed an outage does not wait for it again, whomever it writes to.
+pub(super) async fn servers_hang(world: &mut World, id: Id, _: Id) {
+    // A restart would forget the outage.
+    let faults = std::mem::take(&mut world.faults);
+    world.sync(id).await;
+    world.pass(11 * MINUTE).await;
+    world.faults.servers.outage = Some(Outage::Silence);
+    world.sync(id).await;
+    let started = world.now();
+    let user = world.user(id);
+    for peer in USERS.into_iter().filter(|peer| *peer != user) {
+        world.send(id, &[peer]).await;
+    }
+    world.post(id).await;
+    if world.now().since(started) >= SECOND {
+        world.violation(id, "waits again for an outage that it has noticed");
+    }
+    world.faults = faults;
+    world.pass(MINUTE).await;
+}
+
+/// The oracle accepts no failure because of a slow link.
+pub(super) async fn slow_link(world: &mut World, id: Id, other: Id) {
+    world.faults.servers.is_slow = true;
+    world.sync(id).await;
+    world.talk(id, other).await;
+    world.faults.servers.is_slow = false;
+    world.pass(MINUTE).await;
 }
 
 pub(super) async fn weeks_pass(world: &mut World, _: Id, _: Id) {

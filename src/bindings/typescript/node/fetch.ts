@@ -1,9 +1,12 @@
 // The `fetch` that the library calls in Node.js. The built-in one sends all requests over the same connections, which would
 // show a node who has asked with an access key.
 
+import { readFileSync } from "node:fs";
 import * as http from "node:http";
 import * as https from "node:https";
 import { Readable } from "node:stream";
+import * as tls from "node:tls";
+import { connectThrough, proxyFor } from "./proxy.js";
 
 /** What `src/client/transport/http/fetch.rs` passes. There are no cookies, caches or redirects to turn off. */
 interface Options {
@@ -15,15 +18,47 @@ interface Options {
   connections: { idle: number; timeoutMs: number };
 }
 
-const plain = { client: http, pools: new WeakMap<object, http.Agent>() };
-const secure = { client: https, pools: new WeakMap<object, http.Agent>() };
+/** Where systems keep their authorities. Node.js reads the system's store by itself only from version 22.15 on. */
+const STORES = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+
+/** The agents of each set of connections, by the origin of their node. */
+const pools = new WeakMap<object, Map<string, http.Agent>>();
+let trusted: tls.SecureContext | undefined;
+
+function readIfPresent(file: string | undefined): string[] {
+  try {
+    return file ? [readFileSync(file, "utf8")] : [];
+  } catch {
+    return [];
+  }
+}
+
+/** Trusts the system's authorities besides those of Node.js. */
+function secureContext(): tls.SecureContext {
+  if (trusted) return trusted;
+  const { SSL_CERT_FILE, NODE_EXTRA_CA_CERTS } = process.env;
+  const { getCACertificates } = tls as { getCACertificates?: (store: string) => string[] };
+  const system = SSL_CERT_FILE ? readIfPresent(SSL_CERT_FILE) : (getCACertificates?.("system") ?? STORES.flatMap(readIfPresent));
+  trusted = tls.createSecureContext({ ca: [...tls.rootCertificates, ...system, ...readIfPresent(NODE_EXTRA_CA_CERTS)] });
+  return trusted;
+}
+
+function newAgent(node: URL, { idle, timeoutMs }: Options["connections"]): http.Agent {
+  // A resumed TLS session would link a connection to an earlier one.
+  const settings = { keepAlive: true, maxFreeSockets: idle, timeout: timeoutMs, maxCachedSessions: 0 };
+  const agent = node.protocol === "https:" ? new https.Agent({ ...settings, secureContext: secureContext() }) : new http.Agent(settings);
+  const proxy = proxyFor(node);
+  if (proxy) connectThrough(agent, proxy, node);
+  return agent;
+}
 
 export async function fetch(url: string, { method, headers, body, signal, connections }: Options) {
-  const { client, pools } = url.startsWith("https:") ? secure : plain;
-  // A resumed TLS session would link a connection to an earlier one.
-  const settings = { keepAlive: true, maxFreeSockets: connections.idle, timeout: connections.timeoutMs, maxCachedSessions: 0 };
-  const agent = pools.get(connections) ?? new client.Agent(settings);
-  pools.set(connections, agent);
+  const node = new URL(url);
+  const client = node.protocol === "https:" ? https : http;
+  const agents = pools.get(connections) ?? new Map<string, http.Agent>();
+  const agent = agents.get(node.origin) ?? newAgent(node, connections);
+  agents.set(node.origin, agent);
+  pools.set(connections, agents);
   // Node.js would send the body of a DELETE without its length.
   if (body) headers.set("content-length", `${body.length}`);
   const reply = await new Promise<http.IncomingMessage>((resolve, reject) => {

@@ -1,11 +1,10 @@
 //! Who may reach this user: the access key, and blocks.
 
-use super::{Messenger, lookups::BRIEF_WAIT, messenger::users};
+use super::{Messenger, messenger::users};
 use crate::{
     messenger::{Error, steps::Action},
-    platform::timeout,
     protocol::Reason,
-    transport::Transport,
+    transport::{Patience, Transport},
     trust::Decision,
 };
 
@@ -83,12 +82,12 @@ impl<T: Transport> Messenger<T> {
 
     /// Like [`agree_on_access_key`](Self::agree_on_access_key), but an outage only postpones it.
     pub(super) async fn try_to_agree_on_access_key(&self) -> Result<(), Error> {
-        match timeout(BRIEF_WAIT, Box::pin(self.agree_on_access_key())).await {
-            Ok(Err(Error::Store(error))) => return Err(error.into()),
-            Ok(Err(error)) => {
+        match self.within(Patience::Brief, Box::pin(self.agree_on_access_key())).await {
+            Some(Err(Error::Store(error))) => return Err(error.into()),
+            Some(Err(error)) => {
                 tracing::debug!(%error, "the access key was not compared with the servers'")
             }
-            Ok(Ok(())) | Err(_) => {}
+            Some(Ok(())) | None => {}
         }
         Ok(())
     }

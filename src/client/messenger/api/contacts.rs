@@ -108,12 +108,12 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// [`Error::Keys`] if none are known, and those of [`sync`](Self::sync) if there was none yet.
+    /// [`Error::Keys`] or [`Error::Servers`] if none are known, and those of [`sync`](Self::sync) if there was none yet.
     pub async fn devices(&self, user: &str) -> Result<Vec<DeviceInfo>, Error> {
         let user = UserId::new(user)?;
         let gate = self.look_up_for_application(&user, Decision::LookUp).await?;
         if gate.list().is_none() {
-            gate.check_user(Traffic::Payload).map_err(Error::Keys)?;
+            gate.check_user(Traffic::Payload).map_err(|reason| self.missing_keys(reason))?;
         }
         let last_active =
             if user == *self.me() { self.client.last_active().await.ok() } else { None };
@@ -133,7 +133,7 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// [`Error::Keys`] if the user's keys are not known and cannot be read, or with [`Reason::AwaitingOwnDevice`] until this
+    /// [`Error::Keys`] or [`Error::Servers`] if the user's keys are not known and cannot be read, and [`Reason::AwaitingOwnDevice`] until this
     /// device has the proof of its pairing. Those of [`sync`](Self::sync) if there was none yet.
     pub async fn safety_number(&self, user: &str) -> Result<SafetyNumbers, Error> {
         let user = UserId::new(user)?;
@@ -251,7 +251,7 @@ impl<T: Transport> Messenger<T> {
             if self.transaction(|step| step.awaits_contacts()).await? {
                 return Err(Error::Keys(Reason::AwaitingOwnDevice));
             }
-            gate.check_user(Traffic::Payload).map_err(Error::Keys)?;
+            gate.check_user(Traffic::Payload).map_err(|reason| self.missing_keys(reason))?;
         }
         Ok(gate)
     }

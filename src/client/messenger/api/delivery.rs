@@ -14,7 +14,7 @@ use crate::{
     keystore::queues::PlannedFetch,
     messenger::Error,
     protocol::Reason,
-    transport::{CallError, Transport},
+    transport::{CallError, Patience, Transport},
     trust::{Lookup, Traffic},
 };
 
@@ -44,7 +44,8 @@ struct FirstRound {
     fetches: Vec<BundleRequest>,
 }
 
-type BundleReply = Result<UncheckedFetch, FetchError>;
+/// None if the servers have not answered in time.
+type BundleReply = Option<Result<UncheckedFetch, FetchError>>;
 
 impl<T: Transport> Messenger<T> {
     /// Looks at the held envelopes that are due, and puts into the outbox what is due and the replies that are owed.
@@ -86,7 +87,7 @@ impl<T: Transport> Messenger<T> {
         }
         let FirstRound { stale, fetches } = self.plan_first_round(users.clone(), urgency).await?;
         let requesting =
-            at_once(fetches.iter().map(|request| self.request_bundles(request)).collect());
+            at_once(fetches.iter().map(|request| self.request_bundles(request, urgency)).collect());
         let (refreshed, replies) =
             Box::pin(join(self.refresh_all(&stale, Wait::Briefly), requesting)).await;
         refreshed?;
@@ -96,7 +97,11 @@ impl<T: Transport> Messenger<T> {
         let requests = self.dispatch(users).await?;
         let mut fetching = Vec::new();
         for request in &requests {
-            fetching.push(self.start_sessions(request, early.remove(request.lookup.user())));
+            fetching.push(self.start_sessions(
+                request,
+                early.remove(request.lookup.user()),
+                urgency,
+            ));
         }
         let started = at_once(fetching).await;
         self.rescheduled.notify_waiters();
@@ -160,26 +165,36 @@ impl<T: Transport> Messenger<T> {
     async fn request_bundles(
         &self,
         BundleRequest { lookup, fetch }: &BundleRequest,
+        urgency: Urgency,
     ) -> BundleReply {
         let idempotency_key = Some(fetch.idempotency_key.clone());
         let options =
             FetchOptions { devices: fetch.devices.clone(), idempotency_key, require_opk: false };
-        self.client.request_bundles(lookup, &options).await
+        let patience = match urgency {
+            Urgency::Now => Patience::UntilOutage,
+            Urgency::Routine => Patience::Brief,
+        };
+        self.within(patience, Box::pin(self.client.request_bundles(lookup, &options))).await
     }
 
     async fn start_sessions(
         &self,
         request: &BundleRequest,
         early: Option<BundleReply>,
+        urgency: Urgency,
     ) -> Result<(), Error> {
         let user = request.lookup.user();
         let reply = match early {
             // The lookup may have found a newer access key.
-            None | Some(Err(FetchError::Call { error: CallError::Refused { .. }, .. })) => {
-                self.request_bundles(request).await
+            None | Some(Some(Err(FetchError::Call { error: CallError::Refused { .. }, .. }))) => {
+                self.request_bundles(request, urgency).await
             }
             Some(reply) => reply,
         };
+        let defer = |reason| {
+            self.transaction_for(user, move |step, user| step.defer_without_session(user, reason))
+        };
+        let Some(reply) = reply else { return defer(Reason::Unavailable).await };
         let fetched = match reply {
             Ok(unchecked) => self.client.check_bundles(unchecked).await,
             Err(error) => Err(error),
@@ -188,13 +203,7 @@ impl<T: Transport> Messenger<T> {
             Ok(fetched) => fetched.bundles,
             Err(error) => match reason_of(error)? {
                 Reason::NoKeys => Vec::new(),
-                reason => {
-                    return self
-                        .transaction_for(user, move |step, user| {
-                            step.defer_without_session(user, reason)
-                        })
-                        .await;
-                }
+                reason => return defer(reason).await,
             },
         };
         let mut bundles = Vec::new();

@@ -1,6 +1,6 @@
 //! Refreshes the trust records from the servers.
 
-use std::{pin::pin, time::Duration};
+use std::pin::{Pin, pin};
 
 use futures_util::future::{Either, maybe_done, select};
 use oncekey_api::Code;
@@ -8,26 +8,24 @@ use oncekey_types::UserId;
 
 use super::Messenger;
 use crate::{
-    flows::{ListError, READS_MAX, at_once},
+    flows::{ListError, at_once},
     keystore::queues::HeldId,
     messenger::{
         Error, Received,
         steps::{HeldKeys, Processed},
     },
-    platform::{Instant, timeout},
     protocol::Reason,
-    transport::{CallError, Transport},
+    transport::{CallError, Patience, Transport},
     trust::{Decision, Evidence, Gate, Lookup, LookupFailure, Traffic},
 };
-
-/// How long a message waits for a lookup if it can go without, so that the key servers cannot hold up a running
-/// conversation. It is longer than one attempt of the transport, which thus learns to avoid a node that hangs.
-pub(super) const BRIEF_WAIT: Duration = Duration::from_secs(6);
 
 /// How long to wait for servers that hang.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Wait {
+    /// A few seconds if messages can go without the lookup, or have waited for it before. Otherwise until an outage is known.
     Briefly,
+    UntilOutage,
+    /// Even during an outage, because the application has asked for this very lookup.
     UntilDeadline,
 }
 
@@ -39,37 +37,28 @@ struct Plan {
 }
 
 impl<T: Transport> Messenger<T> {
-    /// Refreshes users. If the servers hang for a whole batch during a brief wait, they are not asked about the other users,
-    /// because each batch would wait as long.
-    pub(super) async fn refresh_all(&self, users: &[UserId], wait: Wait) -> Result<(), Error> {
-        let (first, others) = users.split_at(users.len().min(READS_MAX));
-        let started = Instant::now();
-        self.refresh_each(first, wait).await?;
-        let is_slow =
-            wait == Wait::Briefly && !others.is_empty() && started.elapsed() >= BRIEF_WAIT;
-        if !is_slow || !self.are_unavailable(first).await? {
-            return self.refresh_each(others, wait).await;
+    /// Runs `requests`, or returns none when the `patience` with the servers is over. Whatever `send`, `receive` and `outbox` ask
+    /// of the servers goes through here, so that an outage holds them up only once.
+    pub(super) async fn within<F: Future>(
+        &self,
+        patience: Patience,
+        requests: Pin<Box<F>>,
+    ) -> Option<F::Output> {
+        match select(Box::pin(self.client.transport.give_up(patience)), requests).await {
+            Either::Left(_) => None,
+            Either::Right((output, _)) => Some(output),
         }
-        for user in others {
-            let evidence = Evidence::LookupFailed(LookupFailure::Unavailable, self.client.now());
-            self.transaction_for(user, move |step, user| step.apply(user, evidence)).await?;
-            self.process_held(user).await?;
-        }
-        Ok(())
     }
 
-    async fn refresh_each(&self, users: &[UserId], wait: Wait) -> Result<(), Error> {
+    /// The error for a user whose keys are missing for this `reason`. It keeps the cause of an outage.
+    pub(super) fn missing_keys(&self, reason: Reason) -> Error {
+        let outage = self.client.transport.outage().filter(|_| reason == Reason::Unavailable);
+        outage.map_or(Error::Keys(reason), Error::of_call)
+    }
+
+    pub(super) async fn refresh_all(&self, users: &[UserId], wait: Wait) -> Result<(), Error> {
         let results = at_once(users.iter().map(|user| self.refresh(user, wait)).collect()).await;
         results.into_iter().try_for_each(|result| result.map(drop))
-    }
-
-    async fn are_unavailable(&self, users: &[UserId]) -> Result<bool, Error> {
-        for user in users {
-            if self.client.trust(user).await?.failure() != Some(Reason::Unavailable) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
 
     pub(super) async fn refresh_own_user(&self) -> Result<(), Error> {
@@ -115,12 +104,17 @@ impl<T: Transport> Messenger<T> {
     async fn look_up(&self, Plan { gate, lookups, held }: Plan, wait: Wait) -> Result<(), Error> {
         let began = self.client.now();
         let mut failure = Some(LookupFailure::Unavailable);
-        let asking = self.ask_in_turn(lookups, &mut failure);
-        let is_complete = if wait == Wait::Briefly && gate.check_user(Traffic::Payload).is_ok() {
-            timeout(BRIEF_WAIT, asking).await.unwrap_or(Ok(false))?
-        } else {
-            asking.await?
+        let asking = Box::pin(self.ask_in_turn(lookups, &mut failure));
+        let can_go_without = gate.check_user(Traffic::Payload).is_ok();
+        let has_waited = gate.failure() == Some(Reason::Unavailable);
+        let asked = match wait {
+            Wait::Briefly if can_go_without || has_waited => {
+                self.within(Patience::Brief, asking).await
+            }
+            Wait::Briefly | Wait::UntilOutage => self.within(Patience::UntilOutage, asking).await,
+            Wait::UntilDeadline => Some(asking.await),
         };
+        let is_complete = asked.unwrap_or(Ok(false))?;
         self.transaction_for(gate.user(), move |step, user| {
             if let Some(failure) = failure {
                 step.apply(user, Evidence::LookupFailed(failure, began))?;

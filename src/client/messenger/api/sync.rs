@@ -35,7 +35,7 @@ impl<T: Transport> Messenger<T> {
         let published = Box::pin(self.poll_or_publish()).await;
         self.transaction(|step| step.clean_up()).await?;
         let wait = match published {
-            Ok(_) => Wait::UntilDeadline,
+            Ok(_) => Wait::UntilOutage,
             Err(error @ (Error::Store(_) | Error::NotPaired)) => return Err(error),
             // What is wrong with this device's keys must not keep it from noticing what is wrong with those of its contacts.
             Err(_) => Wait::Briefly,

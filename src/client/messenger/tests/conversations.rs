@@ -2,9 +2,8 @@
 
 use oncekey_x3dh::envelope::SIZES;
 
-use super::world::{DAY, HOUR, MINUTE, World, read, receive_all, unsent};
+use super::world::{DAY, HOUR, World, read, receive_all, unsent};
 use crate::{
-    fake_server::Fault,
     messenger::{Error, Item, Received},
     protocol::Reason,
 };
@@ -206,20 +205,4 @@ async fn the_futures_of_a_conversation_are_small() {
         size_of_val(&alice.receive(b"")),
     ];
     assert!(sizes.iter().all(|bytes| *bytes < 16 * 1024), "{sizes:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn servers_that_hang_delay_a_text_to_many_users_no_more_than_one_to_few() {
-    let world = World::new();
-    let (alice, zoe) = (world.first("alice/1").await, world.first("zoe/1").await);
-    (0..1000).for_each(|_| world.server.next(Fault::Hang(MINUTE)));
-    let users = Vec::from_iter((1..100).map(|it| format!("user {it}")).chain(["zoe".to_owned()]));
-    let started = tokio::time::Instant::now();
-    assert_eq!(alice.send("1", &users, "hello").await.unwrap().len(), 100);
-    assert!(started.elapsed() < 2 * MINUTE, "{:?}", started.elapsed());
-
-    world.server.clear_up();
-    world.pass(HOUR);
-    world.settle(&[&alice, &zoe]).await;
-    assert_eq!(read(&zoe).await, ["alice: hello"]);
 }

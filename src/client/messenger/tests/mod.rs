@@ -8,7 +8,9 @@ mod forget;
 mod hostile;
 mod idle;
 mod later_version;
+mod links;
 mod logout;
+mod networks;
 mod new_phone;
 mod prekeys;
 #[cfg(target_os = "linux")]

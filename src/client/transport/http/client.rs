@@ -8,7 +8,12 @@ use std::{
     time::Duration,
 };
 
-use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::{
+    Request,
+    header::{AUTHORIZATION, HeaderName, HeaderValue},
+};
 use oncekey_api::header;
 use oncekey_types::{Epoch, TimestampMs, limits};
 use serde::de::DeserializeOwned;
@@ -19,23 +24,29 @@ use super::Dial;
 use super::Tls;
 use super::{
     Config, Connector, Endpoint, Measurements,
+    budget::Budget,
     dates::Dates,
     epochs::Epochs,
+    link::{Link, Subject, UPLOAD_MIN_BYTES},
     nameless::NamelessPools,
-    nodes::Nodes,
-    pool::{self, ConnectionPool},
+    nodes::{Nodes, PROBE_WAIT},
+    outage::CircuitBreaker,
+    pool::{self, ConnectionPool, Reply},
 };
 use crate::{
     platform::{Instant, sleep, spawn, timeout_at},
     transport::{
-        AttemptFailure, Attempts, Call, CallError, Credentials, Response, SignedEpoch, Transport,
-        Verdict, decode_reply, token::TokenError,
+        AttemptFailure, Attempts, Call, CallError, Credentials, Patience, Response, SignedEpoch,
+        Transport, Verdict, decode_reply, token::TokenError,
     },
 };
 
 /// Time for all other endpoints together once one has answered without a quorum: enough for an election
 /// among them.
 const OTHERS_LIMIT: Duration = Duration::from_secs(1);
+
+/// A node whose reply takes longer than this is asked last from then on.
+const SLOW_REPLY: Duration = Duration::from_secs(30);
 
 /// Calls after which a client is busy enough to measure the distances, so that it can spread its calls.
 const BUSY_AFTER_CALLS: usize = 16;
@@ -52,14 +63,60 @@ struct Shared {
     pool: Arc<ConnectionPool>,
     nameless: NamelessPools,
     nodes: Arc<Nodes>,
+    link: Arc<Link>,
+    breaker: CircuitBreaker,
     calls: AtomicUsize,
     epochs: Epochs,
     dates: Dates,
 }
 
+impl Shared {
+    /// Sends one request until it has been silent for the time `limit`, and notes what that shows about the `node`.
+    async fn exchange(
+        &self,
+        pool: &ConnectionPool,
+        node: &Endpoint,
+        request: Request<Full<Bytes>>,
+        subject: Subject,
+        limit: Duration,
+    ) -> Result<Reply, AttemptFailure> {
+        let mut _permit = None;
+        if self.link.is_slow() {
+            let acquiring = self.nodes.permits(node).acquire_owned();
+            _permit = Some(self.link.timer(Subject::Permit, limit).limit(acquiring).await?);
+        }
+        let started = Instant::now();
+        let timer = self.link.timer(subject, limit);
+        let reply = timer.limit(Box::pin(pool.send(node, request))).await.flatten();
+        if started.elapsed() > SLOW_REPLY {
+            self.nodes.note_slow_reply(node);
+        }
+        match &reply {
+            Ok(reply) => {
+                self.nodes.note_reply(node);
+                if reply.is_answer() {
+                    self.breaker.note_answer();
+                }
+                if reply.status.is_success() {
+                    timer.succeed();
+                }
+            }
+            Err(
+                failure @ (AttemptFailure::Network(_)
+                | AttemptFailure::Unreachable(_)
+                | AttemptFailure::Timeout),
+            ) => {
+                self.nodes.note_silence(node, failure);
+            }
+            Err(_) => {}
+        }
+        reply
+    }
+}
+
 impl HttpTransport {
-    /// A client with connections of its own. Over `https` it trusts the authorities that browsers
-    /// trust.
+    /// A client with connections of its own. Over `https` it trusts the system's certificate store, or Mozilla's
+    /// authorities where it cannot read one.
     pub fn new(config: Config) -> Self {
         Self::over(config, Connector::new())
     }
@@ -77,7 +134,14 @@ impl HttpTransport {
     }
 
     fn over(config: Config, connector: Connector) -> Self {
+        #[cfg(feature = "tls")]
+        if config.endpoints.iter().any(Endpoint::is_https) {
+            // No call may block its thread to read the system's store.
+            connector.tls.load();
+        }
         let shared = Shared {
+            link: Arc::clone(&connector.link),
+            breaker: CircuitBreaker::default(),
             nameless: NamelessPools::new(&connector),
             pool: Arc::new(ConnectionPool::new(connector)),
             nodes: Arc::default(),
@@ -97,13 +161,23 @@ impl HttpTransport {
     /// What the transport has measured about its nodes. A process that makes only a few calls stores it when it ends,
     /// and gives it to [`with_measurements`](Self::with_measurements) when it starts again.
     pub fn measurements(&self) -> Measurements {
-        self.shared.nodes.measurements()
+        let mut measurements = self.shared.nodes.measurements();
+        measurements.outage_at = self.shared.breaker.noticed();
+        measurements
     }
 
     /// The same client, which goes on from the measurements of an earlier one.
     #[must_use]
     pub fn with_measurements(self, measurements: &Measurements) -> Self {
         self.shared.nodes.restore(&self.config.endpoints, measurements);
+        for endpoint in &self.config.endpoints {
+            if let Some(round_trip) = measurements.round_trip(endpoint) {
+                self.shared.link.note_round_trip(endpoint, round_trip);
+            }
+        }
+        if let Some(noticed) = measurements.recent_outage() {
+            self.shared.breaker.restore(noticed);
+        }
         self
     }
 
@@ -154,48 +228,64 @@ impl HttpTransport {
         }
     }
 
+    /// Fails if the node is silent and its probe fails, too, unless it is worth asking anyway. It is not for an optional
+    /// answer, nor for an upload, which would take much longer than the probe to time out.
+    async fn check_probe(
+        &self,
+        endpoint: &Endpoint,
+        call: &Call,
+        purpose: Purpose,
+    ) -> Result<(), AttemptFailure> {
+        let Shared { nodes, link, .. } = &*self.shared;
+        let wait = if purpose.is_optional(call) {
+            PROBE_WAIT
+        } else if call.body.len() >= UPLOAD_MIN_BYTES {
+            nodes.probe(&self.pool(call), endpoint, false, self.config.attempt_timeout);
+            self.config.attempt_timeout
+        } else {
+            return Ok(());
+        };
+        nodes.check_probe(endpoint, link.stretch(wait)).await
+    }
+
     async fn attempt<R: DeserializeOwned>(
         &self,
         endpoint: &Endpoint,
         call: &Call,
-        later: Duration,
-        deadline: Instant,
+        budget: &mut Budget,
         purpose: Purpose,
     ) -> Result<Response<R>, AttemptFailure> {
-        if purpose.is_optional(call) && self.shared.nodes.stays_silent(endpoint).await {
-            return Err(AttemptFailure::Connect);
-        }
-        let request = pool::request(endpoint, call, self.sender(call, deadline).await?, later)?;
+        self.check_probe(endpoint, call, purpose).await?;
+        let sender = self.sender(call, budget.deadline).await?;
+        let request = pool::request(endpoint, call, sender, budget.called.elapsed())?;
         // The time that the token has taken is not the node's.
-        let until = deadline.min(Instant::now() + self.config.attempt_timeout);
-        let (shared, node) = (Arc::clone(&self.shared), endpoint.clone());
+        let started = Instant::now();
+        let limit = budget.attempt_timeout.min(budget.deadline.max(started) - started);
+        let shared = Arc::clone(&self.shared);
+        let node = endpoint.clone();
         let pool = self.pool(call);
-        let sent = async move {
-            let reply = timeout_at(until, pool.send(request)).await;
-            let reply = reply.unwrap_or(Err(AttemptFailure::Timeout));
-            match reply {
-                Ok(_) => shared.nodes.note_reply(&node),
-                Err(
-                    AttemptFailure::Connect
-                    | AttemptFailure::Unreachable(_)
-                    | AttemptFailure::Timeout,
-                ) => {
-                    shared.nodes.note_silence(&node);
-                }
-                Err(_) => {}
-            }
-            reply
+        let subject = Subject::reply(endpoint, call);
+        let sent =
+            Box::pin(async move { shared.exchange(&pool, &node, request, subject, limit).await });
+        // The caller may stop waiting for these. Dropping a second opinion would close its connection, and dropping a
+        // retry would miss the end of an outage.
+        let reply = if purpose == Purpose::SecondOpinion || budget.is_retry {
+            spawn(sent).await.unwrap_or(Err(AttemptFailure::Lost))
+        } else {
+            sent.await
         };
-        let (route, status, body) = match purpose {
-            // The caller may find that it needs none, and dropping the request would close its connection.
-            Purpose::SecondOpinion => spawn(sent).await.map_err(|_| AttemptFailure::Lost)??,
-            Purpose::FirstAnswer | Purpose::BetterAnswer => sent.await?,
-        };
+        // What the link has added to the attempt is not taken from the other nodes.
+        budget.deadline += started.elapsed().saturating_sub(limit);
+        let Reply { route, status, body } = reply?;
         if let Some(date) = route.date {
             self.shared.dates.note(endpoint, date);
         }
         self.shared.epochs.check(self.config.operator.as_ref(), &route)?;
-        Ok(Response { reply: decode_reply(status, &body)?, route, attempts: Attempts::default() })
+        Ok(Response {
+            reply: decode_reply(status.as_u16(), &body)?,
+            route,
+            attempts: Attempts::default(),
+        })
     }
 
     /// The header that says who sends a call, or has its access key. None when there is no token, and the signature of the
@@ -253,7 +343,25 @@ impl Transport for HttpTransport {
         call: &Call,
     ) -> Result<Response<R>, CallError> {
         let order = self.order(call).take(limits::ATTEMPTS_MAX);
-        self.carry(call, order, self.config.endpoints.len(), Purpose::FirstAnswer).await
+        let beginning = self.shared.breaker.begin();
+        let result =
+            self.carry(call, order, self.config.endpoints.len(), Purpose::FirstAnswer).await;
+        if let Err(CallError::Unavailable { failure, .. } | CallError::Unknown { failure, .. }) =
+            &result
+            && !matches!(failure, AttemptFailure::NoToken(_))
+        {
+            self.shared.breaker.note_failure(&beginning, failure.clone());
+        }
+        result
+    }
+
+    async fn give_up(&self, patience: Patience) {
+        self.shared.breaker.give_up(patience, &self.shared.link).await;
+    }
+
+    fn outage(&self) -> Option<CallError> {
+        let failure = self.shared.breaker.cause()?;
+        Some(CallError::Unavailable { failure, attempts: Attempts::default() })
     }
 
     fn first_node(&self, call: &Call) -> Option<String> {
@@ -302,8 +410,7 @@ impl HttpTransport {
         mut purpose: Purpose,
     ) -> Result<Response<R>, CallError> {
         self.probe(call, purpose);
-        let called = Instant::now();
-        let mut deadline = called + self.config.deadline;
+        let mut budget = Budget::new(&self.config, &self.shared.breaker.begin());
         let mut attempts = Attempts::default();
         let mut may_be_done = false;
         let mut last = AttemptFailure::Timeout;
@@ -315,7 +422,7 @@ impl HttpTransport {
                 continue;
             }
             let started = Instant::now();
-            let result = self.attempt(endpoint, call, started - called, deadline, purpose).await;
+            let result = self.attempt(endpoint, call, &mut budget, purpose).await;
             attempts.record(endpoint.to_string(), &result, started.elapsed());
             let number = attempts.len();
             let has_others = number < endpoints;
@@ -324,7 +431,7 @@ impl HttpTransport {
                     if self.config.ask_others && has_others && answer.route.is_without_quorum() =>
                 {
                     tracing::debug!(%endpoint, number, "an answer without a quorum");
-                    deadline = deadline.min(Instant::now() + OTHERS_LIMIT);
+                    budget.deadline = budget.deadline.min(Instant::now() + OTHERS_LIMIT);
                     // The request may have reached a leader all the same.
                     may_be_done = true;
                     self.probe_all_but(endpoint, call);
@@ -352,10 +459,10 @@ impl HttpTransport {
             refusals.others_respond |= matches!(failure, AttemptFailure::Problem(_));
             let pause = self.config.backoff.jittered(attempts.retries());
             let is_enough = alone.is_some() || refusals.are_final();
-            if is_enough && !has_others || Instant::now() + pause >= deadline {
+            if is_enough && !has_others || !budget.plan_next(&attempts, endpoints, pause) {
                 break;
             }
-            if !purpose.is_optional(call) {
+            if !purpose.is_optional(call) && !budget.is_retry {
                 sleep(pause).await;
             }
         }
@@ -371,6 +478,9 @@ fn conclude<R>(
     last: AttemptFailure,
     attempts: Attempts,
 ) -> Result<Response<R>, CallError> {
+    // A timeout says less than a cause that another attempt has found.
+    let is_vague = matches!(last, AttemptFailure::Timeout | AttemptFailure::Connect);
+    let last = attempts.network_failure().filter(|_| is_vague).cloned().unwrap_or(last);
     let refusal = refusals.are_final().then(|| refusals.last()).flatten();
     match (alone, refusal) {
         (_, Some(failure)) if !(may_be_done && failure.is_bare_status()) => {

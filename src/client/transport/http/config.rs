@@ -15,10 +15,13 @@ pub struct Config {
     pub(super) caller: HeaderValue,
     pub(super) tokens: Option<Arc<dyn TokenSource>>,
     pub(super) operator: Option<OperatorPublic>,
-    /// Longest time for one request to one node. A node that has just been cut off answers from its own replica only
+    /// Longest silence in one request to one node. Bytes that move, an upload and a long round trip add to it, at most five
+    /// minutes.
+    ///
+    /// A node that has just been cut off answers from its own replica only
     /// after up to three and a half seconds, so with less the client turns to nodes that it cannot reach.
     pub attempt_timeout: Duration,
-    /// Longest time for a call, all attempts and pauses together.
+    /// Longest time for a call, all attempts and pauses together. What a slow link adds to the attempts does not count.
     pub deadline: Duration,
     /// The pauses between the attempts of a call.
     pub backoff: Backoff,

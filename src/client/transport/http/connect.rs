@@ -1,14 +1,14 @@
-//! How connections are made: over TCP, with TLS for `https`, or by a [`Dial`] of the application, which
+//! How connections are made: over TCP or through a proxy, with TLS for `https`, or by a [`Dial`] of the application, which
 //! brings TLS of its own.
 
 use std::{
     error::Error,
     fmt,
     future::Future,
-    io,
+    io, iter,
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
     time::Duration,
 };
 
@@ -18,9 +18,15 @@ use http_body_util::Full;
 use hyper::http::uri::Scheme;
 use hyper::{Request, Response, Uri};
 use hyper_util::{
-    client::legacy::{
-        Client,
-        connect::{Connected, Connection, HttpConnector},
+    client::{
+        legacy::{
+            Client,
+            connect::{
+                Connected, Connection, HttpConnector,
+                proxy::{SocksV5, Tunnel},
+            },
+        },
+        proxy::matcher::{Intercept, Matcher},
     },
     rt::{TokioExecutor, TokioIo, TokioTimer},
 };
@@ -28,8 +34,18 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tower_service::Service;
 
 #[cfg(feature = "tls")]
-use super::Tls;
-use crate::transport::AttemptFailure;
+use super::tls::{self, Tls};
+use super::{
+    link::{ConnectedAt, Link},
+    metered::Metered,
+};
+use crate::{
+    platform::Instant,
+    transport::{AttemptFailure, NetworkError},
+};
+
+/// A proxy would take these hosts for itself.
+const THIS_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 
 /// A stream of bytes to a node, over which the transport speaks HTTP/1.1. Every stream of tokio is one.
 pub trait NodeConnection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -38,7 +54,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> NodeConnection for T {}
 
 impl Connection for Box<dyn NodeConnection> {
     fn connected(&self) -> Connected {
-        Connected::new()
+        Connected::new().extra(ConnectedAt(Instant::now()))
     }
 }
 
@@ -69,47 +85,109 @@ impl Dial for NamelessDial {
 /// Makes the connections of a hyper client to nodes: over TCP, with TLS for `https`. For operators'
 /// tools; a device has [`HttpTransport`](super::HttpTransport).
 #[derive(Clone)]
-pub struct Connector(ConnectorKind);
-
-#[derive(Clone)]
-enum ConnectorKind {
-    Tcp {
-        http: HttpConnector,
-        #[cfg(feature = "tls")]
-        tls: Tls,
-    },
-    Other(Arc<dyn Dial>),
+pub struct Connector {
+    /// It replaces TCP, the proxies and TLS.
+    dial: Option<Arc<dyn Dial>>,
+    proxies: Option<Arc<Matcher>>,
+    #[cfg(feature = "tls")]
+    pub(super) tls: Tls,
+    pub(super) link: Arc<Link>,
 }
 
+type Stream = Box<dyn NodeConnection>;
+
 impl Connector {
-    /// Over `https` trusts the authorities that browsers trust.
+    /// Trusts the system's certificate store, and uses the proxies that the environment names.
     pub fn new() -> Self {
-        Self(ConnectorKind::Tcp {
-            http: tcp(),
+        Self {
+            dial: None,
+            proxies: Some(Arc::new(Matcher::from_env())),
             #[cfg(feature = "tls")]
-            tls: Tls::public(),
-        })
+            tls: Tls::system(),
+            link: Arc::default(),
+        }
     }
 
     /// Over `https`, trusts what `tls` trusts.
     #[cfg(feature = "tls")]
     pub fn with_tls(tls: Tls) -> Self {
-        Self(ConnectorKind::Tcp { http: tcp(), tls })
+        Self { tls, ..Self::new() }
+    }
+
+    /// The same connector, which ignores the proxy variables.
+    #[must_use]
+    pub fn without_proxy(self) -> Self {
+        Self { proxies: None, ..self }
     }
 
     pub(super) fn with_dial(dial: Arc<dyn Dial>) -> Self {
-        Self(ConnectorKind::Other(dial))
+        Self { dial: Some(dial), ..Self::new() }
     }
 
     /// A connector whose connections a node cannot link to any other, except by their address and their time.
     pub(super) fn nameless(&self) -> Self {
-        match &self.0 {
+        Self {
+            dial: self.dial.clone().map(|dial| Arc::new(NamelessDial(dial)) as Arc<dyn Dial>),
             #[cfg(feature = "tls")]
-            ConnectorKind::Tcp { tls, .. } => Self::with_tls(tls.without_resumption()),
-            #[cfg(not(feature = "tls"))]
-            ConnectorKind::Tcp { .. } => self.clone(),
-            ConnectorKind::Other(dial) => Self::with_dial(Arc::new(NamelessDial(Arc::clone(dial)))),
+            tls: self.tls.without_resumption(),
+            ..self.clone()
         }
+    }
+
+    async fn connect(&self, uri: Uri) -> Result<Stream, NetworkError> {
+        if let Some(dial) = &self.dial {
+            let address = uri.authority().map_or("", |authority| authority.as_str());
+            return self.meter(dial.dial(address)).await;
+        }
+        let host = uri.host().unwrap_or_default();
+        let proxies = self.proxies.as_ref().filter(|_| !THIS_MACHINE.contains(&host));
+        let stream = match proxies.and_then(|proxies| proxies.intercept(&uri)) {
+            Some(proxy) => self.tunnel(&proxy, uri.clone()).await?,
+            None => self.meter(tcp(uri.clone())).await?,
+        };
+        #[cfg(feature = "tls")]
+        if uri.scheme() == Some(&Scheme::HTTPS) {
+            let handshake = self.tls.connect(host, stream).await;
+            return Ok(Box::new(handshake.map_err(|error| tls::cause_of(&error))?));
+        }
+        Ok(stream)
+    }
+
+    async fn meter<S: NodeConnection, E: Error + 'static>(
+        &self,
+        connecting: impl Future<Output = Result<S, E>>,
+    ) -> Result<Stream, NetworkError> {
+        let started = Instant::now();
+        let stream = connecting.await.map_err(|error| cause_of(&error))?;
+        self.link.note_connection(started);
+        Ok(Box::new(Metered::new(stream, Arc::clone(&self.link))))
+    }
+
+    /// Plain HTTP gets a tunnel, too. Otherwise the proxy could put anonymous and identified requests on one connection.
+    async fn tunnel(&self, proxy: &Intercept, node: Uri) -> Result<Stream, NetworkError> {
+        let direct = Self { link: Arc::clone(&self.link), ..Self::new().without_proxy() };
+        let address = proxy.uri();
+        let opened = match address.scheme_str() {
+            Some("socks5" | "socks5h") => {
+                let mut socks = SocksV5::new(address.clone(), direct);
+                if let Some((user, password)) = proxy.raw_auth() {
+                    socks = socks.with_auth(user.to_owned(), password.to_owned());
+                }
+                socks.call(node).await.map_err(|error| proxy_failure(&error))
+            }
+            Some(scheme) if scheme == "http" || scheme == "https" && cfg!(feature = "tls") => {
+                let mut tunnel = Tunnel::new(address.clone(), direct);
+                if let Some(credentials) = proxy.basic_auth() {
+                    tunnel = tunnel.with_auth(credentials.clone());
+                }
+                tunnel.call(node).await.map_err(|error| proxy_failure(&error))
+            }
+            _ => Err("this scheme is not supported".to_owned()),
+        };
+        // The address has no credentials in it.
+        opened
+            .map(TokioIo::into_inner)
+            .map_err(|why| NetworkError::Proxy(format!("{address}: {why}")))
     }
 }
 
@@ -119,59 +197,58 @@ impl Default for Connector {
     }
 }
 
-fn tcp() -> HttpConnector {
+async fn tcp(uri: Uri) -> Result<impl NodeConnection, impl Error> {
     let mut http = HttpConnector::new();
     http.set_nodelay(true);
     http.enforce_http(false);
-    http
+    http.call(uri).await.map(TokioIo::into_inner)
+}
+
+fn root_of<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error)
+}
+
+fn cause_of(error: &(dyn Error + 'static)) -> NetworkError {
+    let root = root_of(error);
+    if let Some(known) = root.downcast_ref::<NetworkError>() {
+        return known.clone();
+    }
+    // Neither hyper nor the standard library has a type for this failure.
+    if error.to_string().starts_with("dns error") {
+        return NetworkError::NameNotResolved;
+    }
+    match root.downcast_ref().map(io::Error::kind) {
+        Some(io::ErrorKind::ConnectionRefused) => NetworkError::ConnectionRefused,
+        _ => NetworkError::Other(root.to_string()),
+    }
+}
+
+/// The cause in a few words, since the advice of a [`NetworkError`] is about nodes.
+fn proxy_failure(error: &(dyn Error + 'static)) -> String {
+    match cause_of(error) {
+        NetworkError::Other(why) | NetworkError::Tls(why) => why,
+        known => known.kind().replace('_', " "),
+    }
 }
 
 impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self.0 {
-            ConnectorKind::Tcp { .. } => "Tcp",
-            ConnectorKind::Other(_) => "Other",
-        })
+        f.debug_struct("Connector").finish_non_exhaustive()
     }
 }
 
-type BoxError = Box<dyn Error + Send + Sync>;
-
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn NodeConnection>>;
-    type Error = BoxError;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, BoxError>> + Send>>;
+    type Response = TokioIo<Stream>;
+    type Error = NetworkError;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, NetworkError>> + Send>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        match &mut self.0 {
-            ConnectorKind::Tcp { http, .. } => Poll::Ready(Ok(ready!(http.poll_ready(cx))?)),
-            ConnectorKind::Other(_) => Poll::Ready(Ok(())),
-        }
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), NetworkError>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        match &mut self.0 {
-            #[cfg(feature = "tls")]
-            ConnectorKind::Tcp { http, tls } if uri.scheme() == Some(&Scheme::HTTPS) => {
-                let (host, tls) = (uri.host().unwrap_or_default().to_owned(), tls.clone());
-                let connecting = http.call(uri);
-                Box::pin(async move {
-                    let stream = tls.connect(&host, connecting.await?.into_inner()).await?;
-                    Ok(TokioIo::new(Box::new(stream) as Box<dyn NodeConnection>))
-                })
-            }
-            ConnectorKind::Tcp { http, .. } => {
-                let connecting = http.call(uri);
-                Box::pin(async move {
-                    let stream = connecting.await?.into_inner();
-                    Ok(TokioIo::new(Box::new(stream) as Box<dyn NodeConnection>))
-                })
-            }
-            ConnectorKind::Other(dial) => {
-                let dialing = dial.dial(uri.authority().map_or("", |authority| authority.as_str()));
-                Box::pin(async move { Ok(TokioIo::new(dialing.await?)) })
-            }
-        }
+        let connector = self.clone();
+        Box::pin(async move { connector.connect(uri).await.map(TokioIo::new) })
     }
 }
 
@@ -198,7 +275,11 @@ impl Connections {
         request: Request<Full<Bytes>>,
     ) -> Result<Response<ReplyBody>, AttemptFailure> {
         self.0.request(request).await.map_err(|error| {
-            if error.is_connect() { AttemptFailure::Connect } else { AttemptFailure::Lost }
+            if error.is_connect() {
+                AttemptFailure::Network(cause_of(&error))
+            } else {
+                AttemptFailure::Lost
+            }
         })
     }
 }

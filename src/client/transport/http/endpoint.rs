@@ -42,6 +42,11 @@ impl Endpoint {
             .ok()
     }
 
+    #[cfg(feature = "tls")]
+    pub(super) fn is_https(&self) -> bool {
+        self.is_https
+    }
+
     /// The value of the header `Host`, which a signature covers.
     pub(super) fn authority(&self) -> &str {
         without_default_port(self.authority.as_str())

@@ -71,10 +71,7 @@ impl HttpTransport {
     ) -> Result<EventStream, AttemptFailure> {
         let sender = self.sender(call, Instant::now() + self.config.deadline).await?;
         let request = pool::request(endpoint, call, sender, later)?;
-        let pool = self.pool(call);
-        let opened = pool.open_events(request);
-        let body = timeout(self.config.attempt_timeout, opened);
-        let body = body.await.map_err(|_| AttemptFailure::Timeout)??;
+        let body = self.pool(call).open_events(request, self.config.attempt_timeout).await?;
         Ok(EventStream { body, reader: EventReader::default(), ready: VecDeque::new() })
     }
 }

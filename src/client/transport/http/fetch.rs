@@ -3,6 +3,7 @@
 use std::{
     io,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -19,7 +20,11 @@ use send_wrapper::SendWrapper;
 use wasm_bindgen::prelude::*;
 use web_sys::{AbortController, Headers, ReadableStreamDefaultReader};
 
-use crate::transport::AttemptFailure;
+use super::link::Link;
+use crate::{
+    platform::Instant,
+    transport::{AttemptFailure, NetworkError},
+};
 
 #[wasm_bindgen]
 extern "C" {
@@ -29,15 +34,17 @@ extern "C" {
 
 /// `fetch` makes the connections, and decides which authorities it trusts.
 #[derive(Clone, Debug)]
-pub(super) struct Connector;
+pub(super) struct Connector {
+    pub(super) link: Arc<Link>,
+}
 
 impl Connector {
     pub(super) fn new() -> Self {
-        Self
+        Self { link: Arc::default() }
     }
 
     pub(super) fn nameless(&self) -> Self {
-        Self
+        self.clone()
     }
 }
 
@@ -46,12 +53,16 @@ impl Connector {
 /// They give `fetch` the same object as the option `connections`. The `fetch` of our package for Node.js keeps a pool for
 /// each such object. Browsers ignore the option.
 #[derive(Clone, Debug)]
-pub(super) struct Connections(SendWrapper<JsValue>);
+pub(super) struct Connections {
+    pool: SendWrapper<JsValue>,
+    link: Arc<Link>,
+}
 
 impl Connections {
-    pub(super) fn new(_: Connector, idle: usize, timeout: Duration) -> Self {
+    pub(super) fn new(connector: Connector, idle: usize, timeout: Duration) -> Self {
         let timeout_ms = timeout.as_secs_f64() * 1000.0;
-        Self(SendWrapper::new(object([("idle", idle.into()), ("timeoutMs", timeout_ms.into())])))
+        let pool = object([("idle", idle.into()), ("timeoutMs", timeout_ms.into())]);
+        Self { pool: SendWrapper::new(pool), link: connector.link }
     }
 
     /// Dropping the future or the body of the reply aborts the request.
@@ -59,10 +70,7 @@ impl Connections {
         &self,
         request: Request<Full<Bytes>>,
     ) -> Result<Response<ReplyBody>, AttemptFailure> {
-        SendWrapper::new(self.fetch(request)).await.map_err(|error| {
-            let code = Reflect::get(&error, &"code".into()).ok();
-            AttemptFailure::Unreachable(code.and_then(|code| code.as_string()))
-        })
+        SendWrapper::new(self.fetch(request)).await.map_err(|error| failure_of(&error))
     }
 
     async fn fetch(&self, request: Request<Full<Bytes>>) -> Result<Response<ReplyBody>, JsValue> {
@@ -80,26 +88,58 @@ impl Connections {
             ("headers", headers.into()),
             ("body", (!body.is_empty()).then(|| Uint8Array::from(&*body)).into()),
             ("signal", abort.0.signal().into()),
-            ("connections", JsValue::clone(&self.0)),
+            ("connections", JsValue::clone(&self.pool)),
             // A cookie or the address of the page could name the user, and a redirect would take credentials elsewhere.
             ("credentials", "omit".into()),
             ("referrerPolicy", "no-referrer".into()),
-            ("redirect", "error".into()),
+            ("redirect", "manual".into()),
             // A cache would show old device lists, and keep the names of contacts.
             ("cache", "no-store".into()),
         ]);
+        let requested = Instant::now();
         let reply: web_sys::Response =
             fetch(&head.uri.to_string(), &options)?.await?.unchecked_into();
-        let mut response = Response::builder().status(reply.status());
+        self.link.note_connection(requested);
+        // A browser shows a redirect that it has not followed as status 0.
+        let status = if reply.status() == 0 { 302 } else { reply.status() };
+        let mut response = Response::builder().status(status);
         for header in reply.headers().entries() {
             let header: Array = header?.unchecked_into();
             let [name, value] = [0, 1].map(|at| header.get(at).as_string().unwrap_or_default());
             response = response.header(name, value);
         }
         let reader = reply.body().map(|body| body.get_reader().unchecked_into());
-        let body = ReplyBody(SendWrapper::new(Reading { reader, chunk: None, _abort: abort }));
+        let link = Arc::clone(&self.link);
+        let body = ReplyBody(SendWrapper::new(Reading {
+            link,
+            requested,
+            reader,
+            chunk: None,
+            _abort: abort,
+        }));
         Ok(response.body(body).map_err(JsError::from)?)
     }
+}
+
+/// Reads the `code` that Node.js gives its errors. Browsers give none.
+fn failure_of(error: &JsValue) -> AttemptFailure {
+    let field = |name: &str| Reflect::get(error, &name.into()).ok()?.as_string();
+    let Some(code) = field("code") else { return AttemptFailure::Unreachable(None) };
+    AttemptFailure::Network(match code.as_str() {
+        "UNABLE_TO_VERIFY_LEAF_SIGNATURE"
+        | "UNABLE_TO_GET_ISSUER_CERT"
+        | "UNABLE_TO_GET_ISSUER_CERT_LOCALLY"
+        | "CERT_SIGNATURE_FAILURE"
+        | "DEPTH_ZERO_SELF_SIGNED_CERT"
+        | "SELF_SIGNED_CERT_IN_CHAIN" => NetworkError::UnknownAuthority,
+        "ERR_TLS_CERT_ALTNAME_INVALID" => NetworkError::WrongHostName,
+        "CERT_HAS_EXPIRED" | "CERT_NOT_YET_VALID" => NetworkError::CertificateExpired,
+        "EPROTO" | "ERR_SSL_WRONG_VERSION_NUMBER" => NetworkError::Tls(code),
+        "ECONNREFUSED" => NetworkError::ConnectionRefused,
+        "ENOTFOUND" | "EAI_AGAIN" => NetworkError::NameNotResolved,
+        "ERR_PROXY_TUNNEL" => NetworkError::Proxy(field("message").unwrap_or(code)),
+        _ => return AttemptFailure::Unreachable(Some(code)),
+    })
 }
 
 /// The body of a reply. It is read chunk by chunk, so that its reader can stop at a limit.
@@ -108,6 +148,8 @@ pub(super) struct ReplyBody(SendWrapper<Reading>);
 
 #[derive(Debug)]
 struct Reading {
+    link: Arc<Link>,
+    requested: Instant,
     /// A reply without content has none.
     reader: Option<ReadableStreamDefaultReader>,
     chunk: Option<JsFuture>,
@@ -122,14 +164,18 @@ impl Body for ReplyBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let Reading { reader: Some(reader), chunk, .. } = &mut *self.0 else {
+        let Reading { reader: Some(reader), chunk, link, requested, .. } = &mut *self.0 else {
             return Poll::Ready(None);
         };
         let read = ready!(Pin::new(chunk.get_or_insert_with(|| reader.read().into())).poll(cx));
         *chunk = None;
         Poll::Ready(match read.and_then(|read| Reflect::get(&read, &"value".into())) {
             Ok(end) if end.is_undefined() => None,
-            Ok(bytes) => Some(Ok(Frame::data(Uint8Array::from(bytes).to_vec().into()))),
+            Ok(bytes) => {
+                let bytes = Uint8Array::from(bytes).to_vec();
+                link.note_bytes(bytes.len(), *requested);
+                Some(Ok(Frame::data(bytes.into())))
+            }
             Err(_) => Some(Err(io::ErrorKind::ConnectionAborted.into())),
         })
     }

@@ -4,7 +4,7 @@
 //! one-time prekey of a device however often it is tried. After a failed attempt, the next endpoint is tried, after
 //! exponential backoff with jitter. A refusal is final when a second endpoint agrees, or when no other can be
 //! reached, so one lying node cannot block a request. An answer without a quorum is accepted only when no other
-//! endpoint has a better one. Calls have a deadline, and replies a size limit.
+//! endpoint has a better one. Timeouts count silence, not size, so links down to 6 kbit/s work. Replies have a size limit.
 //!
 //! The nearest node is asked first, and nodes that have just failed last. A read or a fetch that has an answer does not
 //! wait for those again. The users are spread over nodes that are equally near.
@@ -12,9 +12,13 @@
 //! A call with an access key has no name, and goes over connections that carry only that key. A browser chooses
 //! its connections itself, so this does not hold there.
 //!
+//! `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` are read when a transport is made. They may name a SOCKS5 proxy, or
+//! an HTTP proxy that allows `CONNECT`. `localhost`, `127.0.0.1` and `::1` are always reached directly.
+//!
 //! Endpoints with `https` need the cargo feature `tls`, which is on by default. For client certificates, use a
 //! [`Dial`] of your own.
 
+mod budget;
 mod client;
 mod config;
 #[cfg(not(target_family = "wasm"))]
@@ -25,8 +29,12 @@ mod epochs;
 pub(crate) mod events;
 #[cfg(target_family = "wasm")]
 mod fetch;
+mod link;
+#[cfg(not(target_family = "wasm"))]
+mod metered;
 mod nameless;
 mod nodes;
+mod outage;
 mod pool;
 mod retry;
 #[cfg(feature = "tls")]

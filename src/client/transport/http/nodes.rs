@@ -18,30 +18,55 @@ use std::{
 use oncekey_types::Slot;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::{Endpoint, pool::ConnectionPool};
-use crate::platform::{Instant, SystemTime, spawn, timeout, timeout_at};
+use crate::{
+    platform::{Instant, SystemTime, spawn, timeout_at},
+    transport::AttemptFailure,
+};
 
 /// Time for a silent node to reply to its probe, counted from the start of the probe. It is enough for a new TLS
 /// connection to another continent.
-const PROBE_WAIT: Duration = Duration::from_millis(500);
+pub(super) const PROBE_WAIT: Duration = Duration::from_millis(500);
 /// Time after which a silent node gets the whole timeout again. A short-lived process on a slow link may never see a
 /// probe succeed.
 const SILENT_FOR: Duration = Duration::from_secs(5 * 60);
 /// Time for which a node that has failed is asked after the others, even if it replies to probes.
 const FAILED_FOR: Duration = Duration::from_secs(10);
+/// Time for which the next process goes on from an outage. It is short, because a short-lived process that is far from the
+/// nodes may never see a retry succeed.
+const OUTAGE_KEPT: Duration = Duration::from_secs(60);
 const MEASURE_EVERY: Duration = Duration::from_secs(60 * 60);
 /// Probes of one measurement. The fastest counts, because the others may have opened a connection.
 const SAMPLES: usize = 3;
 /// Nodes whose round trips are the same in this unit count as equally near.
 const DISTANCE_UNIT_MS: u128 = 10;
 
+/// Concurrent requests to one node on a slow link. More connections would only overflow its queue, and TCP would send the
+/// same bytes again and again.
+const SLOW_LINK_REQUESTS_MAX: usize = 2;
+
 /// What a transport has measured, for the next process; see
 /// [`HttpTransport::measurements`](super::HttpTransport::measurements). It has no secrets, and changes only which node
 /// is asked first and how long it is waited for.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Measurements(BTreeMap<String, Measurement>);
+pub struct Measurements {
+    nodes: BTreeMap<String, Measurement>,
+    /// When the current outage was noticed, if there is one.
+    pub(super) outage_at: Option<SystemTime>,
+}
+
+impl Measurements {
+    pub(super) fn round_trip(&self, endpoint: &Endpoint) -> Option<Duration> {
+        self.nodes.get(&endpoint.to_string())?.round_trip
+    }
+
+    pub(super) fn recent_outage(&self) -> Option<SystemTime> {
+        let now = SystemTime::now();
+        self.outage_at.filter(|at| now.duration_since(*at).is_ok_and(|age| age < OUTAGE_KEPT))
+    }
+}
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Measurement {
@@ -59,8 +84,11 @@ struct Node {
     round_trip: Option<Duration>,
     measured_until: Option<Instant>,
     silent_until: Option<Instant>,
+    /// Why it is silent, if that is known.
+    cause: Option<AttemptFailure>,
     failed_until: Option<Instant>,
     probe: Option<Probe>,
+    permits: Option<Arc<Semaphore>>,
 }
 
 #[derive(Clone, Debug)]
@@ -96,12 +124,24 @@ impl Nodes {
         self.with(endpoint, |node| node.silent_until = None);
     }
 
-    pub(super) fn note_silence(&self, endpoint: &Endpoint) {
+    pub(super) fn note_silence(&self, endpoint: &Endpoint, failure: &AttemptFailure) {
         let now = Instant::now();
         self.with(endpoint, |node| {
-            (node.silent_until, node.failed_until) =
-                (Some(now + SILENT_FOR), Some(now + FAILED_FOR));
+            node.cause = matches!(failure, AttemptFailure::Network(_)).then(|| failure.clone());
+            node.silent_until = Some(now + SILENT_FOR);
+            node.failed_until = node.failed_until.max(Some(now + FAILED_FOR));
         });
+    }
+
+    /// Asks the node after the others for a long time, because it may be dripping its replies on purpose.
+    pub(super) fn note_slow_reply(&self, endpoint: &Endpoint) {
+        self.with(endpoint, |node| node.failed_until = Some(Instant::now() + MEASURE_EVERY));
+    }
+
+    /// The permits for requests to the node on a slow link.
+    pub(super) fn permits(&self, endpoint: &Endpoint) -> Arc<Semaphore> {
+        let new = || Arc::new(Semaphore::new(SLOW_LINK_REQUESTS_MAX));
+        self.with(endpoint, |node| Arc::clone(node.permits.get_or_insert_with(new)))
     }
 
     /// Makes the distance of the node due, so that it can be probed now.
@@ -109,15 +149,22 @@ impl Nodes {
         self.with(endpoint, |node| node.measured_until = None);
     }
 
-    /// Whether the node is silent, and stays so while its probe has time.
-    pub(super) async fn stays_silent(&self, endpoint: &Endpoint) -> bool {
+    /// Fails if the node is silent, and stays so until its probe has run for the time `wait`.
+    pub(super) async fn check_probe(
+        &self,
+        endpoint: &Endpoint,
+        wait: Duration,
+    ) -> Result<(), AttemptFailure> {
         let probe =
             self.with(endpoint, |node| node.probe.clone().filter(|_| lasts(node.silent_until)));
         if let Some(Probe { started, mut replies }) = probe {
             // The outcome is in `silent_until`.
-            let _ = timeout_at(started + PROBE_WAIT, replies.changed()).await;
+            let _ = timeout_at(started + wait, replies.changed()).await;
         }
-        self.with(endpoint, |node| lasts(node.silent_until))
+        self.with(endpoint, |node| match lasts(node.silent_until) {
+            true => Err(node.cause.clone().unwrap_or(AttemptFailure::Connect)),
+            false => Ok(()),
+        })
     }
 
     /// Starts a probe of the node if it is silent, or if `measures` is set and its distance is due. Each request of it
@@ -144,8 +191,8 @@ impl Nodes {
             let mut fastest = Duration::MAX;
             for _ in 0..SAMPLES {
                 let sent = Instant::now();
-                if timeout(limit, pool.is_reachable(&endpoint)).await != Ok(true) {
-                    return nodes.note_silence(&endpoint);
+                if let Err(failure) = pool.check_health(&endpoint, limit).await {
+                    return nodes.note_silence(&endpoint, &failure);
                 }
                 fastest = fastest.min(sent.elapsed());
                 nodes.note_reply(&endpoint);
@@ -172,7 +219,8 @@ impl Nodes {
             silent_until: by_wall(node.silent_until),
         };
         let nodes = self.0.lock();
-        Measurements(nodes.iter().map(|(name, node)| (name.clone(), measurement(node))).collect())
+        let nodes = nodes.iter().map(|(name, node)| (name.clone(), measurement(node))).collect();
+        Measurements { nodes, outage_at: None }
     }
 
     pub(super) fn restore(&self, endpoints: &[Endpoint], measurements: &Measurements) {
@@ -182,7 +230,7 @@ impl Nodes {
             Some(now + until?.duration_since(wall).ok()?.min(most))
         };
         for endpoint in endpoints {
-            let Some(measured) = measurements.0.get(&endpoint.to_string()) else { continue };
+            let Some(measured) = measurements.nodes.get(&endpoint.to_string()) else { continue };
             self.with(endpoint, |node| {
                 node.round_trip = measured.round_trip;
                 node.measured_until = at_most(measured.measured_until, MEASURE_EVERY);

@@ -1,28 +1,58 @@
 //! Requests and replies over a pool of connections.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::{
-    HeaderMap, Request,
+    HeaderMap, Request, StatusCode,
+    body::Body as _,
     header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue},
+    http::response::Parts,
 };
 use oncekey_api::{event::EVENT_STREAM, header, path};
 use oncekey_types::{ByteString, LogIndex, ShardId, TimestampMs, limits};
 use oncekey_x3dh::keys::Signature;
 use serde::de::IgnoredAny;
 
-use super::{Connections, Connector, Endpoint, ReplyBody};
+use super::{
+    Connections, Connector, Endpoint, ReplyBody,
+    link::{ConnectedAt, Link, Subject, UPLOAD_MIN_BYTES},
+};
 use crate::{
+    platform::Instant,
     protocol::Method,
-    transport::{AttemptFailure, Call, Credentials, Route, decode_reply},
+    transport::{AttemptFailure, Call, Credentials, NetworkError, Route, decode_reply},
 };
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
-pub(super) struct ConnectionPool(Connections);
+pub(super) struct ConnectionPool {
+    connections: Connections,
+    link: Arc<Link>,
+}
+
+/// A whole response, before its body is parsed.
+pub(super) struct Reply {
+    pub(super) route: Route,
+    pub(super) status: StatusCode,
+    pub(super) body: Bytes,
+}
+
+impl Reply {
+    /// Whether it shows that the servers are up. A shard without a quorum says nothing about the others.
+    pub(super) fn is_answer(&self) -> bool {
+        if !self.status.is_server_error() {
+            return true;
+        }
+        let decoded = decode_reply::<IgnoredAny>(self.status.as_u16(), &self.body);
+        matches!(decoded, Err(AttemptFailure::Problem(problem)) if problem.code.is_outcome_unknown())
+    }
+}
 
 impl ConnectionPool {
     pub(super) fn new(connector: Connector) -> Self {
@@ -31,38 +61,58 @@ impl ConnectionPool {
 
     /// A pool that keeps so many `idle` connections to each node, for the time `timeout`.
     pub(super) fn keeping(connector: Connector, idle: usize, timeout: Duration) -> Self {
-        Self(Connections::new(connector, idle, timeout))
+        let link = Arc::clone(&connector.link);
+        Self { connections: Connections::new(connector, idle, timeout), link }
     }
 
-    /// Where the reply came from, its status and its body.
     pub(super) async fn send(
         &self,
+        endpoint: &Endpoint,
         request: Request<Full<Bytes>>,
-    ) -> Result<(Route, u16, Bytes), AttemptFailure> {
-        let (head, body) = self.0.response(request).await?.into_parts();
-        Ok((route(&head.headers), head.status.as_u16(), read(body).await?))
+    ) -> Result<Reply, AttemptFailure> {
+        let started = Instant::now();
+        let is_upload = request.body().size_hint().lower() >= UPLOAD_MIN_BYTES as u64;
+        let (head, body) = self.connections.response(request).await?.into_parts();
+        if is_of_portal(&head) {
+            return Err(AttemptFailure::Network(NetworkError::CaptivePortal));
+        }
+        let route = route(&head.headers);
+        let has_waited_for_leader = head.status.is_server_error() || route.is_without_quorum();
+        if !is_upload && !has_waited_for_leader {
+            let sent = head.extensions.get().map_or(started, |ConnectedAt(at)| started.max(*at));
+            self.link.note_round_trip(endpoint, sent.elapsed());
+        }
+        Ok(Reply { route, status: head.status, body: read(body).await? })
     }
 
-    /// Whether the node replies to a health check, whatever it says.
-    pub(super) async fn is_reachable(&self, endpoint: &Endpoint) -> bool {
-        let Some(uri) = endpoint.uri(path::HEALTHZ) else { return false };
+    /// Succeeds if the node replies to a health check, whatever it says, before it has been silent for the time `limit`.
+    pub(super) async fn check_health(
+        &self,
+        endpoint: &Endpoint,
+        limit: Duration,
+    ) -> Result<(), AttemptFailure> {
+        let uri = endpoint.uri(path::HEALTHZ).ok_or(AttemptFailure::Connect)?;
         let mut request = Request::new(Full::default());
         *request.uri_mut() = uri;
-        self.send(request).await.is_ok()
+        let timer = self.link.timer(Subject::Other, limit);
+        timer.limit(self.send(endpoint, request)).await.flatten().map(drop)
     }
 
     /// The body of a reply that is a stream of events.
     pub(super) async fn open_events(
         &self,
         request: Request<Full<Bytes>>,
+        limit: Duration,
     ) -> Result<ReplyBody, AttemptFailure> {
-        let (head, body) = self.0.response(request).await?.into_parts();
+        let timer = self.link.timer(Subject::Other, limit);
+        let (head, body) = timer.limit(self.connections.response(request)).await??.into_parts();
         let kind = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
         if head.status.is_success() && kind.is_some_and(|k| k.starts_with(EVENT_STREAM.as_bytes()))
         {
             return Ok(body);
         }
-        let reply = decode_reply::<IgnoredAny>(head.status.as_u16(), &read(body).await?);
+        let reply =
+            decode_reply::<IgnoredAny>(head.status.as_u16(), &timer.limit(read(body)).await??);
         reply.and(Err(AttemptFailure::ReplyMalformed))
     }
 }
@@ -109,6 +159,15 @@ pub(super) fn request(
     // The signature covers the host in exactly this form.
     headers.insert(HOST, host);
     Ok(request)
+}
+
+fn is_of_portal(head: &Parts) -> bool {
+    let kind = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+    let is_page = kind.is_some_and(|kind| kind.starts_with(b"text/html"));
+    // The error page of a load balancer is HTML, too.
+    head.status.is_success() && is_page
+        || head.status.is_redirection()
+        || head.status == StatusCode::NETWORK_AUTHENTICATION_REQUIRED
 }
 
 async fn read(body: ReplyBody) -> Result<Bytes, AttemptFailure> {

@@ -1,6 +1,9 @@
 //! TLS for nodes over `https`: version 1.3 and nothing older.
 
-use std::{io, sync::Arc};
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+};
 
 use oncekey_types::debug_only;
 use rustls::{
@@ -20,9 +23,18 @@ use rustls::{
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
+use crate::transport::NetworkError;
+
+/// A node sees nothing of a record until all of it is there, so large ones would look like silence on a slow link.
+const RECORD_MAX_BYTES: usize = 4096;
+
 /// The authorities or certificates to trust. Cheap to clone.
 #[derive(Clone)]
-pub struct Tls(Arc<ClientConfig>);
+pub struct Tls {
+    /// It is empty until the system's store is needed, because reading that takes milliseconds.
+    config: Arc<OnceLock<Arc<ClientConfig>>>,
+    resumes_sessions: bool,
+}
 
 /// Why certificates cannot be trusted as given.
 #[derive(Debug, thiserror::Error)]
@@ -37,9 +49,22 @@ pub enum TlsError {
 }
 
 impl Tls {
-    /// Trusts the authorities that browsers trust, as they were when this library was built.
-    pub fn public() -> Self {
-        Self::trusting(webpki_roots::TLS_SERVER_ROOTS.iter().cloned().collect())
+    /// Trusts the system's certificate store, or `SSL_CERT_FILE` and `SSL_CERT_DIR` if they are set. Where there is no
+    /// readable store, as on Android, on iOS and in a bare container, it trusts Mozilla's authorities as they were when this
+    /// library was built.
+    pub fn system() -> Self {
+        Self { config: Arc::default(), resumes_sessions: true }
+    }
+
+    /// Reads the system's store if that is trusted and was not read yet.
+    pub(super) fn load(&self) -> &Arc<ClientConfig> {
+        self.config.get_or_init(|| {
+            let found = rustls_native_certs::load_native_certs();
+            for error in &found.errors {
+                tracing::warn!(%error, "a part of the system's certificate store cannot be read");
+            }
+            finish(builder().with_root_certificates(roots_or_bundled(found.certs)))
+        })
     }
 
     /// Trusts the authorities in `pem` and no others.
@@ -51,7 +76,7 @@ impl Tls {
         if roots.is_empty() {
             return Err(TlsError::Pem(pem::Error::NoItemsFound));
         }
-        Ok(Self::trusting(roots))
+        Ok(Self::of(builder().with_root_certificates(roots)))
     }
 
     /// Trusts a server that shows the first certificate in `pem`, whatever it is called there: for a program
@@ -63,19 +88,13 @@ impl Tls {
         Ok(Self::of(builder().dangerous().with_custom_certificate_verifier(only)))
     }
 
-    fn trusting(roots: RootCertStore) -> Self {
-        Self::of(builder().with_root_certificates(roots))
-    }
-
     fn of(builder: ConfigBuilder<ClientConfig, WantsClientCert>) -> Self {
-        Self(Arc::new(builder.with_no_client_auth()))
+        Self { config: Arc::new(finish(builder).into()), resumes_sessions: true }
     }
 
     /// Trusts the same, but neither stores nor shows session tickets, by which a node would recognize the client.
     pub(super) fn without_resumption(&self) -> Self {
-        let mut config = ClientConfig::clone(&self.0);
-        config.resumption = Resumption::disabled();
-        Self(Arc::new(config))
+        Self { resumes_sessions: false, ..self.clone() }
     }
 
     /// Starts TLS over `stream` with the node that `host` names.
@@ -85,8 +104,48 @@ impl Tls {
     {
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        TlsConnector::from(Arc::clone(&self.0)).connect(name, stream).await
+        let mut config = Arc::clone(self.load());
+        if !self.resumes_sessions {
+            Arc::make_mut(&mut config).resumption = Resumption::disabled();
+        }
+        TlsConnector::from(config).connect(name, stream).await
     }
+}
+
+/// Why a handshake has failed.
+pub(super) fn cause_of(error: &io::Error) -> NetworkError {
+    use CertificateError::{
+        BadSignature, Expired, ExpiredContext, NotValidForName, NotValidForNameContext,
+        NotValidYet, NotValidYetContext, UnknownIssuer,
+    };
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(invalid)) => match invalid {
+            // The signature is bad if an unknown authority has the name of a trusted one.
+            UnknownIssuer | BadSignature => NetworkError::UnknownAuthority,
+            NotValidForName | NotValidForNameContext { .. } => NetworkError::WrongHostName,
+            Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
+                NetworkError::CertificateExpired
+            }
+            _ => NetworkError::Tls(error.to_string()),
+        },
+        Some(_) => NetworkError::Tls(error.to_string()),
+        None => NetworkError::Other(error.to_string()),
+    }
+}
+
+fn roots_or_bundled(certificates: Vec<CertificateDer<'_>>) -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(certificates);
+    if roots.is_empty() {
+        roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
+    }
+    roots
+}
+
+fn finish(builder: ConfigBuilder<ClientConfig, WantsClientCert>) -> Arc<ClientConfig> {
+    let mut config = builder.with_no_client_auth();
+    config.max_fragment_size = Some(RECORD_MAX_BYTES);
+    Arc::new(config)
 }
 
 fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
@@ -216,7 +275,7 @@ mod tests {
         assert!(!greets(&tls, "other.example", &shown).await);
         assert!(!greets(&tls, "127.0.0.1", &shown).await);
         assert!(!greets(&tls, "node.example", &certificate()).await);
-        assert!(!greets(&Tls::public(), "node.example", &shown).await);
+        assert!(!greets(&Tls::system(), "node.example", &shown).await);
     }
 
     #[tokio::test]
@@ -227,6 +286,12 @@ mod tests {
         assert!(greets(&tls, "127.0.0.1", &shown).await);
         assert!(!greets(&tls, "node.example", &certificate()).await);
         assert!(Tls::pinned(b"hello").is_err());
+    }
+
+    #[test]
+    fn the_bundled_authorities_are_trusted_only_on_a_system_without_a_store() {
+        assert_eq!(roots_or_bundled(Vec::new()).len(), webpki_roots::TLS_SERVER_ROOTS.len());
+        assert_eq!(roots_or_bundled(vec![certificate().cert.der().clone()]).len(), 1);
     }
 
     #[test]

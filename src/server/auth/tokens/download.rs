@@ -1,6 +1,6 @@
 //! Downloads the issuer's key set, from a configured URL or from the one in its OpenID configuration.
 
-use std::{error::Error, iter, time::Duration};
+use std::time::Duration;
 
 use axum::{
     body::Bytes,
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::{
     config::{auth::KeysUrl, host},
-    http::client::HttpsClient,
+    http::client::{HttpsClient, cause},
 };
 
 /// Time for all requests of a download together. A client's request may wait for it.
@@ -111,9 +111,4 @@ fn follow(from: &Uri, to: &str) -> Result<Uri, String> {
 fn shown(url: &Uri) -> String {
     let host = url.authority().and_then(|it| it.as_str().rsplit('@').next()).unwrap_or_default();
     format!("{}://{host}{}", url.scheme_str().unwrap_or_default(), url.path())
-}
-
-/// The innermost error, which says whether the name, the connection or the certificate has failed.
-fn cause(error: &(dyn Error + 'static)) -> String {
-    iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error).to_string()
 }

@@ -288,7 +288,7 @@ async fn without_a_reachable_node_nothing_was_changed() {
     config.backoff = Backoff { first: Duration::from_millis(1), cap: Duration::from_millis(1) };
     let error = call(&HttpTransport::new(config)).await.unwrap_err();
     assert!(
-        matches!(error, CallError::Unavailable { failure: AttemptFailure::Connect, .. }),
+        matches!(error, CallError::Unavailable { failure: AttemptFailure::Network(_), .. }),
         "{error:?}"
     );
     assert!(error.is_retryable() && !error.is_outcome_unknown());

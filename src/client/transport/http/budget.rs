@@ -1,0 +1,61 @@
+//! How long a call goes on trying.
+
+use std::time::Duration;
+
+use super::{Config, outage::Beginning};
+use crate::{
+    platform::Instant,
+    transport::{Attempt, AttemptFailure},
+};
+
+/// Time for which a call tries again while no node takes a connection. It is enough for a node to restart.
+const RECONNECT_FOR: Duration = Duration::from_secs(3);
+
+pub(super) struct Budget {
+    pub(super) called: Instant,
+    pub(super) deadline: Instant,
+    pub(super) attempt_timeout: Duration,
+    /// Whether the call only finds out if an outage is over.
+    pub(super) is_retry: bool,
+}
+
+impl Budget {
+    pub(super) fn new(config: &Config, beginning: &Beginning) -> Self {
+        let called = Instant::now();
+        Self {
+            called,
+            deadline: called + config.deadline,
+            attempt_timeout: config.attempt_timeout,
+            is_retry: beginning.is_retry,
+        }
+    }
+
+    /// Plans the next attempt after a `pause`, and returns false if none is worth making. The call has so many `nodes`.
+    pub(super) fn plan_next(
+        &mut self,
+        attempts: &[Attempt],
+        nodes: usize,
+        pause: Duration,
+    ) -> bool {
+        if Instant::now() + pause >= self.deadline {
+            return false;
+        }
+        let Some(last_round) = attempts.rchunks_exact(nodes).next() else { return true };
+        let has_timed_out = |attempt: &Attempt| attempt.failure == Some(AttemptFailure::Timeout);
+        if attempts.len() == nodes && last_round.iter().all(has_timed_out) {
+            // The round trip may be longer than the timeout, and is not known before the first reply.
+            self.attempt_timeout *= 2;
+        }
+        !last_round.iter().all(|attempt| self.is_hopeless(attempt))
+    }
+
+    fn is_hopeless(&self, attempt: &Attempt) -> bool {
+        let has_waited = self.called.elapsed() >= RECONNECT_FOR;
+        match &attempt.failure {
+            _ if self.is_retry => true,
+            Some(AttemptFailure::Network(error)) => has_waited || !error.is_transient(),
+            Some(AttemptFailure::Unreachable(_)) => has_waited,
+            _ => false,
+        }
+    }
+}

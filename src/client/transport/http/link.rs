@@ -1,0 +1,239 @@
+//! Timeouts that count silence, so that a slow link works and a node that hangs is still left within seconds.
+//!
+//! All requests of a device share one link, so a [`Timer`] looks at all of them:
+//!
+//! * Bytes that arrive push the timers back, by as long as they would take at [`RATE_MIN`]. A node that drips its reply more
+//!   slowly gains nothing. The bytes of one request count for the others, which may be queued behind it.
+//! * An upload shows no progress, because socket buffers and proxies take it at once. So it gets the time that it would
+//!   take at that rate.
+//! * Once another node has answered the same request, the link is no excuse, and the timer gets a fixed end.
+//! * A long round trip adds [`slack`](Link::slack), because TCP is silent for several round trips after a loss.
+
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+
+use futures_util::future::{Either, select};
+use parking_lot::Mutex;
+
+use super::Endpoint;
+use crate::{
+    platform::{Instant, sleep_until},
+    transport::{AttemptFailure, Call},
+};
+
+/// The slowest link that works, in bytes per second. It is 6 kbit/s.
+const RATE_MIN: u32 = 768;
+/// A request counts as an upload from this size on.
+pub(super) const UPLOAD_MIN_BYTES: usize = 1024;
+/// What a new connection counts for, because its handshake moves no bytes that the transport sees.
+const HANDSHAKE_BYTES: usize = 3 * 1024;
+/// The most that progress adds to a timer. It is enough for 1 MB at 32 kbit/s.
+const EXTENSION_MAX: Duration = Duration::from_secs(5 * 60);
+/// How many times as long as one request another may take on the same link.
+const SPREAD: u32 = 8;
+/// The configured timeouts are enough for round trips up to this, including the work of the node.
+const FAST_ROUND_TRIP: Duration = Duration::from_millis(400);
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(800);
+const SLACK_ROUND_TRIPS: u32 = 16;
+const SLACK_MAX: Duration = Duration::from_secs(20);
+/// A round trip that was measured this long before the latest may be that of another network.
+const SAMPLE_LIFETIME: Duration = Duration::from_secs(5);
+
+/// The progress of all requests of a transport.
+#[derive(Debug, Default)]
+pub(super) struct Link(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    timers: BTreeMap<u64, Countdown>,
+    last_id: u64,
+    samples: Vec<Sample>,
+}
+
+/// When the connection of a response was ready, so that its handshakes do not count as a round trip.
+#[derive(Clone, Copy)]
+#[cfg_attr(target_family = "wasm", allow(dead_code, reason = "`fetch` does not tell"))]
+pub(super) struct ConnectedAt(pub(super) Instant);
+
+/// The latest round trip to one node.
+#[derive(Debug)]
+struct Sample {
+    node: Endpoint,
+    round_trip: Duration,
+    taken: Instant,
+}
+
+#[derive(Debug)]
+struct Countdown {
+    subject: Subject,
+    limit: Duration,
+    started: Instant,
+    silent_since: Instant,
+    /// No progress moves this.
+    end: Instant,
+}
+
+/// What a timer waits for.
+#[derive(Debug)]
+pub(super) enum Subject {
+    /// A reply that another node may be sending, too.
+    Reply(Exchange),
+    /// The end of earlier requests.
+    Permit,
+    Other,
+}
+
+#[derive(Debug)]
+pub(super) struct Exchange {
+    node: Endpoint,
+    path: String,
+    body_bytes: usize,
+}
+
+impl Subject {
+    pub(super) fn reply(node: &Endpoint, call: &Call) -> Self {
+        let path = call.path.clone();
+        Self::Reply(Exchange { node: node.clone(), path, body_bytes: call.body.len() })
+    }
+}
+
+impl Link {
+    /// Starts a timer that expires after silence for the time `limit`.
+    pub(super) fn timer(self: &Arc<Self>, subject: Subject, limit: Duration) -> Timer {
+        let now = Instant::now();
+        let end = now + limit + EXTENSION_MAX;
+        let mut state = self.0.lock();
+        state.last_id += 1;
+        let id = state.last_id;
+        state.timers.insert(id, Countdown { subject, limit, started: now, silent_since: now, end });
+        Timer { link: Arc::clone(self), id }
+    }
+
+    /// Notes that `bytes` have arrived which were `requested` at that time.
+    pub(super) fn note_bytes(&self, bytes: usize, requested: Instant) {
+        self.0.lock().note_bytes(bytes, requested);
+    }
+
+    pub(super) fn note_connection(&self, requested: Instant) {
+        self.note_bytes(HANDSHAKE_BYTES, requested);
+    }
+
+    pub(super) fn note_round_trip(&self, node: &Endpoint, round_trip: Duration) {
+        let taken = Instant::now();
+        let samples = &mut self.0.lock().samples;
+        samples.retain(|sample| sample.node != *node && taken - sample.taken < SAMPLE_LIFETIME);
+        samples.push(Sample { node: node.clone(), round_trip, taken });
+    }
+
+    /// The time that this link adds to every timeout. It is zero on a fast one.
+    pub(super) fn slack(&self) -> Duration {
+        self.0.lock().slack()
+    }
+
+    /// Stretches a wait that is enough for a new connection and a small request on a fast link.
+    pub(super) fn stretch(&self, wait: Duration) -> Duration {
+        wait + self.slack() / 2
+    }
+
+    pub(super) fn is_slow(&self) -> bool {
+        self.0.lock().round_trip() >= SLOW_ROUND_TRIP
+    }
+}
+
+impl State {
+    /// The fastest node counts, so that a single one cannot make the link look slow.
+    fn round_trip(&self) -> Duration {
+        self.samples.iter().map(|sample| sample.round_trip).min().unwrap_or_default()
+    }
+
+    fn slack(&self) -> Duration {
+        let excess = self.round_trip().saturating_sub(FAST_ROUND_TRIP);
+        excess.saturating_mul(SLACK_ROUND_TRIPS).min(SLACK_MAX)
+    }
+
+    fn note_bytes(&mut self, bytes: usize, requested: Instant) {
+        let now = Instant::now();
+        let earned = transfer_time(bytes);
+        for timer in self.timers.values_mut().filter(|timer| timer.may_be_behind(requested, now)) {
+            timer.silent_since = now.min(timer.silent_since + earned);
+        }
+    }
+
+    /// When to look at a timer again; none if it has expired.
+    fn next_check(&self, id: u64) -> Option<Instant> {
+        let now = Instant::now();
+        let timer = self.timers.get(&id)?;
+        let ahead = self.timers.values().filter(|other| timer.may_be_behind(other.started, now));
+        let uploads: Duration = ahead.map(Countdown::upload_time).sum();
+        let expiry = timer.end.min(timer.silent_since + timer.limit + self.slack() + uploads);
+        // The expiry comes closer when another request is answered.
+        (now < expiry).then(|| expiry.min(now + timer.limit.max(FAST_ROUND_TRIP)))
+    }
+}
+
+impl Countdown {
+    /// Whether this may be waiting for the traffic of a request that has `started` then. Requests that are much younger
+    /// have overtaken it. If they counted, a busy client would never leave a node that hangs.
+    fn may_be_behind(&self, started: Instant, now: Instant) -> bool {
+        matches!(self.subject, Subject::Permit) || (now - started) * SPREAD >= now - self.started
+    }
+
+    fn upload_time(&self) -> Duration {
+        let Subject::Reply(exchange) = &self.subject else { return Duration::ZERO };
+        let units = u32::try_from(exchange.body_bytes / UPLOAD_MIN_BYTES).unwrap_or(u32::MAX);
+        // Whoever configures a short timeout counts on a fast link.
+        transfer_time(UPLOAD_MIN_BYTES).min(self.limit / 3) * units
+    }
+
+    fn is_twin_of(&self, other: &Exchange) -> bool {
+        let Subject::Reply(own) = &self.subject else { return false };
+        own.node != other.node && own.path == other.path && own.body_bytes == other.body_bytes
+    }
+}
+
+fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_secs(bytes as u64) / RATE_MIN
+}
+
+/// A timeout that progress on the link pushes back.
+pub(super) struct Timer {
+    link: Arc<Link>,
+    id: u64,
+}
+
+impl Timer {
+    pub(super) async fn expired(&self) {
+        let next_check = || self.link.0.lock().next_check(self.id);
+        while let Some(check) = next_check() {
+            sleep_until(check).await;
+        }
+    }
+
+    /// Runs `work` until the timer expires.
+    pub(super) async fn limit<F: Future>(&self, work: F) -> Result<F::Output, AttemptFailure> {
+        match select(pin!(work), pin!(self.expired())).await {
+            Either::Left((output, _)) => Ok(output),
+            Either::Right(_) => Err(AttemptFailure::Timeout),
+        }
+    }
+
+    /// Ends the timer of a request that has succeeded.
+    pub(super) fn succeed(self) {
+        let mut state = self.link.0.lock();
+        let Some(Countdown { subject: Subject::Reply(exchange), started, .. }) =
+            state.timers.remove(&self.id)
+        else {
+            return;
+        };
+        state.note_bytes(exchange.body_bytes, started);
+        let overdue = Instant::now() + started.elapsed() * SPREAD + state.slack();
+        for twin in state.timers.values_mut().filter(|timer| timer.is_twin_of(&exchange)) {
+            twin.end = twin.end.min(overdue + twin.limit);
+        }
+    }
+}
+
+impl Drop for Timer {
+    fn drop(&mut self) {
+        self.link.0.lock().timers.remove(&self.id);
+    }
+}
