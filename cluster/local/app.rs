@@ -70,10 +70,13 @@ impl<T: Transport> App<T> {
 
     /// Carries the envelopes of the outbox to their mailboxes, and returns them.
     pub async fn flush_outbox(&self) -> Result<Vec<Envelope>> {
-        let envelopes = self.messenger.outbox().await?;
-        for envelope in &envelopes {
-            self.mailboxes.put(envelope.clone());
-            self.messenger.mark_sent(envelope).await?;
+        let mut envelopes = Vec::new();
+        while let page @ [_, ..] = &self.messenger.outbox().await?[..] {
+            for envelope in page {
+                self.mailboxes.put(envelope.clone());
+                self.messenger.mark_sent(envelope).await?;
+            }
+            envelopes.extend_from_slice(page);
         }
         Ok(envelopes)
     }
@@ -88,9 +91,12 @@ impl<T: Transport> App<T> {
 
     /// Acknowledges all items of the inbox, and returns them.
     pub async fn take_inbox(&self) -> Result<Vec<Item>> {
-        let items = self.messenger.inbox().await?;
-        for item in &items {
-            self.messenger.acknowledge(item).await?;
+        let mut items = Vec::new();
+        while let page @ [_, ..] = &self.messenger.inbox().await?[..] {
+            for item in page {
+                self.messenger.acknowledge(item).await?;
+            }
+            items.extend_from_slice(page);
         }
         Ok(items)
     }

@@ -19,13 +19,17 @@
 //!     chat.receive(&envelope).await?;
 //!     mailbox::delete(&envelope);
 //! }
-//! for envelope in chat.outbox().await? {
-//!     mailbox::put(&envelope.to, &envelope.bytes);
-//!     chat.mark_sent(&envelope).await?;
+//! while let page @ [_, ..] = &chat.outbox().await?[..] {
+//!     for envelope in page {
+//!         mailbox::put(&envelope.to, &envelope.bytes);
+//!         chat.mark_sent(envelope).await?;
+//!     }
 //! }
-//! for item in chat.inbox().await? {
-//!     println!("{item}");
-//!     chat.acknowledge(&item).await?;
+//! while let page @ [_, ..] = &chat.inbox().await?[..] {
+//!     for item in page {
+//!         println!("{item}");
+//!         chat.acknowledge(item).await?;
+//!     }
 //! }
 //! # Ok(())
 //! # }
@@ -89,8 +93,9 @@ mod trust;
 pub use flows::{Config, Preset, SafetyNumbers};
 pub use keystore::{KeyStoreError, Passphrase, StoreKey, StoreSecret};
 pub use messenger::{
-    ContactInfo, DeviceInfo, Envelope, Error, Item, Message, Messenger, Received, SessionInfo,
-    TrustEvent, TrustEventKind, Undelivered, Unreadable, UnsentRecipient,
+    Cancellation, ContactInfo, Delivered, DeviceInfo, Envelope, Error, Item, Message, Messenger,
+    Received, SessionInfo, SilentDevice, TrustEvent, TrustEventKind, UnconfirmedDelivery,
+    Undelivered, Unreadable, UnsentRecipient,
 };
 pub use oncekey_types::{DeviceId, TimestampMs, UserId};
 pub use oncekey_x3dh::{Address, SafetyNumber};

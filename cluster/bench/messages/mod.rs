@@ -24,8 +24,8 @@ use self::round::{Round, TEXT, ms_since};
 /// Its cryptography is also measured alone and in memory, which is how libsignal is measured. Times are medians.
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Recipients, each with one device.
-    #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u16).range(1..=500))]
+    /// Recipients, each with one device; at most a page of the outbox.
+    #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u16).range(1..=256))]
     devices: u16,
     /// Also measure libsignal with Node.js, in a directory where `npm install @signalapp/libsignal-client` was run.
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]

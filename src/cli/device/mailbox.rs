@@ -46,11 +46,16 @@ impl Mailbox<'_> {
 
     /// Empties the messenger's outbox.
     pub(super) async fn post(&self, chat: &Messenger) -> Result<()> {
-        for envelope in chat.outbox().await? {
-            self.put(&envelope).with_context(|| {
-                format!("messages wait for the next command to put them into {}", self.0.display())
-            })?;
-            chat.mark_sent(&envelope).await?;
+        while let page @ [_, ..] = &chat.outbox().await?[..] {
+            for envelope in page {
+                self.put(envelope).with_context(|| {
+                    format!(
+                        "messages wait for the next command to put them into {}",
+                        self.0.display()
+                    )
+                })?;
+                chat.mark_sent(envelope).await?;
+            }
         }
         Ok(())
     }

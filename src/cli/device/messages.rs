@@ -43,7 +43,12 @@ pub(super) async fn send(chat: &Messenger, send: &Send, output: Output) -> Resul
 }
 
 pub(super) async fn inbox(chat: &Messenger, output: Output) -> Result<()> {
-    let items = chat.inbox().await?;
+    let mut items = chat.inbox().await?;
+    while let Some(last) = items.last()
+        && let page @ [_, ..] = &chat.inbox_after(last).await?[..]
+    {
+        items.extend_from_slice(page);
+    }
     let (items, rows): (Vec<_>, Vec<_>) =
         items.iter().filter_map(|item| Some((item, row(item)?))).unzip();
     output.list("messages", rows.into_iter())?;
@@ -54,7 +59,8 @@ pub(super) async fn inbox(chat: &Messenger, output: Output) -> Result<()> {
         !chat.trust_events().await?.iter().any(TrustEvent::needs_decision),
         Undecided("a contact")
     );
-    let is_lost = items.iter().any(|item| !matches!(item, Item::Message(_)));
+    let is_lost =
+        items.iter().any(|item| matches!(item, Item::Unreadable(_) | Item::Undelivered(_)));
     ensure!(!is_lost, "some messages were not read or not delivered");
     Ok(())
 }
@@ -79,6 +85,12 @@ fn row(item: &Item) -> Option<(String, Value)> {
         }),
         Item::Undelivered(it) => {
             json!({ "kind": "undelivered", "id": it.id, "to": describe(&it.to) })
+        }
+        Item::Delivered(report) => {
+            json!({ "kind": "delivered", "id": report.id, "to": report.user })
+        }
+        Item::SilentDevice(report) => {
+            json!({ "kind": "silent_device", "device": report.device.to_string() })
         }
         Item::TrustEvent(_) => return None,
     };

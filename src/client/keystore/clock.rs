@@ -30,9 +30,11 @@ const STAMPS: &[(&str, &str)] = &[
     ("delivery", "first_sent_ms"),
     ("arrival", "arrived_ms"),
     ("held", "arrived_ms"),
+    ("silent_device", "since_ms"),
 ];
 /// The tables and columns that say when something is tried again.
-const DUE_TIMES: &[(&str, &str)] = &[("delivery", "due_ms"), ("held", "due_ms")];
+const DUE_TIMES: &[(&str, &str)] =
+    &[("delivery", "due_ms"), ("held", "due_ms"), ("silent_device", "next_probe_ms")];
 /// The most running time that a restart loses while the servers confirm nothing.
 const UNSAVED_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 

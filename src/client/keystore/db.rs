@@ -1,16 +1,21 @@
 //! An open transaction, and how values are read from its rows.
 
+use std::cell::Cell;
+
 use oncekey_types::{DeviceId, UserId};
 use oncekey_x3dh::Address;
 use rusqlite::{Connection, Params, Row};
 
-use super::{KeyStoreError, seal::Sealer};
+use super::{KeyStoreError, cache::TrustCache, seal::Sealer};
 
 /// A connection in a transaction, with what seals its blobs.
 #[derive(Clone, Copy)]
 pub(super) struct Db<'a> {
     pub(super) connection: &'a Connection,
     pub(super) sealer: &'a Sealer,
+    pub(super) trust_cache: &'a TrustCache,
+    /// Set to have a checkpoint follow the commit, even if the transaction was not begun with one in mind.
+    pub(super) has_erased: &'a Cell<bool>,
 }
 
 impl std::ops::Deref for Db<'_> {

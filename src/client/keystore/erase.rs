@@ -1,15 +1,13 @@
 //! Erases data so that no byte of it stays in the files.
 
-use rusqlite::TransactionBehavior;
-
-use super::{KeyStoreError, SqliteKeyStore};
+use super::{Durability, KeyStoreError, SqliteKeyStore};
 
 impl SqliteKeyStore {
     /// Drops all tables, and with them the data key. This handle fails with [`KeyStoreError::Erased`] from then on, and the
     /// next one finds a new store.
     pub(crate) fn erase(&self) -> Result<(), KeyStoreError> {
         let mut connection = self.connection()?;
-        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let transaction = Durability::Synced.begin(&mut connection)?;
         // A table refers only to earlier ones, so this order violates no foreign key.
         let sql = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite%'
              ORDER BY rowid DESC";

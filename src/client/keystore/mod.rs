@@ -13,9 +13,11 @@
 //! * `export` makes a backup of the identity, and `export_file` locks it.
 
 mod account;
+mod cache;
 mod clock;
 mod db;
 mod device;
+mod durability;
 mod erase;
 mod error;
 mod expiry;
@@ -35,6 +37,7 @@ mod tombstone;
 mod trust;
 
 pub use crate::protocol::SessionId;
+pub(crate) use durability::Durability;
 pub use error::KeyStoreError;
 pub use export::Export;
 pub use lock::{Passphrase, StoreKey, StoreSecret};

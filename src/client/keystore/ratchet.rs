@@ -6,7 +6,10 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::{KeyStoreError, Role, db::Db, seal::Record};
-use crate::protocol::{Fingerprint, PeerDevice, SessionId, packet::encode};
+use crate::protocol::{
+    Fingerprint, PeerDevice, SessionId,
+    packet::{RenewalToken, encode},
+};
 
 /// What is sealed with a ratchet, so that an attacker who can write to the file cannot move it to another peer.
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -15,15 +18,18 @@ pub(super) struct Binding {
     device: DeviceId,
     identity: Fingerprint,
     role: u8,
+    /// It is a secret, and must end with the ratchet.
+    pub(super) renewal_token: Option<RenewalToken>,
 }
 
 impl Binding {
-    pub(super) fn new(peer: &PeerDevice, role: Role) -> Self {
+    pub(super) fn new(peer: &PeerDevice, role: Role, renewal_token: Option<RenewalToken>) -> Self {
         Self {
             user: peer.user.clone(),
             device: peer.device,
             identity: peer.fingerprint(),
             role: role as u8,
+            renewal_token,
         }
     }
 }

@@ -3,10 +3,12 @@
 //! To change a released table, sealed record or export, edit `schema.sql` and the code, and append a [`Migration`] to
 //! [`MIGRATIONS`]. That raises the version, which stores and exports share.
 
+use std::cell::Cell;
+
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 use zeroize::Zeroizing;
 
-use super::{KeyStoreError, db::Db, lock::StoreSecret, seal::Sealer};
+use super::{KeyStoreError, cache::TrustCache, db::Db, lock::StoreSecret, seal::Sealer};
 
 /// The oldest version that can be opened.
 const FIRST_VERSION: u8 = 5;
@@ -53,9 +55,26 @@ pub(super) struct Unlocked {
     /// The data key as it is stored; none in a store that lives in memory.
     pub(super) locked: Option<Vec<u8>>,
     version: u8,
+    trust_cache: TrustCache,
+    has_erased: Cell<bool>,
 }
 
 impl Unlocked {
+    fn new(sealer: Sealer, locked: Option<Vec<u8>>, version: u8) -> Self {
+        Self {
+            sealer,
+            locked,
+            version,
+            trust_cache: TrustCache::default(),
+            has_erased: Cell::default(),
+        }
+    }
+
+    fn unchecked_db<'a>(&'a self, connection: &'a Connection) -> Db<'a> {
+        let Self { sealer, trust_cache, has_erased, .. } = self;
+        Db { connection, sealer, trust_cache, has_erased }
+    }
+
     /// Gives access to an open transaction. Fails if another handle has migrated the file or replaced its data key,
     /// because nobody could read what this one would write.
     pub(super) fn db<'a>(&'a self, connection: &'a Connection) -> Result<Db<'a>, KeyStoreError> {
@@ -70,7 +89,7 @@ impl Unlocked {
         if locked_data_key(connection)? != self.locked {
             return Err(KeyStoreError::SecretChanged);
         }
-        Ok(Db { connection, sealer: &self.sealer })
+        Ok(self.unchecked_db(connection))
     }
 }
 
@@ -98,11 +117,12 @@ pub(super) fn prepare(
     // A passphrase takes long, so other processes wait for it only if there is something to migrate.
     let migration = (!steps.is_empty()).then_some(transaction);
     let sealer = Sealer::unlock(unlock, &locked)?;
+    let unlocked = Unlocked::new(sealer, Some(locked), version);
     if let Some(transaction) = migration {
-        migrate(Db { connection: &transaction, sealer: &sealer }, steps, version)?;
+        migrate(unlocked.unchecked_db(&transaction), steps, version)?;
         transaction.commit()?;
     }
-    Ok(Unlocked { sealer, locked: Some(locked), version })
+    Ok(unlocked)
 }
 
 fn migrate(db: Db<'_>, steps: &[Migration], version: u8) -> Result<(), KeyStoreError> {
@@ -129,7 +149,7 @@ fn create(
     }
     connection.pragma_update(None, "application_id", APPLICATION_ID)?;
     connection.pragma_update(None, "user_version", version)?;
-    Ok(Unlocked { sealer, locked, version })
+    Ok(Unlocked::new(sealer, locked, version))
 }
 
 fn pragma(connection: &Connection, name: &str) -> rusqlite::Result<i64> {

@@ -170,13 +170,17 @@ CREATE TABLE message (
     number         INTEGER PRIMARY KEY,
     id             BLOB    NOT NULL,
     is_notice      INTEGER NOT NULL,
-    payload_sealed BLOB,
     -- Of a message with content: the application's id, and a hash by which a repeated call is recognized.
     app_id         TEXT    UNIQUE,
     digest_sealed  BLOB,
     -- The time that its recipients are told. Unlike created_ms, it is never corrected.
     sent_ms        INTEGER NOT NULL,
-    created_ms     INTEGER NOT NULL
+    created_ms     INTEGER NOT NULL,
+    lifetime_ms    INTEGER,
+    -- The application has been given an envelope with it.
+    is_sent        INTEGER NOT NULL DEFAULT 0,
+    -- It comes last, so that reading the other columns skips its pages.
+    payload_sealed BLOB
 ) STRICT;
 
 CREATE INDEX message_id ON message (id);
@@ -198,13 +202,30 @@ CREATE TABLE delivery (
     due_ms        INTEGER,
     -- Why it waits or has failed.
     reason        BLOB,
-    failed        INTEGER NOT NULL DEFAULT 0
+    failed        INTEGER NOT NULL DEFAULT 0,
+    -- The number of its last envelope, as long as that may still be in the device's mailbox.
+    in_flight     INTEGER,
+    -- Its receipt is overdue, and it waits until the device answers a probe.
+    is_suspended  INTEGER NOT NULL DEFAULT 0,
+    -- Another device of the user has confirmed the message.
+    user_has_it   INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 
 CREATE INDEX delivery_message ON delivery (message);
 CREATE INDEX delivery_user ON delivery (user, due_ms);
 CREATE INDEX delivery_open ON delivery (user, identity, message) WHERE NOT failed;
 CREATE INDEX delivery_due ON delivery (due_ms) WHERE due_ms NOT NULL;
+CREATE INDEX delivery_in_flight ON delivery (user, identity, in_flight) WHERE in_flight NOT NULL;
+
+-- Devices that have not been heard from since a receipt was overdue.
+CREATE TABLE silent_device (
+    user          TEXT    NOT NULL,
+    identity      BLOB    NOT NULL,
+    since_ms      INTEGER NOT NULL,
+    next_probe_ms INTEGER NOT NULL,
+    is_reported   INTEGER NOT NULL,
+    PRIMARY KEY (user, identity)
+) STRICT, WITHOUT ROWID;
 
 -- Envelopes that the application has not confirmed. One without a delivery is a reply.
 CREATE TABLE outbox (
@@ -213,8 +234,8 @@ CREATE TABLE outbox (
     user        TEXT    NOT NULL,
     device      INTEGER NOT NULL,
     identity    BLOB    NOT NULL,
-    has_payload INTEGER NOT NULL,
-    envelope    BLOB    NOT NULL
+    -- Null until the application asks for its page.
+    envelope    BLOB
 ) STRICT;
 
 CREATE INDEX outbox_delivery ON outbox (delivery);

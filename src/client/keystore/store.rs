@@ -4,12 +4,13 @@ use std::{path::Path, time::Duration};
 
 use oncekey_types::{TimestampMs, debug_only};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use rusqlite::{Connection, ErrorCode, TransactionBehavior};
+use rusqlite::{Connection, ErrorCode};
 
 use super::{
     KeyStoreError, StoreSecret,
     clock::{self, StoredClock},
     db::Db,
+    durability::{self, Durability},
     reseal::SEALED_COLUMNS,
     schema::{self, MIGRATIONS, Migrations, Unlocked},
     seal::Sealer,
@@ -26,6 +27,8 @@ const STORE_OF_NODE_JS: &str = "keystore";
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between attempts where SQLite does not wait by itself.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
+/// Enough for all statements of a conversation, so that none is compiled twice.
+const STATEMENTS_CACHED: usize = 128;
 
 /// The key store: all keys, sessions and trust decisions of a device, in one SQLite file.
 ///
@@ -51,6 +54,9 @@ pub struct SqliteKeyStore {
     /// How many transactions pass that point before one fails.
     #[cfg(test)]
     pub(super) spared: Mutex<usize>,
+    /// What each transaction that has written something has done on the disk.
+    #[cfg(test)]
+    pub(crate) commits: Mutex<Vec<Durability>>,
 }
 
 impl SqliteKeyStore {
@@ -101,7 +107,7 @@ impl SqliteKeyStore {
     fn replace_data_key(&self, sealer: Sealer, locked: Vec<u8>) -> Result<(), KeyStoreError> {
         let mut connection = self.connection()?;
         let mut unlocked = self.unlocked.lock();
-        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let transaction = Durability::Synced.begin(&mut connection)?;
         let db = unlocked.db(&transaction)?;
         for column in SEALED_COLUMNS {
             column.rewrite(db, &sealer, Ok)?;
@@ -123,6 +129,7 @@ impl SqliteKeyStore {
         connection.busy_timeout(BUSY_TIMEOUT)?;
         // On Apple's systems, a plain fsync leaves the data in the cache of the drive. Other systems ignore this.
         connection.execute_batch("PRAGMA fullfsync = ON")?;
+        connection.set_prepared_statement_cache_capacity(STATEMENTS_CACHED);
         use_write_ahead_log(&connection)?;
         connection.execute_batch(
             "PRAGMA synchronous = FULL;
@@ -142,6 +149,8 @@ impl SqliteKeyStore {
             crash_at: Mutex::new(None),
             #[cfg(test)]
             spared: Mutex::new(0),
+            #[cfg(test)]
+            commits: Mutex::default(),
         };
         *store.clock.lock() = store.read(StoredClock::load)?;
         // After a crash, the write-ahead log may still hold erased secrets.
@@ -180,8 +189,16 @@ impl SqliteKeyStore {
         &self,
         write: impl FnOnce(Db<'_>) -> Result<R, KeyStoreError>,
     ) -> Result<R, KeyStoreError> {
+        self.write_with(Durability::Synced, write)
+    }
+
+    pub(super) fn write_with<R>(
+        &self,
+        mut durability: Durability,
+        write: impl FnOnce(Db<'_>) -> Result<R, KeyStoreError>,
+    ) -> Result<R, KeyStoreError> {
         let mut connection = self.connection()?;
-        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let transaction = durability.begin(&mut connection)?;
         let unlocked = self.unlocked.lock();
         let db = unlocked.db(&transaction)?;
         let changes_before = db.total_changes();
@@ -190,7 +207,11 @@ impl SqliteKeyStore {
             clock::correct(db, correction)?;
         }
         let result = write(db)?;
-        if db.total_changes() != changes_before {
+        let has_written = db.total_changes() != changes_before;
+        if has_written {
+            if db.has_erased.take() || durability::should_shrink(&db)? {
+                durability = Durability::Checkpointed;
+            }
             let mut state = self.clock.lock().state;
             state.finish_correction(correction);
             clock::save(db, &state)?;
@@ -201,6 +222,11 @@ impl SqliteKeyStore {
         self.clock.lock().state.finish_correction(correction);
         #[cfg(test)]
         self.crash(CrashPoint::AfterCommit)?;
+        #[cfg(test)]
+        self.commits.lock().extend(has_written.then_some(durability));
+        if has_written && durability == Durability::Checkpointed {
+            durability::checkpoint(&connection);
+        }
         Ok(result)
     }
 
@@ -220,15 +246,10 @@ impl SqliteKeyStore {
         self.connection().unwrap().pragma_update(None, "max_page_count", pages).unwrap();
     }
 
-    /// Empties the write-ahead log, which may hold older versions of erased secrets. The transaction that
-    /// erased them is not undone if this fails; the next checkpoint or start tries again.
+    /// Empties the write-ahead log, which may hold older versions of erased secrets.
     pub(super) fn truncate_wal(&self) {
         let Ok(connection) = self.connection() else { return };
-        // The row says whether another process kept the log busy; its next checkpoint will do.
-        let emptied = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()));
-        if let Err(error) = emptied {
-            tracing::warn!(%error, "the write-ahead log of the key store was not emptied");
-        }
+        durability::checkpoint(&connection);
     }
 }
 
@@ -253,7 +274,8 @@ fn use_write_ahead_log(connection: &Connection) -> rusqlite::Result<()> {
     let mut waited = Duration::ZERO;
     loop {
         // Answers with a row ("wal" or, in memory, "memory"), unlike the other settings.
-        match connection.query_row("PRAGMA journal_mode = WAL", [], |_| Ok(())) {
+        let switch = |()| connection.query_row("PRAGMA journal_mode = WAL", [], |_| Ok(()));
+        match durability::allow_shrinking(connection).and_then(switch) {
             Err(error)
                 if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy)
                     && waited < BUSY_TIMEOUT =>

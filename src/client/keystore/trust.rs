@@ -118,8 +118,15 @@ pub(super) fn select(
     let sql = format!("SELECT user, sealed FROM trust WHERE {condition} ORDER BY user");
     db.rows(&sql, parameters, |row| {
         let user = user_of(row, 0, TRUST)?;
-        let json = db.sealer.open(Record::Trust(user.as_bytes()), blob(row, 1, TRUST)?)?;
-        serde_json::from_slice(&json).map_err(|_| KeyStoreError::Damaged { record: TRUST })
+        let sealed = blob(row, 1, TRUST)?;
+        if let Some(record) = db.trust_cache.get(&user, sealed) {
+            return Ok(record);
+        }
+        let json = db.sealer.open(Record::Trust(user.as_bytes()), sealed)?;
+        let record =
+            serde_json::from_slice(&json).map_err(|_| KeyStoreError::Damaged { record: TRUST })?;
+        db.trust_cache.insert(user, sealed, &record);
+        Ok(record)
     })
 }
 

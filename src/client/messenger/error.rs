@@ -53,6 +53,9 @@ pub enum Error {
     /// [`send`](crate::Messenger::send) was called with this id before, for another message or other users.
     #[error("the id belongs to another message; give each message an id of its own")]
     IdUsed,
+    /// [`send`](crate::Messenger::send) was not called with this id on this device in the last 90 days.
+    #[error("this device has sent no message with this id in the last 90 days")]
+    UnknownMessage,
     /// The user has other devices, and this one is not on their list: it is new, or was removed.
     #[error(
         "this device is not on its user's list; pair it with the first device or, if that is lost, reset the account key under a new device id"

@@ -20,6 +20,9 @@ pub struct Envelope {
     pub to: Address,
     /// What that device gives to [`receive`](crate::Messenger::receive).
     pub bytes: Vec<u8>,
+    /// The id that was given to [`send`](crate::Messenger::send), or none for a receipt or other upkeep. Do not give it to
+    /// the mailbox, which could then tell these apart.
+    pub message_id: Option<String>,
     pub(super) number: OutboxId,
 }
 
@@ -37,7 +40,7 @@ pub enum Received {
     /// It could not be decrypted, and the outbox asks its sender to send it again in a new session. If that has not
     /// happened after a day, it is reported as [`Unreadable`]; at once if this user has never written to its sender.
     ResendRequested,
-    /// It will never be read, and is reported as [`Unreadable`] unless it had no message or its sender is blocked.
+    /// It will never be read, and is reported as [`Unreadable`] unless it had no message, has expired, or its sender is blocked.
     Refused(Reason),
 }
 
@@ -50,8 +53,12 @@ pub enum Item {
     TrustEvent(TrustEvent),
     /// Something has arrived that cannot be read.
     Unreadable(Unreadable),
-    /// A message of this device has not reached a device.
+    /// A message of this device has reached a recipient.
+    Delivered(Delivered),
+    /// A message of this device has not reached a recipient.
     Undelivered(Undelivered),
+    /// A device has stopped confirming messages.
+    SilentDevice(SilentDevice),
 }
 
 /// A message. Its sender is on the signed device list of `from`.
@@ -93,7 +100,34 @@ pub struct Unreadable {
 
 debug_only!(Unreadable { reason });
 
-/// The report that a messenger has given up sending a message to a user or to one of its devices.
+/// The report that a message is in the inbox of a recipient, on the first of that user's devices. It can follow an
+/// [`Undelivered`] if the receipt is very late.
+#[derive(Clone)]
+pub struct Delivered {
+    /// The id that was given to [`send`](crate::Messenger::send).
+    pub id: String,
+    /// The recipient; never this device's own user.
+    pub user: UserId,
+    pub(super) number: InboxId,
+}
+
+debug_only!(Delivered { number });
+
+/// The report that a device has confirmed no message for a week or more. It may be switched off or lost. It still gets
+/// one envelope for each message, and is reported again only after it has been heard from.
+#[derive(Clone)]
+pub struct SilentDevice {
+    /// A device of a contact or of this user.
+    pub device: Address,
+    pub(super) number: InboxId,
+}
+
+debug_only!(SilentDevice { number });
+
+/// The report that a messenger has given up sending a message to a user, or to a device that is in use.
+///
+/// A device that is silent, removed or rejected causes none as long as another device of its user gets the message.
+/// [`unconfirmed_deliveries`](crate::Messenger::unconfirmed_deliveries) names those, too.
 #[derive(Clone)]
 pub struct Undelivered {
     /// The id that was given to [`send`](crate::Messenger::send).
@@ -117,6 +151,31 @@ pub struct UnsentRecipient {
 }
 
 debug_only!(UnsentRecipient { device, reason });
+
+/// A user, or one of its devices, that has not confirmed a message.
+#[derive(Clone, PartialEq, Eq)]
+pub struct UnconfirmedDelivery {
+    /// A recipient, or this device's own user.
+    pub user: UserId,
+    /// None while the user's devices are not known.
+    pub device: Option<DeviceId>,
+    /// Whether the [`outbox`](crate::Messenger::outbox) has returned an envelope for it.
+    pub is_sent: bool,
+    /// Why it waits or was given up; none if only the outbox or the receipt is outstanding.
+    pub reason: Option<Reason>,
+}
+
+debug_only!(UnconfirmedDelivery { device, is_sent, reason });
+
+/// What [`cancel`](crate::Messenger::cancel) has achieved. In either case, the message is not sent from now on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cancellation {
+    /// No device will get the message.
+    NeverSent,
+    /// The [`outbox`](crate::Messenger::outbox) has returned envelopes with it. Those that the application has carried
+    /// cannot be taken back.
+    MayArrive,
+}
 
 /// A change of a user's keys. `Display` gives a sentence in English.
 #[derive(Clone)]
@@ -279,7 +338,21 @@ macro_rules! numbered {
     )*};
 }
 
-numbered!(Envelope, Message, Unreadable, Undelivered);
+numbered!(Envelope, Message, Unreadable, Delivered, Undelivered, SilentDevice);
+
+impl Item {
+    /// The position in the inbox. All trust events have the one before the first entry.
+    pub(super) fn position(&self) -> InboxId {
+        match self {
+            Self::TrustEvent(_) => InboxId(0),
+            Self::Message(Message { number, .. })
+            | Self::Unreadable(Unreadable { number, .. })
+            | Self::Delivered(Delivered { number, .. })
+            | Self::Undelivered(Undelivered { number, .. })
+            | Self::SilentDevice(SilentDevice { number, .. }) => *number,
+        }
+    }
+}
 
 /// Two events are the same if they are about the same change to the same keys.
 impl PartialEq for TrustEvent {
@@ -306,6 +379,16 @@ impl fmt::Display for Item {
             }
             Self::Unreadable(Unreadable { reason, .. }) => {
                 write!(f, "A message was not read: {reason}.")
+            }
+            Self::Delivered(Delivered { id, user, .. }) => {
+                write!(f, "Message {id} was delivered to {}.", Escaped(user.as_str()))
+            }
+            Self::SilentDevice(SilentDevice { device, .. }) => {
+                write!(
+                    f,
+                    "Device {} has confirmed no message for over a week.",
+                    Escaped(&device.to_string())
+                )
             }
             Self::Undelivered(Undelivered { id, to, .. }) => {
                 write!(f, "Message {id} was not delivered to {to}.")

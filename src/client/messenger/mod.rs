@@ -17,8 +17,9 @@ mod steps;
 pub use api::Messenger;
 pub use error::Error;
 pub use items::{
-    ContactInfo, DeviceInfo, Envelope, Item, Message, Received, SessionInfo, TrustEvent,
-    TrustEventKind, Undelivered, Unreadable, UnsentRecipient,
+    Cancellation, ContactInfo, Delivered, DeviceInfo, Envelope, Item, Message, Received,
+    SessionInfo, SilentDevice, TrustEvent, TrustEventKind, UnconfirmedDelivery, Undelivered,
+    Unreadable, UnsentRecipient,
 };
 
 #[cfg(test)]

@@ -75,10 +75,15 @@ pub(crate) enum Body {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Ciphertext {
     pub(crate) session: SessionId,
-    /// The first message of the handshake, until it is answered. Its payload is the generation of the session.
+    /// The first message of the handshake, until it is answered. Its payload is a [`RenewalToken`].
     pub(crate) handshake: Option<Vec<u8>>,
     pub(crate) bytes: Vec<u8>,
 }
+
+/// Random bytes that a session shares with the one that renews it. The thief of an identity key does not know them, so
+/// they tell a renewal from a replacement. Both sides erase them when the session is answered.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RenewalToken(pub(crate) [u8; 16]);
 
 /// The plaintext of a [`Body::Message`].
 #[derive(Serialize, Deserialize)]
@@ -91,6 +96,8 @@ pub(crate) struct Payload {
     /// The same as in the packet, too.
     pub(crate) sent_at: TimestampMs,
     pub(crate) acks: Acks,
+    /// From this time on, the recipient neither shows nor confirms the message.
+    pub(crate) expires_at: Option<TimestampMs>,
 }
 
 /// What the application has given to `send`.

@@ -43,7 +43,7 @@ pub enum Reason {
     /// The user of this device has rejected the other one.
     #[error("you have rejected the device")]
     Rejected,
-    /// The message was sent five times in 30 days, and no receipt has come. It may have arrived nevertheless.
+    /// No receipt has come for 30 days. The message may have arrived nevertheless, or may still be in the mailbox.
     #[error("the device has not confirmed the message")]
     NoReceipt,
     /// The message could not be decrypted, and asking for it again has not helped so far.
@@ -84,6 +84,12 @@ pub enum Reason {
     /// The user was known, and no device of the user is registered any more.
     #[error("the user has logged out of all devices, or the account was erased")]
     NoDevices,
+    /// The [lifetime](crate::Messenger::send_with_lifetime) of the message has ended.
+    #[error("the message has expired")]
+    Expired,
+    /// The application has [cancelled](crate::Messenger::cancel) the message.
+    #[error("you have cancelled the message")]
+    Cancelled,
 }
 
 impl Reason {

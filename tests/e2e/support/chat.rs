@@ -3,7 +3,7 @@
 //! The large futures are boxed, because without optimization their copies would nearly fill the stack of a test.
 
 use anyhow::{Context, Result, ensure};
-use oncekey_client::Messenger;
+use oncekey_client::{Item, Messenger};
 
 /// Empties the outbox of `from`, and returns the envelopes for `to`.
 pub(crate) async fn post(from: &Messenger, to: &Messenger) -> Result<Vec<Vec<u8>>> {
@@ -35,11 +35,13 @@ pub(crate) async fn settle(one: &Messenger, two: &Messenger) -> Result<()> {
     Ok(())
 }
 
-/// Empties the inbox, which must show exactly these `lines`.
+/// Empties the inbox, which must show exactly these `lines` beside the reports of delivered messages.
 pub(crate) async fn expect_inbox(chat: &Messenger, lines: &[&str]) -> Result<()> {
     let mut shown = Vec::new();
     for item in chat.inbox().await? {
-        shown.push(item.to_string());
+        if !matches!(item, Item::Delivered(_)) {
+            shown.push(item.to_string());
+        }
         chat.acknowledge(&item).await?;
     }
     ensure!(shown == lines, "the inbox shows {shown:?} instead of {lines:?}");

@@ -54,7 +54,10 @@ impl Ledger {
                 body: String::from_utf8_lossy(&message.body).into_owned(),
             }),
             Item::TrustEvent(event) if self.is_true(event.user.as_str(), &event.kind) => Ok(()),
-            Item::TrustEvent(_) => Err(Violation(format!("{device} raises a false alarm: {item}"))),
+            Item::Delivered(_) => Ok(()),
+            Item::TrustEvent(_) | Item::SilentDevice(_) => {
+                Err(Violation(format!("{device} raises a false alarm: {item}")))
+            }
             Item::Unreadable(_) | Item::Undelivered(_) => {
                 Err(Violation(format!("{device} has given up on a message: {item}")))
             }

@@ -82,11 +82,12 @@ impl Bob {
 /// Waits for so many messages or reports of unreadable ones. No sender is online to send a message again.
 async fn read_at_least(device: &App<Observed>, count: usize) -> Result<Vec<Item>> {
     device.receive_mailbox().await?;
+    let mut items = Vec::new();
     wait::until(TIMEOUT, "Bob's messages", async || {
-        let mut items = device.messenger.inbox().await?;
+        items.extend(device.take_inbox().await?);
         items.retain(|item| matches!(item, Item::Message(_) | Item::Unreadable(_)));
         if items.len() >= count {
-            return Ok(Seen::Done(items));
+            return Ok(Seen::Done(std::mem::take(&mut items)));
         }
         // This also looks again at envelopes that are held because the servers were slow.
         device.flush_outbox().await?;

@@ -3,7 +3,7 @@
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 use rusqlite::params;
 
-use super::{Entry, Result, Tx, time};
+use super::{Entry, InboxId, Result, Tx, time};
 use crate::{
     keystore::{
         tombstone::{self, Tombstone},
@@ -27,7 +27,9 @@ impl Tx<'_> {
             "{END_SESSION}, peer_user = x'ff', peer_device = 0, peer_identity = ?2 WHERE peer_user = ?1"
         );
         self.run(&sql, params![user.as_bytes(), me.identity().public().to_tagged_bytes()])?;
-        for (number, entry) in self.inbox()? {
+        let mut after = InboxId(0);
+        while let Some((number, entry)) = self.next_in_inbox(after)? {
+            after = number;
             if is_about(&entry, user) {
                 self.remove_from_inbox(number)?;
             }
@@ -71,6 +73,8 @@ fn is_about(entry: &Entry, forgotten: &UserId) -> bool {
             from == forgotten || to == std::slice::from_ref(forgotten)
         }
         Entry::Unreadable { from, .. } => from.as_ref().is_some_and(|(user, _)| user == forgotten),
-        Entry::Undelivered { user, .. } => user == forgotten,
+        Entry::Delivered { user, .. }
+        | Entry::Undelivered { user, .. }
+        | Entry::SilentDevice { user, .. } => user == forgotten,
     }
 }

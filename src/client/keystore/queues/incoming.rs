@@ -73,6 +73,14 @@ pub(crate) enum Entry {
         device: Option<DeviceId>,
         reason: Reason,
     },
+    Delivered {
+        id: String,
+        user: UserId,
+    },
+    SilentDevice {
+        user: UserId,
+        device: DeviceId,
+    },
 }
 
 impl Tx<'_> {
@@ -183,8 +191,10 @@ impl Tx<'_> {
             .map(drop)
     }
 
-    pub(crate) fn inbox(self) -> Result<Vec<(InboxId, Entry)>> {
-        self.0.rows("SELECT number, sealed FROM inbox ORDER BY number", [], |row| {
+    /// The entry of the inbox that follows the number `after`. No entry has the number 0.
+    pub(crate) fn next_in_inbox(self, after: InboxId) -> Result<Option<(InboxId, Entry)>> {
+        let sql = "SELECT number, sealed FROM inbox WHERE number > ?1 ORDER BY number LIMIT 1";
+        self.0.row(sql, [after.0], |row| {
             let number = row.get(0)?;
             // An error would hide all other items, and the application could never confirm this one.
             let entry =
@@ -194,6 +204,12 @@ impl Tx<'_> {
                 entry.unwrap_or(Entry::Unreadable { from: None, reason: Reason::Damaged }),
             ))
         })
+    }
+
+    /// Whether the entry only says that a message was delivered.
+    pub(crate) fn is_delivery_report(self, InboxId(number): InboxId) -> Result<bool> {
+        let entry = self.next_in_inbox(InboxId(number.saturating_sub(1)))?;
+        Ok(matches!(entry, Some((InboxId(found), Entry::Delivered { .. })) if found == number))
     }
 
     pub(crate) fn remove_from_inbox(self, InboxId(number): InboxId) -> Result<()> {

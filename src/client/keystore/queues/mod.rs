@@ -2,13 +2,16 @@
 //! reached through an open transaction, a [`Tx`], and the messenger decides what belongs into one.
 //!
 //! `state` has what is known about users, `sessions` the ratchets, `outgoing` the messages that wait for a receipt,
-//! `incoming` those that have arrived, and `held` the envelopes that wait for trust. `forget` takes a user out of all.
+//! `outbox` their envelopes, `silence` the devices that do not answer, `incoming` the messages that have arrived, and
+//! `held` the envelopes that wait for trust. `forget` takes a user out of all.
 
 mod forget;
 mod held;
 mod incoming;
+mod outbox;
 mod outgoing;
 mod sessions;
+mod silence;
 mod state;
 
 use oncekey_types::{DeviceId, TimestampMs, UserId};
@@ -18,12 +21,14 @@ use serde::{Serialize, de::DeserializeOwned};
 
 pub(crate) use held::{Held, HeldId, NewHeld};
 pub(crate) use incoming::{Arrival, ArrivalState, Entry, InboxId, Owed};
-pub(crate) use outgoing::{Delivery, NewMessage, OutboxId, Target};
+pub(crate) use outbox::{OutboxId, Queued};
+pub(crate) use outgoing::{Delivery, NewMessage, Target};
 pub(crate) use sessions::{RatchetSession, SESSIONS_PER_DEVICE_MAX};
+pub(crate) use silence::Silence;
 pub(crate) use state::{Conversation, NextAccessKey, OwnState, PartialSnapshot, PlannedFetch};
 
 use super::{
-    KeyStoreError, SqliteKeyStore,
+    Durability, KeyStoreError, SqliteKeyStore,
     db::{Db, blob, number, user_of},
     seal::Record,
 };
@@ -44,17 +49,13 @@ const QUEUE: &str = "queue";
 pub(crate) struct Tx<'a>(pub(super) Db<'a>);
 
 impl SqliteKeyStore {
-    /// Runs `step` in one transaction. Nearly every step that writes replaces a ratchet or erases a message, so the old
-    /// versions are then removed from the write-ahead log.
-    pub(crate) fn transact<R>(&self, step: impl FnOnce(Tx<'_>) -> Result<R>) -> Result<R> {
-        let (result, has_written) = self.write(|db| {
-            let before = db.total_changes();
-            Ok((step(Tx(db))?, db.total_changes() != before))
-        })?;
-        if has_written {
-            self.truncate_wal();
-        }
-        Ok(result)
+    /// Runs `step` in one transaction.
+    pub(crate) fn transact<R>(
+        &self,
+        durability: Durability,
+        step: impl FnOnce(Tx<'_>) -> Result<R>,
+    ) -> Result<R> {
+        self.write_with(durability, |db| step(Tx(db)))
     }
 }
 

@@ -1,4 +1,6 @@
-//! Messages, their deliveries, and the outbox.
+//! Messages and their deliveries.
+
+use std::time::Duration;
 
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 use rusqlite::{Row, params};
@@ -18,7 +20,8 @@ use crate::{
 };
 
 const SELECT: &str =
-    "SELECT delivery.*, id, NOT is_notice AS has_payload, app_id, sent_ms, created_ms
+    "SELECT delivery.*, id, NOT is_notice AS has_payload, app_id, sent_ms, created_ms,
+         created_ms + lifetime_ms AS expires_ms
      FROM delivery JOIN message ON message = message.number";
 
 /// A message to store.
@@ -29,6 +32,7 @@ pub(crate) struct NewMessage<'a> {
     /// A hash of the arguments of `send`.
     pub(crate) digest: Option<[u8; 32]>,
     pub(crate) to: &'a [UserId],
+    pub(crate) lifetime: Option<Duration>,
 }
 
 /// Where a delivery goes.
@@ -41,8 +45,8 @@ pub(crate) enum Target {
 
 /// A message that one device, or user, has not confirmed.
 pub(crate) struct Delivery {
-    number: i64,
-    message: i64,
+    pub(super) number: i64,
+    pub(super) message: i64,
     pub(crate) id: MessageId,
     pub(crate) traffic: Traffic,
     pub(crate) app_id: Option<String>,
@@ -55,17 +59,21 @@ pub(crate) struct Delivery {
     /// The session of the last transmission, unless the device could not decrypt that.
     pub(crate) session: Option<SessionId>,
     pub(crate) first_sent: Option<TimestampMs>,
+    /// The end of the lifetime that the application has given the message.
+    pub(crate) expires: Option<TimestampMs>,
+    /// Why it waits or has failed.
+    pub(crate) reason: Option<Reason>,
+    pub(crate) has_failed: bool,
+    /// Another device of the user has confirmed the message.
+    pub(crate) user_has_it: bool,
+    pub(super) in_flight: Option<i64>,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct OutboxId(pub(crate) i64);
-
-/// An envelope that the application has not confirmed.
-pub(crate) struct Queued {
-    pub(crate) number: OutboxId,
-    pub(crate) to: PeerDevice,
-    pub(crate) traffic: Traffic,
-    pub(crate) envelope: Vec<u8>,
+impl Delivery {
+    /// Whether its last envelope may still be in the device's mailbox.
+    pub(crate) fn is_in_flight(&self) -> bool {
+        self.in_flight.is_some()
+    }
 }
 
 impl Target {
@@ -76,15 +84,19 @@ impl Target {
         }
     }
 
-    pub(crate) fn device(&self) -> Option<DeviceId> {
+    pub(crate) fn peer(&self) -> Option<&PeerDevice> {
         match self {
             Self::User(_) => None,
-            Self::Device(peer) => Some(peer.device),
+            Self::Device(peer) => Some(peer),
         }
+    }
+
+    pub(crate) fn device(&self) -> Option<DeviceId> {
+        self.peer().map(|peer| peer.device)
     }
 }
 
-impl Tx<'_> {
+impl<'a> Tx<'a> {
     /// Stores a message with a delivery to each user, which is due at once.
     pub(crate) fn add_message(self, new: &NewMessage<'_>, now: TimestampMs) -> Result<()> {
         let payload =
@@ -95,10 +107,11 @@ impl Tx<'_> {
             .map(|content| content.id.as_str());
         let digest =
             app_id.zip(new.digest).map(|(id, digest)| self.seal(Record::Digest(id), &digest));
+        let lifetime_ms = new.lifetime.map(|lifetime| int(TimestampMs(0).plus(lifetime).0));
         self.run(
-            "INSERT INTO message (id, is_notice, payload_sealed, app_id, digest_sealed, sent_ms, created_ms)
-             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?6)",
-            params![new.id.0, payload.is_none(), payload, app_id, digest.transpose()?, int(now.0)],
+            "INSERT INTO message (id, is_notice, payload_sealed, app_id, digest_sealed, sent_ms, created_ms, lifetime_ms)
+             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?6, ?7)",
+            params![new.id.0, payload.is_none(), payload, app_id, digest.transpose()?, int(now.0), lifetime_ms],
         )?;
         let message = self.0.last_insert_rowid();
         for user in new.to {
@@ -126,17 +139,45 @@ impl Tx<'_> {
         self.0.rows(&sql, [app_id], |row| Ok((target(row)?, reason(row)?)))
     }
 
-    /// The users who have a due delivery, an envelope in the outbox, or a message without a reply.
-    pub(crate) fn users_to_serve(self, now: TimestampMs) -> Result<Vec<UserId>> {
-        let sql = "SELECT user FROM delivery WHERE due_ms <= ?1
-             UNION SELECT user FROM outbox UNION SELECT user FROM arrival WHERE owed NOT NULL";
-        self.users(sql, [int(now.0)])
+    /// Whether the application has been given an envelope of this message; none if there is no such message.
+    pub(crate) fn is_sent(self, app_id: &str) -> Result<Option<bool>> {
+        self.0.row("SELECT is_sent FROM message WHERE app_id = ?1", [app_id], |row| Ok(row.get(0)?))
     }
 
-    /// The deliveries to `user` that are due, the oldest message first.
-    pub(crate) fn due(self, user: &UserId, now: TimestampMs) -> Result<Vec<Delivery>> {
-        let sql = format!("{SELECT} WHERE user = ?1 AND due_ms <= ?2 ORDER BY message, device");
-        self.0.rows(&sql, params![user.as_str(), int(now.0)], delivery)
+    /// The deliveries of a message that have no receipt, also the failed ones.
+    pub(crate) fn deliveries_of(self, app_id: &str) -> Result<Vec<Delivery>> {
+        self.0.rows(
+            &format!("{SELECT} WHERE app_id = ?1 ORDER BY user, device"),
+            [app_id],
+            delivery,
+        )
+    }
+
+    /// The deliveries to `user` that are due, the oldest message first. They are read one by one, because any number
+    /// can have piled up.
+    pub(crate) fn due(
+        self,
+        user: &UserId,
+        now: TimestampMs,
+    ) -> Result<impl Iterator<Item = Result<Delivery>> + use<'a>> {
+        let sql =
+            "SELECT number FROM delivery WHERE user = ?1 AND due_ms <= ?2 ORDER BY message, device";
+        let numbers =
+            self.0.rows(sql, params![user.as_str(), int(now.0)], |row| Ok(row.get(0)?))?;
+        Ok(numbers
+            .into_iter()
+            .filter_map(move |number| self.delivery_by_number(number).transpose()))
+    }
+
+    pub(super) fn delivery_by_number(self, number: i64) -> Result<Option<Delivery>> {
+        self.0.row(&format!("{SELECT} WHERE delivery.number = ?1"), [number], delivery)
+    }
+
+    /// Whether the message of `delivery` may still reach a device of its user.
+    pub(crate) fn is_open_for_user(self, delivery: &Delivery) -> Result<bool> {
+        let sql = "SELECT 1 FROM delivery WHERE message = ?1 AND +user = ?2 AND NOT failed LIMIT 1";
+        let with = params![delivery.message, delivery.target.user().as_str()];
+        Ok(self.0.row(sql, with, |_| Ok(()))?.is_some())
     }
 
     /// Whether a delivery to `user` is due that has waited for the keys of a device.
@@ -152,9 +193,9 @@ impl Tx<'_> {
         Ok(self.0.row(sql, with, |_| Ok(()))?.is_some())
     }
 
-    /// The open delivery of a message to `peer`.
+    /// The delivery of a message to `peer`, also if it has failed.
     pub(crate) fn delivery(self, id: MessageId, peer: &PeerDevice) -> Result<Option<Delivery>> {
-        let sql = format!("{SELECT} WHERE id = ?1 AND +user = ?2 AND identity = ?3 AND NOT failed");
+        let sql = format!("{SELECT} WHERE id = ?1 AND +user = ?2 AND identity = ?3");
         self.0.row(
             &sql,
             params![id.0, peer.user.as_str(), peer.identity.to_tagged_bytes()],
@@ -194,6 +235,13 @@ impl Tx<'_> {
         self.run(sql, params![delivery.number, *encode(&why), int(until.0)]).map(drop)
     }
 
+    /// Keeps a delivery from being retransmitted `until` that time, or until its device is heard from.
+    pub(crate) fn suspend(self, delivery: &Delivery, until: TimestampMs) -> Result<()> {
+        let sql =
+            "UPDATE delivery SET is_suspended = 1, reason = NULL, due_ms = ?2 WHERE number = ?1";
+        self.run(sql, [delivery.number, int(until.0)]).map(drop)
+    }
+
     /// Makes the postponed deliveries to `user`, or to everybody, due now.
     pub(crate) fn wake(self, user: Option<&UserId>, now: TimestampMs) -> Result<()> {
         let whose = if user.is_some() { "user = ?1" } else { "?1 IS NULL" };
@@ -206,16 +254,24 @@ impl Tx<'_> {
     /// Makes a delivery due that its device could not read.
     pub(crate) fn repeat(self, delivery: &Delivery, now: TimestampMs) -> Result<()> {
         self.run("DELETE FROM outbox WHERE delivery = ?1", [delivery.number])?;
-        let sql = "UPDATE delivery SET repairs = repairs + 1, session = NULL, due_ms = ?2 WHERE number = ?1";
+        let sql = "UPDATE delivery SET repairs = repairs + 1, session = NULL, in_flight = NULL, due_ms = ?2
+             WHERE number = ?1";
         self.run(sql, params![delivery.number, int(now.0)]).map(drop)
     }
 
-    pub(crate) fn complete(self, delivery: &Delivery) -> Result<()> {
+    /// Ends a delivery because its receipt has come.
+    pub(crate) fn confirm(self, delivery: &Delivery) -> Result<()> {
+        let sql = "UPDATE delivery SET user_has_it = 1 WHERE message = ?1 AND +user = ?2 AND NOT user_has_it";
+        self.run(sql, params![delivery.message, delivery.target.user().as_str()])?;
+        self.complete(delivery)
+    }
+
+    fn complete(self, delivery: &Delivery) -> Result<()> {
         self.run("DELETE FROM delivery WHERE number = ?1", [delivery.number])?;
         self.erase_if_done(delivery.message)
     }
 
-    /// Gives a delivery up. Its row stays, so that a repeated `send` can name it.
+    /// Gives a delivery up. Its row stays, for the application to look at and for a late receipt.
     pub(crate) fn fail(self, delivery: &Delivery, why: Reason) -> Result<()> {
         self.run("DELETE FROM outbox WHERE delivery = ?1", [delivery.number])?;
         let sql = "UPDATE delivery SET failed = 1, reason = ?2, due_ms = NULL WHERE number = ?1";
@@ -226,60 +282,10 @@ impl Tx<'_> {
     pub(super) fn erase_if_done(self, message: i64) -> Result<()> {
         let sql = "UPDATE message SET payload_sealed = NULL WHERE number = ?1
              AND NOT EXISTS (SELECT 1 FROM delivery WHERE message = ?1 AND NOT failed)";
-        self.run(sql, [message]).map(drop)
-    }
-
-    /// Puts the next transmission of a delivery into the outbox.
-    pub(crate) fn transmit(
-        self,
-        delivery: &Delivery,
-        session: Option<SessionId>,
-        envelope: &[u8],
-        now: TimestampMs,
-    ) -> Result<()> {
-        self.run(
-            "UPDATE delivery SET transmissions = transmissions + 1, session = ?2, due_ms = NULL, reason = NULL,
-                 first_sent_ms = coalesce(first_sent_ms, ?3)
-             WHERE number = ?1",
-            params![delivery.number, session.map(|id| id.0), int(now.0)],
-        )?;
-        let sql = "INSERT INTO outbox (delivery, user, device, identity, has_payload, envelope)
-             SELECT number, user, device, identity, ?2, ?3 FROM delivery WHERE number = ?1";
-        self.run(sql, params![delivery.number, delivery.traffic == Traffic::Payload, envelope])
-            .map(drop)
-    }
-
-    pub(crate) fn queue_reply(self, to: &PeerDevice, envelope: &[u8]) -> Result<()> {
-        let sql = "INSERT INTO outbox (user, device, identity, has_payload, envelope) VALUES (?1, ?2, ?3, 0, ?4)";
-        let key = to.identity.to_tagged_bytes();
-        self.run(sql, params![to.user.as_str(), to.device.0, key, envelope]).map(drop)
-    }
-
-    pub(crate) fn outbox(self) -> Result<Vec<Queued>> {
-        self.0.rows("SELECT * FROM outbox ORDER BY number", [], |row| {
-            Ok(Queued {
-                number: OutboxId(row.get("number")?),
-                to: peer(row)?,
-                traffic: traffic(row)?,
-                envelope: row.get("envelope")?,
-            })
-        })
-    }
-
-    /// Takes an envelope out of the outbox, and returns its delivery if it has one. Give that a new time or end it.
-    pub(crate) fn dequeue(self, OutboxId(number): OutboxId) -> Result<Option<Delivery>> {
-        let sql = format!(
-            "{SELECT} WHERE delivery.number = (SELECT delivery FROM outbox WHERE number = ?1)"
-        );
-        let delivery = self.0.row(&sql, [number], delivery)?;
-        self.run("DELETE FROM outbox WHERE number = ?1", [number])?;
-        Ok(delivery)
-    }
-
-    /// Sends a delivery again at `time`, unless its receipt comes before.
-    pub(crate) fn await_receipt(self, delivery: &Delivery, time: TimestampMs) -> Result<()> {
-        let sql = "UPDATE delivery SET due_ms = ?2 WHERE number = ?1";
-        self.run(sql, params![delivery.number, int(time.0)]).map(drop)
+        if self.run(sql, [message])? > 0 {
+            self.0.has_erased.set(true);
+        }
+        Ok(())
     }
 
     /// When the next delivery is due, or the next held envelope.
@@ -317,6 +323,11 @@ fn delivery(row: &Row<'_>) -> Result<Delivery> {
         transmissions: row.get("transmissions")?,
         first_sent: time_or_null(row, "first_sent_ms")?,
         repairs: row.get("repairs")?,
+        expires: time_or_null(row, "expires_ms")?,
+        reason: row.get::<_, Option<Vec<u8>>>("reason")?.map(|_| reason(row)).transpose()?,
+        has_failed: row.get("failed")?,
+        user_has_it: row.get("user_has_it")?,
+        in_flight: row.get("in_flight")?,
         session: row.get::<_, Option<[u8; 32]>>("session")?.map(SessionId),
     })
 }

@@ -17,7 +17,7 @@ use crate::{
         seal::Record,
         trust::{END_SESSION, WITH_PEER},
     },
-    protocol::{ConfirmedTime, PeerDevice, SessionId},
+    protocol::{ConfirmedTime, PeerDevice, SessionId, packet::RenewalToken},
 };
 
 /// Most sessions with one device.
@@ -36,6 +36,7 @@ pub(crate) struct RatchetSession {
     pub(crate) ratchet: Ratchet,
     /// The first message of a handshake that this device has started, until the peer answers.
     pub(crate) handshake: Option<Vec<u8>>,
+    pub(crate) renewal_token: Option<RenewalToken>,
     /// The session that the peer has begun before it knew of this one.
     pub(crate) crossed: Option<SessionId>,
     /// When it was retired, or has last decrypted a message since.
@@ -69,7 +70,7 @@ impl Tx<'_> {
     }
 
     pub(crate) fn save_session(self, session: &RatchetSession) -> Result<()> {
-        let binding = Binding::new(&session.peer, session.role);
+        let binding = Binding::new(&session.peer, session.role, session.renewal_token);
         let sql = "UPDATE session SET sealed = NULL, ratchet_sealed = ?2, skipped_s = ?3, first_message = ?4,
                  crossed = ?5, retired_ms = ?6
              WHERE id = ?1";
@@ -96,9 +97,10 @@ impl Tx<'_> {
         id: SessionId,
         peer: &PeerDevice,
     ) -> Result<Option<RatchetSession>> {
-        let session =
-            self.0.row(&format!("{SELECT} AND id = ?1"), [id.0], |row| self.session_of(row))?;
-        Ok(session.filter(|session| session.peer == *peer))
+        let sql = format!("{SELECT} AND {WITH_PEER} AND id = ?4");
+        let with =
+            params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes(), id.0];
+        self.0.row(&sql, with, |row| self.session_of(row, peer.clone()))
     }
 
     /// The active sessions with `peer`, and then the retired ones, the most recently used first.
@@ -114,7 +116,7 @@ impl Tx<'_> {
 
     pub(crate) fn sessions(self) -> Result<Vec<RatchetSession>> {
         let sql = format!("{SELECT} ORDER BY peer_user, peer_device, created_ms, id");
-        self.0.rows(&sql, [], |row| self.session_of(row))
+        self.0.rows(&sql, [], |row| self.session_of(row, peer(row)?))
     }
 
     /// Whether this device was paired again since `peer` has last used any session with it.
@@ -156,7 +158,9 @@ impl Tx<'_> {
     pub(crate) fn erase_skipped_keys(self, time: ConfirmedTime) -> Result<()> {
         let time = time.timestamp().to_seconds();
         let sql = format!("{SELECT} AND skipped_s < ?1");
-        for mut session in self.0.rows(&sql, [int(time.0)], |row| self.session_of(row))? {
+        for mut session in
+            self.0.rows(&sql, [int(time.0)], |row| self.session_of(row, peer(row)?))?
+        {
             session.ratchet.erase_skipped_before(time);
             self.save_session(&session)?;
         }
@@ -173,17 +177,16 @@ impl Tx<'_> {
     fn select_sessions(self, peer: &PeerDevice, clause: &str) -> Result<Vec<RatchetSession>> {
         let sql = format!("{SELECT} AND {WITH_PEER} {clause}");
         let with = params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes()];
-        self.0.rows(&sql, with, |row| self.session_of(row))
+        self.0.rows(&sql, with, |row| self.session_of(row, peer.clone()))
     }
 
-    fn session_of(self, row: &Row<'_>) -> Result<RatchetSession> {
+    fn session_of(self, row: &Row<'_>, peer: PeerDevice) -> Result<RatchetSession> {
         let id = SessionId(row.get("id")?);
         let record = Record::Ratchet(id);
         let damaged = || KeyStoreError::Damaged { record: record.name() };
-        let peer = peer(row)?;
         let role = Role::from_number(row.get("role")?).ok_or_else(damaged)?;
         let (binding, ratchet) = ratchet::open(self.0, id, blob(row, 0, QUEUE)?)?;
-        if binding != Binding::new(&peer, role) {
+        if binding != Binding::new(&peer, role, binding.renewal_token) {
             return Err(damaged());
         }
         Ok(RatchetSession {
@@ -192,6 +195,7 @@ impl Tx<'_> {
             role,
             ratchet,
             handshake: row.get("first_message")?,
+            renewal_token: binding.renewal_token,
             crossed: row.get::<_, Option<[u8; 32]>>("crossed")?.map(SessionId),
             retired: time_or_null(row, "retired_ms")?,
             began: time(row, "created_ms")?,

@@ -1,4 +1,4 @@
-//! Gets the messages that are due into the outbox: looks up their recipients, fetches bundles, and encrypts.
+//! Gets the messages that are due into the outbox: looks up their recipients, fetches bundles, and starts sessions.
 //!
 //! For a first contact, the bundles are requested beside the lookup and checked after it, so both take one round trip.
 
@@ -11,8 +11,8 @@ use oncekey_types::UserId;
 use super::{Messenger, lookups::Wait};
 use crate::{
     flows::{FetchError, FetchOptions, ListError, READS_MAX, UncheckedFetch, at_once},
-    keystore::queues::PlannedFetch,
-    messenger::Error,
+    keystore::{Durability, queues::PlannedFetch},
+    messenger::{Error, steps::PAGE_MAX},
     protocol::Reason,
     transport::{CallError, Patience, Transport},
     trust::{Lookup, Traffic},
@@ -49,20 +49,25 @@ type BundleReply = Option<Result<UncheckedFetch, FetchError>>;
 
 impl<T: Transport> Messenger<T> {
     /// Looks at the held envelopes that are due, and puts into the outbox what is due and the replies that are owed.
-    pub(super) async fn deliver_due(&self) -> Result<(), Error> {
+    /// Returns the users whose lists it has refreshed if need be, among them those on the first page of the outbox.
+    pub(super) async fn deliver_due(&self) -> Result<Vec<UserId>, Error> {
         self.retry_held().await?;
         let users = self.transaction(|step| {
             // The call that has changed the device list may have failed before it could tell the contacts.
             step.announce_devices()?;
             step.send_statements()?;
-            step.tx.users_to_serve(step.now)
+            step.tx.users_to_serve(step.now, PAGE_MAX)
         });
         let users = users.await?;
         if users.is_empty() {
-            return Ok(());
+            return Ok(users);
         }
         self.deliver(users.clone(), Urgency::Routine).await?;
-        self.transaction(move |step| users.iter().try_for_each(|user| step.reply(user))).await
+        self.transaction(move |step| {
+            users.iter().try_for_each(|user| step.reply(user))?;
+            Ok(users)
+        })
+        .await
     }
 
     async fn retry_held(&self) -> Result<(), Error> {
@@ -116,7 +121,7 @@ impl<T: Transport> Messenger<T> {
         // A policy that may refuse the user waits for the lookup, so that a refusal wastes no one-time prekey.
         let fetches_max =
             if self.client.config.require_confirmation { 0 } else { EARLY_FETCHES_MAX };
-        self.transaction(move |step| {
+        self.transaction_with(Durability::Unsynced, move |step| {
             let mut round = FirstRound::default();
             for user in users {
                 let gate = step.gate(&user)?;
@@ -142,7 +147,7 @@ impl<T: Transport> Messenger<T> {
 
     /// Fills the outbox as far as there are sessions, and returns the requests for the bundles that are missing.
     async fn dispatch(&self, users: Vec<UserId>) -> Result<Vec<BundleRequest>, Error> {
-        self.transaction(move |step| {
+        self.transaction_with(Durability::Unsynced, move |step| {
             let mut requests = Vec::new();
             for user in &users {
                 let peers = step.dispatch(user)?;

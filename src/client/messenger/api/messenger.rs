@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::{
     flows::{Client, Config, NewDevice, Refiller, blocking},
-    keystore::{Export, KeyStoreError, SqliteKeyStore, StoreSecret},
+    keystore::{Durability, Export, KeyStoreError, SqliteKeyStore, StoreSecret},
     messenger::{
         Envelope, Error,
         steps::{Local, Step},
@@ -163,6 +163,15 @@ impl<T: Transport> Messenger<T> {
         step: impl FnOnce(&Step<'_>) -> Result<R, KeyStoreError> + Send + 'static,
     ) -> Result<R, Error> {
         self.with_store(move |local, store| local.transact(store, step)).await
+    }
+
+    /// Runs one transaction that changes no ratchet, and so can do with fewer syncs of the disk.
+    pub(super) async fn transaction_with<R: Send + 'static>(
+        &self,
+        durability: Durability,
+        step: impl FnOnce(&Step<'_>) -> Result<R, KeyStoreError> + Send + 'static,
+    ) -> Result<R, Error> {
+        self.with_store(move |local, store| local.transact_with(durability, store, step)).await
     }
 
     /// Runs one transaction about a user.

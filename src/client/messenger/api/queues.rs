@@ -1,14 +1,17 @@
 //! The outbox and the inbox.
 
-use std::ops::RangeInclusive;
+use std::{ops::RangeInclusive, time::Duration};
 
 use oncekey_types::UserId;
 
 use super::{Messenger, delivery::Urgency, lookups::Wait, messenger::users};
 use crate::{
-    keystore::queues::{HeldId, InboxId, OutboxId},
+    keystore::{
+        Durability,
+        queues::{HeldId, InboxId, OutboxId},
+    },
     messenger::{
-        Envelope, Error, Item, Message, Received, Undelivered, Unreadable, UnsentRecipient,
+        Cancellation, Envelope, Error, Item, Received, UnconfirmedDelivery, UnsentRecipient,
         steps::Admission,
     },
     protocol::{
@@ -33,8 +36,8 @@ impl<T: Transport> Messenger<T> {
     /// `to`, with 53 bytes more for each, have up to 28 KiB; that is about 400 users.
     ///
     /// Returns for whom it is not in the outbox yet, and why. From here on the messenger is responsible: it sends the
-    /// message when it can, and again until each device has confirmed it. Whomever it gives up on, it reports as
-    /// [`Undelivered`].
+    /// message when it can, and again until each device has confirmed it. For each recipient, the inbox
+    /// gets a [`Delivered`](crate::Delivered) or an [`Undelivered`](crate::Undelivered).
     ///
     /// The recipients get this user's access key. A user whose own key is not known from a [contact
     /// code](Self::add_contact) or a message is looked up with this user's token.
@@ -49,15 +52,45 @@ impl<T: Transport> Messenger<T> {
         to: &[impl AsRef<str>],
         body: impl AsRef<[u8]>,
     ) -> Result<Vec<UnsentRecipient>, Error> {
-        let mut to = users(to)?;
-        let content = Content { id: id.to_owned(), body: body.as_ref().to_vec() };
+        let body = body.as_ref().to_vec();
+        self.submit(id, users(to)?, body, None).await
+    }
+
+    /// Like [`send`](Self::send), for a message that is worthless after `lifetime`, such as an invitation to a call.
+    ///
+    /// After that time it is not sent any more, and a device that finds it in its mailbox does not show it. A recipient who
+    /// has not confirmed it by then is reported with [`Reason::Expired`]. A message that has reached an inbox stays there.
+    /// The two devices go by their own clocks, so allow a minute or more. No lifetime is longer than 60 days, and repeating
+    /// the call does not change it.
+    pub async fn send_with_lifetime(
+        &self,
+        id: &str,
+        to: &[impl AsRef<str>],
+        body: impl AsRef<[u8]>,
+        lifetime: Duration,
+    ) -> Result<Vec<UnsentRecipient>, Error> {
+        let body = body.as_ref().to_vec();
+        self.submit(id, users(to)?, body, Some(lifetime)).await
+    }
+
+    async fn submit(
+        &self,
+        id: &str,
+        mut to: Vec<UserId>,
+        body: Vec<u8>,
+        lifetime: Option<Duration>,
+    ) -> Result<Vec<UnsentRecipient>, Error> {
+        let content = Content { id: id.to_owned(), body };
         let names = to.iter().map(|user| user.as_bytes().len() + BYTES_PER_RECIPIENT).sum();
         check_size("the id", id.len(), &(1..=ID_MAX_BYTES))?;
         check_size("the body", content.body.len(), &(0..=BODY_MAX_BYTES))?;
         check_size("the list of recipients", names, &RECIPIENTS_BYTES)?;
         self.ensure_published().await?;
         let recipients = to.clone();
-        if !self.transaction(move |step| step.store_message(content, &recipients)).await? {
+        let is_stored = self.transaction_with(Durability::Synced, move |step| {
+            step.store_message(content, &recipients, lifetime)
+        });
+        if !is_stored.await? {
             return Err(Error::IdUsed);
         }
         if !to.contains(self.me()) {
@@ -68,8 +101,33 @@ impl<T: Transport> Messenger<T> {
         self.transaction(move |step| step.unsent(&id)).await
     }
 
-    /// The envelopes to carry, the oldest first. Put each into the mailbox that it names, then call
-    /// [`mark_sent`](Self::mark_sent). It does no harm to deliver one twice.
+    /// Stops sending the message `id`, and erases it. Drop the envelopes with that [`message_id`](Envelope::message_id)
+    /// which you still hold. No [`Undelivered`](crate::Undelivered) follows, and the id stays used. Asks no server.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::UnknownMessage`].
+    pub async fn cancel(&self, id: &str) -> Result<Cancellation, Error> {
+        let id = id.to_owned();
+        self.transaction(move |step| step.cancel(&id)).await?.ok_or(Error::UnknownMessage)
+    }
+
+    /// The devices that have not confirmed the message `id`, also this user's own. Asks no server.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::UnknownMessage`].
+    pub async fn unconfirmed_deliveries(
+        &self,
+        id: &str,
+    ) -> Result<Vec<UnconfirmedDelivery>, Error> {
+        let id = id.to_owned();
+        self.transaction(move |step| step.unconfirmed(&id)).await?.ok_or(Error::UnknownMessage)
+    }
+
+    /// The oldest envelopes to carry: a page of at most 256, or about 4 MiB. Put each into the mailbox that it names, call
+    /// [`mark_sent`](Self::mark_sent), and ask again until the page is empty. It does no harm to deliver one twice. If one
+    /// mailbox refuses an envelope for long, mark that as sent, too, so that it holds up no others; it is retransmitted.
     ///
     /// Call it after every other call, since receipts and repairs travel in envelopes, too. Do not keep the result for
     /// later: each call leaves out the devices that are no longer trusted. It may ask the key servers, but does not fail
@@ -78,11 +136,16 @@ impl<T: Transport> Messenger<T> {
         if let Some(envelopes) = &*self.last_envelopes.lock() {
             return Ok(envelopes.clone());
         }
-        self.deliver_due().await?;
-        self.transaction(|step| step.outbox()).await
+        loop {
+            let refreshed = self.deliver_due().await?;
+            if let Some(page) = self.transaction(move |step| step.outbox_page(&refreshed)).await? {
+                return Ok(page);
+            }
+        }
     }
 
-    /// Takes an envelope out of the outbox, because the mailbox has stored it.
+    /// Takes an envelope out of the outbox, because the mailbox has stored it. It does not wait for the disk, so
+    /// the envelope may come once more after a loss of power.
     pub async fn mark_sent(&self, envelope: &Envelope) -> Result<(), Error> {
         self.mark_sent_by_number(envelope.number.0).await
     }
@@ -119,8 +182,9 @@ impl<T: Transport> Messenger<T> {
         Ok(outcome.map_or(Received::Duplicate, |(_, received)| received))
     }
 
-    /// What there is to show: first the trust events, then the rest in the order in which it has arrived. Store or show each
-    /// item, then call [`acknowledge`](Self::acknowledge). Asks no server.
+    /// What there is to show: all new trust events, then a page of at most 256 other items, or about 4 MiB, in the order in
+    /// which they have arrived. Store or show each item, call [`acknowledge`](Self::acknowledge), and ask again until the
+    /// page is empty. Asks no server.
     pub async fn inbox(&self) -> Result<Vec<Item>, Error> {
         if self.last_envelopes.lock().is_some() {
             return Ok(Vec::new());
@@ -128,29 +192,28 @@ impl<T: Transport> Messenger<T> {
         let mut items = Vec::from_iter(
             self.list_events(EventFilter::New).await?.into_iter().map(Item::TrustEvent),
         );
-        items.extend(self.transaction(|step| step.inbox()).await?);
+        items.extend(self.inbox_after_number(0).await?);
         Ok(items)
+    }
+
+    /// The page of the [`inbox`](Self::inbox) that follows the `last` item of another, for a reader that acknowledges nothing.
+    pub async fn inbox_after(&self, last: &Item) -> Result<Vec<Item>, Error> {
+        self.inbox_after_number(last.position().0).await
     }
 
     /// Takes an item out of the inbox, and erases its message from the key store.
     ///
     /// This accepts no new key or device: such an event stays among the [`trust_events`](Self::trust_events).
     pub async fn acknowledge(&self, item: &Item) -> Result<(), Error> {
-        match item {
-            Item::TrustEvent(event) => {
-                let change = event.change.clone();
-                // An event that has changed since it was shown stays in the inbox.
-                self.transaction_for(&event.user, move |step, user| {
-                    step.decide(user, Decision::Acknowledge(&change)).map(drop)
-                })
-                .await
-            }
-            Item::Message(Message { number, .. })
-            | Item::Unreadable(Unreadable { number, .. })
-            | Item::Undelivered(Undelivered { number, .. }) => {
-                self.acknowledge_by_number(number.0).await
-            }
-        }
+        let Item::TrustEvent(event) = item else {
+            return self.acknowledge_by_number(item.position().0).await;
+        };
+        let change = event.change.clone();
+        // An event that has changed since it was shown stays in the inbox.
+        self.transaction_for(&event.user, move |step, user| {
+            step.decide(user, Decision::Acknowledge(&change)).map(drop)
+        })
+        .await
     }
 
     /// [`mark_sent`](Self::mark_sent) for the bindings, whose applications cannot hold a value of Rust.
@@ -160,13 +223,24 @@ impl<T: Transport> Messenger<T> {
             envelopes.retain(|envelope| envelope.number.0 != number);
             return Ok(());
         }
-        self.transaction(move |step| step.mark_sent(OutboxId(number))).await
+        self.transaction_with(Durability::Unsynced, move |step| step.mark_sent(OutboxId(number)))
+            .await
     }
 
     /// The same for [`acknowledge`](Self::acknowledge).
     #[doc(hidden)]
     pub async fn acknowledge_by_number(&self, number: i64) -> Result<(), Error> {
-        self.transaction(move |step| step.tx.remove_from_inbox(InboxId(number))).await
+        let number = InboxId(number);
+        // A message to a group has many of these. They hold no secret, and may come twice.
+        let is_report = self.transaction(move |step| step.tx.is_delivery_report(number)).await?;
+        let durability = if is_report { Durability::Unsynced } else { Durability::Checkpointed };
+        self.transaction_with(durability, move |step| step.tx.remove_from_inbox(number)).await
+    }
+
+    /// The same for [`inbox_after`](Self::inbox_after). A trust event has the number 0.
+    #[doc(hidden)]
+    pub async fn inbox_after_number(&self, number: i64) -> Result<Vec<Item>, Error> {
+        self.transaction(move |step| step.inbox_page(InboxId(number))).await
     }
 }
 

@@ -120,7 +120,8 @@ impl Local {
             Ok(Some((opened, signed_prekey))) => {
                 let Ok(message) = InitialMessage::from_bytes(first) else { return Ok(()) };
                 let prekeys_left = store.prekeys_left_after(&message)?;
-                arriving.handshake = Some(NewHandshake { opened, signed_prekey, prekeys_left });
+                arriving.handshake =
+                    NewHandshake::check(opened, signed_prekey, prekeys_left, &arriving.from);
             }
             Ok(None) => {}
             Err(ReceiveError::Store(error)) => return Err(error),
@@ -196,9 +197,10 @@ impl Step<'_> {
     /// Reports it if a trusted device replaces its session with this envelope. False if that waits for a decision.
     fn admit_session(&self, Arriving { from, packet, handshake, .. }: &Arriving) -> Result<bool> {
         let Body::Message { ciphertext, .. } = &packet.body else { return Ok(true) };
+        let Some(handshake) = handshake else { return Ok(true) };
         // Another task may have accepted the handshake since it was opened.
-        let is_new = handshake.is_some() && self.tx.session(ciphertext.session, from)?.is_none();
-        if !is_new || !self.is_replacement(from, ciphertext.session)? {
+        let is_new = self.tx.session(ciphertext.session, from)?.is_none();
+        if !is_new || !self.is_replacement(from, handshake)? {
             return Ok(true);
         }
         self.report_replacement(from, Some(ciphertext.session))?;

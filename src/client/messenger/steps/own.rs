@@ -108,7 +108,7 @@ impl Step<'_> {
                 self.tx.queue_reply(&peer, &self.seal(&peer, &header, Body::Logout)?)?;
             }
         }
-        self.outbox()
+        self.whole_outbox()
     }
 
     /// Whether `update` would only bring back a user whom this device has forgotten.

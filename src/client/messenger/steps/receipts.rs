@@ -33,6 +33,7 @@ impl Step<'_> {
 
     /// Applies the acks that have come in the session `id`.
     pub(super) fn apply_acks(&self, peer: &PeerDevice, id: SessionId, acks: &Acks) -> Result<()> {
+        self.end_silence(peer)?;
         self.apply_receipts(peer, &acks.receipts)?;
         self.tx.settle(peer, acks.settled_before)?;
         if acks.crossed_session.is_some()
@@ -97,7 +98,8 @@ impl Step<'_> {
     pub(super) fn apply_receipts(&self, peer: &PeerDevice, receipts: &[MessageId]) -> Result<()> {
         for id in receipts.iter().take(RECEIPTS_MAX) {
             if let Some(delivery) = self.tx.delivery(*id, peer)? {
-                self.tx.complete(&delivery)?;
+                self.note_answer(peer, &delivery)?;
+                self.confirm(&delivery)?;
             }
         }
         Ok(())
@@ -115,7 +117,8 @@ impl Step<'_> {
             if delivery.transmissions != *number {
                 continue;
             }
-            let Some(session) = delivery.session else { continue };
+            let Some(session) = delivery.session.filter(|_| !delivery.has_failed) else { continue };
+            self.note_answer(peer, &delivery)?;
             if self.tx.session(session, peer)?.is_some_and(|session| session.retired.is_none()) {
                 self.tx.retire_sessions(peer, self.now)?;
                 self.report_replacement(peer, None)?;

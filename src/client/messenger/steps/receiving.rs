@@ -3,9 +3,7 @@
 //! One transaction erases the one-time prekeys, saves the ratchet, remembers the message, notes the receipt that is owed
 //! and fills the inbox. So a message is either in the inbox, or its envelope can still be read.
 
-use std::{collections::BTreeMap, time::Duration};
-
-use oncekey_x3dh::Address;
+use std::time::Duration;
 
 use super::{
     sessions::NewHandshake,
@@ -13,7 +11,7 @@ use super::{
 };
 use crate::{
     keystore::queues::{Arrival, ArrivalState, Entry, Owed},
-    messenger::items::{Item, Message, Received, Undelivered, Unreadable, UnsentRecipient},
+    messenger::items::Received,
     protocol::{
         PeerDevice, Reason, SessionId,
         packet::{
@@ -28,56 +26,6 @@ const REPEAT_AFTER_MIN: Duration = Duration::from_secs(30 * 60);
 const TRANSMISSIONS_MAX: usize = RECEIPT_WAITS.len() + REPAIRS_MAX as usize;
 
 impl Step<'_> {
-    /// The inbox. A message whose sender has been removed or rejected since it was decrypted is replaced by a report.
-    pub(in crate::messenger) fn inbox(&self) -> Result<Vec<Item>> {
-        let mut items = Vec::new();
-        let mut gates = BTreeMap::new();
-        for (number, entry) in self.tx.inbox()? {
-            items.push(match entry {
-                Entry::Message {
-                    from,
-                    device,
-                    identity,
-                    to,
-                    transmission,
-                    content: Content { id, body },
-                } => {
-                    let gate = self.cached_gate(&mut gates, &from)?;
-                    let verification = gate.verification().unwrap_or_default();
-                    let Transmission { id: unique_id, sent_at, .. } = transmission;
-                    match gate.check_listed(device, identity) {
-                        // The user may still revise that.
-                        Ok(()) if gate.is_account_rejected() => continue,
-                        Ok(()) => Item::Message(Message {
-                            id,
-                            unique_id: unique_id.0,
-                            from,
-                            device,
-                            verification,
-                            to,
-                            sent_at,
-                            body,
-                            number,
-                        }),
-                        // It is shown when the list is known.
-                        Err(reason) if !reason.is_final() => continue,
-                        Err(reason) => Item::Unreadable(Unreadable { from: None, reason, number }),
-                    }
-                }
-                Entry::Unreadable { from, reason } => {
-                    let from = from.map(|(user, device)| Address::new(&user, device));
-                    Item::Unreadable(Unreadable { from, reason, number })
-                }
-                Entry::Undelivered { id, user, device, reason } => Item::Undelivered(Undelivered {
-                    id,
-                    to: UnsentRecipient { user, device, reason },
-                    number,
-                }),
-            });
-        }
-        Ok(items)
-    }
-
     /// Refuses an envelope whose sender is not trusted. Without a payload, nothing is lost that a user would miss.
     pub(super) fn refuse(&self, traffic: Traffic, reason: Reason) -> Result<Received> {
         if traffic == Traffic::Payload {
@@ -147,6 +95,9 @@ impl Step<'_> {
         let session = Some(ciphertext.session);
         if let Some(earlier) = earlier.filter(|earlier| earlier.state == ArrivalState::Decrypted) {
             return self.repeat_receipt(gate, Arrival { session, ..earlier }, transmission);
+        }
+        if payload.expires_at.is_some_and(|end| self.confirmed.has_reached(end)) {
+            return Ok(Received::Refused(Reason::Expired));
         }
         self.deliver(gate, from, transmission, payload)?;
         self.owe_receipt(from, transmission, session)

@@ -1,47 +1,28 @@
-//! From a message to envelopes.
+//! From a message to the outbox.
 //!
 //! A message is stored with one delivery for each user, which becomes one for each device when the user's list is fresh. A
-//! delivery is encrypted when it is due, and is due again some time after it was sent, until its receipt comes.
+//! delivery enters the outbox when it is due, and is due again some time after it was sent, until its receipt comes.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use oncekey_types::{AccessKey, DeviceId, Seq, UserId};
-use oncekey_x3dh::envelope;
+use oncekey_types::{AccessKey, UserId};
 use rand_core::Rng as _;
 use sha2::{Digest as _, Sha256};
 
 use super::{
+    retransmission::AGE_MAX,
     sessions::SessionChoice,
-    step::{DAY, PAYLOAD_MAX_BYTES, RECEIPT_WAITS, REPAIRS_MAX, Result, Step, WAIT_MAX},
+    step::{PAYLOAD_MAX_BYTES, Result, Step},
 };
 use crate::{
     flows::{CheckedBundle, new_idempotency_key, os_random},
-    keystore::{
-        KeyStoreError,
-        queues::{Delivery, Entry, NewMessage, OutboxId, PlannedFetch, Target},
-    },
-    messenger::items::{Envelope, UnsentRecipient},
+    keystore::queues::{Delivery, NewMessage, PlannedFetch, Target},
     protocol::{
-        Expiry, PairingProof, PeerDevice, PinnedDeviceList, Reason,
-        packet::{
-            Acks, Body, Content, MessageId, Packet, Payload, SyncMessage, Transmission, VERSION,
-            encode,
-        },
-        retry_at,
+        PeerDevice, Reason,
+        packet::{Acks, Content, MessageId, Payload, SyncMessage, encode},
     },
     trust::{Decision, Evidence, Gate, LookupFailure, Traffic},
 };
-
-/// A sender that comes back after this long sends a message no more, because its recipients will soon have forgotten
-/// whether they have shown it.
-const AGE_MAX: Duration = DAY.saturating_mul(60);
-
-/// What the packets for one user say about this device's user.
-pub(super) struct OwnHeader {
-    list: Seq,
-    access_key: Option<AccessKey>,
-    pairing_proofs: BTreeMap<DeviceId, PairingProof>,
-}
 
 impl Step<'_> {
     /// Stores a message for `to` and this user's devices, unless it is stored. False if the id is that of another message.
@@ -49,6 +30,7 @@ impl Step<'_> {
         &self,
         content: Content,
         to: &[UserId],
+        lifetime: Option<Duration>,
     ) -> Result<bool> {
         let arguments = encode(&(to, &content));
         let digest = Sha256::digest(&*arguments).into();
@@ -67,6 +49,10 @@ impl Step<'_> {
             }
             records.push(self.decide(user, Decision::Write)?.record);
         }
+        if lifetime.is_some() {
+            // Decisions about the recipients must not expire with the copy for the own devices.
+            self.send_statements()?;
+        }
         // A device that shows the copy must be able to write to its recipients anonymously.
         let contacts =
             self.take_updates(&records, PAYLOAD_MAX_BYTES.saturating_sub(arguments.len()))?;
@@ -82,6 +68,7 @@ impl Step<'_> {
             payload: Some(&payload),
             digest: Some(digest),
             to: &users,
+            lifetime: lifetime.map(|lifetime| lifetime.min(AGE_MAX)),
         };
         self.tx.add_message(&new, self.now)?;
         Ok(true)
@@ -90,14 +77,23 @@ impl Step<'_> {
     pub(super) fn store_sync_message(&self, sync: SyncMessage) -> Result<MessageId> {
         let payload = self.new_payload(None, sync);
         let to = std::slice::from_ref(self.me());
-        let new = NewMessage { id: payload.id, payload: Some(&payload), digest: None, to };
+        let new = NewMessage {
+            id: payload.id,
+            payload: Some(&payload),
+            digest: None,
+            to,
+            lifetime: None,
+        };
         self.tx.add_message(&new, self.now)?;
         Ok(payload.id)
     }
 
     /// Stores a notice that the device list or the access key is new.
     pub(in crate::messenger) fn notify(&self, to: &[UserId]) -> Result<()> {
-        self.tx.add_message(&NewMessage { id: new_id(), payload: None, digest: None, to }, self.now)
+        self.tx.add_message(
+            &NewMessage { id: new_id(), payload: None, digest: None, to, lifetime: None },
+            self.now,
+        )
     }
 
     fn new_payload(&self, content: Option<Content>, sync: SyncMessage) -> Payload {
@@ -107,88 +103,79 @@ impl Step<'_> {
             sync: Some(sync),
             sent_at: self.now,
             acks: Acks::default(),
+            expires_at: None,
         }
-    }
-
-    pub(in crate::messenger) fn unsent(&self, app_id: &str) -> Result<Vec<UnsentRecipient>> {
-        let recipient = |(to, reason): (Target, _)| UnsentRecipient {
-            user: to.user().clone(),
-            device: to.device(),
-            reason,
-        };
-        Ok(self
-            .tx
-            .unsent(app_id)?
-            .into_iter()
-            .filter(|(_, reason)| reason.is_reported())
-            .map(recipient)
-            .collect())
     }
 
     /// Puts into the outbox what is due for `user`, and postpones or gives up what cannot go. Returns the devices that need a
     /// new session; their deliveries stay due.
     pub(in crate::messenger) fn dispatch(&self, user: &UserId) -> Result<Vec<PeerDevice>> {
-        let due = self.tx.due(user, self.now)?;
-        if due.is_empty() {
-            return Ok(Vec::new());
-        }
         let gate = self.gate(user)?;
-        let ready = self.ready_traffic(user)?;
-        for delivery in due.iter().filter(|delivery| delivery.target.device().is_none()) {
-            match check_delivery(&gate, ready, delivery) {
-                Ok(()) => self.tx.fan_out(delivery, &self.other_devices(&gate))?,
-                Err(reason) => self.defer(delivery, reason)?,
-            }
-        }
-        let header = self.header_for(user)?;
+        self.fan_out(&gate)?;
         let mut without_session = Vec::new();
         for delivery in self.tx.due(user, self.now)? {
-            let Target::Device(peer) = &delivery.target else { continue };
-            let verdict = self
-                .check_attempts(&delivery)
-                .and_then(|()| check_delivery(&gate, ready, &delivery));
-            if let Err(reason) = verdict {
+            let delivery = delivery?;
+            let Some(peer) = delivery.target.peer() else { continue };
+            if let Some(reason) = self.obstacle(&gate, &delivery)? {
                 self.defer(&delivery, reason)?;
                 continue;
             }
-            let is_dealt_with = self.transmit(&delivery, peer, &header)?;
-            if !is_dealt_with && !without_session.contains(&**peer) {
-                without_session.push((**peer).clone());
+            if self.suspend_if_silent(&delivery)? {
+                continue;
+            }
+            match self.choose_session(&delivery, peer)? {
+                SessionChoice::Existing(_) | SessionChoice::NotNeeded => {
+                    self.count_probe(&delivery, peer)?;
+                    self.tx.enqueue(&delivery)?;
+                }
+                SessionChoice::Forbidden(reason) => self.defer(&delivery, reason)?,
+                SessionChoice::New if without_session.contains(peer) => {}
+                SessionChoice::New => without_session.push(peer.clone()),
             }
         }
         Ok(without_session)
     }
 
-    /// What this device is in a state to send to `user`.
-    fn ready_traffic(&self, user: &UserId) -> Result<&'static [Traffic]> {
-        Ok(if user == self.me() || self.access_key_to_share()?.is_some() {
-            &[Traffic::Control, Traffic::Payload]
-        } else if self.awaits_contacts()? {
-            &[]
-        } else {
-            // The notice of a removal must not wait for an access key that the removed device has rotated.
-            &[Traffic::Control]
-        })
-    }
-
-    fn check_attempts(&self, delivery: &Delivery) -> std::result::Result<(), Reason> {
-        if delivery.repairs > REPAIRS_MAX {
-            return Err(Reason::Undecryptable);
-        }
-        match self.expiry(delivery.created.plus(AGE_MAX)) {
-            Expiry::Passed => return Err(Reason::NoReceipt),
-            Expiry::Unconfirmed => return Err(Reason::Unavailable),
-            Expiry::Pending => {}
-        }
-        // A clock that jumps uses up the attempts early.
-        if unanswered(delivery) >= RECEIPT_WAITS.len() && self.has_waited_too_long(delivery) {
-            return Err(Reason::NoReceipt);
+    /// Replaces the due deliveries to the gate's user by those to its devices.
+    fn fan_out(&self, gate: &Gate) -> Result<()> {
+        for delivery in self.tx.due(gate.user(), self.now)? {
+            let delivery = delivery?;
+            if delivery.target.device().is_some() {
+                continue;
+            }
+            match self.obstacle(gate, &delivery)? {
+                None => self.tx.fan_out(&delivery, &self.other_devices(gate))?,
+                Some(reason) => self.defer(&delivery, reason)?,
+            }
         }
         Ok(())
     }
 
-    fn has_waited_too_long(&self, delivery: &Delivery) -> bool {
-        self.confirmed.has_reached(delivery.created.plus(WAIT_MAX))
+    /// Says why a delivery cannot go now, if so.
+    pub(super) fn obstacle(&self, gate: &Gate, delivery: &Delivery) -> Result<Option<Reason>> {
+        let verdict = match &delivery.target {
+            Target::User(_) => gate.check_user(delivery.traffic),
+            Target::Device(peer) => gate.check_device(peer, delivery.traffic),
+        };
+        let mut obstacle = verdict.err();
+        if !gate.is_blocked() && !self.is_ready_for(gate.user(), delivery.traffic)? {
+            obstacle = Some(Reason::AwaitingOwnDevice);
+        }
+        Ok(match self.exhaustion(delivery)? {
+            // The obstacle explains why no receipt has come.
+            exhaustion @ (None | Some(Reason::NoReceipt)) => obstacle.or(exhaustion),
+            exhaustion => exhaustion,
+        })
+    }
+
+    /// Whether this device is in a state to send such traffic to `user`.
+    fn is_ready_for(&self, user: &UserId, traffic: Traffic) -> Result<bool> {
+        Ok(match traffic {
+            _ if user == self.me() => true,
+            Traffic::Payload => self.access_key_to_share()?.is_some(),
+            // The notice of a removal must not wait for an access key that the removed device has rotated.
+            Traffic::Control => !self.awaits_contacts()?,
+        })
     }
 
     /// Whether a message is due for a user with whom there is no session, and nothing says yet that it cannot go. Then all
@@ -205,10 +192,13 @@ impl Step<'_> {
         if self.tx.has_sessions(user)? || self.access_key_to_share()?.is_none() {
             return Ok(false);
         }
-        let is_new = |delivery: &Delivery| {
-            delivery.traffic == Traffic::Payload && delivery.target.device().is_none()
-        };
-        Ok(self.tx.due(user, self.now)?.iter().any(is_new))
+        for delivery in self.tx.due(user, self.now)? {
+            let Delivery { traffic, target, .. } = delivery?;
+            if traffic == Traffic::Payload && target.device().is_none() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Plans a fetch for these devices, or for all. It is stored, so that a crash wastes no one-time prekey.
@@ -261,65 +251,7 @@ impl Step<'_> {
             self.apply(user, Evidence::LookupFailed(LookupFailure::AccessKeyRefused, self.now))?;
         }
         self.dispatch(user)?;
-        self.tx.due(user, self.now)?.iter().try_for_each(|delivery| self.defer(delivery, reason))
-    }
-
-    /// Puts the next transmission into the outbox, or gives the delivery up. False if it needs a new session.
-    fn transmit(&self, delivery: &Delivery, peer: &PeerDevice, header: &OwnHeader) -> Result<bool> {
-        let transmission = Transmission {
-            id: delivery.id,
-            number: delivery.transmissions + 1,
-            sent_at: delivery.sent_at,
-        };
-        if delivery.traffic == Traffic::Control {
-            let envelope = self.seal(peer, header, Body::Notice { transmission })?;
-            self.tx.transmit(delivery, None, &envelope, self.now)?;
-            return Ok(true);
-        }
-        let session = match self.choose_session(delivery, peer)? {
-            SessionChoice::Existing(session) => *session,
-            SessionChoice::New => return Ok(false),
-            SessionChoice::MaybeTooLate => {
-                self.defer(delivery, Reason::Unavailable)?;
-                return Ok(true);
-            }
-            SessionChoice::TooLate => {
-                let reason = if delivery.session.is_some() {
-                    Reason::NoReceipt
-                } else {
-                    Reason::Undecryptable
-                };
-                self.defer(delivery, reason)?;
-                return Ok(true);
-            }
-        };
-        let Some(mut payload) = self.payload_for(delivery, &peer.user)? else {
-            self.defer(delivery, Reason::Damaged)?;
-            return Ok(true);
-        };
-        payload.acks = self.acks_for(&session, encode(&payload).len())?;
-        let session_id = session.id;
-        let ciphertext = self.encrypt(session, &encode(&payload))?;
-        let envelope = self.seal(peer, header, Body::Message { transmission, ciphertext })?;
-        self.tx.transmit(delivery, Some(session_id), &envelope, self.now)?;
-        Ok(true)
-    }
-
-    /// What `user` gets, or none if the stored message is damaged.
-    ///
-    /// An attacker with write access to the file can change the user of a delivery, because that row is not authenticated.
-    /// So this checks the user against the recipients in the sealed payload.
-    fn payload_for(&self, delivery: &Delivery, user: &UserId) -> Result<Option<Payload>> {
-        let mut payload = match self.tx.payload(delivery) {
-            // An error would stop all other messages, too.
-            Err(KeyStoreError::Damaged { .. }) => return Ok(None),
-            payload => payload?,
-        };
-        if user == self.me() {
-            return Ok(Some(payload));
-        }
-        let recipients = payload.sync.take().unwrap_or_default().recipients;
-        Ok(recipients.contains(user).then_some(payload))
+        self.tx.due(user, self.now)?.try_for_each(|delivery| self.defer(&delivery?, reason))
     }
 
     /// The user's access key, if the servers have it and this device knows who must not get it.
@@ -328,98 +260,6 @@ impl Step<'_> {
         let may_share = own.is_current && !self.awaits_contacts()?;
         Ok(own.access_key.filter(|_| may_share))
     }
-
-    pub(super) fn header_for(&self, user: &UserId) -> Result<OwnHeader> {
-        let list = self.tx.trust(self.me())?.list().map_or(Seq(0), PinnedDeviceList::seq);
-        let mut header = OwnHeader { list, access_key: None, pairing_proofs: BTreeMap::new() };
-        if user == self.me() {
-            header.pairing_proofs = self.tx.own_state()?.pairing_proofs;
-        } else if self.tx.trust(user)?.has_access() {
-            header.access_key = self.access_key_to_share()?;
-        }
-        Ok(header)
-    }
-
-    pub(super) fn seal(&self, to: &PeerDevice, header: &OwnHeader, body: Body) -> Result<Vec<u8>> {
-        let OwnHeader { list, access_key, .. } = *header;
-        let pairing_proof = header.pairing_proofs.get(&to.device).cloned();
-        let packet = encode(&Packet { version: VERSION, list, access_key, pairing_proof, body });
-        // The key has passed the check of a device list, and all that is stored has been measured.
-        envelope::seal(self.device.local(), &to.address(), &to.identity, &packet, &mut os_random())
-            .map_err(|_| KeyStoreError::Damaged { record: "message" })
-    }
-
-    /// Postpones a delivery, or gives it up and reports that.
-    fn defer(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
-        if !reason.is_final() && !self.has_waited_too_long(delivery) {
-            let longest = reason.longest_pause(self.now.since(delivery.created));
-            return self.tx.postpone(
-                delivery,
-                reason,
-                retry_at(delivery.created, self.now, longest),
-            );
-        }
-        let user = delivery.target.user();
-        if let Some(id) = delivery.app_id.clone().filter(|_| reason.is_reported()) {
-            let device = delivery.target.device();
-            self.tx.add_to_inbox(&Entry::Undelivered { id, user: user.clone(), device, reason })?;
-        }
-        // A device that can decrypt nothing would be sent one snapshot after the other.
-        if user == self.me() && delivery.repairs <= REPAIRS_MAX {
-            let mut missed_by = self.other_devices(&self.tx.trust(user)?);
-            missed_by
-                .retain(|peer| delivery.target.device().is_none_or(|device| device == peer.device));
-            missed_by.iter().try_for_each(|peer| self.mark_lagging(peer))?;
-        }
-        self.tx.fail(delivery, reason)
-    }
-
-    /// The envelopes whose recipients are trusted now. The others are deleted; their deliveries wait or are given up.
-    pub(in crate::messenger) fn outbox(&self) -> Result<Vec<Envelope>> {
-        let mut envelopes = Vec::new();
-        let mut gates = BTreeMap::new();
-        for queued in self.tx.outbox()? {
-            let gate = self.cached_gate(&mut gates, &queued.to.user)?;
-            if let Err(reason) = gate.check_device(&queued.to, queued.traffic) {
-                if let Some(delivery) = self.tx.dequeue(queued.number)? {
-                    self.defer(&delivery, reason)?;
-                }
-                continue;
-            }
-            envelopes.push(Envelope {
-                to: queued.to.address(),
-                bytes: queued.envelope,
-                number: queued.number,
-            });
-        }
-        Ok(envelopes)
-    }
-
-    /// Takes an envelope out of the outbox, and begins to wait for its receipt.
-    pub(in crate::messenger) fn mark_sent(&self, number: OutboxId) -> Result<()> {
-        let Some(delivery) = self.tx.dequeue(number)? else { return Ok(()) };
-        let wait = RECEIPT_WAITS.get(unanswered(&delivery).saturating_sub(1)).unwrap_or(&DAY);
-        self.tx.await_receipt(&delivery, self.now.plus(*wait))
-    }
-}
-
-fn check_delivery(
-    gate: &Gate,
-    ready: &[Traffic],
-    delivery: &Delivery,
-) -> std::result::Result<(), Reason> {
-    if !ready.contains(&delivery.traffic) && !gate.is_blocked() {
-        return Err(Reason::AwaitingOwnDevice);
-    }
-    match &delivery.target {
-        Target::User(_) => gate.check_user(delivery.traffic),
-        Target::Device(peer) => gate.check_device(peer, delivery.traffic),
-    }
-}
-
-/// The number of transmissions of which nothing was heard.
-fn unanswered(delivery: &Delivery) -> usize {
-    delivery.transmissions.saturating_sub(delivery.repairs) as usize
 }
 
 fn new_id() -> MessageId {

@@ -3,10 +3,19 @@
 //! Repair must not undo forward secrecy (Cremers, Jacomme and Naska, *Formal Analysis of Session-Handling in Secure
 //! Messaging*, USENIX Security 2023). The thief of an identity key can begin a session and can ask for messages again. So a
 //! message that was sent before never goes into a session that the peer has begun since, and every replacement is reported.
+//!
+//! A session that is never answered rests on prekeys that its peer will erase, and its ratchet never turns. So it is *renewed*,
+//! as in libsignal. That is no replacement, which the peer can tell by the [`RenewalToken`].
 
 use std::time::Duration;
 
-use oncekey_x3dh::{Expectations, keys::SignedPreKeyPair, ratchet::Ratchet, responder::Opened};
+use oncekey_x3dh::{
+    Expectations,
+    keys::SignedPreKeyPair,
+    ratchet::Ratchet,
+    responder::{Commit, Opened},
+};
+use rand_core::Rng as _;
 use zeroize::Zeroizing;
 
 use super::step::{DAY, Result, Step};
@@ -17,20 +26,50 @@ use crate::{
         queues::{Delivery, RatchetSession},
     },
     protocol::{
-        Expiry, PeerDevice, SessionId,
-        packet::{Ciphertext, HANDSHAKE_AD},
+        Expiry, PeerDevice, Reason, SessionId,
+        packet::{Ciphertext, HANDSHAKE_AD, RenewalToken, decode},
     },
-    trust::Evidence,
+    trust::{Evidence, Traffic},
 };
 
 /// How long after its first transmission a message may still move to another session.
 const REPAIR_WINDOW: Duration = DAY.saturating_mul(7);
+/// How long new messages go into a session that is not answered.
+const RENEW_AFTER: Duration = DAY.saturating_mul(30);
 
 /// The decrypted first message of a session that this device does not have yet.
 pub(super) struct NewHandshake {
-    pub(super) opened: Opened,
-    pub(super) signed_prekey: SignedPreKeyPair,
+    commit: Commit,
+    signed_prekey: SignedPreKeyPair,
     pub(super) prekeys_left: PreKeysLeft,
+    renewal_token: Option<RenewalToken>,
+}
+
+impl NewHandshake {
+    /// None if the handshake is not `from` the sender of its envelope.
+    pub(super) fn check(
+        opened: Opened,
+        signed_prekey: SignedPreKeyPair,
+        prekeys_left: PreKeysLeft,
+        from: &PeerDevice,
+    ) -> Option<Self> {
+        if *opened.sender() != from.address() {
+            return None;
+        }
+        let expected = Expectations { identity: Some(&from.identity), devices: None };
+        let accepted = opened.accept(&expected).ok()?;
+        // The keys are used only in the transaction that stores the handshake.
+        let delivered = accepted.commit(|_| Ok::<_, KeyStoreError>(())).ok()?;
+        let renewal_token = decode(delivered.payload.as_bytes());
+        Some(Self { commit: delivered.record, signed_prekey, prekeys_left, renewal_token })
+    }
+
+    fn renews(&self, session: &RatchetSession) -> bool {
+        let is_renewable = session.role == Role::Responder && session.retired.is_none();
+        is_renewable
+            && session.renewal_token.is_some()
+            && session.renewal_token == self.renewal_token
+    }
 }
 
 /// The session for the next transmission of a message.
@@ -39,9 +78,9 @@ pub(super) enum SessionChoice {
     /// This device has to begin one with a fresh bundle.
     New,
     /// The message's session is gone, and the message is too old for another.
-    TooLate,
-    /// The same, but only by this device's clock.
-    MaybeTooLate,
+    Forbidden(Reason),
+    /// A notice has nothing to encrypt.
+    NotNeeded,
 }
 
 impl Step<'_> {
@@ -50,18 +89,29 @@ impl Step<'_> {
         delivery: &Delivery,
         peer: &PeerDevice,
     ) -> Result<SessionChoice> {
+        if delivery.traffic == Traffic::Control {
+            return Ok(SessionChoice::NotNeeded);
+        }
         if let Some(id) = delivery.session
             && let Some(same) = self.tx.session(id, peer)?
         {
             return Ok(SessionChoice::Existing(Box::new(same)));
         }
         match delivery.first_sent.map(|first| self.expiry(first.plus(REPAIR_WINDOW))) {
-            Some(Expiry::Passed) => return Ok(SessionChoice::TooLate),
-            Some(Expiry::Unconfirmed) => return Ok(SessionChoice::MaybeTooLate),
+            Some(Expiry::Passed) if delivery.session.is_some() => {
+                return Ok(SessionChoice::Forbidden(Reason::NoReceipt));
+            }
+            Some(Expiry::Passed) => return Ok(SessionChoice::Forbidden(Reason::Undecryptable)),
+            Some(Expiry::Unconfirmed) => return Ok(SessionChoice::Forbidden(Reason::Unavailable)),
             Some(Expiry::Pending) | None => {}
         }
         let Some(current) = self.tx.current_session(peer)? else { return Ok(SessionChoice::New) };
         if delivery.first_sent.is_some() && current.role != Role::Initiator {
+            return Ok(SessionChoice::New);
+        }
+        if current.handshake.is_some()
+            && self.confirmed.has_reached(current.began.plus(RENEW_AFTER))
+        {
             return Ok(SessionChoice::New);
         }
         Ok(SessionChoice::Existing(Box::new(current)))
@@ -70,7 +120,12 @@ impl Step<'_> {
     /// Starts no session if the bundle has a key of low order, or a one-time prekey that this device has used before.
     pub(super) fn start_session(&self, peer: &PeerDevice, bundle: CheckedBundle) -> Result<()> {
         let signed_prekey = bundle.bundle().signed_prekey.key;
-        let Ok(outgoing) = bundle.initiate(self.device, &[], HANDSHAKE_AD) else { return Ok(()) };
+        let renewed = self.tx.current_session(peer)?.filter(|current| current.handshake.is_some());
+        let token =
+            renewed.as_ref().and_then(|session| session.renewal_token).unwrap_or_else(new_token);
+        let Ok(outgoing) = bundle.initiate(self.device, &token.0, HANDSHAKE_AD) else {
+            return Ok(());
+        };
         let Some(keys) = &outgoing.session.keys else { return Ok(()) };
         let Ok(ratchet) = Ratchet::initiator(keys, &signed_prekey, &mut os_random()) else {
             return Ok(());
@@ -78,15 +133,38 @@ impl Step<'_> {
         if !self.tx.start_handshake(&outgoing.session, self.now)? {
             return Ok(());
         }
-        self.tx.retire_sessions(peer, self.now)?;
+        match renewed {
+            Some(renewed) => self.retire(renewed)?,
+            None => self.tx.retire_sessions(peer, self.now)?,
+        }
         let session = self.new_session(outgoing.session.id, peer, Role::Initiator, ratchet);
-        self.tx.begin_session(&RatchetSession { handshake: Some(outgoing.message), ..session })
+        self.tx.begin_session(&RatchetSession {
+            handshake: Some(outgoing.message),
+            renewal_token: Some(token),
+            ..session
+        })
     }
 
-    /// Whether the session `id`, which `peer` has begun, takes the place of another one. It does not if the two devices have
+    fn retire(&self, session: RatchetSession) -> Result<()> {
+        self.tx.save_session(&RatchetSession {
+            retired: Some(self.now),
+            renewal_token: None,
+            ..session
+        })
+    }
+
+    /// Whether the session that `peer` begins takes the place of another one. It does not if the two devices have
     /// begun theirs at the same time: then this device's is not answered yet, or the answer has named the other.
-    pub(super) fn is_replacement(&self, peer: &PeerDevice, id: SessionId) -> Result<bool> {
+    pub(super) fn is_replacement(
+        &self,
+        peer: &PeerDevice,
+        handshake: &NewHandshake,
+    ) -> Result<bool> {
         let sessions = self.tx.sessions_with(peer)?;
+        if sessions.iter().any(|session| handshake.renews(session)) {
+            return Ok(false);
+        }
+        let id = SessionId::of(handshake.commit.session());
         let active = Vec::from_iter(sessions.iter().filter(|session| session.retired.is_none()));
         let has_crossed =
             matches!(active[..], [own] if own.handshake.is_some() || own.crossed == Some(id));
@@ -127,13 +205,16 @@ impl Step<'_> {
     ) -> Result<Option<Zeroizing<Vec<u8>>>> {
         let Some(mut session) = self.tx.session(ciphertext.session, from)? else {
             return handshake
-                .map_or(Ok(None), |handshake| self.accept_session(from, ciphertext, handshake));
+                .map_or(Ok(None), |handshake| self.accept_session(from, ciphertext, &handshake));
         };
         let decrypted =
             session.ratchet.decrypt(&ciphertext.bytes, self.now.to_seconds(), &mut os_random());
         let Ok(plaintext) = decrypted else { return Ok(None) };
         self.tx.mark_used_by_peer(session.id)?;
         session.handshake = None;
+        if ciphertext.handshake.is_none() {
+            session.renewal_token = None;
+        }
         session.retired = session.retired.map(|_| self.now);
         self.tx.save_session(&session)?;
         Ok(Some(plaintext))
@@ -144,15 +225,9 @@ impl Step<'_> {
         &self,
         from: &PeerDevice,
         ciphertext: &Ciphertext,
-        NewHandshake { opened, signed_prekey, .. }: NewHandshake,
+        handshake: &NewHandshake,
     ) -> Result<Option<Zeroizing<Vec<u8>>>> {
-        if *opened.sender() != from.address() {
-            return Ok(None);
-        }
-        let expected = Expectations { identity: Some(&from.identity), devices: None };
-        let Ok(accepted) = opened.accept(&expected) else { return Ok(None) };
-        // The keys are used in the same transaction that stores the handshake below.
-        let commit = accepted.commit(|_| Ok::<_, KeyStoreError>(()))?.record;
+        let NewHandshake { commit, signed_prekey, renewal_token, .. } = handshake;
         let id = SessionId::of(commit.session());
         if id != ciphertext.session {
             return Ok(None);
@@ -160,18 +235,23 @@ impl Step<'_> {
         let now = self.now.to_seconds();
         let decrypted = Ratchet::responder(
             commit.session(),
-            &signed_prekey,
+            signed_prekey,
             &ciphertext.bytes,
             now,
             &mut os_random(),
         );
         let Ok((ratchet, plaintext)) = decrypted else { return Ok(None) };
 
-        if self.is_replacement(from, id)? {
+        if self.is_replacement(from, handshake)? {
             self.tx.retire_sessions(from, self.now)?;
         }
-        self.tx.accept_handshake(&commit, self.now)?;
-        self.tx.begin_session(&self.new_session(id, from, Role::Responder, ratchet))?;
+        let mut earlier = self.tx.sessions_with(from)?.into_iter();
+        if let Some(renewed) = earlier.find(|session| handshake.renews(session)) {
+            self.retire(renewed)?;
+        }
+        self.tx.accept_handshake(commit, self.now)?;
+        let session = self.new_session(id, from, Role::Responder, ratchet);
+        self.tx.begin_session(&RatchetSession { renewal_token: *renewal_token, ..session })?;
         Ok(Some(plaintext))
     }
 
@@ -188,9 +268,16 @@ impl Step<'_> {
             role,
             ratchet,
             handshake: None,
+            renewal_token: None,
             crossed: None,
             retired: None,
             began: self.now,
         }
     }
+}
+
+fn new_token() -> RenewalToken {
+    let mut token = [0; 16];
+    os_random().fill_bytes(&mut token);
+    RenewalToken(token)
 }

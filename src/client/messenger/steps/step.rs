@@ -1,12 +1,12 @@
 //! What every step has, and the limits that several of them use.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use oncekey_types::{TimestampMs, UserId};
 use oncekey_x3dh::envelope;
 
 use crate::{
-    keystore::{KeyStoreError, SqliteKeyStore, queues::Tx},
+    keystore::{Durability, KeyStoreError, SqliteKeyStore, queues::Tx},
     protocol::{ConfirmedTime, Device, Expiry, Lifetimes, NewDevices, Time},
     trust::{Decision, Evidence, Gate, Outcome, TrustRecord},
 };
@@ -17,13 +17,16 @@ pub(super) const HOUR: Duration = Duration::from_secs(60 * 60);
 pub(super) const DAY: Duration = HOUR.saturating_mul(24);
 /// How long a message waits until it can be sent or read, and how long the keys for a late one are kept.
 pub(super) const WAIT_MAX: Duration = DAY.saturating_mul(30);
-/// How long a receipt may take after each transmission; 30 days in all. A device that is offline finds that many copies.
+/// How long a receipt may take after each transmission; 30 days in all.
 pub(super) const RECEIPT_WAITS: [Duration; 5] =
     [HOUR, DAY, DAY.saturating_mul(3), DAY.saturating_mul(8), DAY.saturating_mul(18)];
 /// How often a message is sent again because it could not be decrypted. Each time may take a one-time prekey.
 pub(super) const REPAIRS_MAX: u32 = 8;
 /// The longest payload that fits an envelope beside the longest handshake and all headers.
 pub(super) const PAYLOAD_MAX_BYTES: usize = envelope::BODY_MAX_BYTES - 3 * 1024;
+/// Most entries in a page of the inbox or the outbox, and the size after which a page ends earlier.
+pub(in crate::messenger) const PAGE_MAX: usize = 256;
+pub(super) const PAGE_MAX_BYTES: usize = 4 * 1024 * 1024;
 
 /// The device and its settings. It owns these, so that a blocking thread can have it.
 #[derive(Clone)]
@@ -47,13 +50,23 @@ pub(in crate::messenger) struct Step<'a> {
 }
 
 impl Local {
+    /// Runs a step with a checkpoint, because nearly every step that writes replaces a ratchet or erases a message.
     pub(in crate::messenger) fn transact<R>(
         &self,
         store: &SqliteKeyStore,
         step: impl FnOnce(&Step<'_>) -> Result<R>,
     ) -> Result<R> {
+        self.transact_with(Durability::Checkpointed, store, step)
+    }
+
+    pub(in crate::messenger) fn transact_with<R>(
+        &self,
+        durability: Durability,
+        store: &SqliteKeyStore,
+        step: impl FnOnce(&Step<'_>) -> Result<R>,
+    ) -> Result<R> {
         let Self { ref device, max_list_age, new_devices, .. } = *self;
-        store.transact(|tx| {
+        store.transact(durability, |tx| {
             let Time { now, confirmed, set_back: clock_set_back } = store.time();
             step(&Step { tx, now, confirmed, clock_set_back, device, new_devices, max_list_age })
         })
@@ -72,17 +85,6 @@ impl Step<'_> {
     pub(super) fn gate_of(&self, record: TrustRecord) -> Gate {
         Gate::new(record, self.me(), self.max_list_age, self.now)
             .with_clock_set_back(self.clock_set_back)
-    }
-
-    pub(super) fn cached_gate<'a>(
-        &self,
-        cache: &'a mut BTreeMap<UserId, Gate>,
-        user: &UserId,
-    ) -> Result<&'a Gate> {
-        if !cache.contains_key(user) {
-            cache.insert(user.clone(), self.gate(user)?);
-        }
-        Ok(&cache[user])
     }
 
     pub(in crate::messenger) fn apply(

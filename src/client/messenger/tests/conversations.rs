@@ -72,7 +72,7 @@ async fn a_thousand_texts_are_read_with_the_newest_page_first_and_confirmed_in_f
     for page in world.take(&bob).chunks(50).rev() {
         assert_eq!(receive_all(&bob, page).await, [Received::Decrypted; 50]);
     }
-    assert_eq!(bob.inbox().await.unwrap().len(), 1_050);
+    assert_eq!(read(&bob).await.len(), 1_050);
     assert_eq!(world.post(&bob).await, 3);
 }
 
@@ -95,22 +95,6 @@ async fn a_lost_text_is_sent_again_and_a_lost_receipt_shows_nothing_twice() {
     assert_eq!(read(&bob).await, ["alice: again"]);
     world.pass(40 * DAY);
     assert_eq!((world.post(&alice).await, read(&alice).await.len()), (0, 0));
-}
-
-#[tokio::test]
-async fn a_text_without_a_receipt_is_reported_after_five_transmissions_in_thirty_days() {
-    let world = World::new();
-    let (alice, bob) = world.conversation().await;
-    world.write(&alice, "bob", "anybody there?").await;
-    let mut days = 0;
-    while alice.inbox().await.unwrap().is_empty() {
-        world.post(&alice).await;
-        world.pass(DAY);
-        days += 1;
-        assert!(days < 40);
-    }
-    assert_eq!((days, world.take(&bob).len()), (32, 5));
-    assert_eq!(read(&alice).await, ["undelivered to bob/1: NoReceipt"]);
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ use oncekey_x3dh::envelope;
 use super::world::{App, DAY, World, read};
 use crate::{
     flows::os_random,
+    keystore::Durability,
     messenger::Received,
     protocol::{
         PeerDevice, Reason,
@@ -34,7 +35,7 @@ async fn fields_at_the_end_of_a_packet_and_of_its_payload_are_ignored() {
 
     let (user, identity) = (bob.client.user().clone(), *bob.client.identity());
     let peer = PeerDevice { user, device: bob.address().device(), identity };
-    let session = alice.client.store.transact(|tx| tx.current_session(&peer));
+    let session = alice.client.store.transact(Durability::Synced, |tx| tx.current_session(&peer));
     let content = Some(Content { id: "1".into(), body: "hello".into() });
     let payload = encode(&(
         Payload {
@@ -43,6 +44,7 @@ async fn fields_at_the_end_of_a_packet_and_of_its_payload_are_ignored() {
             sync: None,
             sent_at: transmission.sent_at,
             acks: Acks::default(),
+            expires_at: None,
         },
         "a later field",
     ));
@@ -69,5 +71,5 @@ async fn both_users_learn_of_a_packet_of_another_version() {
         world.pass(DAY);
         world.post(&alice).await;
     }
-    assert_eq!(read(&alice).await, ["undelivered to bob/1: NoReceipt"]);
+    assert_eq!(read(&alice).await, ["silent: bob/1", "undelivered to bob: NoReceipt"]);
 }

@@ -4,6 +4,7 @@ mod access_keys;
 mod bad_input;
 mod clocks;
 mod conversations;
+mod delivery;
 mod forget;
 mod hostile;
 mod idle;

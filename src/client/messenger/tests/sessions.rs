@@ -179,5 +179,46 @@ async fn a_text_that_comes_after_its_key_was_erased_is_asked_for_and_after_its_r
     assert_eq!(bob.receive(&envelopes[1]).await.unwrap(), Received::Refused(Reason::TooLate));
     assert_eq!(read(&bob).await, ["unreadable: TooLate"]);
     assert_eq!(world.post(&alice).await, 0);
-    assert_eq!(read(&alice).await, ["undelivered to bob/1: NoReceipt"; 2]);
+    assert_eq!(
+        read(&alice).await,
+        ["silent: bob/1", "undelivered to bob: NoReceipt", "undelivered to bob: NoReceipt"]
+    );
+}
+
+#[tokio::test]
+async fn a_session_that_is_never_answered_is_renewed_without_an_alarm_in_any_order() {
+    for order in [[0, 1, 2], [2, 0, 1]] {
+        let world = World::new();
+        let alice = world.first("alice/1").await;
+        let bob = world.first("bob/1").await;
+        let mut envelopes = Vec::new();
+        for (days, prekeys_left) in [(0, 11), (29, 11), (2, 10)] {
+            world.pass(days * DAY);
+            world.write(&alice, "bob", "hello").await;
+            world.post(&alice).await;
+            envelopes.extend(world.take(&bob).pop());
+            assert_eq!(world.server.pool("bob", 1).len(), prekeys_left);
+        }
+        receive_all(&bob, &order.map(|place| envelopes[place].clone())).await;
+        world.settle(&[&alice, &bob]).await;
+        assert_eq!(read(&bob).await, ["alice: hello"; 3]);
+        assert!(alice.trust_events().await.unwrap().is_empty());
+        read(&alice).await;
+        world.exchange(&alice, &bob).await;
+    }
+}
+
+#[tokio::test]
+async fn an_old_copy_cannot_pass_off_its_session_as_a_renewal_once_the_first_is_answered() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
+    bob.send("1", &["alice"], "cancelled").await.unwrap();
+    bob.cancel("1").await.unwrap();
+    let stolen = world.open_in(copy_of(&bob), "bob/1", world.config()).await;
+    world.exchange(&bob, &alice).await;
+    world.pass(31 * DAY);
+    world.write(&stolen, "alice", "it is me").await;
+    world.settle(&[&stolen, &alice]).await;
+    assert_eq!(read(&alice).await, [REPLACED, "bob: it is me"]);
 }

@@ -37,8 +37,7 @@ async fn a_removed_device_gets_nothing_from_the_outbox_and_is_not_believed() {
     world.settle(&[&alice, &phone]).await;
     assert_eq!(world.take(&laptop).len(), 0);
     assert_eq!(read(&phone).await, ["alice: secret", "alice: more"]);
-    let expected =
-        ["bob has removed device 2.", "unreadable: NotListed", "undelivered to bob/2: NotListed"];
+    let expected = ["bob has removed device 2.", "unreadable: NotListed"];
     assert_eq!(read(&alice).await, expected);
     assert_eq!(alice.sessions().await.unwrap().len(), 1);
     assert!(matches!(laptop.sync().await, Err(Error::NotPaired)));
@@ -137,10 +136,7 @@ async fn a_device_registers_only_when_it_is_paired_and_replaces_an_earlier_insta
     world.pass(60 * MINUTE);
     world.settle(&[&alice, &phone, &laptop]).await;
     assert_eq!(read(&laptop).await, ["unreadable: OtherInstallation", "alice: to the new one"]);
-    assert_eq!(
-        read(&alice).await,
-        ["bob has added device 2.", "undelivered to bob/2: NotListed", "bob: back"]
-    );
+    assert_eq!(read(&alice).await, ["bob has added device 2.", "bob: back"]);
     assert!(matches!(
         laptop.add_device(&world.install("bob/3").await.pairing_code().await.unwrap()).await,
         Err(Error::NoAccountKey)

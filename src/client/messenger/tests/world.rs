@@ -143,16 +143,19 @@ impl World {
 
     /// Empties the outbox into the mailboxes, and returns how many envelopes it had.
     pub(super) async fn post(&self, app: &App) -> usize {
-        let outbox = app.outbox().await.unwrap();
-        for envelope in &outbox {
-            self.mailboxes
-                .lock()
-                .entry(envelope.to.clone())
-                .or_default()
-                .push(envelope.bytes.clone());
-            app.mark_sent(envelope).await.unwrap();
+        let mut count = 0;
+        while let page @ [_, ..] = &app.outbox().await.unwrap()[..] {
+            for envelope in page {
+                self.mailboxes
+                    .lock()
+                    .entry(envelope.to.clone())
+                    .or_default()
+                    .push(envelope.bytes.clone());
+                app.mark_sent(envelope).await.unwrap();
+            }
+            count += page.len();
         }
-        outbox.len()
+        count
     }
 
     /// Empties the mailbox of a device without giving it anything.
@@ -196,6 +199,11 @@ impl World {
             self.settle(&[one, two]).await;
             assert_eq!(read(to).await, [format!("{sender}: hello")]);
         }
+        for item in two.inbox().await.unwrap() {
+            if matches!(item, Item::Delivered(_)) {
+                two.acknowledge(&item).await.unwrap();
+            }
+        }
     }
 }
 
@@ -207,18 +215,28 @@ pub(super) async fn receive_all(app: &App, envelopes: &[Vec<u8>]) -> Vec<Receive
     received
 }
 
-/// Empties the inbox, and returns what the user sees.
+/// Empties the inbox, and returns what the user sees apart from the reports of delivered messages.
 pub(super) async fn read(app: &App) -> Vec<String> {
+    let mut lines = read_all(app).await;
+    lines.retain(|line| !line.starts_with("delivered "));
+    lines
+}
+
+pub(super) async fn read_all(app: &App) -> Vec<String> {
     let mut lines = Vec::new();
-    for item in app.inbox().await.unwrap() {
-        lines.push(match &item {
-            Item::Unreadable(it) => format!("unreadable: {:?}", it.reason),
-            Item::Undelivered(it) => {
-                format!("undelivered to {}: {:?}", brief(&it.to).0, it.to.reason)
-            }
-            Item::Message(_) | Item::TrustEvent(_) => item.to_string(),
-        });
-        app.acknowledge(&item).await.unwrap();
+    while let page @ [_, ..] = &app.inbox().await.unwrap()[..] {
+        for item in page {
+            lines.push(match item {
+                Item::Unreadable(report) => format!("unreadable: {:?}", report.reason),
+                Item::Delivered(report) => format!("delivered {} to {}", report.id, report.user),
+                Item::Undelivered(report) => {
+                    format!("undelivered to {}: {:?}", brief(&report.to).0, report.to.reason)
+                }
+                Item::SilentDevice(report) => format!("silent: {}", report.device),
+                Item::Message(_) | Item::TrustEvent(_) => item.to_string(),
+            });
+            app.acknowledge(item).await.unwrap();
+        }
     }
     lines
 }

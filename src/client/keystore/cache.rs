@@ -1,0 +1,47 @@
+//! Keeps trust records in memory. Decoding one validates its keys and verifies its device list, which takes longer than
+//! encrypting a message, and each call reads the same records many times.
+
+use std::{cell::RefCell, collections::BTreeMap};
+
+use oncekey_types::UserId;
+
+use crate::trust::TrustRecord;
+
+/// The limit for the sealed records together. It has room for the recipients of the largest message, if each has a device or two.
+const SEALED_MAX_BYTES: usize = 1024 * 1024;
+
+/// A record is found only under the very bytes that it was decoded from. So neither a rollback nor another process can
+/// make it stale, and nothing has to invalidate it.
+#[derive(Default)]
+pub(super) struct TrustCache(RefCell<Entries>);
+
+#[derive(Default)]
+struct Entries {
+    by_user: BTreeMap<UserId, Entry>,
+    sealed_bytes: usize,
+}
+
+struct Entry {
+    sealed: Vec<u8>,
+    record: Box<TrustRecord>,
+}
+
+impl TrustCache {
+    pub(super) fn get(&self, user: &UserId, sealed: &[u8]) -> Option<TrustRecord> {
+        let entries = self.0.borrow();
+        let entry = entries.by_user.get(user).filter(|entry| entry.sealed == sealed)?;
+        Some((*entry.record).clone())
+    }
+
+    pub(super) fn insert(&self, user: UserId, sealed: &[u8], record: &TrustRecord) {
+        let mut entries = self.0.borrow_mut();
+        if entries.sealed_bytes + sealed.len() > SEALED_MAX_BYTES {
+            *entries = Entries::default();
+        }
+        entries.sealed_bytes += sealed.len();
+        let entry = Entry { sealed: sealed.to_vec(), record: Box::new(record.clone()) };
+        if let Some(replaced) = entries.by_user.insert(user, entry) {
+            entries.sealed_bytes -= replaced.sealed.len();
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The outbox. A delivery takes its place in it without an envelope, so a long outbox holds each message only once.
+
+use oncekey_types::{TimestampMs, UserId};
+use rusqlite::params;
+
+use super::{Delivery, Result, Tx, peer};
+use crate::{
+    keystore::db::int,
+    protocol::{PeerDevice, SessionId},
+};
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OutboxId(pub(crate) i64);
+
+/// An entry of the outbox.
+pub(crate) struct Queued {
+    pub(crate) number: OutboxId,
+    pub(crate) to: PeerDevice,
+    /// None for a reply.
+    pub(crate) delivery: Option<Delivery>,
+    /// None until the delivery is encrypted.
+    pub(crate) envelope: Option<Vec<u8>>,
+}
+
+impl Tx<'_> {
+    /// The users who have a due delivery, one of the first `entries` of the outbox, or a message without a reply.
+    pub(crate) fn users_to_serve(self, now: TimestampMs, entries: usize) -> Result<Vec<UserId>> {
+        let sql = "SELECT user FROM delivery INDEXED BY delivery_due WHERE due_ms <= ?1
+             UNION SELECT user FROM (SELECT user FROM outbox ORDER BY number LIMIT ?2)
+             UNION SELECT user FROM arrival WHERE owed NOT NULL";
+        self.users(sql, [int(now.0), int(entries as u64)])
+    }
+
+    pub(crate) fn enqueue(self, delivery: &Delivery) -> Result<()> {
+        let sql = "UPDATE delivery SET due_ms = NULL, reason = NULL, in_flight = NULL, is_suspended = 0 WHERE number = ?1";
+        self.run(sql, [delivery.number])?;
+        let sql = "INSERT INTO outbox (delivery, user, device, identity)
+             SELECT number, user, device, identity FROM delivery WHERE number = ?1";
+        self.run(sql, [delivery.number]).map(drop)
+    }
+
+    pub(crate) fn queue_reply(self, to: &PeerDevice, envelope: &[u8]) -> Result<()> {
+        let sql = "INSERT INTO outbox (user, device, identity, envelope) VALUES (?1, ?2, ?3, ?4)";
+        let key = to.identity.to_tagged_bytes();
+        self.run(sql, params![to.user.as_str(), to.device.0, key, envelope]).map(drop)
+    }
+
+    /// The entry that follows the one with the number `after`, or the first.
+    pub(crate) fn next_queued(self, after: Option<OutboxId>) -> Result<Option<Queued>> {
+        let sql = "SELECT * FROM outbox WHERE number > ?1 ORDER BY number LIMIT 1";
+        self.0.row(sql, [after.map_or(0, |number| number.0)], |row| {
+            let delivery = match row.get("delivery")? {
+                Some(number) => self.delivery_by_number(number)?,
+                None => None,
+            };
+            let to = match delivery.as_ref().and_then(|delivery| delivery.target.peer()) {
+                Some(peer) => peer.clone(),
+                None => peer(row)?,
+            };
+            Ok(Queued {
+                number: OutboxId(row.get("number")?),
+                to,
+                delivery,
+                envelope: row.get("envelope")?,
+            })
+        })
+    }
+
+    /// Stores the envelope of a delivery that is in the outbox, and counts it as a transmission.
+    pub(crate) fn add_transmission(
+        self,
+        delivery: &Delivery,
+        session: Option<SessionId>,
+        envelope: &[u8],
+        now: TimestampMs,
+    ) -> Result<()> {
+        let sql = "UPDATE delivery
+             SET transmissions = transmissions + 1, session = ?2, first_sent_ms = coalesce(first_sent_ms, ?3)
+             WHERE number = ?1";
+        self.run(sql, params![delivery.number, session.map(|id| id.0), int(now.0)])?;
+        self.run(
+            "UPDATE message SET is_sent = 1 WHERE number = ?1 AND NOT is_sent",
+            [delivery.message],
+        )?;
+        self.run(
+            "UPDATE outbox SET envelope = ?2 WHERE delivery = ?1",
+            params![delivery.number, envelope],
+        )
+        .map(drop)
+    }
+
+    /// Takes an entry out of the outbox, and returns its delivery if it has one. Give that a new time or end it.
+    pub(crate) fn dequeue(self, OutboxId(number): OutboxId) -> Result<Option<Delivery>> {
+        let sql = "DELETE FROM outbox WHERE number = ?1 RETURNING delivery";
+        let delivery = self.0.row(sql, [number], |row| Ok(row.get::<_, Option<i64>>(0)?))?;
+        delivery.flatten().map_or(Ok(None), |number| self.delivery_by_number(number))
+    }
+
+    /// Notes that the `envelope` of a delivery is in flight, and that its receipt is `due` at that time.
+    pub(crate) fn await_receipt(
+        self,
+        delivery: &Delivery,
+        envelope: OutboxId,
+        due: TimestampMs,
+    ) -> Result<()> {
+        let sql = "UPDATE delivery SET in_flight = ?2, due_ms = ?3 WHERE number = ?1";
+        self.run(sql, [delivery.number, envelope.0, int(due.0)]).map(drop)
+    }
+
+    /// Notes that the envelopes for `peer` are no longer in flight that were sent before the one that it has `answered`.
+    pub(crate) fn mark_overtaken(self, peer: &PeerDevice, answered: &Delivery) -> Result<()> {
+        let sql = "UPDATE delivery SET in_flight = NULL WHERE user = ?1 AND identity = ?2 AND in_flight < ?3";
+        self.run(
+            sql,
+            params![peer.user.as_str(), peer.identity.to_tagged_bytes(), answered.in_flight],
+        )
+        .map(drop)
+    }
+}

@@ -1,0 +1,55 @@
+//! Devices whose receipts are overdue.
+
+use oncekey_types::TimestampMs;
+use rusqlite::params;
+
+use super::{Result, Tx, time};
+use crate::{keystore::db::int, protocol::PeerDevice};
+
+/// The time since a device has got its first probe, in which nothing was heard from it.
+#[derive(Clone, Copy)]
+pub(crate) struct Silence {
+    pub(crate) since: TimestampMs,
+    pub(crate) next_probe: TimestampMs,
+    /// The application has been told.
+    pub(crate) is_reported: bool,
+}
+
+impl Tx<'_> {
+    pub(crate) fn silence(self, peer: &PeerDevice) -> Result<Option<Silence>> {
+        let sql = "SELECT * FROM silent_device WHERE user = ?1 AND identity = ?2";
+        self.0.row(sql, params![peer.user.as_str(), peer.identity.to_tagged_bytes()], |row| {
+            Ok(Silence {
+                since: time(row, "since_ms")?,
+                next_probe: time(row, "next_probe_ms")?,
+                is_reported: row.get("is_reported")?,
+            })
+        })
+    }
+
+    pub(crate) fn put_silence(self, peer: &PeerDevice, silence: Silence) -> Result<()> {
+        let sql = "INSERT OR REPLACE INTO silent_device (user, identity, since_ms, next_probe_ms, is_reported)
+             VALUES (?1, ?2, ?3, ?4, ?5)";
+        let values = params![
+            peer.user.as_str(),
+            peer.identity.to_tagged_bytes(),
+            int(silence.since.0),
+            int(silence.next_probe.0),
+            silence.is_reported
+        ];
+        self.run(sql, values).map(drop)
+    }
+
+    /// Deletes the silence of `peer`, and makes its suspended deliveries `due` at that time.
+    pub(crate) fn end_silence(self, peer: &PeerDevice, due: TimestampMs) -> Result<()> {
+        let user = peer.user.as_str();
+        let identity = peer.identity.to_tagged_bytes();
+        self.run(
+            "DELETE FROM silent_device WHERE user = ?1 AND identity = ?2",
+            params![user, identity],
+        )?;
+        let sql = "UPDATE delivery SET is_suspended = 0, due_ms = ?3
+             WHERE user = ?1 AND identity = ?2 AND NOT failed AND is_suspended";
+        self.run(sql, params![user, identity, int(due.0)]).map(drop)
+    }
+}

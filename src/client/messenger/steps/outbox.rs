@@ -1,0 +1,175 @@
+//! Turns the first entries of the outbox into envelopes.
+//!
+//! Only the page that the application asks for is encrypted. So memory and disk do not grow with the number of devices, and a
+//! message can be cancelled until then.
+
+use std::collections::BTreeMap;
+
+use oncekey_types::{AccessKey, DeviceId, Seq, UserId};
+use oncekey_x3dh::envelope;
+
+use super::{
+    sessions::SessionChoice,
+    step::{PAGE_MAX, PAGE_MAX_BYTES, Result, Step},
+};
+use crate::{
+    flows::os_random,
+    keystore::{
+        KeyStoreError,
+        queues::{Delivery, Queued},
+    },
+    messenger::items::Envelope,
+    protocol::{
+        PairingProof, PeerDevice, PinnedDeviceList, Reason,
+        packet::{Body, Packet, Payload, Transmission, VERSION, encode},
+    },
+    trust::Traffic,
+};
+
+/// What the packets for one user say about this device's user.
+pub(super) struct OwnHeader {
+    list: Seq,
+    access_key: Option<AccessKey>,
+    pairing_proofs: BTreeMap<DeviceId, PairingProof>,
+}
+
+impl Step<'_> {
+    /// The first page, as far as it is for users whose lists were just `refreshed`. Entries that must not go now are taken out.
+    /// None if that leaves nothing to return although the outbox was not empty.
+    pub(in crate::messenger) fn outbox_page(
+        &self,
+        refreshed: &[UserId],
+    ) -> Result<Option<Vec<Envelope>>> {
+        let mut page = Vec::new();
+        let mut bytes = 0;
+        let mut last = None;
+        while page.len() < PAGE_MAX
+            && bytes < PAGE_MAX_BYTES
+            && let Some(queued) = self.tx.next_queued(last)?
+        {
+            last = Some(queued.number);
+            if !refreshed.contains(&queued.to.user) {
+                break;
+            }
+            let Some(envelope) = self.envelope_or_dequeue(queued)? else {
+                continue;
+            };
+            bytes += envelope.bytes.len();
+            page.push(envelope);
+        }
+        Ok((last.is_none() || !page.is_empty()).then_some(page))
+    }
+
+    /// All envelopes at once, for a device that is about to erase its keys.
+    pub(super) fn whole_outbox(&self) -> Result<Vec<Envelope>> {
+        let mut envelopes = Vec::new();
+        let mut last = None;
+        while let Some(queued) = self.tx.next_queued(last)? {
+            last = Some(queued.number);
+            envelopes.extend(self.envelope_or_dequeue(queued)?);
+        }
+        Ok(envelopes)
+    }
+
+    fn envelope_or_dequeue(&self, queued: Queued) -> Result<Option<Envelope>> {
+        let number = queued.number;
+        let envelope = self.envelope_of(queued)?;
+        if envelope.is_none() {
+            self.tx.dequeue(number)?;
+        }
+        Ok(envelope)
+    }
+
+    /// None if the entry must not go now. Then its delivery has been given a new time, or given up.
+    fn envelope_of(
+        &self,
+        Queued { number, to, delivery, mut envelope }: Queued,
+    ) -> Result<Option<Envelope>> {
+        let gate = self.gate(&to.user)?;
+        if let Some(delivery) = &delivery {
+            if let Some(reason) = self.obstacle(&gate, delivery)? {
+                self.defer(delivery, reason)?;
+                return Ok(None);
+            }
+            if envelope.is_none() {
+                envelope = self.transmit(delivery, &to)?;
+            }
+        } else if gate.check_device(&to, Traffic::Control).is_err() {
+            return Ok(None);
+        }
+        let message_id = delivery.and_then(|delivery| delivery.app_id);
+        Ok(envelope.map(|bytes| Envelope { to: to.address(), bytes, message_id, number }))
+    }
+
+    /// Encrypts and stores the next transmission of a delivery, or defers it.
+    fn transmit(&self, delivery: &Delivery, peer: &PeerDevice) -> Result<Option<Vec<u8>>> {
+        let transmission = Transmission {
+            id: delivery.id,
+            number: delivery.transmissions + 1,
+            sent_at: delivery.sent_at,
+        };
+        let mut session_id = None;
+        let body = match self.choose_session(delivery, peer)? {
+            SessionChoice::NotNeeded => Body::Notice { transmission },
+            SessionChoice::Existing(session) => {
+                let Some(mut payload) = self.payload_for(delivery)? else {
+                    self.defer(delivery, Reason::Damaged)?;
+                    return Ok(None);
+                };
+                payload.expires_at = delivery.expires;
+                payload.acks = self.acks_for(&session, encode(&payload).len())?;
+                session_id = Some(session.id);
+                Body::Message {
+                    transmission,
+                    ciphertext: self.encrypt(*session, &encode(&payload))?,
+                }
+            }
+            // Its session has ended while it was in the outbox, so it is dispatched again.
+            SessionChoice::New | SessionChoice::Forbidden(_) => {
+                self.tx.postpone(delivery, Reason::NoKeys, self.now)?;
+                return Ok(None);
+            }
+        };
+        let envelope = self.seal(peer, &self.header_for(&peer.user)?, body)?;
+        self.tx.add_transmission(delivery, session_id, &envelope, self.now)?;
+        Ok(Some(envelope))
+    }
+
+    /// What the delivery's user gets, or none if the stored message is damaged.
+    ///
+    /// An attacker with write access to the file can change the user of a delivery, because that row is not authenticated.
+    /// So this checks the user against the recipients in the sealed payload.
+    pub(super) fn payload_for(&self, delivery: &Delivery) -> Result<Option<Payload>> {
+        let user = delivery.target.user();
+        let mut payload = match self.tx.payload(delivery) {
+            // An error would stop all other messages, too.
+            Err(KeyStoreError::Damaged { .. }) => return Ok(None),
+            payload => payload?,
+        };
+        if user == self.me() {
+            return Ok(Some(payload));
+        }
+        let recipients = payload.sync.take().unwrap_or_default().recipients;
+        Ok(recipients.contains(user).then_some(payload))
+    }
+
+    pub(super) fn header_for(&self, user: &UserId) -> Result<OwnHeader> {
+        let list = self.tx.trust(self.me())?.list().map_or(Seq(0), PinnedDeviceList::seq);
+        let mut header = OwnHeader { list, access_key: None, pairing_proofs: BTreeMap::new() };
+        if user == self.me() {
+            header.pairing_proofs = self.tx.own_state()?.pairing_proofs;
+        } else if self.tx.trust(user)?.has_access() {
+            header.access_key = self.access_key_to_share()?;
+        }
+        Ok(header)
+    }
+
+    pub(super) fn seal(&self, to: &PeerDevice, header: &OwnHeader, body: Body) -> Result<Vec<u8>> {
+        let OwnHeader { list, access_key, .. } = *header;
+        let pairing_proof = header.pairing_proofs.get(&to.device).cloned();
+        let packet = encode(&Packet { version: VERSION, list, access_key, pairing_proof, body });
+        // The key has passed the check of a device list, and all that is stored has been measured.
+        envelope::seal(self.device.local(), &to.address(), &to.identity, &packet, &mut os_random())
+            .map_err(|_| KeyStoreError::Damaged { record: "message" })
+    }
+}

@@ -1,0 +1,121 @@
+//! Ends deliveries, and tells the application how they have ended.
+
+use super::step::{REPAIRS_MAX, Result, Step, WAIT_MAX};
+use crate::{
+    keystore::queues::{Delivery, Entry, Target},
+    messenger::items::{Cancellation, UnconfirmedDelivery, UnsentRecipient},
+    protocol::{Reason, packet::SyncMessage, retry_at},
+    trust::Traffic,
+};
+
+impl Step<'_> {
+    pub(in crate::messenger) fn unsent(&self, app_id: &str) -> Result<Vec<UnsentRecipient>> {
+        let recipient = |(to, reason): (Target, _)| UnsentRecipient {
+            user: to.user().clone(),
+            device: to.device(),
+            reason,
+        };
+        let mut unsent = self.tx.unsent(app_id)?;
+        unsent.retain(|(_, reason)| reason.is_reported());
+        Ok(unsent.into_iter().map(recipient).collect())
+    }
+
+    /// None if there is no such message.
+    pub(in crate::messenger) fn unconfirmed(
+        &self,
+        app_id: &str,
+    ) -> Result<Option<Vec<UnconfirmedDelivery>>> {
+        let deliveries =
+            self.tx.deliveries_of(app_id)?.into_iter().map(|delivery| UnconfirmedDelivery {
+                user: delivery.target.user().clone(),
+                device: delivery.target.device(),
+                is_sent: delivery.transmissions > 0,
+                reason: delivery.reason,
+            });
+        Ok(self.tx.is_sent(app_id)?.map(|_| deliveries.collect()))
+    }
+
+    /// None if there is no such message.
+    pub(in crate::messenger) fn cancel(&self, app_id: &str) -> Result<Option<Cancellation>> {
+        let Some(is_sent) = self.tx.is_sent(app_id)? else { return Ok(None) };
+        let mut open = self.tx.deliveries_of(app_id)?;
+        open.retain(|delivery| !delivery.has_failed);
+        // The copy for the own devices also carries decisions about its recipients, which must still arrive.
+        if let Some(copy) = open.iter().find(|delivery| delivery.target.user() == self.me())
+            && let Some(sync) = self.payload_for(copy)?.and_then(|payload| payload.sync)
+        {
+            self.store_sync_message(SyncMessage { recipients: Vec::new(), ..sync })?;
+        }
+        for delivery in &open {
+            self.tx.fail(delivery, Reason::Cancelled)?;
+        }
+        Ok(Some(if is_sent { Cancellation::MayArrive } else { Cancellation::NeverSent }))
+    }
+
+    /// Ends a delivery whose receipt has come.
+    pub(super) fn confirm(&self, delivery: &Delivery) -> Result<()> {
+        let user = delivery.target.user();
+        if let Some(id) = delivery.app_id.clone()
+            && !delivery.user_has_it
+            && user != self.me()
+        {
+            self.tx.add_to_inbox(&Entry::Delivered { id, user: user.clone() })?;
+        }
+        self.tx.confirm(delivery)
+    }
+
+    /// Postpones a delivery, or gives it up and reports that.
+    pub(super) fn defer(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
+        if !reason.is_final() && !self.confirmed.has_reached(delivery.created.plus(WAIT_MAX)) {
+            let longest = reason.longest_pause(self.now.since(delivery.created));
+            let retry = retry_at(delivery.created, self.now, longest);
+            return self.tx.postpone(delivery, reason, self.cap_at_deadline(delivery, retry));
+        }
+        self.tx.fail(delivery, reason)?;
+        if let Some(peer) = delivery.target.peer()
+            && delivery.traffic == Traffic::Payload
+            && matches!(reason, Reason::NoReceipt | Reason::NoKeys | Reason::NotRegistered)
+        {
+            self.report_silence(peer)?;
+        }
+        self.report_failure(delivery, reason)?;
+        // A device that can decrypt nothing would be sent one snapshot after the other.
+        let needs_snapshot = reason != Reason::Expired && delivery.repairs <= REPAIRS_MAX;
+        if delivery.target.user() == self.me() && needs_snapshot {
+            let mut missed_by = self.other_devices(&self.tx.trust(self.me())?);
+            missed_by
+                .retain(|peer| delivery.target.device().is_none_or(|device| device == peer.device));
+            missed_by.iter().try_for_each(|peer| self.mark_lagging(peer))?;
+        }
+        Ok(())
+    }
+
+    /// A device that is out of use misses every message. That is worth a report only if the user's other devices miss it, too.
+    fn report_failure(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
+        let Some(id) = delivery.app_id.clone() else { return Ok(()) };
+        let user = delivery.target.user().clone();
+        let mut device = delivery.target.device();
+        if is_absence(reason) {
+            let has_arrived = delivery.user_has_it || user == *self.me();
+            if has_arrived || self.tx.is_open_for_user(delivery)? {
+                return Ok(());
+            }
+            device = None;
+        }
+        self.tx.add_to_inbox(&Entry::Undelivered { id, user, device, reason })
+    }
+}
+
+/// Whether the reason is that the device is switched off or takes no part any more.
+fn is_absence(reason: Reason) -> bool {
+    matches!(
+        reason,
+        Reason::NoReceipt
+            | Reason::NoKeys
+            | Reason::Expired
+            | Reason::NotListed
+            | Reason::NotRegistered
+            | Reason::LoggedOut
+            | Reason::Rejected
+    )
+}

@@ -1,0 +1,133 @@
+//! Decides what is sent again when a receipt is overdue.
+//!
+//! Mostly the device is only switched off, and the envelopes are still in its mailbox. So, as in TCP's RACK-TLP (RFC 8985), an
+//! envelope counts as lost only when the device has answered a later one. Until then the device is *silent*: now and then one
+//! overdue message is retransmitted as a *probe*, and the others are suspended. The answer to a probe shows which of them are lost.
+
+use std::time::Duration;
+
+use oncekey_types::TimestampMs;
+
+use super::step::{DAY, RECEIPT_WAITS, REPAIRS_MAX, Result, Step, WAIT_MAX};
+use crate::{
+    keystore::queues::{Delivery, Entry, OutboxId, Silence},
+    protocol::{Expiry, PeerDevice, Reason},
+    trust::Traffic,
+};
+
+/// A sender that comes back after this long sends a message no more, because its recipients will soon have forgotten
+/// whether they have shown it.
+pub(super) const AGE_MAX: Duration = DAY.saturating_mul(60);
+/// The time between two probes doubles from a day up to this.
+const PROBE_INTERVAL_MAX: Duration = DAY.saturating_mul(7);
+/// How long a device is silent until the application is told.
+const REPORT_AFTER: Duration = DAY.saturating_mul(7);
+/// The most time that a device gets to read the rest of its mailbox when it is back.
+const CATCH_UP_MAX: Duration = Duration::from_secs(10 * 60);
+
+impl Step<'_> {
+    /// Takes an envelope out of the outbox, and begins to wait for its receipt.
+    pub(in crate::messenger) fn mark_sent(&self, number: OutboxId) -> Result<()> {
+        let Some(delivery) = self.tx.dequeue(number)? else { return Ok(()) };
+        let wait = RECEIPT_WAITS.get(unanswered(&delivery).saturating_sub(1)).unwrap_or(&DAY);
+        self.tx.await_receipt(
+            &delivery,
+            number,
+            self.cap_at_deadline(&delivery, self.now.plus(*wait)),
+        )
+    }
+
+    /// Says why a delivery has no time or no attempts left, if so.
+    pub(super) fn exhaustion(&self, delivery: &Delivery) -> Result<Option<Reason>> {
+        if delivery.repairs > REPAIRS_MAX {
+            return Ok(Some(Reason::Undecryptable));
+        }
+        match self.expiry(delivery.expires.unwrap_or(delivery.created.plus(AGE_MAX))) {
+            Expiry::Passed if delivery.expires.is_some() => return Ok(Some(Reason::Expired)),
+            Expiry::Passed => return Ok(Some(Reason::NoReceipt)),
+            Expiry::Unconfirmed => return Ok(Some(Reason::Unavailable)),
+            Expiry::Pending => {}
+        }
+        if !receipt_deadline(delivery).is_some_and(|deadline| self.confirmed.has_reached(deadline))
+        {
+            return Ok(None);
+        }
+        // If this device was off itself, it tries at least once more.
+        let has_tried = unanswered(delivery) > 1 || self.silence_of(delivery)?.is_some();
+        Ok(Some(Reason::NoReceipt).filter(|_| has_tried))
+    }
+
+    /// Makes sure that a delivery which is planned for `time` is looked at as soon as it can be given up.
+    pub(super) fn cap_at_deadline(&self, delivery: &Delivery, time: TimestampMs) -> TimestampMs {
+        let deadlines = delivery.expires.into_iter().chain(receipt_deadline(delivery));
+        deadlines.filter(|deadline| *deadline > self.now).fold(time, TimestampMs::min)
+    }
+
+    /// Suspends a delivery if its device is silent and no probe is due. Returns whether it has.
+    pub(super) fn suspend_if_silent(&self, delivery: &Delivery) -> Result<bool> {
+        let silence = self.silence_of(delivery)?.filter(|silence| self.now < silence.next_probe);
+        if let Some(silence) = silence {
+            self.tx.suspend(delivery, self.cap_at_deadline(delivery, silence.next_probe))?;
+        }
+        Ok(silence.is_some())
+    }
+
+    /// Counts the retransmission of a message that may still be in the mailbox as a probe. A notice is none, because only
+    /// contacts answer it.
+    pub(super) fn count_probe(&self, delivery: &Delivery, peer: &PeerDevice) -> Result<()> {
+        if !delivery.is_in_flight() || delivery.traffic == Traffic::Control {
+            return Ok(());
+        }
+        let silence = self.silence_or_new(peer)?;
+        let interval = self.now.since(silence.since).clamp(DAY, PROBE_INTERVAL_MAX);
+        self.tx.put_silence(peer, Silence { next_probe: self.now.plus(interval), ..silence })?;
+        if self.confirmed.has_reached(silence.since.plus(REPORT_AFTER)) {
+            self.report_silence(peer)?;
+        }
+        Ok(())
+    }
+
+    /// Tells the application that `peer` is silent, unless it knows.
+    pub(super) fn report_silence(&self, peer: &PeerDevice) -> Result<()> {
+        let silence = self.silence_or_new(peer)?;
+        if silence.is_reported {
+            return Ok(());
+        }
+        self.tx
+            .add_to_inbox(&Entry::SilentDevice { user: peer.user.clone(), device: peer.device })?;
+        self.tx.put_silence(peer, Silence { is_reported: true, ..silence })
+    }
+
+    /// Notes that `peer` has answered a delivery, with a receipt or a resend request.
+    pub(super) fn note_answer(&self, peer: &PeerDevice, delivery: &Delivery) -> Result<()> {
+        self.tx.mark_overtaken(peer, delivery)?;
+        self.end_silence(peer)
+    }
+
+    /// Resumes the deliveries to `peer`. Call it only for what a mailbox cannot replay.
+    pub(super) fn end_silence(&self, peer: &PeerDevice) -> Result<()> {
+        let Some(silence) = self.tx.silence(peer)? else { return Ok(()) };
+        let catch_up = self.now.since(silence.since).min(CATCH_UP_MAX);
+        self.tx.end_silence(peer, self.now.plus(catch_up))
+    }
+
+    /// The silence of the device in whose mailbox the delivery may be.
+    fn silence_of(&self, delivery: &Delivery) -> Result<Option<Silence>> {
+        let peer = delivery.target.peer().filter(|_| delivery.is_in_flight());
+        peer.map_or(Ok(None), |peer| self.tx.silence(peer))
+    }
+
+    fn silence_or_new(&self, peer: &PeerDevice) -> Result<Silence> {
+        let new = Silence { since: self.now, next_probe: self.now, is_reported: false };
+        Ok(self.tx.silence(peer)?.unwrap_or(new))
+    }
+}
+
+fn receipt_deadline(delivery: &Delivery) -> Option<TimestampMs> {
+    delivery.first_sent.map(|first| first.plus(WAIT_MAX))
+}
+
+/// The number of transmissions of which nothing was heard.
+fn unanswered(delivery: &Delivery) -> usize {
+    delivery.transmissions.saturating_sub(delivery.repairs) as usize
+}

@@ -1,0 +1,235 @@
+//! The application sees and steers delivery, and silent devices and long queues cost little.
+
+use super::world::{App, DAY, HOUR, MINUTE, World, read, read_all, receive_all};
+use crate::{
+    Cancellation, Error, Reason, Received, Verification,
+    keystore::Durability::{Checkpointed, Synced, Unsynced},
+};
+
+const NOTHING: [&str; 0] = [];
+const MIB: u64 = 1024 * 1024;
+
+/// Alice, and Bob's phone and tablet, all of which have sessions with each other.
+async fn with_tablet(world: &World) -> [App; 3] {
+    let alice = world.first("alice/1").await;
+    let phone = world.first("bob/1").await;
+    let tablet = world.pair(&phone, "bob/2").await;
+    world.exchange(&alice, &phone).await;
+    world.settle(&[&alice, &phone, &tablet]).await;
+    read(&tablet).await;
+    [alice, phone, tablet]
+}
+
+async fn pass_days(world: &World, days: u32, online: &[&App]) {
+    for _ in 0..days {
+        world.pass(DAY);
+        world.settle(online).await;
+    }
+}
+
+fn folder_bytes(app: &App) -> u64 {
+    let files = std::fs::read_dir(app.folder.path()).unwrap();
+    files.map(|file| file.unwrap().metadata().unwrap().len()).sum()
+}
+
+#[tokio::test]
+async fn a_message_is_reported_as_delivered_once_for_each_recipient() {
+    let world = World::new();
+    let [alice, phone, tablet] = with_tablet(&world).await;
+    let unconfirmed = async || {
+        let deliveries = alice.unconfirmed_deliveries("a").await.unwrap().into_iter();
+        Vec::from_iter(deliveries.map(|delivery| (delivery.device.unwrap().0, delivery.is_sent)))
+    };
+    assert!(matches!(alice.unconfirmed_deliveries("a").await, Err(Error::UnknownMessage)));
+    alice.send("a", &["bob"], "hello").await.unwrap();
+    assert_eq!(unconfirmed().await, [(1, false), (2, false)]);
+    assert_eq!(alice.outbox().await.unwrap()[0].message_id.as_deref(), Some("a"));
+    world.settle(&[&alice, &phone]).await;
+    assert_eq!(read_all(&alice).await, ["delivered a to bob"]);
+    assert_eq!(unconfirmed().await, [(2, true)]);
+    world.settle(&[&alice, &tablet]).await;
+    assert_eq!(read_all(&alice).await, NOTHING);
+    assert_eq!(unconfirmed().await, []);
+}
+
+#[tokio::test]
+async fn a_device_that_is_off_for_five_weeks_costs_a_few_probes_and_one_notice() {
+    let world = World::new();
+    let [alice, phone, tablet] = with_tablet(&world).await;
+    for _ in 0..10 {
+        world.write(&alice, "bob", "question").await;
+        world.write(&phone, "alice", "answer").await;
+    }
+    world.settle(&[&alice, &phone]).await;
+    let messages = world.take(&tablet);
+    pass_days(&world, 35, &[&alice, &phone]).await;
+    for sender in [&alice, &phone] {
+        assert_eq!(read(sender).await[10..], ["silent: bob/2"]);
+        assert!(!sender.client.store.keeps_a_finished_message());
+        assert_eq!(sender.client.store.unfinished(), NOTHING);
+    }
+    receive_all(&tablet, &messages).await;
+    assert_eq!(world.collect(&tablet).await, [Received::Duplicate; 2 * 7]);
+    assert_eq!(read(&tablet).await.len(), 20);
+}
+
+#[tokio::test]
+async fn a_device_that_is_back_gets_again_only_what_its_mailbox_has_lost() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    for _ in 0..6 {
+        world.write(&alice, "bob", "hello").await;
+    }
+    world.post(&alice).await;
+    let mailbox = world.take(&bob);
+    pass_days(&world, 5, &[&alice]).await;
+    // Bob reads the probes first, and answers before he has read the rest.
+    world.settle(&[&alice, &bob]).await;
+    receive_all(&bob, &mailbox[..3]).await;
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&bob).await.len(), 3);
+    world.pass(10 * MINUTE);
+    world.post(&alice).await;
+    assert_eq!(world.collect(&bob).await, [Received::Decrypted; 3]);
+}
+
+#[tokio::test]
+async fn a_message_that_no_device_confirms_is_reported_after_thirty_days() {
+    let world = World::new();
+    let [alice, phone, _tablet] = with_tablet(&world).await;
+    alice.send("a", &["bob"], "anybody there?").await.unwrap();
+    world.post(&alice).await;
+    pass_days(&world, 29, &[&alice]).await;
+    assert_eq!(read_all(&alice).await, ["silent: bob/1", "silent: bob/2"]);
+    pass_days(&world, 1, &[&alice]).await;
+    assert_eq!(read_all(&alice).await, ["undelivered to bob: NoReceipt"]);
+    world.settle(&[&alice, &phone]).await;
+    assert_eq!(read_all(&alice).await, ["delivered a to bob"]);
+}
+
+#[tokio::test]
+async fn a_cancelled_message_is_erased_and_never_sent_again() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    assert!(matches!(alice.cancel("lost").await, Err(Error::UnknownMessage)));
+    alice.send("lost", &["bob"], "regret").await.unwrap();
+    world.post(&alice).await;
+    world.take(&bob);
+    alice.send("returned", &["bob"], "regret").await.unwrap();
+    alice.outbox().await.unwrap();
+    alice.send("queued", &["bob"], "regret").await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(alice.cancel("lost").await.unwrap(), Cancellation::MayArrive);
+        assert_eq!(alice.cancel("returned").await.unwrap(), Cancellation::MayArrive);
+        assert_eq!(alice.cancel("queued").await.unwrap(), Cancellation::NeverSent);
+    }
+    assert!(!alice.client.store.keeps_a_finished_message());
+    assert_eq!(
+        alice.send("queued", &["bob"], "regret").await.unwrap()[0].reason,
+        Reason::Cancelled
+    );
+    world.pass(20 * DAY);
+    assert_eq!(world.post(&alice).await, 0);
+    world.exchange(&alice, &bob).await;
+}
+
+#[tokio::test]
+async fn decisions_reach_the_own_devices_although_the_next_message_is_cancelled_or_expires() {
+    let world = World::new();
+    let phone = world.first("alice/1").await;
+    let laptop = world.pair(&phone, "alice/2").await;
+    for address in ["bob/1", "carol/1"] {
+        let code = world.first(address).await.contact_code().await.unwrap();
+        phone.add_contact(&code).await.unwrap();
+    }
+    phone.send("a", &["bob"], "hello").await.unwrap();
+    phone.cancel("a").await.unwrap();
+    phone.send_with_lifetime("b", &["carol"], "hello", MINUTE).await.unwrap();
+    world.pass(HOUR);
+    world.settle(&[&phone, &laptop]).await;
+    assert_eq!(read(&laptop).await, NOTHING);
+    for user in ["bob", "carol"] {
+        assert_eq!(laptop.contact(user).await.unwrap().verification, Some(Verification::Verified));
+    }
+}
+
+#[tokio::test]
+async fn a_message_expires_in_the_outbox_and_in_the_mailbox() {
+    let world = World::new();
+    let [alice, phone, tablet] = with_tablet(&world).await;
+    alice.send_with_lifetime("a", &["bob"], "call me", 2 * MINUTE).await.unwrap();
+    world.pass(MINUTE);
+    world.settle(&[&alice, &phone]).await;
+    assert_eq!(read(&phone).await, ["alice: call me"]);
+    assert_eq!(alice.sync().await.unwrap(), MINUTE);
+    alice.send_with_lifetime("b", &["bob"], "call me now", MINUTE).await.unwrap();
+    world.pass(MINUTE);
+    assert_eq!(world.post(&alice).await, 0);
+    assert_eq!(read_all(&alice).await, ["delivered a to bob", "undelivered to bob: Expired"]);
+    assert_eq!(alice.client.store.unfinished(), NOTHING);
+    assert_eq!(world.collect(&tablet).await, [Received::Refused(Reason::Expired)]);
+    assert_eq!(read(&tablet).await, NOTHING);
+}
+
+#[tokio::test]
+async fn the_inbox_comes_in_pages_that_can_be_read_without_acknowledging() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    let nobody = Vec::from_iter((0..300).map(|number| format!("nobody{number}")));
+    alice.send("a", &nobody, "hello").await.unwrap();
+    let first = alice.inbox().await.unwrap();
+    assert_eq!(first.len(), 256);
+    let second = alice.inbox_after(&first[255]).await.unwrap();
+    assert_eq!(second.len(), 44);
+    assert!(alice.inbox_after(&second[43]).await.unwrap().is_empty());
+}
+
+/// Sends large messages to many devices, without carrying any until all are written.
+async fn check_long_outbox(devices: usize, messages: u64) {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    let users = Vec::from_iter((0..devices).map(|number| format!("user{number}")));
+    for user in &users {
+        world.first(&format!("{user}/1")).await;
+    }
+    for id in 0..messages {
+        assert_eq!(alice.send(&id.to_string(), &users, vec![0; 64 * 1024]).await.unwrap(), []);
+    }
+    let page = alice.outbox().await.unwrap();
+    assert_eq!(page.len(), 43, "that many of the largest envelopes reach 4 MiB");
+    let full = folder_bytes(&alice);
+    assert!(full < 6 * MIB + messages * 128 * 1024, "{full}");
+    for envelope in &page {
+        alice.mark_sent(envelope).await.unwrap();
+    }
+    for id in 0..messages {
+        alice.cancel(&id.to_string()).await.unwrap();
+    }
+    assert!(folder_bytes(&alice) < full / 3, "{} of {full}", folder_bytes(&alice));
+}
+
+#[tokio::test]
+async fn a_long_outbox_has_one_page_of_envelopes_and_the_folder_shrinks_again() {
+    check_long_outbox(10, 12).await;
+}
+
+#[tokio::test]
+#[ignore = "slow: registers 200 devices"]
+async fn a_long_outbox_to_200_devices_has_one_page_of_envelopes_too() {
+    check_long_outbox(200, 50).await;
+}
+
+#[tokio::test]
+async fn a_later_message_takes_one_synced_commit_and_one_checkpoint_for_all_its_devices() {
+    let world = World::new();
+    let [alice, phone, tablet] = with_tablet(&world).await;
+    let commits = || std::mem::take(&mut *alice.client.store.commits.lock());
+    commits();
+    world.write(&alice, "bob", "hello").await;
+    assert_eq!(commits(), [Synced, Unsynced]);
+    world.post(&alice).await;
+    assert_eq!(commits(), [Checkpointed, Unsynced, Unsynced]);
+    world.settle(&[&alice, &phone, &tablet]).await;
+    read(&alice).await;
+    assert_eq!(commits(), [Checkpointed, Checkpointed, Unsynced]);
+}
