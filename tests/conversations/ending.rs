@@ -140,6 +140,7 @@ impl World {
         for (message, id) in self.missing_messages() {
             self.violation(id, &format!("lacks a message: {message}"));
         }
+        self.honest().into_iter().for_each(|id| self.check_outcomes(id));
         self.pass(20 * DAY).await;
         for id in self.honest() {
             if self.sync(id).await.is_none() {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oncekey_client::{TrustEvent, Undelivered, Verification};
+use oncekey_client::{Address, Delivered, TrustEvent, Undelivered, Verification};
 use oncekey_types::{AccessKey, TimestampMs};
 use oncekey_x3dh::keys::AccountPublic;
 
@@ -16,6 +16,8 @@ pub(crate) type Id = usize;
 pub(crate) struct Ledger {
     pub(crate) messages: BTreeMap<String, Written>,
     pub(crate) envelopes: Vec<Posted>,
+    /// The users for whom an outbox has returned each message.
+    pub(crate) sent_to: BTreeMap<String, BTreeSet<User>>,
     /// The true, the false and the replaced ones.
     pub(crate) account_keys: Vec<AccountPublic>,
     /// What each message key has encrypted, and how often its sender had been restored by then.
@@ -86,6 +88,8 @@ pub(crate) struct Memory {
     pub(crate) sessions: BTreeSet<Id>,
     pub(crate) used_prekeys: BTreeMap<u32, SessionId>,
     pub(crate) written: BTreeSet<String>,
+    /// Its messages that are cancelled or have expired.
+    pub(crate) withdrawn: BTreeSet<String>,
     pub(crate) acknowledged: BTreeSet<String>,
 }
 
@@ -93,6 +97,8 @@ pub(crate) struct Memory {
 #[derive(Default)]
 pub(crate) struct Screen {
     pub(crate) messages: BTreeSet<String>,
+    pub(crate) delivered: Vec<Delivered>,
+    pub(crate) silent_devices: Vec<Address>,
     pub(crate) undelivered: Vec<Undelivered>,
     pub(crate) events: Vec<TrustEvent>,
     pub(crate) levels: BTreeMap<User, Option<Verification>>,

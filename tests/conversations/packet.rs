@@ -50,6 +50,7 @@ pub(crate) struct Payload<'a> {
     pub(crate) sync: Option<()>,
     pub(crate) sent_at: TimestampMs,
     pub(crate) acks: Acks,
+    pub(crate) expires_at: Option<TimestampMs>,
 }
 
 #[derive(Default, Serialize)]

@@ -88,10 +88,12 @@ impl Terminal {
         serde_json::from_str(&text).with_context(|| text)
     }
 
-    /// Fails unless the inbox shows exactly these lines.
+    /// Fails unless the inbox shows exactly these lines beside the reports of delivered messages.
     async fn shows(&self, lines: &str) -> Result<()> {
         let said = self.run(&["inbox"]).await?.ending(0)?;
-        ensure!(said.out.trim_end() == lines, "not {lines:?} but\n{}\n{}", said.out, said.err);
+        let is_item = |line: &&str| !line.contains(" was delivered to ") && *line != "no messages";
+        let shown = said.out.lines().filter(is_item);
+        ensure!(shown.eq(lines.lines()), "not {lines:?} but\n{}\n{}", said.out, said.err);
         Ok(())
     }
 
@@ -146,7 +148,7 @@ async fn two_people_write_to_each_other_and_compare_their_number() -> Result<()>
         alice.good(&["send", "bob", "hello", "--id", "first"]).await?;
     }
     bob.shows("alice: hello").await?;
-    bob.shows("no messages").await?;
+    bob.shows("").await?;
     ensure!(full.is_some() && pool().await?.map(|left| left + 1) == full);
     alice.run(&["sessions"]).await?.ending(0)?.saying("with bob/1")?.saying("in use")?;
     bob.fed(&["send", "alice"], "hi\u{1b}[2J\u{202e}\n").await?.ending(0)?;
@@ -172,7 +174,8 @@ async fn two_people_write_to_each_other_and_compare_their_number() -> Result<()>
     alice.good(&["verify", "bob", &digits[..5], &digits[5..]]).await?;
     bob.good(&["send", "alice", "it matches"]).await?;
     let inbox = alice.json(&["inbox"]).await?;
-    ensure!(inbox["messages"][0]["verification"] == "verified", "{inbox}");
+    let mut items = inbox["messages"].as_array().into_iter().flatten();
+    ensure!(items.any(|item| item["verification"] == "verified"), "{inbox}");
     cluster.finish().await
 }
 
@@ -200,6 +203,7 @@ async fn a_text_outlasts_dead_nodes_a_broken_mailbox_and_a_closed_pipe() -> Resu
     let broken = bob.command(&["inbox"])?.stdout(writer).spawn()?.wait_with_output();
     Said::from(timeout(LIMIT, broken).await??).ending(1)?.saying("standard output")?;
     bob.shows("alice: one\nalice: two").await?;
+    alice.run(&["inbox"]).await?.ending(0)?.saying("was delivered to bob")?;
     cluster.finish().await
 }
 
@@ -223,7 +227,7 @@ async fn a_contact_code_works_until_the_access_key_is_replaced() -> Result<()> {
     alice.good(&["block", "bob"]).await?;
     alice.run(&["contact", "bob"]).await?.ending(0)?.saying("bob is verified and blocked")?;
     bob.run(&["send", "alice", "unwanted"]).await?;
-    alice.shows("no messages").await?;
+    alice.shows("").await?;
     alice.good(&["unblock", "bob"]).await?;
     alice.good(&["send", "bob", "sorry"]).await?;
     bob.shows("alice: sorry").await?;
@@ -248,7 +252,7 @@ async fn a_home_comes_back_from_its_backup_and_the_old_one_notices() -> Result<(
     restored.run(&["sync"]).await?.ending(0)?.saying("asked again")?;
     // Bob has never written to Alice, so she gets no resend request that he does not see.
     restored.run(&["inbox"]).await?.ending(1)?.saying("could not be decrypted")?;
-    alice.shows("no messages").await?;
+    alice.shows("").await?;
     restored.shows("alice: to the old prekeys").await?;
 
     bob.run(&["sync"]).await?.ending(1)?.saying("oncekey device recover")?;
@@ -300,7 +304,7 @@ async fn a_second_device_is_written_to_once_the_first_has_signed_for_it() -> Res
     phone.good(&["remove", "2"]).await?;
     alice.run(&["send", "bob", "only the phone"]).await?.ending(0)?.saying("removed device 2")?;
     phone.shows("alice: only the phone").await?;
-    laptop.shows("no messages").await?;
+    laptop.shows("").await?;
     laptop.run(&["status"]).await?.ending(0)?.saying("not registered")?;
     cluster.finish().await
 }
@@ -376,14 +380,14 @@ async fn a_user_who_lost_the_account_key_starts_over_when_the_operator_allows_it
     let said = carol.run(&["inbox"]).await?.ending(4)?.saying("mia has new keys")?;
     ensure!(!said.out.contains("it is me"), "{}", said.out);
     carol.run(&["send", "mia", "is it you?"]).await?.ending(4)?;
-    phone.shows("no messages").await?;
+    phone.shows("").await?;
 
     let hers = phone.json(&["safety-number", "carol"]).await?;
     ensure!(hers["digits"] != before["digits"], "{hers} and {before}");
     carol.run(&["trust"]).await?.saying(hers["digits"].as_str().context("digits")?)?;
     carol.run(&["trust", "accept", "7"]).await?.ending(1)?.saying("no event 7")?;
     carol.good(&["trust", "reject", &carol.last_event().await?]).await?;
-    carol.shows("no messages").await?;
+    carol.shows("").await?;
     let numbers = carol.json(&["safety-number", "mia"]).await?;
     ensure!(numbers["digits"] == before["digits"], "{numbers} and {before}");
     let offered = numbers["offered_digits"].as_str().context("no number is offered")?;

@@ -24,14 +24,18 @@ impl World {
         id
     }
 
-    /// Sends a new message, and returns its id and for whom it waits.
-    pub(crate) async fn send(&mut self, from: Id, to: &[User]) -> (String, Vec<UnsentRecipient>) {
-        let id = self.compose(from, to);
-        let body = self.ledger.messages[&id].body.clone();
+    pub(crate) fn note_writing(&mut self, from: Id, to: &[User]) {
         for peer in to {
             self.note_naming(from, peer);
             self.ledger.relation_mut(self.user(from), peer).withheld_keys.clear();
         }
+    }
+
+    /// Sends a new message, and returns its id and for whom it waits.
+    pub(crate) async fn send(&mut self, from: Id, to: &[User]) -> (String, Vec<UnsentRecipient>) {
+        let id = self.compose(from, to);
+        let body = self.ledger.messages[&id].body.clone();
+        self.note_writing(from, to);
         let send = async |messenger: &Messenger| messenger.send(&id, to, &body).await;
         let Some(unsent) = self.insist(from, &format!("sends {id} to {to:?}"), send).await else {
             return (id, Vec::new());
@@ -132,6 +136,12 @@ impl World {
     /// Shows and acknowledges what the inbox has.
     pub(crate) async fn read(&mut self, id: Id) -> Option<()> {
         let items = self.messenger(id).inbox().await.unwrap();
+        if let [.., before, last] = &items[..]
+            && !matches!(last, Item::TrustEvent(_))
+        {
+            let rest = self.messenger(id).inbox_after(before).await.unwrap();
+            assert_eq!(rest[0].to_string(), last.to_string());
+        }
         for item in &items {
             println!("  {} shows: {item}", self.name(id));
             self.check_item(id, item);

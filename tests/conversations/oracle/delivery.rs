@@ -45,6 +45,17 @@ impl World {
                     .is_some_and(|from| from.user() == UNKNOWN_SENDER.as_bytes());
                 screen.from_unknown_sender += usize::from(is_unknown);
             }
+            Item::Delivered(report) => {
+                screen.delivered.push(report.clone());
+                let sent_to = self.ledger.sent_to.get(&report.id);
+                if !sent_to.is_some_and(|users| users.contains(report.user.as_str())) {
+                    self.violation(
+                        id,
+                        &format!("reports a delivery that cannot have happened: {}", report.id),
+                    );
+                }
+            }
+            Item::SilentDevice(report) => screen.silent_devices.push(report.device.clone()),
             Item::Undelivered(report) => screen.undelivered.push(report.clone()),
             Item::TrustEvent(event) => screen.events.push(event.clone()),
         }
@@ -77,6 +88,25 @@ impl World {
         expected.filter(|(message, to)| self.is_missing(message, *to)).collect()
     }
 
+    /// In the end, a sender has learned the outcome for each recipient.
+    pub(crate) fn check_outcomes(&self, id: Id) {
+        let install = &self.installs[id];
+        for message in &install.memory.written {
+            let delivered = install.screen.delivered.iter().filter(|report| report.id == *message);
+            let undelivered =
+                install.screen.undelivered.iter().filter(|report| report.id == *message);
+            let mut known = BTreeSet::from([install.user]);
+            known.extend(delivered.map(|report| report.user.as_str()));
+            known.extend(undelivered.map(|report| report.to.user.as_str()));
+            if !self.ledger.messages[message].to.iter().all(|user| known.contains(user)) {
+                self.violation(
+                    id,
+                    &format!("never learns what has become of a message: {message}"),
+                );
+            }
+        }
+    }
+
     fn is_missing(&self, message: &str, to: Id) -> bool {
         let sender = &self.installs[self.ledger.messages[message].from];
         let recipient = &self.installs[to];
@@ -93,6 +123,9 @@ impl World {
         let is_reported = reports.iter().any(|report| {
             report.to.device.is_none_or(|device| device == recipient.address.device())
         });
+        let is_reported = is_reported
+            || sender.screen.silent_devices.contains(&recipient.address)
+            || relation.has_refused;
         // The inbox withdraws a message whose sender was rejected after its receipt.
         let reverse = self.ledger.relation(recipient.user, sender.user);
         let may_be_withdrawn = reverse.has_refused || reverse.has_accepted_false_keys;

@@ -20,6 +20,19 @@ impl World {
         let posted = readers.next().expect("some device can open the envelope");
         assert!(readers.next().is_none(), "two devices can open the envelope");
         assert_eq!(self.installs[posted.to].address, envelope.to);
+        if let Some(message) = &envelope.message_id {
+            self.ledger
+                .sent_to
+                .entry(message.clone())
+                .or_default()
+                .insert(self.installs[posted.to].user);
+            if self.installs[from].memory.withdrawn.contains(message) {
+                self.violation(
+                    from,
+                    &format!("sends a message that is cancelled or has expired: {message}"),
+                );
+            }
+        }
         if self.installs[from].is_honest() {
             self.check_packet(&posted);
         }

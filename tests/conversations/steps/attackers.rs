@@ -236,6 +236,7 @@ async fn forge(world: &mut World, from: Id, to: Id, forgery: Forgery) -> Option<
                 sync: None,
                 sent_at: transmission.sent_at,
                 acks: Acks::default(),
+                expires_at: None,
             };
             let mut ciphertext =
                 forger::begin_session(&world.installs[from].keys, bundle, &payload, world.now())?;

@@ -5,6 +5,7 @@
 
 mod attackers;
 mod clocks;
+mod delivery;
 mod prekeys;
 mod surroundings;
 mod users;
@@ -61,6 +62,9 @@ const OPTIONAL: &[Kind] = kinds![
     users::save_or_restore: 2,
     prekeys::rotate_signed_prekey: 1,
     prekeys::drain_pool: 2,
+    delivery::cancel: 2,
+    delivery::let_expire: 2,
+    delivery::leave_device_off: 2,
     surroundings::outage: 3,
     surroundings::servers_hang: 2,
     surroundings::slow_link: 2,

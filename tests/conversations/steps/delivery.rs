@@ -1,0 +1,102 @@
+//! Messages that are withdrawn, and devices that are switched off.
+
+use oncekey_client::{Cancellation, Messenger};
+
+use crate::{
+    clock::{DAY, HOUR, MINUTE},
+    ledger::{Id, Posted},
+    packet::Body,
+    world::World,
+};
+
+pub(super) async fn cancel(world: &mut World, id: Id, other: Id) {
+    let (message, _) = world.send(id, &[world.user(other)]).await;
+    if !world.installs[id].memory.written.remove(&message) {
+        return;
+    }
+    if world.chance(0.5) {
+        world.post(id).await;
+    }
+    let cancel = async |messenger: &Messenger| messenger.cancel(&message).await;
+    let Some(outcome) = world.insist(id, &format!("cancels {message}"), cancel).await else {
+        return;
+    };
+    if outcome == Cancellation::NeverSent && world.ledger.sent_to.contains_key(&message) {
+        world.violation(id, "denies that it has sent a cancelled message");
+    }
+    let deliveries = world.messenger(id).unconfirmed_deliveries(&message).await.unwrap();
+    if deliveries.iter().any(|delivery| delivery.reason.is_none()) {
+        world.violation(id, "still waits for a receipt of a cancelled message");
+    }
+    world.installs[id].memory.withdrawn.insert(message);
+    world.talk(id, other).await;
+}
+
+/// A message outlives its lifetime in the outbox or in the mailbox.
+pub(super) async fn let_expire(world: &mut World, id: Id, other: Id) {
+    let to = [world.user(other)];
+    let message = world.compose(id, &to);
+    let body = world.ledger.messages[&message].body.clone();
+    world.note_writing(id, &to);
+    let send = async |messenger: &Messenger| {
+        messenger.send_with_lifetime(&message, &to, &body, 5 * MINUTE).await
+    };
+    if world.insist(id, &format!("sends {message} with a lifetime"), send).await.is_none() {
+        return;
+    }
+    world.installs[id].memory.written.insert(message.clone());
+    if world.chance(0.5) {
+        world.post(id).await;
+    }
+    world.pass(HOUR).await;
+    world.installs[id].memory.withdrawn.insert(message.clone());
+    let knows_the_time = world.sync(other).await.is_some();
+    world.talk(id, other).await;
+    if knows_the_time && world.installs[other].screen.messages.contains(&message) {
+        world.violation(other, "shows a message that has expired");
+    }
+}
+
+/// A device is off for weeks, while another one writes to it.
+pub(super) async fn leave_device_off(world: &mut World, id: Id, other: Id) {
+    world.ledger.may_give_up = true;
+    for _ in 0..4 {
+        world.send(id, &[world.user(other)]).await;
+    }
+    // An interrupted loop would leave first transmissions, or envelopes of the other device, for later.
+    let interruptions = std::mem::take(&mut world.faults.interruptions);
+    while world.turn(id).await.is_some_and(|envelopes| envelopes > 0) {}
+    let first = world.ledger.envelopes.len();
+    let pauses = [2 * HOUR, 2 * DAY, 9 * DAY, 20 * DAY];
+    let reports_before = reports_about(world, id, other);
+    for pause in pauses {
+        world.pass(pause).await;
+        world.sync(id).await;
+        world.post(id).await;
+        world.read(id).await;
+    }
+    world.faults.interruptions = interruptions;
+
+    // What was lost earlier may be sent again once, so only further copies count.
+    let mut messages = Vec::from_iter(world.ledger.envelopes[first..].iter().filter_map(
+        |Posted { to, packet, .. }| match &packet.body {
+            Body::Message { transmission, .. } if *to == other => Some(transmission.id),
+            _ => None,
+        },
+    ));
+    let envelopes = messages.len();
+    messages.sort_unstable();
+    messages.dedup();
+    if envelopes - messages.len() > pauses.len() {
+        world.violation(id, "sends copies of each message to a silent device");
+    }
+    if reports_about(world, id, other) > reports_before + 1 {
+        world.violation(id, "reports a silent device more than once");
+    }
+    world.talk(id, other).await;
+}
+
+fn reports_about(world: &World, id: Id, silent: Id) -> usize {
+    let reports = world.installs[id].screen.silent_devices.iter();
+    reports.filter(|device| **device == world.installs[silent].address).count()
+}
