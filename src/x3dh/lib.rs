@@ -83,6 +83,7 @@ extern crate alloc;
 extern crate std;
 
 mod address;
+pub mod aead;
 pub mod bundle;
 #[cfg(feature = "conformance")]
 pub mod conformance;

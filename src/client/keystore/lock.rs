@@ -11,9 +11,9 @@
 //! computed.
 
 use argon2::{Algorithm, Argon2, Params, Version};
-use chacha20poly1305::{AeadInOut as _, KeyInit as _, XChaCha20Poly1305};
 use getrandom::SysRng;
 use oncekey_types::limits;
+use oncekey_x3dh::aead;
 use rand_core::{Rng as _, UnwrapErr};
 use zeroize::{ZeroizeOnDrop, Zeroizing};
 
@@ -99,8 +99,6 @@ const KIND_PASSPHRASE: u8 = 1;
 const KIND_KEY: u8 = 2;
 
 const SALT_BYTES: usize = 16;
-const NONCE_BYTES: usize = 24;
-const TAG_BYTES: usize = 16;
 const HEAD_BYTES: usize = 1 + 3 * 4 + SALT_BYTES;
 
 /// What one guess of a passphrase costs.
@@ -183,27 +181,13 @@ fn key_encryption_key(
 
 /// Encrypts `secret` under a random nonce, and returns `head ‖ nonce ‖ ciphertext`.
 pub(super) fn encrypt(key: &StoreKey, aad: &[u8], head: &[u8], secret: &[u8]) -> Option<Vec<u8>> {
-    let nonce = random::<NONCE_BYTES>();
-    let start = head.len() + NONCE_BYTES;
-    // Sized up front: a buffer that grew would leave copies of the secret behind.
-    let mut sealed = Vec::with_capacity(start + secret.len() + TAG_BYTES);
-    sealed.extend_from_slice(head);
-    sealed.extend_from_slice(&nonce);
-    sealed.extend_from_slice(secret);
-    let tag = XChaCha20Poly1305::new((&*key.0).into())
-        .encrypt_inout_detached(&nonce.into(), aad, (&mut sealed[start..]).into())
-        .ok()?;
-    sealed.extend_from_slice(&tag);
-    Some(sealed)
+    let sealed = aead::seal(&key.0, &random(), aad, secret)?;
+    Some([head, &sealed].concat())
 }
 
 /// The secret in `nonce ‖ ciphertext`.
 pub(super) fn decrypt(key: &StoreKey, aad: &[u8], sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-    let (nonce, sealed) = sealed.split_first_chunk::<NONCE_BYTES>()?;
-    let mut secret = Zeroizing::new(sealed.to_vec());
-    let cipher = XChaCha20Poly1305::new((&*key.0).into());
-    cipher.decrypt_in_place(&(*nonce).into(), aad, &mut *secret).ok()?;
-    Some(secret)
+    aead::open(&key.0, aad, sealed)
 }
 
 fn random<const N: usize>() -> [u8; N] {

@@ -2,15 +2,12 @@
 
 use alloc::vec::Vec;
 
-use chacha20poly1305::{
-    AeadInOut, KeyInit, XChaCha20Poly1305,
-    aead::{Aead, Payload},
-};
 use rand_core::CryptoRng;
 use zeroize::Zeroizing;
 
 use super::chain::Key;
 use crate::{
+    aead::{self, NONCE_BYTES},
     encode::{Reader, Writer},
     keys::DhPublic,
     schedule::TAG_BYTES,
@@ -19,7 +16,6 @@ use crate::{
 /// Stable, never reuse.
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 1 + 32 + 4 + 4;
-const NONCE_BYTES: usize = 24;
 
 /// How many bytes a message is longer than its plaintext.
 pub const OVERHEAD_BYTES: usize = HEADER_BYTES + NONCE_BYTES + TAG_BYTES;
@@ -53,21 +49,19 @@ impl Header {
     ) -> Vec<u8> {
         let mut nonce = [0; NONCE_BYTES];
         rng.fill_bytes(&mut nonce);
-        let payload = Payload { msg: plaintext, aad: &self.associated_data(transcript) };
         #[expect(clippy::expect_used, reason = "the cipher refuses only more than 256 GiB")]
-        let ciphertext = XChaCha20Poly1305::new((&**key).into())
-            .encrypt(&nonce.into(), payload)
+        let sealed = aead::seal(key, &nonce, &self.associated_data(transcript), plaintext)
             .expect("a plaintext of less than 256 GiB");
         let writer = Writer::with_capacity(OVERHEAD_BYTES + plaintext.len());
-        self.write(writer).raw(&nonce).raw(&ciphertext).finish()
+        self.write(writer).raw(&sealed).finish()
     }
 }
 
 /// A well-formed message. Nothing in it is authentic before it is opened.
 pub(super) struct Message<'a> {
     pub(super) header: Header,
-    nonce: [u8; NONCE_BYTES],
-    ciphertext: &'a [u8],
+    /// The nonce and the ciphertext.
+    sealed: &'a [u8],
 }
 
 impl<'a> Message<'a> {
@@ -81,17 +75,11 @@ impl<'a> Message<'a> {
             previous: reader.u32().ok()?,
             number: reader.u32().ok()?,
         };
-        let nonce = reader.array().ok()?;
-        Some(Self { header, nonce, ciphertext: reader.take(reader.remaining()).ok()? })
+        Some(Self { header, sealed: reader.take(reader.remaining()).ok()? })
     }
 
     /// Returns the plaintext if the message is authentic.
     pub(super) fn open(&self, key: &Key, transcript: &[u8; 32]) -> Option<Zeroizing<Vec<u8>>> {
-        let mut buffer = Zeroizing::new(self.ciphertext.to_vec());
-        let associated_data = self.header.associated_data(transcript);
-        XChaCha20Poly1305::new((&**key).into())
-            .decrypt_in_place(&self.nonce.into(), &associated_data, &mut *buffer)
-            .ok()?;
-        Some(buffer)
+        aead::open(key, &self.header.associated_data(transcript), self.sealed)
     }
 }
