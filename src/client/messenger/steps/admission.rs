@@ -292,7 +292,7 @@ impl Step<'_> {
         Ok(Processed {
             received,
             failure: failure.filter(|_| received == Received::ResendRequested),
-            prekeys_left: prekeys_left.filter(|_| received == Received::Decrypted),
+            prekeys_left,
         })
     }
 }
