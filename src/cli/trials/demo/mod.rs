@@ -112,9 +112,9 @@ async fn play(arguments: &Arguments) -> Result<Tally> {
     let ((), third) = try_join!(split(&cluster, &people, &mut tally), exhaust(Round::Kill))?;
 
     clock.say("reading the messages, repeating fetches in another region, trying false keys");
-    let keys = async {
-        check_keys(&[first, second, third, exhaust(Round::Split).await?], &mut tally).await
-    };
+    // Reading makes a Bob refill his pools, so all his keys are taken first.
+    let fetches = [first, second, third, exhaust(Round::Split).await?];
+    let keys = check_keys(&fetches, &mut tally);
     let false_keys = Box::pin(liar::refuses_false_keys(&cluster, &people.bob(Round::Healthy).user));
     let (read, (), are_false_keys_refused) = try_join!(people.read(), keys, false_keys)?;
     tally.all("first messages read once on each device", read, people.alices.len() * devices());
