@@ -145,6 +145,8 @@ async fn a_new_device_talks_while_its_first_sync_is_still_uploading() {
     let link = SlowLink::stalled(&world);
     let (bob, _folder) = open(&world, link.clone(), "bob/1").await;
     let talking = async {
+        // The sync has begun to register the device.
+        sleep(SECOND / 2).await;
         talk(&world, &alice, &bob).await;
         assert_eq!(pools(&bob).await, [15, 0]);
         link.carries_uploads.send_replace(true);
@@ -167,6 +169,24 @@ async fn a_new_device_talks_and_fills_its_pools_wherever_its_first_sync_was_drop
         let [x25519, kem] = pools(&bob).await;
         assert!(x25519 >= 81 && kem == 40, "{x25519} and {kem} after {round_trips} round trips");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn uploads_that_the_nearest_node_acknowledges_and_drops_reach_the_others() {
+    let world = World::new();
+    let regions = Regions::new(&world.server, Region::Eu);
+    for region in Region::ALL {
+        let server = world.server.clone();
+        regions.node(region).lie(Box::new(move |call, _| {
+            if region == Region::Eu && is_upload(call) {
+                server.roll_back();
+            }
+            server.back_up();
+        }));
+    }
+    let (bob, _folder) = open(&world, regions.transport(regions.nearest_first()), "bob/1").await;
+    bob.sync().await.unwrap();
+    assert_eq!(pools(&bob).await, FULL);
 }
 
 #[tokio::test(start_paused = true)]
