@@ -396,3 +396,24 @@ async fn a_user_who_lost_the_account_key_starts_over_when_the_operator_allows_it
     phone.shows("carol: is it you?").await?;
     cluster.finish().await
 }
+
+#[tokio::test]
+async fn a_user_logs_out_is_forgotten_and_resets_the_account_key_at_an_open_cluster() -> Result<()>
+{
+    let cluster = small().start().await?;
+    let homes = tempfile::tempdir()?;
+    let alice = Terminal::published(&cluster, homes.path().join("alice"), "alice").await?;
+    let bob = Terminal::published(&cluster, homes.path().join("bob"), "bob").await?;
+    bob.good(&["send", "alice", "bye"]).await?;
+    bob.good(&["log-out"]).await?;
+    alice.shows("bob: bye").await?;
+    alice.run(&["contacts"]).await?.ending(0)?.saying("bob is confirmed")?;
+    alice.good(&["forget", "bob"]).await?;
+    alice.run(&["contacts"]).await?.ending(0)?.saying("no contacts")?;
+
+    bob.good(&["new", "--user", "bob", "--device", "2"]).await?;
+    bob.good(&["reset-account-key"]).await?;
+    alice.good(&["send", "bob", "welcome back"]).await?;
+    bob.shows("alice: welcome back").await?;
+    cluster.finish().await
+}

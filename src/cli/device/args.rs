@@ -121,6 +121,13 @@ Levels:
         /// The other user.
         user: String,
     },
+    /// List your contacts, also the blocked ones.
+    Contacts,
+    /// Erase a user's name, keys and waiting messages from this device. A block stays.
+    Forget {
+        /// The other user.
+        user: String,
+    },
     /// Stop all messages to and from a user. This also makes your contact codes invalid.
     Block {
         /// The other user.
@@ -197,6 +204,11 @@ A second device of Carol's, at a third terminal:
     /// The token must have the scope oncekey:start-over. Your other devices may object for some days;
     /// then repeat the command. Every contact is asked whether to trust the new key.
     ResetAccountKey,
+    /// Take this device off the servers, and erase its keys, contacts and unread messages.
+    ///
+    /// On your first device, this also erases the account key. Make a backup before, or your next
+    /// device has to reset that key.
+    LogOut,
     /// Make a home usable again that is an old copy: discard its prekeys and sessions.
     Recover,
     /// Write a backup of the device's identity and contacts, encrypted with its own passphrase.

@@ -3,22 +3,29 @@
 use anyhow::Result;
 use oncekey_cli::progress::busy;
 use oncekey_client::{
-    ContactCode, Messenger, SafetyNumber,
+    ContactCode, ContactInfo, Messenger, SafetyNumber,
     qr::{self, Background},
 };
 use oncekey_types::ByteString;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::text::{Output, level};
 
 pub(super) async fn show(chat: &Messenger, user: &str, output: Output) -> Result<()> {
-    let contact = chat.contact(user).await?;
+    let (line, json) = describe(&chat.contact(user).await?);
+    output.show(line, &json)
+}
+
+pub(super) async fn list(chat: &Messenger, output: Output) -> Result<()> {
+    output.list("contacts", chat.contacts().await?.iter().map(describe))
+}
+
+fn describe(contact: &ContactInfo) -> (String, Value) {
+    let user = contact.user.as_str();
     let level = contact.verification.map(level);
     let blocked = if contact.is_blocked { " and blocked" } else { "" };
-    output.show(
-        format_args!("{user} is {}{blocked}", level.unwrap_or("unknown")),
-        &json!({ "user": user, "verification": level, "blocked": contact.is_blocked }),
-    )
+    let line = format!("{} is {}{blocked}", user.escape_debug(), level.unwrap_or("unknown"));
+    (line, json!({ "user": user, "verification": level, "blocked": contact.is_blocked }))
 }
 
 pub(super) async fn code(chat: &Messenger, qr: bool, output: Output) -> Result<()> {

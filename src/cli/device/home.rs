@@ -109,6 +109,11 @@ impl<'a> Home<'a> {
         Ok(chat)
     }
 
+    /// Makes the home of a device that has logged out free for a new one.
+    pub(super) fn vacate(&self) -> Result<()> {
+        fs::remove_file(self.folder.join(DEVICE)).with_context(|| self.name())
+    }
+
     pub(super) async fn open(&self) -> Result<Messenger> {
         let (address, nodes, config) = self.read()?;
         let opened =

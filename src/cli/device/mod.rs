@@ -52,16 +52,16 @@ async fn perform(home: &Home<'_>, arguments: &Arguments) -> Result<()> {
     let (chat, mailbox) = (home.open().await?, Mailbox(&arguments.mailbox));
     // What has arrived comes first: it may need old prekeys, or say that a device is removed.
     busy("reading the mailbox", mailbox.collect(&chat)).await?;
-    let done = act(&chat, action, output).await;
+    let done = act(home, &chat, action, output).await;
     // A command that has failed may have left receipts, or a message for some of its recipients.
     busy("emptying the outbox", mailbox.post(&chat)).await?;
-    if !matches!(action, Action::Trust { .. }) {
+    if !matches!(action, Action::Trust { .. } | Action::LogOut) {
         trust::warn_of_events(&chat).await?;
     }
     done
 }
 
-async fn act(chat: &Messenger, action: &Action, output: Output) -> Result<()> {
+async fn act(home: &Home<'_>, chat: &Messenger, action: &Action, output: Output) -> Result<()> {
     match action {
         Action::Sync => devices::sync(chat, output).await,
         Action::Send(send) => messages::send(chat, send, output).await,
@@ -73,6 +73,11 @@ async fn act(chat: &Messenger, action: &Action, output: Output) -> Result<()> {
             contacts::show(chat, user, output).await
         }
         Action::Contact { user } => contacts::show(chat, user, output).await,
+        Action::Contacts => contacts::list(chat, output).await,
+        Action::Forget { user } => {
+            chat.forget(user).await?;
+            output.done("the user is erased from this device")
+        }
         Action::Block { user } => {
             busy("rotating the access key", chat.block(user)).await?;
             output.done("the user is blocked, and your old contact codes no longer work")
@@ -105,6 +110,11 @@ async fn act(chat: &Messenger, action: &Action, output: Output) -> Result<()> {
             output.done(format_args!("device {device} is removed"))
         }
         Action::ResetAccountKey => devices::reset_account_key(chat, output).await,
+        Action::LogOut => {
+            busy("logging out", chat.log_out()).await?;
+            home.vacate()?;
+            output.done("this device has logged out, and its keys are erased")
+        }
         Action::Recover => {
             busy("publishing new keys", chat.recover()).await?;
             output.done("the device has new prekeys")

@@ -150,8 +150,12 @@ impl World {
     /// Shows the level of each contact.
     pub(crate) async fn show_contacts(&mut self, id: Id) {
         let user = self.user(id);
+        let contacts = self.messenger(id).contacts().await.unwrap();
         for peer in USERS.into_iter().filter(|peer| *peer != user) {
             let contact = self.messenger(id).contact(peer).await.unwrap();
+            if contact.verification.is_some() && !contacts.contains(&contact) {
+                self.violation(id, &format!("does not list a contact: {peer}"));
+            }
             self.check_contact(id, peer, &contact);
         }
     }

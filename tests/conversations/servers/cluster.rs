@@ -159,6 +159,16 @@ impl Servers {
         serde_json::from_slice::<Fetched>(response.body()).ok()?.bundles.pop()
     }
 
+    pub(crate) async fn erase(&self, user: &str) {
+        let request = hyper::Request::delete(path::user(&user.parse().unwrap()))
+            .header(HOST, ENDPOINTS[0])
+            .header(AUTHORIZATION, format!("Bearer {}", self.issuer.token("root", "oncekey:erase")))
+            .body(Vec::new().into());
+        let public = self.honest.lock().public;
+        let response = self.network.send(public, request.unwrap()).await;
+        assert!(response.status().is_success(), "{response:?}");
+    }
+
     pub(crate) async fn backup(&self) -> Vec<u8> {
         let path = path::backup_users(HashRange::ALL.end);
         self.operate(Method::GET, &path, Vec::new()).await.into_body().into()

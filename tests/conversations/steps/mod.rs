@@ -3,6 +3,7 @@
 //! Each run has only a few of the optional kinds, so that they meet each other often. And some of them excuse a lost message
 //! or false keys, so they would hide bugs if they were in every run.
 
+mod accounts;
 mod attackers;
 mod clocks;
 mod delivery;
@@ -65,6 +66,10 @@ const OPTIONAL: &[Kind] = kinds![
     delivery::cancel: 2,
     delivery::let_expire: 2,
     delivery::leave_device_off: 2,
+    accounts::forget: 2,
+    accounts::log_out: 2,
+    accounts::erase: 1,
+    accounts::idle: 1,
     surroundings::outage: 3,
     surroundings::servers_hang: 2,
     surroundings::slow_link: 2,

@@ -58,7 +58,7 @@ async fn a_device_continues_from_the_pinned_list_not_from_an_older_one() {
     let (one, _two) = (bob.device(1).await, bob.device(2).await);
     let shown = world.server.list("bob");
     let removed = one.remove_device(DeviceId(2)).await.unwrap().unwrap();
-    one.resolve(&only_change(&one), TrustDecision::Accept).unwrap();
+    assert_eq!(one.pending_trust_changes().unwrap(), []);
     // The server wants device 2 back: it shows the list that had it.
     world.server.show_list(shown);
     let error = one.add_device(world.device("bob", 3).listed()).await.unwrap_err();

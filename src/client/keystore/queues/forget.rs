@@ -58,9 +58,12 @@ impl Tx<'_> {
         tombstone
             .messages
             .extend(self.0.rows(&sql, [user.as_str()], |row| Ok(MessageId(row.get(0)?)))?);
-        let sql = format!("SELECT device, sent_ms {read} LIMIT -1 OFFSET {MESSAGES_KEPT_MAX}");
+        // A date from a clock that was ahead must not cover messages that are yet to come.
+        let sql = format!(
+            "SELECT device, min(sent_ms, arrived_ms) AS until_ms {read} LIMIT -1 OFFSET {MESSAGES_KEPT_MAX}"
+        );
         self.0.rows(&sql, [user.as_str()], |row| {
-            tombstone.note_read_until(DeviceId(row.get("device")?), time(row, "sent_ms")?);
+            tombstone.note_read_until(DeviceId(row.get("device")?), time(row, "until_ms")?);
             Ok(())
         })?;
         tombstone::put(self.0, &tombstone)

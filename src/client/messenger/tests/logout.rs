@@ -1,7 +1,9 @@
 //! A device ends itself.
 
-use super::world::{DAY, HOUR, World, files_contain, read, restore_backup, unlock, unsent};
-use crate::{Error, Reason};
+use super::world::{
+    DAY, HOUR, World, files_contain, last_event, read, restore_backup, unlock, unsent,
+};
+use crate::{Error, Reason, TrustDecision};
 
 #[tokio::test]
 async fn after_a_logout_its_last_message_is_read_and_nobody_writes_to_it_or_is_warned_again() {
@@ -85,4 +87,22 @@ async fn messages_wait_for_a_user_whose_only_device_has_logged_out_until_its_bac
     assert!(alice.trust_events().await.unwrap().is_empty());
     world.settle(&[&alice, &bob]).await;
     assert_eq!(read(&bob).await, ["alice: there?"]);
+}
+
+#[tokio::test]
+async fn a_user_who_has_logged_out_without_a_backup_resets_the_account_key_at_once() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    bob.log_out().await.unwrap();
+    world.settle(&[&bob, &alice]).await;
+
+    let bob = world.restart(bob).await;
+    assert!(matches!(bob.sync().await, Err(Error::NotPaired)));
+    world.server.approve_new_account_keys(true);
+    assert_eq!(bob.reset_account_key().await.unwrap(), None);
+    assert_eq!(world.write(&bob, "alice", "back").await, []);
+    world.settle(&[&bob, &alice]).await;
+    alice.resolve(&last_event(&alice).await, TrustDecision::Accept).await.unwrap();
+    assert_eq!(read(&alice).await, ["bob: back"]);
+    world.exchange(&alice, &bob).await;
 }

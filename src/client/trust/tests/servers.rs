@@ -309,7 +309,7 @@ fn unknown_user() {
     let mut alice = Scene::confirmed(&bob);
     alice.fail(LookupFailure::UnknownUser);
     assert_eq!(alice.check(&bob.peer(1)), Err(Reason::NoDevices));
-    assert_eq!(alice.gate().check_device(&bob.peer(1), Traffic::Control), Err(Reason::NoKeys));
+    assert_eq!(alice.gate().check_device(&bob.peer(1), Traffic::Control), Err(Reason::NoDevices));
     let mut alice = Scene::named("bob");
     alice.fail(LookupFailure::UnknownUser);
     assert_eq!(alice.gate().check_user(Traffic::Payload), Err(Reason::UnknownUser));

@@ -215,7 +215,8 @@ async fn a_bad_device_list_changes_nothing() {
     for (name, key) in bad_ed25519_keys() {
         cases.push(case(name, with(&good, "/account_key", key), "invalid_key"));
     }
-    let mut other = Device::new("bob", 1);
+    // This node has no authentication, so a registered device could reset the account key.
+    let mut other = Device::new("bob", 2);
     other.account = AccountKeyPair::from_seed(&[5; 32]);
     let of_other = other.first_device_list();
     let by_other = with(&good, "/account_key", of_other.0["account_key"].clone());
