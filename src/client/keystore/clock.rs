@@ -78,6 +78,12 @@ pub(super) fn save_probation(db: Db<'_>, state: &Clock) -> Result<(), KeyStoreEr
 
 pub(super) fn correct(db: Db<'_>, correction: Correction) -> Result<(), KeyStoreError> {
     let now = int(correction.now.0);
+    // A lifetime is a promise to the application, so it does not begin again with the new timestamp.
+    db.execute(
+        "UPDATE message SET lifetime_ms = max(0, created_ms + lifetime_ms - iif(created_ms > ?1, ?3, ?1))
+         WHERE lifetime_ms NOT NULL AND created_ms > ?2",
+        [now, int(correction.after.0), int(correction.highest.0)],
+    )?;
     for (table, column) in STAMPS {
         let sql = format!("UPDATE {table} SET {column} = ?1 WHERE {column} > ?2");
         db.execute(&sql, [now, int(correction.after.0)])?;

@@ -76,6 +76,8 @@ pub(crate) struct Reading {
 pub(crate) struct Correction {
     pub(crate) after: TimestampMs,
     pub(crate) now: TimestampMs,
+    /// How far a clock that was ahead had come.
+    pub(crate) highest: TimestampMs,
 }
 
 /// Turns readings into a [`Time`]. An older copy of this state is safe to use: it only confirms less.
@@ -128,7 +130,7 @@ impl Clock {
         let before = self.now;
         self.estimate(device);
         if is_far_before(self.now, before) {
-            self.correct_after(self.now);
+            self.correct(Correction { after: self.now, now: self.now, highest: before });
             self.may_be_behind = true;
         }
         self.may_be_behind |= servers.is_some_and(|servers| is_far_before(device, servers));
@@ -166,7 +168,8 @@ impl Clock {
 
     fn note_agreement(&mut self) {
         if self.may_be_behind {
-            self.correct_after(self.reliable_until.min(self.now));
+            let after = self.reliable_until.min(self.now);
+            self.correct(Correction { after, now: self.now, highest: self.now });
         }
         self.may_be_behind = false;
         self.reliable_until = self.now;
@@ -193,9 +196,11 @@ impl Clock {
         self.running_time = Duration::ZERO;
     }
 
-    fn correct_after(&mut self, time: TimestampMs) {
-        let after = self.correction.map_or(time, |pending| pending.after.min(time));
-        self.correction = Some(Correction { after, now: self.now });
+    fn correct(&mut self, new: Correction) {
+        let pending = self.correction.get_or_insert(new);
+        pending.after = pending.after.min(new.after);
+        pending.now = new.now;
+        pending.highest = pending.highest.max(new.highest);
     }
 }
 

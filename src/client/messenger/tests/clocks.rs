@@ -146,12 +146,14 @@ async fn a_key_that_is_skipped_under_a_wrong_clock_is_kept_as_long_as_any_other(
 #[tokio::test]
 async fn a_device_that_leaves_the_drawer_with_an_old_date_is_heard() {
     let world = World::new();
-    let (alice, bob) = world.conversation().await;
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
     let tablet = world.pair(&alice, "alice/2").await;
-    read(&bob).await;
     world.exchange(&tablet, &bob).await;
+    world.settle(&[&alice, &tablet, &bob]).await;
     world.pass(DAY);
-    world.exchange(&alice, &bob).await;
+    receive_all(&bob, &withhold(&world, &alice, &bob, "a day later").await).await;
+    assert_eq!(read(&bob).await, ["alice: a day later"]);
     sync_after(&world, &bob, 100 * DAY).await;
 
     let tablet = restart_with(&world, tablet, BEHIND).await;
@@ -232,6 +234,26 @@ async fn another_device_can_revise_a_decision_that_was_made_with_a_wrong_date() 
     let envelopes = withhold(&world, &phone, &bob, "unblocked").await;
     receive_all(&bob, &envelopes).await;
     assert!(read(&bob).await.contains(&"alice: unblocked".to_owned()));
+}
+
+#[tokio::test]
+async fn a_wrong_clock_neither_ends_nor_renews_a_lifetime() {
+    for offset_ms in [AHEAD, BEHIND] {
+        let world = World::new();
+        let (alice, bob) = world.conversation().await;
+        alice.send_with_lifetime("1", &["bob"], "before", DAY).await.unwrap();
+        let alice = restart_with(&world, alice, offset_ms).await;
+        alice.send_with_lifetime("2", &["bob"], "short", MINUTE).await.unwrap();
+        alice.send_with_lifetime("3", &["bob"], "long", DAY).await.unwrap();
+        alice.outbox().await.unwrap();
+        world.pass(HOUR);
+        alice.sync().await.unwrap();
+        let alice = world.restart(alice).await;
+        world.settle(&[&alice, &bob]).await;
+        let mut shown = read(&bob).await;
+        shown.sort();
+        assert_eq!(shown, ["alice: before", "alice: long"], "{offset_ms}");
+    }
 }
 
 #[tokio::test]

@@ -25,7 +25,6 @@ use super::Tls;
 use super::{
     Config, Connector, Endpoint, Measurements,
     budget::Budget,
-    dates::Dates,
     epochs::Epochs,
     link::{Link, Subject, UPLOAD_MIN_BYTES},
     nameless::NamelessPools,
@@ -67,7 +66,6 @@ struct Shared {
     breaker: CircuitBreaker,
     calls: AtomicUsize,
     epochs: Epochs,
-    dates: Dates,
 }
 
 impl Shared {
@@ -147,7 +145,6 @@ impl HttpTransport {
             nodes: Arc::default(),
             calls: AtomicUsize::default(),
             epochs: Epochs::default(),
-            dates: Dates::default(),
         };
         Self { config: Arc::new(config), shared: Arc::new(shared) }
     }
@@ -277,9 +274,7 @@ impl HttpTransport {
         // What the link has added to the attempt is not taken from the other nodes.
         budget.deadline += started.elapsed().saturating_sub(limit);
         let Reply { route, status, body } = reply?;
-        if let Some(date) = route.date {
-            self.shared.dates.note(endpoint, date);
-        }
+        self.shared.nodes.dates.note(endpoint, route.date);
         self.shared.epochs.check(self.config.operator.as_ref(), &route)?;
         Ok(Response {
             reply: decode_reply(status.as_u16(), &body)?,
@@ -325,7 +320,7 @@ impl Transport for HttpTransport {
     }
 
     fn server_time(&self) -> Option<TimestampMs> {
-        self.shared.dates.agreed(&self.config.endpoints)
+        self.shared.nodes.dates.agreed(&self.config.endpoints)
     }
 
     fn signed_epoch(&self) -> Option<SignedEpoch> {

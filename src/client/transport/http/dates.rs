@@ -19,7 +19,8 @@ struct Date {
 }
 
 impl Dates {
-    pub(super) fn note(&self, endpoint: &Endpoint, shown: TimestampMs) {
+    pub(super) fn note(&self, endpoint: &Endpoint, shown: Option<TimestampMs>) {
+        let Some(shown) = shown else { return };
         self.0.lock().insert(endpoint.to_string(), Date { shown, received: Instant::now() });
     }
 
@@ -44,12 +45,12 @@ mod tests {
     async fn the_date_of_one_node_confirms_nothing() {
         let nodes = ["a:1", "b:1", "c:1"].map(|node| node.parse::<Endpoint>().unwrap());
         let dates = Dates::default();
-        dates.note(&nodes[0], TimestampMs(9000));
+        dates.note(&nodes[0], Some(TimestampMs(9000)));
         assert_eq!(dates.agreed(&nodes), None);
         assert_eq!(dates.agreed(&nodes[..1]), Some(TimestampMs(9000)));
-        dates.note(&nodes[1], TimestampMs(1000));
+        dates.note(&nodes[1], Some(TimestampMs(1000)));
         assert_eq!(dates.agreed(&nodes), Some(TimestampMs(1000)));
-        dates.note(&nodes[2], TimestampMs(2000));
+        dates.note(&nodes[2], Some(TimestampMs(2000)));
         assert_eq!(dates.agreed(&nodes), Some(TimestampMs(2000)));
     }
 }

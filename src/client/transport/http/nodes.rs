@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 
-use super::{Endpoint, pool::ConnectionPool};
+use super::{Endpoint, dates::Dates, pool::ConnectionPool};
 use crate::{
     platform::{Instant, SystemTime, spawn, timeout_at},
     transport::AttemptFailure,
@@ -77,7 +77,10 @@ struct Measurement {
 
 /// What is known about each node, by the name of its endpoint.
 #[derive(Debug, Default)]
-pub(super) struct Nodes(Mutex<BTreeMap<String, Node>>);
+pub(super) struct Nodes {
+    by_name: Mutex<BTreeMap<String, Node>>,
+    pub(super) dates: Dates,
+}
 
 #[derive(Debug, Default)]
 struct Node {
@@ -191,8 +194,10 @@ impl Nodes {
             let mut fastest = Duration::MAX;
             for _ in 0..SAMPLES {
                 let sent = Instant::now();
-                if let Err(failure) = pool.check_health(&endpoint, limit).await {
-                    return nodes.note_silence(&endpoint, &failure);
+                match pool.check_health(&endpoint, limit).await {
+                    // Calls may go to only two nodes, and one of them could hold the time back.
+                    Ok(reply) => nodes.dates.note(&endpoint, reply.route.date),
+                    Err(failure) => return nodes.note_silence(&endpoint, &failure),
                 }
                 fastest = fastest.min(sent.elapsed());
                 nodes.note_reply(&endpoint);
@@ -218,7 +223,7 @@ impl Nodes {
             measured_until: by_wall(node.measured_until),
             silent_until: by_wall(node.silent_until),
         };
-        let nodes = self.0.lock();
+        let nodes = self.by_name.lock();
         let nodes = nodes.iter().map(|(name, node)| (name.clone(), measurement(node))).collect();
         Measurements { nodes, outage_at: None }
     }
@@ -240,7 +245,7 @@ impl Nodes {
     }
 
     fn with<T>(&self, endpoint: &Endpoint, change: impl FnOnce(&mut Node) -> T) -> T {
-        change(self.0.lock().entry(endpoint.to_string()).or_default())
+        change(self.by_name.lock().entry(endpoint.to_string()).or_default())
     }
 }
 

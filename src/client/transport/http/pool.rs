@@ -90,12 +90,12 @@ impl ConnectionPool {
         &self,
         endpoint: &Endpoint,
         limit: Duration,
-    ) -> Result<(), AttemptFailure> {
+    ) -> Result<Reply, AttemptFailure> {
         let uri = endpoint.uri(path::HEALTHZ).ok_or(AttemptFailure::Connect)?;
         let mut request = Request::new(Full::default());
         *request.uri_mut() = uri;
         let timer = self.link.timer(Subject::Other, limit);
-        timer.limit(self.send(endpoint, request)).await.flatten().map(drop)
+        timer.limit(self.send(endpoint, request)).await.flatten()
     }
 
     /// The body of a reply that is a stream of events.
