@@ -161,3 +161,32 @@ impl AsyncWrite for Opened {
         Pin::new(&mut self.0).poll_shutdown(cx)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use oncekey_raft::environment::Tcp;
+    use tokio::{
+        io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_witness_asks_its_proxy_and_reports_why_that_refuses() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxies = Matcher::builder().all(listener.local_addr().unwrap().to_string()).build();
+        let connector = Connector { network: Arc::new(Tcp), proxies: Some(Arc::new(proxies)) };
+        let client = Client::builder(TokioExecutor::new()).build::<_, Full<Bytes>>(connector);
+        let proxy = tokio::spawn(async move {
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            let mut line = String::new();
+            stream.read_line(&mut line).await.unwrap();
+            stream.write_all(b"HTTP/1.1 407 Sign in\r\n\r\n").await.unwrap();
+            line
+        });
+        let error = client.get(Uri::from_static("http://node.example/tile")).await.unwrap_err();
+        assert!(cause(&error).contains("proxy authorization required"), "{}", cause(&error));
+        assert_eq!(proxy.await.unwrap(), "CONNECT node.example:80 HTTP/1.1\r\n");
+    }
+}
