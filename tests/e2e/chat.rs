@@ -74,12 +74,15 @@ async fn three_terminals_chat_through_a_pairing_a_crash_a_failover_and_a_removal
     let mut alice = Terminal::start(&cluster, dir.path(), "alice/1", "bob")?;
     alice.types("hello").await?;
     phone.shows("alice: hello").await?;
+    alice.finds(|line| line.ends_with("was delivered to bob.")).await?;
 
     let mut laptop = Terminal::start(&cluster, dir.path(), "bob/2", "alice")?;
     let asked = laptop.finds(|line| line.contains("/add")).await?;
     phone.types(asked.split_once(": ").context("no code")?.1).await?;
     alice.shows("bob has added device 2.").await?;
     ensure!(alice.safety_number().await? == phone.safety_number().await?);
+    alice.types(&format!("/verify {}", phone.safety_number().await?)).await?;
+    alice.shows("You have verified bob.").await?;
 
     // The phone misses a text, and the leader dies before the laptop has a session.
     phone.child.kill().await?;
@@ -102,5 +105,9 @@ async fn three_terminals_chat_through_a_pairing_a_crash_a_failover_and_a_removal
     alice.shows("bob has removed device 2.").await?;
     alice.shows("A message was not read: the device is not on its user's list of devices.").await?;
     ensure!(!alice.shown.iter().any(|line| line.contains("money")), "{:#?}", alice.shown);
+
+    alice.types("/logout").await?;
+    alice.shows("You have logged out.").await?;
+    ensure!(timeout(LIMIT, alice.child.wait()).await??.success());
     cluster.finish().await
 }

@@ -2,7 +2,7 @@
 
 use std::{error::Error as _, fmt::Display};
 
-use oncekey_client::{Error, KeyStoreError};
+use oncekey_client::{self as client, Error, KeyStoreError};
 
 use crate::Reason;
 
@@ -50,10 +50,43 @@ pub enum OncekeyError {
     EventClosed { detail: String },
     /// The call needs a user's keys, and cannot have them for this `reason`.
     Keys { detail: String, reason: Reason },
+    /// This process was forked while a messenger was open, so it can use none. The parent is not affected.
+    Forked { detail: String },
+    /// The device has logged out. Empty its outbox and close it.
+    LoggedOut { detail: String },
+    /// No message was sent with this id, or it is so old that it has been forgotten.
+    UnknownMessage { detail: String },
+    /// The servers refuse requests because this device's clock is wrong. No message is lost meanwhile.
+    WrongDate { detail: String },
     /// The servers have not answered, so the call may or may not have taken effect. Repeat it later.
-    Unavailable { detail: String },
+    /// `network_error` has the cause, unless it is a timeout.
+    Unavailable { detail: String, network_error: Option<NetworkError> },
     /// The servers have refused the request, or contradict each other.
     Refused { detail: String },
+}
+
+/// What keeps this device from reaching a node.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
+pub enum NetworkError {
+    /// No trusted authority has signed the node's certificate. A firewall or a captive portal may have replaced it.
+    UnknownAuthority,
+    /// The certificate is for another host.
+    WrongHostName,
+    /// The certificate has expired or is not valid yet, by this device's clock.
+    CertificateExpired,
+    /// The TLS handshake has failed for another reason.
+    Tls,
+    /// Nothing listens on the port.
+    ConnectionRefused,
+    /// DNS does not know the host, or cannot be reached.
+    NameNotResolved,
+    /// A web page or a redirect has come in place of a response. The user may have to sign in to the network.
+    CaptivePortal,
+    /// The proxy cannot be reached, or does not connect to the node.
+    Proxy,
+    /// The operating system reports another error, such as a missing route.
+    Other,
 }
 
 #[cfg_attr(feature = "uniffi", uniffi::export)]
@@ -85,6 +118,7 @@ impl OncekeyError {
 impl From<Error> for OncekeyError {
     fn from(error: Error) -> Self {
         let detail = error.to_string();
+        let network_error = error.network_error().map(NetworkError::from);
         match error {
             Error::Store(error) => error.into(),
             Error::Name(_)
@@ -105,9 +139,15 @@ impl From<Error> for OncekeyError {
             Error::AccountMismatch => Self::AccountMismatch { detail },
             Error::SafetyNumberMismatch => Self::SafetyNumberMismatch { detail },
             Error::EventClosed => Self::EventClosed { detail },
+            Error::Forked => Self::Forked { detail },
+            Error::LoggedOut => Self::LoggedOut { detail },
+            Error::UnknownMessage => Self::UnknownMessage { detail },
+            Error::WrongDate => Self::WrongDate { detail },
             Error::Token(_) => Self::Token { detail },
             Error::Keys(reason) => Self::Keys { detail, reason: reason.into() },
-            error if error.is_retryable() => Self::Unavailable { detail },
+            Error::Servers { is_retryable: true, .. } => {
+                Self::Unavailable { detail, network_error }
+            }
             _ => Self::Refused { detail },
         }
     }
@@ -128,6 +168,22 @@ impl From<KeyStoreError> for OncekeyError {
             KeyStoreError::Stale | KeyStoreError::Backend(_) => Self::Store { detail },
             KeyStoreError::ShuttingDown => Self::closed(),
             _ => Self::Damaged { detail },
+        }
+    }
+}
+
+impl From<&client::NetworkError> for NetworkError {
+    fn from(error: &client::NetworkError) -> Self {
+        match error {
+            client::NetworkError::UnknownAuthority => Self::UnknownAuthority,
+            client::NetworkError::WrongHostName => Self::WrongHostName,
+            client::NetworkError::CertificateExpired => Self::CertificateExpired,
+            client::NetworkError::Tls(_) => Self::Tls,
+            client::NetworkError::ConnectionRefused => Self::ConnectionRefused,
+            client::NetworkError::NameNotResolved => Self::NameNotResolved,
+            client::NetworkError::CaptivePortal => Self::CaptivePortal,
+            client::NetworkError::Proxy(_) => Self::Proxy,
+            _ => Self::Other,
         }
     }
 }

@@ -18,6 +18,8 @@ pub struct Envelope {
     pub to: String,
     /// What that device gives to `receive`.
     pub bytes: Vec<u8>,
+    /// The id that was given to `send`. Absent for receipts and the like. Do not give it to the mailbox.
+    pub message_id: Option<String>,
     /// An opaque handle, valid until the messenger is closed.
     pub ticket: String,
 }
@@ -36,7 +38,7 @@ pub enum Received {
     },
     /// It could not be decrypted, and the outbox asks its sender to send it again.
     ResendRequested,
-    /// It will never be read, and is reported as unreadable unless it had no message or its sender is blocked.
+    /// It will never be read, and is reported as unreadable unless it had no message, has expired, or its sender is blocked.
     Refused {
         /// What is wrong with it.
         reason: Reason,
@@ -73,6 +75,18 @@ pub enum Content {
         sender: Option<String>,
         /// Why it was not read. If it could not be decrypted, it may still come.
         reason: Reason,
+    },
+    /// A message has arrived at the first of a recipient's devices. That does not mean that the user has read it.
+    Delivered {
+        /// The id that was given to `send`.
+        id: String,
+        /// The recipient.
+        user: String,
+    },
+    /// A device has sent no receipts for a week. This is reported once, not for each message.
+    SilentDevice {
+        /// Its address, such as `bob/2`.
+        device: String,
     },
     /// The messenger has given up sending a message to a user or to a device.
     Undelivered {
@@ -115,6 +129,29 @@ pub struct UnsentRecipient {
     pub reason: Reason,
 }
 
+/// A user, or one of its devices, from which no receipt for a message has come.
+#[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
+pub struct UnconfirmedDelivery {
+    /// A recipient, or the own user.
+    pub user: String,
+    /// Absent if it concerns all devices of the user.
+    pub device: Option<u32>,
+    /// Whether the outbox has returned an envelope for it.
+    pub is_sent: bool,
+    /// Why the message waits or was given up, if so.
+    pub reason: Option<Reason>,
+}
+
+/// What `cancel` has achieved.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
+pub enum Cancellation {
+    /// The outbox has never returned an envelope of the message, so nobody will see it.
+    NeverSent,
+    /// An envelope may have been carried already. It is not sent again.
+    MayArrive,
+}
+
 /// A device on a user's signed list.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
 pub struct DeviceInfo {
@@ -146,6 +183,7 @@ pub struct SessionInfo {
 }
 
 redacted!(Envelope, Item, Content, Message, UnsentRecipient { reason }, SessionInfo);
+redacted!(UnconfirmedDelivery { reason });
 
 impl Envelope {
     pub(crate) fn new(envelope: client::Envelope, tickets: &Tickets) -> Self {
@@ -153,6 +191,7 @@ impl Envelope {
             ticket: tickets.issue(Queue::Outbox, envelope.number()),
             to: envelope.to.to_string(),
             bytes: envelope.bytes,
+            message_id: envelope.message_id,
         }
     }
 }
@@ -175,6 +214,14 @@ impl Item {
                     issue(report.number()),
                     Content::Unreadable { sender, reason: report.reason.into() },
                 )
+            }
+            client::Item::Delivered(report) => {
+                let user = report.user.as_str().to_owned();
+                (issue(report.number()), Content::Delivered { id: report.id, user })
+            }
+            client::Item::SilentDevice(report) => {
+                let device = report.device.to_string();
+                (issue(report.number()), Content::SilentDevice { device })
             }
             client::Item::Undelivered(report) => (
                 issue(report.number()),
@@ -218,6 +265,26 @@ impl From<client::UnsentRecipient> for UnsentRecipient {
             user: recipient.user.as_str().to_owned(),
             device: recipient.device.map(|device| device.0),
             reason: recipient.reason.into(),
+        }
+    }
+}
+
+impl From<client::UnconfirmedDelivery> for UnconfirmedDelivery {
+    fn from(delivery: client::UnconfirmedDelivery) -> Self {
+        Self {
+            user: delivery.user.as_str().to_owned(),
+            device: delivery.device.map(|device| device.0),
+            is_sent: delivery.is_sent,
+            reason: delivery.reason.map(Into::into),
+        }
+    }
+}
+
+impl From<client::Cancellation> for Cancellation {
+    fn from(outcome: client::Cancellation) -> Self {
+        match outcome {
+            client::Cancellation::NeverSent => Self::NeverSent,
+            client::Cancellation::MayArrive => Self::MayArrive,
         }
     }
 }

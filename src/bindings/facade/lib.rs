@@ -7,11 +7,14 @@
 #![deny(missing_docs)]
 
 mod error;
+#[cfg(not(target_family = "wasm"))]
+mod fork;
 mod items;
 mod messenger;
 mod options;
 mod reason;
 mod redacted;
+mod settings;
 #[cfg(not(target_family = "wasm"))]
 mod threads;
 mod tickets;
@@ -20,13 +23,15 @@ mod tokens;
 mod trust;
 mod worker;
 
-pub use error::OncekeyError;
+pub use error::{NetworkError, OncekeyError};
 pub use items::{
-    Content, DeviceInfo, Envelope, Item, Message, Received, SessionInfo, UnsentRecipient,
+    Cancellation, Content, DeviceInfo, Envelope, Item, Message, Received, SessionInfo,
+    UnconfirmedDelivery, UnsentRecipient,
 };
 pub use messenger::Messenger;
 pub use options::{Options, Preset, StoreSecret};
 pub use reason::Reason;
+pub use settings::{Backoff, Lifetimes, NewDevices, PoolPlan};
 #[cfg(not(target_family = "wasm"))]
 pub use threads::close_all;
 pub use tokens::{TokenSource, Tokens};

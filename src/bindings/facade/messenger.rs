@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime};
 use oncekey_client as client;
 
 use crate::{
-    ContactInfo, Decision, DeviceInfo, Envelope, Item, OncekeyError, Options, Received,
-    SafetyNumbers, SessionInfo, StoreSecret, TrustEvent, UnsentRecipient, options::parse,
-    tickets::Queue, time::time, worker::Worker,
+    Cancellation, ContactInfo, Decision, DeviceInfo, Envelope, Item, OncekeyError, Options,
+    Received, SafetyNumbers, SessionInfo, StoreSecret, TrustEvent, UnconfirmedDelivery,
+    UnsentRecipient, options::parse, tickets::Queue, time::time, worker::Worker,
 };
 
 /// One device of a user, in conversation with all devices of other users and with its user's other devices.
@@ -93,7 +93,7 @@ impl Messenger {
     }
 
     /// Returns when the next `sync` is due: after the time that the last one has returned, or earlier if the servers
-    /// call for one, as when the prekeys run low.
+    /// call for one, or when an unsent message or a held envelope is due for another attempt.
     pub async fn wait_for_sync(&self, after: Duration) -> Result<(), OncekeyError> {
         self.worker
             .run(async move |own| {
@@ -103,6 +103,12 @@ impl Messenger {
             .await
     }
 
+    /// Replaces the signed prekey and the last-resort KEM prekey now, as `sync` does when they are due. Sessions go on.
+    /// It fails as `sync` does.
+    pub async fn rotate_signed_prekey(&self) -> Result<(), OncekeyError> {
+        self.worker.run(async |own| Ok(own.chat.rotate_signed_prekey().await?)).await
+    }
+
     /// Sends `body`, of up to 64 KiB, to all devices of about 400 users at most, and to the own other devices. Empty the
     /// outbox next.
     ///
@@ -110,19 +116,44 @@ impl Messenger {
     /// body it fails with `IdUsed`.
     ///
     /// Returns the recipients without an envelope; usually none. The messenger sends the message when it can, and reports
-    /// in the inbox if it gives up.
+    /// in the inbox when it has arrived, or if it gives up. After its `lifetime`, if it has one, it is neither sent nor shown.
+    /// The devices go by their own clocks, so allow a minute or more; the limit is 60 days.
     pub async fn send(
         &self,
         id: String,
         to: Vec<String>,
         body: Vec<u8>,
+        lifetime: Option<Duration>,
     ) -> Result<Vec<UnsentRecipient>, OncekeyError> {
-        self.worker.run(async move |own| Ok(all(own.chat.send(&id, &to, body).await?))).await
+        self.worker
+            .run(async move |own| {
+                let unsent = match lifetime {
+                    Some(lifetime) => own.chat.send_with_lifetime(&id, &to, body, lifetime).await?,
+                    None => own.chat.send(&id, &to, body).await?,
+                };
+                Ok(all(unsent))
+            })
+            .await
+    }
+
+    /// Stops sending a message, and erases its body. It cannot recall an envelope that was carried. It fails with
+    /// `UnknownMessage`.
+    pub async fn cancel(&self, id: String) -> Result<Cancellation, OncekeyError> {
+        self.worker.run(async move |own| Ok(own.chat.cancel(&id).await?.into())).await
+    }
+
+    /// The devices that have not confirmed a message; none when all have. It fails with `UnknownMessage`.
+    pub async fn unconfirmed_deliveries(
+        &self,
+        id: String,
+    ) -> Result<Vec<UnconfirmedDelivery>, OncekeyError> {
+        self.worker.run(async move |own| Ok(all(own.chat.unconfirmed_deliveries(&id).await?))).await
     }
 
     /// The envelopes to carry, the oldest first. Put each into the mailbox that it names, then call `mark_sent`.
     ///
-    /// Call it after every other call, since receipts travel in envelopes, too. Do not keep the result for later: each
+    /// It returns one page, so call it until it is empty.
+    /// Do that after every other call, since receipts travel in envelopes, too. Do not keep the result for later: each
     /// call leaves out the devices that are no longer trusted.
     pub async fn outbox(&self) -> Result<Vec<Envelope>, OncekeyError> {
         self.worker
@@ -150,11 +181,27 @@ impl Messenger {
     }
 
     /// What there is to show: first the trust events, then the rest as it has arrived. Store or show each item, then call
-    /// `acknowledge`. It asks no server.
+    /// `acknowledge`. It returns one page, so call it until it is empty. It asks no server.
     pub async fn inbox(&self) -> Result<Vec<Item>, OncekeyError> {
         self.worker
             .run(async |own| {
                 let items = own.chat.inbox().await?.into_iter();
+                Ok(items.map(|item| Item::new(item, &own.tickets)).collect())
+            })
+            .await
+    }
+
+    /// The page of the inbox that follows the item `last`, for a reader that acknowledges nothing, such as a notification
+    /// extension.
+    pub async fn inbox_after(&self, last: Item) -> Result<Vec<Item>, OncekeyError> {
+        self.worker
+            .run(async move |own| {
+                // The first page has all trust events, and the numbered items follow them.
+                let number = match own.tickets.event(&last.ticket) {
+                    Ok(_) => 0,
+                    Err(_) => own.tickets.number(Queue::Inbox, &last.ticket)?,
+                };
+                let items = own.chat.inbox_after_number(number).await?.into_iter();
                 Ok(items.map(|item| Item::new(item, &own.tickets)).collect())
             })
             .await
@@ -204,6 +251,17 @@ impl Messenger {
     /// How well a user's account key is verified, and whether the user is blocked. It asks no server.
     pub async fn contact(&self, user: String) -> Result<ContactInfo, OncekeyError> {
         self.worker.run(async move |own| Ok(own.chat.contact(&user).await?.into())).await
+    }
+
+    /// The other users that this device knows, also blocked ones, sorted by name. It asks no server.
+    pub async fn contacts(&self) -> Result<Vec<ContactInfo>, OncekeyError> {
+        self.worker.run(async |own| Ok(all(own.chat.contacts().await?))).await
+    }
+
+    /// Erases a user's name, keys, sessions and waiting messages from this device. The next message is a first contact
+    /// again. A block stays.
+    pub async fn forget(&self, user: String) -> Result<(), OncekeyError> {
+        self.worker.run(async move |own| Ok(own.chat.forget(&user).await?)).await
     }
 
     /// Stores that the other user sees these `digits` as the safety number, and uses the account key that they stand
@@ -269,6 +327,16 @@ impl Messenger {
     /// a theft, call `rotate_access_key`, too. It fails with `NoAccountKey` or `NoSuchDevice`.
     pub async fn remove_device(&self, device: u32) -> Result<(), OncekeyError> {
         self.worker.run(async move |own| Ok(own.chat.remove_device(device).await?)).await
+    }
+
+    /// Takes this device off the servers, and erases its keys, contacts and messages. Empty the outbox next, and close
+    /// the messenger; other calls fail with `LoggedOut`. While the servers are down, it fails and erases nothing. Opening
+    /// the folder again creates a new device.
+    ///
+    /// The device stays on the signed list until the first device removes it. On the first device, this erases the account
+    /// key, so adding or removing a device then takes a backup or a reset.
+    pub async fn log_out(&self) -> Result<(), OncekeyError> {
+        self.worker.run(async |own| Ok(own.chat.log_out().await?)).await
     }
 
     /// Gives the user a new account key with this device as the only one, because the old key is lost or has leaked.

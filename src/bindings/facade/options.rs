@@ -1,10 +1,15 @@
 //! What an application chooses when it opens a messenger.
 
+use std::time::Duration;
+
 use oncekey_client::{self as client, config::Reports, http};
 use oncekey_types::{ByteString, limits};
 use zeroize::Zeroizing;
 
-use crate::{OncekeyError, Tokens, redacted::redacted, tokens};
+use crate::{
+    Backoff, Lifetimes, NewDevices, OncekeyError, PoolPlan, Tokens, redacted::redacted,
+    settings::check_timeout, tokens,
+};
 
 /// What encrypts a folder or a backup.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum), uniffi::export(Debug, Display))]
@@ -27,16 +32,16 @@ pub enum Preset {
     SecurityFirst,
 }
 
-/// How a messenger reaches the key servers, and what it demands of them.
+/// How a messenger reaches the key servers, and what it demands of them. An absent option has the value of the `preset`.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
 pub struct Options {
     /// All nodes of the cluster, 1 to 64, as `https://host:port` or, without TLS, `host:port`.
     pub nodes: Vec<String>,
-    /// Returns the user's token. It is called for every request, so cache the token. If it keeps throwing for 20
-    /// seconds, a call that needs a token fails with the error `Token`. Only nodes that are open to everyone need none.
+    /// Returns the user's token. It is called for every request, so cache the token. If it keeps throwing until the
+    /// `deadline`, a call that needs a token fails with the error `Token`. Only nodes that are open to everyone need none.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub tokens: Option<Tokens>,
-    /// The only certificate authorities to trust, in PEM. The default is those that browsers trust.
+    /// The only certificate authorities to trust, in PEM. The default is those of the system.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub ca_certificate: Option<String>,
     /// By default, availability has priority.
@@ -52,6 +57,49 @@ pub struct Options {
     /// Whether to tell the servers how many handshakes have failed and why, without peers, times or keys.
     #[cfg_attr(feature = "uniffi", uniffi(default = true))]
     pub reports: bool,
+    /// When the signed prekey is rotated, and how long its secret is kept.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub lifetimes: Option<Lifetimes>,
+    /// How many one-time prekeys the device keeps on the servers.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub pool: Option<PoolPlan>,
+    /// How many one-time KEM prekeys the device keeps on the servers; 40 by default. With 0, it neither publishes nor
+    /// fetches any, and handshakes use the last-resort KEM prekey.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub one_time_kem_prekeys: Option<u32>,
+    /// What to do with devices that a contact adds, and with devices that replace a session.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub new_devices: Option<NewDevices>,
+    /// Whether a first message waits until its recipient has a one-time prekey.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub require_opk: Option<bool>,
+    /// Whether to refuse a bundle without a KEM prekey, as both presets do.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub require_post_quantum: Option<bool>,
+    /// Whether messages wait until two nodes, and the transparency log if there is a policy, have confirmed a user's
+    /// keys.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub require_confirmation: Option<bool>,
+    /// How long a user's device list is trusted while it cannot be read again. After that, messages wait.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub max_list_age: Option<Duration>,
+    /// The longest silence in one request to one node; 4 seconds by default, and at most a day.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub attempt_timeout: Option<Duration>,
+    /// The longest time for all attempts of a request, without what a slow link adds; 20 seconds by default, and at most
+    /// a day.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub deadline: Option<Duration>,
+    /// The pauses between the attempts of a request.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub backoff: Option<Backoff>,
+    /// Whether to ask the nearest nodes first, as by default. It needs `ask_others`; otherwise the order of `nodes`
+    /// holds.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub nearest_first: Option<bool>,
+    /// Whether to ask other nodes before accepting a refusal or an answer without a quorum, as by default.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub ask_others: Option<bool>,
 }
 
 impl StoreSecret {
@@ -75,7 +123,37 @@ impl Options {
         let policy =
             self.tlog_policy.as_ref().map(|text| parse("the policy of the transparency log", text));
         let reports = if self.reports { Reports::Enabled } else { Reports::Disabled };
-        Ok(client::Config { tlog_policy: policy.transpose()?, reports, ..preset.config() })
+        let preset = preset.config();
+        // Every field is named, so that a new one does not compile until it is an option.
+        Ok(client::Config {
+            lifetimes: self.lifetimes.map_or(Ok(preset.lifetimes), Lifetimes::parse)?,
+            pool: self.pool.map_or(Ok(preset.pool), PoolPlan::parse)?,
+            new_devices: self.new_devices.map_or(preset.new_devices, Into::into),
+            one_time_kem_prekeys: self.one_time_kem_prekeys.unwrap_or(preset.one_time_kem_prekeys),
+            require_opk: self.require_opk.unwrap_or(preset.require_opk),
+            require_post_quantum: self.require_post_quantum.unwrap_or(preset.require_post_quantum),
+            require_confirmation: self.require_confirmation.unwrap_or(preset.require_confirmation),
+            max_list_age: self.max_list_age.unwrap_or(preset.max_list_age),
+            tlog_policy: policy.transpose()?,
+            reports,
+            // Only tests and simulations replace the system's clock.
+            clock: preset.clock,
+        })
+    }
+
+    fn set_retries(&self, config: &mut http::Config) -> Result<(), OncekeyError> {
+        if let Some(timeout) = self.attempt_timeout {
+            config.attempt_timeout = check_timeout("the attempt timeout", timeout)?;
+        }
+        if let Some(deadline) = self.deadline {
+            config.deadline = check_timeout("the deadline", deadline)?;
+        }
+        if let Some(backoff) = self.backoff {
+            config.backoff = backoff.parse()?;
+        }
+        config.nearest_first = self.nearest_first.unwrap_or(config.nearest_first);
+        config.ask_others = self.ask_others.unwrap_or(config.ask_others);
+        Ok(())
     }
 
     /// Only nodes that are open to everyone read the name of the `caller`, and they take only ASCII.
@@ -85,6 +163,7 @@ impl Options {
         let caller = String::from_iter(caller.escape_default().take(limits::CALLER_ID_MAX_BYTES));
         let mut config = http::Config::new(nodes, parse("the address", &caller)?)
             .map_err(|error| OncekeyError::InvalidArgument { detail: error.to_string() })?;
+        self.set_retries(&mut config)?;
         if self.tokens.is_some() {
             config = config.with_tokens(tokens::ask_caller);
         }

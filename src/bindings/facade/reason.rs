@@ -38,7 +38,7 @@ reasons! {
     Unconfirmed,
     /// A `TrustEvent` about the user waits for a decision.
     Undecided,
-    /// The device is on its user's list but has no usable prekeys: it was just paired, has been silent for months, or
+    /// The device is on its user's list but has no usable prekeys: it has been silent for months, or
     /// has none of the one-time prekeys that the preset demands.
     NoKeys,
     /// The user has rotated the access key or no longer exists. The new key may be in the mailbox; if it does not come,
@@ -59,7 +59,7 @@ reasons! {
     Blocked,
     /// The envelope has no message, and comes from a user whom this one has never written to.
     UnknownSender,
-    /// The message was sent five times in 30 days, and no receipt has come. It may have arrived nevertheless.
+    /// No receipt has come for 30 days. The message may have arrived nevertheless.
     NoReceipt,
     /// The message could not be decrypted, and asking for it again has not helped so far.
     Undecryptable,
@@ -73,6 +73,16 @@ reasons! {
     OtherInstallation,
     /// The message is so old that this device no longer knows whether it has shown it.
     TooLate,
+    /// The message's lifetime has ended.
+    Expired,
+    /// The application has cancelled the message.
+    Cancelled,
+    /// The device has logged out.
+    LoggedOut,
+    /// The device is on its user's list, but the servers have no keys of it: it was just paired, or has logged out.
+    NotRegistered,
+    /// The user has logged out of all devices, or the account was erased.
+    NoDevices,
 }
 
 #[cfg_attr(feature = "uniffi", uniffi::export)]

@@ -8,6 +8,8 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
+use crate::fork::{OpenMessenger, has_inherited_messenger};
+
 /// Without optimisation, the futures of the client take much stack. What is not used costs no memory.
 const STACK_BYTES: usize = 8 * 1024 * 1024;
 
@@ -25,6 +27,7 @@ pub(crate) fn spawn<D>(
     alive: watch::Receiver<()>,
     work: impl AsyncFnOnce() -> Option<D> + Send + 'static,
 ) -> io::Result<()> {
+    let open = OpenMessenger::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (stop, stopped) = oneshot::channel();
     let builder = thread::Builder::new().name("oncekey".to_owned()).stack_size(STACK_BYTES);
@@ -38,10 +41,11 @@ pub(crate) fn spawn<D>(
         // The device holds the folder's lock, so it must outlive the transactions.
         drop(runtime);
         drop(device);
+        drop(open);
         drop(alive);
     })?;
     let mut threads = THREADS.lock();
-    threads.retain(|it| it.process != process::id() || !it.handle.is_finished());
+    threads.retain(|thread| thread.process != process::id() || !thread.handle.is_finished());
     threads.push(Thread { process: process::id(), stop, handle });
     Ok(())
 }
@@ -50,7 +54,11 @@ pub(crate) fn spawn<D>(
 /// the process would abort if one of them called into an interpreter that is shutting down.
 #[cfg_attr(feature = "uniffi", uniffi::export)]
 pub fn close_all() {
-    let own = Vec::from_iter(THREADS.lock().extract_if(.., |it| it.process == process::id()));
+    if has_inherited_messenger() {
+        return;
+    }
+    let own =
+        Vec::from_iter(THREADS.lock().extract_if(.., |thread| thread.process == process::id()));
     for Thread { stop, handle, .. } in own {
         drop(stop);
         handle.join().ok();

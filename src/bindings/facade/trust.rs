@@ -21,8 +21,10 @@ pub enum Verification {
 }
 
 /// What this device has stored about a user.
-#[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
+#[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
 pub struct ContactInfo {
+    /// The user's name.
+    pub user: String,
     /// Absent if no account key of the user is known.
     pub verification: Option<Verification>,
     /// Whether the user's messages are refused, until `unblock`.
@@ -53,7 +55,7 @@ pub struct TrustEvent {
     pub ticket: String,
 }
 
-redacted!(TrustEvent);
+redacted!(TrustEvent, ContactInfo { verification });
 
 /// What a trust event is about, and what a decision does.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
@@ -91,6 +93,8 @@ pub enum TrustEventKind {
     AccessKeyRefused,
     /// A contact code, a pairing or a decision on another of your devices has replaced the user's account key.
     AccountReplaced,
+    /// The user's account was erased, all its devices have logged out, or its access key has been refused for a day.
+    Unreachable,
     /// One of your devices was removed, so its decisions about the user no longer hold.
     DecisionsRevoked {
         /// Whether that device had verified the user.
@@ -148,6 +152,7 @@ impl TrustEvent {
             Kind::SessionReplaced { device, .. } => {
                 TrustEventKind::SessionReplaced { device: device.0 }
             }
+            Kind::Unreachable => TrustEventKind::Unreachable,
             Kind::AccountReplaced => TrustEventKind::AccountReplaced,
             Kind::AccessKeyRefused => TrustEventKind::AccessKeyRefused,
             &Kind::DecisionsRevoked { was_verified, was_blocked } => {
@@ -193,7 +198,11 @@ impl From<client::Verification> for Verification {
 
 impl From<client::ContactInfo> for ContactInfo {
     fn from(contact: client::ContactInfo) -> Self {
-        Self { verification: contact.verification.map(Into::into), is_blocked: contact.is_blocked }
+        Self {
+            user: contact.user.as_str().to_owned(),
+            verification: contact.verification.map(Into::into),
+            is_blocked: contact.is_blocked,
+        }
     }
 }
 

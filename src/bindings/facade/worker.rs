@@ -8,9 +8,9 @@ use futures_util::{StreamExt as _, future::LocalBoxFuture, stream::FuturesUnorde
 use oncekey_client as client;
 use tokio::sync::{mpsc, oneshot, watch};
 
-#[cfg(not(target_family = "wasm"))]
-use crate::threads::spawn;
 use crate::{OncekeyError, Tokens, tickets::Tickets, tokens};
+#[cfg(not(target_family = "wasm"))]
+use crate::{fork::has_inherited_messenger, threads::spawn};
 
 /// What the jobs of a worker share.
 pub(crate) struct Device {
@@ -33,6 +33,7 @@ impl Worker {
         tokens: Option<Tokens>,
         open: impl AsyncFnOnce() -> Result<client::Messenger, OncekeyError> + Send + 'static,
     ) -> Result<Self, OncekeyError> {
+        refuse_after_fork()?;
         let (jobs, queue) = mpsc::channel(1);
         let (stop, stopped) = watch::channel(());
         let (reply, opened) = oneshot::channel();
@@ -52,7 +53,11 @@ impl Worker {
         .map_err(|error| OncekeyError::Store {
             detail: format!("the messenger's thread cannot start: {error}"),
         })?;
-        opened.await.map_err(|_| OncekeyError::closed())??;
+        if let Err(error) = opened.await.map_err(|_| OncekeyError::closed())? {
+            // Until its thread has ended, a `fork` would count the messenger as open.
+            stop.closed().await;
+            return Err(error);
+        }
         Ok(Self { jobs, stop, tokens })
     }
 
@@ -61,6 +66,7 @@ impl Worker {
         &self,
         call: impl AsyncFnOnce(&Device) -> Result<R, OncekeyError> + Send + 'static,
     ) -> Result<R, OncekeyError> {
+        refuse_after_fork()?;
         let (mut reply, result) = oneshot::channel();
         let (caller, requests) = mpsc::channel(1);
         let job: Job = Box::new(move |device| {
@@ -83,9 +89,37 @@ impl Worker {
 
     /// Cancels the running calls, and waits until the folder is free.
     pub(crate) async fn stop(&self) {
+        if has_inherited_messenger() {
+            return;
+        }
         self.stop.send_replace(());
         self.stop.closed().await;
     }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        if has_inherited_messenger() {
+            // The last sender of a channel wakes its receiver, which takes locks that the parent's thread may have held.
+            std::mem::forget(self.jobs.clone());
+            std::mem::forget(self.stop.clone());
+        }
+    }
+}
+
+fn refuse_after_fork() -> Result<(), OncekeyError> {
+    if has_inherited_messenger() {
+        let detail = "this process was forked while a messenger was open, so it can use none; \
+            open messengers only after the fork, or spawn the process instead";
+        return Err(OncekeyError::Forked { detail: detail.to_owned() });
+    }
+    Ok(())
+}
+
+/// WebAssembly has no `fork`.
+#[cfg(target_family = "wasm")]
+fn has_inherited_messenger() -> bool {
+    false
 }
 
 async fn serve(device: &Device, mut queue: mpsc::Receiver<Job>, mut stopped: watch::Receiver<()>) {

@@ -38,6 +38,9 @@ pub(crate) fn adapt(code: &mut Code) -> Result<()> {
         "@Synchronized\n    override fun close() {\n        this.destroy()",
         CLOSE,
     )?;
+    // UniFFI ignores the default of an argument if it is declared in a `cfg_attr`.
+    let lifetime = "`lifetime`: java.time.Duration?";
+    code.replace_after("interface MessengerInterface", lifetime, &format!("{lifetime} = null"))?;
     // The message of an error is its detail, not a list of its fields.
     code.map_lines("messages of errors", |line| {
         let (start, _) = line.split_once("get() = \"detail=")?;

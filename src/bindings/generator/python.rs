@@ -36,6 +36,11 @@ const NO_STRING: &str = r#"        if isinstance(value, str):
             raise TypeError("expected a list of strings, not one string")
         for item in value:"#;
 
+/// A messenger's thread may hold this lock during a `fork`, and the child's call would hang before it can fail.
+const FORK_SAFE_LOCK: &str = r#"threading.Lock()
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=lambda: setattr(self, "_lock", threading.Lock()))"#;
+
 pub(crate) fn adapt(code: &mut Code, items: &[Metadata]) -> Result<()> {
     code.append(TOKENS);
     code.append("\n\nimport atexit\natexit.register(close_all)\ndel close_all\n");
@@ -49,6 +54,10 @@ pub(crate) fn adapt(code: &mut Code, items: &[Metadata]) -> Result<()> {
     )?;
     code.replace("folder: str", "folder: str | os.PathLike[str]")?;
     code.replace("lower(folder)", "lower(os.fspath(folder))")?;
+    code.replace_after("class _UniffiHandleMap:", "threading.Lock()", FORK_SAFE_LOCK)?;
+    // UniFFI ignores the default of an argument if it is declared in a `cfg_attr`.
+    let lifetime = "lifetime: typing.Optional[Duration]";
+    code.replace(lifetime, &format!("{lifetime} = None"))?;
     errors(code)?;
     items.iter().try_for_each(|item| describe(code, item))
 }
@@ -57,6 +66,7 @@ fn errors(code: &mut Code) -> Result<()> {
     // The message of an error is its detail, not a list of its fields.
     code.replace(r#""detail={!r}".format(detail),"#, "detail,")?;
     code.replace(r#""reason={!r}".format(reason),"#, "")?;
+    code.replace(r#""network_error={!r}".format(network_error),"#, "")?;
     // UniFFI declares the class twice, and type checkers see either an exception or its variants.
     code.replace_after(
         "class OncekeyError(Exception):",

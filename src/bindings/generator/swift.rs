@@ -23,6 +23,9 @@ pub(crate) fn adapt(code: &mut Code) -> Result<()> {
     code.replace("_ value: Tokens", "_ value: @escaping Tokens")?;
     // The localized description of an error is its detail, not a list of its fields.
     code.replace("String(reflecting: self)", "description")?;
+    // UniFFI ignores the default of an argument if it is declared in a `cfg_attr`.
+    let lifetime = "lifetime: TimeInterval?";
+    code.replace_after("open func send(", lifetime, &format!("{lifetime} = nil"))?;
     cancellation(code)?;
     code.camel_case_comments()
 }

@@ -9,7 +9,7 @@
     <license><name>MIT</name></license>
     <license><name>Apache-2.0</name></license>
   </licenses>
-  <!-- The tests run with these versions. -->
+  <!-- The tests run with these versions of Kotlin, and with the JNA of the machine. Android's pages of 16 KB need JNA 5.17. -->
   <dependencies>
     <dependency>
       <groupId>org.jetbrains.kotlin</groupId>
@@ -24,7 +24,7 @@
     <dependency>
       <groupId>net.java.dev.jna</groupId>
       <artifactId>jna</artifactId>
-      <version>5.13.0</version>
+      <version>5.17.0</version>
     </dependency>
   </dependencies>
 </project>

@@ -38,10 +38,39 @@ export type ErrorType =
   | "EventClosed"
   /** The call needs a user's keys, and cannot have them for this `reason`. */
   | "Keys"
+  /** Only the libraries for other languages report this, after a `fork`. */
+  | "Forked"
+  /** The device has logged out. Empty its outbox and close it. */
+  | "LoggedOut"
+  /** No message was sent with this id, or it is so old that it has been forgotten. */
+  | "UnknownMessage"
+  /** The servers refuse requests because this device's clock is wrong. No message is lost meanwhile. */
+  | "WrongDate"
   /** The servers have not answered, so the call may or may not have taken effect. Repeat it later. */
   | "Unavailable"
   /** The servers have refused the request, or contradict each other. */
   | "Refused";
+
+/** What keeps this device from reaching a node. */
+export type NetworkError =
+  /** No trusted authority has signed the node's certificate. A firewall or a captive portal may have replaced it. */
+  | "UnknownAuthority"
+  /** The certificate is for another host. */
+  | "WrongHostName"
+  /** The certificate has expired or is not valid yet, by this device's clock. */
+  | "CertificateExpired"
+  /** The TLS handshake has failed for another reason. */
+  | "Tls"
+  /** Nothing listens on the port. */
+  | "ConnectionRefused"
+  /** DNS does not know the host, or cannot be reached. */
+  | "NameNotResolved"
+  /** A web page or a redirect has come in place of a response. The user may have to sign in to the network. */
+  | "CaptivePortal"
+  /** The proxy cannot be reached, or does not connect to the node. */
+  | "Proxy"
+  /** The operating system reports another error, such as a missing route. */
+  | "Other";
 
 /** An error on its way out of the worker. A message would not keep the fields of a class. */
 export interface Failure {
@@ -49,6 +78,7 @@ export interface Failure {
   detail: string;
   isRetryable?: boolean;
   reason?: Reason;
+  networkError?: NetworkError;
 }
 
 /**
@@ -64,11 +94,14 @@ export class OncekeyError extends Error {
   readonly isRetryable: boolean;
   /** For the type `Keys`, why the user's keys cannot be had. */
   readonly reason?: Reason;
+  /** For the type `Unavailable`, the cause, unless it is a timeout or a browser hides it. */
+  readonly networkError?: NetworkError;
 
-  constructor({ type, detail, isRetryable = false, reason }: Failure) {
+  constructor({ type, detail, isRetryable = false, reason, networkError }: Failure) {
     super(detail);
     this.type = type;
     this.isRetryable = isRetryable;
     this.reason = reason;
+    this.networkError = networkError;
   }
 }

@@ -1,3 +1,3 @@
-export { type ErrorType, OncekeyError } from "./error.js";
+export { type ErrorType, type NetworkError, OncekeyError } from "./error.js";
 export { Messenger } from "./messenger.js";
 export type * from "./types.js";

@@ -1,7 +1,7 @@
 import { Remote } from "./remote.js";
 import type {
-  ContactInfo, Decision, DeviceInfo, Envelope, Item, Options, Received, SafetyNumber, SafetyNumbers, SessionInfo, StoreSecret,
-  TrustEvent, UnsentRecipient,
+  Cancellation, ContactInfo, Decision, DeviceInfo, Envelope, Item, Milliseconds, Options, Received, SafetyNumber, SafetyNumbers,
+  SessionInfo, StoreSecret, TrustEvent, UnconfirmedDelivery, UnsentRecipient,
 } from "./types.js";
 
 /**
@@ -69,16 +69,24 @@ export class Messenger {
    * It fails with `NotPaired`, `RestoredCopy` or `Token`. After `Unavailable`, call it again in a minute; conversations go
    * on meanwhile.
    */
-  sync(): Promise<number> {
+  sync(): Promise<Milliseconds> {
     return this.#worker.call("sync");
   }
 
   /**
    * Returns when the next `sync` is due: after the milliseconds that the last one has returned, or earlier if the servers
-   * call for one, as when the prekeys run low.
+   * call for one, or when an unsent message or a held envelope is due for another attempt.
    */
-  waitForSync(after: number): Promise<void> {
+  waitForSync(after: Milliseconds): Promise<void> {
     return this.#worker.call("waitForSync", after);
+  }
+
+  /**
+   * Replaces the signed prekey and the last-resort KEM prekey now, as `sync` does when they are due. Sessions go on. It
+   * fails as `sync` does.
+   */
+  rotateSignedPrekey(): Promise<void> {
+    return this.#worker.call("rotateSignedPrekey");
   }
 
   /**
@@ -89,16 +97,31 @@ export class Messenger {
    * it fails with `IdUsed`.
    *
    * Returns the recipients without an envelope; usually none. The messenger sends the message when it can, and reports
-   * in the inbox if it gives up.
+   * in the inbox when it has arrived, or if it gives up. After its `lifetime`, if it has one, it is neither sent nor shown.
+   * The devices go by their own clocks, so allow a minute or more; the limit is 60 days.
    */
-  send(id: string, to: readonly string[], body: string | Uint8Array): Promise<UnsentRecipient[]> {
-    return this.#worker.call("send", id, to, typeof body === "string" ? new TextEncoder().encode(body) : body);
+  send(id: string, to: readonly string[], body: string | Uint8Array, lifetime?: Milliseconds): Promise<UnsentRecipient[]> {
+    return this.#worker.call("send", id, to, typeof body === "string" ? new TextEncoder().encode(body) : body, lifetime);
+  }
+
+  /**
+   * Stops sending a message, and erases its body. It cannot recall an envelope that was carried. It fails with
+   * `UnknownMessage`.
+   */
+  cancel(id: string): Promise<Cancellation> {
+    return this.#worker.call("cancel", id);
+  }
+
+  /** The devices that have not confirmed a message; none when all have. It fails with `UnknownMessage`. */
+  unconfirmedDeliveries(id: string): Promise<UnconfirmedDelivery[]> {
+    return this.#worker.call("unconfirmedDeliveries", id);
   }
 
   /**
    * The envelopes to carry, the oldest first. Put each into the mailbox that it names, then call `markSent`.
    *
-   * Call it after every other call, since receipts travel in envelopes, too. Do not keep the result for later: each call
+   * It returns one page, so call it until it is empty.
+   * Do that after every other call, since receipts travel in envelopes, too. Do not keep the result for later: each call
    * leaves out the devices that are no longer trusted.
    */
   outbox(): Promise<Envelope[]> {
@@ -120,10 +143,18 @@ export class Messenger {
 
   /**
    * What there is to show: first the trust events, then the rest as it has arrived. Store or show each item, then call `acknowledge`.
-   * It asks no server.
+   * It returns one page, so call it until it is empty. It asks no server.
    */
   inbox(): Promise<Item[]> {
     return this.#worker.call("inbox");
+  }
+
+  /**
+   * The page of the inbox that follows the item `last`, for a reader that acknowledges nothing, such as a notification
+   * extension.
+   */
+  inboxAfter(last: Item): Promise<Item[]> {
+    return this.#worker.call("inboxAfter", last);
   }
 
   /**
@@ -167,6 +198,19 @@ export class Messenger {
   /** How well a user's account key is verified, and whether the user is blocked. It asks no server. */
   contact(user: string): Promise<ContactInfo> {
     return this.#worker.call("contact", user);
+  }
+
+  /** The other users that this device knows, also blocked ones, sorted by name. It asks no server. */
+  contacts(): Promise<ContactInfo[]> {
+    return this.#worker.call("contacts");
+  }
+
+  /**
+   * Erases a user's name, keys, sessions and waiting messages from this device. The next message is a first contact again.
+   * A block stays.
+   */
+  forget(user: string): Promise<void> {
+    return this.#worker.call("forget", user);
   }
 
   /**
@@ -223,6 +267,18 @@ export class Messenger {
    */
   removeDevice(device: number): Promise<void> {
     return this.#worker.call("removeDevice", device);
+  }
+
+  /**
+   * Takes this device off the servers, and erases its keys, contacts and messages. Empty the outbox next, and close the
+   * messenger; other calls fail with `LoggedOut`. While the servers are down, it fails and erases nothing. Opening the
+   * folder again creates a new device.
+   *
+   * The device stays on the signed list until the first device removes it. On the first device, this erases the account
+   * key, so adding or removing a device then takes a backup or a reset.
+   */
+  logOut(): Promise<void> {
+    return this.#worker.call("logOut");
   }
 
   /**

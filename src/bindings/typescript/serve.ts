@@ -13,16 +13,23 @@ export interface Platform {
   /** Returns the function that unlocks `folder`, or nothing if it is in use. The lock must end with the worker. */
   lock(folder: string): Promise<(() => void) | undefined>;
   openFiles(folder: string): Promise<Files>;
+  /** Makes `fetch` trust only these certificate authorities. A browser cannot do that. */
+  trustOnly?(pem: string): void;
 }
 
 interface Start {
   folder: string;
-  options: object;
+  options: Options;
   hasTokens: boolean;
   values: unknown[];
 }
 
-const OPTIONS: string[] = ["nodes", "tokens", "preset", "tlogPolicy", "operatorKey", "reports"] satisfies (keyof Options)[];
+const OPTIONS = Object.keys({
+  nodes: true, tokens: true, caCertificate: true, preset: true, tlogPolicy: true, operatorKey: true, reports: true,
+  lifetimes: true, pool: true, oneTimeKemPrekeys: true, newDevices: true, requireOpk: true, requirePostQuantum: true,
+  requireConfirmation: true, maxListAge: true, attemptTimeout: true, deadline: true, backoff: true,
+  nearestFirst: true, askOthers: true,
+} satisfies Record<keyof Options, true>);
 const IN_USE: Failure = { type: "InUse", detail: "another messenger has the folder open; close it first" };
 
 export function serve(platform: Platform): Channel {
@@ -32,6 +39,11 @@ export function serve(platform: Platform): Channel {
     // A misspelled option would leave a check off.
     const unknown = Object.keys(options).find((name) => !OPTIONS.includes(name));
     if (unknown) throw { type: "InvalidArgument", detail: `${unknown} is no option; use ${OPTIONS.join(", ")}` } satisfies Failure;
+    if (options.caCertificate !== undefined && platform.trustOnly) {
+      platform.trustOnly(options.caCertificate);
+      // The library refuses the option unless the platform has taken it.
+      delete options.caCertificate;
+    }
     await load({ module_or_path: platform.wasm }).catch((error) => {
       throw { type: "Closed", detail: `the messenger's WebAssembly cannot be loaded: ${error}` } satisfies Failure;
     });

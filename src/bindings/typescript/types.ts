@@ -1,5 +1,8 @@
 // What a messenger takes and gives. `wasm/records.rs` converts it.
 
+/** A duration. */
+export type Milliseconds = number;
+
 /** What encrypts a folder or a backup. */
 export type StoreSecret =
   /** A text of 1 to 1,024 bytes, which is not normalized. Opening with it takes about a second. */
@@ -7,7 +10,7 @@ export type StoreSecret =
   /** 32 bytes from a secure random generator, which the application keeps elsewhere. */
   | { key: Uint8Array; passphrase?: never };
 
-/** How a messenger reaches the key servers, and what it demands of them. */
+/** How a messenger reaches the key servers, and what it demands of them. An absent option has the value of the `preset`. */
 export interface Options {
   /** All nodes of the cluster, 1 to 64, as `https://host:port` or, without TLS, `host:port`. */
   nodes: readonly string[];
@@ -16,6 +19,8 @@ export interface Options {
    * fails with the error `Token`. Only nodes that are open to everyone need none.
    */
   tokens?: () => string | Promise<string>;
+  /** The only certificate authorities to trust, in PEM. A browser chooses them itself, and refuses this option. */
+  caCertificate?: string;
   /** By default, availability has priority. The client guide compares the two. */
   preset?: "AvailabilityFirst" | "SecurityFirst";
   /** The operator's policy for the transparency log. Ship it with the application; never load it from the servers. */
@@ -24,6 +29,84 @@ export interface Options {
   operatorKey?: string;
   /** Whether to tell the servers how many handshakes have failed and why, without peers, times or keys. On by default. */
   reports?: boolean;
+  /** When the signed prekey is rotated, and how long its secret is kept. */
+  lifetimes?: Lifetimes;
+  /** How many one-time prekeys the device keeps on the servers. */
+  pool?: PoolPlan;
+  /**
+   * How many one-time KEM prekeys the device keeps on the servers; 40 by default. With 0, it neither publishes nor fetches
+   * any, and handshakes use the last-resort KEM prekey.
+   */
+  oneTimeKemPrekeys?: number;
+  /** What to do with devices that a contact adds, and with devices that replace a session. */
+  newDevices?: NewDevices;
+  /** Whether a first message waits until its recipient has a one-time prekey. */
+  requireOpk?: boolean;
+  /** Whether to refuse a bundle without a KEM prekey, as both presets do. */
+  requirePostQuantum?: boolean;
+  /** Whether messages wait until two nodes, and the transparency log if there is a policy, have confirmed a user's keys. */
+  requireConfirmation?: boolean;
+  /** How long a user's device list is trusted while it cannot be read again. After that, messages wait. */
+  maxListAge?: Milliseconds;
+  /** The longest silence in one request to one node; 4 seconds by default, and at most a day. */
+  attemptTimeout?: Milliseconds;
+  /**
+   * The longest time for all attempts of a request, without what a slow link adds; 20 seconds by default, and at most a
+   * day.
+   */
+  deadline?: Milliseconds;
+  /** The pauses between the attempts of a request. */
+  backoff?: Backoff;
+  /** Whether to ask the nearest nodes first, as by default. It needs `askOthers`; otherwise the order of `nodes` holds. */
+  nearestFirst?: boolean;
+  /** Whether to ask other nodes before accepting a refusal or an answer without a quorum, as by default. */
+  askOthers?: boolean;
+}
+
+/** How long signed prekeys live. Fractions of a second are ignored. */
+export interface Lifetimes {
+  /** The age at which a device that is online replaces its signed prekey; at least a second. */
+  rotateAfter: Milliseconds;
+  /** How long senders accept a signed prekey; longer than `rotateAfter`. */
+  validFor: Milliseconds;
+  /** How long the secret of a replaced signed prekey is kept, for first messages that arrive late. */
+  retainFor: Milliseconds;
+}
+
+/** The size of a device's pool of one-time prekeys. */
+export type PoolPlan =
+  /** The pool is sized so that it runs out in less than one of 10,000 absences, but has at most 1,000 prekeys. */
+  | {
+      type: "Demand";
+      /** How many devices a day write to this one for the first time. */
+      arrivalsPerDay: number;
+      /** The longest absence to prepare for. */
+      offline: Milliseconds;
+      /** How often the device should have to upload while it is online. */
+      uploadEvery: Milliseconds;
+    }
+  /** The application chooses the size. */
+  | {
+      type: "Fixed";
+      /** At or below this count, the device adds prekeys. */
+      watermark: number;
+      /** The count up to which it adds them: more than `watermark`, and at most 1,000. */
+      target: number;
+    };
+
+/** When a new device of a contact gets messages. */
+export type NewDevices =
+  /** At once, because the contact's account key has signed it. The user is told. */
+  | "Trusted"
+  /** When the user has accepted its trust event. */
+  | "AskUser";
+
+/** Each pause is random, below a bound that doubles from one attempt to the next. */
+export interface Backoff {
+  /** The bound of the first pause; 10 ms by default. */
+  first: Milliseconds;
+  /** The highest bound; 400 ms by default, and at most a day. */
+  cap: Milliseconds;
 }
 
 /** Bytes that the application has to put into the mailbox of a device. They hide their sender. */
@@ -32,6 +115,8 @@ export interface Envelope {
   to: string;
   /** What that device gives to `receive`. */
   bytes: Uint8Array<ArrayBuffer>;
+  /** The id that was given to `send`. Absent for receipts and the like. Do not give it to the mailbox. */
+  messageId?: string;
   /** An opaque handle, valid until the messenger is closed. */
   ticket: string;
 }
@@ -50,7 +135,7 @@ export type Received =
     }
   /** It could not be decrypted, and the outbox asks its sender to send it again. */
   | { type: "ResendRequested" }
-  /** It will never be read, and is reported as unreadable unless it had no message or its sender is blocked. */
+  /** It will never be read, and is reported as unreadable unless it had no message, has expired, or its sender is blocked. */
   | {
       type: "Refused";
       /** What is wrong with it. */
@@ -88,6 +173,20 @@ export type Content =
       sender?: string;
       /** Why it was not read. If it could not be decrypted, it may still come. */
       reason: Reason;
+    }
+  /** A message has arrived at the first of a recipient's devices. That does not mean that the user has read it. */
+  | {
+      type: "Delivered";
+      /** The id that was given to `send`. */
+      id: string;
+      /** The recipient. */
+      user: string;
+    }
+  /** A device has sent no receipts for a week. This is reported once, not for each message. */
+  | {
+      type: "SilentDevice";
+      /** Its address, such as `bob/2`. */
+      device: string;
     }
   /** The messenger has given up sending a message to a user or to a device. */
   | {
@@ -127,6 +226,25 @@ export interface UnsentRecipient {
   /** Unless the reason is final, the message waits and is sent as soon as it can be. */
   reason: Reason;
 }
+
+/** A user, or one of its devices, from which no receipt for a message has come. */
+export interface UnconfirmedDelivery {
+  /** A recipient, or the own user. */
+  user: string;
+  /** Absent if it concerns all devices of the user. */
+  device?: number;
+  /** Whether the outbox has returned an envelope for it. */
+  isSent: boolean;
+  /** Why the message waits or was given up, if so. */
+  reason?: Reason;
+}
+
+/** What `cancel` has achieved. */
+export type Cancellation =
+  /** The outbox has never returned an envelope of the message, so nobody will see it. */
+  | "NeverSent"
+  /** An envelope may have been carried already. It is not sent again. */
+  | "MayArrive";
 
 /** A change of a user's keys. */
 export interface TrustEvent {
@@ -180,6 +298,8 @@ export type TrustEventKind =
   | { type: "AccessKeyRefused" }
   /** A contact code, a pairing or a decision on another of your devices has replaced the user's account key. */
   | { type: "AccountReplaced" }
+  /** The user's account was erased, all its devices have logged out, or its access key has been refused for a day. */
+  | { type: "Unreachable" }
   /** One of your devices was removed, so its decisions about the user no longer hold. */
   | {
       type: "DecisionsRevoked";
@@ -209,6 +329,8 @@ export type Verification =
 
 /** What this device has stored about a user. */
 export interface ContactInfo {
+  /** The user's name. */
+  user: string;
   /** Absent if no account key of the user is known. */
   verification?: Verification;
   /** Whether the user's messages are refused, until `unblock`. */
@@ -273,7 +395,7 @@ export interface Reason {
     /** A `TrustEvent` about the user waits for a decision. */
     | "Undecided"
     /**
-     * The device is on its user's list but has no usable prekeys: it was just paired, has been silent for months, or has none
+     * The device is on its user's list but has no usable prekeys: it has been silent for months, or has none
      * of the one-time prekeys that the preset demands.
      */
     | "NoKeys"
@@ -299,7 +421,7 @@ export interface Reason {
     | "Blocked"
     /** The envelope has no message, and comes from a user whom this one has never written to. */
     | "UnknownSender"
-    /** The message was sent five times in 30 days, and no receipt has come. It may have arrived nevertheless. */
+    /** No receipt has come for 30 days. The message may have arrived nevertheless. */
     | "NoReceipt"
     /** The message could not be decrypted, and asking for it again has not helped so far. */
     | "Undecryptable"
@@ -312,5 +434,15 @@ export interface Reason {
     /** The message was sealed for an earlier installation under this address. */
     | "OtherInstallation"
     /** The message is so old that this device no longer knows whether it has shown it. */
-    | "TooLate";
+    | "TooLate"
+    /** The message's lifetime has ended. */
+    | "Expired"
+    /** The application has cancelled the message. */
+    | "Cancelled"
+    /** The device has logged out. */
+    | "LoggedOut"
+    /** The device is on its user's list, but the servers have no keys of it: it was just paired, or has logged out. */
+    | "NotRegistered"
+    /** The user has logged out of all devices, or the account was erased. */
+    | "NoDevices";
 }

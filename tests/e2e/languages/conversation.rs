@@ -77,6 +77,10 @@ impl Conversation {
             let others = self.devices.iter().filter(|to| to.address != from.address);
             let line = format!("{}: {}", from.user, text(from));
             self.expected.extend(others.map(|to| (to.address.clone(), line.clone())));
+            for user in self.users.iter().filter(|user| **user != from.user) {
+                let report = format!("Message {id} was delivered to {user}.");
+                self.expected.push((from.address.clone(), report));
+            }
         }
         try_join_all(self.devices.iter_mut().map(async |from| {
             let text = text(from);

@@ -23,14 +23,14 @@ async fn all_languages_write_to_each_other_while_the_leader_and_every_client_are
 #[ignore = "needs the projects of `cargo xtask languages`"]
 async fn python_does_what_its_readme_says() -> Result<()> {
     projects::run_readme(Python).await?;
-    projects::run_checks(Python).await
+    projects::run_checks(Python, "checks").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the projects of `cargo xtask languages`"]
 async fn kotlin_does_what_its_readme_says() -> Result<()> {
     projects::run_readme(Kotlin).await?;
-    projects::run_checks(Kotlin).await
+    projects::run_checks(Kotlin, "checks").await
 }
 
 mod swift {
@@ -46,6 +46,6 @@ mod swift {
     #[ignore = "needs the projects of `cargo xtask swift`"]
     async fn swift_does_what_its_readme_says() -> Result<()> {
         projects::run_readme(Swift).await?;
-        projects::run_checks(Swift).await
+        projects::run_checks(Swift, "checks").await
     }
 }

@@ -68,16 +68,18 @@ pub(super) async fn run_readme(language: Language) -> Result<()> {
     cluster.finish().await
 }
 
-/// The program `checks` tries what is particular to its language, against a node with TLS, tokens and a transparency log.
-pub(super) async fn run_checks(language: Language) -> Result<()> {
+/// Runs a `program` that tries what is particular to its language, against a node with TLS, tokens and a transparency log.
+pub(super) async fn run_checks(language: Language, program: &str) -> Result<()> {
     let nodes = small().nodes(1).shards(1).tls().authenticated().witnessed(None);
     let cluster = nodes.set("http.address_units_per_s", 0).start().await?;
     let authority = cluster.certs().context("the cluster has no certificates")?.file("ca.pem");
     let policy = cluster.tlog_policy_file().context("the cluster has no witness")?;
-    let mut checks = language.command("checks")?;
+    let mut checks = language.command(program)?;
     checks.env("NODE", &cluster.endpoints()[0]);
     checks.env("CA", fs::read_to_string(authority)?).env("POLICY", fs::read_to_string(policy)?);
-    checks.env("TOKEN_ann", token(&cluster, "ann")?).env("TOKEN_ben", token(&cluster, "ben")?);
+    for user in ["ann", "ben", "cat", "dan"] {
+        checks.env(format!("TOKEN_{user}"), token(&cluster, user)?);
+    }
     let printed = output(&mut checks).await?;
     ensure!(printed == "checked\n", "the checks in {language:?} print {printed:?}");
     cluster.finish().await

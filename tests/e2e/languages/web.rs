@@ -1,16 +1,17 @@
 //! The npm package beyond the conversation, and the example chat.
 
-use std::process::Stdio;
+use std::{cell::RefCell, collections::BTreeSet, process::Stdio};
 
 use anyhow::{Context, Result, ensure};
 use oncekey_local::wait::{Seen, until};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     time::timeout,
 };
 
-use super::projects::{Language::Node, PROGRAM_LIMIT, run_readme};
+use super::projects::{Language::Node, PROGRAM_LIMIT, run_checks, run_readme};
 use crate::{
     seeing::browser::Browser,
     support::{file, small},
@@ -20,10 +21,12 @@ use crate::{
 #[ignore = "needs the projects of `cargo xtask languages`"]
 async fn the_npm_package_does_what_its_readme_says() -> Result<()> {
     run_readme(Node).await?;
+    run_checks(Node, "tls").await?;
     let cluster = small().nodes(1).shards(1).set("http.allowed_origins", vec!["*"]).start().await?;
     let (folder, mut checks) = (tempfile::tempdir()?, Node.command("checks")?);
     checks.arg(folder.path()).args(cluster.endpoints());
     checks.env("FIXTURES", file("tests/e2e/fixtures")).env("VERSION", env!("CARGO_PKG_VERSION"));
+    checks.env("GUIDE", file("docs/client-guide.md"));
     let status = timeout(3 * PROGRAM_LIMIT, checks.status()).await??;
     ensure!(status.success(), "a test in checks.mjs has failed");
     cluster.finish().await
@@ -31,90 +34,157 @@ async fn the_npm_package_does_what_its_readme_says() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the projects of `cargo xtask languages`"]
-async fn the_example_chat_pairs_a_device_after_the_leader_is_killed() -> Result<()> {
+async fn every_button_of_the_example_chat_works_although_the_leader_is_killed() -> Result<()> {
     let mut cluster = small().set("http.allowed_origins", vec!["*"]).start().await?;
     let mut server = Node.command("example/server")?;
     server.arg("0").env("ONCEKEY_ENDPOINTS", cluster.endpoints().join(","));
     let mut server = server.stdout(Stdio::piped()).spawn()?;
     let line = BufReader::new(server.stdout.take().context("a pipe")?).lines().next_line().await?;
-    let url = line.as_deref().and_then(|it| it.rsplit(' ').next()).context("no address")?;
-    let browser = Browser::start().await?;
+    let url = line.as_deref().and_then(|line| line.rsplit(' ').next()).context("no address")?;
+    let chat = Chat {
+        browser: Browser::start().await?,
+        url: url.to_owned(),
+        buttons: RefCell::default(),
+        clicked: RefCell::default(),
+    };
 
-    let ann = Window::open(&browser, url, "ann", "1").await?;
-    let ben = Window::open(&browser, url, "ben", "1").await?;
+    let ann = chat.open("ann", "1").await?;
+    let ben = chat.open("ben", "1").await?;
     ann.submit("add-contact", &[&ben.shows("#contact-code", "").await?]).await?;
     ann.submit("write", &["<b>Hello"]).await?;
     ben.shows(".theirs", "<b>Hello").await?;
+    ann.shows(".mine", "delivered ✓").await?;
     let number = ann.shows("#safety-number", "").await?;
     ensure!(number.matches(char::is_numeric).count() == 60, "{number}");
     ben.shows("#safety-number", &number).await?;
-    ben.shows("#verify", "").await?;
-    browser.run("document.getElementById('verify').click()").await?;
+    ben.click("#verify").await?;
     ben.shows("#verified", "").await?;
 
     cluster.kill(cluster.leader_of(&"ben".parse()?).await?)?;
     ann.shows("#nodes .down", "").await?;
-    let tablet = Window::open(&browser, url, "ben", "1").await?;
+    let tablet = chat.open("ben", "1").await?;
     tablet.shows("#problem", "another messenger has the folder open").await?;
-    tablet.submit("login", &["ben", "2", "secret"]).await?;
-    ben.submit("add-device", &[&tablet.shows("#pairing-code", "").await?]).await?;
-    tablet.shows("#contact-code", "").await?;
-    ann.shows("#lines", "device 2").await?;
+    ben.pair(&tablet).await?;
+    ann.decide("device 2", "#accept").await?;
 
-    browser.open(url).await?;
+    chat.browser.open(url).await?;
     // On a busy machine, the old page's worker may take longer to end than the package waits.
-    browser.run("return navigator.locks.request('oncekey:chat/ann/1', () => {})").await?;
+    chat.browser.run("return navigator.locks.request('oncekey:chat/ann/1', () => {})").await?;
     ann.submit("login", &["ann", "1", "secret"]).await?;
     ann.submit("write", &["After a reload"]).await?;
-    for device in [ben, tablet] {
+    for device in [&ben, &tablet] {
         device.shows("#lines", "After a reload").await?;
         device.shows("#safety-number", &number).await?;
     }
-    browser.close().await?;
+
+    tablet.click("#log-out").await?;
+    tablet.shows("#login", "").await?;
+    let history = chat.browser.run("return localStorage.getItem('ben/2')").await?;
+    ensure!(history.is_null(), "the history outlives the logout: {history}");
+
+    // The keys are gone, too, so the same login is a new device.
+    ben.pair(&tablet).await?;
+    ann.decide("device 2", "#reject").await?;
+    tablet.submit("add-contact", &[&ann.contact_code().await?]).await?;
+    tablet.submit("write", &["From a rejected device"]).await?;
+    let lines = ann.shows("#lines", "was not read").await?;
+    ensure!(!lines.contains("From a rejected device"), "{lines}");
+
+    let unclicked = &chat.buttons.take() - &chat.clicked.take();
+    ensure!(unclicked.is_empty(), "the test has not clicked these buttons: {unclicked:?}");
+    chat.browser.close().await?;
     cluster.finish().await
 }
 
-struct Window<'a> {
-    browser: &'a Browser,
-    tab: Value,
+/// The example chat in a browser.
+struct Chat {
+    browser: Browser,
+    url: String,
+    /// The labels of all buttons that any window has had, also of hidden ones.
+    buttons: RefCell<BTreeSet<String>>,
+    clicked: RefCell<BTreeSet<String>>,
 }
 
-impl<'a> Window<'a> {
-    async fn open(browser: &'a Browser, url: &str, user: &str, device: &str) -> Result<Self> {
-        let window = Self { browser, tab: browser.new_tab().await? };
-        browser.switch_to(&window.tab).await?;
-        browser.open(url).await?;
+impl Chat {
+    async fn open(&self, user: &str, device: &str) -> Result<Window<'_>> {
+        let window = Window { chat: self, tab: self.browser.new_tab().await? };
+        self.browser.switch_to(&window.tab).await?;
+        self.browser.open(&self.url).await?;
         window.submit("login", &[user, device, "secret"]).await?;
         Ok(window)
     }
+}
 
+struct Window<'a> {
+    chat: &'a Chat,
+    tab: Value,
+}
+
+/// What a window shows at one moment.
+#[derive(Deserialize)]
+struct View {
+    /// The text of the selected element, or an empty one unless it is visible.
+    selected: String,
+    page: String,
+    buttons: Vec<String>,
+}
+
+impl Window<'_> {
     /// Waits until the element is visible and has a text that contains `part`, and returns that text.
     async fn shows(&self, selector: &str, part: &str) -> Result<String> {
-        self.browser.switch_to(&self.tab).await?;
+        self.chat.browser.switch_to(&self.tab).await?;
         let script = format!(
-            "const it = document.querySelector('{selector}');
-             return [it?.checkVisibility() && it.innerText, document.body.innerText]"
+            "const element = document.querySelector('{selector}');
+             return {{
+               selected: element?.checkVisibility() ? element.innerText : '',
+               page: document.body?.innerText ?? '',
+               buttons: [...document.querySelectorAll('button, summary')].map((button) => button.textContent),
+             }}"
         );
         until(PROGRAM_LIMIT, &format!("{part:?} in {selector}"), async || {
-            let seen = self.browser.run(&script).await?;
-            Ok(match seen[0].as_str() {
-                Some(text) if !text.is_empty() && text.contains(part) => {
-                    Seen::Done(text.to_owned())
-                }
-                _ => Seen::not_yet(seen[1].to_string()),
-            })
+            let view: View = serde_json::from_value(self.chat.browser.run(&script).await?)?;
+            self.chat.buttons.borrow_mut().extend(view.buttons);
+            let is_shown = !view.selected.is_empty() && view.selected.contains(part);
+            Ok(if is_shown { Seen::Done(view.selected) } else { Seen::not_yet(view.page) })
         })
         .await
     }
 
+    async fn click(&self, button: &str) -> Result<()> {
+        let label = self.shows(button, "").await?;
+        self.chat.browser.run(&format!("document.querySelector('{button}').click()")).await?;
+        self.chat.clicked.borrow_mut().insert(label);
+        Ok(())
+    }
+
     async fn submit(&self, form: &str, values: &[&str]) -> Result<()> {
-        self.shows(&format!("#{form} button"), "").await?;
+        let button = format!("#{form} button");
+        self.shows(&button, "").await?;
         let script = format!(
-            "const form = document.getElementById('{form}');
-             {}.forEach((value, at) => form.elements[at].value = value);
-             form.querySelector('button').click()",
+            "{}.forEach((value, at) => document.getElementById('{form}').elements[at].value = value)",
             json!(values)
         );
-        self.browser.run(&script).await.map(drop)
+        self.chat.browser.run(&script).await?;
+        self.click(&button).await
+    }
+
+    /// Writing a message folds the codes away, so this unfolds them first.
+    async fn contact_code(&self) -> Result<String> {
+        self.click("summary").await?;
+        self.shows("#contact-code", "").await
+    }
+
+    /// Logs in as Ben's device 2 in the window `new`, and adds that device in this window.
+    async fn pair(&self, new: &Self) -> Result<()> {
+        new.submit("login", &["ben", "2", "secret"]).await?;
+        self.submit("add-device", &[&new.shows("#pairing-code", "").await?]).await?;
+        new.shows("#contact-code", "").await.map(drop)
+    }
+
+    /// Answers the trust event that mentions `subject`, and waits until it is gone.
+    async fn decide(&self, subject: &str, button: &str) -> Result<()> {
+        self.shows("#event", subject).await?;
+        self.click(button).await?;
+        self.shows("main:has(#event[hidden])", "").await.map(drop)
     }
 }

@@ -5,28 +5,32 @@ import { $, onSubmit, showLines, showProblem, showScreen, watchNodes } from "./v
 
 const POLL_MS = 300;
 const RETRY_MS = 2000;
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 const nodes = await (await fetch("/nodes")).json();
 /** The history is the application's. This one is not encrypted. */
 let lines;
-let chat, me, undecided, syncAt = 0;
+let chat, me, undecided;
+let wantsLogOut = false;
 
 onSubmit("login", async ({ user, device, passphrase }) => {
   me = user.normalize();
-  chat = await Messenger.open(`chat/${me}/${device}`, `${me}/${device}`, { passphrase }, { nodes });
+  const options = { nodes, newDevices: "AskUser" };
+  chat = await Messenger.open(`chat/${me}/${device}`, `${me}/${device}`, { passphrase }, options);
   document.title = $("me").textContent = `${me} · device ${device}`;
   lines = JSON.parse(localStorage.getItem(chat.address)) ?? {};
   draw();
+  keepInSync();
   for (;;) {
-    if (Date.now() >= syncAt) await sync();
     await exchange().catch(showProblem);
-    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+    if (wantsLogOut) await logOut().catch(showProblem);
+    await sleep(POLL_MS);
   }
 });
 
 onSubmit("write", async ({ text }) => {
   // It is stored before it is sent, so that a window that closes now sends it at its next start.
-  store({ kind: "mine", peer: $("peer").value, from: chat.address, text, isUnsent: true });
+  store({ kind: "mine", peer: $("peer").value, from: chat.address, text, status: "queued" });
   $("codes").open = false;
 });
 
@@ -38,57 +42,85 @@ onSubmit("add-contact", async ({ code }) => {
 onSubmit("add-device", async ({ code }) => {
   await chat.addDevice(code.trim());
   store({ text: "You have paired a device." });
-  syncSoon();
 });
 
 $("accept").onclick = () => chat.resolve(undecided, "Accept").catch(showProblem);
 $("reject").onclick = () => chat.resolve(undecided, "Reject").catch(showProblem);
 $("verify").onclick = () => chat.markVerified($("peer").value, $("safety-number").textContent).then(draw, showProblem);
+$("log-out").onclick = () => (wantsLogOut = true);
 $("peer").onchange = draw;
 watchNodes(nodes);
 showScreen("login");
 
-async function sync() {
-  try {
-    syncAt = Date.now() + (await chat.sync());
-    showScreen("chat");
-    // A device that was just paired has no code until the first device has written to it.
-    $("contact-code").textContent = await chat.contactCode();
-    showProblem();
-  } catch (error) {
-    syncAt = Date.now() + RETRY_MS;
-    if (error.type === "NotPaired") $("pairing-code").textContent = await chat.pairingCode();
-    showScreen(error.type === "NotPaired" ? "pairing" : "chat");
-    if (error.type !== "NotPaired") showProblem(error);
+async function keepInSync() {
+  for (;;) {
+    try {
+      const next = await chat.sync();
+      showScreen("chat");
+      // A device that was just paired has no code until the first device has written to it.
+      $("contact-code").textContent = await chat.contactCode();
+      showProblem();
+      await chat.waitForSync(next);
+    } catch (error) {
+      if (error.type === "NotPaired") $("pairing-code").textContent = await chat.pairingCode();
+      else showProblem(error);
+      showScreen(error.type === "NotPaired" ? "pairing" : "chat");
+      await sleep(RETRY_MS);
+    }
   }
-}
-
-function syncSoon() {
-  syncAt = Math.min(syncAt, Date.now() + RETRY_MS);
 }
 
 /** Gives the messenger what was written and what has arrived, and then empties its two queues. */
 async function exchange() {
-  for (const line of Object.values(lines).filter((it) => it.isUnsent)) {
-    if ((await chat.send(line.id, [line.peer], line.text)).length > 0) syncSoon();
-    store({ ...line, isUnsent: false });
+  for (const line of Object.values(lines).filter(({ status }) => status === "queued")) {
+    await chat.send(line.id, [line.peer], line.text);
+    store({ ...line, status: "waiting" });
   }
   for (const { id, bytes } of await (await mailbox("GET", [chat.address])).json()) {
-    if ((await chat.receive(Uint8Array.from(bytes))).type === "Held") syncSoon();
+    await chat.receive(Uint8Array.from(bytes));
     await mailbox("DELETE", [chat.address, id]);
   }
-  for (const envelope of await chat.outbox()) {
-    await mailbox("POST", [envelope.to], envelope.bytes);
-    await chat.markSent(envelope);
-  }
-  for (const item of await chat.inbox()) {
-    const { message } = item.content;
-    store(message ? lineOf(message) : { text: item.line });
+  await emptyOutbox();
+  for await (const item of drain(() => chat.inbox())) {
+    storeItem(item);
     await chat.acknowledge(item);
   }
   undecided = (await chat.trustEvents()).find((event) => event.needsDecision);
   $("event").hidden = !undecided;
   $("event-text").textContent = undecided?.line;
+}
+
+async function emptyOutbox() {
+  for await (const envelope of drain(() => chat.outbox())) {
+    await mailbox("POST", [envelope.to], envelope.bytes);
+    const line = lines[envelope.messageId];
+    // The copy for another own device does not count as sent.
+    if (line?.status === "waiting" && envelope.to.startsWith(`${line.peer}/`)) store({ ...line, status: "sent" });
+    await chat.markSent(envelope);
+  }
+}
+
+/** Reads a queue page by page, until it is empty. */
+async function* drain(readPage) {
+  for (let page = await readPage(); page.length > 0; page = await readPage()) yield* page;
+}
+
+function storeItem({ content, line: text }) {
+  const sent = lines[content.id];
+  if (content.type === "Message") store(lineOf(content.message));
+  else if (sent && content.type === "Delivered") store({ ...sent, status: "delivered ✓" });
+  else if (sent && content.to.user === sent.peer) store({ ...sent, status: `not delivered: ${content.to.reason.description}` });
+  else store({ text });
+}
+
+async function logOut() {
+  wantsLogOut = false;
+  await chat.logOut();
+  localStorage.removeItem(chat.address);
+  // The last envelopes tell the other devices of the logout.
+  await emptyOutbox();
+  await chat.close();
+  location.reload();
 }
 
 async function mailbox(method, path, body) {
@@ -98,7 +130,8 @@ async function mailbox(method, path, body) {
 }
 
 function lineOf({ sender, device, to, uniqueId, sentAt, body, verification }) {
-  const [kind, peer] = sender === me ? ["mine", to[0]] : ["theirs", sender];
+  const kind = sender === me ? "mine" : "theirs";
+  const peer = sender === me ? to[0] : sender;
   const from = `${sender}/${device}`;
   const text = new TextDecoder().decode(body);
   return { id: `${from} ${uniqueId}`, kind, peer, from, verification, at: sentAt.getTime(), text };

@@ -23,13 +23,14 @@ export function onSubmit(id, act) {
 /** Shows the lines of the chosen contact, and those that belong to none. */
 export function showLines(lines) {
   const chosen = $("peer").value;
-  const peers = new Set(lines.map((it) => it.peer).filter(Boolean));
+  const peers = new Set(lines.map((line) => line.peer).filter(Boolean));
   $("peer").replaceChildren(...[...peers].map((peer) => new Option(peer, peer, false, peer === chosen)));
-  const shown = lines.filter((it) => !it.peer || it.peer === $("peer").value).sort((a, b) => a.at - b.at);
+  const shown = lines.filter((line) => !line.peer || line.peer === $("peer").value).sort((a, b) => a.at - b.at);
   $("lines").replaceChildren();
-  for (const { kind, text, from, verification } of shown) {
+  for (const { kind, text, from, verification, status } of shown) {
     const line = $("lines").appendChild(element("li", { className: kind, textContent: text }));
-    if (from) line.dataset.from = verification === "Unverified" ? `unverified · ${from}` : from;
+    const notes = [verification === "Unverified" && "unverified", from, status].filter(Boolean);
+    if (from) line.append(element("small", { textContent: notes.join(" · ") }));
   }
   $("lines").scrollTop = $("lines").scrollHeight;
 }

@@ -1,11 +1,14 @@
 // The `fetch` that the library calls in Node.js. The built-in one sends all requests over the same connections, which would
 // show a node who has asked with an access key.
 
+import { X509Certificate } from "node:crypto";
 import { readFileSync } from "node:fs";
 import * as http from "node:http";
 import * as https from "node:https";
 import { Readable } from "node:stream";
 import * as tls from "node:tls";
+
+import type { Failure } from "../error.js";
 import { connectThrough, proxyFor } from "./proxy.js";
 
 /** What `src/client/transport/http/fetch.rs` passes. There are no cookies, caches or redirects to turn off. */
@@ -50,6 +53,17 @@ function newAgent(node: URL, { idle, timeoutMs }: Options["connections"]): http.
   const proxy = proxyFor(node);
   if (proxy) connectThrough(agent, proxy, node);
   return agent;
+}
+
+/** Each messenger has a worker of its own, so this affects no other. */
+export function trustOnly(pem: string): void {
+  try {
+    // Node.js would take an empty text for its default authorities.
+    new X509Certificate(pem);
+  } catch {
+    throw { type: "InvalidArgument", detail: "the CA certificate is invalid: it must be in PEM" } satisfies Failure;
+  }
+  trusted = tls.createSecureContext({ ca: pem });
 }
 
 export async function fetch(url: string, { method, headers, body, signal, connections }: Options) {

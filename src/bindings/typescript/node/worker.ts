@@ -6,13 +6,14 @@ import { parentPort } from "node:worker_threads";
 
 import { Files } from "../generated/oncekey.js";
 import { serve } from "../serve.js";
-import { fetch } from "./fetch.js";
+import { fetch, trustOnly } from "./fetch.js";
 import { provideFiles } from "./files.js";
 import { lock } from "./lock.js";
 
 Object.defineProperty(globalThis, "fetch", { value: fetch });
 
 const channel = serve({
+  trustOnly,
   post: (packet) => parentPort?.postMessage(packet),
   wasm: readFileSync(new URL("../generated/oncekey_bg.wasm", import.meta.url)),
   async lock(folder) {

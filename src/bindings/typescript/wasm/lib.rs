@@ -107,11 +107,12 @@ impl Messenger {
             )*};
         }
         methods! {
-            sync(); wait_for_sync(after);
-            send(id, to, body); outbox(); mark_sent(envelope); receive(envelope); inbox(); acknowledge(item);
+            sync(); wait_for_sync(after); rotate_signed_prekey();
+            send(id, to, body, lifetime); cancel(id); unconfirmed_deliveries(id);
+            outbox(); mark_sent(envelope); receive(envelope); inbox(); inbox_after(last); acknowledge(item);
             trust_events(); resolve(event, decision); safety_number(user); contact(user); mark_verified(user, digits);
             set_account_trust(user, digits, decision); set_device_trust(user, identity_key, decision);
-            block(user); unblock(user);
+            block(user); unblock(user); contacts(); forget(user); log_out();
             pairing_code(); add_device(code); remove_device(device); reset_account_key(); devices(user);
             contact_code(); add_contact(code); rotate_access_key(exclude); allow_identified_lookup(user);
             sessions(); end_sessions(user); backup(secret); change_secret(secret); recover();

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use js_sys::{Function, Promise};
 use oncekey_facade::{
-    ContactInfo, Content, Decision, DeviceInfo, Envelope, Item, Message, OncekeyError, Options,
-    Preset, Reason, Received, SafetyNumber, SafetyNumbers, SessionInfo, StoreSecret, TokenSource,
-    Tokens, TrustEvent, TrustEventKind, UnsentRecipient, Verification,
+    Backoff, Cancellation, ContactInfo, Content, Decision, DeviceInfo, Envelope, Item, Lifetimes,
+    Message, NetworkError, NewDevices, OncekeyError, Options, PoolPlan, Preset, Reason, Received,
+    SafetyNumber, SafetyNumbers, SessionInfo, StoreSecret, TokenSource, Tokens, TrustEvent,
+    TrustEventKind, UnconfirmedDelivery, UnsentRecipient, Verification,
 };
 use send_wrapper::SendWrapper;
 use wasm_bindgen::prelude::*;
@@ -63,39 +64,45 @@ macro_rules! choices {
 }
 
 records! {
-    Envelope { to, bytes, ticket }
+    Envelope { to, bytes, message_id, ticket }
     Item { content, line, ticket }
     Message { id, unique_id, sender, device, to, sent_at, body, verification }
     UnsentRecipient { user, device, reason }
     TrustEvent { user, kind, needs_decision, line, ticket }
     SafetyNumber { digits, code }
     SafetyNumbers { current, offered }
-    ContactInfo { verification, is_blocked }
+    ContactInfo { user, verification, is_blocked }
     DeviceInfo { device, identity_key, added_at, last_active, unusable }
     SessionInfo { id, peer, began, is_current, is_answered }
+    UnconfirmedDelivery { user, device, is_sent, reason }
+    Lifetimes { rotate_after, valid_for, retain_for }
+    Backoff { first, cap }
 }
 
 unions! {
     Received [] { Decrypted, Duplicate, Held { reason }, ResendRequested, Refused { reason } }
+    PoolPlan [] { Demand { arrivals_per_day, offline, upload_every }, Fixed { watermark, target } }
     Content [] {
-        Message { message }, TrustEvent { event }, Unreadable { sender, reason }, Undelivered { id, to }
+        Message { message }, TrustEvent { event }, Unreadable { sender, reason }, Undelivered { id, to },
+        Delivered { id, user }, SilentDevice { device }
     }
     TrustEventKind [] {
         DevicesChanged { added, removed }, AccountChanged { safety_number }, AccountKeyReset { device, at },
         Contradiction, Unconfirmed, SessionReplaced { device }, AccessKeyRefused, AccountReplaced,
-        DecisionsRevoked { was_verified, was_blocked }
+        DecisionsRevoked { was_verified, was_blocked }, Unreachable
     }
     Reason [is_final: is_final(), description: describe()] {
         Unavailable, Unconfirmed, Undecided, NoKeys, AccessKeyRefused, AwaitingOwnDevice, UnknownUser, NotListed,
         Rejected, AccountRejected, Blocked, UnknownSender, NoReceipt, Undecryptable, Damaged, NewerVersion,
-        OtherDevice, OtherInstallation, TooLate
+        OtherDevice, OtherInstallation, TooLate, Expired, Cancelled, LoggedOut, NotRegistered, NoDevices
     }
     OncekeyError [is_retryable: is_retryable()] {
         InvalidArgument { detail }, Closed { detail }, Locked { detail }, InUse { detail }, DeviceMismatch { detail },
         Store { detail }, Damaged { detail }, IdUsed { detail }, NotPaired { detail }, RestoredCopy { detail },
         DeviceIdTaken { detail }, NoAccountKey { detail }, NoSuchDevice { detail }, Token { detail },
-        AccountMismatch { detail }, EventClosed { detail }, Keys { detail, reason }, Unavailable { detail },
-        SafetyNumberMismatch { detail }, Refused { detail }
+        AccountMismatch { detail }, EventClosed { detail }, Keys { detail, reason }, Unavailable { detail, network_error },
+        SafetyNumberMismatch { detail }, Refused { detail },
+        Forked { detail }, LoggedOut { detail }, UnknownMessage { detail }, WrongDate { detail }
     }
 }
 
@@ -103,6 +110,11 @@ choices! {
     Decision { Accept, Reject }
     Verification { Unverified, Confirmed, Logged, Verified }
     Preset { AvailabilityFirst, SecurityFirst }
+    NewDevices { Trusted, AskUser }
+    Cancellation { NeverSent, MayArrive }
+    NetworkError {
+        UnknownAuthority, WrongHostName, CertificateExpired, Tls, ConnectionRefused, NameNotResolved, CaptivePortal, Proxy, Other
+    }
 }
 
 impl FromJs for StoreSecret {
@@ -120,11 +132,24 @@ impl FromJs for Options {
         Some(Self {
             nodes: field(&value, "nodes")?,
             tokens: field(&value, "tokens")?,
-            ca_certificate: None,
+            ca_certificate: field(&value, "ca_certificate")?,
             preset: field(&value, "preset")?,
             tlog_policy: field(&value, "tlog_policy")?,
             operator_key: field(&value, "operator_key")?,
             reports: field::<Option<_>>(&value, "reports")?.unwrap_or(true),
+            lifetimes: field(&value, "lifetimes")?,
+            pool: field(&value, "pool")?,
+            one_time_kem_prekeys: field(&value, "one_time_kem_prekeys")?,
+            new_devices: field(&value, "new_devices")?,
+            require_opk: field(&value, "require_opk")?,
+            require_post_quantum: field(&value, "require_post_quantum")?,
+            require_confirmation: field(&value, "require_confirmation")?,
+            max_list_age: field(&value, "max_list_age")?,
+            attempt_timeout: field(&value, "attempt_timeout")?,
+            deadline: field(&value, "deadline")?,
+            backoff: field(&value, "backoff")?,
+            nearest_first: field(&value, "nearest_first")?,
+            ask_others: field(&value, "ask_others")?,
         })
     }
 }

@@ -6,13 +6,13 @@
 //! cargo run -p oncekey-client --example chat -- dora/2 carl    # shows a code to type in at dora/1
 //! ```
 //!
-//! Type a message, or `/add CODE`, `/remove DEVICE`, `/number`, `/verify DIGITS`, `/accept` or `/reject`. Stop a terminal at
-//! any time, and start it again. Keys and mailboxes are in `oncekey-data/chat`.
+//! Type a message, or `/add CODE`, `/remove DEVICE`, `/number`, `/verify DIGITS`, `/accept`, `/reject` or `/logout`.
+//! Stop a terminal at any time, and start it again. Keys and mailboxes are in `oncekey-data/chat`.
 
 mod mailbox;
 mod terminal;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use oncekey_client::{
     Config, Error, Item, Messenger, StoreSecret, TrustDecision, TrustEvent, http,
@@ -27,26 +27,42 @@ async fn main() -> Result {
     let chat =
         Messenger::open(folder, StoreSecret::passphrase(passphrase)?, nodes, me, Config::default())
             .await?;
-    let (mut typed, mut sync_at) = (terminal::lines(), Instant::now());
+    receive_mail(&chat).await?;
+    let next_sync = sync(&chat).await?;
+    tokio::select! {
+        result = keep_in_sync(&chat, next_sync) => result,
+        result = converse(&chat, &peer) => result,
+    }
+}
+
+async fn keep_in_sync(chat: &Messenger, mut next_sync: Duration) -> Result {
+    loop {
+        chat.wait_for_sync(next_sync).await;
+        next_sync = sync(chat).await?;
+    }
+}
+
+async fn sync(chat: &Messenger) -> Result<Duration> {
+    let next = chat.sync().await.inspect_err(|error| say(error));
+    if let Err(Error::NotPaired) = next {
+        say(format!("Type at your first device: /add {}", chat.pairing_code().await?));
+    }
+    Ok(next.unwrap_or(Duration::from_secs(5)))
+}
+
+async fn converse(chat: &Messenger, peer: &str) -> Result {
+    let mut typed = terminal::lines();
     // A decision is about the event that the user has seen last, even if the keys have changed again since.
     let mut shown = chat.trust_events().await?.pop().inspect(|event| say(event));
     while let Some(line) = typed.poll().await {
-        for (file, bytes) in mailbox::list(chat.address())? {
-            chat.receive(&bytes).await?;
-            mailbox::delete(&file)?;
+        receive_mail(chat).await?;
+        let outcome = obey(chat, peer, &line, shown.as_ref()).await.map_err(say);
+        empty_outbox(chat).await?;
+        if line.split(' ').next() == Some("/logout") && outcome.is_ok() {
+            say("You have logged out.");
+            break;
         }
-        if Instant::now() >= sync_at {
-            let next = chat.sync().await.inspect_err(|error| say(error));
-            if let Err(Error::NotPaired) = next {
-                say(format!("Type at your first device: /add {}", chat.pairing_code().await?));
-            }
-            sync_at = Instant::now() + next.unwrap_or(Duration::from_secs(5));
-        }
-        obey(&chat, &peer, &line, shown.as_ref()).await.unwrap_or_else(say);
-        for envelope in chat.outbox().await? {
-            mailbox::put(&envelope.to, &envelope.bytes)?;
-            chat.mark_sent(&envelope).await?;
-        }
+        // The inbox also says which messages were delivered. The next turn shows its next page.
         for item in chat.inbox().await? {
             say(&item);
             chat.acknowledge(&item).await?;
@@ -58,13 +74,37 @@ async fn main() -> Result {
     Ok(())
 }
 
+async fn receive_mail(chat: &Messenger) -> Result {
+    for (file, bytes) in mailbox::list(chat.address())? {
+        chat.receive(&bytes).await?;
+        mailbox::delete(&file)?;
+    }
+    Ok(())
+}
+
+async fn empty_outbox(chat: &Messenger) -> Result {
+    while let page = chat.outbox().await?
+        && !page.is_empty()
+    {
+        for envelope in page {
+            mailbox::put(&envelope.to, &envelope.bytes)?;
+            chat.mark_sent(&envelope).await?;
+        }
+    }
+    Ok(())
+}
+
 async fn obey(chat: &Messenger, peer: &str, line: &str, shown: Option<&TrustEvent>) -> Result {
     match (line.split_once(' ').unwrap_or((line, "")), shown) {
         (("", ""), _) => {}
         (("/add", code), _) => chat.add_device(&code.parse()?).await?,
         (("/remove", device), _) => chat.remove_device(device.parse()?).await?,
         (("/number", _), _) => say(chat.safety_number(peer).await?.current),
-        (("/verify", digits), _) => chat.mark_verified(peer, digits).await?,
+        (("/verify", digits), _) => {
+            chat.mark_verified(peer, digits).await?;
+            say(format!("You have verified {peer}."));
+        }
+        (("/logout", _), _) => chat.log_out().await?,
         (("/accept", _), Some(shown)) => chat.resolve(shown, TrustDecision::Accept).await?,
         (("/reject", _), Some(shown)) => chat.resolve(shown, TrustDecision::Reject).await?,
         _ => chat.send(&new_id(), &[peer], line).await?.iter().for_each(say_unsent),

@@ -7,7 +7,8 @@ import kotlinx.coroutines.*
 import oncekey.*
 
 private suspend fun device(user: String, tokens: Tokens = { System.getenv("TOKEN_$user") }): Messenger {
-    val options = Options(listOf(System.getenv("NODE")), tokens, caCertificate = System.getenv("CA"))
+    val pool = PoolPlan.Fixed(watermark = 1u, target = 2u)
+    val options = Options(listOf(System.getenv("NODE")), tokens, caCertificate = System.getenv("CA"), pool = pool)
     return Messenger.open(user, "$user/1", StoreSecret.Key(ByteArray(32)), options)
 }
 
@@ -35,7 +36,10 @@ fun main() = runBlocking {
 
     val (ann, ben) = listOf(device("ann"), device("ben"))
     check(ben.sync() <= Duration.ofHours(1))
-    ann.send("private", listOf("ben"), "private".toByteArray())
+    // One first message takes Ben's pool down to its watermark.
+    val woken = launch { ben.waitForSync(Duration.ofHours(1)) }
+    ann.send("private", listOf("ben"), "private".toByteArray(), lifetime = Duration.ofHours(1))
+    woken.join()
     ann.outbox().forEach { check(ben.receive(it.bytes) == Received.Decrypted) }
     val item = ben.inbox().single()
     val message = (item.content as Content.Message).message
@@ -43,9 +47,17 @@ fun main() = runBlocking {
     check(Duration.between(message.sentAt, Instant.now()).abs() < Duration.ofMinutes(5))
     check("private" !in "$item ${item.content} $message ${StoreSecret.Passphrase("private")}")
     check(message.verification == Verification.CONFIRMED)
+    ben.outbox().forEach { ann.receive(it.bytes) }
+    check(ann.inbox().single().content == Content.Delivered("private", "ben"))
     ben.markVerified("ann", ann.safetyNumber("ben").current.digits)
     ben.block("ann")
-    check(ben.contact("ann") == ContactInfo(Verification.VERIFIED, isBlocked = true))
-    ben.waitForSync(Duration.ofMillis(1))
+    check(ben.contacts().single() == ContactInfo("ann", Verification.VERIFIED, isBlocked = true))
+    ben.logOut()
+    fails<OncekeyException.LoggedOut> { ben.sync() }
+
+    val withoutAuthority = Options(listOf(System.getenv("NODE")), deadline = Duration.ofSeconds(3))
+    Messenger.open("cat", "cat/1", StoreSecret.Key(ByteArray(32)), withoutAuthority).use { cat ->
+        check(fails<OncekeyException.Unavailable> { cat.sync() }.networkError == NetworkError.UNKNOWN_AUTHORITY)
+    }
     println("checked")
 }

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
+import { randomBytes, randomUUID } from "node:crypto";
 import { on, once } from "node:events";
 import { existsSync, readFileSync, readdirSync, statSync, writeFileSync } from "node:fs";
 import { createServer, request as forward } from "node:http";
@@ -35,6 +36,8 @@ async function listen(t, server) {
 
 for (const [platform, run] of [["Node.js", (name, place) => scenes[name](place, readFiles)], ["Chromium", page.call]]) {
   test(`every method takes and gives its types in ${platform}`, () => run("everyMethod", place()));
+
+  test(`a configured device is woken, sees delivery and logs out in ${platform}`, () => run("deliveryAndLogout", place()));
 
   test(`an erased text is gone from the files in ${platform}`, async () => {
     const { stored, left } = await run("erasure", place());
@@ -131,6 +134,38 @@ test("a stray file does no harm, and a damaged one is not worth a retry in Node.
   await reopen();
   for (const it of files) writeFileSync(join(it.parentPath, it.name), Buffer.alloc(600, 255), { flag: "r+" });
   await assert.rejects(reopen(), { type: "Damaged", isRetryable: false });
+});
+
+test("the client guide's code sends a large file to a group", async () => {
+  const blocks = readFileSync(process.env.GUIDE, "utf8").match(/(?<=```js\n)[^]*?(?=```)/g);
+  const guide = await import(`data:text/javascript,${encodeURIComponent(blocks.join(""))}`);
+  const here = place();
+  const users = ["ann", "ben", "cat"];
+  const chats = await Promise.all(users.map((user) => scenes.open(here, `${user}/1`)));
+  await Promise.all(chats.map((chat) => chat.sync()));
+  const [ann, ...recipients] = chats;
+  const group = { id: randomUUID(), members: users.map((user) => here.prefix + user) };
+  const stored = [];
+  const storage = { put: (bytes) => stored.push(Buffer.from(bytes)) - 1, get: (name) => stored[name] };
+  const file = randomBytes(5_000_000);
+
+  const attachment = await guide.upload(file, storage);
+  assert.deepEqual(await guide.sendToGroup(ann, "1", group, attachment), []);
+  assert(!stored[0].includes(file.subarray(0, 32)));
+  await scenes.carry(ann, ...recipients);
+  for (const recipient of recipients) {
+    const [{ content: { message } }] = await recipient.inbox();
+    const { content } = guide.readFromGroup(message, new Map([[group.id, group]]));
+    assert(file.equals(Buffer.from(await guide.download(content, storage))));
+    const withoutAnn = new Map([[group.id, { members: group.members.slice(1) }]]);
+    assert.throws(() => guide.readFromGroup(message, withoutAnn), /not in that group/);
+  }
+
+  // A member encrypts another file under the same key.
+  const key = await crypto.subtle.importKey("jwk", attachment.key, "AES-GCM", false, ["encrypt"]);
+  stored[0] = await crypto.subtle.encrypt({ name: "AES-GCM", iv: new Uint8Array(12) }, key, Buffer.from("forged"));
+  await assert.rejects(guide.download(attachment, storage), /replaced/);
+  await Promise.all(chats.map((chat) => chat.close()));
 });
 
 test("a misspelled option is refused", async () => {

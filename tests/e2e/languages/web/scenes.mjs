@@ -15,9 +15,9 @@ export async function pair(place) {
   return [ann, ben, await ann.addContact(await ben.contactCode())];
 }
 
-export async function carry(from, to) {
+export async function carry(from, ...recipients) {
   for (const envelope of await from.outbox()) {
-    if (envelope.to === to.address) await to.receive(envelope.bytes);
+    await recipients.find((chat) => chat.address === envelope.to)?.receive(envelope.bytes);
     await from.markSent(envelope);
   }
 }
@@ -47,7 +47,7 @@ export async function everyMethod(place) {
   same(message.verification, "Confirmed");
   await fails(ben.markVerified(message.sender, "0".repeat(60)), "SafetyNumberMismatch");
   await ben.markVerified(message.sender, hers.digits);
-  same(await ben.contact(message.sender), { verification: "Verified", isBlocked: false });
+  same(await ben.contact(message.sender), { user: message.sender, verification: "Verified", isBlocked: false });
   await ben.waitForSync(100);
   await fails(ben.waitForSync(-1), "InvalidArgument");
   same((await fails(ann.devices("nobody"), "Keys")).reason.type, "UnknownUser");
@@ -81,6 +81,47 @@ export async function everyMethod(place) {
   const restored = await Messenger.restore(`${place.folder}/restored`, backup, SECRET, other, { nodes: place.nodes });
   same(restored.address, ann.address);
   await Promise.all([ben, second, restored].map((it) => it.close()));
+}
+
+export async function deliveryAndLogout(place) {
+  const HOUR = 3_600_000;
+  const name = `${place.prefix}ben`;
+  await fails(open(place, "ann/1", { caCertificate: "?" }), "InvalidArgument");
+  const ann = await open(place, "ann/1", {
+    pool: { type: "Demand", arrivalsPerDay: 1, offline: HOUR, uploadEvery: HOUR },
+    backoff: { first: 20, cap: 200 },
+  });
+  const ben = await open(place, "ben/1", {
+    lifetimes: { rotateAfter: HOUR / 2, validFor: 48 * HOUR, retainFor: HOUR },
+    pool: { type: "Fixed", watermark: 1, target: 2 },
+    oneTimeKemPrekeys: 0,
+  });
+  await ann.sync();
+  same((await ben.sync()) <= HOUR / 2, true);
+  // One first message takes Ben's pool down to its watermark.
+  const woken = ben.waitForSync(HOUR).then(() => "woken");
+  same(await Promise.race([woken, ann.rotateSignedPrekey()]), undefined);
+  await ann.send("1", [name], "hello", HOUR);
+  await woken;
+
+  await ann.send("2", [name], "regret");
+  same(await ann.cancel("2"), "NeverSent");
+  same((await ann.outbox()).map((envelope) => envelope.messageId), ["1"]);
+  await carry(ann, ben);
+  same(await ann.unconfirmedDeliveries("1"), [{ user: name, device: 1, isSent: true }]);
+  await carry(ben, ann);
+  const [report] = await ann.inbox();
+  same(report.content, { type: "Delivered", id: "1", user: name });
+  same(await ann.inboxAfter(report), []);
+  await ann.send("3", [name], "stale", 0);
+  same(await ann.outbox(), []);
+
+  same((await ann.contacts()).map((contact) => contact.user), [name]);
+  await ann.forget(name);
+  same(await ann.contacts(), []);
+  await ann.logOut();
+  await fails(ann.sync(), "LoggedOut");
+  await Promise.all([ann.close(), ben.close()]);
 }
 
 /** Secrets are sealed, so they cannot be searched for. But a long text shows in how many bytes are not zero. */

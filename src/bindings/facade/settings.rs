@@ -1,0 +1,122 @@
+//! The types of single options, and the checks of their values.
+
+use std::time::Duration;
+
+use oncekey_client::{config, http};
+use oncekey_types::limits;
+
+use crate::OncekeyError;
+
+/// Other languages write "for ever" as their largest duration, which would overflow the client's timers.
+const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long signed prekeys live. Fractions of a second are ignored.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
+pub struct Lifetimes {
+    /// The age at which a device that is online replaces its signed prekey; at least a second.
+    pub rotate_after: Duration,
+    /// How long senders accept a signed prekey; longer than `rotate_after`.
+    pub valid_for: Duration,
+    /// How long the secret of a replaced signed prekey is kept, for first messages that arrive late.
+    pub retain_for: Duration,
+}
+
+/// The size of a device's pool of one-time prekeys.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
+pub enum PoolPlan {
+    /// The pool is sized so that it runs out in less than one of 10,000 absences, but has at most 1,000 prekeys.
+    Demand {
+        /// How many devices a day write to this one for the first time.
+        arrivals_per_day: u32,
+        /// The longest absence to prepare for.
+        offline: Duration,
+        /// How often the device should have to upload while it is online.
+        upload_every: Duration,
+    },
+    /// The application chooses the size.
+    Fixed {
+        /// At or below this count, the device adds prekeys.
+        watermark: u32,
+        /// The count up to which it adds them: more than `watermark`, and at most 1,000.
+        target: u32,
+    },
+}
+
+/// When a new device of a contact gets messages.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(feature = "uniffi", derive(uniffi::Enum))]
+pub enum NewDevices {
+    /// At once, because the contact's account key has signed it. The user is told.
+    Trusted,
+    /// When the user has accepted its trust event.
+    AskUser,
+}
+
+/// Each pause is random, below a bound that doubles from one attempt to the next.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
+pub struct Backoff {
+    /// The bound of the first pause; 10 ms by default.
+    pub first: Duration,
+    /// The highest bound; 400 ms by default, and at most a day.
+    pub cap: Duration,
+}
+
+impl Lifetimes {
+    pub(crate) fn parse(self) -> Result<config::Lifetimes, OncekeyError> {
+        let lifetimes = config::Lifetimes {
+            rotate_after_s: self.rotate_after.as_secs(),
+            valid_for_s: self.valid_for.as_secs(),
+            retain_for_s: self.retain_for.as_secs(),
+        };
+        if !(1..lifetimes.valid_for_s).contains(&lifetimes.rotate_after_s) {
+            let rule = "it must be rotated after at least a second, and before it expires";
+            return Err(OncekeyError::invalid("the signed prekey's lifetime", rule));
+        }
+        Ok(lifetimes)
+    }
+}
+
+impl PoolPlan {
+    pub(crate) fn parse(self) -> Result<config::PoolPlan, OncekeyError> {
+        match self {
+            Self::Demand { arrivals_per_day, offline, upload_every } => {
+                let demand = config::Demand { arrivals_per_day, offline, upload_every };
+                Ok(config::PoolPlan::new(&demand))
+            }
+            Self::Fixed { watermark, target } => {
+                let limit = limits::POOL_MAX;
+                if target <= watermark || target as usize > limit {
+                    let rule =
+                        format!("its target must be above its watermark, and at most {limit}");
+                    return Err(OncekeyError::invalid("the pool", rule));
+                }
+                Ok(config::PoolPlan { watermark, batch: target - watermark, target, covers_s: 0 })
+            }
+        }
+    }
+}
+
+impl From<NewDevices> for config::NewDevices {
+    fn from(policy: NewDevices) -> Self {
+        match policy {
+            NewDevices::Trusted => Self::Trusted,
+            NewDevices::AskUser => Self::AskUser,
+        }
+    }
+}
+
+impl Backoff {
+    pub(crate) fn parse(self) -> Result<http::Backoff, OncekeyError> {
+        Ok(http::Backoff { first: self.first, cap: check_timeout("the backoff's cap", self.cap)? })
+    }
+}
+
+pub(crate) fn check_timeout(option: &str, timeout: Duration) -> Result<Duration, OncekeyError> {
+    if timeout.is_zero() || timeout > TIMEOUT_MAX {
+        return Err(OncekeyError::invalid(option, "it must be more than zero, and at most a day"));
+    }
+    Ok(timeout)
+}
