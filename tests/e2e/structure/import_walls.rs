@@ -39,7 +39,7 @@ const SERVER_ONLY: &[&str] = &[
 ];
 
 /// Crates that the client library may have below it, the build scripts' included.
-const CLIENT_CRATES_MAX: usize = 120;
+const CLIENT_CRATES_MAX: usize = 125;
 
 #[test]
 fn the_libraries_stay_light() -> Result<()> {

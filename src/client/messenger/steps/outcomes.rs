@@ -74,7 +74,7 @@ impl Step<'_> {
         self.tx.fail(delivery, reason)?;
         if let Some(peer) = delivery.target.peer()
             && delivery.traffic == Traffic::Payload
-            && matches!(reason, Reason::NoReceipt | Reason::NoKeys | Reason::NotRegistered)
+            && matches!(reason, Reason::NoReceipt | Reason::NoKeys)
         {
             self.report_silence(peer)?;
         }
