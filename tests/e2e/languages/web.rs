@@ -90,10 +90,25 @@ async fn every_button_of_the_example_chat_works_although_the_leader_is_killed() 
     let lines = ann.shows("#lines", "was not read").await?;
     ensure!(!lines.contains("From a rejected device"), "{lines}");
 
+    reset_after_logout(&ben, &tablet).await?;
+
     let unclicked = &chat.buttons.take() - &chat.clicked.take();
     ensure!(unclicked.is_empty(), "the test has not clicked these buttons: {unclicked:?}");
     chat.browser.close().await?;
     cluster.finish().await
+}
+
+/// The first device takes the account key with it. A reset waits for as long as the second one could object.
+async fn reset_after_logout(first: &Window<'_>, second: &Window<'_>) -> Result<()> {
+    first.click("#log-out").await?;
+    first.submit("login", &["ben", "1", "secret"]).await?;
+    first.click("#reset").await?;
+    first.shows("#problem", "may object until").await?;
+    second.click("summary").await?;
+    second.click("#log-out").await?;
+    second.shows("#login", "").await?;
+    first.click("#reset").await?;
+    first.shows("#contact-code", "").await.map(drop)
 }
 
 /// The example chat in a browser.

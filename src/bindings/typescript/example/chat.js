@@ -47,6 +47,7 @@ onSubmit("add-device", async ({ code }) => {
 $("accept").onclick = () => chat.resolve(undecided, "Accept").catch(showProblem);
 $("reject").onclick = () => chat.resolve(undecided, "Reject").catch(showProblem);
 $("verify").onclick = () => chat.markVerified($("peer").value, $("safety-number").textContent).then(draw, showProblem);
+$("reset").onclick = () => resetAccountKey().catch(showProblem);
 $("log-out").onclick = () => (wantsLogOut = true);
 $("peer").onchange = draw;
 watchNodes(nodes);
@@ -111,6 +112,12 @@ function storeItem({ content, line: text }) {
   else if (sent && content.type === "Delivered") store({ ...sent, status: "delivered ✓" });
   else if (sent && content.to.user === sent.peer) store({ ...sent, status: `not delivered: ${content.to.reason.description}` });
   else store({ text });
+}
+
+async function resetAccountKey() {
+  const waitsUntil = await chat.resetAccountKey();
+  if (waitsUntil) throw new Error(`Your other devices may object until ${waitsUntil.toLocaleString()}. Try again then.`);
+  showScreen("chat");
 }
 
 async function logOut() {
