@@ -8,13 +8,13 @@ const FREE_PAGES_MIN: u32 = 64;
 /// What holds when a transaction that has written something returns.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Durability {
-    /// It outlasts the process, and reaches the disk with the next sync. This is for work that does no harm if a loss
+    /// It outlasts the process, and reaches the disk with the next fsync. This is for work that does no harm if a loss
     /// of power undoes it and it is done again.
     Unsynced,
-    /// It is on disk, which takes one sync.
+    /// It is on disk, which takes one fsync.
     Synced,
     /// The earlier versions of what it has replaced are gone from the files, too, as a ratchet requires. That takes three
-    /// more syncs.
+    /// more fsyncs.
     Checkpointed,
 }
 

@@ -47,7 +47,7 @@ impl<T: Transport> Client<T> {
         Ok(Some(due_in))
     }
 
-    /// It leaves an error to the maintenance.
+    /// None after an error, which the full maintenance then meets and reports.
     async fn status_of_another_node(&self, asked: &[String]) -> Option<Response<Status>> {
         let path = path::prekeys(self.user(), self.address().device());
         let call = self.signed_call(Method::Get, path, Bytes::new());

@@ -12,7 +12,7 @@ use crate::{
     protocol::{Device, packet::MessageId},
 };
 
-/// Most ids of messages that forgetting a user keeps. The time of writing stands in for older ones.
+/// How many message ids a tombstone takes. Replays of older messages are recognized by their `sent_at`.
 const MESSAGES_KEPT_MAX: usize = 1000;
 
 impl Tx<'_> {

@@ -107,7 +107,7 @@ impl Tx<'_> {
         self.run(sql, [delivery.number, envelope.0, int(due.0)]).map(drop)
     }
 
-    /// Notes that the envelopes for `peer` are no longer in flight that were sent before the one that it has `answered`.
+    /// Counts as lost the unconfirmed envelopes that were sent to `peer` before the one that it has `answered`.
     pub(crate) fn mark_overtaken(self, peer: &PeerDevice, answered: &Delivery) -> Result<()> {
         let sql = "UPDATE delivery SET in_flight = NULL WHERE user = ?1 AND identity = ?2 AND in_flight < ?3";
         self.run(

@@ -6,7 +6,7 @@ use rusqlite::params;
 use super::{Result, Tx, time};
 use crate::{keystore::db::int, protocol::PeerDevice};
 
-/// The time since a device has got its first probe, in which nothing was heard from it.
+/// The state of a device that has not answered since its first probe.
 #[derive(Clone, Copy)]
 pub(crate) struct Silence {
     pub(crate) since: TimestampMs,

@@ -84,8 +84,9 @@ impl<T: Transport> Messenger<T> {
         self.refresh_own_user().await
     }
 
-    /// Ends this device, with no other one at hand: takes it off the servers, and erases all that is in its folder. Read the
-    /// inbox before. **Empty the outbox next:** it tells the contacts and the user's other devices, and is only in memory.
+    /// Unregisters this device and erases its folder, without the help of another device. Read the inbox and empty the outbox
+    /// before, because waiting messages are erased without a report.
+    /// **Empty the outbox again next:** it tells the contacts and the user's other devices, and is only in memory.
     /// Other calls fail with [`Error::LoggedOut`] from then on. Drop the messenger to wipe its keys from memory; then
     /// [`open`](Self::open) creates a new device in the folder.
     ///

@@ -36,7 +36,7 @@ impl<T: Transport> Messenger<T> {
     /// `to`, with 53 bytes more for each, have up to 28 KiB; that is about 400 users.
     ///
     /// Returns for whom it is not in the outbox yet, and why. From here on the messenger is responsible: it sends the
-    /// message when it can, and again until each device has confirmed it. For each recipient, the inbox
+    /// message when it can, and again until each device has confirmed it. For each other user, the inbox
     /// gets a [`Delivered`](crate::Delivered) or an [`Undelivered`](crate::Undelivered).
     ///
     /// The recipients get this user's access key. A user whose own key is not known from a [contact
@@ -60,8 +60,8 @@ impl<T: Transport> Messenger<T> {
     ///
     /// After that time it is not sent any more, and a device that finds it in its mailbox does not show it. A recipient who
     /// has not confirmed it by then is reported with [`Reason::Expired`]. A message that has reached an inbox stays there.
-    /// The two devices go by their own clocks, so allow a minute or more. No lifetime is longer than 60 days, and repeating
-    /// the call does not change it.
+    /// The clocks of two devices differ, so allow a minute or more. A device that has just started or cannot reach the servers
+    /// may still show it, so check `sent_at`, too. No lifetime is longer than 60 days, and repeating the call does not change it.
     pub async fn send_with_lifetime(
         &self,
         id: &str,

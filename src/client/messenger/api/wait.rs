@@ -15,7 +15,7 @@ impl<T: Subscribe> Messenger<T> {
     /// devices have changed.
     ///
     /// If events keep coming, the time between two early returns doubles from a second up to five minutes. While the
-    /// servers cannot be reached, it only waits. Dropping the future loses no event, but each call opens an event
+    /// servers cannot be reached, no event comes. Dropping the future loses no event, but each call opens an event
     /// stream, so keep the future across the turns of a `select!` loop.
     pub async fn wait_for_sync(&self, after: Duration) {
         // The child of a fork has no timer that works, and `sync` reports that.

@@ -34,8 +34,8 @@ pub(super) struct OwnHeader {
 }
 
 impl Step<'_> {
-    /// The first page, as far as it is for users whose lists were just `refreshed`. Entries that must not go now are taken out.
-    /// None if that leaves nothing to return although the outbox was not empty.
+    /// The first page. It ends before the first entry for a user whose list was not just `refreshed`. Entries that must not go
+    /// now are dequeued. None if the page is empty although the outbox was not; the caller then refreshes and asks again.
     pub(in crate::messenger) fn outbox_page(
         &self,
         refreshed: &[UserId],

@@ -44,7 +44,7 @@ use crate::{
     transport::{AttemptFailure, NetworkError},
 };
 
-/// A proxy would take these hosts for itself.
+/// Loopback hosts bypass the proxy, which would connect to its own machine.
 const THIS_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 
 /// A stream of bytes to a node, over which the transport speaks HTTP/1.1. Every stream of tokio is one.
