@@ -76,7 +76,7 @@ pub(crate) struct Reading {
 pub(crate) struct Correction {
     pub(crate) after: TimestampMs,
     pub(crate) now: TimestampMs,
-    /// How far a clock that was ahead had come.
+    /// How far a clock that was ahead may have come.
     pub(crate) highest: TimestampMs,
 }
 
@@ -130,7 +130,9 @@ impl Clock {
         let before = self.now;
         self.estimate(device);
         if is_far_before(self.now, before) {
-            self.correct(Correction { after: self.now, now: self.now, highest: before });
+            // The clock has run on since its last reading, for at most the time that is not confirmed.
+            let highest = before.plus(self.now.since(self.confirmed));
+            self.correct(Correction { after: self.now, now: self.now, highest });
             self.may_be_behind = true;
         }
         self.may_be_behind |= servers.is_some_and(|servers| is_far_before(device, servers));

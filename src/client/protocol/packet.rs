@@ -83,7 +83,11 @@ pub(crate) struct Ciphertext {
 /// Random bytes that a session shares with the one that renews it. The thief of an identity key does not know them, so
 /// they tell a renewal from a replacement. Both sides erase them when the session is answered.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(crate) struct RenewalToken(pub(crate) [u8; 16]);
+pub(crate) struct RenewalToken {
+    pub(crate) secret: [u8; 16],
+    /// How many renewals came before, since handshakes can arrive in any order.
+    pub(crate) generation: u32,
+}
 
 /// The plaintext of a [`Body::Message`].
 #[derive(Serialize, Deserialize)]

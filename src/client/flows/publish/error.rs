@@ -41,7 +41,9 @@ pub enum WriteError {
     Forgotten,
     /// One node reports something that would make the device give up its keys, and no second node confirms it. Or
     /// the servers still seem rolled back after the device has repaired that.
-    #[error("the nodes disagree about the state of this device; try again later")]
+    #[error(
+        "no second node confirms the state of this device; check that two nodes can be reached, and try again"
+    )]
     Contradicted,
     /// Another process or device was faster, each time that the write was made again.
     #[error("the server refused the write as out of date {attempts} times")]

@@ -41,7 +41,11 @@ impl<T: Transport> Messenger<T> {
     pub async fn forget(&self, user: &str) -> Result<(), Error> {
         let user = self.other_user(user)?;
         self.with_store(move |local, store| {
-            local.transact(store, |step| step.tx.forget_user(&local.device, &user, step.now))?;
+            local.transact(store, |step| {
+                // A block must still reach the user's other devices.
+                step.send_statements()?;
+                step.tx.forget_user(&local.device, &user, step.now)
+            })?;
             store.vacuum()
         })
         .await

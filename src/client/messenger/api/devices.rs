@@ -100,6 +100,8 @@ impl<T: Transport> Messenger<T> {
     pub async fn log_out(&self) -> Result<(), Error> {
         let is_logged_in = self.last_envelopes.lock().is_none();
         if is_logged_in {
+            self.transaction(|step| step.tx.wake(None, step.now)).await?;
+            Box::pin(self.deliver_due()).await?;
             let _unregistered =
                 Box::pin(self.client.unregister()).await.map_err(Error::of_write)?;
             let last_envelopes = Arc::clone(&self.last_envelopes);

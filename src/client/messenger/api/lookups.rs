@@ -210,9 +210,7 @@ impl<T: Transport> Messenger<T> {
         if let Some(left) = processed.prekeys_left {
             self.refiller.note(&self.client, left);
         }
-        if matches!(processed.received, Received::Held(_)) {
-            self.rescheduled.notify_waiters();
-        }
+        self.rescheduled.notify_waiters();
         processed.received
     }
 }

@@ -224,7 +224,9 @@ impl<T: Transport> Messenger<T> {
             return Ok(());
         }
         self.transaction_with(Durability::Unsynced, move |step| step.mark_sent(OutboxId(number)))
-            .await
+            .await?;
+        self.rescheduled.notify_waiters();
+        Ok(())
     }
 
     /// The same for [`acknowledge`](Self::acknowledge).

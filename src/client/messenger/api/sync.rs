@@ -42,8 +42,8 @@ impl<T: Transport> Messenger<T> {
         };
         let users = self.transaction(|step| step.users_to_refresh()).await?;
         self.refresh_all(&users, wait).await?;
-        let maintain_after = published?;
         self.deliver_due().await?;
+        let maintain_after = published?;
         let next_sync = self.transaction(move |step| step.next_sync(&users)).await?;
         Ok(next_sync.min(maintain_after.max(Duration::from_secs(1))))
     }

@@ -13,7 +13,7 @@ use oncekey_x3dh::{
 
 use super::{
     sessions::NewHandshake,
-    step::{DAY, Local, Result, Step, WAIT_MAX},
+    step::{DAY, HOUR, Local, Result, Step, WAIT_MAX},
 };
 use crate::{
     flows::{ReceiveError, open_handshake},
@@ -213,7 +213,9 @@ impl Step<'_> {
         let traffic = arriving.traffic();
         // A notice may bring the access key that a held message lacks.
         let is_for_message = traffic == Traffic::Payload || self.tx.holds_payload(user)?;
-        if !is_for_message && !gate.is_known() {
+        // A logout may have overtaken a first message, which cannot be read without it.
+        let is_logout = matches!(arriving.packet.body, Body::Logout);
+        if !is_for_message && !is_logout && !gate.is_known() {
             return Ok(Admission::Done(Received::Refused(Reason::UnknownSender).into()));
         }
         let is_listed = gate.check_listed(from.device, from.fingerprint()).is_ok();
@@ -261,7 +263,11 @@ impl Step<'_> {
         self.read_arriving(arriving, &gate)
     }
 
-    fn keep_or_drop(&self, held: &Held, gate: &Gate, reason: Reason) -> Result<Received> {
+    fn keep_or_drop(&self, held: &Held, gate: &Gate, mut reason: Reason) -> Result<Received> {
+        // A clock that is ahead would make the last messages before a logout seem to have come long after it.
+        if reason == Reason::LoggedOut && held.arrived.since(self.confirmed.timestamp()) > HOUR {
+            reason = Reason::Unavailable;
+        }
         let expires = held.arrived.plus(WAIT_MAX);
         let awaits_account_decision = gate.has_offer() && reason == Reason::Undecided;
         if reason.is_final() || self.confirmed.has_reached(expires) && !awaits_account_decision {

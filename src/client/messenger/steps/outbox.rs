@@ -33,6 +33,12 @@ pub(super) struct OwnHeader {
     pairing_proofs: BTreeMap<DeviceId, PairingProof>,
 }
 
+impl OwnHeader {
+    pub(super) fn without_access_key(self) -> Self {
+        Self { access_key: None, ..self }
+    }
+}
+
 impl Step<'_> {
     /// The first page. It ends before the first entry for a user whose list was not just `refreshed`. Entries that must not go
     /// now are dequeued. None if the page is empty although the outbox was not; the caller then refreshes and asks again.
@@ -66,7 +72,18 @@ impl Step<'_> {
         let mut last = None;
         while let Some(queued) = self.tx.next_queued(last)? {
             last = Some(queued.number);
-            envelopes.extend(self.envelope_or_dequeue(queued)?);
+            let gate = self.gate(&queued.to.user)?;
+            if !gate.is_stale() {
+                envelopes.extend(self.envelope_or_dequeue(queued)?);
+                continue;
+            }
+            // No message may go by a stale list. But idle contacts must learn of the logout, which is no secret.
+            let verdict = gate.check_device(&queued.to, Traffic::Control);
+            if let Queued { number, to, delivery: None, envelope: Some(bytes) } = queued
+                && matches!(verdict, Ok(()) | Err(Reason::Unavailable))
+            {
+                envelopes.push(Envelope { to: to.address(), bytes, message_id: None, number });
+            }
         }
         Ok(envelopes)
     }

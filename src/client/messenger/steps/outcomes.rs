@@ -74,7 +74,7 @@ impl Step<'_> {
         self.tx.fail(delivery, reason)?;
         if let Some(peer) = delivery.target.peer()
             && delivery.traffic == Traffic::Payload
-            && matches!(reason, Reason::NoReceipt | Reason::NoKeys)
+            && matches!(reason, Reason::NoReceipt | Reason::NoKeys | Reason::NotRegistered)
         {
             self.report_silence(peer)?;
         }
@@ -115,6 +115,7 @@ fn is_absence(reason: Reason) -> bool {
             | Reason::Expired
             | Reason::NotListed
             | Reason::NotRegistered
+            | Reason::NoDevices
             | Reason::LoggedOut
             | Reason::Rejected
     )

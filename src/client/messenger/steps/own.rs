@@ -102,8 +102,7 @@ impl Step<'_> {
             if !self.is_contact(&record) && !self.tx.has_sessions(user)? {
                 continue;
             }
-            self.reply(user)?;
-            let header = self.header_for(user)?;
+            let header = self.header_for(user)?.without_access_key();
             for peer in self.other_devices(&record) {
                 self.tx.queue_reply(&peer, &self.seal(&peer, &header, Body::Logout)?)?;
             }

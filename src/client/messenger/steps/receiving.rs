@@ -13,7 +13,7 @@ use crate::{
     keystore::queues::{Arrival, ArrivalState, Entry, Owed},
     messenger::items::Received,
     protocol::{
-        PeerDevice, Reason, SessionId,
+        CLOCK_TOLERANCE, PeerDevice, Reason, SessionId,
         packet::{
             BODY_MAX_BYTES, Body, Ciphertext, Content, ID_MAX_BYTES, Payload, Transmission, decode,
         },
@@ -96,7 +96,18 @@ impl Step<'_> {
         if let Some(earlier) = earlier.filter(|earlier| earlier.state == ArrivalState::Decrypted) {
             return self.repeat_receipt(gate, Arrival { session, ..earlier }, transmission);
         }
-        if payload.expires_at.is_some_and(|end| self.confirmed.has_reached(end)) {
+        // A process that has just started may not have asked the servers. Lifetimes are no more exact than two right clocks.
+        let now = self.now.min(self.confirmed.timestamp().plus(CLOCK_TOLERANCE));
+        if payload.expires_at.is_some_and(|end| end <= now) {
+            // Its key is used up, so without this record a copy of the envelope would seem to be undecryptable.
+            self.tx.put_arrival(&Arrival {
+                from: from.clone(),
+                transmission,
+                state: ArrivalState::Reported,
+                owed: None,
+                session,
+                arrived: self.now,
+            })?;
             return Ok(Received::Refused(Reason::Expired));
         }
         self.deliver(gate, from, transmission, payload)?;

@@ -53,13 +53,18 @@ impl Step<'_> {
             return Ok(None);
         }
         // If this device was off itself, it tries at least once more.
-        let has_tried = unanswered(delivery) > 1 || self.silence_of(delivery)?.is_some();
+        let has_ignored_probe =
+            |silence: Silence| self.confirmed.has_reached(silence.since.plus(DAY));
+        let has_tried =
+            unanswered(delivery) > 1 || self.silence_of(delivery)?.is_some_and(has_ignored_probe);
         Ok(Some(Reason::NoReceipt).filter(|_| has_tried))
     }
 
-    /// Makes sure that a delivery which is planned for `time` is looked at as soon as it can be given up.
+    /// Makes sure that a delivery which is planned for `time` is looked at for its last attempt, and as soon as it can be given up.
     pub(super) fn cap_at_deadline(&self, delivery: &Delivery, time: TimestampMs) -> TimestampMs {
-        let deadlines = delivery.expires.into_iter().chain(receipt_deadline(delivery));
+        let deadlines = [delivery.expires, last_attempt(delivery), receipt_deadline(delivery)]
+            .into_iter()
+            .flatten();
         deadlines.filter(|deadline| *deadline > self.now).fold(time, TimestampMs::min)
     }
 
@@ -78,9 +83,17 @@ impl Step<'_> {
         if !delivery.is_in_flight() || delivery.traffic == Traffic::Control {
             return Ok(());
         }
-        let silence = self.silence_or_new(peer)?;
+        let mut silence = self.silence_or_new(peer)?;
+        // The device had nothing to answer for a while, because the earlier messages have expired or were cancelled.
+        if Some(silence.next_probe.plus(DAY)) < delivery.first_sent
+            && self.tx.oldest_unconfirmed(peer)? == Some(delivery.sent_at)
+        {
+            silence.since = self.now;
+        }
         let interval = self.now.since(silence.since).clamp(DAY, PROBE_INTERVAL_MAX);
-        self.tx.put_silence(peer, Silence { next_probe: self.now.plus(interval), ..silence })?;
+        let next_probe =
+            self.cap_at_deadline(delivery, self.now.plus(interval)).max(self.now.plus(DAY));
+        self.tx.put_silence(peer, Silence { next_probe, ..silence })?;
         if self.confirmed.has_reached(silence.since.plus(REPORT_AFTER)) {
             self.report_silence(peer)?;
         }
@@ -121,6 +134,12 @@ impl Step<'_> {
         let new = Silence { since: self.now, next_probe: self.now, is_reported: false };
         Ok(self.tx.silence(peer)?.unwrap_or(new))
     }
+}
+
+/// A device that is back shortly before a message is given up must still have time to answer.
+fn last_attempt(delivery: &Delivery) -> Option<TimestampMs> {
+    let first_sent = delivery.first_sent.filter(|_| delivery.traffic == Traffic::Payload)?;
+    Some(first_sent.plus(WAIT_MAX.saturating_sub(2 * DAY)))
 }
 
 fn receipt_deadline(delivery: &Delivery) -> Option<TimestampMs> {

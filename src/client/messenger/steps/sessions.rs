@@ -27,7 +27,7 @@ use crate::{
     },
     protocol::{
         Expiry, PeerDevice, Reason, SessionId,
-        packet::{Ciphertext, HANDSHAKE_AD, RenewalToken, decode},
+        packet::{Ciphertext, HANDSHAKE_AD, RenewalToken, decode, encode},
     },
     trust::{Evidence, Traffic},
 };
@@ -66,9 +66,8 @@ impl NewHandshake {
 
     fn renews(&self, session: &RatchetSession) -> bool {
         let is_renewable = session.role == Role::Responder && session.retired.is_none();
-        is_renewable
-            && session.renewal_token.is_some()
-            && session.renewal_token == self.renewal_token
+        let tokens = session.renewal_token.zip(self.renewal_token);
+        is_renewable && tokens.is_some_and(|(stored, shown)| stored.secret == shown.secret)
     }
 }
 
@@ -121,9 +120,11 @@ impl Step<'_> {
     pub(super) fn start_session(&self, peer: &PeerDevice, bundle: CheckedBundle) -> Result<()> {
         let signed_prekey = bundle.bundle().signed_prekey.key;
         let renewed = self.tx.current_session(peer)?.filter(|current| current.handshake.is_some());
-        let token =
-            renewed.as_ref().and_then(|session| session.renewal_token).unwrap_or_else(new_token);
-        let Ok(outgoing) = bundle.initiate(self.device, &token.0, HANDSHAKE_AD) else {
+        let token = renewed
+            .as_ref()
+            .and_then(|session| session.renewal_token)
+            .map_or_else(new_token, next_token);
+        let Ok(outgoing) = bundle.initiate(self.device, &encode(&token), HANDSHAKE_AD) else {
             return Ok(());
         };
         let Some(keys) = &outgoing.session.keys else { return Ok(()) };
@@ -245,13 +246,17 @@ impl Step<'_> {
         if self.is_replacement(from, handshake)? {
             self.tx.retire_sessions(from, self.now)?;
         }
-        let mut earlier = self.tx.sessions_with(from)?.into_iter();
-        if let Some(renewed) = earlier.find(|session| handshake.renews(session)) {
-            self.retire(renewed)?;
-        }
+        let sibling =
+            self.tx.sessions_with(from)?.into_iter().find(|session| handshake.renews(session));
         self.tx.accept_handshake(commit, self.now)?;
         let session = self.new_session(id, from, Role::Responder, ratchet);
-        self.tx.begin_session(&RatchetSession { renewal_token: *renewal_token, ..session })?;
+        let session = RatchetSession { renewal_token: *renewal_token, ..session };
+        self.tx.begin_session(&session)?;
+        if let Some(sibling) = sibling {
+            let generation =
+                |session: &RatchetSession| session.renewal_token.map(|token| token.generation);
+            self.retire(std::cmp::min_by_key(sibling, session, generation))?;
+        }
         Ok(Some(plaintext))
     }
 
@@ -277,7 +282,11 @@ impl Step<'_> {
 }
 
 fn new_token() -> RenewalToken {
-    let mut token = [0; 16];
-    os_random().fill_bytes(&mut token);
-    RenewalToken(token)
+    let mut secret = [0; 16];
+    os_random().fill_bytes(&mut secret);
+    RenewalToken { secret, generation: 0 }
+}
+
+fn next_token(token: RenewalToken) -> RenewalToken {
+    RenewalToken { generation: token.generation.saturating_add(1), ..token }
 }

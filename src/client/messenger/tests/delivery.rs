@@ -69,7 +69,7 @@ async fn a_device_that_is_off_for_five_weeks_costs_a_few_probes_and_one_notice()
         assert_eq!(sender.client.store.unfinished(), NOTHING);
     }
     receive_all(&tablet, &messages).await;
-    assert_eq!(world.collect(&tablet).await, [Received::Duplicate; 2 * 7]);
+    assert_eq!(world.collect(&tablet).await, [Received::Duplicate; 2 * 8]);
     assert_eq!(read(&tablet).await.len(), 20);
 }
 
@@ -105,6 +105,23 @@ async fn a_message_that_no_device_confirms_is_reported_after_thirty_days() {
     assert_eq!(read_all(&alice).await, ["undelivered to bob: NoReceipt"]);
     world.settle(&[&alice, &phone]).await;
     assert_eq!(read_all(&alice).await, ["delivered a to bob"]);
+}
+
+#[tokio::test]
+async fn lost_messages_arrive_although_their_recipient_or_their_sender_is_off_for_about_a_month() {
+    for (recipient_off, both_off) in [(25, 0), (0, 31)] {
+        let world = World::new();
+        let (alice, bob) = world.conversation().await;
+        for _ in 0..3 {
+            world.write(&alice, "bob", "lost").await;
+        }
+        world.post(&alice).await;
+        pass_days(&world, recipient_off, &[&alice]).await;
+        world.pass(both_off * DAY);
+        world.take(&bob);
+        pass_days(&world, 4, &[&alice, &bob]).await;
+        assert_eq!(read(&bob).await, ["alice: lost"; 3]);
+    }
 }
 
 #[tokio::test]
@@ -167,7 +184,9 @@ async fn a_message_expires_in_the_outbox_and_in_the_mailbox() {
     assert_eq!(world.post(&alice).await, 0);
     assert_eq!(read_all(&alice).await, ["delivered a to bob", "undelivered to bob: Expired"]);
     assert_eq!(alice.client.store.unfinished(), NOTHING);
-    assert_eq!(world.collect(&tablet).await, [Received::Refused(Reason::Expired)]);
+    let late = world.take(&tablet);
+    assert_eq!(receive_all(&tablet, &late).await, [Received::Refused(Reason::Expired)]);
+    assert_eq!(receive_all(&tablet, &late).await, [Received::Duplicate]);
     assert_eq!(read(&tablet).await, NOTHING);
 }
 

@@ -27,6 +27,9 @@ async fn after_a_logout_its_last_message_is_read_and_nobody_writes_to_it_or_is_w
     }
     world.settle(&[&alice, &phone, &carol]).await;
     world.pass(31 * DAY);
+    // Carol has only the word of the servers that the laptop is gone.
+    carol.sync().await.unwrap();
+    assert_eq!(read(&carol).await, ["silent: bob/2"]);
     for app in [&alice, &phone, &carol] {
         app.sync().await.unwrap();
         assert_eq!(world.post(app).await, 0);
@@ -105,4 +108,19 @@ async fn a_user_who_has_logged_out_without_a_backup_resets_the_account_key_at_on
     alice.resolve(&last_event(&alice).await, TrustDecision::Accept).await.unwrap();
     assert_eq!(read(&alice).await, ["bob: back"]);
     world.exchange(&alice, &bob).await;
+}
+
+#[tokio::test]
+async fn a_logout_tells_idle_contacts_and_sends_nothing_to_a_device_that_was_removed_meanwhile() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let carol = world.first("carol/1").await;
+    let stolen = world.pair(&carol, "carol/2").await;
+    world.pass(8 * DAY);
+    world.write(&bob, "carol", "bye").await;
+    carol.remove_device(2).await.unwrap();
+    world.pass(HOUR);
+    bob.log_out().await.unwrap();
+    world.post(&bob).await;
+    assert_eq!([&alice, &carol, &stolen].map(|app| world.take(app).len()), [1, 2, 0]);
 }

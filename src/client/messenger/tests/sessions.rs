@@ -203,6 +203,7 @@ async fn a_session_that_is_never_answered_is_renewed_without_an_alarm_in_any_ord
         world.settle(&[&alice, &bob]).await;
         assert_eq!(read(&bob).await, ["alice: hello"; 3]);
         assert!(alice.trust_events().await.unwrap().is_empty());
+        assert_eq!(current(&alice).await, current(&bob).await);
         read(&alice).await;
         world.exchange(&alice, &bob).await;
     }

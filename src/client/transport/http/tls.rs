@@ -63,7 +63,16 @@ impl Tls {
             for error in &found.errors {
                 tracing::warn!(%error, "a part of the system's certificate store cannot be read");
             }
-            finish(builder().with_root_certificates(roots_or_bundled(found.certs)))
+            // A user who has chosen the authorities must not get others because of a mistyped path.
+            let is_chosen = ["SSL_CERT_FILE", "SSL_CERT_DIR"]
+                .iter()
+                .any(|name| std::env::var_os(name).is_some());
+            let roots = if is_chosen && found.certs.is_empty() {
+                RootCertStore::empty()
+            } else {
+                roots_or_bundled(found.certs)
+            };
+            finish(builder().with_root_certificates(roots))
         })
     }
 
