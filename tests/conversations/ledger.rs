@@ -16,6 +16,8 @@ pub(crate) type Id = usize;
 pub(crate) struct Ledger {
     pub(crate) messages: BTreeMap<String, Written>,
     pub(crate) envelopes: Vec<Posted>,
+    /// The recipients of each message whom its sender has forgotten since, which erases the outcome.
+    pub(crate) forgotten_recipients: BTreeMap<String, BTreeSet<User>>,
     /// The users for whom an outbox has returned each message.
     pub(crate) sent_to: BTreeMap<String, BTreeSet<User>>,
     /// The true, the false and the replaced ones.

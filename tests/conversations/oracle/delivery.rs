@@ -96,6 +96,9 @@ impl World {
             let undelivered =
                 install.screen.undelivered.iter().filter(|report| report.id == *message);
             let mut known = BTreeSet::from([install.user]);
+            known.extend(
+                self.ledger.forgotten_recipients.get(message).into_iter().flatten().copied(),
+            );
             known.extend(delivered.map(|report| report.user.as_str()));
             known.extend(undelivered.map(|report| report.to.user.as_str()));
             if !self.ledger.messages[message].to.iter().all(|user| known.contains(user)) {

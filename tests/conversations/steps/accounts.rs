@@ -42,6 +42,9 @@ fn note_forgetting(world: &mut World, id: Id, peer: User) {
     for known in [&mut memory.known_removed, &mut memory.rejected, &mut memory.sessions] {
         known.retain(|device| !devices.contains(device));
     }
+    for message in &memory.written {
+        world.ledger.forgotten_recipients.entry(message.clone()).or_default().insert(peer);
+    }
     for written in world.ledger.messages.values_mut().filter(|written| written.from == id) {
         written.expected.retain(|device| !devices.contains(device));
     }
