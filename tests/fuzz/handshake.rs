@@ -127,7 +127,7 @@ pub(crate) fn packets() -> Vec<Vec<u8>> {
             id,
             &[0, 9, 1],
             id,
-            &[9, 0],
+            &[9, 0, 1, 10],
         ]
         .concat(),
     ]
