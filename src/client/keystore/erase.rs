@@ -20,7 +20,7 @@ impl SqliteKeyStore {
         Ok(transaction.commit()?)
     }
 
-    /// Writes the file anew. SQLite overwrites a deleted row, but not the copies that it has left in the unused parts of
+    /// Rebuilds the file. SQLite overwrites a deleted row, but not the copies that it has left in the unused parts of
     /// pages when it moved the row.
     pub(crate) fn vacuum(&self) -> Result<(), KeyStoreError> {
         self.connection()?.execute_batch("VACUUM")?;

@@ -100,7 +100,7 @@ impl Reason {
     }
 
     /// The longest pause between the attempts of a message that has `waited` for this reason. Each costs a lookup, and
-    /// whoever has been gone for a day is unlikely to come back.
+    /// a recipient that has been unreachable for a day is unlikely to return soon.
     pub(crate) fn longest_pause(self, waited: Duration) -> Duration {
         let is_gone =
             matches!(self, Self::NotRegistered | Self::NoDevices | Self::AccessKeyRefused);

@@ -233,8 +233,10 @@ pub(crate) async fn read(
     };
     let mut deadline = Instant::now() + timeout;
     // Most bodies come in one piece, which is not copied.
-    let (mut first, mut all) = (Bytes::new(), Vec::new());
-    let (mut length, mut charged) = (0, 0);
+    let mut first = Bytes::new();
+    let mut all = Vec::new();
+    let mut length = 0;
+    let mut charged = 0;
     while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(late)? {
         let broken = |_| Problem::new(Code::MalformedJson, "the body is incomplete");
         let Ok(data) = frame.map_err(broken)?.into_data() else { continue };
