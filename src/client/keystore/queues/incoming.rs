@@ -110,10 +110,10 @@ impl Tx<'_> {
         self.run(sql, values).map(drop)
     }
 
-    /// The messages of `user` that are owed a reply, by device.
+    /// The messages of `user` that are owed a reply, by device and then by age.
     pub(crate) fn owed_replies(self, user: &UserId) -> Result<Vec<Arrival>> {
         let sql = "SELECT * FROM arrival INDEXED BY arrival_owed WHERE user = ?1 AND owed NOT NULL
-             ORDER BY identity";
+             ORDER BY identity, sent_ms";
         self.0.rows(sql, [user.as_str()], arrival)
     }
 

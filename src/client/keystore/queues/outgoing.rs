@@ -203,6 +203,21 @@ impl<'a> Tx<'a> {
         )
     }
 
+    /// The deliveries of these messages to `peer`: each once, and the oldest message first.
+    pub(crate) fn deliveries_to(
+        self,
+        peer: &PeerDevice,
+        ids: impl Iterator<Item = MessageId>,
+    ) -> Result<Vec<Delivery>> {
+        let mut deliveries = Vec::new();
+        for id in ids {
+            deliveries.extend(self.delivery(id, peer)?);
+        }
+        deliveries.sort_by_key(|delivery| delivery.message);
+        deliveries.dedup_by_key(|delivery| delivery.message);
+        Ok(deliveries)
+    }
+
     /// When the oldest message was written for which a receipt of `peer` is due.
     pub(crate) fn oldest_unconfirmed(self, peer: &PeerDevice) -> Result<Option<TimestampMs>> {
         let sql = "SELECT sent_ms FROM message WHERE number = (

@@ -95,12 +95,12 @@ impl Step<'_> {
         Ok(())
     }
 
+    /// Confirms the messages in the order in which they were written, which is the order that the application expects.
     pub(super) fn apply_receipts(&self, peer: &PeerDevice, receipts: &[MessageId]) -> Result<()> {
-        for id in receipts.iter().take(RECEIPTS_MAX) {
-            if let Some(delivery) = self.tx.delivery(*id, peer)? {
-                self.note_answer(peer, &delivery)?;
-                self.confirm(&delivery)?;
-            }
+        let receipts = receipts.iter().copied().take(RECEIPTS_MAX);
+        for delivery in self.tx.deliveries_to(peer, receipts)? {
+            self.note_answer(peer, &delivery)?;
+            self.confirm(&delivery)?;
         }
         Ok(())
     }

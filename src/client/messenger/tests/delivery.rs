@@ -53,6 +53,19 @@ async fn a_message_is_reported_as_delivered_once_for_each_recipient() {
 }
 
 #[tokio::test]
+async fn messages_that_are_confirmed_together_are_reported_in_the_order_of_writing() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let mut reports = Vec::new();
+    for id in 'a'..='h' {
+        alice.send(&id.to_string(), &["bob"], "hello").await.unwrap();
+        reports.push(format!("delivered {id} to bob"));
+    }
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read_all(&alice).await, reports);
+}
+
+#[tokio::test]
 async fn a_device_that_is_off_for_five_weeks_costs_a_few_probes_and_one_notice() {
     let world = World::new();
     let [alice, phone, tablet] = with_tablet(&world).await;
