@@ -102,7 +102,7 @@ async fn three_terminals_chat_through_a_pairing_a_crash_a_failover_and_a_removal
     phone.types("/remove 2\n/remove 2").await?;
     phone.shows("the user has no such device; list the devices again").await?;
     let mut alice = Terminal::start(&cluster, dir.path(), "alice/1", "bob")?;
-    alice.shows("bob has removed device 2.").await?;
+    alice.shows("bob no longer uses device 2.").await?;
     alice.shows("A message was not read: the device is not on its user's list of devices.").await?;
     ensure!(!alice.shown.iter().any(|line| line.contains("money")), "{:#?}", alice.shown);
 

@@ -33,7 +33,7 @@ async fn play(builder: Builder) -> Result<()> {
     exchange(&ann, &bob, "hello").await?;
     Box::pin(bob.remove_device(2)).await?;
     settle(&bob, &ann).await?;
-    expect_inbox(&ann, &["bob has removed device 2."]).await?;
+    expect_inbox(&ann, &["bob no longer uses device 2."]).await?;
     let dan = first_device(&cluster, "dan").await?;
     exchange(&dan, &ann, "welcome").await?;
     drop(ann);

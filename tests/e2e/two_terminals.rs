@@ -302,7 +302,11 @@ async fn a_second_device_is_written_to_once_the_first_has_signed_for_it() -> Res
     }
 
     phone.good(&["remove", "2"]).await?;
-    alice.run(&["send", "bob", "only the phone"]).await?.ending(0)?.saying("removed device 2")?;
+    alice
+        .run(&["send", "bob", "only the phone"])
+        .await?
+        .ending(0)?
+        .saying("no longer uses device 2")?;
     phone.shows("alice: only the phone").await?;
     laptop.shows("").await?;
     laptop.run(&["status"]).await?.ending(0)?.saying("not registered")?;

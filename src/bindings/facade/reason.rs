@@ -83,6 +83,8 @@ reasons! {
     NotRegistered,
     /// The user has logged out of all devices, or the account was erased.
     NoDevices,
+    /// The message has expired by this device's clock, and waits until that is confirmed.
+    ExpiryUnconfirmed,
 }
 
 #[cfg_attr(feature = "uniffi", uniffi::export)]

@@ -444,5 +444,7 @@ export interface Reason {
     /** The device is on its user's list, but the servers have no keys of it: it was just paired, or has logged out. */
     | "NotRegistered"
     /** The user has logged out of all devices, or the account was erased. */
-    | "NoDevices";
+    | "NoDevices"
+    /** The message has expired by this device's clock, and waits until that is confirmed. */
+    | "ExpiryUnconfirmed";
 }

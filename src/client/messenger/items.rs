@@ -413,17 +413,20 @@ impl fmt::Display for TrustEvent {
     }
 }
 
-fn device_changes(added: &[DeviceId], removed: &[DeviceId]) -> String {
-    let added = added.iter().map(|device| format!("added device {device}"));
-    let removed = removed.iter().map(|device| format!("removed device {device}"));
-    Vec::from_iter(added.chain(removed)).join(" and ")
-}
-
 impl TrustEvent {
+    /// The words about a `removed` device must also hold if it has logged out.
+    fn device_changes(&self, added: &[DeviceId], removed: &[DeviceId]) -> String {
+        let has_added = if self.is_own { "have added" } else { "has added" };
+        let no_longer_uses = if self.is_own { "no longer use" } else { "no longer uses" };
+        let added = added.iter().map(|device| format!("{has_added} device {device}"));
+        let removed = removed.iter().map(|device| format!("{no_longer_uses} device {device}"));
+        Vec::from_iter(added.chain(removed)).join(" and ")
+    }
+
     fn describe_own(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
             TrustEventKind::DevicesChanged { added, removed, .. } => {
-                write!(f, "You have {}.", device_changes(added, removed))?;
+                write!(f, "You {}.", self.device_changes(added, removed))?;
                 if !added.is_empty() {
                     f.write_str(" If that was not you, reset your account key.")?;
                 }
@@ -450,7 +453,7 @@ impl TrustEvent {
         let user = Escaped(self.user.as_str());
         match &self.kind {
             TrustEventKind::DevicesChanged { added, removed, .. } => {
-                write!(f, "{user} has {}.", device_changes(added, removed))?;
+                write!(f, "{user} {}.", self.device_changes(added, removed))?;
                 match self.needs_decision() {
                     true => write!(f, " Ask {user} whether that is right."),
                     false => Ok(()),

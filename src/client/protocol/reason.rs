@@ -90,6 +90,10 @@ pub enum Reason {
     /// The application has [cancelled](crate::Messenger::cancel) the message.
     #[error("you have cancelled the message")]
     Cancelled,
+    /// By this device's clock, the message is too old to be sent. That clock may be wrong, so the message is given up only
+    /// when the servers or the passing of time confirm it.
+    #[error("the message has expired by this device's clock, and waits until that is confirmed")]
+    ExpiryUnconfirmed,
 }
 
 impl Reason {
@@ -120,6 +124,7 @@ impl Reason {
                 | Self::NoDevices
                 | Self::AccessKeyRefused
                 | Self::AwaitingOwnDevice
+                | Self::ExpiryUnconfirmed
         )
     }
 }

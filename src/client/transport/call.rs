@@ -239,6 +239,12 @@ impl Attempts {
         failures.rfind(|failure| matches!(failure, AttemptFailure::Network(_)))
     }
 
+    /// The end of an error message, with the endpoint of the last attempt that had this `failure`.
+    fn origin_of(&self, failure: &AttemptFailure) -> String {
+        let attempt = self.0.iter().rfind(|attempt| attempt.failure.as_ref() == Some(failure));
+        attempt.map(|attempt| format!(" (endpoint {})", attempt.endpoint)).unwrap_or_default()
+    }
+
     /// Attempts that failed and were followed by another.
     pub fn retries(&self) -> usize {
         let followed = self.0.split_last().map_or(&[][..], |(_, followed)| followed);
@@ -396,7 +402,7 @@ pub enum CallError {
         attempts: Attempts,
     },
     /// No node carried the request out in time; nothing was changed.
-    #[error("no node could process the request: {failure}")]
+    #[error("no node could process the request: {failure}{}", attempts.origin_of(failure))]
     Unavailable {
         /// Why the last attempt failed.
         failure: AttemptFailure,
@@ -405,7 +411,10 @@ pub enum CallError {
     },
     /// Some node may have carried the request out. The same request, with the same idempotency
     /// key or `seq`, finds out.
-    #[error("the outcome is unknown, the request may have been applied: {failure}")]
+    #[error(
+        "the outcome is unknown, the request may have been applied: {failure}{}",
+        attempts.origin_of(failure)
+    )]
     Unknown {
         /// Why the last attempt failed.
         failure: AttemptFailure,

@@ -94,7 +94,8 @@ unions! {
     Reason [is_final: is_final(), description: describe()] {
         Unavailable, Unconfirmed, Undecided, NoKeys, AccessKeyRefused, AwaitingOwnDevice, UnknownUser, NotListed,
         Rejected, AccountRejected, Blocked, UnknownSender, NoReceipt, Undecryptable, Damaged, NewerVersion,
-        OtherDevice, OtherInstallation, TooLate, Expired, Cancelled, LoggedOut, NotRegistered, NoDevices
+        OtherDevice, OtherInstallation, TooLate, Expired, Cancelled, LoggedOut, NotRegistered, NoDevices,
+        ExpiryUnconfirmed
     }
     OncekeyError [is_retryable: is_retryable()] {
         InvalidArgument { detail }, Closed { detail }, Locked { detail }, InUse { detail }, DeviceMismatch { detail },

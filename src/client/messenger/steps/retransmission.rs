@@ -45,7 +45,7 @@ impl Step<'_> {
         match self.expiry(delivery.expires.unwrap_or(delivery.created.plus(AGE_MAX))) {
             Expiry::Passed if delivery.expires.is_some() => return Ok(Some(Reason::Expired)),
             Expiry::Passed => return Ok(Some(Reason::NoReceipt)),
-            Expiry::Unconfirmed => return Ok(Some(Reason::Unavailable)),
+            Expiry::Unconfirmed => return Ok(Some(Reason::ExpiryUnconfirmed)),
             Expiry::Pending => {}
         }
         if !receipt_deadline(delivery).is_some_and(|deadline| self.confirmed.has_reached(deadline))

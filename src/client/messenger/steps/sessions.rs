@@ -101,7 +101,9 @@ impl Step<'_> {
                 return Ok(SessionChoice::Forbidden(Reason::NoReceipt));
             }
             Some(Expiry::Passed) => return Ok(SessionChoice::Forbidden(Reason::Undecryptable)),
-            Some(Expiry::Unconfirmed) => return Ok(SessionChoice::Forbidden(Reason::Unavailable)),
+            Some(Expiry::Unconfirmed) => {
+                return Ok(SessionChoice::Forbidden(Reason::ExpiryUnconfirmed));
+            }
             Some(Expiry::Pending) | None => {}
         }
         let Some(current) = self.tx.current_session(peer)? else { return Ok(SessionChoice::New) };

@@ -17,8 +17,8 @@ async fn after_a_logout_its_last_message_is_read_and_nobody_writes_to_it_or_is_w
     world.post(&laptop).await;
     world.pass(HOUR);
     world.settle(&[&alice, &phone]).await;
-    assert_eq!(read(&alice).await, ["bob has removed device 2.", "bob: bye"]);
-    assert_eq!(read(&phone).await, ["You have removed device 2.", "bob: bye"]);
+    assert_eq!(read(&alice).await, ["bob no longer uses device 2.", "bob: bye"]);
+    assert_eq!(read(&phone).await, ["You no longer use device 2.", "bob: bye"]);
     assert_eq!(phone.devices("bob").await.unwrap()[1].unusable, Some(Reason::LoggedOut));
 
     let carol = world.first("carol/1").await;

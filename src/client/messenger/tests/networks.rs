@@ -67,9 +67,12 @@ async fn first_sync(nodes: HttpTransport) -> Result<(), Error> {
 async fn assert_fails_at_once(nodes: HttpTransport, cause: NetworkError) {
     let failed = first_sync(nodes).await.unwrap_err();
     assert_eq!(failed.network_error(), Some(&cause), "{failed}");
-    assert!(failed.to_string().contains(&cause.to_string()), "{failed}");
-    let Error::Servers { error, .. } = failed else { panic!("{failed}") };
-    assert_eq!(error.downcast_ref::<CallError>().unwrap().attempts().len(), 1);
+    let Error::Servers { error, .. } = &failed else { panic!("{failed}") };
+    let [attempt] = &error.downcast_ref::<CallError>().unwrap().attempts()[..] else {
+        panic!("{failed:?}")
+    };
+    let ending = format!("{cause} (endpoint {})", attempt.endpoint);
+    assert!(failed.to_string().ends_with(&ending), "{failed}");
 }
 
 #[tokio::test]

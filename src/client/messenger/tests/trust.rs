@@ -37,7 +37,7 @@ async fn a_removed_device_gets_nothing_from_the_outbox_and_is_not_believed() {
     world.settle(&[&alice, &phone]).await;
     assert_eq!(world.take(&laptop).len(), 0);
     assert_eq!(read(&phone).await, ["alice: secret", "alice: more"]);
-    let expected = ["bob has removed device 2.", "unreadable: NotListed"];
+    let expected = ["bob no longer uses device 2.", "unreadable: NotListed"];
     assert_eq!(read(&alice).await, expected);
     assert_eq!(alice.sessions().await.unwrap().len(), 1);
     assert!(matches!(laptop.sync().await, Err(Error::NotPaired)));
@@ -220,7 +220,7 @@ async fn a_text_in_the_inbox_is_not_shown_once_its_sender_is_known_to_be_removed
     phone.remove_device(2).await.unwrap();
     world.post(&phone).await;
     assert_eq!(world.collect(&alice).await, [Received::Decrypted; 2]);
-    assert_eq!(read(&alice).await, ["bob has removed device 2.", "unreadable: NotListed"]);
+    assert_eq!(read(&alice).await, ["bob no longer uses device 2.", "unreadable: NotListed"]);
 }
 
 #[tokio::test]
