@@ -1,8 +1,8 @@
 //! Conversations of messengers while the key servers have faults. The simulation and chaos share this workload.
 //!
 //! One group of three new users after the other goes through the same steps. Each message must be
-//! shown exactly once on each device that it is for, at the latest soon after the faults have ended. No device may raise
-//! an alarm, since the servers are honest.
+//! shown exactly once on each device that it is for, at the latest soon after the faults have ended. A device must report
+//! what the users have done, and nothing else, since the servers are honest.
 
 mod ledger;
 
@@ -10,13 +10,13 @@ use std::{fmt::Display, path::PathBuf, time::Duration};
 
 use anyhow::{Result, ensure};
 use futures_util::future::{BoxFuture, try_join_all};
-use oncekey_client::{Config, Error, Item, http::HttpTransport};
+use oncekey_client::{Cancellation, Config, Error, Item, http::HttpTransport};
 use oncekey_local::app::{App, Mailboxes};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::{Instant, sleep};
 
 pub use self::ledger::Violation;
-use self::ledger::{Delivery, Ledger, SECOND_DEVICE};
+use self::ledger::{Expected, Ledger, SECOND_DEVICE};
 use crate::history::{
     Recorder,
     record::{CONVERSATION_FINISHED, MESSAGE_DEFERRED, MESSAGE_SENT, MESSAGE_SHOWN},
@@ -26,6 +26,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// A user waits up to this long before a message. Otherwise it would always follow a call that has just succeeded, and
 /// would seldom meet a fault.
 const THINK_MAX_MS: u64 = 1_500;
+const LIFETIME: Duration = Duration::from_millis(200);
 
 /// The positions of the devices in a group.
 const ALICE: usize = 0;
@@ -113,6 +114,13 @@ impl Group {
         self.send(CAROL, &[BOB, ALICE], "a first contact that crosses another").await?;
         self.deliver_all().await?;
 
+        self.cancel_and_let_expire().await?;
+        self.log_out_second_device().await?;
+        self.forget_carol().await?;
+        self.send(ALICE, &[BOB, CAROL], "a message after a logout, and to a forgotten user")
+            .await?;
+        self.deliver_all().await?;
+
         // A sync checks again what a device has accepted during a fault, which must raise no alarm either.
         self.sync_all().await?;
         self.exchange().await?;
@@ -146,6 +154,43 @@ impl Group {
         self.exchange().await
     }
 
+    /// Carol writes two messages that nobody may see, because no outbox returns them in time.
+    async fn cancel_and_let_expire(&mut self) -> Result<()> {
+        let carol = &self.devices[CAROL].messenger;
+        let to = [self.devices[BOB].user.to_string()];
+        self.retry(|| carol.send("cancelled", &to, "a cancelled message")).await?;
+        let cancellation = carol.cancel("cancelled").await?;
+        ensure!(
+            cancellation == Cancellation::NeverSent,
+            Violation(format!("{} has sent a message without an outbox", carol.address()))
+        );
+        self.retry(|| carol.send_with_lifetime("late", &to, "an expired message", LIFETIME))
+            .await?;
+        sleep(2 * LIFETIME).await;
+        self.expect(CAROL, Expected::Expiry);
+        Ok(())
+    }
+
+    async fn log_out_second_device(&mut self) -> Result<()> {
+        self.retry(|| self.devices[BOBS_SECOND].messenger.log_out()).await?;
+        self.devices.remove(BOBS_SECOND).flush_outbox().await?;
+        for device in [ALICE, BOB, CAROL] {
+            self.expect(device, Expected::Logout);
+        }
+        self.deliver_all().await
+    }
+
+    /// Alice's next message to Carol is a first contact again.
+    async fn forget_carol(&mut self) -> Result<()> {
+        self.devices[ALICE].messenger.forget(self.devices[CAROL].user.as_str()).await?;
+        self.expect(CAROL, Expected::NewSession { user: self.devices[ALICE].user.to_string() });
+        Ok(())
+    }
+
+    fn expect(&mut self, device: usize, item: Expected) {
+        self.ledger.expect(self.devices[device].messenger.address().to_string(), item);
+    }
+
     /// Sends a message from one device to the users of other devices.
     async fn send(&mut self, from: usize, to: &[usize], body: &str) -> Result<()> {
         sleep(Duration::from_millis(self.rng.random_range(0..=THINK_MAX_MS))).await;
@@ -155,8 +200,8 @@ impl Group {
         for App { user, messenger, .. } in &self.devices {
             let gets_copy = *user == sender.user && messenger.address() != address;
             if gets_copy || users.contains(&user.to_string()) {
-                let to = messenger.address().to_string();
-                self.ledger.expect(Delivery { from: address.to_string(), to, body: body.into() });
+                let message = Expected::Message { from: address.to_string(), body: body.into() };
+                self.ledger.expect(messenger.address().to_string(), message);
             }
         }
         let unsent = self.retry(|| sender.messenger.send(body, &users, body)).await?;
@@ -171,8 +216,8 @@ impl Group {
         let mut retries = Retries::default();
         loop {
             self.exchange().await?;
-            let Some(missing) = self.ledger.first_missing() else { return Ok(()) };
-            retries.pause(&self.setup, format!("a message has not arrived: {missing:?}")).await?;
+            let Some((device, item)) = self.ledger.first_missing() else { return Ok(()) };
+            retries.pause(&self.setup, format!("{device} has not shown {item:?}")).await?;
         }
     }
 
