@@ -33,9 +33,9 @@ pub(crate) struct Tombstone {
     pub(super) blocked: Option<TimestampMs>,
     /// The clocks of the decisions that were forgotten.
     pub(super) decisions: Vec<u64>,
-    /// The last messages of the user that were read.
+    /// The last messages of the user that have arrived.
     pub(super) messages: Vec<MessageId>,
-    /// The other messages that were read had been sent by these times, each on the clock of its device.
+    /// The other ones had been sent by these times, each on the clock of its device.
     read_until: BTreeMap<DeviceId, TimestampMs>,
 }
 

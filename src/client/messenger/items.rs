@@ -40,7 +40,8 @@ pub enum Received {
     /// It could not be decrypted, and the outbox asks its sender to send it again in a new session. If that has not
     /// happened after a day, it is reported as [`Unreadable`]; at once if this user has never written to its sender.
     ResendRequested,
-    /// It will never be read, and is reported as [`Unreadable`] unless it had no message, has expired, or its sender is blocked.
+    /// It will never be read, and is reported as [`Unreadable`] unless it had no message, its sender is blocked, or it is an
+    /// expired message in a running conversation.
     Refused(Reason),
 }
 

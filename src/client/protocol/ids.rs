@@ -23,7 +23,7 @@ impl PeerDevice {
 }
 
 /// The bytes of an identity key, where they only name an installation and so need no validation.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "ByteString", try_from = "ByteString")]
 pub(crate) struct Fingerprint(pub(crate) [u8; 32]);
 

@@ -441,6 +441,11 @@ impl CallError {
         failures.filter(|other| other.agrees_with(failure)).count() > 1
     }
 
+    /// Whether two nodes have refused the request for the same reason, or there is only one.
+    pub(crate) fn is_agreed(&self) -> bool {
+        self.is_by_two() || self.attempts().nodes() == 1
+    }
+
     /// Which nodes were asked, and how each attempt ended.
     pub fn attempts(&self) -> &Attempts {
         match self {

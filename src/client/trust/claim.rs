@@ -45,6 +45,13 @@ pub(crate) struct NodeClaim {
     pub(super) is_current: bool,
 }
 
+impl ServersClaim {
+    /// Whether two nodes agree, and a quorum stands behind them.
+    pub(super) fn is_authoritative(&self) -> bool {
+        self.support == Support::Agreed && self.shown.as_ref().is_ok_and(|shown| shown.is_current)
+    }
+}
+
 impl NodeClaim {
     /// The account key that has signed the list, if there is one. Nothing confirms that it is the user's.
     pub(crate) fn account(&self) -> Option<AccountPublic> {

@@ -7,7 +7,7 @@ use std::{ops::Deref, time::Duration};
 
 use oncekey_types::{Seq, TimestampMs, UserId};
 
-use super::record::{RETRY_MAX, TrustRecord};
+use super::record::{ListPosition, RETRY_MAX, TrustRecord};
 use crate::protocol::{Approval, Change, PeerDevice, Reason};
 
 /// A user is looked up again before a message if the last lookup is this old.
@@ -236,7 +236,7 @@ impl TrustRecord {
 
     /// Whether there is a newer list than the pinned one. It may lack a stolen device, and the servers may be hiding it.
     pub(crate) fn is_behind(&self) -> bool {
-        self.missed_list().is_some() || self.has_announced_list() || self.is_list_rewound()
+        self.missed_list().is_some() || self.announced_list().is_some() || self.is_list_rewound()
     }
 
     /// The position of such a list, if a contact code or a device of this device's user has named it.
@@ -245,12 +245,13 @@ impl TrustRecord {
         self.statements.newest_list(pinned.account()).filter(|newest| *newest > pinned.seq())
     }
 
-    /// Whether a device of the record's user has named such a list, and is still trusted.
-    pub(super) fn has_announced_list(&self) -> bool {
-        let Some((list, announced)) = self.list().zip(self.pin.announced) else { return false };
+    /// Such a list, if a device of the record's user has named it and is still trusted.
+    pub(super) fn announced_list(&self) -> Option<ListPosition> {
+        let list = self.list()?;
+        let announced = self.pin.announced?;
         let is_listed = self.fingerprints().contains(&announced.device);
         let is_rejected = self.statements.approval(announced.device) == Some(Approval::Rejected);
-        list.seq() < announced.seq && is_listed && !is_rejected
+        (list.seq() < announced.seq && is_listed && !is_rejected).then_some(announced)
     }
 
     /// Whether a gate may let something pass with this record that it has held back with `earlier`.

@@ -97,6 +97,7 @@ pub(super) struct Pin {
 pub(super) struct ListPosition {
     pub(super) seq: Seq,
     pub(super) device: Fingerprint,
+    pub(super) arrived: TimestampMs,
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]

@@ -8,7 +8,10 @@
 //! device knows, so it outranks them, but not a deliberate decision that is still on its way. That is why writing to a
 //! contact does not undo an exclusion on another device, and accepting a key does not undo the scan of a code there.
 
-use std::cmp::{Ordering, Reverse};
+use std::{
+    cmp::{Ordering, Reverse},
+    collections::BTreeSet,
+};
 
 use oncekey_types::{AccessKey, Seq, TimestampMs};
 use oncekey_x3dh::keys::AccountPublic;
@@ -119,6 +122,14 @@ impl Statements {
             Fact::Device(_, approval) => Some(approval),
             _ => None,
         }
+    }
+
+    pub(super) fn rejected_devices(&self) -> BTreeSet<Fingerprint> {
+        let devices = self.facts().filter_map(|fact| match fact {
+            Fact::Device(device, _) => Some(device),
+            _ => None,
+        });
+        devices.filter(|device| self.approval(*device) == Some(Approval::Rejected)).collect()
     }
 
     /// The contact's access keys: this device's, and then those of the others, the newest first.

@@ -57,7 +57,7 @@ impl<T: Transport> Client<T> {
     }
 
     /// Informs the user that another device is about to replace the account key, or that none is any more.
-    pub(crate) async fn notice_start_over(
+    pub(crate) async fn report_pending_reset(
         &self,
         shown: Option<device::StartOver>,
     ) -> Result<(), KeyStoreError> {

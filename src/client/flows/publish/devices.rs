@@ -73,7 +73,7 @@ impl<T: Transport> Client<T> {
         }
         let has_objected = self.object_to(device).await;
         if has_objected {
-            self.notice_start_over(None).await?;
+            self.report_pending_reset(None).await?;
         }
         if !has_objected || self.device.account().is_some() {
             match self.change_devices(&change).await {

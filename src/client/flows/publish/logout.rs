@@ -32,7 +32,8 @@ impl<T: Transport> Client<T> {
             Err(WriteError::Call(error))
                 if is_unregistered(&error) || is_of_another_key(&error) =>
             {
-                return Ok(false);
+                // The key store is erased next, after which nobody could repeat the call.
+                return if error.is_agreed() { Ok(false) } else { Err(WriteError::Contradicted) };
             }
             shown => shown?,
         };

@@ -167,7 +167,7 @@ impl<T: Transport> Client<T> {
         }
         self.polls.lock().maintained = shown.is_agreed.then(|| shown.server.clone());
         if shown.reset == PendingReset::Absent {
-            self.notice_start_over(None).await?;
+            self.report_pending_reset(None).await?;
         }
         Ok(Some((shown.server, shown.kem_pool)))
     }

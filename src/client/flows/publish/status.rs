@@ -186,7 +186,7 @@ impl<T: Transport> Client<T> {
             false => PendingReset::among(&statuses.lock(), known.list()),
         };
         if let PendingReset::Shown(reset) = reset {
-            self.notice_start_over(Some(reset)).await?;
+            self.report_pending_reset(Some(reset)).await?;
         }
         let missing_secrets = missing?;
         let mut report = StatusReport {

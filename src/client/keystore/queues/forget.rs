@@ -53,14 +53,14 @@ impl Tx<'_> {
         for (device, sent) in self.conversation(user)?.forgotten_until {
             tombstone.note_read_until(device, sent);
         }
-        let read = "FROM arrival WHERE user = ?1 AND state = 0 ORDER BY sent_ms DESC, id";
-        let sql = format!("SELECT id {read} LIMIT {MESSAGES_KEPT_MAX}");
+        let arrived = "FROM arrival WHERE user = ?1 ORDER BY sent_ms DESC, id";
+        let sql = format!("SELECT id {arrived} LIMIT {MESSAGES_KEPT_MAX}");
         tombstone
             .messages
             .extend(self.0.rows(&sql, [user.as_str()], |row| Ok(MessageId(row.get(0)?)))?);
         // A date from a clock that was ahead must not cover messages that are yet to come.
         let sql = format!(
-            "SELECT device, min(sent_ms, arrived_ms) AS until_ms {read} LIMIT -1 OFFSET {MESSAGES_KEPT_MAX}"
+            "SELECT device, min(sent_ms, arrived_ms) AS until_ms {arrived} LIMIT -1 OFFSET {MESSAGES_KEPT_MAX}"
         );
         self.0.rows(&sql, [user.as_str()], |row| {
             tombstone.note_read_until(DeviceId(row.get("device")?), time(row, "until_ms")?);

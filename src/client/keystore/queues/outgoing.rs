@@ -266,10 +266,11 @@ impl<'a> Tx<'a> {
         self.run(&sql, params![user.map(UserId::as_str), int(now.0)]).map(drop)
     }
 
-    /// Makes a delivery due that its device could not read.
+    /// Makes a delivery due that its device could not read, unless it was given up.
     pub(crate) fn repeat(self, delivery: &Delivery, now: TimestampMs) -> Result<()> {
         self.run("DELETE FROM outbox WHERE delivery = ?1", [delivery.number])?;
-        let sql = "UPDATE delivery SET repairs = repairs + 1, session = NULL, in_flight = NULL, due_ms = ?2
+        let sql = "UPDATE delivery
+             SET repairs = repairs + 1, session = NULL, in_flight = NULL, due_ms = iif(failed, NULL, ?2)
              WHERE number = ?1";
         self.run(sql, params![delivery.number, int(now.0)]).map(drop)
     }

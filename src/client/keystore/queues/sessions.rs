@@ -128,6 +128,12 @@ impl Tx<'_> {
         Ok(self.0.query_row(&sql, with, |row| row.get(0))?)
     }
 
+    /// The same for one session.
+    pub(crate) fn predates_pairing(self, id: SessionId) -> Result<bool> {
+        let sql = "SELECT 1 FROM session WHERE id = ?1 AND predates_pairing";
+        Ok(self.0.row(sql, [id.0], |_| Ok(()))?.is_some())
+    }
+
     pub(crate) fn mark_used_by_peer(self, id: SessionId) -> Result<()> {
         self.run(
             "UPDATE session SET predates_pairing = 0 WHERE id = ?1 AND predates_pairing",

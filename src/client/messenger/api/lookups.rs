@@ -217,7 +217,7 @@ impl<T: Transport> Messenger<T> {
 
 fn failure_of(error: &CallError) -> LookupFailure {
     // Messages to an unknown user are given up, so one node's word is not enough for that.
-    let is_agreed = error.is_by_two() || error.attempts().nodes() == 1;
+    let is_agreed = error.is_agreed();
     match error.refusal().map(|problem| problem.code) {
         Some(Code::UnknownUser | Code::MalformedPath) if is_agreed => LookupFailure::UnknownUser,
         Some(Code::AccessKeyInvalid) => LookupFailure::AccessKeyRefused,

@@ -175,7 +175,7 @@ impl Step<'_> {
         self.read_arriving(arriving, &gate).map(Admission::Done)
     }
 
-    /// Whether the envelope has a message that was read before its sender was forgotten.
+    /// Whether the envelope has a message that had arrived before its sender was forgotten.
     fn was_forgotten(&self, Arriving { from, packet, .. }: &Arriving) -> Result<bool> {
         let Body::Message { transmission, .. } = &packet.body else { return Ok(false) };
         let tombstone = self.tx.tombstone(&from.user)?;
@@ -213,9 +213,11 @@ impl Step<'_> {
         let traffic = arriving.traffic();
         // A notice may bring the access key that a held message lacks.
         let is_for_message = traffic == Traffic::Payload || self.tx.holds_payload(user)?;
-        // A logout may have overtaken a first message, which cannot be read without it.
+        // A logout may have overtaken a first message, which cannot be read without it. That is no reason to store a
+        // forgotten name again.
         let is_logout = matches!(arriving.packet.body, Body::Logout);
-        if !is_for_message && !is_logout && !gate.is_known() {
+        let may_precede_message = is_logout && self.tx.tombstone(user)?.is_none();
+        if !is_for_message && !may_precede_message && !gate.is_known() {
             return Ok(Admission::Done(Received::Refused(Reason::UnknownSender).into()));
         }
         let is_listed = gate.check_listed(from.device, from.fingerprint()).is_ok();

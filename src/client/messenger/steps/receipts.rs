@@ -6,7 +6,10 @@ use oncekey_types::UserId;
 
 use super::step::{PAYLOAD_MAX_BYTES, Result, Step};
 use crate::{
-    keystore::queues::{Arrival, Owed, RatchetSession, SESSIONS_PER_DEVICE_MAX},
+    keystore::{
+        Role,
+        queues::{Arrival, Owed, RatchetSession, SESSIONS_PER_DEVICE_MAX},
+    },
     protocol::{
         PeerDevice, SessionId,
         packet::{Acks, Body, Ciphertext, MessageId, decode, encode},
@@ -117,14 +120,24 @@ impl Step<'_> {
             if delivery.transmissions != *number {
                 continue;
             }
-            let Some(session) = delivery.session.filter(|_| !delivery.has_failed) else { continue };
+            let Some(session) = delivery.session else { continue };
             self.note_answer(peer, &delivery)?;
             if self.tx.session(session, peer)?.is_some_and(|session| session.retired.is_none()) {
                 self.tx.retire_sessions(peer, self.now)?;
+                self.report_replacement(peer, None)?;
+            } else if !delivery.has_failed && self.displaces_current_session(peer, session)? {
                 self.report_replacement(peer, None)?;
             }
             self.tx.repeat(&delivery, self.now)?;
         }
         Ok(())
+    }
+
+    /// Whether repeating a message of the `former` session replaces the current one, because the peer has begun that. It is
+    /// no news if the peer has ended the former one while this device was off its user's list.
+    fn displaces_current_session(&self, peer: &PeerDevice, former: SessionId) -> Result<bool> {
+        let current = self.tx.current_session(peer)?;
+        let is_begun_by_peer = current.is_some_and(|current| current.role == Role::Responder);
+        Ok(is_begun_by_peer && !self.tx.predates_pairing(former)?)
     }
 }

@@ -83,6 +83,7 @@ impl Step<'_> {
             self.report_unreadable(gate, from, Reason::TooLate)?;
             return Ok(Received::Refused(Reason::TooLate));
         }
+        let begins_session = handshake.is_some();
         let Some(plaintext) = self.decrypt(from, ciphertext, handshake)? else {
             return self.request_resend(gate, from, transmission, earlier);
         };
@@ -108,6 +109,10 @@ impl Step<'_> {
                 session,
                 arrived: self.now,
             })?;
+            // Nobody may begin a session, use up prekeys or fill the key store without the application seeing it.
+            if begins_session || !self.is_contact(gate) {
+                self.report_unreadable(gate, from, Reason::Expired)?;
+            }
             return Ok(Received::Refused(Reason::Expired));
         }
         self.deliver(gate, from, transmission, payload)?;

@@ -47,6 +47,24 @@ async fn a_forgotten_name_is_in_no_file_and_no_backup_and_no_replay_brings_it_ba
 }
 
 #[tokio::test]
+async fn neither_an_unreadable_message_nor_a_logout_brings_a_forgotten_name_back() {
+    let world = World::new();
+    let (alice, contact) = conversation(&world).await;
+    alice.end_sessions(NAME).await.unwrap();
+    world.write(&contact, "alice", "unreadable").await;
+    world.post(&contact).await;
+    let recorded = world.take(&alice);
+    receive_all(&alice, &recorded).await;
+    alice.forget(NAME).await.unwrap();
+    contact.log_out().await.unwrap();
+    world.post(&contact).await;
+    world.collect(&alice).await;
+    assert!(!files_contain(&alice, NAME));
+    receive_all(&alice, &recorded).await;
+    assert!(!files_contain(&alice, NAME));
+}
+
+#[tokio::test]
 async fn contacts_include_blocked_users_and_a_block_outlasts_the_name() {
     let world = World::new();
     let (alice, contact) = conversation(&world).await;

@@ -87,7 +87,7 @@ async fn messages_wait_for_a_user_whose_only_device_has_logged_out_until_its_bac
     let bob = restore_backup(&world, backup).await;
     world.pass(HOUR);
     alice.sync().await.unwrap();
-    assert!(alice.trust_events().await.unwrap().is_empty());
+    assert_eq!(read(&alice).await, ["bob has added device 1."]);
     world.settle(&[&alice, &bob]).await;
     assert_eq!(read(&bob).await, ["alice: there?"]);
 }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::world::{HOUR, World, unlock};
 use crate::{
     Config, Item, Messenger, Preset, Reason, Received, Verification,
-    fake_server::{Region, Regions},
+    fake_server::{FakeServer, Region, Regions, another_world},
 };
 
 /// A registered device that knows all three nodes, and whose own user is due for a lookup.
@@ -63,6 +63,16 @@ async fn a_first_message_takes_one_round_trip_to_send_and_one_to_receive() {
         alice.send("2", &["bob"], "again").await.unwrap();
         assert_eq!(started.elapsed(), Duration::ZERO);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_device_logs_out_on_the_word_of_one_node_that_it_is_not_registered() {
+    let world = World::new();
+    let regions = Regions::new(&world.server, Region::Asia);
+    let (alice, _folder) = open(&world, &regions, "alice/1", Preset::default()).await;
+    regions.cut_off(true);
+    regions.node(Region::Asia).lie(another_world("alice", FakeServer::default()));
+    assert!(alice.log_out().await.unwrap_err().is_retryable());
 }
 
 #[tokio::test(start_paused = true)]

@@ -77,6 +77,49 @@ async fn what_was_sent_in_an_ended_session_comes_again_in_one_new_session() {
 }
 
 #[tokio::test]
+async fn a_resend_request_that_ends_a_later_session_is_reported_too() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&alice, "bob", "withheld").await;
+    world.post(&alice).await;
+    let withheld = world.take(&bob);
+    bob.end_sessions("alice").await.unwrap();
+    world.write(&bob, "alice", "hello").await;
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&alice).await, [REPLACED, "bob: hello"]);
+    assert_eq!(receive_all(&bob, &withheld).await, [Received::ResendRequested]);
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&alice).await, [REPLACED]);
+}
+
+#[tokio::test]
+async fn a_resend_request_for_a_cancelled_message_still_repairs_the_session() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    bob.end_sessions("alice").await.unwrap();
+    alice.send("regret", &["bob"], "regret").await.unwrap();
+    world.post(&alice).await;
+    alice.cancel("regret").await.unwrap();
+    world.settle(&[&alice, &bob]).await;
+    world.write(&alice, "bob", "hello").await;
+    world.post(&alice).await;
+    assert_eq!(world.collect(&bob).await, [Received::Decrypted]);
+    assert_eq!(read(&bob).await, ["alice: hello"]);
+}
+
+#[tokio::test]
+async fn an_expired_message_begins_no_session_unseen() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    let bob = world.first("bob/1").await;
+    alice.send_with_lifetime("call", &["bob"], "call me", DAY).await.unwrap();
+    world.post(&alice).await;
+    world.pass(2 * DAY);
+    assert_eq!(world.collect(&bob).await, [Received::Refused(Reason::Expired)]);
+    assert_eq!(read(&bob).await, ["unreadable: Expired"]);
+}
+
+#[tokio::test]
 async fn a_message_that_does_not_come_again_is_reported_after_a_day() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;

@@ -1,6 +1,6 @@
 //! Evidence from devices.
 
-use oncekey_types::{DeviceId, Epoch, Seq};
+use oncekey_types::{DeviceId, Epoch, Seq, TimestampMs};
 
 use super::scene::*;
 use crate::{
@@ -16,6 +16,7 @@ fn announced_list() {
     let mut bob = Account::new("bob");
     let laptop = bob.add(2);
     let mut alice = Scene::confirmed(&bob);
+    alice.pass(MINUTE);
     let phone = bob.peer(1);
     let announce = |alice: &mut Scene, sender, seq| {
         alice.apply(Evidence::Header(Header { sender, list: Seq(seq), access_key: None })).unwrap();
@@ -27,8 +28,16 @@ fn announced_list() {
     assert_eq!(announce(&mut alice, &laptop, 99), Err(Reason::Unconfirmed));
     assert!(alice.gate().is_stale());
     assert_eq!(alice.gate().check_device(&phone, Traffic::Control), Ok(()));
+    let began = TimestampMs(alice.now.0 - 1);
+    let in_flight = ServersClaim { began, ..alice.claim(bob.shown(), Agreed) };
+    alice.pass(MINUTE);
+    alice.apply(Evidence::Answer(&in_flight, alice.policy)).unwrap();
+    assert_eq!(alice.events(), NO_EVENTS);
+    alice.agree(bob.shown()).unwrap();
+    assert_eq!(alice.events(), ["RolledBack"]);
     bob.remove(2);
     alice.agree(bob.shown()).unwrap();
+    assert_eq!(alice.events(), ["-2"]);
     assert_eq!(announce(&mut alice, &phone, 3), Ok(()));
     assert_eq!(announce(&mut alice, &phone, 4), Err(Reason::Unconfirmed));
 }
@@ -72,6 +81,30 @@ fn logout() {
         scene.gate().check_sender(&laptop, Traffic::Payload, scene.now),
         Err(Reason::LoggedOut)
     );
+}
+
+#[test]
+fn return_after_logout() {
+    let mut bob = Account::new("bob");
+    let laptop = bob.add(2);
+    let mut without_laptop = bob.shown();
+    without_laptop.devices.pop();
+    for (policy, event, verdict) in
+        [(NewDevices::Trusted, "+2", Ok(())), (NewDevices::AskUser, "+2?", Err(Reason::Undecided))]
+    {
+        let mut alice = Scene::confirmed(&bob);
+        alice.policy.new_devices = policy;
+        alice.decide(Decision::Device(laptop.fingerprint(), Accept));
+        alice.apply(Evidence::Logout(&laptop)).unwrap();
+        alice.pass(MINUTE);
+        alice.agree(without_laptop.clone()).unwrap();
+        alice.acknowledge();
+        alice.answer(bob.shown(), OneNode).unwrap();
+        assert_eq!(alice.check(&laptop), Err(Reason::LoggedOut));
+        alice.agree(bob.shown()).unwrap();
+        assert_eq!(alice.events(), [event]);
+        assert_eq!(alice.check(&laptop), verdict);
+    }
 }
 
 #[test]

@@ -295,3 +295,73 @@ fn the_access_key_in_use_is_not_stated_again() {
     alice.decide(Decision::ScanCode(&bob.code()));
     assert_eq!(access_statement(&alice), before);
 }
+
+#[test]
+fn one_node_takes_back_no_refusal_of_the_access_key() {
+    let mut bob = Account::new("bob");
+    let older = bob.without_quorum();
+    let stolen = bob.add(2);
+    let mut alice = Scene::confirmed(&bob);
+    alice.decide(Decision::ScanCode(&bob.code()));
+    alice.fail(LookupFailure::AccessKeyRefused);
+    alice.answer(bob.shown(), OneNode).unwrap();
+    alice.agree(older).unwrap_err();
+    assert_eq!(alice.check(&stolen), Err(Reason::AccessKeyRefused));
+    alice.decide(Decision::AllowIdentifiedLookup);
+    alice.answer(bob.shown(), OneNode).unwrap();
+    assert_eq!(alice.check(&bob.peer(1)), Ok(()));
+}
+
+#[test]
+fn a_forger_cannot_make_the_true_key_look_old() {
+    let bob = Account::new("bob");
+    let mut forger = Account::new("bob");
+    forger.add(2);
+    let mut alice = Scene::named("bob");
+    alice.answer(forger.shown(), OneNode).unwrap();
+    alice.answer(bob.without_quorum(), OneNode).unwrap_err();
+    assert_eq!(alice.events(), ["Account"]);
+
+    let mut alice = Scene::confirmed(&forger);
+    alice.answer(bob.without_quorum(), OneNode).unwrap_err();
+    assert_eq!(alice.events(), NO_EVENTS, "that node may not know of a reset yet");
+}
+
+#[test]
+fn another_own_device_replaces_no_key_unless_the_user_has_seen_an_event() {
+    let bob = Account::new("bob");
+    let other = Account::new("bob");
+    let mut thief = Scene::unknown("bob");
+    thief.decide(Decision::Verify(&other.key()));
+    for (has_seen_offer, events) in [(false, &["Replaced"][..]), (true, &[])] {
+        let mut phone = Scene::confirmed(&bob);
+        phone.agree(other.shown()).unwrap_err();
+        if has_seen_offer {
+            phone.acknowledge();
+        }
+        phone.hear(&thief);
+        assert_eq!(phone.events(), events);
+    }
+}
+
+#[test]
+fn no_own_device_can_accept_itself() {
+    let mut thief = Scene::unknown("alice");
+    thief.pass(DAY);
+    thief.decide(Decision::Device(thief.fingerprint(), Accept));
+    let mut phone = Scene::unknown("alice");
+    phone.decide(Decision::Device(thief.fingerprint(), Reject));
+    phone.hear(&thief);
+    assert!(phone.record.is_unapproved(thief.me.identity().public()));
+}
+
+#[test]
+fn the_end_of_a_rejection_is_reported_also_while_its_device_is_not_listed() {
+    let bob = Account::new("bob");
+    let mut tablet = Scene::unknown("bob");
+    tablet.decide(Decision::Device(Fingerprint([7; 32]), Reject));
+    let mut phone = Scene::confirmed(&bob);
+    phone.hear(&tablet);
+    phone.apply(Evidence::OwnDevices(&[])).unwrap();
+    assert_eq!(phone.events(), ["DecisionsRevoked"]);
+}

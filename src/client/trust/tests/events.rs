@@ -12,7 +12,8 @@ fn a_contradiction_closes_when_two_nodes_show_the_current_list() {
     for (support, event) in [(Support::Contested, "BetweenNodes"), (Support::Agreed, "RolledBack")]
     {
         scene.answer(old.clone(), support).unwrap_err();
-        scene.answer(bob.shown(), Support::OneNode).unwrap();
+        let verdict = scene.answer(bob.shown(), Support::OneNode);
+        assert_eq!(verdict.is_ok(), event == "RolledBack");
         assert_eq!(scene.events(), [event]);
         scene.agree(bob.shown()).unwrap();
         assert_eq!(scene.events(), NO_EVENTS);

@@ -82,6 +82,9 @@ fn nodes_disagree() {
     assert_eq!(alice.events(), ["BetweenNodes"]);
     alice.fail(LookupFailure::Unavailable);
     assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Unconfirmed));
+    alice.acknowledge();
+    alice.answer(bob.shown(), OneNode).unwrap_err();
+    assert_eq!(alice.check(&bob.peer(1)), Err(Reason::Unconfirmed), "one node settles nothing");
     alice.agree(bob.shown()).unwrap();
     assert_eq!(alice.answer(bob.shown(), Contested), Ok(true));
 }

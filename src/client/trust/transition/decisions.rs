@@ -80,7 +80,7 @@ impl Transition<'_> {
         if record.account() != Some(code.account) || !is_contradicted {
             return false;
         }
-        let announced = record.pin.announced.filter(|_| record.has_announced_list());
+        let announced = record.announced_list();
         let newest = record
             .statements
             .newest_list(&code.account)

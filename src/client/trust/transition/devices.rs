@@ -1,12 +1,14 @@
 //! Evidence from devices: from those of the record's user, and from those of this device's user.
 
+use std::collections::BTreeSet;
+
 use oncekey_types::{DeviceId, Epoch};
 use oncekey_x3dh::keys::{AccountPublic, IdentityPublic};
 
 use super::state::Transition;
 use crate::{
     protocol::{
-        Approval, Basis, Change, Contradiction, DecisionsRevoked, Fact, Fingerprint, NewDevices,
+        Basis, Change, Contradiction, DecisionsRevoked, Fact, Fingerprint, NewDevices,
         PairingProof, PairingSecret, PeerDevice, PinnedDeviceList, SessionId, SessionReplaced,
         Statement,
     },
@@ -23,10 +25,11 @@ impl Transition<'_> {
             return;
         }
         let pinned = self.record.list().map(PinnedDeviceList::seq);
-        let announced = self.record.pin.announced.filter(|_| self.record.has_announced_list());
+        let announced = self.record.announced_list();
         if Some(list) > pinned.max(announced.map(|position| position.seq)) {
-            self.record.pin.announced =
-                Some(ListPosition { seq: list, device: sender.fingerprint() });
+            let device = sender.fingerprint();
+            let arrived = self.context.now;
+            self.record.pin.announced = Some(ListPosition { seq: list, device, arrived });
         }
         if let Some(key) = access_key.filter(|_| !self.is_own()) {
             self.add_spare_access_key(key);
@@ -88,20 +91,29 @@ impl Transition<'_> {
         let was_in_conflict = self.has_conflicting_first_uses();
         let me = Fingerprint::of(self.context.me.identity().public());
         for statement in statements {
-            let is_about_me = matches!(statement.fact, Fact::Device(device, _) if device == me);
-            if self.is_shared(&statement.fact) && !is_about_me {
+            // A stolen device must not be able to overrule its own rejection.
+            let parties = [me, sender, statement.author.unwrap_or(sender)];
+            let is_about_party =
+                matches!(statement.fact, Fact::Device(device, _) if parties.contains(&device));
+            if self.is_shared(&statement.fact) && !is_about_party {
                 self.record.statements.merge(sender, statement, self.context.now);
             }
         }
         self.record.statements.retain_sources(listed);
         let account = self.record.account();
-        let is_offered = self.record.offered_list().map(|list| *list.account()) == account;
-        if former.is_some() && former != account && !is_offered {
+        if former.is_some() && former != account && !self.has_shown_offer_of(account) {
             self.raise_again(self.contradiction(Contradiction::Replaced));
         } else if self.has_conflicting_first_uses() && !was_in_conflict {
             self.raise_again(self.contradiction(Contradiction::BetweenOwnDevices));
         }
         self.close_decided_devices();
+    }
+
+    /// Whether the application has seen the event that offers `account`.
+    fn has_shown_offer_of(&self, account: Option<AccountPublic>) -> bool {
+        let is_offered = self.record.offered_list().map(|list| *list.account()) == account;
+        let mut unseen = self.record.events.changes(EventFilter::New);
+        is_offered && !unseen.any(|change| matches!(change, Change::Account(_)))
     }
 
     /// Whether servers have shown different account keys to this user's devices, and the user has chosen none.
@@ -197,7 +209,7 @@ struct Effects {
     account: Option<AccountPublic>,
     verified: Option<AccountPublic>,
     is_account_rejected: bool,
-    rejected_devices: Vec<Fingerprint>,
+    rejected_devices: BTreeSet<Fingerprint>,
     has_access_key: bool,
     has_access: bool,
     is_blocked: bool,
@@ -206,13 +218,11 @@ struct Effects {
 impl Effects {
     fn of(record: &TrustRecord) -> Self {
         let statements = &record.statements;
-        let mut rejected_devices = record.fingerprints();
-        rejected_devices.retain(|device| statements.approval(*device) == Some(Approval::Rejected));
         Self {
             account: record.account(),
             verified: record.verified_account(),
             is_account_rejected: record.is_account_rejected(),
-            rejected_devices,
+            rejected_devices: statements.rejected_devices(),
             has_access_key: !statements.access_keys().is_empty(),
             has_access: record.has_access(),
             is_blocked: record.is_blocked(),

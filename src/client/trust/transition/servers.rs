@@ -1,7 +1,9 @@
 //! Evidence from the servers. It never replaces an account key that the application has relied on.
 
+use std::time::Duration;
+
 use oncekey_tlog::{Agreement, Listed, Proof};
-use oncekey_types::{Seq, TimestampMs};
+use oncekey_types::{DeviceId, Seq, TimestampMs};
 use oncekey_x3dh::device_list::{ListedDevice, SuccessionError};
 
 use super::state::Transition;
@@ -28,6 +30,7 @@ impl Transition<'_> {
         policy: Policy,
     ) -> Result<CheckedUser, Refusal> {
         self.drop_dispute_without_log(policy);
+        let stays_refused = self.stays_refused(claim);
         let verdict = match &claim.shown {
             Ok(shown) => self.check_answer(shown, claim, policy),
             Err(malformed) => {
@@ -40,8 +43,11 @@ impl Transition<'_> {
             return verdict;
         }
         match (&verdict, &claim.shown) {
-            _ if !has_trusted_credentials => self.note_failure(Reason::AccessKeyRefused),
-            (Ok(_), Ok(shown)) => self.renew(shown, claim),
+            _ if stays_refused || !has_trusted_credentials => {
+                self.note_failure(Reason::AccessKeyRefused);
+            }
+            (Ok(_), Ok(shown)) if claim.is_authoritative() => self.renew(shown, claim, policy),
+            (Ok(_), Ok(shown)) => self.renew_provisionally(shown, claim),
             (Err(Refusal::List(DeviceListRefused::Behind { .. })), Ok(shown))
                 if !shown.is_current =>
             {
@@ -97,6 +103,14 @@ impl Transition<'_> {
         }
     }
 
+    /// The user may have rotated the access key because a device on the pinned list was stolen. So once the servers have
+    /// refused the key, a node that lies or lags must not bring that list back into use by accepting it.
+    fn stays_refused(&self, claim: &ServersClaim) -> bool {
+        let is_refused = self.record.failure() == Some(Reason::AccessKeyRefused);
+        let is_anonymous = claim.lookup.access_key().is_some();
+        is_refused && is_anonymous && self.record.list().is_some() && !claim.is_authoritative()
+    }
+
     /// Checks a well-formed answer against the other nodes, the log, the pins and the policy, and then pins it.
     fn check_answer(
         &mut self,
@@ -104,7 +118,7 @@ impl Transition<'_> {
         claim: &ServersClaim,
         policy: Policy,
     ) -> Result<CheckedUser, Refusal> {
-        self.compare_with_other_nodes(claim.support)?;
+        self.compare_with_other_nodes(shown, claim.support)?;
         self.compare_with_log(shown)?;
         self.compare_with_pin(shown, claim, policy)?;
         let doubt = self.record_proof(shown, policy);
@@ -112,7 +126,7 @@ impl Transition<'_> {
         let support = if self.record.pin.is_agreed { Support::Agreed } else { claim.support };
         let backing = self.check_backing(shown.list.as_ref(), support, policy, doubt)?;
 
-        if is_agreed && shown.is_current {
+        if claim.is_authoritative() {
             self.withdraw_offer();
         }
         if self.record.has_offer() {
@@ -122,7 +136,7 @@ impl Transition<'_> {
             self.accept_list(list, claim, policy);
             self.record.pin.is_agreed |= is_agreed;
             self.record.pin.backing = backing;
-        } else if is_agreed && shown.is_current {
+        } else if claim.is_authoritative() {
             self.compare_identities(shown);
         }
         let devices = shown.devices.clone();
@@ -131,10 +145,22 @@ impl Transition<'_> {
         Ok(self.checked_user(backing, registered, policy))
     }
 
-    /// If two nodes contradict each other, only a key that has better support than one node can say which is right.
-    fn compare_with_other_nodes(&mut self, support: Support) -> Result<(), Refusal> {
-        if support == Support::Contested && !self.record.pin.is_agreed && !self.is_verified() {
-            self.raise(self.contradiction(Contradiction::BetweenNodes));
+    /// If two nodes contradict each other, only a key that has better support than one node can say which is right. That
+    /// also holds later, when only one of them answers.
+    fn compare_with_other_nodes(
+        &mut self,
+        shown: &NodeClaim,
+        support: Support,
+    ) -> Result<(), Refusal> {
+        let contradiction = self.contradiction(Contradiction::BetweenNodes);
+        let was_contested = self.record.events.history().any(|change| *change == contradiction);
+        let is_contested = match support {
+            Support::Agreed => false,
+            Support::OneNode => was_contested && shown.list.is_some(),
+            Support::Contested => true,
+        };
+        if is_contested && !self.record.pin.is_agreed && !self.is_verified() {
+            self.raise(contradiction);
             return Err(Refusal::Unconfirmed(Unconfirmed::NodesDisagree));
         }
         Ok(())
@@ -222,10 +248,18 @@ impl Transition<'_> {
         if seq(shown.list.as_ref()) >= seq(self.record.list()) {
             return false;
         }
+        let is_other_account = *refused == DeviceListRefused::AccountChanged;
+        // A forger chooses the position of its own list.
+        if is_other_account && self.rests_on_one_node() {
+            return false;
+        }
         let is_restored = self.record.is_from_before(claim.epoch);
-        !shown.is_current
-            || self.is_overtaken(claim.began)
-            || is_restored && *refused != DeviceListRefused::AccountChanged
+        !shown.is_current || self.is_overtaken(claim.began) || is_restored && !is_other_account
+    }
+
+    fn rests_on_one_node(&self) -> bool {
+        let is_first_use = matches!(self.record.statements.account(), Some((_, Basis::FirstUse)));
+        is_first_use && !self.record.pin.is_agreed
     }
 
     fn record_offer(&mut self, shown: &NodeClaim, claim: &ServersClaim) {
@@ -325,7 +359,13 @@ impl Transition<'_> {
         }
         let changed = self.devices_changed(list);
         self.pin_list(list, claim.epoch.unwrap_or_default());
-        let Some(changed) = changed else { return };
+        if let Some(changed) = changed {
+            self.admit_devices(changed, policy);
+        }
+    }
+
+    /// Reports new devices, and lets them wait for a decision if the policy says so.
+    fn admit_devices(&mut self, changed: DevicesChanged, policy: Policy) {
         if policy.new_devices == NewDevices::AskUser {
             for new in changed.new_devices() {
                 self.add_statement(Fact::Device(Fingerprint::of(&new.identity), Approval::Pending));
@@ -381,21 +421,27 @@ impl Transition<'_> {
         true
     }
 
-    /// Notes how current the pinned list is.
-    fn renew(&mut self, shown: &NodeClaim, claim: &ServersClaim) {
+    /// Notes that the pinned list is current.
+    fn renew(&mut self, shown: &NodeClaim, claim: &ServersClaim, policy: Policy) {
+        let logged_out = self.logged_out_devices();
         let registered = shown.registered();
         let pin = &mut self.record.pin;
-        if claim.support == Support::Agreed && shown.is_current {
-            pin.checked = Some(claim.began);
-            // Such a device was restored from a backup, or its logout was forged.
-            pin.logouts
-                .retain(|device, arrived| *arrived > claim.began || !registered.contains(device));
-            pin.registered = registered;
-            self.record.failure = None;
-            return self.report_missed_list();
-        }
-        // One node, or replicas without a quorum, may hide a removal. They are good enough to begin a conversation, but do
-        // not extend what two nodes have said, and take no device away.
+        pin.checked = Some(claim.began);
+        // Such a device was restored from a backup, or its logout was forged.
+        pin.logouts
+            .retain(|device, arrived| *arrived > claim.began || !registered.contains(device));
+        pin.registered = registered;
+        self.record.failure = None;
+        self.admit_returning_devices(&logged_out, policy);
+        self.report_missed_list(claim.began);
+    }
+
+    /// One node, or replicas without a quorum, may hide a removal. They are good enough to begin a conversation, but do not
+    /// extend what two nodes have said, take no device away, and bring none back that has logged out.
+    fn renew_provisionally(&mut self, shown: &NodeClaim, claim: &ServersClaim) {
+        let mut registered = shown.registered();
+        registered.retain(|device| !self.record.is_logged_out(*device));
+        let pin = &mut self.record.pin;
         if pin.checked.is_none() || !pin.is_agreed {
             pin.checked = Some(claim.began);
         }
@@ -406,10 +452,32 @@ impl Transition<'_> {
         self.note_failure(Reason::Unavailable);
     }
 
+    /// The application takes the devices that had `logged_out` for gone, so one that is back counts as new. Otherwise its
+    /// thief could hide it by logging out.
+    fn admit_returning_devices(&mut self, logged_out: &[DeviceId], policy: Policy) {
+        let Some(list) = self.record.list() else { return };
+        let mut changed = DevicesChanged::none(&self.record.user, list);
+        let is_back = |listed: &&ListedDevice| {
+            logged_out.contains(&listed.device) && !self.record.is_logged_out(listed.device)
+        };
+        changed.added.extend(list.devices().iter().filter(is_back));
+        for listed in &changed.added {
+            self.end_approval(Fingerprint::of(&listed.identity));
+        }
+        if !changed.is_empty() {
+            self.admit_devices(changed, policy);
+        }
+    }
+
     /// Messages wait while the servers lack a list that this device knows of, so the user must learn why.
-    fn report_missed_list(&mut self) {
+    fn report_missed_list(&mut self, began: TimestampMs) {
+        // A lookup that was under way when the list was announced need not have it.
+        let under_way = began.plus(Duration::from_millis(1))..=self.context.now;
+        let announced = self.record.announced_list();
+        let overdue = announced.filter(|announced| !under_way.contains(&announced.arrived));
+        let missed = self.record.missed_list().or(overdue.map(|announced| announced.seq));
         let shown = self.record.list().map(PinnedDeviceList::seq);
-        if let Some((pinned, offered)) = self.record.missed_list().zip(shown) {
+        if let Some((pinned, offered)) = missed.zip(shown) {
             self.raise(self.contradiction(Contradiction::RolledBack { pinned, offered }));
         }
     }

@@ -169,12 +169,16 @@ impl<'a> Transition<'a> {
             if !next.is_some_and(|list| list.has(peer.device, &peer.identity)) {
                 self.revoke(&(peer.device, peer.identity));
                 self.record.pin.logouts.remove(&peer.device);
-                // Only a rejection outlasts the removal.
-                let ended = [Approval::Pending, Approval::Accepted]
-                    .map(|approval| Fact::Device(peer.fingerprint(), approval));
-                self.record.statements.delete(|fact| ended.contains(fact));
+                self.end_approval(peer.fingerprint());
             }
         }
+    }
+
+    /// Only a rejection outlasts a device's removal or logout.
+    pub(super) fn end_approval(&mut self, device: Fingerprint) {
+        let ended =
+            [Approval::Pending, Approval::Accepted].map(|approval| Fact::Device(device, approval));
+        self.record.statements.delete(|fact| ended.contains(fact));
     }
 
     /// Reports the keys that the bare handshake has used and that were on no list. They were never the user's, or are not on
