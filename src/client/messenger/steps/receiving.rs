@@ -13,7 +13,7 @@ use crate::{
     keystore::queues::{Arrival, ArrivalState, Entry, Owed},
     messenger::items::Received,
     protocol::{
-        CLOCK_TOLERANCE, PeerDevice, Reason, SessionId,
+        PeerDevice, Reason, SessionId,
         packet::{
             BODY_MAX_BYTES, Body, Ciphertext, Content, ID_MAX_BYTES, Payload, Transmission, decode,
         },
@@ -97,9 +97,7 @@ impl Step<'_> {
         if let Some(earlier) = earlier.filter(|earlier| earlier.state == ArrivalState::Decrypted) {
             return self.repeat_receipt(gate, Arrival { session, ..earlier }, transmission);
         }
-        // A process that has just started may not have asked the servers. Lifetimes are no more exact than two right clocks.
-        let now = self.now.min(self.confirmed.timestamp().plus(CLOCK_TOLERANCE));
-        if payload.expires_at.is_some_and(|end| end <= now) {
+        if payload.expires_at.is_some_and(|end| self.confirmed.has_reached(end)) {
             // Its key is used up, so without this record a copy of the envelope would seem to be undecryptable.
             self.tx.put_arrival(&Arrival {
                 from: from.clone(),

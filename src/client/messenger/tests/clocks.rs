@@ -257,6 +257,16 @@ async fn a_wrong_clock_neither_ends_nor_renews_a_lifetime() {
 }
 
 #[tokio::test]
+async fn the_clock_of_a_recipient_alone_ends_no_lifetime() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let bob = restart_with(&world, bob, AHEAD).await;
+    alice.send_with_lifetime("a", &["bob"], "call me", 5 * MINUTE).await.unwrap();
+    world.post(&alice).await;
+    assert_eq!(world.collect(&bob).await, [Received::Decrypted]);
+}
+
+#[tokio::test]
 async fn sync_says_that_the_date_is_wrong() {
     let world = World::new();
     let bob = world.first("bob/1").await;
