@@ -127,7 +127,7 @@ debug_only!(SilentDevice { number });
 
 /// The report that a messenger has given up sending a message to a user, or to a device that is in use.
 ///
-/// A device that is silent, removed or rejected causes none as long as another device of its user gets the message.
+/// Once a device of the user has the message, another one causes a report only if it cannot decrypt the message or that is damaged.
 /// [`unconfirmed_deliveries`](crate::Messenger::unconfirmed_deliveries) names those, too.
 #[derive(Clone)]
 pub struct Undelivered {

@@ -227,6 +227,19 @@ impl<'a> Tx<'a> {
         })
     }
 
+    /// When the oldest message was written that waits for `target` for this reason.
+    pub(crate) fn oldest_waiting(
+        self,
+        target: &Target,
+        why: Reason,
+    ) -> Result<Option<TimestampMs>> {
+        let sql = "SELECT created_ms FROM message WHERE number = (
+             SELECT min(message) FROM delivery WHERE user = ?1 AND identity IS ?2 AND NOT failed AND reason = ?3)";
+        let identity = target.peer().map(|peer| peer.identity.to_tagged_bytes());
+        let with = params![target.user().as_str(), identity, *encode(&why)];
+        self.0.row(sql, with, |row| time(row, "created_ms"))
+    }
+
     /// Replaces a delivery to a user by one to each of the `devices`.
     pub(crate) fn fan_out(self, delivery: &Delivery, devices: &[PeerDevice]) -> Result<()> {
         let sql = "INSERT INTO delivery (message, user, device, identity, due_ms)

@@ -1,5 +1,7 @@
 //! Ends deliveries, and tells the application how they have ended.
 
+use oncekey_types::{TimestampMs, UserId};
+
 use super::step::{REPAIRS_MAX, Result, Step, WAIT_MAX};
 use crate::{
     keystore::queues::{Delivery, Entry, Target},
@@ -66,15 +68,22 @@ impl Step<'_> {
 
     /// Postpones a delivery, or gives it up and reports that.
     pub(super) fn defer(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
-        if !reason.is_final() && !self.confirmed.has_reached(delivery.created.plus(WAIT_MAX)) {
-            let longest = reason.longest_pause(self.now.since(delivery.created));
-            let retry = retry_at(delivery.created, self.now, longest);
+        // If this device was off itself, one failure is not enough.
+        let has_waited_enough = delivery.reason.is_some()
+            && self.confirmed.has_reached(delivery.created.plus(WAIT_MAX));
+        if !reason.is_final() && !has_waited_enough {
+            let since = self.backoff_start(delivery, reason)?;
+            let retry = retry_at(since, self.now, reason.longest_pause(self.now.since(since)));
             return self.tx.postpone(delivery, reason, self.cap_at_deadline(delivery, retry));
         }
         self.tx.fail(delivery, reason)?;
+        let is_silent =
+            matches!(reason, Reason::NoReceipt | Reason::NoKeys | Reason::NotRegistered);
+        // No report names such a message, so this is the only sign that the device has been out of reach for a month.
+        let is_left_out = !reason.is_final() && self.has_reached_user(delivery);
         if let Some(peer) = delivery.target.peer()
             && delivery.traffic == Traffic::Payload
-            && matches!(reason, Reason::NoReceipt | Reason::NoKeys | Reason::NotRegistered)
+            && (is_silent || is_left_out)
         {
             self.report_silence(peer)?;
         }
@@ -90,14 +99,30 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// A device that is out of use misses every message. That is worth a report only if the user's other devices miss it, too.
+    /// The messages that wait for the keys of one device back off together, because each attempt costs a lookup.
+    fn backoff_start(&self, delivery: &Delivery, reason: Reason) -> Result<TimestampMs> {
+        if !matches!(reason, Reason::NoKeys | Reason::NotRegistered | Reason::NoDevices) {
+            return Ok(delivery.created);
+        }
+        Ok(self.tx.oldest_waiting(&delivery.target, reason)?.unwrap_or(delivery.created))
+    }
+
+    fn has_reached_user(&self, delivery: &Delivery) -> bool {
+        delivery.user_has_it || delivery.target.user() == self.me()
+    }
+
+    /// A device that is out of use or out of reach misses every message. That is worth a report only if the user's other devices
+    /// miss it, too.
     fn report_failure(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
         let Some(id) = delivery.app_id.clone() else { return Ok(()) };
+        let is_unreadable = matches!(reason, Reason::Undecryptable | Reason::Damaged);
+        if self.has_reached_user(delivery) && !is_unreadable {
+            return Ok(());
+        }
         let user = delivery.target.user().clone();
         let mut device = delivery.target.device();
         if is_absence(reason) {
-            let has_arrived = delivery.user_has_it || user == *self.me();
-            if has_arrived || self.tx.is_open_for_user(delivery)? {
+            if self.tx.is_open_for_user(delivery)? {
                 return Ok(());
             }
             device = None;

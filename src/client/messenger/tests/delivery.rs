@@ -138,6 +138,30 @@ async fn lost_messages_arrive_although_their_recipient_or_their_sender_is_off_fo
 }
 
 #[tokio::test]
+async fn a_message_that_its_user_has_is_not_reported_as_undelivered_to_a_device_that_is_off() {
+    let world = World::new();
+    let [alice, phone, _tablet] = with_tablet(&world).await;
+    alice.send("a", &["bob"], "hello").await.unwrap();
+    world.settle(&[&alice, &phone]).await;
+    alice.block("bob").await.unwrap();
+    pass_days(&world, 1, &[&alice]).await;
+    assert_eq!(read_all(&alice).await, ["delivered a to bob"]);
+}
+
+#[tokio::test]
+async fn a_sender_that_was_off_for_a_month_does_not_give_up_at_the_first_failure() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&alice, "bob", "hello").await;
+    world.pass(31 * DAY);
+    world.go_offline();
+    assert_eq!(world.post(&alice).await, 0);
+    world.server.clear_up();
+    pass_days(&world, 1, &[&alice, &bob]).await;
+    assert_eq!(read(&bob).await, ["alice: hello"]);
+}
+
+#[tokio::test]
 async fn a_cancelled_message_is_erased_and_never_sent_again() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;

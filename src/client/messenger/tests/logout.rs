@@ -124,3 +124,22 @@ async fn a_logout_tells_idle_contacts_and_sends_nothing_to_a_device_that_was_rem
     world.post(&bob).await;
     assert_eq!([&alice, &carol, &stolen].map(|app| world.take(app).len()), [1, 2, 0]);
 }
+
+#[tokio::test]
+async fn a_device_that_has_long_been_unregistered_costs_a_new_message_no_further_lookups() {
+    let world = World::new();
+    let phone = world.first("bob/1").await;
+    world.pair(&phone, "bob/2").await.log_out().await.unwrap();
+    let alice = world.first("alice/1").await;
+    world.write(&alice, "bob", "first").await;
+    world.settle(&[&alice, &phone]).await;
+    world.pass(2 * DAY);
+    world.write(&alice, "bob", "second").await;
+    world.settle(&[&alice, &phone]).await;
+    world.server.take_calls();
+    for _ in 0..10 {
+        world.pass(alice.sync().await.unwrap());
+    }
+    let calls = world.server.take_calls();
+    assert_eq!(calls.iter().filter(|call| call.path.contains("bob")).count(), 0);
+}
