@@ -24,6 +24,8 @@ const PROBE_INTERVAL_MAX: Duration = DAY.saturating_mul(7);
 const REPORT_AFTER: Duration = DAY.saturating_mul(7);
 /// The most time that a device gets to read the rest of its mailbox when it is back.
 const CATCH_UP_MAX: Duration = Duration::from_secs(10 * 60);
+/// The shortest time until a deadline that is not confirmed yet is checked again.
+const RECHECK_AFTER_MIN: Duration = Duration::from_secs(1);
 
 impl Step<'_> {
     /// Takes an envelope out of the outbox, and begins to wait for its receipt.
@@ -62,10 +64,24 @@ impl Step<'_> {
 
     /// Makes sure that a delivery which is planned for `time` is looked at for its last attempt, and as soon as it can be given up.
     pub(super) fn cap_at_deadline(&self, delivery: &Delivery, time: TimestampMs) -> TimestampMs {
-        let deadlines = [delivery.expires, last_attempt(delivery), receipt_deadline(delivery)]
-            .into_iter()
-            .flatten();
-        deadlines.filter(|deadline| *deadline > self.now).fold(time, TimestampMs::min)
+        let checks = [
+            last_attempt(delivery).filter(|attempt| *attempt > self.now),
+            delivery.expires.and_then(|deadline| self.next_check(deadline)),
+            receipt_deadline(delivery).and_then(|deadline| self.next_check(deadline)),
+        ];
+        checks.into_iter().flatten().fold(time, TimestampMs::min)
+    }
+
+    /// When to see whether a deadline is confirmed; none if it is. Schedules follow the estimate, which gets there first.
+    fn next_check(&self, deadline: TimestampMs) -> Option<TimestampMs> {
+        match self.expiry(deadline) {
+            Expiry::Pending => Some(deadline),
+            Expiry::Unconfirmed => {
+                let left = deadline.since(self.confirmed.timestamp());
+                Some(self.now.plus(left.max(RECHECK_AFTER_MIN)))
+            }
+            Expiry::Passed => None,
+        }
     }
 
     /// Suspends a delivery if its device is silent and no probe is due. Returns whether it has.
@@ -94,7 +110,9 @@ impl Step<'_> {
         let next_probe =
             self.cap_at_deadline(delivery, self.now.plus(interval)).max(self.now.plus(DAY));
         self.tx.put_silence(peer, Silence { next_probe, ..silence })?;
-        if self.confirmed.has_reached(silence.since.plus(REPORT_AFTER)) {
+        // If this device was off itself, the answer to its only probe may be in its mailbox.
+        let has_probed_twice = silence.next_probe > silence.since.plus(DAY);
+        if has_probed_twice && self.confirmed.has_reached(silence.since.plus(REPORT_AFTER)) {
             self.report_silence(peer)?;
         }
         Ok(())

@@ -267,6 +267,20 @@ async fn the_clock_of_a_recipient_alone_ends_no_lifetime() {
 }
 
 #[tokio::test]
+async fn a_sender_whose_clock_is_seconds_ahead_reports_an_expiry_only_seconds_late() {
+    let world = World::new();
+    let (alice, _bob) = world.conversation().await;
+    let alice = restart_with(&world, alice, 5000).await;
+    alice.send_with_lifetime("a", &["bob"], "call me", HOUR).await.unwrap();
+    world.post(&alice).await;
+    world.pass(HOUR);
+    let pause = alice.sync().await.unwrap();
+    assert!(pause <= Duration::from_secs(5), "{pause:?}");
+    sync_after(&world, &alice, pause).await;
+    assert_eq!(read(&alice).await, ["undelivered to bob: Expired"]);
+}
+
+#[tokio::test]
 async fn sync_says_that_the_date_is_wrong() {
     let world = World::new();
     let bob = world.first("bob/1").await;

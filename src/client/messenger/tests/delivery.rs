@@ -162,6 +162,19 @@ async fn a_sender_that_was_off_for_a_month_does_not_give_up_at_the_first_failure
 }
 
 #[tokio::test]
+async fn a_sender_that_was_off_after_one_probe_reports_no_silent_device() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&alice, "bob", "hello").await;
+    world.post(&alice).await;
+    pass_days(&world, 1, &[&alice]).await;
+    world.settle(&[&bob]).await;
+    pass_days(&world, 8, &[]).await;
+    world.settle(&[&alice]).await;
+    assert_eq!(read(&alice).await, NOTHING);
+}
+
+#[tokio::test]
 async fn a_cancelled_message_is_erased_and_never_sent_again() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
