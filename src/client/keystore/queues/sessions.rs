@@ -5,7 +5,7 @@
 
 use oncekey_types::{TimestampMs, UserId};
 use oncekey_x3dh::{ratchet::Ratchet, responder::Commit};
-use rusqlite::{Row, params};
+use rusqlite::{Params, Row, params};
 
 use super::{QUEUE, Result, Tx, peer, time, time_or_null};
 use crate::{
@@ -64,7 +64,7 @@ impl Tx<'_> {
     /// Replaces the keys of a handshake by a ratchet, and ends the peer's oldest session if it has too many.
     pub(crate) fn begin_session(self, session: &RatchetSession) -> Result<()> {
         for excess in self.sessions_with(&session.peer)?.iter().skip(SESSIONS_PER_DEVICE_MAX - 1) {
-            self.run(&format!("{END_SESSION} WHERE id = ?1"), [excess.id.0])?;
+            self.end_session(excess.id)?;
         }
         self.save_session(session)
     }
@@ -100,7 +100,7 @@ impl Tx<'_> {
         let sql = format!("{SELECT} AND {WITH_PEER} AND id = ?4");
         let with =
             params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes(), id.0];
-        self.0.row(&sql, with, |row| self.session_of(row, peer.clone()))
+        Ok(self.open_sessions(&sql, with, |_| Ok(peer.clone()))?.pop())
     }
 
     /// The active sessions with `peer`, and then the retired ones, the most recently used first.
@@ -116,7 +116,7 @@ impl Tx<'_> {
 
     pub(crate) fn sessions(self) -> Result<Vec<RatchetSession>> {
         let sql = format!("{SELECT} ORDER BY peer_user, peer_device, created_ms, id");
-        self.0.rows(&sql, [], |row| self.session_of(row, peer(row)?))
+        self.open_sessions(&sql, [], peer)
     }
 
     /// Whether this device was paired again since `peer` has last used any session with it.
@@ -164,9 +164,7 @@ impl Tx<'_> {
     pub(crate) fn erase_skipped_keys(self, time: ConfirmedTime) -> Result<()> {
         let time = time.timestamp().to_seconds();
         let sql = format!("{SELECT} AND skipped_s < ?1");
-        for mut session in
-            self.0.rows(&sql, [int(time.0)], |row| self.session_of(row, peer(row)?))?
-        {
+        for mut session in self.open_sessions(&sql, [int(time.0)], peer)? {
             session.ratchet.erase_skipped_before(time);
             self.save_session(&session)?;
         }
@@ -183,7 +181,31 @@ impl Tx<'_> {
     fn select_sessions(self, peer: &PeerDevice, clause: &str) -> Result<Vec<RatchetSession>> {
         let sql = format!("{SELECT} AND {WITH_PEER} {clause}");
         let with = params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes()];
-        self.0.rows(&sql, with, |row| self.session_of(row, peer.clone()))
+        self.open_sessions(&sql, with, |_| Ok(peer.clone()))
+    }
+
+    /// Ends the selected sessions that are damaged, so that they are repaired like lost ones. An error would stop the
+    /// messages to all other devices, too.
+    fn open_sessions(
+        self,
+        sql: &str,
+        parameters: impl Params,
+        peer_of: impl Fn(&Row<'_>) -> Result<PeerDevice>,
+    ) -> Result<Vec<RatchetSession>> {
+        let read =
+            |row: &Row<'_>| Ok((SessionId(row.get("id")?), self.session_of(row, peer_of(row)?)));
+        let mut sessions = Vec::new();
+        for (id, opened) in self.0.rows(sql, parameters, read)? {
+            match opened {
+                Err(KeyStoreError::Damaged { .. }) => self.end_session(id)?,
+                opened => sessions.push(opened?),
+            }
+        }
+        Ok(sessions)
+    }
+
+    fn end_session(self, id: SessionId) -> Result<()> {
+        self.run(&format!("{END_SESSION} WHERE id = ?1"), [id.0]).map(drop)
     }
 
     fn session_of(self, row: &Row<'_>, peer: PeerDevice) -> Result<RatchetSession> {

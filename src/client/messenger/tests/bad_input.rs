@@ -192,6 +192,18 @@ async fn a_held_envelope_that_is_damaged_on_disk_comes_again() {
 }
 
 #[tokio::test]
+async fn a_session_that_is_damaged_on_disk_is_replaced() {
+    for [sender, recipient] in [[0, 1], [1, 0]] {
+        let world = World::new();
+        let apps = <[App; 2]>::from(world.conversation().await);
+        tamper(&apps[0], "UPDATE session SET ratchet_sealed = zeroblob(99)");
+        world.write(&apps[sender], ["alice", "bob"][recipient], "again").await;
+        world.settle(&[&apps[0], &apps[1]]).await;
+        assert!(read(&apps[recipient]).await.last().unwrap().ends_with(": again"));
+    }
+}
+
+#[tokio::test]
 async fn a_folder_of_node_js_gets_no_second_identity() {
     let (world, folder) = (World::new(), tempfile::tempdir().unwrap());
     std::fs::create_dir(folder.path().join("keystore")).unwrap();
