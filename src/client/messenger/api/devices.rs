@@ -108,7 +108,7 @@ impl<T: Transport> Messenger<T> {
             self.with_store(move |local, store| {
                 let envelopes = local.transact(store, |step| step.announce_logout())?;
                 store.erase()?;
-                *last_envelopes.lock() = Some(envelopes);
+                *last_envelopes.lock() = Some(envelopes.into());
                 Ok(())
             })
             .await?;

@@ -1,6 +1,7 @@
 //! The type, and how it is opened.
 
 use std::{
+    collections::VecDeque,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -35,7 +36,7 @@ use crate::{
 pub struct Messenger<T = HttpTransport> {
     pub(in crate::messenger) client: Arc<Client<T>>,
     /// The outbox of a device that has logged out.
-    pub(super) last_envelopes: Arc<Mutex<Option<Vec<Envelope>>>>,
+    pub(super) last_envelopes: Arc<Mutex<Option<VecDeque<Envelope>>>>,
     /// Held while the own access key is compared with the servers' or replaced.
     pub(super) access_key_lock: tokio::sync::Mutex<()>,
     /// Held while the device registers. Unlike the client's write lock, it is free while the pools are filled.

@@ -12,7 +12,7 @@ use crate::{
     },
     messenger::{
         Cancellation, Envelope, Error, Item, Received, UnconfirmedDelivery, UnsentRecipient,
-        steps::Admission,
+        steps::{Admission, PAGE_MAX},
     },
     protocol::{
         Reason,
@@ -134,7 +134,7 @@ impl<T: Transport> Messenger<T> {
     /// if they are down.
     pub async fn outbox(&self) -> Result<Vec<Envelope>, Error> {
         if let Some(envelopes) = &*self.last_envelopes.lock() {
-            return Ok(envelopes.clone());
+            return Ok(envelopes.iter().take(PAGE_MAX).cloned().collect());
         }
         loop {
             let refreshed = self.deliver_due().await?;
@@ -220,7 +220,9 @@ impl<T: Transport> Messenger<T> {
     #[doc(hidden)]
     pub async fn mark_sent_by_number(&self, number: i64) -> Result<(), Error> {
         if let Some(envelopes) = &mut *self.last_envelopes.lock() {
-            envelopes.retain(|envelope| envelope.number.0 != number);
+            if let Some(index) = envelopes.iter().position(|envelope| envelope.number.0 == number) {
+                envelopes.remove(index);
+            }
             return Ok(());
         }
         self.transaction_with(Durability::Unsynced, move |step| step.mark_sent(OutboxId(number)))

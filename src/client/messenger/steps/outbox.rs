@@ -66,15 +66,25 @@ impl Step<'_> {
         Ok((last.is_none() || !page.is_empty()).then_some(page))
     }
 
-    /// All envelopes at once, for a device that is about to erase its keys.
-    pub(super) fn whole_outbox(&self) -> Result<Vec<Envelope>> {
+    /// The envelopes of a device that is about to erase its keys. They stay in memory, so the application's messages are left
+    /// out after the bytes of one page.
+    pub(super) fn last_envelopes(&self) -> Result<Vec<Envelope>> {
         let mut envelopes = Vec::new();
+        let mut bytes = 0;
         let mut last = None;
         while let Some(queued) = self.tx.next_queued(last)? {
             last = Some(queued.number);
+            let is_message =
+                queued.delivery.as_ref().is_some_and(|delivery| delivery.app_id.is_some());
+            if is_message && bytes >= PAGE_MAX_BYTES {
+                continue;
+            }
             let gate = self.gate(&queued.to.user)?;
             if !gate.is_stale() {
-                envelopes.extend(self.envelope_or_dequeue(queued)?);
+                if let Some(envelope) = self.envelope_or_dequeue(queued)? {
+                    bytes += envelope.bytes.len();
+                    envelopes.push(envelope);
+                }
                 continue;
             }
             // No message may go by a stale list. But idle contacts must learn of the logout, which is no secret.

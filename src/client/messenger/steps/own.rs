@@ -95,7 +95,7 @@ impl Step<'_> {
         self.tx.update_own_state(|own| own.announced = Some(seq))
     }
 
-    /// Tells the user's other devices and all who may write to this one that it has logged out. Returns the whole outbox.
+    /// Tells the user's other devices and all who may write to this one that it has logged out. Returns its last envelopes.
     pub(in crate::messenger) fn announce_logout(&self) -> Result<Vec<Envelope>> {
         for record in self.tx.known_users()? {
             let user = record.user();
@@ -107,7 +107,7 @@ impl Step<'_> {
                 self.tx.queue_reply(&peer, &self.seal(&peer, &header, Body::Logout)?)?;
             }
         }
-        self.whole_outbox()
+        self.last_envelopes()
     }
 
     /// Whether `update` would only bring back a user whom this device has forgotten.

@@ -143,3 +143,16 @@ async fn a_device_that_has_long_been_unregistered_costs_a_new_message_no_further
     let calls = world.server.take_calls();
     assert_eq!(calls.iter().filter(|call| call.path.contains("bob")).count(), 0);
 }
+
+#[tokio::test]
+async fn a_logout_keeps_only_one_page_of_messages_and_still_tells_the_contacts() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    for id in 'A'..='z' {
+        bob.send(&id.to_string(), &["alice"], vec![0; 64 * 1024]).await.unwrap();
+    }
+    bob.log_out().await.unwrap();
+    assert_eq!(world.post(&bob).await, 43 + 1, "43 of the largest envelopes reach 4 MiB");
+    alice.receive(&world.take(&alice)[43]).await.unwrap();
+    assert!(read(&alice).await[0].contains("no longer be reached"));
+}
