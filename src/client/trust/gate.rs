@@ -222,7 +222,9 @@ impl TrustRecord {
             return BackgroundCheck::Never;
         }
         let last = self.failure.map(|failure| failure.retry_at).or(self.pin.checked);
-        let Some(last) = last else { return BackgroundCheck::EachSync };
+        // A restored list is the first in turn. Without any list, the user's notices could not be read.
+        let restored = self.list().map(|_| TimestampMs(1));
+        let Some(last) = last.or(restored) else { return BackgroundCheck::EachSync };
         let needs_user = self.has_offer() || self.is_account_rejected();
         let awaits_confirmation = self.is_unverified() && !needs_user;
         if awaits_confirmation || self.failure() == Some(Reason::Unavailable) {

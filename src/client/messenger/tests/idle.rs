@@ -9,7 +9,7 @@ use oncekey_types::UserId;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
-use super::world::{HOUR, World, unlock};
+use super::world::{HOUR, World, restore_backup, unlock};
 use crate::{
     Config, Messenger,
     fake_server::{Region, Regions, status},
@@ -87,6 +87,18 @@ async fn an_idle_day_takes_fifty_requests_at_most_and_contacts_are_checked_in_tu
         assert!(alice.inbox().await.unwrap().is_empty());
     }
     assert!(counts.iter().all(|count| (24..=50).contains(count)), "{counts:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restored_device_checks_its_contacts_in_turn() {
+    let world = World::new();
+    let regions = Regions::new(&world.server, Region::Eu).without_handshakes();
+    let (alice, _folder) = alice_with_contacts(&world, &regions, world.config()).await;
+    let backup = alice.backup(unlock()).await.unwrap();
+    world.server.take_calls();
+    restore_backup(&world, backup).await;
+    let calls = world.server.take_calls();
+    assert_eq!(calls.iter().filter(|call| call.path.contains("contact")).count(), 5);
 }
 
 #[tokio::test]
