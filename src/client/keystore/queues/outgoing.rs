@@ -317,11 +317,11 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// When the next delivery is due, or the next held envelope.
-    pub(crate) fn next_due(self) -> Result<Option<TimestampMs>> {
-        let sql = "SELECT due_ms FROM delivery WHERE due_ms NOT NULL
-             UNION ALL SELECT due_ms FROM held ORDER BY 1 LIMIT 1";
-        self.0.row(sql, [], |row| time(row, "due_ms"))
+    /// When the first delivery or held envelope is due `after` that time.
+    pub(crate) fn next_due(self, after: TimestampMs) -> Result<Option<TimestampMs>> {
+        let sql = "SELECT due_ms FROM delivery WHERE due_ms > ?1
+             UNION ALL SELECT due_ms FROM held WHERE due_ms > ?1 ORDER BY 1 LIMIT 1";
+        self.0.row(sql, [int(after.0)], |row| time(row, "due_ms"))
     }
 
     /// Deletes the messages from before `time` that have no open delivery.

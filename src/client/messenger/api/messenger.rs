@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use oncekey_types::{TextError, UserId};
+use oncekey_types::{TextError, TimestampMs, UserId};
 use oncekey_x3dh::Address;
 use parking_lot::Mutex;
 
@@ -44,6 +44,8 @@ pub struct Messenger<T = HttpTransport> {
     pub(super) refiller: Refiller,
     /// Says that a message or a held envelope has got a new time for its next attempt.
     pub(super) rescheduled: tokio::sync::Notify,
+    /// When the last sync began, if it has failed.
+    pub(super) failed_sync: Mutex<Option<TimestampMs>>,
     _folder_lock: FolderLock,
 }
 
@@ -125,6 +127,7 @@ impl<T: Transport> Messenger<T> {
             registration_lock: tokio::sync::Mutex::default(),
             refiller: Refiller::default(),
             rescheduled: tokio::sync::Notify::new(),
+            failed_sync: Mutex::default(),
             _folder_lock: lock,
         })
     }

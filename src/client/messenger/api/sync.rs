@@ -32,6 +32,15 @@ impl<T: Transport> Messenger<T> {
     /// * [`Error::Token`]: log the user in again.
     /// * [`Error::Servers`]: call it again in a minute. Conversations go on meanwhile.
     pub async fn sync(&self) -> Result<Duration, Error> {
+        // The child of a fork must not wait for the lock of the clock.
+        self.client.store.check_process()?;
+        let began = self.client.now();
+        let result = self.try_sync().await;
+        *self.failed_sync.lock() = result.is_err().then_some(began);
+        result
+    }
+
+    async fn try_sync(&self) -> Result<Duration, Error> {
         let published = Box::pin(self.poll_or_publish()).await;
         self.transaction(|step| step.clean_up()).await?;
         let wait = match published {
@@ -44,7 +53,7 @@ impl<T: Transport> Messenger<T> {
         self.refresh_all(&users, wait).await?;
         self.deliver_due().await?;
         let maintain_after = published?;
-        let next_sync = self.transaction(move |step| step.next_sync(&users)).await?;
+        let next_sync = self.transaction(move |step| step.next_sync(&users, None)).await?;
         Ok(next_sync.min(maintain_after.max(Duration::from_secs(1))))
     }
 

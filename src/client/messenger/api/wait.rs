@@ -31,7 +31,8 @@ impl<T: Subscribe> Messenger<T> {
     async fn wait_until_due(&self) {
         loop {
             let rescheduled = self.rescheduled.notified();
-            match self.transaction(|step| step.next_sync(&[])).await {
+            let failed_sync = *self.failed_sync.lock();
+            match self.transaction(move |step| step.next_sync(&[], failed_sync)).await {
                 Ok(due_in) => {
                     if timeout(due_in, rescheduled).await.is_err() {
                         return;

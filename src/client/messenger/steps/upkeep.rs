@@ -49,8 +49,14 @@ impl Step<'_> {
     }
 
     /// The time until something is due, and at most an hour. This sync has tried to refresh the users in `refreshed`.
-    pub(in crate::messenger) fn next_sync(&self, refreshed: &[UserId]) -> Result<Duration> {
-        let mut after = self.tx.next_due()?.map_or(HOUR, |due| due.since(self.now));
+    /// What a `failed_sync` has left overdue does not count, or the application's loop would spin while the disk is full.
+    pub(in crate::messenger) fn next_sync(
+        &self,
+        refreshed: &[UserId],
+        failed_sync: Option<TimestampMs>,
+    ) -> Result<Duration> {
+        let next_due = self.tx.next_due(failed_sync.unwrap_or_default())?;
+        let mut after = next_due.map_or(HOUR, |due| due.since(self.now));
         for user in refreshed {
             let record = self.tx.trust(user)?;
             if record.is_unverified() && record.failure() == Some(Reason::Unavailable) {

@@ -2,7 +2,7 @@
 
 use oncekey_api::{Code, Problem};
 
-use super::world::{App, HOUR, World, read, unlock};
+use super::world::{App, HOUR, MINUTE, World, read, unlock};
 use crate::{
     keystore::{KeyStoreError, StoreKey, StoreSecret},
     messenger::{Error, Messenger, Received},
@@ -201,6 +201,22 @@ async fn a_session_that_is_damaged_on_disk_is_replaced() {
         world.settle(&[&apps[0], &apps[1]]).await;
         assert!(read(&apps[recipient]).await.last().unwrap().ends_with(": again"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overdue_message_does_not_end_the_wait_after_a_failed_sync() {
+    let world = World::new();
+    let (alice, _bob) = world.conversation().await;
+    world.write(&alice, "bob", "hello").await;
+    world.post(&alice).await;
+    world.pass(2 * HOUR);
+    let file = rusqlite::Connection::open(alice.folder.path().join("keystore.sqlite3")).unwrap();
+    let sql = "CREATE TRIGGER full BEFORE UPDATE ON delivery BEGIN SELECT RAISE(FAIL, 'full'); END";
+    file.execute(sql, []).unwrap();
+    alice.sync().await.unwrap_err();
+    let began = tokio::time::Instant::now();
+    alice.wait_for_sync(MINUTE).await;
+    assert!(began.elapsed() >= MINUTE);
 }
 
 #[tokio::test]
