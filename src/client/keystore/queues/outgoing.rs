@@ -121,6 +121,13 @@ impl<'a> Tx<'a> {
         self.erase_if_done(message)
     }
 
+    /// Deletes the open deliveries of notices to `user`, and with them their entries of the outbox.
+    pub(crate) fn delete_notices(self, user: &UserId) -> Result<()> {
+        let sql = "DELETE FROM delivery WHERE user = ?1 AND NOT failed
+             AND (SELECT is_notice FROM message WHERE message.number = delivery.message)";
+        self.run(sql, [user.as_str()]).map(drop)
+    }
+
     /// The hash that the message with this id was stored with.
     pub(crate) fn digest(self, app_id: &str) -> Result<Option<[u8; 32]>> {
         let sql = "SELECT digest_sealed FROM message WHERE app_id = ?1";

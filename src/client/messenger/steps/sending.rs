@@ -88,8 +88,10 @@ impl Step<'_> {
         Ok(payload.id)
     }
 
-    /// Stores a notice that the device list or the access key is new.
+    /// Stores a notice that the device list or the access key is new. It replaces the older ones, because a notice is only a
+    /// header that is filled in when it is sent.
     pub(in crate::messenger) fn notify(&self, to: &[UserId]) -> Result<()> {
+        to.iter().try_for_each(|user| self.tx.delete_notices(user))?;
         self.tx.add_message(
             &NewMessage { id: new_id(), payload: None, digest: None, to, lifetime: None },
             self.now,

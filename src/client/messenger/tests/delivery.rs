@@ -175,6 +175,19 @@ async fn a_sender_that_was_off_after_one_probe_reports_no_silent_device() {
 }
 
 #[tokio::test]
+async fn a_new_notice_replaces_the_older_ones() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    for user in ["x", "y", "z"] {
+        alice.block(user).await.unwrap();
+    }
+    assert_eq!(world.post(&alice).await, 1);
+    world.collect(&bob).await;
+    world.pass(HOUR);
+    assert_eq!(world.write(&bob, "alice", "hello").await, []);
+}
+
+#[tokio::test]
 async fn a_cancelled_message_is_erased_and_never_sent_again() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
