@@ -47,6 +47,10 @@ fn note_forgetting(world: &mut World, id: Id, peer: User) {
     }
     for written in world.ledger.messages.values_mut().filter(|written| written.from == id) {
         written.expected.retain(|device| !devices.contains(device));
+        // A waiting message that is only for the peer is cancelled, also for the own devices.
+        if written.to == [peer].into() {
+            written.expected.clear();
+        }
     }
 }
 

@@ -160,6 +160,13 @@ impl<'a> Tx<'a> {
         )
     }
 
+    /// One open delivery to `user` of each message of which the application has been given no envelope.
+    pub(crate) fn never_sent(self, user: &UserId) -> Result<Vec<Delivery>> {
+        let sql =
+            format!("{SELECT} WHERE user = ?1 AND NOT failed AND NOT is_sent GROUP BY message");
+        self.0.rows(&sql, [user.as_str()], delivery)
+    }
+
     /// The deliveries to `user` that are due, the oldest message first. They are read one by one, because any number
     /// can have piled up.
     pub(crate) fn due(

@@ -44,6 +44,7 @@ impl<T: Transport> Messenger<T> {
             local.transact(store, |step| {
                 // A block must still reach the user's other devices.
                 step.send_statements()?;
+                step.cancel_waiting_for(&user)?;
                 step.tx.forget_user(&local.device, &user, step.now)
             })?;
             store.vacuum()

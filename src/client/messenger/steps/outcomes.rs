@@ -54,6 +54,18 @@ impl Step<'_> {
         Ok(Some(if is_sent { Cancellation::MayArrive } else { Cancellation::NeverSent }))
     }
 
+    /// Cancels the messages that are only for `user` and have not left, so that the own devices get no copy of them either.
+    pub(in crate::messenger) fn cancel_waiting_for(&self, user: &UserId) -> Result<()> {
+        for copy in self.tx.never_sent(self.me())? {
+            let Some(app_id) = &copy.app_id else { continue };
+            let sync = self.payload_for(&copy)?.and_then(|payload| payload.sync);
+            if sync.is_some_and(|sync| sync.recipients == std::slice::from_ref(user)) {
+                self.cancel(app_id)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Ends a delivery whose receipt has come.
     pub(super) fn confirm(&self, delivery: &Delivery) -> Result<()> {
         let user = delivery.target.user();

@@ -65,6 +65,19 @@ async fn neither_an_unreadable_message_nor_a_logout_brings_a_forgotten_name_back
 }
 
 #[tokio::test]
+async fn the_own_devices_get_no_copy_of_a_waiting_message_that_was_only_for_a_forgotten_user() {
+    let world = World::new();
+    let (phone, _contact) = conversation(&world).await;
+    let laptop = world.pair(&phone, "alice/2").await;
+    world.first("carol/1").await;
+    phone.send("a", &[NAME], "for one").await.unwrap();
+    phone.send("b", &[NAME, "carol"], "for two").await.unwrap();
+    phone.forget(NAME).await.unwrap();
+    world.settle(&[&phone, &laptop]).await;
+    assert_eq!(read(&laptop).await, ["alice: for two"]);
+}
+
+#[tokio::test]
 async fn contacts_include_blocked_users_and_a_block_outlasts_the_name() {
     let world = World::new();
     let (alice, contact) = conversation(&world).await;
