@@ -97,10 +97,16 @@ impl Tx<'_> {
         Ok(self.0.row(sql, [user.as_str()], |_| Ok(()))?.is_some())
     }
 
-    /// The held envelopes that claim to be from `user` and are due, the oldest first.
-    pub(crate) fn held_due(self, user: &UserId, now: TimestampMs) -> Result<Vec<Held>> {
-        let sql = "SELECT * FROM held WHERE user = ?1 AND due_ms <= ?2 ORDER BY number";
-        self.0.rows(sql, params![user.as_str(), int(now.0)], held)
+    /// The held envelopes that claim to be from `user` and are due, the oldest first. Read them one by one, because
+    /// together they can exceed the memory of a notification extension.
+    pub(crate) fn held_due(self, user: &UserId, now: TimestampMs) -> Result<Vec<HeldId>> {
+        let sql = "SELECT number FROM held WHERE user = ?1 AND due_ms <= ?2 ORDER BY number";
+        self.0.rows(sql, params![user.as_str(), int(now.0)], |row| Ok(HeldId(row.get(0)?)))
+    }
+
+    /// None if another task has released the envelope.
+    pub(crate) fn held(self, number: HeldId) -> Result<Option<Held>> {
+        self.0.row("SELECT * FROM held WHERE number = ?1", [number.0], held)
     }
 
     /// The newest envelopes of `user` whose access keys the servers have not refused.

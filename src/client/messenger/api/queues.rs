@@ -177,9 +177,12 @@ impl<T: Transport> Messenger<T> {
         } else {
             self.refresh(user, Wait::Briefly).await?
         };
-        // If it is not there, another task has dealt with it meanwhile.
-        let outcome = outcomes.into_iter().find(|(held, _)| *held == number);
-        Ok(outcome.map_or(Received::Duplicate, |(_, received)| received))
+        if let Some((_, received)) = outcomes.into_iter().find(|(held, _)| *held == number) {
+            return Ok(received);
+        }
+        // Another task has looked at it meanwhile, and may have kept it.
+        let held = self.transaction(move |step| step.tx.held(number)).await?;
+        Ok(held.map_or(Received::Duplicate, |held| Received::Held(held.reason)))
     }
 
     /// What there is to show: all new trust events, then a page of at most 256 other items, or about 4 MiB, in the order in

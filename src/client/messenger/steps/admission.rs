@@ -95,7 +95,8 @@ impl Local {
         user: &UserId,
     ) -> Result<Vec<(HeldId, Processed)>> {
         let mut all = Vec::new();
-        for held in self.transact(store, |step| step.tx.held_due(user, step.now))? {
+        for number in self.transact(store, |step| step.tx.held_due(user, step.now))? {
+            let Some(held) = self.transact(store, |step| step.tx.held(number))? else { continue };
             let processed = match unseal(&self.device, &held.envelope) {
                 Ok(mut arriving) => {
                     self.open_handshake(store, &mut arriving)?;

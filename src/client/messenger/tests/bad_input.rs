@@ -220,6 +220,19 @@ async fn an_overdue_message_does_not_end_the_wait_after_a_failed_sync() {
 }
 
 #[tokio::test]
+async fn an_envelope_that_two_tasks_receive_during_an_outage_is_held_for_both() {
+    let world = World::new();
+    let (alice, bob) = (world.first("alice/1").await, world.first("bob/1").await);
+    world.write(&alice, "bob", "hello").await;
+    let envelope = alice.outbox().await.unwrap().remove(0).bytes;
+    world.go_offline();
+    for _ in 0..20 {
+        let (one, two) = tokio::join!(bob.receive(&envelope), bob.receive(&envelope));
+        assert_eq!([one.unwrap(), two.unwrap()], [Received::Held(Reason::Unavailable); 2]);
+    }
+}
+
+#[tokio::test]
 async fn a_folder_of_node_js_gets_no_second_identity() {
     let (world, folder) = (World::new(), tempfile::tempdir().unwrap());
     std::fs::create_dir(folder.path().join("keystore")).unwrap();
