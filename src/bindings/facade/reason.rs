@@ -59,7 +59,7 @@ reasons! {
     Blocked,
     /// The envelope has no message, and comes from a user whom this one has never written to.
     UnknownSender,
-    /// No receipt has come for 30 days. The message may have arrived nevertheless.
+    /// No receipt has come for 30 days, or for 7 if the session has ended. The message may have arrived nevertheless.
     NoReceipt,
     /// The message could not be decrypted, and asking for it again has not helped so far.
     Undecryptable,

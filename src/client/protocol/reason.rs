@@ -43,7 +43,8 @@ pub enum Reason {
     /// The user of this device has rejected the other one.
     #[error("you have rejected the device")]
     Rejected,
-    /// No receipt has come for 30 days. The message may have arrived nevertheless, or may still be in the mailbox.
+    /// No receipt has come for 30 days, or for 7 if the session has ended. The message may have arrived nevertheless,
+    /// or may still be in the mailbox.
     #[error("the device has not confirmed the message")]
     NoReceipt,
     /// The message could not be decrypted, and asking for it again has not helped so far.

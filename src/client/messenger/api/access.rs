@@ -33,6 +33,7 @@ impl<T: Transport> Messenger<T> {
     }
 
     /// Blocks a user on all of this user's devices, until [`unblock`](Self::unblock). Empty the outbox next.
+    /// Once the user is [forgotten](Self::forget), this device no longer passes the block on to a newly paired one.
     ///
     /// The user's envelopes are dropped without a report, the user gets no messages and no receipts, and the access key is
     /// [rotated](Self::rotate_access_key), which ends the old contact codes. Like anybody with an account, the user can still
