@@ -345,7 +345,7 @@ impl Transport for HttpTransport {
             &result
             && !matches!(failure, AttemptFailure::NoToken(_))
         {
-            self.shared.breaker.note_failure(&beginning, failure.clone());
+            self.shared.breaker.note_failure(&beginning, failure.clone(), &self.shared.link);
         }
         result
     }

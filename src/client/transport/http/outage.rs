@@ -83,7 +83,8 @@ impl CircuitBreaker {
     }
 
     /// Notes an outage, unless a node has answered since the `beginning`.
-    pub(super) fn note_failure(&self, beginning: &Beginning, cause: AttemptFailure) {
+    pub(super) fn note_failure(&self, beginning: &Beginning, cause: AttemptFailure, link: &Link) {
+        let retry_wait = link.stretch(RETRY_WAIT);
         let now = Instant::now();
         let mut state = self.state.lock();
         if state.answers != beginning.answers {
@@ -91,11 +92,17 @@ impl CircuitBreaker {
         }
         let mut paused_until = now;
         if beginning.is_retry {
-            paused_until += (now - beginning.at).min(RETRY_WAIT) * PAUSE_FACTOR;
+            paused_until += (now - beginning.at).min(retry_wait) * PAUSE_FACTOR;
         }
         let noticed = state.outage.as_ref().map_or_else(SystemTime::now, |outage| outage.noticed);
         state.outage = Some(Outage { noticed, cause, retrying_until: now, paused_until });
         self.opened.notify_waiters();
+    }
+
+    /// A wait that ends says less than a call that has failed, so the cause of an outage stays.
+    fn note_end_of_wait(&self, beginning: &Beginning, link: &Link) {
+        let cause = self.cause().unwrap_or(AttemptFailure::Timeout);
+        self.note_failure(beginning, cause, link);
     }
 
     /// Returns when a caller with this `patience` should go on without the servers.
@@ -113,14 +120,48 @@ impl CircuitBreaker {
         let waiting = async {
             if beginning.is_retry {
                 sleep(retry_wait).await;
-                self.note_failure(&beginning, AttemptFailure::Timeout);
+                self.note_end_of_wait(&beginning, link);
             }
             if patience == Patience::UntilOutage {
                 return std::future::pending().await;
             }
+            // The timer adds the slack of an attempt at a node that hangs. The stretch is for the request to the next node.
             link.timer(Subject::Other, link.stretch(BRIEF_WAIT)).expired().await;
-            self.note_failure(&beginning, AttemptFailure::Timeout);
+            self.note_end_of_wait(&beginning, link);
         };
         select(opened, pin!(waiting)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::NetworkError;
+
+    fn in_outage() -> CircuitBreaker {
+        let breaker = CircuitBreaker::default();
+        breaker.restore(SystemTime::now());
+        breaker
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn on_a_slow_link_the_pause_grows_with_the_retry() {
+        let link = Arc::<Link>::default();
+        link.note_round_trip(&"node:80".parse().unwrap(), Duration::from_secs(1));
+        let breaker = in_outage();
+        breaker.give_up(Patience::Brief, &link).await;
+        sleep(link.stretch(RETRY_WAIT) * (PAUSE_FACTOR - 1)).await;
+        let started = Instant::now();
+        breaker.give_up(Patience::Brief, &link).await;
+        assert_eq!(started.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wait_that_ends_keeps_the_cause_of_the_outage() {
+        let cause = AttemptFailure::Network(NetworkError::CertificateExpired);
+        let breaker = in_outage();
+        breaker.state.lock().outage.as_mut().unwrap().cause = cause.clone();
+        breaker.give_up(Patience::Brief, &Arc::default()).await;
+        assert_eq!(breaker.cause(), Some(cause));
     }
 }
