@@ -7,7 +7,7 @@ use crate::{
     flows::{ListError, SafetyNumberError, WriteError},
     keystore::KeyStoreError,
     protocol::{ContactCodeError, PairingCodeError, Reason},
-    transport::{AttemptFailure, CallError, NetworkError},
+    transport::{CallError, NetworkError},
 };
 
 /// Why a call of a [`Messenger`](crate::Messenger) has failed. Nothing is lost, and the call can be repeated.
@@ -178,12 +178,11 @@ impl Error {
     }
 
     pub(super) fn of_call(error: CallError) -> Self {
-        let last = error.attempts().last().and_then(|attempt| attempt.failure.as_ref());
         match error.refusal().map(|problem| problem.code) {
             Some(
                 Code::TokenMissing | Code::TokenInvalid | Code::TokenExpired | Code::OtherUser,
             ) => Self::Token(error.into()),
-            None if matches!(last, Some(AttemptFailure::NoToken(_))) => Self::Token(error.into()),
+            None if error.lacks_token() => Self::Token(error.into()),
             Some(Code::SignatureExpired) => Self::WrongDate,
             Some(Code::AccessKeyInvalid) => Self::Keys(Reason::AccessKeyRefused),
             _ => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },

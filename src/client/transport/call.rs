@@ -286,10 +286,7 @@ pub enum AttemptFailure {
     Lost,
     /// The `fetch` of JavaScript has failed, perhaps after the request was sent. Node.js gives the code of the error, and a
     /// browser none.
-    #[error(
-        "the node cannot be reached ({})",
-        .0.as_deref().unwrap_or("or its http.allowed_origins lacks the origin of this page")
-    )]
+    #[error("{}", describe_unreachable(.0.as_deref()))]
     Unreachable(Option<String>),
     /// The time for the attempt, or for the whole call, has run out.
     #[error("the node did not answer in time")]
@@ -320,6 +317,14 @@ pub enum AttemptFailure {
         /// The epoch that the node reports.
         named: Epoch,
     },
+}
+
+fn describe_unreachable(code: Option<&str>) -> String {
+    match code {
+        Some(code) => format!("the node cannot be reached ({code})"),
+        None => "the node cannot be reached, or its http.allowed_origins lacks this page's origin"
+            .to_owned(),
+    }
 }
 
 /// What a failed attempt says about the request.
@@ -404,7 +409,7 @@ pub enum CallError {
     /// No node carried the request out in time; nothing was changed.
     #[error("no node could process the request: {failure}{}", attempts.origin_of(failure))]
     Unavailable {
-        /// Why the last attempt failed.
+        /// Why the last attempt failed, or an earlier one whose failure says more.
         failure: AttemptFailure,
         /// Every attempt, in order.
         attempts: Attempts,
@@ -416,7 +421,7 @@ pub enum CallError {
         attempts.origin_of(failure)
     )]
     Unknown {
-        /// Why the last attempt failed.
+        /// Why the last attempt failed, or an earlier one whose failure says more.
         failure: AttemptFailure,
         /// Every attempt, in order.
         attempts: Attempts,
@@ -444,6 +449,14 @@ impl CallError {
     /// Whether two nodes have refused the request for the same reason, or there is only one.
     pub(crate) fn is_agreed(&self) -> bool {
         self.is_by_two() || self.attempts().nodes() == 1
+    }
+
+    /// Whether the call has failed because the source of tokens has.
+    pub(crate) fn lacks_token(&self) -> bool {
+        let (Self::Refused { failure, .. }
+        | Self::Unavailable { failure, .. }
+        | Self::Unknown { failure, .. }) = self;
+        matches!(failure, AttemptFailure::NoToken(_))
     }
 
     /// Which nodes were asked, and how each attempt ended.

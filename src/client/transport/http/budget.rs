@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Config, outage::Beginning};
+use super::{Config, TokenError, outage::Beginning};
 use crate::{
     platform::Instant,
     transport::{Attempt, AttemptFailure},
@@ -10,11 +10,16 @@ use crate::{
 
 /// Time for which a call tries again while no node takes a connection. It is enough for a node to restart.
 const RECONNECT_FOR: Duration = Duration::from_secs(3);
+/// No node is asked again in the last of so many parts of a call's time. A healthy one could not answer, so it would count
+/// as silent, and the outcome of the call as unknown.
+const DEADLINE_PARTS: u32 = 20;
 
 pub(super) struct Budget {
     pub(super) called: Instant,
     pub(super) deadline: Instant,
     pub(super) attempt_timeout: Duration,
+    /// The least time for which it is worth asking a node again.
+    attempt_min: Duration,
     /// Whether the call only finds out if an outage is over.
     pub(super) is_retry: bool,
 }
@@ -26,6 +31,7 @@ impl Budget {
             called,
             deadline: called + config.deadline,
             attempt_timeout: config.attempt_timeout,
+            attempt_min: config.deadline / DEADLINE_PARTS,
             is_retry: beginning.is_retry,
         }
     }
@@ -37,7 +43,8 @@ impl Budget {
         nodes: usize,
         pause: Duration,
     ) -> bool {
-        if Instant::now() + pause >= self.deadline {
+        let margin = if attempts.len() < nodes { Duration::ZERO } else { self.attempt_min };
+        if Instant::now() + pause + margin >= self.deadline {
             return false;
         }
         let Some(last_round) = attempts.rchunks_exact(nodes).next() else { return true };
@@ -47,6 +54,15 @@ impl Budget {
             self.attempt_timeout *= 2;
         }
         !last_round.iter().all(|attempt| self.is_hopeless(attempt))
+    }
+
+    /// Whether the `failure` of the attempt that has just ended only says that the call's time is over.
+    pub(super) fn has_cut_short(&self, failure: &AttemptFailure) -> bool {
+        let is_timeout = matches!(
+            failure,
+            AttemptFailure::Timeout | AttemptFailure::NoToken(TokenError::Timeout)
+        );
+        is_timeout && Instant::now() >= self.deadline
     }
 
     fn is_hopeless(&self, attempt: &Attempt) -> bool {

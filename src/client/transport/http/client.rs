@@ -438,7 +438,9 @@ impl HttpTransport {
                 Err(failure) => failure,
             };
             tracing::debug!(%endpoint, failure = failure.kind(), number, "an attempt failed");
-            last = failure.clone();
+            if number == 1 || !budget.has_cut_short(&failure) {
+                last = failure.clone();
+            }
             match failure.verdict() {
                 Verdict::Refused => {
                     refusals.push(endpoint, failure);

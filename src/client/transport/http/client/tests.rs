@@ -427,3 +427,51 @@ async fn a_source_of_tokens_that_hangs_fails_the_call_at_its_deadline() {
     let error = tokio::time::timeout(2 * deadline, call(&client)).await.unwrap().unwrap_err();
     assert!(error.to_string().contains(&TokenError::Timeout.to_string()), "{error}");
 }
+
+/// A node that answers every request with status 429, after this time.
+struct Busy(Duration);
+
+impl Dial for Busy {
+    fn dial(&self, _: &str) -> Dialing {
+        let delay = self.0;
+        let (connection, node) = duplex(1024);
+        let service = service_fn(move |_: Request<Incoming>| async move {
+            sleep(delay).await;
+            HttpResponse::builder().status(429).body(Full::<Bytes>::default())
+        });
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(node), service));
+        Box::pin(async move { Ok(Box::new(connection) as Box<dyn NodeConnection>) })
+    }
+}
+
+fn without_pauses() -> Config {
+    let config = Config::new(vec!["node-1:80".parse().unwrap()], CallerId::new("alice").unwrap());
+    let backoff = Backoff { first: Duration::ZERO, cap: Duration::ZERO };
+    Config { backoff, ..config.unwrap() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_attempt_is_repeated_in_the_last_moment_of_a_call() {
+    let node = Arc::new(Busy(Duration::from_millis(350)));
+    let error = call(&HttpTransport::with_dial(without_pauses(), node)).await.unwrap_err();
+    assert!(
+        matches!(error, CallError::Unavailable { failure: AttemptFailure::Status(429), .. }),
+        "{error}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_at_the_deadline_does_not_replace_an_earlier_cause() {
+    let config = without_pauses().with_tokens(|| async {
+        sleep(Duration::from_secs(3)).await;
+        "token".parse::<Token>().map(Arc::new)
+    });
+    let client = HttpTransport::with_dial(config, Arc::new(Busy(Duration::ZERO)));
+    let error = call(&client).await.unwrap_err();
+    let last = error.attempts().last().unwrap();
+    assert_eq!(last.failure, Some(AttemptFailure::NoToken(TokenError::Timeout)));
+    assert!(
+        matches!(error, CallError::Unavailable { failure: AttemptFailure::Status(429), .. }),
+        "{error}"
+    );
+}
