@@ -120,7 +120,11 @@ impl Link {
     pub(super) fn note_round_trip(&self, node: &Endpoint, round_trip: Duration) {
         let taken = Instant::now();
         let samples = &mut self.0.lock().samples;
-        samples.retain(|sample| sample.node != *node && taken - sample.taken < SAMPLE_LIFETIME);
+        samples.retain(|sample| sample.node != *node);
+        // The newest sample of another node stays however old it is, or one slow reply would decide alone.
+        let newest_of_others = samples.pop();
+        samples.retain(|sample| taken - sample.taken < SAMPLE_LIFETIME);
+        samples.extend(newest_of_others);
         samples.push(Sample { node: node.clone(), round_trip, taken });
     }
 
@@ -235,5 +239,24 @@ impl Timer {
 impl Drop for Timer {
     fn drop(&mut self) {
         self.link.0.lock().timers.remove(&self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn it_takes_two_slow_nodes_to_make_a_fast_link_slow() {
+        let nodes = ["a:80", "b:80", "c:80"].map(|node| node.parse::<Endpoint>().unwrap());
+        let link = Link::default();
+        for node in &nodes {
+            link.note_round_trip(node, Duration::from_millis(50));
+        }
+        tokio::time::sleep(2 * SAMPLE_LIFETIME).await;
+        link.note_round_trip(&nodes[0], Duration::from_secs(2));
+        assert_eq!(link.slack(), Duration::ZERO);
+        link.note_round_trip(&nodes[1], Duration::from_secs(2));
+        assert_eq!(link.slack(), SLACK_MAX);
     }
 }
