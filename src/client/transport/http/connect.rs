@@ -46,6 +46,7 @@ use crate::{
 
 /// Loopback hosts bypass the proxy, which would connect to its own machine.
 const THIS_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
+const SOCKS_PORT: u16 = 1080;
 
 /// A stream of bytes to a node, over which the transport speaks HTTP/1.1. Every stream of tokio is one.
 pub trait NodeConnection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -91,6 +92,9 @@ pub struct Connector {
     proxies: Option<Arc<Matcher>>,
     #[cfg(feature = "tls")]
     pub(super) tls: Tls,
+    /// A proxy is trusted by the system's store, whatever authorities are configured for the nodes.
+    #[cfg(feature = "tls")]
+    proxy_tls: Tls,
     pub(super) link: Arc<Link>,
 }
 
@@ -99,11 +103,15 @@ type Stream = Box<dyn NodeConnection>;
 impl Connector {
     /// Trusts the system's certificate store, and uses the proxies that the environment names.
     pub fn new() -> Self {
+        #[cfg(feature = "tls")]
+        let tls = Tls::system();
         Self {
             dial: None,
             proxies: Some(Arc::new(Matcher::from_env())),
             #[cfg(feature = "tls")]
-            tls: Tls::system(),
+            proxy_tls: tls.without_resumption(),
+            #[cfg(feature = "tls")]
+            tls,
             link: Arc::default(),
         }
     }
@@ -165,11 +173,16 @@ impl Connector {
 
     /// Plain HTTP gets a tunnel, too. Otherwise the proxy could put anonymous and identified requests on one connection.
     async fn tunnel(&self, proxy: &Intercept, node: Uri) -> Result<Stream, NetworkError> {
-        let direct = Self { link: Arc::clone(&self.link), ..Self::new().without_proxy() };
+        let direct = Self {
+            proxies: None,
+            #[cfg(feature = "tls")]
+            tls: self.proxy_tls.clone(),
+            ..self.clone()
+        };
         let address = proxy.uri();
         let opened = match address.scheme_str() {
             Some("socks5" | "socks5h") => {
-                let mut socks = SocksV5::new(address.clone(), direct);
+                let mut socks = SocksV5::new(with_socks_port(address), direct);
                 if let Some((user, password)) = proxy.raw_auth() {
                     socks = socks.with_auth(user.to_owned(), password.to_owned());
                 }
@@ -195,6 +208,13 @@ impl Default for Connector {
     fn default() -> Self {
         Self::new()
     }
+}
+
+/// Without a port, hyper would connect to that of HTTP.
+fn with_socks_port(proxy: &Uri) -> Uri {
+    let host = proxy.host().unwrap_or_default();
+    let port = proxy.port_u16().unwrap_or(SOCKS_PORT);
+    format!("socks5://{host}:{port}").parse().unwrap_or_else(|_| proxy.clone())
 }
 
 async fn tcp(uri: Uri) -> Result<impl NodeConnection, impl Error> {
@@ -281,5 +301,18 @@ impl Connections {
                 AttemptFailure::Lost
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_socks_proxy_without_a_port_has_the_standard_one() {
+        for (proxy, address) in [("socks5h://proxy", "proxy:1080"), ("socks5://[::1]:9", "[::1]:9")]
+        {
+            assert_eq!(with_socks_port(&proxy.parse().unwrap()).authority().unwrap(), address);
+        }
     }
 }
