@@ -137,6 +137,12 @@ fn failure_of(error: &JsValue) -> AttemptFailure {
         "EPROTO" | "ERR_SSL_WRONG_VERSION_NUMBER" => NetworkError::Tls(code),
         "ECONNREFUSED" => NetworkError::ConnectionRefused,
         "ENOTFOUND" | "EAI_AGAIN" => NetworkError::NameNotResolved,
+        // After a read or a write, the request may have been sent.
+        "ENETUNREACH" | "EHOSTUNREACH" | "ENETDOWN"
+            if field("syscall").is_none_or(|syscall| syscall == "connect") =>
+        {
+            NetworkError::Other(code)
+        }
         "ERR_PROXY_TUNNEL" => NetworkError::Proxy(field("message").unwrap_or(code)),
         _ => return AttemptFailure::Unreachable(Some(code)),
     })

@@ -129,8 +129,10 @@ impl Nodes {
 
     pub(super) fn note_silence(&self, endpoint: &Endpoint, failure: &AttemptFailure) {
         let now = Instant::now();
+        let is_cause =
+            matches!(failure, AttemptFailure::Network(_) | AttemptFailure::Unreachable(_));
         self.with(endpoint, |node| {
-            node.cause = matches!(failure, AttemptFailure::Network(_)).then(|| failure.clone());
+            node.cause = is_cause.then(|| failure.clone());
             node.silent_until = Some(now + SILENT_FOR);
             node.failed_until = node.failed_until.max(Some(now + FAILED_FOR));
         });
@@ -258,6 +260,15 @@ mod tests {
     use oncekey_types::UserId;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_silent_node_keeps_the_cause_that_fetch_has_given() {
+        let endpoint = "node:80".parse().unwrap();
+        let cause = AttemptFailure::Unreachable(None);
+        let nodes = Nodes::default();
+        nodes.note_silence(&endpoint, &cause);
+        assert_eq!(nodes.check_probe(&endpoint, PROBE_WAIT).await, Err(cause));
+    }
 
     #[test]
     fn users_spread_evenly_over_the_nearest_nodes() {
