@@ -9,9 +9,9 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use futures_util::future::select;
 use tokio::sync::watch;
 
-use super::{Rotation, background::AFTER_FAILURE};
+use super::{Rotation, WriteError, background::AFTER_FAILURE};
 use crate::{
-    flows::Client,
+    flows::{Client, ListError},
     keystore::PreKeysLeft,
     platform::{spawn, timeout},
     transport::{Transport, http::Backoff},
@@ -74,9 +74,19 @@ async fn serve<T: Transport>(
             let Err(error) = client.maintain_keys(Rotation::WhenDue).await else { break };
             tracing::debug!(%error, "the prekeys were not refilled");
             // The next sync meets such an error again, and reports it.
-            if !error.is_retryable() {
+            if !error.is_retryable() || lacks_token(&error) {
                 break;
             }
         }
+    }
+}
+
+/// The bindings have a token only during a call of the application, so this task would wait for one in vain.
+fn lacks_token(error: &WriteError) -> bool {
+    match error {
+        WriteError::Call(error) | WriteError::DeviceList(ListError::Call(error)) => {
+            error.lacks_token()
+        }
+        _ => false,
     }
 }

@@ -15,7 +15,8 @@ use super::world::{App, HOUR, MINUTE, World, copy_of, read, unlock};
 use crate::{
     Config, Error, Messenger, Received,
     fake_server::{FakeServer, Region, Regions},
-    transport::{Call, CallError, Credentials, Response, Transport},
+    http::TokenError,
+    transport::{AttemptFailure, Attempts, Call, CallError, Credentials, Response, Transport},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -246,6 +247,42 @@ async fn a_refill_is_delayed_outlasts_an_outage_and_holds_up_no_conversation() {
     drop(bob);
     sleep(SECOND).await;
     assert_eq!(link.carries_uploads.receiver_count(), 0, "the refill ends with its messenger");
+}
+
+/// Once `failed` is set, every call fails without a token, and is counted there.
+struct LosingToken {
+    server: FakeServer,
+    failed: Arc<Mutex<Option<usize>>>,
+}
+
+impl Transport for LosingToken {
+    async fn call<R: DeserializeOwned + Send>(
+        &self,
+        call: &Call,
+    ) -> Result<Response<R>, CallError> {
+        if let Some(failed) = &mut *self.failed.lock() {
+            *failed += 1;
+            let failure = AttemptFailure::NoToken(TokenError::Timeout);
+            return Err(CallError::Unavailable { failure, attempts: Attempts::default() });
+        }
+        self.server.call(call).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refill_without_a_token_is_not_repeated() {
+    let world = World::new();
+    world.first("alice/1").await;
+    let failed = Arc::default();
+    let nodes = LosingToken { server: world.server.clone(), failed: Arc::clone(&failed) };
+    let (bob, _folder) = open(&world, nodes, "bob/1").await;
+    // A device that sends before its first sync leaves its pools to a refill.
+    bob.send("1", &["alice"], "hello").await.unwrap();
+    *failed.lock() = Some(0);
+    sleep(MINUTE).await;
+    assert_ne!(failed.lock().replace(0), Some(0), "a refill has begun");
+    sleep(HOUR).await;
+    assert_eq!(*failed.lock(), Some(0));
 }
 
 #[tokio::test]
