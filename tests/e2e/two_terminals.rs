@@ -409,6 +409,9 @@ async fn a_user_logs_out_is_forgotten_and_resets_the_account_key_at_an_open_clus
     let alice = Terminal::published(&cluster, homes.path().join("alice"), "alice").await?;
     let bob = Terminal::published(&cluster, homes.path().join("bob"), "bob").await?;
     bob.good(&["send", "alice", "bye"]).await?;
+    alice.good(&["send", "bob", "wait"]).await?;
+    bob.run(&["log-out"]).await?.ending(1)?.saying("unread messages")?;
+    bob.shows("alice: wait").await?;
     bob.good(&["log-out"]).await?;
     alice.shows("bob: bye").await?;
     alice.run(&["contacts"]).await?.ending(0)?.saying("bob is confirmed")?;

@@ -204,10 +204,10 @@ A second device of Carol's, at a third terminal:
     /// The token must have the scope oncekey:start-over. Your other devices may object for some days;
     /// then repeat the command. Every contact is asked whether to trust the new key.
     ResetAccountKey,
-    /// Take this device off the servers, and erase its keys, contacts and unread messages.
+    /// Take this device off the servers, and erase its keys and contacts.
     ///
-    /// On your first device, this also erases the account key. Make a backup before, or your next
-    /// device has to reset that key.
+    /// It refuses while the inbox has unread messages. On your first device, it also erases the
+    /// account key. Make a backup before, or your next device has to reset that key.
     LogOut,
     /// Make a home usable again that is an old copy: discard its prekeys and sessions.
     Recover,

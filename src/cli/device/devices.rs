@@ -2,10 +2,10 @@
 
 use std::{fs, path::Path};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use oncekey_cli::progress::busy;
 use oncekey_client::{
-    Messenger,
+    Error, Item, Messenger,
     qr::{self, Background},
 };
 use oncekey_types::ByteString;
@@ -14,6 +14,8 @@ use serde_json::json;
 use super::{
     args::{New, Restore},
     home::Home,
+    mailbox::Mailbox,
+    messages,
     passphrase::Source,
     text::{Output, age},
 };
@@ -32,6 +34,30 @@ fn created(chat: &Messenger, output: Output) -> Result<()> {
     let address = chat.address();
     let json = json!({ "user": address.user_id(), "device": address.device() });
     output.show(format_args!("created {address}; next: `oncekey device sync`"), &json)
+}
+
+pub(super) async fn log_out(
+    home: &Home<'_>,
+    chat: &Messenger,
+    mailbox: &Mailbox<'_>,
+    output: Output,
+) -> Result<()> {
+    busy("emptying the outbox", mailbox.post(chat)).await?;
+    let inbox = messages::whole_inbox(chat).await?;
+    ensure!(
+        !inbox.iter().any(|item| matches!(item, Item::Message(_))),
+        "logging out would erase unread messages; run `oncekey device inbox` first"
+    );
+    let logged_out = busy("logging out", chat.log_out()).await;
+    // The call can also fail after it has erased the device, when it shrinks the folder.
+    if logged_out.is_err() && !matches!(chat.contacts().await, Err(Error::LoggedOut)) {
+        return Ok(logged_out?);
+    }
+    let announced = busy("telling the contacts", mailbox.empty_outbox(chat)).await;
+    home.vacate()?;
+    logged_out.context("this device has logged out, but its folder is not wiped; delete it")?;
+    announced.context("this device has logged out, but not all of its contacts were told")?;
+    output.done("this device has logged out, and its keys are erased")
 }
 
 pub(super) async fn backup(chat: &Messenger, file: &Path, output: Output) -> Result<()> {

@@ -44,16 +44,16 @@ impl Mailbox<'_> {
         Ok(())
     }
 
-    /// Empties the messenger's outbox.
+    /// Empties the outbox of a device that is logged in, and so keeps what cannot be posted.
     pub(super) async fn post(&self, chat: &Messenger) -> Result<()> {
+        self.empty_outbox(chat).await.context("messages wait for the next command")
+    }
+
+    pub(super) async fn empty_outbox(&self, chat: &Messenger) -> Result<()> {
         while let page @ [_, ..] = &chat.outbox().await?[..] {
             for envelope in page {
-                self.put(envelope).with_context(|| {
-                    format!(
-                        "messages wait for the next command to put them into {}",
-                        self.0.display()
-                    )
-                })?;
+                self.put(envelope)
+                    .with_context(|| format!("cannot write to the mailbox {}", self.0.display()))?;
                 chat.mark_sent(envelope).await?;
             }
         }

@@ -1,12 +1,16 @@
 //! Sends and shows messages, and lists the sessions in which they travel.
 
-use std::io::{self, Read as _};
+use std::{
+    io::{self, Read as _},
+    thread,
+};
 
 use anyhow::{Context, Result, ensure};
 use oncekey_cli::{output::warn, progress::busy};
 use oncekey_client::{Item, Messenger, Reason, TrustEvent, UnsentRecipient};
 use oncekey_types::ByteString;
 use serde_json::{Value, json};
+use tokio::sync::oneshot;
 
 use super::{
     args::Send,
@@ -21,10 +25,10 @@ use crate::{
 const INPUT_MAX_BYTES: u64 = 1024 * 1024;
 
 pub(super) async fn send(chat: &Messenger, send: &Send, output: Output) -> Result<()> {
-    let mut text = send.text.clone().unwrap_or_default().into_bytes();
-    if send.text.is_none() {
-        io::stdin().take(INPUT_MAX_BYTES).read_to_end(&mut text).context("standard input")?;
-    }
+    let text = match &send.text {
+        Some(text) => text.clone().into_bytes(),
+        None => read_input().await.context("standard input")?,
+    };
     let id = send.id.clone().unwrap_or_else(|| hex(&rand::random::<[u8; 8]>()));
     let unsent = busy("sending", chat.send(&id, &[&send.user], text)).await?;
     unsent.iter().for_each(|recipient| warn(format_args!("not sent to {recipient}")));
@@ -42,13 +46,29 @@ pub(super) async fn send(chat: &Messenger, send: &Send, output: Output) -> Resul
     Ok(())
 }
 
-pub(super) async fn inbox(chat: &Messenger, output: Output) -> Result<()> {
+/// Reads on a thread of its own, so that Ctrl-C ends the command. The runtime would wait for one of its blocking threads.
+async fn read_input() -> Result<Vec<u8>> {
+    let (sender, receiver) = oneshot::channel();
+    thread::spawn(move || {
+        let mut text = Vec::new();
+        let read = io::stdin().take(INPUT_MAX_BYTES).read_to_end(&mut text);
+        drop(sender.send(read.map(|_| text)));
+    });
+    Ok(receiver.await??)
+}
+
+pub(super) async fn whole_inbox(chat: &Messenger) -> Result<Vec<Item>> {
     let mut items = chat.inbox().await?;
     while let Some(last) = items.last()
         && let page @ [_, ..] = &chat.inbox_after(last).await?[..]
     {
         items.extend_from_slice(page);
     }
+    Ok(items)
+}
+
+pub(super) async fn inbox(chat: &Messenger, output: Output) -> Result<()> {
+    let items = whole_inbox(chat).await?;
     let (items, rows): (Vec<_>, Vec<_>) =
         items.iter().filter_map(|item| Some((item, row(item)?))).unzip();
     output.list("messages", rows.into_iter())?;

@@ -15,7 +15,7 @@ mod text;
 mod trust;
 
 use anyhow::{Result, anyhow};
-use oncekey_cli::{logging, progress::busy};
+use oncekey_cli::{logging, output::warn, progress::busy};
 use oncekey_client::{Error, Messenger};
 use oncekey_server::config::LogFormat;
 
@@ -52,16 +52,35 @@ async fn perform(home: &Home<'_>, arguments: &Arguments) -> Result<()> {
     let (chat, mailbox) = (home.open().await?, Mailbox(&arguments.mailbox));
     // What has arrived comes first: it may need old prekeys, or say that a device is removed.
     busy("reading the mailbox", mailbox.collect(&chat)).await?;
-    let done = act(home, &chat, action, output).await;
+    let done = act(home, &chat, &mailbox, action, output).await;
     // A command that has failed may have left receipts, or a message for some of its recipients.
-    busy("emptying the outbox", mailbox.post(&chat)).await?;
-    if !matches!(action, Action::Trust { .. } | Action::LogOut) {
-        trust::warn_of_events(&chat).await?;
+    let finished = finish(&chat, &mailbox, action).await;
+    // The command's own error decides the exit code.
+    if let (Err(_), Err(error)) = (&done, &finished) {
+        warn(format_args!("{error:#}"));
     }
-    done
+    done.and(finished)
 }
 
-async fn act(home: &Home<'_>, chat: &Messenger, action: &Action, output: Output) -> Result<()> {
+async fn finish(chat: &Messenger, mailbox: &Mailbox<'_>, action: &Action) -> Result<()> {
+    // A logout empties the outbox itself, because no later command could.
+    if matches!(action, Action::LogOut) {
+        return Ok(());
+    }
+    busy("emptying the outbox", mailbox.post(chat)).await?;
+    if !matches!(action, Action::Trust { .. }) {
+        trust::warn_of_events(chat).await?;
+    }
+    Ok(())
+}
+
+async fn act(
+    home: &Home<'_>,
+    chat: &Messenger,
+    mailbox: &Mailbox<'_>,
+    action: &Action,
+    output: Output,
+) -> Result<()> {
     match action {
         Action::Sync => devices::sync(chat, output).await,
         Action::Send(send) => messages::send(chat, send, output).await,
@@ -110,11 +129,7 @@ async fn act(home: &Home<'_>, chat: &Messenger, action: &Action, output: Output)
             output.done(format_args!("device {device} is removed"))
         }
         Action::ResetAccountKey => devices::reset_account_key(chat, output).await,
-        Action::LogOut => {
-            busy("logging out", chat.log_out()).await?;
-            home.vacate()?;
-            output.done("this device has logged out, and its keys are erased")
-        }
+        Action::LogOut => devices::log_out(home, chat, mailbox, output).await,
         Action::Recover => {
             busy("publishing new keys", chat.recover()).await?;
             output.done("the device has new prekeys")
