@@ -26,7 +26,9 @@ const STORES = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bun
 
 /** The agents of each set of connections, by the origin of their node. */
 const pools = new WeakMap<object, Map<string, http.Agent>>();
-let trusted: tls.SecureContext | undefined;
+let systemTrust: tls.SecureContext | undefined;
+/** It replaces the system's authorities for nodes, but not for a proxy. */
+let configuredTrust: tls.SecureContext | undefined;
 
 function readIfPresent(file: string | undefined): string[] {
   try {
@@ -36,22 +38,26 @@ function readIfPresent(file: string | undefined): string[] {
   }
 }
 
-/** Trusts the system's authorities besides those of Node.js. */
-function secureContext(): tls.SecureContext {
-  if (trusted) return trusted;
-  const { SSL_CERT_FILE, NODE_EXTRA_CA_CERTS } = process.env;
+function systemAuthorities(): string[] {
+  // A user who has chosen the authorities must not get others, not even because of a mistyped path.
+  if (process.env.SSL_CERT_FILE) return readIfPresent(process.env.SSL_CERT_FILE);
   const { getCACertificates } = tls as { getCACertificates?: (store: string) => string[] };
-  const system = SSL_CERT_FILE ? readIfPresent(SSL_CERT_FILE) : (getCACertificates?.("system") ?? STORES.flatMap(readIfPresent));
-  trusted = tls.createSecureContext({ ca: [...tls.rootCertificates, ...system, ...readIfPresent(NODE_EXTRA_CA_CERTS)] });
-  return trusted;
+  const store = getCACertificates?.("system") ?? STORES.flatMap(readIfPresent);
+  return [...tls.rootCertificates, ...store];
+}
+
+function systemContext(): tls.SecureContext {
+  systemTrust ??= tls.createSecureContext({ ca: [...systemAuthorities(), ...readIfPresent(process.env.NODE_EXTRA_CA_CERTS)] });
+  return systemTrust;
 }
 
 function newAgent(node: URL, { idle, timeoutMs }: Options["connections"]): http.Agent {
   // A resumed TLS session would link a connection to an earlier one.
   const settings = { keepAlive: true, maxFreeSockets: idle, timeout: timeoutMs, maxCachedSessions: 0 };
-  const agent = node.protocol === "https:" ? new https.Agent({ ...settings, secureContext: secureContext() }) : new http.Agent(settings);
+  const agent =
+    node.protocol === "https:" ? new https.Agent({ ...settings, secureContext: configuredTrust ?? systemContext() }) : new http.Agent(settings);
   const proxy = proxyFor(node);
-  if (proxy) connectThrough(agent, proxy, node);
+  if (proxy) connectThrough(agent, proxy, node, systemContext);
   return agent;
 }
 
@@ -63,7 +69,7 @@ export function trustOnly(pem: string): void {
   } catch {
     throw { type: "InvalidArgument", detail: "the CA certificate is invalid: it must be in PEM" } satisfies Failure;
   }
-  trusted = tls.createSecureContext({ ca: pem });
+  configuredTrust = tls.createSecureContext({ ca: pem });
 }
 
 export async function fetch(url: string, { method, headers, body, signal, connections }: Options) {

@@ -4,9 +4,10 @@
 import * as http from "node:http";
 import * as https from "node:https";
 import { BlockList, isIP, type Socket } from "node:net";
+import * as querystring from "node:querystring";
 import * as tls from "node:tls";
 
-/** A proxy would take these hosts for itself. */
+/** Loopback hosts bypass the proxy, which would connect to its own machine. */
 const THIS_MACHINE = ["localhost", "127.0.0.1", "::1"];
 /** The request has timed out long before. This only frees the socket. */
 const TUNNEL_TIMEOUT_MS = 60_000;
@@ -21,9 +22,16 @@ function covers(entry: string, host: string): boolean {
   if (prefix === undefined) return name === "*" || name === host || (name !== "" && host.endsWith(`.${name}`));
   if (!isIP(host) || isIP(host) !== isIP(name)) return false;
   const family = isIP(host) === 4 ? "ipv4" : "ipv6";
+  const bits = family === "ipv4" ? 32 : 128;
+  if (!/^\d+$/.test(prefix) || Number(prefix) > bits) return false;
   const network = new BlockList();
   network.addSubnet(name, Number(prefix), family);
   return network.check(host, family);
+}
+
+/** A URL has brackets around an IPv6 address. */
+function hostOf(url: URL): string {
+  return url.hostname.replace(/[[\]]/g, "");
 }
 
 function failure(message: string): Error {
@@ -33,7 +41,7 @@ function failure(message: string): Error {
 /** The proxy that the environment names for `node`, if any. */
 export function proxyFor(node: URL): URL | undefined {
   const proxy = variable(node.protocol === "https:" ? "HTTPS_PROXY" : "HTTP_PROXY") || variable("ALL_PROXY");
-  const host = node.hostname.replace(/[[\]]/g, "");
+  const host = hostOf(node);
   const exempt = [...THIS_MACHINE, ...variable("NO_PROXY").split(",")];
   if (!proxy || exempt.some((entry) => covers(entry, host))) return undefined;
   const url = proxy.includes("://") ? proxy : `http://${proxy}`;
@@ -41,13 +49,16 @@ export function proxyFor(node: URL): URL | undefined {
   return new URL(url);
 }
 
-function openTunnel(proxy: URL, target: string): Promise<Socket> {
+function openTunnel(proxy: URL, target: string, proxyTrust: () => tls.SecureContext): Promise<Socket> {
   return new Promise((resolve, reject) => {
-    const client = proxy.protocol === "https:" ? https : http;
     const options = { method: "CONNECT", path: target, headers: { host: target }, agent: false, timeout: TUNNEL_TIMEOUT_MS };
-    const request = client.request(proxy.origin, options);
+    // Node.js would check the proxy's certificate against the header `host`, which names the node.
+    const servername = isIP(hostOf(proxy)) ? "" : proxy.hostname;
+    const secure = proxy.protocol === "https:" && { ...options, servername, secureContext: proxyTrust() };
+    const request = secure ? https.request(proxy.origin, secure) : http.request(proxy.origin, options);
     if (proxy.username) {
-      const credentials = Buffer.from(decodeURIComponent(`${proxy.username}:${proxy.password}`));
+      // Unlike `decodeURIComponent`, this accepts a `%` that begins no escape.
+      const credentials = Buffer.from(querystring.unescape(`${proxy.username}:${proxy.password}`));
       request.setHeader("proxy-authorization", `Basic ${credentials.toString("base64")}`);
     }
     request.on("connect", ({ statusCode }, socket) => {
@@ -62,9 +73,9 @@ function openTunnel(proxy: URL, target: string): Promise<Socket> {
 }
 
 /** Gives each connection of `agent` to `node` a tunnel of its own, so that the proxy cannot mix their requests. */
-export function connectThrough(agent: http.Agent, proxy: URL, node: URL): void {
+export function connectThrough(agent: http.Agent, proxy: URL, node: URL, proxyTrust: () => tls.SecureContext): void {
   const createConnection = (options: tls.ConnectionOptions, done: (error: Error | null, socket?: Socket) => void) => {
-    openTunnel(proxy, `${node.hostname}:${options.port}`)
+    openTunnel(proxy, `${node.hostname}:${options.port}`, proxyTrust)
       .then((socket) => (node.protocol === "https:" ? tls.connect({ ...options, socket }) : socket))
       .then((socket) => done(null, socket), done);
   };
