@@ -66,8 +66,8 @@ export class Messenger {
    * Publishes keys and does all else that is due. Call it at every start, and again after the milliseconds that it returns,
    * which are at most an hour. Then empty the outbox and the inbox.
    *
-   * It fails with `NotPaired`, `RestoredCopy` or `Token`. After `Unavailable`, call it again in a minute; conversations go
-   * on meanwhile.
+   * It fails with `NotPaired`, `RestoredCopy`, `WrongDate` or `Token`. After `Unavailable`, call it again in a minute;
+   * conversations go on meanwhile.
    */
   sync(): Promise<Milliseconds> {
     return this.#worker.call("sync");
@@ -270,9 +270,10 @@ export class Messenger {
   }
 
   /**
-   * Takes this device off the servers, and erases its keys, contacts and messages. Empty the outbox next, and close the
-   * messenger; other calls fail with `LoggedOut`. While the servers are down, it fails and erases nothing. Opening the
-   * folder again creates a new device.
+   * Takes this device off the servers, and erases its keys, contacts and messages. Read the inbox and empty the outbox
+   * before, because waiting messages are erased without a report. Empty the outbox again next, and close the messenger;
+   * other calls fail with `LoggedOut`. While the servers are down, it fails and erases nothing. Opening the folder again
+   * creates a new device.
    *
    * The device stays on the signed list until the first device removes it. On the first device, this erases the account
    * key, so adding or removing a device then takes a backup or a reset.
