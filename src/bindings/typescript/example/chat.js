@@ -5,6 +5,8 @@ import { $, onSubmit, showLines, showProblem, showScreen, watchNodes } from "./v
 
 const POLL_MS = 300;
 const RETRY_MS = 2000;
+const RETRY_MAX_MS = 60_000;
+const DELIVERED = "delivered ✓";
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 const nodes = await (await fetch("/nodes")).json();
@@ -54,6 +56,7 @@ watchNodes(nodes);
 showScreen("login");
 
 async function keepInSync() {
+  let pause = RETRY_MS;
   for (;;) {
     try {
       const next = await chat.sync();
@@ -61,14 +64,25 @@ async function keepInSync() {
       // A device that was just paired has no code until the first device has written to it.
       $("contact-code").textContent = await chat.contactCode();
       showProblem();
+      pause = RETRY_MS;
       await chat.waitForSync(next);
     } catch (error) {
-      if (error.type === "NotPaired") $("pairing-code").textContent = await chat.pairingCode();
-      else showProblem(error);
-      showScreen(error.type === "NotPaired" ? "pairing" : "chat");
-      await sleep(RETRY_MS);
+      if (error.type === "NotPaired") {
+        await showPairingCode().catch(showProblem);
+        await sleep(RETRY_MS);
+      } else {
+        showProblem(error);
+        showScreen("chat");
+        await sleep(pause);
+        pause = Math.min(2 * pause, RETRY_MAX_MS);
+      }
     }
   }
+}
+
+async function showPairingCode() {
+  $("pairing-code").textContent = await chat.pairingCode();
+  showScreen("pairing");
 }
 
 /** Gives the messenger what was written and what has arrived, and then empties its two queues. */
@@ -108,9 +122,11 @@ async function* drain(readPage) {
 
 function storeItem({ content, line: text }) {
   const sent = lines[content.id];
+  // A message stays delivered if another device of its recipient cannot read it.
+  const isUnconfirmed = sent && sent.status !== DELIVERED;
   if (content.type === "Message") store(lineOf(content.message));
-  else if (sent && content.type === "Delivered") store({ ...sent, status: "delivered ✓" });
-  else if (sent && content.to.user === sent.peer) store({ ...sent, status: `not delivered: ${content.to.reason.description}` });
+  else if (sent && content.type === "Delivered") store({ ...sent, status: DELIVERED });
+  else if (isUnconfirmed && content.to.user === sent.peer) store({ ...sent, status: `not delivered: ${content.to.reason.description}` });
   else store({ text });
 }
 
@@ -124,7 +140,8 @@ async function logOut() {
   wantsLogOut = false;
   await chat.logOut();
   localStorage.removeItem(chat.address);
-  // The last envelopes tell the other devices of the logout.
+  // The last envelopes tell the other devices of the logout. If the mailbox fails, the main loop repeats all of this.
+  wantsLogOut = true;
   await emptyOutbox();
   await chat.close();
   location.reload();
