@@ -145,8 +145,7 @@ struct View {
 }
 
 impl Window<'_> {
-    /// Waits until the element is visible and has a text that contains `part`, and returns that text.
-    async fn shows(&self, selector: &str, part: &str) -> Result<String> {
+    async fn view(&self, selector: &str) -> Result<View> {
         self.chat.browser.switch_to(&self.tab).await?;
         let script = format!(
             "const element = document.querySelector('{selector}');
@@ -156,8 +155,17 @@ impl Window<'_> {
                buttons: [...document.querySelectorAll('button, summary')].map((button) => button.textContent),
              }}"
         );
+        Ok(serde_json::from_value(self.chat.browser.run(&script).await?)?)
+    }
+
+    /// Waits until the element is visible and has a text that contains `part`, and returns that text.
+    async fn shows(&self, selector: &str, part: &str) -> Result<String> {
         until(PROGRAM_LIMIT, &format!("{part:?} in {selector}"), async || {
-            let view: View = serde_json::from_value(self.chat.browser.run(&script).await?)?;
+            let view = match self.view(selector).await {
+                Ok(view) => view,
+                // A script fails while the page reloads.
+                Err(error) => return Ok(Seen::not_yet(format!("{error:#}"))),
+            };
             self.chat.buttons.borrow_mut().extend(view.buttons);
             let is_shown = !view.selected.is_empty() && view.selected.contains(part);
             Ok(if is_shown { Seen::Done(view.selected) } else { Seen::not_yet(view.page) })
@@ -192,8 +200,19 @@ impl Window<'_> {
     /// Logs in as Ben's device 2 in the window `new`, and adds that device in this window.
     async fn pair(&self, new: &Self) -> Result<()> {
         new.submit("login", &["ben", "2", "secret"]).await?;
-        self.submit("add-device", &[&new.shows("#pairing-code", "").await?]).await?;
-        new.shows("#contact-code", "").await.map(drop)
+        let code = new.shows("#pairing-code", "").await?;
+        self.submit("add-device", &[&code]).await?;
+        until(PROGRAM_LIMIT, "the contact code of the new device", async || {
+            // Adding a device may fail during an election, and a user would try again.
+            let problem = self.view("#problem").await?.selected;
+            if !problem.is_empty() {
+                self.submit("add-device", &[&code]).await?;
+                return Ok(Seen::not_yet(problem));
+            }
+            let view = new.view("#contact-code").await?;
+            Ok(if view.selected.is_empty() { Seen::not_yet(view.page) } else { Seen::Done(()) })
+        })
+        .await
     }
 
     /// Answers the trust event that mentions `subject`, and waits until it is gone.

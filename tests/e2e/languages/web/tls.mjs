@@ -26,7 +26,8 @@ await once(portal.listen(0, "127.0.0.1"), "listening");
 const address = `127.0.0.1:${portal.address().port}`;
 await failsWith("CaptivePortal", address);
 await once(portal.close(), "close");
-await failsWith("ConnectionRefused", address);
+// Another test may get the portal's port, but the system never hands out port 1.
+await failsWith("ConnectionRefused", "127.0.0.1:1");
 await assert.rejects(sync(NODE, { caCertificate: "" }), { type: "InvalidArgument" });
 await sync(NODE, { caCertificate: CA });
 
