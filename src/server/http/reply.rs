@@ -1,5 +1,7 @@
 //! Replies: problem documents, and the headers that say where an answer comes from.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use axum::{
     Json,
     http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
@@ -10,7 +12,7 @@ use oncekey_raft::{
     ChangeError, ClusterRefusal, EpochStatus, SubmitError, environment::RequestRefusal,
 };
 use oncekey_state_machine::outcome::Refusal;
-use oncekey_types::{ByteString, DeviceId};
+use oncekey_types::{ByteString, DeviceId, TimestampMs};
 use serde::Serialize;
 
 /// Default of `Retry-After`, in seconds.
@@ -105,6 +107,14 @@ pub(crate) fn add_epoch(status: EpochStatus, headers: &mut HeaderMap) {
         if let Ok(value) = HeaderValue::try_from(text) {
             headers.insert(names::EPOCH_SIGNATURE, value);
         }
+    }
+}
+
+/// Adds the cluster's time, by which clients confirm theirs. hyper would send this machine's, even if that is known to be wrong.
+pub(crate) fn add_date(now: TimestampMs, headers: &mut HeaderMap) {
+    let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(now.0));
+    if let Ok(value) = HeaderValue::try_from(date) {
+        headers.insert(header::DATE, value);
     }
 }
 

@@ -22,7 +22,7 @@ use tracing::Instrument as _;
 
 use crate::{
     app::App,
-    http::reply::{Rejection, add_epoch},
+    http::reply::{Rejection, add_date, add_epoch},
     limits::addresses::Addresses,
     routes::{
         admission, openapi,
@@ -144,6 +144,7 @@ async fn receive_from_client(
     let responding = admission::serve(&app, &addresses, endpoint.operation(), request, handler);
     let responding = pin!(responding.map(Result::into_response));
     let mut response = observe(&app, endpoint, traced, responding).await;
+    add_date(app.now(), response.headers_mut());
     app.origins.share(origin, response.headers_mut());
     response
 }

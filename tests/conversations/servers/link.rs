@@ -118,7 +118,7 @@ impl Link {
         if matches!(conditions.loss, Some(Loss::ResponsesAfter(last)) if number > last) {
             return None;
         }
-        // hyper has taken the date from the clock of the machine.
+        // One node stands behind all endpoints, and each of them can have a false date.
         let date = conditions.dates[node].apply(self.servers.clock.now());
         let now = UNIX_EPOCH + Duration::from_millis(date.0);
         response.headers_mut().insert(DATE, httpdate::fmt_http_date(now).parse().unwrap());

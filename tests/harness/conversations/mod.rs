@@ -168,6 +168,13 @@ impl Group {
             .await?;
         sleep(2 * LIFETIME).await;
         self.expect(CAROL, Expected::Expiry);
+        let mut retries = Retries::default();
+        while self.ledger.first_missing().is_some() {
+            // The expiry waits for the servers to confirm the time, and their clocks may have been wrong.
+            self.retry(|| self.devices[CAROL].messenger.sync()).await?;
+            self.exchange().await?;
+            retries.pause(&self.setup, "a message has not expired").await?;
+        }
         Ok(())
     }
 
