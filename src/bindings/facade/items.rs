@@ -38,7 +38,8 @@ pub enum Received {
     },
     /// It could not be decrypted, and the outbox asks its sender to send it again.
     ResendRequested,
-    /// It will never be read, and is reported as unreadable unless it had no message, has expired, or its sender is blocked.
+    /// It will never be read, and is reported as unreadable unless it had no message, its sender is blocked, or it is an
+    /// expired message in a running conversation.
     Refused {
         /// What is wrong with it.
         reason: Reason,

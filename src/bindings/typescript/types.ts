@@ -135,7 +135,10 @@ export type Received =
     }
   /** It could not be decrypted, and the outbox asks its sender to send it again. */
   | { type: "ResendRequested" }
-  /** It will never be read, and is reported as unreadable unless it had no message, has expired, or its sender is blocked. */
+  /**
+   * It will never be read, and is reported as unreadable unless it had no message, its sender is blocked, or it is an expired
+   * message in a running conversation.
+   */
   | {
       type: "Refused";
       /** What is wrong with it. */

@@ -36,17 +36,17 @@ pub(crate) struct Tombstone {
     /// The last messages of the user that have arrived.
     pub(super) messages: Vec<MessageId>,
     /// The other ones had been sent by these times, each on the clock of its device.
-    read_until: BTreeMap<DeviceId, TimestampMs>,
+    arrived_until: BTreeMap<DeviceId, TimestampMs>,
 }
 
 impl Tombstone {
     pub(crate) fn has_message(&self, device: DeviceId, transmission: &Transmission) -> bool {
         self.messages.contains(&transmission.id)
-            || Some(&transmission.sent_at) <= self.read_until.get(&device)
+            || Some(&transmission.sent_at) <= self.arrived_until.get(&device)
     }
 
-    pub(super) fn note_read_until(&mut self, device: DeviceId, sent: TimestampMs) {
-        let until = self.read_until.entry(device).or_default();
+    pub(super) fn note_arrived_until(&mut self, device: DeviceId, sent: TimestampMs) {
+        let until = self.arrived_until.entry(device).or_default();
         *until = sent.max(*until);
     }
 

@@ -217,7 +217,7 @@ fn put(db: Db<'_>, record: &TrustRecord) -> Result<()> {
     let looked_up = match record.background_check() {
         BackgroundCheck::Never => None,
         BackgroundCheck::EachSync => Some(0),
-        BackgroundCheck::InTurn { last } => Some(int(last.0)),
+        BackgroundCheck::InTurn { last } => Some(int(last.0).max(1)),
     };
     db.prepare_cached(sql)?.execute(params![
         record.user().as_str(),

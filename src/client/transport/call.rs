@@ -447,7 +447,7 @@ impl CallError {
     }
 
     /// Whether two nodes have refused the request for the same reason, or there is only one.
-    pub(crate) fn is_agreed(&self) -> bool {
+    pub(crate) fn is_confirmed_refusal(&self) -> bool {
         self.is_by_two() || self.attempts().nodes() == 1
     }
 

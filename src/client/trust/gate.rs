@@ -222,9 +222,10 @@ impl TrustRecord {
             return BackgroundCheck::Never;
         }
         let last = self.failure.map(|failure| failure.retry_at).or(self.pin.checked);
-        // A restored list is the first in turn. Without any list, the user's notices could not be read.
-        let restored = self.list().map(|_| TimestampMs(1));
-        let Some(last) = last.or(restored) else { return BackgroundCheck::EachSync };
+        // A list that was never checked, as after a restore, is the first in turn. Without any list, the user's notices could
+        // not be read.
+        let last = last.or(self.list().map(|_| TimestampMs(0)));
+        let Some(last) = last else { return BackgroundCheck::EachSync };
         let needs_user = self.has_offer() || self.is_account_rejected();
         let awaits_confirmation = self.is_unverified() && !needs_user;
         if awaits_confirmation || self.failure() == Some(Reason::Unavailable) {
@@ -247,7 +248,7 @@ impl TrustRecord {
         self.statements.newest_list(pinned.account()).filter(|newest| *newest > pinned.seq())
     }
 
-    /// Such a list, if a device of the record's user has named it and is still trusted.
+    /// A newer list than the pinned one, if a device of the record's user has named it and is still trusted.
     pub(super) fn announced_list(&self) -> Option<ListPosition> {
         let list = self.list()?;
         let announced = self.pin.announced?;

@@ -80,7 +80,7 @@ impl TrustRecord {
         lookups
     }
 
-    fn allows_identified_lookup(&self) -> bool {
+    pub(super) fn allows_identified_lookup(&self) -> bool {
         match self.statements.latest(Topic::Lookup) {
             Some(Fact::IdentifiedDespiteKey) => true,
             Some(Fact::Identified) => self.statements.access_keys().is_empty(),

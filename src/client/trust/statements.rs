@@ -181,6 +181,16 @@ impl Statements {
         self.insert(Entry { source: Source::ThisDevice, clock, fact });
     }
 
+    /// Lets an accepted device wait for a new decision. Deleting the acceptance would not do, because the device that has made
+    /// it sends it again.
+    pub(super) fn suspend_acceptance(&mut self, device: Fingerprint) {
+        if self.approval(device) == Some(Approval::Accepted) {
+            let clock = self.highest_clock(Topic::Device(device)) + 1;
+            let fact = Fact::Device(device, Approval::Pending);
+            self.insert(Entry { source: Source::ThisDevice, clock, fact });
+        }
+    }
+
     /// Adds a statement that another device of this user has sent.
     pub(super) fn merge(&mut self, sender: Fingerprint, statement: &Statement, now: TimestampMs) {
         let Statement { author, clock, fact } = *statement;

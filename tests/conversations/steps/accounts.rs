@@ -45,10 +45,11 @@ fn note_forgetting(world: &mut World, id: Id, peer: User) {
     for message in &memory.written {
         world.ledger.forgotten_recipients.entry(message.clone()).or_default().insert(peer);
     }
-    for written in world.ledger.messages.values_mut().filter(|written| written.from == id) {
+    let own = world.ledger.messages.iter_mut().filter(|(_, written)| written.from == id);
+    for (message, written) in own {
         written.expected.retain(|device| !devices.contains(device));
         // A waiting message that is only for the peer is cancelled, also for the own devices.
-        if written.to == [peer].into() {
+        if written.to == [peer].into() && !world.ledger.sent_to.contains_key(message) {
             written.expected.clear();
         }
     }

@@ -74,7 +74,8 @@ async function keepInSync() {
         showProblem(error);
         showScreen("chat");
         await sleep(pause);
-        pause = Math.min(2 * pause, RETRY_MAX_MS);
+        // Waiting for the first device is no failure of the servers.
+        if (error.type !== "Keys") pause = Math.min(2 * pause, RETRY_MAX_MS);
       }
     }
   }

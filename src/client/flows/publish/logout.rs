@@ -33,7 +33,11 @@ impl<T: Transport> Client<T> {
                 if is_unregistered(&error) || is_of_another_key(&error) =>
             {
                 // The key store is erased next, after which nobody could repeat the call.
-                return if error.is_agreed() { Ok(false) } else { Err(WriteError::Contradicted) };
+                return if error.is_confirmed_refusal() {
+                    Ok(false)
+                } else {
+                    Err(WriteError::Contradicted)
+                };
             }
             shown => shown?,
         };

@@ -51,7 +51,7 @@ impl Tx<'_> {
         tombstone.blocked = record.is_blocked().then_some(now);
         tombstone.decisions.extend(record.decision_clocks());
         for (device, sent) in self.conversation(user)?.forgotten_until {
-            tombstone.note_read_until(device, sent);
+            tombstone.note_arrived_until(device, sent);
         }
         let arrived = "FROM arrival WHERE user = ?1 ORDER BY sent_ms DESC, id";
         let sql = format!("SELECT id {arrived} LIMIT {MESSAGES_KEPT_MAX}");
@@ -63,7 +63,7 @@ impl Tx<'_> {
             "SELECT device, min(sent_ms, arrived_ms) AS until_ms {arrived} LIMIT -1 OFFSET {MESSAGES_KEPT_MAX}"
         );
         self.0.rows(&sql, [user.as_str()], |row| {
-            tombstone.note_read_until(DeviceId(row.get("device")?), time(row, "until_ms")?);
+            tombstone.note_arrived_until(DeviceId(row.get("device")?), time(row, "until_ms")?);
             Ok(())
         })?;
         tombstone::put(self.0, &tombstone)

@@ -128,7 +128,7 @@ impl Tx<'_> {
         Ok(self.0.query_row(&sql, with, |row| row.get(0))?)
     }
 
-    /// The same for one session.
+    /// Whether this device was paired again since its peer has last used the session `id`.
     pub(crate) fn predates_pairing(self, id: SessionId) -> Result<bool> {
         let sql = "SELECT 1 FROM session WHERE id = ?1 AND predates_pairing";
         Ok(self.0.row(sql, [id.0], |_| Ok(()))?.is_some())

@@ -4,7 +4,7 @@ use std::pin::{Pin, pin};
 
 use futures_util::future::{Either, maybe_done, select};
 use oncekey_api::Code;
-use oncekey_types::UserId;
+use oncekey_types::{AccessKey, UserId};
 
 use super::Messenger;
 use crate::{
@@ -34,6 +34,27 @@ struct Plan {
     gate: Gate,
     lookups: Vec<Lookup>,
     held: Vec<HeldId>,
+}
+
+/// How the lookups of a plan have ended.
+enum Asked {
+    Unanswered,
+    AllRefused,
+    /// The servers have answered the lookup with this access key, or the identified one.
+    Answered(Option<AccessKey>),
+}
+
+impl Asked {
+    /// Whether the access keys of the held envelopes have had their turn, and the user's record has adopted none.
+    fn has_refused_held_keys(&self, gate: &Gate) -> bool {
+        let is_refused = gate.failure() == Some(Reason::AccessKeyRefused);
+        let key_in_use = gate.lookup().and_then(|lookup| lookup.access_key());
+        match self {
+            Self::Unanswered => false,
+            Self::AllRefused => is_refused,
+            Self::Answered(key) => is_refused && *key != key_in_use,
+        }
+    }
 }
 
 impl<T: Transport> Messenger<T> {
@@ -114,13 +135,13 @@ impl<T: Transport> Messenger<T> {
             Wait::Briefly | Wait::UntilOutage => self.within(Patience::UntilOutage, asking).await,
             Wait::UntilDeadline => Some(asking.await),
         };
-        let is_complete = asked.unwrap_or(Ok(false))?;
+        let asked = asked.unwrap_or(Ok(Asked::Unanswered))?;
         self.transaction_for(gate.user(), move |step, user| {
             if let Some(failure) = failure {
                 step.apply(user, Evidence::LookupFailed(failure, began))?;
             }
             let gate = step.gate(user)?;
-            if is_complete && gate.failure() == Some(Reason::AccessKeyRefused) {
+            if asked.has_refused_held_keys(&gate) {
                 held.into_iter().try_for_each(|number| step.tx.mark_key_refused(number))?;
             }
             if gate.check_user(Traffic::Payload).is_ok() {
@@ -131,14 +152,15 @@ impl<T: Transport> Messenger<T> {
         .await
     }
 
-    /// Tries the `lookups` until the servers do not refuse the access key, and returns whether they have answered them all.
+    /// Tries the `lookups` until the servers do not refuse the access key.
     /// `failure` is kept current, so that a refusal still counts if the caller stops waiting for the next attempt.
     async fn ask_in_turn(
         &self,
         lookups: Vec<Lookup>,
         failure: &mut Option<LookupFailure>,
-    ) -> Result<bool, Error> {
+    ) -> Result<Asked, Error> {
         for lookup in lookups {
+            let key = lookup.access_key();
             let latest = match Box::pin(self.client.look_up(lookup)).await {
                 Ok(_) => None,
                 Err(ListError::Store(error)) => return Err(error.into()),
@@ -150,15 +172,15 @@ impl<T: Transport> Messenger<T> {
                 }
             };
             if latest == Some(LookupFailure::Unavailable) {
-                return Ok(false);
+                return Ok(Asked::Unanswered);
             }
             *failure = latest;
             if latest != Some(LookupFailure::AccessKeyRefused) {
-                return Ok(true);
+                return Ok(Asked::Answered(key));
             }
         }
         *failure = Some(LookupFailure::AccessKeyRefused);
-        Ok(true)
+        Ok(Asked::AllRefused)
     }
 
     /// Looks up this device's own user, and compares the access key with the servers' in the same round trip.
@@ -217,9 +239,9 @@ impl<T: Transport> Messenger<T> {
 
 fn failure_of(error: &CallError) -> LookupFailure {
     // Messages to an unknown user are given up, so one node's word is not enough for that.
-    let is_agreed = error.is_agreed();
+    let is_confirmed = error.is_confirmed_refusal();
     match error.refusal().map(|problem| problem.code) {
-        Some(Code::UnknownUser | Code::MalformedPath) if is_agreed => LookupFailure::UnknownUser,
+        Some(Code::UnknownUser | Code::MalformedPath) if is_confirmed => LookupFailure::UnknownUser,
         Some(Code::AccessKeyInvalid) => LookupFailure::AccessKeyRefused,
         _ => {
             tracing::warn!(%error, "the devices of a user could not be read");

@@ -92,7 +92,7 @@ impl Step<'_> {
         let is_silent =
             matches!(reason, Reason::NoReceipt | Reason::NoKeys | Reason::NotRegistered);
         // No report names such a message, so this is the only sign that the device has been out of reach for a month.
-        let is_left_out = !reason.is_final() && self.has_reached_user(delivery);
+        let is_left_out = !reason.is_final() && self.is_failure_harmless(delivery, reason);
         if let Some(peer) = delivery.target.peer()
             && delivery.traffic == Traffic::Payload
             && (is_silent || is_left_out)
@@ -119,16 +119,23 @@ impl Step<'_> {
         Ok(self.tx.oldest_waiting(&delivery.target, reason)?.unwrap_or(delivery.created))
     }
 
-    fn has_reached_user(&self, delivery: &Delivery) -> bool {
-        delivery.user_has_it || delivery.target.user() == self.me()
+    /// Whether the user has the message on another device, and this one has only been out of use or out of reach.
+    fn is_failure_harmless(&self, delivery: &Delivery, reason: Reason) -> bool {
+        let is_own = delivery.target.user() == self.me();
+        match reason {
+            Reason::Undecryptable | Reason::Damaged => false,
+            Reason::Undecided | Reason::AccountRejected => false,
+            // No device of the user has been tried.
+            _ if delivery.target.peer().is_none() => is_own && is_absence(reason),
+            _ => delivery.user_has_it || is_own,
+        }
     }
 
     /// A device that is out of use or out of reach misses every message. That is worth a report only if the user's other devices
     /// miss it, too.
     fn report_failure(&self, delivery: &Delivery, reason: Reason) -> Result<()> {
         let Some(id) = delivery.app_id.clone() else { return Ok(()) };
-        let is_unreadable = matches!(reason, Reason::Undecryptable | Reason::Damaged);
-        if self.has_reached_user(delivery) && !is_unreadable {
+        if self.is_failure_harmless(delivery, reason) {
             return Ok(());
         }
         let user = delivery.target.user().clone();

@@ -10,8 +10,8 @@ use crate::{
 
 /// Time for which a call tries again while no node takes a connection. It is enough for a node to restart.
 const RECONNECT_FOR: Duration = Duration::from_secs(3);
-/// No node is asked again in the last of so many parts of a call's time. A healthy one could not answer, so it would count
-/// as silent, and the outcome of the call as unknown.
+/// No retry begins in the last twentieth of a call's time. A healthy node could not answer, so it would count as silent, and
+/// the outcome of the call as unknown.
 const DEADLINE_PARTS: u32 = 20;
 
 pub(super) struct Budget {

@@ -94,7 +94,9 @@ fn return_after_logout() {
     {
         let mut alice = Scene::confirmed(&bob);
         alice.policy.new_devices = policy;
-        alice.decide(Decision::Device(laptop.fingerprint(), Accept));
+        let mut tablet = Scene::confirmed(&bob);
+        tablet.decide(Decision::Device(laptop.fingerprint(), Accept));
+        alice.hear(&tablet);
         alice.apply(Evidence::Logout(&laptop)).unwrap();
         alice.pass(MINUTE);
         alice.agree(without_laptop.clone()).unwrap();
@@ -103,6 +105,7 @@ fn return_after_logout() {
         assert_eq!(alice.check(&laptop), Err(Reason::LoggedOut));
         alice.agree(bob.shown()).unwrap();
         assert_eq!(alice.events(), [event]);
+        alice.hear(&tablet);
         assert_eq!(alice.check(&laptop), verdict);
     }
 }

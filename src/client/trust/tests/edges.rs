@@ -304,11 +304,14 @@ fn one_node_takes_back_no_refusal_of_the_access_key() {
     let mut alice = Scene::confirmed(&bob);
     alice.decide(Decision::ScanCode(&bob.code()));
     alice.fail(LookupFailure::AccessKeyRefused);
+    alice.pass(2 * DAY);
     alice.answer(bob.shown(), OneNode).unwrap();
     alice.agree(older).unwrap_err();
     assert_eq!(alice.check(&stolen), Err(Reason::AccessKeyRefused));
+    assert!(!alice.record.is_unreachable());
+    let with_key = alice.claim(bob.shown(), OneNode);
     alice.decide(Decision::AllowIdentifiedLookup);
-    alice.answer(bob.shown(), OneNode).unwrap();
+    alice.apply(Evidence::Answer(&with_key, alice.policy)).unwrap();
     assert_eq!(alice.check(&bob.peer(1)), Ok(()));
 }
 

@@ -92,10 +92,10 @@ impl Transition<'_> {
         let me = Fingerprint::of(self.context.me.identity().public());
         for statement in statements {
             // A stolen device must not be able to overrule its own rejection.
-            let parties = [me, sender, statement.author.unwrap_or(sender)];
-            let is_about_party =
-                matches!(statement.fact, Fact::Device(device, _) if parties.contains(&device));
-            if self.is_shared(&statement.fact) && !is_about_party {
+            let involved = [me, sender, statement.author.unwrap_or(sender)];
+            let is_about_involved_device =
+                matches!(statement.fact, Fact::Device(device, _) if involved.contains(&device));
+            if self.is_shared(&statement.fact) && !is_about_involved_device {
                 self.record.statements.merge(sender, statement, self.context.now);
             }
         }

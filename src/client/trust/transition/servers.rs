@@ -43,7 +43,10 @@ impl Transition<'_> {
             return verdict;
         }
         match (&verdict, &claim.shown) {
-            _ if stays_refused || !has_trusted_credentials => {
+            _ if !has_trusted_credentials => self.note_failure(Reason::AccessKeyRefused),
+            _ if stays_refused => {
+                // The user does not count as unreachable while a node accepts the key.
+                self.record.failure = None;
                 self.note_failure(Reason::AccessKeyRefused);
             }
             (Ok(_), Ok(shown)) if claim.is_authoritative() => self.renew(shown, claim, policy),
@@ -107,8 +110,8 @@ impl Transition<'_> {
     /// refused the key, a node that lies or lags must not bring that list back into use by accepting it.
     fn stays_refused(&self, claim: &ServersClaim) -> bool {
         let is_refused = self.record.failure() == Some(Reason::AccessKeyRefused);
-        let is_anonymous = claim.lookup.access_key().is_some();
-        is_refused && is_anonymous && self.record.list().is_some() && !claim.is_authoritative()
+        let needs_key = !self.record.allows_identified_lookup();
+        is_refused && needs_key && self.record.list().is_some() && !claim.is_authoritative()
     }
 
     /// Checks a well-formed answer against the other nodes, the log, the pins and the policy, and then pins it.
@@ -248,16 +251,19 @@ impl Transition<'_> {
         if seq(shown.list.as_ref()) >= seq(self.record.list()) {
             return false;
         }
+        if self.is_overtaken(claim.began) {
+            return true;
+        }
         let is_other_account = *refused == DeviceListRefused::AccountChanged;
         // A forger chooses the position of its own list.
-        if is_other_account && self.rests_on_one_node() {
+        if is_other_account && self.is_unconfirmed_first_use() {
             return false;
         }
         let is_restored = self.record.is_from_before(claim.epoch);
-        !shown.is_current || self.is_overtaken(claim.began) || is_restored && !is_other_account
+        !shown.is_current || is_restored && !is_other_account
     }
 
-    fn rests_on_one_node(&self) -> bool {
+    fn is_unconfirmed_first_use(&self) -> bool {
         let is_first_use = matches!(self.record.statements.account(), Some((_, Basis::FirstUse)));
         is_first_use && !self.record.pin.is_agreed
     }
@@ -462,7 +468,11 @@ impl Transition<'_> {
         };
         changed.added.extend(list.devices().iter().filter(is_back));
         for listed in &changed.added {
-            self.end_approval(Fingerprint::of(&listed.identity));
+            let device = Fingerprint::of(&listed.identity);
+            match policy.new_devices {
+                NewDevices::AskUser => self.record.statements.suspend_acceptance(device),
+                NewDevices::Trusted => self.end_approval(device),
+            }
         }
         if !changed.is_empty() {
             self.admit_devices(changed, policy);
