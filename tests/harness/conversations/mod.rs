@@ -168,14 +168,7 @@ impl Group {
             .await?;
         sleep(2 * LIFETIME).await;
         self.expect(CAROL, Expected::Expiry);
-        let mut retries = Retries::default();
-        while self.ledger.first_missing().is_some() {
-            // The expiry waits for the servers to confirm the time, and their clocks may have been wrong.
-            self.retry(|| self.devices[CAROL].messenger.sync()).await?;
-            self.exchange().await?;
-            retries.pause(&self.setup, "a message has not expired").await?;
-        }
-        Ok(())
+        self.sync_until_reported().await
     }
 
     async fn log_out_second_device(&mut self) -> Result<()> {
@@ -184,7 +177,7 @@ impl Group {
         for device in [ALICE, BOB, CAROL] {
             self.expect(device, Expected::Logout);
         }
-        self.deliver_all().await
+        self.sync_until_reported().await
     }
 
     /// Alice's next message to Carol is a first contact again.
@@ -225,6 +218,17 @@ impl Group {
             self.exchange().await?;
             let Some((device, item)) = self.ledger.first_missing() else { return Ok(()) };
             retries.pause(&self.setup, format!("{device} has not shown {item:?}")).await?;
+        }
+    }
+
+    /// Waits for reports that the servers have to confirm. After an outage, only a sync asks them again.
+    async fn sync_until_reported(&mut self) -> Result<()> {
+        let mut retries = Retries::default();
+        loop {
+            self.exchange().await?;
+            let Some((device, item)) = self.ledger.first_missing() else { return Ok(()) };
+            retries.pause(&self.setup, format!("{device} has not reported {item:?}")).await?;
+            self.sync_all().await?;
         }
     }
 

@@ -154,6 +154,8 @@ struct Clients {
     nodes: HttpTransport,
     /// The probes have connections of their own, which no earlier fault has left hanging.
     probing: HttpTransport,
+    /// A transport stands for one link, on which a request may wait minutes behind large uploads. The operator has another.
+    operator: HttpTransport,
     policy: Arc<TlogPolicy>,
 }
 
@@ -168,8 +170,15 @@ pub(crate) async fn run(
     let first = format!("{}:{ADMIN}", Host::Node(NodeId(1)));
     let config = Config::new(vec![first.parse()?], CallerId::new("clients")?)?;
     let transport = || HttpTransport::with_dial(config.clone(), Arc::new(sockets.clone()));
-    let (nodes, probing, policy) = (transport(), transport(), Arc::new(policy));
-    let clients = Clients { plan, shared: Arc::clone(&shared), recorder, nodes, probing, policy };
+    let clients = Clients {
+        plan,
+        shared: Arc::clone(&shared),
+        recorder,
+        nodes: transport(),
+        probing: transport(),
+        operator: transport(),
+        policy: Arc::new(policy),
+    };
     let named = |name: &str, count| -> Result<Vec<_>, _> {
         (0..count).map(|number| UserId::new(format!("{name}-{number}"))).collect()
     };
