@@ -154,8 +154,8 @@ struct Clients {
     nodes: HttpTransport,
     /// The probes have connections of their own, which no earlier fault has left hanging.
     probing: HttpTransport,
-    /// A transport stands for one link, on which a request may wait minutes behind large uploads. The operator has another.
-    operator: HttpTransport,
+    /// The large user's. A transport stands for one link, on which a request may wait minutes behind uploads that hang.
+    uploading: HttpTransport,
     policy: Arc<TlogPolicy>,
 }
 
@@ -176,7 +176,7 @@ pub(crate) async fn run(
         recorder,
         nodes: transport(),
         probing: transport(),
-        operator: transport(),
+        uploading: transport(),
         policy: Arc::new(policy),
     };
     let named = |name: &str, count| -> Result<Vec<_>, _> {
@@ -419,9 +419,10 @@ impl Clients {
     }
 
     async fn register_large(&self) -> Result<LargeUser> {
+        let on_own_link = Self { nodes: self.uploading.clone(), ..self.clone() };
         let mut large = LargeUser::register(
             self.plan.large_devices,
-            self.connect(),
+            on_own_link.connect(),
             || TimestampMs(EPOCH_MS),
             self.plan.seed,
         )

@@ -134,7 +134,7 @@ impl Clients {
             nodes.iter().map(|id| format!("{}:{ADMIN}", Host::Node(*id))).collect();
         let mut config = self.config(&admins, CallerId::new("operator")?)?;
         config.attempt_timeout *= patience;
-        let nodes = self.operator.with_config(config);
+        let nodes = self.nodes.with_config(config);
         let (user, body) = (UserId::new("nobody")?, serde_json::to_vec(change)?);
         let call = call(Method::Post, path.to_owned(), body.into(), &user);
         Ok(nodes.call::<()>(&call).await.is_ok())
