@@ -90,7 +90,7 @@ pub(crate) struct RenewalToken {
 }
 
 /// The plaintext of a [`Body::Message`].
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Payload {
     /// The same as in the packet, where the thief of an identity key could change it.
     pub(crate) id: MessageId,
@@ -105,7 +105,7 @@ pub(crate) struct Payload {
 }
 
 /// What the application has given to `send`.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Content {
     pub(crate) id: String,
     pub(crate) body: Vec<u8>,
@@ -115,7 +115,7 @@ pub(crate) struct Content {
 ///
 /// A sender keeps a message until its receipt, and a later thief of the recipient's keys could ask for it. So a carrier must
 /// not be able to drop only the receipts, and they are repeated until the peer shows that it waits for them no more.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Acks {
     pub(crate) receipts: Vec<MessageId>,
     /// The sender waits for no receipt of a message that it has written before this time.
@@ -126,7 +126,7 @@ pub(crate) struct Acks {
 }
 
 /// What the devices of a user tell each other.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct SyncMessage {
     /// The users to whom the content was sent.
     pub(crate) recipients: Vec<UserId>,
@@ -135,14 +135,14 @@ pub(crate) struct SyncMessage {
     pub(crate) snapshot: Option<Snapshot>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct ContactUpdate {
     pub(crate) user: UserId,
     pub(crate) statements: Vec<Statement>,
 }
 
 /// The user's access key travels only with all contacts, because these say who must not get it.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
     pub(crate) access_key: AccessKey,
     pub(crate) version: u64,

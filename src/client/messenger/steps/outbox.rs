@@ -168,7 +168,7 @@ impl Step<'_> {
     /// So this checks the user against the recipients in the sealed payload.
     pub(super) fn payload_for(&self, delivery: &Delivery) -> Result<Option<Payload>> {
         let user = delivery.target.user();
-        let mut payload = match self.tx.payload(delivery) {
+        let mut payload = match self.read_payload(delivery) {
             // An error would stop all other messages, too.
             Err(KeyStoreError::Damaged { .. }) => return Ok(None),
             payload => payload?,
@@ -178,6 +178,15 @@ impl Step<'_> {
         }
         let recipients = payload.sync.take().unwrap_or_default().recipients;
         Ok(recipients.contains(user).then_some(payload))
+    }
+
+    fn read_payload(&self, delivery: &Delivery) -> Result<Payload> {
+        let mut last = self.last_payload.borrow_mut();
+        let payload = match last.take().filter(|payload| payload.id == delivery.id) {
+            Some(payload) => payload,
+            None => self.tx.payload(delivery)?,
+        };
+        Ok(last.insert(payload).clone())
     }
 
     pub(super) fn header_for(&self, user: &UserId) -> Result<OwnHeader> {

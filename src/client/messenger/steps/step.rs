@@ -1,13 +1,13 @@
 //! What every step has, and the limits that several of them use.
 
-use std::{sync::Arc, time::Duration};
+use std::{cell::RefCell, sync::Arc, time::Duration};
 
 use oncekey_types::{TimestampMs, UserId};
 use oncekey_x3dh::envelope;
 
 use crate::{
     keystore::{Durability, KeyStoreError, SqliteKeyStore, queues::Tx},
-    protocol::{ConfirmedTime, Device, Expiry, Lifetimes, NewDevices, Time},
+    protocol::{ConfirmedTime, Device, Expiry, Lifetimes, NewDevices, Time, packet::Payload},
     trust::{Decision, Evidence, Gate, Outcome, TrustRecord},
 };
 
@@ -47,6 +47,9 @@ pub(in crate::messenger) struct Step<'a> {
     pub(super) device: &'a Device,
     pub(super) new_devices: NewDevices,
     max_list_age: Duration,
+    /// The payload that was read last. Decoding one validates the keys of all its recipients, so doing that for each of
+    /// their devices would take quadratic time.
+    pub(super) last_payload: RefCell<Option<Payload>>,
 }
 
 impl Local {
@@ -68,7 +71,17 @@ impl Local {
         let Self { ref device, max_list_age, new_devices, .. } = *self;
         store.transact(durability, |tx| {
             let Time { now, confirmed, set_back: clock_set_back } = store.time();
-            step(&Step { tx, now, confirmed, clock_set_back, device, new_devices, max_list_age })
+            let last_payload = RefCell::default();
+            step(&Step {
+                tx,
+                now,
+                confirmed,
+                clock_set_back,
+                device,
+                new_devices,
+                max_list_age,
+                last_payload,
+            })
         })
     }
 }
