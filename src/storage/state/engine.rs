@@ -76,8 +76,13 @@ pub(super) trait Reader: Send + Sync {
 
 /// An ordered map with atomic batches.
 pub(super) trait Keyspace: Reader {
-    /// Applies all changes or none.
+    /// Applies all changes or none. Keys that begin with 0xff belong to the engine.
     fn apply(&self, changes: &mut dyn Iterator<Item = ChangeRef<'_>>) -> Result<(), EngineError>;
+
+    /// The first `limit` keys with `from <= key < to`.
+    fn keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>, EngineError> {
+        Ok(self.range(from, to, limit)?.into_iter().map(|(key, _)| key).collect())
+    }
 
     /// Deletes the records with `from <= key < to`, but not atomically. After a crash some of them may be back,
     /// so these keys must never be used again.
@@ -85,7 +90,7 @@ pub(super) trait Keyspace: Reader {
         delete_each(self, from, to)
     }
 
-    /// Frees the space of deleted records now, if that is cheap.
+    /// Begins to free the space of deleted records, without waiting for further writes.
     fn compact(&self) -> Result<(), EngineError> {
         Ok(())
     }
@@ -115,13 +120,13 @@ pub(super) fn delete_each(
 ) -> Result<(), EngineError> {
     let mut from = from.to_vec();
     loop {
-        let records = keyspace.range(&from, to, DELETE_BATCH)?;
-        let Some((last_key, _)) = records.last() else {
+        let keys = keyspace.keys(&from, to, DELETE_BATCH)?;
+        let Some(last_key) = keys.last() else {
             return Ok(());
         };
         // Continues after the deleted records, so that the engine does not have to skip them.
         from.clone_from(last_key);
         from.push(0);
-        keyspace.apply(&mut records.into_iter().map(|(key, _)| (key, None)))?;
+        keyspace.apply(&mut keys.into_iter().map(|key| (key, None)))?;
     }
 }

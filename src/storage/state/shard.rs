@@ -160,7 +160,7 @@ impl ShardStore {
         for range in ranges {
             let from = key::record(&range.start);
             let to = key::record(&range.end);
-            if !generation.keyspace.range(&from, &to, 1)?.is_empty() {
+            if !generation.keyspace.keys(&from, &to, 1)?.is_empty() {
                 generation.keyspace.delete_range(&from, &to)?;
                 had_records = true;
             }

@@ -1,8 +1,9 @@
-//! Verifies the files of an LSM-tree against the checksums that `lsm-tree` writes but never reads.
+//! Finds damage in the files of an LSM-tree, also by the checksums that `lsm-tree` writes but never reads.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
-use std::path::Path;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3Default;
@@ -64,4 +65,32 @@ pub(super) fn read_error(path: &Path, error: io::Error) -> EngineError {
 
 pub(super) fn damaged(path: &Path, what: impl std::fmt::Display) -> EngineError {
     EngineError::Damaged(format!("{}: {what}", path.display()))
+}
+
+/// Runs `work`, which reads the files in `dir`. `lsm-tree` panics on some kinds of damage.
+pub(super) fn reading<T>(
+    dir: &Path,
+    work: impl FnOnce() -> lsm_tree::Result<T>,
+) -> Result<T, EngineError> {
+    match catch_unwind(AssertUnwindSafe(work)) {
+        Ok(Ok(value)) => Ok(value),
+        Ok(Err(lsm_tree::Error::Io(error))) => Err(read_error(dir, error)),
+        Ok(Err(lsm_tree::Error::ChecksumMismatch { .. })) => {
+            Err(damaged(dir, "a table does not match its checksum"))
+        }
+        Ok(Err(lsm_tree::Error::Unrecoverable)) => {
+            Err(damaged(dir, "a table is missing or malformed"))
+        }
+        Ok(Err(error)) => Err(damaged(dir, format_args!("a table is malformed ({error:?})"))),
+        Err(_) => Err(damaged(dir, "the engine panicked while it read a table")),
+    }
+}
+
+pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
+    let entries = fs::read_dir(dir).map_err(EngineError::io(dir))?;
+    entries.map(|entry| Ok(entry.map_err(EngineError::io(dir))?.path())).collect()
+}
+
+pub(super) fn sync_dir(dir: &Path) -> Result<(), EngineError> {
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(EngineError::io(dir))
 }

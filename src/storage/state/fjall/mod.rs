@@ -1,19 +1,23 @@
 //! The state in fjall's LSM-tree, the crate `lsm-tree`, without the journal that the crate `fjall` puts before it.
 //!
 //! Our log already has every write, and fjall replays a damaged journal to a wrong state without an error. Without the
-//! journal, a keyspace consists of immutable tables and a manifest that lists them. `lsm-tree` verifies each block of a
-//! table when it reads it, and `files` verifies the manifest. So a keyspace has exactly the content of one of its
-//! flushes, or a read fails with [`EngineError::Damaged`] (ADR 24).
+//! journal, a keyspace consists of immutable tables, a manifest that lists them, and a log of the large values
+//! (`records`). `lsm-tree` verifies each block of a table when it reads it, `files` verifies the manifest, and
+//! `value_log` each value. So a keyspace has exactly the content of one of its flushes, or a read fails with
+//! [`EngineError::Damaged`] (ADR 24).
 //!
 //! The manifest's format, and the calls that pin the tables of a snapshot, are undocumented. That is why `Cargo.toml`
 //! names an exact version.
 
 mod files;
+mod garbage;
+mod records;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod value_log;
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,13 +25,15 @@ use std::sync::atomic::Ordering;
 use lsm_tree::{Cache, DescriptorTable};
 use rustix::process::{Resource, getrlimit};
 
+use self::files::{list, sync_dir};
 use self::tree::{Compactor, Resources, Tree};
+use self::value_log::OpenFiles;
 use super::EngineError;
 use super::engine::{Engine, Keyspace, KeyspaceId};
 
-/// Tables that stay open: an eighth of the files that the process may open, and at most this many.
-/// Clients' connections use the rest.
-const OPEN_TABLES_MAX: usize = 1024;
+/// Tables that stay open: a sixteenth of the files that the process may open, and at most this many. As many value
+/// files do, and clients' connections use the rest.
+const OPEN_FILES_MAX: usize = 4096;
 /// The extension of a keyspace's directory while it is deleted. A crash must not leave half of it under its own name.
 const DELETED: &str = "deleted";
 
@@ -51,10 +57,12 @@ impl Fjall {
             }
         }
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let open_tables = usize::try_from(files / 8).unwrap_or(usize::MAX);
+        let open_files =
+            usize::try_from(files / 16).unwrap_or(usize::MAX).clamp(16, OPEN_FILES_MAX);
         let resources = Resources {
             blocks: Arc::new(Cache::with_capacity_bytes(cache_bytes)),
-            descriptors: Arc::new(DescriptorTable::new(open_tables.clamp(16, OPEN_TABLES_MAX))),
+            open_tables: Arc::new(DescriptorTable::new(open_files)),
+            open_value_files: Arc::new(OpenFiles::new(open_files)),
             compactor: Compactor::start().map_err(EngineError::io(&dir))?,
             disk_bytes: Arc::default(),
         };
@@ -91,13 +99,4 @@ impl Engine for Fjall {
     fn disk_bytes(&self) -> u64 {
         self.resources.disk_bytes.load(Ordering::Relaxed)
     }
-}
-
-fn list(dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
-    let entries = fs::read_dir(dir).map_err(EngineError::io(dir))?;
-    entries.map(|entry| Ok(entry.map_err(EngineError::io(dir))?.path())).collect()
-}
-
-fn sync_dir(dir: &Path) -> Result<(), EngineError> {
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(EngineError::io(dir))
 }

@@ -1,14 +1,19 @@
+use std::collections::BTreeMap;
+
+use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
+use super::records::SEPARATED_MIN_BYTES;
 use super::*;
 use crate::state::Record;
 use crate::state::engine::Reader;
 
 const ID: KeyspaceId = KeyspaceId { shard: oncekey_types::ShardId(0), generation: 1 };
 
-fn open(dir: &Path) -> Result<Arc<dyn Keyspace>, EngineError> {
-    Fjall::open(dir, 1 << 20)?.open(ID)
+fn open(dir: &Path) -> Result<Arc<Tree>, EngineError> {
+    let engine = Fjall::open(dir, 1 << 20)?;
+    Tree::open(&engine.dir.join(ID.to_string()), engine.resources).map(Arc::new)
 }
 
 fn write_table(keyspace: &dyn Keyspace, keys: impl IntoIterator<Item = u8>, value: &[u8]) {
@@ -40,38 +45,146 @@ fn large_value() -> Vec<u8> {
 #[test]
 fn deleting_a_range_frees_the_disk_without_further_writes_but_not_under_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let keyspace = open(dir.path()).unwrap();
+    let tree = open(dir.path()).unwrap();
     for keys in [[1, 2], [3, 4], [5, 6]] {
-        write_table(&*keyspace, keys, &large_value());
+        write_table(&*tree, keys, &large_value());
     }
-    keyspace.delete_range(&[1], &[3]).unwrap();
-    assert_eq!(values_on_disk(dir.path()), 4);
-
-    let snapshot = keyspace.snapshot().unwrap();
-    keyspace.delete_range(&[3], &[6]).unwrap();
-    keyspace.compact().unwrap();
-    assert_eq!(keys(&*keyspace), [6]);
-    assert_eq!(keys(&*snapshot), [3, 4, 5, 6]);
+    tree.finish_maintenance().unwrap();
+    let snapshot = tree.snapshot().unwrap();
+    tree.delete_range(&[1], &[4]).unwrap();
+    tree.compact().unwrap();
+    tree.finish_maintenance().unwrap();
+    assert_eq!(keys(&*tree), [4, 5, 6]);
+    assert_eq!(keys(&*snapshot), [1, 2, 3, 4, 5, 6]);
     drop(snapshot);
-    drop(keyspace);
-    assert_eq!(values_on_disk(dir.path()), 1, "5 has shared its table with 6");
+    assert_eq!(values_on_disk(dir.path()), 3);
 }
 
 /// A scrub holds a snapshot for a long time.
 #[test]
-fn a_snapshot_does_not_keep_the_tables_that_are_written_after_it() {
+fn a_snapshot_does_not_keep_the_files_that_are_written_after_it() {
     let dir = tempfile::tempdir().unwrap();
-    let keyspace = open(dir.path()).unwrap();
+    let tree = open(dir.path()).unwrap();
     let first = large_value();
-    write_table(&*keyspace, [1], &first);
-    let snapshot = keyspace.snapshot().unwrap();
-    for _ in 0..10 {
-        write_table(&*keyspace, [1], &large_value());
+    write_table(&*tree, [1], &first);
+    let snapshot = tree.snapshot().unwrap();
+    for _ in 0..40 {
+        write_table(&*tree, [1], &large_value());
+        tree.finish_maintenance().unwrap();
     }
-    keyspace.compact().unwrap();
     assert_eq!(snapshot.get(&[1]).unwrap(), Some(first));
-    drop(keyspace);
-    assert_eq!(values_on_disk(dir.path()), 2);
+    assert!(values_on_disk(dir.path()) <= 4, "{}", values_on_disk(dir.path()));
+}
+
+#[test]
+fn compactions_and_collections_do_not_copy_large_values_that_stay() {
+    let dir = tempfile::tempdir().unwrap();
+    let tree = open(dir.path()).unwrap();
+    let value = large_value();
+    for key in 0..30 {
+        write_table(&*tree, [key], &value);
+    }
+    let values = dir.path().join("keyspaces/0-1/values");
+    let written = files_below(&values);
+    tree.compact().unwrap();
+    tree.finish_maintenance().unwrap();
+    assert_eq!(files_below(&values), written);
+    assert_eq!(values_on_disk(&values), 30);
+    assert_eq!(values_on_disk(dir.path()), 30, "the tables have none of them");
+}
+
+#[test]
+fn a_value_file_that_is_missing_or_truncated_is_noticed_when_the_tree_is_opened() {
+    let dir = tempfile::tempdir().unwrap();
+    write_table(&*open(dir.path()).unwrap(), [1, 2], &large_value());
+    let path = dir.path().join("keyspaces/0-1/values/0");
+    let bytes = fs::read(&path).unwrap();
+    fs::write(&path, &bytes[..bytes.len() - 1]).unwrap();
+    assert!(matches!(open(dir.path()), Err(EngineError::Damaged(_))));
+    fs::remove_file(&path).unwrap();
+    assert!(matches!(open(dir.path()), Err(EngineError::Damaged(_))));
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    /// Gives keys values of these lengths, or removes them.
+    Apply(BTreeMap<u8, Option<usize>>),
+    Checkpoint,
+    Compact,
+    Snapshot,
+    /// Opens the tree again without a checkpoint, wherever its collection is.
+    Crash,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let length = prop_oneof![0..2 * SEPARATED_MIN_BYTES, 20_000..120_000usize];
+    let changes = proptest::collection::btree_map(0..40u8, proptest::option::of(length), 1..20);
+    prop_oneof![
+        6 => changes.prop_map(Step::Apply),
+        1 => Just(Step::Checkpoint),
+        1 => Just(Step::Compact),
+        1 => Just(Step::Snapshot),
+        2 => Just(Step::Crash),
+    ]
+}
+
+fn all(reader: &dyn Reader) -> BTreeMap<Vec<u8>, Vec<u8>> {
+    reader.range(&[], &[u8::MAX], 99).unwrap().into_iter().collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    /// The compactor's thread collects garbage all the while.
+    #[test]
+    fn prop_collections_change_no_record_and_a_crash_keeps_a_state_since_the_checkpoint(
+        steps in vec(step(), 1..40),
+    ) {
+        let dir = tempfile::tempdir().unwrap();
+        let mut tree = open(dir.path()).unwrap();
+        let mut model = BTreeMap::new();
+        let mut since_checkpoint = vec![model.clone()];
+        let mut snapshots = Vec::new();
+        for (number, step) in (0u8..).zip(steps) {
+            match step {
+                Step::Apply(lengths) => {
+                    let value = vec![number; 120_000];
+                    let changes = lengths.iter().map(|(key, length)| (vec![*key], length.map(|length| &value[..length])));
+                    tree.apply(&mut changes.clone()).unwrap();
+                    for (key, value) in changes {
+                        match value {
+                            Some(value) => model.insert(key, value.to_vec()),
+                            None => model.remove(&key),
+                        };
+                    }
+                    since_checkpoint.push(model.clone());
+                }
+                Step::Checkpoint => {
+                    tree.checkpoint().unwrap();
+                    since_checkpoint = vec![model.clone()];
+                }
+                Step::Compact => tree.compact().unwrap(),
+                Step::Snapshot => snapshots.push((tree.snapshot().unwrap(), model.clone())),
+                Step::Crash => {
+                    snapshots.clear();
+                    drop(tree);
+                    tree = open(dir.path()).unwrap();
+                    model = all(&*tree);
+                    prop_assert!(since_checkpoint.contains(&model), "step {number}");
+                    since_checkpoint = vec![model.clone()];
+                }
+            }
+            prop_assert!(all(&*tree) == model, "step {number}");
+        }
+        tree.compact().unwrap();
+        tree.finish_maintenance().unwrap();
+        prop_assert!(all(&*tree) == model);
+        for (snapshot, expected) in snapshots {
+            prop_assert!(all(&*snapshot) == expected);
+        }
+        let in_use: usize = model.values().map(Vec::len).sum();
+        prop_assert!(values_on_disk(dir.path()) <= 2 * in_use as u64 / 100_000 + 1);
+    }
 }
 
 /// Reads `expected` in every way, also after a compaction, until a read fails.
@@ -101,7 +214,7 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let keyspace = open(dir.path()).unwrap();
         for step in 1..=3 {
-            write_table(&*keyspace, (0..30).step_by(step.into()), &[step; 300]);
+            write_table(&*keyspace, (0..30).step_by(step.into()), &vec![step; 200 * usize::from(step)]);
         }
         let expected = keyspace.range(&[], &[u8::MAX], 99).unwrap();
         drop(keyspace);

@@ -1,0 +1,295 @@
+//! The records of a keyspace: an LSM-tree with the keys, and a [value log](super::value_log) with the large values.
+//!
+//! Most bytes of a shard are prekeys, which are written once and read once. In the tables of the tree, every compaction
+//! would copy them again. So the tree has only a pointer to a large value (Lu et al., *WiscKey: Separating Keys from
+//! Values in SSD-conscious Storage*, FAST 2016; ADR 30).
+//!
+//! A flush syncs the value log before it writes a table, so no durable pointer leads to a value that is not durable.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, SeqNo, SequenceNumberCounter, Slice};
+use parking_lot::Mutex;
+
+use super::files::{self, reading};
+use super::value_log::{Appender, Entry, OpenFiles, Pointer, ValueFile, ValueFiles, ValueLog};
+use crate::state::engine::{ChangeRef, Reader};
+use crate::state::{EngineError, Record};
+
+/// Values of this size and larger are in the value log. An account is usually smaller, so a fetch finds it in the tree,
+/// and eight signed X25519 prekeys are larger.
+pub(super) const SEPARATED_MIN_BYTES: usize = 512;
+/// Size at which the tree's memtable is written to a table.
+const MEMTABLE_BYTES: u64 = 16 << 20;
+/// The key of the value log's manifest. It is above all keys of callers.
+pub(super) const MANIFEST_KEY: &[u8] = &[u8::MAX];
+/// Reads at this sequence number see every write, and compactions keep only what such reads see. A snapshot needs no
+/// older values in new tables, because it keeps the tables that existed when it was taken.
+pub(super) const LATEST: SeqNo = SeqNo::MAX;
+
+/// What the tree has under a key.
+enum Stored<'a> {
+    Inline(&'a [u8]),
+    Separated(Pointer),
+}
+
+impl<'a> Stored<'a> {
+    const INLINE: u8 = 0;
+    const SEPARATED: u8 = 1;
+
+    fn encode(&self) -> Slice {
+        match *self {
+            Self::Inline(value) => [&[Self::INLINE], value].concat().into(),
+            Self::Separated(Pointer { file, offset, length }) => {
+                let numbers = [file, offset, length].map(u32::to_le_bytes);
+                [&[Self::SEPARATED], numbers.as_flattened()].concat().into()
+            }
+        }
+    }
+
+    fn decode(bytes: &'a [u8]) -> Option<Self> {
+        match bytes.split_first()? {
+            (&Self::INLINE, value) => Some(Self::Inline(value)),
+            (&Self::SEPARATED, numbers) => {
+                let (&[file, offset, length], []) = numbers.as_chunks() else { return None };
+                let [file, offset, length] = [file, offset, length].map(u32::from_le_bytes);
+                Some(Self::Separated(Pointer { file, offset, length }))
+            }
+            _ => None,
+        }
+    }
+
+    fn pointer_in(bytes: &'a [u8]) -> Option<Pointer> {
+        match Self::decode(bytes)? {
+            Self::Inline(_) => None,
+            Self::Separated(pointer) => Some(pointer),
+        }
+    }
+}
+
+pub(super) struct Records {
+    pub(super) lsm: AnyTree,
+    pub(super) values: Arc<ValueLog>,
+    /// Held for a whole batch, so that no table and no snapshot has only a part of one.
+    writer: Mutex<Writer>,
+}
+
+struct Writer {
+    sequence: SequenceNumberCounter,
+    appender: Appender,
+}
+
+impl Records {
+    /// Opens the value log of `lsm`, which takes its sequence numbers from `sequence`.
+    pub(super) fn open(
+        lsm: AnyTree,
+        sequence: SequenceNumberCounter,
+        open_files: Arc<OpenFiles>,
+    ) -> Result<Self, EngineError> {
+        let dir = &lsm.tree_config().path;
+        sequence.set(lsm.get_highest_seqno().map_or(0, |highest| highest + 1));
+        let manifest = reading(dir, || lsm.get(MANIFEST_KEY, LATEST))?;
+        let manifest = manifest.as_deref().unwrap_or_default();
+        let (values, appender) = ValueLog::open(dir, manifest, open_files)?;
+        Ok(Self { lsm, values, writer: Mutex::new(Writer { sequence, appender }) })
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        &self.lsm.tree_config().path
+    }
+
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.lsm.disk_space() + self.values.files().bytes()
+    }
+
+    /// Applies all changes or none.
+    pub(super) fn apply<'a>(
+        &self,
+        changes: impl Iterator<Item = ChangeRef<'a>>,
+    ) -> Result<(), EngineError> {
+        self.apply_locked(&mut self.writer.lock(), changes)
+    }
+
+    fn apply_locked<'a>(
+        &self,
+        writer: &mut Writer,
+        changes: impl Iterator<Item = ChangeRef<'a>>,
+    ) -> Result<(), EngineError> {
+        // The values come first: only writing them can fail, and a reader may follow a pointer at once.
+        let mut batch = Vec::new();
+        for (key, value) in changes {
+            let stored = match value {
+                Some(value) if value.len() >= SEPARATED_MIN_BYTES => {
+                    Some(Stored::Separated(writer.appender.append(&key, value)?))
+                }
+                small => small.map(Stored::Inline),
+            };
+            batch.push((key, stored));
+        }
+        writer.appender.write()?;
+        let sequence = writer.sequence.next();
+        for (key, stored) in batch {
+            match stored {
+                Some(stored) => self.lsm.insert(key, stored.encode(), sequence),
+                None => self.lsm.remove(key, sequence),
+            };
+        }
+        if self.lsm.active_memtable().size() >= MEMTABLE_BYTES {
+            self.flush_locked(writer)?;
+        }
+        Ok(())
+    }
+
+    /// Makes everything durable that was applied before.
+    pub(super) fn flush(&self) -> Result<(), EngineError> {
+        self.flush_locked(&mut self.writer.lock())
+    }
+
+    fn flush_locked(&self, writer: &mut Writer) -> Result<(), EngineError> {
+        if let Some(manifest) = writer.appender.sync()? {
+            self.lsm.insert(MANIFEST_KEY, manifest, writer.sequence.next());
+        }
+        self.lsm.rotate_memtable();
+        match self.lsm.flush(&self.lsm.get_flush_lock(), LATEST) {
+            Ok(_) => Ok(()),
+            Err(lsm_tree::Error::Io(error)) if error.kind() != io::ErrorKind::NotFound => {
+                Err(EngineError::io(self.dir())(error))
+            }
+            Err(error) => Err(files::damaged(self.dir(), error)),
+        }
+    }
+
+    /// The first `limit` keys with `from <= key < to`, each with its pointer if its value is in the value log.
+    pub(super) fn pointers(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Slice, Option<Pointer>)>, EngineError> {
+        let stored = self.stored_in(from, to, limit)?.into_iter();
+        Ok(stored.map(|(key, stored)| (key, Stored::pointer_in(&stored))).collect())
+    }
+
+    fn stored_in(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Slice, Slice)>, EngineError> {
+        reading(self.dir(), || {
+            let records = self.lsm.range(from..to, LATEST, None).take(limit);
+            records.map(|record| record.into_inner()).collect()
+        })
+    }
+
+    /// Makes sure that `file` gets no more entries.
+    pub(super) fn close_file(&self, file: &ValueFile) -> Result<(), EngineError> {
+        self.writer.lock().appender.close(file)
+    }
+
+    /// Copies those of the `entries` that are in use to the end of the value log.
+    pub(super) fn relocate(&self, entries: &[Entry]) -> Result<(), EngineError> {
+        // The first pass reads the disk without blocking writers. The second one counts, and finds its blocks cached.
+        let candidates = self.in_use(entries)?;
+        let mut writer = self.writer.lock();
+        let entries = self.in_use(candidates)?.into_iter();
+        let changes = entries.map(|entry| (entry.key().to_vec(), Some(entry.value())));
+        self.apply_locked(&mut writer, changes)
+    }
+
+    fn in_use<'a>(
+        &self,
+        entries: impl IntoIterator<Item = &'a Entry>,
+    ) -> Result<Vec<&'a Entry>, EngineError> {
+        let mut in_use = Vec::new();
+        for entry in entries {
+            let stored = reading(self.dir(), || self.lsm.get(entry.key(), LATEST))?;
+            if stored.as_deref().and_then(Stored::pointer_in) == Some(entry.pointer) {
+                in_use.push(entry);
+            }
+        }
+        Ok(in_use)
+    }
+
+    /// Deletes a closed `file` whose entries have all been [relocated](Self::relocate).
+    pub(super) fn delete_file(&self, file: &ValueFile) -> Result<(), EngineError> {
+        let mut writer = self.writer.lock();
+        writer.appender.remove(file);
+        // Until the changes that have made its entries unused are durable, a crash would need them again.
+        self.flush_locked(&mut writer)?;
+        file.mark_obsolete();
+        Ok(())
+    }
+
+    pub(super) fn snapshot(&self) -> Box<dyn Reader> {
+        let writer = self.writer.lock();
+        let sequence = writer.sequence.get();
+        let version = self.lsm.get_version_history_lock().latest_version();
+        let value_files = self.values.files().clone();
+        let dir = self.dir().to_owned();
+        Box::new(Snapshot(move |from: &[u8], to: &[u8], limit| {
+            let stored = reading(&dir, || {
+                lsm_tree::Tree::create_internal_range(version.clone(), &(from..to), sequence, None)
+                    .take(limit)
+                    .map(|item| item.map(|item| (item.key.user_key, item.value)))
+                    .collect()
+            })?;
+            load_all(&dir, &value_files, stored)
+        }))
+    }
+}
+
+impl Reader for Records {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+        let value_files = self.values.files();
+        let stored = reading(self.dir(), || self.lsm.get(key, LATEST))?;
+        stored.map(|stored| load(self.dir(), &value_files, key, &stored)).transpose()
+    }
+
+    fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Record>, EngineError> {
+        let value_files = self.values.files();
+        load_all(self.dir(), &value_files, self.stored_in(from, to, limit)?)
+    }
+}
+
+/// The value for which the tree in `dir` has `stored` these bytes under `key`.
+fn load(dir: &Path, files: &ValueFiles, key: &[u8], stored: &[u8]) -> Result<Vec<u8>, EngineError> {
+    match Stored::decode(stored) {
+        Some(Stored::Inline(value)) => Ok(value.to_vec()),
+        Some(Stored::Separated(pointer)) => match files.get(pointer.file) {
+            Some(file) => file.read(key, pointer),
+            None => Err(files::damaged(dir, "a record is in a value file that does not exist")),
+        },
+        None => Err(files::damaged(dir, "a record is malformed")),
+    }
+}
+
+fn load_all(
+    dir: &Path,
+    files: &ValueFiles,
+    stored: Vec<(Slice, Slice)>,
+) -> Result<Vec<Record>, EngineError> {
+    let record =
+        |(key, stored): (Slice, Slice)| Ok((key.to_vec(), load(dir, files, &key, &stored)?));
+    stored.into_iter().map(record).collect()
+}
+
+/// Reads ranges from fixed tables, memtables and value files. It is a closure, because `lsm-tree` does not export the
+/// type of the first two.
+struct Snapshot<F>(F);
+
+impl<F> Reader for Snapshot<F>
+where
+    F: Fn(&[u8], &[u8], usize) -> Result<Vec<Record>, EngineError> + Send + Sync,
+{
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+        let next_key = [key, &[0]].concat();
+        Ok(self.range(key, &next_key, 1)?.pop().map(|(_, value)| value))
+    }
+
+    fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Record>, EngineError> {
+        self.0(from, to, limit)
+    }
+}

@@ -1,0 +1,399 @@
+//! The value log of a tree: append-only files with the values that are too large to keep in its tables.
+//!
+//! A file `values/<number>` is a sequence of entries, each `u64 checksum ‖ u32 key length ‖ u32 value length ‖ key ‖
+//! value`, little-endian. The checksum is the XXH3 of the rest of the entry. The key lets the garbage collector ask the
+//! tree whether the entry is still in use.
+//!
+//! The tree stores a [manifest](Appender::sync) with the length of each file. Opening the log drops whatever a crash
+//! has left beyond these lengths. It then appends to a new file, so a [`Pointer`] never means two entries.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{BufReader, Read as _, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+
+use parking_lot::{RwLock, RwLockReadGuard};
+use quick_cache::sync::Cache;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::files::{damaged, list, read_error, sync_dir};
+use crate::state::EngineError;
+
+const DIRECTORY: &str = "values";
+/// Length at which a file gets no more entries. Tests fill smaller ones.
+const FILE_BYTES: u32 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
+/// Size of one read or write of many entries.
+const BUFFER_BYTES: usize = 256 << 10;
+/// So many bytes are written between two syncs, because a larger sync would delay those of the write-ahead log.
+const SYNC_BYTES: usize = 4 << 20;
+const CHECKSUM_BYTES: usize = 8;
+const HEADER_BYTES: usize = CHECKSUM_BYTES + 8;
+
+/// The value files of all trees that are open for reading, by [`ValueFile::id`].
+pub(super) type OpenFiles = Cache<u64, Arc<File>>;
+
+/// The place of an entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Pointer {
+    pub(super) file: u32,
+    pub(super) offset: u32,
+    /// The length of the whole entry.
+    pub(super) length: u32,
+}
+
+/// The files of one tree.
+pub(super) struct ValueLog {
+    dir: PathBuf,
+    open_files: Arc<OpenFiles>,
+    files: RwLock<ValueFiles>,
+}
+
+/// A set of files by their numbers. A clone is cheap, and keeps its files from being deleted.
+#[derive(Clone)]
+pub(super) struct ValueFiles(Arc<BTreeMap<u32, Arc<ValueFile>>>);
+
+pub(super) struct ValueFile {
+    pub(super) number: u32,
+    /// Unique in this process.
+    id: u64,
+    path: PathBuf,
+    /// The bytes that have been written.
+    length: AtomicU32,
+    is_obsolete: AtomicBool,
+    open_files: Arc<OpenFiles>,
+}
+
+impl ValueLog {
+    /// Opens the files in `manifest`, and deletes all others: a crash has left them behind.
+    pub(super) fn open(
+        tree_dir: &Path,
+        manifest: &[u8],
+        open_files: Arc<OpenFiles>,
+    ) -> Result<(Arc<Self>, Appender), EngineError> {
+        let dir = tree_dir.join(DIRECTORY);
+        fs::create_dir_all(&dir).map_err(EngineError::io(&dir))?;
+        let log =
+            Arc::new(Self { dir, open_files, files: RwLock::new(ValueFiles(Arc::default())) });
+        let (numbers, _) = manifest.as_chunks::<4>();
+        for &[number, length] in numbers.as_chunks().0 {
+            let file = log.add(u32::from_le_bytes(number), u32::from_le_bytes(length));
+            file.trim()?;
+        }
+        let mut next_number = 0;
+        for path in list(&log.dir)? {
+            let Some(number) = number_in(&path) else { continue };
+            next_number = next_number.max(number.saturating_add(1));
+            if log.files().get(number).is_none() {
+                fs::remove_file(&path).map_err(EngineError::io(&path))?;
+            }
+        }
+        let appender = Appender {
+            log: Arc::clone(&log),
+            next_number,
+            head: None,
+            buffer: Vec::new(),
+            is_changed: false,
+            failure: None,
+        };
+        Ok((log, appender))
+    }
+
+    /// The current files. Take them before reading a pointer from the tree: no file is removed while they are held.
+    pub(super) fn files(&self) -> RwLockReadGuard<'_, ValueFiles> {
+        self.files.read()
+    }
+
+    fn add(&self, number: u32, length: u32) -> Arc<ValueFile> {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        let file = Arc::new(ValueFile {
+            number,
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+            path: self.dir.join(number.to_string()),
+            length: AtomicU32::new(length),
+            is_obsolete: AtomicBool::new(false),
+            open_files: Arc::clone(&self.open_files),
+        });
+        Arc::make_mut(&mut self.files.write().0).insert(number, Arc::clone(&file));
+        file
+    }
+}
+
+fn number_in(path: &Path) -> Option<u32> {
+    path.file_name()?.to_str()?.parse().ok()
+}
+
+impl ValueFiles {
+    pub(super) fn get(&self, number: u32) -> Option<&Arc<ValueFile>> {
+        self.0.get(&number)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<ValueFile>> {
+        self.0.values()
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.iter().map(|file| u64::from(file.length())).sum()
+    }
+}
+
+impl ValueFile {
+    pub(super) fn length(&self) -> u32 {
+        self.length.load(Ordering::Acquire)
+    }
+
+    /// Reads the value of `key`, whose entry is at `pointer` in this file.
+    pub(super) fn read(&self, key: &[u8], pointer: Pointer) -> Result<Vec<u8>, EngineError> {
+        let open = || File::open(&self.path).map(Arc::new);
+        let file = self.open_files.get_or_insert_with(&self.id, open);
+        let file = file.map_err(|error| read_error(&self.path, error))?;
+        let mut bytes = vec![0; pointer.length as usize];
+        let read = file.read_exact_at(&mut bytes, pointer.offset.into());
+        read.map_err(|error| read_error(&self.path, error))?;
+        let entry = Entry::verify(pointer, bytes).filter(|entry| entry.key() == key);
+        entry.map(Entry::into_value).ok_or_else(|| self.mismatch())
+    }
+
+    /// Reads the entries that the file has now, in their order.
+    pub(super) fn scan(self: &Arc<Self>) -> Result<Scan, EngineError> {
+        let file = File::open(&self.path).map_err(|error| read_error(&self.path, error))?;
+        let reader = BufReader::with_capacity(BUFFER_BYTES, file);
+        Ok(Scan { file: Arc::clone(self), reader, offset: 0, end: self.length() })
+    }
+
+    /// Compares all entries with their checksums, and returns their size.
+    pub(super) fn verify(self: &Arc<Self>) -> Result<u64, EngineError> {
+        let mut scan = self.scan()?;
+        while scan.next_entry()?.is_some() {}
+        Ok(scan.end.into())
+    }
+
+    /// Deletes the file when the last snapshot that has it is dropped. No durable manifest may list it any more.
+    pub(super) fn mark_obsolete(&self) {
+        self.is_obsolete.store(true, Ordering::Release);
+    }
+
+    /// Cuts off what a crash has left beyond the length in the manifest.
+    fn trim(&self) -> Result<(), EngineError> {
+        let metadata = fs::metadata(&self.path).map_err(|error| read_error(&self.path, error))?;
+        let length = u64::from(self.length());
+        if metadata.len() < length {
+            return Err(damaged(&self.path, "the file is truncated"));
+        }
+        if metadata.len() > length {
+            let file = File::options().write(true).open(&self.path);
+            file.and_then(|file| file.set_len(length)).map_err(EngineError::io(&self.path))?;
+        }
+        Ok(())
+    }
+
+    fn mismatch(&self) -> EngineError {
+        damaged(&self.path, "a value does not match its checksum")
+    }
+}
+
+impl Drop for ValueFile {
+    fn drop(&mut self) {
+        self.open_files.remove(&self.id);
+        if self.is_obsolete.load(Ordering::Acquire) {
+            // If this fails, the next start deletes the file.
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// An entry that matches its checksum.
+pub(super) struct Entry {
+    pub(super) pointer: Pointer,
+    bytes: Vec<u8>,
+    key_end: usize,
+}
+
+impl Entry {
+    fn verify(pointer: Pointer, bytes: Vec<u8>) -> Option<Self> {
+        let (checksum, rest) = bytes.split_first_chunk()?;
+        if u64::from_le_bytes(*checksum) != xxh3_64(rest) {
+            return None;
+        }
+        let key_length = u32::from_le_bytes(*rest.first_chunk()?);
+        let key_end = HEADER_BYTES + key_length as usize;
+        (key_end <= bytes.len()).then_some(Self { pointer, bytes, key_end })
+    }
+
+    pub(super) fn key(&self) -> &[u8] {
+        &self.bytes[HEADER_BYTES..self.key_end]
+    }
+
+    pub(super) fn value(&self) -> &[u8] {
+        &self.bytes[self.key_end..]
+    }
+
+    fn into_value(mut self) -> Vec<u8> {
+        self.bytes.drain(..self.key_end);
+        self.bytes
+    }
+}
+
+/// Reads a file from its start.
+pub(super) struct Scan {
+    pub(super) file: Arc<ValueFile>,
+    reader: BufReader<File>,
+    offset: u32,
+    end: u32,
+}
+
+impl Scan {
+    /// The next entry; none after the last.
+    pub(super) fn next_entry(&mut self) -> Result<Option<Entry>, EngineError> {
+        if self.offset == self.end {
+            return Ok(None);
+        }
+        let failed = |error| read_error(&self.file.path, error);
+        let mut bytes = vec![0; HEADER_BYTES];
+        self.reader.read_exact(&mut bytes).map_err(failed)?;
+        let (lengths, _) = bytes[CHECKSUM_BYTES..].as_chunks();
+        let body: u64 = lengths.iter().map(|length| u64::from(u32::from_le_bytes(*length))).sum();
+        // The lengths are not verified yet, so they must not decide alone how much is allocated.
+        let length = u32::try_from(HEADER_BYTES as u64 + body).ok();
+        let length = length.filter(|length| *length <= self.end - self.offset);
+        let length = length.ok_or_else(|| self.file.mismatch())?;
+        bytes.resize(length as usize, 0);
+        self.reader.read_exact(&mut bytes[HEADER_BYTES..]).map_err(failed)?;
+        let pointer = Pointer { file: self.file.number, offset: self.offset, length };
+        self.offset += length;
+        Entry::verify(pointer, bytes).map(Some).ok_or_else(|| self.file.mismatch())
+    }
+}
+
+/// The only writer of a log.
+///
+/// After one error it fails for good, because Linux may drop the data of a failed sync and report the next one as a
+/// success.
+pub(super) struct Appender {
+    log: Arc<ValueLog>,
+    next_number: u32,
+    head: Option<Head>,
+    /// Entries for the end of the head that are not written yet.
+    buffer: Vec<u8>,
+    /// Whether the manifest has changed since the last [`sync`](Self::sync).
+    is_changed: bool,
+    failure: Option<EngineError>,
+}
+
+/// The file that gets new entries.
+struct Head {
+    file: Arc<ValueFile>,
+    writer: File,
+    /// The length of the file with the buffered entries.
+    end: u32,
+    unsynced_bytes: usize,
+}
+
+impl Appender {
+    /// Appends an entry. It can be read after the next [`write`](Self::write).
+    pub(super) fn append(&mut self, key: &[u8], value: &[u8]) -> Result<Pointer, EngineError> {
+        if self.buffer.len() >= BUFFER_BYTES {
+            self.write()?;
+        }
+        if self.head.as_ref().is_some_and(|head| head.end >= FILE_BYTES) {
+            self.close_head()?;
+        }
+        let mut head = match self.head.take() {
+            Some(head) => head,
+            None => self.unless_failed(Self::create_file)?,
+        };
+        let start = self.buffer.len();
+        self.buffer.extend_from_slice(&[0; CHECKSUM_BYTES]);
+        self.buffer.extend_from_slice(&to_u32(key.len()).to_le_bytes());
+        self.buffer.extend_from_slice(&to_u32(value.len()).to_le_bytes());
+        self.buffer.extend_from_slice(key);
+        self.buffer.extend_from_slice(value);
+        let (checksum, rest) = self.buffer[start..].split_at_mut(CHECKSUM_BYTES);
+        checksum.copy_from_slice(&xxh3_64(rest).to_le_bytes());
+
+        let length = to_u32(self.buffer.len() - start);
+        let pointer = Pointer { file: head.file.number, offset: head.end, length };
+        head.end += length;
+        self.head = Some(head);
+        self.is_changed = true;
+        Ok(pointer)
+    }
+
+    /// Writes the buffered entries, and syncs now and then.
+    pub(super) fn write(&mut self) -> Result<(), EngineError> {
+        self.write_and_sync(SYNC_BYTES)
+    }
+
+    /// Makes all entries durable. Returns the manifest if it has changed: the number and the length of each file, as
+    /// little-endian `u32`.
+    pub(super) fn sync(&mut self) -> Result<Option<Vec<u8>>, EngineError> {
+        self.write_and_sync(1)?;
+        if !std::mem::take(&mut self.is_changed) {
+            return Ok(None);
+        }
+        let files = self.log.files();
+        let numbers = files.iter().flat_map(|file| [file.number, file.length()]);
+        Ok(Some(numbers.flat_map(u32::to_le_bytes).collect()))
+    }
+
+    /// Makes sure that `file` gets no more entries.
+    pub(super) fn close(&mut self, file: &ValueFile) -> Result<(), EngineError> {
+        if self.head.as_ref().is_some_and(|head| head.file.number == file.number) {
+            self.close_head()?;
+        }
+        Ok(())
+    }
+
+    /// Takes a closed `file` out of the log and of the next manifest.
+    pub(super) fn remove(&mut self, file: &ValueFile) {
+        Arc::make_mut(&mut self.log.files.write().0).remove(&file.number);
+        self.is_changed = true;
+    }
+
+    fn close_head(&mut self) -> Result<(), EngineError> {
+        self.write_and_sync(1)?;
+        self.head = None;
+        Ok(())
+    }
+
+    fn create_file(&mut self) -> Result<Head, EngineError> {
+        let file = self.log.add(self.next_number, 0);
+        self.next_number += 1;
+        let writer = File::create_new(&file.path).map_err(EngineError::io(&file.path))?;
+        sync_dir(&self.log.dir)?;
+        Ok(Head { file, writer, end: 0, unsynced_bytes: 0 })
+    }
+
+    /// Writes the buffer, and syncs if at least `sync_bytes` are not durable then.
+    fn write_and_sync(&mut self, sync_bytes: usize) -> Result<(), EngineError> {
+        self.unless_failed(|Self { head, buffer, .. }| {
+            let Some(head) = head else { return Ok(()) };
+            head.writer.write_all(buffer).map_err(EngineError::io(&head.file.path))?;
+            head.file.length.store(head.end, Ordering::Release);
+            head.unsynced_bytes += buffer.len();
+            buffer.clear();
+            if head.unsynced_bytes >= sync_bytes {
+                head.writer.sync_data().map_err(EngineError::io(&head.file.path))?;
+                head.unsynced_bytes = 0;
+            }
+            Ok(())
+        })
+    }
+
+    fn unless_failed<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
+        work(self).inspect_err(|error| self.failure = Some(error.clone()))
+    }
+}
+
+/// For the lengths of records, which are far below 4 GiB.
+fn to_u32(length: usize) -> u32 {
+    u32::try_from(length).unwrap_or(u32::MAX)
+}
