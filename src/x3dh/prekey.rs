@@ -26,7 +26,7 @@ use crate::{
     keys::{
         AuthenticationPublic, IdentityKeyPair, IdentityPublic, KemPreKeyId, KemPreKeyKind,
         KemPreKeyPair, KemPreKeyPublic, OneTimePreKeyPair, OneTimePreKeyPublic, Signature,
-        SignatureInvalid, SignedPreKeyPair, SignedPreKeyPublic,
+        SignatureInvalid, SignedMessage, SignedPreKeyPair, SignedPreKeyPublic,
     },
     suite::Suite,
 };
@@ -85,8 +85,13 @@ impl OneTimePreKey {
         identity: &IdentityPublic,
         owner: &Address,
     ) -> Result<(), SignatureInvalid> {
+        identity.verify(&self.signed_message(identity, owner).message, &self.signature)
+    }
+
+    /// What [`verify`](Self::verify) checks, for a [`BulkVerifier`](crate::keys::BulkVerifier).
+    pub fn signed_message(&self, identity: &IdentityPublic, owner: &Address) -> SignedMessage {
         let message = prekey_message(LABEL_OPK, identity, owner, self.id.0, self.key.as_bytes());
-        identity.verify(&message, &self.signature)
+        SignedMessage { message, signature: self.signature }
     }
 }
 
@@ -110,9 +115,14 @@ impl KemPreKey {
         identity: &IdentityPublic,
         owner: &Address,
     ) -> Result<(), SignatureInvalid> {
+        identity.verify(&self.signed_message(identity, owner).message, &self.signature)
+    }
+
+    /// What [`verify`](Self::verify) checks, for a [`BulkVerifier`](crate::keys::BulkVerifier).
+    pub fn signed_message(&self, identity: &IdentityPublic, owner: &Address) -> SignedMessage {
         let key = self.key.to_bytes();
         let message = prekey_message(kem_label(self.kind), identity, owner, self.id.0, &key);
-        identity.verify(&message, &self.signature)
+        SignedMessage { message, signature: self.signature }
     }
 }
 

@@ -1,12 +1,16 @@
 //! Checks the keys in uploads: points, signatures, times and the ranges of numbers. The state machine takes keys as opaque
 //! bytes, and checks only what depends on the state.
 //!
-//! Signatures are verified one by one, with the functions that clients call. A signature that only the server
+//! Each signature is verified by the rules that clients apply. A signature that only the server
 //! accepted would let a device publish keys that every sender takes for a lie of the server.
 //!
 //! A problem names the invalid part as a JSON pointer.
 
-use std::{collections::BTreeSet, fmt::Display, sync::OnceLock};
+use std::{
+    collections::BTreeSet,
+    fmt::Display,
+    sync::{LazyLock, OnceLock},
+};
 
 use oncekey_api::{Code, Problem, device};
 use oncekey_state_machine::command;
@@ -17,12 +21,12 @@ use oncekey_types::{
 use oncekey_x3dh::{
     Address,
     device_list::{DeviceList, DeviceListError, ListedDevice},
-    keys::{AccountPublic, AuthenticationPublic, IdentityKind, IdentityPublic},
+    keys::{AccountPublic, AuthenticationPublic, BulkVerifier, IdentityKind, IdentityPublic},
 };
 
 use super::{
     libsignal, mls, native,
-    parse::{signature, valid_key, verify},
+    parse::{signature, valid_key, verify, wrong_signature},
     signature_key::SignatureKey,
 };
 use crate::http::reply::{at, over_limit};
@@ -190,12 +194,12 @@ pub(crate) fn upload(
     few_and_distinct(&one_time)?;
     last_resort.iter().try_for_each(|prekey| prekey_id("/last_resort", prekey.id.0))?;
     let identity = owner.identity()?;
-    let pointer = |position| format!("/one_time_prekeys/{position}");
     if let PreKeyKind::KeyPackage(suite) = kind {
         let (identity_key, signature_key) = (&owner.identity_key, identity.for_key_packages()?);
         let expected = mls::Expected { identity_key, signature_key, suite, now };
         let all = one_time.iter().enumerate();
-        let expires = all.map(|(position, given)| expected.check(given, false, &pointer(position)));
+        let expires =
+            all.map(|(position, given)| expected.check(given, false, &prekey_pointer(position)));
         let expires = expires.collect::<Result<_, _>>()?;
         let last_resort = last_resort.map(|prekey| {
             let expires = expected.check(&prekey, true, "/last_resort");
@@ -209,18 +213,46 @@ pub(crate) fn upload(
                       of the signed prekey";
         return Err(Problem::with(Code::InvalidKey, detail, at("/last_resort")));
     }
-    if one_time.is_empty() {
-        return Ok(Upload { one_time, expires: Vec::new(), last_resort: None });
-    }
-    let public = Some(identity.public("/one_time_prekeys")?).filter(|_| owner.verifies);
-    for (position, given) in one_time.iter().enumerate() {
-        let checked = match identity {
-            Identity::Libsignal(_) => libsignal::one_time_prekey(public, kind, given),
-            Identity::Other(_) => native::one_time_prekey(&owner.address, public, kind, given),
-        };
-        checked.map_err(|problem| prefix_pointer(&pointer(position), problem))?;
+    if !one_time.is_empty() {
+        one_time_prekeys(owner, kind, &one_time)?;
     }
     Ok(Upload { one_time, expires: Vec::new(), last_resort: None })
+}
+
+/// Checks one-time prekeys for X25519 or ML-KEM: the form of each, and then all their signatures.
+fn one_time_prekeys(
+    owner: &Owner,
+    kind: PreKeyKind,
+    given: &[key::OneTimePreKey],
+) -> Result<(), Problem> {
+    static VERIFIER: LazyLock<BulkVerifier> = LazyLock::new(BulkVerifier::default);
+    let identity = owner.identity()?;
+    let public = identity.public("/one_time_prekeys")?;
+    // The keys of one kind are all signed or all unsigned, so the positions stay the same.
+    let mut signed = Vec::with_capacity(given.len());
+    for (position, prekey) in given.iter().enumerate() {
+        let parsed = match identity {
+            Identity::Libsignal(_) => libsignal::one_time_prekey(kind, prekey),
+            Identity::Other(_) => {
+                native::one_time_prekey(&owner.address, public, kind, prekey).map(Some)
+            }
+        };
+        signed
+            .extend(parsed.map_err(|problem| prefix_pointer(&prekey_pointer(position), problem))?);
+    }
+    if !owner.verifies {
+        return Ok(());
+    }
+    let Some(position) = VERIFIER.first_invalid(public, &signed) else { return Ok(()) };
+    let pointer = format!("{}/signature", prekey_pointer(position));
+    match identity {
+        Identity::Libsignal(_) => Err(libsignal::wrong_signature(&pointer)),
+        Identity::Other(_) => Err(wrong_signature(&pointer)),
+    }
+}
+
+fn prekey_pointer(position: usize) -> String {
+    format!("/one_time_prekeys/{position}")
 }
 
 /// Checks the number of the keys, the range of their ids, and that no key comes twice. This is cheap, so it is done

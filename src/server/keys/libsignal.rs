@@ -8,7 +8,8 @@ use std::ops::RangeInclusive;
 use oncekey_api::{Code, Problem};
 use oncekey_types::{ByteString, DeviceId, PreKeyKind, key, plural};
 use oncekey_x3dh::keys::{
-    IdentityKind, IdentityPublic, KemPreKeyPublic, OneTimePreKeyPublic, SignedPreKeyPublic,
+    IdentityKind, IdentityPublic, KemPreKeyPublic, OneTimePreKeyPublic, SignedMessage,
+    SignedPreKeyPublic,
 };
 
 use super::parse::{signature, valid_key};
@@ -63,20 +64,20 @@ pub(super) fn signed_prekey(
     signed(identity, "/signed_prekey/kem", &kem.key, &kem.signature)
 }
 
-/// Checks a one-time prekey, without its signature if no `identity` is given. JSON pointers in errors are
-/// relative to the prekey.
+/// Checks the form of a one-time prekey, and returns what the identity key must have signed, if anything. JSON pointers
+/// in errors are relative to the prekey.
 pub(super) fn one_time_prekey(
-    identity: Option<&IdentityPublic>,
     kind: PreKeyKind,
     given: &key::OneTimePreKey,
-) -> Result<(), Problem> {
+) -> Result<Option<SignedMessage>, Problem> {
     if kind == PreKeyKind::MlKem1024 {
         kem_key("/key", &given.key)?;
-        return signed(identity, "", &given.key, &given.signature);
+        let signature = signature("/signature", &given.signature.0)?;
+        return Ok(Some(SignedMessage { message: given.key.0.clone(), signature }));
     }
     valid_key("/key", OneTimePreKeyPublic::from_bytes(bare("/key", &given.key, CURVE25519)?))?;
     if given.signature.0.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     let detail = "libsignal's one-time prekeys of kind x25519 have no signature";
     Err(Problem::with(Code::InvalidSignature, detail, at("/signature")))
@@ -95,8 +96,12 @@ fn signed(
     let pointer = format!("{pointer}/signature");
     let signature = signature(&pointer, &given.0)?;
     let verified = identity.map_or(Ok(()), |identity| identity.verify(&key.0, &signature));
+    verified.map_err(|_| wrong_signature(&pointer))
+}
+
+pub(super) fn wrong_signature(pointer: &str) -> Problem {
     let detail = "the signature does not verify; it must cover the key with its type byte";
-    verified.map_err(|_| Problem::with(Code::InvalidSignature, detail, at(pointer)))
+    Problem::with(Code::InvalidSignature, detail, at(pointer))
 }
 
 /// The key without its type byte.

@@ -6,7 +6,7 @@ use oncekey_x3dh::{
     Address, Suite,
     keys::{
         IdentityPublic, KemPreKeyId, KemPreKeyKind, KemPreKeyPublic, OneTimePreKeyPublic,
-        SignedPreKeyPublic,
+        SignedMessage, SignedPreKeyPublic,
     },
     prekey::{KemPreKey, OneTimePreKey, SignedPreKey},
 };
@@ -49,30 +49,28 @@ pub(super) fn signed_prekey(
     }
 }
 
-/// Checks a one-time prekey, without its signature if no `identity` is given. JSON pointers in errors are
+/// Checks the form of a one-time prekey, and returns what `identity` must have signed. JSON pointers in errors are
 /// relative to the prekey.
 pub(super) fn one_time_prekey(
     owner: &Address,
-    identity: Option<&IdentityPublic>,
+    identity: &IdentityPublic,
     kind: PreKeyKind,
     given: &key::OneTimePreKey,
-) -> Result<(), Problem> {
+) -> Result<SignedMessage, Problem> {
     let signature = signature("/signature", &given.signature.0)?;
-    let verified = if kind == PreKeyKind::MlKem1024 {
+    if kind == PreKeyKind::MlKem1024 {
         let parsed = KemPreKey {
             id: KemPreKeyId::one_time(given.id),
             kind: KemPreKeyKind::OneTime,
             key: valid_key("/key", KemPreKeyPublic::from_bytes(&given.key.0))?,
             signature,
         };
-        identity.map_or(Ok(()), |identity| parsed.verify(identity, owner))
-    } else {
-        let parsed = OneTimePreKey {
-            id: given.id,
-            key: valid_key("/key", OneTimePreKeyPublic::from_bytes(&given.key.0))?,
-            signature,
-        };
-        identity.map_or(Ok(()), |identity| parsed.verify(identity, owner))
+        return Ok(parsed.signed_message(identity, owner));
+    }
+    let parsed = OneTimePreKey {
+        id: given.id,
+        key: valid_key("/key", OneTimePreKeyPublic::from_bytes(&given.key.0))?,
+        signature,
     };
-    verify("/signature", verified)
+    Ok(parsed.signed_message(identity, owner))
 }

@@ -18,6 +18,10 @@ pub(super) fn valid_key<T>(pointer: &str, parsed: Result<T, KeyError>) -> Result
 }
 
 pub(super) fn verify<T, E>(pointer: &str, verified: Result<T, E>) -> Result<T, Problem> {
+    verified.map_err(|_| wrong_signature(pointer))
+}
+
+pub(super) fn wrong_signature(pointer: &str) -> Problem {
     let detail = "the signature does not verify; docs/protocol.md lists what must be signed";
-    verified.map_err(|_| Problem::with(Code::InvalidSignature, detail, at(pointer)))
+    Problem::with(Code::InvalidSignature, detail, at(pointer))
 }

@@ -26,7 +26,7 @@ fn libsignal_takes(kind: PreKeyKind, key: &[u8]) -> bool {
         if kind == PreKeyKind::X25519 { (5, vec![]) } else { (8, vec![0; 64]) };
     let key = [&[type_byte], key].concat().into();
     let prekey = OneTimePreKey { id: OneTimePreKeyId(1), key, signature: signature.into() };
-    libsignal::one_time_prekey(None, kind, &prekey).is_ok()
+    libsignal::one_time_prekey(kind, &prekey).is_ok()
 }
 
 #[test]

@@ -5,8 +5,7 @@
 use alloc::boxed::Box;
 
 use ml_kem::{
-    Decapsulate, DecapsulationKey1024, Encapsulate, EncapsulationKey1024, InvalidKey, KeyExport,
-    ml_kem_1024,
+    Decapsulate, DecapsulationKey1024, Encapsulate, EncapsulationKey1024, KeyExport, ml_kem_1024,
 };
 use oncekey_types::{OneTimePreKeyId, SignedPreKeyId, debug_only};
 use rand_core::CryptoRng;
@@ -16,6 +15,10 @@ use super::public::KeyError;
 
 /// Length of a public key in bytes.
 const KEY_BYTES: usize = 1568;
+/// A public key begins with 1,024 coefficients of 12 bits, and ends with the seed of its matrix.
+const COEFFICIENTS_BYTES: usize = 1536;
+/// The modulus q of ML-KEM.
+const MODULUS: u16 = 3329;
 
 /// Id of a KEM prekey of a device. A last-resort one has the id of its signed prekey; one-time ones start at 2^31.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -43,29 +46,45 @@ pub enum KemPreKeyKind {
 }
 
 /// The public key of a KEM prekey.
+///
+/// It stays encoded until it is used, because decoding expands its matrix, and a server checks many keys and uses none.
 #[derive(Clone, PartialEq, Eq)]
-pub struct KemPreKeyPublic(EncapsulationKey1024);
+pub struct KemPreKeyPublic(Box<[u8; KEY_BYTES]>);
 
 impl KemPreKeyPublic {
-    /// Checks the bytes of an ML-KEM-1024 key.
+    /// Checks the length and the coefficients of an ML-KEM-1024 key (FIPS 203, section 7.2).
     pub fn from_bytes(key: &[u8]) -> Result<Self, KeyError> {
-        let encoded = key
+        let encoded: &[u8; KEY_BYTES] = key
             .try_into()
             .map_err(|_| KeyError::Length { bytes: key.len(), expected: KEY_BYTES })?;
-        let key = EncapsulationKey1024::new(encoded);
-        key.map(Self).map_err(|InvalidKey| KeyError::NotCanonical)
+        let (pairs, _) = encoded[..COEFFICIENTS_BYTES].as_chunks();
+        let is_reduced = |&[low, middle, high]: &[u8; 3]| {
+            let first = u16::from_le_bytes([low, middle]) & 0xfff;
+            let second = u16::from_le_bytes([middle, high]) >> 4;
+            first < MODULUS && second < MODULUS
+        };
+        if !pairs.iter().all(is_reduced) {
+            return Err(KeyError::NotCanonical);
+        }
+        Ok(Self(Box::new(*encoded)))
     }
 
     /// The 1,568 bytes of the encapsulation key (FIPS 203, table 3).
     pub fn to_bytes(&self) -> [u8; KEY_BYTES] {
-        self.0.to_bytes().0
+        *self.0
     }
 
     /// Makes a secret that only the owner of the key can decapsulate.
     ///
     /// It is not generic, so that ML-KEM is compiled once in this crate and not in each crate that starts a session.
     pub(crate) fn encapsulate(&self, rng: &mut dyn CryptoRng) -> (KemCiphertext, KemSecret) {
-        let (ciphertext, secret) = self.0.encapsulate_with_rng(rng);
+        #[expect(
+            clippy::expect_used,
+            reason = "`from_bytes` has made the only check that can fail"
+        )]
+        let key =
+            EncapsulationKey1024::new((&*self.0).into()).expect("the coefficients are reduced");
+        let (ciphertext, secret) = key.encapsulate_with_rng(rng);
         (KemCiphertext(Box::new(ciphertext)), KemSecret::new(secret))
     }
 }
@@ -127,7 +146,7 @@ impl KemPreKeyPair {
     /// Derives the key pair from its seed `d ‖ z` (FIPS 203, algorithm 16).
     pub fn from_seed(id: KemPreKeyId, kind: KemPreKeyKind, seed: &[u8; 64]) -> Self {
         let secret = DecapsulationKey1024::from_seed((*seed).into());
-        let public = KemPreKeyPublic(secret.encapsulation_key().clone());
+        let public = KemPreKeyPublic(Box::new(secret.encapsulation_key().to_bytes().0));
         Self { id, kind, secret, public }
     }
 
@@ -169,8 +188,6 @@ mod tests {
 
     use super::*;
     use crate::conformance::FixedRng;
-
-    const MODULUS: u16 = 3329;
 
     fn pair() -> KemPreKeyPair {
         KemPreKeyPair::from_seed(KemPreKeyId(1), KemPreKeyKind::OneTime, &[7; 64])

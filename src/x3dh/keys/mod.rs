@@ -16,18 +16,20 @@
 //!   low order, no torsion component. X25519: bit 255 is clear, u < p, no low order. So each key
 //!   has exactly one encoding, and duplicates are equal byte by byte. ML-KEM: all coefficients are
 //!   below the modulus.
-//! * Servers and clients verify all signatures with one function, `verify_strict` of ed25519-dalek: S is
+//! * Servers and clients accept the same signatures, those that `verify_strict` of ed25519-dalek accepts: S is
 //!   below the group order, R is canonical and not of low order, and the equation holds without the
-//!   cofactor. Signatures are never verified in batches, because a batch cannot enforce these rules.
+//!   cofactor. Batch verification cannot enforce these rules, so [`BulkVerifier`] checks the equation of each.
 //! * A non-contributory Diffie-Hellman result is an error.
 //! * Secret keys are erased when dropped, and are neither `Clone` nor `Debug`.
 
+mod bulk;
 mod kem;
 mod public;
 mod secret;
 #[cfg(feature = "interop")]
 mod xeddsa;
 
+pub use bulk::{BulkVerifier, SignedMessage};
 pub(crate) use kem::{KemCiphertext, KemSecret};
 pub use kem::{KemPreKeyId, KemPreKeyKind, KemPreKeyPair, KemPreKeyPublic};
 pub(crate) use public::DhPublic;

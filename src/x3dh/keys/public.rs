@@ -62,15 +62,6 @@ impl Signature {
         &self.0
     }
 
-    /// Splits off bit 511, which is unused in Ed25519. There, libsignal stores the sign of the
-    /// Edwards point of a Curve25519 key. Other XEdDSA signatures have 0, because they are made with
-    /// the key whose sign is 0.
-    fn split_sign(&self) -> (u8, Self) {
-        let mut bytes = self.0;
-        bytes[63] &= 0x7f;
-        (self.0[63] >> 7, Self(bytes))
-    }
-
     fn verify(&self, key: &VerifyingKey, message: &[u8]) -> Result<(), SignatureInvalid> {
         let signature = ed25519_dalek::Signature::from_bytes(&self.0);
         key.verify_strict(message, &signature).map_err(|_| SignatureInvalid)
@@ -108,6 +99,13 @@ impl IdentityKind {
             kind => Err(KeyError::Kind { kind }),
         }
     }
+}
+
+/// Whether a signature is for the Edwards point of an identity key, or for its negative.
+#[derive(Clone, Copy)]
+pub(super) enum KeySign {
+    Positive,
+    Negative,
 }
 
 /// A device's identity key (IK), for signatures and Diffie-Hellman.
@@ -170,18 +168,28 @@ impl IdentityPublic {
     /// Verifies that this key signed `message`. In the native profile, the types of [`prekey`](crate::prekey) know
     /// what is signed.
     pub fn verify(&self, message: &[u8], signature: &Signature) -> Result<(), SignatureInvalid> {
-        let (key, signature) = self.ed25519(signature);
-        signature.verify(&key, message)
+        let (sign, signature) = self.split_sign(signature);
+        signature.verify(&self.ed25519(sign), message)
     }
 
-    /// The Ed25519 key and signature that an XEdDSA signature consists of.
-    fn ed25519(&self, signature: &Signature) -> (VerifyingKey, Signature) {
-        match self.kind {
-            IdentityKind::Ed25519 => (self.verifying, *signature),
-            IdentityKind::Curve25519 => match signature.split_sign() {
-                (0, signature) => (self.verifying, signature),
-                (_, signature) => (VerifyingKey::from(-self.verifying.to_edwards()), signature),
-            },
+    /// The sign of the Ed25519 key for which `signature` is, and the signature without it.
+    ///
+    /// A Curve25519 key stands for two Edwards points. libsignal stores which one it has used in bit 511, which is
+    /// unused in Ed25519. Other XEdDSA signatures have 0 there, because they are made with the positive one.
+    pub(super) fn split_sign(&self, signature: &Signature) -> (KeySign, Signature) {
+        const SIGN_BIT: u8 = 0x80;
+        let mut bytes = signature.0;
+        if self.kind == IdentityKind::Ed25519 || bytes[63] & SIGN_BIT == 0 {
+            return (KeySign::Positive, *signature);
+        }
+        bytes[63] ^= SIGN_BIT;
+        (KeySign::Negative, Signature(bytes))
+    }
+
+    pub(super) fn ed25519(&self, sign: KeySign) -> VerifyingKey {
+        match sign {
+            KeySign::Positive => self.verifying,
+            KeySign::Negative => VerifyingKey::from(-self.verifying.to_edwards()),
         }
     }
 
