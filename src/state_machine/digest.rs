@@ -8,6 +8,7 @@ use oncekey_types::{
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 /// A short hash of a device number and an identity key, which together own the ids of prekeys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -84,15 +85,20 @@ fn keyed(label: &str, key: &[u8], bytes: &[u8]) -> ErasedTag {
 
 /// Digest of an upload. Keys that are signed again are the same upload.
 ///
-/// `SHA-256(lp("Oncekey v1 upload") ‖ u32 kind ‖ u32 replace ‖ u32 n ‖ n × (u32 id ‖ lp(key)))`
-pub(crate) fn upload(kind: PreKeyKind, replace: bool, keys: &[OneTimePreKey]) -> [u8; 32] {
+/// `SHA-256(lp("Oncekey v1 upload") ‖ u32 kind ‖ u32 replace ‖ for each key (u32 id ‖ XXH3-128(key)))`
+///
+/// A device that makes up a collision has only its own upload ignored; see [`prekey`].
+pub(crate) fn upload<'a>(
+    kind: PreKeyKind,
+    replace: bool,
+    keys: impl IntoIterator<Item = &'a OneTimePreKey>,
+) -> [u8; 32] {
     let mut hash = Hash::new("Oncekey v1 upload");
     hash.u32(kind.number());
     hash.u32(replace.into());
-    hash.count(keys.len());
     for key in keys {
         hash.u32(key.id.0);
-        hash.lp(&key.key.0);
+        hash.0.update(xxh3_128(&key.key.0).to_be_bytes());
     }
     hash.finish()
 }
@@ -164,7 +170,16 @@ pub(crate) fn installation(
     InstallationTag(hash.finish_short())
 }
 
-/// The first eight bytes of `SHA-256(lp("Oncekey v1 key") ‖ lp(key))`.
+/// `XXH3-64(key)`, by which a prekey is recognized when it is uploaded again.
+///
+/// Every replica hashes every uploaded key, so the hash must be fast. It need not resist collisions: a key always has
+/// the same tag, so no collision lets a used key in. One can only get an upload refused, and whoever may upload for a
+/// user and knows the key can do that with the key itself.
+pub(crate) fn prekey(key: &[u8]) -> KeyTag {
+    KeyTag(xxh3_64(key).to_be_bytes())
+}
+
+/// The first eight bytes of `SHA-256(lp("Oncekey v1 key") ‖ lp(key))`, for identity keys and account keys.
 pub(crate) fn key(key: &[u8]) -> KeyTag {
     let mut hash = Hash::new("Oncekey v1 key");
     hash.lp(key);

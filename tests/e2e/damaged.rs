@@ -213,14 +213,14 @@ async fn a_check_finds_cold_damage_and_the_last_intact_replica_repairs_it() -> R
 
     cluster.stop(VICTIM).await?;
     let data = cluster.data_dir(VICTIM).context("the node has a folder")?;
-    for table in fs::read_dir(data.join("state/fjall/keyspaces/0-1/tables"))? {
-        let table = table?.path();
-        let mut bytes = fs::read(&table)?;
+    for file in fs::read_dir(data.join("state/fjall/keyspaces/0-1/values"))? {
+        let file = file?.path();
+        let mut bytes = fs::read(&file)?;
         // This is in the middle of the pool.
         if let Some(byte) = bytes.get_mut(20_000) {
             *byte ^= 1;
         }
-        fs::write(table, bytes)?;
+        fs::write(file, bytes)?;
     }
     cluster.restart(VICTIM).await?;
     cluster.kill(NodeId(3))?;

@@ -124,11 +124,11 @@ pub(crate) async fn add_one_time_prekeys(
 
 pub(crate) async fn add_one_time_prekeys_command<'a>(
     app: &'a App,
-    request: &WriteRequest,
+    request: &'a WriteRequest,
 ) -> Result<UncheckedWrite<'a>, Problem> {
     let permission: DevicePermission = request.extension()?;
     let body: device::AddOneTimePreKeys = request.json(app).await?;
-    let (tag, bytes) = (WriteTag { seq: body.seq, digest: request.digest() }, request.body.len());
+    let bytes = request.body.len();
     let (kind, keys) = (body.kind, body.one_time_prekeys.len());
     let signatures = match kind {
         // A KeyPackage has two signatures, and they are checked in a retry, too.
@@ -156,7 +156,7 @@ pub(crate) async fn add_one_time_prekeys_command<'a>(
             expires: upload.expires,
             user: permission.user,
             device: permission.device,
-            tag,
+            tag: WriteTag { seq: body.seq, digest: request.digest() },
             registration,
             epoch: body.epoch,
         }))

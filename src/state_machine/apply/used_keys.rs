@@ -40,7 +40,7 @@ impl NewKey {
     pub(super) fn of_signed(signed: &SignedPreKey) -> impl Iterator<Item = Self> {
         let kem = signed.last_resort().map(|(id, key)| (Item::KemPreKey, Some(id), key));
         let both = [(Item::SignedPreKey, None, &signed.key)].into_iter().chain(kem);
-        both.map(|(item, id, key)| Self { item, id, tag: digest::key(&key.0) })
+        both.map(|(item, id, key)| Self { item, id, tag: digest::prekey(&key.0) })
     }
 
     /// Whether every sender to a device with `info` gets this key.
@@ -169,8 +169,8 @@ fn reusable(info: &DeviceInfo) -> impl Iterator<Item = KeyTag> {
 
 fn tag(kind: PreKeyKind, key: &OneTimePreKey) -> KeyTag {
     match kind {
-        PreKeyKind::KeyPackage(_) => digest::key(init_key(&key.key.0)),
-        PreKeyKind::X25519 | PreKeyKind::MlKem1024 => digest::key(&key.key.0),
+        PreKeyKind::KeyPackage(_) => digest::prekey(init_key(&key.key.0)),
+        PreKeyKind::X25519 | PreKeyKind::MlKem1024 => digest::prekey(&key.key.0),
     }
 }
 

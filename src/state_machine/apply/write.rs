@@ -89,13 +89,12 @@ impl<S: StateRead> Machine<'_, S> {
         let AddOneTimePreKeys { ref user, kind, replace, one_time_prekeys: ref keys, .. } =
             *command;
         let last_resort = command.last_resort.as_ref().map(|it| &it.prekey);
-        let all: Vec<_> = keys.iter().chain(last_resort).cloned().collect();
         let (mut device, mut entry) = self.device(&command.user, command.device)?;
         check_registration(&entry, command.registration)?;
         if device.last_tag == command.tag {
             return Ok(device.last_outcome);
         }
-        let digest = digest::upload(kind, replace, &all);
+        let digest = digest::upload(kind, replace, keys.iter().chain(last_resort));
         if let Some(upload) = &device.upload
             && upload.digest == digest
         {
