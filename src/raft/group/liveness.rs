@@ -20,7 +20,7 @@ use tokio::{sync::Notify, time::Instant};
 
 use crate::{
     cluster::identity::LogProgress,
-    group::round_trip::RoundTrip,
+    group::{round_trip::RoundTrip, ticks::Ticks},
     transport::routes::{Neighbours, Route},
 };
 
@@ -129,6 +129,7 @@ pub struct Path {
 
 pub(crate) struct Liveness {
     pub(crate) timing: Timing,
+    pub(super) ticks: Ticks,
     peers: Mutex<BTreeMap<NodeId, PeerLiveness>>,
     /// See [`Self::round_trip`]. In microseconds, and apart from `peers` because every request reads it.
     round_trip: AtomicU64,
@@ -180,7 +181,7 @@ impl PeerLiveness {
 impl Liveness {
     pub(crate) fn new(timing: Timing) -> Self {
         let (peers, round_trip) = Default::default();
-        Self { timing, peers, round_trip, changed: Notify::new() }
+        Self { timing, ticks: Ticks::starting_now(), peers, round_trip, changed: Notify::new() }
     }
 
     /// The round trip to the farthest node that is alive, up to [`ROUND_TRIP_MAX`]. Timeouts add a multiple of it.

@@ -16,5 +16,6 @@ mod round_trip;
 mod rpc;
 pub(crate) mod scrub;
 pub(crate) mod shard;
+mod ticks;
 pub(crate) mod trouble;
 pub(crate) mod voters;

@@ -185,7 +185,7 @@ impl Monitor {
             tracing::info!(shard = %self.group.name(), term, "became leader");
         }
         if liveness_changed || now >= self.heartbeat_at {
-            self.heartbeat_at = now + HEARTBEAT_EVERY;
+            self.heartbeat_at = self.group.liveness.ticks.next(HEARTBEAT_EVERY);
             // It is skipped if openraft's queue is full. `maintenance` reports groups that have stopped.
             let _ = self.group.raft.trigger().heartbeat().now_or_never();
         }

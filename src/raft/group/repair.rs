@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    task::JoinSet,
+    time::{sleep, sleep_until},
+};
 
 use crate::{
     environment::{
@@ -17,7 +20,7 @@ use crate::{
     },
 };
 
-/// Pause between the comparisons of a replica that changes.
+/// How often a replica that changes is compared.
 const COMPARE_EVERY: Duration = Duration::from_millis(500);
 /// The same while clients wait for a majority to agree.
 const COMPARE_URGENTLY_EVERY: Duration = Duration::from_millis(50);
@@ -64,7 +67,8 @@ async fn keep_comparing(group: &Arc<Group>) {
             scrub.spawn(async move { group.scrub(Pace::Urgent, |_| {}).await });
         }
         let is_urgent = !integrity.is_confirmed() && group.has_voter(group.me);
-        sleep(if is_urgent { COMPARE_URGENTLY_EVERY } else { COMPARE_EVERY }).await;
+        let period = if is_urgent { COMPARE_URGENTLY_EVERY } else { COMPARE_EVERY };
+        sleep_until(group.liveness.ticks.next(period)).await;
     }
 }
 

@@ -1,0 +1,53 @@
+//! The instants at which all groups of a node do their regular work.
+//!
+//! If each group had a timer of its own, every heartbeat and every comparison of checksums would wake this node and
+//! another one, and take a packet each way. At the same instant, the messages of all groups to one node are written
+//! together and answered together. So these costs grow with the number of nodes, and hardly with that of shards.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+#[derive(Clone, Copy)]
+pub(super) struct Ticks {
+    origin: Instant,
+}
+
+impl Ticks {
+    pub(super) fn starting_now() -> Self {
+        Self { origin: Instant::now() }
+    }
+
+    /// The next instant of work that is done once in each `period`. It is later than now, by at most that period.
+    pub(super) fn next(self, period: Duration) -> Instant {
+        let now = Instant::now();
+        let since_last = (now - self.origin).as_nanos() % period.as_nanos();
+        now + period - Duration::from_nanos(u64::try_from(since_last).unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use futures_util::future::join_all;
+    use tokio::time::{sleep, sleep_until};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn groups_that_start_at_different_times_wake_the_node_as_often_as_one() {
+        let ticks = Ticks::starting_now();
+        let groups = (0..32).map(|group| async move {
+            sleep(Duration::from_millis(13 * group)).await;
+            let mut wakeups = Vec::new();
+            for _ in 0..10 {
+                sleep_until(ticks.next(Duration::from_millis(500))).await;
+                wakeups.push(Instant::now());
+            }
+            wakeups
+        });
+        let wakeups: BTreeSet<_> = join_all(groups).await.into_iter().flatten().collect();
+        assert_eq!(wakeups.len(), 10);
+    }
+}
