@@ -96,7 +96,12 @@ pub fn without_default_port(authority: &str) -> &str {
 
 /// The field `Content-Digest` of `body`.
 pub fn content_digest(body: &[u8]) -> String {
-    format!("sha-256=:{}:", STANDARD.encode(Sha256::digest(body)))
+    content_digest_with(&Sha256::digest(body))
+}
+
+/// The field `Content-Digest` of a body with this SHA-256 `hash`.
+pub fn content_digest_with(hash: &[u8]) -> String {
+    format!("sha-256=:{}:", STANDARD.encode(hash))
 }
 
 /// The field `Signature` with these bytes.

@@ -26,8 +26,8 @@ use oncekey_api::{Problem, bundle::Route, header as names};
 use oncekey_raft::Committed;
 use oncekey_state_machine::{command::Command, outcome::Outcome};
 use oncekey_types::{NodeId, UserId};
+use ring::digest::{Context, SHA256};
 use serde::de::DeserializeOwned;
-use sha2::{Digest as _, Sha256};
 
 use crate::{
     app::App,
@@ -122,15 +122,18 @@ impl WriteRequest {
     /// `SHA-256("oncekey write v1" ‖ lp(method) ‖ lp(path) ‖ body)`, where lp adds the length in front as
     /// two big-endian bytes.
     pub(crate) fn digest(&self) -> [u8; 32] {
-        let mut hash = Sha256::new();
+        // Without the SHA extensions of the processor, ring is twice as fast as `sha2`.
+        let mut hash = Context::new(&SHA256);
         hash.update(b"oncekey write v1");
         for part in [self.head.method.as_str(), self.head.uri.path()] {
             // A head is shorter than 64 KiB.
-            hash.update(u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes());
-            hash.update(part);
+            hash.update(&u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes());
+            hash.update(part.as_bytes());
         }
         hash.update(&self.body);
-        hash.finalize().into()
+        let mut digest = [0; 32];
+        digest.copy_from_slice(hash.finish().as_ref());
+        digest
     }
 
     /// Encodes the request for the leader: the method, the target, the name and the value of each header, and the

@@ -11,7 +11,7 @@ use axum::http::request::Parts;
 use oncekey_api::{
     Code, Problem, header, path,
     signature::{
-        ALGORITHM, COMPONENTS, Components, DEFAULT_PORTS, LIFETIME_MAX_S, TAG, content_digest,
+        ALGORITHM, COMPONENTS, Components, DEFAULT_PORTS, LIFETIME_MAX_S, TAG, content_digest_with,
         without_default_port,
     },
 };
@@ -51,7 +51,9 @@ pub(crate) struct Expected<'a> {
 }
 
 pub(crate) fn check_body(digest: &str, body: &[u8]) -> Result<(), Problem> {
-    if digest != content_digest(body) {
+    // Without the SHA extensions of the processor, ring is twice as fast as `sha2`.
+    let hash = ring::digest::digest(&ring::digest::SHA256, body);
+    if digest != content_digest_with(hash.as_ref()) {
         return Err(invalid("content-digest does not match the body"));
     }
     Ok(())

@@ -16,6 +16,7 @@ use oncekey_types::{ByteString, RegistrationId, Seq, UnixSeconds, UserId, limits
 use oncekey_x3dh::Address;
 use sha2::{Digest as _, Sha256};
 use unicode_normalization::is_nfc;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::check;
 use crate::http::{
@@ -180,12 +181,13 @@ fn few_and_distinct(position: usize, pool: &import::Pool) -> Result<(), Problem>
 
 /// Covers the public keys and their ids. It leaves out the times of the signed prekey, which an export may take from
 /// its clock, so that another export of the same keys continues the import.
+///
+/// The keys are shortened with a fast hash first. Only an operator imports, and gains nothing from a collision.
 fn digest(given: &import::Device) -> [u8; 32] {
     let mut hash = Sha256::new_with_prefix(b"oncekey import v1");
     let mut add = |number: u64, bytes: &[u8]| {
         hash.update(number.to_be_bytes());
-        hash.update((bytes.len() as u64).to_be_bytes());
-        hash.update(bytes);
+        hash.update(xxh3_128(bytes).to_be_bytes());
     };
     add(given.epoch.0, &given.identity_key.key.0);
     add(given.registration_id.map_or(u64::MAX, |id| id.0.into()), &[]);
