@@ -112,7 +112,7 @@ impl Format {
 }
 
 const IDENTITY: &[u8] = br#"{
-  "version": 3,
+  "version": 4,
   "cluster": "oncekey",
   "node": 1,
   "incarnation": 11400714819323198485,
@@ -123,7 +123,7 @@ const IDENTITY: &[u8] = br#"{
   "excluded": null,
   "initial_members": null,
   "pinned_version": 1,
-  "checksum": 699368210
+  "checksum": 2225348838
 }"#;
 
 fn encoded(message: &impl Serialize) -> Vec<u8> {

@@ -87,7 +87,8 @@ fn keyed(label: &str, key: &[u8], bytes: &[u8]) -> ErasedTag {
 ///
 /// `SHA-256(lp("Oncekey v1 upload") ‖ u32 kind ‖ u32 replace ‖ for each key (u32 id ‖ XXH3-128(key)))`
 ///
-/// A device that makes up a collision has only its own upload ignored; see [`prekey`].
+/// A collision gets an upload ignored. Only somebody who may write for the device can cause one, and could as well
+/// replace its pool. See [`prekey`] for the choice of the hash.
 pub(crate) fn upload<'a>(
     kind: PreKeyKind,
     replace: bool,

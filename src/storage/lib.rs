@@ -42,7 +42,7 @@
 //! records (ADR 9).
 //!
 //! **Large values are not in the tables of the engine,** because compactions would copy every prekey again and again
-//! (`state/fjall/records.rs`, ADR 30).
+//! (`state/fjall/store.rs`, ADR 30).
 //!
 //! **The engine can be exchanged.** It only needs ordered keys and atomic batches (`state/engine.rs`). fjall is the
 //! default, and sled is the alternative (ADR 3). fjall runs without its journal, so that all it has on disk can be

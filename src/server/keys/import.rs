@@ -182,7 +182,8 @@ fn few_and_distinct(position: usize, pool: &import::Pool) -> Result<(), Problem>
 /// Covers the public keys and their ids. It leaves out the times of the signed prekey, which an export may take from
 /// its clock, so that another export of the same keys continues the import.
 ///
-/// The keys are shortened with a fast hash first. Only an operator imports, and gains nothing from a collision.
+/// The keys are shortened with a fast hash first. A device that has made up a collision only gets a second export of its
+/// own keys taken for the first.
 fn digest(given: &import::Device) -> [u8; 32] {
     let mut hash = Sha256::new_with_prefix(b"oncekey import v1");
     let mut add = |number: u64, bytes: &[u8]| {

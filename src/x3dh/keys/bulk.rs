@@ -16,7 +16,7 @@ use curve25519_dalek::{
 };
 use sha2::{Digest as _, Sha512};
 
-use super::public::{IdentityPublic, KeySign, Signature};
+use super::public::{IdentityPublic, PointSign, Signature};
 
 /// For fewer signatures, the table of the identity key takes longer than it saves.
 const SIGNATURES_MIN: usize = 8;
@@ -55,14 +55,19 @@ impl BulkVerifier {
         }
         let key_table = KeyTable::of(key);
         let mut validity = signed.chunks(POINTS_PER_INVERSION).flat_map(|chunk| {
+            let expected: Vec<_> =
+                chunk.iter().map(|one| self.expected_r(&key_table, one)).collect();
             let mut points = [EdwardsPoint::identity(); POINTS_PER_INVERSION];
-            for (point, signed) in points.iter_mut().zip(chunk) {
-                *point = self.expected_r(&key_table, signed).unwrap_or_default();
+            for (point, expected) in points.iter_mut().zip(&expected) {
+                *point = expected.unwrap_or(*point);
             }
             let encodings = EdwardsPoint::compress_batch(&points);
-            chunk.iter().zip(points).zip(encodings).map(|((signed, point), encoding)| {
-                // The points are in the subgroup of prime order, in which only the neutral element has low order.
-                !point.is_identity() && signed.signature.as_bytes().starts_with(encoding.as_bytes())
+            chunk.iter().zip(expected).zip(encodings).map(|((signed, expected), encoding)| {
+                let Some(point) = expected else { return false };
+                // The point is in the subgroup of prime order, in which only the neutral element has low order.
+                let has_low_order = point.is_identity();
+                let is_r = signed.signature.as_bytes().starts_with(encoding.as_bytes());
+                is_r && !has_low_order
             })
         });
         validity.position(|is_valid| !is_valid)
@@ -79,8 +84,8 @@ impl BulkVerifier {
             .chain_update(&signed.message);
         let k = Scalar::from_bytes_mod_order_wide(&hash.finalize().into());
         let key_factor = match sign {
-            KeySign::Positive => -k,
-            KeySign::Negative => k,
+            PointSign::Positive => -k,
+            PointSign::Negative => k,
         };
         Some(self.base_point.times(&s) + key.multiples.times(&key_factor))
     }
@@ -99,18 +104,18 @@ impl<'a> KeyTable<'a> {
         Self {
             identity,
             multiples: Multiples::of(
-                identity.ed25519(KeySign::Positive).to_edwards(),
+                identity.ed25519(PointSign::Positive).to_edwards(),
                 IDENTITY_KEY_BITS,
             ),
-            positive: identity.ed25519(KeySign::Positive).to_bytes(),
-            negative: identity.ed25519(KeySign::Negative).to_bytes(),
+            positive: identity.ed25519(PointSign::Positive).to_bytes(),
+            negative: identity.ed25519(PointSign::Negative).to_bytes(),
         }
     }
 
-    fn encoding(&self, sign: KeySign) -> &[u8; 32] {
+    fn encoding(&self, sign: PointSign) -> &[u8; 32] {
         match sign {
-            KeySign::Positive => &self.positive,
-            KeySign::Negative => &self.negative,
+            PointSign::Positive => &self.positive,
+            PointSign::Negative => &self.negative,
         }
     }
 }

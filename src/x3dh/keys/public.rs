@@ -103,7 +103,7 @@ impl IdentityKind {
 
 /// Whether a signature is for the Edwards point of an identity key, or for its negative.
 #[derive(Clone, Copy)]
-pub(super) enum KeySign {
+pub(super) enum PointSign {
     Positive,
     Negative,
 }
@@ -176,20 +176,20 @@ impl IdentityPublic {
     ///
     /// A Curve25519 key stands for two Edwards points. libsignal stores which one it has used in bit 511, which is
     /// unused in Ed25519. Other XEdDSA signatures have 0 there, because they are made with the positive one.
-    pub(super) fn split_sign(&self, signature: &Signature) -> (KeySign, Signature) {
+    pub(super) fn split_sign(&self, signature: &Signature) -> (PointSign, Signature) {
         const SIGN_BIT: u8 = 0x80;
         let mut bytes = signature.0;
         if self.kind == IdentityKind::Ed25519 || bytes[63] & SIGN_BIT == 0 {
-            return (KeySign::Positive, *signature);
+            return (PointSign::Positive, *signature);
         }
         bytes[63] ^= SIGN_BIT;
-        (KeySign::Negative, Signature(bytes))
+        (PointSign::Negative, Signature(bytes))
     }
 
-    pub(super) fn ed25519(&self, sign: KeySign) -> VerifyingKey {
+    pub(super) fn ed25519(&self, sign: PointSign) -> VerifyingKey {
         match sign {
-            KeySign::Positive => self.verifying,
-            KeySign::Negative => VerifyingKey::from(-self.verifying.to_edwards()),
+            PointSign::Positive => self.verifying,
+            PointSign::Negative => VerifyingKey::from(-self.verifying.to_edwards()),
         }
     }
 

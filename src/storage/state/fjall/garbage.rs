@@ -5,17 +5,21 @@
 //! them. The count only chooses the files. Each entry is looked up again before it is dropped, so writes may go on
 //! meanwhile, and nothing about a collection has to survive a crash.
 //!
-//! It works in short steps, which alternate with compactions, and needs the space of one more file.
+//! It works in short steps, which alternate with compactions. It needs the space of one more file, unless a snapshot keeps
+//! the files that it deletes. A full disk would stop the node, so it waits when space is short.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-use super::records::{MANIFEST_KEY, Records};
-use super::value_log::{Scan, ValueFile};
+use super::store::{FILE_LIST_KEY, Store};
+use super::value_log::{FILE_BYTES, Scan, ValueFile};
+use crate::disk::DiskSpace;
 use crate::state::EngineError;
 
 /// A file with this share of garbage is rewritten. It is below a half, which is what a split leaves in every file.
 const GARBAGE_PERCENT: u64 = 40;
+/// While deleting frees nothing, a collection leaves this share of the disk free.
+const RESERVED_PERCENT: u64 = 25;
 /// Pointers that one step counts. Tests take more steps.
 const STEP_KEYS: usize = if cfg!(test) { 16 } else { 16_384 };
 /// Bytes of entries that one step relocates.
@@ -37,31 +41,43 @@ pub(super) struct Rewrite {
     /// The files that wait, with the worst one last.
     files: Vec<Arc<ValueFile>>,
     current: Option<Scan>,
+    /// It is alive for as long as a snapshot keeps it.
+    last_deleted: Weak<ValueFile>,
 }
 
 impl Collection {
     /// None if the value log is empty.
-    pub(super) fn begin(records: &Records) -> Option<Self> {
-        let files = records.values.files();
+    pub(super) fn begin(store: &Store) -> Option<Self> {
+        let files = store.values.files();
         let garbage: BTreeMap<_, _> =
             files.iter().map(|file| (file.number, file.length())).collect();
         (!garbage.is_empty()).then(|| Self::Counting(Count { next_key: Vec::new(), garbage }))
     }
 
+    /// Whether the next step may be taken on a disk with so much `space`.
+    pub(super) fn has_room(&self, space: DiskSpace) -> bool {
+        let Self::Rewriting(Rewrite { files, current: None, last_deleted }) = self else {
+            return true;
+        };
+        let is_freeing = last_deleted.strong_count() == 0;
+        let reserved = if is_freeing { 0 } else { space.total / 100 * RESERVED_PERCENT };
+        files.is_empty() || space.free >= reserved + 2 * u64::from(FILE_BYTES)
+    }
+
     /// Takes the next step, and returns what remains to be done.
-    pub(super) fn step(self, records: &Records) -> Result<Option<Self>, EngineError> {
+    pub(super) fn step(self, store: &Store) -> Result<Option<Self>, EngineError> {
         match self {
-            Self::Counting(count) => count.step(records).map(Some),
-            Self::Rewriting(rewrite) => Ok(rewrite.step(records)?.map(Self::Rewriting)),
+            Self::Counting(count) => count.step(store).map(Some),
+            Self::Rewriting(rewrite) => Ok(rewrite.step(store)?.map(Self::Rewriting)),
         }
     }
 }
 
 impl Count {
-    fn step(mut self, records: &Records) -> Result<Collection, EngineError> {
-        let pointers = records.pointers(&self.next_key, MANIFEST_KEY, STEP_KEYS)?;
+    fn step(mut self, store: &Store) -> Result<Collection, EngineError> {
+        let pointers = store.pointers(&self.next_key, FILE_LIST_KEY, STEP_KEYS)?;
         let Some((last_key, _)) = pointers.last() else {
-            return Ok(Collection::Rewriting(self.choose_files(records)));
+            return Ok(Collection::Rewriting(self.choose_files(store)));
         };
         self.next_key = [last_key, &[0][..]].concat();
         for pointer in pointers.iter().filter_map(|(_, pointer)| *pointer) {
@@ -72,9 +88,9 @@ impl Count {
         Ok(Collection::Counting(self))
     }
 
-    fn choose_files(&self, records: &Records) -> Rewrite {
+    fn choose_files(&self, store: &Store) -> Rewrite {
         let mut chosen = Vec::new();
-        for file in records.values.files().iter() {
+        for file in store.values.files().iter() {
             let garbage = self.garbage.get(&file.number).copied().unwrap_or(0);
             let percent = u64::from(garbage) * 100 / u64::from(file.length().max(1));
             if percent >= GARBAGE_PERCENT {
@@ -82,17 +98,18 @@ impl Count {
             }
         }
         chosen.sort_by_key(|(percent, _)| *percent);
-        Rewrite { files: chosen.into_iter().map(|(_, file)| file).collect(), current: None }
+        let files = chosen.into_iter().map(|(_, file)| file).collect();
+        Rewrite { files, current: None, last_deleted: Weak::new() }
     }
 }
 
 impl Rewrite {
-    fn step(mut self, records: &Records) -> Result<Option<Self>, EngineError> {
+    fn step(mut self, store: &Store) -> Result<Option<Self>, EngineError> {
         let mut scan = match self.current.take() {
             Some(scan) => scan,
             None => {
                 let Some(file) = self.files.pop() else { return Ok(None) };
-                records.close_file(&file)?;
+                store.seal_file(&file)?;
                 file.scan()?
             }
         };
@@ -105,9 +122,10 @@ impl Rewrite {
             entries.push(entry);
         }
         if entries.is_empty() {
-            records.delete_file(&scan.file)?;
+            store.delete_file(&scan.file)?;
+            self.last_deleted = Arc::downgrade(&scan.file);
         } else {
-            records.relocate(&entries)?;
+            store.relocate(&entries)?;
             self.current = Some(scan);
         }
         Ok(Some(self))

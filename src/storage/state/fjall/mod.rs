@@ -2,7 +2,7 @@
 //!
 //! Our log already has every write, and fjall replays a damaged journal to a wrong state without an error. Without the
 //! journal, a keyspace consists of immutable tables, a manifest that lists them, and a log of the large values
-//! (`records`). `lsm-tree` verifies each block of a table when it reads it, `files` verifies the manifest, and
+//! (`store`). `lsm-tree` verifies each block of a table when it reads it, `files` verifies the manifest, and
 //! `value_log` each value. So a keyspace has exactly the content of one of its flushes, or a read fails with
 //! [`EngineError::Damaged`] (ADR 24).
 //!
@@ -11,7 +11,7 @@
 
 mod files;
 mod garbage;
-mod records;
+mod store;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -79,8 +79,6 @@ impl Engine for Fjall {
     fn open(&self, id: KeyspaceId) -> Result<Arc<dyn Keyspace>, EngineError> {
         let dir = self.dir.join(id.to_string());
         let tree = Arc::new(Tree::open(&dir, self.resources.clone())?);
-        // The last process may have been killed before it synced the rename of a manifest.
-        sync_dir(&dir)?;
         sync_dir(&self.dir)?;
         Ok(tree)
     }

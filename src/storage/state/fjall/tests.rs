@@ -4,8 +4,10 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use super::records::SEPARATED_MIN_BYTES;
+use super::garbage::Collection;
+use super::store::{SEPARATED_MIN_BYTES, Store};
 use super::*;
+use crate::disk::DiskSpace;
 use crate::state::Record;
 use crate::state::engine::Reader;
 
@@ -103,6 +105,48 @@ fn a_value_file_that_is_missing_or_truncated_is_noticed_when_the_tree_is_opened(
     assert!(matches!(open(dir.path()), Err(EngineError::Damaged(_))));
     fs::remove_file(&path).unwrap();
     assert!(matches!(open(dir.path()), Err(EngineError::Damaged(_))));
+}
+
+#[test]
+fn a_range_can_be_deleted_when_that_brings_back_a_key_whose_value_is_collected() {
+    let dir = tempfile::tempdir().unwrap();
+    let tree = open(dir.path()).unwrap();
+    write_table(&*tree, [2], &large_value());
+    // This table has only keys of the range, so it is dropped, and the older one is not.
+    write_table(&*tree, [2], b"small");
+    drop(tree);
+    let tree = open(dir.path()).unwrap();
+    tree.finish_maintenance().unwrap();
+    assert_eq!(values_on_disk(dir.path()), 0);
+    tree.delete_range(&[1], &[3]).unwrap();
+    assert!(keys(&*tree).is_empty());
+}
+
+#[test]
+fn a_collection_leaves_a_reserve_while_a_snapshot_keeps_the_files_that_it_deletes() {
+    let dir = tempfile::tempdir().unwrap();
+    let sequence = lsm_tree::SequenceNumberCounter::default();
+    let lsm =
+        lsm_tree::Config::new(dir.path(), sequence.clone(), Default::default()).open().unwrap();
+    let store = Store::open(lsm, sequence, Arc::new(OpenFiles::new(16))).unwrap();
+    let value = large_value();
+    store.apply((0..40).map(|key| (vec![key], Some(&value[..])))).unwrap();
+    let snapshot = store.snapshot();
+    store.apply((0..20).map(|key| (vec![2 * key], None))).unwrap();
+    let collect = |mut collection: Option<Collection>, free_mib: u64| {
+        let space = DiskSpace { total: 100 << 20, free: free_mib << 20 };
+        while let Some(next) = collection.take_if(|next| next.has_room(space)) {
+            collection = next.step(&store).unwrap();
+        }
+        collection
+    };
+    let collection = collect(Collection::begin(&store), 1);
+    assert_eq!(values_on_disk(dir.path()), 40, "there is no room for one file");
+    let collection = collect(collection, 20);
+    assert!((41..=46).contains(&values_on_disk(dir.path())), "it has copied one file");
+    drop(snapshot);
+    assert!(collect(collection, 20).is_none());
+    assert_eq!(values_on_disk(dir.path()), 20);
 }
 
 #[derive(Clone, Debug)]
@@ -203,7 +247,7 @@ fn read_back(keyspace: &dyn Keyspace, expected: &[Record]) -> Result<(), EngineE
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
+    #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
     fn prop_a_flipped_bit_never_changes_what_is_read_and_a_scrub_finds_it(

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::files::{self, reading};
 use super::garbage::Collection;
-use super::records::{LATEST, Records};
+use super::store::{LATEST, Store};
 use super::value_log::OpenFiles;
 use crate::disk::DiskSpace;
 use crate::state::engine::{ChangeRef, FileCheck, Keyspace, Reader, delete_each};
@@ -73,7 +73,7 @@ pub(super) struct Tree {
 
 /// The part of a tree that the compactor uses.
 struct Inner {
-    records: Records,
+    store: Store,
     resources: Resources,
     /// Held during a compaction and during a step of a collection.
     maintenance: Mutex<Maintenance>,
@@ -107,7 +107,7 @@ impl Tree {
             .data_block_compression_policy(CompressionPolicy::new(compression));
         let lsm = reading(dir, || config.open())?;
         let inner = Arc::new(Inner {
-            records: Records::open(lsm, sequence, Arc::clone(&resources.open_value_files))?,
+            store: Store::open(lsm, sequence, Arc::clone(&resources.open_value_files))?,
             resources,
             maintenance: Mutex::default(),
             is_queued: AtomicBool::new(false),
@@ -117,7 +117,7 @@ impl Tree {
             background_error: OnceLock::new(),
             disk_bytes: Mutex::new(0),
         });
-        inner.report_size(inner.records.disk_bytes());
+        inner.report_size(inner.store.disk_bytes());
         inner.request_maintenance();
         Ok(Self { inner })
     }
@@ -125,9 +125,9 @@ impl Tree {
     /// Wakes the compactor, and helps it if it has fallen behind.
     fn after_write(&self) -> Result<(), EngineError> {
         let inner = &self.inner;
-        inner.report_size(inner.records.disk_bytes());
+        inner.report_size(inner.store.disk_bytes());
         inner.request_maintenance();
-        while inner.records.lsm.l0_run_count() >= WRITE_STALL_RUNS && inner.compact_once()? {}
+        while inner.store.lsm.l0_run_count() >= WRITE_STALL_RUNS && inner.compact_once()? {}
         Ok(())
     }
 
@@ -145,7 +145,7 @@ impl Drop for Tree {
         *inner.maintenance.lock() = Maintenance { is_closed: true, collection: None };
         inner.report_size(0);
         // A deleted file takes space for as long as it is open.
-        let lsm = &inner.records.lsm;
+        let lsm = &inner.store.lsm;
         for table in lsm.current_version().iter_tables() {
             inner.resources.open_tables.remove_for_table(&(lsm.id(), table.id()).into());
         }
@@ -175,7 +175,7 @@ impl Inner {
 
     /// Runs the most urgent compaction. Returns whether another one may be due.
     fn compact_once(&self) -> Result<bool, EngineError> {
-        let version = || self.records.lsm.current_version().id();
+        let version = || self.store.lsm.current_version().id();
         let before = version();
         let strategy = Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES));
         self.compacting(|lsm| lsm.compact(strategy, LATEST))?;
@@ -189,8 +189,8 @@ impl Inner {
     ) -> Result<(), EngineError> {
         let maintenance = self.maintenance.lock();
         if !maintenance.is_closed {
-            reading(self.records.dir(), || compaction(&self.records.lsm))?;
-            self.report_size(self.records.disk_bytes());
+            reading(self.store.dir(), || compaction(&self.store.lsm))?;
+            self.report_size(self.store.disk_bytes());
         }
         Ok(())
     }
@@ -203,8 +203,13 @@ impl Inner {
         }
         let collection = maintenance.collection.take().or_else(|| self.begin_collection_if_due());
         let Some(collection) = collection else { return Ok(false) };
-        maintenance.collection = collection.step(&self.records)?;
-        self.report_size(self.records.disk_bytes());
+        if !DiskSpace::of(self.store.dir()).is_ok_and(|space| collection.has_room(space)) {
+            // The next write tries again.
+            maintenance.collection = Some(collection);
+            return Ok(false);
+        }
+        maintenance.collection = collection.step(&self.store)?;
+        self.report_size(self.store.disk_bytes());
         Ok(true)
     }
 
@@ -215,24 +220,24 @@ impl Inner {
             return None;
         }
         self.changed_bytes.fetch_sub(changed_bytes, Ordering::Relaxed);
-        Collection::begin(&self.records)
+        Collection::begin(&self.store)
     }
 }
 
 impl Reader for Tree {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
-        self.inner.records.get(key)
+        self.inner.store.get(key)
     }
 
     fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Record>, EngineError> {
-        self.inner.records.range(from, to, limit)
+        self.inner.store.range(from, to, limit)
     }
 }
 
 impl Keyspace for Tree {
     fn apply(&self, changes: &mut dyn Iterator<Item = ChangeRef<'_>>) -> Result<(), EngineError> {
         let mut changed_bytes = 0;
-        self.inner.records.apply(changes.inspect(|(_, value)| {
+        self.inner.store.apply(changes.inspect(|(_, value)| {
             changed_bytes += value.map_or(DELETED_BYTES, |value| value.len() as u64);
         }))?;
         self.inner.changed_bytes.fetch_add(changed_bytes, Ordering::Relaxed);
@@ -241,7 +246,7 @@ impl Keyspace for Tree {
 
     /// Reads no value. A record that has come back after [`delete_range`](Self::delete_range) may have none any more.
     fn keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>, EngineError> {
-        let pointers = self.inner.records.pointers(from, to, limit)?;
+        let pointers = self.inner.store.pointers(from, to, limit)?;
         Ok(pointers.into_iter().map(|(key, _)| key.to_vec()).collect())
     }
 
@@ -251,7 +256,7 @@ impl Keyspace for Tree {
         self.inner.compacting(|lsm| {
             lsm.drop_range(from..to)?;
             // Otherwise the files would stay until the next flush.
-            lsm.get_version_history_lock().maintenance(self.inner.records.dir(), LATEST)
+            lsm.get_version_history_lock().maintenance(self.inner.store.dir(), LATEST)
         })?;
         delete_each(self, from, to)
     }
@@ -259,25 +264,25 @@ impl Keyspace for Tree {
     /// In a large tree, nearly all keys of a range are in tables of their own, which `delete_range` has dropped. In a
     /// small one, most share a table with other keys. Their values are collected in the background.
     fn compact(&self) -> Result<(), EngineError> {
-        let records = &self.inner.records;
+        let store = &self.inner.store;
         self.inner.is_collection_requested.store(true, Ordering::Release);
         // The memtable has the tombstones.
         self.checkpoint()?;
         // The new tables are written before the old ones go, and a full disk would stop the node.
-        let free = DiskSpace::of(records.dir()).map_or(0, |space| space.free);
-        if records.lsm.disk_space() > COMPACTED_MAX_BYTES || free < 2 * COMPACTED_MAX_BYTES {
+        let free = DiskSpace::of(store.dir()).map_or(0, |space| space.free);
+        if store.lsm.disk_space() > COMPACTED_MAX_BYTES || free < 2 * COMPACTED_MAX_BYTES {
             return Ok(());
         }
         self.inner.compacting(|lsm| lsm.major_compact(TABLE_BYTES, LATEST))
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {
-        self.inner.records.flush()?;
+        self.inner.store.flush()?;
         self.after_write()
     }
 
     fn snapshot(&self) -> Option<Box<dyn Reader>> {
-        Some(self.inner.records.snapshot())
+        Some(self.inner.store.snapshot())
     }
 
     fn background_error(&self) -> Option<EngineError> {
@@ -285,19 +290,19 @@ impl Keyspace for Tree {
     }
 
     fn file_checks(self: Arc<Self>) -> Vec<FileCheck> {
-        let records = &self.inner.records;
+        let store = &self.inner.store;
         let mut checks: Vec<FileCheck> = Vec::new();
         // The handles keep compactions and collections from deleting the files.
-        for table in records.lsm.current_version().iter_tables().cloned() {
+        for table in store.lsm.current_version().iter_tables().cloned() {
             checks.push(Box::new(move || files::verify(&table.path, table.checksum().into_u128())));
         }
-        for file in records.values.files().iter().cloned() {
+        for file in store.values.files().iter().cloned() {
             checks.push(Box::new(move || file.verify()));
         }
         checks.push(Box::new(move || {
-            let records = &self.inner.records;
-            let _no_new_manifest = records.lsm.get_version_history_lock();
-            files::verify_manifest(records.dir())
+            let store = &self.inner.store;
+            let _no_new_manifest = store.lsm.get_version_history_lock();
+            files::verify_manifest(store.dir())
         }));
         checks
     }

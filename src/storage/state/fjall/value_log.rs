@@ -4,8 +4,8 @@
 //! value`, little-endian. The checksum is the XXH3 of the rest of the entry. The key lets the garbage collector ask the
 //! tree whether the entry is still in use.
 //!
-//! The tree stores a [manifest](Appender::sync) with the length of each file. Opening the log drops whatever a crash
-//! has left beyond these lengths. It then appends to a new file, so a [`Pointer`] never means two entries.
+//! The tree stores a [list of the files](Appender::sync) with their lengths. Opening the log drops whatever a crash has
+//! left beyond that. It then appends to a new file, so a file only ever grows, and an old copy of one is too short.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::RwLock;
 use quick_cache::sync::Cache;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -24,7 +24,7 @@ use crate::state::EngineError;
 
 const DIRECTORY: &str = "values";
 /// Length at which a file gets no more entries. Tests fill smaller ones.
-const FILE_BYTES: u32 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
+pub(super) const FILE_BYTES: u32 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// Size of one read or write of many entries.
 const BUFFER_BYTES: usize = 256 << 10;
 /// So many bytes are written between two syncs, because a larger sync would delay those of the write-ahead log.
@@ -67,17 +67,20 @@ pub(super) struct ValueFile {
 }
 
 impl ValueLog {
-    /// Opens the files in `manifest`, and deletes all others: a crash has left them behind.
+    /// Opens the files in `file_list`, and deletes all others: a crash has left them behind.
     pub(super) fn open(
         tree_dir: &Path,
-        manifest: &[u8],
+        file_list: &[u8],
         open_files: Arc<OpenFiles>,
     ) -> Result<(Arc<Self>, Appender), EngineError> {
         let dir = tree_dir.join(DIRECTORY);
         fs::create_dir_all(&dir).map_err(EngineError::io(&dir))?;
+        // The last process may have been killed before it synced the rename of a manifest. The one before it may need
+        // files that are deleted here.
+        sync_dir(tree_dir)?;
         let log =
             Arc::new(Self { dir, open_files, files: RwLock::new(ValueFiles(Arc::default())) });
-        let (numbers, _) = manifest.as_chunks::<4>();
+        let (numbers, _) = file_list.as_chunks::<4>();
         for &[number, length] in numbers.as_chunks().0 {
             let file = log.add(u32::from_le_bytes(number), u32::from_le_bytes(length));
             file.trim()?;
@@ -101,9 +104,28 @@ impl ValueLog {
         Ok((log, appender))
     }
 
-    /// The current files. Take them before reading a pointer from the tree: no file is removed while they are held.
-    pub(super) fn files(&self) -> RwLockReadGuard<'_, ValueFiles> {
-        self.files.read()
+    pub(super) fn files(&self) -> ValueFiles {
+        self.files.read().clone()
+    }
+
+    /// Calls `read`, which reads pointers from the tree and then their values, with the current files.
+    ///
+    /// No file disappears meanwhile. But a pointer may lead to one that was added since, and then this tries again.
+    pub(super) fn read<T>(
+        &self,
+        read: impl Fn(&ValueFiles) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        loop {
+            let files = self.files();
+            let result = read(&files);
+            if result.is_ok() || Arc::ptr_eq(&files.0, &self.files().0) {
+                return result;
+            }
+        }
+    }
+
+    fn path(&self, number: u32) -> PathBuf {
+        self.dir.join(number.to_string())
     }
 
     fn add(&self, number: u32, length: u32) -> Arc<ValueFile> {
@@ -111,7 +133,7 @@ impl ValueLog {
         let file = Arc::new(ValueFile {
             number,
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
-            path: self.dir.join(number.to_string()),
+            path: self.path(number),
             length: AtomicU32::new(length),
             is_obsolete: AtomicBool::new(false),
             open_files: Arc::clone(&self.open_files),
@@ -152,7 +174,7 @@ impl ValueFile {
         let mut bytes = vec![0; pointer.length as usize];
         let read = file.read_exact_at(&mut bytes, pointer.offset.into());
         read.map_err(|error| read_error(&self.path, error))?;
-        let entry = Entry::verify(pointer, bytes).filter(|entry| entry.key() == key);
+        let entry = Entry::decode(pointer, bytes).filter(|entry| entry.key() == key);
         entry.map(Entry::into_value).ok_or_else(|| self.mismatch())
     }
 
@@ -170,12 +192,12 @@ impl ValueFile {
         Ok(scan.end.into())
     }
 
-    /// Deletes the file when the last snapshot that has it is dropped. No durable manifest may list it any more.
+    /// Deletes the file when the last snapshot that has it is dropped. No durable file list may list it any more.
     pub(super) fn mark_obsolete(&self) {
         self.is_obsolete.store(true, Ordering::Release);
     }
 
-    /// Cuts off what a crash has left beyond the length in the manifest.
+    /// Cuts off what a crash has left beyond the length in the file list.
     fn trim(&self) -> Result<(), EngineError> {
         let metadata = fs::metadata(&self.path).map_err(|error| read_error(&self.path, error))?;
         let length = u64::from(self.length());
@@ -212,7 +234,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    fn verify(pointer: Pointer, bytes: Vec<u8>) -> Option<Self> {
+    fn decode(pointer: Pointer, bytes: Vec<u8>) -> Option<Self> {
         let (checksum, rest) = bytes.split_first_chunk()?;
         if u64::from_le_bytes(*checksum) != xxh3_64(rest) {
             return None;
@@ -263,7 +285,7 @@ impl Scan {
         self.reader.read_exact(&mut bytes[HEADER_BYTES..]).map_err(failed)?;
         let pointer = Pointer { file: self.file.number, offset: self.offset, length };
         self.offset += length;
-        Entry::verify(pointer, bytes).map(Some).ok_or_else(|| self.file.mismatch())
+        Entry::decode(pointer, bytes).map(Some).ok_or_else(|| self.file.mismatch())
     }
 }
 
@@ -277,7 +299,7 @@ pub(super) struct Appender {
     head: Option<Head>,
     /// Entries for the end of the head that are not written yet.
     buffer: Vec<u8>,
-    /// Whether the manifest has changed since the last [`sync`](Self::sync).
+    /// Whether the file list has changed since the last [`sync`](Self::sync).
     is_changed: bool,
     failure: Option<EngineError>,
 }
@@ -291,6 +313,28 @@ struct Head {
     unsynced_bytes: usize,
 }
 
+impl Head {
+    /// Writes and empties `buffer`.
+    fn write(&mut self, buffer: &mut Vec<u8>) -> Result<(), EngineError> {
+        self.writer.write_all(buffer).map_err(EngineError::io(&self.file.path))?;
+        self.file.length.store(self.end, Ordering::Release);
+        self.unsynced_bytes += buffer.len();
+        buffer.clear();
+        if self.unsynced_bytes >= SYNC_BYTES {
+            self.sync()?;
+        }
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), EngineError> {
+        if self.unsynced_bytes > 0 {
+            self.writer.sync_data().map_err(EngineError::io(&self.file.path))?;
+            self.unsynced_bytes = 0;
+        }
+        Ok(())
+    }
+}
+
 impl Appender {
     /// Appends an entry. It can be read after the next [`write`](Self::write).
     pub(super) fn append(&mut self, key: &[u8], value: &[u8]) -> Result<Pointer, EngineError> {
@@ -298,7 +342,7 @@ impl Appender {
             self.write()?;
         }
         if self.head.as_ref().is_some_and(|head| head.end >= FILE_BYTES) {
-            self.close_head()?;
+            self.seal_head()?;
         }
         let mut head = match self.head.take() {
             Some(head) => head,
@@ -323,13 +367,15 @@ impl Appender {
 
     /// Writes the buffered entries, and syncs now and then.
     pub(super) fn write(&mut self) -> Result<(), EngineError> {
-        self.write_and_sync(SYNC_BYTES)
+        self.unless_failed(|Self { head, buffer, .. }| {
+            head.as_mut().map_or(Ok(()), |head| head.write(buffer))
+        })
     }
 
-    /// Makes all entries durable. Returns the manifest if it has changed: the number and the length of each file, as
+    /// Makes all entries durable. Returns the file list if it has changed: the number and the length of each file, as
     /// little-endian `u32`.
     pub(super) fn sync(&mut self) -> Result<Option<Vec<u8>>, EngineError> {
-        self.write_and_sync(1)?;
+        self.sync_head()?;
         if !std::mem::take(&mut self.is_changed) {
             return Ok(None);
         }
@@ -339,47 +385,37 @@ impl Appender {
     }
 
     /// Makes sure that `file` gets no more entries.
-    pub(super) fn close(&mut self, file: &ValueFile) -> Result<(), EngineError> {
+    pub(super) fn seal(&mut self, file: &ValueFile) -> Result<(), EngineError> {
         if self.head.as_ref().is_some_and(|head| head.file.number == file.number) {
-            self.close_head()?;
+            self.seal_head()?;
         }
         Ok(())
     }
 
-    /// Takes a closed `file` out of the log and of the next manifest.
+    /// Takes a sealed `file` out of the log and of the next file list.
     pub(super) fn remove(&mut self, file: &ValueFile) {
         Arc::make_mut(&mut self.log.files.write().0).remove(&file.number);
         self.is_changed = true;
     }
 
-    fn close_head(&mut self) -> Result<(), EngineError> {
-        self.write_and_sync(1)?;
+    fn seal_head(&mut self) -> Result<(), EngineError> {
+        self.sync_head()?;
         self.head = None;
         Ok(())
     }
 
     fn create_file(&mut self) -> Result<Head, EngineError> {
+        let path = self.log.path(self.next_number);
+        let writer = File::create_new(&path).map_err(EngineError::io(&path))?;
+        sync_dir(&self.log.dir)?;
         let file = self.log.add(self.next_number, 0);
         self.next_number += 1;
-        let writer = File::create_new(&file.path).map_err(EngineError::io(&file.path))?;
-        sync_dir(&self.log.dir)?;
         Ok(Head { file, writer, end: 0, unsynced_bytes: 0 })
     }
 
-    /// Writes the buffer, and syncs if at least `sync_bytes` are not durable then.
-    fn write_and_sync(&mut self, sync_bytes: usize) -> Result<(), EngineError> {
-        self.unless_failed(|Self { head, buffer, .. }| {
-            let Some(head) = head else { return Ok(()) };
-            head.writer.write_all(buffer).map_err(EngineError::io(&head.file.path))?;
-            head.file.length.store(head.end, Ordering::Release);
-            head.unsynced_bytes += buffer.len();
-            buffer.clear();
-            if head.unsynced_bytes >= sync_bytes {
-                head.writer.sync_data().map_err(EngineError::io(&head.file.path))?;
-                head.unsynced_bytes = 0;
-            }
-            Ok(())
-        })
+    fn sync_head(&mut self) -> Result<(), EngineError> {
+        self.write()?;
+        self.unless_failed(|Self { head, .. }| head.as_mut().map_or(Ok(()), Head::sync))
     }
 
     fn unless_failed<T>(

@@ -23,8 +23,8 @@ use crate::state::{EngineError, Record};
 pub(super) const SEPARATED_MIN_BYTES: usize = 512;
 /// Size at which the tree's memtable is written to a table.
 const MEMTABLE_BYTES: u64 = 16 << 20;
-/// The key of the value log's manifest. It is above all keys of callers.
-pub(super) const MANIFEST_KEY: &[u8] = &[u8::MAX];
+/// The key of the list of value files. It is above all keys of callers.
+pub(super) const FILE_LIST_KEY: &[u8] = &[u8::MAX];
 /// Reads at this sequence number see every write, and compactions keep only what such reads see. A snapshot needs no
 /// older values in new tables, because it keeps the tables that existed when it was taken.
 pub(super) const LATEST: SeqNo = SeqNo::MAX;
@@ -69,7 +69,7 @@ impl<'a> Stored<'a> {
     }
 }
 
-pub(super) struct Records {
+pub(super) struct Store {
     pub(super) lsm: AnyTree,
     pub(super) values: Arc<ValueLog>,
     /// Held for a whole batch, so that no table and no snapshot has only a part of one.
@@ -81,7 +81,7 @@ struct Writer {
     appender: Appender,
 }
 
-impl Records {
+impl Store {
     /// Opens the value log of `lsm`, which takes its sequence numbers from `sequence`.
     pub(super) fn open(
         lsm: AnyTree,
@@ -90,9 +90,9 @@ impl Records {
     ) -> Result<Self, EngineError> {
         let dir = &lsm.tree_config().path;
         sequence.set(lsm.get_highest_seqno().map_or(0, |highest| highest + 1));
-        let manifest = reading(dir, || lsm.get(MANIFEST_KEY, LATEST))?;
-        let manifest = manifest.as_deref().unwrap_or_default();
-        let (values, appender) = ValueLog::open(dir, manifest, open_files)?;
+        let file_list = reading(dir, || lsm.get(FILE_LIST_KEY, LATEST))?;
+        let file_list = file_list.as_deref().unwrap_or_default();
+        let (values, appender) = ValueLog::open(dir, file_list, open_files)?;
         Ok(Self { lsm, values, writer: Mutex::new(Writer { sequence, appender }) })
     }
 
@@ -148,8 +148,8 @@ impl Records {
     }
 
     fn flush_locked(&self, writer: &mut Writer) -> Result<(), EngineError> {
-        if let Some(manifest) = writer.appender.sync()? {
-            self.lsm.insert(MANIFEST_KEY, manifest, writer.sequence.next());
+        if let Some(file_list) = writer.appender.sync()? {
+            self.lsm.insert(FILE_LIST_KEY, file_list, writer.sequence.next());
         }
         self.lsm.rotate_memtable();
         match self.lsm.flush(&self.lsm.get_flush_lock(), LATEST) {
@@ -185,13 +185,13 @@ impl Records {
     }
 
     /// Makes sure that `file` gets no more entries.
-    pub(super) fn close_file(&self, file: &ValueFile) -> Result<(), EngineError> {
-        self.writer.lock().appender.close(file)
+    pub(super) fn seal_file(&self, file: &ValueFile) -> Result<(), EngineError> {
+        self.writer.lock().appender.seal(file)
     }
 
     /// Copies those of the `entries` that are in use to the end of the value log.
     pub(super) fn relocate(&self, entries: &[Entry]) -> Result<(), EngineError> {
-        // The first pass reads the disk without blocking writers. The second one counts, and finds its blocks cached.
+        // The first pass reads the disk without blocking writers. The second one decides, and finds its blocks cached.
         let candidates = self.in_use(entries)?;
         let mut writer = self.writer.lock();
         let entries = self.in_use(candidates)?.into_iter();
@@ -213,7 +213,7 @@ impl Records {
         Ok(in_use)
     }
 
-    /// Deletes a closed `file` whose entries have all been [relocated](Self::relocate).
+    /// Deletes a sealed `file` whose entries have all been [relocated](Self::relocate).
     pub(super) fn delete_file(&self, file: &ValueFile) -> Result<(), EngineError> {
         let mut writer = self.writer.lock();
         writer.appender.remove(file);
@@ -227,7 +227,7 @@ impl Records {
         let writer = self.writer.lock();
         let sequence = writer.sequence.get();
         let version = self.lsm.get_version_history_lock().latest_version();
-        let value_files = self.values.files().clone();
+        let value_files = self.values.files();
         let dir = self.dir().to_owned();
         Box::new(Snapshot(move |from: &[u8], to: &[u8], limit| {
             let stored = reading(&dir, || {
@@ -241,16 +241,17 @@ impl Records {
     }
 }
 
-impl Reader for Records {
+impl Reader for Store {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
-        let value_files = self.values.files();
-        let stored = reading(self.dir(), || self.lsm.get(key, LATEST))?;
-        stored.map(|stored| load(self.dir(), &value_files, key, &stored)).transpose()
+        self.values.read(|value_files| {
+            let stored = reading(self.dir(), || self.lsm.get(key, LATEST))?;
+            stored.map(|stored| load(self.dir(), value_files, key, &stored)).transpose()
+        })
     }
 
     fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Record>, EngineError> {
-        let value_files = self.values.files();
-        load_all(self.dir(), &value_files, self.stored_in(from, to, limit)?)
+        self.values
+            .read(|value_files| load_all(self.dir(), value_files, self.stored_in(from, to, limit)?))
     }
 }
 
