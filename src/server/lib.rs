@@ -75,6 +75,7 @@
 //! | `routes` | the table of operations, and the checks on the way to a handler |
 //! | `server` | starts and stops all of that |
 //! | `dry_run` | checks a configuration without starting a node |
+//! | [`standalone`] | the checks of a request without a cluster, which the benchmark puts in front of other stores |
 //! | [`witness`] | a server of its own, which others run to cosign the transparency log |
 //! | `fuzzing` | opens parsers to the fuzz targets; only with the feature of that name |
 
@@ -96,6 +97,7 @@ mod keys;
 mod limits;
 mod routes;
 mod server;
+pub mod standalone;
 mod telemetry;
 pub mod tls;
 pub mod witness;

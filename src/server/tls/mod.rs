@@ -53,6 +53,11 @@ pub(crate) fn client(path: &Path) -> Result<ClientConfig, LoadError> {
     Ok(config.with_root_certificates(roots).with_no_client_auth())
 }
 
+/// The configuration of a listener for clients, with TLS 1.3 only and without reloads.
+pub fn listener(files: &CertificateFiles) -> Result<ServerConfig, LoadError> {
+    files::server(files, false).map(|loaded| loaded.value)
+}
+
 /// The certificates that a node has loaded.
 pub(crate) struct Certificates {
     pub(crate) public: Option<Arc<Current<ServerConfig>>>,

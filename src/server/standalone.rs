@@ -1,0 +1,111 @@
+//! What a node does with a request, without a cluster behind it: TLS, tokens, signatures, the checks of keys, and JSON.
+//!
+//! The benchmark puts this in front of other stores, so that they do the same work as a node, with the same code. It has
+//! no rate limits, and does not decide what a caller may do.
+
+use std::time::Duration;
+
+use axum::{
+    http::{header::AUTHORIZATION, request::Parts},
+    response::{IntoResponse as _, Response},
+};
+use oncekey_api::{Code, Problem, bundle, device};
+use oncekey_raft::environment::Clock;
+use oncekey_state_machine::command::Credentials;
+use oncekey_types::{DeviceId, UserId, key::IdentityKey, limits};
+use oncekey_x3dh::{Address, keys::AuthenticationPublic};
+
+use crate::{
+    auth::{
+        KeysError,
+        signature::{Expected, SignedRequest, check_body, wrong_key},
+        tokens::TokenVerifier,
+    },
+    config::auth,
+    http::{
+        bundle_json,
+        extract::{parse_json, single_header},
+        reply::{Rejection, internal, json_response},
+    },
+    keys::check,
+    limits::rate_limit::{Budgets, RateLimit},
+};
+
+/// Verifies tokens, and caches the verified ones.
+pub struct Tokens(TokenVerifier);
+
+impl Tokens {
+    pub async fn start(settings: &auth::Tokens) -> Result<Self, KeysError> {
+        let unlimited = RateLimit::every("caller", "the caller has", Duration::ZERO, 1);
+        let budgets = Budgets::new(unlimited, limits::CALLERS_REMEMBERED_MAX);
+        TokenVerifier::start(settings, Clock::system(), budgets.into()).await.map(Self)
+    }
+
+    /// The user whose token the request has.
+    pub async fn user(&self, head: &Parts) -> Result<UserId, Problem> {
+        let missing = || Problem::new(Code::TokenMissing, "the request has no token of a user");
+        let value = single_header(head, AUTHORIZATION.as_str())?;
+        let token = value.and_then(|value| value.strip_prefix("Bearer ")).ok_or_else(missing)?;
+        let bearer = self.0.verify(token).await?;
+        bearer.identity.user.clone().ok_or_else(missing)
+    }
+}
+
+/// A registered device, with the keys that verify its uploads.
+pub struct Registrant {
+    address: Address,
+    identity_key: IdentityKey,
+    authentication_key: AuthenticationPublic,
+}
+
+impl Registrant {
+    /// Checks the signature and the keys of a first registration, and returns the device with the parsed body.
+    pub fn register(
+        user: &UserId,
+        device: DeviceId,
+        head: &Parts,
+        body: &[u8],
+    ) -> Result<(Self, device::Register), Problem> {
+        let parsed: device::Register = parse_json(body)?;
+        let registrant = Self {
+            address: Address::new(user, device),
+            identity_key: parsed.identity_key.clone(),
+            authentication_key: check::authentication_key(&parsed.authentication_key)?,
+        };
+        registrant.authenticate(head, body)?;
+        let now = Clock::system().now().to_seconds();
+        check::register(user.clone(), device, [0; 32], parsed.clone(), Credentials::OPERATOR, now)?;
+        Ok((registrant, parsed))
+    }
+
+    /// Checks the signature and the keys of an upload of one-time prekeys, and returns the parsed body.
+    pub fn upload(&self, head: &Parts, body: &[u8]) -> Result<device::AddOneTimePreKeys, Problem> {
+        self.authenticate(head, body)?;
+        let parsed: device::AddOneTimePreKeys = parse_json(body)?;
+        let owner = check::Owner::new(self.address.clone(), self.identity_key.clone(), true);
+        let now = Clock::system().now().to_seconds();
+        let checked = check::upload(&owner, parsed.kind, parsed.one_time_prekeys, None, now)?;
+        Ok(device::AddOneTimePreKeys { one_time_prekeys: checked.one_time, ..parsed })
+    }
+
+    fn authenticate(&self, head: &Parts, body: &[u8]) -> Result<(), Problem> {
+        let expected = Expected { now: Clock::system().now(), check_host: &|_| Ok(()) };
+        let signed = SignedRequest::read(head, expected)?;
+        if !signed.verify(&self.authentication_key) {
+            return Err(wrong_key());
+        }
+        check_body(&signed.digest, body)
+    }
+}
+
+pub fn parse_fetch(body: &[u8]) -> Result<bundle::Fetch, Problem> {
+    parse_json(body)
+}
+
+pub fn fetch_response(fetched: &bundle::Fetched) -> Result<Response, Problem> {
+    bundle_json::encode(fetched).map(json_response).map_err(|_| internal())
+}
+
+pub fn problem_response(problem: Problem) -> Response {
+    Rejection::from(problem).into_response()
+}
