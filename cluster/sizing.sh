@@ -44,4 +44,4 @@ for id in 1 2 3; do
     "$(ps -o cputimes= -p "${nodes[$id]}") s of CPU since it started"
 done
 "$program-bench" --endpoints http://127.0.0.1:13841,http://127.0.0.1:13842,http://127.0.0.1:13843 \
-  --stored "${STORED:-100000}" --pool 8 --clients 16 --runs 1
+  --data-mb "${DATA_MB:-100}" --workloads steady-state --runs 1

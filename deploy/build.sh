@@ -32,9 +32,8 @@ program=$profile/target/$host/release/oncekey
 
 build "-Cprofile-generate=$profile"
 export ONCEKEY_BIN=$program LLVM_PROFILE_FILE=$profile/%p.profraw
-"$bench" --local --runs 1 --stored 20000 --duration-ms 2000 --warm-up-ms 0 --clients 1,64,256
-# Profile TLS and tokens too: code that is missing from the profile is optimised for size.
-"$bench" --local --runs 1 --stored 20000 --duration-ms 4000 --warm-up-ms 0 --clients 64 --tls --tokens
+# Code that is missing from the profile is optimised for size. So there is enough data for flushes, and an import.
+"$bench" --data-mb 100 --workloads steady-state,fetches --import 100 --runs 1 --duration-ms 2000 --clients 1,64,256
 llvm-profdata merge --output "$profile/merged" "$profile"/*.profraw
 build "-Cprofile-use=$profile/merged"
 cp "$program" "$file"

@@ -1,43 +1,46 @@
-//! A client that fetches one-time prekeys.
+//! A client that publishes devices, fetches their keys and refills their pools.
 //!
-//! It retries a fetch at the next endpoint, with the same idempotency key, for up to [`FETCH_TIMEOUT`].
+//! It repeats a request at the next endpoint for up to [`REQUEST_TIMEOUT`]. A refusal ends the benchmark.
 
 use std::{sync::Arc, time::Duration};
 
-use anyhow::Result;
-use oncekey_api::bundle::OneTimePreKeyStatus;
-use oncekey_cli::output;
+use anyhow::{Context as _, Result, bail, ensure};
+use hyper::Method;
+use oncekey_api::{Code, Problem, bundle::OneTimePreKeyStatus, header, path};
 use oncekey_client::internal::{AttemptFailure, Verdict, decode_reply};
 use oncekey_types::OneTimePreKeyId;
-use serde::Deserialize;
+use serde::{
+    Deserialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     connection::{Connection, Response},
-    population::{Claim, Population},
+    population::{Contact, Member, Population},
+    request::Request,
     target::Target,
 };
 
-/// Longer than a node's own timeout.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Short, so that it adds little to the measured time of a failover.
-const BACKOFF: Duration = Duration::from_millis(2);
-/// Time after which a fetch counts as unanswered.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longer than a node's own timeouts.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The first pause between attempts is short, so that it adds little to the measured time of a failover.
+const BACKOFF_MIN: Duration = Duration::from_millis(2);
 
-/// The part of a response that matters here.
+/// The part of the response to a fetch that matters here.
 #[derive(Deserialize)]
-struct FetchResponse {
+struct Fetched {
     bundles: [Bundle; 1],
 }
 
 #[derive(Deserialize)]
 struct Bundle {
-    one_time_prekeys: [OneTimeResult; 1],
+    one_time_prekeys: Vec<BundledPreKey>,
 }
 
 #[derive(Deserialize)]
-struct OneTimeResult {
+struct BundledPreKey {
     status: OneTimePreKeyStatus,
     prekey: Option<PreKey>,
 }
@@ -54,7 +57,7 @@ pub(crate) struct Client {
     default_endpoint: usize,
     /// Indexed by endpoint; opened on first use.
     connections: Vec<Option<Connection>>,
-    request: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Client {
@@ -65,40 +68,86 @@ impl Client {
             population: Arc::clone(population),
             default_endpoint: number % target.endpoint_count(),
             connections: (0..target.endpoint_count()).map(|_| None).collect(),
-            request: Vec::new(),
+            buffer: Vec::new(),
         }
     }
 
-    /// Fetches a key and records the result in the population's audit.
-    pub(crate) async fn fetch(&mut self, claim: Claim) -> Result<Option<OneTimePreKeyId>> {
-        let user = self.population.name(claim.user)?;
-        let access_key = self.population.access_key(claim.user);
-        let mut endpoint = self.default_endpoint;
-        let deadline = Instant::now() + FETCH_TIMEOUT;
+    /// Publishes the device with this `number`, and adds it to the population.
+    pub(crate) async fn publish(&mut self, number: u32) -> Result<()> {
+        let member = self.population.new_member(number)?;
+        let mut registered = self.register(&member).await;
+        // A cluster that was restored from a backup names its epoch in the refusal.
+        if let Err(error) = &registered
+            && let Some(AttemptFailure::Problem(problem)) = error.downcast_ref()
+            && let Problem { code: Code::EpochChanged, extensions, .. } = problem
+        {
+            self.population.set_epoch(extensions.epoch.unwrap_or_default());
+            registered = self.register(&member).await;
+        }
+        registered.context(
+            "cannot register a device. Nodes that require tokens need --token-key; nodes beyond this machine need this \
+             address in http.exempt_addresses",
+        )?;
+        for upload in member.device.first_uploads(self.population.epoch())? {
+            self.upload(&upload).await?;
+        }
+        self.population.add(member);
+        Ok(())
+    }
+
+    async fn register(&mut self, member: &Member) -> Result<()> {
+        let headers = self.target.credentials.header(member.device.user.as_str());
+        let registration = member.device.registration(self.population.epoch())?;
+        self.upload(&Request { headers, ..registration }).await
+    }
+
+    pub(crate) async fn upload(&mut self, request: &Request) -> Result<()> {
+        self.send(request, |_: &IgnoredAny| true).await.map(drop)
+    }
+
+    /// Fetches one key of each pool, and records them for the audit.
+    pub(crate) async fn fetch(&mut self, contact: &Contact) -> Result<()> {
+        let Contact { member, number, .. } = contact;
+        let (user, profile) = (&member.device.user, self.population.profile);
+        let caller = self.target.credentials.caller_header(member.number + number);
+        let request = Request {
+            method: Method::POST,
+            path: path::user_bundles(user),
+            headers: format!(
+                "{caller}{}: {user}-{number}\r\n",
+                header::IDEMPOTENCY_KEY,
+                user = user.as_str()
+            ),
+            body: profile.fetch_body().into(),
+            signer: None,
+        };
+        let had_quorum = |Fetched { bundles: [bundle] }: &Fetched| {
+            bundle.one_time_prekeys.iter().all(|key| key.status != OneTimePreKeyStatus::Unavailable)
+        };
+        let Fetched { bundles: [bundle] } = self.send(&request, had_quorum).await?;
+        let issued = |key: BundledPreKey| Some(key.prekey?.id);
+        let ids = Vec::from_iter(bundle.one_time_prekeys.into_iter().map(issued));
+        ensure!(ids.len() == profile.pools().len(), "a bundle lacks a kind of one-time prekeys");
+        self.population.receive(member, &ids);
+        Ok(())
+    }
+
+    /// Sends `request` until it gets a reply that `is_final`.
+    async fn send<T: DeserializeOwned>(
+        &mut self,
+        request: &Request,
+        is_final: impl Fn(&T) -> bool,
+    ) -> Result<T> {
+        let (started, mut endpoint) = (Instant::now(), self.default_endpoint);
         loop {
-            self.target.write_fetch(
-                &mut self.request,
-                endpoint,
-                &user,
-                access_key,
-                claim.number,
-            )?;
+            self.buffer.clear();
+            request.write(self.target.authority(endpoint), &mut self.buffer)?;
             let attempt = timeout(ATTEMPT_TIMEOUT, self.attempt(endpoint)).await;
             let reason = match attempt.unwrap_or(Err(AttemptFailure::Timeout)) {
-                Ok(OneTimeResult { prekey: Some(PreKey { id }), .. }) => {
-                    self.population.receive(claim, id);
-                    return Ok(Some(id));
-                }
-                Ok(OneTimeResult { status: OneTimePreKeyStatus::Unavailable, .. }) => {
-                    "the shard has no quorum".to_owned()
-                }
-                Ok(_) => {
-                    self.population.count(|audit| audit.without_key += 1);
-                    return Ok(None);
-                }
+                Ok(reply) if is_final(&reply) => return Ok(reply),
+                Ok(_) => "the shard has no quorum".to_owned(),
                 Err(failure) if failure.verdict() == Verdict::Refused => {
-                    self.population.count(|audit| audit.refused += 1);
-                    return Ok(None);
+                    return Err(failure).with_context(|| format!("{} was refused", request.path));
                 }
                 Err(failure) => {
                     if !matches!(failure, AttemptFailure::Problem(_) | AttemptFailure::Status(_)) {
@@ -107,25 +156,21 @@ impl Client {
                     failure.to_string()
                 }
             };
-            if Instant::now() >= deadline {
-                output::warn(format_args!("a fetch got no answer in {FETCH_TIMEOUT:?}: {reason}"));
-                self.population.count(|audit| audit.unanswered += 1);
-                return Ok(None);
+            if started.elapsed() >= REQUEST_TIMEOUT {
+                bail!("{} got no answer in {REQUEST_TIMEOUT:?}: {reason}", request.path);
             }
-            self.population.count(|audit| audit.retries += 1);
+            self.population.count_retry();
             endpoint = (endpoint + 1) % self.connections.len();
-            sleep(BACKOFF).await;
+            sleep(BACKOFF_MIN.max(started.elapsed() / 50)).await;
         }
     }
 
-    async fn attempt(&mut self, endpoint: usize) -> Result<OneTimeResult, AttemptFailure> {
+    async fn attempt<T: DeserializeOwned>(&mut self, endpoint: usize) -> Result<T, AttemptFailure> {
         let connection = match &mut self.connections[endpoint] {
             Some(connection) => connection,
             closed => closed.insert(self.target.open(endpoint).await?),
         };
-        let Response { status, body } = connection.send(&self.request).await?;
-        let FetchResponse { bundles: [bundle] } = decode_reply(status, body)?;
-        let [result] = bundle.one_time_prekeys;
-        Ok(result)
+        let Response { status, body } = connection.send(&self.buffer).await?;
+        decode_reply(status, body)
     }
 }

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tower_service::Service as _;
 
 /// Fits the response to a fetch.
-const TYPICAL_RESPONSE_BYTES: usize = 4096;
+const TYPICAL_RESPONSE_BYTES: usize = 8192;
 const HEADERS_MAX: usize = 32;
 
 pub(crate) struct Connection {

@@ -1,4 +1,4 @@
-//! Adds nodes under load, splits the shards, and measures what that costs the clients and gives the old nodes.
+//! Adds nodes under load, splits the shards, and measures what that costs the clients and gives the busiest node.
 
 use std::{
     collections::BTreeMap,
@@ -7,8 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result, ensure};
-use oncekey_cli::output;
+use anyhow::{Context as _, Result};
+use oncekey_cli::{output, table::Table};
 use oncekey_local::{
     Cluster,
     wait::{self, Seen},
@@ -17,81 +17,81 @@ use oncekey_types::{NodeId, plural};
 use serde::Serialize;
 
 use crate::{
-    load::{Load, Plan},
-    population::Population,
+    args::{Arguments, NODES},
+    deployment::{Deployment, state_bytes},
+    figures::{Figures, Latency},
+    load::Load,
     target::Target,
-    usage::{cpu_times, seconds_between, settled_bytes},
+    workload::Workload,
 };
 
-/// About a thousand fetches a second. The nodes share one machine, so a load that saturates it would measure the
-/// machine instead of the split, and use up the keys long before that ends.
-const LOAD: Plan = Plan {
-    clients: 64,
-    warm_up: Duration::ZERO,
-    duration: Duration::from_secs(60 * 60),
-    pause: Duration::from_millis(if cfg!(debug_assertions) { 600 } else { 60 }),
-};
+const TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Growth {
-    pub(crate) nodes: u16,
-    pub(crate) shards: usize,
+    pub(crate) before: Stage,
+    pub(crate) after: Stage,
     /// How long each split took.
     pub(crate) splits_s: Vec<f64>,
-    /// CPU time of all nodes meanwhile, with that for the fetches.
-    pub(crate) server_cpu_s: Option<f64>,
-    pub(crate) fetches: usize,
-    pub(crate) p99_ms: f64,
-    pub(crate) longest_wait_ms: f64,
-    /// Attempts that got an error, or a bundle without a one-time prekey.
-    pub(crate) without_key: u64,
-    /// Size of the state on the disks of the first nodes.
-    pub(crate) bytes_before: Vec<u64>,
-    pub(crate) bytes_after: Vec<u64>,
+    /// Of the fetches at the fixed rate meanwhile.
+    pub(crate) fetch: Latency,
+    /// Attempts meanwhile that got an error, or a bundle without one-time prekeys.
+    pub(crate) retries: u64,
 }
 
-/// Adds nodes until there are so many, and returns when shards and leaders are spread over all of them.
-pub(crate) async fn grow(
-    cluster: &mut Cluster,
-    nodes: u16,
-    target: &Arc<Target>,
-    population: &Arc<Population>,
-) -> Result<Growth> {
-    let old = cluster.nodes();
-    let first = *old.first().context("there are no nodes")?;
-    let bytes_before = settled_bytes(cluster, &old).await?;
-    let failed = || {
-        let audit = population.audit();
-        audit.retries + audit.without_key
-    };
-    let (failed_before, load) = (failed(), Load::start(target, population, LOAD));
-    while cluster.nodes().len() < usize::from(nodes) {
+/// The cluster before or after it has grown.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Stage {
+    pub(crate) nodes: u16,
+    pub(crate) shards: usize,
+    pub(crate) steady_state: Figures,
+    /// Size of the state on the disk of each node.
+    pub(crate) state_bytes: Vec<u64>,
+}
+
+/// Adds the nodes and splits the shards that the command line asks for. Meanwhile, first contacts arrive at the fixed
+/// rate: the nodes share one machine, so a closed loop would measure that machine instead of the split.
+pub(crate) async fn grow(oncekey: &mut Deployment, arguments: &Arguments) -> Result<Growth> {
+    let before = stage(oncekey, arguments).await?;
+    let plan = arguments.plan(Workload::FixedRate, arguments.most_clients());
+    let population = oncekey.prepare(Workload::FixedRate, plan).await?;
+    let retries_before = population.retries();
+    let load = Load::start(&oncekey.target, &population, plan.endless());
+
+    let cluster = oncekey.cluster()?;
+    let first = *cluster.nodes().first().context("there are no nodes")?;
+    for _ in before.nodes..arguments.grow.unwrap_or_default() {
         let node = cluster.launch_joining()?;
         cluster.let_in(node, first).await?;
     }
     cluster.wait_ready().await?;
-    let cpu = cpu_times(cluster);
-    cluster.split(None).await?;
+    cluster.split(arguments.split).await?;
     let splits_s = time_splits(cluster, first).await?;
-    let server_cpu_s =
-        cpu.zip(cpu_times(cluster)).map(|(before, after)| seconds_between(&before, &after));
-    let shards = wait_until_balanced(cluster, first).await?;
-    load.stop();
-    let mut waits: Vec<_> = load.finish().await?.concat().iter().map(|it| it.took_us).collect();
-    ensure!(population.unclaimed() > 0, "the keys ran out while the cluster grew: raise --stored");
-    waits.sort_unstable();
-    let ms = |rank: usize| waits.get(rank.saturating_sub(1)).map_or(0.0, |us| f64::from(*us) / 1e3);
-    Ok(Growth {
+    wait_until_balanced(cluster, first).await?;
+    let fetch = Latency::of_fetches(&load.stop().await?, Duration::ZERO)?;
+    let retries = population.retries() - retries_before;
+
+    let endpoints = cluster.endpoints();
+    oncekey.target = Arc::new(Target::new(&endpoints, Arc::clone(&oncekey.target.credentials))?);
+    Ok(Growth { before, after: stage(oncekey, arguments).await?, splits_s, fetch, retries })
+}
+
+/// Measures the steady state, with as many clients for each node as the first nodes have.
+async fn stage(oncekey: &mut Deployment, arguments: &Arguments) -> Result<Stage> {
+    let nodes = u16::try_from(oncekey.cluster()?.nodes().len())?;
+    let clients = arguments.most_clients() * nodes / NODES;
+    let plan = arguments.plan(Workload::SteadyState, clients);
+    let mut runs = Vec::new();
+    for _ in 0..arguments.runs {
+        runs.push(oncekey.measure(Workload::SteadyState, plan).await?);
+    }
+    let cluster = oncekey.cluster()?;
+    let first = *cluster.nodes().first().context("there are no nodes")?;
+    Ok(Stage {
         nodes,
-        shards,
-        splits_s,
-        server_cpu_s,
-        fetches: waits.len(),
-        p99_ms: ms((waits.len() * 99).div_ceil(100)),
-        longest_wait_ms: ms(waits.len()),
-        without_key: failed() - failed_before,
-        bytes_before,
-        bytes_after: settled_bytes(cluster, &old).await?,
+        shards: cluster.status(first).await?.placement.len(),
+        steady_state: Figures::median(&runs),
+        state_bytes: state_bytes(cluster)?,
     })
 }
 
@@ -99,7 +99,7 @@ pub(crate) async fn grow(
 async fn time_splits(cluster: &Cluster, node: NodeId) -> Result<Vec<f64>> {
     let (mut times, mut last) = (Vec::new(), Instant::now());
     let mut shards = cluster.status(node).await?.splitting.map_or(0, |it| it.shards.into());
-    wait::until(LOAD.duration, "the splits to finish", async || {
+    wait::until(TIMEOUT, "the splits to finish", async || {
         let status = cluster.status(node).await?;
         let now = status.splitting.as_ref().map_or(status.placement.len(), |it| it.shards.into());
         if now > std::mem::replace(&mut shards, now) {
@@ -113,40 +113,61 @@ async fn time_splits(cluster: &Cluster, node: NodeId) -> Result<Vec<f64>> {
     Ok(times)
 }
 
-/// Waits until no replica moves and no node leads more than its share of the shards. Returns their number.
-async fn wait_until_balanced(cluster: &Cluster, node: NodeId) -> Result<usize> {
-    wait::until(LOAD.duration, "the shards to be balanced", async || {
+/// Waits until no replica moves and no node leads more than its share of the shards.
+async fn wait_until_balanced(cluster: &Cluster, node: NodeId) -> Result<()> {
+    wait::until(TIMEOUT, "the shards to be balanced", async || {
         let status = cluster.status(node).await?;
         let mut led = BTreeMap::<_, usize>::new();
         status.placement.iter().for_each(|it| *led.entry(it.leader).or_default() += 1);
         let share = status.placement.len().div_ceil(status.members.len());
         let is_balanced = !status.rebalancing && led.values().all(|count| *count <= share);
-        Ok(match is_balanced && !led.contains_key(&None) {
-            true => Seen::Done(status.placement.len()),
-            false => Seen::not_yet(format!("shards by leader: {led:?}")),
-        })
+        Ok(Seen::when(is_balanced && !led.contains_key(&None), || {
+            format!("shards by leader: {led:?}")
+        }))
     })
     .await
 }
 
+impl Stage {
+    /// First contacts for each CPU second of the busiest node: what the cluster serves if each node has a core.
+    fn capacity(&self) -> Option<f64> {
+        self.steady_state.cost.map(|cost| 1e6 / cost.busiest_cpu_us)
+    }
+}
+
 impl fmt::Display for Growth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { nodes, shards, fetches, p99_ms, longest_wait_ms, without_key, .. } = self;
-        let took: f64 = self.splits_s.iter().sum();
-        let shards = plural(shards, "shard");
-        let fetches = plural(fetches, "fetch");
-        let without_key = plural(without_key, "attempt");
-        write!(f, "growing to {nodes} nodes and {shards} took {took:.0} s")?;
-        if let Some(cpu_s) = self.server_cpu_s {
-            write!(f, ", {cpu_s:.0} s of CPU time on all nodes")?;
+        let Self { before, after, splits_s, fetch, retries } = self;
+        let capacity = "first contacts per CPU second of the busiest node";
+        let mut table =
+            Table::new(&["", "nodes", "shards", capacity, "CPU µs, all nodes", "largest state MB"]);
+        let rounded =
+            |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.0}"));
+        for (name, stage) in [("before", before), ("after", after)] {
+            table.row([
+                name.to_owned(),
+                stage.nodes.to_string(),
+                stage.shards.to_string(),
+                rounded(stage.capacity()),
+                rounded(stage.steady_state.cost.map(|cost| cost.cpu_us)),
+                (stage.state_bytes.iter().max().unwrap_or(&0) / 1_000_000).to_string(),
+            ]);
         }
-        writeln!(
+        writeln!(f, "Growth\n\n{table}\n")?;
+        if let Some((before, after)) = before.capacity().zip(after.capacity()) {
+            writeln!(
+                f,
+                "By its busiest node, the cluster serves {:.2} times as much.",
+                after / before
+            )?;
+        }
+        write!(
             f,
-            "\n{fetches} meanwhile: p99 {p99_ms:.0} ms, longest {longest_wait_ms:.0} ms, \
-             {without_key} without a key"
-        )?;
-        let mib = |sizes: &[u64]| sizes.iter().map(|bytes| bytes >> 20).collect::<Vec<_>>();
-        let (before, after) = (mib(&self.bytes_before), mib(&self.bytes_after));
-        write!(f, "state of the first nodes: {before:?} MiB before, {after:?} MiB after")
+            "{} took {:.1} s. Fetches meanwhile: p99 {:.0} ms, longest {:.0} ms, {retries} retried.",
+            plural(splits_s.len(), "split"),
+            splits_s.iter().sum::<f64>(),
+            fetch.p99_ms,
+            fetch.max_ms
+        )
     }
 }

@@ -1,182 +1,185 @@
-//! Many clients at once, and how fast they get their keys.
+//! Many clients at once, and how long their requests take.
 //!
-//! Each client sends its next fetch after the response to the last one.
+//! A client fetches the keys of a device, and then sends the uploads of that device if its refill is due. In a closed
+//! loop, it goes on at once. At a fixed rate, it takes the next free time of a common schedule, and latency counts from
+//! that time. So a stall also delays the first contacts that could not begin because all clients were waiting.
 
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use anyhow::{Result, ensure};
-use oncekey_server::process::cpu_time;
-use serde::Serialize;
+use anyhow::Result;
 use tokio::{
     task::JoinSet,
-    time::{sleep, sleep_until},
+    time::{Instant, sleep_until},
 };
 
-use crate::{client::Client, population::Population, target::Target};
+use crate::{
+    client::Client,
+    population::{Contact, Population},
+    target::Target,
+};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
     pub(crate) clients: u16,
+    /// First contacts per second; none in a closed loop.
+    pub(crate) rate: Option<u32>,
     pub(crate) warm_up: Duration,
     pub(crate) duration: Duration,
-    /// How long each client waits after a response.
-    pub(crate) pause: Duration,
 }
 
 impl Plan {
     pub(crate) fn length(self) -> Duration {
-        self.warm_up + self.duration
+        self.warm_up.saturating_add(self.duration)
+    }
+
+    /// The same load until it is [stopped](Load::stop).
+    pub(crate) fn endless(self) -> Self {
+        Self { duration: Duration::MAX, ..self }
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Sample {
-    /// When the key arrived, since the start of the load.
-    pub(crate) at_us: u32,
+    /// When the response arrived, since the start of the load.
+    pub(crate) at: Duration,
     /// Latency, including retries.
-    pub(crate) took_us: u32,
+    pub(crate) took: Duration,
 }
 
-/// What was measured, or the median of several runs.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
-pub(crate) struct Figures {
-    pub(crate) per_second: f64,
-    pub(crate) p50_ms: f64,
-    pub(crate) p99_ms: f64,
-    pub(crate) p999_ms: f64,
-    /// Summed over all nodes; only known for local ones.
-    pub(crate) server_cpu_ms_per_key: Option<f64>,
-    pub(crate) busiest_cpu_ms_per_key: Option<f64>,
-    pub(crate) client_cpu_ms_per_key: Option<f64>,
+#[derive(Default)]
+pub(crate) struct Samples {
+    pub(crate) fetches: Vec<Sample>,
+    pub(crate) uploads: Vec<Sample>,
 }
 
 pub(crate) struct Load {
-    pub(crate) started: Instant,
-    clients: JoinSet<Result<Vec<Sample>>>,
-    is_stopped: Arc<AtomicBool>,
+    schedule: Arc<Schedule>,
+    clients: JoinSet<Result<Samples>>,
+}
+
+struct Schedule {
+    plan: Plan,
+    started: Instant,
+    /// How many times the clients have taken, at a fixed rate.
+    taken: AtomicU32,
+    is_stopped: AtomicBool,
 }
 
 impl Load {
-    /// Starts clients that send fetches for the length of `plan`.
+    /// Starts clients that run for the length of `plan`, or until the population has no first contacts left.
     pub(crate) fn start(target: &Arc<Target>, population: &Arc<Population>, plan: Plan) -> Self {
-        let started = Instant::now();
-        let (mut clients, is_stopped) = (JoinSet::new(), Arc::<AtomicBool>::default());
+        let (taken, is_stopped) = Default::default();
+        let schedule = Arc::new(Schedule { plan, started: Instant::now(), taken, is_stopped });
+        let mut clients = JoinSet::new();
         for number in 0..plan.clients.into() {
             let mut client = Client::new(target, population, number);
-            let (population, is_stopped) = (Arc::clone(population), Arc::clone(&is_stopped));
+            let (population, schedule) = (Arc::clone(population), Arc::clone(&schedule));
             clients.spawn(async move {
-                let mut samples = Vec::new();
-                while started.elapsed() < plan.length() && !is_stopped.load(Ordering::Relaxed) {
-                    let Some(claim) = population.claim() else { break };
-                    let sent = started.elapsed();
-                    if client.fetch(claim).await?.is_some() {
-                        let at = started.elapsed();
-                        samples.push(Sample { at_us: micros(at), took_us: micros(at - sent) });
-                    }
-                    if !plan.pause.is_zero() {
-                        sleep(plan.pause).await;
-                    }
+                let mut samples = Samples::default();
+                while let Some(due) = schedule.next().await
+                    && let Some(contact) = population.next()?
+                {
+                    schedule.first_contact(&mut client, &contact, due, &mut samples).await?;
                 }
                 Ok(samples)
             });
         }
-        Self { started, clients, is_stopped }
+        Self { schedule, clients }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.schedule.started.elapsed()
     }
 
     pub(crate) async fn wait_until(&self, time: Duration) {
-        sleep_until((self.started + time).into()).await;
+        sleep_until(self.schedule.started + time).await;
     }
 
-    /// Lets the clients end after their next response.
-    pub(crate) fn stop(&self) {
-        self.is_stopped.store(true, Ordering::Relaxed);
+    /// Lets the clients end after the first contacts that they have begun, and returns their samples.
+    pub(crate) async fn stop(self) -> Result<Vec<Samples>> {
+        self.schedule.is_stopped.store(true, Relaxed);
+        self.finish().await
     }
 
-    pub(crate) async fn finish(self) -> Result<Vec<Vec<Sample>>> {
-        self.clients.join_all().await.into_iter().collect()
-    }
-}
-
-/// Measures the servers of `target`. CPU time is read at both ends of the measurement, without the warm-up;
-/// `server_cpu` returns that of each server.
-pub(crate) async fn measure(
-    target: &Arc<Target>,
-    population: &Arc<Population>,
-    plan: Plan,
-    server_cpu: impl Fn() -> Option<Vec<Duration>>,
-) -> Result<Figures> {
-    let load = Load::start(target, population, plan);
-    let cpu = || (server_cpu(), cpu_time("self"));
-    load.wait_until(plan.warm_up).await;
-    let before = cpu();
-    load.wait_until(plan.length()).await;
-    let after = cpu();
-    let samples = load.finish().await?.concat();
-    let spent = |(after, before): (Duration, Duration)| after.saturating_sub(before);
-    let servers = after.0.into_iter().flatten().zip(before.0.into_iter().flatten()).map(spent);
-    figures(&samples, plan, &servers.collect::<Vec<_>>(), after.1.zip(before.1).map(spent))
-}
-
-fn figures(
-    samples: &[Sample],
-    plan: Plan,
-    server_cpu: &[Duration],
-    client_cpu: Option<Duration>,
-) -> Result<Figures> {
-    // If the keys ran out, the load ended with the last one.
-    let last = samples.iter().map(|sample| sample.at_us).max().unwrap_or_default();
-    let (start, end) = (micros(plan.warm_up), micros(plan.length()).min(last));
-    let measured = samples.iter().filter(|sample| (start..end).contains(&sample.at_us));
-    let mut latencies: Vec<_> = measured.map(|sample| sample.took_us).collect();
-    ensure!(!latencies.is_empty(), "no key arrived after the warm-up");
-    latencies.sort_unstable();
-    let percentile = |per_mille: usize| {
-        let rank = (latencies.len() * per_mille).div_ceil(1000);
-        f64::from(latencies[rank.saturating_sub(1)]) / 1e3
-    };
-    let keys = f64::from(u32::try_from(latencies.len())?);
-    let ms_per_key = |cpu: Duration| cpu.as_secs_f64() * 1e3 / keys;
-    Ok(Figures {
-        per_second: keys * 1e6 / f64::from(end - start),
-        p50_ms: percentile(500),
-        p99_ms: percentile(990),
-        p999_ms: percentile(999),
-        server_cpu_ms_per_key: server_cpu.iter().copied().map(ms_per_key).reduce(|a, b| a + b),
-        busiest_cpu_ms_per_key: server_cpu.iter().copied().max().map(ms_per_key),
-        client_cpu_ms_per_key: client_cpu.map(ms_per_key),
-    })
-}
-
-impl Figures {
-    pub(crate) fn median(runs: &[Self]) -> Self {
-        let of = |figure: fn(&Self) -> f64| median(runs.iter().map(figure)).unwrap_or_default();
-        let optional = |figure: fn(&Self) -> Option<f64>| median(runs.iter().filter_map(figure));
-        Self {
-            per_second: of(|run| run.per_second),
-            p50_ms: of(|run| run.p50_ms),
-            p99_ms: of(|run| run.p99_ms),
-            p999_ms: of(|run| run.p999_ms),
-            server_cpu_ms_per_key: optional(|run| run.server_cpu_ms_per_key),
-            busiest_cpu_ms_per_key: optional(|run| run.busiest_cpu_ms_per_key),
-            client_cpu_ms_per_key: optional(|run| run.client_cpu_ms_per_key),
+    /// The samples of each client. The first error ends all clients, because others may wait for the one that failed.
+    pub(crate) async fn finish(mut self) -> Result<Vec<Samples>> {
+        let mut all = Vec::new();
+        while let Some(samples) = self.clients.join_next().await {
+            all.push(samples??);
         }
+        Ok(all)
     }
 }
 
-/// The median, or the mean of the two values in the middle.
-pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
-    let mut values: Vec<f64> = values.into_iter().collect();
-    values.sort_by(f64::total_cmp);
-    let upper = *values.get(values.len() / 2)?;
-    Some(f64::midpoint(values[(values.len() - 1) / 2], upper))
+impl Schedule {
+    /// Waits for the next first contact, and returns when it was due. None if the load has ended.
+    async fn next(&self) -> Option<Duration> {
+        let due = match self.plan.rate {
+            None => self.started.elapsed(),
+            Some(rate) => Duration::from_secs(self.taken.fetch_add(1, Relaxed).into()) / rate,
+        };
+        let elapsed = self.started.elapsed();
+        if due.max(elapsed) >= self.plan.length() {
+            return None;
+        }
+        if due > elapsed {
+            sleep_until(self.started + due).await;
+        }
+        (!self.is_stopped.load(Relaxed)).then_some(due)
+    }
+
+    async fn first_contact(
+        &self,
+        client: &mut Client,
+        contact: &Contact,
+        due: Duration,
+        samples: &mut Samples,
+    ) -> Result<()> {
+        let Contact { member, earlier_refills, refill, .. } = contact;
+        // With few devices, the fetches could otherwise outrun the refills and empty a pool.
+        let mut refills = member.refills.subscribe();
+        refills.wait_for(|done| done + 1 >= *earlier_refills).await?;
+        client.fetch(contact).await?;
+        samples.fetches.push(self.sample(due));
+        if refill.is_empty() {
+            return Ok(());
+        }
+        // The writes of a device must arrive in their order.
+        refills.wait_for(|done| done == earlier_refills).await?;
+        for upload in refill {
+            let began = self.started.elapsed();
+            client.upload(upload).await?;
+            samples.uploads.push(self.sample(began));
+        }
+        member.refills.send_modify(|done| *done += 1);
+        Ok(())
+    }
+
+    fn sample(&self, began: Duration) -> Sample {
+        let at = self.started.elapsed();
+        Sample { at, took: at.saturating_sub(began) }
+    }
 }
 
-pub(crate) fn micros(duration: Duration) -> u32 {
-    u32::try_from(duration.as_micros()).unwrap_or(u32::MAX)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn after_a_stall_the_first_contacts_of_a_fixed_rate_keep_their_times() {
+        let duration = Duration::from_secs(3600);
+        let plan = Plan { clients: 1, rate: Some(10), warm_up: Duration::ZERO, duration };
+        let (taken, is_stopped) = Default::default();
+        let stall = Duration::from_secs(1);
+        let schedule = Schedule { plan, started: Instant::now() - stall, taken, is_stopped };
+        assert_eq!(schedule.next().await, Some(Duration::ZERO));
+        assert_eq!(schedule.next().await, Some(Duration::from_millis(100)));
+        assert!(schedule.sample(Duration::ZERO).took >= stall);
+    }
 }

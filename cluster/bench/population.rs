@@ -1,202 +1,251 @@
-//! The users of a benchmark: whose keys to fetch next, and which keys have arrived.
+//! The devices of a benchmark: which one is contacted next, when it refills its pools, and which keys have arrived.
 
-use std::sync::{
-    Mutex, PoisonError,
-    atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex},
 };
 
 use anyhow::Result;
-use oncekey_types::{AccessKey, OneTimePreKeyId, UserId, limits};
-use serde::Serialize;
+use oncekey_types::{Epoch, OneTimePreKeyId, UserId};
+use tokio::sync::watch;
 
-/// Most one-time prekeys that each user publishes, with the ids from 1.
-pub(crate) const POOL_KEYS: u32 = 200;
-/// How many of them are fetched. By default, servers withhold the last ones.
-pub(crate) const KEYS_PER_USER: u32 = fetched_of(POOL_KEYS);
+use crate::{
+    audit::Audit,
+    device::{Device, FIRST_ID},
+    mutex::lock,
+    request::Request,
+    workload::{CONTACTS_PER_DEVICE, Profile, REFILL_KEYS},
+};
 
-const _: () = assert!(POOL_KEYS as usize <= limits::UPLOAD_MAX);
+/// The refills of so many first contacts take about half a gigabyte.
+const PREPARED_MAX: u64 = 150_000;
 
-const fn fetched_of(pool: u32) -> u32 {
-    pool / 4 * 3
-}
-
-/// All users that were published in this run.
+/// The published devices of one profile.
 pub(crate) struct Population {
-    /// Random; makes the names unique.
+    pub(crate) profile: Profile,
+    /// Random, so that the names are new to a cluster that was measured before.
     run: u64,
-    /// One-time prekeys that each user publishes.
-    pub(crate) pool: u32,
-    /// Random; the access keys of the users follow from it. `None` if they are fetched by name.
-    access_secret: Option<u128>,
-    users: Vec<User>,
-    unclaimed: AtomicU64,
-    audit: Mutex<Audit>,
+    state: Mutex<State>,
 }
 
 #[derive(Default)]
-struct User {
-    claimed: AtomicU32,
-    /// One bit for each key.
-    received: [AtomicU64; KEYS_PER_USER.div_ceil(u64::BITS) as usize],
+struct State {
+    epoch: Epoch,
+    members: Vec<Arc<Member>>,
+    /// The devices that may be drawn, each with the number of its next first contact.
+    available: Vec<(Arc<Member>, u32)>,
+    /// First contacts that are drawn already.
+    prepared: VecDeque<Contact>,
+    contacts_left: u64,
+    audit: Audit,
 }
 
-/// The right to fetch one key of a user.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Claim {
-    pub(crate) user: usize,
-    /// How many of the user's keys were claimed before.
+pub(crate) struct Member {
     pub(crate) number: u32,
+    pub(crate) device: Device,
+    /// How many refills the servers have acknowledged.
+    pub(crate) refills: watch::Sender<u32>,
+    /// For each pool, whether the key at each position has arrived.
+    received: Mutex<Vec<Vec<bool>>>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-pub(crate) struct Audit {
-    pub(crate) delivered: u64,
-    pub(crate) retries: u64,
-    pub(crate) delivered_twice: u64,
-    pub(crate) never_published: u64,
-    /// Keys that the nodes used up and no client received.
-    pub(crate) undelivered: u64,
-    /// Fetches that no node answered.
-    pub(crate) unanswered: u64,
-    /// Fetches without a key although there was one.
-    pub(crate) without_key: u64,
-    pub(crate) refused: u64,
+/// One fetch, and what the fetched device does afterwards.
+pub(crate) struct Contact {
+    pub(crate) member: Arc<Member>,
+    /// How many first contacts with the device come before this one.
+    pub(crate) number: u32,
+    /// How many refills these cause.
+    pub(crate) earlier_refills: u32,
+    /// The uploads that this one causes; mostly none.
+    pub(crate) refill: Vec<Request>,
 }
 
 impl Population {
-    /// `pool` is a multiple of 4 up to [`POOL_KEYS`].
-    pub(crate) fn new(users: u64, pool: u32) -> Self {
-        let mut population = Self {
-            run: rand::random(),
-            pool,
-            access_secret: None,
-            users: Vec::new(),
-            unclaimed: AtomicU64::new(0),
-            audit: Mutex::default(),
-        };
-        population.grow(users);
-        population
+    pub(crate) fn new(profile: Profile) -> Self {
+        Self { profile, run: rand::random(), state: Mutex::default() }
     }
 
-    /// A population without users yet, whose keys are fetched with access keys.
-    pub(crate) fn nameless(pool: u32) -> Self {
-        Self { access_secret: Some(rand::random()), ..Self::new(0, pool) }
+    /// A device that is not yet published.
+    pub(crate) fn new_member(&self, number: u32) -> Result<Member> {
+        let user = UserId::new(format!("bench-{:016x}-{number}", self.run))?;
+        Ok(Member {
+            number,
+            device: Device::new(user, self.profile),
+            refills: watch::Sender::new(0),
+            received: Mutex::new(vec![Vec::new(); self.profile.pools().len()]),
+        })
     }
 
-    pub(crate) fn access_key(&self, user: usize) -> Option<AccessKey> {
-        self.access_secret
-            .map(|secret| AccessKey::from_bytes((secret ^ user as u128).to_be_bytes()))
+    /// Adds a device that is published.
+    pub(crate) fn add(&self, member: Member) {
+        let (member, mut state) = (Arc::new(member), lock(&self.state));
+        state.members.push(Arc::clone(&member));
+        state.available.push((member, 0));
+        state.contacts_left += u64::from(CONTACTS_PER_DEVICE);
     }
 
-    pub(crate) fn grow(&mut self, users: u64) {
-        self.users.extend((0..users).map(|_| User::default()));
-        *self.unclaimed.get_mut() += users * u64::from(self.keys_per_user());
+    pub(crate) fn devices(&self) -> usize {
+        lock(&self.state).members.len()
     }
 
-    pub(crate) fn keys_per_user(&self) -> u32 {
-        if self.access_secret.is_some() { self.pool / 2 } else { fetched_of(self.pool) }
+    pub(crate) fn contacts_left(&self) -> u64 {
+        lock(&self.state).contacts_left
     }
 
-    pub(crate) fn users(&self) -> usize {
-        self.users.len()
+    pub(crate) fn epoch(&self) -> Epoch {
+        lock(&self.state).epoch
     }
 
-    pub(crate) fn name(&self, user: usize) -> Result<UserId> {
-        Ok(UserId::new(format!("bench-{:016x}-{user}", self.run))?)
+    pub(crate) fn set_epoch(&self, epoch: Epoch) {
+        lock(&self.state).epoch = epoch;
     }
 
-    /// Keys that were not fetched yet.
-    pub(crate) fn unclaimed(&self) -> u64 {
-        self.unclaimed.load(Relaxed)
+    /// Signs the refills of the next `contacts` now, so that this takes no CPU time from the servers during a run.
+    pub(crate) fn prepare(&self, contacts: u64) -> Result<()> {
+        let mut state = lock(&self.state);
+        for _ in state.prepared.len() as u64..contacts.min(PREPARED_MAX) {
+            let Some(contact) = self.draw(&mut state)? else { break };
+            state.prepared.push_back(contact);
+        }
+        Ok(())
     }
 
-    /// Keys that the nodes store.
-    pub(crate) fn stored(&self) -> u64 {
-        self.unclaimed() + self.users.len() as u64 * u64::from(self.pool - self.keys_per_user())
+    /// The next first contact, or none if all devices have had their share.
+    pub(crate) fn next(&self) -> Result<Option<Contact>> {
+        let mut state = lock(&self.state);
+        state.contacts_left = state.contacts_left.saturating_sub(1);
+        match state.prepared.pop_front() {
+            None => self.draw(&mut state),
+            prepared => Ok(prepared),
+        }
     }
 
-    /// Claims a key of a random user; `None` when there is none left.
-    pub(crate) fn claim(&self) -> Option<Claim> {
-        self.unclaimed.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).ok()?;
-        loop {
-            let user = rand::random_range(0..self.users.len());
-            let number = self.users[user].claimed.fetch_add(1, Relaxed);
-            if number < self.keys_per_user() {
-                return Some(Claim { user, number });
+    fn draw(&self, state: &mut State) -> Result<Option<Contact>> {
+        if state.available.is_empty() {
+            return Ok(None);
+        }
+        let position = rand::random_range(0..state.available.len());
+        let (member, number) = state.available.swap_remove(position);
+        if number + 1 < CONTACTS_PER_DEVICE {
+            state.available.push((Arc::clone(&member), number + 1));
+        }
+        let mut contact = Contact { member, number, earlier_refills: 0, refill: Vec::new() };
+        if self.profile == Profile::PostQuantum {
+            // Each device begins at another point of its cycle, so refills come evenly from the first second on.
+            let counted = number + contact.member.number % REFILL_KEYS;
+            contact.earlier_refills = counted / REFILL_KEYS;
+            if (counted + 1).is_multiple_of(REFILL_KEYS) {
+                contact.refill =
+                    contact.member.device.refill(contact.earlier_refills, state.epoch)?;
+            }
+        }
+        Ok(Some(contact))
+    }
+
+    /// Records what a fetch has got from each pool of `member`.
+    pub(crate) fn receive(&self, member: &Member, ids: &[Option<OneTimePreKeyId>]) {
+        // A refill takes effect before it is acknowledged.
+        let refilled = (*member.refills.borrow() + 1) * REFILL_KEYS;
+        let mut pools = lock(&member.received);
+        let audit = &mut lock(&self.state).audit;
+        for ((pool, received), id) in self.profile.pools().iter().zip(&mut *pools).zip(ids) {
+            let Some(id) = id else {
+                audit.withheld += 1;
+                continue;
+            };
+            received.resize((pool.keys + refilled) as usize, false);
+            match received.get_mut(id.0.wrapping_sub(FIRST_ID) as usize) {
+                None => audit.never_published += 1,
+                Some(true) => audit.delivered_twice += 1,
+                Some(has_arrived) => {
+                    *has_arrived = true;
+                    audit.delivered += 1;
+                }
             }
         }
     }
 
-    /// The position of the key `id` in the pool that a user published. The ids start at 1, or one pool later:
-    /// in a restored cluster, a new device first makes prekeys for the wrong epoch.
-    pub(crate) fn position(&self, id: OneTimePreKeyId) -> Option<u32> {
-        let position = id.0.checked_sub(1).filter(|position| *position < 2 * self.pool);
-        position.map(|position| position % self.pool)
+    pub(crate) fn count_retry(&self) {
+        lock(&self.state).audit.retries += 1;
     }
 
-    pub(crate) fn receive(&self, claim: Claim, id: OneTimePreKeyId) {
-        let Some(bit) = self.position(id).filter(|bit| *bit < self.keys_per_user()) else {
-            return self.count(|audit| audit.never_published += 1);
+    /// One more fetch for each device that has been contacted, after which [`audit`](Self::audit) finds every lost key.
+    pub(crate) fn last_contacts(&self) -> Vec<Contact> {
+        let mut members = lock(&self.state).members.clone();
+        members.retain(|member| lock(&member.received).iter().any(|pool| !pool.is_empty()));
+        let last = |member| Contact {
+            member,
+            number: CONTACTS_PER_DEVICE,
+            earlier_refills: 0,
+            refill: Vec::new(),
         };
-        let word = &self.users[claim.user].received[(bit / u64::BITS) as usize];
-        let mask = 1 << (bit % u64::BITS);
-        if word.fetch_or(mask, Relaxed) & mask != 0 {
-            self.count(|audit| audit.delivered_twice += 1);
-        }
+        members.into_iter().map(last).collect()
     }
 
-    /// A claim of the next key of each user whose keys are not all fetched, and how many arrived.
-    pub(crate) fn visited(&self) -> Vec<(Claim, u32)> {
-        let visited = self.users.iter().enumerate().filter_map(|(user, keys)| {
-            let received = keys.received.iter().map(|word| word.load(Relaxed).count_ones()).sum();
-            let number = keys.claimed.load(Relaxed);
-            (1..self.keys_per_user())
-                .contains(&number)
-                .then_some((Claim { user, number }, received))
-        });
-        visited.collect()
+    pub(crate) fn retries(&self) -> u64 {
+        lock(&self.state).audit.retries
     }
 
-    pub(crate) fn count(&self, count: impl FnOnce(&mut Audit)) {
-        count(&mut self.audit.lock().unwrap_or_else(PoisonError::into_inner));
-    }
-
+    /// Keys are handed out in order, so a key is lost if a later one has arrived. No fetch may be running.
     pub(crate) fn audit(&self) -> Audit {
-        let words = self.users.iter().flat_map(|user| &user.received);
-        let delivered = words.map(|word| u64::from(word.load(Relaxed).count_ones())).sum();
-        let mut audit = Audit::default();
-        self.count(|counted| audit = Audit { delivered, ..*counted });
-        audit
+        let gaps = |pool: &Vec<bool>| {
+            let before_last = pool.iter().rev().skip_while(|has_arrived| !**has_arrived);
+            before_last.filter(|has_arrived| !**has_arrived).count() as u64
+        };
+        let members = lock(&self.state).members.clone();
+        let lost = |member: &Arc<Member>| lock(&member.received).iter().map(gaps).sum::<u64>();
+        let undelivered = members.iter().map(lost).sum();
+        Audit { undelivered, ..lock(&self.state).audit }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::{collections::BTreeSet, iter};
 
     use super::*;
 
-    #[test]
-    fn every_key_is_claimed_once() {
-        let mut population = Population::new(3, 8);
-        population.claim().unwrap();
-        population.grow(2);
-        let claims: Vec<_> = std::iter::from_fn(|| population.claim()).collect();
-        let keys: BTreeSet<_> = claims.iter().map(|claim| (claim.user, claim.number)).collect();
-        assert_eq!(keys.len(), 5 * 6 - 1);
-        assert_eq!((population.unclaimed(), population.visited()), (0, Vec::new()));
+    fn population(profile: Profile, devices: u32) -> Population {
+        let population = Population::new(profile);
+        (0..devices).for_each(|number| population.add(population.new_member(number).unwrap()));
+        population
     }
 
     #[test]
-    fn a_key_that_arrives_twice_or_was_never_published_is_counted() {
-        let population = Population::new(1, POOL_KEYS);
-        let claim = population.claim().unwrap();
-        for id in [1, KEYS_PER_USER, 7, 7, 0, KEYS_PER_USER + 1] {
-            population.receive(claim, OneTimePreKeyId(id));
+    fn every_first_contact_is_drawn_once_whether_it_was_prepared_or_not() {
+        let population = population(Profile::X25519Only, 3);
+        population.prepare(50).unwrap();
+        let contacts = iter::from_fn(|| population.next().unwrap());
+        let drawn = Vec::from_iter(contacts.map(|contact| (contact.member.number, contact.number)));
+        assert_eq!(drawn.len(), 3 * CONTACTS_PER_DEVICE as usize);
+        assert_eq!(BTreeSet::from_iter(&drawn).len(), drawn.len());
+        assert_eq!(population.contacts_left(), 0);
+    }
+
+    #[test]
+    fn a_tenth_of_the_first_contacts_cause_a_refill_even_if_no_device_has_had_ten() {
+        let population = population(Profile::PostQuantum, 200);
+        let contacts = iter::from_fn(|| population.next().unwrap()).take(400);
+        let refills = contacts.filter(|contact| !contact.refill.is_empty()).count();
+        assert!((10..=80).contains(&refills), "{refills} refills instead of about 40");
+    }
+
+    #[test]
+    fn keys_that_arrive_twice_were_never_published_or_are_skipped_are_counted() {
+        let population = population(Profile::X25519Only, 2);
+        let member = population.next().unwrap().unwrap().member;
+        for id in [Some(2), Some(6), Some(3), Some(3), Some(1), Some(900), None] {
+            population.receive(&member, &[id.map(OneTimePreKeyId)]);
         }
-        let wanted =
-            Audit { delivered: 3, delivered_twice: 1, never_published: 2, ..Audit::default() };
+        let wanted = Audit {
+            delivered: 3,
+            retries: 0,
+            delivered_twice: 1,
+            never_published: 2,
+            undelivered: 2,
+            withheld: 1,
+        };
         assert_eq!(population.audit(), wanted);
-        assert_eq!(population.visited(), [(Claim { user: 0, number: 1 }, 3)]);
+        assert_eq!(population.last_contacts().len(), 1);
     }
 }

@@ -1,184 +1,218 @@
 //! The result of a benchmark, as text and JSON.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
-use anyhow::{Result, ensure};
 use oncekey_cli::table::Table;
 use oncekey_types::plural;
 use serde::Serialize;
 
 use crate::{
+    audit::Audit,
+    deployment::Publication,
     failover::Failover,
+    figures::{Figures, median},
     growth::Growth,
-    load::{Figures, median},
-    population::Audit,
+    import::Import,
+    sizing,
+    usage::real,
+    workload::Workload,
 };
 
-#[derive(Clone, Debug, Serialize)]
+/// The name of the nodes among the servers.
+pub(crate) const ONCEKEY: &str = "oncekey";
+
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Report {
     pub(crate) command: String,
     pub(crate) version: &'static str,
     pub(crate) cpus: usize,
     pub(crate) debug_build: bool,
+    /// Keys and signatures of the post-quantum devices.
+    pub(crate) data_mb: u64,
+    /// `storage.cache_bytes` of the local nodes.
+    pub(crate) cache_bytes: Option<u64>,
     /// Time of a small write with its sync, when all local nodes write at once.
     pub(crate) sync_ms: Option<f64>,
-    pub(crate) stored: Vec<Stored>,
+    /// First contacts per second of the workload with a fixed rate.
+    pub(crate) rate: u32,
+    /// One for each server, first that of the nodes.
+    pub(crate) publications: Vec<Publication>,
     pub(crate) steps: Vec<Step>,
     pub(crate) failovers: Vec<Failover>,
+    pub(crate) import: Option<Import>,
     pub(crate) growth: Option<Growth>,
-    pub(crate) audit: Audit,
+    pub(crate) audits: BTreeMap<String, Audit>,
 }
 
-/// What the nodes hold before measurements.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct Stored {
-    pub(crate) keys: u64,
-    pub(crate) users: usize,
-    /// How long it took to publish those that were missing.
-    pub(crate) published_s: f64,
-    /// CPU time of all local nodes meanwhile.
-    pub(crate) server_cpu_s: Option<f64>,
-    /// Size of the state on the disk of a local node, on average. None with few keys.
-    pub(crate) state_bytes_per_key: Option<f64>,
-    pub(crate) peak_memory_bytes: Option<u64>,
-}
-
-/// One server under the load of one number of clients.
+/// One server under one workload, with one number of clients.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Step {
     pub(crate) server: String,
+    pub(crate) workload: Workload,
     pub(crate) clients: u16,
-    /// Keys that the nodes held before the first run.
-    pub(crate) stored: u64,
     pub(crate) median: Figures,
     pub(crate) runs: Vec<Figures>,
-    /// Median ratio of the keys per second of Oncekey to those of this server, measured just before.
-    pub(crate) oncekey_over_it: Option<f64>,
+    /// Median ratio of the throughput of Oncekey to that of this server, in runs that followed each other.
+    pub(crate) oncekey_ratio: Option<f64>,
+}
+
+/// The median over pairs of runs, because the speed of a machine changes with time.
+pub(crate) fn throughput_ratio(oncekey: &[Figures], other: &[Figures]) -> Option<f64> {
+    median(oncekey.iter().zip(other).map(|(oncekey, other)| oncekey.per_second / other.per_second))
+}
+
+impl Report {
+    /// The step of `server` with the most clients.
+    pub(crate) fn step(&self, server: &str, workload: Workload) -> Option<&Step> {
+        let steps =
+            self.steps.iter().filter(|step| step.server == server && step.workload == workload);
+        steps.max_by_key(|step| step.clients)
+    }
+
+    /// One sentence about the machine and the data.
+    pub(crate) fn conditions(&self) -> String {
+        let build = if self.debug_build {
+            "A debug build, whose figures mean nothing,"
+        } else {
+            "A release build"
+        };
+        let mut text =
+            format!("{build} on {}; {} MB of keys", plural(self.cpus, "core"), self.data_mb);
+        if let Some((cache_bytes, sync_ms)) = self.cache_bytes.zip(self.sync_ms) {
+            let cache_mb = cache_bytes / 1_000_000;
+            text += &format!(
+                ", {cache_mb} MB of cache on each node; TLS and tokens; a sync takes {sync_ms:.2} ms"
+            );
+        }
+        text + "."
+    }
+
+    fn publication_table(&self) -> String {
+        let mut table = Table::new(&[
+            "server",
+            "devices",
+            "per second",
+            "CPU ms",
+            "busiest ms",
+            "written",
+            "disk kB",
+            "peak memory MB",
+        ]);
+        for publication in &self.publications {
+            let cost = publication.cost;
+            table.row([
+                publication.server.clone(),
+                publication.devices.to_string(),
+                cell(publication.per_second, 0),
+                cell(cost.map(|cost| cost.cpu_us / 1e3), 1),
+                cell(cost.map(|cost| cost.busiest_cpu_us / 1e3), 1),
+                cell(cost.and_then(|cost| cost.write_amplification), 1),
+                cell(publication.disk_bytes_per_device.map(|bytes| bytes / 1e3), 0),
+                cell(publication.peak_memory_bytes.map(|bytes| real(bytes) / 1e6), 0),
+            ]);
+        }
+        format!("Publishing a post-quantum device\n\n{table}")
+    }
+
+    fn workload_table(&self, workload: Workload) -> Option<String> {
+        let steps = Vec::from_iter(self.steps.iter().filter(|step| step.workload == workload));
+        let head = steps.first()?.cells().into_iter().map(|(name, _)| name);
+        let mut table = Table::new(&Vec::from_iter(head));
+        for step in steps {
+            table.row(step.cells().into_iter().map(|(_, cell)| cell));
+        }
+        let title = match workload {
+            Workload::SteadyState => {
+                "Steady state: first contacts, with the refills that they cause".to_owned()
+            }
+            Workload::FixedRate => format!("The same at a fixed rate of {} a second", self.rate),
+            Workload::Fetches => "Fetches alone, of one X25519 prekey each".to_owned(),
+        };
+        Some(format!("{title}\n\n{table}"))
+    }
+
+    fn failover_line(&self) -> Option<String> {
+        let gap = median(self.failovers.iter().map(|failover| failover.gap_ms))?;
+        let worst = median(self.failovers.iter().map(|failover| failover.worst_client_gap_ms))?;
+        Some(format!(
+            "After a leader was killed ({}, median): {gap:.0} ms without a response, {worst:.0} ms for the unluckiest \
+             client.",
+            plural(self.failovers.len(), "time")
+        ))
+    }
+
+    fn sizing_table(&self) -> Option<String> {
+        let contact = self.step(ONCEKEY, Workload::SteadyState)?.median.cost?;
+        sizing::table(self.publications.first()?, contact)
+    }
+
+    fn audit_table(&self) -> String {
+        let names = Audit::default().violations().map(|(name, _)| name);
+        let mut table = Table::new(&[&["server", "retries", "delivered"][..], &names].concat());
+        for (server, audit) in &self.audits {
+            let violations = audit.violations().map(|(_, count)| count);
+            let counts = [audit.retries, audit.delivered].into_iter().chain(violations);
+            table.row([server.clone()].into_iter().chain(counts.map(|count| count.to_string())));
+        }
+        format!("Audit of all one-time prekeys\n\n{table}")
+    }
 }
 
 impl Step {
-    /// `oncekey` has the runs of the nodes, when this is another server.
-    pub(crate) fn new(
-        server: String,
-        (clients, stored): (u16, u64),
-        runs: Vec<Figures>,
-        oncekey: Option<&[Figures]>,
-    ) -> Self {
-        let ratios = oncekey.map(|oncekey| {
-            oncekey.iter().zip(&runs).map(|(oncekey, other)| oncekey.per_second / other.per_second)
-        });
-        let oncekey_over_it = ratios.and_then(median);
-        Self { server, clients, stored, median: Figures::median(&runs), runs, oncekey_over_it }
+    /// The row of a table, each cell with the name of its column.
+    fn cells(&self) -> Vec<(&'static str, String)> {
+        let Figures { per_second, fetch, upload, cost, client_cpu_us } = self.median;
+        let rates = || self.runs.iter().map(|run| run.per_second);
+        let (slowest, fastest) = (rates().fold(f64::MAX, f64::min), rates().fold(0.0, f64::max));
+        let mut cells = vec![
+            ("server", self.server.clone()),
+            ("clients", self.clients.to_string()),
+            ("per second", cell(per_second, 0)),
+        ];
+        if self.workload != Workload::FixedRate {
+            cells.push(("min..max", format!("{slowest:.0}..{fastest:.0}")));
+            cells.push(("Oncekey / server", cell(self.oncekey_ratio, 2)));
+        }
+        cells.extend([
+            ("fetch p50 ms", cell(fetch.p50_ms, 1)),
+            ("p99", cell(fetch.p99_ms, 1)),
+            ("max", cell(fetch.max_ms, 0)),
+        ]);
+        if self.workload != Workload::Fetches {
+            cells.extend([
+                ("upload p50 ms", cell(upload.map(|upload| upload.p50_ms), 1)),
+                ("p99", cell(upload.map(|upload| upload.p99_ms), 1)),
+                ("written", cell(cost.and_then(|cost| cost.write_amplification), 1)),
+            ]);
+        }
+        cells.extend([
+            ("CPU µs", cell(cost.map(|cost| cost.cpu_us), 0)),
+            ("busiest", cell(cost.map(|cost| cost.busiest_cpu_us), 0)),
+            ("client", cell(client_cpu_us, 0)),
+        ]);
+        cells
     }
 }
 
-impl Audit {
-    /// What was counted, and whether it must be zero.
-    fn rows(&self) -> [(&'static str, bool, u64); 8] {
-        [
-            ("keys delivered", false, self.delivered),
-            ("retries", false, self.retries),
-            ("keys delivered twice", true, self.delivered_twice),
-            ("keys delivered but never published", true, self.never_published),
-            ("keys used up but not delivered", true, self.undelivered),
-            ("fetches never answered", true, self.unanswered),
-            ("fetches without a key although there was one", true, self.without_key),
-            ("fetches refused", true, self.refused),
-        ]
-    }
-
-    /// Fails when a guarantee was broken.
-    pub(crate) fn verdict(&self) -> Result<()> {
-        for (name, must_be_zero, count) in self.rows() {
-            ensure!(!must_be_zero || count == 0, "{name}: {count}");
-        }
-        Ok(())
-    }
-}
-
-impl fmt::Display for Stored {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { keys, users, published_s, .. } = self;
-        let users = plural(users, "user");
-        write!(f, "{keys} one-time prekeys of {users} are stored, after {published_s:.1} s")?;
-        if let Some(cpu_s) = self.server_cpu_s {
-            write!(f, ", {cpu_s:.1} s of CPU time on all nodes")?;
-        }
-        if let Some(bytes) = self.state_bytes_per_key {
-            write!(f, "; {bytes:.0} bytes each on the disk of a node")?;
-        }
-        if let Some(bytes) = self.peak_memory_bytes {
-            write!(f, "; a node has used up to {} MiB of memory", bytes >> 20)?;
-        }
-        Ok(())
-    }
+fn cell(value: impl Into<Option<f64>>, digits: usize) -> String {
+    value.into().map_or_else(|| "-".to_owned(), |value| format!("{value:.digits$}"))
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.debug_build {
-            writeln!(f, "\nThis is a debug build; the figures mean nothing.")?;
-        }
-        let head = ["server", "clients", "stored", "keys/s", "min..max", "p50 ms", "p99 ms"];
-        let more = [
-            "p99.9 ms",
-            "server CPU µs/key",
-            "busiest µs/key",
-            "client CPU µs/key",
-            "Oncekey / server",
+        let sections = [
+            Some(self.conditions()),
+            Some(self.publication_table()),
+            self.workload_table(Workload::SteadyState),
+            self.workload_table(Workload::FixedRate),
+            self.workload_table(Workload::Fetches),
+            self.failover_line(),
+            self.import.as_ref().map(Import::to_string),
+            self.growth.as_ref().map(Growth::to_string),
+            self.sizing_table(),
+            Some(self.audit_table()),
         ];
-        let mut table = Table::new(&[&head[..], &more].concat());
-        let optional = |value: Option<f64>, digits: usize| {
-            value.map_or_else(|| "-".to_owned(), |value| format!("{value:.digits$}"))
-        };
-        for step in &self.steps {
-            let Figures { per_second, p50_ms, p99_ms, p999_ms, .. } = step.median;
-            let rates = || step.runs.iter().map(|run| run.per_second);
-            let slowest = rates().min_by(f64::total_cmp).unwrap_or_default();
-            let fastest = rates().max_by(f64::total_cmp).unwrap_or_default();
-            table.row([
-                step.server.clone(),
-                step.clients.to_string(),
-                step.stored.to_string(),
-                format!("{per_second:.0}"),
-                format!("{slowest:.0}..{fastest:.0}"),
-                format!("{p50_ms:.2}"),
-                format!("{p99_ms:.2}"),
-                format!("{p999_ms:.2}"),
-                optional(step.median.server_cpu_ms_per_key.map(|ms| ms * 1e3), 0),
-                optional(step.median.busiest_cpu_ms_per_key.map(|ms| ms * 1e3), 0),
-                optional(step.median.client_cpu_ms_per_key.map(|ms| ms * 1e3), 0),
-                optional(step.oncekey_over_it, 2),
-            ]);
-        }
-        writeln!(f, "\n{table}")?;
-        if let Some(sync_ms) = self.sync_ms {
-            writeln!(
-                f,
-                "\na small write with its sync takes {sync_ms:.2} ms when all nodes write to this disk at once"
-            )?;
-        }
-        let failovers = || self.failovers.iter();
-        if let (Some(gap), Some(worst)) = (
-            median(failovers().map(|failover| failover.gap_ms)),
-            median(failovers().map(|failover| failover.worst_client_gap_ms)),
-        ) {
-            let kills = plural(self.failovers.len(), "time");
-            writeln!(
-                f,
-                "\nafter a leader was killed ({kills}, median): {gap:.0} ms without a response, \
-                 {worst:.0} ms for the unluckiest client"
-            )?;
-        }
-        if let Some(growth) = &self.growth {
-            writeln!(f, "\n{growth}")?;
-        }
-        let mut audit = Table::new(&["", "must be", "is"]);
-        for (name, must_be_zero, count) in self.audit.rows() {
-            let must_be = if must_be_zero { "0" } else { "" };
-            audit.row([name.to_owned(), must_be.to_owned(), count.to_string()]);
-        }
-        write!(f, "\n{audit}")
+        sections.into_iter().flatten().try_for_each(|section| write!(f, "\n{section}\n"))
     }
 }
 
@@ -188,34 +222,8 @@ mod tests {
 
     #[test]
     fn the_ratio_is_the_median_over_pairs_of_runs() {
-        let run = |per_second| Figures {
-            per_second,
-            p50_ms: 1.0,
-            p99_ms: 1.0,
-            p999_ms: 1.0,
-            server_cpu_ms_per_key: None,
-            busiest_cpu_ms_per_key: None,
-            client_cpu_ms_per_key: None,
-        };
-        let oncekey = [10.0, 30.0, 20.0].map(run);
-        let other = [20.0, 40.0, 25.0].map(run).to_vec();
-        let step = Step::new("other".into(), (1, 0), other, Some(&oncekey));
-        assert_eq!(step.oncekey_over_it, Some(0.75), "the ratio of the medians is 0.8");
-        assert_eq!(step.median.per_second, 25.0);
-    }
-
-    #[test]
-    fn every_broken_guarantee_fails_the_benchmark() {
-        assert!(Audit { delivered: 1, retries: 1, ..Audit::default() }.verdict().is_ok());
-        for broken in [
-            Audit { delivered_twice: 1, ..Audit::default() },
-            Audit { never_published: 1, ..Audit::default() },
-            Audit { undelivered: 1, ..Audit::default() },
-            Audit { unanswered: 1, ..Audit::default() },
-            Audit { without_key: 1, ..Audit::default() },
-            Audit { refused: 1, ..Audit::default() },
-        ] {
-            assert!(broken.verdict().is_err(), "{broken:?}");
-        }
+        let run = |per_second| Figures { per_second, ..Figures::default() };
+        let ratio = throughput_ratio(&[10.0, 30.0, 20.0].map(run), &[20.0, 40.0, 25.0].map(run));
+        assert_eq!(ratio, Some(0.75), "the ratio of the medians is 0.8");
     }
 }

@@ -1,151 +1,88 @@
 //! The endpoints and credentials of a benchmark.
 
-use std::{
-    io::{self, Write as _},
-    net::SocketAddr,
-    path::PathBuf,
-    sync::{Arc, Once},
-    time::Duration,
-};
+use std::sync::{Arc, Once};
 
 use anyhow::{Context, Result};
 use hyper::Uri;
-use oncekey_admin::issuer::{Claims, Issuer, KEY_FILE};
-use oncekey_api::{header, path};
-use oncekey_cli::{input::tls, output};
+use oncekey_admin::issuer::{Claims, Issuer};
+use oncekey_api::header;
+use oncekey_cli::output;
 use oncekey_client::{
-    http::{Config, Endpoint, HttpTransport, Tls, Token},
+    http::Tls,
     internal::{AttemptFailure, Connector},
 };
-use oncekey_local::{Certs, Cluster};
-use oncekey_types::{AccessKey, UserId};
 
-use crate::{args::Arguments, connection::Connection, population::KEYS_PER_USER};
+use crate::connection::Connection;
 
-/// Longer than a benchmark.
-const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+/// The users who fetch. There are so many that none fetches a device twice, or meets a default rate limit.
+const CALLERS: u32 = 512;
 
 pub(crate) struct Target {
     endpoints: Vec<Endpoint>,
-    /// The same endpoints, parsed for [`Connection`].
-    uris: Vec<Uri>,
-    /// One for each endpoint.
-    unreachable_warnings: Vec<Once>,
+    pub(crate) credentials: Arc<Credentials>,
+}
+
+struct Endpoint {
+    uri: Uri,
+    unreachable_warning: Once,
+}
+
+pub(crate) struct Credentials {
     tls: Tls,
+    /// The issuer, and the claims of all its tokens. None if the nodes are open.
     issuer: Option<(Issuer, Claims)>,
-    /// Rate limits are per caller and user, so each fetch from a user has a different caller.
     caller_headers: Vec<String>,
 }
 
+impl Credentials {
+    pub(crate) fn new(tls: Tls, issuer: Option<(Issuer, Claims)>) -> Self {
+        let mut credentials = Self { tls, issuer, caller_headers: Vec::new() };
+        let callers = (0..CALLERS).map(|number| credentials.header(&format!("bench-{number}")));
+        credentials.caller_headers = callers.collect();
+        credentials
+    }
+
+    /// The line of a request that names `user`.
+    pub(crate) fn header(&self, user: &str) -> String {
+        let Some((issuer, claims)) = &self.issuer else {
+            return format!("{}: {user}\r\n", header::CALLER);
+        };
+        let token = issuer.token(&Claims { subject: user.to_owned(), ..claims.clone() });
+        format!("authorization: Bearer {token}\r\n")
+    }
+
+    /// The same for one of the callers. Numbers that are close together stand for different ones.
+    pub(crate) fn caller_header(&self, number: u32) -> &str {
+        &self.caller_headers[(number % CALLERS) as usize]
+    }
+}
+
 impl Target {
-    /// The nodes of a local cluster, or those that the command line names.
-    pub(crate) fn for_cluster(arguments: &Arguments, cluster: Option<&Cluster>) -> Result<Self> {
-        let (endpoints, ca, key): (_, _, Option<PathBuf>) = match cluster {
-            None => (
-                arguments.endpoints.clone(),
-                arguments.ca.file.clone(),
-                arguments.token_key.clone(),
-            ),
-            Some(cluster) => (
-                cluster.endpoints(),
-                cluster.certs().map(Certs::ca),
-                cluster.issuer().map(|_| cluster.dir().join(KEY_FILE)),
-            ),
-        };
-        let claims = || Claims {
-            device: None,
-            issuer: arguments.token_issuer.clone(),
-            audience: arguments.token_audience.clone(),
-            lifetime: TOKEN_LIFETIME,
-            ..Claims::new("")
-        };
-        let issuer = key.map(|key| anyhow::Ok((Issuer::open(&key)?, claims()))).transpose()?;
-        Self::new(&endpoints, tls(ca.as_deref())?, issuer)
-    }
-
-    /// One server, without TLS and tokens.
-    pub(crate) fn for_server(address: SocketAddr) -> Result<Self> {
-        Self::new(&[address.to_string()], Tls::system(), None)
-    }
-
-    fn new(endpoints: &[String], tls: Tls, issuer: Option<(Issuer, Claims)>) -> Result<Self> {
+    pub(crate) fn new(endpoints: &[String], credentials: Arc<Credentials>) -> Result<Self> {
         let parse = |text: &String| {
-            let endpoint =
-                text.parse::<Endpoint>().with_context(|| format!("invalid endpoint {text:?}"));
             let scheme = if text.contains("://") { "" } else { "http://" };
-            anyhow::Ok((endpoint?, format!("{scheme}{text}").parse::<Uri>()?))
+            let uri = format!("{scheme}{text}").parse();
+            let uri = uri.with_context(|| format!("invalid endpoint {text:?}"))?;
+            Ok(Endpoint { uri, unreachable_warning: Once::new() })
         };
-        let unreachable_warnings = endpoints.iter().map(|_| Once::new()).collect();
-        let (endpoints, uris) = endpoints.iter().map(parse).collect::<Result<_>>()?;
-        let mut target =
-            Self { endpoints, uris, unreachable_warnings, tls, issuer, caller_headers: Vec::new() };
-        for caller in (0..KEYS_PER_USER).map(|number| format!("bench-{number}")) {
-            target.caller_headers.push(match target.token(&caller) {
-                Some(token) => format!("authorization: Bearer {token}"),
-                None => format!("{}: {caller}", header::CALLER),
-            });
-        }
-        Ok(target)
-    }
-
-    fn token(&self, user: &str) -> Option<String> {
-        let (issuer, claims) = self.issuer.as_ref()?;
-        Some(issuer.token(&Claims { subject: user.to_owned(), ..claims.clone() }))
+        Ok(Self { endpoints: endpoints.iter().map(parse).collect::<Result<_>>()?, credentials })
     }
 
     pub(crate) fn endpoint_count(&self) -> usize {
         self.endpoints.len()
     }
 
-    /// The configuration of the client library for `user`, which starts with endpoint number `first`.
-    pub(crate) fn config(&self, user: &str, first: usize) -> Result<Config> {
-        let mut endpoints = self.endpoints.clone();
-        endpoints.rotate_left(first % self.endpoints.len().max(1));
-        let config = Config::new(endpoints, user.parse()?)?;
-        let Some(token) = self.token(user) else { return Ok(config) };
-        Ok(config.with_tokens(Arc::new(token.parse::<Token>()?)))
-    }
-
-    /// A transport of the client library, with its own connection pool.
-    pub(crate) fn transport(&self) -> Result<HttpTransport> {
-        Ok(HttpTransport::with_tls(self.config("bench", 0)?, self.tls.clone()))
+    pub(crate) fn authority(&self, endpoint: usize) -> &str {
+        self.endpoints[endpoint].uri.authority().map_or("", |authority| authority.as_str())
     }
 
     pub(crate) async fn open(&self, endpoint: usize) -> Result<Connection, AttemptFailure> {
-        let (connector, uri) = (Connector::with_tls(self.tls.clone()), self.uris[endpoint].clone());
-        Connection::open(connector, uri).await.inspect_err(|_| {
-            self.unreachable_warnings[endpoint].call_once(|| {
-                let endpoint = &self.endpoints[endpoint];
-                output::warn(format_args!(
-                    "cannot connect to {endpoint}; trying the other endpoints"
-                ));
+        let Endpoint { uri, unreachable_warning } = &self.endpoints[endpoint];
+        let connector = Connector::with_tls(self.credentials.tls.clone());
+        Connection::open(connector, uri.clone()).await.inspect_err(|_| {
+            unreachable_warning.call_once(|| {
+                output::warn(format_args!("cannot connect to {uri}; trying the other endpoints"));
             });
         })
     }
-
-    /// Writes the request for fetch `number` from `user`. Its retries get the same idempotency key.
-    pub(crate) fn write_fetch(
-        &self,
-        request: &mut Vec<u8>,
-        endpoint: usize,
-        user: &UserId,
-        access_key: Option<AccessKey>,
-        number: u32,
-    ) -> io::Result<()> {
-        let nameless = access_key.map(|key| format!("{}: {}", header::ACCESS_KEY, key.to_text()));
-        request.clear();
-        write!(
-            request,
-            "POST {path} HTTP/1.1\r\nhost: {host}\r\n{caller}\r\n{idempotency_key}: {user}-{number:020}\r\n\
-             content-type: application/json\r\ncontent-length: 2\r\n\r\n{{}}",
-            path = path::user_bundles(user),
-            host = authority(&self.uris[endpoint]),
-            caller = nameless.as_ref().unwrap_or(&self.caller_headers[number as usize]),
-            idempotency_key = header::IDEMPOTENCY_KEY,
-        )
-    }
-}
-
-fn authority(uri: &Uri) -> &str {
-    uri.authority().map_or("", |authority| authority.as_str())
 }

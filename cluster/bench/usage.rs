@@ -4,47 +4,120 @@ use std::{
     fs, io,
     os::unix::fs::{FileExt as _, MetadataExt as _},
     panic::resume_unwind,
-    path::Path,
+    path::{Path, PathBuf},
     thread::{self, ScopedJoinHandle},
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result};
-use oncekey_local::Cluster;
-use oncekey_server::process::cpu_time;
-use oncekey_types::NodeId;
+use rustix::fs::{major, minor};
+use serde::Serialize;
 use tokio::time::sleep;
 
-/// Time without a change after which a state engine has written everything to disk.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Every store keeps three copies of a key.
+pub(crate) const REPLICAS: u16 = 3;
+/// A server is idle if it takes at most [`IDLE_CPU`] in this time.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+const IDLE_CPU: Duration = Duration::from_millis(40);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const SECTOR_BYTES: u64 = 512;
 
-/// The CPU time of each node since it started.
-pub(crate) fn cpu_times(cluster: &Cluster) -> Option<Vec<Duration>> {
-    cluster.nodes().into_iter().map(|node| cpu_time(cluster.process_id(node)?)).collect()
+/// The processes of a store on this machine, and a folder on their disk.
+pub(crate) struct Meter {
+    pub(crate) processes: Vec<u32>,
+    pub(crate) dir: PathBuf,
 }
 
-/// The CPU time of all nodes between two readings of [`cpu_times`].
-pub(crate) fn seconds_between(before: &[Duration], after: &[Duration]) -> f64 {
-    after.iter().sum::<Duration>().saturating_sub(before.iter().sum()).as_secs_f64()
+/// What the servers have used since they started.
+pub(crate) struct Usage {
+    cpu: Vec<Duration>,
+    /// By anybody, to their disk. The counters of a process overstate small writes many times.
+    written_bytes: Option<u64>,
 }
 
-/// Waits until the engines of `nodes` have written everything, and returns the size of each on disk.
-pub(crate) async fn settled_bytes(cluster: &Cluster, nodes: &[NodeId]) -> Result<Vec<u64>> {
-    let size = |node: &NodeId| {
-        anyhow::Ok(disk_bytes(&cluster.data_dir(*node).context("no such node")?.join("state"))?)
-    };
-    let (started, mut last) = (Instant::now(), None);
-    loop {
-        let sizes = nodes.iter().map(size).collect::<Result<Vec<_>>>()?;
-        let now: u64 = sizes.iter().sum();
-        // An idle node writes a little, too.
-        let is_settled = last.replace(now).is_some_and(|last| now.abs_diff(last) <= last / 1000);
-        if is_settled || started.elapsed() > SETTLE_TIMEOUT {
-            return Ok(sizes);
+/// What the servers have used for one first contact, or for one device.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+pub(crate) struct Cost {
+    pub(crate) cpu_us: f64,
+    pub(crate) busiest_cpu_us: f64,
+    /// Bytes that one replica writes for a byte of keys and signatures.
+    pub(crate) write_amplification: Option<f64>,
+}
+
+impl Meter {
+    /// Waits until the servers have done the work that they have put off, such as compactions, and reads their usage.
+    pub(crate) async fn read_when_idle(&self) -> Option<Usage> {
+        let (started, mut last) = (Instant::now(), self.cpu_times()?);
+        loop {
+            sleep(IDLE_INTERVAL).await;
+            let cpu = self.cpu_times()?;
+            let is_idle = cpu.iter().zip(&last).all(|(now, last)| *now <= *last + IDLE_CPU);
+            if is_idle || started.elapsed() > IDLE_TIMEOUT {
+                return Some(Usage { cpu, written_bytes: written_bytes(&self.dir) });
+            }
+            last = cpu;
         }
-        sleep(SETTLE_TIME).await;
     }
+
+    /// The CPU time of each process with its children, because PostgreSQL has one for each connection.
+    fn cpu_times(&self) -> Option<Vec<Duration>> {
+        let entries = fs::read_dir("/proc").ok()?.flatten();
+        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+        let stats = ids.filter_map(|id| fs::read_to_string(format!("/proc/{id}/stat")).ok());
+        let all = Vec::from_iter(stats.filter_map(|stat| Stat::parse(&stat)));
+        let family = |id: &u32| {
+            let members = all.iter().filter(|stat| stat.id == *id || stat.parent == *id);
+            let ticks = members.map(|stat| stat.ticks).sum::<u64>();
+            Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second())
+        };
+        Some(self.processes.iter().map(family).collect())
+    }
+}
+
+impl Usage {
+    /// The cost of each of so many `operations` since `before`. Each of them has uploaded `key_bytes`.
+    pub(crate) fn cost_since(&self, before: &Self, operations: u64, key_bytes: u64) -> Cost {
+        let spent = self.cpu.iter().zip(&before.cpu).map(|(now, then)| now.saturating_sub(*then));
+        let each_us = |cpu: Duration| cpu.as_secs_f64() * 1e6 / real(operations);
+        let stored = operations * key_bytes * u64::from(REPLICAS);
+        let written = self.written_bytes.zip(before.written_bytes).filter(|_| stored > 0);
+        Cost {
+            cpu_us: each_us(spent.clone().sum()),
+            busiest_cpu_us: each_us(spent.max().unwrap_or_default()),
+            write_amplification: written.map(|(now, then)| real(now - then) / real(stored)),
+        }
+    }
+}
+
+/// Some fields of `stat` in proc(5).
+#[derive(PartialEq, Eq, Debug)]
+struct Stat {
+    id: u32,
+    parent: u32,
+    /// CPU time of the process, and of its children that have ended.
+    ticks: u64,
+}
+
+impl Stat {
+    fn parse(text: &str) -> Option<Self> {
+        let id = text.split_once(' ')?.0.parse().ok()?;
+        // The name may hold anything, but ends with the last bracket. The third field follows it.
+        let fields = Vec::from_iter(text.rsplit_once(')')?.1.split_ascii_whitespace());
+        let ticks = fields.get(11..15)?.iter().map(|field| field.parse::<u64>().ok());
+        Some(Self { id, parent: fields[1].parse().ok()?, ticks: ticks.sum::<Option<_>>()? })
+    }
+}
+
+/// What the disk with `dir` has written since the machine started.
+fn written_bytes(dir: &Path) -> Option<u64> {
+    let disk = rustix::fs::stat(dir).ok()?.st_dev;
+    let stat = fs::read_to_string(format!("/sys/dev/block/{}:{}/stat", major(disk), minor(disk)));
+    let sectors: u64 = stat.ok()?.split_ascii_whitespace().nth(6)?.parse().ok()?;
+    Some(sectors * SECTOR_BYTES)
+}
+
+/// Counts of a benchmark are far below 2^53, so this is exact.
+pub(crate) fn real(count: u64) -> f64 {
+    count as f64
 }
 
 /// The most memory that the process `id` has had resident.
@@ -55,13 +128,12 @@ pub(crate) fn peak_memory_bytes(id: u32) -> Option<u64> {
 }
 
 /// Disk space of the files below `dir`.
-fn disk_bytes(dir: &Path) -> io::Result<u64> {
-    const BLOCK_BYTES: u64 = 512;
+pub(crate) fn disk_bytes(dir: &Path) -> io::Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let bytes = entry.metadata().and_then(|at| {
-            if at.is_dir() { disk_bytes(&entry.path()) } else { Ok(at.blocks() * BLOCK_BYTES) }
+            if at.is_dir() { disk_bytes(&entry.path()) } else { Ok(at.blocks() * SECTOR_BYTES) }
         });
         sum += match bytes {
             // A running engine removes files and folders.
@@ -104,4 +176,25 @@ fn time_syncs(path: &Path) -> io::Result<Vec<Duration>> {
     }
     fs::remove_file(path)?;
     Ok(took)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cpu_time_of_a_process_includes_that_of_its_ended_children() {
+        let stat = Stat::parse("7 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 300 100 20 5 20 0 9 0 5 6 7");
+        assert_eq!(stat, Some(Stat { id: 7, parent: 1, ticks: 425 }));
+    }
+
+    #[test]
+    fn a_cost_is_that_of_one_operation_and_its_writes_are_those_of_one_replica() {
+        let usage = |seconds: [u64; 2], written| Usage {
+            cpu: seconds.map(Duration::from_secs).into(),
+            written_bytes: Some(written),
+        };
+        let cost = usage([2, 8], 61_000).cost_since(&usage([1, 5], 1000), 1000, 10);
+        assert_eq!(cost, Cost { cpu_us: 4e3, busiest_cpu_us: 3e3, write_amplification: Some(2.0) });
+    }
 }

@@ -73,7 +73,7 @@ impl Process {
         Ok(Self { child, pid })
     }
 
-    pub(crate) fn id(&self) -> u32 {
+    pub fn id(&self) -> u32 {
         self.child.id()
     }
 

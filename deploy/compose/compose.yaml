@@ -95,7 +95,9 @@ services:
       - --ca=/secrets/ca.pem
       - --token-key=/secrets/issuer.jwk
       - --clients=16
-      - --stored=150000
+      - --data-mb=50
+      - --workloads=steady-state
+      - --duration-ms=7000
     profiles: [load]
     networks: [eu, us, ap]
     healthcheck: { disable: true }

@@ -1,15 +1,14 @@
-//! The results as a chart in SVG. It has a background of its own, so that it can be read on light and dark pages.
+//! The results as a chart in SVG.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 
 use super::{
     contacts::Outcome,
     experiment::{Design, Load, Situation},
     tables::{self, Measured},
 };
+use crate::svg::{BAR, BOLD, FAINT, INK, LINE, MARGIN, Pair, Svg, TITLE, WIDTH, number};
 
-const WIDTH: f64 = 900.0;
-const MARGIN: f64 = 20.0;
 /// Where the first design begins, and the height of each.
 const TOP: f64 = 112.0;
 const ROW: f64 = 76.0;
@@ -20,12 +19,6 @@ const TIMES_WIDTH: f64 = 110.0;
 const SITUATIONS_X: f64 = 430.0;
 const SITUATION_WIDTH: f64 = 138.0;
 const SITUATION_STEP: f64 = 156.0;
-
-const INK: &str = "#1f2328";
-const FAINT: &str = "#59636e";
-const LINE: &str = "#d1d9e0";
-const TIME: &str = "#4c8fd6";
-const BOLD: &str = r#"font-size="14" font-weight="600""#;
 
 /// What can become of a first contact: the words in the legend and below a bar, the colour and the count.
 type Part = (&'static str, &'static str, &'static str, fn(&Outcome) -> usize);
@@ -41,14 +34,7 @@ const PARTS: [Part; 5] = [
 pub(super) fn svg(load: &Load, all: &[Measured]) -> Result<String, fmt::Error> {
     let bottom = TOP + ROW * number(all.len());
     let height = bottom + 44.0;
-    let mut svg = Svg(String::new());
-    writeln!(
-        svg.0,
-        r##"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}" font-family="Helvetica, Arial, sans-serif" font-size="12">
-<rect x="0.5" y="0.5" width="{}" height="{}" rx="8" fill="#fff" stroke="{LINE}"/>"##,
-        WIDTH - 1.0,
-        height - 1.0,
-    )?;
+    let mut svg = Svg::new(height)?;
     svg.head(load)?;
     let healthy = all.iter().filter_map(|measured| measured.outcomes.first());
     let longest = healthy.flat_map(|it| load.regions.names().map(|region| ms(it, region, 99)));
@@ -72,7 +58,7 @@ pub(super) fn svg(load: &Load, all: &[Measured]) -> Result<String, fmt::Error> {
         svg.text((x + 17.0, bottom + 26.0), INK, "", name)?;
         x += 40.0 + 5.9 * number(name.len());
     }
-    Ok(svg.0 + "</svg>\n")
+    Ok(svg.finish())
 }
 
 fn servers(design: Design) -> &'static str {
@@ -88,18 +74,10 @@ fn ms(outcome: &Outcome, region: &str, percent: usize) -> f64 {
     outcome.percentile(region, percent).unwrap_or_default().as_secs_f64() * 1000.0
 }
 
-fn number(count: usize) -> f64 {
-    u32::try_from(count).unwrap_or(u32::MAX).into()
-}
-
-type Pair = (f64, f64);
-
-struct Svg(String);
-
 impl Svg {
     fn head(&mut self, load: &Load) -> fmt::Result {
         let title = "What it costs to hand out each one-time prekey at most once";
-        self.text((MARGIN, 32.0), INK, r#"font-size="17" font-weight="600""#, title)?;
+        self.text((MARGIN, 32.0), INK, TITLE, title)?;
         let measured = format!(
             "Messenger on one machine, in a {} build, with round trips of {}",
             tables::BUILD,
@@ -123,8 +101,8 @@ impl Svg {
             let y = top + 18.0 * number(line);
             let [p50, p99] = [50, 99].map(|it| (ms(outcome, region, it) * scale).max(1.0));
             self.text((TIMES_X - 30.0, y + 10.0), FAINT, "", region)?;
-            self.rect((TIMES_X, y), (p50, 12.0), TIME)?;
-            self.rect((TIMES_X, y + 5.0), (p99, 2.0), TIME)?;
+            self.rect((TIMES_X, y), (p50, 12.0), BAR)?;
+            self.rect((TIMES_X, y + 5.0), (p99, 2.0), BAR)?;
             self.text((TIMES_X + p99 + 6.0, y + 10.0), INK, "", &tables::times(outcome, region))?;
         }
         Ok(())
@@ -147,14 +125,5 @@ impl Svg {
             self.text((left, below), FAINT, "", "all read at once")?;
         }
         Ok(())
-    }
-
-    fn rect(&mut self, (x, y): Pair, (width, height): Pair, colour: &str) -> fmt::Result {
-        let size = format!(r#"width="{width:.1}" height="{height}""#);
-        writeln!(self.0, r#"<rect x="{x:.1}" y="{y}" {size} fill="{colour}"/>"#)
-    }
-
-    fn text(&mut self, (x, y): Pair, colour: &str, style: &str, text: &str) -> fmt::Result {
-        writeln!(self.0, r#"<text x="{x:.1}" y="{y}" fill="{colour}" {style}>{text}</text>"#)
     }
 }

@@ -1,5 +1,6 @@
-//! etcd: three nodes, which sync every write before they acknowledge it. A pop reads the first key of the
-//! pool and deletes it; if somebody else was faster, nothing is deleted, and it tries again.
+//! etcd: three nodes, which sync every write before they acknowledge it. A fetch takes two round trips, because
+//! etcd cannot delete the first key of a range. One transaction reads the device and the first key of each pool, and another
+//! deletes these keys. If somebody else was faster, the fetch tries that pool again.
 //!
 //! The read is serializable: one node answers it without asking the others.
 //!
@@ -14,34 +15,33 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use super::servers::{Servers, command, value};
-use crate::population::KEYS_PER_USER;
+use super::{
+    servers::{Servers, command},
+    store::{Fetch, Store, Taken, Upload},
+};
 
 const NODES: usize = 3;
 /// Connections; a few, as one takes a lock per message.
 const CONNECTIONS: usize = 4;
-/// Operations in one transaction of the load; the servers are started with this limit.
+/// Operations in one transaction; the servers are started with this limit.
 const TXN_OPS_MAX: usize = 1_000;
-/// Room for the load and every change of it.
-const QUOTA_BYTES: u64 = 8 << 30;
+/// Room for the keys and every change of them.
+const QUOTA_BYTES: u64 = 32 << 30;
 
-const RANGE: PathAndQuery = PathAndQuery::from_static("/etcdserverpb.KV/Range");
-const DELETE: PathAndQuery = PathAndQuery::from_static("/etcdserverpb.KV/DeleteRange");
 const TXN: PathAndQuery = PathAndQuery::from_static("/etcdserverpb.KV/Txn");
 const STATUS: PathAndQuery = PathAndQuery::from_static("/etcdserverpb.Maintenance/Status");
 
-/// Starts and fills the nodes; gives the port of the leader.
-pub(super) async fn start(servers: &mut Servers, users: u32) -> Result<u16> {
+/// Starts the nodes, and returns their ports, first that of the leader.
+pub(super) async fn start(servers: &mut Servers) -> Result<Vec<u16>> {
     let mut ports = [[0; 2]; NODES];
     for port in ports.as_flattened_mut() {
         *port = servers.port()?;
     }
     start_nodes(servers, ports)?;
-    load(leader(servers, ports).await?, users).await?;
-    // Its state in memory is slow for a long time after many writes.
-    servers.stop().await?;
-    start_nodes(servers, ports)?;
-    leader(servers, ports).await
+    let leader = leader(servers, ports).await?;
+    let mut ports = ports.map(|[client, _]| client);
+    ports.sort_by_key(|port| *port != leader);
+    Ok(ports.into())
 }
 
 fn start_nodes(servers: &mut Servers, ports: [[u16; 2]; NODES]) -> Result<()> {
@@ -65,8 +65,9 @@ fn start_nodes(servers: &mut Servers, ports: [[u16; 2]; NODES]) -> Result<()> {
             ("logger", "zap"),
             ("log-level", "warn"),
         ];
-        let arguments = arguments.map(|(option, value)| format!("--{option}={value}"));
-        servers.start(&name, command("etcd", None), arguments)?;
+        let mut server = command("etcd", None);
+        server.args(arguments.map(|(option, value)| format!("--{option}={value}")));
+        servers.start(&name, server)?;
     }
     Ok(())
 }
@@ -89,21 +90,6 @@ async fn leader(servers: &mut Servers, ports: [[u16; 2]; NODES]) -> Result<u16> 
         .await
 }
 
-async fn load(port: u16, users: u32) -> Result<()> {
-    let channel = endpoint(port)?.connect().await?;
-    let mut puts = Vec::with_capacity(TXN_OPS_MAX);
-    for user in 0..users {
-        puts.extend((1..=KEYS_PER_USER).map(|id| {
-            let key = [&b"opk/"[..], &user.to_be_bytes(), b"/", &id.to_be_bytes()].concat();
-            RequestOp { put: Some(PutRequest { key, value: value(id).to_vec() }) }
-        }));
-        if puts.len() + KEYS_PER_USER as usize > TXN_OPS_MAX || user + 1 == users {
-            let () = call(&channel, TXN, TxnRequest { success: std::mem::take(&mut puts) }).await?;
-        }
-    }
-    Ok(())
-}
-
 pub(super) struct Etcd {
     channel: Channel,
 }
@@ -118,24 +104,80 @@ impl Etcd {
         Ok(Self { channel })
     }
 
-    /// Pops the key with the lowest id.
-    pub(super) async fn pop(&self, user: u32) -> Result<Option<Vec<u8>>> {
-        let pool = |end: &[u8]| [&b"opk/"[..], &user.to_be_bytes(), end].concat();
-        // `0` comes after `/`.
-        let first =
-            RangeRequest { key: pool(b"/"), range_end: pool(b"0"), limit: 1, serializable: true };
+    async fn transact(&self, success: Vec<RequestOp>) -> Result<Vec<ResponseOp>> {
+        let response: TxnResponse = call(&self.channel, TXN, TxnRequest { success }).await?;
+        Ok(response.responses)
+    }
+
+    /// Deletes the keys that were `found`, and returns for each whether it was still there.
+    async fn delete(&self, found: &[(usize, KeyValue)]) -> Result<Vec<bool>> {
+        let deletions = found.iter().map(|(_, found)| RequestOp {
+            delete: Some(DeleteRangeRequest { key: found.key.clone() }),
+            ..RequestOp::default()
+        });
+        let responses = self.transact(deletions.collect()).await?;
+        let has_deleted =
+            |response: ResponseOp| response.delete.is_some_and(|delete| delete.deleted == 1);
+        Ok(responses.into_iter().map(has_deleted).collect())
+    }
+}
+
+impl Store for Etcd {
+    async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
+        let mut operations = puts(upload);
+        operations.push(put(device.into(), record));
+        self.transact(operations).await.map(drop)
+    }
+
+    async fn add(&self, upload: Upload) -> Result<()> {
+        self.transact(puts(upload)).await.map(drop)
+    }
+
+    async fn take(&self, Fetch { device, pools, .. }: Fetch<'_>) -> Result<Taken> {
+        let mut keys = vec![None; pools.len()];
+        let mut wanted = Vec::from_iter(0..pools.len());
         loop {
-            let found: RangeResponse = call(&self.channel, RANGE, first.clone()).await?;
-            let Some(KeyValue { key, value }) = found.kvs.into_iter().next() else {
-                return Ok(None);
-            };
-            let answer: DeleteRangeResponse =
-                call(&self.channel, DELETE, DeleteRangeRequest { key }).await?;
-            if answer.deleted == 1 {
-                return Ok(Some(value));
+            // `0` comes after `/`.
+            let first_key =
+                |&pool: &usize| first(format!("{}/", pools[pool]), format!("{}0", pools[pool]));
+            let reads = [first(device.to_owned(), String::new())]
+                .into_iter()
+                .chain(wanted.iter().map(first_key));
+            let responses = self.transact(reads.collect()).await?;
+            let mut read = responses.into_iter().map(|response| response.range?.kvs.pop());
+            let record = read.next().flatten().context("no such device")?.value;
+            let found = Vec::from_iter(
+                wanted.drain(..).zip(read).filter_map(|(pool, key)| Some((pool, key?))),
+            );
+            let deleted = self.delete(&found).await?;
+            for ((pool, found), is_deleted) in found.into_iter().zip(deleted) {
+                if is_deleted {
+                    keys[pool] = Some(found.value);
+                } else {
+                    wanted.push(pool);
+                }
+            }
+            if wanted.is_empty() {
+                return Ok(Taken { record, keys });
             }
         }
     }
+}
+
+fn puts(Upload { pool, keys }: Upload) -> Vec<RequestOp> {
+    let name = |id: u32| [pool.as_bytes(), b"/", &id.to_be_bytes()].concat();
+    keys.into_iter().map(|key| put(name(key.id), key.bytes)).collect()
+}
+
+fn put(key: Vec<u8>, value: Vec<u8>) -> RequestOp {
+    RequestOp { put: Some(PutRequest { key, value }), ..RequestOp::default() }
+}
+
+/// Reads the first key from `start` up to `end`. If that is empty, it reads only `start`.
+fn first(start: String, end: String) -> RequestOp {
+    let range =
+        RangeRequest { key: start.into(), range_end: end.into(), limit: 1, serializable: true };
+    RequestOp { range: Some(range), ..RequestOp::default() }
 }
 
 fn endpoint(port: u16) -> Result<Endpoint> {
@@ -201,8 +243,26 @@ struct PutRequest {
 
 #[derive(Clone, PartialEq, Message)]
 struct RequestOp {
+    #[prost(message, optional, tag = "1")]
+    range: Option<RangeRequest>,
     #[prost(message, optional, tag = "2")]
     put: Option<PutRequest>,
+    #[prost(message, optional, tag = "3")]
+    delete: Option<DeleteRangeRequest>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ResponseOp {
+    #[prost(message, optional, tag = "1")]
+    range: Option<RangeResponse>,
+    #[prost(message, optional, tag = "3")]
+    delete: Option<DeleteRangeResponse>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct TxnResponse {
+    #[prost(message, repeated, tag = "3")]
+    responses: Vec<ResponseOp>,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -1,112 +1,184 @@
 //! Stores that an operator might use instead of Oncekey.
 //!
-//! Each is started from nothing, writes durably, and holds as many keys as the nodes. An HTTP server in front
-//! of it takes the requests of a node. It checks no tokens and signatures, and stores no other keys.
+//! Each is started from nothing with three replicas, and gets the same requests as the nodes, through a [`front`] in a
+//! process of its own. The CPU time of the front counts as that of the store.
 
+#[cfg(feature = "rivals")]
 mod etcd;
+mod front;
+mod memory;
+#[cfg(feature = "rivals")]
 mod postgres;
+#[cfg(feature = "rivals")]
 mod redis;
 mod servers;
+mod store;
 
-use std::sync::{Arc, LazyLock};
+use std::{net::Ipv4Addr, path::PathBuf, process::Command, sync::Arc};
 
-use anyhow::{Result, bail};
-use axum::{
-    Router,
-    extract::{Path as Segments, State},
-    http::{HeaderMap, StatusCode},
-    routing::post,
+use anyhow::{Context as _, Result, bail};
+use clap::{Args, ValueEnum};
+use oncekey_admin::issuer::{AUDIENCE, ISSUER, KEY_SET_FILE};
+use oncekey_cli::runtime;
+use oncekey_local::Cluster;
+use oncekey_server::{
+    Config, Overrides,
+    config::Auth,
+    standalone::Tokens,
+    tls::{self, CertificateFiles},
 };
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use oncekey_api::{header, path};
+use tokio::net::{TcpListener, TcpStream};
 
-use self::servers::Servers;
-use crate::rival::Rival;
+use self::{front::TlsListener, memory::Memory, servers::Servers};
+use crate::usage::Meter;
 
-/// Starts the store of `rival` with keys of `users` users; returns its port.
-pub(super) async fn start(rival: Rival, users: u32) -> Result<(Servers, u16)> {
-    let mut servers = Servers::new()?;
-    let port = match rival {
-        Rival::NoOp => 0,
-        Rival::Etcd => etcd::start(&mut servers, users).await?,
-        Rival::Postgres => postgres::start(&mut servers, users).await?,
-        Rival::Redis | Rival::RedisRetry => redis::start(&mut servers, users).await?,
-    };
-    Ok((servers, port))
+/// A store to compare the nodes with.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub(crate) enum Rival {
+    /// No store, disk or replica: what HTTPS and the checks alone cost.
+    Memory,
+    /// Three nodes.
+    #[cfg(feature = "rivals")]
+    Etcd,
+    /// A primary and two standbys, one of which must have the change on disk.
+    #[cfg(feature = "rivals")]
+    Postgres,
+    /// A primary and two replicas, one of which must have received the change (WAIT 1).
+    #[cfg(feature = "rivals")]
+    Redis,
+    /// The same with a script that also keeps the answer for retries, as Oncekey does.
+    #[cfg(feature = "rivals")]
+    RedisRetry,
 }
 
-enum Store {
-    Etcd(etcd::Etcd),
-    Postgres(postgres::Postgres),
-    Redis(redis::Redis),
+impl Rival {
+    pub(crate) fn name(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
 }
 
-/// The HTTP server in front of the store of `rival`, which listens at `port`.
-pub(super) async fn router(rival: Rival, port: u16) -> Result<Router> {
-    let store = match rival {
-        Rival::NoOp => bail!("the no-op server has no store"),
-        Rival::Etcd => Store::Etcd(etcd::Etcd::connect(port).await?),
-        Rival::Postgres => Store::Postgres(postgres::Postgres::connect(port).await?),
-        Rival::Redis => Store::Redis(redis::Redis::connect(port, false).await?),
-        Rival::RedisRetry => Store::Redis(redis::Redis::connect(port, true).await?),
-    };
-    Ok(Router::new().route(path::USER_BUNDLES, post(pop)).with_state(Arc::new(store)))
+/// The processes of a store and its front, which end with this handle.
+pub(crate) struct Running {
+    rival: Rival,
+    servers: Servers,
+    /// Where the replicas listen, first the one that takes writes.
+    store_ports: Vec<u16>,
+    front_port: u16,
 }
 
-async fn pop(
-    State(store): State<Arc<Store>>,
-    Segments(name): Segments<String>,
-    headers: HeaderMap,
-) -> Result<String, StatusCode> {
-    // The number of a user is the last part of its name.
-    let user = name.rsplit('-').next().and_then(|user| user.parse().ok());
-    let user = user.ok_or(StatusCode::NOT_FOUND)?;
-    let request = headers.get(header::IDEMPOTENCY_KEY).and_then(|value| value.to_str().ok());
-    let request = request.ok_or(StatusCode::BAD_REQUEST)?;
-    let popped = match &*store {
-        Store::Etcd(etcd) => etcd.pop(user).await,
-        Store::Postgres(postgres) => postgres.pop(user).await,
-        Store::Redis(redis) => redis.pop(user, request).await,
-    };
-    let value = popped.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
-    reply(&name, value.as_deref()).ok_or(StatusCode::INTERNAL_SERVER_ERROR)
+impl Running {
+    /// The front gets the certificate of the `nodes`, and trusts their issuer.
+    pub(crate) async fn start(rival: Rival, nodes: &Cluster) -> Result<Self> {
+        let mut servers = Servers::new()?;
+        let store_ports = match rival {
+            Rival::Memory => Vec::new(),
+            #[cfg(feature = "rivals")]
+            Rival::Etcd => etcd::start(&mut servers).await?,
+            #[cfg(feature = "rivals")]
+            Rival::Postgres => postgres::start(&mut servers).await?,
+            #[cfg(feature = "rivals")]
+            Rival::Redis | Rival::RedisRetry => redis::start(&mut servers).await?,
+        };
+        let mut running = Self { rival, front_port: servers.port()?, servers, store_ports };
+        running.start_front(nodes).await?;
+        Ok(running)
+    }
+
+    async fn start_front(&mut self, nodes: &Cluster) -> Result<()> {
+        let certs = nodes.certs().context("the nodes have no certificates")?;
+        let mut front = Command::new(std::env::current_exe()?);
+        front.args(["front", "--parent", &std::process::id().to_string()]);
+        front.args(["--rival", &self.rival.name(), "--port", &self.front_port.to_string()]);
+        front.args(["--store-port", &self.store_ports.first().unwrap_or(&0).to_string()]);
+        front.arg("--certificate").arg(certs.file("server.pem"));
+        front.arg("--key").arg(certs.file("server-key.pem"));
+        front.arg("--key-set").arg(nodes.dir().join(KEY_SET_FILE));
+        self.servers.start("front", front)?;
+        let address = (Ipv4Addr::LOCALHOST, self.front_port);
+        self.servers
+            .until("the front", async || Ok(TcpStream::connect(address).await.map(drop)?))
+            .await
+    }
+
+    pub(crate) fn endpoint(&self) -> String {
+        format!("https://127.0.0.1:{}", self.front_port)
+    }
+
+    pub(crate) fn meter(&self) -> Meter {
+        Meter { processes: self.servers.process_ids(), dir: self.servers.dir().into() }
+    }
+
+    /// Has the store write what it would otherwise put off for longer than a benchmark lasts.
+    pub(crate) async fn checkpoint(&self) -> Result<()> {
+        #[cfg(feature = "rivals")]
+        if self.rival == Rival::Postgres {
+            postgres::checkpoint(&self.store_ports).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn stop(self) -> Result<()> {
+        self.servers.stop().await
+    }
 }
 
-/// A reply like a node's; what surrounds the one-time prekey is constant.
-fn reply(user: &str, value: Option<&[u8]>) -> Option<String> {
-    const KEY: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
-    static KEM_KEY: LazyLock<String> = LazyLock::new(|| URL_SAFE_NO_PAD.encode([0; 1568]));
-    let kem_key = &*KEM_KEY;
-    let (key, status) = match value {
-        None => ("null".to_owned(), "exhausted"),
-        Some(value) => {
-            let id = u32::from_be_bytes(*value.first_chunk()?);
-            let (key, signature) = value.split_at_checked(32)?;
-            let (key, signature) = (URL_SAFE_NO_PAD.encode(key), URL_SAFE_NO_PAD.encode(signature));
-            let key = format!(r#"{{"id":{id},"key":"{key}","signature":"{signature}"}}"#);
-            (key, "issued")
+/// Serve the keys of another store.
+#[derive(Debug, Args)]
+pub(crate) struct FrontArguments {
+    /// Be killed when the process with this id, the parent, ends.
+    #[arg(long, value_name = "PID")]
+    parent: i32,
+    #[arg(long)]
+    rival: Rival,
+    #[arg(long)]
+    port: u16,
+    #[arg(long)]
+    store_port: u16,
+    #[arg(long)]
+    certificate: PathBuf,
+    #[arg(long)]
+    key: PathBuf,
+    /// The public keys of the issuer.
+    #[arg(long)]
+    key_set: String,
+}
+
+/// Serves until it is killed.
+pub(crate) async fn serve_front(arguments: &FrontArguments) -> Result<()> {
+    runtime::die_with(arguments.parent)?;
+    let tokens = tokens(&arguments.key_set).await?;
+    #[cfg(feature = "rivals")]
+    let port = arguments.store_port;
+    let router = match arguments.rival {
+        Rival::Memory => front::router(Memory::default(), tokens),
+        #[cfg(feature = "rivals")]
+        Rival::Etcd => front::router(etcd::Etcd::connect(port).await?, tokens),
+        #[cfg(feature = "rivals")]
+        Rival::Postgres => front::router(postgres::Postgres::connect(port).await?, tokens),
+        #[cfg(feature = "rivals")]
+        Rival::Redis => front::router(redis::Redis::connect(port).await?, tokens),
+        #[cfg(feature = "rivals")]
+        Rival::RedisRetry => {
+            let store = redis::Redis::connect(port).await?.recognizing_retries().await?;
+            front::router(store, tokens)
         }
     };
-    Some(format!(
-        r#"{{"user":"{user}","device_list_seq":1,"bundles":[{{"device":1,"registration":1,"identity_key":{{"kind":"ed25519","key":"{KEY}"}},"signed_prekey":{{"id":1,"key":"{KEY}","created":1797600000,"expires":1800192000,"signature":"{KEY}{KEY}","kem":{{"key":"{kem_key}","signature":"{KEY}{KEY}"}}}},"one_time_prekeys":[{{"kind":"x25519","status":"{status}","prekey":{key}}}]}}],"repeated":false,"as_of":null}}"#
-    ))
+    let files =
+        CertificateFiles { certificate: arguments.certificate.clone(), key: arguments.key.clone() };
+    let acceptor = Arc::new(tls::listener(&files)?).into();
+    let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, arguments.port)).await?;
+    axum::serve(TlsListener { tcp, acceptor }, router).await.context("the front has ended")
 }
 
-#[cfg(test)]
-mod tests {
-    use oncekey_api::bundle::{Fetched, OneTimePreKeyStatus};
-    use oncekey_types::PreKeyKind;
-
-    use super::{servers::value, *};
-
-    #[test]
-    fn a_reply_has_the_form_of_a_node_s() {
-        let fetched = |value: Option<&[u8]>| -> Fetched {
-            serde_json::from_str(&reply("bob", value).unwrap()).unwrap()
-        };
-        let bundle = &fetched(Some(&value(70_001))).bundles[0];
-        assert_eq!(bundle.issued(PreKeyKind::X25519).unwrap().id.0, 70_001);
-        let bundle = &fetched(None).bundles[0];
-        assert_eq!(bundle.one_time_prekeys[0].status, OneTimePreKeyStatus::Exhausted);
-    }
+/// Verifies tokens with the settings of a local node.
+async fn tokens(key_set: &str) -> Result<Tokens> {
+    let node = Overrides::default().set("node.id", "1").set("node.data_dir", "unused");
+    let settings = node
+        .set("auth.issuer", ISSUER)
+        .set("auth.audience", AUDIENCE)
+        .set("auth.jwks_file", key_set);
+    let Auth::Tokens(settings) = Config::from_sources(None, [], &settings)?.auth else {
+        bail!("a node does not require tokens by default");
+    };
+    Ok(Tokens::start(&settings).await?)
 }

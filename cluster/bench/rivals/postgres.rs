@@ -1,7 +1,7 @@
-//! PostgreSQL: a primary with a synchronous standby. A pop is a prepared `DELETE` of the first row that
-//! nobody else has locked.
+//! PostgreSQL: a primary and two standbys. Each operation is one prepared statement. A fetch deletes the first row of
+//! each pool that nobody else has locked.
 //!
-//! `fsync` and `synchronous_commit` are on: a commit is on both disks before it is acknowledged.
+//! `fsync` and `synchronous_commit` are on: a commit is on two disks before it is acknowledged.
 //! PostgreSQL refuses to run as root; then it runs as the user `postgres`.
 
 use std::{
@@ -11,18 +11,21 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::process::geteuid;
 use tokio_postgres::{Client, NoTls, Statement};
 
-use super::servers::{CONNECTIONS, KEY_BYTES, Servers, command};
-use crate::population::KEYS_PER_USER;
+use super::{
+    servers::{Servers, command},
+    store::{Fetch, Store, Taken, Upload},
+};
 
+const CONNECTIONS: usize = 64;
 /// Where Debian puts the versions.
 const VERSIONS: &str = "/usr/lib/postgresql";
 
 /// Usual tuning for many short transactions on a small machine.
-const SETTINGS: [&str; 12] = [
+const SETTINGS: [&str; 13] = [
     "listen_addresses=127.0.0.1",
     "unix_socket_directories=",
     "max_connections=300",
@@ -32,87 +35,100 @@ const SETTINGS: [&str; 12] = [
     "wal_level=replica",
     "max_wal_size=8GB",
     "checkpoint_timeout=30min",
-    // A pop's plan never depends on the user.
+    // A plan never depends on the user, and must use the indexes although it is made while the tables are empty.
     "plan_cache_mode=force_generic_plan",
+    "enable_seqscan=off",
     "jit=off",
     // Rows are deleted as fast as they come: clean up behind them.
     "autovacuum_naptime=5s",
 ];
 
-const POP: &str = "\
-    DELETE FROM opk WHERE ctid = \
-      (SELECT ctid FROM opk WHERE user_id = $1 ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED) \
-    RETURNING key";
+/// Keys do not compress, and are read fastest from their own rows.
+const SCHEMA: &str = "\
+    CREATE TABLE devices (name text PRIMARY KEY, record bytea NOT NULL); \
+    CREATE TABLE prekeys (pool text, id int, key bytea NOT NULL, PRIMARY KEY (pool, id)); \
+    ALTER TABLE devices ALTER record SET STORAGE PLAIN; \
+    ALTER TABLE prekeys ALTER key SET STORAGE PLAIN";
 
-/// Starts and fills both servers; gives the port of the primary.
-pub(super) async fn start(servers: &mut Servers, users: u32) -> Result<u16> {
+const ADD: &str = "\
+    INSERT INTO prekeys SELECT $1::text, * FROM unnest($2::int[], $3::bytea[]) ON CONFLICT DO NOTHING";
+/// Goes before [`ADD`].
+const REGISTER: &str =
+    "WITH device AS (INSERT INTO devices VALUES ($4, $5) ON CONFLICT DO NOTHING)";
+
+/// Starts the servers, and returns their ports, first that of the primary.
+pub(super) async fn start(servers: &mut Servers) -> Result<Vec<u16>> {
     let folder = servers.dir().join("postgres");
     fs::create_dir(&folder)?;
     if geteuid().is_root() {
         run(Command::new("chown").arg("postgres:postgres").arg(&folder))?;
     }
-    let [primary, standby] = [servers.port()?, servers.port()?];
+    let primary = servers.port()?;
     let data = folder.join("primary");
     let options = ["--auth=trust", "--no-locale", "--encoding=UTF8", "--username=postgres"];
     run(program("initdb").args(options).arg("--pgdata").arg(&data))?;
     start_server(servers, "primary", primary)?;
     servers.until("PostgreSQL", async || session(primary).await.map(drop)).await?;
-    load(&session(primary).await?, users).await?;
-
-    let options = ["--host=127.0.0.1", "--username=postgres", "--write-recovery-conf"];
-    let mut copy = program("pg_basebackup");
-    copy.args(options).args(["--checkpoint=fast", "--port", &primary.to_string(), "--pgdata"]);
-    run(copy.arg(folder.join("standby")))?;
-    start_server(servers, "standby", standby)?;
-    // From now on a commit waits until the standby has it on disk.
     let client = session(primary).await?;
-    let wait = "ALTER SYSTEM SET synchronous_standby_names = 'FIRST 1 (standby)'";
+    client.batch_execute(SCHEMA).await?;
+
+    let mut ports = vec![primary];
+    for standby in ["standby1", "standby2"] {
+        let options = ["--host=127.0.0.1", "--username=postgres", "--write-recovery-conf"];
+        let mut copy = program("pg_basebackup");
+        copy.args(options).args(["--checkpoint=fast", "--port", &primary.to_string(), "--pgdata"]);
+        run(copy.arg(folder.join(standby)))?;
+        let port = servers.port()?;
+        start_server(servers, standby, port)?;
+        ports.push(port);
+    }
+    // From now on a commit waits until a standby has it on disk.
+    let wait = "ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'";
     for statement in [wait, "SELECT pg_reload_conf()"] {
         client.batch_execute(statement).await?;
     }
-    let caught_up = "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming' \
-                     AND sync_state = 'sync' AND flush_lsn = pg_current_wal_lsn()";
+    let streaming =
+        "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'quorum'";
     servers
-        .until("PostgreSQL's standby", async || {
-            client.query_opt(caught_up, &[]).await?.map(drop).context("it has not caught up")
+        .until("PostgreSQL's standbys", async || {
+            let count = client.query(streaming, &[]).await?.len();
+            ensure!(count == ports.len() - 1, "{count} of them are streaming");
+            Ok(())
         })
         .await?;
-    Ok(primary)
+    Ok(ports)
 }
 
 fn start_server(servers: &mut Servers, name: &str, port: u16) -> Result<()> {
     let data = servers.dir().join("postgres").join(name);
     let mut server = program("postgres");
     server.arg("-D").arg(data).args(["-p", &port.to_string()]);
-    // The standby reports to its primary under this name.
-    let settings = SETTINGS.map(str::to_owned).into_iter().chain([format!("cluster_name={name}")]);
-    servers.start(name, server, settings.flat_map(|setting| ["-c".to_owned(), setting]))
+    server.args(SETTINGS.iter().flat_map(|setting| ["-c", setting]));
+    servers.start(name, server)
 }
 
-/// Fills the table, then brings it into the state of a table that has been there for long: vacuumed,
-/// analysed and written out.
-async fn load(client: &Client, users: u32) -> Result<()> {
-    // Behind its id a key has digests of it, which do not compress.
-    let fill = format!(
-        "INSERT INTO opk SELECT u, k, int4send(k) || substring(decode(string_agg( \
-           md5(u || '-' || k || '-' || part), ''), 'hex') for {}) \
-         FROM generate_series(0, {users} - 1) u, generate_series(1, {KEYS_PER_USER}) k, \
-              generate_series(1, 6) part \
-         GROUP BY u, k ORDER BY u, k",
-        KEY_BYTES - 4
-    );
-    let create = "CREATE TABLE opk (user_id int NOT NULL, id int NOT NULL, key bytea NOT NULL, \
-                  PRIMARY KEY (user_id, id))";
-    for statement in [create, &fill, "VACUUM ANALYZE opk", "CHECKPOINT"] {
-        client.batch_execute(statement).await?;
+/// Brings the tables into the state of ones that have been there for long: vacuumed, analysed and written out.
+pub(super) async fn checkpoint(ports: &[u16]) -> Result<()> {
+    let primary = *ports.first().context("there is no primary")?;
+    session(primary).await?.batch_execute("VACUUM ANALYZE").await?;
+    for &port in ports {
+        session(port).await?.batch_execute("CHECKPOINT").await?;
     }
     Ok(())
 }
 
 /// Connections, on which requests are pipelined: PostgreSQL gets slower with more of them.
 pub(super) struct Postgres {
-    connections: Vec<(Client, Statement)>,
+    connections: Vec<Connection>,
     next: AtomicUsize,
+}
+
+struct Connection {
+    client: Client,
+    register: Statement,
+    add: Statement,
+    take_one: Statement,
+    take_two: Statement,
 }
 
 impl Postgres {
@@ -120,19 +136,64 @@ impl Postgres {
         let mut connections = Vec::new();
         for _ in 0..CONNECTIONS {
             let client = session(port).await?;
-            let pop = client.prepare(POP).await?;
-            connections.push((client, pop));
+            connections.push(Connection {
+                register: client.prepare(&format!("{REGISTER} {ADD}")).await?,
+                add: client.prepare(ADD).await?,
+                take_one: client.prepare(&take_statement(1)).await?,
+                take_two: client.prepare(&take_statement(2)).await?,
+                client,
+            });
         }
         Ok(Self { connections, next: AtomicUsize::new(0) })
     }
 
-    /// Pops the key with the lowest id.
-    pub(super) async fn pop(&self, user: u32) -> Result<Option<Vec<u8>>> {
-        let next = self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len();
-        let (client, pop) = &self.connections[next];
-        let row = client.query_opt(pop, &[&i32::try_from(user)?]).await?;
-        Ok(row.map(|row| row.try_get(0)).transpose()?)
+    fn connection(&self) -> &Connection {
+        &self.connections[self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()]
     }
+}
+
+impl Store for Postgres {
+    async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
+        let Connection { client, register, .. } = self.connection();
+        let (ids, keys) = columns(&upload);
+        client.execute(register, &[&upload.pool, &ids, &keys, &device, &record]).await?;
+        Ok(())
+    }
+
+    async fn add(&self, upload: Upload) -> Result<()> {
+        let Connection { client, add, .. } = self.connection();
+        let (ids, keys) = columns(&upload);
+        client.execute(add, &[&upload.pool, &ids, &keys]).await?;
+        Ok(())
+    }
+
+    async fn take(&self, Fetch { device, pools, .. }: Fetch<'_>) -> Result<Taken> {
+        let Connection { client, take_one, take_two, .. } = self.connection();
+        let row = match pools {
+            [pool] => client.query_one(take_one, &[&device, pool]).await?,
+            [first, second] => client.query_one(take_two, &[&device, first, second]).await?,
+            _ => bail!("a fetch must name one or two kinds"),
+        };
+        let keys = (1..row.len()).map(|column| row.try_get(column));
+        Ok(Taken { record: row.try_get(0)?, keys: keys.collect::<Result<_, _>>()? })
+    }
+}
+
+fn columns(upload: &Upload) -> (Vec<i32>, Vec<&[u8]>) {
+    upload.keys.iter().map(|key| (key.id.cast_signed(), &key.bytes[..])).unzip()
+}
+
+/// Selects the record of the device `$1`, and a key that it deletes from each of so many `pools`, from `$2` on.
+fn take_statement(pools: usize) -> String {
+    let deletions = (2..pools + 2).map(|number| {
+        format!(
+            "pool{number} AS (DELETE FROM prekeys WHERE ctid = (SELECT ctid FROM prekeys WHERE pool = ${number} \
+             ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING key)"
+        )
+    });
+    let keys = (2..pools + 2).map(|number| format!("(SELECT key FROM pool{number})"));
+    let (deletions, keys) = (Vec::from_iter(deletions).join(", "), Vec::from_iter(keys).join(", "));
+    format!("WITH {deletions} SELECT record, {keys} FROM devices WHERE name = $1")
 }
 
 /// The program `name` of the newest version, as a user that may run it.

@@ -1,7 +1,7 @@
-//! Redis: a primary and two replicas, each with an append-only file that is synced at every write. A pop is
-//! `LPOP` from the list of a user, and `WAIT 1` in the same round trip.
+//! Redis: a primary and two replicas, each with an append-only file that is synced at every write. A pool is
+//! a list. Each operation is one round trip, which ends with `WAIT 1`.
 //!
-//! `WAIT 1` says that one replica has *received* the pop. Whether it has synced it is not known before
+//! `WAIT 1` says that one replica has *received* the change. Whether it has synced it is not known before
 //! `WAITAOF` of Redis 7.2.
 
 use std::{
@@ -10,29 +10,34 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use redis::{AsyncConnectionConfig, Client, Pipeline, aio::MultiplexedConnection, cmd};
+use redis::{
+    AsyncConnectionConfig, Client, Pipeline, Value, aio::MultiplexedConnection, cmd,
+    from_redis_value,
+};
 
-use super::servers::{Servers, command, value};
-use crate::population::KEYS_PER_USER;
+use super::{
+    servers::{Servers, command},
+    store::{Fetch, Store, Taken, Upload},
+};
 
 const REPLICAS: usize = 2;
 /// `WAIT` holds up its connection, so there is one per client.
 const CONNECTIONS: usize = 256;
-/// How long a pop waits for a replica.
+/// How long an operation waits for a replica.
 const WAIT_MS: u64 = 5_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Users that are loaded in one round trip.
-const LOAD_BATCH: usize = 100;
 
+/// The first key names the answer, and the others the pools.
 const POP_OR_REPEAT: &str = "\
-    local before = redis.call('GET', KEYS[2]) \
-    if before then return before end \
-    local key = redis.call('LPOP', KEYS[1]) \
-    if key then redis.call('SET', KEYS[2], key, 'EX', 600) end \
-    return key";
+    local before = redis.call('GET', KEYS[1]) \
+    if before then return cmsgpack.unpack(before) end \
+    local popped = {} \
+    for i = 2, #KEYS do popped[i - 1] = redis.call('LPOP', KEYS[i]) end \
+    redis.call('SET', KEYS[1], cmsgpack.pack(popped), 'EX', 600) \
+    return popped";
 
-/// Starts and fills the servers; gives the port of the primary.
-pub(super) async fn start(servers: &mut Servers, users: u32) -> Result<u16> {
+/// Starts the servers, and returns their ports, first that of the primary.
+pub(super) async fn start(servers: &mut Servers) -> Result<Vec<u16>> {
     let primary = servers.port()?;
     let mut ports = vec![primary];
     start_server(servers, primary, None)?;
@@ -50,13 +55,7 @@ pub(super) async fn start(servers: &mut Servers, users: u32) -> Result<u16> {
             Ok(())
         })
         .await?;
-    load(primary, users).await?;
-    for port in ports {
-        let mut connection = session(port).await?;
-        let always = ["SET", "appendfsync", "always"];
-        cmd("CONFIG").arg(&always).query_async::<()>(&mut connection).await?;
-    }
-    Ok(primary)
+    Ok(ports)
 }
 
 fn start_server(servers: &mut Servers, port: u16, replica_of: Option<u16>) -> Result<()> {
@@ -65,78 +64,98 @@ fn start_server(servers: &mut Servers, port: u16, replica_of: Option<u16>) -> Re
     std::fs::create_dir(&data)?;
     let mut server = command("redis-server", None);
     server.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--dir"]).arg(data);
-    // No sync of each write before all is loaded.
-    server.args(["--appendonly", "yes", "--appendfsync", "no"]);
+    server.args(["--appendonly", "yes", "--appendfsync", "always"]);
     // Neither a dump nor a rewrite of the file in the middle of a measurement.
     server.args(["--save", "", "--auto-aof-rewrite-percentage", "0"]);
     server.args(["--repl-diskless-sync-delay", "0", "--repl-backlog-size", "64mb"]);
     server.args(["--client-output-buffer-limit", "replica 0 0 0"]);
-    let of = replica_of.map(|primary| format!("--replicaof 127.0.0.1 {primary}"));
-    servers.start(&name, server, of.iter().flat_map(|of| of.split(' ')))
-}
-
-/// Fills the pools, and waits until all replicas have them.
-async fn load(port: u16, users: u32) -> Result<()> {
-    let mut connection = session(port).await?;
-    for batch in (0..users).collect::<Vec<_>>().chunks(LOAD_BATCH) {
-        let mut pipe = Pipeline::new();
-        for user in batch {
-            pipe.cmd("RPUSH").arg(pool_of(*user));
-            for id in 1..=KEYS_PER_USER {
-                pipe.arg(&value(id)[..]);
-            }
-            pipe.ignore();
-        }
-        pipe.query_async::<()>(&mut connection).await?;
+    if let Some(primary) = replica_of {
+        server.args(["--replicaof", "127.0.0.1", &primary.to_string()]);
     }
-    let caught_up: usize =
-        cmd("WAIT").arg(REPLICAS).arg(WAIT_MS).query_async(&mut connection).await?;
-    ensure!(caught_up >= REPLICAS, "{caught_up} of {REPLICAS} replicas have the keys");
-    Ok(())
+    servers.start(&name, server)
 }
 
 pub(super) struct Redis {
     connections: Vec<MultiplexedConnection>,
     next: AtomicUsize,
-    /// Digest of the script, if the pop keeps its answers.
+    /// Digest of the script, if fetches keep their answers.
     script: Option<String>,
 }
 
 impl Redis {
-    pub(super) async fn connect(port: u16, retry: bool) -> Result<Self> {
+    pub(super) async fn connect(port: u16) -> Result<Self> {
         let mut connections = Vec::new();
         for _ in 0..CONNECTIONS {
             connections.push(session(port).await?);
         }
-        let first = connections.first_mut().context("no connection")?;
-        let script = match retry {
-            true => Some(cmd("SCRIPT").arg("LOAD").arg(POP_OR_REPEAT).query_async(first).await?),
-            false => None,
-        };
-        Ok(Self { connections, next: AtomicUsize::new(0), script })
+        Ok(Self { connections, next: AtomicUsize::new(0), script: None })
     }
 
-    /// Pops the key that was loaded first.
-    pub(super) async fn pop(&self, user: u32, request: &str) -> Result<Option<Vec<u8>>> {
-        let next = self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len();
-        let mut connection = self.connections[next].clone();
-        let mut pipe = Pipeline::with_capacity(2);
-        match &self.script {
-            None => pipe.cmd("LPOP").arg(pool_of(user)),
-            Some(script) => {
-                let answer = format!("retry:{request}");
-                pipe.cmd("EVALSHA").arg(script).arg(2).arg(pool_of(user)).arg(answer)
-            }
-        };
-        pipe.cmd("WAIT").arg(1).arg(WAIT_MS);
-        let (value, replicas): (Option<Vec<u8>>, u32) = pipe.query_async(&mut connection).await?;
-        ensure!(replicas >= 1, "no replica acknowledged the pop within {WAIT_MS} ms");
-        Ok(value)
+    pub(super) async fn recognizing_retries(self) -> Result<Self> {
+        let script = cmd("SCRIPT")
+            .arg("LOAD")
+            .arg(POP_OR_REPEAT)
+            .query_async(&mut self.connection())
+            .await?;
+        Ok(Self { script: Some(script), ..self })
+    }
+
+    fn connection(&self) -> MultiplexedConnection {
+        self.connections[self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()].clone()
+    }
+
+    /// Returns the replies to `commands` when a replica has received their changes.
+    async fn replicate(&self, mut commands: Pipeline) -> Result<Vec<Value>> {
+        commands.cmd("WAIT").arg(1).arg(WAIT_MS);
+        let mut replies: Vec<Value> = commands.query_async(&mut self.connection()).await?;
+        let replicas: u32 = from_redis_value(replies.pop().context("WAIT has no reply")?)?;
+        ensure!(replicas >= 1, "no replica has acknowledged a change within {WAIT_MS} ms");
+        Ok(replies)
     }
 }
 
-fn pool_of(user: u32) -> String {
-    format!("opk:{user}")
+impl Store for Redis {
+    async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
+        let mut commands = push(&upload);
+        commands.cmd("SET").arg(device).arg(&record[..]);
+        self.replicate(commands).await.map(drop)
+    }
+
+    async fn add(&self, upload: Upload) -> Result<()> {
+        self.replicate(push(&upload)).await.map(drop)
+    }
+
+    async fn take(&self, Fetch { device, pools, idempotency_key }: Fetch<'_>) -> Result<Taken> {
+        let mut commands = Pipeline::new();
+        if let Some(script) = &self.script {
+            let answer = format!("retry:{idempotency_key}");
+            commands.cmd("EVALSHA").arg(script).arg(1 + pools.len()).arg(answer).arg(pools);
+        } else {
+            for pool in pools {
+                commands.cmd("LPOP").arg(pool);
+            }
+        }
+        commands.cmd("GET").arg(device);
+        let mut replies = self.replicate(commands).await?;
+        let record = from_redis_value(replies.pop().context("GET has no reply")?)?;
+        // The script returns all keys in one reply.
+        if let [Value::Array(popped)] = &mut replies[..] {
+            replies = std::mem::take(popped);
+        }
+        Ok(Taken {
+            record,
+            keys: replies.into_iter().map(from_redis_value).collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+fn push(upload: &Upload) -> Pipeline {
+    let mut commands = Pipeline::new();
+    commands.cmd("RPUSH").arg(&upload.pool);
+    for key in &upload.keys {
+        commands.arg(&key.bytes[..]);
+    }
+    commands
 }
 
 async fn session(port: u16) -> Result<MultiplexedConnection> {

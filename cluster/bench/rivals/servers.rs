@@ -1,7 +1,6 @@
 //! The processes of a store.
 
 use std::{
-    ffi::OsStr,
     fs,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
@@ -14,13 +13,10 @@ use oncekey_local::{Process, log_tail, ports::Port, wait};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-/// Bytes of a key and its signature.
-pub(super) const KEY_BYTES: usize = 96;
-pub(super) const CONNECTIONS: usize = 64;
 /// Time for a store to start, or to end.
 const LIMIT: Duration = Duration::from_secs(60);
 
-pub(crate) struct Servers {
+pub(super) struct Servers {
     running: Vec<(Process, PathBuf)>,
     ports: Vec<Port>,
     dir: TempDir,
@@ -45,13 +41,11 @@ impl Servers {
         Ok(number)
     }
 
-    pub(super) fn start<A: AsRef<OsStr>>(
-        &mut self,
-        name: &str,
-        mut program: Command,
-        arguments: impl IntoIterator<Item = A>,
-    ) -> Result<()> {
-        program.args(arguments);
+    pub(super) fn process_ids(&self) -> Vec<u32> {
+        self.running.iter().map(|(process, _)| process.id()).collect()
+    }
+
+    pub(super) fn start(&mut self, name: &str, program: Command) -> Result<()> {
         let log = self.dir().join(format!("{name}.log"));
         self.running.push((Process::spawn(program, &log)?, log));
         Ok(())
@@ -74,8 +68,8 @@ impl Servers {
         .await
     }
 
-    pub(crate) async fn stop(&mut self) -> Result<()> {
-        for (mut process, _) in self.running.drain(..) {
+    pub(super) async fn stop(self) -> Result<()> {
+        for (mut process, _) in self.running {
             process.signal(Signal::INT)?;
             process.wait(LIMIT).await?;
         }
@@ -84,7 +78,8 @@ impl Servers {
 }
 
 /// A command that runs `program`, as `user` if one is given, and is killed with this process.
-pub(super) fn command(program: impl AsRef<OsStr>, user: Option<&str>) -> Command {
+#[cfg(feature = "rivals")]
+pub(super) fn command(program: impl AsRef<std::ffi::OsStr>, user: Option<&str>) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL"]);
     if let Some(user) = user {
@@ -92,11 +87,4 @@ pub(super) fn command(program: impl AsRef<OsStr>, user: Option<&str>) -> Command
     }
     command.arg("--").arg(program);
     command
-}
-
-/// A key as the stores keep it: its id, then bytes that do not compress.
-pub(super) fn value(id: u32) -> [u8; KEY_BYTES] {
-    let mut value = rand::random::<[u8; KEY_BYTES]>();
-    value[..4].copy_from_slice(&id.to_be_bytes());
-    value
 }

@@ -1,8 +1,8 @@
 //! `oncekey-bench` as an operator runs it, small and short. No assertion depends on how fast the machine is.
 
 mod designs;
-mod fetches;
 mod messages;
+mod workloads;
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! The benchmark of fetches, with everything on.
+//! The workloads, and the experiments on local nodes.
 
 #![expect(clippy::expect_used, reason = "a test may fail where it finds out")]
 
@@ -14,7 +14,18 @@ use serde_json::Value;
 /// A short benchmark of nodes of its own, which reports to the file `json`.
 fn bench(json: &Path) -> Command {
     let mut bench = crate::program();
-    bench.args(["--local", "--runs", "1", "--warm-up-ms", "200", "--duration-ms", "1000"]);
+    bench.args([
+        "--data-mb",
+        "1",
+        "--clients",
+        "8",
+        "--rate",
+        "50",
+        "--runs",
+        "1",
+        "--duration-ms",
+        "1000",
+    ]);
     bench.arg("--json").arg(json).env_remove("RUST_LOG");
     bench
 }
@@ -43,10 +54,9 @@ fn number(report: &Value, pointer: &str) -> f64 {
 fn flags_that_contradict_each_other_are_refused() {
     let endpoint = "http://127.0.0.1:1";
     for (arguments, says) in [
-        (&[][..], "--endpoints"),
+        (&["--token-key", "issuer.jwk"][..], "--endpoints"),
         (&["--endpoints", endpoint, "--kill-leader"], "cannot be used with"),
-        (&["--endpoints", endpoint, "--local"], "cannot be used with"),
-        (&["--local", "--clients", "0"], "0 is not in"),
+        (&["--clients", "0"], "0 is not in"),
     ] {
         let output = Command::new(env!("CARGO_BIN_EXE_oncekey-bench")).args(arguments).output();
         let output = output.expect("the binary runs");
@@ -56,61 +66,59 @@ fn flags_that_contradict_each_other_are_refused() {
 }
 
 #[test]
-fn a_local_cluster_is_measured_loses_its_leader_and_issues_no_key_twice() {
+fn the_nodes_and_another_store_get_the_same_work_and_lose_no_key() {
     let dir = tempfile::tempdir().expect("a folder");
-    let json = dir.path().join("bench.json");
+    let (json, chart) = (dir.path().join("bench.json"), dir.path().join("chart.svg"));
     let mut bench = bench(&json);
-    bench.args(["--shards", "2", "--clients", "8", "--stored", "1000,3000"]);
-    bench.args(["--noop", "--kill-leader"]);
+    bench.args(["--rivals", "memory", "--chart"]).arg(&chart);
     let (report, said) = measured(bench, &json);
-    assert!(said.contains("keys delivered twice"), "{said}");
-    // The nodes and the no-op server, with two numbers of keys.
-    assert_eq!(report["steps"].as_array().map(Vec::len), Some(4), "{report:#}");
+    assert_eq!(report["steps"].as_array().map(Vec::len), Some(6), "{report:#}");
     for figure in [
-        "/steps/0/median/per_second",
-        "/steps/3/median/p999_ms",
-        "/steps/3/oncekey_over_it",
-        "/failovers/0/gap_ms",
-        "/sync_ms",
+        "/publications/1/per_second",
+        "/steps/0/median/upload/p99_ms",
+        "/steps/1/median/upload/p99_ms",
+        "/steps/1/oncekey_ratio",
+        "/steps/2/median/fetch/p99_ms",
+        "/steps/4/median/per_second",
+        "/audits/oncekey/delivered",
+        "/audits/memory/delivered",
     ] {
         assert!(number(&report, figure) > 0.0, "{figure} in {report:#}");
     }
-    assert!(number(&report, "/stored/1/keys") >= 3000.0);
+    for violation in ["delivered_twice", "never_published", "undelivered", "withheld"] {
+        assert_eq!(report["audits"]["memory"][violation], 0, "{said}");
+    }
+    let chart = fs::read_to_string(chart).expect("the chart");
+    assert!(chart.contains(">Fetches alone<") && chart.contains(">memory<"), "{chart}");
     if cfg!(target_os = "linux") {
-        assert!(number(&report, "/steps/2/median/server_cpu_ms_per_key") > 0.0);
-        assert!(number(&report, "/stored/0/peak_memory_bytes") > 0.0);
+        assert!(number(&report, "/publications/0/cost/cpu_us") > 0.0);
+        assert!(number(&report, "/steps/1/median/cost/cpu_us") > 0.0);
+        assert!(said.contains("100 million"), "{said}");
     }
 }
 
 #[test]
-#[ignore = "slow: waits for three splits and for the disks to settle"]
-fn a_cluster_with_idle_users_grows_under_load() {
+fn the_nodes_lose_their_leader_and_import_devices_under_load() {
     let dir = tempfile::tempdir().expect("a folder");
     let json = dir.path().join("bench.json");
     let mut bench = bench(&json);
-    bench.args(["--idle-users", "500", "--clients", "3", "--stored", "9000", "--grow", "4"]);
+    bench.args(["--kill-leader", "--import", "4"]);
     let (report, _) = measured(bench, &json);
-    assert_eq!(report["growth"]["shards"], 4, "{report:#}");
-    assert_eq!(report["steps"][1]["clients"], 4, "{report:#}");
-    assert!(number(&report, "/growth/longest_wait_ms") > 0.0);
+    for figure in ["/failovers/0/gap_ms", "/import/per_second", "/import/fetch_during/p99_ms"] {
+        assert!(number(&report, figure) > 0.0, "{figure} in {report:#}");
+    }
 }
 
 #[test]
-fn nodes_that_want_tokens_over_tls_are_measured_with_tokens() {
+#[ignore = "slow: waits for three splits"]
+fn a_cluster_grows_under_load() {
     let dir = tempfile::tempdir().expect("a folder");
     let json = dir.path().join("bench.json");
     let mut bench = bench(&json);
-    bench.args(["--tls", "--tokens", "--clients", "1,8", "--stored", "1000"]);
+    bench.args(["--grow", "4", "--split", "4"]);
     let (report, _) = measured(bench, &json);
-    assert!(number(&report, "/audit/delivered") > 0.0);
-}
-
-#[test]
-fn nameless_fetches_get_every_key_that_they_claim() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let json = dir.path().join("bench.json");
-    let mut bench = bench(&json);
-    bench.args(["--tokens", "--nameless", "--clients", "8", "--stored", "1000"]);
-    let (report, _) = measured(bench, &json);
-    assert!(number(&report, "/audit/delivered") > 0.0);
+    assert_eq!(report["growth"]["after"]["nodes"], 4, "{report:#}");
+    assert_eq!(report["growth"]["after"]["shards"], 4, "{report:#}");
+    assert!(number(&report, "/growth/fetch/max_ms") > 0.0);
+    assert!(number(&report, "/growth/after/steady_state/per_second") > 0.0);
 }

@@ -1,0 +1,72 @@
+//! Whether each key has reached exactly one client.
+
+use std::ops::Add;
+
+use anyhow::{Result, ensure};
+use serde::Serialize;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+pub(crate) struct Audit {
+    pub(crate) delivered: u64,
+    pub(crate) retries: u64,
+    pub(crate) delivered_twice: u64,
+    pub(crate) never_published: u64,
+    /// Keys that the servers used up and no client received.
+    pub(crate) undelivered: u64,
+    /// Keys that a bundle lacked although their pool had some.
+    pub(crate) withheld: u64,
+}
+
+impl Audit {
+    /// The counts that must be zero.
+    pub(crate) fn violations(&self) -> [(&'static str, u64); 4] {
+        [
+            ("delivered twice", self.delivered_twice),
+            ("delivered but never published", self.never_published),
+            ("used up but not delivered", self.undelivered),
+            ("withheld", self.withheld),
+        ]
+    }
+
+    /// Fails when a guarantee was broken.
+    pub(crate) fn verdict(&self) -> Result<()> {
+        for (name, count) in self.violations() {
+            ensure!(count == 0, "keys {name}: {count}");
+        }
+        Ok(())
+    }
+}
+
+impl Add for Audit {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            delivered: self.delivered + other.delivered,
+            retries: self.retries + other.retries,
+            delivered_twice: self.delivered_twice + other.delivered_twice,
+            never_published: self.never_published + other.never_published,
+            undelivered: self.undelivered + other.undelivered,
+            withheld: self.withheld + other.withheld,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_broken_guarantee_fails_the_benchmark() {
+        let good = Audit { delivered: 1, retries: 1, ..Audit::default() };
+        assert!(good.verdict().is_ok());
+        for broken in [
+            Audit { delivered_twice: 1, ..Audit::default() },
+            Audit { never_published: 1, ..Audit::default() },
+            Audit { undelivered: 1, ..Audit::default() },
+            Audit { withheld: 1, ..Audit::default() },
+        ] {
+            assert!((good + broken).verdict().is_err(), "{broken:?}");
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The comparison of the servers as a chart: one panel for each figure, with one bar for each server.
+
+use std::fmt;
+
+use crate::{
+    deployment::Publication,
+    figures::Figures,
+    report::{ONCEKEY, Report},
+    svg::{BAR, BOLD, FAINT, INK, MARGIN, Pair, Svg, TITLE, WIDTH, number},
+    workload::Workload,
+};
+
+const COLUMNS: usize = 3;
+/// Where the first panels begin.
+const TOP: f64 = 70.0;
+/// The height of a panel without its bars, and that of each bar with its gap.
+const PANEL_HEAD: f64 = 56.0;
+const ROW: f64 = 20.0;
+/// The room for the name of a server, and the length of the longest bar.
+const NAME_WIDTH: f64 = 72.0;
+const BAR_WIDTH: f64 = 145.0;
+const RIVAL_BAR: &str = "#afb8c1";
+
+struct Panel<'a> {
+    title: &'static str,
+    unit: String,
+    bars: Vec<(&'a str, f64)>,
+}
+
+pub(crate) fn svg(report: &Report) -> Result<String, fmt::Error> {
+    let mut panels = panels(report);
+    panels.retain(|panel| !panel.bars.is_empty());
+    let panel_width = (WIDTH - 2.0 * MARGIN) / number(COLUMNS);
+    let panel_height = PANEL_HEAD + ROW * number(report.publications.len());
+    let mut svg = Svg::new(TOP + panel_height * number(panels.len().div_ceil(COLUMNS)) + 6.0)?;
+    svg.text(
+        (MARGIN, 32.0),
+        INK,
+        TITLE,
+        "What a one-time prekey costs, from its upload to its fetch",
+    )?;
+    svg.text((MARGIN, 51.0), FAINT, "", &report.conditions())?;
+    for (position, panel) in panels.iter().enumerate() {
+        let x = MARGIN + panel_width * number(position % COLUMNS);
+        let y = TOP + panel_height * number(position / COLUMNS);
+        panel.draw(&mut svg, (x, y))?;
+    }
+    Ok(svg.finish())
+}
+
+fn panels(report: &Report) -> Vec<Panel<'_>> {
+    let panel = |title, unit: &str, value: &dyn Fn(&Publication) -> Option<f64>| {
+        let servers = report.publications.iter();
+        let bars = servers.filter_map(|published| Some((&*published.server, value(published)?)));
+        Panel { title, unit: unit.to_owned(), bars: bars.collect() }
+    };
+    let median = |published: &Publication, workload| -> Option<Figures> {
+        Some(report.step(&published.server, workload)?.median)
+    };
+    let at_rate = format!("ms at {} first contacts a second; less is better", report.rate);
+    vec![
+        panel("First contacts, with refills", "per second; more is better", &|server| {
+            Some(median(server, Workload::SteadyState)?.per_second)
+        }),
+        panel("CPU time of a first contact", "µs on all servers; less is better", &|server| {
+            Some(median(server, Workload::SteadyState)?.cost?.cpu_us)
+        }),
+        panel("p99 of a fetch", &at_rate, &|server| {
+            Some(median(server, Workload::FixedRate)?.fetch.p99_ms)
+        }),
+        panel("Fetches alone", "per second; more is better", &|server| {
+            Some(median(server, Workload::Fetches)?.per_second)
+        }),
+        panel("CPU time to publish a device", "ms on all servers; less is better", &|server| {
+            Some(server.cost?.cpu_us / 1e3)
+        }),
+        panel(
+            "Bytes written for a byte of keys",
+            "by one replica, when publishing; less is better",
+            &|server| server.cost?.write_amplification,
+        ),
+    ]
+}
+
+impl Panel<'_> {
+    fn draw(&self, svg: &mut Svg, (x, top): Pair) -> fmt::Result {
+        svg.text((x, top + 16.0), INK, BOLD, self.title)?;
+        svg.text((x, top + 33.0), FAINT, "", &self.unit)?;
+        let largest = self.bars.iter().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);
+        let digits = usize::from(largest < 100.0);
+        for (row, &(server, value)) in self.bars.iter().enumerate() {
+            let y = top + 44.0 + ROW * number(row);
+            let width = (BAR_WIDTH * value / largest).max(1.0);
+            let colour = if server == ONCEKEY { BAR } else { RIVAL_BAR };
+            svg.text((x, y + 11.0), INK, "", server)?;
+            svg.rect((x + NAME_WIDTH, y), (width, 14.0), colour)?;
+            svg.text(
+                (x + NAME_WIDTH + width + 6.0, y + 11.0),
+                INK,
+                "",
+                &format!("{value:.digits$}"),
+            )?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,250 @@
+//! Makes the writes of devices, for much less CPU time than the client library.
+//!
+//! The signatures are real. The one-time prekeys are random bytes in a valid encoding, whose secrets nobody has.
+
+use std::{ops::Range, sync::Arc};
+
+use anyhow::Result;
+use ed25519_dalek::{Signer as _, SigningKey};
+use hyper::Method;
+use oncekey_api::{
+    device::{AddOneTimePreKeys, Register},
+    import, path,
+    signature::content_digest,
+};
+use oncekey_types::{
+    ByteString, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, UnixSeconds,
+    UserId,
+    key::{IdentityKey, IdentityKind, KemPreKey, OneTimePreKey, SignedPreKey},
+};
+use oncekey_x3dh::{
+    Address, Suite,
+    keys::{
+        AuthenticationKeyPair, IdentityKeyPair, KemPreKeyId, KemPreKeyKind, KemPreKeyPair,
+        SignedPreKeyPair,
+    },
+};
+use rand::Rng as _;
+use serde::Serialize;
+
+use crate::{
+    request::{Request, Signer, now},
+    workload::{KEM_KEY_BYTES, KEM_UPLOAD_MAX, Profile, REFILL_KEYS, X25519_KEY_BYTES},
+};
+
+const DEVICE: DeviceId = DeviceId(1);
+const SIGNED_PREKEY: SignedPreKeyId = SignedPreKeyId(1);
+const SIGNED_PREKEY_LIFETIME_S: u64 = 30 * 24 * 60 * 60;
+/// The id of the first key of each pool. The last-resort KEM prekey has the one before.
+pub(crate) const FIRST_ID: u32 = 2;
+/// The one-time prekeys of each kind that Signal's applications keep.
+const LIBSIGNAL_POOL_KEYS: u32 = 100;
+
+/// The only device of its user.
+pub(crate) struct Device {
+    pub(crate) user: UserId,
+    profile: Profile,
+    identity: SigningKey,
+    authentication: Arc<AuthenticationKeyPair>,
+}
+
+impl Device {
+    pub(crate) fn new(user: UserId, profile: Profile) -> Self {
+        let identity = SigningKey::from_bytes(&rand::random());
+        let authentication = Arc::new(AuthenticationKeyPair::from_seed(&rand::random()));
+        Self { user, profile, identity, authentication }
+    }
+
+    /// The first write, which has the whole pool for X25519.
+    pub(crate) fn registration(&self, epoch: Epoch) -> Result<Request> {
+        let identity = IdentityKeyPair::from_seed(self.identity.as_bytes());
+        let (address, authentication) =
+            (Address::new(&self.user, DEVICE), self.authentication.public());
+        let signature =
+            identity.sign_authentication_key(&address, authentication, &mut rand::rng());
+        let key = (*identity.public().as_bytes()).into();
+        let body = Register {
+            seq: Seq(1),
+            follows: None,
+            registration_id: None,
+            identity_key: IdentityKey { kind: IdentityKind::Ed25519, key },
+            authentication_key: (*authentication.as_bytes()).into(),
+            authentication_signature: (*signature.as_bytes()).into(),
+            signed_prekey: Some(signed_prekey(&identity, &address)),
+            one_time_prekeys: self.prekeys(PreKeyKind::X25519, 0..self.profile.pools()[0].keys)?,
+            device_list: None,
+            epoch,
+        };
+        self.signed(Method::PUT, path::device(&self.user, DEVICE), &body)
+    }
+
+    /// The uploads that follow the registration, and fill the other pools.
+    pub(crate) fn first_uploads(&self, epoch: Epoch) -> Result<Vec<Request>> {
+        let uploads = (2..).map(Seq).zip(self.first_parts());
+        uploads.map(|(seq, (kind, positions))| self.upload(seq, kind, positions, epoch)).collect()
+    }
+
+    fn first_parts(&self) -> impl Iterator<Item = (PreKeyKind, Range<u32>)> {
+        self.profile.pools()[1..].iter().flat_map(|pool| {
+            let starts = (0..pool.keys).step_by(KEM_UPLOAD_MAX as usize);
+            starts.map(|start| (pool.kind, start..pool.keys.min(start + KEM_UPLOAD_MAX)))
+        })
+    }
+
+    /// One upload for each pool, after so many `earlier` refills.
+    pub(crate) fn refill(&self, earlier: u32, epoch: Epoch) -> Result<Vec<Request>> {
+        let pools = self.profile.pools();
+        let writes = 1 + self.first_parts().count() + earlier as usize * pools.len();
+        let uploads = (writes as u64 + 1..).map(Seq).zip(pools).map(|(seq, pool)| {
+            let start = pool.keys + earlier * REFILL_KEYS;
+            self.upload(seq, pool.kind, start..start + REFILL_KEYS, epoch)
+        });
+        uploads.collect()
+    }
+
+    fn upload(
+        &self,
+        seq: Seq,
+        kind: PreKeyKind,
+        positions: Range<u32>,
+        epoch: Epoch,
+    ) -> Result<Request> {
+        let body = AddOneTimePreKeys {
+            seq,
+            registration: None,
+            kind,
+            replace: false,
+            one_time_prekeys: self.prekeys(kind, positions)?,
+            last_resort: None,
+            epoch,
+        };
+        self.signed(Method::POST, path::one_time_prekeys(&self.user, DEVICE), &body)
+    }
+
+    fn signed(&self, method: Method, path: String, body: &impl Serialize) -> Result<Request> {
+        let body = serde_json::to_vec(body)?;
+        let signer = Signer {
+            key: Arc::clone(&self.authentication),
+            key_id: path::key_id(&self.user, DEVICE),
+            content_digest: content_digest(&body),
+        };
+        Ok(Request { method, path, headers: String::new(), body, signer: Some(signer) })
+    }
+
+    fn prekeys(&self, kind: PreKeyKind, positions: Range<u32>) -> Result<Vec<OneTimePreKey>> {
+        positions.map(|position| self.prekey(kind, OneTimePreKeyId(FIRST_ID + position))).collect()
+    }
+
+    /// Signs what [`oncekey_x3dh::prekey`] describes. That module signs only keys whose secrets it has generated.
+    fn prekey(&self, kind: PreKeyKind, id: OneTimePreKeyId) -> Result<OneTimePreKey> {
+        let (label, signed_id) = match kind {
+            PreKeyKind::MlKem1024 => ("Oncekey v1 PQOPK", KemPreKeyId::one_time(id).0),
+            _ => ("Oncekey v1 OPK", id.0),
+        };
+        let key = random_key(kind);
+        let message = [
+            &with_length(label.as_bytes())?[..],
+            &with_length(self.user.as_bytes())?,
+            &DEVICE.0.to_be_bytes(),
+            &with_length(self.identity.verifying_key().as_bytes())?,
+            &signed_id.to_be_bytes(),
+            &with_length(&key)?,
+        ];
+        let signature = self.identity.sign(&message.concat()).to_bytes();
+        Ok(OneTimePreKey { id, key: ByteString(key), signature: signature.into() })
+    }
+}
+
+fn signed_prekey(identity: &IdentityKeyPair, address: &Address) -> SignedPreKey {
+    let (rng, created) = (&mut rand::rng(), now());
+    let expires = UnixSeconds(created.0 + SIGNED_PREKEY_LIFETIME_S);
+    let signed = SignedPreKeyPair::generate(SIGNED_PREKEY, Suite::Pqxdh, rng);
+    let signed = signed.sign(identity, address, created, expires, rng);
+    let kem_id = KemPreKeyId::last_resort(SIGNED_PREKEY);
+    let kem = KemPreKeyPair::generate(kem_id, KemPreKeyKind::LastResort, rng);
+    let kem = kem.sign(identity, address, rng);
+    SignedPreKey {
+        id: SIGNED_PREKEY,
+        key: (*signed.key.as_bytes()).into(),
+        created,
+        expires,
+        signature: (*signed.signature.as_bytes()).into(),
+        kem: Some(KemPreKey {
+            id: Some(OneTimePreKeyId(kem_id.0)),
+            key: kem.key.to_bytes().into(),
+            signature: (*kem.signature.as_bytes()).into(),
+        }),
+    }
+}
+
+/// A device of libsignal with full pools, as another server would export it.
+pub(crate) fn libsignal(user: UserId) -> import::Device {
+    // XEdDSA is Ed25519 with a public key whose sign bit is clear.
+    let identity = loop {
+        let identity = SigningKey::from_bytes(&rand::random());
+        if identity.verifying_key().as_bytes()[31] < 0x80 {
+            break identity;
+        }
+    };
+    let sign = |key: &ByteString| ByteString::from(identity.sign(&key.0).to_bytes());
+    let new_key = |kind| with_type(kind, &random_key(kind));
+    let pool = |kind| {
+        let prekeys = (FIRST_ID..FIRST_ID + LIBSIGNAL_POOL_KEYS).map(|id| {
+            let key = new_key(kind);
+            let signature =
+                if kind == PreKeyKind::X25519 { ByteString::default() } else { sign(&key) };
+            OneTimePreKey { id: OneTimePreKeyId(id), key, signature }
+        });
+        import::Pool { kind, one_time_prekeys: prekeys.collect(), last_resort: None }
+    };
+    let (key, kem_key, created) =
+        (new_key(PreKeyKind::X25519), new_key(PreKeyKind::MlKem1024), now());
+    let signed_prekey = SignedPreKey {
+        id: SIGNED_PREKEY,
+        signature: sign(&key),
+        key,
+        created,
+        expires: UnixSeconds(created.0 + SIGNED_PREKEY_LIFETIME_S),
+        kem: Some(KemPreKey { id: None, signature: sign(&kem_key), key: kem_key }),
+    };
+    let key = with_type(PreKeyKind::X25519, identity.verifying_key().to_montgomery().as_bytes());
+    import::Device {
+        user,
+        device: DEVICE,
+        registration_id: None,
+        identity_key: IdentityKey { kind: IdentityKind::Curve25519, key },
+        signed_prekey: Some(signed_prekey),
+        pools: vec![pool(PreKeyKind::X25519), pool(PreKeyKind::MlKem1024)],
+        epoch: Epoch::default(),
+    }
+}
+
+/// A public key that passes the checks of a node, and that no store can compress.
+fn random_key(kind: PreKeyKind) -> Vec<u8> {
+    const KEM_MODULUS: u32 = 3329;
+    const KEM_SEED_BYTES: usize = 32;
+    if kind != PreKeyKind::MlKem1024 {
+        let mut key: [u8; X25519_KEY_BYTES] = rand::random();
+        key[X25519_KEY_BYTES - 1] &= 0x7f;
+        return key.into();
+    }
+    let mut key = vec![0; KEM_KEY_BYTES];
+    rand::rng().fill_bytes(&mut key);
+    // Three bytes hold two coefficients, each of which must be below the modulus (FIPS 203, section 7.2).
+    for bytes in key[..KEM_KEY_BYTES - KEM_SEED_BYTES].as_chunks_mut::<3>().0 {
+        let pair = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]);
+        let (low, high) = ((pair & 0xfff) % KEM_MODULUS, (pair >> 12) % KEM_MODULUS);
+        bytes.copy_from_slice(&(high << 12 | low).to_le_bytes()[..3]);
+    }
+    key
+}
+
+fn with_length(bytes: &[u8]) -> Result<Vec<u8>> {
+    Ok([&u16::try_from(bytes.len())?.to_be_bytes(), bytes].concat())
+}
+
+/// The key as libsignal serializes it.
+fn with_type(kind: PreKeyKind, key: &[u8]) -> ByteString {
+    let type_byte = if kind == PreKeyKind::MlKem1024 { 0x08 } else { 0x05 };
+    ByteString([&[type_byte], key].concat())
+}

@@ -1,0 +1,118 @@
+//! The figures of one run, and their medians.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use serde::Serialize;
+
+use crate::{
+    load::{Plan, Sample, Samples},
+    usage::{Cost, real},
+};
+
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
+pub(crate) struct Latency {
+    pub(crate) p50_ms: f64,
+    pub(crate) p99_ms: f64,
+    pub(crate) max_ms: f64,
+}
+
+/// What was measured, or the median of several runs.
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
+pub(crate) struct Figures {
+    /// First contacts, each with one fetch.
+    pub(crate) per_second: f64,
+    pub(crate) fetch: Latency,
+    pub(crate) upload: Option<Latency>,
+    /// Of one first contact; known only for servers on this machine.
+    pub(crate) cost: Option<Cost>,
+    pub(crate) client_cpu_us: Option<f64>,
+}
+
+impl Latency {
+    /// Of the responses that arrived after the `warm_up`, also after the end of a run: they may be the slowest.
+    fn of<'a>(samples: impl Iterator<Item = &'a Sample>, warm_up: Duration) -> Option<Self> {
+        let measured = samples.filter(|sample| sample.at >= warm_up);
+        let mut times = Vec::from_iter(measured.map(|sample| sample.took));
+        times.sort_unstable();
+        let ms = |percent: usize| {
+            let position = (times.len() * percent).div_ceil(100).checked_sub(1)?;
+            Some(times[position].as_secs_f64() * 1e3)
+        };
+        Some(Self { p50_ms: ms(50)?, p99_ms: ms(99)?, max_ms: ms(100)? })
+    }
+
+    pub(crate) fn of_fetches(clients: &[Samples], warm_up: Duration) -> Result<Self> {
+        let fetches = clients.iter().flat_map(|samples| &samples.fetches);
+        Self::of(fetches, warm_up).context("no key arrived after the warm-up")
+    }
+
+    fn median(runs: &[Self]) -> Option<Self> {
+        Some(Self {
+            p50_ms: median(runs.iter().map(|run| run.p50_ms))?,
+            p99_ms: median(runs.iter().map(|run| run.p99_ms))?,
+            max_ms: median(runs.iter().map(|run| run.max_ms))?,
+        })
+    }
+}
+
+impl Figures {
+    /// The throughput and the latencies, without costs.
+    pub(crate) fn of(clients: &[Samples], plan: Plan) -> Result<Self> {
+        let fetches = clients.iter().flat_map(|samples| &samples.fetches);
+        let measured = fetches.filter(|sample| (plan.warm_up..plan.length()).contains(&sample.at));
+        let uploads = clients.iter().flat_map(|samples| &samples.uploads);
+        Ok(Self {
+            per_second: real(measured.count() as u64) / plan.duration.as_secs_f64(),
+            fetch: Latency::of_fetches(clients, plan.warm_up)?,
+            upload: Latency::of(uploads, plan.warm_up),
+            cost: None,
+            client_cpu_us: None,
+        })
+    }
+
+    pub(crate) fn median(runs: &[Self]) -> Self {
+        let fetches = Vec::from_iter(runs.iter().map(|run| run.fetch));
+        let uploads = Vec::from_iter(runs.iter().filter_map(|run| run.upload));
+        let costs = || runs.iter().filter_map(|run| run.cost);
+        let cost = || {
+            Some(Cost {
+                cpu_us: median(costs().map(|cost| cost.cpu_us))?,
+                busiest_cpu_us: median(costs().map(|cost| cost.busiest_cpu_us))?,
+                write_amplification: median(costs().filter_map(|cost| cost.write_amplification)),
+            })
+        };
+        Self {
+            per_second: median(runs.iter().map(|run| run.per_second)).unwrap_or_default(),
+            fetch: Latency::median(&fetches).unwrap_or_default(),
+            upload: Latency::median(&uploads),
+            cost: cost(),
+            client_cpu_us: median(runs.iter().filter_map(|run| run.client_cpu_us)),
+        }
+    }
+}
+
+/// The median, or the mean of the two values in the middle.
+pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
+    let mut values: Vec<f64> = values.into_iter().collect();
+    values.sort_by(f64::total_cmp);
+    let upper = *values.get(values.len() / 2)?;
+    Some(f64::midpoint(values[(values.len() - 1) / 2], upper))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_after_the_end_counts_for_latency_but_not_for_throughput() {
+        let s = Duration::from_secs;
+        let plan = Plan { clients: 1, rate: None, warm_up: s(2), duration: s(4) };
+        let fetches =
+            [(1, 9), (2, 1), (3, 1), (8, 5)].map(|(at, took)| Sample { at: s(at), took: s(took) });
+        let figures =
+            Figures::of(&[Samples { fetches: fetches.into(), uploads: Vec::new() }], plan).unwrap();
+        assert_eq!(figures.per_second, 0.5);
+        assert_eq!(figures.fetch, Latency { p50_ms: 1e3, p99_ms: 5e3, max_ms: 5e3 });
+    }
+}

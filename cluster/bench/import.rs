@@ -1,0 +1,91 @@
+//! Imports devices of libsignal under load, and measures how fast that is and what it costs the fetches.
+
+use std::{
+    fmt,
+    io::{BufWriter, Write as _},
+    process::Stdio,
+    time::Instant,
+};
+
+use anyhow::{Result, ensure};
+use oncekey_cli::progress::Progress;
+use oncekey_local::binary;
+use oncekey_types::{UserId, plural};
+use serde::Serialize;
+use tempfile::NamedTempFile;
+use tokio::process::Command;
+
+use crate::{
+    deployment::Deployment,
+    device,
+    figures::Latency,
+    load::{Load, Plan},
+    workload::Workload,
+};
+
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Import {
+    pub(crate) devices: u32,
+    pub(crate) per_second: f64,
+    /// Of the fetches at the fixed rate, just before the import.
+    pub(crate) fetch_without: Latency,
+    pub(crate) fetch_during: Latency,
+}
+
+/// Runs `oncekey import` of the nodes' own program, while first contacts arrive as `plan` says.
+pub(crate) async fn measure(oncekey: &mut Deployment, devices: u32, plan: Plan) -> Result<Import> {
+    let file = export(devices)?;
+    let cluster = oncekey.cluster()?;
+    let admins = Vec::from_iter(cluster.nodes().into_iter().map(|node| cluster.admin(node)));
+    let mut import = Command::new(binary::find()?);
+    import.args(["import", "--admin", &admins.join(",")]).arg(file.path());
+    import.stdin(Stdio::null()).kill_on_drop(true);
+
+    let fetch_without = oncekey.measure(Workload::FixedRate, plan).await?.fetch;
+    let population = oncekey.prepare(Workload::FixedRate, plan).await?;
+    let load = Load::start(&oncekey.target, &population, plan.endless());
+    load.wait_until(plan.warm_up).await;
+    let started = Instant::now();
+    let output = import.output().await?;
+    let took = started.elapsed();
+    ensure!(
+        output.status.success(),
+        "the import has failed: {}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let fetch_during = Latency::of_fetches(&load.stop().await?, plan.warm_up)?;
+    let per_second = f64::from(devices) / took.as_secs_f64();
+    Ok(Import { devices, per_second, fetch_without, fetch_during })
+}
+
+/// A file with so many devices, as another server would export them.
+fn export(devices: u32) -> Result<NamedTempFile> {
+    let progress = Progress::new("making devices to import", devices as usize);
+    let mut lines = BufWriter::new(NamedTempFile::new()?);
+    for number in 0..devices {
+        let user = UserId::new(format!("imported-{number}"))?;
+        serde_json::to_writer(&mut lines, &device::libsignal(user))?;
+        writeln!(lines)?;
+        progress.advance(1);
+    }
+    progress.finish();
+    let file = lines.into_inner()?;
+    // Otherwise the disk would write the file while the nodes are measured.
+    file.as_file().sync_all()?;
+    Ok(file)
+}
+
+impl fmt::Display for Import {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (during, without) = (self.fetch_during.p99_ms, self.fetch_without.p99_ms);
+        write!(
+            f,
+            "Importing {} of libsignal: {:.0} a second.\nThe p99 of fetches was {during:.1} ms meanwhile and \
+             {without:.1} ms before, a ratio of {:.1}.",
+            plural(self.devices, "device"),
+            self.per_second,
+            during / without
+        )
+    }
+}

@@ -1,0 +1,61 @@
+//! A request that is ready to be sent to any node.
+
+use std::{
+    io::{self, Write as _},
+    sync::Arc,
+    time::SystemTime,
+};
+
+use hyper::Method;
+use oncekey_api::{
+    header,
+    signature::{self, Components, LIFETIME_MAX_S, Parameters},
+};
+use oncekey_types::UnixSeconds;
+use oncekey_x3dh::keys::AuthenticationKeyPair;
+
+pub(crate) struct Request {
+    pub(crate) method: Method,
+    pub(crate) path: String,
+    /// Whole lines, each with its end.
+    pub(crate) headers: String,
+    pub(crate) body: Vec<u8>,
+    pub(crate) signer: Option<Signer>,
+}
+
+/// What is known of a request's signature beforehand. The rest depends on the node and the time.
+pub(crate) struct Signer {
+    pub(crate) key: Arc<AuthenticationKeyPair>,
+    pub(crate) key_id: String,
+    pub(crate) content_digest: String,
+}
+
+impl Request {
+    /// Appends the request for the node at `authority` to `bytes`.
+    pub(crate) fn write(&self, authority: &str, bytes: &mut Vec<u8>) -> io::Result<()> {
+        let Self { method, path, headers, body, signer } = self;
+        write!(bytes, "{method} {path} HTTP/1.1\r\nhost: {authority}\r\n{headers}")?;
+        if let Some(Signer { key, key_id, content_digest }) = signer {
+            let created = now();
+            let expires = UnixSeconds(created.0 + LIFETIME_MAX_S);
+            let parameters = Parameters { created, expires, key_id }.to_string();
+            let method = method.as_str();
+            let components = Components { method, authority, path, query: None, content_digest };
+            let signed = key.sign(components.base(&parameters).as_bytes());
+            write!(bytes, "{}: {content_digest}\r\n", header::CONTENT_DIGEST)?;
+            write!(bytes, "{}: {}={parameters}\r\n", header::SIGNATURE_INPUT, signature::LABEL)?;
+            write!(
+                bytes,
+                "{}: {}\r\n",
+                header::SIGNATURE,
+                signature::signature(signed.as_bytes())
+            )?;
+        }
+        write!(bytes, "content-type: application/json\r\ncontent-length: {}\r\n\r\n", body.len())?;
+        bytes.write_all(body)
+    }
+}
+
+pub(crate) fn now() -> UnixSeconds {
+    UnixSeconds(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs())
+}

@@ -1,0 +1,36 @@
+//! Keys in the memory of the front. It shows what the front alone costs, which no store behind it can undercut.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Mutex,
+};
+
+use anyhow::{Context as _, Result};
+
+use super::store::{Fetch, Store, Taken, Upload};
+use crate::mutex::lock;
+
+#[derive(Default)]
+pub(super) struct Memory {
+    records: Mutex<HashMap<String, Vec<u8>>>,
+    pools: Mutex<HashMap<String, VecDeque<Vec<u8>>>>,
+}
+
+impl Store for Memory {
+    async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
+        lock(&self.records).insert(device.to_owned(), record);
+        self.add(upload).await
+    }
+
+    async fn add(&self, Upload { pool, keys }: Upload) -> Result<()> {
+        lock(&self.pools).entry(pool).or_default().extend(keys.into_iter().map(|key| key.bytes));
+        Ok(())
+    }
+
+    async fn take(&self, fetch: Fetch<'_>) -> Result<Taken> {
+        let record = lock(&self.records).get(fetch.device).cloned().context("no such device")?;
+        let mut pools = lock(&self.pools);
+        let keys = fetch.pools.iter().map(|pool| pools.get_mut(pool)?.pop_front());
+        Ok(Taken { record, keys: keys.collect() })
+    }
+}

@@ -1,0 +1,51 @@
+//! What the front needs from a store.
+
+use anyhow::Result;
+
+/// A one-time prekey with its signature.
+pub(super) struct Key {
+    #[cfg_attr(not(feature = "rivals"), expect(dead_code, reason = "a queue needs no ids"))]
+    pub(super) id: u32,
+    pub(super) bytes: Vec<u8>,
+}
+
+/// Keys to append to a pool.
+pub(super) struct Upload {
+    pub(super) pool: String,
+    pub(super) keys: Vec<Key>,
+}
+
+pub(super) struct Fetch<'a> {
+    pub(super) device: &'a str,
+    /// One or two.
+    pub(super) pools: &'a [String],
+    /// The same for all attempts of a fetch.
+    #[cfg_attr(
+        not(feature = "rivals"),
+        expect(dead_code, reason = "only Redis recognizes retries")
+    )]
+    pub(super) idempotency_key: &'a str,
+}
+
+pub(super) struct Taken {
+    /// What the device has registered.
+    pub(super) record: Vec<u8>,
+    /// One for each pool; none if that is empty.
+    pub(super) keys: Vec<Option<Vec<u8>>>,
+}
+
+/// Each operation returns when the store has made it as durable as it can.
+pub(super) trait Store: Send + Sync + 'static {
+    /// Stores the `record` of a device together with its first keys.
+    fn register(
+        &self,
+        device: &str,
+        record: Vec<u8>,
+        upload: Upload,
+    ) -> impl Future<Output = Result<()>> + Send;
+
+    fn add(&self, upload: Upload) -> impl Future<Output = Result<()>> + Send;
+
+    /// Reads the record of a device, and removes the oldest key of each pool, so that nobody else gets it.
+    fn take(&self, fetch: Fetch<'_>) -> impl Future<Output = Result<Taken>> + Send;
+}

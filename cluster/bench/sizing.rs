@@ -1,0 +1,67 @@
+//! What many post-quantum devices need, computed from what a few have cost.
+
+use oncekey_cli::table::Table;
+use oncekey_client::config::Demand;
+
+use crate::{
+    deployment::Publication,
+    usage::{Cost, REPLICAS, real},
+    workload::Profile,
+};
+
+const MILLIONS: [u32; 3] = [1, 10, 100];
+const HOUR_S: f64 = 60.0 * 60.0;
+
+/// None unless the nodes ran on this machine. `contact` is the cost of a first contact in the steady state.
+pub(crate) fn table(publication: &Publication, contact: Cost) -> Option<String> {
+    let publish = publication.cost?;
+    // Keys do not compress, so what the state engine lacks of them is in its memtables.
+    let key_bytes = real(Profile::PostQuantum.device_bytes());
+    let device_bytes = publication.disk_bytes_per_device?.max(key_bytes);
+    let daily_contacts = Demand::default().arrivals_per_day;
+    let mut table = Table::new(&[
+        "devices",
+        "disk GB, all replicas",
+        "first contacts/s",
+        "cores for these",
+        "core hours to publish",
+        "hours on this machine",
+    ]);
+    for millions in MILLIONS {
+        let devices = f64::from(millions) * 1e6;
+        let contacts_per_second = devices * f64::from(daily_contacts) / (24.0 * HOUR_S);
+        table.row([
+            format!("{millions} million"),
+            format!("{:.0}", devices * device_bytes * f64::from(REPLICAS) / 1e9),
+            format!("{contacts_per_second:.0}"),
+            format!("{:.2}", contacts_per_second * contact.cpu_us / 1e6),
+            format!("{:.1}", devices * publish.cpu_us / 1e6 / HOUR_S),
+            format!("{:.1}", devices / publication.per_second / HOUR_S),
+        ]);
+    }
+    Some(format!(
+        "Computed, not measured: all nodes together, with {daily_contacts} first contacts a day for each device, without \
+         room for peaks, splits or compactions\n\n{table}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_follows_from_the_costs_of_one_device_and_one_first_contact() {
+        let cost = |cpu_us| Cost { cpu_us, busiest_cpu_us: 0.0, write_amplification: None };
+        let publication = Publication {
+            server: String::new(),
+            devices: 1,
+            per_second: 100.0,
+            cost: Some(cost(18_000.0)),
+            disk_bytes_per_device: Some(80_000.0),
+            peak_memory_bytes: None,
+        };
+        let table = table(&publication, cost(1000.0)).unwrap();
+        let last = Vec::from_iter(table.lines().last().unwrap().split_whitespace());
+        assert_eq!(last, ["100", "million", "24000", "3472", "3.47", "500.0", "277.8"]);
+    }
+}

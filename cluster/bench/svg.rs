@@ -1,0 +1,60 @@
+//! Draws charts in SVG. A chart has a background of its own, so that it can be read on light and dark pages.
+
+use std::fmt::{self, Write as _};
+
+pub(crate) const WIDTH: f64 = 900.0;
+pub(crate) const MARGIN: f64 = 20.0;
+
+pub(crate) const INK: &str = "#1f2328";
+pub(crate) const FAINT: &str = "#59636e";
+pub(crate) const LINE: &str = "#d1d9e0";
+pub(crate) const BAR: &str = "#4c8fd6";
+pub(crate) const BOLD: &str = r#"font-size="14" font-weight="600""#;
+pub(crate) const TITLE: &str = r#"font-size="17" font-weight="600""#;
+
+/// A position or a size.
+pub(crate) type Pair = (f64, f64);
+
+pub(crate) struct Svg(String);
+
+impl Svg {
+    pub(crate) fn new(height: f64) -> Result<Self, fmt::Error> {
+        let mut svg = String::new();
+        writeln!(
+            svg,
+            r##"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}" font-family="Helvetica, Arial, sans-serif" font-size="12">
+<rect x="0.5" y="0.5" width="{}" height="{}" rx="8" fill="#fff" stroke="{LINE}"/>"##,
+            WIDTH - 1.0,
+            height - 1.0,
+        )?;
+        Ok(Self(svg))
+    }
+
+    pub(crate) fn rect(
+        &mut self,
+        (x, y): Pair,
+        (width, height): Pair,
+        colour: &str,
+    ) -> fmt::Result {
+        let size = format!(r#"width="{width:.1}" height="{height}""#);
+        writeln!(self.0, r#"<rect x="{x:.1}" y="{y}" {size} fill="{colour}"/>"#)
+    }
+
+    pub(crate) fn text(
+        &mut self,
+        (x, y): Pair,
+        colour: &str,
+        style: &str,
+        text: &str,
+    ) -> fmt::Result {
+        writeln!(self.0, r#"<text x="{x:.1}" y="{y}" fill="{colour}" {style}>{text}</text>"#)
+    }
+
+    pub(crate) fn finish(self) -> String {
+        self.0 + "</svg>\n"
+    }
+}
+
+pub(crate) fn number(count: usize) -> f64 {
+    u32::try_from(count).unwrap_or(u32::MAX).into()
+}
