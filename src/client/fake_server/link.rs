@@ -1,7 +1,6 @@
-//! One link from a device to three nodes, for tests with paused time. Like a socket buffer, it takes all bytes at once, and
-//! all connections share its queue.
+//! One link from a device to three nodes, for tests with paused time. Like a socket buffer, it takes all bytes at once.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use oncekey_types::CallerId;
 use parking_lot::Mutex;
@@ -26,8 +25,20 @@ pub(crate) struct Shape {
     pub(crate) time_per_byte: Duration,
     pub(crate) round_trip: Duration,
     pub(crate) is_dead: bool,
+    /// The first node has lost its power, so its connections stay open and carry nothing.
+    pub(crate) is_first_node_dead: bool,
+    pub(crate) queues: Queues,
     /// The first node sends an endless reply, with so many bytes in each second.
     pub(crate) drip: Option<usize>,
+}
+
+/// Which packets wait for each other. No queue has a limit.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) enum Queues {
+    #[default]
+    Shared,
+    PerNode,
+    PerConnection,
 }
 
 #[derive(Clone)]
@@ -39,15 +50,23 @@ pub(crate) struct Link {
 #[derive(Default)]
 struct State {
     shape: Shape,
-    busy_until: [Option<Instant>; 2],
+    busy_until: BTreeMap<(Direction, usize), Instant>,
+    connections: usize,
     packets: usize,
     bytes: usize,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Direction {
     Up,
     Down,
+}
+
+#[derive(Clone, Copy)]
+struct Flow {
+    node: usize,
+    connection: usize,
+    direction: Direction,
 }
 
 impl Link {
@@ -72,33 +91,35 @@ impl Link {
     }
 
     /// Queues a packet, and returns when it arrives.
-    fn transmit(&self, direction: Direction, bytes: usize) -> Option<Instant> {
+    fn transmit(&self, flow: Flow, bytes: usize) -> Option<Instant> {
         let mut state = self.state.lock();
         let shape = state.shape;
         state.bytes += bytes;
         state.packets += 1;
-        let free = state.busy_until[direction as usize].max(Some(Instant::now()))?;
-        let sent = free + shape.time_per_byte * u32::try_from(bytes).unwrap();
-        state.busy_until[direction as usize] = Some(sent);
+        let queue = match shape.queues {
+            Queues::Shared => 0,
+            Queues::PerNode => flow.node,
+            Queues::PerConnection => flow.connection,
+        };
+        let now = Instant::now();
+        let busy_until = state.busy_until.entry((flow.direction, queue)).or_insert(now);
+        let sent = now.max(*busy_until) + shape.time_per_byte * u32::try_from(bytes).unwrap();
+        *busy_until = sent;
         let mut arrival = sent + shape.round_trip / 2;
         if state.packets.is_multiple_of(LOSS_INTERVAL) {
             arrival += shape.round_trip * RETRANSMISSION_ROUND_TRIPS;
         }
-        (!shape.is_dead).then_some(arrival)
+        let is_lost = shape.is_dead || shape.is_first_node_dead && flow.node == 0;
+        (!is_lost).then_some(arrival)
     }
 
-    fn carry(
-        &self,
-        direction: Direction,
-        mut from: ReadHalf<DuplexStream>,
-        mut to: WriteHalf<DuplexStream>,
-    ) {
+    fn carry(&self, flow: Flow, mut from: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>) {
         let link = self.clone();
         let (queue, mut queued) = mpsc::unbounded_channel();
         tokio::spawn(async move {
             let mut packet = [0; PACKET_BYTES];
             while let Ok(bytes @ 1..) = from.read(&mut packet).await {
-                if let Some(arrival) = link.transmit(direction, bytes) {
+                if let Some(arrival) = link.transmit(flow, bytes) {
                     queue.send((arrival, packet[..bytes].to_vec())).ok();
                 }
             }
@@ -115,17 +136,22 @@ impl Link {
 
 impl Dial for Link {
     fn dial(&self, address: &str) -> Dialing {
-        let shape = self.state.lock().shape;
+        let mut state = self.state.lock();
+        state.connections += 1;
+        let State { shape, connections: connection, .. } = *state;
+        drop(state);
+        let node = NODES.iter().position(|node| *node == address).unwrap();
+        let flow = |direction| Flow { node, connection, direction };
         let (device, near) = duplex(1 << 20);
-        if let Some(bytes) = shape.drip.filter(|_| address == NODES[0]) {
+        if let Some(bytes) = shape.drip.filter(|_| node == 0) {
             tokio::spawn(drip(near, bytes));
         } else {
-            let (far, node) = duplex(1 << 20);
+            let (far, served) = duplex(1 << 20);
             let (from_device, to_device) = split(near);
             let (from_node, to_node) = split(far);
-            self.carry(Direction::Up, from_device, to_node);
-            self.carry(Direction::Down, from_node, to_device);
-            tokio::spawn(serve_connection(node, self.server.clone()));
+            self.carry(flow(Direction::Up), from_device, to_node);
+            self.carry(flow(Direction::Down), from_node, to_device);
+            tokio::spawn(serve_connection(served, self.server.clone()));
         }
         Box::pin(async move {
             // These are the handshakes of TCP and TLS.

@@ -56,7 +56,7 @@ use sha2::{Digest as _, Sha256};
 use access_key::anyone;
 pub(crate) use http::{Node, serve, serve_connection};
 pub(crate) use lies::{Lie, Reply, another_world, fetched, shown, status};
-pub(crate) use link::{Link, Shape};
+pub(crate) use link::{Link, Queues, Shape};
 pub(crate) use regions::{Region, Regions};
 
 use crate::{

@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
+use oncekey_api::path;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::world::{HOUR, MINUTE, World, unlock};
 use crate::{
     Config, Messenger, Reason, Received, Verification,
-    fake_server::{Link, Shape},
+    fake_server::{Link, Queues, Shape},
     http::HttpTransport,
+    protocol::Method,
+    transport::{Call, CallError, Credentials, Transport as _},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -20,6 +23,19 @@ fn slow(kbit_per_s: u32, round_trip: Duration) -> Shape {
 
 fn dead() -> Shape {
     Shape { is_dead: true, ..Shape::default() }
+}
+
+/// As large as an upload of KEM prekeys.
+const UPLOAD_BYTES: usize = 45_000;
+
+/// Makes a call that any node answers, and returns how long it has taken.
+async fn request(nodes: &HttpTransport, body_bytes: usize) -> Result<Duration, CallError> {
+    let body = vec![b' '; body_bytes].into();
+    let user = "alice".parse().unwrap();
+    let call = Call::new(Method::Get, path::HEALTHZ.to_owned(), body, &user, Credentials::Token);
+    let started = Instant::now();
+    nodes.call::<()>(&call).await?;
+    Ok(started.elapsed())
 }
 
 async fn open(folder: &TempDir, nodes: HttpTransport, user: &str, config: Config) -> Messenger {
@@ -112,6 +128,43 @@ async fn a_node_that_drips_its_reply_is_left() {
         let started = Instant::now();
         assert_eq!(alice.send("1", &["bob"], "hello").await.unwrap(), []);
         assert!(started.elapsed() < fetch_limit, "{drip}: {:?}", started.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_to_a_node_that_hangs_is_given_up_within_seconds_and_so_are_the_calls_behind_it()
+{
+    let link =
+        Link::new(&World::new().server, Shape { is_first_node_dead: true, ..Shape::default() });
+    let nodes = link.transport();
+    let (upload, other) = tokio::join!(request(&nodes, UPLOAD_BYTES), request(&nodes, 0));
+    for took in [upload.unwrap(), other.unwrap()] {
+        assert!(took < 13 * SECOND, "{took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn on_a_dead_link_only_one_attempt_gets_the_time_of_an_upload() {
+    let link = Link::new(&World::new().server, dead());
+    let started = Instant::now();
+    request(&link.transport(), UPLOAD_BYTES).await.unwrap_err();
+    assert!(started.elapsed() < 80 * SECOND, "{:?}", started.elapsed());
+    assert!(link.bytes() < UPLOAD_BYTES * 11 / 10, "{}", link.bytes());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_upload_finishes_whether_probes_overtake_it_or_wait_behind_it() {
+    // With a queue for each node, the first attempt cannot be told from one at a node that hangs.
+    for (queues, attempts) in
+        [(Queues::Shared, 1), (Queues::PerConnection, 1), (Queues::PerNode, 2)]
+    {
+        for shape in [slow(32, SECOND), slow(8, Duration::ZERO)] {
+            let shape = Shape { queues, ..shape };
+            let link = Link::new(&World::new().server, shape);
+            request(&link.transport(), UPLOAD_BYTES).await.unwrap();
+            let limit = attempts * UPLOAD_BYTES * 105 / 100;
+            assert!(link.bytes() < limit, "{shape:?}: {}", link.bytes());
+        }
     }
 }
 

@@ -17,11 +17,13 @@ const DEADLINE_PARTS: u32 = 20;
 pub(super) struct Budget {
     pub(super) called: Instant,
     pub(super) deadline: Instant,
-    pub(super) attempt_timeout: Duration,
+    attempt_timeout: Duration,
     /// The least time for which it is worth asking a node again.
     attempt_min: Duration,
     /// Whether the call only finds out if an outage is over.
     pub(super) is_retry: bool,
+    /// Whether one of its requests has timed out.
+    pub(super) has_timed_out: bool,
 }
 
 impl Budget {
@@ -33,7 +35,14 @@ impl Budget {
             attempt_timeout: config.attempt_timeout,
             attempt_min: config.deadline / DEADLINE_PARTS,
             is_retry: beginning.is_retry,
+            has_timed_out: false,
         }
+    }
+
+    /// The longest silence of a request that begins now.
+    pub(super) fn silence_limit(&self) -> Duration {
+        let now = Instant::now();
+        self.attempt_timeout.min(self.deadline.max(now) - now)
     }
 
     /// Plans the next attempt after a `pause`, and returns false if none is worth making. The call has so many `nodes`.

@@ -1,6 +1,8 @@
 //! Carries a call from node to node until one gives an answer that counts; the [module](super) has the rules.
 
 use std::{
+    future::pending,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -9,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::{Either, select};
 use http_body_util::Full;
 use hyper::{
     Request,
@@ -31,6 +34,7 @@ use super::{
     nodes::{Nodes, PROBE_WAIT},
     outage::CircuitBreaker,
     pool::{self, ConnectionPool, Reply},
+    watchdog::Watchdog,
 };
 use crate::{
     platform::{Instant, sleep, spawn, timeout_at},
@@ -69,7 +73,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// Sends one request until it has been silent for the time `limit`, and notes what that shows about the `node`.
+    /// Sends one request until it has been silent for the time `limit`, and notes what that shows about the `node`. An upload
+    /// also ends if the node ignores a probe that the `reference` node answers.
     async fn exchange(
         &self,
         pool: &ConnectionPool,
@@ -77,6 +82,7 @@ impl Shared {
         request: Request<Full<Bytes>>,
         subject: Subject,
         limit: Duration,
+        reference: Option<Endpoint>,
     ) -> Result<Reply, AttemptFailure> {
         let mut _permit = None;
         if self.link.is_slow() {
@@ -85,7 +91,18 @@ impl Shared {
         }
         let started = Instant::now();
         let timer = self.link.timer(subject, limit);
-        let reply = timer.limit(Box::pin(pool.send(node, request))).await.flatten();
+        let sending = timer.limit(Box::pin(pool.send(node, request)));
+        let watchdog = Watchdog { pool, link: &self.link, limit };
+        let hanging = async {
+            match &reference {
+                Some(other) => watchdog.until_hanging(node, other).await,
+                None => pending().await,
+            }
+        };
+        let reply = match select(pin!(sending), pin!(hanging)).await {
+            Either::Left((reply, _)) => reply.flatten(),
+            Either::Right(_) => Err(AttemptFailure::Timeout),
+        };
         if started.elapsed() > SLOW_REPLY {
             self.nodes.note_slow_reply(node);
         }
@@ -245,6 +262,25 @@ impl HttpTransport {
         nodes.check_probe(endpoint, link.stretch(wait)).await
     }
 
+    /// Returns the node that the [`Watchdog`] compares `endpoint` with, if `call` is an upload. After a timeout, this probes
+    /// `endpoint` instead, or a dead link would get the time of an upload once for each node.
+    async fn prepare_upload(
+        &self,
+        endpoint: &Endpoint,
+        call: &Call,
+        budget: &Budget,
+    ) -> Result<Option<Endpoint>, AttemptFailure> {
+        if call.body.len() < UPLOAD_MIN_BYTES || !self.config.ask_others {
+            return Ok(None);
+        }
+        if !budget.has_timed_out {
+            return Ok(self.ranked(call).into_iter().find(|other| *other != endpoint).cloned());
+        }
+        let probed = self.pool(call).check_health(endpoint, budget.silence_limit()).await;
+        probed.inspect_err(|failure| self.shared.nodes.note_silence(endpoint, failure))?;
+        Ok(None)
+    }
+
     async fn attempt<R: DeserializeOwned>(
         &self,
         endpoint: &Endpoint,
@@ -253,17 +289,19 @@ impl HttpTransport {
         purpose: Purpose,
     ) -> Result<Response<R>, AttemptFailure> {
         self.check_probe(endpoint, call, purpose).await?;
+        let reference = Box::pin(self.prepare_upload(endpoint, call, budget)).await?;
         let sender = self.sender(call, budget.deadline).await?;
         let request = pool::request(endpoint, call, sender, budget.called.elapsed())?;
         // The time that the token has taken is not the node's.
         let started = Instant::now();
-        let limit = budget.attempt_timeout.min(budget.deadline.max(started) - started);
+        let limit = budget.silence_limit();
         let shared = Arc::clone(&self.shared);
         let node = endpoint.clone();
         let pool = self.pool(call);
         let subject = Subject::reply(endpoint, call);
-        let sent =
-            Box::pin(async move { shared.exchange(&pool, &node, request, subject, limit).await });
+        let sent = Box::pin(async move {
+            shared.exchange(&pool, &node, request, subject, limit, reference).await
+        });
         // The caller may stop waiting for these. Dropping a second opinion would close its connection, and dropping a
         // retry would miss the end of an outage.
         let reply = if purpose == Purpose::SecondOpinion || budget.is_retry {
@@ -273,6 +311,7 @@ impl HttpTransport {
         };
         // What the link has added to the attempt is not taken from the other nodes.
         budget.deadline += started.elapsed().saturating_sub(limit);
+        budget.has_timed_out |= matches!(reply, Err(AttemptFailure::Timeout));
         let Reply { route, status, body } = reply?;
         self.shared.nodes.dates.note(endpoint, route.date);
         self.shared.epochs.check(self.config.operator.as_ref(), &route)?;

@@ -5,7 +5,7 @@
 //! * Bytes that arrive push the timers back, by as long as they would take at [`RATE_MIN`]. A node that drips its reply more
 //!   slowly gains nothing. The bytes of one request count for the others, which may be queued behind it.
 //! * An upload shows no progress, because socket buffers and proxies take it at once. So it gets the time that it would
-//!   take at that rate.
+//!   take at that rate, unless the [watchdog](super::watchdog) shows that its node hangs.
 //! * Once another node has answered the same request, the link is no excuse, and the timer gets a fixed end.
 //! * A long round trip adds [`slack`](Link::slack), because TCP is silent for several round trips after a loss.
 
@@ -138,6 +138,11 @@ impl Link {
         wait + self.slack() / 2
     }
 
+    /// How long a request may take on this link if a similar one `took` that time.
+    pub(super) fn tolerance(&self, took: Duration) -> Duration {
+        self.0.lock().tolerance(took)
+    }
+
     pub(super) fn is_slow(&self) -> bool {
         self.0.lock().round_trip() >= SLOW_ROUND_TRIP
     }
@@ -152,6 +157,10 @@ impl State {
     fn slack(&self) -> Duration {
         let excess = self.round_trip().saturating_sub(FAST_ROUND_TRIP);
         excess.saturating_mul(SLACK_ROUND_TRIPS).min(SLACK_MAX)
+    }
+
+    fn tolerance(&self, took: Duration) -> Duration {
+        took * SPREAD + self.slack()
     }
 
     fn note_bytes(&mut self, bytes: usize, requested: Instant) {
@@ -229,7 +238,7 @@ impl Timer {
             return;
         };
         state.note_bytes(exchange.body_bytes, started);
-        let overdue = Instant::now() + started.elapsed() * SPREAD + state.slack();
+        let overdue = Instant::now() + state.tolerance(started.elapsed());
         for twin in state.timers.values_mut().filter(|timer| timer.is_twin_of(&exchange)) {
             twin.end = twin.end.min(overdue + twin.limit);
         }

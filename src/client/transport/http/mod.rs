@@ -39,6 +39,7 @@ mod pool;
 mod retry;
 #[cfg(feature = "tls")]
 mod tls;
+mod watchdog;
 
 pub use client::HttpTransport;
 pub use config::{Config, ConfigError};

@@ -1,0 +1,49 @@
+//! Tells a node that hangs from a slow link while an upload is silent.
+//!
+//! An upload shows no progress, because socket buffers and proxies take it at once. So its timer allows for the slowest
+//! link, and the requests that may be queued behind it wait as long. The watchdog ends that early if it can show that the
+//! link works: another node answers a probe, and then the upload's node does not.
+//!
+//! If the link has one queue, the first probe waits until the upload has left. If it has one for each connection, both probes
+//! overtake the upload. So neither makes a slow upload fail. A queue for each node can, and therefore a call has no watchdog
+//! after its first timeout.
+
+use std::{future::pending, time::Duration};
+
+use super::{Endpoint, link::Link, pool::ConnectionPool};
+use crate::platform::{Instant, sleep, spawn, timeout};
+
+pub(super) struct Watchdog<'a> {
+    pub(super) pool: &'a ConnectionPool,
+    pub(super) link: &'a Link,
+    /// The longest silence of a request on a fast link.
+    pub(super) limit: Duration,
+}
+
+impl Watchdog<'_> {
+    /// Returns when `node` has ignored a probe that the `other` node has answered.
+    pub(super) async fn until_hanging(&self, node: &Endpoint, other: &Endpoint) {
+        let mut pause = self.link.stretch(self.limit);
+        loop {
+            sleep(pause).await;
+            let started = Instant::now();
+            if !self.answers_probe(other).await {
+                // A dead link looks like one that is still busy with the upload.
+                return pending().await;
+            }
+            let wait = self.limit + self.link.tolerance(started.elapsed());
+            if !timeout(wait, self.answers_probe(node)).await.unwrap_or(false) {
+                return;
+            }
+            // The probes take bytes from a link that has few.
+            pause = pause.saturating_mul(2);
+        }
+    }
+
+    /// The probe has a task of its own, because dropping it at the end of the upload would close its connection.
+    async fn answers_probe(&self, node: &Endpoint) -> bool {
+        let (pool, node, limit) = (self.pool.clone(), node.clone(), self.limit);
+        let probe = spawn(async move { pool.check_health(&node, limit).await.is_ok() });
+        probe.await.unwrap_or(false)
+    }
+}
