@@ -286,6 +286,15 @@ impl Change {
         UserId::new(std::str::from_utf8(self.user()).ok()?).ok()
     }
 
+    /// Whether both offer the same account key in place of the same one, perhaps with different device lists.
+    pub(crate) fn is_same_offer(&self, other: &Self) -> bool {
+        let (Self::Account(one), Self::Account(two)) = (self, other) else { return false };
+        let keys = |changed: &AccountChanged| {
+            (changed.pinned, changed.offered.as_ref().map(|list| *list.account()))
+        };
+        keys(one) == keys(two)
+    }
+
     /// Whether rejecting has an effect. Any other change only informs.
     pub(crate) fn can_be_rejected(&self) -> bool {
         match self {

@@ -25,7 +25,11 @@ impl<T: Transport> Messenger<T> {
     pub async fn resolve(&self, event: &TrustEvent, decision: TrustDecision) -> Result<(), Error> {
         let change = event.change.clone();
         let outcome = self.transaction_for(&event.user, move |step, user| {
-            step.decide(user, Decision::Resolve(&change, decision))
+            // The event shows the safety number of an account key and none of its devices, so it holds for a later list.
+            let open = step.tx.trust(user)?.events(EventFilter::Open);
+            let latest =
+                open.iter().map(|event| &event.change).find(|open| open.is_same_offer(&change));
+            step.decide(user, Decision::Resolve(latest.unwrap_or(&change), decision))
         });
         outcome.await?.verdict.map_err(|_| Error::EventClosed)?;
         self.resume(&event.user).await

@@ -175,6 +175,26 @@ async fn after_a_start_over_everything_waits_for_the_answer_and_the_numbers_matc
 }
 
 #[tokio::test]
+async fn a_new_account_key_is_shown_once_however_often_its_list_changes() {
+    let world = World::new();
+    let (alice, _phone, laptop) = three(&world).await;
+    world.server.remove("bob", 1);
+    world.server.approve_new_account_keys(true);
+    laptop.reset_account_key().await.unwrap();
+    world.write(&laptop, "alice", "it is me").await;
+    world.settle(&[&alice, &laptop]).await;
+    let question = last_event(&alice).await;
+    assert_eq!(read(&alice).await.len(), 1);
+
+    world.pair(&laptop, "bob/3").await;
+    world.settle(&[&alice, &laptop]).await;
+    assert_eq!(world.write(&alice, "bob", "is it?").await, unsent("bob", Reason::Undecided));
+    assert!(read(&alice).await.is_empty());
+    alice.resolve(&question, TrustDecision::Accept).await.unwrap();
+    assert_eq!(alice.devices("bob").await.unwrap().len(), 2);
+}
+
+#[tokio::test]
 async fn an_impostor_from_another_cluster_is_refused_and_not_named() {
     let (world, other) = (World::new(), World::new());
     let (alice, bob) = world.conversation().await;
