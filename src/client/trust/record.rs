@@ -235,6 +235,11 @@ impl TrustRecord {
         Ok(())
     }
 
+    /// Whether the last lookup has shown the listed device as registered.
+    pub(crate) fn is_registered(&self, device: DeviceId) -> bool {
+        self.pin.checked.is_some() && self.pin.registered.contains(&device)
+    }
+
     /// Whether a device has said that it logs out, and the servers confirm it. Neither can silence the device alone.
     pub(crate) fn is_logged_out(&self, device: DeviceId) -> bool {
         let is_unregistered = self.pin.checked.is_some() && !self.pin.registered.contains(&device);

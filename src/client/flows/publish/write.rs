@@ -70,6 +70,8 @@ enum Delivery {
     OutOfDate {
         code: Option<Code>,
         current: Option<RegistrationId>,
+        /// The last write of the device, if two nodes have named it.
+        last: Option<Seq>,
     },
 }
 
@@ -182,7 +184,12 @@ impl<T: Transport> Client<T> {
             Ok(Delivery::Done(_) | Delivery::OutOfDate { current: Some(_), .. }) => {
                 return Ok(true);
             }
-            Ok(Delivery::OutOfDate { code: Some(Code::StaleSeq), .. }) => {}
+            Ok(Delivery::OutOfDate { code: Some(Code::StaleSeq), last, .. }) => {
+                // A new registration would hide that this key store is an old copy.
+                if last > Some(self.run_on_store(|store| store.written()).await?) {
+                    return Err(WriteError::KeyStoreRolledBack);
+                }
+            }
             Ok(Delivery::OutOfDate { .. }) => return Err(WriteError::OutOfDate { attempts: 1 }),
             Err(WriteError::Call(error)) if is_refused_with(&error, &[Code::UserErased]) => {}
             Err(error) => return Err(error),
@@ -455,7 +462,10 @@ impl<T: Transport> Client<T> {
             let used = Resync::of_status(&shown.server, shown.kem_pool).bounded(state);
             self.run_on_store(move |store| store.resync(&used)).await?;
         }
-        Ok(Delivery::OutOfDate { code: error.refusal().map(|problem| problem.code), current })
+        let code = error.refusal().map(|problem| problem.code);
+        let confirmed = error.refusal().filter(|_| error.is_confirmed_refusal());
+        let last = confirmed.and_then(|problem| problem.extensions.seq);
+        Ok(Delivery::OutOfDate { code, current, last })
     }
 
     async fn settle(

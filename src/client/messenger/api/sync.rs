@@ -199,7 +199,12 @@ impl<T: Transport> Messenger<T> {
             }
             Err(error) => return Err(Error::of_list(error)),
         }
-        self.client.register().await.map_err(Error::of_write)
+        let is_returning = self.transaction(|step| step.is_returning()).await?;
+        self.client.register().await.map_err(Error::of_write)?;
+        if is_returning {
+            self.transaction(|step| step.notify_everybody()).await?;
+        }
+        Ok(())
     }
 
     async fn registration(&self) -> Result<Option<RegistrationId>, Error> {

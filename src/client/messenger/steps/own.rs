@@ -85,14 +85,26 @@ impl Step<'_> {
         };
         if own.announced.is_some_and(|announced| announced != seq) && self.is_listed()? {
             if self.device.account().is_some() {
-                self.notify(std::slice::from_ref(self.me()))?;
-                self.notify_contacts(|record| {
-                    Ok(record.has_access() || self.tx.has_sessions(record.user())?)
-                })?;
+                self.notify_everybody()?;
             }
             self.send_snapshot()?;
         }
         self.tx.update_own_state(|own| own.announced = Some(seq))
+    }
+
+    /// Has the user's other devices and all who may write to this one look the user up. Otherwise they would leave this device
+    /// out until their next lookup.
+    pub(in crate::messenger) fn notify_everybody(&self) -> Result<()> {
+        self.notify(std::slice::from_ref(self.me()))?;
+        self.notify_contacts(|record| {
+            Ok(record.has_access() || self.tx.has_sessions(record.user())?)
+        })
+    }
+
+    /// Whether this device has been in use, and the last lookup has not shown it, as after a logout.
+    pub(in crate::messenger) fn is_returning(&self) -> Result<bool> {
+        let is_registered = self.tx.trust(self.me())?.is_registered(self.device.address().device());
+        Ok(self.tx.own_state()?.access_key.is_some() && !is_registered)
     }
 
     /// Tells the user's other devices and all who may write to this one that it has logged out. Returns its last envelopes.

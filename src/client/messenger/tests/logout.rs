@@ -1,7 +1,7 @@
 //! A device ends itself.
 
 use super::world::{
-    DAY, HOUR, World, files_contain, last_event, read, restore_backup, unlock, unsent,
+    DAY, HOUR, World, copy_of, files_contain, last_event, read, restore_backup, unlock, unsent,
 };
 use crate::{Error, Reason, TrustDecision};
 
@@ -90,6 +90,41 @@ async fn messages_wait_for_a_user_whose_only_device_has_logged_out_until_its_bac
     assert_eq!(read(&alice).await, ["bob has added device 1."]);
     world.settle(&[&alice, &bob]).await;
     assert_eq!(read(&bob).await, ["alice: there?"]);
+}
+
+#[tokio::test]
+async fn an_old_copy_of_a_device_that_has_logged_out_is_told_to_recover() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let copy = copy_of(&bob);
+    bob.rotate_signed_prekey().await.unwrap();
+    bob.log_out().await.unwrap();
+    world.settle(&[&bob, &alice]).await;
+
+    let bob = world.open_in(copy, "bob/1", world.config()).await;
+    for _ in 0..2 {
+        assert!(matches!(bob.sync().await, Err(Error::RestoredCopy)));
+    }
+    bob.recover().await.unwrap();
+    world.settle(&[&bob, &alice]).await;
+    assert_eq!(read(&alice).await, ["bob has added device 1."]);
+}
+
+#[tokio::test]
+async fn a_device_that_is_restored_after_its_logout_says_so_and_misses_no_message() {
+    let world = World::new();
+    let (alice, phone) = world.conversation().await;
+    let laptop = world.pair(&phone, "bob/2").await;
+    let backup = laptop.backup(unlock()).await.unwrap();
+    laptop.log_out().await.unwrap();
+    world.settle(&[&laptop, &alice, &phone]).await;
+
+    let laptop = restore_backup(&world, backup).await;
+    world.settle(&[&laptop, &alice, &phone]).await;
+    world.write(&alice, "bob", "hello").await;
+    world.write(&phone, "alice", "hello").await;
+    world.settle(&[&alice, &phone, &laptop]).await;
+    assert_eq!(read(&laptop).await, ["alice: hello", "bob: hello"]);
 }
 
 #[tokio::test]
