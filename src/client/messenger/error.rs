@@ -53,8 +53,11 @@ pub enum Error {
     /// [`send`](crate::Messenger::send) was called with this id before, for another message or other users.
     #[error("the id belongs to another message; give each message an id of its own")]
     IdUsed,
-    /// [`send`](crate::Messenger::send) was not called with this id on this device in the last 90 days.
-    #[error("this device has sent no message with this id in the last 90 days")]
+    /// [`send`](crate::Messenger::send) was not called with this id on this device in the last 90 days, or the outcome of the
+    /// message was [forgotten](crate::Messenger::forget) with its recipient.
+    #[error(
+        "this device has sent no message with this id in the last 90 days, or has forgotten its recipient"
+    )]
     UnknownMessage,
     /// The user has other devices, and this one is not on their list: it is new, or was removed.
     #[error(

@@ -94,7 +94,8 @@ debug_only!(Message { number });
 pub struct Unreadable {
     /// The sender, if it is a trusted device. A name that anybody could have claimed is left out.
     pub from: Option<Address>,
-    /// Why it was not read. After [`Reason::Undecryptable`], the message may still come.
+    /// Why it was not read. After [`Reason::Undecryptable`], the message may still come. It then takes the place of this
+    /// report, unless that was acknowledged.
     pub reason: Reason,
     pub(super) number: InboxId,
 }

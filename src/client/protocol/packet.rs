@@ -105,7 +105,7 @@ pub(crate) struct Payload {
 }
 
 /// What the application has given to `send`.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Content {
     pub(crate) id: String,
     pub(crate) body: Vec<u8>,

@@ -3,7 +3,7 @@
 use oncekey_types::{DeviceId, TimestampMs, UserId};
 use rusqlite::params;
 
-use super::{Entry, InboxId, Result, Tx, time};
+use super::{Entry, Result, Tx, time};
 use crate::{
     keystore::{
         tombstone::{self, Tombstone},
@@ -27,13 +27,11 @@ impl Tx<'_> {
             "{END_SESSION}, peer_user = x'ff', peer_device = 0, peer_identity = ?2 WHERE peer_user = ?1"
         );
         self.run(&sql, params![user.as_bytes(), me.identity().public().to_tagged_bytes()])?;
-        let mut after = InboxId(0);
-        while let Some((number, entry)) = self.next_in_inbox(after)? {
-            after = number;
-            if is_about(&entry, user) {
-                self.remove_from_inbox(number)?;
-            }
-        }
+        self.remove_all_from_inbox(|entry| is_about(entry, user))?;
+        // A failed delivery without a name stays, or the message would look confirmed.
+        let sql = "INSERT INTO delivery (message, user, failed)
+             SELECT DISTINCT message, '', 1 FROM delivery WHERE user = ?1 AND NOT user_has_it";
+        self.run(sql, [user.as_str()])?;
         let sql = "SELECT DISTINCT message FROM delivery WHERE user = ?1";
         let messages = self.0.rows(sql, [user.as_str()], |row| Ok(row.get(0)?))?;
         // The schema names the tables, so that a new one cannot be overlooked.
@@ -77,6 +75,7 @@ fn is_about(entry: &Entry, forgotten: &UserId) -> bool {
         }
         Entry::Unreadable { from, .. } => from.as_ref().is_some_and(|(user, _)| user == forgotten),
         Entry::Delivered { user, .. }
+        | Entry::Missing { user, .. }
         | Entry::Undelivered { user, .. }
         | Entry::SilentDevice { user, .. } => user == forgotten,
     }

@@ -53,7 +53,7 @@ pub(crate) enum Owed {
 pub(crate) struct InboxId(pub(crate) i64);
 
 /// An item of the inbox as it is stored. Add new variants at the end.
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 pub(crate) enum Entry {
     Message {
         from: UserId,
@@ -81,6 +81,20 @@ pub(crate) enum Entry {
         user: UserId,
         device: DeviceId,
     },
+    /// A message that could not be decrypted, and was asked for again. The entry leaves the inbox if the message comes.
+    Missing {
+        user: UserId,
+        device: DeviceId,
+        id: MessageId,
+    },
+}
+
+impl Arrival {
+    /// The report that this message could not be decrypted.
+    pub(crate) fn report(&self) -> Entry {
+        let PeerDevice { user, device, .. } = self.from.clone();
+        Entry::Missing { user, device, id: self.transmission.id }
+    }
 }
 
 impl Tx<'_> {
@@ -214,6 +228,17 @@ impl Tx<'_> {
 
     pub(crate) fn remove_from_inbox(self, InboxId(number): InboxId) -> Result<()> {
         self.run("DELETE FROM inbox WHERE number = ?1", [number]).map(drop)
+    }
+
+    pub(crate) fn remove_all_from_inbox(self, is_obsolete: impl Fn(&Entry) -> bool) -> Result<()> {
+        let mut after = InboxId(0);
+        while let Some((number, entry)) = self.next_in_inbox(after)? {
+            after = number;
+            if is_obsolete(&entry) {
+                self.remove_from_inbox(number)?;
+            }
+        }
+        Ok(())
     }
 }
 

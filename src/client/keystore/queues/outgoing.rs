@@ -20,8 +20,7 @@ use crate::{
 };
 
 const SELECT: &str =
-    "SELECT delivery.*, id, NOT is_notice AS has_payload, app_id, sent_ms, created_ms,
-         created_ms + lifetime_ms AS expires_ms
+    "SELECT delivery.*, id, NOT is_notice AS has_payload, app_id, sent_ms, created_ms, lifetime_ms
      FROM delivery JOIN message ON message = message.number";
 
 /// A message to store.
@@ -151,13 +150,19 @@ impl<'a> Tx<'a> {
         self.0.row("SELECT is_sent FROM message WHERE app_id = ?1", [app_id], |row| Ok(row.get(0)?))
     }
 
-    /// The deliveries of a message that have no receipt, also the failed ones.
+    /// The deliveries of a message that have no receipt, also the failed ones. Those to forgotten users are left out.
     pub(crate) fn deliveries_of(self, app_id: &str) -> Result<Vec<Delivery>> {
         self.0.rows(
-            &format!("{SELECT} WHERE app_id = ?1 ORDER BY user, device"),
+            &format!("{SELECT} WHERE app_id = ?1 AND user != '' ORDER BY user, device"),
             [app_id],
             delivery,
         )
+    }
+
+    /// Whether a recipient was forgotten before any of its devices had confirmed the message.
+    pub(crate) fn has_forgotten_recipient(self, app_id: &str) -> Result<bool> {
+        let sql = format!("{SELECT} WHERE app_id = ?1 AND +user = '' LIMIT 1");
+        Ok(self.0.row(&sql, [app_id], |_| Ok(()))?.is_some())
     }
 
     /// One open delivery to `user` of each message of which the application has been given no envelope.
@@ -354,6 +359,8 @@ fn target(row: &Row<'_>) -> Result<Target> {
 }
 
 fn delivery(row: &Row<'_>) -> Result<Delivery> {
+    let created = time(row, "created_ms")?;
+    let lifetime = time_or_null(row, "lifetime_ms")?.map(|ms| Duration::from_millis(ms.0));
     Ok(Delivery {
         number: row.get("number")?,
         message: row.get("message")?,
@@ -361,12 +368,12 @@ fn delivery(row: &Row<'_>) -> Result<Delivery> {
         traffic: traffic(row)?,
         app_id: row.get("app_id")?,
         sent_at: time(row, "sent_ms")?,
-        created: time(row, "created_ms")?,
+        created,
         target: target(row)?,
         transmissions: row.get("transmissions")?,
         first_sent: time_or_null(row, "first_sent_ms")?,
         repairs: row.get("repairs")?,
-        expires: time_or_null(row, "expires_ms")?,
+        expires: lifetime.map(|lifetime| created.plus(lifetime)),
         reason: row.get::<_, Option<Vec<u8>>>("reason")?.map(|_| reason(row)).transpose()?,
         has_failed: row.get("failed")?,
         user_has_it: row.get("user_has_it")?,

@@ -29,8 +29,8 @@ impl<T: Transport> Messenger<T> {
 
     /// Erases a user from this device: the name, the keys and all decisions about them, the sessions, and what is in the inbox
     /// or waits to be sent. A [block](Self::block) stays until `unblock`. Asks no server, and rewrites the key store's file,
-    /// which takes as much memory as the file has bytes. The status of a message no longer names the user, whether it has
-    /// arrived or not.
+    /// which takes as much memory as the file has bytes. The status of a message no longer names the user. If the user has
+    /// not confirmed it, [`unconfirmed_deliveries`](Self::unconfirmed_deliveries) fails instead of returning an empty list.
     ///
     /// The user's other devices are not told, because a stolen one must not be able to erase what they have verified. A new
     /// message from or to the user, or a new decision on one of them, makes the user a new contact here. The user is then

@@ -61,7 +61,8 @@ impl<T: Transport> Messenger<T> {
     /// After that time it is not sent any more, and a device that finds it in its mailbox does not show it. A recipient who
     /// has not confirmed it by then is reported with [`Reason::Expired`]. A message that has reached an inbox stays there.
     /// The clocks of two devices differ, so allow a minute or more. A device that has just started or cannot reach the servers
-    /// may still show it, so check `sent_at`, too. No lifetime is longer than 60 days, and repeating the call does not change it.
+    /// may still show it, so check `sent_at`, too. Repeating the call does not change the lifetime, and a long one does not
+    /// make the messenger try longer than for any other message.
     pub async fn send_with_lifetime(
         &self,
         id: &str,
@@ -116,7 +117,8 @@ impl<T: Transport> Messenger<T> {
     ///
     /// # Errors
     ///
-    /// [`Error::UnknownMessage`].
+    /// [`Error::UnknownMessage`], also in place of an empty list if a recipient was [forgotten](Self::forget) before it had
+    /// confirmed the message.
     pub async fn unconfirmed_deliveries(
         &self,
         id: &str,

@@ -8,6 +8,7 @@ use crate::{
     messenger::items::{
         Delivered, Item, Message, SilentDevice, Undelivered, Unreadable, UnsentRecipient,
     },
+    protocol::Reason,
 };
 
 impl Step<'_> {
@@ -57,6 +58,10 @@ impl Step<'_> {
             Entry::Unreadable { from, reason } => {
                 let from = from.map(|(user, device)| Address::new(&user, device));
                 Item::Unreadable(Unreadable { from, reason, number })
+            }
+            Entry::Missing { user, device, .. } => {
+                let from = Some(Address::new(&user, device));
+                Item::Unreadable(Unreadable { from, reason: Reason::Undecryptable, number })
             }
             Entry::Delivered { id, user } => Item::Delivered(Delivered { id, user, number }),
             Entry::Undelivered { id, user, device, reason } => Item::Undelivered(Undelivered {

@@ -22,7 +22,7 @@ impl Step<'_> {
         Ok(unsent.into_iter().map(recipient).collect())
     }
 
-    /// None if there is no such message.
+    /// None if there is no such message, or if an empty list would hide that a forgotten user has not confirmed it.
     pub(in crate::messenger) fn unconfirmed(
         &self,
         app_id: &str,
@@ -34,6 +34,9 @@ impl Step<'_> {
                 is_sent: delivery.transmissions > 0,
                 reason: delivery.reason,
             });
+        if deliveries.len() == 0 && self.tx.has_forgotten_recipient(app_id)? {
+            return Ok(None);
+        }
         Ok(self.tx.is_sent(app_id)?.map(|_| deliveries.collect()))
     }
 

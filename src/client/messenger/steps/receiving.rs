@@ -94,9 +94,13 @@ impl Step<'_> {
         self.apply_acks(from, ciphertext.session, &payload.acks)?;
         self.catch_up(from)?;
         let session = Some(ciphertext.session);
-        if let Some(earlier) = earlier.filter(|earlier| earlier.state == ArrivalState::Decrypted) {
-            return self.repeat_receipt(gate, Arrival { session, ..earlier }, transmission);
-        }
+        let report = match earlier {
+            Some(earlier) if earlier.state == ArrivalState::Decrypted => {
+                return self.repeat_receipt(gate, Arrival { session, ..earlier }, transmission);
+            }
+            Some(earlier) if earlier.state == ArrivalState::Reported => Some(earlier.report()),
+            Some(_) | None => None,
+        };
         if payload.expires_at.is_some_and(|end| self.confirmed.has_reached(end)) {
             // Its key is used up, so without this record a copy of the envelope would seem to be undecryptable.
             self.tx.put_arrival(&Arrival {
@@ -112,6 +116,9 @@ impl Step<'_> {
                 self.report_unreadable(gate, from, Reason::Expired)?;
             }
             return Ok(Received::Refused(Reason::Expired));
+        }
+        if let Some(report) = report {
+            self.tx.remove_all_from_inbox(|entry| *entry == report)?;
         }
         self.deliver(gate, from, transmission, payload)?;
         self.owe_receipt(from, transmission, session)
@@ -232,7 +239,7 @@ impl Step<'_> {
             }
         };
         if !self.is_contact(gate) {
-            let is_reported = self.report_unreadable(gate, from, Reason::Undecryptable)?;
+            let is_reported = self.report(gate, &arrival.report())?;
             if !is_reported {
                 return Ok(Received::Refused(Reason::Undecryptable));
             }
@@ -242,10 +249,14 @@ impl Step<'_> {
         Ok(Received::ResendRequested)
     }
 
-    /// False if the inbox has no room for the report.
-    fn report_unreadable(&self, gate: &Gate, from: &PeerDevice, reason: Reason) -> Result<bool> {
+    fn report_unreadable(&self, gate: &Gate, from: &PeerDevice, reason: Reason) -> Result<()> {
         let from = Some((from.user.clone(), from.device));
-        let is_reported = self.tx.add_capped_to_inbox(&Entry::Unreadable { from, reason })?;
+        self.report(gate, &Entry::Unreadable { from, reason }).map(drop)
+    }
+
+    /// False if the inbox has no room for the report.
+    fn report(&self, gate: &Gate, report: &Entry) -> Result<bool> {
+        let is_reported = self.tx.add_capped_to_inbox(report)?;
         if is_reported {
             self.mark_known(gate)?;
         }

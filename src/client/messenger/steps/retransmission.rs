@@ -17,7 +17,7 @@ use crate::{
 
 /// A sender that comes back after this long sends a message no more, because its recipients will soon have forgotten
 /// whether they have shown it.
-pub(super) const AGE_MAX: Duration = DAY.saturating_mul(60);
+const AGE_MAX: Duration = DAY.saturating_mul(60);
 /// The time between two probes doubles from a day up to this.
 const PROBE_INTERVAL_MAX: Duration = DAY.saturating_mul(7);
 /// How long a device is silent until the application is told.
@@ -44,8 +44,10 @@ impl Step<'_> {
         if delivery.repairs > REPAIRS_MAX {
             return Ok(Some(Reason::Undecryptable));
         }
-        match self.expiry(delivery.expires.unwrap_or(delivery.created.plus(AGE_MAX))) {
-            Expiry::Passed if delivery.expires.is_some() => return Ok(Some(Reason::Expired)),
+        let too_old = delivery.created.plus(AGE_MAX);
+        let expires = delivery.expires.filter(|expires| *expires <= too_old);
+        match self.expiry(expires.unwrap_or(too_old)) {
+            Expiry::Passed if expires.is_some() => return Ok(Some(Reason::Expired)),
             Expiry::Passed => return Ok(Some(Reason::NoReceipt)),
             Expiry::Unconfirmed => return Ok(Some(Reason::ExpiryUnconfirmed)),
             Expiry::Pending => {}

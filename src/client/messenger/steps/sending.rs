@@ -10,7 +10,6 @@ use rand_core::Rng as _;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    retransmission::AGE_MAX,
     sessions::SessionChoice,
     step::{PAYLOAD_MAX_BYTES, Result, Step},
 };
@@ -68,7 +67,7 @@ impl Step<'_> {
             payload: Some(&payload),
             digest: Some(digest),
             to: &users,
-            lifetime: lifetime.map(|lifetime| lifetime.min(AGE_MAX)),
+            lifetime,
         };
         self.tx.add_message(&new, self.now)?;
         Ok(true)

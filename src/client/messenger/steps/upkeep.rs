@@ -6,7 +6,7 @@ use oncekey_types::{TimestampMs, UserId};
 
 use super::step::{DAY, HOUR, Result, Step, WAIT_MAX};
 use crate::{
-    keystore::queues::{Arrival, ArrivalState, Entry},
+    keystore::queues::{Arrival, ArrivalState},
     protocol::Reason,
 };
 
@@ -23,8 +23,7 @@ impl Step<'_> {
     /// Reports the messages that have not come again, and erases the keys and records whose time is over.
     pub(in crate::messenger) fn clean_up(&self) -> Result<()> {
         for missing in self.tx.missing_since(self.ago(DAY))? {
-            let from = Some((missing.from.user.clone(), missing.from.device));
-            self.tx.add_to_inbox(&Entry::Unreadable { from, reason: Reason::Undecryptable })?;
+            self.tx.add_to_inbox(&missing.report())?;
             self.tx.put_arrival(&Arrival { state: ArrivalState::Reported, ..missing })?;
         }
         self.tx.erase_skipped_keys(self.ago(WAIT_MAX))?;

@@ -254,6 +254,25 @@ async fn a_message_expires_in_the_outbox_and_in_the_mailbox() {
 }
 
 #[tokio::test]
+async fn a_long_lifetime_holds_in_the_mailbox_and_does_not_make_the_sender_try_longer() {
+    for lifetime in [80 * DAY, std::time::Duration::MAX] {
+        let world = World::new();
+        let (alice, bob) = world.conversation().await;
+        alice.send_with_lifetime("a", &["bob"], "carried", lifetime).await.unwrap();
+        world.post(&alice).await;
+        alice.send_with_lifetime("b", &["bob"], "left behind", lifetime).await.unwrap();
+        world.pass(70 * DAY);
+        alice.sync().await.unwrap();
+        alice.outbox().await.unwrap();
+        let unconfirmed = alice.unconfirmed_deliveries("b").await.unwrap();
+        assert_eq!(unconfirmed[0].reason, Some(Reason::NoReceipt));
+        bob.sync().await.unwrap();
+        world.collect(&bob).await;
+        assert_eq!(read(&bob).await, ["alice: carried"]);
+    }
+}
+
+#[tokio::test]
 async fn the_inbox_comes_in_pages_that_can_be_read_without_acknowledging() {
     let world = World::new();
     let alice = world.first("alice/1").await;

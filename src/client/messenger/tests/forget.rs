@@ -41,7 +41,7 @@ async fn a_forgotten_name_is_in_no_file_and_no_backup_and_no_replay_brings_it_ba
     // This message repeats the handshake of the forgotten session.
     world.write(&contact, "alice", "new").await;
     world.settle(&[&contact, &alice]).await;
-    assert_eq!(read(&alice).await, ["unreadable: Undecryptable", &format!("{NAME}: new")]);
+    assert_eq!(read(&alice).await, [format!("{NAME}: new")]);
     read(&contact).await;
     world.exchange(&alice, &contact).await;
 }
@@ -75,6 +75,27 @@ async fn the_own_devices_get_no_copy_of_a_waiting_message_that_was_only_for_a_fo
     phone.forget(NAME).await.unwrap();
     world.settle(&[&phone, &laptop]).await;
     assert_eq!(read(&laptop).await, ["alice: for two"]);
+}
+
+#[tokio::test]
+async fn a_message_that_a_forgotten_user_has_not_confirmed_never_looks_confirmed() {
+    let world = World::new();
+    let (alice, contact) = conversation(&world).await;
+    let carol = world.first("carol/1").await;
+    alice.send("confirmed", &[NAME], "hello").await.unwrap();
+    world.settle(&[&alice, &contact]).await;
+    alice.send("erased", &[NAME], "hello").await.unwrap();
+    alice.send("for two", &[NAME, "carol"], "hello").await.unwrap();
+    alice.forget(NAME).await.unwrap();
+    assert_eq!(alice.unconfirmed_deliveries("for two").await.unwrap().len(), 1);
+    world.settle(&[&alice, &carol]).await;
+
+    assert_eq!(alice.unconfirmed_deliveries("confirmed").await.unwrap(), []);
+    for id in ["erased", "for two"] {
+        assert!(matches!(alice.unconfirmed_deliveries(id).await, Err(Error::UnknownMessage)));
+    }
+    assert_eq!(alice.send("erased", &[NAME], "hello").await.unwrap(), []);
+    assert_eq!(world.post(&alice).await, 0, "the id stays used");
 }
 
 #[tokio::test]

@@ -135,6 +135,24 @@ async fn a_message_that_does_not_come_again_is_reported_after_a_day() {
 }
 
 #[tokio::test]
+async fn a_message_that_comes_again_takes_only_its_own_report_out_of_the_inbox() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    bob.end_sessions("alice").await.unwrap();
+    for text in ["cancelled", "late"] {
+        alice.send(text, &["bob"], text).await.unwrap();
+    }
+    world.post(&alice).await;
+    world.collect(&bob).await;
+    alice.cancel("cancelled").await.unwrap();
+    world.pass(2 * DAY);
+    bob.sync().await.unwrap();
+    assert_eq!(bob.inbox().await.unwrap().len(), 2);
+    world.settle(&[&bob, &alice]).await;
+    assert_eq!(read(&bob).await, ["unreadable: Undecryptable", "alice: late"]);
+}
+
+#[tokio::test]
 async fn the_second_sender_of_a_key_that_was_handed_out_twice_sends_again() {
     let world = World::new();
     let (alice, bob, carol) =
@@ -147,7 +165,7 @@ async fn the_second_sender_of_a_key_that_was_handed_out_twice_sends_again() {
     world.post(&carol).await;
     assert_eq!(world.collect(&bob).await, [Received::Decrypted, Received::ResendRequested]);
     world.settle(&[&alice, &bob, &carol]).await;
-    assert_eq!(read(&bob).await, ["alice: first", "unreadable: Undecryptable", "carol: second"]);
+    assert_eq!(read(&bob).await, ["alice: first", "carol: second"]);
     assert_eq!(bob.client.failures()[&oncekey_x3dh::Failure::OpkReused], 1);
 }
 
