@@ -117,7 +117,7 @@ impl Messenger {
     ///
     /// Returns the recipients without an envelope; usually none. The messenger sends the message when it can, and reports
     /// in the inbox when it has arrived, or if it gives up. After its `lifetime`, if it has one, it is neither sent nor shown.
-    /// The devices go by their own clocks, so allow a minute or more; the limit is 60 days.
+    /// The devices go by their own clocks, so allow a minute or more.
     pub async fn send(
         &self,
         id: String,

@@ -11,7 +11,7 @@ use crate::{
     settings::check_timeout, tokens,
 };
 
-/// What encrypts a folder or a backup.
+/// What encrypts a folder or a backup: a passphrase, or a key of 32 random bytes for an application that starts unattended.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Enum), uniffi::export(Debug, Display))]
 pub enum StoreSecret {
     /// A text of 1 to 1,024 bytes, which is not normalized. Opening with it takes a good part of a second.

@@ -3,7 +3,7 @@
 /** A duration. */
 export type Milliseconds = number;
 
-/** What encrypts a folder or a backup. */
+/** What encrypts a folder or a backup: a passphrase, or a key of 32 random bytes for an application that starts unattended. */
 export type StoreSecret =
   /** A text of 1 to 1,024 bytes, which is not normalized. Opening with it takes about a second. */
   | { passphrase: string; key?: never }
