@@ -17,7 +17,7 @@ use crate::{
         import::PendingImport,
         meta::Meta,
         pool::PreKeyChunk,
-        tlog::{QueuedHash, Tlog},
+        tlog::{QueuedHash, Tlog, UnpublishedLists},
         used_keys::UsedKeys,
     },
 };
@@ -46,6 +46,7 @@ pub fn record_again(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         Kind::QueuedName => again::<UserId>(value),
         Kind::Erased => again::<Erased>(value),
         Kind::NetCount => again::<NetCount>(value),
+        Kind::TlogUnpublished => again::<UnpublishedLists>(value),
     }
 }
 

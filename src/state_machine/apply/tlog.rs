@@ -11,6 +11,9 @@
 //!    a list that has changed since step 1 stays in it.
 //! 4. It has the new head cosigned, and [`TlogStep::Publish`] stores it. Nothing is sequenced until then, so the next
 //!    leader signs the same head, and witnesses never see a fork.
+//!
+//! The tree only grows, so it takes the entries in step 2 and still proves all that is published. The map changes in place,
+//! so it takes them in step 4. No read has to compute an entry, however long the witnesses take.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +36,7 @@ use crate::{
         missing,
         tlog::{
             QueuedHash, QueuedNameKey, Tlog, TlogEntryKey, TlogKey, TlogListedKey, TlogMapKey,
-            TlogQueueKey, TlogTreeKey,
+            TlogQueueKey, TlogTreeKey, TlogUnpublishedKey, UnpublishedLists,
         },
     },
     state::StateRead,
@@ -84,7 +87,7 @@ impl<S: StateRead> Machine<'_, S> {
         lists: &[TlogList],
     ) -> Result<(), CommandError> {
         let mut tlog = self.records.read(&TlogKey)?.unwrap_or_default();
-        if step != tlog.step || !tlog.unpublished.is_empty() || lists.len() > TLOG_BATCH_MAX {
+        if step != tlog.step || tlog.unpublished > 0 || lists.len() > TLOG_BATCH_MAX {
             return Err(Refusal::TlogMoved.into());
         }
         if tlog.vrf_key != *vrf_key && tlog.vrf_key != Hash::default() {
@@ -93,16 +96,22 @@ impl<S: StateRead> Machine<'_, S> {
         (tlog.vrf_key, tlog.step) = (*vrf_key, step + 1);
         // The users may all be in other shards, but a restore must not continue their log in a new epoch.
         self.meta.is_used |= !lists.is_empty();
+        let mut new = Vec::new();
         for list in newest_of_each_user(lists) {
             let key = TlogListedKey(list.label);
             let logged = self.records.read(&key)?.unwrap_or_default();
-            let is_empty = tlog.size == 0 && tlog.unpublished.is_empty();
+            let is_empty = tlog.size == 0 && new.is_empty();
             if logged.listed != list.version.listed || is_empty {
-                tlog.unpublished.push(list.clone());
+                new.push(list.clone());
             } else if logged != list.version {
                 // A reset has led back to what the log says already, which needs no entry.
                 self.records.write(&key, &list.version);
             }
+        }
+        if !new.is_empty() {
+            append(&mut self.records, tlog.size, &new)?;
+            tlog.unpublished = new.len() as u64;
+            self.records.write(&TlogUnpublishedKey, &UnpublishedLists(new));
         }
         self.records.write(&TlogKey, &tlog);
         Ok(())
@@ -110,10 +119,13 @@ impl<S: StateRead> Machine<'_, S> {
 
     fn publish(&mut self, size: u64, checkpoint: &str) -> Result<(), CommandError> {
         let mut tlog = self.records.read(&TlogKey)?.unwrap_or_default();
-        if size != tlog.size + tlog.unpublished.len() as u64 {
+        if size != tlog.sequenced() {
             return Err(Refusal::TlogMoved.into());
         }
-        append_unpublished(&mut self.records, &mut tlog)?;
+        if tlog.unpublished > 0 {
+            update_map(&mut self.records)?;
+        }
+        (tlog.size, tlog.unpublished) = (size, 0);
         checkpoint.clone_into(&mut tlog.checkpoint);
         self.records.write(&TlogKey, &tlog);
         Ok(())
@@ -163,18 +175,53 @@ fn newest_of_each_user(lists: &[TlogList]) -> impl Iterator<Item = &TlogList> {
     by_label.collect::<BTreeMap<_, _>>().into_values()
 }
 
-fn append_unpublished<S: StateRead>(
+/// Appends an entry for each of the `lists` to a tree of `size` entries.
+fn append<S: StateRead>(
     records: &mut Overlay<'_, S>,
-    tlog: &mut Tlog,
+    size: u64,
+    lists: &[TlogList],
 ) -> Result<(), ApplyFault> {
-    for TlogList { label, commitment, version } in std::mem::take(&mut tlog.unpublished) {
-        let entry = map::put(records, label, commitment)?;
-        tree::append(records, tlog.size, &entry.to_bytes())?;
-        records.write(&TlogEntryKey(tlog.size), &entry);
-        records.write(&TlogListedKey(label), &version);
-        tlog.size += 1;
+    let mut draft = DraftMap { records, changed: BTreeMap::new() };
+    for (index, list) in (size..).zip(lists) {
+        let entry = map::put(&mut draft, list.label, list.commitment)?;
+        tree::append(draft.records, index, &entry.to_bytes())?;
+        draft.records.write(&TlogEntryKey(index), &entry);
     }
     Ok(())
+}
+
+/// Moves the unpublished lists into the map.
+fn update_map<S: StateRead>(records: &mut Overlay<'_, S>) -> Result<(), ApplyFault> {
+    let lists = records.read(&TlogUnpublishedKey)?;
+    let UnpublishedLists(lists) = lists.ok_or_else(|| missing(Kind::TlogUnpublished))?;
+    for TlogList { label, commitment, version } in lists {
+        map::put(records, label, commitment)?;
+        records.write(&TlogListedKey(label), &version);
+    }
+    records.delete(&TlogUnpublishedKey);
+    Ok(())
+}
+
+/// The published map with changes that are not stored. An entry needs the root that the map will have.
+struct DraftMap<'a, 'b, S> {
+    records: &'a mut Overlay<'b, S>,
+    changed: BTreeMap<Place, Branch>,
+}
+
+impl<S: StateRead> Branches for DraftMap<'_, '_, S> {
+    type Error = ApplyFault;
+
+    fn branch(&mut self, place: &Place) -> Result<Option<Branch>, ApplyFault> {
+        match self.changed.get(place) {
+            Some(branch) => Ok(Some(*branch)),
+            None => self.records.branch(place),
+        }
+    }
+
+    fn set_branch(&mut self, place: &Place, branch: &Branch) -> Result<(), ApplyFault> {
+        self.changed.insert(*place, *branch);
+        Ok(())
+    }
 }
 
 impl<S: StateRead> Branches for Overlay<'_, S> {
@@ -211,19 +258,16 @@ impl<S: StateRead> Log for Overlay<'_, S> {
     }
 }
 
-/// A read-only view of the log, with the unpublished entries if it must have `size` entries.
-fn view<S: StateRead>(state: &S, size: u64) -> Result<(Overlay<'_, S>, Tlog), ApplyFault> {
+/// A read-only view of the log.
+fn view<S: StateRead>(state: &S) -> Result<(Overlay<'_, S>, Tlog), ApplyFault> {
     let mut records = Overlay::new(state, 0);
-    let mut tlog = records.read(&TlogKey)?.unwrap_or_default();
-    if size > tlog.size {
-        append_unpublished(&mut records, &mut tlog)?;
-    }
+    let tlog = records.read(&TlogKey)?.unwrap_or_default();
     Ok((records, tlog))
 }
 
 /// The published checkpoint; none before the first one.
 pub(crate) fn checkpoint(state: &impl StateRead) -> Result<Option<String>, ApplyFault> {
-    let checkpoint = view(state, 0)?.1.checkpoint;
+    let checkpoint = view(state)?.1.checkpoint;
     Ok((!checkpoint.is_empty()).then_some(checkpoint))
 }
 
@@ -248,12 +292,13 @@ pub(crate) fn queued(state: &impl StateRead, limit: usize) -> Result<TlogQueued,
 
 /// The head after all sequenced entries, with the proof that it extends the log of `old` entries.
 pub(crate) fn head(state: &impl StateRead, old: u64) -> Result<TlogHead, ApplyFault> {
-    let (mut records, Tlog { vrf_key, step, size, .. }) = view(state, u64::MAX)?;
+    let (mut records, tlog) = view(state)?;
+    let size = tlog.sequenced();
     let epoch = records.read(&MetaKey)?.unwrap_or_default().origin.epoch();
     let root = tree::root(&mut records, size)?;
     let proof = tree::prove_consistency(&mut records, old.min(size), size)?;
-    let vrf_key = (size > 0).then_some(vrf_key);
-    Ok(TlogHead { epoch, step, vrf_key, size, root, proof })
+    let vrf_key = (size > 0).then_some(tlog.vrf_key);
+    Ok(TlogHead { epoch, step: tlog.step, vrf_key, size, root, proof })
 }
 
 /// What the published log says about a label; none before the first checkpoint.
@@ -262,7 +307,7 @@ pub(crate) fn proof(
     label: &Hash,
     vrf: &ByteString,
 ) -> Result<Option<TlogProof>, ApplyFault> {
-    let (mut records, Tlog { size, checkpoint, .. }) = view(state, 0)?;
+    let (mut records, Tlog { size, checkpoint, .. }) = view(state)?;
     let Some(last) = size.checked_sub(1) else { return Ok(None) };
     let proof = Proof::of(&mut records, last, checkpoint, label, vrf.clone())?;
     let ListVersion { resets, listed } = records.read(&TlogListedKey(*label))?.unwrap_or_default();
@@ -280,8 +325,8 @@ pub(crate) fn tile(
     let entries = if level < 6 { 1 << (8 * level) } else { return Ok(None) };
     let Some(places) = places(index, width) else { return Ok(None) };
     let Some(size) = places.end.checked_mul(entries) else { return Ok(None) };
-    let (mut records, tlog) = view(state, size)?;
-    if size > tlog.size {
+    let (mut records, tlog) = view(state)?;
+    if size > tlog.sequenced() {
         return Ok(None);
     }
     let mut tile = Vec::with_capacity(places.clone().count() * 32);
@@ -297,8 +342,8 @@ pub(crate) fn entries(
     (index, width): (u64, u64),
 ) -> Result<Option<Vec<u8>>, ApplyFault> {
     let Some(places) = places(index, width) else { return Ok(None) };
-    let (mut records, tlog) = view(state, places.end)?;
-    if places.end > tlog.size {
+    let (mut records, tlog) = view(state)?;
+    if places.end > tlog.sequenced() {
         return Ok(None);
     }
     let mut bundle = Vec::new();

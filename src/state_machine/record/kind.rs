@@ -34,10 +34,12 @@ pub enum Kind {
     Erased = 0x12,
     /// The shard's part of the number of users and devices.
     NetCount = 0x13,
+    /// The device lists whose entries in the transparency log wait for witnesses.
+    TlogUnpublished = 0x14,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 19] = [
+    pub(crate) const ALL: [Self; 20] = [
         Self::Meta,
         Self::Account,
         Self::DeviceList,
@@ -57,6 +59,7 @@ impl Kind {
         Self::QueuedName,
         Self::Erased,
         Self::NetCount,
+        Self::TlogUnpublished,
     ];
 
     /// Whether each record of this kind is under the hash of a user, and leaves the shard with that hash.
@@ -80,7 +83,8 @@ impl Kind {
             | Self::TlogMap
             | Self::TlogListed
             | Self::PendingImport
-            | Self::NetCount => false,
+            | Self::NetCount
+            | Self::TlogUnpublished => false,
         }
     }
 
@@ -113,6 +117,7 @@ impl fmt::Display for Kind {
             Self::QueuedName => "queued name",
             Self::Erased => "erased users",
             Self::NetCount => "net count",
+            Self::TlogUnpublished => "tlog unpublished",
         })
     }
 }

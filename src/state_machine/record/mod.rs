@@ -15,7 +15,7 @@
 //! | 0x06 | idempotency | number | which one-time prekeys the fetches of a batch took |
 //! | 0x07 | used keys | user, number | hashes of uploaded prekeys |
 //! | 0x08 | tlog queue | number | the hash of a user whose device list the transparency log may lack |
-//! | 0x09 | tlog | – | its step counter, size, next entries and checkpoint |
+//! | 0x09 | tlog | – | its step counter, size, number of unpublished entries, and checkpoint |
 //! | 0x0a | tlog entry | index | an entry |
 //! | 0x0b | tlog tree | level, index | the hash of a complete subtree |
 //! | 0x0c | tlog map | depth, prefix | a branch of the map |
@@ -26,6 +26,7 @@
 //! | 0x11 | queued name | hash, number | the name of the user with this number in the tlog queue |
 //! | 0x12 | erased users | hash | keyed hashes of their keys, and the numbers at which the next owner of a name begins |
 //! | 0x13 | net count | – | users and devices that were added here, minus those that were removed here |
+//! | 0x14 | tlog unpublished | – | the device lists whose entries wait for witnesses |
 
 pub(crate) mod account;
 pub(crate) mod backup;
@@ -87,6 +88,7 @@ impl Kind {
             }
             Self::Erased => check::<erased::Erased>(key, value, |key| key.hash().map(drop)),
             Self::NetCount => check::<count::NetCount>(key, value, |_| Some(())),
+            Self::TlogUnpublished => check::<tlog::UnpublishedLists>(key, value, |_| Some(())),
         }
     }
 }

@@ -67,11 +67,17 @@ pub(crate) struct Tlog {
     pub(crate) step: u64,
     /// Number of published entries.
     pub(crate) size: u64,
-    /// The next entries. They are sequenced, but witnesses may not have cosigned them yet, so the other records do
-    /// not have them.
-    pub(crate) unpublished: Vec<TlogList>,
+    /// Number of entries after those, which witnesses may not have cosigned yet. The tree has them, but the map does not.
+    pub(crate) unpublished: u64,
     /// The published checkpoint with its signatures. Empty before the first one.
     pub(crate) checkpoint: String,
+}
+
+impl Tlog {
+    /// Number of entries, published or not.
+    pub(crate) fn sequenced(&self) -> u64 {
+        self.size + self.unpublished
+    }
 }
 
 impl BincodeValue for Tlog {
@@ -80,6 +86,22 @@ impl BincodeValue for Tlog {
 
 impl Key for TlogKey {
     type Value = Tlog;
+
+    fn write(&self, _: &mut KeyWriter<'_>) {}
+}
+
+pub(crate) struct TlogUnpublishedKey;
+
+/// The lists of the unpublished entries. They are not in [`Tlog`], because every read of the log decodes that.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct UnpublishedLists(pub(crate) Vec<TlogList>);
+
+impl BincodeValue for UnpublishedLists {
+    const KIND: Kind = Kind::TlogUnpublished;
+}
+
+impl Key for TlogUnpublishedKey {
+    type Value = UnpublishedLists;
 
     fn write(&self, _: &mut KeyWriter<'_>) {}
 }

@@ -1,12 +1,10 @@
 //! Number of records that a pop reads and writes, and expiry of idempotency records.
 
-use std::cell::Cell;
-
 use oncekey_types::{LogIndex, RegistrationId, TimestampMs, UserId};
 
 use super::{
     invariants,
-    shard::{Shard, fetch, register, remove},
+    shard::{Counted, Shard, fetch, register, remove},
 };
 use crate::{
     ApplyFault, IdempotencyIndex, apply_next,
@@ -17,23 +15,10 @@ use crate::{
         idempotency::{IdempotencyQueue, IdempotencyRecordKey},
         meta::MetaKey,
     },
-    state::{Changes, MemoryState, ReadFault, StateRead},
+    state::Changes,
 };
 
 const MINUTE_MS: u64 = 60 * 1_000;
-
-/// Counts reads.
-struct Counted<'a> {
-    state: &'a MemoryState,
-    reads: Cell<usize>,
-}
-
-impl StateRead for Counted<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ReadFault> {
-        self.reads.set(self.reads.get() + 1);
-        self.state.get(key)
-    }
-}
 
 fn of_user(number: u32, mut command: Command) -> Command {
     let user = UserId::new(format!("user-{number}")).unwrap();
@@ -78,7 +63,7 @@ fn count(shard: &mut Shard, commands: Vec<Command>, leads: bool) -> (usize, Vec<
     let time = TimestampMs(shard.time);
     let batch =
         Batch { time, wall: time, policy: shard.policy, version: Default::default(), commands };
-    let counted = Counted { state: &shard.state, reads: Cell::new(0) };
+    let counted = Counted::new(&shard.state);
     let applied =
         apply_next(&counted, LogIndex(9), &batch, &mut shard.idempotency_index, leads).unwrap();
     assert!(applied.outcomes.iter().all(is_issued));

@@ -1,5 +1,7 @@
 //! A shard under test, and commands for it.
 
+use std::cell::Cell;
+
 use oncekey_types::{
     ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId,
     Seq, TimestampMs, UserHash, UserId,
@@ -12,11 +14,33 @@ use crate::{
     command::*,
     outcome::*,
     query::{self, Query, QueryResult},
-    state::MemoryState,
+    state::{MemoryState, ReadFault, StateRead},
 };
 
 /// Wall clocks are ahead of log time.
 pub(super) const WALL_AHEAD: u64 = 1 << 40;
+
+/// Counts the reads of a state, and the bytes that they return.
+pub(super) struct Counted<'a> {
+    state: &'a MemoryState,
+    pub(super) reads: Cell<usize>,
+    pub(super) bytes: Cell<usize>,
+}
+
+impl<'a> Counted<'a> {
+    pub(super) fn new(state: &'a MemoryState) -> Self {
+        Self { state, reads: Cell::new(0), bytes: Cell::new(0) }
+    }
+}
+
+impl StateRead for Counted<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ReadFault> {
+        let value = self.state.get(key)?;
+        self.reads.set(self.reads.get() + 1);
+        self.bytes.set(self.bytes.get() + value.as_ref().map_or(0, Vec::len));
+        Ok(value)
+    }
+}
 
 /// A shard with one user, bob, whose devices register themselves.
 pub(super) struct Shard {

@@ -1,7 +1,7 @@
 //! The transparency log, with real keys.
 
-use oncekey_tlog::{Cosigner, LogSigner, Note, Proven, label_of, tree, vrf};
-use oncekey_types::{Epoch, ShardId, UnixSeconds};
+use oncekey_tlog::{Cosigner, Listed, LogSigner, Note, Proven, label_of, tree, vrf};
+use oncekey_types::{Epoch, Seq, ShardId, UnixSeconds, UserId, limits::TLOG_BATCH_MAX};
 
 use super::{erase::next_owner, shard::*};
 use crate::{
@@ -76,6 +76,17 @@ impl Leader {
             Outcome::TlogAdvanced => self.shard.apply(Command::Tlog(TlogStep::Dequeue { end })),
             refused => refused,
         }
+    }
+
+    /// Sequences a full batch of other users, whose names begin with `prefix`.
+    fn sequence_others(&mut self, prefix: &str) {
+        let list = |number| {
+            let user = UserId::new(format!("{prefix}{number}")).unwrap();
+            let listed = Listed { seq: Seq(1), ..Listed::none() };
+            TlogList::new(&self.vrf, &user, ListVersion { resets: 0, listed })
+        };
+        let lists = (0..TLOG_BATCH_MAX).map(list).collect();
+        assert_eq!(self.sequence(Read { lists, ..self.read() }), Outcome::TlogAdvanced);
     }
 
     /// Takes all steps once.
@@ -300,6 +311,41 @@ fn tiles_have_all_hashes_and_entries_that_witnesses_are_asked_for_in_their_epoch
     let epoch = Epoch(7);
     assert_eq!(read(TlogQuery::Tile { epoch, level: 0, index: 0, width: 1 }), None);
     assert_eq!(read(TlogQuery::Entries { epoch, index: 0, width: 1 }), None);
+}
+
+#[test]
+fn entries_that_wait_for_witnesses_change_neither_a_proof_nor_the_cost_of_a_read() {
+    let cost = |leader: &Leader, query: &TlogQuery| {
+        let counted = Counted::new(&leader.first.state);
+        query::answer(&counted, &Query::tlog(query.clone())).unwrap();
+        (counted.reads.get(), counted.bytes.get())
+    };
+    let epoch = Epoch::FIRST;
+    let of_published =
+        [TlogQuery::Checkpoint, TlogQuery::Proof { label: [7; 32], vrf: [0; 80].into() }];
+    let of_sequenced = [
+        TlogQuery::Head { old: 256 },
+        TlogQuery::Tile { epoch, level: 0, index: 1, width: 1 },
+        TlogQuery::Entries { epoch, index: 1, width: 1 },
+    ];
+    let mut leader = Leader::new();
+    leader.sequence_others("a");
+    leader.publish();
+    let proof = leader.proof();
+    let before = of_published.each_ref().map(|query| cost(&leader, query));
+
+    leader.sequence_others("b");
+    assert_eq!(leader.proof(), proof);
+    let queries = of_published.iter().chain(&of_sequenced);
+    let waiting = Vec::from_iter(queries.map(|query| cost(&leader, query)));
+
+    leader.publish();
+    let after = of_sequenced.each_ref().map(|query| cost(&leader, query));
+    let usual = [&before[..], &after].concat();
+    for (&(reads, bytes), &(usual_reads, usual_bytes)) in waiting.iter().zip(&usual) {
+        // The number of waiting entries takes two bytes more than a zero.
+        assert!(reads == usual_reads && bytes <= usual_bytes + 2, "{waiting:?}, not {usual:?}");
+    }
 }
 
 #[test]
