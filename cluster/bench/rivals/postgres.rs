@@ -77,7 +77,9 @@ pub(super) async fn start(servers: &mut Servers) -> Result<Vec<u16>> {
         let options = ["--host=127.0.0.1", "--username=postgres", "--write-recovery-conf"];
         let mut copy = program("pg_basebackup");
         copy.args(options).args(["--checkpoint=fast", "--port", &primary.to_string(), "--pgdata"]);
-        run(copy.arg(folder.join(standby)))?;
+        copy.arg(folder.join(standby));
+        // Without a slot, the next copy could remove the log that this standby begins with.
+        run(copy.args(["--create-slot", "--slot", standby]))?;
         let port = servers.port()?;
         start_server(servers, standby, port)?;
         ports.push(port);
