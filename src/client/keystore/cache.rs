@@ -1,14 +1,17 @@
-//! Keeps trust records in memory. Decoding one validates its keys and verifies its device list, which takes longer than
-//! encrypting a message, and each call reads the same records many times.
+//! Keeps trust records and identity keys in memory. Decoding them validates keys and verifies device lists, which takes longer
+//! than encrypting a message, and each call reads the same ones many times.
 
 use std::{cell::RefCell, collections::BTreeMap};
 
 use oncekey_types::UserId;
+use oncekey_x3dh::keys::IdentityPublic;
 
 use crate::trust::TrustRecord;
 
 /// The limit for the sealed records together. It has room for the recipients of the largest message, if each has a device or two.
 const SEALED_MAX_BYTES: usize = 1024 * 1024;
+/// The same for identity keys.
+const IDENTITIES_MAX: usize = 1024;
 
 /// A record is found only under the very bytes that it was decoded from. So neither a rollback nor another process can
 /// make it stale, and nothing has to invalidate it.
@@ -43,5 +46,31 @@ impl TrustCache {
         if let Some(replaced) = entries.by_user.insert(user, entry) {
             entries.sealed_bytes -= replaced.sealed.len();
         }
+    }
+}
+
+/// The identity keys that have passed validation, by their tagged bytes.
+#[derive(Default)]
+pub(super) struct IdentityCache {
+    valid: RefCell<BTreeMap<Vec<u8>, IdentityPublic>>,
+    #[cfg(test)]
+    pub(super) validations: std::cell::Cell<usize>,
+}
+
+impl IdentityCache {
+    /// None if the bytes are no valid key.
+    pub(super) fn decode(&self, tagged: &[u8]) -> Option<IdentityPublic> {
+        let mut valid = self.valid.borrow_mut();
+        if let Some(key) = valid.get(tagged) {
+            return Some(*key);
+        }
+        #[cfg(test)]
+        self.validations.update(|count| count + 1);
+        let key = IdentityPublic::from_tagged_bytes(tagged).ok()?;
+        if valid.len() >= IDENTITIES_MAX {
+            valid.clear();
+        }
+        valid.insert(tagged.to_vec(), key);
+        Some(key)
     }
 }

@@ -6,7 +6,11 @@ use oncekey_types::{DeviceId, UserId};
 use oncekey_x3dh::Address;
 use rusqlite::{Connection, Params, Row};
 
-use super::{KeyStoreError, cache::TrustCache, seal::Sealer};
+use super::{
+    KeyStoreError,
+    cache::{IdentityCache, TrustCache},
+    seal::Sealer,
+};
 
 /// A connection in a transaction, with what seals its blobs.
 #[derive(Clone, Copy)]
@@ -14,6 +18,7 @@ pub(super) struct Db<'a> {
     pub(super) connection: &'a Connection,
     pub(super) sealer: &'a Sealer,
     pub(super) trust_cache: &'a TrustCache,
+    pub(super) identity_cache: &'a IdentityCache,
     /// Set to have a checkpoint follow the commit, even if the transaction was not begun with one in mind.
     pub(super) has_erased: &'a Cell<bool>,
 }

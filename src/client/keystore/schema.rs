@@ -8,7 +8,13 @@ use std::cell::Cell;
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 use zeroize::Zeroizing;
 
-use super::{KeyStoreError, cache::TrustCache, db::Db, lock::StoreSecret, seal::Sealer};
+use super::{
+    KeyStoreError,
+    cache::{IdentityCache, TrustCache},
+    db::Db,
+    lock::StoreSecret,
+    seal::Sealer,
+};
 
 /// The oldest version that can be opened.
 const FIRST_VERSION: u8 = 5;
@@ -56,6 +62,7 @@ pub(super) struct Unlocked {
     pub(super) locked: Option<Vec<u8>>,
     version: u8,
     trust_cache: TrustCache,
+    identity_cache: IdentityCache,
     has_erased: Cell<bool>,
 }
 
@@ -66,13 +73,14 @@ impl Unlocked {
             locked,
             version,
             trust_cache: TrustCache::default(),
+            identity_cache: IdentityCache::default(),
             has_erased: Cell::default(),
         }
     }
 
     fn unchecked_db<'a>(&'a self, connection: &'a Connection) -> Db<'a> {
-        let Self { sealer, trust_cache, has_erased, .. } = self;
-        Db { connection, sealer, trust_cache, has_erased }
+        let Self { sealer, trust_cache, identity_cache, has_erased, .. } = self;
+        Db { connection, sealer, trust_cache, identity_cache, has_erased }
     }
 
     /// Gives access to an open transaction. Fails if another handle has migrated the file or replaced its data key,

@@ -105,12 +105,22 @@ impl Record<'_> {
 /// Seals and opens the blobs of one store.
 pub(super) struct Sealer {
     data_key: StoreKey,
+    #[cfg(test)]
+    pub(super) opened_bytes: std::cell::Cell<usize>,
 }
 
 impl Sealer {
+    fn new(data_key: StoreKey) -> Self {
+        Self {
+            data_key,
+            #[cfg(test)]
+            opened_bytes: std::cell::Cell::default(),
+        }
+    }
+
     /// A sealer with a new data key.
     pub(super) fn generate() -> Self {
-        Self { data_key: StoreKey::generate() }
+        Self::new(StoreKey::generate())
     }
 
     /// The data key under `with`, to be stored beside the blobs.
@@ -122,7 +132,7 @@ impl Sealer {
     pub(super) fn unlock(with: &StoreSecret, locked: &[u8]) -> Result<Self, KeyStoreError> {
         let key = unlock(with, DATA_KEY, locked)?;
         let key: &[u8; 32] = key.as_slice().try_into().map_err(|_| KeyStoreError::Locked)?;
-        Ok(Self { data_key: StoreKey::from_bytes(key) })
+        Ok(Self::new(StoreKey::from_bytes(key)))
     }
 
     /// The blob to store for `secret`.
@@ -137,6 +147,8 @@ impl Sealer {
         record: Record<'_>,
         blob: &[u8],
     ) -> Result<Zeroizing<Vec<u8>>, KeyStoreError> {
+        #[cfg(test)]
+        self.opened_bytes.update(|bytes| bytes + blob.len());
         blob.strip_prefix(&[SEALED])
             .and_then(|sealed| decrypt(&self.data_key, &record.aad(), sealed))
             .ok_or(KeyStoreError::Damaged { record: record.name() })

@@ -4,7 +4,7 @@ use std::{path::Path, time::Duration};
 
 use oncekey_types::{TimestampMs, debug_only};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use rusqlite::{Connection, ErrorCode};
+use rusqlite::{Connection, ErrorCode, config::DbConfig};
 
 use super::{
     KeyStoreError, StoreSecret,
@@ -130,6 +130,8 @@ impl SqliteKeyStore {
         // On Apple's systems, a plain fsync leaves the data in the cache of the drive. Other systems ignore this.
         connection.execute_batch("PRAGMA fullfsync = ON")?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_CACHED);
+        // Otherwise SQLite compiles some cached statements again for each new value of a parameter.
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
         use_write_ahead_log(&connection)?;
         connection.execute_batch(
             "PRAGMA synchronous = FULL;

@@ -2,7 +2,6 @@
 //! the same transaction.
 
 use oncekey_types::{DeviceId, Epoch, TimestampMs, UserId};
-use oncekey_x3dh::keys::IdentityPublic;
 use rusqlite::{Params, params};
 
 use super::{
@@ -248,8 +247,8 @@ fn session_keys(db: Db<'_>, user: &UserId, condition: &str) -> Result<Vec<Device
         "SELECT DISTINCT peer_device, peer_identity FROM session WHERE peer_user = ?1 AND {condition} ORDER BY 1, 2"
     );
     db.rows(&sql, [user.as_bytes()], |row| {
-        let key = IdentityPublic::from_tagged_bytes(blob(row, 1, "session")?);
-        Ok((DeviceId(row.get(0)?), key.map_err(|_| KeyStoreError::Damaged { record: "session" })?))
+        let key = db.identity_cache.decode(blob(row, 1, "session")?);
+        Ok((DeviceId(row.get(0)?), key.ok_or(KeyStoreError::Damaged { record: "session" })?))
     })
 }
 

@@ -104,6 +104,13 @@ pub(crate) struct Payload {
     pub(crate) expires_at: Option<TimestampMs>,
 }
 
+impl Payload {
+    /// A copy for a recipient, who must not learn of the others.
+    pub(crate) fn without_sync(&self) -> Self {
+        Self { content: self.content.clone(), sync: None, acks: self.acks.clone(), ..*self }
+    }
+}
+
 /// What the application has given to `send`.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Content {

@@ -8,7 +8,7 @@ use super::{QUEUE, Result, Tx, peer, time};
 use crate::{
     keystore::{
         SessionId,
-        db::{blob, int},
+        db::{Db, blob, int},
         seal::Record,
     },
     protocol::{
@@ -100,7 +100,9 @@ impl Arrival {
 impl Tx<'_> {
     pub(crate) fn arrival(self, from: &PeerDevice, id: MessageId) -> Result<Option<Arrival>> {
         let sql = "SELECT * FROM arrival WHERE user = ?1 AND identity = ?2 AND id = ?3";
-        self.0.row(sql, params![from.user.as_str(), from.identity.to_tagged_bytes(), id.0], arrival)
+        self.0.row(sql, params![from.user.as_str(), from.identity.to_tagged_bytes(), id.0], |row| {
+            arrival(self.0, row)
+        })
     }
 
     pub(crate) fn put_arrival(self, arrival: &Arrival) -> Result<()> {
@@ -128,7 +130,7 @@ impl Tx<'_> {
     pub(crate) fn owed_replies(self, user: &UserId) -> Result<Vec<Arrival>> {
         let sql = "SELECT * FROM arrival INDEXED BY arrival_owed WHERE user = ?1 AND owed NOT NULL
              ORDER BY identity, sent_ms";
-        self.0.rows(sql, [user.as_str()], arrival)
+        self.0.rows(sql, [user.as_str()], |row| arrival(self.0, row))
     }
 
     pub(crate) fn clear_owed_replies(self, user: &UserId) -> Result<()> {
@@ -157,7 +159,7 @@ impl Tx<'_> {
     /// The messages that were asked for again before `time`, and are still missing.
     pub(crate) fn missing_since(self, time: ConfirmedTime) -> Result<Vec<Arrival>> {
         let sql = "SELECT * FROM arrival WHERE state = 1 AND arrived_ms < ?1";
-        self.0.rows(sql, [int(time.timestamp().0)], arrival)
+        self.0.rows(sql, [int(time.timestamp().0)], |row| arrival(self.0, row))
     }
 
     /// Deletes the records of messages from before `time`. For each device, it remembers up to when they were sent, so that
@@ -169,7 +171,9 @@ impl Tx<'_> {
         let time = int(time.timestamp().0);
         let old = "FROM arrival WHERE state IN (0, 2) AND arrived_ms < ?1";
         let sql = format!("SELECT *, max(sent_ms) {old} AND sent_ms < ?1 GROUP BY user, device");
-        for Arrival { from, transmission, .. } in self.0.rows(&sql, [time], arrival)? {
+        for Arrival { from, transmission, .. } in
+            self.0.rows(&sql, [time], |row| arrival(self.0, row))?
+        {
             self.update_conversation(&from.user, |conversation| {
                 let until = conversation.forgotten_until.entry(from.device).or_default();
                 *until = transmission.sent_at.max(*until);
@@ -242,9 +246,9 @@ impl Tx<'_> {
     }
 }
 
-fn arrival(row: &Row<'_>) -> Result<Arrival> {
+fn arrival(db: Db<'_>, row: &Row<'_>) -> Result<Arrival> {
     Ok(Arrival {
-        from: peer(row)?,
+        from: peer(db, row)?,
         transmission: Transmission {
             id: MessageId(row.get("id")?),
             number: row.get("transmission")?,

@@ -15,7 +15,6 @@ mod silence;
 mod state;
 
 use oncekey_types::{DeviceId, TimestampMs, UserId};
-use oncekey_x3dh::keys::IdentityPublic;
 use rusqlite::Row;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -95,12 +94,12 @@ fn traffic(row: &Row<'_>) -> Result<Traffic> {
 }
 
 /// Reads the columns `user`, `device` and `identity`.
-fn peer(row: &Row<'_>) -> Result<PeerDevice> {
+fn peer(db: Db<'_>, row: &Row<'_>) -> Result<PeerDevice> {
     let column = |name| row.as_ref().column_index(name);
-    let identity = IdentityPublic::from_tagged_bytes(blob(row, column("identity")?, QUEUE)?);
+    let identity = db.identity_cache.decode(blob(row, column("identity")?, QUEUE)?);
     Ok(PeerDevice {
         user: user_of(row, column("user")?, QUEUE)?,
         device: DeviceId(row.get("device")?),
-        identity: identity.map_err(|_| KeyStoreError::Damaged { record: QUEUE })?,
+        identity: identity.ok_or(KeyStoreError::Damaged { record: QUEUE })?,
     })
 }

@@ -55,7 +55,7 @@ impl Tx<'_> {
             };
             let to = match delivery.as_ref().and_then(|delivery| delivery.target.peer()) {
                 Some(peer) => peer.clone(),
-                None => peer(row)?,
+                None => peer(self.0, row)?,
             };
             Ok(Queued {
                 number: OutboxId(row.get("number")?),

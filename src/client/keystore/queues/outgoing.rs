@@ -9,7 +9,7 @@ use super::{QUEUE, Result, Tx, peer, reason, time, time_or_null, traffic};
 use crate::{
     keystore::{
         KeyStoreError, SessionId,
-        db::{blob, int, user_of},
+        db::{Db, blob, int, user_of},
         seal::Record,
     },
     protocol::{
@@ -142,7 +142,7 @@ impl<'a> Tx<'a> {
     /// The deliveries of a message that wait or have failed.
     pub(crate) fn unsent(self, app_id: &str) -> Result<Vec<(Target, Reason)>> {
         let sql = format!("{SELECT} WHERE app_id = ?1 AND reason NOT NULL ORDER BY user, device");
-        self.0.rows(&sql, [app_id], |row| Ok((target(row)?, reason(row)?)))
+        self.0.rows(&sql, [app_id], |row| Ok((target(self.0, row)?, reason(row)?)))
     }
 
     /// Whether the application has been given an envelope of this message; none if there is no such message.
@@ -155,7 +155,7 @@ impl<'a> Tx<'a> {
         self.0.rows(
             &format!("{SELECT} WHERE app_id = ?1 AND user != '' ORDER BY user, device"),
             [app_id],
-            delivery,
+            |row| delivery(self.0, row),
         )
     }
 
@@ -169,7 +169,7 @@ impl<'a> Tx<'a> {
     pub(crate) fn never_sent(self, user: &UserId) -> Result<Vec<Delivery>> {
         let sql =
             format!("{SELECT} WHERE user = ?1 AND NOT failed AND NOT is_sent GROUP BY message");
-        self.0.rows(&sql, [user.as_str()], delivery)
+        self.0.rows(&sql, [user.as_str()], |row| delivery(self.0, row))
     }
 
     /// The deliveries to `user` that are due, the oldest message first. They are read one by one, because any number
@@ -189,7 +189,9 @@ impl<'a> Tx<'a> {
     }
 
     pub(super) fn delivery_by_number(self, number: i64) -> Result<Option<Delivery>> {
-        self.0.row(&format!("{SELECT} WHERE delivery.number = ?1"), [number], delivery)
+        self.0.row(&format!("{SELECT} WHERE delivery.number = ?1"), [number], |row| {
+            delivery(self.0, row)
+        })
     }
 
     /// Whether the message of `delivery` may still reach a device of its user.
@@ -218,7 +220,7 @@ impl<'a> Tx<'a> {
         self.0.row(
             &sql,
             params![id.0, peer.user.as_str(), peer.identity.to_tagged_bytes()],
-            delivery,
+            |row| delivery(self.0, row),
         )
     }
 
@@ -351,14 +353,14 @@ impl<'a> Tx<'a> {
     }
 }
 
-fn target(row: &Row<'_>) -> Result<Target> {
+fn target(db: Db<'_>, row: &Row<'_>) -> Result<Target> {
     Ok(match row.get::<_, Option<u32>>("device")? {
-        Some(_) => Target::Device(Box::new(peer(row)?)),
+        Some(_) => Target::Device(Box::new(peer(db, row)?)),
         None => Target::User(user_of(row, row.as_ref().column_index("user")?, QUEUE)?),
     })
 }
 
-fn delivery(row: &Row<'_>) -> Result<Delivery> {
+fn delivery(db: Db<'_>, row: &Row<'_>) -> Result<Delivery> {
     let created = time(row, "created_ms")?;
     let lifetime = time_or_null(row, "lifetime_ms")?.map(|ms| Duration::from_millis(ms.0));
     Ok(Delivery {
@@ -369,7 +371,7 @@ fn delivery(row: &Row<'_>) -> Result<Delivery> {
         app_id: row.get("app_id")?,
         sent_at: time(row, "sent_ms")?,
         created,
-        target: target(row)?,
+        target: target(db, row)?,
         transmissions: row.get("transmissions")?,
         first_sent: time_or_null(row, "first_sent_ms")?,
         repairs: row.get("repairs")?,

@@ -116,7 +116,7 @@ impl Tx<'_> {
 
     pub(crate) fn sessions(self) -> Result<Vec<RatchetSession>> {
         let sql = format!("{SELECT} ORDER BY peer_user, peer_device, created_ms, id");
-        self.open_sessions(&sql, [], peer)
+        self.open_sessions(&sql, [], |row| peer(self.0, row))
     }
 
     /// Whether this device was paired again since `peer` has last used any session with it.
@@ -164,7 +164,7 @@ impl Tx<'_> {
     pub(crate) fn erase_skipped_keys(self, time: ConfirmedTime) -> Result<()> {
         let time = time.timestamp().to_seconds();
         let sql = format!("{SELECT} AND skipped_s < ?1");
-        for mut session in self.open_sessions(&sql, [int(time.0)], peer)? {
+        for mut session in self.open_sessions(&sql, [int(time.0)], |row| peer(self.0, row))? {
             session.ratchet.erase_skipped_before(time);
             self.save_session(&session)?;
         }

@@ -13,6 +13,7 @@ use oncekey_types::{
     DeviceId, Epoch, OneTimePreKeyId, Seq, SignedPreKeyId, TimestampMs, UserId, limits,
 };
 use oncekey_x3dh::keys::Signature;
+use rusqlite::hooks::{AuthContext, Authorization};
 use rusqlite::{Connection, types::Value};
 
 use super::{seal::Record, store::FILE_NAME, *};
@@ -63,6 +64,28 @@ impl SqliteKeyStore {
         let sql = "SELECT 1 FROM message WHERE payload_sealed NOT NULL
              AND number NOT IN (SELECT message FROM delivery WHERE NOT failed)";
         self.connection().unwrap().prepare_cached(sql).unwrap().exists([]).unwrap()
+    }
+
+    /// How many identity keys of rows were validated since the last call.
+    pub(crate) fn take_validations(&self) -> usize {
+        self.read(|db| Ok(db.identity_cache.validations.take())).unwrap()
+    }
+
+    /// How many sealed bytes were decrypted since the last call.
+    pub(crate) fn take_opened_bytes(&self) -> usize {
+        self.read(|db| Ok(db.sealer.opened_bytes.take())).unwrap()
+    }
+
+    /// Counts the parts of the statements that SQLite compiles from now on.
+    pub(crate) fn count_compilations(&self) -> Arc<AtomicUsize> {
+        let count = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&count);
+        let authorizer = move |_: AuthContext<'_>| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            Authorization::Allow
+        };
+        self.connection().unwrap().authorizer(Some(authorizer)).unwrap();
+        count
     }
 
     /// The queues of a messenger that are not empty.

@@ -167,26 +167,21 @@ impl Step<'_> {
     /// An attacker with write access to the file can change the user of a delivery, because that row is not authenticated.
     /// So this checks the user against the recipients in the sealed payload.
     pub(super) fn payload_for(&self, delivery: &Delivery) -> Result<Option<Payload>> {
-        let user = delivery.target.user();
-        let mut payload = match self.read_payload(delivery) {
-            // An error would stop all other messages, too.
-            Err(KeyStoreError::Damaged { .. }) => return Ok(None),
-            payload => payload?,
-        };
-        if user == self.me() {
-            return Ok(Some(payload));
-        }
-        let recipients = payload.sync.take().unwrap_or_default().recipients;
-        Ok(recipients.contains(user).then_some(payload))
-    }
-
-    fn read_payload(&self, delivery: &Delivery) -> Result<Payload> {
         let mut last = self.last_payload.borrow_mut();
         let payload = match last.take().filter(|payload| payload.id == delivery.id) {
-            Some(payload) => payload,
-            None => self.tx.payload(delivery)?,
+            Some(payload) => last.insert(payload),
+            None => match self.tx.payload(delivery) {
+                // An error would stop all other messages, too.
+                Err(KeyStoreError::Damaged { .. }) => return Ok(None),
+                payload => last.insert(payload?),
+            },
         };
-        Ok(last.insert(payload).clone())
+        let user = delivery.target.user();
+        if user == self.me() {
+            return Ok(Some(payload.clone()));
+        }
+        let is_recipient = payload.sync.as_ref().is_some_and(|sync| sync.recipients.contains(user));
+        Ok(is_recipient.then(|| payload.without_sync()))
     }
 
     pub(super) fn header_for(&self, user: &UserId) -> Result<OwnHeader> {

@@ -1,5 +1,10 @@
 //! The application sees and steers delivery, and silent devices and long queues cost little.
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
+};
+
 use super::world::{App, DAY, HOUR, MINUTE, World, read, read_all, receive_all};
 use crate::{
     Cancellation, Error, Reason, Received, Verification,
@@ -333,4 +338,54 @@ async fn a_later_message_takes_one_synced_commit_and_one_checkpoint_for_all_its_
     world.settle(&[&alice, &phone, &tablet]).await;
     read(&alice).await;
     assert_eq!(commits(), [Checkpointed, Checkpointed, Unsynced]);
+}
+
+/// What SQLite and the key store have done for a message.
+#[derive(Debug)]
+struct Cost {
+    compilations: usize,
+    instructions: usize,
+    decrypted_bytes: usize,
+}
+
+#[tokio::test]
+async fn each_further_recipient_of_a_later_message_costs_the_same_and_repeats_no_work() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    let store = &alice.client.store;
+    let users = Vec::from_iter((0..9).map(|number| format!("user{number}")));
+    for user in &users {
+        let contact = world.first(&format!("{user}/1")).await;
+        world.write(&alice, user, "hello").await;
+        world.settle(&[&alice, &contact]).await;
+    }
+    let instructions = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&instructions);
+    store.watch(move || _ = counter.fetch_add(1, Ordering::Relaxed));
+    let compilations = store.count_compilations();
+    let cost = async |id: &str, recipients: usize| {
+        store.take_opened_bytes();
+        instructions.store(0, Ordering::Relaxed);
+        compilations.store(0, Ordering::Relaxed);
+        alice.send(id, &users[..recipients], "hello").await.unwrap();
+        assert_eq!(alice.outbox().await.unwrap().len(), recipients);
+        let cost = Cost {
+            compilations: compilations.load(Ordering::Relaxed),
+            instructions: instructions.load(Ordering::Relaxed),
+            decrypted_bytes: store.take_opened_bytes(),
+        };
+        alice.cancel(id).await.unwrap();
+        world.post(&alice).await;
+        cost
+    };
+    cost("to fill the caches", 9).await;
+    store.take_validations();
+
+    let [one, five, nine] = [cost("a", 1).await, cost("b", 5).await, cost("c", 9).await];
+    let is_linear =
+        |of: fn(&Cost) -> usize| of(&nine) - of(&five) <= (of(&five) - of(&one)) * 105 / 100;
+    assert!(is_linear(|cost| cost.instructions), "{one:?}, {five:?}, {nine:?}");
+    assert!(is_linear(|cost| cost.decrypted_bytes), "{one:?}, {five:?}, {nine:?}");
+    assert_eq!(nine.compilations, one.compilations);
+    assert_eq!(store.take_validations(), 0);
 }
