@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// First contacts per second that a closed loop is prepared for, until one has run.
-const RATE_ASSUMED: f64 = if cfg!(debug_assertions) { 500.0 } else { 8_000.0 };
+const RATE_ASSUMED: f64 = if cfg!(debug_assertions) { 100.0 } else { 8_000.0 };
 /// How much faster than the fastest run so far the next one may be.
 const RATE_MARGIN: f64 = 1.5;
 /// Clients that publish devices, or fetch for the audit.

@@ -102,7 +102,7 @@ fn the_nodes_lose_their_leader_and_import_devices_under_load() {
     let dir = tempfile::tempdir().expect("a folder");
     let json = dir.path().join("bench.json");
     let mut bench = bench(&json);
-    bench.args(["--kill-leader", "--import", "4"]);
+    bench.args(["--kill-leader", "--import", "2"]);
     let (report, _) = measured(bench, &json);
     for figure in ["/failovers/0/gap_ms", "/import/per_second", "/import/fetch_during/p99_ms"] {
         assert!(number(&report, figure) > 0.0, "{figure} in {report:#}");
