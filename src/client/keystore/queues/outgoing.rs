@@ -20,8 +20,12 @@ use crate::{
 };
 
 const SELECT: &str =
-    "SELECT delivery.*, id, NOT is_notice AS has_payload, app_id, sent_ms, created_ms, lifetime_ms
+    "SELECT delivery.*, id, NOT is_notice AS has_payload, app_id, sent_ms, created_ms,
+         created_ms + lifetime_ms AS expires_ms
      FROM delivery JOIN message ON message = message.number";
+
+/// Millions of years. SQLite adds a time to it, which must not overflow.
+const LIFETIME_MAX_MS: i64 = i64::MAX / 2;
 
 /// A message to store.
 pub(crate) struct NewMessage<'a> {
@@ -106,7 +110,8 @@ impl<'a> Tx<'a> {
             .map(|content| content.id.as_str());
         let digest =
             app_id.zip(new.digest).map(|(id, digest)| self.seal(Record::Digest(id), &digest));
-        let lifetime_ms = new.lifetime.map(|lifetime| int(TimestampMs(0).plus(lifetime).0));
+        let lifetime_ms =
+            new.lifetime.map(|lifetime| int(TimestampMs(0).plus(lifetime).0).min(LIFETIME_MAX_MS));
         self.run(
             "INSERT INTO message (id, is_notice, payload_sealed, app_id, digest_sealed, sent_ms, created_ms, lifetime_ms)
              VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?6, ?7)",
@@ -361,8 +366,6 @@ fn target(db: Db<'_>, row: &Row<'_>) -> Result<Target> {
 }
 
 fn delivery(db: Db<'_>, row: &Row<'_>) -> Result<Delivery> {
-    let created = time(row, "created_ms")?;
-    let lifetime = time_or_null(row, "lifetime_ms")?.map(|ms| Duration::from_millis(ms.0));
     Ok(Delivery {
         number: row.get("number")?,
         message: row.get("message")?,
@@ -370,12 +373,12 @@ fn delivery(db: Db<'_>, row: &Row<'_>) -> Result<Delivery> {
         traffic: traffic(row)?,
         app_id: row.get("app_id")?,
         sent_at: time(row, "sent_ms")?,
-        created,
+        created: time(row, "created_ms")?,
         target: target(db, row)?,
         transmissions: row.get("transmissions")?,
         first_sent: time_or_null(row, "first_sent_ms")?,
         repairs: row.get("repairs")?,
-        expires: lifetime.map(|lifetime| created.plus(lifetime)),
+        expires: time_or_null(row, "expires_ms")?,
         reason: row.get::<_, Option<Vec<u8>>>("reason")?.map(|_| reason(row)).transpose()?,
         has_failed: row.get("failed")?,
         user_has_it: row.get("user_has_it")?,
