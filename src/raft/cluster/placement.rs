@@ -1,6 +1,6 @@
 //! Which nodes hold the replicas of a group, and as what.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use oncekey_types::NodeId;
 use serde::{Deserialize, Serialize};
@@ -20,6 +20,25 @@ pub(crate) struct Replicas {
     pub(crate) voters: BTreeSet<NodeId>,
     /// They get the log, but never vote, lead, or count towards a quorum.
     pub(crate) learners: BTreeSet<NodeId>,
+}
+
+/// For each node, the sum of the weights of the shards that it holds, or of those that it leads.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Load(BTreeMap<NodeId, u16>);
+
+impl Load {
+    pub(crate) fn add(&mut self, node: NodeId, weight: u16) {
+        *self.0.entry(node).or_default() += weight;
+    }
+
+    pub(crate) fn of(&self, node: NodeId) -> u16 {
+        self.0.get(&node).copied().unwrap_or_default()
+    }
+
+    /// How much more `node` has than `other`.
+    pub(crate) fn gap(&self, node: NodeId, other: NodeId) -> i32 {
+        i32::from(self.of(node)) - i32::from(self.of(other))
+    }
 }
 
 impl Replicas {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     cluster::{
         member::{Announcement, Incarnation, Location, Member, NodeInfo},
-        placement::{Placement, Replicas},
+        placement::{Load, Placement, Replicas},
         version::{VersionRefusal, VersionState},
     },
     environment::MembershipChange,
@@ -324,14 +324,13 @@ impl ClusterState {
         self.nodes.iter().filter(|(_, node)| node.is_admitted()).map(|(id, _)| *id)
     }
 
-    /// The number of `counted` replicas that each node has after the moves that are in progress.
-    pub(crate) fn load(
-        &self,
-        counted: impl Fn(&Replicas) -> &BTreeSet<NodeId>,
-    ) -> BTreeMap<NodeId, usize> {
-        let mut load = BTreeMap::new();
-        for node in self.shards.values().flat_map(|placement| counted(placement.wanted())) {
-            *load.entry(*node).or_default() += 1;
+    /// The [weight](Self::weight) of the `counted` replicas that each node has after the moves that are in progress.
+    pub(crate) fn load(&self, counted: impl Fn(&Replicas) -> &BTreeSet<NodeId>) -> Load {
+        let mut load = Load::default();
+        for (shard, placement) in &self.shards {
+            for node in counted(placement.wanted()) {
+                load.add(*node, self.weight(*shard));
+            }
         }
         load
     }

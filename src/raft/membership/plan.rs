@@ -1,24 +1,30 @@
 //! Plans the next change of replicas and leaders. Planning does no I/O.
 //!
-//! A step changes the [`voters`] of a group, or the learners of a shard. The goal: every shard has the configured number
-//! of voters, on active nodes that answer, placed as well as the nodes allow, and no node has two voters more than
-//! another without need. If voting regions are named, each region without a voter of a shard has one learner of it.
-//! Every step brings the placement nearer to that, so planning ends. All shards count the same, however busy they are.
+//! A step changes the [`voters`] of a group, the learners of a shard, or one of the [`leaders`]. The goal: every shard has
+//! the configured number of voters, on active nodes that answer, placed as well as the nodes allow, and the load of the
+//! nodes is as even as that permits. If voting regions are named, each region without a voter of a shard has one learner
+//! of it. Every step brings the placement nearer to that, so planning ends. A shard counts by its
+//! [size](ClusterState::weight), however busy it is.
 
+mod chain;
+mod leaders;
 mod voters;
 
-use std::{
-    cmp::{Ordering, Reverse},
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{cmp::Reverse, collections::BTreeSet};
 
 use oncekey_types::{NodeId, ShardId};
 
-use self::voters::{Allocator, Step};
-pub(crate) use self::voters::{Postponed, Purpose};
+use self::{
+    chain::Hop,
+    voters::{Allocator, Step},
+};
+pub(crate) use self::{
+    leaders::{Reason, Transfer, next_transfer},
+    voters::{Postponed, Purpose},
+};
 use crate::{
     cluster::{
-        placement::{Placement, Replicas},
+        placement::{Load, Placement, Replicas},
         state::ClusterState,
     },
     membership::health::{ClusterHealth, Health},
@@ -51,7 +57,7 @@ pub(crate) fn new_replicas(state: &ClusterState) -> Replicas {
     let all_up = ClusterHealth::default();
     let planner = Planner::new(state, &all_up);
     let voters = planner.allocator.first_voters();
-    let learners = planner.learners(&voters, &BTreeSet::new());
+    let learners = planner.learners(ShardId(state.shard_count()), &voters, &BTreeSet::new());
     Replicas { voters, learners }
 }
 
@@ -108,8 +114,7 @@ struct Planner<'a> {
     health: &'a ClusterHealth,
     allocator: Allocator<'a>,
     active: BTreeSet<NodeId>,
-    /// The number of learners on each node.
-    learner_load: BTreeMap<NodeId, usize>,
+    learner_load: Load,
 }
 
 impl<'a> Planner<'a> {
@@ -184,15 +189,51 @@ impl<'a> Planner<'a> {
         Some(self.with_learners(shard, placement, step))
     }
 
-    /// The move between the nodes whose loads differ most.
+    /// The next move that evens out the load.
     fn balance(&self) -> Option<(ShardId, &'a Placement, Step)> {
+        let mut hops = Vec::new();
         let placed = self.resting().filter(|(_, placement)| self.step(placement) == Ok(None));
-        let swaps = placed.filter_map(|(shard, placement)| {
-            let (gap, voters) =
-                self.allocator.balance(&placement.current.voters, &placement.holders())?;
-            Some((gap, (shard, placement, Step { purpose: Purpose::Balance, voters })))
-        });
-        swaps.min_by_key(|(gap, _)| Reverse(*gap)).map(|(_, swap)| swap)
+        for (shard, placement) in placed {
+            let weight = self.state.weight(shard);
+            let swaps =
+                self.allocator.harmless_swaps(&placement.current.voters, &placement.holders());
+            hops.extend(swaps.iter().map(|swap| Hop {
+                shard,
+                weight,
+                from: swap.out,
+                to: swap.into,
+            }));
+        }
+        let hop = chain::next_hop(&hops, &self.allocator.load, &Load::default());
+        let Hop { shard, from, to, .. } = hop.or_else(|| self.relieve_leader(&hops))?;
+        let placement = self.state.shards.get(&shard)?;
+        let mut voters = placement.current.voters.clone();
+        voters.remove(&from);
+        voters.insert(to);
+        Some((shard, placement, Step { purpose: Purpose::Balance, voters }))
+    }
+
+    /// One of the `hops` that takes a follower from a node that has more than its share of the work, because it both holds
+    /// and leads more than another. Leading a shard counts as much as holding it (ADR 25).
+    ///
+    /// It looks at the best leaders instead of the current ones, so that no election causes a copy. Each such move makes
+    /// the best leaders better, so these moves end. But the best can be found only if all shards weigh the same.
+    fn relieve_leader(&self, hops: &[Hop]) -> Option<Hop> {
+        let state = self.state;
+        let count = state.shard_count();
+        let is_changing = count < state.growth.shards_wanted || self.moving().next().is_some();
+        if hops.is_empty() || is_changing || !count.is_power_of_two() {
+            return None;
+        }
+        let leaders = leaders::best(state);
+        let (held, led) = (&self.allocator.load, leaders::load(state, &leaders));
+        let work = |node: &NodeId| usize::from(held.of(*node) + led.of(*node));
+        let share = self.active.iter().map(work).sum::<usize>().div_ceil(self.active.len());
+        let relieves = |&Hop { shard, from, to, .. }: &Hop| {
+            let is_follower = leaders.get(&shard) != Some(&from);
+            is_follower && work(&from) > share && held.gap(from, to) > 0 && led.gap(from, to) > 0
+        };
+        hops.iter().copied().find(relieves)
     }
 
     /// The move that takes `step`. A voter that leaves has the data, so it stays as a learner if its region needs one.
@@ -219,7 +260,7 @@ impl<'a> Planner<'a> {
                 // It may wait for a learner that is not needed any more.
                 true => self.kept_learners(voters, now),
                 false if running >= MOVES_MAX => return None,
-                false => self.learners(voters, now),
+                false => self.learners(shard, voters, now),
             };
             let to = Replicas { voters: voters.clone(), learners };
             let purpose = Purpose::Balance;
@@ -250,17 +291,22 @@ impl<'a> Planner<'a> {
         regions.iter().filter_map(|nodes| nodes.intersection(holders).next().copied()).collect()
     }
 
-    /// The learners that a shard with these `voters` should have instead of those that it has `now`.
-    fn learners(&self, voters: &BTreeSet<NodeId>, now: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    /// The learners that `shard` with these `voters` should have instead of those that it has `now`.
+    fn learners(
+        &self,
+        shard: ShardId,
+        voters: &BTreeSet<NodeId>,
+        now: &BTreeSet<NodeId>,
+    ) -> BTreeSet<NodeId> {
         let health = |node| self.health.of(node);
-        let load = |node| self.learner_load.get(&node).copied().unwrap_or_default();
+        let load = |node| self.learner_load.of(node);
         let choose = |nodes: &BTreeSet<NodeId>| {
             let with_room = nodes.difference(&self.health.full).copied();
             let best = with_room.min_by_key(|node| (health(*node), load(*node)));
             let is_replaced = |learner: NodeId| {
                 best.is_some_and(|best| match health(best) {
                     Health::Up | Health::Suspect if health(learner) >= Health::Dead => true,
-                    Health::Up => load(learner) >= load(best) + 2,
+                    Health::Up => load(learner) > load(best) + self.state.weight(shard),
                     Health::Suspect | Health::Lost | Health::Dead | Health::LongDead => false,
                 })
             };
@@ -268,53 +314,6 @@ impl<'a> Planner<'a> {
         };
         self.without_voter(voters).iter().filter_map(choose).collect()
     }
-}
-
-/// A change of a shard's leader.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Transfer {
-    pub(crate) shard: ShardId,
-    pub(crate) to: NodeId,
-    pub(crate) reason: Reason,
-}
-
-/// Why leadership moves. Later ones matter more.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Reason {
-    /// The leader leads at least two shards more than the next one, whose region is as good.
-    Balance,
-    /// The next leader is in an earlier voting region.
-    Region,
-    /// The leader is not active.
-    Drain,
-}
-
-/// The most urgent transfer of leadership to a node that `is_ready` for the shard.
-pub(crate) fn next_transfer(
-    state: &ClusterState,
-    leaders: &BTreeMap<ShardId, NodeId>,
-    is_ready: impl Fn(ShardId, NodeId) -> bool,
-) -> Option<Transfer> {
-    let active: BTreeSet<NodeId> = state.active().collect();
-    let led_by = |node: NodeId| leaders.values().filter(|leader| **leader == node).count();
-    let transfer = |(&shard, &leader): (&ShardId, &NodeId)| {
-        let placement = state.shards.get(&shard)?;
-        let staying = placement.current.voters.intersection(&placement.wanted().voters).copied();
-        let others = staying.filter(|node| *node != leader && is_ready(shard, *node));
-        let to = others.min_by_key(|node| (state.rank(*node), led_by(*node)))?;
-        let gain = led_by(leader).saturating_sub(led_by(to));
-        let reason = match state.rank(to).cmp(&state.rank(leader)) {
-            _ if !active.contains(&leader) => Reason::Drain,
-            Ordering::Less => Reason::Region,
-            // A new leader would start the snapshot of a move again, which balance is not worth. A move may be stuck
-            // for ever, though, so the other reasons do not wait for it.
-            Ordering::Equal if gain >= 2 && placement.target.is_none() => Reason::Balance,
-            Ordering::Equal | Ordering::Greater => return None,
-        };
-        Some((gain, Transfer { shard, to, reason }))
-    };
-    let transfers = leaders.iter().filter_map(transfer);
-    transfers.max_by_key(|(gain, it)| (it.reason, *gain, Reverse(it.shard))).map(|(_, it)| it)
 }
 
 #[cfg(test)]

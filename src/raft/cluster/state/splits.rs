@@ -23,6 +23,16 @@ impl ClusterState {
         ShardMap::new(finished).unwrap_or(ShardMap::ONE)
     }
 
+    /// The size of `shard` in units of the smallest one: 1 or 2.
+    ///
+    /// It is the size after all wanted splits, so that no replica moves for a size that will not last.
+    pub(crate) fn weight(&self, shard: ShardId) -> u16 {
+        let count = self.growth.shards_wanted.max(self.shard_count());
+        let map = ShardMap::new(count).unwrap_or(ShardMap::ONE);
+        // The first shard is the first to split, so none is smaller.
+        if map.range(shard).width() > map.range(ShardId::FIRST).width() { 2 } else { 1 }
+    }
+
     /// The number of shards that gives every active node a share of the work.
     ///
     /// While each node has a replica of everything, more shards would only make the batches smaller. Otherwise each

@@ -1,5 +1,8 @@
+mod evenness;
 mod repair;
 mod survival;
+
+use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
@@ -313,6 +316,10 @@ fn the_membership_has_an_odd_number_of_voters_and_keeps_those_it_has() {
 /// Splits until there are as many shards as fit the nodes.
 fn split(state: &mut ClusterState) {
     apply(state, ClusterCommand::RequestShards { count: None }).unwrap();
+    split_as_requested(state);
+}
+
+fn split_as_requested(state: &mut ClusterState) {
     for target in (state.shard_count()..state.growth.shards_wanted).map(ShardId) {
         let on = new_replicas(state);
         apply(state, ClusterCommand::BeginSplit { target, on: on.clone() }).unwrap();
@@ -439,8 +446,9 @@ proptest! {
             prop_assert_eq!(placement.current.voters.len(), active.len().min(3));
         }
         if !labelled {
-            let loads = || active.iter().map(|node| load.get(node).copied().unwrap_or_default());
-            prop_assert!(loads().max().unwrap() - loads().min().unwrap() <= 1, "{:?}", load);
+            let loads = || active.iter().map(|node| load.of(*node));
+            let largest = state.shards.keys().map(|shard| state.weight(*shard)).max().unwrap();
+            prop_assert!(loads().max().unwrap() - loads().min().unwrap() <= largest, "{:?}", load);
         }
     }
 }

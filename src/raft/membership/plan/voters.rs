@@ -16,7 +16,10 @@ use std::{
 use oncekey_types::NodeId;
 
 use crate::{
-    cluster::state::{ClusterState, MemberState},
+    cluster::{
+        placement::Load,
+        state::{ClusterState, MemberState},
+    },
     membership::health::{ClusterHealth, Health},
 };
 
@@ -96,7 +99,7 @@ pub(super) struct Allocator<'a> {
     health: &'a ClusterHealth,
     active: Nodes,
     /// The voters on each node. Of equally good nodes, the one with the fewest is chosen.
-    load: BTreeMap<NodeId, usize>,
+    pub(super) load: Load,
     /// The number of voters that a group should have.
     size: usize,
 }
@@ -115,7 +118,7 @@ impl<'a> Allocator<'a> {
     /// The membership group is small and all members have its data, so load does not count. It has the largest odd
     /// number of voters up to [`MEMBERSHIP_VOTERS_MAX`] that is placed as well as any.
     pub(super) fn for_membership(state: &'a ClusterState, health: &'a ClusterHealth) -> Self {
-        let allocator = Self { load: BTreeMap::new(), ..Self::for_shards(state, health) };
+        let allocator = Self { load: Load::default(), ..Self::for_shards(state, health) };
         let most = MEMBERSHIP_VOTERS_MAX.max(allocator.size).min(state.active_places());
         let odd = (FAULT_TOLERANT_MIN..=most).step_by(2);
         // Two voters survive the loss of a disk, though not without intervention.
@@ -129,7 +132,7 @@ impl<'a> Allocator<'a> {
         let health = &self.health.only_dead();
         let shortcomings = |size: &usize| {
             let active = self.active.clone();
-            let ideal = Allocator { health, active, load: BTreeMap::new(), size: *size, ..self };
+            let ideal = Allocator { health, active, load: Load::default(), size: *size, ..self };
             let voters = ideal.first_voters();
             let Cost { violations, region_excess, outside, zone_excess, .. } = ideal.cost(&voters);
             let missing = size - voters.len();
@@ -257,7 +260,7 @@ impl<'a> Allocator<'a> {
         while voters.len() < self.size {
             let merit = |node: &NodeId| {
                 let cost = self.cost(&with(&voters, *node));
-                (cost, self.health.of(*node), !holders.contains(node), self.load(*node))
+                (cost, self.health.of(*node), !holders.contains(node), self.load.of(*node))
             };
             let Some(best) = self.candidates(&voters, holders).min_by_key(merit) else { break };
             voters.insert(best);
@@ -273,7 +276,7 @@ impl<'a> Allocator<'a> {
                 (
                     self.active.contains(out),
                     self.cost(&without(&voters, *out)),
-                    Reverse((self.load(*out), *out)),
+                    Reverse((self.load.of(*out), *out)),
                 )
             };
             let worst = voters.iter().copied().min_by_key(rest)?;
@@ -287,20 +290,17 @@ impl<'a> Allocator<'a> {
         let cost_now = self.cost(current);
         let better = self.swaps(current, holders).filter(|swap| swap.cost < cost_now);
         let merit = |swap: &Swap| {
-            let loads = (self.load(swap.into), Reverse(self.load(swap.out)));
+            let loads = (self.load.of(swap.into), Reverse(self.load.of(swap.out)));
             (swap.cost, !holders.contains(&swap.into), loads)
         };
         better.min_by_key(merit).map(|swap| swap.voters)
     }
 
-    /// Moves one voter from a node that has many to a node that has few, unless that raises the [`Cost`]. Returns the
-    /// difference between their loads, too. The `current` voters must need no other [step](Self::next).
-    pub(super) fn balance(&self, current: &Nodes, holders: &Nodes) -> Option<(usize, Nodes)> {
+    /// The ways to move one voter that do not raise the [`Cost`]. The `current` voters must need no other
+    /// [step](Self::next).
+    pub(super) fn harmless_swaps(&self, current: &Nodes, holders: &Nodes) -> Vec<Swap> {
         let cost_now = self.cost(current);
-        let harmless = self.swaps(current, holders).filter(|swap| swap.cost <= cost_now);
-        let with_gap =
-            |swap: Swap| (self.load(swap.out).saturating_sub(self.load(swap.into)), swap.voters);
-        harmless.map(with_gap).filter(|(gap, _)| *gap >= 2).max_by_key(|(gap, _)| *gap)
+        self.swaps(current, holders).filter(|swap| swap.cost <= cost_now).collect()
     }
 
     /// All ways to move one voter by choice. Such a move can wait, so it goes to no node that may be flapping, and none
@@ -335,10 +335,6 @@ impl<'a> Allocator<'a> {
 
     fn has_room(&self, node: NodeId, holders: &Nodes) -> bool {
         holders.contains(&node) || !self.health.full.contains(&node)
-    }
-
-    fn load(&self, node: NodeId) -> usize {
-        self.load.get(&node).copied().unwrap_or_default()
     }
 
     /// How many more of the `voters` may be lost; none if they have no quorum.
@@ -394,9 +390,9 @@ impl<'a> Allocator<'a> {
 }
 
 /// One voter moves from one node to another.
-struct Swap {
-    out: NodeId,
-    into: NodeId,
+pub(super) struct Swap {
+    pub(super) out: NodeId,
+    pub(super) into: NodeId,
     /// The voters afterwards, and their cost.
     voters: Nodes,
     cost: Cost,

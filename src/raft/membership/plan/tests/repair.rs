@@ -2,9 +2,9 @@
 
 use super::*;
 
-/// Two nodes in each of three regions, with six shards that are spread and balanced. Nodes 1 and 2 are in region a.
+/// Two nodes in each of three regions, with eight shards that are spread and balanced. Nodes 1 and 2 are in region a.
 fn six_nodes() -> ClusterState {
-    let mut state = in_regions(&["a", "a", "b", "b", "c", "c"], 6, &[]);
+    let mut state = in_regions(&["a", "a", "b", "b", "c", "c"], 8, &[]);
     settle(&mut state);
     state
 }
@@ -25,13 +25,13 @@ fn a_dead_node_is_replaced_within_its_region_and_used_again_when_it_has_stayed_u
     assert_eq!(settle_with(&mut state, &health_of(Health::Lost, &[1])), 0);
     assert_eq!(reasons(&state, &health_of(Health::Lost, &[1])), [Postponed::NotDue(NodeId(1))]);
 
-    assert_eq!(settle_with(&mut state, &health_of(Health::Dead, &[1])), 3);
+    assert_eq!(settle_with(&mut state, &health_of(Health::Dead, &[1])), 4);
     assert!(state.shards.values().all(|placement| placement.has_voter(NodeId(2))));
 
     let returned = health_of(Health::Suspect, &[1]);
     assert_eq!(settle_with(&mut state, &returned), 0);
     assert_eq!(reasons(&state, &returned), [Postponed::Suspect(NodeId(1))]);
-    assert_eq!(settle(&mut state), 3);
+    assert_eq!(settle(&mut state), 4);
 }
 
 #[test]
