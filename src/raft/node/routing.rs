@@ -107,8 +107,10 @@ pub(crate) async fn find_owner<'a>(
     (mut refused, mut owned): (&'a Arc<Shard>, HashRange),
     deadline: Instant,
 ) -> Result<&'a Arc<Shard>, SubmitError> {
+    let mut released_by = None;
     loop {
         let next = if u64::from(hash.0) < owned.start {
+            released_by = Some(refused.id());
             // If this node has not heard of the split yet, this is the same shard again.
             let target = final_owner(groups, hash);
             if target.id() != refused.id() {
@@ -117,7 +119,9 @@ pub(crate) async fn find_owner<'a>(
             target
         } else {
             refused.adopted.fetch_min(owned.end, Ordering::Relaxed);
-            source_of(groups, refused)
+            let source = source_of(groups, refused);
+            // A released user never comes back, so asking the source again would only cost round trips.
+            if released_by == Some(source.id()) { refused } else { source }
         };
         (refused, owned) = (next, read_meta(groups, next, deadline).await?.ownership.owned);
         if owned.contains(hash) {
