@@ -94,7 +94,7 @@
 //!
 //! A cluster begins with one shard. When it has more nodes than a shard has replicas, the leader of the membership
 //! group adds an empty shard (`node/growth.rs`), and every node starts its group (`node/group_builder.rs`). The leader
-//! of the old shard then hands half of its users over, a few hundred at a time (`node/split.rs`, ADR 18). A request that
+//! of the old shard then hands half of its users over, in short rounds (`node/split.rs`, ADR 18). A request that
 //! meets a user on the way waits for the new owner. Afterwards `node/maintenance.rs` deletes the old records.
 //!
 //! # Folders

@@ -1,6 +1,6 @@
 //! Moves users from one shard, the *source*, to a new one, the *target*, while both serve (ADR 18).
 //!
-//! The users move in the order of their hashes, a few hundred in each *round*:
+//! The users move in the order of their hashes, in short *rounds*:
 //!
 //! 1. The source applies a [`Release`](crate::command::Release). From then on it refuses commands and queries for
 //!    these users. Their records do not change any more, except that a chunk of used keys is deleted when its last

@@ -190,7 +190,7 @@ impl Liveness {
     }
 
     /// Like [`Self::round_trip`], but only among `nodes`, and by one of the `figure`s of their estimates.
-    pub(super) fn round_trip_among(
+    pub(crate) fn round_trip_among(
         &self,
         nodes: impl Iterator<Item = NodeId>,
         figure: fn(RoundTrip) -> Duration,

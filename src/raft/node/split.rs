@@ -4,9 +4,15 @@
 //! asks the target how far that has come, and goes on from there. So it may end at any moment, and a new leader needs
 //! nothing from the old one.
 //!
-//! Requests for the users of a round wait until it ends, so rounds are small. The size of their records is
+//! Requests for the users of a round wait until it ends, so rounds are short. The size of their records is
 //! measured beforehand. That of their retries is not, so each round also takes no more users than would have given the
 //! last one the right cost.
+//!
+//! A round takes three round trips whatever its size, so it is larger the farther the voters are apart, and its parts
+//! go through a [`pipeline`], at a [`Pace`] that leaves the links to the clients.
+
+mod pace;
+mod pipeline;
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,8 +24,10 @@ use oncekey_state_machine::{
 };
 use oncekey_storage::{failpoint, state::ShardView};
 use oncekey_types::{HashRange, LogIndex, NodeId, Split};
+use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
+use self::pace::Pace;
 use crate::{
     environment::{
         Blocking,
@@ -37,13 +45,9 @@ use crate::{
 const CHECK_EVERY: Duration = Duration::from_millis(50);
 /// Time for the target to commit a part, which may have to cross a slow link twice.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(30);
-/// The size of the first part, and the least of any.
-const PART_MIN_BYTES: usize = 64 * 1024;
-/// The time that a part should take, besides round trips. The entries of all shards wait behind it on a slow link.
-const PART_TIME: Duration = Duration::from_millis(500);
 /// Users in the first round, and in any round.
 const USERS_FIRST: usize = 8;
-const USERS_MAX: usize = 4096;
+const USERS_MAX: usize = 16 * 1024;
 /// After each round, the task idles as long as the round took, to leave the machines to the clients. What a round takes
 /// beyond this is mostly waiting for the network.
 const REST_MAX: Duration = Duration::from_millis(50);
@@ -109,13 +113,12 @@ impl<'a> Mover<'a> {
         let (range, deadline) = (self.split.range, Instant::now() + TARGET_TIMEOUT);
         // A view flushes the memtable. The first flush can be large, and nobody should wait for it.
         let (mut view, mut users) = (self.view().await?, USERS_FIRST);
-        let mut part_bytes = PART_MIN_BYTES;
+        let mut pace = Pace::default();
+        let mut round_bytes = pace.round_bytes(self.round_trip());
         let mut target =
             routing::read_meta(&self.growth.groups, self.target, deadline).await?.ownership;
         loop {
             let (began, adopted) = (Instant::now(), target.owned.end.clamp(range.start, range.end));
-            // Most rounds then need only one part.
-            let round_bytes = part_bytes / 4 * 3;
             // The last round's view is good enough to choose by, because a round may have any size.
             let rest = HashRange { start: adopted, end: range.end };
             let choose = move |view: &ShardView| {
@@ -134,19 +137,25 @@ impl<'a> Mover<'a> {
             failpoint::AFTER_RELEASE.reach();
             view = self.view().await?;
             let cost;
-            (target, cost) = self.export(&view, &mut part_bytes).await?;
+            (target, cost) = self.export(&view, &mut pace).await?;
+            round_bytes = pace.round_bytes(self.round_trip());
             users = (users * round_bytes / cost.max(1)).clamp(1, (4 * users).min(USERS_MAX));
             sleep(began.elapsed().min(REST_MAX)).await;
         }
     }
 
-    /// Sends the users who are released in `view` to the target, and adapts `part_bytes` to its pace. Returns what the
-    /// target owns then, and the [cost](Export::cost).
-    async fn export(
-        &self,
-        view: &View,
-        part_bytes: &mut usize,
-    ) -> Result<(Ownership, usize), BoxError> {
+    /// The distance between the voters of both shards. Load does not count, or it would make rounds longer still.
+    fn round_trip(&self) -> Duration {
+        let (groups, Split { source, target, .. }) = (&self.growth.groups, self.split);
+        let state = groups.membership.state();
+        let placements = [source, target].into_iter().filter_map(|shard| state.shards.get(&shard));
+        let voters = placements.flat_map(|placement| &placement.current.voters).copied();
+        groups.liveness.round_trip_among(voters, |round_trip| round_trip.least)
+    }
+
+    /// Sends the users who are released in `view` to the target. Returns what the target owns then, and the
+    /// [cost](Export::cost).
+    async fn export(&self, view: &View, pace: &mut Pace) -> Result<(Ownership, usize), BoxError> {
         // Every replica of the target will agree on what it gets, so damage could never be found there.
         let comparison = self.source.group.compare(view.1).await;
         if comparison.verdict() != Verdict::Confirmed {
@@ -154,34 +163,34 @@ impl<'a> Mover<'a> {
         }
         let index = LogIndex(view.1.index);
         let export = self.read(view, move |view| Export::of(&Records(view), index, PART_BYTES));
-        let mut export = export.await?.ok_or("another leader has moved the released users")?;
-        loop {
-            let cost_before = export.cost();
-            export.part_bytes = *part_bytes;
-            let next = move |view: &ShardView| Ok((export.next_part(&Records(view))?, export));
-            let part;
-            (part, export) = self.read(view, next).await?;
-            let part = part.ok_or("the export has ended early")?;
-            let (is_last, sent) = (part.adopt.is_some(), Instant::now());
-            let target = self.import(part).await?;
-            let time = PART_TIME + 4 * self.growth.groups.liveness.round_trip();
-            *part_bytes = next_size(*part_bytes, export.cost() - cost_before, sent.elapsed(), time);
-            failpoint::AFTER_IMPORT.reach();
-            if is_last {
-                return Ok((target, export.cost()));
-            }
-        }
+        let export = export.await?.ok_or("another leader has moved the released users")?;
+        let export = Arc::new(Mutex::new(export));
+        let read = |bytes| self.read_part(view, Arc::clone(&export), bytes);
+        let outcome = pipeline::send(pace, read, |part| self.import(part)).await?;
+        let cost = export.lock().cost();
+        Ok((advanced(outcome)?, cost))
     }
 
-    async fn import(&self, part: Import) -> Result<Ownership, BoxError> {
+    async fn read_part(
+        &self,
+        view: &View,
+        export: Arc<Mutex<Export>>,
+        bytes: usize,
+    ) -> Result<Import, BoxError> {
+        export.lock().part_bytes = bytes;
+        let part = self.read(view, move |view| export.lock().next_part(&Records(view))).await?;
+        Ok(part.ok_or("the export has ended early")?)
+    }
+
+    async fn import(&self, part: Arc<Import>) -> Result<Outcome, BoxError> {
         let target = self.target;
-        let command = &Command::Import(Box::new(part));
+        let command = &|| Command::Import(Box::new(Import::clone(&part)));
         let attempt = move |leader: NodeId, left: Duration| async move {
             loop {
                 let result = if leader == target.group.me {
-                    target.batcher.submit(command.clone(), None).await
+                    target.batcher.submit(command(), None).await
                 } else {
-                    target.forwarder.submit(leader, Box::new(command.clone()), None, left).await
+                    target.forwarder.submit(leader, Box::new(command()), None, left).await
                 };
                 match result {
                     // The users of the round wait, so a full queue is no reason to give up before the deadline.
@@ -192,7 +201,7 @@ impl<'a> Mover<'a> {
         };
         let deadline = Instant::now() + TARGET_TIMEOUT;
         let (outcome, _) = routing::ask_leader(target, deadline, attempt).await?.value;
-        advanced(outcome)
+        Ok(outcome)
     }
 
     async fn view(&self) -> Result<View, BoxError> {
@@ -217,37 +226,10 @@ impl<'a> Mover<'a> {
     }
 }
 
-/// The size of a part that takes `time`, after one that was allowed `size` bytes, had `sent` and `took` so long.
-fn next_size(size: usize, sent: usize, took: Duration, time: Duration) -> usize {
-    let fitting = sent as u128 * time.as_micros() / took.as_micros().max(1);
-    let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
-    // A small part that was fast enough says nothing against a larger one.
-    let next = if took > time { fitting } else { fitting.max(size) };
-    next.clamp(PART_MIN_BYTES, PART_BYTES)
-}
-
 fn advanced(outcome: Outcome) -> Result<Ownership, BoxError> {
     match outcome {
         Outcome::SplitAdvanced(ownership) => Ok(ownership),
         Outcome::Refused(refusal) => Err(refusal.into()),
         _ => Err("the leader's reply is not that of a split".into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parts_are_as_large_as_the_link_carries_in_their_time() {
-        let settled = |bytes_per_ms: usize| {
-            (0..10).fold(PART_MIN_BYTES, |size, _| {
-                let took = Duration::from_millis(20 + (size / bytes_per_ms) as u64);
-                let size = next_size(size, size, took, PART_TIME);
-                next_size(size, 100, Duration::from_millis(20), PART_TIME)
-            })
-        };
-        assert_eq!([settled(10), settled(100_000)], [PART_MIN_BYTES, PART_BYTES]);
-        assert!((220_000..260_000).contains(&settled(500)), "{}", settled(500));
     }
 }

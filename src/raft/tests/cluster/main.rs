@@ -6,6 +6,8 @@
     reason = "helpers of tests fail by panicking, as tests do"
 )]
 
+mod distance;
+mod distant_split;
 mod guard;
 mod half_failures;
 mod integrity;
