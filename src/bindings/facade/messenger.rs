@@ -142,7 +142,8 @@ impl Messenger {
         self.worker.run(async move |own| Ok(own.chat.cancel(&id).await?.into())).await
     }
 
-    /// The devices that have not confirmed a message; none when all have. It fails with `UnknownMessage`.
+    /// The devices that have not confirmed a message; none when all have. It fails with `UnknownMessage`, also in place of
+    /// an empty list if a recipient was forgotten before it had confirmed the message.
     pub async fn unconfirmed_deliveries(
         &self,
         id: String,

@@ -112,7 +112,10 @@ export class Messenger {
     return this.#worker.call("cancel", id);
   }
 
-  /** The devices that have not confirmed a message; none when all have. It fails with `UnknownMessage`. */
+  /**
+   * The devices that have not confirmed a message; none when all have. It fails with `UnknownMessage`, also in place of
+   * an empty list if a recipient was forgotten before it had confirmed the message.
+   */
   unconfirmedDeliveries(id: string): Promise<UnconfirmedDelivery[]> {
     return this.#worker.call("unconfirmedDeliveries", id);
   }

@@ -187,6 +187,7 @@ CREATE INDEX message_id ON message (id);
 CREATE INDEX message_created ON message (created_ms);
 
 -- A message on its way to one device, or to a user whose devices are not known yet. A receipt deletes the row.
+-- A failed row with an empty user stands for a recipient who was forgotten before confirming the message.
 CREATE TABLE delivery (
     number        INTEGER PRIMARY KEY AUTOINCREMENT,
     message       INTEGER NOT NULL REFERENCES message (number) ON DELETE CASCADE,

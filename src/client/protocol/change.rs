@@ -286,13 +286,15 @@ impl Change {
         UserId::new(std::str::from_utf8(self.user()).ok()?).ok()
     }
 
-    /// Whether both offer the same account key in place of the same one, perhaps with different device lists.
-    pub(crate) fn is_same_offer(&self, other: &Self) -> bool {
-        let (Self::Account(one), Self::Account(two)) = (self, other) else { return false };
+    /// Whether this offers the same account key as the `earlier` change, in place of the same one, and with no older
+    /// device list. An older list may have a device that was revoked since, so a decision does not carry over to it.
+    pub(crate) fn continues_offer(&self, earlier: &Self) -> bool {
+        let (Self::Account(later), Self::Account(earlier)) = (self, earlier) else { return false };
         let keys = |changed: &AccountChanged| {
             (changed.pinned, changed.offered.as_ref().map(|list| *list.account()))
         };
-        keys(one) == keys(two)
+        let seq = |changed: &AccountChanged| changed.offered.as_ref().map(|list| list.seq());
+        keys(later) == keys(earlier) && seq(later) >= seq(earlier)
     }
 
     /// Whether rejecting has an effect. Any other change only informs.

@@ -37,11 +37,11 @@ pub(crate) enum EventFilter {
 }
 
 impl Events {
-    /// Reports `change` in place of an earlier one with the same subject, unless it was reported already. Another list
+    /// Reports `change` in place of an earlier one with the same subject, unless it was reported already. A later list
     /// of an account key that awaits a decision is no news, so it only updates that event.
     pub(super) fn raise(&mut self, change: Change, now: TimestampMs) {
         let mut open = self.0.iter_mut().filter(|event| event.state != EventState::Closed);
-        if let Some(offer) = open.find(|event| event.change.is_same_offer(&change)) {
+        if let Some(offer) = open.find(|event| change.continues_offer(&event.change)) {
             offer.change = change;
         } else if self.0.iter().all(|event| event.change != change) {
             self.raise_again(change, now);

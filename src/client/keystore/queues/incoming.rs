@@ -234,7 +234,20 @@ impl Tx<'_> {
         self.run("DELETE FROM inbox WHERE number = ?1", [number]).map(drop)
     }
 
-    pub(crate) fn remove_all_from_inbox(self, is_obsolete: impl Fn(&Entry) -> bool) -> Result<()> {
+    /// Removes `report` if it is still in the inbox. Any peer can cause this, so it opens only entries of the same length.
+    pub(crate) fn retract_report(self, report: &Entry) -> Result<()> {
+        let length = int(self.seal(Record::Inbox(0), report)?.len() as u64);
+        let sql = "SELECT number FROM inbox WHERE length(sealed) = ?1";
+        for number in self.0.rows(sql, [length], |row| Ok(row.get::<_, i64>(0)?))? {
+            let found = self.next_in_inbox(InboxId(number - 1))?;
+            if found.is_some_and(|(_, entry)| entry == *report) {
+                self.remove_from_inbox(InboxId(number))?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn remove_all_from_inbox(self, is_obsolete: impl Fn(&Entry) -> bool) -> Result<()> {
         let mut after = InboxId(0);
         while let Some((number, entry)) = self.next_in_inbox(after)? {
             after = number;

@@ -28,7 +28,7 @@ impl<T: Transport> Messenger<T> {
             // The event shows the safety number of an account key and none of its devices, so it holds for a later list.
             let open = step.tx.trust(user)?.events(EventFilter::Open);
             let latest =
-                open.iter().map(|event| &event.change).find(|open| open.is_same_offer(&change));
+                open.iter().map(|event| &event.change).find(|open| open.continues_offer(&change));
             step.decide(user, Decision::Resolve(latest.unwrap_or(&change), decision))
         });
         outcome.await?.verdict.map_err(|_| Error::EventClosed)?;

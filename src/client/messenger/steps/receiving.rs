@@ -118,7 +118,7 @@ impl Step<'_> {
             return Ok(Received::Refused(Reason::Expired));
         }
         if let Some(report) = report {
-            self.tx.remove_all_from_inbox(|entry| *entry == report)?;
+            self.tx.retract_report(&report)?;
         }
         self.deliver(gate, from, transmission, payload)?;
         self.owe_receipt(from, transmission, session)

@@ -195,6 +195,29 @@ async fn a_new_account_key_is_shown_once_however_often_its_list_changes() {
 }
 
 #[tokio::test]
+async fn accepting_a_new_account_key_does_not_pin_an_older_list_that_the_servers_replay() {
+    let world = World::new();
+    let (alice, _phone, laptop) = three(&world).await;
+    world.server.remove("bob", 1);
+    world.server.approve_new_account_keys(true);
+    laptop.reset_account_key().await.unwrap();
+    let older = world.server.user("bob");
+    world.pair(&laptop, "bob/3").await;
+    world.write(&laptop, "alice", "it is me").await;
+    world.settle(&[&alice, &laptop]).await;
+    let event = last_event(&alice).await;
+
+    world.server.lie(shown(move |user| {
+        if user.user == older.user {
+            *user = older.clone();
+        }
+    }));
+    alice.devices("bob").await.unwrap();
+    let resolved = alice.resolve(&event, TrustDecision::Accept).await;
+    assert!(matches!(resolved, Err(Error::EventClosed)), "{resolved:?}");
+}
+
+#[tokio::test]
 async fn an_impostor_from_another_cluster_is_refused_and_not_named() {
     let (world, other) = (World::new(), World::new());
     let (alice, bob) = world.conversation().await;

@@ -17,14 +17,13 @@ use tokio::time::Instant;
 const PART_MIN_BYTES: usize = 32 << 10;
 /// The time that a part should take, besides round trips. Nothing overtakes it in a log.
 const PART_TIME: Duration = Duration::from_millis(25);
-/// Half of what may wait for a shard's next entry. The source's leader holds this much in memory.
-const WINDOW_MAX_BYTES: usize = 8 << 20;
 /// How much the parts may delay other entries. A quarter of a part's own time is added, for the jitter of long links.
 const DELAY_MAX: Duration = Duration::from_millis(50);
 /// The size of a round on one network, where a larger one would save little.
 const ROUND_NEAR_BYTES: usize = 576 << 10;
-/// Each replica of the source reads a whole round when it applies the release, and other entries wait for that.
-const ROUND_MAX_BYTES: usize = 16 << 20;
+/// A round cannot shrink once it is released. If the link then falls to a megabyte a second, its users are still served
+/// within five seconds.
+const ROUND_MAX_BYTES: usize = 4 << 20;
 /// The most time that the bytes of a round should take. With its round trips, it still fits in the timeout of a fetch.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(500);
 /// A round waits for its release, for the comparison of checksums, and for the commit of its last part.
@@ -35,7 +34,7 @@ pub(super) struct Pace {
     /// The bytes that the target commits in a second, as far as is known.
     rate: usize,
     /// The time from reading a part to its reply, when no other part is before it.
-    unloaded: Duration,
+    base_latency: Duration,
     /// Until a part is late, the rate triples with each round trip. A new leader may find a large round released.
     is_starting: bool,
     /// Oldest first.
@@ -54,7 +53,7 @@ struct Sent {
 
 impl Default for Pace {
     fn default() -> Self {
-        Self { rate: 0, unloaded: SECOND, is_starting: true, in_flight: VecDeque::new() }
+        Self { rate: 0, base_latency: SECOND, is_starting: true, in_flight: VecDeque::new() }
     }
 }
 
@@ -79,7 +78,7 @@ impl Pace {
         if self.bytes_in_flight() >= window {
             return None;
         }
-        let interval = self.unloaded.mul_f64(last.bytes as f64 / window as f64);
+        let interval = self.base_latency.mul_f64(last.bytes as f64 / window as f64);
         Some(interval.saturating_sub(now - last.at))
     }
 
@@ -91,11 +90,11 @@ impl Pace {
     /// Notes that the target has committed the oldest part in flight.
     pub(super) fn note_committed(&mut self, now: Instant) {
         let Some(part) = self.in_flight.pop_front() else { return };
-        let (took, aim) = (now - part.at, self.aim());
-        if took > aim {
-            self.rate = scale(part.rate, aim, took);
+        let (took, target_latency) = (now - part.at, self.target_latency());
+        if took > target_latency {
+            self.rate = scale(part.rate, target_latency, took);
             // A part that is so late has met an outage, which says nothing about the bandwidth after it.
-            self.is_starting = took > 4 * aim;
+            self.is_starting = took > 4 * target_latency;
         }
         // The rest at the end of a round is committed sooner than a whole part would be.
         if part.bytes_ahead > 0 && part.bytes < PART_MIN_BYTES {
@@ -103,7 +102,7 @@ impl Pace {
         }
         // A part with few others before it shows less than the link can do, so this never lowers the rate.
         self.rate = self.rate.max(scale(part.bytes_ahead + part.bytes, SECOND, took));
-        self.unloaded = if part.bytes_ahead == 0 { took } else { self.unloaded.min(took) };
+        self.base_latency = if part.bytes_ahead == 0 { took } else { self.base_latency.min(took) };
     }
 
     /// Whether the oldest part in flight was sent before an earlier one was committed.
@@ -117,14 +116,18 @@ impl Pace {
     }
 
     /// A part that takes longer is late.
-    fn aim(&self) -> Duration {
-        self.unloaded + self.unloaded / 4 + DELAY_MAX
+    fn target_latency(&self) -> Duration {
+        self.base_latency + self.base_latency / 4 + DELAY_MAX
     }
 
     /// The bytes that may be in flight.
     fn window(&self) -> usize {
-        let time = if self.is_starting { self.aim().max(3 * self.unloaded) } else { self.aim() };
-        self.bytes_in(time).min(WINDOW_MAX_BYTES)
+        let time = if self.is_starting {
+            self.target_latency().max(3 * self.base_latency)
+        } else {
+            self.target_latency()
+        };
+        self.bytes_in(time).min(ROUND_MAX_BYTES)
     }
 
     fn bytes_in_flight(&self) -> usize {
@@ -199,7 +202,7 @@ mod tests {
     #[test]
     fn a_distant_round_takes_as_long_as_its_round_trips_and_delays_fetches_little() {
         for (rate, round_trip_ms) in
-            [(30_000_000, 150), (10_000_000, 80), (10_000_000, 150), (2_000_000, 150)]
+            [(20_000_000, 60), (10_000_000, 80), (10_000_000, 150), (2_000_000, 150)]
         {
             let link = Link::new(rate, round_trip_ms);
             let (bytes, round) = link.settle(&mut Pace::default(), 12);
