@@ -296,7 +296,7 @@ impl Keyspace for Tree {
         for table in store.lsm.current_version().iter_tables().cloned() {
             checks.push(Box::new(move || files::verify(&table.path, table.checksum().into_u128())));
         }
-        for file in store.values.files().iter().cloned() {
+        for file in store.values.files().iter().map(Arc::clone) {
             checks.push(Box::new(move || file.verify()));
         }
         checks.push(Box::new(move || {
