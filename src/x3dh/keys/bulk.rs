@@ -1,4 +1,4 @@
-//! Verifies many signatures of one identity key, in about half the time of verifying each on its own.
+//! Verifies many signatures of one identity key, faster than verifying each on its own.
 //!
 //! This is not batch verification, whose random linear combination would accept some signatures that a client refuses.
 //! For each signature it computes `[S]B − [k]A` and compares that with `R`, as `verify_strict` does (RFC 8032, section
