@@ -174,8 +174,8 @@ pub(crate) fn installation(
 /// `XXH3-64(key)`, by which a prekey is recognized when it is uploaded again.
 ///
 /// Every replica hashes every uploaded key, so the hash must be fast. It need not resist collisions: a key always has
-/// the same tag, so no collision lets a used key in. One can only get an upload refused, and whoever may upload for a
-/// user and knows the key can do that with the key itself.
+/// the same tag, so a used key is always recognized. A collision can only cause a new key to be refused. To craft one, an
+/// attacker must know that key and be authorized to upload for the user, and could then upload the key itself.
 pub(crate) fn prekey(key: &[u8]) -> KeyTag {
     KeyTag(xxh3_64(key).to_be_bytes())
 }

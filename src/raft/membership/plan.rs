@@ -226,7 +226,8 @@ impl<'a> Planner<'a> {
             return None;
         }
         let leaders = leaders::best(state);
-        let (held, led) = (&self.allocator.load, leaders::load(state, &leaders));
+        let held = &self.allocator.load;
+        let led = leaders::load(state, &leaders);
         let work = |node: &NodeId| usize::from(held.of(*node) + led.of(*node));
         let share = self.active.iter().map(work).sum::<usize>().div_ceil(self.active.len());
         let relieves = |&Hop { shard, from, to, .. }: &Hop| {

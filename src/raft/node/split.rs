@@ -146,7 +146,8 @@ impl<'a> Mover<'a> {
 
     /// The distance between the voters of both shards. Load does not count, or it would make rounds longer still.
     fn round_trip(&self) -> Duration {
-        let (groups, Split { source, target, .. }) = (&self.growth.groups, self.split);
+        let groups = &self.growth.groups;
+        let Split { source, target, .. } = self.split;
         let state = groups.membership.state();
         let placements = [source, target].into_iter().filter_map(|shard| state.shards.get(&shard));
         let voters = placements.flat_map(|placement| &placement.current.voters).copied();

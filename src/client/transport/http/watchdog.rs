@@ -42,7 +42,9 @@ impl Watchdog<'_> {
 
     /// The probe has a task of its own, because dropping it at the end of the upload would close its connection.
     async fn answers_probe(&self, node: &Endpoint) -> bool {
-        let (pool, node, limit) = (self.pool.clone(), node.clone(), self.limit);
+        let pool = self.pool.clone();
+        let node = node.clone();
+        let limit = self.limit;
         let probe = spawn(async move { pool.check_health(&node, limit).await.is_ok() });
         probe.await.unwrap_or(false)
     }

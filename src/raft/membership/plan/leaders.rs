@@ -39,7 +39,8 @@ pub(crate) fn next_transfer(
     is_ready: impl Fn(ShardId, NodeId) -> bool,
 ) -> Option<Transfer> {
     let active: BTreeSet<NodeId> = state.active().collect();
-    let (mut urgent, mut optional) = (Vec::new(), Vec::new());
+    let mut urgent = Vec::new();
+    let mut optional = Vec::new();
     for (&shard, &from) in leaders {
         let Some(placement) = state.shards.get(&shard) else { continue };
         let staying = placement.current.voters.intersection(&placement.wanted().voters).copied();
@@ -55,7 +56,8 @@ pub(crate) fn next_transfer(
             }
         }
     }
-    let (led, held) = (load(state, leaders), state.load(|replicas| &replicas.voters));
+    let led = load(state, leaders);
+    let held = state.load(|replicas| &replicas.voters);
     let most_urgent = urgent.into_iter().min_by_key(|(reason, Hop { to, .. })| {
         (Reverse(*reason), state.rank(*to), led.of(*to), held.of(*to))
     });
@@ -64,11 +66,12 @@ pub(crate) fn next_transfer(
     Some(Transfer { shard, to, reason })
 }
 
-/// The best leaders that the voters allow, whoever leads at the moment.
+/// The most even assignment of leaders among the current voters. It ignores the current leaders.
 pub(super) fn best(state: &ClusterState) -> Leaders {
     let active: BTreeSet<NodeId> = state.active().collect();
     // Any start would do, but this one leaves few transfers to plan.
-    let (mut leaders, mut led) = (Leaders::new(), Load::default());
+    let mut leaders = Leaders::new();
+    let mut led = Load::default();
     for (&shard, placement) in &state.shards {
         let voters = placement.current.voters.iter().copied();
         if let Some(leader) = voters.min_by_key(|node| (state.rank(*node), led.of(*node))) {

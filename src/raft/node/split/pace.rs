@@ -90,7 +90,8 @@ impl Pace {
     /// Notes that the target has committed the oldest part in flight.
     pub(super) fn note_committed(&mut self, now: Instant) {
         let Some(part) = self.in_flight.pop_front() else { return };
-        let (took, target_latency) = (now - part.at, self.target_latency());
+        let took = now - part.at;
+        let target_latency = self.target_latency();
         if took > target_latency {
             self.rate = scale(part.rate, target_latency, took);
             // A part that is so late has met an outage, which says nothing about the bandwidth after it.
@@ -170,7 +171,9 @@ mod tests {
 
         fn send(&self, pace: &mut Pace, mut bytes: usize) -> Round {
             let began = Instant::now();
-            let (mut now, mut idle_at, mut delay) = (began, began, Duration::ZERO);
+            let mut now = began;
+            let mut idle_at = began;
+            let mut delay = Duration::ZERO;
             let mut replies = VecDeque::new();
             while bytes > 0 || !replies.is_empty() {
                 let due = pace.pause(now).filter(|_| bytes > 0).map(|pause| now + pause);
