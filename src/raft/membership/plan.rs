@@ -6,6 +6,7 @@
 //! of it. Every step brings the placement nearer to that, so planning ends. A shard counts by its
 //! [size](ClusterState::weight), however busy it is.
 
+mod cache;
 mod chain;
 mod leaders;
 mod voters;
@@ -14,13 +15,14 @@ use std::{cmp::Reverse, collections::BTreeSet};
 
 use oncekey_types::{NodeId, ShardId};
 
+pub(crate) use self::{
+    cache::{Inputs, Plan, PlanCache},
+    leaders::{Leaders, Reason, Transfer, next_transfer},
+    voters::{Postponed, Purpose},
+};
 use self::{
     chain::Hop,
     voters::{Allocator, Step},
-};
-pub(crate) use self::{
-    leaders::{Reason, Transfer, next_transfer},
-    voters::{Postponed, Purpose},
 };
 use crate::{
     cluster::{
@@ -205,7 +207,7 @@ impl<'a> Planner<'a> {
             }));
         }
         let hop = chain::next_hop(&hops, &self.allocator.load, &Load::default());
-        let Hop { shard, from, to, .. } = hop.or_else(|| self.relieve_leader(&hops))?;
+        let Hop { shard, from, to, .. } = hop.or_else(|| self.follower_to_move(&hops))?;
         let placement = self.state.shards.get(&shard)?;
         let mut voters = placement.current.voters.clone();
         voters.remove(&from);
@@ -218,7 +220,7 @@ impl<'a> Planner<'a> {
     ///
     /// It looks at the best leaders instead of the current ones, so that no election causes a copy. Each such move makes
     /// the best leaders better, so these moves end. But the best can be found only if all shards weigh the same.
-    fn relieve_leader(&self, hops: &[Hop]) -> Option<Hop> {
+    fn follower_to_move(&self, hops: &[Hop]) -> Option<Hop> {
         let state = self.state;
         let count = state.shard_count();
         let is_changing = count < state.growth.shards_wanted || self.moving().next().is_some();

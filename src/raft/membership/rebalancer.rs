@@ -36,7 +36,7 @@ use crate::{
         group::MembershipGroup,
         groups::Groups,
         health::ClusterHealth,
-        plan::{self, Postponed, Reason, Transfer},
+        plan::{self, Inputs, Leaders, Plan, PlanCache, Postponed, Reason, Transfer},
     },
 };
 
@@ -57,6 +57,7 @@ pub(crate) struct Rebalancer {
     identity: Arc<Identity>,
     /// Tells how the nodes are at the moment.
     health: Box<dyn Fn() -> ClusterHealth + Send + Sync>,
+    plans: PlanCache,
     /// What was last logged about repairs and drains that wait.
     postponed: BTreeSet<Postponed>,
     /// Running changes, and the groups that they change.
@@ -74,14 +75,59 @@ pub(crate) struct Rebalancer {
 ///
 /// A node can be a good follower and yet fail as a leader, for example if its large packets are lost. Each attempt
 /// stalls the shard for seconds, so the pause before the next one doubles.
+///
+/// That node may be in the middle of a chain of transfers, and have passed on a shard to make room for the one that it
+/// failed to take. It does not get that shard back during the pause, or each attempt would move it there and back again.
 #[derive(Default)]
-struct Backoff {
+pub(super) struct Backoff {
     /// For a shard and a node, the time of the last transfer and the pause after it.
     transfers: BTreeMap<(ShardId, NodeId), (Instant, Duration)>,
+    /// The shards whose leader has them from a transfer that balanced the load.
+    passed_on: BTreeMap<ShardId, PassedOn>,
     voting_regions: Vec<String>,
 }
 
+struct PassedOn {
+    from: NodeId,
+    to: NodeId,
+}
+
 impl Backoff {
+    /// The next transfer to one of the `ready` nodes that need not wait. It counts as attempted.
+    pub(super) fn next_transfer(
+        &mut self,
+        state: &ClusterState,
+        leaders: &Leaders,
+        ready: &BTreeSet<NodeId>,
+    ) -> Option<Transfer> {
+        // A shard may always go back if its leader is leaving.
+        let active: BTreeSet<NodeId> = state.active().collect();
+        self.passed_on.retain(|shard, PassedOn { to, .. }| {
+            leaders.get(shard) == Some(to) && active.contains(to)
+        });
+        let failing = self.failing(leaders);
+        let undoes_chain = |shard, node| {
+            failing.contains(&node)
+                && self.passed_on.get(&shard).is_some_and(|passed| passed.from == node)
+        };
+        let is_ready = |shard, node| {
+            ready.contains(&node) && self.allows(shard, node) && !undoes_chain(shard, node)
+        };
+        let transfer = plan::next_transfer(state, leaders, is_ready)?;
+        let Transfer { shard, to, reason } = transfer;
+        self.note(shard, to);
+        if let (Reason::Balance, Some(&from)) = (reason, leaders.get(&shard)) {
+            self.passed_on.insert(shard, PassedOn { from, to });
+        }
+        Some(transfer)
+    }
+
+    /// The nodes that do not lead a shard that was transferred to them, and must wait for the next attempt.
+    fn failing(&self, leaders: &Leaders) -> BTreeSet<NodeId> {
+        let paused = self.transfers.keys().filter(|(shard, to)| !self.allows(*shard, *to));
+        paused.filter(|(shard, to)| leaders.get(shard) != Some(to)).map(|(_, to)| *to).collect()
+    }
+
     fn allows(&self, shard: ShardId, to: NodeId) -> bool {
         self.transfers.get(&(shard, to)).is_none_or(|(at, pause)| at.elapsed() >= *pause)
     }
@@ -93,7 +139,7 @@ impl Backoff {
     }
 
     /// Forgets the transfers that have lasted, and all when the operator has named other regions.
-    fn forget(&mut self, state: &ClusterState) {
+    pub(super) fn forget(&mut self, state: &ClusterState) {
         self.transfers.retain(|_, (at, pause)| at.elapsed() < *pause + 3 * SETTLE_TIME);
         if self.voting_regions != state.voting_regions {
             *self = Self { voting_regions: state.voting_regions.clone(), ..Self::default() };
@@ -120,6 +166,7 @@ impl Rebalancer {
             groups,
             identity,
             health: Box::new(health),
+            plans: PlanCache::default(),
             postponed: BTreeSet::new(),
             changes,
             busy,
@@ -174,14 +221,23 @@ impl Rebalancer {
                 self.start(*shard, target.clone(), awaited);
             }
         }
-        self.log_postponed(plan::postponed(&state, &health, &membership.group.members().voters));
-        if let Some(plan::Move { shard, from, to, purpose }) = plan::next_move(&state, &health) {
-            tracing::info!(shard = shard.0, ?purpose, voters = ?to.voters, learners = ?to.learners, "changing the replicas of a shard");
-            decide(membership, ClusterCommand::Move { shard, from, to }).await;
-        }
+        let membership_voters = membership.group.members().voters;
+        let inputs = Inputs { state: Arc::clone(&state), health, membership_voters };
+        self.move_replicas(membership, inputs).await;
         self.move_leaders(&state);
         self.finish_drains(membership, &state).await;
         self.reconcile(membership).await;
+    }
+
+    /// Proposes the next move of a shard's replicas, if there is one.
+    async fn move_replicas(&mut self, membership: &MembershipGroup, inputs: Inputs) {
+        let plan = self.plans.get(inputs, &membership.group.blocking).await;
+        let Some(Plan { next_move, postponed }) = plan else { return };
+        self.log_postponed(postponed);
+        if let Some(plan::Move { shard, from, to, purpose }) = next_move {
+            tracing::info!(shard = shard.0, ?purpose, voters = ?to.voters, learners = ?to.learners, "changing the replicas of a shard");
+            decide(membership, ClusterCommand::Move { shard, from, to }).await;
+        }
     }
 
     fn log_postponed(&mut self, postponed: BTreeSet<Postponed>) {
@@ -304,10 +360,8 @@ impl Rebalancer {
             alive_for.is_some_and(|time| time >= SETTLE_TIME) && !self.groups.is_on_standby(*node)
         };
         let ready: BTreeSet<NodeId> = state.active().filter(is_ready).collect();
-        let is_ready = |shard, node| ready.contains(&node) && self.backoff.allows(shard, node);
-        let next = plan::next_transfer(state, &leaders, is_ready);
+        let next = self.backoff.next_transfer(state, &leaders, &ready);
         let Some(Transfer { shard, to, reason }) = next else { return };
-        self.backoff.note(shard, to);
         tracing::info!(shard = shard.0, to = to.0, ?reason, "transferring leadership");
         if reason == Reason::Balance {
             self.next_transfer = Instant::now() + TRANSFER_EVERY;

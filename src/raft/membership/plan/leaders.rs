@@ -11,7 +11,7 @@ use oncekey_types::{NodeId, ShardId};
 use super::chain::{self, Hop};
 use crate::cluster::{placement::Load, state::ClusterState};
 
-type Leaders = BTreeMap<ShardId, NodeId>;
+pub(crate) type Leaders = BTreeMap<ShardId, NodeId>;
 
 /// A change of a shard's leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

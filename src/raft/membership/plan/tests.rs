@@ -1,5 +1,6 @@
 mod evenness;
 mod repair;
+mod repetition;
 mod survival;
 
 use std::collections::BTreeMap;
