@@ -92,5 +92,16 @@ pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
 }
 
 pub(super) fn sync_dir(dir: &Path) -> Result<(), EngineError> {
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(EngineError::io(dir))
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(EngineError::io(dir))?;
+    #[cfg(test)]
+    super::power_failure::record_dir_sync(dir);
+    Ok(())
+}
+
+/// Makes the content of `file`, which is at `path`, durable.
+pub(super) fn sync_file(file: &File, path: &Path) -> Result<(), EngineError> {
+    file.sync_data().map_err(EngineError::io(path))?;
+    #[cfg(test)]
+    super::power_failure::record_file_sync(path);
+    Ok(())
 }

@@ -6,9 +6,11 @@
 //! meanwhile, and nothing about a collection has to survive a crash.
 //!
 //! It works in short steps, which alternate with compactions. It needs the space of one more file, unless a snapshot keeps
-//! the files that it deletes. A full disk would stop the node, so it waits when space is short.
+//! the files that it deletes. A full disk would stop the node, so it waits when space is short. The collections of all
+//! trees take turns, so each one also leaves room for the files that the others have begun.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use super::store::{FILE_LIST_KEY, Store};
@@ -25,6 +27,23 @@ const STEP_KEYS: usize = if cfg!(test) { 16 } else { 16_384 };
 /// Bytes of entries that one step relocates.
 const STEP_BYTES: u32 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
 
+/// Counts the files that the collections of all trees are in the middle of.
+#[derive(Clone, Default)]
+pub(super) struct Reservations(Arc<()>);
+
+/// It counts until it is dropped.
+type Reservation = Weak<()>;
+
+impl Reservations {
+    fn reserve(&self) -> Reservation {
+        Arc::downgrade(&self.0)
+    }
+
+    fn count(&self) -> u64 {
+        Arc::weak_count(&self.0) as u64
+    }
+}
+
 /// A collection that has begun.
 pub(super) enum Collection {
     Counting(Count),
@@ -40,9 +59,11 @@ pub(super) struct Count {
 pub(super) struct Rewrite {
     /// The files that wait, with the worst one last.
     files: Vec<Arc<ValueFile>>,
-    current: Option<Scan>,
+    current: Option<(Scan, Reservation)>,
     /// It is alive for as long as a snapshot keeps it.
     last_deleted: Weak<ValueFile>,
+    /// Whether the next file has had no room, which was logged.
+    is_waiting: bool,
 }
 
 impl Collection {
@@ -54,21 +75,38 @@ impl Collection {
         (!garbage.is_empty()).then(|| Self::Counting(Count { next_key: Vec::new(), garbage }))
     }
 
-    /// Whether the next step may be taken on a disk with so much `space`.
-    pub(super) fn has_room(&self, space: DiskSpace) -> bool {
-        let Self::Rewriting(Rewrite { files, current: None, last_deleted }) = self else {
-            return true;
-        };
-        let is_freeing = last_deleted.strong_count() == 0;
-        let reserved = if is_freeing { 0 } else { space.total / 100 * RESERVED_PERCENT };
-        files.is_empty() || space.free >= reserved + 2 * u64::from(FILE_BYTES)
+    /// Whether the next step may be taken in `dir`, whose disk has so much `space`. Warns when a wait begins.
+    pub(super) fn has_room(
+        &mut self,
+        dir: &Path,
+        space: DiskSpace,
+        reservations: &Reservations,
+    ) -> bool {
+        let Self::Rewriting(rewrite) = self else { return true };
+        let needed = rewrite.needed_bytes(space, reservations);
+        let has_room = space.free >= needed;
+        if !has_room && !rewrite.is_waiting {
+            tracing::warn!(
+                dir = %dir.display(),
+                needed_bytes = needed,
+                free_bytes = space.free,
+                "garbage collection waits for disk space, so deleted keys stay on disk: free space outside the \
+                 data directory, or grow the volume"
+            );
+        }
+        rewrite.is_waiting = !has_room;
+        has_room
     }
 
     /// Takes the next step, and returns what remains to be done.
-    pub(super) fn step(self, store: &Store) -> Result<Option<Self>, EngineError> {
+    pub(super) fn step(
+        self,
+        store: &Store,
+        reservations: &Reservations,
+    ) -> Result<Option<Self>, EngineError> {
         match self {
             Self::Counting(count) => count.step(store).map(Some),
-            Self::Rewriting(rewrite) => Ok(rewrite.step(store)?.map(Self::Rewriting)),
+            Self::Rewriting(rewrite) => Ok(rewrite.step(store, reservations)?.map(Self::Rewriting)),
         }
     }
 }
@@ -99,18 +137,32 @@ impl Count {
         }
         chosen.sort_by_key(|(percent, _)| *percent);
         let files = chosen.into_iter().map(|(_, file)| file).collect();
-        Rewrite { files, current: None, last_deleted: Weak::new() }
+        Rewrite { files, current: None, last_deleted: Weak::new(), is_waiting: false }
     }
 }
 
 impl Rewrite {
-    fn step(mut self, store: &Store) -> Result<Option<Self>, EngineError> {
-        let mut scan = match self.current.take() {
-            Some(scan) => scan,
+    /// The free space that the next step needs. A file that is begun is always finished, because only that frees space.
+    fn needed_bytes(&self, space: DiskSpace, reservations: &Reservations) -> u64 {
+        if self.current.is_some() || self.files.is_empty() {
+            return 0;
+        }
+        let is_freeing = self.last_deleted.strong_count() == 0;
+        let reserved = if is_freeing { 0 } else { space.total / 100 * RESERVED_PERCENT };
+        reserved + (2 + reservations.count()) * u64::from(FILE_BYTES)
+    }
+
+    fn step(
+        mut self,
+        store: &Store,
+        reservations: &Reservations,
+    ) -> Result<Option<Self>, EngineError> {
+        let (mut scan, reservation) = match self.current.take() {
+            Some(current) => current,
             None => {
                 let Some(file) = self.files.pop() else { return Ok(None) };
                 store.seal_file(&file)?;
-                file.scan()?
+                (file.scan()?, reservations.reserve())
             }
         };
         let mut entries = Vec::new();
@@ -126,7 +178,7 @@ impl Rewrite {
             self.last_deleted = Arc::downgrade(&scan.file);
         } else {
             store.relocate(&entries)?;
-            self.current = Some(scan);
+            self.current = Some((scan, reservation));
         }
         Ok(Some(self))
     }

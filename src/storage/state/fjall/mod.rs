@@ -11,6 +11,8 @@
 
 mod files;
 mod garbage;
+#[cfg(test)]
+mod power_failure;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -26,6 +28,7 @@ use lsm_tree::{Cache, DescriptorTable};
 use rustix::process::{Resource, getrlimit};
 
 use self::files::{list, sync_dir};
+use self::garbage::Reservations;
 use self::tree::{Compactor, Resources, Tree};
 use self::value_log::OpenFiles;
 use super::EngineError;
@@ -64,6 +67,7 @@ impl Fjall {
             open_tables: Arc::new(DescriptorTable::new(open_files)),
             open_value_files: Arc::new(OpenFiles::new(open_files)),
             compactor: Compactor::start().map_err(EngineError::io(&dir))?,
+            reservations: Reservations::default(),
             disk_bytes: Arc::default(),
         };
         Ok(Self { dir, resources })

@@ -1,8 +1,10 @@
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicUsize;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
+use tracing::span;
 
 use super::garbage::Collection;
 use super::store::{SEPARATED_MIN_BYTES, Store};
@@ -122,28 +124,82 @@ fn a_range_can_be_deleted_when_that_brings_back_a_key_whose_value_is_collected()
     assert!(keys(&*tree).is_empty());
 }
 
-#[test]
-fn a_collection_leaves_a_reserve_while_a_snapshot_keeps_the_files_that_it_deletes() {
-    let dir = tempfile::tempdir().unwrap();
+/// A store without background work.
+pub(super) fn open_store(dir: &Path) -> Result<Store, EngineError> {
     let sequence = lsm_tree::SequenceNumberCounter::default();
-    let lsm =
-        lsm_tree::Config::new(dir.path(), sequence.clone(), Default::default()).open().unwrap();
-    let store = Store::open(lsm, sequence, Arc::new(OpenFiles::new(16))).unwrap();
+    let lsm = lsm_tree::Config::new(dir, sequence.clone(), Default::default()).open().unwrap();
+    Store::open(lsm, sequence, Arc::new(OpenFiles::new(16)))
+}
+
+/// Counts what is logged as a warning.
+#[derive(Default)]
+struct Warnings(AtomicUsize);
+
+impl tracing::Subscriber for Warnings {
+    fn enabled(&self, metadata: &tracing::Metadata<'_>) -> bool {
+        *metadata.level() == tracing::Level::WARN
+    }
+
+    fn event(&self, _: &tracing::Event<'_>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+}
+
+#[test]
+fn a_collection_leaves_room_for_other_collections_and_snapshots_and_warns_once_for_each_wait() {
+    let warnings = Arc::new(Warnings::default());
+    let _subscriber = tracing::subscriber::set_default(Arc::clone(&warnings));
+    let warnings = || warnings.0.load(Ordering::Relaxed);
+    let reservations = Reservations::default();
     let value = large_value();
+
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_store(dir.path()).unwrap();
     store.apply((0..40).map(|key| (vec![key], Some(&value[..])))).unwrap();
     let snapshot = store.snapshot();
     store.apply((0..20).map(|key| (vec![2 * key], None))).unwrap();
     let collect = |mut collection: Option<Collection>, free_mib: u64| {
         let space = DiskSpace { total: 100 << 20, free: free_mib << 20 };
-        while let Some(next) = collection.take_if(|next| next.has_room(space)) {
-            collection = next.step(&store).unwrap();
+        while let Some(next) =
+            collection.take_if(|next| next.has_room(dir.path(), space, &reservations))
+        {
+            collection = next.step(&store, &reservations).unwrap();
         }
         collection
     };
     let collection = collect(Collection::begin(&store), 1);
     assert_eq!(values_on_disk(dir.path()), 40, "there is no room for one file");
-    let collection = collect(collection, 20);
+    assert_eq!(warnings(), 1);
+
+    let other_dir = tempfile::tempdir().unwrap();
+    let other_store = open_store(other_dir.path()).unwrap();
+    other_store
+        .apply([(vec![0], Some(&value[..])), (vec![1], Some(&value[..]))].into_iter())
+        .unwrap();
+    other_store.apply([(vec![0], None)].into_iter()).unwrap();
+    let mut other = Collection::begin(&other_store).unwrap();
+    while other_store.values.files().iter().count() == 1 {
+        other = other.step(&other_store, &reservations).unwrap().unwrap();
+    }
+    let collection = collect(collection, 2);
+    assert_eq!(values_on_disk(dir.path()), 40, "the other tree needs the room");
+    assert_eq!(warnings(), 1, "it is still the same wait");
+    drop(other);
+
+    let collection = collect(collection, 2);
     assert!((41..=46).contains(&values_on_disk(dir.path())), "it has copied one file");
+    let collection = collect(collection, 20);
+    assert!(values_on_disk(dir.path()) <= 46, "the snapshot keeps what it deletes");
+    assert_eq!(warnings(), 2);
     drop(snapshot);
     assert!(collect(collection, 20).is_none());
     assert_eq!(values_on_disk(dir.path()), 20);
@@ -172,7 +228,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn all(reader: &dyn Reader) -> BTreeMap<Vec<u8>, Vec<u8>> {
+pub(super) fn all(reader: &dyn Reader) -> BTreeMap<Vec<u8>, Vec<u8>> {
     reader.range(&[], &[u8::MAX], 99).unwrap().into_iter().collect()
 }
 

@@ -14,7 +14,7 @@ use lsm_tree::{
 use parking_lot::Mutex;
 
 use super::files::{self, reading};
-use super::garbage::Collection;
+use super::garbage::{Collection, Reservations};
 use super::store::{LATEST, Store};
 use super::value_log::OpenFiles;
 use crate::disk::DiskSpace;
@@ -40,6 +40,7 @@ pub(super) struct Resources {
     pub(super) open_tables: Arc<DescriptorTable>,
     pub(super) open_value_files: Arc<OpenFiles>,
     pub(super) compactor: Compactor,
+    pub(super) reservations: Reservations,
     /// The size of all open trees.
     pub(super) disk_bytes: Arc<AtomicU64>,
 }
@@ -202,13 +203,15 @@ impl Inner {
             return Ok(false);
         }
         let collection = maintenance.collection.take().or_else(|| self.begin_collection_if_due());
-        let Some(collection) = collection else { return Ok(false) };
-        if !DiskSpace::of(self.store.dir()).is_ok_and(|space| collection.has_room(space)) {
+        let Some(mut collection) = collection else { return Ok(false) };
+        let dir = self.store.dir();
+        let space = DiskSpace::of(dir).unwrap_or(DiskSpace { total: 0, free: 0 });
+        if !collection.has_room(dir, space, &self.resources.reservations) {
             // The next write tries again.
             maintenance.collection = Some(collection);
             return Ok(false);
         }
-        maintenance.collection = collection.step(&self.store)?;
+        maintenance.collection = collection.step(&self.store, &self.resources.reservations)?;
         self.report_size(self.store.disk_bytes());
         Ok(true)
     }

@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 use quick_cache::sync::Cache;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::files::{damaged, list, read_error, sync_dir};
+use super::files::{damaged, list, read_error, sync_dir, sync_file};
 use crate::state::EngineError;
 
 const DIRECTORY: &str = "values";
@@ -328,7 +328,7 @@ impl Head {
 
     fn sync(&mut self) -> Result<(), EngineError> {
         if self.unsynced_bytes > 0 {
-            self.writer.sync_data().map_err(EngineError::io(&self.file.path))?;
+            sync_file(&self.writer, &self.file.path)?;
             self.unsynced_bytes = 0;
         }
         Ok(())
