@@ -9,14 +9,15 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, ValueHint};
 use oncekey_cli::{logging, runtime};
 use oncekey_server::{Config, Draft, Overrides, Server};
+use oncekey_types::limits::{NODES_MAX, SHARDS_MAX};
 use rustix::process::{Resource, getrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::exit;
 
-/// File descriptors for the log and operators, and six for each other node. The state engine uses another eighth
-/// of all.
-const RESERVED_DESCRIPTORS: u64 = 128 + 6 * oncekey_types::limits::NODES_MAX as u64;
+/// File descriptors for the log and operators, six for each other node, and two for each shard: the value files that
+/// it appends to and that it rewrites. The state engine keeps another eighth of all open for reading.
+const RESERVED_DESCRIPTORS: u64 = 128 + 6 * NODES_MAX as u64 + 2 * SHARDS_MAX as u64;
 const DESCRIPTORS_MIN: u64 = 256;
 /// Time for threads to end after the node has.
 const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
