@@ -28,14 +28,17 @@ const REMOTE: &str = "Your own nodes";
 ///
 /// First, devices publish what the client library publishes: 82 X25519 and 40 ML-KEM-1024 prekeys, each signed. Then
 /// clients make first contacts with random devices. Each takes one key of both kinds, and after ten of them the device
-/// uploads ten new keys of each kind. More devices are published whenever a run might use up the keys.
+/// uploads ten new keys of each kind. More devices are published whenever a run might use up the keys: a device
+/// lasts for 140 first contacts, because nodes limit how fast it is drained. The report names the final amount of data.
 ///
-/// The tables show medians of the runs. `CPU` is the time of all servers for one device or one first contact, with the
-/// compactions that follow; `busiest` is that of the server with the most, and `client` that of this program. `written`
-/// is the bytes that one replica writes for a byte of keys. It counts the whole disk, so keep other writers away, and it
-/// needs a gigabyte of data or runs of minutes to include the compactions.
+/// The tables show medians of the runs, but `max` is the maximum of all. `CPU` is the time of all servers for one device or
+/// one first contact, with the compactions that follow; `busiest node` is that of the server with the most, and `client
+/// CPU` that of this program, which makes the keys while it publishes them. `write amp.` is the bytes that one replica
+/// writes for a byte of keys. It counts the whole disk, so keep other writers away, and it needs a gigabyte of data or runs
+/// of minutes to include the compactions.
 ///
-/// The exit code is 0 only if Oncekey has handed out no key twice, lost none and withheld none.
+/// The exit code is 0 only if Oncekey has handed out no key twice, withheld none and lost none. A key counts as lost if a
+/// later one of its pool has arrived; the keys after the last that was fetched are not checked.
 #[derive(Debug, Parser)]
 #[command(
     name = "oncekey-bench",

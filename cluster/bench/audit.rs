@@ -1,4 +1,4 @@
-//! Whether each key has reached exactly one client.
+//! Whether each key up to the last that was fetched from its pool has reached exactly one client.
 
 use std::ops::Add;
 
@@ -11,7 +11,7 @@ pub(crate) struct Audit {
     pub(crate) retries: u64,
     pub(crate) delivered_twice: u64,
     pub(crate) never_published: u64,
-    /// Keys that the servers used up and no client received.
+    /// Keys that no client has received, although a later key of their pool has arrived.
     pub(crate) undelivered: u64,
     /// Keys that a bundle lacked although their pool had some.
     pub(crate) withheld: u64,
@@ -23,7 +23,7 @@ impl Audit {
         [
             ("delivered twice", self.delivered_twice),
             ("delivered but never published", self.never_published),
-            ("used up but not delivered", self.undelivered),
+            ("lost", self.undelivered),
             ("withheld", self.withheld),
         ]
     }

@@ -2,7 +2,7 @@
 
 use std::{iter, path::Path, sync::Arc, thread, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use oncekey_admin::issuer::{Claims, Issuer, KEY_FILE};
 use oncekey_cli::{input::tls, output, runtime::WORKER_THREADS};
 use oncekey_local::{Certs, Cluster, Regions};
@@ -18,12 +18,12 @@ use crate::{
     report::{ONCEKEY, Report, Step, throughput_ratio},
     rivals::{Rival, Running},
     target::{Credentials, Target},
-    usage::sync_ms,
+    usage::{REPLICAS, sync_ms},
     workload::{Profile, Workload},
 };
 
 /// Longer than a benchmark.
-const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The least `storage.cache_bytes` that a node accepts, and its default.
 const CACHE_BYTES_MIN: u64 = 1 << 20;
 const CACHE_BYTES_DEFAULT: u64 = 256 << 20;
@@ -34,12 +34,12 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<Report> {
         version: env!("CARGO_PKG_VERSION"),
         cpus: cores(),
         debug_build: cfg!(debug_assertions),
-        data_mb: arguments.data_mb,
         rate: arguments.rate,
         ..Report::default()
     };
     let data_bytes = arguments.data_mb * 1_000_000;
     let mut oncekey = if arguments.endpoints.is_empty() {
+        check_free_disk(arguments)?;
         let cache_bytes = (data_bytes / 4).clamp(CACHE_BYTES_MIN, CACHE_BYTES_DEFAULT);
         let cluster = start_nodes(arguments, cache_bytes).await?;
         report.cache_bytes = Some(cache_bytes);
@@ -72,8 +72,28 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<Report> {
         report.audits.insert(rival.name.clone(), rival.finish().await?);
     }
     run_experiments(&mut oncekey, arguments, &mut report).await?;
+    let published = oncekey.post_quantum.devices() as u64;
+    report.data_mb = published * Profile::PostQuantum.device_bytes() / 1_000_000;
     report.audits.insert(oncekey.name.clone(), oncekey.finish().await?);
     Ok(report)
+}
+
+/// Fails if not even the keys fit. Logs and compactions need more, by a factor that depends on the store.
+fn check_free_disk(arguments: &Arguments) -> Result<()> {
+    let stores = 1 + arguments.rivals.iter().filter(|rival| rival.uses_disk()).count() as u64;
+    let needed_mb = arguments.data_mb * u64::from(REPLICAS) * stores;
+    let dir = std::env::temp_dir();
+    let disk =
+        rustix::fs::statvfs(&dir).with_context(|| format!("cannot use {}", dir.display()))?;
+    let free_mb = disk.f_bavail * disk.f_frsize / 1_000_000;
+    ensure!(
+        needed_mb <= free_mb,
+        "the keys alone need {needed_mb} MB for {REPLICAS} replicas of {}, but {} has {free_mb} MB free; lower \
+         --data-mb or set TMPDIR",
+        plural(stores, "store"),
+        dir.display()
+    );
+    Ok(())
 }
 
 /// Measures the deployments in turns. The first is Oncekey.

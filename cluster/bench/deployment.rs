@@ -3,11 +3,11 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Result, bail};
-use oncekey_cli::progress::Progress;
+use oncekey_cli::{output, progress::Progress};
 use oncekey_local::Cluster;
 use oncekey_server::process::cpu_time;
 use serde::Serialize;
@@ -22,12 +22,14 @@ use crate::{
     population::Population,
     rivals::Running,
     target::Target,
-    usage::{Cost, Meter, Usage, disk_bytes, peak_memory_bytes, real},
+    usage::{Cost, Meter, Usage, disk_bytes, peak_memory_bytes, to_f64},
     workload::{CONTACTS_PER_DEVICE, Profile, Workload},
 };
 
 /// First contacts per second that a closed loop is prepared for, until one has run.
 const RATE_ASSUMED: f64 = if cfg!(debug_assertions) { 100.0 } else { 8_000.0 };
+/// A longer closed loop is preceded by a run of this length, so that no devices are published for [`RATE_ASSUMED`].
+const CALIBRATION: Duration = Duration::from_secs(10);
 /// How much faster than the fastest run so far the next one may be.
 const RATE_MARGIN: f64 = 1.5;
 /// Clients that publish devices, or fetch for the audit.
@@ -58,6 +60,8 @@ pub(crate) struct Publication {
     pub(crate) devices: u64,
     pub(crate) per_second: f64,
     pub(crate) cost: Option<Cost>,
+    /// For one device. It includes making and signing the keys, which may be what limits `per_second`.
+    pub(crate) client_cpu_us: Option<f64>,
     /// Size of a device in the state engine of one node. What is still in the memtables is missing.
     pub(crate) disk_bytes_per_device: Option<f64>,
     /// Of the node that has used most.
@@ -87,8 +91,10 @@ impl Deployment {
     pub(crate) async fn fill(&self, devices: u64) -> Result<Publication> {
         let before = self.usage_when_idle().await;
         let started = Instant::now();
+        let own_cpu = cpu_time("self");
         self.publish(&self.post_quantum, devices).await?;
-        let per_second = real(devices) / started.elapsed().as_secs_f64();
+        let client_cpu_us = own_cpu_us_since(own_cpu, devices);
+        let per_second = to_f64(devices) / started.elapsed().as_secs_f64();
         if let Servers::Rival(rival) = &self.servers {
             rival.checkpoint().await?;
         }
@@ -98,13 +104,14 @@ impl Deployment {
             devices,
             per_second,
             cost,
+            client_cpu_us,
             disk_bytes_per_device: None,
             peak_memory_bytes: None,
         };
         if let Servers::Local(cluster) = &self.servers {
             let sizes = state_bytes(cluster)?;
             let copies = devices * sizes.len() as u64;
-            publication.disk_bytes_per_device = Some(real(sizes.iter().sum()) / real(copies));
+            publication.disk_bytes_per_device = Some(to_f64(sizes.iter().sum()) / to_f64(copies));
             let peaks = process_ids(cluster).into_iter().filter_map(peak_memory_bytes);
             publication.peak_memory_bytes = peaks.max();
         }
@@ -145,22 +152,34 @@ impl Deployment {
 
     /// Measures one run. Its cost includes the warm-up, and the work that the servers put off until afterwards.
     pub(crate) async fn measure(&mut self, workload: Workload, plan: Plan) -> Result<Figures> {
+        if plan.rate.is_none()
+            && plan.duration > CALIBRATION
+            && !self.fastest.contains_key(&workload)
+        {
+            self.run(workload, Plan { warm_up: Duration::ZERO, duration: CALIBRATION, ..plan })
+                .await?;
+        }
+        self.run(workload, plan).await
+    }
+
+    async fn run(&mut self, workload: Workload, plan: Plan) -> Result<Figures> {
         loop {
             let population = self.prepare(workload, plan).await?;
             let before = self.usage_when_idle().await;
             let (started, own_cpu) = (Instant::now(), cpu_time("self"));
             let samples = Load::start(&self.target, &population, plan).finish().await?;
-            let own_cpu = cpu_time("self").zip(own_cpu).map(|(now, then)| now - then);
             let contacts = samples.iter().map(|client| client.fetches.len() as u64).sum();
+            let client_cpu_us = own_cpu_us_since(own_cpu, contacts);
             let fastest = self.fastest.entry(workload).or_default();
-            *fastest = fastest.max(real(contacts) / started.elapsed().as_secs_f64());
+            *fastest = fastest.max(to_f64(contacts) / started.elapsed().as_secs_f64());
             // The run was too fast for the keys and has ended early, so it is repeated with more.
             if population.contacts_left() == 0 {
+                output::warn("The keys have run out, so the run is repeated with more devices.");
                 continue;
             }
             return Ok(Figures {
                 cost: self.cost_since(before, contacts, population.profile.refill_bytes()).await,
-                client_cpu_us: own_cpu.map(|cpu| cpu.as_secs_f64() * 1e6 / real(contacts)),
+                client_cpu_us,
                 ..Figures::of(&samples, plan)?
             });
         }
@@ -169,7 +188,7 @@ impl Deployment {
     pub(crate) async fn usage_when_idle(&self) -> Option<Usage> {
         let meter = match &self.servers {
             Servers::Local(cluster) => {
-                Meter { processes: process_ids(cluster), dir: cluster.dir().into() }
+                Meter { processes: process_ids(cluster), dir: Some(cluster.dir().into()) }
             }
             Servers::Remote => return None,
             Servers::Rival(rival) => rival.meter(),
@@ -186,13 +205,17 @@ impl Deployment {
         Some(self.usage_when_idle().await?.cost_since(&before?, operations, key_bytes))
     }
 
-    /// Checks that no key was lost, and stops the servers.
+    /// Audits the keys that were fetched, and stops the servers.
     pub(crate) async fn finish(self) -> Result<Audit> {
         let audit = self.audit(&self.post_quantum).await? + self.audit(&self.x25519_only).await?;
         match self.servers {
             Servers::Local(cluster) => cluster.finish().await?,
             Servers::Remote => {}
-            Servers::Rival(rival) => rival.stop().await?,
+            Servers::Rival(rival) => {
+                if let Err(error) = rival.stop().await {
+                    output::warn(format_args!("{} had to be killed: {error:#}", self.name));
+                }
+            }
         }
         Ok(audit)
     }
@@ -248,6 +271,12 @@ impl<I: ExactSizeIterator> Work<I> {
         }
         item
     }
+}
+
+/// The CPU time of this program for each of so many `operations`, since it was `before`.
+fn own_cpu_us_since(before: Option<Duration>, operations: u64) -> Option<f64> {
+    let spent = cpu_time("self")? - before?;
+    Some(spent.as_secs_f64() * 1e6 / to_f64(operations))
 }
 
 fn process_ids(cluster: &Cluster) -> Vec<u32> {

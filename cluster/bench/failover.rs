@@ -24,6 +24,8 @@ pub(crate) struct Failover {
     pub(crate) gap_ms: f64,
     /// Longest time in which one client got none.
     pub(crate) worst_client_gap_ms: f64,
+    /// The load has ended early, because all devices had had their first contacts.
+    pub(crate) ran_out_of_keys: bool,
 }
 
 /// Kills the node that leads most shards, and restarts it.
@@ -44,6 +46,7 @@ pub(crate) async fn kill_leader(oncekey: &mut Deployment, plan: Plan) -> Result<
     load.wait_until(killed + DOWNTIME).await;
     cluster.launch(node)?;
     let clients = load.finish().await?;
+    let ran_out_of_keys = population.contacts_left() == 0;
     cluster.wait_ready().await?;
 
     let gap_ms = |clients: &[Samples]| {
@@ -53,7 +56,7 @@ pub(crate) async fn kill_leader(oncekey: &mut Deployment, plan: Plan) -> Result<
         longest_gap(&times, killed, plan.length()).as_secs_f64() * 1e3
     };
     let worst_client_gap_ms = clients.chunks(1).map(gap_ms).fold(0.0, f64::max);
-    Ok(Failover { node, gap_ms: gap_ms(&clients), worst_client_gap_ms })
+    Ok(Failover { node, gap_ms: gap_ms(&clients), worst_client_gap_ms, ran_out_of_keys })
 }
 
 /// The longest time between two of `times` that reaches into the time from `start` to `end`.

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::{
     load::{Plan, Sample, Samples},
-    usage::{Cost, real},
+    usage::{Cost, to_f64},
 };
 
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
@@ -47,11 +47,12 @@ impl Latency {
         Self::of(fetches, warm_up).context("no key arrived after the warm-up")
     }
 
+    /// The medians of the percentiles, and the maximum of all runs.
     fn median(runs: &[Self]) -> Option<Self> {
         Some(Self {
             p50_ms: median(runs.iter().map(|run| run.p50_ms))?,
             p99_ms: median(runs.iter().map(|run| run.p99_ms))?,
-            max_ms: median(runs.iter().map(|run| run.max_ms))?,
+            max_ms: runs.iter().map(|run| run.max_ms).reduce(f64::max)?,
         })
     }
 }
@@ -63,7 +64,7 @@ impl Figures {
         let measured = fetches.filter(|sample| (plan.warm_up..plan.length()).contains(&sample.at));
         let uploads = clients.iter().flat_map(|samples| &samples.uploads);
         Ok(Self {
-            per_second: real(measured.count() as u64) / plan.duration.as_secs_f64(),
+            per_second: to_f64(measured.count() as u64) / plan.duration.as_secs_f64(),
             fetch: Latency::of_fetches(clients, plan.warm_up)?,
             upload: Latency::of(uploads, plan.warm_up),
             cost: None,
@@ -114,5 +115,11 @@ mod tests {
             Figures::of(&[Samples { fetches: fetches.into(), uploads: Vec::new() }], plan).unwrap();
         assert_eq!(figures.per_second, 0.5);
         assert_eq!(figures.fetch, Latency { p50_ms: 1e3, p99_ms: 5e3, max_ms: 5e3 });
+    }
+
+    #[test]
+    fn the_maximum_of_several_runs_is_not_a_median() {
+        let runs = [1.0, 9.0, 2.0].map(|ms| Latency { p50_ms: ms, p99_ms: ms, max_ms: ms });
+        assert_eq!(Latency::median(&runs), Some(Latency { p50_ms: 2.0, p99_ms: 2.0, max_ms: 9.0 }));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
+    fmt, iter,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -22,6 +22,7 @@ use crate::{
     figures::{Figures, Latency},
     load::Load,
     target::Target,
+    usage::to_f64,
     workload::Workload,
 };
 
@@ -31,12 +32,14 @@ const TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
 pub(crate) struct Growth {
     pub(crate) before: Stage,
     pub(crate) after: Stage,
-    /// How long each split took.
+    /// How long each split took. Splits that end between two polls share the time equally.
     pub(crate) splits_s: Vec<f64>,
     /// Of the fetches at the fixed rate meanwhile.
     pub(crate) fetch: Latency,
     /// Attempts meanwhile that got an error, or a bundle without one-time prekeys.
     pub(crate) retries: u64,
+    /// The load has ended early, because all devices had had their first contacts.
+    pub(crate) ran_out_of_keys: bool,
 }
 
 /// The cluster before or after it has grown.
@@ -66,14 +69,22 @@ pub(crate) async fn grow(oncekey: &mut Deployment, arguments: &Arguments) -> Res
     }
     cluster.wait_ready().await?;
     cluster.split(arguments.split).await?;
-    let splits_s = time_splits(cluster, first).await?;
+    let splits_s = time_splits(cluster, first, before.shards).await?;
     wait_until_balanced(cluster, first).await?;
     let fetch = Latency::of_fetches(&load.stop().await?, Duration::ZERO)?;
+    let ran_out_of_keys = population.contacts_left() == 0;
     let retries = population.retries() - retries_before;
 
     let endpoints = cluster.endpoints();
     oncekey.target = Arc::new(Target::new(&endpoints, Arc::clone(&oncekey.target.credentials))?);
-    Ok(Growth { before, after: stage(oncekey, arguments).await?, splits_s, fetch, retries })
+    Ok(Growth {
+        before,
+        after: stage(oncekey, arguments).await?,
+        splits_s,
+        fetch,
+        retries,
+        ran_out_of_keys,
+    })
 }
 
 /// Measures the steady state, with as many clients for each node as the first nodes have.
@@ -95,17 +106,17 @@ async fn stage(oncekey: &mut Deployment, arguments: &Arguments) -> Result<Stage>
     })
 }
 
-/// Waits until `node` says that all splits have finished, and returns how many seconds each took.
-async fn time_splits(cluster: &Cluster, node: NodeId) -> Result<Vec<f64>> {
+/// Waits until `node` says that all splits of so many `shards` have finished, and returns how many seconds each took.
+async fn time_splits(cluster: &Cluster, node: NodeId, mut shards: usize) -> Result<Vec<f64>> {
     let (mut times, mut last) = (Vec::new(), Instant::now());
-    let mut shards = cluster.status(node).await?.splitting.map_or(0, |it| it.shards.into());
     wait::until(TIMEOUT, "the splits to finish", async || {
         let status = cluster.status(node).await?;
         let now = status.splitting.as_ref().map_or(status.placement.len(), |it| it.shards.into());
-        if now > std::mem::replace(&mut shards, now) {
+        if now > shards {
+            let splits = now - std::mem::replace(&mut shards, now);
             let took = std::mem::replace(&mut last, Instant::now()).elapsed().as_secs_f64();
             output::line(format_args!("{now} shards, after {took:.1} s more"));
-            times.push(took);
+            times.extend(iter::repeat_n(took / to_f64(splits as u64), splits));
         }
         Ok(Seen::when(status.splitting.is_none(), || format!("{:?}", status.splitting)))
     })
@@ -137,7 +148,7 @@ impl Stage {
 
 impl fmt::Display for Growth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { before, after, splits_s, fetch, retries } = self;
+        let Self { before, after, splits_s, fetch, retries, .. } = self;
         let capacity = "first contacts per CPU second of the busiest node";
         let mut table =
             Table::new(&["", "nodes", "shards", capacity, "CPU µs, all nodes", "largest state MB"]);
@@ -157,7 +168,7 @@ impl fmt::Display for Growth {
         if let Some((before, after)) = before.capacity().zip(after.capacity()) {
             writeln!(
                 f,
-                "By its busiest node, the cluster serves {:.2} times as much.",
+                "Estimated from the CPU time of its busiest node, the cluster serves {:.2} times as much.",
                 after / before
             )?;
         }

@@ -17,6 +17,7 @@ use tempfile::NamedTempFile;
 use tokio::process::Command;
 
 use crate::{
+    benchmark::TOKEN_LIFETIME,
     deployment::Deployment,
     device,
     figures::Latency,
@@ -31,6 +32,8 @@ pub(crate) struct Import {
     /// Of the fetches at the fixed rate, just before the import.
     pub(crate) fetch_without: Latency,
     pub(crate) fetch_during: Latency,
+    /// The load has ended early, because all devices had had their first contacts.
+    pub(crate) ran_out_of_keys: bool,
 }
 
 /// Runs `oncekey import` of the nodes' own program, while first contacts arrive as `plan` says.
@@ -38,7 +41,8 @@ pub(crate) async fn measure(oncekey: &mut Deployment, devices: u32, plan: Plan) 
     let file = export(devices)?;
     let cluster = oncekey.cluster()?;
     let admins = Vec::from_iter(cluster.nodes().into_iter().map(|node| cluster.admin(node)));
-    let token = cluster.issuer().context("the nodes have no issuer")?.token(&Claims::operator());
+    let claims = Claims { lifetime: TOKEN_LIFETIME, ..Claims::operator() };
+    let token = cluster.issuer().context("the nodes have no issuer")?.token(&claims);
     let token_file = cluster.dir().join("operator.jwt");
     output::file(&token_file, 0o600, token.as_bytes())?;
     let mut import = Command::new(binary::find()?);
@@ -60,8 +64,9 @@ pub(crate) async fn measure(oncekey: &mut Deployment, devices: u32, plan: Plan) 
         String::from_utf8_lossy(&output.stderr)
     );
     let fetch_during = Latency::of_fetches(&load.stop().await?, plan.warm_up)?;
+    let ran_out_of_keys = population.contacts_left() == 0;
     let per_second = f64::from(devices) / took.as_secs_f64();
-    Ok(Import { devices, per_second, fetch_without, fetch_during })
+    Ok(Import { devices, per_second, fetch_without, fetch_during, ran_out_of_keys })
 }
 
 /// A file with so many devices, as another server would export them.

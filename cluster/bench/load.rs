@@ -6,13 +6,14 @@
 
 use std::{
     sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+        Arc, Mutex,
+        atomic::{AtomicU32, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use anyhow::Result;
+use oncekey_cli::output;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
@@ -20,9 +21,14 @@ use tokio::{
 
 use crate::{
     client::Client,
+    mutex::lock,
     population::{Contact, Population},
     target::Target,
 };
+
+/// How long after the end of a load its overdue first contacts are still begun. Servers that cannot keep up with the
+/// rate would otherwise take arbitrarily long.
+const DRAIN_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
@@ -60,6 +66,7 @@ pub(crate) struct Samples {
 
 pub(crate) struct Load {
     schedule: Arc<Schedule>,
+    population: Arc<Population>,
     clients: JoinSet<Result<Samples>>,
 }
 
@@ -68,14 +75,14 @@ struct Schedule {
     started: Instant,
     /// How many times the clients have taken, at a fixed rate.
     taken: AtomicU32,
-    is_stopped: AtomicBool,
+    /// No first contact is due from this time on.
+    end: Mutex<Duration>,
 }
 
 impl Load {
     /// Starts clients that run for the length of `plan`, or until the population has no first contacts left.
     pub(crate) fn start(target: &Arc<Target>, population: &Arc<Population>, plan: Plan) -> Self {
-        let (taken, is_stopped) = Default::default();
-        let schedule = Arc::new(Schedule { plan, started: Instant::now(), taken, is_stopped });
+        let schedule = Arc::new(Schedule::new(plan, Instant::now()));
         let mut clients = JoinSet::new();
         for number in 0..plan.clients.into() {
             let mut client = Client::new(target, population, number);
@@ -90,7 +97,7 @@ impl Load {
                 Ok(samples)
             });
         }
-        Self { schedule, clients }
+        Self { schedule, population: Arc::clone(population), clients }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
@@ -101,9 +108,9 @@ impl Load {
         sleep_until(self.schedule.started + time).await;
     }
 
-    /// Lets the clients end after the first contacts that they have begun, and returns their samples.
+    /// Lets the clients end after the first contacts that are due by now, and returns their samples.
     pub(crate) async fn stop(self) -> Result<Vec<Samples>> {
-        self.schedule.is_stopped.store(true, Relaxed);
+        *lock(&self.schedule.end) = self.elapsed();
         self.finish().await
     }
 
@@ -113,25 +120,37 @@ impl Load {
         while let Some(samples) = self.clients.join_next().await {
             all.push(samples??);
         }
+        let late_refills = self.population.take_late_refills();
+        if late_refills > 0 {
+            output::warn(format_args!(
+                "Refills that were signed during this run, which held up all clients: {late_refills}."
+            ));
+        }
         Ok(all)
     }
 }
 
 impl Schedule {
+    fn new(plan: Plan, started: Instant) -> Self {
+        Self { plan, started, taken: AtomicU32::new(0), end: Mutex::new(plan.length()) }
+    }
+
     /// Waits for the next first contact, and returns when it was due. None if the load has ended.
     async fn next(&self) -> Option<Duration> {
         let due = match self.plan.rate {
             None => self.started.elapsed(),
             Some(rate) => Duration::from_secs(self.taken.fetch_add(1, Relaxed).into()) / rate,
         };
-        let elapsed = self.started.elapsed();
-        if due.max(elapsed) >= self.plan.length() {
-            return None;
-        }
-        if due > elapsed {
+        if self.includes(due) && due > self.started.elapsed() {
             sleep_until(self.started + due).await;
         }
-        (!self.is_stopped.load(Relaxed)).then_some(due)
+        self.includes(due).then_some(due)
+    }
+
+    /// Whether the first contact that is `due` at this time is to be made.
+    fn includes(&self, due: Duration) -> bool {
+        let end = *lock(&self.end);
+        due < end && self.started.elapsed() < end.saturating_add(DRAIN_MAX)
     }
 
     async fn first_contact(
@@ -175,11 +194,21 @@ mod tests {
     async fn after_a_stall_the_first_contacts_of_a_fixed_rate_keep_their_times() {
         let duration = Duration::from_secs(3600);
         let plan = Plan { clients: 1, rate: Some(10), warm_up: Duration::ZERO, duration };
-        let (taken, is_stopped) = Default::default();
         let stall = Duration::from_secs(1);
-        let schedule = Schedule { plan, started: Instant::now() - stall, taken, is_stopped };
+        let schedule = Schedule::new(plan, Instant::now() - stall);
         assert_eq!(schedule.next().await, Some(Duration::ZERO));
         assert_eq!(schedule.next().await, Some(Duration::from_millis(100)));
         assert!(schedule.sample(Duration::ZERO).took >= stall);
+    }
+
+    #[tokio::test]
+    async fn overdue_first_contacts_are_made_after_the_end_but_not_forever() {
+        let duration = Duration::from_secs(1);
+        let plan = Plan { clients: 1, rate: Some(1), warm_up: Duration::ZERO, duration };
+        let ended = Schedule::new(plan, Instant::now() - duration);
+        assert_eq!(ended.next().await, Some(Duration::ZERO));
+        assert_eq!(ended.next().await, None);
+        let drained = Schedule::new(plan, Instant::now() - duration - DRAIN_MAX);
+        assert_eq!(drained.next().await, None);
     }
 }

@@ -1,4 +1,4 @@
-//! `oncekey-bench`: what the whole life of a one-time prekey costs, and whether each key reaches exactly one client.
+//! `oncekey-bench`: what the whole life of a one-time prekey costs, and whether each fetched key reaches exactly one client.
 //!
 //! A [`Deployment`](deployment::Deployment) is the nodes, or another store behind the same front ([`rivals`]). Its
 //! [`population`] says which device is contacted next and when that refills its pools, [`device`] signs the uploads
@@ -64,6 +64,11 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &Arguments) -> Result<()> {
+    // A wrong path must not show only after hours. An earlier result stays until there is a new one.
+    for path in arguments.json.iter().chain(&arguments.chart) {
+        let file = fs::File::options().create(true).append(true).open(path);
+        file.with_context(|| format!("cannot write {}", path.display()))?;
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(arguments.threads.into())
         .enable_all()

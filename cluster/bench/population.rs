@@ -37,6 +37,8 @@ struct State {
     /// First contacts that are drawn already.
     prepared: VecDeque<Contact>,
     contacts_left: u64,
+    /// Refills that were signed during a run, because too few were prepared.
+    late_refills: u64,
     audit: Audit,
 }
 
@@ -114,10 +116,19 @@ impl Population {
     pub(crate) fn next(&self) -> Result<Option<Contact>> {
         let mut state = lock(&self.state);
         state.contacts_left = state.contacts_left.saturating_sub(1);
-        match state.prepared.pop_front() {
-            None => self.draw(&mut state),
-            prepared => Ok(prepared),
+        if let Some(prepared) = state.prepared.pop_front() {
+            return Ok(Some(prepared));
         }
+        let contact = self.draw(&mut state)?;
+        if contact.as_ref().is_some_and(|contact| !contact.refill.is_empty()) {
+            state.late_refills += 1;
+        }
+        Ok(contact)
+    }
+
+    /// How many refills [`next`](Self::next) has had to sign since the last call of this.
+    pub(crate) fn take_late_refills(&self) -> u64 {
+        std::mem::take(&mut lock(&self.state).late_refills)
     }
 
     fn draw(&self, state: &mut State) -> Result<Option<Contact>> {
@@ -169,7 +180,8 @@ impl Population {
         lock(&self.state).audit.retries += 1;
     }
 
-    /// One more fetch for each device that has been contacted, after which [`audit`](Self::audit) finds every lost key.
+    /// One more fetch for each device that has been contacted, so that [`audit`](Self::audit) also sees a key that the
+    /// last fetch has lost.
     pub(crate) fn last_contacts(&self) -> Vec<Contact> {
         let mut members = lock(&self.state).members.clone();
         members.retain(|member| lock(&member.received).iter().any(|pool| !pool.is_empty()));
@@ -228,6 +240,7 @@ mod tests {
         let contacts = iter::from_fn(|| population.next().unwrap()).take(400);
         let refills = contacts.filter(|contact| !contact.refill.is_empty()).count();
         assert!((10..=80).contains(&refills), "{refills} refills instead of about 40");
+        assert_eq!(population.take_late_refills(), refills as u64, "none was prepared");
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::{
     growth::Growth,
     import::Import,
     sizing,
-    usage::real,
+    usage::to_f64,
     workload::Workload,
 };
 
@@ -27,7 +27,7 @@ pub(crate) struct Report {
     pub(crate) version: &'static str,
     pub(crate) cpus: usize,
     pub(crate) debug_build: bool,
-    /// Keys and signatures of the post-quantum devices.
+    /// Keys and signatures of the post-quantum devices at the end, including those that were published for a run.
     pub(crate) data_mb: u64,
     /// `storage.cache_bytes` of the local nodes.
     pub(crate) cache_bytes: Option<u64>,
@@ -93,8 +93,9 @@ impl Report {
             "devices",
             "per second",
             "CPU ms",
-            "busiest ms",
-            "written",
+            "busiest node ms",
+            "client CPU ms",
+            "write amp.",
             "disk kB",
             "peak memory MB",
         ]);
@@ -106,9 +107,10 @@ impl Report {
                 cell(publication.per_second, 0),
                 cell(cost.map(|cost| cost.cpu_us / 1e3), 1),
                 cell(cost.map(|cost| cost.busiest_cpu_us / 1e3), 1),
+                cell(publication.client_cpu_us.map(|cpu_us| cpu_us / 1e3), 1),
                 cell(cost.and_then(|cost| cost.write_amplification), 1),
                 cell(publication.disk_bytes_per_device.map(|bytes| bytes / 1e3), 0),
-                cell(publication.peak_memory_bytes.map(|bytes| real(bytes) / 1e6), 0),
+                cell(publication.peak_memory_bytes.map(|bytes| to_f64(bytes) / 1e6), 0),
             ]);
         }
         format!("Publishing a post-quantum device\n\n{table}")
@@ -135,10 +137,24 @@ impl Report {
         let gap = median(self.failovers.iter().map(|failover| failover.gap_ms))?;
         let worst = median(self.failovers.iter().map(|failover| failover.worst_client_gap_ms))?;
         Some(format!(
-            "After a leader was killed ({}, median): {gap:.0} ms without a response, {worst:.0} ms for the unluckiest \
-             client.",
+            "After a leader was killed ({}, median): {gap:.0} ms without a response; the longest wait of a client \
+             was {worst:.0} ms.",
             plural(self.failovers.len(), "time")
         ))
+    }
+
+    fn shortage_line(&self) -> Option<String> {
+        let experiments = [
+            self.failovers.iter().any(|failover| failover.ran_out_of_keys).then_some("a failover"),
+            self.import.filter(|import| import.ran_out_of_keys).map(|_| "the import"),
+            self.growth.as_ref().filter(|growth| growth.ran_out_of_keys).map(|_| "the growth"),
+        ];
+        let names = Vec::from_iter(experiments.into_iter().flatten()).join(" and ");
+        (!names.is_empty()).then(|| {
+            format!(
+                "The keys ran out during {names}, so these figures are not valid. Raise --data-mb."
+            )
+        })
     }
 
     fn sizing_table(&self) -> Option<String> {
@@ -154,7 +170,9 @@ impl Report {
             let counts = [audit.retries, audit.delivered].into_iter().chain(violations);
             table.row([server.clone()].into_iter().chain(counts.map(|count| count.to_string())));
         }
-        format!("Audit of all one-time prekeys\n\n{table}")
+        format!(
+            "Audit of the one-time prekeys, up to the last that was fetched from each pool\n\n{table}"
+        )
     }
 }
 
@@ -182,13 +200,13 @@ impl Step {
             cells.extend([
                 ("upload p50 ms", cell(upload.map(|upload| upload.p50_ms), 1)),
                 ("p99", cell(upload.map(|upload| upload.p99_ms), 1)),
-                ("written", cell(cost.and_then(|cost| cost.write_amplification), 1)),
+                ("write amp.", cell(cost.and_then(|cost| cost.write_amplification), 1)),
             ]);
         }
         cells.extend([
             ("CPU µs", cell(cost.map(|cost| cost.cpu_us), 0)),
-            ("busiest", cell(cost.map(|cost| cost.busiest_cpu_us), 0)),
-            ("client", cell(client_cpu_us, 0)),
+            ("busiest node", cell(cost.map(|cost| cost.busiest_cpu_us), 0)),
+            ("client CPU", cell(client_cpu_us, 0)),
         ]);
         cells
     }
@@ -209,6 +227,7 @@ impl fmt::Display for Report {
             self.failover_line(),
             self.import.as_ref().map(Import::to_string),
             self.growth.as_ref().map(Growth::to_string),
+            self.shortage_line(),
             self.sizing_table(),
             Some(self.audit_table()),
         ];

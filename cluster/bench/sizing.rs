@@ -5,7 +5,7 @@ use oncekey_client::config::Demand;
 
 use crate::{
     deployment::Publication,
-    usage::{Cost, REPLICAS, real},
+    usage::{Cost, REPLICAS, to_f64},
     workload::Profile,
 };
 
@@ -16,7 +16,7 @@ const HOUR_S: f64 = 60.0 * 60.0;
 pub(crate) fn table(publication: &Publication, contact: Cost) -> Option<String> {
     let publish = publication.cost?;
     // Keys do not compress, so what the state engine lacks of them is in its memtables.
-    let key_bytes = real(Profile::PostQuantum.device_bytes());
+    let key_bytes = to_f64(Profile::PostQuantum.device_bytes());
     let device_bytes = publication.disk_bytes_per_device?.max(key_bytes);
     let daily_contacts = Demand::default().arrivals_per_day;
     let mut table = Table::new(&[
@@ -25,7 +25,6 @@ pub(crate) fn table(publication: &Publication, contact: Cost) -> Option<String> 
         "first contacts/s",
         "cores for these",
         "core hours to publish",
-        "hours on this machine",
     ]);
     for millions in MILLIONS {
         let devices = f64::from(millions) * 1e6;
@@ -36,7 +35,6 @@ pub(crate) fn table(publication: &Publication, contact: Cost) -> Option<String> 
             format!("{contacts_per_second:.0}"),
             format!("{:.2}", contacts_per_second * contact.cpu_us / 1e6),
             format!("{:.1}", devices * publish.cpu_us / 1e6 / HOUR_S),
-            format!("{:.1}", devices / publication.per_second / HOUR_S),
         ]);
     }
     Some(format!(
@@ -57,11 +55,12 @@ mod tests {
             devices: 1,
             per_second: 100.0,
             cost: Some(cost(18_000.0)),
+            client_cpu_us: None,
             disk_bytes_per_device: Some(80_000.0),
             peak_memory_bytes: None,
         };
         let table = table(&publication, cost(1000.0)).unwrap();
         let last = Vec::from_iter(table.lines().last().unwrap().split_whitespace());
-        assert_eq!(last, ["100", "million", "24000", "3472", "3.47", "500.0", "277.8"]);
+        assert_eq!(last, ["100", "million", "24000", "3472", "3.47", "500.0"]);
     }
 }

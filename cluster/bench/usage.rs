@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use oncekey_cli::output;
 use rustix::fs::{major, minor};
 use serde::Serialize;
 use tokio::time::sleep;
@@ -21,10 +22,10 @@ const IDLE_CPU: Duration = Duration::from_millis(40);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const SECTOR_BYTES: u64 = 512;
 
-/// The processes of a store on this machine, and a folder on their disk.
+/// The processes of a store on this machine, and a folder on their disk if they use one.
 pub(crate) struct Meter {
     pub(crate) processes: Vec<u32>,
-    pub(crate) dir: PathBuf,
+    pub(crate) dir: Option<PathBuf>,
 }
 
 /// What the servers have used since they started.
@@ -52,7 +53,15 @@ impl Meter {
             let cpu = self.cpu_times()?;
             let is_idle = cpu.iter().zip(&last).all(|(now, last)| *now <= *last + IDLE_CPU);
             if is_idle || started.elapsed() > IDLE_TIMEOUT {
-                return Some(Usage { cpu, written_bytes: written_bytes(&self.dir) });
+                if !is_idle {
+                    output::warn(format_args!(
+                        "The servers are still busy after {IDLE_TIMEOUT:?}, so some of their work counts for the wrong run."
+                    ));
+                }
+                return Some(Usage {
+                    cpu,
+                    written_bytes: self.dir.as_deref().and_then(written_bytes),
+                });
             }
             last = cpu;
         }
@@ -77,13 +86,13 @@ impl Usage {
     /// The cost of each of so many `operations` since `before`. Each of them has uploaded `key_bytes`.
     pub(crate) fn cost_since(&self, before: &Self, operations: u64, key_bytes: u64) -> Cost {
         let spent = self.cpu.iter().zip(&before.cpu).map(|(now, then)| now.saturating_sub(*then));
-        let each_us = |cpu: Duration| cpu.as_secs_f64() * 1e6 / real(operations);
+        let each_us = |cpu: Duration| cpu.as_secs_f64() * 1e6 / to_f64(operations);
         let stored = operations * key_bytes * u64::from(REPLICAS);
         let written = self.written_bytes.zip(before.written_bytes).filter(|_| stored > 0);
         Cost {
             cpu_us: each_us(spent.clone().sum()),
             busiest_cpu_us: each_us(spent.max().unwrap_or_default()),
-            write_amplification: written.map(|(now, then)| real(now - then) / real(stored)),
+            write_amplification: written.map(|(now, then)| to_f64(now - then) / to_f64(stored)),
         }
     }
 }
@@ -116,7 +125,7 @@ fn written_bytes(dir: &Path) -> Option<u64> {
 }
 
 /// Counts of a benchmark are far below 2^53, so this is exact.
-pub(crate) fn real(count: u64) -> f64 {
+pub(crate) fn to_f64(count: u64) -> f64 {
     count as f64
 }
 

@@ -184,7 +184,7 @@ fn endpoint(port: u16) -> Result<Endpoint> {
     Ok(Endpoint::from_shared(format!("http://127.0.0.1:{port}"))?.tcp_nodelay(true))
 }
 
-async fn call<Q, A>(channel: &Channel, path: PathAndQuery, question: Q) -> Result<A>
+async fn call<Q, A>(channel: &Channel, path: PathAndQuery, request: Q) -> Result<A>
 where
     Q: Message + Send + Sync + 'static,
     A: Message + Default + Send + Sync + 'static,
@@ -192,7 +192,7 @@ where
     let mut grpc = Grpc::new(channel.clone());
     grpc.ready().await?;
     let codec = ProstCodec::<Q, A>::default();
-    Ok(grpc.unary(tonic::Request::new(question), path, codec).await?.into_inner())
+    Ok(grpc.unary(tonic::Request::new(request), path, codec).await?.into_inner())
 }
 
 #[derive(Clone, PartialEq, Message)]

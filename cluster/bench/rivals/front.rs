@@ -27,7 +27,7 @@ use oncekey_api::{
     device::{Pool, Registered},
     header, path,
 };
-use oncekey_server::standalone::{self, Registrant, Tokens};
+use oncekey_server::standalone::{self, RegisteredDevice, Tokens};
 use oncekey_types::{
     DeviceId, PreKeyKind, RegistrationId, UserId,
     key::{IdentityKey, OneTimePreKey, SignedPreKey},
@@ -47,7 +47,7 @@ const REGISTRATION: RegistrationId = RegistrationId(1);
 struct Front<S> {
     store: S,
     tokens: Tokens,
-    registrants: Mutex<HashMap<UserId, Arc<Registrant>>>,
+    devices: Mutex<HashMap<UserId, Arc<RegisteredDevice>>>,
 }
 
 type Shared<S> = State<Arc<Front<S>>>;
@@ -65,7 +65,7 @@ pub(super) fn router<S: Store>(store: S, tokens: Tokens) -> Router {
         .route(path::DEVICE, put(register::<S>))
         .route(path::ONE_TIME_PREKEYS, post(add::<S>))
         .route(path::USER_BUNDLES, post(fetch::<S>))
-        .with_state(Arc::new(Front { store, tokens, registrants: Mutex::default() }))
+        .with_state(Arc::new(Front { store, tokens, devices: Mutex::default() }))
 }
 
 async fn register<S: Store>(
@@ -78,14 +78,14 @@ async fn register<S: Store>(
     if caller != user {
         return Err(Problem::new(Code::TokenInvalid, "the token is of another user").into());
     }
-    let checked = spawn_blocking(move || Registrant::register(&caller, device, &head, &body));
-    let (registrant, body) = checked.await.map_err(internal)??;
+    let checked = spawn_blocking(move || RegisteredDevice::register(&caller, device, &head, &body));
+    let (registered, body) = checked.await.map_err(internal)??;
     let record =
         Record { device, identity_key: body.identity_key, signed_prekey: body.signed_prekey };
     let record = postcard::to_allocvec(&record).map_err(internal)?;
     let upload = upload(&user, PreKeyKind::X25519, &body.one_time_prekeys)?;
     front.store.register(user.as_str(), record, upload).await.map_err(internal)?;
-    lock(&front.registrants).insert(user, Arc::new(registrant));
+    lock(&front.devices).insert(user, Arc::new(registered));
     Ok(Json(Registered { registration: REGISTRATION, pool: pool(PreKeyKind::X25519) }))
 }
 
@@ -95,11 +95,11 @@ async fn add<S: Store>(
     head: Parts,
     body: Bytes,
 ) -> Result<Json<Pool>, Rejection> {
-    let registrant = lock(&front.registrants).get(&user).cloned();
-    let registrant =
-        registrant.ok_or_else(|| Problem::new(Code::UnknownDevice, "no such device"))?;
+    let registered = lock(&front.devices).get(&user).cloned();
+    let registered =
+        registered.ok_or_else(|| Problem::new(Code::UnknownDevice, "no such device"))?;
     let body =
-        spawn_blocking(move || registrant.upload(&head, &body)).await.map_err(internal)??;
+        spawn_blocking(move || registered.upload(&head, &body)).await.map_err(internal)??;
     let upload = upload(&user, body.kind, &body.one_time_prekeys)?;
     front.store.add(upload).await.map_err(internal)?;
     Ok(Json(pool(body.kind)))

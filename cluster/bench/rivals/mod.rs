@@ -4,6 +4,8 @@
 //! process of its own. The CPU time of the front counts as that of the store.
 
 #[cfg(feature = "rivals")]
+mod connections;
+#[cfg(feature = "rivals")]
 mod etcd;
 mod front;
 mod memory;
@@ -37,13 +39,16 @@ use crate::usage::Meter;
 pub(crate) enum Rival {
     /// No store, disk or replica: what HTTPS and the checks alone cost.
     Memory,
-    /// Three nodes.
+    /// Three nodes, which sync every write. They never compact their history, so that cost is missing.
     #[cfg(feature = "rivals")]
     Etcd,
-    /// A primary and two standbys, one of which must have the change on disk.
+    /// A primary and two standbys, one of which must have the change on disk. Each has 512 MB of shared buffers, while a
+    /// node has at most 256 MiB of cache. Checkpoints are up to 30 minutes apart, and one is forced only after publishing, so
+    /// the CPU time and the writes of a workload lack most of their cost.
     #[cfg(feature = "rivals")]
     Postgres,
-    /// A primary and two replicas, one of which must have received the change (WAIT 1).
+    /// A primary and two replicas, one of which must have received the change (WAIT 1). Each syncs its append-only file at
+    /// every write (appendfsync always) and never rewrites it, so that cost is missing.
     #[cfg(feature = "rivals")]
     Redis,
     /// The same with a script that also keeps the answer for retries, as Oncekey does.
@@ -54,6 +59,10 @@ pub(crate) enum Rival {
 impl Rival {
     pub(crate) fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+
+    pub(crate) fn uses_disk(self) -> bool {
+        self != Self::Memory
     }
 }
 
@@ -105,7 +114,8 @@ impl Running {
     }
 
     pub(crate) fn meter(&self) -> Meter {
-        Meter { processes: self.servers.process_ids(), dir: self.servers.dir().into() }
+        let dir = self.rival.uses_disk().then(|| self.servers.dir().into());
+        Meter { processes: self.servers.process_ids(), dir }
     }
 
     /// Has the store write what it would otherwise put off for longer than a benchmark lasts.

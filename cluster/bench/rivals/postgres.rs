@@ -4,18 +4,14 @@
 //! `fsync` and `synchronous_commit` are on: a commit is on two disks before it is acknowledged.
 //! PostgreSQL refuses to run as root; then it runs as the user `postgres`.
 
-use std::{
-    fs,
-    path::PathBuf,
-    process::Command,
-    sync::atomic::{AtomicUsize, Ordering},
-};
+use std::{fs, path::PathBuf, process::Command, sync::Arc};
 
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::geteuid;
 use tokio_postgres::{Client, NoTls, Statement};
 
 use super::{
+    connections::least_busy,
     servers::{Servers, command},
     store::{Fetch, Store, Taken, Upload},
 };
@@ -121,8 +117,7 @@ pub(super) async fn checkpoint(ports: &[u16]) -> Result<()> {
 
 /// Connections, on which requests are pipelined: PostgreSQL gets slower with more of them.
 pub(super) struct Postgres {
-    connections: Vec<Connection>,
-    next: AtomicUsize,
+    connections: Vec<Arc<Connection>>,
 }
 
 struct Connection {
@@ -138,39 +133,38 @@ impl Postgres {
         let mut connections = Vec::new();
         for _ in 0..CONNECTIONS {
             let client = session(port).await?;
-            connections.push(Connection {
+            connections.push(Arc::new(Connection {
                 register: client.prepare(&format!("{REGISTER} {ADD}")).await?,
                 add: client.prepare(ADD).await?,
                 take_one: client.prepare(&take_statement(1)).await?,
                 take_two: client.prepare(&take_statement(2)).await?,
                 client,
-            });
+            }));
         }
-        Ok(Self { connections, next: AtomicUsize::new(0) })
-    }
-
-    fn connection(&self) -> &Connection {
-        &self.connections[self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()]
+        Ok(Self { connections })
     }
 }
 
 impl Store for Postgres {
     async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
-        let Connection { client, register, .. } = self.connection();
+        let connection = least_busy(&self.connections)?;
+        let Connection { client, register, .. } = &*connection;
         let (ids, keys) = columns(&upload);
         client.execute(register, &[&upload.pool, &ids, &keys, &device, &record]).await?;
         Ok(())
     }
 
     async fn add(&self, upload: Upload) -> Result<()> {
-        let Connection { client, add, .. } = self.connection();
+        let connection = least_busy(&self.connections)?;
+        let Connection { client, add, .. } = &*connection;
         let (ids, keys) = columns(&upload);
         client.execute(add, &[&upload.pool, &ids, &keys]).await?;
         Ok(())
     }
 
     async fn take(&self, Fetch { device, pools, .. }: Fetch<'_>) -> Result<Taken> {
-        let Connection { client, take_one, take_two, .. } = self.connection();
+        let connection = least_busy(&self.connections)?;
+        let Connection { client, take_one, take_two, .. } = &*connection;
         let row = match pools {
             [pool] => client.query_one(take_one, &[&device, pool]).await?,
             [first, second] => client.query_one(take_two, &[&device, first, second]).await?,

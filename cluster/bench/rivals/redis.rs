@@ -4,10 +4,7 @@
 //! `WAIT 1` says that one replica has *received* the change. Whether it has synced it is not known before
 //! `WAITAOF` of Redis 7.2.
 
-use std::{
-    sync::atomic::{AtomicUsize, Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use redis::{
@@ -16,12 +13,13 @@ use redis::{
 };
 
 use super::{
+    connections::least_busy,
     servers::{Servers, command},
     store::{Fetch, Store, Taken, Upload},
 };
 
 const REPLICAS: usize = 2;
-/// `WAIT` holds up its connection, so there is one per client.
+/// `WAIT` holds up its connection, so with more clients than this, operations wait for each other.
 const CONNECTIONS: usize = 256;
 /// How long an operation waits for a replica.
 const WAIT_MS: u64 = 5_000;
@@ -76,8 +74,7 @@ fn start_server(servers: &mut Servers, port: u16, replica_of: Option<u16>) -> Re
 }
 
 pub(super) struct Redis {
-    connections: Vec<MultiplexedConnection>,
-    next: AtomicUsize,
+    connections: Vec<Arc<MultiplexedConnection>>,
     /// Digest of the script, if fetches keep their answers.
     script: Option<String>,
 }
@@ -86,28 +83,26 @@ impl Redis {
     pub(super) async fn connect(port: u16) -> Result<Self> {
         let mut connections = Vec::new();
         for _ in 0..CONNECTIONS {
-            connections.push(session(port).await?);
+            connections.push(Arc::new(session(port).await?));
         }
-        Ok(Self { connections, next: AtomicUsize::new(0), script: None })
+        Ok(Self { connections, script: None })
     }
 
     pub(super) async fn recognizing_retries(self) -> Result<Self> {
+        let connection = least_busy(&self.connections)?;
         let script = cmd("SCRIPT")
             .arg("LOAD")
             .arg(POP_OR_REPEAT)
-            .query_async(&mut self.connection())
+            .query_async(&mut (*connection).clone())
             .await?;
         Ok(Self { script: Some(script), ..self })
-    }
-
-    fn connection(&self) -> MultiplexedConnection {
-        self.connections[self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()].clone()
     }
 
     /// Returns the replies to `commands` when a replica has received their changes.
     async fn replicate(&self, mut commands: Pipeline) -> Result<Vec<Value>> {
         commands.cmd("WAIT").arg(1).arg(WAIT_MS);
-        let mut replies: Vec<Value> = commands.query_async(&mut self.connection()).await?;
+        let connection = least_busy(&self.connections)?;
+        let mut replies: Vec<Value> = commands.query_async(&mut (*connection).clone()).await?;
         let replicas: u32 = from_redis_value(replies.pop().context("WAIT has no reply")?)?;
         ensure!(replicas >= 1, "no replica has acknowledged a change within {WAIT_MS} ms");
         Ok(replies)

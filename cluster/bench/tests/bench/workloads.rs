@@ -66,6 +66,20 @@ fn flags_that_contradict_each_other_are_refused() {
 }
 
 #[test]
+fn a_benchmark_that_could_not_end_well_does_not_begin() {
+    let dir = tempfile::tempdir().expect("a folder");
+    for (arguments, says) in [
+        (["--json", "missing/bench.json"], "cannot write missing/bench.json"),
+        (["--data-mb", "10000000"], "the keys alone need 30000000 MB"),
+    ] {
+        let mut bench = Command::new(env!("CARGO_BIN_EXE_oncekey-bench"));
+        let output = bench.args(arguments).current_dir(&dir).output().expect("the binary runs");
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(says), "{output:?}");
+    }
+}
+
+#[test]
 fn the_nodes_and_another_store_get_the_same_work_and_lose_no_key() {
     let dir = tempfile::tempdir().expect("a folder");
     let (json, chart) = (dir.path().join("bench.json"), dir.path().join("chart.svg"));
@@ -93,6 +107,8 @@ fn the_nodes_and_another_store_get_the_same_work_and_lose_no_key() {
     if cfg!(target_os = "linux") {
         assert!(number(&report, "/publications/0/cost/cpu_us") > 0.0);
         assert!(number(&report, "/steps/1/median/cost/cpu_us") > 0.0);
+        assert!(number(&report, "/publications/0/client_cpu_us") >= 0.0);
+        assert!(report["publications"][1]["cost"]["write_amplification"].is_null(), "{said}");
         assert!(said.contains("100 million"), "{said}");
     }
 }
