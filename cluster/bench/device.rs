@@ -21,7 +21,7 @@ use oncekey_x3dh::{
     Address, Suite,
     keys::{
         AuthenticationKeyPair, IdentityKeyPair, KemPreKeyId, KemPreKeyKind, KemPreKeyPair,
-        SignedPreKeyPair,
+        KemPreKeyPublic, OneTimePreKeyPublic, SignedPreKeyPair,
     },
 };
 use rand::Rng as _;
@@ -44,22 +44,22 @@ const LIBSIGNAL_POOL_KEYS: u32 = 100;
 pub(crate) struct Device {
     pub(crate) user: UserId,
     profile: Profile,
-    identity: SigningKey,
+    identity: IdentityKeyPair,
     authentication: Arc<AuthenticationKeyPair>,
 }
 
 impl Device {
     pub(crate) fn new(user: UserId, profile: Profile) -> Self {
-        let identity = SigningKey::from_bytes(&rand::random());
+        let identity = IdentityKeyPair::from_seed(&rand::random());
         let authentication = Arc::new(AuthenticationKeyPair::from_seed(&rand::random()));
         Self { user, profile, identity, authentication }
     }
 
     /// The first write, which has the whole pool for X25519.
     pub(crate) fn registration(&self, epoch: Epoch) -> Result<Request> {
-        let identity = IdentityKeyPair::from_seed(self.identity.as_bytes());
-        let (address, authentication) =
-            (Address::new(&self.user, DEVICE), self.authentication.public());
+        let identity = &self.identity;
+        let address = Address::new(&self.user, DEVICE);
+        let authentication = self.authentication.public();
         let signature =
             identity.sign_authentication_key(&address, authentication, &mut rand::rng());
         let key = (*identity.public().as_bytes()).into();
@@ -70,7 +70,7 @@ impl Device {
             identity_key: IdentityKey { kind: IdentityKind::Ed25519, key },
             authentication_key: (*authentication.as_bytes()).into(),
             authentication_signature: (*signature.as_bytes()).into(),
-            signed_prekey: Some(signed_prekey(&identity, &address)),
+            signed_prekey: Some(signed_prekey(identity, &address)),
             one_time_prekeys: self.prekeys(PreKeyKind::X25519, 0..self.profile.pools()[0].keys)?,
             device_list: None,
             epoch,
@@ -132,26 +132,31 @@ impl Device {
     }
 
     fn prekeys(&self, kind: PreKeyKind, positions: Range<u32>) -> Result<Vec<OneTimePreKey>> {
-        positions.map(|position| self.prekey(kind, OneTimePreKeyId(FIRST_ID + position))).collect()
-    }
-
-    /// Signs what [`oncekey_x3dh::prekey`] describes. That module signs only keys whose secrets it has generated.
-    fn prekey(&self, kind: PreKeyKind, id: OneTimePreKeyId) -> Result<OneTimePreKey> {
-        let (label, signed_id) = match kind {
-            PreKeyKind::MlKem1024 => ("Oncekey v1 PQOPK", KemPreKeyId::one_time(id).0),
-            _ => ("Oncekey v1 OPK", id.0),
+        let address = Address::new(&self.user, DEVICE);
+        let ids = positions.map(|position| OneTimePreKeyId(FIRST_ID + position));
+        let keys = Vec::from_iter(ids.map(|id| (id, random_key(kind))));
+        let rng = &mut rand::rng();
+        let signatures: Vec<_> = if kind == PreKeyKind::MlKem1024 {
+            let parsed = keys.iter().map(|(id, key)| {
+                Ok((KemPreKeyId::one_time(*id), KemPreKeyPublic::from_bytes(key)?))
+            });
+            let signed = self.identity.sign_one_time_kem_prekeys(
+                &address,
+                parsed.collect::<Result<_>>()?,
+                rng,
+            );
+            signed.into_iter().map(|prekey| prekey.signature).collect()
+        } else {
+            let parsed =
+                keys.iter().map(|(id, key)| Ok((*id, OneTimePreKeyPublic::from_bytes(key)?)));
+            let signed =
+                self.identity.sign_one_time_prekeys(&address, parsed.collect::<Result<_>>()?, rng);
+            signed.into_iter().map(|prekey| prekey.signature).collect()
         };
-        let key = random_key(kind);
-        let message = [
-            &with_length(label.as_bytes())?[..],
-            &with_length(self.user.as_bytes())?,
-            &DEVICE.0.to_be_bytes(),
-            &with_length(self.identity.verifying_key().as_bytes())?,
-            &signed_id.to_be_bytes(),
-            &with_length(&key)?,
-        ];
-        let signature = self.identity.sign(&message.concat()).to_bytes();
-        Ok(OneTimePreKey { id, key: ByteString(key), signature: signature.into() })
+        let prekeys = keys.into_iter().zip(signatures).map(|((id, key), signature)| {
+            OneTimePreKey { id, key: key.into(), signature: signature.to_bytes().into() }
+        });
+        Ok(prekeys.collect())
     }
 }
 
@@ -172,7 +177,7 @@ fn signed_prekey(identity: &IdentityKeyPair, address: &Address) -> SignedPreKey 
         kem: Some(KemPreKey {
             id: Some(OneTimePreKeyId(kem_id.0)),
             key: kem.key.to_bytes().into(),
-            signature: (*kem.signature.as_bytes()).into(),
+            signature: kem.signature.to_bytes().into(),
         }),
     }
 }
@@ -237,10 +242,6 @@ fn random_key(kind: PreKeyKind) -> Vec<u8> {
         bytes.copy_from_slice(&(high << 12 | low).to_le_bytes()[..3]);
     }
     key
-}
-
-fn with_length(bytes: &[u8]) -> Result<Vec<u8>> {
-    Ok([&u16::try_from(bytes.len())?.to_be_bytes(), bytes].concat())
 }
 
 /// The key as libsignal serializes it.

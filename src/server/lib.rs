@@ -97,6 +97,7 @@ mod keys;
 mod limits;
 mod routes;
 mod server;
+#[cfg(feature = "standalone")]
 pub mod standalone;
 mod telemetry;
 pub mod tls;

@@ -52,13 +52,13 @@ impl Tokens {
 }
 
 /// A registered device, with the keys that verify its uploads.
-pub struct Registrant {
+pub struct RegisteredDevice {
     address: Address,
     identity_key: IdentityKey,
     authentication_key: AuthenticationPublic,
 }
 
-impl Registrant {
+impl RegisteredDevice {
     /// Checks the signature and the keys of a first registration, and returns the device with the parsed body.
     pub fn register(
         user: &UserId,
@@ -67,22 +67,28 @@ impl Registrant {
         body: &[u8],
     ) -> Result<(Self, device::Register), Problem> {
         let parsed: device::Register = parse_json(body)?;
-        let registrant = Self {
+        let registered = Self {
             address: Address::new(user, device),
             identity_key: parsed.identity_key.clone(),
             authentication_key: check::authentication_key(&parsed.authentication_key)?,
         };
-        registrant.authenticate(head, body)?;
+        registered.authenticate(head, body)?;
         let now = Clock::system().now().to_seconds();
-        check::register(user.clone(), device, [0; 32], parsed.clone(), Credentials::OPERATOR, now)?;
-        Ok((registrant, parsed))
+        // The command is not applied, so its digest does not matter.
+        let digest = [0; 32];
+        check::register(user.clone(), device, digest, parsed.clone(), Credentials::OPERATOR, now)?;
+        Ok((registered, parsed))
     }
 
     /// Checks the signature and the keys of an upload of one-time prekeys, and returns the parsed body.
     pub fn upload(&self, head: &Parts, body: &[u8]) -> Result<device::AddOneTimePreKeys, Problem> {
         self.authenticate(head, body)?;
         let parsed: device::AddOneTimePreKeys = parse_json(body)?;
-        let owner = check::Owner::new(self.address.clone(), self.identity_key.clone(), true);
+        let owner = check::Owner::new(
+            self.address.clone(),
+            self.identity_key.clone(),
+            check::Write::Upload,
+        );
         let now = Clock::system().now().to_seconds();
         let checked = check::upload(&owner, parsed.kind, parsed.one_time_prekeys, None, now)?;
         Ok(device::AddOneTimePreKeys { one_time_prekeys: checked.one_time, ..parsed })

@@ -114,7 +114,8 @@ pub struct OneTimePreKey {
     pub id: OneTimePreKeyId,
     /// The public key, or a KeyPackage as an MLSMessage.
     pub key: ByteString,
-    /// The identity key's signature; empty for kinds that are not signed or contain it.
+    /// The identity key's signature; empty for kinds that are not signed or contain it. In Oncekey's format, up to four
+    /// hashes may follow its 64 bytes: the path of the prekey in a batch that is signed once.
     #[cfg_attr(feature = "serde", serde(default))]
     pub signature: ByteString,
 }

@@ -14,12 +14,17 @@
 //! prekeys are signed too, because otherwise a server could insert its own and compute the shared
 //! secret after a leak of IK and SPK. The weakest suite is signed, so that a server cannot remove the
 //! KEM prekey from a bundle.
+//!
+//! The one-time prekeys of an upload share their signatures; see [`BatchSignature`].
+
+mod batch;
 
 use alloc::vec::Vec;
 
 use oncekey_types::{OneTimePreKeyId, SignedPreKeyId, UnixSeconds, limits};
 use rand_core::CryptoRng;
 
+pub use self::batch::{BatchSignature, SignatureLength};
 use crate::{
     address::Address,
     encode::Writer,
@@ -75,7 +80,7 @@ pub struct OneTimePreKey {
     /// The key (OPK).
     pub key: OneTimePreKeyPublic,
     /// Signature of the identity key.
-    pub signature: Signature,
+    pub signature: BatchSignature,
 }
 
 impl OneTimePreKey {
@@ -85,13 +90,14 @@ impl OneTimePreKey {
         identity: &IdentityPublic,
         owner: &Address,
     ) -> Result<(), SignatureInvalid> {
-        identity.verify(&self.signed_message(identity, owner).message, &self.signature)
+        let root = self.signed_message(identity, owner);
+        identity.verify(&root.message, &root.signature)
     }
 
     /// What [`verify`](Self::verify) checks, for a [`BulkVerifier`](crate::keys::BulkVerifier).
     pub fn signed_message(&self, identity: &IdentityPublic, owner: &Address) -> SignedMessage {
-        let message = prekey_message(LABEL_OPK, identity, owner, self.id.0, self.key.as_bytes());
-        SignedMessage { message, signature: self.signature }
+        let leaf = prekey_message(LABEL_OPK, identity, owner, self.id.0, self.key.as_bytes());
+        self.signature.signed_root(identity, owner, leaf)
     }
 }
 
@@ -104,8 +110,8 @@ pub struct KemPreKey {
     pub kind: KemPreKeyKind,
     /// The key (PQOPK or PQSPK).
     pub key: KemPreKeyPublic,
-    /// Signature of the identity key.
-    pub signature: Signature,
+    /// Signature of the identity key. That of a last-resort prekey has no path.
+    pub signature: BatchSignature,
 }
 
 impl KemPreKey {
@@ -115,14 +121,15 @@ impl KemPreKey {
         identity: &IdentityPublic,
         owner: &Address,
     ) -> Result<(), SignatureInvalid> {
-        identity.verify(&self.signed_message(identity, owner).message, &self.signature)
+        let root = self.signed_message(identity, owner);
+        identity.verify(&root.message, &root.signature)
     }
 
     /// What [`verify`](Self::verify) checks, for a [`BulkVerifier`](crate::keys::BulkVerifier).
     pub fn signed_message(&self, identity: &IdentityPublic, owner: &Address) -> SignedMessage {
         let key = self.key.to_bytes();
-        let message = prekey_message(kem_label(self.kind), identity, owner, self.id.0, &key);
-        SignedMessage { message, signature: self.signature }
+        let leaf = prekey_message(kem_label(self.kind), identity, owner, self.id.0, &key);
+        self.signature.signed_root(identity, owner, leaf)
     }
 }
 
@@ -145,7 +152,7 @@ impl SignedPreKeyPair {
 }
 
 impl OneTimePreKeyPair {
-    /// Signs the public key, for a bundle.
+    /// Signs the public key alone. For an upload, see [`IdentityKeyPair::sign_one_time_prekeys`].
     pub fn sign<R: CryptoRng + ?Sized>(
         &self,
         identity: &IdentityKeyPair,
@@ -154,12 +161,12 @@ impl OneTimePreKeyPair {
     ) -> OneTimePreKey {
         let (id, key) = (self.id(), *self.public());
         let message = prekey_message(LABEL_OPK, identity.public(), owner, id.0, key.as_bytes());
-        OneTimePreKey { id, key, signature: identity.sign(&message, rng) }
+        OneTimePreKey { id, key, signature: identity.sign(&message, rng).into() }
     }
 }
 
 impl KemPreKeyPair {
-    /// Signs the public key, for a bundle.
+    /// Signs the public key alone. For an upload, see [`IdentityKeyPair::sign_one_time_kem_prekeys`].
     pub fn sign<R: CryptoRng + ?Sized>(
         &self,
         identity: &IdentityKeyPair,
@@ -169,11 +176,42 @@ impl KemPreKeyPair {
         let (id, kind, key) = (self.id(), self.kind(), self.public().clone());
         let label = kem_label(kind);
         let message = prekey_message(label, identity.public(), owner, id.0, &key.to_bytes());
-        KemPreKey { id, kind, key, signature: identity.sign(&message, rng) }
+        KemPreKey { id, kind, key, signature: identity.sign(&message, rng).into() }
     }
 }
 
 impl IdentityKeyPair {
+    /// Signs one-time prekeys of the device `owner`, with one signature for each 16 of them. Keeps their order.
+    pub fn sign_one_time_prekeys<R: CryptoRng + ?Sized>(
+        &self,
+        owner: &Address,
+        keys: Vec<(OneTimePreKeyId, OneTimePreKeyPublic)>,
+        rng: &mut R,
+    ) -> Vec<OneTimePreKey> {
+        let leaves = keys
+            .iter()
+            .map(|(id, key)| prekey_message(LABEL_OPK, self.public(), owner, id.0, key.as_bytes()));
+        let signatures = batch::sign(self, owner, &Vec::from_iter(leaves), rng);
+        let signed = keys.into_iter().zip(signatures);
+        signed.map(|((id, key), signature)| OneTimePreKey { id, key, signature }).collect()
+    }
+
+    /// Like [`sign_one_time_prekeys`](Self::sign_one_time_prekeys), for one-time KEM prekeys.
+    pub fn sign_one_time_kem_prekeys<R: CryptoRng + ?Sized>(
+        &self,
+        owner: &Address,
+        keys: Vec<(KemPreKeyId, KemPreKeyPublic)>,
+        rng: &mut R,
+    ) -> Vec<KemPreKey> {
+        let leaves = keys.iter().map(|(id, key)| {
+            prekey_message(LABEL_PQOPK, self.public(), owner, id.0, &key.to_bytes())
+        });
+        let signatures = batch::sign(self, owner, &Vec::from_iter(leaves), rng);
+        let kind = KemPreKeyKind::OneTime;
+        let signed = keys.into_iter().zip(signatures);
+        signed.map(|((id, key), signature)| KemPreKey { id, kind, key, signature }).collect()
+    }
+
     /// Signs the authentication key of the device `owner`.
     pub fn sign_authentication_key<R: CryptoRng + ?Sized>(
         &self,

@@ -63,7 +63,7 @@ pub(crate) fn parse_bundle(owner: &Device, fetched: oncekey_api::bundle::Bundle)
             id: KemPreKeyId::last_resort(signed.id),
             kind: KemPreKeyKind::LastResort,
             key: KemPreKeyPublic::from_bytes(&kem.key.0).unwrap(),
-            signature: signature(&kem.signature),
+            signature: signature(&kem.signature).into(),
         }),
     }
 }

@@ -17,7 +17,7 @@ pub struct Config {
     pub lifetimes: Lifetimes,
     /// When [`maintain`](crate::handshake::Client::maintain) uploads one-time prekeys, and how many.
     pub pool: PoolPlan,
-    /// How many one-time KEM prekeys the device keeps on the servers, where each takes 1.7 kB. The default is 40.
+    /// How many one-time KEM prekeys the device keeps on the servers, where each takes 1.8 kB. The default is 40.
     /// [`maintain`](crate::handshake::Client::maintain) uploads more when a quarter of them are gone. When all are gone, senders use the
     /// last-resort KEM prekey. With 0, the device neither publishes one-time KEM prekeys nor fetches those of others.
     pub one_time_kem_prekeys: u32,

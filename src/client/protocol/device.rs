@@ -254,20 +254,19 @@ impl Device {
         upload: Upload,
         rng: &mut dyn CryptoRng,
     ) -> Result<PreparedWrite, PlanError> {
-        let count = upload.count();
         let mut id = state.highest_one_time_prekey;
-        let (mut pairs, mut signed) = (Vec::with_capacity(count), Vec::with_capacity(count));
-        for _ in 0..count {
+        let mut pairs = Vec::with_capacity(upload.count());
+        for _ in 0..upload.count() {
             id = OneTimePreKeyId(next_id(id.0)?);
             let pair =
                 KemPreKeyPair::generate(KemPreKeyId::one_time(id), KemPreKeyKind::OneTime, rng);
-            signed.push(wire::one_time_kem_prekey(
-                id,
-                &pair.sign(&self.identity, &self.address, rng),
-            ));
             pairs.push((id, pair));
         }
-        let write = upload_write(state, upload, PreKeyKind::MlKem1024, signed)?;
+        let keys = pairs.iter().map(|(_, pair)| (pair.id(), pair.public().clone())).collect();
+        let signed = self.identity.sign_one_time_kem_prekeys(&self.address, keys, rng);
+        let signed =
+            pairs.iter().zip(&signed).map(|((id, _), kem)| wire::one_time_kem_prekey(*id, kem));
+        let write = upload_write(state, upload, PreKeyKind::MlKem1024, signed.collect())?;
         Ok(PreparedWrite { one_time_kem_prekeys: pairs, ..write })
     }
 
@@ -288,14 +287,14 @@ impl Device {
             return Err(PlanError::UploadSize { count, limit: limits::UPLOAD_MAX });
         }
         let mut id = state.highest_one_time_prekey;
-        let (mut pairs, mut signed) = (Vec::with_capacity(count), Vec::with_capacity(count));
+        let mut pairs = Vec::with_capacity(count);
         for _ in 0..count {
             id = OneTimePreKeyId(next_id(id.0)?);
-            let pair = OneTimePreKeyPair::generate(id, rng);
-            signed.push(wire::one_time_prekey(&pair.sign(&self.identity, &self.address, rng)));
-            pairs.push(pair);
+            pairs.push(OneTimePreKeyPair::generate(id, rng));
         }
-        Ok((pairs, signed))
+        let keys = pairs.iter().map(|pair| (pair.id(), *pair.public())).collect();
+        let signed = self.identity.sign_one_time_prekeys(&self.address, keys, rng);
+        Ok((pairs, signed.iter().map(wire::one_time_prekey).collect()))
     }
 
     /// A new signed prekey, and the same for an upload.

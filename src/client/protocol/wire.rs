@@ -9,7 +9,7 @@ use oncekey_x3dh::{
         IdentityKind, IdentityPublic, KemPreKeyId, KemPreKeyKind, KemPreKeyPublic, KeyError,
         OneTimePreKeyPublic, Signature, SignedPreKeyPublic,
     },
-    prekey::{KemPreKey, OneTimePreKey, SignedPreKey},
+    prekey::{BatchSignature, KemPreKey, OneTimePreKey, SignedPreKey},
 };
 
 /// Why a bundle in a server's reply cannot be parsed. Its signatures have not been looked at.
@@ -19,7 +19,7 @@ pub enum BundleMalformed {
     /// A key has the wrong length or is not a valid point.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// A signature does not have 64 bytes.
+    /// A signature has a length that no signature of its kind of key has.
     #[error("a signature has the wrong length")]
     SignatureLength,
     /// A one-time prekey is there and its status says otherwise, or the other way round.
@@ -63,7 +63,7 @@ pub(crate) fn signed_prekey(spk: &SignedPreKey, kem: &KemPreKey) -> key::SignedP
         kem: Some(key::KemPreKey {
             id: None,
             key: kem.key.to_bytes().into(),
-            signature: (*kem.signature.as_bytes()).into(),
+            signature: kem.signature.to_bytes().into(),
         }),
     }
 }
@@ -72,7 +72,7 @@ pub(crate) fn one_time_prekey(opk: &OneTimePreKey) -> key::OneTimePreKey {
     key::OneTimePreKey {
         id: opk.id,
         key: (*opk.key.as_bytes()).into(),
-        signature: (*opk.signature.as_bytes()).into(),
+        signature: opk.signature.to_bytes().into(),
     }
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn one_time_kem_prekey(id: OneTimePreKeyId, kem: &KemPreKey) -> key::
     key::OneTimePreKey {
         id,
         key: kem.key.to_bytes().into(),
-        signature: (*kem.signature.as_bytes()).into(),
+        signature: kem.signature.to_bytes().into(),
     }
 }
 
@@ -92,6 +92,10 @@ pub(crate) fn one_time_kem_id(id: KemPreKeyId) -> Option<OneTimePreKeyId> {
 
 pub(crate) fn signature(bytes: &ByteString) -> Option<Signature> {
     bytes.to_array().map(Signature::from_bytes)
+}
+
+fn batch_signature(bytes: &ByteString) -> Result<BatchSignature, BundleMalformed> {
+    BatchSignature::from_bytes(&bytes.0).map_err(|_| BundleMalformed::SignatureLength)
 }
 
 /// Parses the bundle of a device of `user`. A one-time KEM prekey takes the place of the last-resort one.
@@ -107,7 +111,7 @@ pub(crate) fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleM
         Some(opk) => Some(OneTimePreKey {
             id: opk.id,
             key: OneTimePreKeyPublic::from_bytes(&opk.key.0)?,
-            signature: signature(&opk.signature).ok_or(BundleMalformed::SignatureLength)?,
+            signature: batch_signature(&opk.signature)?,
         }),
         None => None,
     };
@@ -116,13 +120,13 @@ pub(crate) fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleM
             id: KemPreKeyId::one_time(kem.id),
             kind: KemPreKeyKind::OneTime,
             key: KemPreKeyPublic::from_bytes(&kem.key.0)?,
-            signature: signature(&kem.signature).ok_or(BundleMalformed::SignatureLength)?,
+            signature: batch_signature(&kem.signature)?,
         }),
         (None, Some(kem)) => Some(KemPreKey {
             id: KemPreKeyId::last_resort(spk.id),
             kind: KemPreKeyKind::LastResort,
             key: KemPreKeyPublic::from_bytes(&kem.key.0)?,
-            signature: signature(&kem.signature).ok_or(BundleMalformed::SignatureLength)?,
+            signature: signature(&kem.signature).ok_or(BundleMalformed::SignatureLength)?.into(),
         }),
         (None, None) => None,
     };

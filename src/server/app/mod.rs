@@ -22,7 +22,11 @@ use tokio::{
 };
 
 use crate::{
-    app::{streams::Streams, tiles::Tiles, workers::Workers},
+    app::{
+        streams::Streams,
+        tiles::Tiles,
+        workers::{PacedWorkers, Workers},
+    },
     auth::{AccessKeys, Authenticator, RequiredAuth},
     config::{Config, Http, Tlog},
     http::cors::Origins,
@@ -78,6 +82,8 @@ pub(crate) struct App {
     pub(crate) warned_of_proof: Throttle,
     /// Checks uploaded keys.
     checks: Workers,
+    /// Checks imported keys.
+    pub(crate) imports: PacedWorkers,
     /// Parses and writes JSON. It has its own queue, so that no fetch waits for the signatures of an upload.
     pub(crate) json: Workers,
     /// The last result of the health check of load balancers, and its time.
@@ -133,6 +139,7 @@ impl App {
             tiles: Tiles::new(),
             warned_of_proof: Throttle::default(),
             checks: Workers::new(&blocking, INLINE_CHECK_MAX_BYTES),
+            imports: PacedWorkers::new(&blocking),
             json: Workers::new(&blocking, INLINE_JSON_MAX_BYTES),
             last_health: Mutex::default(),
             awaits_restore: config.awaits_restore,

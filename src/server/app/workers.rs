@@ -4,14 +4,23 @@
 //! together would occupy them for so long that other nodes count this one as lost. So work on many bytes queues for
 //! a blocking thread, of which at most one for each core runs. Work on few bytes stays where it is, because
 //! changing threads would take longer than the work.
+//!
+//! An import always has more work than a node can do, so it would take every core and fill the log in front of the
+//! fetches. It has [`PacedWorkers`].
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use oncekey_api::Problem;
 use oncekey_raft::environment::Blocking;
-use tokio::sync::Semaphore;
+use tokio::{
+    sync::{Semaphore, oneshot},
+    time::{Instant, sleep},
+};
 
 use crate::http::reply::internal;
+
+/// A longer pause would only add to the wait of the requests behind a device with slow signatures.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// A queue for one kind of work.
 pub(crate) struct Workers {
@@ -55,9 +64,46 @@ impl Workers {
     }
 }
 
+/// A queue for work that no user waits for. It uses half of the cores, and each pauses for as long as it has worked.
+///
+/// Work takes longer while others compete for the cores, and then so does the pause. The pace does not depend on the
+/// distance between the nodes, as a limit on concurrent requests would.
+pub(crate) struct PacedWorkers {
+    blocking: Blocking,
+    permits: Arc<Semaphore>,
+}
+
+impl PacedWorkers {
+    pub(crate) fn new(blocking: &Blocking) -> Self {
+        let permits = Arc::new(Semaphore::new(blocking.parallelism().div_ceil(2)));
+        Self { blocking: blocking.clone(), permits }
+    }
+
+    /// Runs `work` on a blocking thread when it is its turn. The pause delays only the work behind it.
+    pub(crate) async fn run<T, F>(&self, work: F) -> Result<T, Problem>
+    where
+        T: Send + 'static,
+        F: FnOnce() -> Result<T, Problem> + Send + 'static,
+    {
+        let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|_| internal())?;
+        let blocking = self.blocking.clone();
+        let (done, result) = oneshot::channel();
+        // A task holds the permit, because the work goes on if the client hangs up.
+        tokio::spawn(async move {
+            let began = Instant::now();
+            let _ = done.send(blocking.compute(work).await);
+            sleep(began.elapsed().min(PAUSE_MAX)).await;
+            drop(permit);
+        });
+        result.await.map_err(|_| internal())?.map_err(|_| internal())?
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::thread;
+
+    use futures_util::future::{FutureExt as _, try_join_all};
 
     use super::*;
 
@@ -67,5 +113,17 @@ mod tests {
         let thread = async |bytes| workers.run(bytes, || Ok(thread::current().id())).await.unwrap();
         assert_eq!(thread(100).await, thread::current().id());
         assert_ne!(thread(101).await, thread::current().id());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn paced_work_takes_a_quarter_of_the_cores() {
+        let work_time = Duration::from_millis(10);
+        let blocking = Blocking::Inline(Arc::new(move |_| sleep(work_time).boxed()));
+        let workers = PacedWorkers::new(&blocking);
+        let began = Instant::now();
+        let jobs = (0..100 * blocking.parallelism()).map(|_| workers.run(|| Ok(())));
+        try_join_all(jobs).await.unwrap();
+        // Nobody waits for the last pause.
+        assert_eq!(began.elapsed(), 399 * work_time);
     }
 }

@@ -245,7 +245,7 @@ impl StoredRegistration {
             identity: stored.info.identity_key.clone(),
             authentication: match &stored.authentication_key.0[..] {
                 [] => None,
-                key => Some(AuthenticationPublic::from_bytes(key)?),
+                key => Some(AuthenticationPublic::from_stored_bytes(key)?),
             },
             last_write: stored.last_write,
             registered_with: stored.registered_with,

@@ -209,6 +209,6 @@ impl Screening {
     async fn key(&self, user: &UserId, device: DeviceId) -> Option<AuthenticationPublic> {
         let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
         let QueryResult::Peek(Some(peeked)) = self.replica.read(&query).await? else { return None };
-        AuthenticationPublic::from_bytes(&peeked.devices.first()?.authentication_key.0).ok()
+        AuthenticationPublic::from_stored_bytes(&peeked.devices.first()?.authentication_key.0).ok()
     }
 }

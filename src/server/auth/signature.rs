@@ -5,7 +5,10 @@
 //! [`SKEW`]. Replays in that time are harmless: a write has a `seq` or names the registration to remove, and a
 //! read changes nothing. The device does not pay for them; see [`screening`](super::screening).
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use axum::http::request::Parts;
 use oncekey_api::{
@@ -40,6 +43,9 @@ pub(crate) struct SignedRequest {
     /// The texts that may have been signed; see [`bases`].
     pub(crate) bases: Vec<String>,
     signature: Signature,
+    /// The key with which it was verified; clones share it. Screening and authentication usually find the same key,
+    /// and then the signature is verified only once.
+    verified_with: Arc<OnceLock<AuthenticationPublic>>,
 }
 
 /// What a signature is checked against, besides a key.
@@ -86,11 +92,26 @@ impl SignedRequest {
         let signature = signature_under(signatures, &label)?;
         let id = Sha256::new().chain_update(signature.as_bytes()).chain_update(normal.base(&text));
         let id = SignatureId(id.finalize().into());
-        Ok(Self { id, key_id: parameters.key_id, digest: digest.to_owned(), bases, signature })
+        Ok(Self {
+            id,
+            key_id: parameters.key_id,
+            digest: digest.to_owned(),
+            bases,
+            signature,
+            verified_with: Arc::default(),
+        })
     }
 
     pub(crate) fn verify(&self, key: &AuthenticationPublic) -> bool {
-        self.bases.iter().any(|base| key.verify(base.as_bytes(), &self.signature).is_ok())
+        if self.verified_with.get() == Some(key) {
+            return true;
+        }
+        let is_valid =
+            self.bases.iter().any(|base| key.verify(base.as_bytes(), &self.signature).is_ok());
+        if is_valid {
+            self.verified_with.get_or_init(|| *key);
+        }
+        is_valid
     }
 }
 

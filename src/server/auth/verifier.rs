@@ -96,6 +96,7 @@ impl Verifier {
         let Ok(signed) = self.signed(head) else {
             return Ok((self.authenticate(head, action).await?, None));
         };
+        head.extensions.insert(signed.clone());
         let bearer = self.bearer(head).await.ok().and_then(|bearer| bearer.identity.user.clone());
         let began = Instant::now();
         let checked = async {
@@ -482,6 +483,9 @@ impl Verifier {
 
     /// Parses the signature of the request, and checks its form, time and host. It does not verify it.
     fn signed(&self, head: &Parts) -> Result<SignedRequest, Problem> {
+        if let Some(screened) = head.extensions.get::<SignedRequest>() {
+            return Ok(screened.clone());
+        }
         if !head.headers.contains_key(header::SIGNATURE_INPUT)
             && let Some(token) = self.device_token()
         {

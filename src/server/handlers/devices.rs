@@ -202,9 +202,9 @@ async fn check_keys<T, F: Future<Output = Result<T, Problem>>>(
         let detail = "the write is for another registration than the current one, or names none";
         Problem::with(Code::RegistrationChanged, detail, extensions)
     } else {
-        let verifies = seq > known.last_write.seq;
-        match check(check::Owner::new(Address::new(user, *device), known.identity, verifies)).await
-        {
+        let is_retry = seq <= known.last_write.seq;
+        let write = if is_retry { check::Write::Retry } else { check::Write::Upload };
+        match check(check::Owner::new(Address::new(user, *device), known.identity, write)).await {
             Ok(checked) => return Ok((current, checked)),
             Err(problem) => problem,
         }

@@ -21,7 +21,10 @@ use oncekey_types::{
 use oncekey_x3dh::{
     Address,
     device_list::{DeviceList, DeviceListError, ListedDevice},
-    keys::{AccountPublic, AuthenticationPublic, BulkVerifier, IdentityKind, IdentityPublic},
+    keys::{
+        AccountPublic, AuthenticationPublic, BulkVerifier, IdentityKind, IdentityPublic,
+        SignedMessage,
+    },
 };
 
 use super::{
@@ -52,6 +55,15 @@ impl Identity {
         }
     }
 
+    /// Like [`of`](Self::of), but faster for a key that has passed it.
+    fn of_stored(stored: &key::IdentityKey) -> Result<Self, Problem> {
+        if stored.kind != key::IdentityKind::Ed25519 {
+            return Self::of(stored);
+        }
+        let public = IdentityPublic::from_stored_ed25519(&stored.key.0);
+        Ok(Self::Other(SignatureKey::Ed25519(valid_key("/identity_key/key", public)?)))
+    }
+
     /// The key for signatures other than those of MLS.
     fn public(&self, pointer: &str) -> Result<&IdentityPublic, Problem> {
         match self {
@@ -74,26 +86,37 @@ impl Identity {
     }
 }
 
+/// What a node knows about a write before it checks its keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Write {
+    /// It brings the identity key, which is checked, too.
+    Registration,
+    /// Its identity key was checked when the device registered.
+    Upload,
+    /// An upload with a `seq` that was used before. Only signatures in KeyPackages are verified again.
+    Retry,
+}
+
 /// The device whose keys are checked.
 pub(crate) struct Owner {
     address: Address,
     identity_key: key::IdentityKey,
-    /// The same key, parsed only once: that takes as long as verifying a signature.
+    /// The same key, parsed on first use, which may be on another thread.
     identity: OnceLock<Result<Identity, Problem>>,
-    /// False for a retry: only signatures in KeyPackages are verified again.
-    verifies: bool,
+    write: Write,
 }
 
 impl Owner {
-    pub(crate) fn new(address: Address, identity_key: key::IdentityKey, verifies: bool) -> Self {
-        Self { address, identity_key, identity: OnceLock::new(), verifies }
+    pub(crate) fn new(address: Address, identity_key: key::IdentityKey, write: Write) -> Self {
+        Self { address, identity_key, identity: OnceLock::new(), write }
     }
 
     fn identity(&self) -> Result<&Identity, Problem> {
-        self.identity
-            .get_or_init(|| Identity::of(&self.identity_key))
-            .as_ref()
-            .map_err(Problem::clone)
+        let parse = || match self.write {
+            Write::Registration => Identity::of(&self.identity_key),
+            Write::Upload | Write::Retry => Identity::of_stored(&self.identity_key),
+        };
+        self.identity.get_or_init(parse).as_ref().map_err(Problem::clone)
     }
 }
 
@@ -107,7 +130,7 @@ pub(crate) fn register(
     now: UnixSeconds,
 ) -> Result<command::Register, Problem> {
     let address = Address::new(&user, device);
-    let owner = Owner::new(address, body.identity_key, true);
+    let owner = Owner::new(address, body.identity_key, Write::Registration);
     let identity = owner.identity()?;
     if matches!(identity, Identity::Libsignal(_)) {
         libsignal::device(device)?;
@@ -167,7 +190,7 @@ pub(crate) fn signed_prekey(
         prekey_id("/signed_prekey/kem", kem.id.get_or_insert(OneTimePreKeyId(given.id.0)).0)?;
     }
     let identity = owner.identity()?;
-    let public = Some(identity.public("/signed_prekey")?).filter(|_| owner.verifies);
+    let public = Some(identity.public("/signed_prekey")?).filter(|_| owner.write != Write::Retry);
     match identity {
         Identity::Libsignal(_) => libsignal::signed_prekey(public, &given)?,
         Identity::Other(_) => native::signed_prekey(&owner.address, public, &given)?,
@@ -228,8 +251,35 @@ fn one_time_prekeys(
     static VERIFIER: LazyLock<BulkVerifier> = LazyLock::new(BulkVerifier::default);
     let identity = owner.identity()?;
     let public = identity.public("/one_time_prekeys")?;
-    // The keys of one kind are all signed or all unsigned, so the positions stay the same.
-    let mut signed = Vec::with_capacity(given.len());
+    let signed = signed_messages(owner, kind, given)?;
+    if owner.write == Write::Retry {
+        return Ok(());
+    }
+    let Some(invalid) = VERIFIER.first_invalid(public, &signed.messages) else { return Ok(()) };
+    let pointer = format!("{}/signature", prekey_pointer(signed.positions[invalid]));
+    match identity {
+        Identity::Libsignal(_) => Err(libsignal::wrong_signature(&pointer)),
+        Identity::Other(_) => Err(wrong_signature(&pointer)),
+    }
+}
+
+/// The signatures to verify for an upload.
+#[derive(Default)]
+struct SignedMessages {
+    messages: Vec<SignedMessage>,
+    /// For each message, the position of the first key that it covers.
+    positions: Vec<usize>,
+}
+
+/// Checks the form of each one-time prekey, and returns what the identity key must have signed.
+fn signed_messages(
+    owner: &Owner,
+    kind: PreKeyKind,
+    given: &[key::OneTimePreKey],
+) -> Result<SignedMessages, Problem> {
+    let identity = owner.identity()?;
+    let public = identity.public("/one_time_prekeys")?;
+    let mut signed = SignedMessages::default();
     for (position, prekey) in given.iter().enumerate() {
         let parsed = match identity {
             Identity::Libsignal(_) => libsignal::one_time_prekey(kind, prekey),
@@ -237,18 +287,16 @@ fn one_time_prekeys(
                 native::one_time_prekey(&owner.address, public, kind, prekey).map(Some)
             }
         };
-        signed
-            .extend(parsed.map_err(|problem| prefix_pointer(&prekey_pointer(position), problem))?);
+        let parsed =
+            parsed.map_err(|problem| prefix_pointer(&prekey_pointer(position), problem))?;
+        let Some(message) = parsed else { continue };
+        // The keys of a batch follow each other, and have the same root with the same signature.
+        if signed.messages.last() != Some(&message) {
+            signed.messages.push(message);
+            signed.positions.push(position);
+        }
     }
-    if !owner.verifies {
-        return Ok(());
-    }
-    let Some(position) = VERIFIER.first_invalid(public, &signed) else { return Ok(()) };
-    let pointer = format!("{}/signature", prekey_pointer(position));
-    match identity {
-        Identity::Libsignal(_) => Err(libsignal::wrong_signature(&pointer)),
-        Identity::Other(_) => Err(wrong_signature(&pointer)),
-    }
+    Ok(signed)
 }
 
 fn prekey_pointer(position: usize) -> String {
@@ -334,4 +382,65 @@ fn listed_device(listed: &ListedDevice) -> command::ListedDevice {
 pub(super) fn prefix_pointer(parent: &str, mut problem: Problem) -> Problem {
     problem.extensions.pointer.get_or_insert_default().insert_str(0, parent);
     problem
+}
+
+#[cfg(test)]
+mod tests {
+    use oncekey_x3dh::keys::{IdentityKeyPair, OneTimePreKeyPair};
+    use proptest::{prelude::*, sample::Index};
+
+    use super::*;
+
+    /// A device, and so many one-time prekeys as its client library signs them.
+    fn device_with(count: u32) -> (Owner, Vec<key::OneTimePreKey>) {
+        let rng = &mut rand::rng();
+        let identity = IdentityKeyPair::from_seed(&[1; 32]);
+        let address = Address::new(&UserId::new("bob").unwrap(), DeviceId(1));
+        let ids = (1..=count).map(OneTimePreKeyId);
+        let keys = ids.map(|id| (id, *OneTimePreKeyPair::generate(id, rng).public())).collect();
+        let signed = identity.sign_one_time_prekeys(&address, keys, rng).into_iter();
+        let prekeys = signed.map(|prekey| key::OneTimePreKey {
+            id: prekey.id,
+            key: (*prekey.key.as_bytes()).into(),
+            signature: prekey.signature.to_bytes().into(),
+        });
+        let key = (*identity.public().as_bytes()).into();
+        let identity_key = key::IdentityKey { kind: key::IdentityKind::Ed25519, key };
+        (Owner::new(address, identity_key, Write::Upload), prekeys.collect())
+    }
+
+    #[test]
+    fn eighty_prekeys_cost_five_verifications() {
+        let (owner, prekeys) = device_with(80);
+        let signed = signed_messages(&owner, PreKeyKind::X25519, &prekeys).unwrap();
+        assert_eq!(signed.positions, [0, 16, 32, 48, 64]);
+        one_time_prekeys(&owner, PreKeyKind::X25519, &prekeys).unwrap();
+    }
+
+    proptest! {
+        #[test]
+        fn prop_a_changed_prekey_is_refused_wherever_it_is_in_its_batch(
+            count in 1..40u32,
+            position: Index,
+            bit: Index,
+            part in 0..3,
+        ) {
+            let (owner, mut prekeys) = device_with(count);
+            let position = position.index(prekeys.len());
+            let prekey = &mut prekeys[position];
+            let flip = |bytes: &mut ByteString| {
+                let bit = bit.index(8 * bytes.0.len());
+                bytes.0[bit / 8] ^= 1 << (bit % 8);
+            };
+            match part {
+                0 => prekey.id.0 ^= 1 << bit.index(31),
+                1 => flip(&mut prekey.key),
+                _ => flip(&mut prekey.signature),
+            }
+            let problem = one_time_prekeys(&owner, PreKeyKind::X25519, &prekeys).unwrap_err();
+            let pointer = problem.extensions.pointer.clone().unwrap();
+            let prefix = format!("/one_time_prekeys/{position}/");
+            prop_assert!(pointer.starts_with(&prefix), "{}", pointer);
+        }
+    }
 }

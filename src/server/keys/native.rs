@@ -8,7 +8,7 @@ use oncekey_x3dh::{
         IdentityPublic, KemPreKeyId, KemPreKeyKind, KemPreKeyPublic, OneTimePreKeyPublic,
         SignedMessage, SignedPreKeyPublic,
     },
-    prekey::{KemPreKey, OneTimePreKey, SignedPreKey},
+    prekey::{BatchSignature, KemPreKey, OneTimePreKey, SignedPreKey},
 };
 
 use super::parse::{signature, valid_key, verify};
@@ -41,7 +41,7 @@ pub(super) fn signed_prekey(
         id: KemPreKeyId::last_resort(given.id),
         kind: KemPreKeyKind::LastResort,
         key: valid_key("/signed_prekey/kem/key", KemPreKeyPublic::from_bytes(&kem.key.0))?,
-        signature: signature("/signed_prekey/kem/signature", &kem.signature.0)?,
+        signature: signature("/signed_prekey/kem/signature", &kem.signature.0)?.into(),
     };
     match identity {
         Some(identity) => verify("/signed_prekey/kem/signature", parsed.verify(identity, owner)),
@@ -49,7 +49,7 @@ pub(super) fn signed_prekey(
     }
 }
 
-/// Checks the form of a one-time prekey, and returns what `identity` must have signed. JSON pointers in errors are
+/// Checks the form of a one-time prekey, and returns the root of its batch, which `identity` must have signed. JSON pointers in errors are
 /// relative to the prekey.
 pub(super) fn one_time_prekey(
     owner: &Address,
@@ -57,7 +57,9 @@ pub(super) fn one_time_prekey(
     kind: PreKeyKind,
     given: &key::OneTimePreKey,
 ) -> Result<SignedMessage, Problem> {
-    let signature = signature("/signature", &given.signature.0)?;
+    let signature = BatchSignature::from_bytes(&given.signature.0).map_err(|error| {
+        Problem::with(Code::InvalidSignature, error.to_string(), at("/signature"))
+    })?;
     if kind == PreKeyKind::MlKem1024 {
         let parsed = KemPreKey {
             id: KemPreKeyId::one_time(given.id),

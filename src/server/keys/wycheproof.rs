@@ -57,7 +57,7 @@ fn signatures_of_ed25519_in_an_upload() {
             signature: Signature::from_bytes(signature),
         };
         // Fewer would be verified one by one.
-        verifier.first_invalid(&key, &vec![signed; 8]).is_none()
+        verifier.first_invalid(&key, &vec![signed; 16]).is_none()
     };
     let groups = eddsa::TestSet::load(eddsa::TestName::Ed25519).unwrap().test_groups;
     assert_all(groups.iter().flat_map(|group| {

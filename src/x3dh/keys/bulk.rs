@@ -19,7 +19,7 @@ use sha2::{Digest as _, Sha512};
 use super::public::{IdentityPublic, PointSign, Signature};
 
 /// For fewer signatures, the table of the identity key takes longer than it saves.
-const SIGNATURES_MIN: usize = 8;
+const SIGNATURES_MIN: usize = 16;
 /// Bits in a digit of a scalar. Each further bit saves additions and doubles the table, which for the base point is
 /// built once and takes 640 KiB.
 const BASE_POINT_BITS: usize = 8;
@@ -28,7 +28,7 @@ const IDENTITY_KEY_BITS: usize = 5;
 const POINTS_PER_INVERSION: usize = 16;
 
 /// A message with the signature that is claimed for it.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SignedMessage {
     /// The bytes that are signed.
     pub message: Vec<u8>,

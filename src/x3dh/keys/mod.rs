@@ -12,7 +12,7 @@
 //! | ratchet key | X25519 | one side of a session, one sending chain |
 //! | KEM prekeys | ML-KEM-1024 | device, one handshake or as the last resort |
 //!
-//! * All public keys are checked when they are parsed. Ed25519: valid point, canonical encoding, no
+//! * All public keys are checked when they are first parsed. Ed25519: valid point, canonical encoding, no
 //!   low order, no torsion component. X25519: bit 255 is clear, u < p, no low order. So each key
 //!   has exactly one encoding, and duplicates are equal byte by byte. ML-KEM: all coefficients are
 //!   below the modulus.

@@ -142,6 +142,12 @@ impl IdentityPublic {
         Self::from_parts(IdentityKind::Ed25519, key)
     }
 
+    /// Parses an Ed25519 identity key that has passed [`from_ed25519`](Self::from_ed25519) before it was stored. Does
+    /// not check its order again, which takes about as long as verifying a signature.
+    pub fn from_stored_ed25519(key: &[u8]) -> Result<Self, KeyError> {
+        stored_key(key).map(Self::of_verifying)
+    }
+
     /// Checks the 33 bytes of [`to_tagged_bytes`](Self::to_tagged_bytes).
     pub fn from_tagged_bytes(bytes: &[u8]) -> Result<Self, KeyError> {
         let (tag, key) = bytes.split_first().ok_or(KeyError::Length { bytes: 0, expected: 33 })?;
@@ -198,7 +204,10 @@ impl IdentityPublic {
     }
 
     pub(super) fn of_ed25519(key: &ed25519_dalek::SigningKey) -> Self {
-        let verifying = key.verifying_key();
+        Self::of_verifying(key.verifying_key())
+    }
+
+    fn of_verifying(verifying: VerifyingKey) -> Self {
         let dh = verifying.to_montgomery().into();
         Self { kind: IdentityKind::Ed25519, bytes: verifying.to_bytes(), verifying, dh }
     }
@@ -260,6 +269,14 @@ ed25519_public! {
 ed25519_public! {
     /// An operator's key. Signs only epochs of a cluster and backups.
     OperatorPublic
+}
+
+impl AuthenticationPublic {
+    /// Parses a key that has passed [`from_bytes`](Self::from_bytes) before it was stored. Does not check its order
+    /// again, which takes about as long as verifying a signature.
+    pub fn from_stored_bytes(key: &[u8]) -> Result<Self, KeyError> {
+        stored_key(key).map(Self)
+    }
 }
 
 /// A checked X25519 public key.
@@ -333,6 +350,10 @@ x25519_public! {
 
 fn key_bytes(bytes: &[u8]) -> Result<[u8; KEY_BYTES], KeyError> {
     bytes.try_into().map_err(|_| KeyError::Length { bytes: bytes.len(), expected: KEY_BYTES })
+}
+
+fn stored_key(bytes: &[u8]) -> Result<VerifyingKey, KeyError> {
+    VerifyingKey::from_bytes(&key_bytes(bytes)?).map_err(|_| KeyError::NotOnCurve)
 }
 
 fn edwards_point(bytes: [u8; KEY_BYTES]) -> Result<EdwardsPoint, KeyError> {

@@ -10,8 +10,8 @@ use oncekey_x3dh::{
     },
     keys::{
         AccountKeyPair, AccountPublic, AuthenticationKeyPair, AuthenticationPublic,
-        IdentityKeyPair, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, OneTimePreKeyPair, Signature,
-        SignedPreKeyPair,
+        IdentityKeyPair, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, OneTimePreKeyPair,
+        OneTimePreKeyPublic, Signature, SignedPreKeyPair,
     },
     prekey::{KemPreKey, OneTimePreKey, SignedPreKey},
 };
@@ -39,6 +39,8 @@ struct Vector {
     min_suite: Option<u16>,
     signature: Option<Hex>,
     key: Option<Hex>,
+    prekeys: Option<Vec<Hex>>,
+    signatures: Option<Vec<Hex>>,
     uk_seed: Option<Hex>,
     bytes: Option<Hex>,
     hash: Option<Hex>,
@@ -113,12 +115,33 @@ fn the_signature_of_a_one_time_prekey_matches_the_vector() {
     let (owner, identity) = (vector.owner(), vector.identity());
     let pair = OneTimePreKeyPair::from_secret(OneTimePreKeyId(vector.id()), &vector.secret());
     let opk = pair.sign(&identity, &owner, &mut FixedRng::new([0; 32]));
-    assert_hex("signature", opk.signature.as_bytes(), vector.signature());
+    assert_hex("signature", &opk.signature.to_bytes(), vector.signature());
 
     assert!(opk.verify(identity.public(), &owner).is_ok());
     let renumbered = OneTimePreKey { id: OneTimePreKeyId(1), ..opk.clone() };
     assert!(renumbered.verify(identity.public(), &owner).is_err());
     assert!(opk.verify(identity.public(), &address(owner.user(), 10)).is_err());
+}
+
+#[test]
+fn the_signatures_of_a_batch_match_the_vector() {
+    let vector = vector("batch_of_one_time_prekeys");
+    let owner = vector.owner();
+    let identity = vector.identity();
+    let ids = (vector.id()..).map(OneTimePreKeyId);
+    let keys =
+        vector.prekeys.iter().flatten().map(|key| OneTimePreKeyPublic::from_bytes(&key.0).unwrap());
+    let signed = identity.sign_one_time_prekeys(
+        &owner,
+        ids.zip(keys).collect(),
+        &mut FixedRng::new([0; 32]),
+    );
+    let expected = vector.signatures.expect("signatures");
+    assert_eq!(signed.len(), expected.len());
+    for (prekey, expected) in signed.iter().zip(&expected) {
+        assert_hex("signature", &prekey.signature.to_bytes(), expected);
+        assert!(prekey.verify(identity.public(), &owner).is_ok());
+    }
 }
 
 #[test]
@@ -132,7 +155,7 @@ fn the_signatures_of_kem_prekeys_match_the_vectors_and_each_names_its_kind() {
         let (owner, identity) = (vector.owner(), vector.identity());
         let pair = KemPreKeyPair::from_seed(KemPreKeyId(vector.id()), kind, &vector.secret());
         let kem = pair.sign(&identity, &owner, &mut FixedRng::new([0; 32]));
-        assert_hex("signature", kem.signature.as_bytes(), vector.signature());
+        assert_hex("signature", &kem.signature.to_bytes(), vector.signature());
 
         assert!(kem.verify(identity.public(), &owner).is_ok());
         let other_key = KemPreKeyPair::from_seed(kem.id, kind, &[1; 64]).public().clone();

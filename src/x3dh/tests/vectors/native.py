@@ -174,6 +174,10 @@ def signed():
     first = device_list(user, 1, bytes(32), entries[:1])
     second = device_list(user, 2, sha256(label + first), entries)
     common = dict(user=user.hex(), device=device, ik_seed=seed.hex())
+    batch = [x_public(secret(f"signing batch {number}")) for number in range(5)]
+    leaves = [owner(b"Oncekey v1 OPK", user, device, ik) + u32(7 + number) + lp(key)
+              for number, key in enumerate(batch)]
+    root, paths = merkle_tree(owner(b"Oncekey v1 batch", user, device, ik), leaves)
     return [
         common | dict(
             name="signed_prekey", id=3, priv=spk.hex(), created=created, expires=expires,
@@ -185,6 +189,9 @@ def signed():
             name="one_time_prekey", id=2**32 - 1, priv=opk.hex(),
             signature=ed_sign(seed, owner(b"Oncekey v1 OPK", user, device, ik) + u32(2**32 - 1)
                               + lp(x_public(opk))).hex()),
+        common | dict(
+            name="batch_of_one_time_prekeys", id=7, prekeys=[key.hex() for key in batch],
+            signatures=[(ed_sign(seed, root) + path).hex() for path in paths]),
         *(common | dict(
             name=name, id=5, priv=kem.hex(),
             signature=ed_sign(seed, owner(label, user, device, ik) + u32(5)
@@ -202,6 +209,18 @@ def signed():
              users=[b"alice".hex(), user.hex()],
              number=safety_number((ed_public(account), b"alice"), (ak, user))),
     ]
+
+
+def merkle_tree(prefix, leaves):
+    """The root, and the path of each leaf."""
+    if len(leaves) == 1:
+        return leaves[0], [b""]
+    middle = len(leaves) // 2
+    left, left_paths = merkle_tree(prefix, leaves[:middle])
+    right, right_paths = merkle_tree(prefix, leaves[middle:])
+    left, right = (hashlib.sha512(child).digest()[:20] for child in (left, right))
+    paths = [path + right for path in left_paths] + [path + left for path in right_paths]
+    return prefix + min(left, right) + max(left, right), paths
 
 
 def safety_number(*sides):

@@ -113,7 +113,7 @@ impl Device {
         let id = KemPreKeyId::one_time(OneTimePreKeyId(self.next_prekey));
         let kem = KemPreKeyPair::generate(id, KemPreKeyKind::OneTime, &mut self.rng);
         let kem = kem.sign(&self.identity, &self.owner(), &mut self.rng);
-        let signature = ByteString::from(*kem.signature.as_bytes());
+        let signature = ByteString::from(kem.signature.to_bytes());
         let kem = json!({"key": ByteString::from(kem.key.to_bytes()), "signature": signature});
         let [one, three] = [1, 3].map(|suite| json!({"key": self.largest_key_package(suite)}));
         [("ml-kem-1024", kem), ("mls-1", one), ("mls-3", three)].map(|(kind, mut key)| {
@@ -189,7 +189,7 @@ impl Device {
         let kem = key::KemPreKey {
             id: None,
             key: kem.key.to_bytes().into(),
-            signature: (*kem.signature.as_bytes()).into(),
+            signature: kem.signature.to_bytes().into(),
         };
         key::SignedPreKey { id, key, created, expires, signature, kem: Some(kem) }
     }
@@ -202,11 +202,7 @@ impl Device {
             let pair = OneTimePreKeyPair::generate(id, &mut self.rng);
             let signed = pair.sign(&self.identity, &owner, &mut self.rng);
             let key = ByteString::from(*signed.key.as_bytes());
-            key::OneTimePreKey {
-                id,
-                key,
-                signature: ByteString::from(*signed.signature.as_bytes()),
-            }
+            key::OneTimePreKey { id, key, signature: ByteString::from(signed.signature.to_bytes()) }
         };
         (first..first + number).map(prekey).collect()
     }

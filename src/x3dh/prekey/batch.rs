@@ -1,0 +1,205 @@
+//! One signature for a batch of one-time prekeys, each of which can be verified alone.
+//!
+//! A sender gets one key of an upload, and a server checks all of them. So the identity key signs the root of a Merkle
+//! tree, and each key comes with its path to that root (Aguilar-Melchor et al., *Batch Signatures, Revisited*, 2024).
+//! The server then verifies one signature for a batch, and the sender still verifies the key that it uses.
+//!
+//! ```text
+//! leaf:      the message of a prekey
+//! node:      owner("Oncekey v1 batch") ‖ the hashes of its two children, the smaller one first
+//! hash(x):   the first 20 bytes of SHA-512(x)
+//! signature: the signature of the root ‖ the hashes of the siblings, from the leaf upwards
+//! ```
+//!
+//! The root of a batch of one is its leaf, so a plain signature of a prekey is valid, too.
+//!
+//! The device chooses all leaves, so a forger needs a second preimage, and a collision is of no use to it. Every hashed
+//! message names its owner, so one attempt can hit only the hashes of one device. With 2³² of those, 160 bits leave 128.
+
+use alloc::{vec, vec::Vec};
+
+use oncekey_types::{debug_only, plural};
+use rand_core::CryptoRng;
+use sha2::{Digest as _, Sha512};
+
+use super::labelled;
+use crate::{
+    address::Address,
+    keys::{IdentityKeyPair, IdentityPublic, Signature, SignedMessage},
+};
+
+const LABEL_NODE: &str = "Oncekey v1 batch";
+const HASH_BYTES: usize = 20;
+/// Each further hash in a path would halve the few signatures that are left, and make every stored key longer.
+const PATH_MAX: usize = 4;
+const BATCH_MAX: usize = 1 << PATH_MAX;
+
+type Hash = [u8; HASH_BYTES];
+
+/// The unverified signature of a prekey: that of the identity key over its batch, and the prekey's Merkle path.
+#[derive(Clone, PartialEq, Eq)]
+pub struct BatchSignature {
+    root: Signature,
+    path: Vec<Hash>,
+}
+
+debug_only!(BatchSignature {});
+
+/// Bytes cannot be a [`BatchSignature`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "the signature has {}, expected 64 and then up to {PATH_MAX} hashes of {HASH_BYTES}",
+    plural(.bytes, "byte")
+)]
+pub struct SignatureLength {
+    /// The length that was given.
+    pub bytes: usize,
+}
+
+impl BatchSignature {
+    /// Takes 64 bytes of a signature, and then up to four hashes of 20 bytes. Only the length is checked.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, SignatureLength> {
+        let wrong_length = SignatureLength { bytes: bytes.len() };
+        let (root, path) = bytes.split_first_chunk().ok_or(wrong_length)?;
+        match path.as_chunks() {
+            (path, []) if path.len() <= PATH_MAX => {
+                Ok(Self { root: Signature::from_bytes(*root), path: path.to_vec() })
+            }
+            _ => Err(wrong_length),
+        }
+    }
+
+    /// The 64 to 144 bytes that [`from_bytes`](Self::from_bytes) takes.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        [self.root.as_bytes(), self.path.as_flattened()].concat()
+    }
+
+    /// The root to which the path leads from `leaf`, with the signature that is claimed for it.
+    pub(super) fn signed_root(
+        &self,
+        identity: &IdentityPublic,
+        owner: &Address,
+        leaf: Vec<u8>,
+    ) -> SignedMessage {
+        let nodes = Nodes::of(identity, owner);
+        let root =
+            self.path.iter().fold(leaf, |child, sibling| nodes.parent(hash(&child), *sibling));
+        SignedMessage { message: root, signature: self.root }
+    }
+}
+
+/// A plain signature is that of a batch of one.
+impl From<Signature> for BatchSignature {
+    fn from(root: Signature) -> Self {
+        Self { root, path: Vec::new() }
+    }
+}
+
+/// Signs `leaves` in batches, and returns a signature for each of them.
+pub(super) fn sign<R: CryptoRng + ?Sized>(
+    identity: &IdentityKeyPair,
+    owner: &Address,
+    leaves: &[Vec<u8>],
+    rng: &mut R,
+) -> Vec<BatchSignature> {
+    let nodes = Nodes::of(identity.public(), owner);
+    let mut signatures = Vec::with_capacity(leaves.len());
+    for batch in leaves.chunks(BATCH_MAX) {
+        let mut paths = vec![Vec::new(); batch.len()];
+        let root = identity.sign(&nodes.root(batch, &mut paths), rng);
+        signatures.extend(paths.into_iter().map(|path| BatchSignature { root, path }));
+    }
+    signatures
+}
+
+/// Makes the nodes of one device's trees.
+struct Nodes {
+    prefix: Vec<u8>,
+}
+
+impl Nodes {
+    fn of(identity: &IdentityPublic, owner: &Address) -> Self {
+        Self { prefix: labelled(LABEL_NODE, identity, owner).finish() }
+    }
+
+    /// The hashes are sorted, so a path need not say on which side each sibling is.
+    fn parent(&self, one: Hash, other: Hash) -> Vec<u8> {
+        [&self.prefix[..], &one.min(other), &one.max(other)].concat()
+    }
+
+    /// The root of a tree of one or more `leaves`. Extends the path of each leaf up to it.
+    fn root(&self, leaves: &[Vec<u8>], paths: &mut [Vec<Hash>]) -> Vec<u8> {
+        if let [leaf] = leaves {
+            return leaf.clone();
+        }
+        let middle = leaves.len() / 2;
+        let (left_paths, right_paths) = paths.split_at_mut(middle);
+        let left = hash(&self.root(&leaves[..middle], left_paths));
+        let right = hash(&self.root(&leaves[middle..], right_paths));
+        left_paths.iter_mut().for_each(|path| path.push(right));
+        right_paths.iter_mut().for_each(|path| path.push(left));
+        self.parent(left, right)
+    }
+}
+
+fn hash(message: &[u8]) -> Hash {
+    let mut hash = [0; HASH_BYTES];
+    hash.copy_from_slice(&Sha512::digest(message)[..HASH_BYTES]);
+    hash
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use oncekey_types::{DeviceId, UserId};
+    use proptest::{prelude::*, sample::Index};
+
+    use super::*;
+
+    fn owner(device: u32) -> Address {
+        Address::new(&UserId::new("bob").unwrap(), DeviceId(device))
+    }
+
+    proptest! {
+        #[test]
+        fn prop_a_signature_is_valid_for_its_own_leaf_and_owner_only(
+            seed: [u8; 32],
+            count in 2..40usize,
+            position: Index,
+            bit: Index,
+        ) {
+            let identity = IdentityKeyPair::from_seed(&seed);
+            let is_valid = |owner: &Address, leaf: &[u8], bytes: &[u8]| {
+                let Ok(signature) = BatchSignature::from_bytes(bytes) else { return false };
+                let root = signature.signed_root(identity.public(), owner, leaf.to_vec());
+                identity.public().verify(&root.message, &root.signature).is_ok()
+            };
+            let leaves = Vec::from_iter((0..count).map(|number| number.to_be_bytes().to_vec()));
+            let signatures = sign(&identity, &owner(1), &leaves, &mut rand::rng());
+            let roots = BTreeSet::from_iter(signatures.iter().map(|signature| signature.root.as_bytes()));
+            prop_assert_eq!(roots.len(), count.div_ceil(16));
+
+            let position = position.index(count);
+            let mut bytes = signatures[position].to_bytes();
+            let valid_leaves = Vec::from_iter(leaves.iter().filter(|leaf| is_valid(&owner(1), leaf, &bytes)));
+            prop_assert_eq!(valid_leaves, [&leaves[position]]);
+            for length in 0..bytes.len() {
+                prop_assert!(!is_valid(&owner(1), &leaves[position], &bytes[..length]));
+            }
+            // The leaves of this test do not name their owner, so only a node can.
+            let is_alone = signatures[position].path.is_empty();
+            prop_assert_eq!(is_valid(&owner(2), &leaves[position], &bytes), is_alone);
+            let bit = bit.index(8 * bytes.len());
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            prop_assert!(!is_valid(&owner(1), &leaves[position], &bytes));
+        }
+    }
+
+    #[test]
+    fn a_path_has_at_most_four_whole_hashes() {
+        let accepted =
+            (0..300).filter(|length| BatchSignature::from_bytes(&vec![0; *length]).is_ok());
+        assert_eq!(Vec::from_iter(accepted), [64, 84, 104, 124, 144]);
+    }
+}
