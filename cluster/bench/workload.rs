@@ -13,6 +13,7 @@ pub(crate) const CONTACTS_PER_DEVICE: u32 = 140;
 
 pub(crate) const X25519_KEY_BYTES: usize = 32;
 pub(crate) const KEM_KEY_BYTES: usize = 1568;
+/// The Merkle paths of batch signatures do not count as bytes of keys, so they add to the write amplification.
 const SIGNATURE_BYTES: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum, Serialize)]

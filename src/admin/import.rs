@@ -3,6 +3,8 @@
 //! Nothing is remembered here: the nodes recognize what they have imported before. So an import is resumed by running
 //! it again. They also make all checks, and get each line as it is.
 
+mod router;
+
 use std::{
     hash::{BuildHasher as _, RandomState},
     io::{self, BufRead, Read as _},
@@ -12,14 +14,15 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use oncekey_api::{Code, Problem, import::Imported, path};
-use oncekey_types::limits::IMPORT_LINE_MAX_BYTES;
+use oncekey_types::{UserId, limits::IMPORT_LINE_MAX_BYTES};
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 
+use self::router::Router;
 use crate::nodes::{Admin, AdminError};
 
-/// An admin listener takes 32 connections. This leaves some to probes and operators, even if a node also gets the
-/// requests of one that is down.
+/// Concurrent requests for each endpoint. Lines whose leader is unknown are spread over all endpoints, and twice as many
+/// still fit into the 32 connections of an admin listener, if a node also gets the requests of one that is down.
 const REQUESTS_PER_NODE: usize = 12;
 /// Lines that wait for each concurrent request. The devices of a user usually follow each other, and must not hold up
 /// the other requests.
@@ -48,6 +51,8 @@ pub struct LineReport {
 struct Line {
     number: u64,
     bytes: usize,
+    /// None if the line names no valid one. A node will say what is wrong with it.
+    user: Option<UserId>,
     /// None if it is too long.
     text: Option<Bytes>,
 }
@@ -64,13 +69,22 @@ pub async fn import(
     report: impl Fn(LineReport),
 ) -> Result<(), ImportError> {
     let path = if is_dry_run { path::IMPORT_DRY_RUN } else { path::IMPORT };
-    let (mut queues, mut senders, report) = (Vec::new(), Vec::new(), &report);
-    for admin in (0..REQUESTS_PER_NODE).flat_map(|_| admin.beginning_at_each_node()) {
+    let router = &Router::new(admin).await;
+    let report = &report;
+    let mut queues = Vec::new();
+    let mut senders = Vec::new();
+    for position in (0..REQUESTS_PER_NODE).flat_map(|_| 0..admin.endpoint_count()) {
+        let any_node = admin.beginning_at(position);
         let (queue, mut lines) = mpsc::channel::<Line>(QUEUED_LINES);
         queues.push(queue);
         senders.push(async move {
-            while let Some(Line { number, bytes, text }) = lines.recv().await {
-                let result = send(&admin, path, text).await;
+            while let Some(Line { number, bytes, user, text }) = lines.recv().await {
+                let leader = match &user {
+                    Some(user) => router.leader_of(user).await,
+                    None => None,
+                };
+                let admin = leader.as_ref().map_or(&any_node, |(leader, _permit)| leader);
+                let result = send(admin, path, text).await;
                 let result =
                     result.map_err(|reason| ImportError::Nodes { line: number, reason })?;
                 report(LineReport { number, bytes, result });
@@ -81,16 +95,15 @@ pub async fn import(
     // It is no task of the runtime, which would wait for it at its end, even while a pipe is silent.
     let (done, read) = oneshot::channel();
     thread::spawn(move || done.send(distribute(file, &queues)));
-    try_join_all(senders).await?;
+    tokio::select! {
+        sent = try_join_all(senders) => sent?,
+        never = router.refresh() => match never {},
+    };
     read.await.map_err(io::Error::other).flatten().map_err(ImportError::Read)
 }
 
 /// Puts each line into the queue of its user, until the file ends or nobody takes lines any more.
 fn distribute(mut file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Result<()> {
-    #[derive(Deserialize, Hash)]
-    struct Owner {
-        user: String,
-    }
     let hasher = RandomState::new();
     for number in 1.. {
         let Some(line) = read_line(&mut file, number)? else { break };
@@ -98,9 +111,7 @@ fn distribute(mut file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Resu
         if text.is_some_and(|text| text.trim_ascii().is_empty()) {
             continue;
         }
-        // A node will say what is wrong with a line that has no user.
-        let owner = text.and_then(|text| serde_json::from_slice::<Owner>(text).ok());
-        let place = hasher.hash_one(owner) % queues.len() as u64;
+        let place = hasher.hash_one(&line.user) % queues.len() as u64;
         if queues[usize::try_from(place).unwrap_or_default()].blocking_send(line).is_err() {
             break;
         }
@@ -120,7 +131,17 @@ fn read_line(file: &mut impl BufRead, number: u64) -> io::Result<Option<Line>> {
     if number == 1 && text.starts_with(BYTE_ORDER_MARK) {
         text.drain(..BYTE_ORDER_MARK.len());
     }
-    Ok((bytes > 0).then(|| Line { number, bytes, text: (!is_too_long).then(|| text.into()) }))
+    let text = (!is_too_long).then(|| Bytes::from(text));
+    let user = text.as_deref().and_then(user_in);
+    Ok((bytes > 0).then_some(Line { number, bytes, user, text }))
+}
+
+fn user_in(line: &[u8]) -> Option<UserId> {
+    #[derive(Deserialize)]
+    struct Owner {
+        user: UserId,
+    }
+    serde_json::from_slice::<Owner>(line).ok().map(|owner| owner.user)
 }
 
 /// The inner error refuses only this line.

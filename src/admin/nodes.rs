@@ -115,10 +115,13 @@ impl Admin {
         })
     }
 
-    /// A client for each of the nodes, which asks that node first.
-    pub(crate) fn beginning_at_each_node(&self) -> impl Iterator<Item = Self> {
-        (0..self.endpoints.len())
-            .map(|first| Self { first: Arc::new(first.into()), ..self.clone() })
+    pub(crate) fn endpoint_count(&self) -> usize {
+        self.endpoints.len()
+    }
+
+    /// A client that asks the endpoint at this position first.
+    pub(crate) fn beginning_at(&self, position: usize) -> Self {
+        Self { first: Arc::new(position.into()), ..self.clone() }
     }
 
     /// Has the cluster record that `backup` is complete.

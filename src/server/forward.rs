@@ -28,7 +28,6 @@ use oncekey_state_machine::{command::Command, outcome::Outcome};
 use oncekey_types::{NodeId, UserId};
 use ring::digest::{Context, SHA256};
 use serde::de::DeserializeOwned;
-use tokio::time::Instant;
 
 use crate::{
     app::App,
@@ -83,18 +82,9 @@ pub(crate) async fn commit(
     write: UncheckedWrite<'_>,
     request: &WriteRequest,
 ) -> Result<(Route, Outcome), Problem> {
-    commit_until(app.write_deadline(), app, write, request).await
-}
-
-/// Like [`commit`], for a write that may take longer than others.
-pub(crate) async fn commit_until(
-    deadline: Instant,
-    app: &App,
-    write: UncheckedWrite<'_>,
-    request: &WriteRequest,
-) -> Result<(Route, Outcome), Problem> {
     let command = write.check.map_err(to_refusal);
-    let committed = app.node.write(&write.user, command, request.encode(), deadline).await;
+    let committed =
+        app.node.write(&write.user, command, request.encode(), app.write_deadline()).await;
     let Committed { outcome, shard, index, leader, .. } =
         committed.map_err(|error| unanswered(&error))?;
     match outcome {

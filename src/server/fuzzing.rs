@@ -112,7 +112,7 @@ pub fn one_time_prekeys(
     now: UnixSeconds,
 ) -> Result<Vec<key::OneTimePreKey>, Problem> {
     let body: device::AddOneTimePreKeys = extract::parse_json(body)?;
-    let owner = check::Owner::new(address.clone(), identity, check::Write::Registration);
+    let owner = check::Owner::new(address.clone(), identity, check::Checks::All);
     let upload = check::upload(&owner, body.kind, body.one_time_prekeys, body.last_resort, now)?;
     Ok(upload.one_time)
 }

@@ -87,7 +87,7 @@ impl RegisteredDevice {
         let owner = check::Owner::new(
             self.address.clone(),
             self.identity_key.clone(),
-            check::Write::Upload,
+            check::Checks::Signatures,
         );
         let now = Clock::system().now().to_seconds();
         let checked = check::upload(&owner, parsed.kind, parsed.one_time_prekeys, None, now)?;

@@ -20,6 +20,7 @@ mod formation;
 mod formats;
 #[cfg(target_os = "linux")]
 mod growth;
+mod imported;
 mod kem_prekeys;
 #[cfg(target_os = "linux")]
 mod kubernetes;

@@ -64,7 +64,8 @@ impl Workers {
     }
 }
 
-/// A queue for work that no user waits for. It uses half of the cores, and each pauses for as long as it has worked.
+/// A queue for work that no user waits for. It uses half of the cores, and each pauses for as long as it has worked, up to
+/// [`PAUSE_MAX`].
 ///
 /// Work takes longer while others compete for the cores, and then so does the pause. The pace does not depend on the
 /// distance between the nodes, as a limit on concurrent requests would.

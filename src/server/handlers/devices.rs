@@ -203,8 +203,8 @@ async fn check_keys<T, F: Future<Output = Result<T, Problem>>>(
         Problem::with(Code::RegistrationChanged, detail, extensions)
     } else {
         let is_retry = seq <= known.last_write.seq;
-        let write = if is_retry { check::Write::Retry } else { check::Write::Upload };
-        match check(check::Owner::new(Address::new(user, *device), known.identity, write)).await {
+        let checks = if is_retry { check::Checks::KeyPackages } else { check::Checks::Signatures };
+        match check(check::Owner::new(Address::new(user, *device), known.identity, checks)).await {
             Ok(checked) => return Ok((current, checked)),
             Err(problem) => problem,
         }

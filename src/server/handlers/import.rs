@@ -1,7 +1,7 @@
 //! Imports a device from another prekey server, with the commands of a device's own writes.
 //!
-//! A request has the whole device, and [`Plan`] splits it into writes. The leader checks and tries all of them before
-//! it commits the first, so a device that is refused leaves nothing behind. A dry run ends there.
+//! A request has the whole device, and [`Plan`] splits it into writes. All of them are checked and tried before the
+//! first is committed, so a device that is refused leaves nothing behind. A dry run ends there.
 //!
 //! A request may come again at any time, and concurrently with the device's own writes. These rules make that safe:
 //!
@@ -11,29 +11,23 @@
 //!   `seq`. If anything is written in between, that `seq` is used up, and the state machine refuses the upload. So no
 //!   part is uploaded twice, and none after the device has taken over.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use axum::{Json, extract::State};
 use oncekey_api::{Code, Problem, import::Imported};
-use oncekey_state_machine::{
-    command::Command,
-    query::{PlannedWrite, Query, QueryResult, Trial},
-};
+use oncekey_state_machine::query::{PlannedWrite, Query, QueryResult, Trial};
 use oncekey_types::RegistrationId;
 
 use crate::{
     app::App,
     auth::StoredRegistration,
-    forward::{UncheckedWrite, WriteRequest, commit, commit_until},
+    forward::{UncheckedWrite, WriteRequest, commit},
     http::{
         extract::parse_json,
         reply::{Rejection, at, internal, unanswered},
     },
     keys::import::Plan,
 };
-
-/// How long an import may take at the leader besides its last commit. Most of that is the wait for its turn.
-const TURN_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Shared = State<Arc<App>>;
 
@@ -50,12 +44,26 @@ pub(crate) async fn import(
     request: WriteRequest,
 ) -> Result<Json<Imported>, Rejection> {
     let plan = plan(&app, &request).await?;
-    if read_progress(&app, &plan).await?.is_none() {
+    let Some(first) = read_progress(&app, &plan).await? else {
         return Ok(Json(Imported { repeated: true }));
+    };
+    let writes = try_writes(&app, &plan, first).await?;
+    for _ in &writes {
+        let write = UncheckedWrite::new(plan.user(), async {
+            let Next { position, registration } = next_at_leader(&app, &plan).await?;
+            let write = position.checked_sub(first.position).and_then(|it| writes.get(it));
+            Ok(write.ok_or_else(changed)?.clone().command(registration))
+        });
+        commit(&app, write, &request).await.map_err(|problem| match problem.code {
+            // The trial has passed, so somebody else has written since.
+            Code::StaleSeq
+            | Code::RegistrationChanged
+            | Code::UnknownUser
+            | Code::UnknownDevice
+            | Code::SignatureMissing => changed(),
+            _ => problem,
+        })?;
     }
-    let last = UncheckedWrite::new(plan.user(), commit_all_but_last(&app, &plan, &request));
-    let deadline = app.write_deadline() + TURN_TIMEOUT;
-    commit_until(deadline, &app, last, &request).await.map_err(after_trial)?;
     // The leader has chosen each write, so only the state shows that none is left.
     match read_progress(&app, &plan).await? {
         None => Ok(Json(Imported { repeated: false })),
@@ -63,49 +71,16 @@ pub(crate) async fn import(
     }
 }
 
-/// Imports a device on a leader to which another node has forwarded the request, up to the last write.
+/// Derives the next write of an import, on a leader to which another node has forwarded the request.
 pub(crate) async fn import_command<'a>(
     app: &'a App,
-    request: &'a WriteRequest,
+    request: &WriteRequest,
 ) -> Result<UncheckedWrite<'a>, Problem> {
     let plan = plan(app, request).await?;
-    Ok(UncheckedWrite::new(
-        plan.user(),
-        async move { commit_all_but_last(app, &plan, request).await },
-    ))
-}
-
-/// The leader's part of an import: checks and tries all writes that are left, and commits them. It only returns the last
-/// one, which is then committed like any other write. So a request is forwarded and checked only once.
-async fn commit_all_but_last(
-    app: &App,
-    plan: &Arc<Plan>,
-    request: &WriteRequest,
-) -> Result<Command, Problem> {
-    let first = read_progress(app, plan).await?.ok_or_else(changed)?;
-    let writes = try_writes(app, plan, first).await?;
-    let next_command = async || {
-        let Next { position, registration } = next_at_leader(app, plan).await?;
-        let write = position.checked_sub(first.position).and_then(|offset| writes.get(offset));
-        Ok(write.ok_or_else(changed)?.clone().command(registration))
-    };
-    for _ in 1..writes.len() {
-        let write = UncheckedWrite::new(plan.user(), next_command());
-        commit(app, write, request).await.map_err(after_trial)?;
-    }
-    next_command().await
-}
-
-/// The problem of a write that has passed its trial. Some refusals then mean that somebody else has written since.
-fn after_trial(problem: Problem) -> Problem {
-    match problem.code {
-        Code::StaleSeq
-        | Code::RegistrationChanged
-        | Code::UnknownUser
-        | Code::UnknownDevice
-        | Code::SignatureMissing => changed(),
-        _ => problem,
-    }
+    Ok(UncheckedWrite::new(plan.user(), async move {
+        let Next { position, registration } = next_at_leader(app, &plan).await?;
+        Ok(checked_write(app, &plan, position).await?.command(registration))
+    }))
 }
 
 pub(crate) async fn dry_run(
@@ -155,7 +130,7 @@ async fn try_writes(
     Err(plan.explain(first.position + position, refusal))
 }
 
-/// Checks the keys of the writes from the position `first` on.
+/// Checks the keys of the writes from the position `first` on. This sets the pace of an import.
 async fn checked_writes(
     app: &App,
     plan: &Arc<Plan>,
@@ -167,6 +142,17 @@ async fn checked_writes(
     let plan = Arc::clone(plan);
     let now = app.now().to_seconds();
     app.imports.run(move || positions.map(|position| plan.write(position, now)).collect()).await
+}
+
+/// Checks the keys of a forwarded write. The node that has received it has set the pace, and waits with a deadline.
+async fn checked_write(
+    app: &App,
+    plan: &Arc<Plan>,
+    position: usize,
+) -> Result<PlannedWrite, Problem> {
+    let (plan, now) = (Arc::clone(plan), app.now().to_seconds());
+    // Whatever its size, it waits for a blocking thread, because many imports run at once.
+    app.verify(usize::MAX, plan.signatures(position), move || plan.write(position, now)).await
 }
 
 /// Reads linearizably what is left of the import.

@@ -187,8 +187,7 @@ pub(crate) fn to_refusal(problem: Problem) -> Box<RequestRefusal> {
         device,
         registration,
         retry_after_s,
-        // Only the state machine and the readiness check set these. The state machine's refusals travel as outcomes,
-        // except in the trial of an import, whose problems need only a pointer and a detail.
+        // Only the state machine and the readiness check set these. The state machine's refusals travel as outcomes.
         kind: _,
         highest: _,
         signed_prekey: _,

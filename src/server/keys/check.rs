@@ -86,15 +86,15 @@ impl Identity {
     }
 }
 
-/// What a node knows about a write before it checks its keys.
+/// What is checked of a write, besides the form of its keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Write {
-    /// It brings the identity key, which is checked, too.
-    Registration,
-    /// Its identity key was checked when the device registered.
-    Upload,
-    /// An upload with a `seq` that was used before. Only signatures in KeyPackages are verified again.
-    Retry,
+pub(crate) enum Checks {
+    /// The identity key and all signatures.
+    All,
+    /// All signatures. The identity key was checked when the device registered.
+    Signatures,
+    /// Only signatures in KeyPackages, for a retry: its `seq` was used before, so it stores nothing.
+    KeyPackages,
 }
 
 /// The device whose keys are checked.
@@ -103,18 +103,18 @@ pub(crate) struct Owner {
     identity_key: key::IdentityKey,
     /// The same key, parsed on first use, which may be on another thread.
     identity: OnceLock<Result<Identity, Problem>>,
-    write: Write,
+    checks: Checks,
 }
 
 impl Owner {
-    pub(crate) fn new(address: Address, identity_key: key::IdentityKey, write: Write) -> Self {
-        Self { address, identity_key, identity: OnceLock::new(), write }
+    pub(crate) fn new(address: Address, identity_key: key::IdentityKey, checks: Checks) -> Self {
+        Self { address, identity_key, identity: OnceLock::new(), checks }
     }
 
     fn identity(&self) -> Result<&Identity, Problem> {
-        let parse = || match self.write {
-            Write::Registration => Identity::of(&self.identity_key),
-            Write::Upload | Write::Retry => Identity::of_stored(&self.identity_key),
+        let parse = || match self.checks {
+            Checks::All => Identity::of(&self.identity_key),
+            Checks::Signatures | Checks::KeyPackages => Identity::of_stored(&self.identity_key),
         };
         self.identity.get_or_init(parse).as_ref().map_err(Problem::clone)
     }
@@ -130,7 +130,7 @@ pub(crate) fn register(
     now: UnixSeconds,
 ) -> Result<command::Register, Problem> {
     let address = Address::new(&user, device);
-    let owner = Owner::new(address, body.identity_key, Write::Registration);
+    let owner = Owner::new(address, body.identity_key, Checks::All);
     let identity = owner.identity()?;
     if matches!(identity, Identity::Libsignal(_)) {
         libsignal::device(device)?;
@@ -190,7 +190,8 @@ pub(crate) fn signed_prekey(
         prekey_id("/signed_prekey/kem", kem.id.get_or_insert(OneTimePreKeyId(given.id.0)).0)?;
     }
     let identity = owner.identity()?;
-    let public = Some(identity.public("/signed_prekey")?).filter(|_| owner.write != Write::Retry);
+    let public =
+        Some(identity.public("/signed_prekey")?).filter(|_| owner.checks != Checks::KeyPackages);
     match identity {
         Identity::Libsignal(_) => libsignal::signed_prekey(public, &given)?,
         Identity::Other(_) => native::signed_prekey(&owner.address, public, &given)?,
@@ -252,7 +253,7 @@ fn one_time_prekeys(
     let identity = owner.identity()?;
     let public = identity.public("/one_time_prekeys")?;
     let signed = signed_messages(owner, kind, given)?;
-    if owner.write == Write::Retry {
+    if owner.checks == Checks::KeyPackages {
         return Ok(());
     }
     let Some(invalid) = VERIFIER.first_invalid(public, &signed.messages) else { return Ok(()) };
@@ -406,7 +407,7 @@ mod tests {
         });
         let key = (*identity.public().as_bytes()).into();
         let identity_key = key::IdentityKey { kind: key::IdentityKind::Ed25519, key };
-        (Owner::new(address, identity_key, Write::Upload), prekeys.collect())
+        (Owner::new(address, identity_key, Checks::Signatures), prekeys.collect())
     }
 
     #[test]

@@ -91,8 +91,7 @@ impl Plan {
         let Some(part) = self.part(position) else { return self.register(now) };
         let (given, pool) = (&self.given, &self.given.pools[part.pool]);
         let address = Address::new(&given.user, given.device);
-        let owner =
-            check::Owner::new(address, given.identity_key.clone(), check::Write::Registration);
+        let owner = check::Owner::new(address, given.identity_key.clone(), check::Checks::All);
         let keys = pool.one_time_prekeys[part.keys.clone()].to_vec();
         let last_resort = pool.last_resort.clone().filter(|_| part.keys.start == 0);
         let upload = check::upload(&owner, pool.kind, keys, last_resort, now)

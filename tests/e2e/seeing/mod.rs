@@ -20,7 +20,7 @@ use oncekey_types::NodeId;
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// What `node` serves at `/metrics`.
-async fn metrics(cluster: &Cluster, node: NodeId) -> Result<String> {
+pub(crate) async fn metrics(cluster: &Cluster, node: NodeId) -> Result<String> {
     let url = format!("{}{}", cluster.admin(node), oncekey_api::path::METRICS);
     let reply = Http::default().bare(Method::GET, &url).await?;
     reply.expect_success()?;

@@ -18,7 +18,7 @@ use crate::{
     transport::{CallError, Transport},
 };
 
-/// KEM prekeys in one upload. They take 45 kB of the [64 KiB](limits::BODY_MAX_BYTES) that a request may have.
+/// KEM prekeys in one upload. They take 47 kB of the [64 KiB](limits::BODY_MAX_BYTES) that a request may have.
 const KEM_UPLOAD_MAX: usize = 20;
 
 impl<T: Transport> Client<T> {

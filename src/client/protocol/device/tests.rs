@@ -56,3 +56,13 @@ fn each_refusal_has_its_consequence() {
         assert_eq!(refused(&state(), &problem), (outcome, is_made_again), "{code}");
     }
 }
+
+#[test]
+fn the_largest_upload_fits_into_a_request() {
+    let rng = &mut StdRng::seed_from_u64(1);
+    let device = Device::generate(UserId::new("bob").unwrap(), DeviceId(1), None, rng);
+    let highest_one_time_prekey = OneTimePreKeyId(limits::PREKEY_ID_MAX / 2);
+    let state = DeviceState { highest_one_time_prekey, ..state() };
+    let prepared = device.replenish(&state, limits::UPLOAD_MAX, rng).unwrap();
+    assert!(prepared.write.body.len() <= limits::BODY_MAX_BYTES);
+}

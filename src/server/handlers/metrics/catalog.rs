@@ -134,7 +134,7 @@ const BUNDLES_AND_DEVICES: &[Metric] = &[
     counter(
         "oncekey_signatures_checked_total",
         &[],
-        "Signatures of uploaded keys checked.",
+        "Signatures of uploaded keys checked. Each key of a batch counts as one.",
         |now, out| out.value(now.app.metrics.signatures.total()),
     ),
     counter("oncekey_events_total", &["event"], "Events sent to devices.", |now, out| {
