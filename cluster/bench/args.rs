@@ -26,7 +26,7 @@ const REMOTE: &str = "Your own nodes";
 /// Without options, this starts three nodes with TLS and tokens in the temporary directory (see TMPDIR), and takes a few
 /// minutes. The nodes run the program oncekey beside this one, or the one that ONCEKEY_BIN names.
 ///
-/// First, devices publish what the client library publishes: 82 X25519 and 40 ML-KEM-1024 prekeys, each signed. Then
+/// First, devices publish what the client library publishes: 82 X25519 and 40 ML-KEM-1024 prekeys, signed in batches. Then
 /// clients make first contacts with random devices. Each takes one key of both kinds, and after ten of them the device
 /// uploads ten new keys of each kind. More devices are published whenever a run might use up the keys: a device
 /// lasts for 140 first contacts, because nodes limit how fast it is drained. The report names the final amount of data.

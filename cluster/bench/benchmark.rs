@@ -1,6 +1,6 @@
 //! Starts the servers, and measures what the command line asks for.
 
-use std::{iter, path::Path, sync::Arc, thread, time::Duration};
+use std::{iter, path::Path, sync::Arc, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use oncekey_admin::issuer::{Claims, Issuer, KEY_FILE};
@@ -17,13 +17,11 @@ use crate::{
     load::Plan,
     report::{ONCEKEY, Report, Step, throughput_ratio},
     rivals::{Rival, Running},
-    target::{Credentials, Target},
+    target::{Credentials, TOKEN_LIFETIME, Target},
     usage::{REPLICAS, sync_ms},
     workload::{Profile, Workload},
 };
 
-/// Longer than a benchmark.
-pub(crate) const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The least `storage.cache_bytes` that a node accepts, and its default.
 const CACHE_BYTES_MIN: u64 = 1 << 20;
 const CACHE_BYTES_DEFAULT: u64 = 256 << 20;
@@ -110,7 +108,7 @@ async fn compare(
             let run = run.with_context(|| deployment.name.clone())?;
             let (name, per_second, p99_ms) = (&deployment.name, run.per_second, run.fetch.p99_ms);
             output::line(format_args!(
-                "{name}: {per_second:.0} fetches a second, p99 {p99_ms:.1} ms"
+                "{name}: {per_second:.0} a second, fetches at p99 {p99_ms:.1} ms"
             ));
             figures.push(run);
         }

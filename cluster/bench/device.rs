@@ -37,6 +37,8 @@ const SIGNED_PREKEY: SignedPreKeyId = SignedPreKeyId(1);
 const SIGNED_PREKEY_LIFETIME_S: u64 = 30 * 24 * 60 * 60;
 /// The id of the first key of each pool. The last-resort KEM prekey has the one before.
 pub(crate) const FIRST_ID: u32 = 2;
+/// The first one-time prekeys of the client library are not signed in a batch.
+const SIGNED_ALONE: u32 = 16;
 /// The one-time prekeys of each kind that Signal's applications keep.
 const LIBSIGNAL_POOL_KEYS: u32 = 100;
 
@@ -71,7 +73,7 @@ impl Device {
             authentication_key: (*authentication.as_bytes()).into(),
             authentication_signature: (*signature.as_bytes()).into(),
             signed_prekey: Some(signed_prekey(identity, &address)),
-            one_time_prekeys: self.prekeys(PreKeyKind::X25519, 0..self.profile.pools()[0].keys)?,
+            one_time_prekeys: self.first_prekeys()?,
             device_list: None,
             epoch,
         };
@@ -129,6 +131,16 @@ impl Device {
             content_digest: content_digest(&body),
         };
         Ok(Request { method, path, headers: String::new(), body, signer: Some(signer) })
+    }
+
+    fn first_prekeys(&self) -> Result<Vec<OneTimePreKey>> {
+        let count = self.profile.pools()[0].keys;
+        let mut prekeys = Vec::new();
+        for position in 0..count.min(SIGNED_ALONE) {
+            prekeys.extend(self.prekeys(PreKeyKind::X25519, position..position + 1)?);
+        }
+        prekeys.extend(self.prekeys(PreKeyKind::X25519, SIGNED_ALONE..count)?);
+        Ok(prekeys)
     }
 
     fn prekeys(&self, kind: PreKeyKind, positions: Range<u32>) -> Result<Vec<OneTimePreKey>> {

@@ -17,11 +17,11 @@ use tempfile::NamedTempFile;
 use tokio::process::Command;
 
 use crate::{
-    benchmark::TOKEN_LIFETIME,
     deployment::Deployment,
     device,
     figures::Latency,
     load::{Load, Plan},
+    target::TOKEN_LIFETIME,
     workload::Workload,
 };
 

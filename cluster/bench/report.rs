@@ -205,8 +205,8 @@ impl Step {
         }
         cells.extend([
             ("CPU µs", cell(cost.map(|cost| cost.cpu_us), 0)),
-            ("busiest node", cell(cost.map(|cost| cost.busiest_cpu_us), 0)),
-            ("client CPU", cell(client_cpu_us, 0)),
+            ("busiest node µs", cell(cost.map(|cost| cost.busiest_cpu_us), 0)),
+            ("client CPU µs", cell(client_cpu_us, 0)),
         ]);
         cells
     }

@@ -38,8 +38,9 @@ pub(crate) fn table(publication: &Publication, contact: Cost) -> Option<String> 
         ]);
     }
     Some(format!(
-        "Computed, not measured: all nodes together, with {daily_contacts} first contacts a day for each device, without \
-         room for peaks, splits or compactions\n\n{table}"
+        "Computed, not measured: all nodes together, with {:.0} kB and {daily_contacts} first contacts a day for each \
+         device, without room for peaks, splits or compactions\n\n{table}",
+        device_bytes / 1e3
     ))
 }
 

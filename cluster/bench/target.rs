@@ -1,6 +1,9 @@
 //! The endpoints and credentials of a benchmark.
 
-use std::sync::{Arc, Once};
+use std::{
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
 use hyper::Uri;
@@ -16,6 +19,8 @@ use crate::connection::Connection;
 
 /// The users who fetch. There are so many that none fetches a device twice, or meets a default rate limit.
 const CALLERS: u32 = 512;
+/// Longer than a benchmark.
+pub(crate) const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(crate) struct Target {
     endpoints: Vec<Endpoint>,

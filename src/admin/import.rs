@@ -79,12 +79,11 @@ pub async fn import(
         queues.push(queue);
         senders.push(async move {
             while let Some(Line { number, bytes, user, text }) = lines.recv().await {
-                let leader = match &user {
-                    Some(user) => router.leader_of(user).await,
-                    None => None,
+                let send_with = async |admin: &Admin| send(admin, path, text.clone()).await;
+                let result = match &user {
+                    Some(user) => router.route(user, &any_node, send_with).await,
+                    None => send_with(&any_node).await,
                 };
-                let admin = leader.as_ref().map_or(&any_node, |(leader, _permit)| leader);
-                let result = send(admin, path, text).await;
                 let result =
                     result.map_err(|reason| ImportError::Nodes { line: number, reason })?;
                 report(LineReport { number, bytes, result });

@@ -40,6 +40,7 @@ const LABEL_SPK: &str = "Oncekey v1 SPK";
 const LABEL_OPK: &str = "Oncekey v1 OPK";
 const LABEL_PQSPK: &str = "Oncekey v1 PQSPK";
 const LABEL_PQOPK: &str = "Oncekey v1 PQOPK";
+const LABEL_BATCH: &str = "Oncekey v1 batch";
 const LABEL_AK: &str = "Oncekey v1 AK";
 
 /// A prekey that serves all handshakes of a device until it is replaced, as a bundle has it (X3DH, section 2.4).
@@ -97,7 +98,7 @@ impl OneTimePreKey {
     /// What [`verify`](Self::verify) checks, for a [`BulkVerifier`](crate::keys::BulkVerifier).
     pub fn signed_message(&self, identity: &IdentityPublic, owner: &Address) -> SignedMessage {
         let leaf = prekey_message(LABEL_OPK, identity, owner, self.id.0, self.key.as_bytes());
-        self.signature.signed_root(identity, owner, leaf)
+        self.signature.signed_root(&batch_nodes(identity, owner), leaf)
     }
 }
 
@@ -129,7 +130,7 @@ impl KemPreKey {
     pub fn signed_message(&self, identity: &IdentityPublic, owner: &Address) -> SignedMessage {
         let key = self.key.to_bytes();
         let leaf = prekey_message(kem_label(self.kind), identity, owner, self.id.0, &key);
-        self.signature.signed_root(identity, owner, leaf)
+        self.signature.signed_root(&batch_nodes(identity, owner), leaf)
     }
 }
 
@@ -191,7 +192,8 @@ impl IdentityKeyPair {
         let leaves = keys
             .iter()
             .map(|(id, key)| prekey_message(LABEL_OPK, self.public(), owner, id.0, key.as_bytes()));
-        let signatures = batch::sign(self, owner, &Vec::from_iter(leaves), rng);
+        let nodes = batch_nodes(self.public(), owner);
+        let signatures = batch::sign(self, &nodes, &Vec::from_iter(leaves), rng);
         let signed = keys.into_iter().zip(signatures);
         signed.map(|((id, key), signature)| OneTimePreKey { id, key, signature }).collect()
     }
@@ -206,7 +208,8 @@ impl IdentityKeyPair {
         let leaves = keys.iter().map(|(id, key)| {
             prekey_message(LABEL_PQOPK, self.public(), owner, id.0, &key.to_bytes())
         });
-        let signatures = batch::sign(self, owner, &Vec::from_iter(leaves), rng);
+        let nodes = batch_nodes(self.public(), owner);
+        let signatures = batch::sign(self, &nodes, &Vec::from_iter(leaves), rng);
         let kind = KemPreKeyKind::OneTime;
         let signed = keys.into_iter().zip(signatures);
         signed.map(|((id, key), signature)| KemPreKey { id, kind, key, signature }).collect()
@@ -268,6 +271,10 @@ fn prekey_message(
     key: &[u8],
 ) -> Vec<u8> {
     labelled(label, identity, owner).u32(id).lp(key).finish()
+}
+
+fn batch_nodes(identity: &IdentityPublic, owner: &Address) -> batch::Nodes {
+    batch::Nodes { prefix: labelled(LABEL_BATCH, identity, owner).finish() }
 }
 
 /// Each kind has its own label, so that a server cannot present one as the other.

@@ -1,4 +1,4 @@
-//! An import costs the nodes no more than it must.
+//! An import follows the leaders of the shards.
 
 use std::fs;
 

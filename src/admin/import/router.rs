@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use oncekey_api::{cluster::Cluster, path};
 use oncekey_types::{ShardId, ShardMap, UserId};
 use tokio::{
-    sync::{Semaphore, SemaphorePermit, watch},
+    sync::{Semaphore, watch},
     time::{sleep, timeout},
 };
 
@@ -17,7 +17,7 @@ use crate::nodes::Admin;
 
 /// An admin listener takes 32 connections. This leaves some to probes and operators.
 const REQUESTS_PER_LEADER: usize = 24;
-const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 /// A node that takes longer to say what it leads gets no lines as a leader.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -49,12 +49,30 @@ impl<'a> Router<'a> {
         }
     }
 
-    /// Waits until the leader for `user` can take another request, and returns a client that asks it first. None if no
-    /// endpoint is known to be that leader.
-    pub(super) async fn leader_of(&self, user: &UserId) -> Option<(Admin, SemaphorePermit<'_>)> {
-        let position = self.leaders.borrow().endpoint_of(user)?;
-        let permit = self.permits[position].acquire().await.ok()?;
-        Some((self.admin.beginning_at(position), permit))
+    /// Calls `send` with a client that asks the leader for `user` first, or with `fallback` if no endpoint is known to be
+    /// that leader. If another endpoint takes over meanwhile, it starts again there, because the old leader may hang.
+    pub(super) async fn route<T>(
+        &self,
+        user: &UserId,
+        fallback: &Admin,
+        send: impl AsyncFn(&Admin) -> T,
+    ) -> T {
+        let mut leaders = self.leaders.subscribe();
+        loop {
+            let leader = leaders.borrow().endpoint_of(user);
+            let attempt = async {
+                let Some(position) = leader else { return send(fallback).await };
+                let _permit = self.permits[position].acquire().await;
+                send(&self.admin.beginning_at(position)).await
+            };
+            let has_moved =
+                |now: &Leaders| now.endpoint_of(user).is_some_and(|new| Some(new) != leader);
+            tokio::select! {
+                biased;
+                result = attempt => return result,
+                _ = leaders.wait_for(has_moved) => {}
+            }
+        }
     }
 }
 
@@ -79,5 +97,40 @@ impl Leaders {
 
     fn endpoint_of(&self, user: &UserId) -> Option<usize> {
         self.endpoints.get(&self.shards.shard_of(user)).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{future::pending, pin::pin};
+
+    use futures_util::FutureExt as _;
+    use oncekey_client::internal::Connector;
+
+    use super::*;
+
+    fn led_by(endpoint: Option<usize>) -> Leaders {
+        let endpoints = endpoint.map(|position| (ShardId::FIRST, position));
+        Leaders { shards: ShardMap::ONE, endpoints: endpoints.into_iter().collect() }
+    }
+
+    #[tokio::test]
+    async fn a_request_to_a_leader_that_hangs_starts_again_when_another_endpoint_leads() {
+        let endpoints = ["http://a.example".to_owned(), "http://b.example".to_owned()];
+        let admin = Admin::new(&endpoints, Connector::new(), Duration::ZERO).unwrap();
+        let permits = vec![Semaphore::new(1), Semaphore::new(1)];
+        let router =
+            Router { admin: &admin, leaders: watch::Sender::new(led_by(Some(0))), permits };
+        let user = UserId::new("bob").unwrap();
+        let mut request = pin!(router.route(&user, &admin, async |_| pending::<()>().await));
+        let mut busy_endpoints_with = |leader| {
+            router.leaders.send_replace(led_by(leader));
+            assert!(request.as_mut().now_or_never().is_none());
+            let busy = (0..2).filter(|position| router.permits[*position].available_permits() == 0);
+            Vec::from_iter(busy)
+        };
+        assert_eq!(busy_endpoints_with(Some(0)), [0]);
+        assert_eq!(busy_endpoints_with(None), [0], "the leader may only be slow to say so");
+        assert_eq!(busy_endpoints_with(Some(1)), [1]);
     }
 }

@@ -183,7 +183,11 @@ impl Device {
         mut at: Signing<'_>,
     ) -> Result<PreparedWrite, PlanError> {
         let seq = next_seq(state)?;
-        let (pairs, one_time_prekeys) = self.one_time_prekeys(state, one_time_prekeys, at.rng)?;
+        let pairs = new_one_time_prekeys(state, one_time_prekeys, at.rng)?;
+        // Each key has a signature of its own. A batch would be longer, and nobody can write to the device before this
+        // request has crossed its link.
+        let signed = pairs.iter().map(|pair| pair.sign(&self.identity, &self.address, at.rng));
+        let one_time_prekeys = signed.map(|prekey| wire::one_time_prekey(&prekey)).collect();
         let (spk, signed_prekey) = self.signed_prekey(state, &mut at)?;
         let (identity, authentication) = (&self.identity, self.authentication.public());
         let signature = identity.sign_authentication_key(&self.address, authentication, at.rng);
@@ -240,7 +244,10 @@ impl Device {
         if upload.count() == 0 {
             return Err(PlanError::UploadSize { count: 0, limit: limits::UPLOAD_MAX });
         }
-        let (pairs, signed) = self.one_time_prekeys(state, upload.count(), rng)?;
+        let pairs = new_one_time_prekeys(state, upload.count(), rng)?;
+        let keys = pairs.iter().map(|pair| (pair.id(), *pair.public())).collect();
+        let signed = self.identity.sign_one_time_prekeys(&self.address, keys, rng);
+        let signed = signed.iter().map(wire::one_time_prekey).collect();
         Ok(PreparedWrite {
             one_time_prekeys: pairs,
             ..upload_write(state, upload, PreKeyKind::X25519, signed)?
@@ -276,27 +283,6 @@ impl Device {
         prepared(state, WriteKind::Remove, seq, Ok(Vec::new()), None, Vec::new())
     }
 
-    /// New one-time prekeys, and the same signed, for an upload.
-    fn one_time_prekeys(
-        &self,
-        state: &DeviceState,
-        count: usize,
-        rng: &mut dyn CryptoRng,
-    ) -> Result<(Vec<OneTimePreKeyPair>, Vec<OneTimePreKey>), PlanError> {
-        if count > limits::UPLOAD_MAX {
-            return Err(PlanError::UploadSize { count, limit: limits::UPLOAD_MAX });
-        }
-        let mut id = state.highest_one_time_prekey;
-        let mut pairs = Vec::with_capacity(count);
-        for _ in 0..count {
-            id = OneTimePreKeyId(next_id(id.0)?);
-            pairs.push(OneTimePreKeyPair::generate(id, rng));
-        }
-        let keys = pairs.iter().map(|pair| (pair.id(), *pair.public())).collect();
-        let signed = self.identity.sign_one_time_prekeys(&self.address, keys, rng);
-        Ok((pairs, signed.iter().map(wire::one_time_prekey).collect()))
-    }
-
     /// A new signed prekey, and the same for an upload.
     fn signed_prekey(
         &self,
@@ -315,6 +301,24 @@ impl Device {
 }
 
 debug_only!(Device { address });
+
+/// So many one-time prekeys for one upload, with the next ids.
+fn new_one_time_prekeys(
+    state: &DeviceState,
+    count: usize,
+    rng: &mut dyn CryptoRng,
+) -> Result<Vec<OneTimePreKeyPair>, PlanError> {
+    if count > limits::UPLOAD_MAX {
+        return Err(PlanError::UploadSize { count, limit: limits::UPLOAD_MAX });
+    }
+    let mut id = state.highest_one_time_prekey;
+    let mut pairs = Vec::with_capacity(count);
+    for _ in 0..count {
+        id = OneTimePreKeyId(next_id(id.0)?);
+        pairs.push(OneTimePreKeyPair::generate(id, rng));
+    }
+    Ok(pairs)
+}
 
 /// What an upload does to a pool of one-time prekeys.
 #[derive(Clone, Copy)]

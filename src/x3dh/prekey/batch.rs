@@ -22,13 +22,8 @@ use oncekey_types::{debug_only, plural};
 use rand_core::CryptoRng;
 use sha2::{Digest as _, Sha512};
 
-use super::labelled;
-use crate::{
-    address::Address,
-    keys::{IdentityKeyPair, IdentityPublic, Signature, SignedMessage},
-};
+use crate::keys::{IdentityKeyPair, Signature, SignedMessage};
 
-const LABEL_NODE: &str = "Oncekey v1 batch";
 const HASH_BYTES: usize = 20;
 /// Each further hash in a path would halve the few signatures that are left, and make every stored key longer.
 const PATH_MAX: usize = 4;
@@ -75,13 +70,7 @@ impl BatchSignature {
     }
 
     /// The root to which the path leads from `leaf`, with the signature that is claimed for it.
-    pub(super) fn signed_root(
-        &self,
-        identity: &IdentityPublic,
-        owner: &Address,
-        leaf: Vec<u8>,
-    ) -> SignedMessage {
-        let nodes = Nodes::of(identity, owner);
+    pub(super) fn signed_root(&self, nodes: &Nodes, leaf: Vec<u8>) -> SignedMessage {
         let root =
             self.path.iter().fold(leaf, |child, sibling| nodes.parent(hash(&child), *sibling));
         SignedMessage { message: root, signature: self.root }
@@ -98,11 +87,10 @@ impl From<Signature> for BatchSignature {
 /// Signs `leaves` in batches, and returns a signature for each of them.
 pub(super) fn sign<R: CryptoRng + ?Sized>(
     identity: &IdentityKeyPair,
-    owner: &Address,
+    nodes: &Nodes,
     leaves: &[Vec<u8>],
     rng: &mut R,
 ) -> Vec<BatchSignature> {
-    let nodes = Nodes::of(identity.public(), owner);
     let mut signatures = Vec::with_capacity(leaves.len());
     for batch in leaves.chunks(BATCH_MAX) {
         let mut paths = vec![Vec::new(); batch.len()];
@@ -113,15 +101,12 @@ pub(super) fn sign<R: CryptoRng + ?Sized>(
 }
 
 /// Makes the nodes of one device's trees.
-struct Nodes {
-    prefix: Vec<u8>,
+pub(super) struct Nodes {
+    /// The label and the owner, with which each node begins.
+    pub(super) prefix: Vec<u8>,
 }
 
 impl Nodes {
-    fn of(identity: &IdentityPublic, owner: &Address) -> Self {
-        Self { prefix: labelled(LABEL_NODE, identity, owner).finish() }
-    }
-
     /// The hashes are sorted, so a path need not say on which side each sibling is.
     fn parent(&self, one: Hash, other: Hash) -> Vec<u8> {
         [&self.prefix[..], &one.min(other), &one.max(other)].concat()
@@ -152,13 +137,12 @@ fn hash(message: &[u8]) -> Hash {
 mod tests {
     use std::collections::BTreeSet;
 
-    use oncekey_types::{DeviceId, UserId};
     use proptest::{prelude::*, sample::Index};
 
     use super::*;
 
-    fn owner(device: u32) -> Address {
-        Address::new(&UserId::new("bob").unwrap(), DeviceId(device))
+    fn nodes_of(owner: u8) -> Nodes {
+        Nodes { prefix: vec![owner] }
     }
 
     proptest! {
@@ -170,29 +154,29 @@ mod tests {
             bit: Index,
         ) {
             let identity = IdentityKeyPair::from_seed(&seed);
-            let is_valid = |owner: &Address, leaf: &[u8], bytes: &[u8]| {
+            let is_valid = |nodes: &Nodes, leaf: &[u8], bytes: &[u8]| {
                 let Ok(signature) = BatchSignature::from_bytes(bytes) else { return false };
-                let root = signature.signed_root(identity.public(), owner, leaf.to_vec());
+                let root = signature.signed_root(nodes, leaf.to_vec());
                 identity.public().verify(&root.message, &root.signature).is_ok()
             };
             let leaves = Vec::from_iter((0..count).map(|number| number.to_be_bytes().to_vec()));
-            let signatures = sign(&identity, &owner(1), &leaves, &mut rand::rng());
+            let signatures = sign(&identity, &nodes_of(1), &leaves, &mut rand::rng());
             let roots = BTreeSet::from_iter(signatures.iter().map(|signature| signature.root.as_bytes()));
             prop_assert_eq!(roots.len(), count.div_ceil(16));
 
             let position = position.index(count);
             let mut bytes = signatures[position].to_bytes();
-            let valid_leaves = Vec::from_iter(leaves.iter().filter(|leaf| is_valid(&owner(1), leaf, &bytes)));
+            let valid_leaves = Vec::from_iter(leaves.iter().filter(|leaf| is_valid(&nodes_of(1), leaf, &bytes)));
             prop_assert_eq!(valid_leaves, [&leaves[position]]);
             for length in 0..bytes.len() {
-                prop_assert!(!is_valid(&owner(1), &leaves[position], &bytes[..length]));
+                prop_assert!(!is_valid(&nodes_of(1), &leaves[position], &bytes[..length]));
             }
             // The leaves of this test do not name their owner, so only a node can.
             let is_alone = signatures[position].path.is_empty();
-            prop_assert_eq!(is_valid(&owner(2), &leaves[position], &bytes), is_alone);
+            prop_assert_eq!(is_valid(&nodes_of(2), &leaves[position], &bytes), is_alone);
             let bit = bit.index(8 * bytes.len());
             bytes[bit / 8] ^= 1 << (bit % 8);
-            prop_assert!(!is_valid(&owner(1), &leaves[position], &bytes));
+            prop_assert!(!is_valid(&nodes_of(1), &leaves[position], &bytes));
         }
     }
 

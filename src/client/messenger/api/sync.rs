@@ -21,7 +21,7 @@ impl<T: Transport> Messenger<T> {
     /// day and an unverified one each time, reads envelopes that were held, and sends again what has no receipt. The first device of a user creates the
     /// account key.
     ///
-    /// The first call uploads about 110 kB. After the first 12 kB, the device can be written to, and other calls work beside
+    /// The first call uploads about 115 kB. After the first 12 kB, the device can be written to, and other calls work beside
     /// this one, or after it has failed or was dropped.
     ///
     /// # Errors
