@@ -64,8 +64,8 @@ impl Workers {
     }
 }
 
-/// A queue for work that no user waits for. It uses half of the cores, and each pauses for as long as it has worked, up to
-/// [`PAUSE_MAX`].
+/// A queue for work that no user waits for. It uses half of the cores, and each pauses for half as long as it has
+/// worked, up to [`PAUSE_MAX`].
 ///
 /// Work takes longer while others compete for the cores, and then so does the pause. The pace does not depend on the
 /// distance between the nodes, as a limit on concurrent requests would.
@@ -93,7 +93,7 @@ impl PacedWorkers {
         tokio::spawn(async move {
             let began = Instant::now();
             let _ = done.send(blocking.compute(work).await);
-            sleep(began.elapsed().min(PAUSE_MAX)).await;
+            sleep(PAUSE_MAX.min(began.elapsed() / 2)).await;
             drop(permit);
         });
         result.await.map_err(|_| internal())?.map_err(|_| internal())?
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn paced_work_takes_a_quarter_of_the_cores() {
+    async fn paced_work_takes_a_third_of_the_cores() {
         let work_time = Duration::from_millis(10);
         let blocking = Blocking::Inline(Arc::new(move |_| sleep(work_time).boxed()));
         let workers = PacedWorkers::new(&blocking);
@@ -125,6 +125,6 @@ mod tests {
         let jobs = (0..100 * blocking.parallelism()).map(|_| workers.run(|| Ok(())));
         try_join_all(jobs).await.unwrap();
         // Nobody waits for the last pause.
-        assert_eq!(began.elapsed(), 399 * work_time);
+        assert_eq!(began.elapsed(), 300 * work_time - work_time / 2);
     }
 }
