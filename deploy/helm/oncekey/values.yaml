@@ -66,7 +66,7 @@ resources:
 
 # Kubernetes does not let these change after the installation.
 storage:
-  # This is enough for a million devices; see docs/performance.md.
+  # This is enough for 100,000 post-quantum devices; see docs/performance.md.
   size: 20Gi
   # The class must have `volumeBindingMode: WaitForFirstConsumer`, or volumes decide the zones of their pods.
   className: ""
