@@ -388,7 +388,6 @@ pub(super) fn prefix_pointer(parent: &str, mut problem: Problem) -> Problem {
 #[cfg(test)]
 mod tests {
     use oncekey_x3dh::keys::{IdentityKeyPair, OneTimePreKeyPair};
-    use proptest::{prelude::*, sample::Index};
 
     use super::*;
 
@@ -418,30 +417,24 @@ mod tests {
         one_time_prekeys(&owner, PreKeyKind::X25519, &prekeys).unwrap();
     }
 
-    proptest! {
-        #[test]
-        fn prop_a_changed_prekey_is_refused_wherever_it_is_in_its_batch(
-            count in 1..40u32,
-            position: Index,
-            bit: Index,
-            part in 0..3,
-        ) {
-            let (owner, mut prekeys) = device_with(count);
-            let position = position.index(prekeys.len());
-            let prekey = &mut prekeys[position];
-            let flip = |bytes: &mut ByteString| {
-                let bit = bit.index(8 * bytes.0.len());
-                bytes.0[bit / 8] ^= 1 << (bit % 8);
-            };
-            match part {
-                0 => prekey.id.0 ^= 1 << bit.index(31),
-                1 => flip(&mut prekey.key),
-                _ => flip(&mut prekey.signature),
+    #[test]
+    fn a_changed_prekey_is_refused_wherever_it_is_in_its_batch() {
+        let (owner, prekeys) = device_with(21);
+        let changes: [fn(&mut key::OneTimePreKey); 5] = [
+            |prekey| prekey.id.0 += 1000,
+            |prekey| prekey.key.0[0] ^= 1,
+            |prekey| prekey.signature.0[0] ^= 1,
+            |prekey| prekey.signature.0[64] ^= 1,
+            |prekey| prekey.signature.0.truncate(64),
+        ];
+        for position in 0..prekeys.len() {
+            for change in changes {
+                let mut changed = prekeys.clone();
+                change(&mut changed[position]);
+                let problem = one_time_prekeys(&owner, PreKeyKind::X25519, &changed).unwrap_err();
+                let pointer = format!("/one_time_prekeys/{position}/signature");
+                assert_eq!(problem.extensions.pointer, Some(pointer));
             }
-            let problem = one_time_prekeys(&owner, PreKeyKind::X25519, &prekeys).unwrap_err();
-            let pointer = problem.extensions.pointer.clone().unwrap();
-            let prefix = format!("/one_time_prekeys/{position}/");
-            prop_assert!(pointer.starts_with(&prefix), "{}", pointer);
         }
     }
 }
